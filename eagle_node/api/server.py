@@ -34,10 +34,10 @@ from eagle_node.common.errors import (
     Unavailable,
     UsageError,
 )
-from eagle_node.common.http_server import why_refused
+from eagle_node.common.http_server import csrf_error
 from eagle_node.common.metrics import Metrics, accepts_gzip, choose_format
 from eagle_node.common.net import error_text
-from eagle_node.common.text import MASK, keep_secret, without_secrets
+from eagle_node.common.text import MASK, register_secret, without_secrets
 from eagle_node.common.tracing import REQUEST_ID_HEADER, request_id, valid_request_id
 
 CONTENT_TYPE = "application/problem+json"
@@ -127,7 +127,7 @@ def read_token(path: Path) -> str:
         raise UsageError(f"cannot read the API token in {path}: {error}") from error
     if not token or not token.isprintable() or " " in token:
         raise UsageError(f"{path} holds no API token: one line of printable characters")
-    keep_secret(token)
+    register_secret(token)
     return token
 
 
@@ -145,7 +145,7 @@ def guard(token: str | None) -> Middleware:
     @web.middleware
     async def check(request: web.Request, handler: Handler) -> web.StreamResponse:
         names = () if token is None else None
-        if why := why_refused(request.method, request.headers, names=names, has_pages=True):
+        if why := csrf_error(request.method, request.headers, names=names, has_pages=True):
             raise ApiError(f"{why} (--api-token-file)" if token is None else why, status=403)
         if token is not None and request.path not in _OPEN and not _shows(request, token):
             raise ApiError(

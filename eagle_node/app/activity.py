@@ -292,7 +292,7 @@ class TransferRates:
     def _totals(self) -> tuple[int, int, int, int]:
         metrics = self._metrics
         return (
-            total(metrics.origin_bytes),
+            total(metrics.registry_bytes),
             total(metrics.peer_download_bytes),
             total(metrics.peer_upload_bytes),
             sum(by_label(metrics.served_bytes).values()),

@@ -30,7 +30,7 @@ from eagle_node.common.http_server import (
     Connections,
     HttpServer,
     accept,
-    share_of_files,
+    file_limit_share,
 )
 from eagle_node.common.net import Address, is_loopback
 from eagle_node.common.tasks import TaskSet
@@ -50,7 +50,7 @@ async def serve(
     tls: ssl.SSLContext | None = None,
 ) -> None:
     """Serve ``app`` until the node stops; ``name`` is the listener's, for the log."""
-    connections = Connections(share_of_files(LISTENER_FILES, most=LISTENER_CONNECTIONS))
+    connections = Connections(file_limit_share(LISTENER_FILES, maximum=LISTENER_CONNECTIONS))
     runner = _Runner(app, connections)
     await runner.setup()
     base.stack.push_async_callback(runner.cleanup)

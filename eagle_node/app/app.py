@@ -36,7 +36,7 @@ from eagle_node.app.parts import (
     torrent_host,
 )
 from eagle_node.common.files import write_atomically
-from eagle_node.common.http_server import refuse_pages
+from eagle_node.common.http_server import csrf_middleware
 from eagle_node.common.net import Address, bound_address, end_lost_connections, is_loopback
 from eagle_node.common.tasks import failed_tasks
 from eagle_node.common.values import Digest
@@ -149,7 +149,7 @@ async def serve_nodes(base: Base, content: Content, transfers: Sharing) -> None:
     config, listener = base.config, base.listeners.http
     on_loopback = is_loopback(bound_address(listener).host)
     names = tuple(URL(url).host or "" for url in config.tracker) if on_loopback else None
-    app = web.Application(middlewares=[refuse_pages(names)])
+    app = web.Application(middlewares=[csrf_middleware(names)])
     if base.runs(Role.TRACKER):
         database = config.data_dir / "tracker.sqlite"
         tracker = await base.open(TrackerServer(config, base.metrics, database))

@@ -327,7 +327,7 @@ class NodeControl:
                 )
                 for each in self._registries.quotas()
             ),
-            stale_responses=total(self._base.metrics.stale_answers),
+            stale_responses=total(self._base.metrics.stale_responses),
             proxies=self._registries.proxies(),
         )
 
@@ -547,7 +547,7 @@ class NodeControl:
         served = by_label(metrics.served_bytes)
         served_at = metrics.served_at
         return schema.TrafficStatus(
-            registry_bytes=total(metrics.origin_bytes),
+            registry_bytes=total(metrics.registry_bytes),
             peer_download_bytes=total(metrics.peer_download_bytes),
             peer_upload_bytes=total(metrics.peer_upload_bytes),
             served_bytes=sum(served.values()),

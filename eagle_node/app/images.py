@@ -269,7 +269,7 @@ class SavedState(TableStore):
         counted = {
             **dict.fromkeys(("cache", "peers", "registry"), 0),
             **by_label(metrics.served_bytes),
-            "registry_bytes": total(metrics.origin_bytes),
+            "registry_bytes": total(metrics.registry_bytes),
             "peer_download_bytes": total(metrics.peer_download_bytes),
             "peer_upload_bytes": total(metrics.peer_upload_bytes),
         }

@@ -21,7 +21,7 @@ from eagle_node.app.identity import NodePorts, advertised_host, node_id
 from eagle_node.app.images import KnownImages, SavedState
 from eagle_node.cache.cache import BlobCache
 from eagle_node.cluster.cluster import Cluster
-from eagle_node.common.dial import Targets
+from eagle_node.common.dial import DialPolicy
 from eagle_node.common.errors import StartError, UsageError
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import Address, bound_address, listen_tcp
@@ -294,7 +294,7 @@ class Registries(Struct, frozen=True, kw_only=True):
     """What asks registries, and what remembers their answers."""
 
     client: RegistryClient
-    targets: Targets
+    targets: DialPolicy
     """Which addresses that others name this node may connect to."""
     seeders: Seeders
     forwarding: CredentialForwarding
@@ -313,7 +313,7 @@ class Registries(Struct, frozen=True, kw_only=True):
 async def open_registries(base: Base, content: Content) -> Registries:
     """First what asks registries itself, then what asks the seeders."""
     config, own = base.config, base.own
-    targets = Targets(own.ports.values)
+    targets = DialPolicy(own.ports.values)
     client = await base.open(
         RegistryClient(
             config,

@@ -13,7 +13,7 @@ from eagle_node.app.cluster_view import ClusterReport
 from eagle_node.app.parts import Content
 from eagle_node.cluster.lease_store import RoleCounts
 from eagle_node.common.errors import NoSpace, UsageError
-from eagle_node.common.text import parse_size, spell_size
+from eagle_node.common.text import format_exact_size, parse_size
 from eagle_node.config.config import OPTIONS
 from eagle_node.config.values import did_you_mean
 
@@ -47,16 +47,16 @@ class NodeSettings:
         self._knobs = {
             "upload-limit": _node_knob(
                 "upload-limit",
-                lambda: spell_size(limiter.limits.upload),
+                lambda: format_exact_size(limiter.limits.upload),
                 self._set_upload,
             ),
             "download-limit": _node_knob(
                 "download-limit",
-                lambda: spell_size(limiter.limits.download),
+                lambda: format_exact_size(limiter.limits.download),
                 self._set_download,
             ),
             "cache-size": _node_knob(
-                "cache-size", lambda: spell_size(cache.limit), self._set_cache
+                "cache-size", lambda: format_exact_size(cache.limit), self._set_cache
             ),
             "log-level": _node_knob("log-level", _log_level, _set_level),
         }

@@ -23,7 +23,7 @@ from eagle_node.cache.reader import (
     Proof,
     Prove,
 )
-from eagle_node.common.errors import NoSpace, StartError, Unavailable, WrongContent
+from eagle_node.common.errors import DigestMismatch, NoSpace, StartError, Unavailable
 from eagle_node.common.layout import MAX_SIZE, layout_of
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.ranges import ByteRange
@@ -208,7 +208,7 @@ class BlobCache:
             reader.close()
         if not right and digest in self._blobs:
             log.error("cached blob %s is damaged on disk; dropped", digest)
-            self._metrics.wrong_content.labels("cache").inc()
+            self._metrics.digest_mismatches.labels("cache").inc()
             self._drop_now(digest)
         return right
 
@@ -433,7 +433,7 @@ class BlobCache:
         if digest not in self._partial_blobs:
             return
         parts = tuple(partial_blob.ranges)
-        if isinstance(partial_blob.error, WrongContent) or not (partial_blob.have or parts):
+        if isinstance(partial_blob.error, DigestMismatch) or not (partial_blob.have or parts):
             await self.discard(partial_blob)
             return
         for listener in self.on_drop:

@@ -29,7 +29,7 @@ from pathlib import Path
 from msgspec import Struct
 
 from eagle_node.cache.files import BlobDirectory
-from eagle_node.common.errors import EagleError, Unavailable, WrongContent
+from eagle_node.common.errors import DigestMismatch, EagleError, Unavailable
 from eagle_node.common.layout import Layout, Segment
 from eagle_node.common.metrics import Source
 from eagle_node.common.ranges import ByteRange, IntervalSet, joined
@@ -368,7 +368,7 @@ class PartialBlob:
             if self.all_requested and self.phase is not Phase.VERIFIED:
                 end = min(end, self.layout.size - _HELD_BACK)
             end = min(end, stop)
-            if end > offset and not isinstance(self.error, WrongContent):
+            if end > offset and not isinstance(self.error, DigestMismatch):
                 return ByteRange(offset, end)
             if self.error is not None:
                 raise self.error
@@ -388,7 +388,9 @@ class PartialBlob:
         if self.phase is not Phase.ARRIVING:
             return
         if found != self.digest:
-            self.fail(WrongContent(f"asked for {self.digest} but the bytes are {found}; discarded"))
+            self.fail(
+                DigestMismatch(f"asked for {self.digest} but the bytes are {found}; discarded")
+            )
             return
         self.phase = Phase.VERIFIED
         self._signal()

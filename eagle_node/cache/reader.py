@@ -26,7 +26,7 @@ from msgspec.structs import replace
 
 from eagle_node.cache.files import BlobDirectory
 from eagle_node.cache.partial_blob import PartialBlob, ranges_to_fetch, read_request
-from eagle_node.common.errors import EagleError, Unavailable, WrongContent
+from eagle_node.common.errors import DigestMismatch, EagleError, Unavailable
 from eagle_node.common.layout import Layout, Segment, layout_of
 from eagle_node.common.metrics import Source
 from eagle_node.common.ranges import ByteRange
@@ -392,7 +392,7 @@ class Proof:
         self._wake()
 
     async def compare(self, data: bytes) -> None:
-        """These are the next bytes that the origin has sent; `WrongContent` if they are others."""
+        """These are next bytes that the origin has sent; `DigestMismatch` if they are others."""
         offset = 0
         run = ByteRange(self.proven, min(self.proven + len(data), self.size))
         async with aclosing(self._reader.slices(run)) as slices:
@@ -402,7 +402,7 @@ class Proof:
                     break
                 offset += part.length
         if offset < len(data):
-            raise WrongContent(f"other bytes than those of {self.digest} came for it")
+            raise DigestMismatch(f"other bytes than those of {self.digest} came for it")
         self.reached(run.stop)
 
     async def is_content(self, data: bytes) -> bool:

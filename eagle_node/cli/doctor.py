@@ -34,7 +34,7 @@ from eagle_node.cli.doctor_host import (
     running_node,
 )
 from eagle_node.cli.output import Exit, report
-from eagle_node.common.dial import NamedBy, Targets
+from eagle_node.common.dial import DialPolicy, NamedBy
 from eagle_node.common.errors import EagleError, Unavailable
 from eagle_node.common.findings import Finding, Level, error, ok, warning
 from eagle_node.common.metrics import Metrics
@@ -67,7 +67,7 @@ async def check_registries(config: Config) -> list[Finding]:
         download=RateLimit(0),
         timeout_s=_TIMEOUT_S,
         user_agent=f"eagle-node/{__version__}",
-        targets=Targets(),
+        targets=DialPolicy(),
         proxies=proxies,
     )
     async with transport:

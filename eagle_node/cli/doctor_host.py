@@ -19,7 +19,7 @@ from msgspec import Struct
 
 from eagle_node.common.errors import EagleError
 from eagle_node.common.findings import Finding, error, ok, warning
-from eagle_node.common.net import Address, place_to_bind
+from eagle_node.common.net import Address, bind_address
 from eagle_node.common.text import format_size
 from eagle_node.config.config import Config
 from eagle_node.config.values import RegistryConfig, Role
@@ -382,7 +382,7 @@ def _refusal(listener: Listener) -> str | None:
     address = listener.address
     for kind in kinds:
         try:
-            family, where = place_to_bind(address, kind)
+            family, where = bind_address(address, kind)
             with socket.socket(family, kind) as probe:
                 if kind == socket.SOCK_STREAM:
                     probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)

@@ -33,7 +33,7 @@ from rich.progress import Progress as Bars
 from rich.text import Text
 from yarl import URL
 
-from eagle_node.common.errors import EagleError, Unavailable, WrongContent
+from eagle_node.common.errors import DigestMismatch, EagleError, Unavailable
 from eagle_node.common.files import write_atomically
 from eagle_node.common.net import error_text
 from eagle_node.common.tasks import first_error
@@ -193,7 +193,7 @@ class Fetcher:
             await self._session.close()
 
     async def manifest(self, image: ImageReference) -> VerifiedManifest:
-        """A manifest or index; `DownloadRefused`, `Unavailable` or `WrongContent`."""
+        """A manifest or index; `DownloadRefused`, `Unavailable` or `DigestMismatch`."""
         path = f"/v2/{image.repository.name}/manifests/{image.reference}"
         query = {"ns": image.repository.registry}
         headers = {"Accept": ", ".join(MANIFESTS)}
@@ -201,7 +201,7 @@ class Fetcher:
             body, media_type = await answer.read(), answer.content_type
         digest = digest_of(body)
         if ":" in image.reference and digest != image.reference:
-            raise WrongContent(f"asked for {image} and got {digest}")
+            raise DigestMismatch(f"asked for {image} and got {digest}")
         return VerifiedManifest(digest=digest, media_type=media_type, body=body)
 
     async def resolve(
@@ -251,7 +251,7 @@ class Fetcher:
                     file.flush()
                     await asyncio.to_thread(os.fsync, file.fileno())
                     os.replace(part, path)
-                except WrongContent:
+                except DigestMismatch:
                     part.unlink(missing_ok=True)
                     raise
                 finally:
@@ -266,7 +266,7 @@ class Fetcher:
     ) -> int:
         """Write ``source`` to ``stream`` as it comes, or nowhere; its size.
 
-        `WrongContent` can come only after the last byte.
+        `DigestMismatch` can come only after the last byte.
         """
         digest, size = hashlib.sha256(), 0
         async with self._get(source.path, source.query, {}) as answer:
@@ -374,7 +374,7 @@ def _hash_of(file: BinaryIO) -> tuple[hashlib._Hash, int]:
 
 def _check(source: Source, found: str) -> None:
     if f"sha256:{found}" != source.digest:
-        raise WrongContent(f"asked for {source.digest} and got sha256:{found}; discarded")
+        raise DigestMismatch(f"asked for {source.digest} and got sha256:{found}; discarded")
 
 
 def _message(body: bytes) -> str:

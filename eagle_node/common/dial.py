@@ -33,7 +33,7 @@ from eagle_node.common.errors import Unavailable
 from eagle_node.common.net import Address, is_loopback, is_of_this_host
 from eagle_node.common.tasks import Clock, monotonic
 
-LOOK_UP_S = 7.0
+DNS_TIMEOUT_S = 7.0
 """For one name: a second server is asked after 5 s (resolv.conf(5), ``timeout``)."""
 _LEAST_S = 1.0
 """For who joins a look-up that has taken most of its time."""
@@ -47,11 +47,11 @@ Found = tuple[socket.AddressFamily, Where]
 """Address family and socket address; its port is 0."""
 
 
-class LookUpFailed(OSError):
+class DnsError(OSError):
     """A name stands for no address; says why, and who says so."""
 
 
-class NoServerAnswers(LookUpFailed):
+class DnsTimeout(DnsError):
     """It is not known whether it does: nobody answers."""
 
 
@@ -70,7 +70,7 @@ class Resolver:
     def __init__(
         self,
         *,
-        look_up_s: float = LOOK_UP_S,
+        look_up_s: float = DNS_TIMEOUT_S,
         ask: Callable[[str], Sequence[Found]] | None = None,
         clock: Clock = monotonic,
     ) -> None:
@@ -82,7 +82,7 @@ class Resolver:
         self._threads = 0
 
     async def addresses(self, host: str) -> Sequence[Found]:
-        """All addresses of ``host``, which may be one; `LookUpFailed`, `NoServerAnswers`."""
+        """All addresses of ``host``, which may be one; `DnsError`, `DnsTimeout`."""
         if (literal := _literal(host)) is not None:
             return [literal]
         now = self._clock()
@@ -92,18 +92,18 @@ class Resolver:
         await asyncio.wait([look_up.outcome], timeout=max(left_s, min(_LEAST_S, self._look_up_s)))
         if not look_up.outcome.done():
             look_up.until = self._clock() + KEPT_S
-            raise NoServerAnswers(unanswered(host))
+            raise DnsTimeout(dns_timeout_text(host))
         if self._look_ups.get(host) is look_up:
             del self._look_ups[host]
         return look_up.outcome.result()
 
-    def is_asking(self, host: str) -> bool:
+    def is_resolving(self, host: str) -> bool:
         """Whether ``host`` is being looked up."""
         return host in self._look_ups and not self._look_ups[host].outcome.done()
 
     def _begin(self, host: str, now: float) -> _LookUp:
         if self._threads >= _MOST_THREADS:
-            raise NoServerAnswers(
+            raise DnsTimeout(
                 f"host name {host} cannot be looked up: {_MOST_THREADS} others still wait for "
                 f"{servers()}"
             )
@@ -127,7 +127,7 @@ class Resolver:
     ) -> None:
         """In a thread of its own."""
         found: Sequence[Found] = ()
-        error: LookUpFailed | None = None
+        error: DnsError | None = None
         try:
             found = self._ask(host)
         except (OSError, UnicodeError) as failure:
@@ -139,7 +139,7 @@ class Resolver:
         self,
         outcome: asyncio.Future[Sequence[Found]],
         found: Sequence[Found],
-        error: LookUpFailed | None,
+        error: DnsError | None,
     ) -> None:
         self._threads -= 1
         if error is not None:
@@ -156,7 +156,7 @@ class Resolver:
                 del self._look_ups[host]
 
 
-def unanswered(host: str) -> str:
+def dns_timeout_text(host: str) -> str:
     """That nobody says what ``host`` stands for."""
     return f"host name {host} cannot be looked up: no answer from {servers()}"
 
@@ -191,10 +191,10 @@ def _getaddrinfo(host: str) -> Sequence[Found]:
     return list(dict.fromkeys(found))  # type: ignore[arg-type]
 
 
-def _look_up_error(host: str, failure: OSError | UnicodeError) -> LookUpFailed:
+def _look_up_error(host: str, failure: OSError | UnicodeError) -> DnsError:
     if isinstance(failure, socket.gaierror) and failure.errno == socket.EAI_AGAIN:
-        return NoServerAnswers(unanswered(host))
-    return LookUpFailed(f"host name {host} does not resolve ({servers()})")
+        return DnsTimeout(dns_timeout_text(host))
+    return DnsError(f"host name {host} does not resolve ({servers()})")
 
 
 def _retrieved(outcome: asyncio.Future[Sequence[Found]]) -> None:
@@ -260,7 +260,7 @@ class RefusedAddress(Unavailable, OSError):
     """Another host has named an address to which this node does not connect for other hosts."""
 
 
-class Targets:
+class DialPolicy:
     """Judges addresses; ``own_ports`` are those that this node listens on."""
 
     def __init__(self, own_ports: Callable[[], Collection[int]] = tuple) -> None:
@@ -365,13 +365,13 @@ async def dial(
     target: Address,
     *,
     named_by: NamedBy,
-    targets: Targets,
+    targets: DialPolicy,
     resolver: Resolver,
     timeout_s: float = TIMEOUT_S,
 ) -> socket.socket:
     """A connected socket.
 
-    `Unavailable`, or `TooSlow`, says why there is none; `RefusedAddress`: ``named_by`` may reach
+    `Unavailable` or `ConnectTimeout`: it failed; `RefusedAddress`: ``named_by`` may reach
     none of the target's addresses.
     """
     try:
@@ -379,17 +379,19 @@ async def dial(
             found = await _look_up(target, resolver)
             return await _first_that_answers(target, _allowed(found, named_by, targets))
     except TimeoutError:
-        raise TooSlow(f"cannot connect to {target}: no answer within {timeout_s:g} s") from None
+        raise ConnectTimeout(
+            f"cannot connect to {target}: no answer within {timeout_s:g} s"
+        ) from None
 
 
-class TooSlow(Unavailable):
+class ConnectTimeout(Unavailable):
     """Nobody has answered in time."""
 
 
 _Found = tuple[int, Where]
 
 
-def _allowed(found: Sequence[_Found], named_by: NamedBy, targets: Targets) -> Sequence[_Found]:
+def _allowed(found: Sequence[_Found], named_by: NamedBy, targets: DialPolicy) -> Sequence[_Found]:
     allowed, refusal = [], None
     for family, where in found:
         try:
@@ -405,9 +407,9 @@ def _allowed(found: Sequence[_Found], named_by: NamedBy, targets: Targets) -> Se
 async def _look_up(target: Address, resolver: Resolver) -> Sequence[_Found]:
     try:
         found = await resolver.addresses(target.host)
-    except NoServerAnswers as error:
-        raise TooSlow(f"cannot connect to {target}: {error}") from error
-    except LookUpFailed as error:
+    except DnsTimeout as error:
+        raise ConnectTimeout(f"cannot connect to {target}: {error}") from error
+    except DnsError as error:
         raise Unavailable(str(error)) from error
     return [(family, (where[0], target.port, *where[2:])) for family, where in found]
 

@@ -67,7 +67,7 @@ class Unavailable(EagleError):
     """A source cannot deliver now (down, stalled, broken answer, disk full); another one may."""
 
 
-class Silent(Unavailable):
+class NoResponse(Unavailable):
     """A source has not answered at all in the time that it was given: asking again may cost as
     much."""
 
@@ -80,7 +80,7 @@ class NoAnswer(Unavailable):
     """No node answers where a command or the dashboard asked one."""
 
 
-class WrongContent(EagleError):
+class DigestMismatch(EagleError):
     """Bytes that arrived do not have the digest that was asked for; they were discarded."""
 
 

@@ -49,13 +49,13 @@ _PAUSE_S = 1.0
 Handler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
 
 
-def share_of_files(part: int, *, most: int) -> int:
-    """One in ``part`` of the files that this process may open, but not more than ``most``.
+def file_limit_share(part: int, *, maximum: int) -> int:
+    """One in ``part`` of the files that this process may open, but not more than ``maximum``.
 
     Whoever opens connections to one listener must leave files to the others.
     """
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
-    return most if limit == resource.RLIM_INFINITY else max(8, min(most, limit // part))
+    return maximum if limit == resource.RLIM_INFINITY else max(8, min(maximum, limit // part))
 
 
 class _Connection(Struct):
@@ -65,15 +65,15 @@ class _Connection(Struct):
 
 
 class Connections:
-    """The connections of one listener, at most ``most``, as far as they can be closed.
+    """The connections of one listener, at most ``maximum``, as far as they can be closed.
 
     A connection waits until it has a whole request, and again after the answer. One that has waited
     for ``wait_s`` is closed; where there is one too many, so is the one that has waited longest. A
     request that is being answered is never cut off.
     """
 
-    def __init__(self, most: int, *, wait_s: float = WAIT_S) -> None:
-        self._most = most
+    def __init__(self, maximum: int, *, wait_s: float = WAIT_S) -> None:
+        self._most = maximum
         self._wait_s = wait_s
         self._all: dict[Hashable, _Connection] = {}
         self._waiting: dict[Hashable, _Connection] = {}
@@ -117,7 +117,7 @@ class Connections:
         """A whole request is here."""
         self._waiting.pop(key, None)
 
-    async def quiet(self) -> None:
+    async def wait_idle(self) -> None:
         """Return once no request is being answered.
 
         One that comes within `_QUIET_S` after the last belongs to the same client: who reads a file
@@ -357,7 +357,7 @@ _OTHERS = ("cross-site", "same-site")
 _SAFE = ("GET", "HEAD")
 
 
-def why_refused(
+def csrf_error(
     method: str,
     headers: Mapping[str, str],
     *,
@@ -390,14 +390,14 @@ def why_refused(
     return ""
 
 
-def refuse_pages(names: tuple[str, ...] | None) -> Middleware:
-    """For a port that only programs use; ``names`` as for `why_refused`."""
+def csrf_middleware(names: tuple[str, ...] | None) -> Middleware:
+    """For a port that only programs use; ``names`` as for `csrf_error`."""
 
     @web.middleware
     async def guard(
         request: web.Request, handler: Callable[[web.Request], Awaitable[web.StreamResponse]]
     ) -> web.StreamResponse:
-        if why := why_refused(request.method, request.headers, names=names):
+        if why := csrf_error(request.method, request.headers, names=names):
             raise web.HTTPForbidden(text=why)
         if request.method == "POST" and not is_json(request.content_type):
             raise web.HTTPUnsupportedMediaType(text="the body must be application/json")

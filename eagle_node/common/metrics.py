@@ -55,11 +55,13 @@ class Format(enum.Enum):
 class Metrics:
     """The instruments of one node, each made from its row of this table."""
 
-    origin_bytes: Counter = _counter("eagle_registry_bytes", "Bytes fetched from origin registries")
-    origin_requests: Counter = _counter(
+    registry_bytes: Counter = _counter(
+        "eagle_registry_bytes", "Bytes fetched from origin registries"
+    )
+    registry_requests: Counter = _counter(
         "eagle_registry_requests", "Requests to origin registries", "method"
     )
-    storage_bytes: Counter = _counter(
+    blob_store_bytes: Counter = _counter(
         "eagle_blob_store_bytes", "Bytes fetched from the seeder's blob store"
     )
     peer_download_bytes: Counter = _counter(
@@ -97,7 +99,7 @@ class Metrics:
     fallbacks: Counter = _counter(
         "eagle_source_fallbacks", "Fallbacks to another source, by target", "to"
     )
-    stale_answers: Counter = _counter(
+    stale_responses: Counter = _counter(
         "eagle_stale_responses",
         "Responses served from stale data because the registry was unreachable",
         "kind",
@@ -112,7 +114,7 @@ class Metrics:
         "Registry requests relayed through the responsible seeder",
         "outcome",
     )
-    link_rate_bytes: Gauge = _gauge(
+    link_bytes_per_second: Gauge = _gauge(
         "eagle_link_bytes_per_second",
         "Measured bandwidth of this node's link, bytes/s",
     )
@@ -122,10 +124,10 @@ class Metrics:
     cache_limit_bytes: Gauge = _gauge("eagle_cache_limit_bytes", "The cache limit; 0 is none")
     cache_blobs: Gauge = _gauge("eagle_cache_blobs", "Committed blobs in the cache")
     cache_evictions: Counter = _counter("eagle_cache_evictions", "Blobs evicted")
-    wrong_content: Counter = _counter(
+    digest_mismatches: Counter = _counter(
         "eagle_digest_mismatches", "Blobs discarded for a wrong digest", "source"
     )
-    wrong_pieces: Counter = _counter(
+    piece_hash_failures: Counter = _counter(
         "eagle_piece_hash_failures", "Pieces of blobs from other nodes, discarded for a wrong hash"
     )
     prefetches: Counter = _counter(
@@ -148,7 +150,7 @@ class Metrics:
     gossip_bytes: Counter = _counter(
         "eagle_gossip_bytes", "Gossip sent and received", "transport", "direction"
     )
-    gossip_ignored: Counter = _counter(
+    gossip_rejected: Counter = _counter(
         "eagle_gossip_rejected",
         "Datagrams and connections that are not of this cluster, by reason",
         "reason",

@@ -129,7 +129,7 @@ def peer_address(peername: tuple[Any, ...] | None) -> Address | None:
     return Address(str(peername[0]).removeprefix("::ffff:"), peername[1]) if peername else None
 
 
-def place_to_bind(address: Address, kind: socket.SocketKind) -> tuple[int, tuple[Any, ...]]:
+def bind_address(address: Address, kind: socket.SocketKind) -> tuple[int, tuple[Any, ...]]:
     """Family and socket address of a listener; `OSError` or `UnicodeError`: there is no such host.
 
     ``::`` stands for all addresses, IPv4 and IPv6, also on a kernel without IPv6.
@@ -152,7 +152,7 @@ def _has_ipv6() -> bool:
 def listen_tcp(address: Address, *, flag: str) -> socket.socket:
     """A bound TCP listener; `StartError` names address, reason and ``flag``, the way out."""
     try:
-        family, where = place_to_bind(address, socket.SOCK_STREAM)
+        family, where = bind_address(address, socket.SOCK_STREAM)
     except (OSError, UnicodeError) as error:
         raise StartError(f"cannot resolve {address.host!r} ({flag}): {error}") from error
     listener = socket.socket(family, socket.SOCK_STREAM)

@@ -12,7 +12,7 @@ _UNIT = re.compile(r"bytes[ \t]*=(.*)\Z", re.IGNORECASE)
 _RANGE = re.compile(r"([0-9]*)[ \t]*-[ \t]*([0-9]*)\Z")
 _BEYOND = 1 << 63
 """Stands for every number that is larger: no blob has so many bytes."""
-MOST_RANGES = 256
+MAX_RANGES = 256
 """Ranges that one request may name. Each costs a part's header of about 120 bytes and a seek;
 lazy pullers that are refused ask for one range at a time."""
 
@@ -22,7 +22,7 @@ class Unsatisfiable(Exception):
 
 
 class TooManyRanges(Exception):
-    """More ranges than `MOST_RANGES` in one request (RFC 9110 17.15 warns of such)."""
+    """More ranges than `MAX_RANGES` in one request (RFC 9110 17.15 warns of such)."""
 
 
 class ByteRange(Struct, frozen=True):
@@ -52,7 +52,7 @@ def resolve_ranges(header: str | None, size: int) -> tuple[ByteRange, ...] | Non
         return None
     # Empty members of a list are passed over (RFC 9110 5.6.1.2).
     members = [member for each in match[1].split(",") if (member := each.strip(" \t"))]
-    if len(members) > MOST_RANGES:
+    if len(members) > MAX_RANGES:
         raise TooManyRanges
     wanted: list[ByteRange] = []
     for member in members:

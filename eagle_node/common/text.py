@@ -59,7 +59,7 @@ def is_signed(url: str) -> bool:
     return any(is_secret_parameter(name) for name, _ in query)
 
 
-def keep_secret(value: str) -> None:
+def register_secret(value: str) -> None:
     """Have `without_secrets` mask ``value`` from now on, wherever it stands."""
     if len(value) >= _MIN_SECRET:
         _known[value] = None
@@ -138,7 +138,7 @@ def format_size(count: float) -> str:
     return f"{count:.1f} TiB"
 
 
-def spell_size(count: int) -> str:
+def format_exact_size(count: int) -> str:
     """``count`` bytes as options take them, exactly: ``50MB``, ``20GiB``, ``1234567``."""
     for suffix, base in (("iB", 1024), ("B", 1000)):
         for unit, power in zip("TGMK", (4, 3, 2, 1), strict=True):

@@ -167,4 +167,4 @@ class BandwidthProbe:
         self._results[other.node_id] = gauged, self._clock()
         while len(self._results) > MAX_GAUGED:
             del self._results[next(iter(self._results))]
-        self._metrics.link_rate_bytes.set(max(each.rate for each in self.results))
+        self._metrics.link_bytes_per_second.set(max(each.rate for each in self.results))

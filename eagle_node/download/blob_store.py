@@ -41,7 +41,7 @@ class StoredBlob:
     async def _chunks(self, start: int, stop: int | None) -> AsyncIterator[bytes]:
         async for chunk in self._storage.download(self._name, start=start, stop=stop):
             await self._budget.take(len(chunk))
-            self._metrics.storage_bytes.inc(len(chunk))
+            self._metrics.blob_store_bytes.inc(len(chunk))
             yield chunk
 
 

@@ -21,7 +21,7 @@ from msgspec import Struct
 from eagle_node.cache.cache import BlobCache
 from eagle_node.cache.partial_blob import PartialBlob, Phase
 from eagle_node.cache.reader import BlobReader, NotProven, Proof, Prove, ProvenReader
-from eagle_node.common.errors import Denied, EagleError, NoSpace, Unavailable, WrongContent
+from eagle_node.common.errors import Denied, DigestMismatch, EagleError, NoSpace, Unavailable
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import Address
 from eagle_node.common.ranges import ByteRange
@@ -227,8 +227,8 @@ class Downloads:
             download.opened.set_exception(error)
         if download.has_partial_blob:
             download.partial_blob.fail(error)
-            if isinstance(error, WrongContent):
-                self._metrics.wrong_content.labels(download.partial_blob.source).inc()
+            if isinstance(error, DigestMismatch):
+                self._metrics.digest_mismatches.labels(download.partial_blob.source).inc()
             await self._cache.suspend(download.partial_blob)
 
     async def _abandon(self, download: Download) -> None:

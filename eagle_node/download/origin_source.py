@@ -16,7 +16,7 @@ from msgspec import Struct
 
 from eagle_node.cache.reader import Proof, Prove
 from eagle_node.cache.writers import SegmentWriter
-from eagle_node.common.errors import Denied, NoSpace, Unavailable, WrongContent
+from eagle_node.common.errors import Denied, DigestMismatch, NoSpace, Unavailable
 from eagle_node.common.layout import Segment
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import TaskSet, first_error
@@ -427,5 +427,5 @@ class OriginSource:
     def _forget_if_wrong(
         self, blob_store: BlobStore, ended: asyncio.Future[None], blob: BlobRef
     ) -> None:
-        if not ended.cancelled() and isinstance(ended.exception(), WrongContent):
+        if not ended.cancelled() and isinstance(ended.exception(), DigestMismatch):
             self._tasks.spawn(blob_store.delete(blob.digest), name="archive-forget")

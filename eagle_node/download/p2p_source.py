@@ -16,11 +16,11 @@ from eagle_node.cache.partial_blob import PartialBlob
 from eagle_node.cache.reader import Proof, Prove
 from eagle_node.common.errors import (
     Denied,
+    DigestMismatch,
     EagleError,
     NoSpace,
     Unavailable,
     Unreachable,
-    WrongContent,
 )
 from eagle_node.common.layout import LAYOUT_VERSION, layout_of
 from eagle_node.common.net import Address
@@ -307,7 +307,7 @@ class P2PRun:
 
     def _reject(self, piece: int) -> None:
         """Say so once for a blob: a peer that insists is seen in the metrics, and at the end."""
-        self._context.metrics.wrong_pieces.inc()
+        self._context.metrics.piece_hash_failures.inc()
         self._wrong_pieces += 1
         if self._wrong_pieces == 1:
             log.warning("%s: a peer sent a wrong piece %d", self._blob.digest, piece)
@@ -440,7 +440,7 @@ class P2PRun:
                     segments[index],
                     root_certificate=self._context.session.root_certificate,
                 )
-            except WrongContent as error:
+            except DigestMismatch as error:
                 raise Unavailable(f"a seeder sent broken metainfo: {error}") from error
         self._download.publish()
 
@@ -625,13 +625,13 @@ class SeederProof(Struct, frozen=True, kw_only=True):
         match reply:
             case InlineEvent(data=data):
                 if not await proof.is_content(data):
-                    raise WrongContent("it sent other bytes")
+                    raise DigestMismatch("it sent other bytes")
                 proof.reached(proof.size)
             case LayoutEvent(size=size) if size != proof.size:
-                raise WrongContent(f"there it has {size} bytes")
+                raise DigestMismatch(f"there it has {size} bytes")
             case SegmentEvent(index=index, root=root):
                 if index >= len(torrents) or torrents[index].root != root:
-                    raise WrongContent(f"there segment {index} has another hash")
+                    raise DigestMismatch(f"there segment {index} has another hash")
                 proven.add(index)
                 segments = layout_of(proof.size).segments
                 first = next((s for s in segments if s.index not in proven), None)

@@ -9,7 +9,7 @@ from typing import Protocol
 
 from eagle_node.cache.cache import BlobCache
 from eagle_node.cache.files import BlobDirectory
-from eagle_node.common.errors import EagleError, Unavailable, WrongContent
+from eagle_node.common.errors import DigestMismatch, EagleError, Unavailable
 from eagle_node.common.layout import layout_of
 from eagle_node.common.values import Digest, InfoHash
 from eagle_node.download.download import INLINE_LIMIT
@@ -129,7 +129,7 @@ class Seeding:
         try:
             leaves = await self._session.leaves(torrent.info_hash)
             return await asyncio.to_thread(add_piece_layer, torrent, leaves)
-        except WrongContent as error:
+        except DigestMismatch as error:
             log.info("%s is hashed again: %s", torrent.name, error)
         root = self._session.root_certificate
         return await asyncio.to_thread(
@@ -157,7 +157,7 @@ class Seeding:
                     parse_torrent(metainfo, digest, segment, root_certificate=root)
                     for metainfo, segment in zip(kept, segments, strict=True)
                 ]
-            except WrongContent:
+            except DigestMismatch:
                 log.info("metainfo of %s is of another cluster or version; made again", digest)
         return [make_torrent(directory, segment, root_certificate=root) for segment in segments]
 

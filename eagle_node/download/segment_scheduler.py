@@ -19,7 +19,7 @@ from typing import assert_never
 from msgspec import Struct
 from msgspec.structs import replace
 
-from eagle_node.common.errors import Denied, EagleError, NoSpace, WrongContent
+from eagle_node.common.errors import Denied, DigestMismatch, EagleError, NoSpace
 from eagle_node.common.tasks import Clock, monotonic
 from eagle_node.download.seeder_failover import (
     FallBackToOrigin,
@@ -352,7 +352,7 @@ class SegmentScheduler:
         self._failover.ended(gone=gone)
         if isinstance(error, Denied | NoSpace):
             return [Fail(error)]
-        if isinstance(error, WrongContent) and self._laid_out:
+        if isinstance(error, DigestMismatch) and self._laid_out:
             # All segments that the seeder has announced are of the same wrong bytes. No source can
             # repair what is here already; without any of it the origin may do better.
             return [Fail(error) if self._in(SegmentState.DONE) else FallBackToOrigin(str(error))]

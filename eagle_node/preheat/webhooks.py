@@ -29,7 +29,7 @@ from yarl import URL
 from eagle_node.api.schema import PreheatJob, PreheatRequest, PreheatTarget
 from eagle_node.api.server import ApiError, Handler, add_request_ids, problems
 from eagle_node.common.errors import BadDigest, UsageError
-from eagle_node.common.http_server import is_json, why_refused
+from eagle_node.common.http_server import csrf_error, is_json
 from eagle_node.common.net import raw_url
 from eagle_node.common.tasks import Clock, monotonic
 from eagle_node.config.values import RegistryConfig
@@ -266,7 +266,7 @@ class Webhooks:
     ``token`` None: none is asked for. It may be shown as a bearer token, as the password of basic
     credentials, as the bare ``Authorization``, before the path (``/t/TOKEN/…``, for senders that
     know no credentials), or as the key of an HMAC of the body (``X-Hub-Signature-256``). ``names``
-    are as for `why_refused`.
+    are as for `csrf_error`.
     """
 
     def __init__(
@@ -309,7 +309,7 @@ class Webhooks:
         """`ApiError` when the sender may not, or not now."""
         if request.match_info.http_exception is not None or request.path in _HEALTH:
             return
-        if why := why_refused(request.method, request.headers, names=self._own_names):
+        if why := csrf_error(request.method, request.headers, names=self._own_names):
             raise ApiError(why, status=403)
         if self._token is None and request.method == "POST" and not is_json(request.content_type):
             raise ApiError("without a token the body must be a JSON type", status=415)

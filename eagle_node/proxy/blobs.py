@@ -18,11 +18,11 @@ from aiohttp import hdrs, web
 from msgspec import Struct
 
 from eagle_node.cache.reader import BlobReader, NotProven
-from eagle_node.common.errors import Denied, EagleError, NoSpace, Unavailable, WrongContent
+from eagle_node.common.errors import Denied, DigestMismatch, EagleError, NoSpace, Unavailable
 from eagle_node.common.http_server import send_slice
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.ranges import (
-    MOST_RANGES,
+    MAX_RANGES,
     ByteRange,
     TooManyRanges,
     Unsatisfiable,
@@ -174,8 +174,8 @@ async def send_uncached(
                 answer.served("peers", len(held))
                 held = chunk
             if run.length == passed.size and f"sha256:{hashed.hexdigest()}" != digest:
-                answer.metrics.wrong_content.labels("peers").inc()
-                raise WrongContent(
+                answer.metrics.digest_mismatches.labels("peers").inc()
+                raise DigestMismatch(
                     f"asked for {digest} but the bytes are sha256:{hashed.hexdigest()}"
                 )
         except EagleError as error:
@@ -267,7 +267,7 @@ class BlobHandler:
             return _unsatisfiable(blob, reader.size)
         except TooManyRanges:
             raise Denied(
-                f"more than {MOST_RANGES} ranges of {blob} in one request; ask for fewer at a time",
+                f"more than {MAX_RANGES} ranges of {blob} in one request; ask for fewer at a time",
                 status=400,
                 code="SIZE_INVALID",
             ) from None

@@ -165,7 +165,7 @@ class ManifestHandler:
                 sent.passed_on("registry", passed.body_length)
                 return passed
             if answer.stale:
-                self._metrics.stale_answers.labels("digest" if asked.is_digest else "tag").inc()
+                self._metrics.stale_responses.labels("digest" if asked.is_digest else "tag").inc()
             self._note(route, answer)
             named = (
                 manifest_content(answer.body)

@@ -13,14 +13,14 @@ from aiohttp import hdrs, web
 from yarl import URL
 
 from eagle_node.common.check_image import MANIFEST_TYPE, REPOSITORY, check_image, is_check_tag
-from eagle_node.common.dial import Targets
+from eagle_node.common.dial import DialPolicy
 from eagle_node.common.errors import Denied, EagleError
 from eagle_node.common.http_server import (
     LISTENER_CONNECTIONS,
     Connections,
     HttpServer,
-    share_of_files,
-    why_refused,
+    csrf_error,
+    file_limit_share,
 )
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import bound_address, is_loopback
@@ -190,7 +190,7 @@ class Proxy:
         pulls: Pulls,
         metrics: Metrics,
         ca: LocalCaFile,
-        targets: Targets | None = None,
+        targets: DialPolicy | None = None,
         proxy_to: Callable[[URL], OutboundProxy | None] = lambda url: None,
         tracer: Tracer | None = None,
     ) -> None:
@@ -211,7 +211,7 @@ class Proxy:
         self._connects = ConnectHandler(
             InterceptPolicy(config), ca, metrics, targets=targets, proxy_to=proxy_to
         )
-        self._connections = Connections(share_of_files(_FILES, most=LISTENER_CONNECTIONS))
+        self._connections = Connections(file_limit_share(_FILES, maximum=LISTENER_CONNECTIONS))
         self._resources = AsyncExitStack()
 
     async def __aenter__(self) -> Self:
@@ -243,7 +243,7 @@ class Proxy:
         """
         with suppress(TimeoutError):
             async with asyncio.timeout(_SHUTDOWN_S):
-                await self._connections.quiet()
+                await self._connections.wait_idle()
         self._pulls.stop()
         listening.close()
         self._connections.close_waiting()
@@ -275,7 +275,7 @@ class Proxy:
             elif not request.raw_path.startswith("/"):
                 kind = "forward"
                 response = await self._forward.plain(request)
-            elif why := why_refused(request.method, request.headers, names=self._names):
+            elif why := csrf_error(request.method, request.headers, names=self._names):
                 raise Denied(f"{why} (--proxy-listen)", status=403, code="DENIED")
             elif request.rel_url.raw_path == files.PATH and request.method in _READS:
                 kind = "file"

@@ -22,7 +22,14 @@ from aiohttp import web
 from msgspec import Struct
 from yarl import URL
 
-from eagle_node.common.dial import NamedBy, RefusedAddress, Resolver, Targets, TooSlow, dial
+from eagle_node.common.dial import (
+    ConnectTimeout,
+    DialPolicy,
+    NamedBy,
+    RefusedAddress,
+    Resolver,
+    dial,
+)
 from eagle_node.common.errors import Denied, EagleError, Unavailable
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import Address, is_loopback
@@ -261,7 +268,7 @@ class ConnectHandler:
         ca: LocalCaFile,
         metrics: Metrics,
         *,
-        targets: Targets | None = None,
+        targets: DialPolicy | None = None,
         proxy_to: Callable[[URL], OutboundProxy | None] = lambda url: None,
         idle_s: float = IDLE_S,
         hello_s: float = _HELLO_S,
@@ -271,7 +278,7 @@ class ConnectHandler:
         self._metrics = metrics
         self._idle_s = idle_s
         self._hello_s = hello_s
-        self._targets = targets or Targets()
+        self._targets = targets or DialPolicy()
         self._proxy_to = proxy_to
         self._resolver = Resolver()
         self._tasks = TaskSet()
@@ -466,7 +473,7 @@ def _status_and_outcome(error: EagleError) -> tuple[HTTPStatus, str]:
             return HTTPStatus(error.status), "refused"
         case RefusedAddress():
             return HTTPStatus.FORBIDDEN, "refused"
-        case TooSlow():
+        case ConnectTimeout():
             return HTTPStatus.GATEWAY_TIMEOUT, "failed"
         case Unavailable():
             return HTTPStatus.BAD_GATEWAY, "failed"

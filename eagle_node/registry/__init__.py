@@ -14,7 +14,7 @@
 ``manifests``      manifests and tags, asked for once and kept in SQLite
 ``files``          files of web servers, and their digests
 
-Errors: `Denied` when the registry refuses, `Unavailable` when it cannot be reached, `WrongContent`
+Errors: `Denied` when the registry refuses, `Unavailable` when it is unreachable, `DigestMismatch`
 when it sends other bytes than the digest promises, `BadName` and `BadDigest` when the client's
 request is malformed. No foreign exception leaves this package.
 """

@@ -20,7 +20,7 @@ from multidict import CIMultiDict
 from yarl import URL
 
 from eagle_node.common.dial import NamedBy
-from eagle_node.common.errors import Denied, EagleError, Silent, Unavailable
+from eagle_node.common.errors import Denied, EagleError, NoResponse, Unavailable
 from eagle_node.common.tasks import Clock, SingleFlight, monotonic
 from eagle_node.common.values import BoundedDict
 from eagle_node.registry.credentials import (
@@ -329,7 +329,7 @@ class Authenticator:
     rights. A registry's challenge is remembered per repository, which saves the 401 next time.
 
     A registry that has not answered after ``ping_after_s`` gets a second request, ``GET /v2/``: if
-    it does not answer that either, it is `Silent` long before the transport's time is over.
+    it does not answer that either, it is `NoResponse` long before the transport's time is over.
     """
 
     def __init__(
@@ -414,7 +414,7 @@ class Authenticator:
             status = 307 if reply.was_redirected else reply.status
             self._health.answered(registry, credentials, status, reply.headers)
             yield reply
-        except Silent as error:
+        except NoResponse as error:
             self._health.failed(registry, credentials, error, permit)
             raise
         finally:
@@ -423,7 +423,7 @@ class Authenticator:
     async def _ask_while_alive(
         self, request: RegistryRequest, ask: Callable[[RegistryRequest], Awaitable[Reply]]
     ) -> Reply:
-        """The reply; `Silent` as soon as the registry does not answer a ping either."""
+        """The reply; `NoResponse` as soon as the registry does not answer a ping either."""
         limit = asyncio.timeout(None)
         pinging = asyncio.create_task(self._ping_late(request, limit))
         try:
@@ -434,12 +434,14 @@ class Authenticator:
         finally:
             pinging.cancel()
 
-    async def _ping_late(self, request: RegistryRequest, limit: asyncio.Timeout) -> Silent | None:
+    async def _ping_late(
+        self, request: RegistryRequest, limit: asyncio.Timeout
+    ) -> NoResponse | None:
         """End ``limit`` if the registry does not answer a ping, and return how that failed."""
         await asyncio.sleep(self._ping_after_s)
         try:
             await self._pings.run(request.endpoint.name, lambda: self._ping(request))
-        except Silent as error:
+        except NoResponse as error:
             limit.reschedule(0)
             return error
         except EagleError:

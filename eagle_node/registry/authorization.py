@@ -542,5 +542,5 @@ class AuthorizationCache:
                 raise
             found = replace(stale, rate_limited=isinstance(error, Denied))
         if found.stale and self._metrics is not None:
-            self._metrics.stale_answers.labels("blob").inc()
+            self._metrics.stale_responses.labels("blob").inc()
         return found

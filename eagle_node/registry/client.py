@@ -11,7 +11,7 @@ from msgspec import Struct
 from multidict import CIMultiDict
 from yarl import URL
 
-from eagle_node.common.dial import NamedBy, Targets
+from eagle_node.common.dial import DialPolicy, NamedBy
 from eagle_node.common.errors import Unavailable, Unverifiable
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.tasks import Clock, RateLimit, monotonic
@@ -90,7 +90,7 @@ class RegistryClient(RegistryApi):
         download: RateLimit,
         timeout_s: float,
         user_agent: str,
-        targets: Targets | None = None,
+        targets: DialPolicy | None = None,
         ping_after_s: float = PING_AFTER_S,
         clock: Clock = monotonic,
     ) -> None:
@@ -101,7 +101,7 @@ class RegistryClient(RegistryApi):
             download=download,
             timeout_s=timeout_s,
             user_agent=user_agent,
-            targets=targets or Targets(),
+            targets=targets or DialPolicy(),
             proxies=self._proxies,
         )
         self._health = RegistryHealth(clock)
@@ -167,7 +167,7 @@ class RegistryClient(RegistryApi):
         return await self._credentials.get(registry)
 
     async def manifest(self, query: ManifestQuery) -> Manifest:
-        """The manifest by GET, or what a HEAD tells; `WrongContent` if the digest is another."""
+        """The manifest by GET, or what a HEAD tells; `DigestMismatch` if the digest is another."""
         path = f"/v2/{query.repository.name}/manifests/{query.reference}"
         accept = {"Accept": ", ".join(query.accept) or "*/*"}
         request = self._request(query.repository, query.method, path, accept)

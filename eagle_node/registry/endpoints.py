@@ -13,10 +13,17 @@ from pathlib import Path
 
 from yarl import URL
 
-from eagle_node.common.dial import NamedBy, Resolver, Targets, dial, is_restricted, numeric_address
+from eagle_node.common.dial import (
+    DialPolicy,
+    NamedBy,
+    Resolver,
+    dial,
+    is_restricted,
+    numeric_address,
+)
 from eagle_node.common.errors import Denied, Unavailable, UsageError
 from eagle_node.common.net import Address, error_text, is_host_local, is_of_this_host
-from eagle_node.common.text import keep_secret
+from eagle_node.common.text import register_secret
 from eagle_node.common.values import BoundedDict
 from eagle_node.config import values
 from eagle_node.config.config import Config
@@ -234,7 +241,7 @@ class OutboundProxies:
         url = URL(text)
         headers = {}
         if url.user:
-            keep_secret(url.password or "")
+            register_secret(url.password or "")
             credential = basic(url.user, url.password or "")
             headers["Proxy-Authorization"] = credential.authorization
         proxy = OutboundProxy(url.origin(), headers)
@@ -245,7 +252,7 @@ class OutboundProxies:
 
 
 async def dial_through(
-    proxy: OutboundProxy, target: Address, *, targets: Targets, resolver: Resolver
+    proxy: OutboundProxy, target: Address, *, targets: DialPolicy, resolver: Resolver
 ) -> socket.socket:
     """A connection to ``target`` that ``proxy`` has made (RFC 9110 section 9.3.6).
 

@@ -25,7 +25,7 @@ from msgspec.structs import replace
 from prometheus_client import Gauge
 
 from eagle_node.common.dial import RefusedAddress
-from eagle_node.common.errors import Denied, EagleError, Silent, Unavailable
+from eagle_node.common.errors import Denied, EagleError, NoResponse, Unavailable
 from eagle_node.common.tasks import Clock, monotonic
 from eagle_node.common.values import BoundedDict
 from eagle_node.registry.credentials import Credentials, identity_of
@@ -179,7 +179,7 @@ class RegistryHealth:
         if permit is None:
             left = math.ceil(trouble.breaker.wait_s(now))
             when = f"it is asked again in {left} s" if left else "it is being asked again"
-            raise Silent(f"{trouble.reason}; {when}")
+            raise NoResponse(f"{trouble.reason}; {when}")
         return replace(permit, timeout_s=FIRST_TIMEOUT_S) if doubted else permit
 
     def begin(self) -> Permit:
@@ -210,7 +210,7 @@ class RegistryHealth:
         match error:
             case RefusedAddress():  # of whoever asked, not of the registry
                 self.cancelled(registry, permit)
-            case Silent():
+            case NoResponse():
                 trouble = self._note_trouble(registry, str(error))
                 if self._answered_at.get(registry, -math.inf) < permit.asked_at:
                     trouble.breaker.timed_out(permit, self._clock())

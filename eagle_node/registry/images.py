@@ -17,7 +17,7 @@ from typing import Any, Generic, Protocol, TypeVar
 from msgspec import Struct
 from msgspec.structs import replace
 
-from eagle_node.common.errors import BadDigest, Denied, Unavailable, UsageError, WrongContent
+from eagle_node.common.errors import BadDigest, Denied, DigestMismatch, Unavailable, UsageError
 from eagle_node.common.layout import MAX_SIZE
 from eagle_node.common.values import Digest, digest_of, parse_digest
 from eagle_node.registry.client import RegistryClient
@@ -497,5 +497,5 @@ async def _config(
     async with upstream.open_blob(blob, credentials=credentials) as stream:
         content = b"".join([chunk async for chunk in stream.chunks()])
     if digest_of(content) != named.digest:
-        raise WrongContent(f"{image.repository.registry} sent other bytes than {blob}")
+        raise DigestMismatch(f"{image.repository.registry} sent other bytes than {blob}")
     return content

@@ -10,7 +10,7 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
-from eagle_node.common.errors import Denied, EagleError, Unavailable, WrongContent
+from eagle_node.common.errors import Denied, DigestMismatch, EagleError, Unavailable
 from eagle_node.common.sqlite import OptionalStore, TableStore
 from eagle_node.common.tasks import Clock, SingleFlight, monotonic
 from eagle_node.common.values import BoundedDict, Digest, digest_of, looks_like_digest, parse_digest
@@ -259,7 +259,7 @@ class ManifestCache:
         self._written[repository, reference] = self._clock() + _CHANGED_S
 
     async def get(self, query: ManifestQuery) -> Manifest:
-        """The manifest; raises `Denied`, `Unavailable`, or `WrongContent` for another digest's."""
+        """The manifest; raises `Denied`, `Unavailable`, or `DigestMismatch` for wrong bytes."""
         reader = await self._source.effective_credentials(
             query.repository.registry, query.credentials
         )
@@ -437,10 +437,10 @@ def _blob(query: ManifestQuery, digest: Digest) -> BlobRef:
 
 
 def verify_manifest(query: ManifestQuery, answer: Manifest) -> None:
-    """`WrongContent` unless the body has the digest that it is sent under and asked for by."""
+    """`DigestMismatch` unless the body has the digest that it is sent under and asked for by."""
     named = parse_digest(query.reference) if query.is_digest else answer.digest
     found = digest_of(answer.body) if answer.body else answer.digest
     if query.method != "HEAD" and not answer.body:
         raise Unavailable(f"an empty answer for manifest {query}")
     if found != answer.digest or (named is not None and found not in (named, None)):
-        raise WrongContent(f"manifest {query} came as {found} when {named} was expected")
+        raise DigestMismatch(f"manifest {query} came as {found} when {named} was expected")

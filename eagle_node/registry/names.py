@@ -20,10 +20,10 @@ from eagle_node.common.dial import NamedBy, RefusedAddress
 from eagle_node.common.errors import (
     BadDigest,
     Denied,
+    DigestMismatch,
     EagleError,
     Unavailable,
     Unverifiable,
-    WrongContent,
 )
 from eagle_node.common.values import Digest, is_of_other_algorithm, looks_like_digest, parse_digest
 
@@ -430,7 +430,7 @@ def _meaning(error: EagleError) -> tuple[int, str]:
             return error.status, error.code
         case BadDigest():
             return 400, "DIGEST_INVALID"
-        case WrongContent():
+        case DigestMismatch():
             return 502, "DIGEST_INVALID"
         case RefusedAddress():
             return 403, "DENIED"

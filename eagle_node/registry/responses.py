@@ -19,10 +19,10 @@ from multidict import CIMultiDict
 from eagle_node.common.errors import (
     BadDigest,
     Denied,
+    DigestMismatch,
     EagleError,
     Unavailable,
     Unverifiable,
-    WrongContent,
 )
 from eagle_node.common.metrics import Source
 from eagle_node.common.values import Digest, digest_of, looks_like_digest, parse_digest
@@ -273,7 +273,7 @@ def manifest_response(
 ) -> Manifest:
     """The manifest made of these parts; ``body`` is None where the request excludes one.
 
-    `WrongContent` when the body, or what the headers say of it, is not of the digest asked for. A
+    `DigestMismatch` when the body, or what the headers say of it, is not of the digest asked for. A
     body's own digest is computed; ``Docker-Content-Digest`` is believed only where there is none.
     """
     media_type = headers.get("Content-Type", "").partition(";")[0].strip()
@@ -286,7 +286,7 @@ def manifest_response(
     expected = parse_digest(reference) if is_pinned else None
     for other in (expected, claimed):
         if other is not None and digest is not None and other != digest:
-            raise WrongContent(f"{source} sent manifest {digest} when {other} was expected")
+            raise DigestMismatch(f"{source} sent manifest {digest} when {other} was expected")
     return Manifest(
         digest=digest or expected,
         media_type=media_type,

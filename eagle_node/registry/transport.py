@@ -24,16 +24,16 @@ from multidict import CIMultiDict, CIMultiDictProxy
 from yarl import URL
 
 from eagle_node.common.dial import (
-    LOOK_UP_S,
+    DNS_TIMEOUT_S,
+    DialPolicy,
+    DnsTimeout,
     Found,
     NamedBy,
-    NoServerAnswers,
     RefusedAddress,
     Resolver,
-    Targets,
-    unanswered,
+    dns_timeout_text,
 )
-from eagle_node.common.errors import EagleError, Silent, Unavailable
+from eagle_node.common.errors import EagleError, NoResponse, Unavailable
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import Address, error_text, first_line
 from eagle_node.common.tasks import RateLimit
@@ -295,7 +295,7 @@ class Transport:
         download: RateLimit,
         timeout_s: float,
         user_agent: str,
-        targets: Targets,
+        targets: DialPolicy,
         proxies: OutboundProxies,
     ) -> None:
         self._metrics = metrics
@@ -312,7 +312,7 @@ class Transport:
 
     async def __aenter__(self) -> Self:
         # Before the whole attempt to connect is given up, which could not tell why.
-        self._resolver = Resolver(look_up_s=min(LOOK_UP_S, _NAME_SHARE * self._timeout_s))
+        self._resolver = Resolver(look_up_s=min(DNS_TIMEOUT_S, _NAME_SHARE * self._timeout_s))
         self._sessions = {each: self._session(each) for each in NamedBy}
         return self
 
@@ -351,7 +351,7 @@ class Transport:
         while True:
             try:
                 response = await self._exchange(request)
-            except Silent as error:
+            except NoResponse as error:
                 if same_origin(seen[0], request.url):
                     raise
                 # The server that was asked has answered; its storage is another matter.
@@ -376,7 +376,7 @@ class Transport:
 
     async def throttle(self, count: int) -> None:
         """Count ``count`` body bytes and wait until the download limit allows them."""
-        self._metrics.origin_bytes.inc(count)
+        self._metrics.registry_bytes.inc(count)
         await self._download.take(count + count * _SEGMENT_HEADERS // _SEGMENT_PAYLOAD)
 
     def _timeout_of(self, request: RegistryRequest) -> float:
@@ -418,7 +418,7 @@ class Transport:
             headers[REQUEST_ID_HEADER] = valid_request_id(identifier)
         if proxy is not None and context is None:  # else the CONNECT alone shows it
             headers.update(proxy.headers)
-        self._metrics.origin_requests.labels(request.method).inc()
+        self._metrics.registry_requests.labels(request.method).inc()
         timeout_s = self._timeout_of(request)
         about: dict[str, str | int] = {
             "http.request.method": request.method,
@@ -452,8 +452,8 @@ class Transport:
             raise
         except Unavailable as error:
             host = (request.url if proxy is None else proxy.url).host or ""
-            if isinstance(error, Silent) and self._resolver.is_asking(host):
-                error = Silent(f"{name}: {unanswered(host)}")
+            if isinstance(error, NoResponse) and self._resolver.is_resolving(host):
+                error = NoResponse(f"{name}: {dns_timeout_text(host)}")
             self._note_silent(request.url.authority, error)
             raise error from error.__cause__
         self._note_answering(request.url.authority)
@@ -478,19 +478,19 @@ class Transport:
 
 @contextlib.contextmanager
 def translated(name: str, timeout_s: float, *, registry: str = "NAME") -> Iterator[None]:
-    """Turns what the network and aiohttp raise into `Unavailable`; silence is `Silent`.
+    """Turns what the network and aiohttp raise into `Unavailable`; silence is `NoResponse`.
 
     ``registry`` is what ``--registry`` would name.
     """
     try:
         yield
     except aiohttp.ConnectionTimeoutError as error:
-        raise Silent(f"{name}: there was no connection in time") from error
+        raise NoResponse(f"{name}: there was no connection in time") from error
     except aiohttp.ClientConnectorDNSError as error:
-        kind = Silent if isinstance(error.os_error, NoServerAnswers) else Unavailable
+        kind = NoResponse if isinstance(error.os_error, DnsTimeout) else Unavailable
         raise kind(f"{name}: {error.os_error}") from error
     except TimeoutError as error:
-        raise Silent(f"{name}: nothing came for {timeout_s:g} s") from error
+        raise NoResponse(f"{name}: nothing came for {timeout_s:g} s") from error
     except (aiohttp.ClientError, OSError, UnicodeError) as error:
         if isinstance(inner := getattr(error, "os_error", None), RefusedAddress):
             raise RefusedAddress(f"{name}: {inner}") from error

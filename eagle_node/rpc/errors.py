@@ -11,12 +11,12 @@ from msgspec import Struct
 from eagle_node.common.errors import (
     BadDigest,
     Denied,
+    DigestMismatch,
     EagleError,
+    NoResponse,
     NoSpace,
-    Silent,
     Unavailable,
     Unverifiable,
-    WrongContent,
 )
 from eagle_node.rpc.schema import MAX_LENGTH, message, parsed, serialized
 
@@ -35,9 +35,9 @@ _DENIED_STATUS = {
 _KINDS: dict[str, tuple[type[EagleError], str]] = {
     "bad-digest": (BadDigest, "INVALID_ARGUMENT"),
     "no-space": (NoSpace, "RESOURCE_EXHAUSTED"),
-    "silent": (Silent, "UNAVAILABLE"),
+    "silent": (NoResponse, "UNAVAILABLE"),
     "unverifiable": (Unverifiable, "FAILED_PRECONDITION"),
-    "wrong-content": (WrongContent, "DATA_LOSS"),
+    "wrong-content": (DigestMismatch, "DATA_LOSS"),
     "unavailable": (Unavailable, "UNAVAILABLE"),
     "other": (EagleError, "UNKNOWN"),
 }
@@ -109,7 +109,7 @@ def decode_error(failed: RpcStatus) -> EagleError:
     if not detail.kind and failed.status in _BARE_DENIED:
         status, code = _BARE_DENIED[failed.status]
         return Denied(failed.message, status=status, code=code)
-    return (WrongContent if failed.status == "DATA_LOSS" else Unavailable)(failed.message)
+    return (DigestMismatch if failed.status == "DATA_LOSS" else Unavailable)(failed.message)
 
 
 def _unicode(text: str) -> str:

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from eagle_node.common.errors import (
     Denied,
     EagleError,
-    Silent,
+    NoResponse,
     Unavailable,
     Unreachable,
     Unverifiable,
@@ -152,7 +152,7 @@ class RegistryViaSeeder(RegistryApi):
                 if is_rate_limit or self._trust.may_authorize(seeder):
                     raise
                 break
-            except Silent as error:
+            except NoResponse as error:
                 self._note(seeder, registry, "silent", error)
                 if self._trust.is_own(seeder):  # this node has just waited for the registry
                     if old is None:

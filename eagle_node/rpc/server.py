@@ -13,7 +13,7 @@ from msgspec import Struct
 from yarl import URL
 
 from eagle_node.common.errors import EagleError, StartError, Unavailable
-from eagle_node.common.http_server import LISTENER_CONNECTIONS, LISTENER_FILES, share_of_files
+from eagle_node.common.http_server import LISTENER_CONNECTIONS, LISTENER_FILES, file_limit_share
 from eagle_node.common.layout import LAYOUT_VERSION
 from eagle_node.common.net import Address, is_host_local, is_of_this_host, listen_tcp, parse_address
 from eagle_node.common.ranges import ByteRange
@@ -249,7 +249,7 @@ def open_server(
     import grpc.aio
 
     listen_tcp(address, flag=flag).close()
-    most = share_of_files(LISTENER_FILES, most=LISTENER_CONNECTIONS)
+    most = file_limit_share(LISTENER_FILES, maximum=LISTENER_CONNECTIONS)
     limit = ("grpc.max_allowed_incoming_connections", most)
     server = grpc.aio.server(options=[*_OPTIONS, limit])
     try:

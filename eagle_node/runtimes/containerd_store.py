@@ -603,7 +603,7 @@ class ContainerdStore:
         if right:
             await self._remember(external, found)
         else:
-            self._metrics.wrong_content.labels("containerd").inc()
+            self._metrics.digest_mismatches.labels("containerd").inc()
             log.error(
                 "%s holds other bytes than its name says (%s); it is not used. Have containerd "
                 "fetch it again: ctr content rm %s, and pull",

@@ -16,7 +16,7 @@ import libtorrent as lt
 from msgspec import Struct
 
 from eagle_node.cache.files import BlobDirectory, segment_name
-from eagle_node.common.errors import Unavailable, WrongContent
+from eagle_node.common.errors import DigestMismatch, Unavailable
 from eagle_node.common.layout import Layout, Segment, layout_of
 from eagle_node.common.values import Digest, InfoHash
 
@@ -183,10 +183,10 @@ def torrent_from_root(
 
     All else in the info dictionary follows from what every node knows. Who fetches it gets the
     hashes of its pieces from the same peers, with the pieces (BEP 52), and need not trust them: the
-    root proves them. `WrongContent` for a root that is no hash.
+    root proves them. `DigestMismatch` for a root that is no hash.
     """
     if len(root) != 32:
-        raise WrongContent(
+        raise DigestMismatch(
             f"{len(root)} bytes are not the root of {digest} segment {segment.index}"
         )
     content: Any = {b"info": _segment_info(digest, segment, root_certificate, root)}
@@ -198,12 +198,12 @@ def torrent_from_root(
 def add_piece_layer(torrent: SegmentTorrent, leaves: list[bytes]) -> SegmentTorrent:
     """A `torrent_from_root` that was fetched, as who has all of it offers it.
 
-    ``leaves`` are the hashes of its blocks; `WrongContent` if they are of another segment.
+    ``leaves`` are the hashes of its blocks; `DigestMismatch` if they are of another segment.
     """
     segment = torrent.segment
     layer = piece_layer(leaves, segment.piece_length) if leaves else b""
     if not layer or layer_root(layer, segment.piece_length) != torrent.root:
-        raise WrongContent(
+        raise DigestMismatch(
             f"{len(leaves)} hashes are not those of {torrent.digest} segment {segment.index}"
         )
     content: Any = lt.bdecode(torrent.metainfo)
@@ -216,11 +216,11 @@ def torrent_from_piece_layer(
 ) -> SegmentTorrent:
     """The torrent of the segment whose pieces have these hashes, 32 bytes each.
 
-    `WrongContent` for hashes of another number of pieces.
+    `DigestMismatch` for hashes of another number of pieces.
     """
     pieces = -(-segment.length // segment.piece_length)
     if len(layer) != 32 * pieces:
-        raise WrongContent(
+        raise DigestMismatch(
             f"{len(layer)} bytes are not the piece hashes of {digest} segment {segment.index}"
         )
     root = layer_root(layer, segment.piece_length)
@@ -232,7 +232,7 @@ def torrent_from_piece_layer(
 def parse_torrent(
     metainfo: bytes, digest: Digest, segment: Segment, *, root_certificate: bytes = b""
 ) -> SegmentTorrent:
-    """Metainfo that was kept; `WrongContent` unless it is exactly this segment's form.
+    """Metainfo that was kept; `DigestMismatch` unless it is exactly this segment's form.
 
     It has the hashes of the pieces, and names no tracker and no web seed: libtorrent would call
     them.
@@ -240,14 +240,14 @@ def parse_torrent(
     try:
         content: Any = lt.bdecode(metainfo)
     except (RuntimeError, ValueError) as error:
-        raise WrongContent(f"metainfo of {digest} is not bencoded: {error}") from error
+        raise DigestMismatch(f"metainfo of {digest} is not bencoded: {error}") from error
     expected = _segment_info(digest, segment, root_certificate, 32)
     if (
         not isinstance(content, dict)
         or content.keys() != _KEYS
         or _form(content.get(b"info")) != expected
     ):
-        raise WrongContent(
+        raise DigestMismatch(
             f"metainfo of {digest} segment {segment.index} does not describe that segment"
         )
     return _torrent(digest, segment, metainfo)
@@ -271,7 +271,7 @@ def _torrent(digest: Digest, segment: Segment, metainfo: bytes) -> SegmentTorren
     try:
         parameters = lt.load_torrent_buffer(metainfo)
     except RuntimeError as error:
-        raise WrongContent(f"metainfo of {digest} is invalid: {error}") from error
+        raise DigestMismatch(f"metainfo of {digest} is invalid: {error}") from error
     best = parameters.info_hashes.get_best().to_bytes()
     return SegmentTorrent(
         digest=digest, segment=segment, metainfo=metainfo, info_hash=InfoHash(best[:20])

@@ -15,7 +15,7 @@ from msgspec import Struct
 
 from eagle_node.common.dial import peer_filter
 from eagle_node.common.errors import StartError
-from eagle_node.common.http_server import share_of_files
+from eagle_node.common.http_server import file_limit_share
 from eagle_node.common.net import Address, bound_address, listen_tcp
 from eagle_node.common.tasks import TaskSet, run_in_thread
 from eagle_node.common.values import InfoHash
@@ -166,7 +166,7 @@ def session_settings(config: Config, *, ssl: bool, mask: int) -> dict[str, objec
         **_ALWAYS,
         "listen_interfaces": listen_interfaces(config, ssl=ssl),
         "unchoke_slots_limit": config.unchoke_slots,
-        "connections_limit": share_of_files(_FILES, most=4000),
+        "connections_limit": file_limit_share(_FILES, maximum=4000),
         "alert_mask": mask,
     }
 

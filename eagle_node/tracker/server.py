@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from eagle_node.common.dial import is_peer
 from eagle_node.common.errors import BadDigest, EagleError, Malformed
-from eagle_node.common.http_server import refuse_pages
+from eagle_node.common.http_server import csrf_middleware
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import is_loopback
 from eagle_node.common.sqlite import OptionalStore
@@ -185,9 +185,9 @@ class TrackerServer:
         await self._stack.aclose()
 
     def app(self, names: tuple[str, ...] | None = None) -> web.Application:
-        """A fresh application with all routes; ``names`` as for `why_refused`."""
+        """A fresh application with all routes; ``names`` as for `csrf_error`."""
         app = web.Application(
-            middlewares=[_problems, refuse_pages(names)], client_max_size=MAX_BODY
+            middlewares=[_problems, csrf_middleware(names)], client_max_size=MAX_BODY
         )
         app.router.add_get("/announce", self._announce, allow_head=False)
         app.router.add_get("/scrape", self._scrape, allow_head=False)

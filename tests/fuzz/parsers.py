@@ -30,7 +30,7 @@ from eagle_node.api.server import parse_query
 from eagle_node.cluster.arp import announcements, parse_advertisement, parse_arp
 from eagle_node.cluster.discovery import MDNS_SERVICE, addresses_of, cluster_token
 from eagle_node.common.errors import EagleError
-from eagle_node.common.http_server import why_refused
+from eagle_node.common.http_server import csrf_error
 from eagle_node.common.layout import layout_of
 from eagle_node.common.metrics import Metrics, accepts_gzip, choose_format
 from eagle_node.common.ranges import TooManyRanges, Unsatisfiable, resolve_ranges
@@ -248,7 +248,7 @@ _HEADERS: Mapping[str, Parser] = {
     ),
     "warning": _text(lambda text: registry_warnings([text]), '299 - "it will be switched off"'),
     "host": _text(
-        lambda text: why_refused("GET", {"Host": text, "Accept-Language": "en"}, names=("a.test",)),
+        lambda text: csrf_error("GET", {"Host": text, "Accept-Language": "en"}, names=("a.test",)),
         "localhost:43002",
         "[::1]:80",
     ),

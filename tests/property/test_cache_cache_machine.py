@@ -15,7 +15,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from eagle_node.cache.partial_blob import PartialBlob, Phase
 from eagle_node.cache.reader import BlobReader
-from eagle_node.common.errors import NoSpace, Unavailable, WrongContent
+from eagle_node.common.errors import DigestMismatch, NoSpace, Unavailable
 from eagle_node.common.layout import layout_of
 from eagle_node.common.values import Digest, digest_of
 from tests.unit.cache.builders import MIB, bytes_on_disk, content, make_cache, write_segment
@@ -115,7 +115,7 @@ class CacheMachine(RuleBasedStateMachine):
             assert digest_of(self.bytes_of[partial_blob.digest]) == partial_blob.digest
             self.run(self.cache.commit(partial_blob, b"le"))
         else:
-            assert isinstance(partial_blob.error, WrongContent)
+            assert isinstance(partial_blob.error, DigestMismatch)
             self.suspend(partial_blob)
             assert self.cache.resumable(partial_blob.digest) is None
 

@@ -7,7 +7,7 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
-from eagle_node.common.errors import Denied, Unavailable, WrongContent
+from eagle_node.common.errors import Denied, DigestMismatch, Unavailable
 from eagle_node.common.net import Address
 from eagle_node.download.seeder_failover import (
     FallBackToOrigin,
@@ -36,7 +36,7 @@ errors = st.sampled_from(
     [
         None,
         Unavailable("broken"),
-        WrongContent("others"),
+        DigestMismatch("others"),
         Denied("no", status=403, code="DENIED"),
     ]
 )

@@ -11,11 +11,11 @@ from hypothesis import strategies as st
 from eagle_node.common.errors import (
     BadDigest,
     Denied,
+    DigestMismatch,
     EagleError,
+    NoResponse,
     NoSpace,
-    Silent,
     Unavailable,
-    WrongContent,
 )
 from eagle_node.rpc.errors import RpcStatus, decode_error, encode_error
 from eagle_node.rpc.messages import (
@@ -47,8 +47,11 @@ _errors: st.SearchStrategy[EagleError] = st.one_of(
         challenge=_fields,
         retry_after=_fields,
     ),
-    *(st.builds(kind, st.text(max_size=200)) for kind in (BadDigest, NoSpace, Silent, Unavailable)),
-    st.builds(WrongContent, st.text(max_size=200)),
+    *(
+        st.builds(kind, st.text(max_size=200))
+        for kind in (BadDigest, NoSpace, NoResponse, Unavailable)
+    ),
+    st.builds(DigestMismatch, st.text(max_size=200)),
 )
 
 

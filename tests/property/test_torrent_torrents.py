@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from eagle_node.cache.files import blob_directory
-from eagle_node.common.errors import WrongContent
+from eagle_node.common.errors import DigestMismatch
 from eagle_node.common.layout import layout_of
 from eagle_node.common.values import digest_of
 from eagle_node.torrent.metainfo import SegmentTorrent, make_torrent, parse_torrent
@@ -48,7 +48,7 @@ def test_changed_bytes_are_refused_or_harmless(data: st.DataObject) -> None:
                 del changed[position]
             case _:
                 changed.insert(position, data.draw(st.integers(0, 255)))
-    with suppress(WrongContent):
+    with suppress(DigestMismatch):
         parsed = parse_torrent(bytes(changed), DIGEST, SEGMENT)
         assert parsed.name == honest().name
         assert parsed.segment == SEGMENT
@@ -58,5 +58,5 @@ def test_changed_bytes_are_refused_or_harmless(data: st.DataObject) -> None:
 @given(st.binary(max_size=300))
 def test_any_bytes_are_metainfo_or_wrong_content(data: bytes) -> None:
     """No other error escapes."""
-    with suppress(WrongContent):
+    with suppress(DigestMismatch):
         parse_torrent(data, DIGEST, SEGMENT)

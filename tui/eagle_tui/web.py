@@ -30,7 +30,7 @@ from textual_serve.server import Server
 
 from eagle_node.api.client import ApiClient
 from eagle_node.common.errors import EagleError
-from eagle_node.common.http_server import why_refused
+from eagle_node.common.http_server import csrf_error
 from eagle_tui.palette import palettes
 from eagle_tui.text import Tone
 
@@ -298,7 +298,7 @@ def _guard(name: str, token: str) -> Middleware:
     async def check(request: web.Request, handler: Handler) -> web.StreamResponse:
         if request.host != name:
             raise web.HTTPForbidden(text=f"this is {name}, not {request.host}\n")
-        if why := why_refused(request.method, request.headers, names=None, has_pages=True):
+        if why := csrf_error(request.method, request.headers, names=None, has_pages=True):
             raise web.HTTPForbidden(text=f"{why}\n")
         if _is(request.cookies.get(cookie, ""), token):
             return await handler(request)

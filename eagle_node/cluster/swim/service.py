@@ -163,7 +163,7 @@ class MembershipLog:
 
     def ignored(self, reason: RejectReason, source: Address) -> None:
         """Something came that is not of this cluster."""
-        self._metrics.gossip_ignored.labels(reason).inc()
+        self._metrics.gossip_rejected.labels(reason).inc()
         if reason not in self._logged:
             self._logged.add(reason)
             foreign = _FOREIGN[reason]

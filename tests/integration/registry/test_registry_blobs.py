@@ -10,7 +10,7 @@ from contextlib import suppress
 import pytest
 from aiohttp import web
 
-from eagle_node.common.errors import Denied, Silent, Unavailable
+from eagle_node.common.errors import Denied, NoResponse, Unavailable
 from eagle_node.common.metrics import Metrics, by_label, total
 from eagle_node.common.tasks import RateLimit
 from eagle_node.config.values import RegistryConfig
@@ -58,7 +58,7 @@ async def test_a_head_tells_the_size() -> None:
     async with serving(honest) as origin, upstream(at(origin), metrics=metrics) as client:
         assert await client.check_blob(BLOB, NODE_CREDENTIALS) == BlobPermission(size=len(CONTENT))
     assert [seen.method for seen in origin.seen] == ["HEAD"]
-    assert total(metrics.origin_bytes) == 0
+    assert total(metrics.registry_bytes) == 0
 
 
 async def test_requests_and_bytes_are_counted() -> None:
@@ -68,8 +68,8 @@ async def test_requests_and_bytes_are_counted() -> None:
         await client.check_blob(BLOB, NODE_CREDENTIALS)
         await read(client)
         await read(client, start=1000)
-    assert by_label(metrics.origin_requests) == {"HEAD": 1, "GET": 2}
-    assert total(metrics.origin_bytes) == 2 * len(CONTENT) - 1000
+    assert by_label(metrics.registry_requests) == {"HEAD": 1, "GET": 2}
+    assert total(metrics.registry_bytes) == 2 * len(CONTENT) - 1000
 
 
 async def test_the_download_limit_holds() -> None:
@@ -284,7 +284,7 @@ async def test_a_server_that_answers_no_ping_is_given_up_sooner() -> None:
         serving(silent) as origin,
         upstream(at(origin), timeout_s=600, ping_after_s=0.05) as client,
     ):
-        with pytest.raises(Silent, match=r"registry origin\.test: nothing came for 0\.1 s"):
+        with pytest.raises(NoResponse, match=r"registry origin\.test: nothing came for 0\.1 s"):
             await client.check_blob(BLOB, NODE_CREDENTIALS)
 
 

@@ -14,7 +14,7 @@ from aiohttp import web
 from yarl import URL
 
 from eagle_node.common.dial import NamedBy, RefusedAddress
-from eagle_node.common.errors import Denied, Unavailable, Unverifiable, WrongContent
+from eagle_node.common.errors import Denied, DigestMismatch, Unavailable, Unverifiable
 from eagle_node.common.values import digest_of
 from eagle_node.config.config import Config
 from eagle_node.config.values import RegistryConfig
@@ -174,7 +174,7 @@ async def test_a_manifest_is_verified() -> None:
 
     async with serving(lie) as origin, upstream(at(origin)) as client:
         for reference in ("v1", digest_of(b"another")):
-            with pytest.raises(WrongContent):
+            with pytest.raises(DigestMismatch):
                 await manifest(client, reference)
     assert origin.seen[0].headers["Accept"] == "a/b, c/d"
 

@@ -171,7 +171,7 @@ async def test_what_a_client_waits_for_is_verified_at_once(tmp_path: Path) -> No
         assert right in ground.parts.cache
         assert wrong not in ground.parts.cache
         assert ground.containerd_store.state.wrong == 1
-        assert total(ground.parts.metrics.wrong_content) == 1
+        assert total(ground.parts.metrics.digest_mismatches) == 1
 
 
 async def test_a_file_that_is_replaced_is_never_taken_for_the_old_one(tmp_path: Path) -> None:

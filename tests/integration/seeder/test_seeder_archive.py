@@ -12,7 +12,7 @@ import pytest
 from aiohttp import web
 from obstore.store import MemoryStore
 
-from eagle_node.common.errors import Denied, NoSpace, Unavailable, WrongContent
+from eagle_node.common.errors import Denied, DigestMismatch, NoSpace, Unavailable
 from eagle_node.common.layout import layout_of
 from eagle_node.common.metrics import total
 from eagle_node.common.tasks import RateLimit
@@ -178,8 +178,8 @@ async def test_a_blob_that_is_in_the_store_is_not_fetched_again(
         assert await read_whole(seeder.node, await seeder.start()) == DATA
         assert seeder.fetched() == []
         assert [each.method for each in seeder.origin.seen] == ["HEAD"]
-        assert total(seeder.node.metrics.storage_bytes) == len(DATA)
-        assert total(seeder.node.metrics.origin_bytes) == 0
+        assert total(seeder.node.metrics.blob_store_bytes) == len(DATA)
+        assert total(seeder.node.metrics.registry_bytes) == 0
     assert store.uploads == 0
 
 
@@ -217,7 +217,7 @@ async def test_wrong_stored_bytes_are_deleted(tmp_path: Path, store: Store) -> N
     """They reach nobody; the next fetch goes to the origin and heals the store."""
     await put(store, bytes(len(DATA)))
     async with seeding(tmp_path, store) as seeder:
-        with pytest.raises(WrongContent):
+        with pytest.raises(DigestMismatch):
             await read_whole(seeder.node, await seeder.start())
         await store.deleted.wait()
         assert await seeder.archive.find(BLOB.digest, [ORIGIN]) is None
@@ -302,4 +302,4 @@ async def test_a_registrys_permission_opens_no_blob_that_it_has_not_sent(
             return origin_name(BLOB.digest, ORIGIN) in [each.name async for each in store.list()]
 
         await until(is_noted, what="the store to know the second registry")
-        assert total(seeder.node.metrics.storage_bytes) == 0
+        assert total(seeder.node.metrics.blob_store_bytes) == 0

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from eagle_node.cache.partial_blob import BLOCK
-from eagle_node.common.errors import Denied, NoSpace, Unavailable, WrongContent
+from eagle_node.common.errors import Denied, DigestMismatch, NoSpace, Unavailable
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.values import digest_of
 from eagle_node.config.config import Config
@@ -345,9 +345,9 @@ async def test_wrong_content_reaches_nobody(node: Rig) -> None:
     fill = OriginFetch(source, CONFIG)
     transfer = await node.transfers.start(DIGEST, fill, whole=True)
     assert transfer is not None
-    with pytest.raises(WrongContent):
+    with pytest.raises(DigestMismatch):
         await read_whole(node, transfer)
-    with pytest.raises(WrongContent):
+    with pytest.raises(DigestMismatch):
         await transfer.wait_finished()
     assert bytes_on_disk(node.root) == 0
 

@@ -13,7 +13,7 @@ import libtorrent as lt
 import pytest
 from msgspec.structs import replace
 
-from eagle_node.common.errors import BadDigest, Denied, Unavailable, WrongContent
+from eagle_node.common.errors import BadDigest, Denied, DigestMismatch, Unavailable
 from eagle_node.common.layout import LAYOUT_VERSION, layout_of
 from eagle_node.common.tasks import RateLimit
 from eagle_node.common.values import Digest, NodeId, digest_of
@@ -343,7 +343,7 @@ async def test_wrong_content_ends_every_stream_with_an_error(seeder: Seeder) -> 
     """Peers know then that the segments they have are worth nothing."""
     seeder.source = lambda blob, who: Script(content(SIZE, 1))
     results = await asyncio.gather(*(seeder.all() for _ in range(3)), return_exceptions=True)
-    assert {type(result) for result in results} == {WrongContent}
+    assert {type(result) for result in results} == {DigestMismatch}
     assert len(seeder.node.swarm) == 0
 
 
@@ -463,9 +463,9 @@ async def test_parts_of_wrong_content_end_in_an_error(seeder: Seeder) -> None:
     seeder.source = lambda blob, who: Script(content(SIZE, 1))
     reading = seeder.fetch(only_first=True, first=(0,))
     await until_told(reading, 1)
-    with pytest.raises(WrongContent):
+    with pytest.raises(DigestMismatch):
         await seeder.all()
-    with pytest.raises(WrongContent):
+    with pytest.raises(DigestMismatch):
         async for _ in reading:
             pass
 

@@ -29,7 +29,7 @@ def key_file(path: Path) -> Path:
 
 def reasons(membership: Membership) -> dict[str, int]:
     """What a member has ignored."""
-    return by_label(membership.metrics.gossip_ignored)
+    return by_label(membership.metrics.gossip_rejected)
 
 
 async def _ignored(membership: Membership, reason: str) -> None:

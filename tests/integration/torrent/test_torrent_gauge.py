@@ -82,7 +82,7 @@ async def test_a_node_measures_when_nothing_uses_its_link(tmp_path: Path) -> Non
         found = {each.node_id: each.rate for each in links.results}
         assert found.keys() == {node_id(2), node_id(3)}
         assert found[node_id(2)] > found[node_id(3)] == 0
-        assert total(metrics.link_rate_bytes) == found[node_id(2)]
+        assert total(metrics.link_bytes_per_second) == found[node_id(2)]
         fifth = PeerAddress(node_id=node_id(5), host=ELSEWHERE, port=9, http_port=other.http_port)
         links.measure([fifth])
         assert await told.get() >= found[node_id(2)], "the better of two"

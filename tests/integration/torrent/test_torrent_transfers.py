@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from eagle_node.cache.reader import ExternalBlob, FileIdentity
-from eagle_node.common.errors import Denied, NoSpace, Unavailable, WrongContent
+from eagle_node.common.errors import Denied, DigestMismatch, NoSpace, Unavailable
 from eagle_node.common.layout import layout_of
 from eagle_node.common.metrics import total
 from eagle_node.common.ranges import ByteRange
@@ -133,14 +133,14 @@ async def test_wrong_content_withdraws_the_torrents(node: Rig) -> None:
     """What was offered while it arrived is taken back; the cache keeps nothing."""
     wrong = Script(content(SIZE, 1))
     transfer = await begin(node, wrong)
-    with pytest.raises(WrongContent):
+    with pytest.raises(DigestMismatch):
         await read_whole(node, transfer)
-    with pytest.raises(WrongContent):
+    with pytest.raises(DigestMismatch):
         await transfer.wait_finished()
     assert (len(node.swarm), node.transfers.seeding.seeded()) == (0, {})
     assert (len(node.cache), node.cache.resumable(DIGEST)) == (0, None)
     assert bytes_on_disk(node.root) == 0
-    assert total(node.metrics.wrong_content) == 1
+    assert total(node.metrics.digest_mismatches) == 1
 
 
 @pytest.mark.parametrize("size", [0, 1, INLINE_LIMIT - 1, INLINE_LIMIT, INLINE_LIMIT + 1])

@@ -13,7 +13,7 @@ import pytest
 from eagle_node.cache.cache import BlobCache
 from eagle_node.cache.partial_blob import PartialBlob, Phase
 from eagle_node.cache.reader import BlobReader
-from eagle_node.common.errors import Unavailable, WrongContent
+from eagle_node.common.errors import DigestMismatch, Unavailable
 from eagle_node.common.layout import layout_of
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.values import digest_of
@@ -111,7 +111,7 @@ async def test_a_wrong_body_never_ends_cleanly(cache: BlobCache) -> None:
     await bring(cache, partial_blob, DATA)
     await partial_blob.verify()
     errors = await asyncio.gather(client, late, reading(reader, 0, 10), return_exceptions=True)
-    assert {type(error) for error in errors} == {WrongContent}
+    assert {type(error) for error in errors} == {DigestMismatch}
     assert cache.open(partial_blob.digest) is None
     reader.close()
     await cache.suspend(partial_blob)
@@ -257,7 +257,7 @@ async def test_only_the_digest_of_nothing_verifies_an_empty_blob(cache: BlobCach
     await cache.commit(empty, b"le")
     wrong = await cache.begin(DIGEST, 0)
     await wrong.verify()
-    assert isinstance(wrong.error, WrongContent)
+    assert isinstance(wrong.error, DigestMismatch)
     await cache.suspend(wrong)
 
 

@@ -15,7 +15,7 @@ import pytest
 from eagle_node.cache.cache import BlobCache
 from eagle_node.cache.files import BlobDirectory, blob_directory
 from eagle_node.cache.partial_blob import Phase
-from eagle_node.common.errors import NoSpace, StartError, Unavailable, WrongContent
+from eagle_node.common.errors import DigestMismatch, NoSpace, StartError, Unavailable
 from eagle_node.common.layout import LAYOUT_VERSION, layout_of
 from eagle_node.common.values import Digest, Origin, digest_of
 from tests.support.process import run
@@ -166,7 +166,7 @@ async def test_wrong_content_leaves_nothing_behind(root: Path) -> None:
         partial_blob = await cache.begin(digest_of(b"another"), len(DATA))
         await bring(cache, partial_blob, DATA)
         await partial_blob.verify()
-        assert isinstance(partial_blob.error, WrongContent)
+        assert isinstance(partial_blob.error, DigestMismatch)
         await cache.suspend(partial_blob)
         assert dropped == [partial_blob.digest]
         assert cache.resumable(partial_blob.digest) is None

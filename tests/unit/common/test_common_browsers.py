@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from multidict import CIMultiDict
 
-from eagle_node.common.http_server import is_json, why_refused
+from eagle_node.common.http_server import csrf_error, is_json
 
 OWN = "localhost:43002"
 LINK = {"Sec-Fetch-Site": "cross-site", "Sec-Fetch-Mode": "navigate", "Sec-Fetch-Dest": "document"}
@@ -20,7 +20,7 @@ def refused(
 ) -> bool:
     """Whether a request with these headers is, ``_`` for ``-``."""
     fields = CIMultiDict((name.replace("_", "-"), value) for name, value in headers.items())
-    return bool(why_refused(method, fields, names=names, has_pages=has_pages))
+    return bool(csrf_error(method, fields, names=names, has_pages=has_pages))
 
 
 @pytest.mark.parametrize(
@@ -78,12 +78,12 @@ def test_pages_of_others_are_not(names: tuple[str, ...] | None) -> None:
 def test_a_server_with_pages_serves_them() -> None:
     """And who follows a link of another site; that is no way to send anything."""
     own = {"Host": OWN, "Origin": f"http://{OWN}", "Sec-Fetch-Site": "same-origin"}
-    assert why_refused("POST", own, names=())
-    assert not why_refused("POST", own, names=(), has_pages=True)
+    assert csrf_error("POST", own, names=())
+    assert not csrf_error("POST", own, names=(), has_pages=True)
     link = {"Host": OWN, **LINK}
-    assert not why_refused("GET", link, names=(), has_pages=True)
-    assert why_refused("POST", link, names=(), has_pages=True)
-    assert why_refused("GET", link, names=())
+    assert not csrf_error("GET", link, names=(), has_pages=True)
+    assert csrf_error("POST", link, names=(), has_pages=True)
+    assert csrf_error("GET", link, names=())
 
 
 def test_json_has_several_types() -> None:

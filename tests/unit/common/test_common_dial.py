@@ -9,10 +9,10 @@ from itertools import pairwise
 import pytest
 
 from eagle_node.common.dial import (
+    DialPolicy,
     NamedBy,
     RefusedAddress,
     Resolver,
-    Targets,
     dial,
     is_peer,
     is_restricted,
@@ -68,7 +68,7 @@ def test_this_host_is_known_by_its_loopback() -> None:
 
 def test_a_nodes_own_listeners_are_not_reached_through_it() -> None:
     """By any address of its host, for other hosts; another service there is."""
-    targets = Targets(lambda: (43003,))
+    targets = DialPolicy(lambda: (43003,))
     targets.check(("127.0.0.1", 43003), NamedBy.THIS_HOST)
     targets.check(("192.0.2.1", 43003), NamedBy.ANOTHER_HOST)  # not this host's
     with pytest.raises(RefusedAddress, match="is a loopback"):
@@ -91,7 +91,7 @@ async def test_names_are_judged_by_what_they_stand_for() -> None:
                 await dial(
                     Address(name, port),
                     named_by=NamedBy.ANOTHER_HOST,
-                    targets=Targets(),
+                    targets=DialPolicy(),
                     resolver=Resolver(),
                 )
         assert served == []
@@ -99,7 +99,7 @@ async def test_names_are_judged_by_what_they_stand_for() -> None:
             made = await dial(
                 Address(name, port),
                 named_by=NamedBy.THIS_HOST,
-                targets=Targets(),
+                targets=DialPolicy(),
                 resolver=Resolver(),
             )
             made.close()

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 
 import pytest
 
-from eagle_node.common.dial import KEPT_S, Found, LookUpFailed, NoServerAnswers, Resolver, servers
+from eagle_node.common.dial import KEPT_S, DnsError, DnsTimeout, Found, Resolver, servers
 from tests.support.waiting import until
 
 HERE: Found = (socket.AF_INET, ("192.0.2.1", 0))
@@ -65,7 +65,7 @@ async def test_who_asks_is_not_kept_waiting(server: Server) -> None:
     """The error names the host and who does not answer; a late answer serves the next."""
     resolver = Resolver(look_up_s=SHORT_S, ask=server.ask)
     for _ in range(2):
-        with pytest.raises(NoServerAnswers) as caught:
+        with pytest.raises(DnsTimeout) as caught:
             await resolver.addresses("r.test")
     told = str(caught.value)
     assert told == f"host name r.test cannot be looked up: no answer from {servers()}"
@@ -85,7 +85,7 @@ async def test_a_late_answer_is_not_kept_for_ever(server: Server) -> None:
     """Addresses change."""
     now = 10.0
     resolver = Resolver(look_up_s=SHORT_S, ask=server.ask, clock=lambda: now)
-    with pytest.raises(NoServerAnswers):
+    with pytest.raises(DnsTimeout):
         await resolver.addresses("r.test")
     server.go.set()
     assert await resolver.addresses("other.test") == [HERE]
@@ -110,13 +110,13 @@ async def test_look_ups_are_bounded(server: Server) -> None:
 @pytest.mark.parametrize(
     ("number", "kind", "said"),
     [
-        (socket.EAI_NONAME, LookUpFailed, "host name r.test does not resolve (DNS server"),
-        (socket.EAI_AGAIN, NoServerAnswers, "cannot be looked up: no answer from DNS server"),
+        (socket.EAI_NONAME, DnsError, "host name r.test does not resolve (DNS server"),
+        (socket.EAI_AGAIN, DnsTimeout, "cannot be looked up: no answer from DNS server"),
     ],
     ids=["absent", "unanswered"],
 )
 async def test_absence_is_told_from_silence(
-    server: Server, number: int, kind: type[LookUpFailed], said: str
+    server: Server, number: int, kind: type[DnsError], said: str
 ) -> None:
     """One is certain, after the other it is worth asking again."""
     server.error = socket.gaierror(number, "why")
@@ -129,10 +129,10 @@ async def test_absence_is_told_from_silence(
 async def test_what_is_no_name_is_not_found() -> None:
     """A label of 64 characters cannot be asked for."""
     error = await _error(Resolver(), f"{'a' * 64}.test")
-    assert type(error) is LookUpFailed
+    assert type(error) is DnsError
 
 
-async def _error(resolver: Resolver, host: str) -> LookUpFailed:
-    with pytest.raises(LookUpFailed) as caught:
+async def _error(resolver: Resolver, host: str) -> DnsError:
+    with pytest.raises(DnsError) as caught:
         await resolver.addresses(host)
     return caught.value

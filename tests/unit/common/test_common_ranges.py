@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from eagle_node.common.ranges import (
-    MOST_RANGES,
+    MAX_RANGES,
     ByteRange,
     TooManyRanges,
     Unsatisfiable,
@@ -103,13 +103,13 @@ def test_each_range_of_a_list_is_a_part_of_its_own(
 
 def test_a_list_is_bounded() -> None:
     """A server that takes lists of any length can be made to work without end."""
-    many = [f"{2 * n}-{2 * n}" for n in range(MOST_RANGES + 1)]
-    assert len(resolve_ranges("bytes=" + ",".join(many[1:]), 3000) or ()) == MOST_RANGES
+    many = [f"{2 * n}-{2 * n}" for n in range(MAX_RANGES + 1)]
+    assert len(resolve_ranges("bytes=" + ",".join(many[1:]), 3000) or ()) == MAX_RANGES
     with pytest.raises(TooManyRanges):
         resolve_ranges("bytes=" + ",".join(many), 3000)
 
 
-@pytest.mark.parametrize("header", ["bytes=0-1,3-4", "bytes=" + "0-0,9-9," * MOST_RANGES])
+@pytest.mark.parametrize("header", ["bytes=0-1,3-4", "bytes=" + "0-0,9-9," * MAX_RANGES])
 def test_who_does_single_ranges_only_ignores_a_list(header: str) -> None:
     """The whole is a correct answer to it."""
     assert resolve_range(header, 3000) is None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from eagle_node.common.text import format_size, parse_size, spell_size
+from eagle_node.common.text import format_exact_size, format_size, parse_size
 
 MIB = 1 << 20
 
@@ -91,5 +91,5 @@ def test_sizes_are_shown_by_1024(count: int, text: str) -> None:
 )
 def test_sizes_are_spelt_as_options_take_them(count: int, text: str) -> None:
     """Exactly: what is shown can be given back."""
-    assert spell_size(count) == text
+    assert format_exact_size(count) == text
     assert parse_size(text) == count

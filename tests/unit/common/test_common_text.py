@@ -7,7 +7,7 @@ import time
 import pytest
 
 from eagle_node.common.errors import Denied, UsageError
-from eagle_node.common.text import escaped, keep_secret, printable, without_secrets
+from eagle_node.common.text import escaped, printable, register_secret, without_secrets
 
 SECRET = "marked-s3cret"
 
@@ -62,7 +62,7 @@ def test_what_is_no_secret_stays(text: str) -> None:
 
 def test_a_secret_that_is_known_is_masked_wherever_it_stands() -> None:
     """Such as the token that senders of webhooks put into the path."""
-    keep_secret("known-token-of-a-test")
+    register_secret("known-token-of-a-test")
     assert without_secrets("there is no /t/known-token-of-a-test/v1") == "there is no /t/***/v1"
 
 

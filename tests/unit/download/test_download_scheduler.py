@@ -7,7 +7,7 @@ from typing import Self
 
 import pytest
 
-from eagle_node.common.errors import Denied, EagleError, Unavailable, WrongContent
+from eagle_node.common.errors import Denied, DigestMismatch, EagleError, Unavailable
 from eagle_node.common.net import Address
 from eagle_node.download.seeder_failover import (
     ELECTION_S,
@@ -35,7 +35,7 @@ PROBE_S = 0.02
 STALL = 3.0
 DENIED = Denied("no", status=401, code="UNAUTHORIZED")
 BROKEN = Unavailable("the connection broke")
-WRONG = WrongContent("the bytes are others")
+WRONG = DigestMismatch("the bytes are others")
 
 
 class Story:

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from eagle_node.cache.reader import BlobReader, NotProven
-from eagle_node.common.errors import Denied, NoSpace, Unavailable, WrongContent
+from eagle_node.common.errors import Denied, DigestMismatch, NoSpace, Unavailable
 from eagle_node.common.net import Address
 from eagle_node.common.values import Origin, digest_of
 from eagle_node.download.download import Source
@@ -185,7 +185,7 @@ async def test_a_client_that_goes_away_takes_nobody_with_it(client: Client) -> N
 async def test_wrong_bytes_for_an_empty_blob_are_not_promised(client: Client) -> None:
     """None of them could be held back: it is opened once it is verified."""
     client.script = Script(b"")
-    with pytest.raises(WrongContent):
+    with pytest.raises(DigestMismatch):
         await client.open()
     empty = BlobRef(BLOB.repository, digest_of(b""))
     reader = await client.open(blob=empty)
@@ -235,7 +235,7 @@ async def test_a_permission_opens_no_copy_that_came_from_elsewhere(
     """The registry may be the reader's own: he gets no byte that it has not sent."""
     await elsewhere(client)
     client.shown = wrong
-    with pytest.raises((WrongContent, Unavailable)):
+    with pytest.raises((DigestMismatch, Unavailable)):
         await client.body()
     with pytest.raises(NotProven):
         await client.open(whole=False)

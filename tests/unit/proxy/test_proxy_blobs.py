@@ -10,7 +10,7 @@ import aiohttp
 import pytest
 from aiohttp import web
 
-from eagle_node.common.errors import Denied, NoSpace, Unavailable, WrongContent
+from eagle_node.common.errors import Denied, DigestMismatch, NoSpace, Unavailable
 from eagle_node.common.metrics import by_label
 from eagle_node.common.values import digest_of
 from eagle_node.registry.credentials import NODE_CREDENTIALS
@@ -226,9 +226,9 @@ async def test_bytes_go_out_while_the_blob_arrives(proxy: Rig) -> None:
     await proxy.cache.commit(partial_blob, b"le")
 
 
-@pytest.mark.parametrize("error", [Unavailable("gone"), WrongContent("bad")])
+@pytest.mark.parametrize("error", [Unavailable("gone"), DigestMismatch("bad")])
 async def test_an_error_half_way_is_an_incomplete_body(
-    proxy: Rig, error: Unavailable | WrongContent
+    proxy: Rig, error: Unavailable | DigestMismatch
 ) -> None:
     """The connection closes short of Content-Length: clients resume, or fail, never accept it."""
     partial_blob = await proxy.cache.begin(DIGEST, SIZE)
@@ -307,7 +307,7 @@ async def test_a_client_that_disconnects_while_its_blob_is_opened_is_not_waited_
             "TOOMANYREQUESTS",
         ),
         (Unavailable("down"), 502, "UNAVAILABLE"),
-        (WrongContent("bad"), 502, "DIGEST_INVALID"),
+        (DigestMismatch("bad"), 502, "DIGEST_INVALID"),
         (BadName("bad"), 400, "NAME_INVALID"),
     ],
 )

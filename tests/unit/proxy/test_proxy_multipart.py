@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from eagle_node.cache.partial_blob import BLOCK
 from eagle_node.common.errors import Unavailable
 from eagle_node.common.metrics import by_label
-from eagle_node.common.ranges import MOST_RANGES, ByteRange, joined
+from eagle_node.common.ranges import MAX_RANGES, ByteRange, joined
 from eagle_node.common.values import digest_of
 from eagle_node.proxy.blobs import multipart_body
 from eagle_node.registry.credentials import NODE_CREDENTIALS
@@ -109,12 +109,12 @@ async def test_ranges_that_are_all_beyond_the_end_are_a_416(cached: Rig) -> None
 
 async def test_too_many_ranges_are_refused(cached: Rig) -> None:
     """With the 400 upon which lazy pullers ask for one range at a time."""
-    header = "bytes=" + ",".join(f"{3 * n}-{3 * n}" for n in range(MOST_RANGES + 1))
+    header = "bytes=" + ",".join(f"{3 * n}-{3 * n}" for n in range(MAX_RANGES + 1))
     answer, body = await get(cached, header)
     assert (answer.status, oci_code(body)) == (400, "SIZE_INVALID")
     answer, body = await get(cached, header.rpartition(",")[0])
     assert answer.status == 206
-    assert len(parts_of(answer.headers, body)) == MOST_RANGES
+    assert len(parts_of(answer.headers, body)) == MAX_RANGES
 
 
 async def test_if_range_goes_for_lists_too(cached: Rig) -> None:

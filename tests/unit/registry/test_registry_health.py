@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from multidict import CIMultiDict
 
-from eagle_node.common.errors import Denied, Silent, Unavailable
+from eagle_node.common.errors import Denied, NoResponse, Unavailable
 from eagle_node.common.metrics import Metrics, by_label
 from eagle_node.registry.credentials import (
     ANONYMOUS,
@@ -147,7 +147,7 @@ class Scene:
         for _ in range(2):
             turn = self.health.admit(NAME, ALICE)
             self.now += 3
-            self.health.failed(NAME, ALICE, Silent("nothing came"), turn)
+            self.health.failed(NAME, ALICE, NoResponse("nothing came"), turn)
 
     @property
     def as_ever(self) -> Permit:
@@ -238,12 +238,12 @@ def test_both_forms_of_retry_after_are_read(value: str, date: str, wait_s: float
 def test_a_silent_registry_is_left_alone_by_all(scene: Scene) -> None:
     """For a while, so that only one client in it waits, and not for long."""
     scene.silent()
-    with pytest.raises(Silent, match="nothing came; it is asked again in 5 s"):
+    with pytest.raises(NoResponse, match="nothing came; it is asked again in 5 s"):
         scene.health.admit(NAME, BOB)
     scene.now += FIRST_PAUSE_S
     turn = scene.health.admit(NAME, BOB)
     assert turn.timeout_s == FIRST_TIMEOUT_S
-    with pytest.raises(Silent, match="nothing came; it is being asked again"):
+    with pytest.raises(NoResponse, match="nothing came; it is being asked again"):
         scene.health.admit(NAME, ALICE)
     scene.health.answered(NAME, BOB, 404, {})
     assert scene.health.admit(NAME, ALICE) == scene.as_ever
@@ -256,7 +256,7 @@ def test_one_question_too_hard_is_no_silence(scene: Scene) -> None:
     scene.now += 15
     scene.health.answered(NAME, BOB, 200, {})
     for turn in turns:
-        scene.health.failed(NAME, ALICE, Silent("nothing came"), turn)
+        scene.health.failed(NAME, ALICE, NoResponse("nothing came"), turn)
     assert scene.health.admit(NAME, BOB) == scene.as_ever
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from eagle_node.common.errors import Denied, EagleError, Unavailable, WrongContent
+from eagle_node.common.errors import Denied, DigestMismatch, EagleError, Unavailable
 from eagle_node.common.sqlite import TableStore
 from eagle_node.common.values import digest_of
 from eagle_node.registry.authorization import AuthorizationMemory, RegistryApi
@@ -275,12 +275,12 @@ async def test_an_old_word_from_elsewhere_is_no_news(scene: Scene) -> None:
 @pytest.mark.parametrize(
     ("asked", "answer", "error"),
     [
-        (BY_DIGEST, replace(ANSWER, body=b"other"), WrongContent),
-        (BY_DIGEST, replace(ANSWER, digest=digest_of(b"x"), body=b"x"), WrongContent),
-        (TAG, replace(ANSWER, body=b"other"), WrongContent),
+        (BY_DIGEST, replace(ANSWER, body=b"other"), DigestMismatch),
+        (BY_DIGEST, replace(ANSWER, digest=digest_of(b"x"), body=b"x"), DigestMismatch),
+        (TAG, replace(ANSWER, body=b"other"), DigestMismatch),
         (TAG, replace(ANSWER, body=b""), Unavailable),
         (replace(BY_DIGEST, method="HEAD"), replace(ANSWER, digest=digest_of(b"x"), body=b""),
-         WrongContent),
+         DigestMismatch),
     ],
 )  # fmt: skip
 async def test_a_seeder_is_not_believed(

@@ -10,11 +10,11 @@ from yarl import URL
 from eagle_node.common.errors import (
     BadDigest,
     Denied,
+    DigestMismatch,
     EagleError,
     NoSpace,
     Unavailable,
     UsageError,
-    WrongContent,
 )
 from eagle_node.common.values import digest_of
 from eagle_node.registry.names import (
@@ -311,7 +311,7 @@ def test_a_manifest_route_knows_whether_its_content_is_pinned() -> None:
         (BadDigest("x"), 400, "DIGEST_INVALID"),
         (Unavailable("x"), 502, "UNAVAILABLE"),
         (NoSpace("x"), 502, "UNAVAILABLE"),
-        (WrongContent("x"), 502, "DIGEST_INVALID"),
+        (DigestMismatch("x"), 502, "DIGEST_INVALID"),
         (Denied("x", status=403, code="DENIED"), 403, "DENIED"),
         (UsageError("x"), 500, "UNKNOWN"),
     ],

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from eagle_node.common.errors import Denied, Unavailable, Unverifiable, WrongContent
+from eagle_node.common.errors import Denied, DigestMismatch, Unavailable, Unverifiable
 from eagle_node.common.values import Digest, digest_of
 from eagle_node.registry.responses import (
     ANY,
@@ -131,7 +131,7 @@ def test_a_digest_that_does_not_fit_is_wrong_content(
     body: bytes | None, reference: str, told: Digest | None
 ) -> None:
     """By reference or by header, by GET or by HEAD."""
-    with pytest.raises(WrongContent):
+    with pytest.raises(DigestMismatch):
         made(body, reference, told)
 
 

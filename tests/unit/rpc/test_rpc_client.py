@@ -15,12 +15,12 @@ from msgspec.structs import replace
 from eagle_node.common.errors import (
     BadDigest,
     Denied,
+    DigestMismatch,
     EagleError,
     NoSpace,
     StartError,
     Unavailable,
     Unreachable,
-    WrongContent,
 )
 from eagle_node.common.net import Address
 from eagle_node.common.ranges import ByteRange
@@ -125,7 +125,7 @@ async def test_a_seeder_may_take_its_time_to_the_first_word() -> None:
         Denied("slow down", status=429, code="TOOMANYREQUESTS", retry_after="30"),
         Denied("", status=404, code="BLOB_UNKNOWN"),
         BadDigest("no digest"),
-        WrongContent("other bytes"),
+        DigestMismatch("other bytes"),
         Unavailable("origin is down"),
     ],
     ids=lambda error: type(error).__name__,
@@ -288,7 +288,7 @@ async def test_questions_arrive_as_they_were_asked() -> None:
 async def test_a_manifest_of_another_digest_is_no_answer() -> None:
     """Whoever calls itself a seeder: the caller turns to the next one, or to the registry."""
     async with serving(Handler()) as seeder, SeederClient() as client:
-        with pytest.raises(WrongContent, match="expected"):
+        with pytest.raises(DigestMismatch, match="expected"):
             await client.manifest(seeder, replace(QUERY, reference=Tag(digest_of(b"other"))))
 
 

@@ -7,12 +7,12 @@ import pytest
 from eagle_node.common.errors import (
     BadDigest,
     Denied,
+    DigestMismatch,
     EagleError,
+    NoResponse,
     NoSpace,
-    Silent,
     StartError,
     Unavailable,
-    WrongContent,
 )
 from eagle_node.rpc.errors import RpcStatus, decode_error, encode_error
 from eagle_node.rpc.schema import message, serialized
@@ -37,10 +37,10 @@ class _BadNameError(EagleError):
         (Denied("odd", status=451, code="DENIED"), "FAILED_PRECONDITION"),
         (BadDigest("md5:"), "INVALID_ARGUMENT"),
         (_BadNameError("A/B"), "INVALID_ARGUMENT"),
-        (WrongContent("other bytes"), "DATA_LOSS"),
+        (DigestMismatch("other bytes"), "DATA_LOSS"),
         (NoSpace("full"), "RESOURCE_EXHAUSTED"),
         (Unavailable("down"), "UNAVAILABLE"),
-        (Silent("nothing came"), "UNAVAILABLE"),
+        (NoResponse("nothing came"), "UNAVAILABLE"),
         (StartError("?"), "UNKNOWN"),
     ],
     ids=lambda value: value if isinstance(value, str) else type(value).__name__,

@@ -8,7 +8,14 @@ from typing import cast
 
 import pytest
 
-from eagle_node.common.errors import Denied, EagleError, NoSpace, Silent, Unavailable, Unreachable
+from eagle_node.common.errors import (
+    Denied,
+    EagleError,
+    NoResponse,
+    NoSpace,
+    Unavailable,
+    Unreachable,
+)
 from eagle_node.common.metrics import Metrics, by_label
 from eagle_node.common.net import Address
 from eagle_node.common.values import digest_of
@@ -38,7 +45,7 @@ YES = BlobPermission(size=1)
 OLD = BlobPermission(size=2, age_s=9.0, stale=True)
 OWN = basic("node", "own")
 DOWN = Unavailable("registry r.test: cannot connect")
-SILENT = Silent("registry r.test through proxy http://p.test:3128: nothing came for 4 s")
+SILENT = NoResponse("registry r.test through proxy http://p.test:3128: nothing came for 4 s")
 
 
 def no(status: int) -> Denied:
@@ -158,7 +165,7 @@ async def test_an_old_word_counts_when_there_is_no_newer_one() -> None:
         await scene.relay.check_blob(BLOB, NODE_CREDENTIALS)
 
 
-@pytest.mark.parametrize("answer", [OLD, Silent("nothing came")], ids=["old", "none"])
+@pytest.mark.parametrize("answer", [OLD, NoResponse("nothing came")], ids=["old", "none"])
 async def test_what_desks_wait_for_in_vain_this_node_does_not_wait_for_long(
     answer: BlobPermission | EagleError,
 ) -> None:
@@ -180,7 +187,7 @@ async def test_a_node_waits_once_for_a_silent_registry() -> None:
     """Its own seeder has waited already."""
     scene = Scene(own=SEEDERS[:1])
     scene.first.answer = SILENT
-    with pytest.raises(Silent):
+    with pytest.raises(NoResponse):
         await scene.relay.check_blob(BLOB, NODE_CREDENTIALS)
     assert not scene.second.readers + scene.registry.readers
     scene = Scene(own=SEEDERS[1:2])

@@ -9,7 +9,7 @@ import libtorrent as lt
 import pytest
 
 from eagle_node.cache.files import BlobDirectory, blob_directory
-from eagle_node.common.errors import Unavailable, WrongContent
+from eagle_node.common.errors import DigestMismatch, Unavailable
 from eagle_node.common.layout import layout_of
 from eagle_node.common.values import digest_of
 from eagle_node.torrent.metainfo import (
@@ -105,14 +105,14 @@ def test_hashes_of_other_bytes_do_not_complete_a_torrent(directory: BlobDirector
     fetched = torrent_from_root(make_torrent(directory, segment).root, DIGEST, segment)
     leaves = leaf_hashes(memoryview(DATA)[segment.start : segment.stop])
     for wrong in ([], leaves[:-1], [*leaves[:-1], bytes(32)]):
-        with pytest.raises(WrongContent, match="are not those of"):
+        with pytest.raises(DigestMismatch, match="are not those of"):
             add_piece_layer(fetched, wrong)
 
 
 @pytest.mark.parametrize("length", [0, 31, 33, 64])
 def test_a_root_that_is_no_hash_is_refused(length: int) -> None:
     """A stranger's word is checked before anything is made of it."""
-    with pytest.raises(WrongContent, match="not the root"):
+    with pytest.raises(DigestMismatch, match="not the root"):
         torrent_from_root(bytes(length), DIGEST, LAYOUT.segments[0])
 
 
@@ -120,23 +120,23 @@ def test_metainfo_without_the_hashes_of_pieces_is_not_kept(directory: BlobDirect
     """A node that has started again could not serve by it."""
     segment = LAYOUT.segments[0]
     fetched = torrent_from_root(make_torrent(directory, segment).root, DIGEST, segment)
-    with pytest.raises(WrongContent):
+    with pytest.raises(DigestMismatch):
         parse_torrent(fetched.metainfo, DIGEST, segment)
 
 
 @pytest.mark.parametrize("length", [0, 31, 33, 32 * 17])
 def test_hashes_of_another_number_of_pieces_are_refused(length: int) -> None:
     """A stranger's word is checked before anything is made of it."""
-    with pytest.raises(WrongContent, match="not the piece hashes"):
+    with pytest.raises(DigestMismatch, match="not the piece hashes"):
         torrent_from_piece_layer(bytes(length), DIGEST, LAYOUT.segments[0])
 
 
 def test_metainfo_of_another_segment_or_blob_is_refused(directory: BlobDirectory) -> None:
     """A seeder cannot make a node write one thing under another one's name."""
     first, second = (make_torrent(directory, segment) for segment in LAYOUT.segments[:2])
-    with pytest.raises(WrongContent):
+    with pytest.raises(DigestMismatch):
         parse_torrent(first.metainfo, DIGEST, second.segment)
-    with pytest.raises(WrongContent):
+    with pytest.raises(DigestMismatch):
         parse_torrent(first.metainfo, digest_of(b"other"), first.segment)
 
 
@@ -162,7 +162,7 @@ def test_any_other_form_is_refused(directory: BlobDirectory, changes: dict[bytes
     torrent = make_torrent(directory, LAYOUT.segments[0])
     content = decoded(torrent)
     content[b"info"] |= changes
-    with pytest.raises(WrongContent):
+    with pytest.raises(DigestMismatch):
         parse_torrent(encoded(content), DIGEST, torrent.segment)
 
 
@@ -171,7 +171,7 @@ def test_any_other_form_is_refused(directory: BlobDirectory, changes: dict[bytes
 )
 def test_bytes_that_are_no_metainfo_are_refused(metainfo: bytes) -> None:
     """Whatever a stranger sends is an error of ours."""
-    with pytest.raises(WrongContent):
+    with pytest.raises(DigestMismatch):
         parse_torrent(metainfo, DIGEST, LAYOUT.segments[0])
 
 
@@ -180,7 +180,7 @@ def test_trackers_that_a_stranger_names_are_refused(directory: BlobDirectory) ->
     torrent = make_torrent(directory, LAYOUT.segments[0])
     for key, value in ((b"announce", b"http://192.0.2.1/"), (b"url-list", [b"http://192.0.2.1/"])):
         content = decoded(torrent) | {key: value}
-        with pytest.raises(WrongContent):
+        with pytest.raises(DigestMismatch):
             parse_torrent(encoded(content), DIGEST, torrent.segment)
 
 
@@ -198,7 +198,7 @@ def test_an_ssl_torrent_is_accepted_only_with_the_clusters_certificate(
         (secured.metainfo, b""),
         (secured.metainfo, b"P"),
     ):
-        with pytest.raises(WrongContent):
+        with pytest.raises(DigestMismatch):
             parse_torrent(metainfo, DIGEST, segment, root_certificate=root)
 
 
