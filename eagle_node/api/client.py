@@ -1,4 +1,4 @@
-"""The control API for the command line and the dashboard, and what people call nodes there."""
+"""The control API client of the command line and the dashboard."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import asyncio
 from collections import Counter, defaultdict
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
 from copy import copy
-from types import TracebackType
 from typing import Any, Self, TypeVar
 from urllib.parse import quote
 
@@ -40,28 +39,23 @@ from eagle_node.api.schema import (
 from eagle_node.common.errors import NoAnswer, Unavailable, UsageError
 from eagle_node.common.net import error_text
 
-_DIGITS = 4
-"""Of an id behind a name that several nodes have."""
+_ID_SUFFIX_LENGTH = 4
 
 
 def labels(members: Iterable[MemberStatus]) -> Mapping[str, str]:
-    """Nodes' names by their ids; the beginning of the id tells those of one name apart.
-
-    Who has told no name (an older node) is not in it.
-    """
+    """Display names by node id. Duplicates get an id prefix; nodes without a name are omitted."""
     named = [member for member in members if member.name]
     many = Counter(member.name for member in named)
     return {
-        member.id: member.name if many[member.name] == 1 else f"{member.name}·{member.id[:_DIGITS]}"
+        member.id: member.name
+        if many[member.name] == 1
+        else f"{member.name}·{member.id[:_ID_SUFFIX_LENGTH]}"
         for member in named
     }
 
 
 def with_id(nodes: str, names: Mapping[str, str]) -> str:
-    """What a preheat job is for, with the node's id in ``node=NAME``: trackers know no names.
-
-    ``names`` are those of `labels`.
-    """
+    """Replace the name in ``node=NAME`` by its id in ``names``: trackers know only ids."""
     kind, _, wanted = nodes.partition("=")
     found = [node for node, name in names.items() if name == wanted] if kind == "node" else []
     return f"node={found[0]}" if found else nodes
@@ -69,16 +63,16 @@ def with_id(nodes: str, names: Mapping[str, str]) -> str:
 
 D = TypeVar("D", bound=Struct)
 R = TypeVar("R")
-SILENCE_S = 30.0
-"""An event stream that is silent for so long (three beats) is broken."""
-_MAX_EVENT = 4 << 20
-"""Bytes of an event that are surely read: a preheat job has 200 for each node."""
+_EVENT_TIMEOUT_S = 30.0
+"""Three missed keep-alives."""
+_MAX_EVENT_BYTES = 4 << 20
+"""A preheat event has about 200 bytes per node."""
 _DONE = {"pin": "pinned", "unpin": "unpinned", "evict": "evicted"}
-_NODES_AT_ONCE = 16
-_MOST_TOLD = 3
-"""Reasons why nodes have failed, and nodes for each."""
-_PAUSES_S = (0.2, 0.5, 1.0, 2.0, 5.0)
-"""Before attempts to connect again, the last one for good."""
+_MAX_PARALLEL_NODES = 16
+_MAX_LISTED = 3
+"""Reasons that an error message lists, and nodes per reason."""
+_BACKOFF_S = (0.2, 0.5, 1.0, 2.0, 5.0)
+"""Reconnect delays; the last one repeats."""
 
 
 def _reasons(failed: Mapping[str, str]) -> str:
@@ -87,15 +81,15 @@ def _reasons(failed: Mapping[str, str]) -> str:
     for name, reason in failed.items():
         nodes[reason].append(name)
     failures = []
-    for reason, names in list(nodes.items())[:_MOST_TOLD]:
-        more = len(names) - _MOST_TOLD
-        who = ", ".join(names[:_MOST_TOLD]) + (f" and {more:,} more" if more > 0 else "")
+    for reason, names in list(nodes.items())[:_MAX_LISTED]:
+        more = len(names) - _MAX_LISTED
+        who = ", ".join(names[:_MAX_LISTED]) + (f" and {more:,} more" if more > 0 else "")
         failures.append(f"{who}: {reason}")
     return "; ".join(failures)
 
 
 class ApiRefused(Unavailable):
-    """The node has answered that it does not do this; ``status`` and ``detail`` say why."""
+    """The node answered with an error status."""
 
     def __init__(self, message: str, *, status: int, detail: str) -> None:
         super().__init__(message)
@@ -104,7 +98,7 @@ class ApiRefused(Unavailable):
 
 
 class ApiClient:
-    """Asks the node whose control API is at ``url`` (``http://host:port``); an async context.
+    """A client of the control API at ``url``; an async context manager.
 
     Every call raises `Unavailable` when no node answers within ``timeout_s``, and `ApiRefused` when
     it answers an error. With ``read_only``, what would change something raises `UsageError`.
@@ -125,10 +119,7 @@ class ApiClient:
         self._session: aiohttp.ClientSession | None = None
 
     def of_node(self, node: str) -> ApiClient:
-        """The same of another node of the cluster, by name, address or id: asked through this one.
-
-        Within this client's ``async with`` it needs none of its own.
-        """
+        """A client for another node (name, address or id), through this node and its session."""
         other = copy(self)
         other.url = f"{self.url}/v1/nodes/{quote(node, safe='')}"
         return other
@@ -137,33 +128,26 @@ class ApiClient:
         self._session = aiohttp.ClientSession(timeout=self._timeout, headers=self._headers)
         return self
 
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         if self._session is not None:
             await self._session.close()
 
     async def status(self) -> Status:
-        """The node's state now."""
         return await self._get("/v1/status", Status)
 
     async def members(self) -> Members:
-        """The nodes of its cluster."""
         return await self._get("/v1/members", Members)
 
     async def cluster(self) -> ClusterSummary:
-        """Traffic, cache and health of the nodes of its cluster."""
+        """Traffic, cache and health of all nodes."""
         return await self._get("/v1/cluster", ClusterSummary)
 
     async def transfers(self) -> Transfers:
-        """What moves through it."""
+        """Running downloads and uploads."""
         return await self._get("/v1/transfers", Transfers)
 
     async def history(self) -> History:
-        """Its rates of the last minutes."""
+        """Transfer rates of the last minutes."""
         return await self._get("/v1/history", History)
 
     async def blobs(
@@ -174,7 +158,7 @@ class ApiClient:
         limit: int | None = None,
         offset: int = 0,
     ) -> Blobs:
-        """What its cache holds: blobs whose digest or image holds ``text``.
+        """Cached blobs whose digest or image name contains ``text``.
 
         ``sort``: ``recency``, ``size``, ``image`` or ``digest``, with a minus for the reverse.
         """
@@ -186,17 +170,17 @@ class ApiClient:
     async def act(self, digest: str, action: str) -> BlobAction:
         """``pin``, ``unpin``, ``evict`` or ``verify`` a blob; waits until it is done."""
         path = f"/v1/blobs/{digest}/{action}"
-        return await self._post(path, None, BlobAction, patient=True)
+        return await self._post(path, None, BlobAction, no_timeout=True)
 
     async def images(self, text: str = "") -> Images:
-        """The images in its cache; those only whose names hold ``text``."""
+        """Cached images whose name contains ``text``."""
         query = {"q": text} if text else None
         return await self._get("/v1/images", Images, query=query)
 
     async def act_on_image(self, image: str, action: str) -> ImageAction:
         """``pin``, ``unpin`` or ``evict`` the blobs of an image."""
         path, request = f"/v1/images/{action}", ImageRequest(image=image)
-        return await self._post(path, request, ImageAction, patient=True)
+        return await self._post(path, request, ImageAction, no_timeout=True)
 
     async def act_on_image_everywhere(self, image: str, action: str) -> ImageAction:
         """`act_on_image` on all live nodes that have the image; `Unavailable` if none could."""
@@ -209,21 +193,21 @@ class ApiClient:
         return ImageAction(image=next(iter(done.values())).image, action=action, text=text)
 
     async def images_everywhere(self, text: str = "") -> tuple[Mapping[str, Images], str]:
-        """`images` of all live nodes, by their names; and why some are missing."""
+        """`images` of all live nodes by name, and an error text for those that failed."""
         found, failed = await self._everywhere(lambda node: node.images(text))
         return found, _reasons(failed)
 
     async def _everywhere(
         self, ask: Callable[[ApiClient], Awaitable[R]]
     ) -> tuple[Mapping[str, R], Mapping[str, str]]:
-        """Answers of all live nodes, and why others gave none, by name; without those of 404."""
+        """Ask all live nodes. Returns answers and errors by node name; 404 is ignored."""
         members = [each for each in (await self.members()).members if each.state == "alive"]
-        names, places = labels(members), asyncio.Semaphore(_NODES_AT_ONCE)
+        names, slots = labels(members), asyncio.Semaphore(_MAX_PARALLEL_NODES)
         answers, failed = dict[str, R](), dict[str, str]()
 
         async def one(member: MemberStatus) -> None:
             name = names.get(member.id) or member.id
-            async with places:
+            async with slots:
                 try:
                     answers[name] = await ask(self.of_node(member.id))
                 except Unavailable as error:
@@ -234,16 +218,14 @@ class ApiClient:
         return dict(sorted(answers.items())), dict(sorted(failed.items()))
 
     async def settings(self) -> Settings:
-        """What can be changed."""
         return await self._get("/v1/settings", Settings)
 
     async def change(self, key: str, value: str) -> Settings:
-        """Change one setting."""
         change = SettingChange(key=key, value=value)
-        return await self._post("/v1/settings", change, Settings, patient=True)
+        return await self._post("/v1/settings", change, Settings, no_timeout=True)
 
     async def preheat(self, image: str, *, nodes: str = "all", platform: str = "") -> PreheatJob:
-        """Begin to bring an image to nodes."""
+        """Start a preheat job."""
         request = PreheatRequest(image=image, nodes=nodes, platform=platform)
         return await self._post("/v1/preheat", request, PreheatJob)
 
@@ -252,16 +234,14 @@ class ApiClient:
         return await self._get("/v1/preheat", PreheatJobs)
 
     async def preheat_job(self, number: int) -> PreheatJob:
-        """One of them."""
         return await self._get(f"/v1/preheat/{number}", PreheatJob)
 
     async def cancel_preheat(self, number: int) -> PreheatJob:
-        """Stop one of them."""
         return await self._post(f"/v1/preheat/{number}/cancel", None, PreheatJob)
 
     async def ready(self) -> Readiness:
         """Whether it can serve clients, and why not."""
-        return await self._get("/readyz", Readiness, also=503)
+        return await self._get("/readyz", Readiness, accept_status=503)
 
     async def events(
         self,
@@ -270,11 +250,10 @@ class ApiClient:
         replay: bool = False,
         state: Callable[[str | None], None] | None = None,
     ) -> AsyncGenerator[Event, None]:
-        """Events for as long as the caller likes: a connection that breaks is made again.
+        """Stream events, reconnecting and resuming as needed.
 
-        What was missed meanwhile comes first, or ``events-missed`` when the node has not kept it.
-        ``replay`` begins with the last minutes. ``state`` is called with None once connected, and
-        with the reason each time that the connection is lost or cannot be made.
+        ``events-missed`` marks lost events. ``replay`` starts with the buffered ones. ``state`` is
+        called with None on connecting, and with the reason on each failure.
         """
         last, attempt = "", 0
         while True:
@@ -291,25 +270,25 @@ class ApiClient:
                 reason = str(error)
             if state is not None:
                 state(reason)
-            await asyncio.sleep(_PAUSES_S[min(attempt, len(_PAUSES_S) - 1)])
+            await asyncio.sleep(_BACKOFF_S[min(attempt, len(_BACKOFF_S) - 1)])
             attempt += 1
 
     async def _stream(
         self, query: Mapping[str, str], after: str, state: Callable[[str | None], None] | None
     ) -> AsyncGenerator[Event, None]:
         """The events of one connection."""
-        timeout = aiohttp.ClientTimeout(total=None, sock_connect=5.0, sock_read=SILENCE_S)
+        timeout = aiohttp.ClientTimeout(total=None, sock_connect=5.0, sock_read=_EVENT_TIMEOUT_S)
         headers = {"Last-Event-ID": after} if after else {}
         url = URL(f"{self.url}/v1/events").with_query(query)
         try:
             async with self._opened().get(
-                url, timeout=timeout, headers=headers, read_bufsize=_MAX_EVENT
-            ) as answer:
-                if answer.status != 200:
-                    raise _refused(url.path, self.url, answer.status, await answer.read())
+                url, timeout=timeout, headers=headers, read_bufsize=_MAX_EVENT_BYTES
+            ) as response:
+                if response.status != 200:
+                    raise _refused(url.path, self.url, response.status, await response.read())
                 if state is not None:
                     state(None)
-                async for line in answer.content:
+                async for line in response.content:
                     if line.startswith(b"data: "):
                         yield decode(line.removeprefix(b"data: "), Event)
         except (aiohttp.ClientError, TimeoutError, ValueError) as error:
@@ -320,29 +299,36 @@ class ApiClient:
         return self._session
 
     async def _get(
-        self, path: str, kind: type[D], *, also: int = 200, query: Mapping[str, str] | None = None
+        self,
+        path: str,
+        kind: type[D],
+        *,
+        accept_status: int = 200,
+        query: Mapping[str, str] | None = None,
     ) -> D:
-        return await self._ask("GET", path, kind, also=also, params=query)
+        return await self._request("GET", path, kind, accept_status=accept_status, params=query)
 
     async def _post(
-        self, path: str, body: Struct | None, kind: type[D], *, patient: bool = False
+        self, path: str, body: Struct | None, kind: type[D], *, no_timeout: bool = False
     ) -> D:
         if self._read_only:
             raise UsageError("nothing can be changed here (--read-only)")
-        timeout = aiohttp.ClientTimeout(total=None if patient else self._timeout.total)
+        timeout = aiohttp.ClientTimeout(total=None if no_timeout else self._timeout.total)
         data = b"{}" if body is None else msgspec.json.encode(body)
         headers = {"Content-Type": "application/json"}
-        return await self._ask(
-            "POST", path, kind, also=202, data=data, headers=headers, timeout=timeout
+        return await self._request(
+            "POST", path, kind, accept_status=202, data=data, headers=headers, timeout=timeout
         )
 
-    async def _ask(self, method: str, path: str, kind: type[D], *, also: int, **options: Any) -> D:
+    async def _request(
+        self, method: str, path: str, kind: type[D], *, accept_status: int, **options: Any
+    ) -> D:
         try:
-            async with self._opened().request(method, self.url + path, **options) as answer:
-                body, status = await answer.read(), answer.status
+            async with self._opened().request(method, self.url + path, **options) as response:
+                body, status = await response.read(), response.status
         except (aiohttp.ClientError, TimeoutError, ValueError) as error:
             raise NoAnswer(f"no node answers at {self.url}: {error_text(error)}") from error
-        if status not in (200, also):
+        if status not in (200, accept_status):
             raise _refused(path, self.url, status, body)
         return _decoded(path, self.url, body, kind)
 
@@ -357,6 +343,6 @@ def _decoded(path: str, url: str, body: bytes, kind: type[D]) -> D:
 def _refused(path: str, url: str, status: int, body: bytes) -> ApiRefused:
     detail = _decoded(path, url, body, Problem).detail
     text = f"{url}{path} answered {status}: {detail}"
-    if "/v1/nodes/" in url:  # of another node, which the user has named
+    if "/v1/nodes/" in url:  # forwarded: the URL would only confuse
         text = detail
     return ApiRefused(text, status=status, detail=detail)

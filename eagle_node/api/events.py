@@ -1,10 +1,7 @@
-"""What has happened at a node of late, for those who listen and those who come back. No IO.
+"""A ring buffer of recent events, including log lines, and its subscribers. No I/O.
 
-The newest events are kept in a ring. A listener that was away names the last event it had and gets
-those that followed, or ``events-missed`` when they are no longer all here. One that does not keep
-up gets the same, rather than hold up the node.
-
-Log lines are events, too. Listeners get events as text (WHATWG HTML, section 9.2).
+A subscriber resumes after the id of its last event. It gets ``events-missed`` if the buffer no
+longer has them all, or if it reads too slowly.
 """
 
 from __future__ import annotations
@@ -24,10 +21,9 @@ from eagle_node.api.schema import Event, LogLine
 from eagle_node.common.text import without_secrets
 from eagle_node.common.tracing import request_id
 
-KEPT = 2048
+MAX_EVENTS = 2048
 """Events in the ring: some minutes of a busy node."""
-BACKLOG = KEPT
-"""Events that may wait for one listener."""
+MAX_BACKLOG = MAX_EVENTS
 
 
 def wall_clock() -> str:
@@ -36,79 +32,68 @@ def wall_clock() -> str:
 
 
 def encode_event(event: Event) -> bytes:
-    """``event`` as a server-sent event; without an id, the last one's stays in force."""
+    """``event`` as a server-sent event (WHATWG HTML, section 9.2)."""
     head = f"id: {event.id}\n" if event.id else ""
     return f"{head}event: {event.kind}\ndata: ".encode() + msgspec.json.encode(event) + b"\n\n"
 
 
 class Subscription:
-    """One listener's events.
-
-    Invariant: those that wait are at most `BACKLOG`.
-    """
+    """One subscriber's queue of at most `MAX_BACKLOG` events."""
 
     def __init__(self, missing: Callable[[], Event]) -> None:
         self._missing = missing
-        self._waiting: deque[Event] = deque()
+        self._queue: deque[Event] = deque()
         self._woken = asyncio.Event()
         self._closed = False
 
     def put(self, event: Event) -> None:
-        """There is one more."""
-        if len(self._waiting) >= BACKLOG:
-            self._waiting.clear()
+        """Queue an event. A full queue is replaced by ``events-missed``."""
+        if len(self._queue) >= MAX_BACKLOG:
+            self._queue.clear()
             event = self._missing()
-        self._waiting.append(event)
+        self._queue.append(event)
         self._woken.set()
 
     def close(self) -> None:
-        """There will be no more."""
         self._closed = True
         self._woken.set()
 
-    async def next(self, patience_s: float) -> Event | None:
-        """The next event; None when none came in time.
-
-        `asyncio.CancelledError` never means the end: `ended` does.
-        """
-        if not self._waiting and not self._closed:
+    async def next(self, timeout_s: float) -> Event | None:
+        """The next event; None on timeout or once it has `ended`."""
+        if not self._queue and not self._closed:
             self._woken.clear()
             try:
-                async with asyncio.timeout(patience_s):
+                async with asyncio.timeout(timeout_s):
                     await self._woken.wait()
             except TimeoutError:
                 return None
-        return self._waiting.popleft() if self._waiting else None
+        return self._queue.popleft() if self._queue else None
 
     @property
     def ended(self) -> bool:
-        """Whether nothing waits and nothing will come."""
-        return self._closed and not self._waiting
+        """Whether the queue is closed and empty."""
+        return self._closed and not self._queue
 
 
 class EventLog:
-    """Takes events and hands them to listeners; to be used in the event loop only."""
+    """Passes events to subscribers. Not thread-safe."""
 
     def __init__(self, *, clock: Callable[[], str] = wall_clock) -> None:
         self._clock = clock
         self._boot = secrets.token_hex(4)
-        """Tells this process's events from those of the one before it."""
+        """Makes event ids unique across restarts."""
         self._last = 0
-        self._ring: deque[Event] = deque(maxlen=KEPT)
+        self._ring: deque[Event] = deque(maxlen=MAX_EVENTS)
         self._subscriptions: set[Subscription] = set()
         self._closed = False
 
     @property
     def watched(self) -> bool:
-        """Whether anybody listens."""
+        """Whether there are subscribers."""
         return bool(self._subscriptions)
 
     def publish(self, event: Event, *, keep: bool = True) -> None:
-        """Tell everybody of ``event``, whose ``id`` and ``time`` are filled in here; secrets
-        in its text are masked.
-
-        ``keep``: whoever comes back later gets it as well.
-        """
+        """Set ``id`` and ``time``, mask secrets, and send. ``keep`` also buffers the event."""
         if keep:
             self._last += 1
         made = replace(
@@ -125,10 +110,7 @@ class EventLog:
 
     @contextmanager
     def subscribed(self, *, after: str = "", replay: bool = False) -> Iterator[Subscription]:
-        """Events from here on; before them those after the one with the id ``after``.
-
-        ``replay``: before them all that are kept, unless ``after`` says better.
-        """
+        """Subscribe, resuming after the id ``after``, or with ``replay`` from the oldest event."""
         subscription = Subscription(self._missing)
         for event in self._missed(after) if after else [*self._ring] if replay else ():
             subscription.put(event)
@@ -141,7 +123,7 @@ class EventLog:
             self._subscriptions.discard(subscription)
 
     def close(self) -> None:
-        """Let all listeners go."""
+        """End all subscriptions."""
         self._closed = True
         for subscription in self._subscriptions:
             subscription.close()
@@ -149,7 +131,7 @@ class EventLog:
     def _missed(self, after: str) -> list[Event]:
         boot, _, number = after.partition("-")
         oldest = self._last - len(self._ring)
-        known = boot == self._boot and number.isascii() and number.isdigit()
+        known = boot == self._boot and number.isascii() and number.isdigit() and len(number) < 20
         if not known or not oldest <= int(number) <= self._last:
             return [self._missing()]
         return list(self._ring)[int(number) - oldest :]
@@ -176,10 +158,7 @@ class _Handler(logging.Handler):
         self._loop = loop
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Hand the line over to the loop; the last lines of a loop that has ended are left out.
-
-        A line with ``extra={"has_event": True}`` says what an event of its own says already.
-        """
+        """Publish a record, unless it has ``extra={"has_event": True}`` or the loop has ended."""
         if getattr(record, "has_event", False):
             return
         text = record.getMessage()

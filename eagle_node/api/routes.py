@@ -1,6 +1,4 @@
-"""The table of routes: the router, what handlers are given, and the OpenAPI 3.1 document are made
-from it.
-"""
+"""The route table. The router and the OpenAPI 3.1 document are generated from it."""
 
 from __future__ import annotations
 
@@ -42,56 +40,54 @@ _Sort = Literal["recency", "-recency", "size", "-size", "image", "-image", "dige
 
 
 class BlobQuery(Struct, frozen=True, kw_only=True):
-    """Which blobs to tell of, in which order."""
+    """Filter, order and page of ``/v1/blobs``."""
 
-    q: Annotated[str, about("Part of the digest or of an image's name, in any case.")] = ""
-    sort: Annotated[_Sort, about("Order; with a minus before it, the other way round.")] = "recency"
+    q: Annotated[str, about("Substring of digest or image name; ignores case.")] = ""
+    sort: Annotated[_Sort, about("Sort key; a leading minus reverses the order.")] = "recency"
     limit: Annotated[int, Meta(ge=1, le=MAX_BLOBS, description="Blobs on the page.")] = MAX_BLOBS
-    offset: Annotated[
-        int, Meta(ge=0, le=1 << 31, description="Matching blobs to leave out before it.")
-    ] = 0
+    offset: Annotated[int, Meta(ge=0, le=1 << 31, description="Matching blobs to skip.")] = 0
 
 
 class ImageQuery(Struct, frozen=True, kw_only=True):
-    """Which images to tell of."""
+    """Filter of ``/v1/images``."""
 
-    q: Annotated[str, about("Part of the image's name, in any case.")] = ""
+    q: Annotated[str, about("Substring of the image name; ignores case.")] = ""
 
 
 class EventQuery(Struct, frozen=True, kw_only=True):
-    """Which events to tell of."""
+    """Filter and start of ``/v1/events``."""
 
     kinds: Annotated[str, about("Kinds, separated by commas; default: all.")] = ""
-    replay: Annotated[bool, about("First the events of the last minutes.")] = False
-    after: Annotated[str, about("Id of the last event that came, as `Last-Event-ID`.")] = ""
+    replay: Annotated[bool, about("Start with the buffered events.")] = False
+    after: Annotated[str, about("Resume after this id, like `Last-Event-ID`.")] = ""
 
 
 class Route(Struct, frozen=True, kw_only=True):
-    """One thing that can be asked for."""
+    """One operation of the API."""
 
     method: str
     path: str
-    """As the router takes it: a part may have a pattern."""
+    """In aiohttp's syntax: a parameter may have a pattern."""
     name: str
-    """Of the method that answers, and its ``operationId``."""
+    """The handler method, and the ``operationId``."""
     summary: str
     answer: type[Struct] | None
-    """What a JSON answer holds; None: ``media_types`` say what comes."""
+    """The type of a JSON response; None for other content."""
     media_types: tuple[str, ...] = ("application/json",)
-    """The first one, and those that come to who asks for them (``Accept``)."""
+    """The default first; ``Accept`` selects the others."""
     status: int = 200
     query: type[Struct] | None = None
     body: type[Struct] | None = None
     """None: an empty object, or none."""
-    refusals: tuple[int, ...] = ()
+    error_statuses: tuple[int, ...] = ()
     """Statuses of problem documents, beside those of every route."""
     open: bool = False
-    """Whether anybody may ask, token or not."""
+    """Whether it needs no token."""
 
     @property
     def template(self) -> str:
         """``path`` without patterns, as OpenAPI has it."""
-        return _PART.sub(r"{\1}", self.path)
+        return _PATH_PARAMETER.sub(r"{\1}", self.path)
 
 
 ROUTES = (
@@ -109,14 +105,14 @@ ROUTES = (
         name="readyz",
         summary="Whether clients can be served; a 503 lists the reasons why not.",
         answer=Readiness,
-        refusals=(503,),
+        error_statuses=(503,),
         open=True,
     ),
     Route(
         method="GET",
         path="/metrics",
         name="metrics",
-        summary="Instruments, as Prometheus text or OpenMetrics.",
+        summary="Metrics, as Prometheus text or OpenMetrics.",
         answer=None,
         media_types=("text/plain", "application/openmetrics-text"),
     ),
@@ -152,7 +148,7 @@ ROUTES = (
         method="GET",
         path="/v1/transfers",
         name="transfers",
-        summary="Blobs that are on their way here or to others.",
+        summary="Running downloads and uploads.",
         answer=Transfers,
     ),
     Route(
@@ -166,10 +162,10 @@ ROUTES = (
         method="GET",
         path="/v1/blobs",
         name="blobs",
-        summary="What the cache holds.",
+        summary="The blobs in the cache.",
         answer=Blobs,
         query=BlobQuery,
-        refusals=(400,),
+        error_statuses=(400,),
     ),
     Route(
         method="POST",
@@ -177,13 +173,13 @@ ROUTES = (
         name="act",
         summary="Pin, unpin, evict or verify a blob.",
         answer=BlobAction,
-        refusals=(400, 404, 409),
+        error_statuses=(400, 404, 409),
     ),
     Route(
         method="GET",
         path="/v1/images",
         name="images",
-        summary="The images of which the cache holds blobs.",
+        summary="The images with cached blobs.",
         answer=Images,
         query=ImageQuery,
     ),
@@ -194,41 +190,41 @@ ROUTES = (
         summary="Pin, unpin or evict the blobs of an image.",
         answer=ImageAction,
         body=ImageRequest,
-        refusals=(400, 404, 409),
+        error_statuses=(400, 404, 409),
     ),
     Route(
         method="GET",
         path="/v1/nodes/{node}/{path:.+}",
         name="ask_node",
-        summary="What another node of the cluster answers; needs a cluster key.",
+        summary="Forward a GET request to another node; needs a cluster key.",
         answer=None,
         media_types=("*/*",),
-        refusals=(404, 409),
+        error_statuses=(404, 409),
     ),
     Route(
         method="POST",
         path="/v1/nodes/{node}/{path:.+}",
-        name="steer_node",
-        summary="Change something at another node of the cluster; needs a cluster key.",
+        name="post_to_node",
+        summary="Forward a POST request to another node; needs a cluster key.",
         answer=None,
         media_types=("*/*",),
-        refusals=(404, 409),
+        error_statuses=(404, 409),
     ),
     Route(
         method="GET",
         path="/v1/events",
         name="events",
-        summary="What happens, as server-sent events; each one's data is an Event.",
+        summary="Server-sent events; the data of each is an Event.",
         answer=Event,
         media_types=("text/event-stream",),
         query=EventQuery,
-        refusals=(400,),
+        error_statuses=(400,),
     ),
     Route(
         method="GET",
         path="/v1/settings",
         name="settings",
-        summary="What can be changed while the node runs.",
+        summary="The settings that can be changed at run time.",
         answer=Settings,
     ),
     Route(
@@ -238,7 +234,7 @@ ROUTES = (
         summary="Change one setting.",
         answer=Settings,
         body=SettingChange,
-        refusals=(400, 404, 409),
+        error_statuses=(400, 404, 409),
     ),
     Route(
         method="GET",
@@ -251,11 +247,11 @@ ROUTES = (
         method="POST",
         path="/v1/preheat",
         name="preheat",
-        summary="Begin to bring an image to nodes.",
+        summary="Start a preheat job.",
         answer=PreheatJob,
         status=202,
         body=PreheatRequest,
-        refusals=(400, 429),
+        error_statuses=(400, 429),
     ),
     Route(
         method="GET",
@@ -263,55 +259,54 @@ ROUTES = (
         name="preheat_job",
         summary="One preheat job.",
         answer=PreheatJob,
-        refusals=(404,),
+        error_statuses=(404,),
     ),
     Route(
         method="POST",
         path="/v1/preheat/{job:[0-9]{1,12}}/cancel",
         name="cancel_preheat",
-        summary="Stop a preheat job; what nodes have fetched stays.",
+        summary="Cancel a preheat job; downloaded blobs are kept.",
         answer=PreheatJob,
-        refusals=(404, 409),
+        error_statuses=(404, 409),
     ),
 )
 
 
-_PART = re.compile(r"\{(\w+)(?::((?:[^{}]|\{[^{}]*\})+))?\}")
+_PATH_PARAMETER = re.compile(r"\{(\w+)(?::((?:[^{}]|\{[^{}]*\})+))?\}")
 """A part of a path, with its pattern if there is one."""
-_PARTS = {
+_PARAMETER_HELP = {
     "action": "What to do.",
     "digest": "`sha256:` and 64 hex digits.",
     "job": "Number of the job.",
-    "node": "Its name, IP address or id.",
-    "path": "Of this API, such as `v1/status`.",
+    "node": "Name, IP address or id of the node.",
+    "path": "A path of this API, such as `v1/status`.",
 }
 _LAST_EVENT_ID = {
     "name": "Last-Event-ID",
     "in": "header",
-    "description": "Id of the last event that came.",
+    "description": "Id of the last event received.",
     "schema": {"type": "string"},
 }
 _REQUEST_ID = {
     REQUEST_ID_HEADER: {
-        "description": "The request's name in log lines: the caller's, or a made one.",
+        "description": "The request id in log lines: the caller's, or a generated one.",
         "schema": {"type": "string"},
     }
 }
-_REFUSALS = {
-    400: "What was asked for makes no sense.",
+_ERRORS = {
+    400: "The request is invalid.",
     401: "The token is missing or wrong.",
-    403: "Not for web pages of others, nor by a foreign name.",
-    404: "There is no such thing.",
-    409: "Not in the state that it is in.",
+    403: "The request is cross-origin, or its Host is not allowed.",
+    404: "Not found.",
+    409: "The request conflicts with the current state.",
     415: "The body is not application/json.",
-    429: "Too much at a time.",
-    503: "Not now; the problem says why.",
+    429: "Too many requests.",
+    503: "Temporarily unavailable.",
 }
-_OF_EVERY_ROUTE = (403, 503)
+_COMMON_ERRORS = (403, 503)
 
 
 def openapi_document() -> dict[str, Any]:
-    """The document; everything that a route names is among its components."""
     kinds = {kind for route in ROUTES for kind in (route.answer, route.body) if kind} | {Problem}
     _, schemas = msgspec.json.schema_components(kinds, ref_template=_reference("{name}")["$ref"])
     paths: dict[str, Any] = {}
@@ -360,10 +355,10 @@ def _parameters(route: Route) -> list[dict[str, Any]]:
             "name": name,
             "in": "path",
             "required": True,
-            "description": _PARTS[name],
+            "description": _PARAMETER_HELP[name],
             "schema": {"type": "string", **({"pattern": f"^({pattern})$"} if pattern else {})},
         }
-        for name, pattern in _PART.findall(route.path)
+        for name, pattern in _PATH_PARAMETER.findall(route.path)
     ]
     if route.query:
         _, found = msgspec.json.schema_components([route.query])
@@ -380,9 +375,9 @@ def _responses(route: Route) -> dict[str, Any]:
         schema: dict[str, Any] = _reference(route.answer.__name__)
     else:
         schema = {"type": "object" if "application/json" in route.media_types else "string"}
-    refusals = {*_OF_EVERY_ROUTE, *route.refusals}
-    refusals |= set() if route.open else {401}
-    refusals |= {415} if route.method == "POST" else set()
+    error_statuses = {*_COMMON_ERRORS, *route.error_statuses}
+    error_statuses |= set() if route.open else {401}
+    error_statuses |= {415} if route.method == "POST" else set()
     problem = {"application/problem+json": {"schema": _reference("Problem")}}
     return {
         str(route.status): {
@@ -392,9 +387,9 @@ def _responses(route: Route) -> dict[str, Any]:
         }
     } | {
         str(status): {
-            "description": _REFUSALS[status],
+            "description": _ERRORS[status],
             "headers": _REQUEST_ID,
             "content": problem,
         }
-        for status in sorted(refusals)
+        for status in sorted(error_statuses)
     }

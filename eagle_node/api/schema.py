@@ -26,16 +26,16 @@ def about(text: str) -> Meta:
 
 
 class Setting(Struct, frozen=True, kw_only=True):
-    """One value. Keys of a node's are those of its options."""
+    """A setting. Node settings have the names of their options."""
 
     key: str
-    value: Annotated[str, about("As an option takes it: `50MB`, `info`, `3`; empty: the default.")]
+    value: Annotated[str, about("In option syntax: `50MB`, `info`, `3`; empty: the default.")]
     scope: Annotated[
-        str, about("`node`: this node, until it restarts; `cluster`: all nodes, for good.")
+        str, about("`node`: this node, until it restarts; `cluster`: all nodes, persistent.")
     ]
     changeable: bool
     help: str
-    default: Annotated[str, about("What is in force while `value` is empty.")] = ""
+    default: Annotated[str, about("Applies while `value` is empty.")] = ""
 
 
 class Settings(Struct, frozen=True, kw_only=True):
@@ -52,18 +52,16 @@ class SettingChange(Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
 
 class BlobStatus(Struct, frozen=True, kw_only=True):
-    """A blob in the cache, on its way there, or in containerd's store."""
+    """A blob that is cached, being downloaded, or in containerd's store."""
 
     digest: str
     size: int
     have_bytes: Annotated[int, about("Verified bytes; `size` once it is complete.")]
-    image: Annotated[str, about("The image that it was last asked for with; empty: not known.")] = (
-        ""
-    )
+    image: Annotated[str, about("The image of its latest request; empty: unknown.")] = ""
     pinned: Annotated[bool, about("Whether it stays until it is unpinned.")] = False
-    complete: Annotated[bool, about("False: it is on its way.")] = True
+    complete: Annotated[bool, about("False while it is being downloaded.")] = True
     source: Annotated[
-        str, about("Where it lies: `cache`, or `containerd` when only containerd's store has it.")
+        str, about("`cache`, or `containerd` when only containerd's store has it.")
     ] = "cache"
     images: Annotated[
         tuple[str, ...],
@@ -72,33 +70,33 @@ class BlobStatus(Struct, frozen=True, kw_only=True):
 
 
 class Blobs(Struct, frozen=True, kw_only=True):
-    """``/v1/blobs``: one page of what was asked for."""
+    """``/v1/blobs``: one page."""
 
     blobs: tuple[BlobStatus, ...]
     total: Annotated[int, about("Blobs that match, on all pages.")] = 0
-    total_bytes: Annotated[int, about("Their sizes together.")] = 0
+    total_bytes: Annotated[int, about("Total size of the matching blobs.")] = 0
     offset: Annotated[int, about("Matching blobs before this page.")] = 0
 
 
 class BlobAction(Struct, frozen=True, kw_only=True):
-    """What came of an action on a blob."""
+    """The result of an action on a blob."""
 
     digest: str
     action: Annotated[str, about("`pin`, `unpin`, `evict` or `verify`.")]
-    text: Annotated[str, about("For people.")]
+    text: Annotated[str, about("Human-readable result.")]
 
 
 class NodeStatus(Struct, frozen=True, kw_only=True):
     """The node that answers."""
 
     id: str
-    address: Annotated[str, about("IP address that other nodes reach it at.")]
+    address: Annotated[str, about("Advertised IP address.")]
     roles: Annotated[tuple[str, ...], about("Sorted.")]
     zone: str
     version: str
     uptime_s: float
     rack: str = ""
-    name: Annotated[str, about("What people call it; by default its host's name.")] = ""
+    name: Annotated[str, about("Display name; by default the hostname.")] = ""
 
 
 class MemberStatus(Struct, frozen=True, kw_only=True):
@@ -110,14 +108,12 @@ class MemberStatus(Struct, frozen=True, kw_only=True):
     roles: tuple[str, ...]
     zone: str
     rack: str = ""
-    version: Annotated[str, about("Of its program; empty: not told.")] = ""
+    version: Annotated[str, about("eagle-node version; empty: unknown.")] = ""
     voter: Annotated[bool, about("Whether it votes in elections.")] = False
     unchanged_for_s: Annotated[
         float | None, about("Seconds since its state or its roles changed last; None: not known.")
     ] = None
-    name: Annotated[
-        str, about("What people call it, its host's name for one; several may have the same.")
-    ] = ""
+    name: Annotated[str, about("Display name; not necessarily unique.")] = ""
 
 
 class Members(Struct, frozen=True, kw_only=True):
@@ -134,12 +130,12 @@ class Lease(Struct, frozen=True, kw_only=True):
     epoch: Annotated[int, about("Grows with each new holder.")]
     expires_in_s: Annotated[
         float | None,
-        about("Seconds, unless it is renewed; told by its holder and by the leader only."),
+        about("Seconds until expiry; only the holder and the leader report it."),
     ] = None
 
 
 class VipStatus(Struct, frozen=True, kw_only=True):
-    """The virtual address."""
+    """The virtual IP."""
 
     address: Annotated[str, about("With its prefix length.")]
     holder: Annotated[str | None, about("Id of the node that carries it.")]
@@ -149,15 +145,13 @@ class ClusterStatus(Struct, frozen=True, kw_only=True):
     """The cluster that the node belongs to."""
 
     name: str
-    leader: Annotated[
-        str | None, about("Node id; None while roles are pinned rather than elected.")
-    ]
-    term: Annotated[int, about("Of the leader; 0 without one.")]
+    leader: Annotated[str | None, about("Node id; None without a leader, or with static roles.")]
+    term: Annotated[int, about("Raft term; 0 without raft.")]
     members: tuple[MemberStatus, ...]
     voters: Annotated[tuple[str, ...], about("Ids of the nodes that vote.")] = ()
-    leases: Annotated[tuple[Lease, ...], about("By name; none while roles are pinned.")] = ()
-    settings: Annotated[tuple[Setting, ...], about("What the cluster has agreed on.")] = ()
-    vip: Annotated[VipStatus | None, about("None: there is none.")] = None
+    leases: Annotated[tuple[Lease, ...], about("Sorted by name; empty with static roles.")] = ()
+    settings: Annotated[tuple[Setting, ...], about("Cluster-wide settings.")] = ()
+    vip: Annotated[VipStatus | None, about("None: not configured.")] = None
 
 
 class ServedFrom(Struct, frozen=True, kw_only=True):
@@ -169,12 +163,11 @@ class ServedFrom(Struct, frozen=True, kw_only=True):
 
     @property
     def total(self) -> int:
-        """Bytes from anywhere."""
         return self.saved + self.registry
 
     @property
     def saved(self) -> int:
-        """Bytes that no registry sent for it."""
+        """Bytes that did not come from the registry."""
         return self.cache + self.peers
 
     def __str__(self) -> str:
@@ -202,9 +195,7 @@ class Totals(Struct, frozen=True, kw_only=True):
     """Bytes moved since the node was first started, restarts included."""
 
     since: Annotated[str, about("Time of that first start; RFC 3339, UTC.")]
-    served_from: Annotated[
-        ServedFrom, about("Sent to clients; all but `registry` was saved the registry.")
-    ]
+    served_from: Annotated[ServedFrom, about("Bytes sent to clients.")]
     registry_bytes: Annotated[int, about("Received from registries.")]
     peer_download_bytes: int
     peer_upload_bytes: int
@@ -219,31 +210,29 @@ class CacheStatus(Struct, frozen=True, kw_only=True):
 
 
 class ContainerdStatus(Struct, frozen=True, kw_only=True):
-    """containerd's content store, as far as blobs are offered from there."""
+    """containerd's content store."""
 
     path: Annotated[str, about("containerd's root, or its content store.")]
-    error: Annotated[str, about("Why it cannot be read, and the way out; empty when it can.")]
-    blobs: Annotated[int, about("Verified ones; they take no room in the cache.")]
+    error: Annotated[str, about("Why it cannot be read, and the remedy; empty when it can.")]
+    blobs: Annotated[int, about("Verified blobs; they use no cache space.")]
     bytes: int
     unverified: Annotated[int, about("Files that are to be verified.")]
-    corrupt: Annotated[
-        int, about("Files whose bytes do not have the digest of their name: never used.")
-    ]
+    corrupt: Annotated[int, about("Files that do not match their digest; never served.")]
 
 
 class UnavailableRegistry(Struct, frozen=True, kw_only=True):
-    """A registry that cannot be asked, or not now; what it last said is served meanwhile."""
+    """A registry that is unavailable. Cached responses are served meanwhile."""
 
     registry: str
-    reason: Annotated[str, about("For people.")]
-    since_s: Annotated[float, about("Seconds since it last answered as it should.")]
+    reason: Annotated[str, about("Human-readable cause.")]
+    since_s: Annotated[float, about("Seconds since its last successful response.")]
     retry_in_s: Annotated[
         float, about("Seconds until it is asked again; 0: it is asked each time.")
     ]
 
 
 class PullQuota(Struct, frozen=True, kw_only=True):
-    """How many pulls a registry still allows, as it told this node last."""
+    """A registry's pull rate limit, as last reported."""
 
     registry: str
     limit: Annotated[int, about("Pulls in `window_s`.")]
@@ -310,17 +299,15 @@ class Readiness(Struct, frozen=True, kw_only=True):
     """``/readyz``."""
 
     ready: bool
-    reasons: Annotated[tuple[str, ...], about("Why it is not, for people.")]
+    reasons: Annotated[tuple[str, ...], about("Why the node is not ready.")]
     problems: Annotated[
         tuple[NodeProblem, ...],
-        about(
-            "The same with their remedies, then those with which the node is ready all the same."
-        ),
+        about("Errors and warnings, with their remedies."),
     ] = ()
 
 
 class NodeSummary(Struct, frozen=True, kw_only=True):
-    """What a node tells the users of other nodes."""
+    """A node's traffic, cache and health, as shared with the cluster."""
 
     id: str
     served_from: Annotated[
@@ -334,23 +321,21 @@ class NodeSummary(Struct, frozen=True, kw_only=True):
     out_rate: Annotated[int, about("Bytes/s sent, to clients and nodes.")]
     cache_used_bytes: int
     cache_limit_bytes: Annotated[int, about("0: no limit.")]
-    errors: Annotated[int, about("Problems with which it is not ready.")] = 0
+    errors: Annotated[int, about("Problems that make the node not ready.")] = 0
     warnings: Annotated[int, about("Other problems.")] = 0
     subject: Annotated[
         str,
         about("What the first problem is about: `disk`, `registry NAME` …; empty: there is none."),
     ] = ""
     problem: Annotated[str, about("What is wrong, the first problem only.")] = ""
-    age_s: Annotated[float, about("Seconds since it said so.")] = 0.0
+    age_s: Annotated[float, about("Age of this summary in seconds.")] = 0.0
 
 
 class ClusterSummary(Struct, frozen=True, kw_only=True):
-    """``/v1/cluster``: the nodes that have told of themselves."""
+    """``/v1/cluster``: the summaries of all nodes."""
 
     nodes: tuple[NodeSummary, ...]
-    error: Annotated[
-        str, about("Why others are missing; empty: all that tell anything are here.")
-    ] = ""
+    error: Annotated[str, about("Why other nodes are missing; empty: no error.")] = ""
 
     @property
     def served(self) -> int:
@@ -364,7 +349,7 @@ class ClusterSummary(Struct, frozen=True, kw_only=True):
 
 
 class PeerRate(Struct, frozen=True, kw_only=True):
-    """Another node's part in a transfer."""
+    """The transfer rate to or from one peer."""
 
     address: Annotated[str, about("`host:port` of the connection's other end.")]
     node: Annotated[str, about("Node id; empty: not known.")]
@@ -372,15 +357,15 @@ class PeerRate(Struct, frozen=True, kw_only=True):
 
 
 class TransferStatus(Struct, frozen=True, kw_only=True):
-    """A blob that is on its way here, or that this node is sending to others."""
+    """A blob that is being downloaded or uploaded."""
 
     digest: str
     image: Annotated[str, about("An image that it belongs to; empty: not known.")]
-    size: Annotated[int | None, about("Bytes; None until a source has told.")]
-    have_bytes: Annotated[int, about("Bytes that are here.")]
+    size: Annotated[int | None, about("Bytes; None: not known yet.")]
+    have_bytes: Annotated[int, about("Bytes received.")]
     state: Annotated[
         str,
-        about("`waiting` for a source, `fetching`, `verifying` or `sending` (it is whole here)."),
+        about("`waiting` for a source, `fetching`, `verifying` or `sending` (upload only)."),
     ]
     source: Annotated[str, about("`peers` or `registry`; empty: neither yet, or it is complete.")]
     download_rate: Annotated[int, about("Bytes/s that arrive, over the last seconds.")]
@@ -389,7 +374,7 @@ class TransferStatus(Struct, frozen=True, kw_only=True):
     receivers: Annotated[tuple[PeerRate, ...], about("Nodes that it is sent to.")]
     age_s: Annotated[float, about("Seconds since it was asked for.")]
     eta_s: Annotated[
-        float | None, about("Seconds until it is whole at this rate; None: not known.")
+        float | None, about("Seconds until it is complete at this rate; None: not known.")
     ]
 
 
@@ -412,7 +397,7 @@ class PreheatRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
 
 class PreheatTarget(Struct, frozen=True, kw_only=True):
-    """One node's part in a job."""
+    """One node's progress in a job."""
 
     node: Annotated[str, about("Node id.")]
     address: str
@@ -432,13 +417,13 @@ class PreheatJob(Struct, frozen=True, kw_only=True):
     nodes: str
     platform: str
     state: Annotated[
-        str, about("`pending`, `running`, `succeeded` (every target has), `failed` or `cancelled`.")
+        str, about("`pending`, `running`, `succeeded` (on all targets), `failed` or `cancelled`.")
     ]
     created_at: Annotated[str, about("RFC 3339, UTC.")]
     updated_at: str
     digest: Annotated[str, about("Of the image's manifest or index; empty: not resolved yet.")]
-    blobs: Annotated[int, about("How many each node needs.")]
-    size_bytes: Annotated[int, about("Their sizes together.")]
+    blobs: Annotated[int, about("Number of blobs in the image.")]
+    size_bytes: Annotated[int, about("Total size of the blobs.")]
     targets: tuple[PreheatTarget, ...]
     error: str = ""
 
@@ -454,11 +439,11 @@ class ImageStatus(Struct, frozen=True, kw_only=True):
 
     image: Annotated[str, about("`registry/repository:tag`, or `registry/repository@digest`.")]
     digest: Annotated[str, about("Of its manifest or index.")]
-    layers: Annotated[int, about("Of the platforms that somebody has asked this node for.")]
-    have_layers: Annotated[int, about("Complete ones that are here.")]
+    layers: Annotated[int, about("Layers of the requested platforms.")]
+    have_layers: Annotated[int, about("Completely cached layers.")]
     size: Annotated[int, about("Bytes of its layers and configs.")]
     have_bytes: int
-    pinned: Annotated[bool, about("Whether all that is here stays until it is unpinned.")]
+    pinned: Annotated[bool, about("Whether all its cached blobs are pinned.")]
     last_pulled_s: Annotated[
         float | None,
         about("Seconds since a client of this node last asked for it; None: none has."),
@@ -466,8 +451,8 @@ class ImageStatus(Struct, frozen=True, kw_only=True):
     nodes: Annotated[
         int | None,
         about(
-            "How many nodes offer all of it to others; None: not known, as no tracker has told, "
-            "or it is so small that trackers are not told of it."
+            "Nodes that offer the whole image; None: no tracker answers, or its blobs are too "
+            "small to be announced."
         ),
     ] = None
 
@@ -485,11 +470,11 @@ class ImageRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
 
 
 class ImageAction(Struct, frozen=True, kw_only=True):
-    """What came of an action on an image."""
+    """The result of an action on an image."""
 
     image: str
     action: Annotated[str, about("`pin`, `unpin` or `evict`.")]
-    text: Annotated[str, about("For people.")]
+    text: Annotated[str, about("Human-readable result.")]
 
 
 class History(Struct, frozen=True, kw_only=True):
@@ -510,9 +495,7 @@ class Problem(Struct, frozen=True, kw_only=True):
     status: int
     detail: str
     instance: Annotated[str, about("Path of the request.")]
-    request_id: Annotated[
-        str, about("The request's `X-Request-Id`, which log lines about it bear, too.")
-    ] = ""
+    request_id: Annotated[str, about("The `X-Request-Id`, as in the log.")] = ""
 
 
 EVENT_KINDS = (
@@ -537,9 +520,10 @@ EVENT_KINDS = (
     "preheat-changed",
     "setting-changed",
 )
-"""Newer nodes may have further ones. ``events-missed``: what is known of the node should be asked
-for again. ``download-progress`` comes at most once a second for each blob and is not kept for those
-who come later, nor is a ``preheat-changed`` that tells of nothing but further bytes."""
+"""Newer nodes may add kinds. After ``events-missed`` a client should reload its state.
+``download-progress`` comes at most once a second per blob and is not replayed, nor is a
+``preheat-changed`` that only reports more bytes.
+"""
 
 
 class LogLine(Struct, frozen=True, kw_only=True):
@@ -555,20 +539,20 @@ class ImagePull(Struct, frozen=True, kw_only=True):
 
     image: Annotated[str, about("`registry/repository:tag`, or `registry/repository@digest`.")]
     client: Annotated[str, about("IP address.")]
-    agent: Annotated[str, about("Of the client's `User-Agent`, the first product; may be empty.")]
+    agent: Annotated[str, about("First product of the `User-Agent`; may be empty.")]
     seconds: Annotated[float, about("From the first request to the last byte.")]
     served_from: Annotated[ServedFrom, about("Bytes that the client was sent.")]
-    error: Annotated[str, about("Why it failed; empty: all that was asked for was sent.")] = ""
+    error: Annotated[str, about("Why it failed; empty on success.")] = ""
 
 
 class Event(Struct, frozen=True, kw_only=True):
-    """Something that happened. At most one of the parts after ``text`` is there, by ``kind``."""
+    """An event. Depending on ``kind``, at most one of the fields after ``text`` is set."""
 
     id: Annotated[str, about("For `Last-Event-ID`; empty: it is not kept.")] = ""
     time: Annotated[str, about("RFC 3339, UTC.")] = ""
     kind: Annotated[str, about("See `EVENT_KINDS`.")]
     subject: Annotated[str, about("Digest, node id, lease, job, key or logger.")]
-    text: Annotated[str, about("For people.")]
+    text: Annotated[str, about("Human-readable description.")]
     log: LogLine | None = None
     transfer: TransferStatus | None = None
     blob: BlobStatus | None = None

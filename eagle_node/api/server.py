@@ -1,8 +1,7 @@
-"""The control API's answers, and who may ask. Errors are problem documents (RFC 9457).
+"""Handlers and access control of the control API. Errors are problem documents (RFC 9457).
 
-With a token whoever shows it. Without one (on loopback only) every process of the host, but no web
-page of another site (`common.http_server`); what changes something has a JSON body, which such a
-page may not send unasked.
+With a token, callers must send it. Without one, the API listens on loopback and allows every local
+process, but no cross-origin request of a browser (`common.http_server`).
 """
 
 from __future__ import annotations
@@ -44,14 +43,14 @@ CONTENT_TYPE = "application/problem+json"
 EVENT_STREAM = "text/event-stream"
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 AskNode = Callable[[str, str, web.Request], Awaitable[web.StreamResponse]]
-"""What a node (name, address or id) answers to a request, asked for a path of its control API."""
+"""Forwards a request; takes the node (name, address or id) and the API path."""
 
 _TOKEN_IN_PATH = re.compile(r"\A(/+t/+)[^/]+")
-"""As in ``/t/TOKEN/v1/notifications``; senders log what they are answered."""
+"""Matches ``/t/TOKEN/v1/notifications``. It is masked because senders log responses."""
 
 
 class ApiError(EagleError):
-    """What a client asks for cannot be done; ``status`` is the HTTP status to answer with."""
+    """An error with the HTTP status to respond with."""
 
     def __init__(
         self, message: str, *, status: int, headers: Mapping[str, str] | None = None
@@ -62,7 +61,7 @@ class ApiError(EagleError):
 
 
 def shown_path(request: web.Request) -> str:
-    """The path that was asked for, without the token that webhooks may have before it."""
+    """The request path with a webhook token masked."""
     return without_secrets(_TOKEN_IN_PATH.sub(rf"\1{MASK}", request.path))
 
 
@@ -74,7 +73,7 @@ def problem_response(
     headers: Mapping[str, str] | None = None,
     extensions: Mapping[str, object] | None = None,
 ) -> web.Response:
-    """The answer to ``request`` that tells ``detail``; ``extensions`` are further members (3.2)."""
+    """A problem document; ``extensions`` are additional members (RFC 9457 section 3.2)."""
     problem = Problem(
         type="about:blank",
         title=HTTPStatus(status).phrase,
@@ -89,7 +88,7 @@ def problem_response(
 
 @web.middleware
 async def problems(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Turn refusals of the router, and errors of ours, into problem documents."""
+    """Turn router errors and `EagleError` into problem documents."""
     try:
         return await handler(request)
     except web.HTTPMethodNotAllowed as error:
@@ -112,7 +111,7 @@ def _status_of(error: EagleError) -> int:
         case UsageError() | BadDigest():
             return 400
         case Denied() if error.status in (401, 403):
-            # Not of this API's caller: a registry refuses the node.
+            # A registry refuses the node; 401 would blame the caller's token.
             return 403
         case Denied():
             return error.status
@@ -131,23 +130,24 @@ def read_token(path: Path) -> str:
     return token
 
 
-_OPEN = frozenset(route.path for route in ROUTES if route.open)
+_PUBLIC_PATHS = frozenset(route.path for route in ROUTES if route.open)
 _SAFE = ("GET", "HEAD")
 _CHALLENGE = {"WWW-Authenticate": 'Bearer realm="eagle-node"'}
 
 
 def guard(token: str | None) -> Middleware:
-    """Lets requests pass or refuses them; ``token`` None: none is asked for.
-
-    For an application whose errors are problem documents.
-    """
+    """Middleware that checks origin, content type and, unless it is None, ``token``."""
 
     @web.middleware
     async def check(request: web.Request, handler: Handler) -> web.StreamResponse:
         names = () if token is None else None
         if why := csrf_error(request.method, request.headers, names=names, has_pages=True):
             raise ApiError(f"{why} (--api-token-file)" if token is None else why, status=403)
-        if token is not None and request.path not in _OPEN and not _shows(request, token):
+        if (
+            token is not None
+            and request.path not in _PUBLIC_PATHS
+            and not _has_token(request, token)
+        ):
             raise ApiError(
                 "this API needs its token: Authorization: Bearer TOKEN, with the one in the node's "
                 "--api-token-file",
@@ -162,74 +162,79 @@ def guard(token: str | None) -> Middleware:
     return check
 
 
-def _shows(request: web.Request, token: str) -> bool:
+def _has_token(request: web.Request, token: str) -> bool:
     scheme, _, shown = request.headers.get(hdrs.AUTHORIZATION, "").partition(" ")
     same = hmac.compare_digest(shown.strip().encode(errors="replace"), token.encode())
     return scheme.lower() == "bearer" and same
 
 
-_NAME = web.RequestKey("eagle_node.request_id", str)
+_REQUEST_ID = web.RequestKey("eagle_node.request_id", str)
 
 
 def add_request_ids(app: web.Application) -> None:
-    """Have every answer of ``app`` bear its request's name, event streams and errors included.
-
-    Log lines and problem documents, and what a request sets going, find it in `request_id`.
-    """
-    app.middlewares.insert(0, _named)
-    app.on_response_prepare.append(_tell)
+    """Set `request_id` for every request of ``app``, and return it in a response header."""
+    app.middlewares.insert(0, _set_request_id)
+    app.on_response_prepare.append(_add_request_id_header)
 
 
 @web.middleware
-async def _named(request: web.Request, handler: Handler) -> web.StreamResponse:
+async def _set_request_id(request: web.Request, handler: Handler) -> web.StreamResponse:
     name = valid_request_id(request.headers.get(REQUEST_ID_HEADER, ""))
-    request[_NAME] = name
+    request[_REQUEST_ID] = name
     request_id.set(name)
     return await handler(request)
 
 
-async def _tell(request: web.Request, response: web.StreamResponse) -> None:
-    if _NAME in request:
-        response.headers[REQUEST_ID_HEADER] = request[_NAME]
+async def _add_request_id_header(request: web.Request, response: web.StreamResponse) -> None:
+    if _REQUEST_ID in request:
+        response.headers[REQUEST_ID_HEADER] = request[_REQUEST_ID]
 
 
 VIA = "eagle-node"
-"""What a request says (RFC 9110 section 7.6.3) that another node has passed on."""
-MOST_AT_ONCE = 64
-"""Requests that are passed on at a time; each stream of events is one."""
-MOST_BYTES = 32 << 20
-"""Of an answer; a page of 500 blobs has 300 KB. Streams of events have no end."""
-_CONNECT_S = 5.0
-_ANSWER_S = 10.0
-_CHANGE_S = 600.0
-"""For what changes something: a large blob is read to be verified."""
-_SILENCE_S = 30.0
-"""Between two parts of an event stream, which beats every ten seconds."""
-_ASKED = (hdrs.ACCEPT, hdrs.ACCEPT_ENCODING, hdrs.AUTHORIZATION, hdrs.CONTENT_TYPE, "Last-Event-ID")
-_ANSWERED = (
+"""The ``Via`` name of forwarded requests (RFC 9110 section 7.6.3)."""
+MAX_FORWARDED_REQUESTS = 64
+"""Concurrent forwarded requests, including event streams."""
+MAX_RESPONSE_BYTES = 32 << 20
+"""A page of 500 blobs has 300 KB. Event streams have no limit."""
+_CONNECT_TIMEOUT_S = 5.0
+_GET_TIMEOUT_S = 10.0
+_POST_TIMEOUT_S = 600.0
+"""Verifying a large blob takes minutes."""
+_EVENT_TIMEOUT_S = 30.0
+"""Three missed keep-alives."""
+_REQUEST_HEADERS = (
+    hdrs.ACCEPT,
+    hdrs.ACCEPT_ENCODING,
+    hdrs.AUTHORIZATION,
+    hdrs.CONTENT_TYPE,
+    "Last-Event-ID",
+)
+_RESPONSE_HEADERS = (
     *(hdrs.CONTENT_TYPE, hdrs.CONTENT_ENCODING, hdrs.CACHE_CONTROL, hdrs.VARY),
     *(hdrs.WWW_AUTHENTICATE, hdrs.RETRY_AFTER),
 )
 
 
 class Forwarder:
-    """Sends requests by ``session``, which must not decompress answers."""
+    """Forwards requests with ``session``, which must not decompress responses."""
 
     def __init__(self, session: ClientSession) -> None:
         self._session = session
-        self._places = asyncio.Semaphore(MOST_AT_ONCE)
+        self._slots = asyncio.Semaphore(MAX_FORWARDED_REQUESTS)
 
     async def forward(
         self, request: web.Request, url: URL, *, to: str, via: bool = False
     ) -> web.StreamResponse:
-        """The answer of ``url`` to ``request``; `Unavailable` names ``to`` when there is none."""
-        if self._places.locked():
+        """Forward ``request`` to ``url``; ``to`` names the target in errors."""
+        if self._slots.locked():
             raise ApiError("too many requests for other nodes at a time; try again", status=503)
-        headers = {name: request.headers[name] for name in _ASKED if name in request.headers}
+        headers = {
+            name: request.headers[name] for name in _REQUEST_HEADERS if name in request.headers
+        }
         headers[REQUEST_ID_HEADER] = request_id.get()
         if via:
             headers[hdrs.VIA] = f"1.1 {VIA}"
-        async with self._places:
+        async with self._slots:
             try:
                 async with self._session.request(
                     request.method,
@@ -239,14 +244,18 @@ class Forwarder:
                     timeout=_timeout(request),
                     allow_redirects=False,
                 ) as answer:
-                    passed = {n: answer.headers[n] for n in _ANSWERED if n in answer.headers}
+                    passed = {
+                        n: answer.headers[n] for n in _RESPONSE_HEADERS if n in answer.headers
+                    }
                     response = web.StreamResponse(status=answer.status, headers=passed)
                     await response.prepare(request)
-                    left = MOST_BYTES
+                    left = MAX_RESPONSE_BYTES
                     async for chunk in answer.content.iter_any():
                         left -= 0 if answer.content_type == EVENT_STREAM else len(chunk)
                         if left < 0:
-                            raise Unavailable(f"{to} answers more than {MOST_BYTES >> 20} MiB")
+                            raise Unavailable(
+                                f"{to} answers more than {MAX_RESPONSE_BYTES >> 20} MiB"
+                            )
                         await response.write(chunk)
                     return response
             except (ClientError, TimeoutError) as error:
@@ -255,14 +264,16 @@ class Forwarder:
 
 def _timeout(request: web.Request) -> ClientTimeout:
     if request.path.endswith("/v1/events"):
-        return ClientTimeout(total=None, sock_connect=_CONNECT_S, sock_read=_SILENCE_S)
-    total = _ANSWER_S if request.method == hdrs.METH_GET else _CHANGE_S
-    return ClientTimeout(total=total, sock_connect=_CONNECT_S)
+        return ClientTimeout(
+            total=None, sock_connect=_CONNECT_TIMEOUT_S, sock_read=_EVENT_TIMEOUT_S
+        )
+    total = _GET_TIMEOUT_S if request.method == hdrs.METH_GET else _POST_TIMEOUT_S
+    return ClientTimeout(total=total, sock_connect=_CONNECT_TIMEOUT_S)
 
 
-BEAT_S = 10.0
-"""Silence after which a listener hears that the connection lives."""
-_BEAT = b": beat\n\n"
+KEEPALIVE_S = 10.0
+"""Interval of keep-alives in an idle event stream."""
+_KEEPALIVE = b": beat\n\n"
 """A comment (WHATWG HTML, section 9.2)."""
 Q = TypeVar("Q", bound=Struct)
 
@@ -272,7 +283,7 @@ async def stream_events(request: web.Request, events: EventLog) -> web.StreamRes
     query = parse_query(request.query, EventQuery)
     kinds = frozenset(filter(None, query.kinds.split(",")))
     if unknown := sorted(kinds - set(EVENT_KINDS)):
-        raise UsageError(f"kinds: {unknown[0][:40]!r} is none of {', '.join(EVENT_KINDS)}")
+        raise UsageError(f"kinds: {unknown[0][:40]!r} is not one of {', '.join(EVENT_KINDS)}")
     after = request.headers.get("Last-Event-ID") or query.after
     response = web.StreamResponse(
         headers={hdrs.CONTENT_TYPE: EVENT_STREAM, hdrs.CACHE_CONTROL: "no-cache"}
@@ -280,11 +291,11 @@ async def stream_events(request: web.Request, events: EventLog) -> web.StreamRes
     subscribed = events.subscribed(after=after, replay=query.replay)
     with suppress(ConnectionResetError), subscribed as subscription:  # the listener went away
         await response.prepare(request)
-        await response.write(_BEAT)
+        await response.write(_KEEPALIVE)
         while not subscription.ended:
-            event = await subscription.next(BEAT_S)
+            event = await subscription.next(KEEPALIVE_S)
             if event is None:
-                await response.write(_BEAT)
+                await response.write(_KEEPALIVE)
             elif not kinds or event.kind in kinds or event.kind == "events-missed":
                 await response.write(encode_event(event))
     return response
@@ -304,32 +315,26 @@ def build_api(
     token: str | None = None,
     ask_node: AskNode | None = None,
 ) -> web.Application:
-    """An application that serves what ``node``, ``metrics`` and ``events`` tell.
+    """The aiohttp application of the control API.
 
-    ``node`` has a method for each route of documents, under the route's name. It is given the parts
-    of the path (``job`` is a number), then the query and the body as the route types them. It
-    raises `ApiError` with the status that is meant, `UsageError` for what makes no sense, and
-    `Unavailable`.
-    ``token``: what callers must show; None: nothing, but only those on this host may call.
-
-    ``/healthz`` answers while the process serves requests at all; ``/readyz`` is 503 with the
-    reasons while clients cannot be served. Errors are RFC 9457 problem documents. Every answer
-    names its request (`add_request_ids`).
+    ``node`` has a method for each JSON route, named like the route. Its arguments are the path
+    parameters (``job`` is an int), the query and the body. It may raise `ApiError`, `UsageError`
+    (400) and `Unavailable` (503).
     """
     events = events or EventLog()
-    others = _Handlers(node, metrics, events, ask_node, token)
+    handlers = _Handlers(node, metrics, events, ask_node, token)
     app = web.Application(middlewares=[problems, guard(token)], client_max_size=_MAX_BODY)
     add_request_ids(app)
     for route in ROUTES:
-        handler = getattr(others, route.name, None) or _document(route, getattr(node, route.name))
+        handler = getattr(handlers, route.name, None) or _document(route, getattr(node, route.name))
         app.router.add_route(route.method, route.path, handler)
         if route.method == "GET" and route.name != "events":
             app.router.add_route("HEAD", route.path, handler)
 
-    async def let_go(_: web.Application) -> None:
+    async def close_events(_: web.Application) -> None:
         events.close()
 
-    app.on_shutdown.append(let_go)
+    app.on_shutdown.append(close_events)
     return app
 
 
@@ -346,25 +351,25 @@ def _document(route: Route, answer: Callable[..., Awaitable[Any]]) -> Handler:
                 arguments.append(decode(await request.read(), route.body))
             except ValueError as error:
                 known = ", ".join(route.body.__struct_fields__)
-                raise UsageError(f"the body is wrong: {error}; it may have {known}") from error
+                raise UsageError(f"invalid body: {error}; the fields are {known}") from error
         document = await answer(*arguments)
         headers = {}
         if route.status == HTTPStatus.ACCEPTED:
             headers["Location"] = f"{request.path}/{document.id}"
-        return _answer(document, status=route.status, headers=headers)
+        return _json_response(document, status=route.status, headers=headers)
 
     return handle
 
 
 def parse_query(query: Mapping[str, str], kind: type[Q]) -> Q:
-    """What a URL asks for; `UsageError` names what is wrong with it."""
+    """Parse a query string into ``kind``. Raises `UsageError`."""
     try:
         return msgspec.convert(dict(query), kind, strict=False)
     except (msgspec.ValidationError, UnicodeEncodeError) as error:
-        raise UsageError(f"the query is wrong: {error}; see /v1/openapi.json") from error
+        raise UsageError(f"invalid query: {error}; see /v1/openapi.json") from error
 
 
-def _answer(
+def _json_response(
     document: Struct, *, status: int = 200, headers: Mapping[str, str] | None = None
 ) -> web.Response:
     body = msgspec.json.encode(document)
@@ -374,7 +379,7 @@ def _answer(
 
 
 class _Handlers:
-    """Answers the routes that need more than a document of the node, each under its name."""
+    """Handlers of the routes that do not map directly to a method of the node."""
 
     def __init__(
         self,
@@ -391,17 +396,17 @@ class _Handlers:
         self._token = token
 
     async def healthz(self, _: web.Request) -> web.Response:
-        return _answer(Health(healthy=True))
+        return _json_response(Health(healthy=True))
 
     async def readyz(self, request: web.Request) -> web.Response:
-        """Warnings name registries and images: they are for those who show the token."""
+        """Warnings name registries and images, so they need the token."""
         problems = tuple(await self._node.problems())
-        if self._token is not None and not _shows(request, self._token):
+        if self._token is not None and not _has_token(request, self._token):
             problems = tuple(each for each in problems if each.level == "error")
         reasons = tuple(each.text for each in problems if each.level == "error")
         readiness = Readiness(ready=not reasons, reasons=reasons, problems=problems)
         if readiness.ready:
-            return _answer(readiness)
+            return _json_response(readiness)
         document = msgspec.to_builtins(readiness)
         return problem_response(request, 503, "; ".join(reasons), extensions=document)
 
@@ -418,14 +423,14 @@ class _Handlers:
         return web.json_response(openapi_document())
 
     async def members(self, _: web.Request) -> web.Response:
-        return _answer(Members(members=(await self._node.status()).cluster.members))
+        return _json_response(Members(members=(await self._node.status()).cluster.members))
 
     async def ask_node(self, request: web.Request) -> web.StreamResponse:
         if self._ask_node is None:
             raise ApiError("this node knows no other nodes", status=404)
         return await self._ask_node(request.match_info["node"], request.match_info["path"], request)
 
-    steer_node = ask_node
+    post_to_node = ask_node
 
     async def events(self, request: web.Request) -> web.StreamResponse:
         return await stream_events(request, self._events)

@@ -1,4 +1,4 @@
-"""Transfers, for people: who moves how much, rates of the last minutes, events."""
+"""Transfer rates and events for the control API."""
 
 from __future__ import annotations
 
@@ -27,49 +27,47 @@ from eagle_node.torrent.peers import PeerConnection
 from eagle_node.torrent.session import TorrentSession, Traffic
 
 SMOOTH_S = 3.0
-"""Time constant of a rate."""
-KEPT_S = 2.5
-"""How long a host counts after the last byte."""
-_FAILED_S = 600.0
-"""A kubelet tries an image again within half of this."""
+"""Time constant of the moving average."""
+PEER_TTL_S = 2.5
+"""How long a peer is listed after its last byte."""
+_FAILURE_TTL_S = 600.0
+"""How long a failed pull is reported: twice the kubelet's longest backoff."""
 _REFERRERS = ":sha256-"
-"""In tags of signatures, which clients look for and mostly do not find (OCI distribution-spec,
-referrers tag schema)."""
-_MOST_FAILED = 5
-"""Images that are told to have failed."""
+"""Marks signature tags, which often do not exist (OCI distribution-spec, referrers tag schema)."""
+_MAX_FAILED_PULLS = 5
 
 
 class _HostRate(Struct):
     rate: float
-    moved_at: float
-    looked_at: float
+    active_at: float
+    sampled_at: float
 
 
 class PeerRates:
-    """Rates by host, of blobs that go one way.
+    """Smoothed rates per blob and host, in one direction.
 
-    A connection idles between requests, and that of a segment which is whole is let go: of a blob
-    that arrives evenly, one look finds no source at all half of the time.
+    Connections idle between requests and close after each segment, so half of the raw samples show
+    no source.
     """
 
     def __init__(self) -> None:
         self._blobs: dict[Digest, dict[str, _HostRate]] = {}
 
-    def even(
+    def smooth(
         self, digest: Digest, rates: Mapping[str, int], now: float
     ) -> Sequence[tuple[str, int]]:
-        """Hosts with their bytes/s, the fastest first; ``rates`` are those of this moment."""
+        """Add a sample. Returns hosts with their bytes/s, the fastest first."""
         hosts = self._blobs.setdefault(digest, {})
         for name, rate in rates.items():
             if rate and (host := hosts.get(name)) is not None:
-                host.moved_at = now
+                host.active_at = now
             elif rate:
-                hosts[name] = _HostRate(rate=rate, moved_at=now, looked_at=now)
+                hosts[name] = _HostRate(rate=rate, active_at=now, sampled_at=now)
         for name, host in list(hosts.items()):
-            weight = 1 - math.exp((host.looked_at - now) / SMOOTH_S)
+            weight = 1 - math.exp((host.sampled_at - now) / SMOOTH_S)
             host.rate += weight * (rates.get(name, 0) - host.rate)
-            host.looked_at = now
-            if now - host.moved_at > KEPT_S:
+            host.sampled_at = now
+            if now - host.active_at > PEER_TTL_S:
                 del hosts[name]
         if not hosts:
             del self._blobs[digest]
@@ -77,64 +75,64 @@ class PeerRates:
         return sorted(rows, key=lambda pair: (-pair[1], pair[0]))
 
     def forget_old(self, now: float) -> None:
-        """Drop blobs that have not been looked at for some time."""
+        """Drop blobs without recent traffic."""
         for digest, hosts in list(self._blobs.items()):
-            if all(now - host.moved_at > KEPT_S for host in hosts.values()):
+            if all(now - host.active_at > PEER_TTL_S for host in hosts.values()):
                 del self._blobs[digest]
 
 
 TICK_S = 1.0
-"""Between two looks at what has moved."""
-_KEPT = 300
-"""Looks that are remembered: five minutes."""
-_MOST_TORRENTS = 512
-"""Connected torrents that are looked at for who feeds whom; a wave has dozens at a time."""
+"""Sampling interval."""
+_MAX_SAMPLES = 300
+"""Five minutes."""
+_MAX_TORRENTS = 512
+"""Maximum number of torrents whose connections are listed."""
 _SMOOTH = 0.3
 """Weight of the newest second in a rate."""
 
 
-class _Pace(Struct):
-    """How one transfer gets on."""
+class _DownloadProgress(Struct):
+    """The progress of one download."""
 
-    began: float
-    moved: int = 0
+    started_at: float
+    received: int = 0
     rate: float = 0.0
 
 
 class TransferRates:
-    """Looks at transfers each second; `run` it as a task."""
+    """Samples transfer rates every second."""
 
     def __init__(
         self,
         *,
-        transfers: Downloads,
-        swarm: TorrentSession,
+        downloads: Downloads,
+        session: TorrentSession,
         images: KnownImages,
         metrics: Metrics,
         events: EventLog,
         cluster: ClusterReport | None,
         clock: Clock = monotonic,
     ) -> None:
-        self._downloads = transfers
-        self._session = swarm
+        self._downloads = downloads
+        self._session = session
         self._images = images
         self._metrics = metrics
         self._events = events
         self._cluster = cluster
         self._clock = clock
-        self._paces: dict[Digest, _Pace] = {}
-        self._given, self._taken = PeerRates(), PeerRates()
+        self._progress: dict[Digest, _DownloadProgress] = {}
+        self._source_rates, self._receiver_rates = PeerRates(), PeerRates()
         self._ports: dict[str, int] = {}
-        """Of the connections that were seen last, by host."""
+        """The latest remote port of each host."""
         self._before = self._totals()
-        self._history: deque[tuple[int, int, int, int]] = deque(maxlen=_KEPT)
-        transfers.on_start.append(self._started)
+        self._history: deque[tuple[int, int, int, int]] = deque(maxlen=_MAX_SAMPLES)
+        downloads.on_start.append(self._started)
 
     async def run(self) -> None:
         """Until cancelled."""
         while True:
             await asyncio.sleep(TICK_S)
-            self._look()
+            self._sample()
 
     def history(self) -> schema.History:
         """The rates of the last minutes."""
@@ -148,36 +146,42 @@ class TransferRates:
         )
 
     def rows(self) -> tuple[schema.TransferStatus, ...]:
-        """All transfers, oldest first, then whole blobs that this node sends to others."""
+        """Downloads, oldest first, then uploads of complete blobs."""
         connections = self._connections()
         running = self._downloads.running()
         rows = [self._running(each, connections) for each in running.values()]
         for digest, torrents in self._downloads.seeding.seeded().items():
             if digest not in running:
-                peers = _of(connections, (torrent.info_hash for torrent in torrents))
+                peers = _peers_of(connections, (torrent.info_hash for torrent in torrents))
                 if receivers := self._receivers(digest, peers):
                     rows.append(self._sending(digest, torrents[-1].segment.stop, receivers))
         return tuple(rows)
 
     def _connections(self) -> dict[InfoHash, list[PeerConnection]]:
-        return self._session.connections.latest(_MOST_TORRENTS)
+        return self._session.connections.latest(_MAX_TORRENTS)
 
     def _running(
         self, download: Download, connections: dict[InfoHash, list[PeerConnection]]
     ) -> schema.TransferStatus:
-        pace = self._paces.get(download.digest) or _Pace(began=self._clock())
+        progress = self._progress.get(download.digest) or _DownloadProgress(
+            started_at=self._clock()
+        )
         here = [torrent.info_hash for torrent in download.seeded.values()]
-        fetching = _of(connections, download.downloading)
+        fetching = _peers_of(connections, download.downloading)
         sources = self._sources(download.digest, fetching)
-        receivers = self._receivers(download.digest, [*_of(connections, here), *fetching])
+        receivers = self._receivers(download.digest, [*_peers_of(connections, here), *fetching])
         size, have, state, source = None, 0, "waiting", ""
         if download.has_begun:
             partial_blob = download.partial_blob
-            size, have, source = partial_blob.layout.size, _moved(download), partial_blob.source
+            size, have, source = (
+                partial_blob.layout.size,
+                _received_bytes(download),
+                partial_blob.source,
+            )
             state = "verifying" if partial_blob.complete else "fetching"
-        rate = int(pace.rate)
+        rate = int(progress.rate)
         if source == "peers":
-            sources = _in_proportion(sources, rate)
+            sources = _scale_rates(sources, rate)
         missing = None if size is None else size - have
         return schema.TransferStatus(
             digest=download.digest,
@@ -190,7 +194,7 @@ class TransferRates:
             upload_rate=sum(peer.rate for peer in receivers),
             sources=sources,
             receivers=receivers,
-            age_s=round(self._clock() - pace.began, 3),
+            age_s=round(self._clock() - progress.started_at, 3),
             eta_s=round(missing / rate, 1) if missing is not None and rate > 0 else None,
         )
 
@@ -215,17 +219,21 @@ class TransferRates:
     def _sources(
         self, digest: Digest, peers: Sequence[PeerConnection]
     ) -> tuple[schema.PeerRate, ...]:
-        return self._shares(self._given, digest, [(peer, peer.received_rate) for peer in peers])
+        return self._peer_rates(
+            self._source_rates, digest, [(peer, peer.received_rate) for peer in peers]
+        )
 
     def _receivers(
         self, digest: Digest, peers: Sequence[PeerConnection]
     ) -> tuple[schema.PeerRate, ...]:
-        return self._shares(self._taken, digest, [(peer, peer.sent_rate) for peer in peers])
+        return self._peer_rates(
+            self._receiver_rates, digest, [(peer, peer.sent_rate) for peer in peers]
+        )
 
-    def _shares(
-        self, shares: PeerRates, digest: Digest, rates: Iterable[tuple[PeerConnection, int]]
+    def _peer_rates(
+        self, averages: PeerRates, digest: Digest, rates: Iterable[tuple[PeerConnection, int]]
     ) -> tuple[schema.PeerRate, ...]:
-        """One row for each host that has moved something of late, the fastest first."""
+        """One row per host with recent traffic, the fastest first."""
         by_host: defaultdict[str, int] = defaultdict(int)
         for peer, rate in rates:
             by_host[peer.host] += rate
@@ -236,30 +244,30 @@ class TransferRates:
                 node=self._cluster.node_at(host) if self._cluster is not None else "",
                 rate=rate,
             )
-            for host, rate in shares.even(digest, by_host, self._clock())
+            for host, rate in averages.smooth(digest, by_host, self._clock())
         )
 
     def _started(self, download: Download) -> None:
-        self._paces[download.digest] = _Pace(began=self._clock())
+        self._progress[download.digest] = _DownloadProgress(started_at=self._clock())
         name = self._images.name(download.digest)
-        self._tell("download-started", download, f"fetching {download.digest} of {name or '-'}")
+        self._publish("download-started", download, f"fetching {download.digest} of {name or '-'}")
         download.finished.add_done_callback(lambda ended: self._finished(download, ended))
 
     def _finished(self, download: Download, ended: asyncio.Future[None]) -> None:
-        pace = self._paces.get(download.digest)
-        seconds = self._clock() - pace.began if pace else 0.0
+        progress = self._progress.get(download.digest)
+        seconds = self._clock() - progress.started_at if progress else 0.0
         error = None if ended.cancelled() else ended.exception()
         if ended.cancelled() or error is not None:
-            text = f"fetching {download.digest} failed: {error or 'given up'}"
-            self._tell("download-failed", download, text)
+            text = f"fetching {download.digest} failed: {error or 'cancelled'}"
+            self._publish("download-failed", download, text)
         elif download.has_begun and download.partial_blob.phase is Phase.VERIFIED:
             text = f"fetched {download.digest} in {seconds:.1f} s"
-            self._tell("download-finished", download, text)
+            self._publish("download-finished", download, text)
         else:
-            self._tell("download-failed", download, f"{download.digest} is wanted no more")
-        self._paces.pop(download.digest, None)
+            self._publish("download-failed", download, f"{download.digest} is no longer needed")
+        self._progress.pop(download.digest, None)
 
-    def _tell(self, kind: str, download: Download, text: str, *, keep: bool = True) -> None:
+    def _publish(self, kind: str, download: Download, text: str, *, keep: bool = True) -> None:
         connections = self._connections() if self._events.watched else {}
         self._events.publish(
             schema.Event(
@@ -271,23 +279,25 @@ class TransferRates:
             keep=keep,
         )
 
-    def _look(self) -> None:
+    def _sample(self) -> None:
         totals = self._totals()
         rates = tuple(now - then for now, then in zip(totals, self._before, strict=True))
         self._before = totals
-        self._given.forget_old(self._clock())
-        self._taken.forget_old(self._clock())
+        self._source_rates.forget_old(self._clock())
+        self._receiver_rates.forget_old(self._clock())
         self._history.append((rates[0], rates[1], rates[2], rates[3]))
         for digest, download in self._downloads.running().items():
-            pace = self._paces.get(digest)
-            if pace is None or not download.has_begun:
+            progress = self._progress.get(digest)
+            if progress is None or not download.has_begun:
                 continue
-            moved = _moved(download)
-            step = max(0, moved - pace.moved) / TICK_S
-            pace.rate = step if not pace.rate else (1 - _SMOOTH) * pace.rate + _SMOOTH * step
-            pace.moved = moved
+            received = _received_bytes(download)
+            step = max(0, received - progress.received) / TICK_S
+            progress.rate = (
+                step if not progress.rate else (1 - _SMOOTH) * progress.rate + _SMOOTH * step
+            )
+            progress.received = received
             if self._events.watched:
-                self._tell("download-progress", download, "", keep=False)
+                self._publish("download-progress", download, "", keep=False)
 
     def _totals(self) -> tuple[int, int, int, int]:
         metrics = self._metrics
@@ -300,9 +310,10 @@ class TransferRates:
 
 
 class JobEvents:
-    """Publishes preheat jobs: kept for later when a node more has everything or the state is new.
+    """Publishes the progress of preheat jobs.
 
-    Between these there are as many changes as seconds.
+    The event log keeps an event only if the job's state or its number of finished nodes has
+    changed.
     """
 
     def __init__(self, events: EventLog) -> None:
@@ -310,7 +321,6 @@ class JobEvents:
         self._published: dict[int, tuple[str, int]] = {}
 
     def publish(self, job: schema.PreheatJob) -> None:
-        """Tell everybody how far a job is."""
         done = sum(target.state == "succeeded" for target in job.targets)
         before, now = self._published.get(job.id), (job.state, done)
         self._published[job.id] = now
@@ -330,7 +340,7 @@ class PullReports:
     def __init__(self, events: EventLog, clock: Clock = monotonic) -> None:
         self._events = events
         self._clock = clock
-        self._failed: BoundedDict[str, tuple[str, float]] = BoundedDict(_MOST_FAILED)
+        self._failed: BoundedDict[str, tuple[str, float]] = BoundedDict(_MAX_FAILED_PULLS)
 
     def publish(self, pull: schema.ImagePull) -> None:
         """A client's pull has ended."""
@@ -343,8 +353,8 @@ class PullReports:
             self._failed[pull.image] = pull.error, self._clock()
 
     def failed(self) -> Mapping[str, str]:
-        """Why the last pull of an image failed, for `_FAILED_S` seconds; the latest one first."""
-        since = self._clock() - _FAILED_S
+        """Why the last pull of an image failed, for `_FAILURE_TTL_S` seconds; latest first."""
+        since = self._clock() - _FAILURE_TTL_S
         return {image: why for image, (why, at) in reversed(self._failed.items()) if at > since}
 
 
@@ -364,11 +374,10 @@ class TrafficCounter:
         self._metrics.peer_upload_bytes.inc(max(0, sent))
 
 
-def _in_proportion(sources: Sequence[schema.PeerRate], rate: int) -> tuple[schema.PeerRate, ...]:
-    """``sources`` with ``rate`` split as their own are.
+def _scale_rates(sources: Sequence[schema.PeerRate], rate: int) -> tuple[schema.PeerRate, ...]:
+    """Scale the rates of ``sources`` so that they add up to ``rate``.
 
-    The rates of connections are averages over some seconds, and a segment takes less than that: of
-    what has come they tell the parts, and too little as a sum.
+    libtorrent averages over more time than a segment takes, so only its proportions are right.
     """
     total_rate = sum(source.rate for source in sources)
     if not rate:
@@ -376,14 +385,14 @@ def _in_proportion(sources: Sequence[schema.PeerRate], rate: int) -> tuple[schem
     return tuple(replace(each, rate=max(1, rate * each.rate // total_rate)) for each in sources)
 
 
-def _moved(download: Download) -> int:
-    """Bytes that are here, those of unfinished segments among them."""
+def _received_bytes(download: Download) -> int:
+    """Bytes received, including those of incomplete segments."""
     partial_blob = download.partial_blob
     whole = sum(partial_blob.layout.segments[index].length for index in partial_blob.have)
     return whole + partial_blob.unfinished
 
 
-def _of(
+def _peers_of(
     connections: dict[InfoHash, list[PeerConnection]], info_hashes: Iterable[InfoHash]
 ) -> list[PeerConnection]:
     return [peer for each in info_hashes for peer in connections.get(each, ())]

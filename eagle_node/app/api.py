@@ -1,8 +1,7 @@
-"""Starts the control API and webhooks, and lets nodes ask each other's control API.
+"""Starts the control API and webhooks, and forwards API requests between nodes.
 
-A client asks its own node for ``/v1/nodes/NAME/…``. That node passes the request on to the tracker
-port of the other one, where both show certificates made from the cluster key. The other node asks
-its own control API, as a client on its host would: with the same rights, and the same token.
+A node forwards ``/v1/nodes/NAME/…`` to the tracker port of the named node, over mutual TLS. That
+node passes the request to its own control API, with the client's token.
 """
 
 from __future__ import annotations
@@ -77,13 +76,12 @@ class _Runner(web.AppRunner):
 
 
 PREFIX = "/control"
-"""Of the control API's paths at the tracker port."""
-_LEAST_DIGITS = 4
-"""Of an id that is known by its beginning."""
+"""Path prefix of the control API on the tracker port."""
+_MIN_ID_PREFIX = 4
 
 
-async def answer_nodes(base: Base, app: web.Application) -> None:
-    """Have ``app``, which only nodes with the cluster key reach, answer for the control API."""
+async def add_forwarded_api(base: Base, app: web.Application) -> None:
+    """Add the control API to ``app``, which must require the cluster key."""
     forwarder = Forwarder(await _session(base, tls=False))
 
     async def answer(request: web.Request) -> web.StreamResponse:
@@ -105,7 +103,7 @@ async def open_other_nodes(base: Base) -> NodeApis:
 
 
 class NodeApis:
-    """Asks the other nodes of the cluster."""
+    """Forwards control API requests to other nodes."""
 
     def __init__(self, base: Base, own: Forwarder, others: Forwarder | None) -> None:
         self._base = base
@@ -113,7 +111,7 @@ class NodeApis:
         self._others = others
 
     async def ask(self, node: str, path: str, request: web.Request) -> web.StreamResponse:
-        """What a node answers; `ApiError` for one that is not known or cannot be asked."""
+        """Forward a request to ``node``. Raises `ApiError` if it is unknown or unreachable."""
         if VIA in request.headers.get(hdrs.VIA, ""):
             raise ApiError("ask your own node for other nodes", status=403)
         this = self._base.own
@@ -140,32 +138,30 @@ class NodeApis:
     def _find(self, node: str) -> Member:
         cluster = self._base.own.cluster
         members = list(cluster.members().values()) if cluster is not None else []
-        found = _named(members, node)
+        found = _find_members(members, node)
         if not found:
             raise ApiError(f"the cluster has no node {node[:80]!r}", status=404)
         if len(found) > 1:
             ids = ", ".join(each.node_id[:8] for each in found[:5])
-            raise ApiError(
-                f"several nodes are called {node[:80]!r}: say which id: {ids}", status=409
-            )
+            raise ApiError(f"several nodes are called {node[:80]!r}: use an id: {ids}", status=409)
         return found[0]
 
 
-def _named(members: Sequence[Member], text: str) -> list[Member]:
-    """Members of that id, else of that name or address, else whose ids begin so."""
+def _find_members(members: Sequence[Member], text: str) -> list[Member]:
+    """Find members by id, else by name or address, else by id prefix."""
     return (
         [each for each in members if each.node_id == text]
         or [each for each in members if text in (each.meta.name, each.address.host)]
         or [
             each
             for each in members
-            if len(text) >= _LEAST_DIGITS and each.node_id.startswith(text.lower())
+            if len(text) >= _MIN_ID_PREFIX and each.node_id.startswith(text.lower())
         ]
     )
 
 
 def _own_api(base: Base) -> URL:
-    """Where this node's control API answers this node."""
+    """The local URL of this node's control API."""
     host, port = base.config.api_listen.host, base.own.ports["api"]
     try:
         address = ipaddress.ip_address(host)
@@ -195,7 +191,7 @@ async def start_api(
     preheater: PreheatService,
     reports: PullReports,
 ) -> None:
-    """Serve the control API, and tell other nodes what their users ask of this one."""
+    """Serve the control API."""
     own, events, tracker = base.own, base.events, transfers.context.tracker
     view = ClusterReport(base.config, own.cluster, events) if own.cluster is not None else None
     problems = Problems(
@@ -208,8 +204,8 @@ async def start_api(
         failed_pulls=reports.failed,
     )
     activity = TransferRates(
-        transfers=transfers.downloads,
-        swarm=content.session,
+        downloads=transfers.downloads,
+        session=content.session,
         images=content.images,
         metrics=base.metrics,
         events=events,
@@ -250,7 +246,7 @@ async def start_api(
 
 
 async def start_webhooks(base: Base, preheater: PreheatService) -> None:
-    """Take notifications of pushes, if that is wanted."""
+    """Serve registry webhooks, if configured."""
     config, listener = base.config, base.listeners.webhook
     listen, token_file = config.webhook_listen, config.webhook_token_file
     if listen is None or listener is None:
@@ -260,8 +256,8 @@ async def start_webhooks(base: Base, preheater: PreheatService) -> None:
 
     if token_file is None and not is_loopback(listen.host):
         raise UsageError(
-            f"whoever reaches {listen} could have images fetched; give it a secret with "
-            "--webhook-token-file, or listen on loopback (--webhook-listen)"
+            f"webhooks on {listen} need a token: set --webhook-token-file, or listen on loopback "
+            "(--webhook-listen)"
         )
     webhooks = Webhooks(
         preheater,
@@ -274,12 +270,12 @@ async def start_webhooks(base: Base, preheater: PreheatService) -> None:
 
 
 def _api_token(config: Config) -> str | None:
-    """What users of the API must show; `UsageError` when everybody could use it."""
+    """The API token. Raises `UsageError` if a non-loopback listener has none."""
     if config.api_token_file is not None:
         return read_token(config.api_token_file)
     if not is_loopback(config.api_listen.host):
         raise UsageError(
-            f"the control API would be open to whoever reaches {config.api_listen}; give it a "
-            "secret with --api-token-file, or listen on loopback (--api-listen)"
+            f"the control API on {config.api_listen} needs a token: set --api-token-file, or "
+            "listen on loopback (--api-listen)"
         )
     return None

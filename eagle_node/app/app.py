@@ -1,8 +1,7 @@
-"""A node from its first part to its last.
+"""Builds and runs a node.
 
-`build` makes each part of finished ones. First come the open ports, the blobs that are here, the
-clients of registries and of other nodes (all in ``parts``). Then the node answers other nodes and
-joins their cluster, and in the end it answers container runtimes and people.
+`build` first opens the ports, the cache and the clients (see ``parts``). Then it starts the
+services for other nodes, joins the cluster, and starts the proxy and the control API.
 """
 
 from __future__ import annotations
@@ -21,8 +20,8 @@ from msgspec.structs import asdict
 from yarl import URL
 
 from eagle_node.app.activity import JobEvents, PullReports
-from eagle_node.app.api import answer_nodes, serve, start_api, start_webhooks
-from eagle_node.app.identity import NodePorts, follow_address, lock_data_dir
+from eagle_node.app.api import add_forwarded_api, serve, start_api, start_webhooks
+from eagle_node.app.identity import NodePorts, follow_address, lock_data_dir, port_label
 from eagle_node.app.parts import (
     Base,
     Content,
@@ -74,8 +73,8 @@ __all__ = ["NodePorts", "run_node"]
 async def run_node(config: Config, *, ready: Callable[[NodePorts], None] | None = None) -> None:
     """Run a node until cancelled; ``ready`` is called once it serves.
 
-    Raises `StartError` or `UsageError` when it cannot start. ``ports.json`` in the data directory
-    tells where it listens, for as long as it does.
+    Raises `StartError` or `UsageError` if it cannot start. While it runs, ``ports.json`` in the
+    data directory lists its ports.
     """
     ports_file = config.data_dir / "ports.json"
     async with AsyncExitStack() as stack:
@@ -155,7 +154,7 @@ async def serve_nodes(base: Base, content: Content, transfers: Sharing) -> None:
         tracker = await base.open(TrackerServer(config, base.metrics, database))
         app = tracker.app(names)
         if base.identity is not None:
-            await answer_nodes(base, app)
+            await add_forwarded_api(base, app)
     segments = SegmentServer(
         content.cache,
         transfers.downloads.torrent_of,
@@ -171,7 +170,7 @@ async def serve_nodes(base: Base, content: Content, transfers: Sharing) -> None:
 async def start_seeder(
     base: Base, content: Content, registries: Registries, transfers: Sharing
 ) -> SeederService | None:
-    """Answer other nodes' questions about blobs, registries and files, if that may be asked."""
+    """Start the gRPC services if this node can become a seeder."""
     server = base.listeners.seeder
     if server is None:
         return None
@@ -217,7 +216,7 @@ async def start_seeder(
 
 
 async def join_cluster(base: Base, transfers: Sharing) -> None:
-    """Have the other nodes know this one, now that it answers them."""
+    """Join the cluster. The services for other nodes must be running."""
     own = base.own
     if own.cluster is not None:
         await base.open(own.cluster)
@@ -229,14 +228,14 @@ async def join_cluster(base: Base, transfers: Sharing) -> None:
 async def start_preheating(
     base: Base, content: Content, registries: Registries, transfers: Sharing
 ) -> PreheatService:
-    """Jobs that this node was given, and preheat tasks that others left for it."""
+    """Start this node's preheat jobs, and the worker for preheat tasks."""
     worker = await base.open(
         PreheatWorker(
             node_id=base.own.node_id,
             tracker=transfers.context.tracker,
             fetch=transfers.manager.fetch,
             held=content.held,
-            note_image=content.images.named,
+            note_image=content.images.record_manifest,
         )
     )
     transfers.announcer.on_preheat_tasks.append(worker.check_trackers)
@@ -296,7 +295,7 @@ async def start_proxy(
                 metrics,
                 pulls,
                 given=prefetch.manifest_served if config.prefetch else None,
-                named=partial(_note_names, content, registries),
+                named=partial(_record_manifest, content, registries),
             ),
             reverse_proxy=ReverseProxy(registries.client, metrics),
             rules=UrlRules(config),
@@ -319,7 +318,7 @@ async def _prefetch(
     blobs: Sequence[BlobDescriptor],
     credentials: Credentials,
 ) -> None:
-    """Tell a seeder, which may be this node, what may be asked for soon."""
+    """Ask a seeder, which may be this node, to prefetch blobs."""
     registry, seeders = repository.registry, registries.seeders
     if own is not None and seeders.own.is_self(seeder):
         whose = await registries.client.effective_credentials(registry, credentials)
@@ -330,7 +329,7 @@ async def _prefetch(
         await seeders.client.prefetch(seeder, repository, blobs, shown)
 
 
-def _note_names(
+def _record_manifest(
     content: Content,
     registries: Registries,
     repository: Repository,
@@ -338,14 +337,14 @@ def _note_names(
     digest: Digest | None,
     named: ManifestContent,
 ) -> None:
-    """A client was given a manifest: keep the names and the sizes of what is in it."""
-    content.images.given(repository, reference, digest, named)
+    """Record the image name and blob sizes of a manifest that was served."""
+    content.images.record_pull(repository, reference, digest, named)
     for blob in named.blobs:
         registries.client.remember_size(blob.digest, blob.size)
 
 
 async def move(base: Base, content: Content, transfers: Sharing, host: str) -> None:
-    """Have other nodes reach this one at ``host``; what is under way goes on."""
+    """Change the advertised address to ``host``. Running downloads continue."""
     session, tracker = content.session, transfers.context.announces
     base.own.move(host)
     session.move(host, listen_host=torrent_host(base.config, host))
@@ -359,17 +358,17 @@ async def move(base: Base, content: Content, transfers: Sharing, host: str) -> N
 
 
 def _log_start(own: OwnNode, ports: NodePorts, *, is_encrypted: bool) -> None:
-    listed = " ".join(f"{name}={port}" for name, port in asdict(ports).items() if port)
+    listed = " ".join(f"{port_label(key)}={port}" for key, port in asdict(ports).items() if port)
     log.info("advertising %s; ports: %s", own.host, listed)
     if not is_encrypted and len(own.seeders()) + len(own.trackers()) > 2:
         log.warning(
-            "no --cluster-key-file: whoever reaches the BitTorrent and seeder ports can join and "
-            "read"
+            "no --cluster-key-file: any host that reaches the BitTorrent and seeder ports can "
+            "join and read blobs"
         )
 
 
 def _spare_collector() -> None:
-    """Keep Python from looking through what the start has made again and again.
+    """Exclude the objects created at start-up from garbage collection.
 
     A full garbage collection stops the event loop: for 90 ms of CPU in a node that joins 4,000
     others, and for 40 ms without these objects.
@@ -380,6 +379,6 @@ def _spare_collector() -> None:
 
 
 def _raise_file_limit() -> None:
-    """Each torrent connection and open segment is a file; use all that we may."""
+    """Raise the open file limit: each peer connection and open segment needs a descriptor."""
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))

@@ -1,4 +1,4 @@
-"""The cluster as the control API tells of it: its members, leader and leases, and their changes."""
+"""Members, leader and leases as documents and events of the control API."""
 
 from __future__ import annotations
 
@@ -8,8 +8,7 @@ from eagle_node.cluster.cluster import Cluster
 from eagle_node.cluster.lease_store import VIP, LeaseStatus
 from eagle_node.cluster.raft.messages import LeaseRecord
 from eagle_node.cluster.swim.members import Change, MemberGone, MemberJoined, MemberUpdated
-from eagle_node.cluster.swim.messages import MOST_MEMBERS, Member, NodeMetadata
-from eagle_node.cluster.swim.messages import MemberState as Belief
+from eagle_node.cluster.swim.messages import MOST_MEMBERS, Member, MemberState, NodeMetadata
 from eagle_node.common.tasks import Clock, monotonic
 from eagle_node.common.values import BoundedDict, NodeId
 from eagle_node.config.config import Config
@@ -37,14 +36,14 @@ class ClusterReport:
         return state.settings.get(key, "") if state is not None else ""
 
     async def set(self, key: str, value: str) -> None:
-        """Agree on another value; `Unavailable` without a leader."""
+        """Change a cluster setting. Raises `Unavailable` without a leader."""
         await self._cluster.set_setting(key, value)
 
     def status(self, own: schema.MemberStatus) -> schema.ClusterStatus:
-        """The cluster, with this node as it knows itself."""
+        """The cluster's status; ``own`` is this node's entry."""
         state = self._cluster.state
-        everybody = {**self._cluster.departed(), **self._cluster.members()}
-        members = [self._member(each, own) for each in everybody.values()]
+        known = {**self._cluster.departed(), **self._cluster.members()}
+        members = [self._member(each, own) for each in known.values()]
         return schema.ClusterStatus(
             name=self._config.cluster,
             leader=state.leader if state is not None else None,
@@ -58,7 +57,9 @@ class ClusterReport:
 
     def node_at(self, host: str) -> str:
         """Id of the only node at an IP address; empty: none, or several."""
-        found = [each.node_id for each in self._cluster.members().values() if _is_at(each, host)]
+        found = [
+            each.node_id for each in self._cluster.members().values() if each.address.host == host
+        ]
         return found[0] if len(found) == 1 else ""
 
     def _member(
@@ -109,19 +110,21 @@ class ClusterReport:
             case MemberJoined(member):
                 kind, what = "member-joined", "has joined"
             case MemberUpdated(member, before) if member.state is not before.state:
-                suspected = member.state is Belief.SUSPECT
+                suspected = member.state is MemberState.SUSPECT
                 kind = "member-suspect" if suspected else "member-changed"
                 what = "does not answer" if suspected else "answers again"
-            case MemberUpdated(member, before) if _essence(member.meta) != _essence(before.meta):
+            case MemberUpdated(member, before) if _reported_fields(member.meta) != _reported_fields(
+                before.meta
+            ):
                 kind, what = "member-changed", f"is now {', '.join(member.meta.roles) or 'idle'}"
             case MemberGone(member):
-                has_left = member.state is Belief.LEFT
+                has_left = member.state is MemberState.LEFT
                 kind = "member-left" if has_left else "member-dead"
-                what = "has left" if has_left else "is dead"
+                what = "has left" if has_left else "does not answer: removed"
             case _:
                 return
         self._changed_at[member.node_id] = self._clock()
-        text = f"{self._named(member.node_id)} at {member.address.host} {what}"
+        text = f"{self._display_name(member.node_id)} at {member.address.host} {what}"
         self._events.publish(
             schema.Event(
                 kind=kind,
@@ -135,17 +138,17 @@ class ClusterReport:
         if state.leader != self._leader:
             self._leader = state.leader
             term = f", term {state.term}" if state.term else ""
-            text = f"{self._named(state.leader)} leads{term}"
+            text = f"{self._display_name(state.leader)} leads{term}"
             self._publish("leader-changed", state.leader or "", text)
         for record in state.leases:
             before = self._leases.get(record.name)
             self._leases[record.name] = record
             if before is None or before.holder != record.holder:
-                text = f"{record.name} is held by {self._named(record.holder)}"
+                text = f"{record.name} is held by {self._display_name(record.holder)}"
                 self._publish("lease-changed", record.name, text, lease=self._lease(record))
 
-    def _named(self, node_id: NodeId | None) -> str:
-        """A node for people: its name and the beginning of its id."""
+    def _display_name(self, node_id: NodeId | None) -> str:
+        """A node's name and short id."""
         if not node_id:
             return "nobody"
         member = self._cluster.member(node_id)
@@ -158,10 +161,6 @@ class ClusterReport:
         self._events.publish(schema.Event(kind=kind, subject=subject, text=text, lease=lease))
 
 
-def _is_at(member: Member, host: str) -> bool:
-    return member.address.host == host
-
-
-def _essence(meta: NodeMetadata) -> tuple[object, ...]:
-    """What is worth an event when it changes: not a member's load."""
+def _reported_fields(meta: NodeMetadata) -> tuple[object, ...]:
+    """The fields whose change causes an event."""
     return meta.roles, meta.name, meta.zone, meta.rack, meta.version

@@ -1,8 +1,4 @@
-"""The answers of the control API: status, problems, and what changes the node.
-
-It travels in announcements to the trackers, and only where both need the cluster key: without one,
-other hosts are told nothing of a node's traffic and problems.
-"""
+"""The node's side of the control API: status, problems and actions."""
 
 from __future__ import annotations
 
@@ -42,13 +38,11 @@ if TYPE_CHECKING:
 
 
 class Problems:
-    """Looks at a node's parts.
+    """Finds the node's current problems.
 
-    An error is what makes pulls through this node fail or hang: a full disk, a part that has
-    stopped, a cluster that is still looked for. All else is a warning, and the node is ready:
-    it serves what it has, and fetches by itself what others do not give.
-
-    To be made in the context that the node runs in, for the sake of `failed_tasks`.
+    An error makes pulls fail or hang: a full disk, a failed task, no cluster yet. Everything else
+    is a warning, and the node stays ready. Create it in the node's context: it reads
+    `failed_tasks`.
     """
 
     def __init__(
@@ -72,8 +66,8 @@ class Problems:
         self._failed = failed_tasks.get({})
 
     def now(self) -> Sequence[schema.NodeProblem]:
-        """All of them, errors first."""
-        found = sorted(self._look(), key=lambda each: each.level is not Level.ERROR)
+        """The current problems, errors first."""
+        found = sorted(self._check(), key=lambda each: each.level is not Level.ERROR)
         return [
             schema.NodeProblem(
                 level=each.level, subject=each.subject, text=each.text, remedy=each.remedy
@@ -81,7 +75,7 @@ class Problems:
             for each in found
         ]
 
-    def _look(self) -> Iterator[Finding]:
+    def _check(self) -> Iterator[Finding]:
         for name, why in self._failed.items():
             yield error("node", f"a part has stopped: {name}: {why}", "restart the node")
         try:
@@ -91,7 +85,7 @@ class Problems:
             yield error("disk", str(full), remedy)
         if self._cluster is not None:
             yield from self._cluster.problems()
-            yield from self._address(self._cluster)
+            yield from self._check_address(self._cluster)
         for trouble in self._upstream.troubles():
             remedy = (
                 "correct the configuration, or see whether this host reaches it (curl -v); cached "
@@ -108,10 +102,10 @@ class Problems:
                     "are cached cost no pull",
                 )
         if self._containerd_store is not None and (
-            trouble_there := self._containerd_store.state.trouble
+            store_error := self._containerd_store.state.error
         ):
-            reason, _, way_out = trouble_there.partition(": ")
-            yield warning("content store", f"no blobs are offered: {reason}", way_out)
+            reason, _, advice = store_error.partition(": ")
+            yield warning("content store", f"no blobs are offered: {reason}", advice)
         for image, why in self._failed_pulls().items():
             remedy = (
                 "correct the image's name or tag, or give the node the credentials for it "
@@ -120,48 +114,50 @@ class Problems:
             text = f"image {image} cannot be pulled: {why}"
             yield warning(f"image {image}", text, remedy)
 
-    def _address(self, cluster: Cluster) -> Iterator[Finding]:
-        """Whether this node and the others can reach each other where they say that they are."""
+    def _check_address(self, cluster: Cluster) -> Iterator[Finding]:
+        """Check that this node and the others can reach each other's advertised addresses."""
         host = self._host()
         members = [each.address.host for each in cluster.members().values()]
         if family := missing_family([host, *interface_addresses()], members):
             yield warning(
                 "address",
-                f"this host has no {family} address, and other nodes are reached at theirs",
-                "write addresses in --join, on all hosts, of the kind that each host has: nodes "
-                "then use these among themselves",
+                f"this host has no {family} address, but other nodes advertise {family} addresses",
+                "in --join on all hosts, use an IP version that every host has",
             )
-        advertised = f"other nodes are told to reach this one at {host}, "
+        advertised = f"this node advertises {host}, "
         if not is_of_this_host(host):
             yield warning(
                 "address",
-                f"{advertised}which is no address of this host",
-                "correct --advertise, unless something (NAT) passes on what is sent there; without "
-                "--advertise the node follows as soon as this host has an address",
+                f"{advertised}which is not an address of this host",
+                "correct --advertise, unless NAT forwards that address; without --advertise the "
+                "node detects its address",
             )
         elif is_loopback(host) and not all(map(is_loopback, cluster.known_hosts())):
             yield warning(
                 "address",
-                f"{advertised}which leads each of them to itself",
-                "give --advertise an address of this host that they can reach",
+                f"{advertised}which is a loopback address",
+                "set --advertise to an address that other nodes can reach",
             )
         elif cluster.is_unreachable:
             yield warning(
                 "address",
-                f"{advertised}and get no answer there",
-                "correct --advertise, or let the gossip port through to this host (UDP and TCP)",
+                f"{advertised}but other nodes get no answer there",
+                "correct --advertise, or open the gossip port in the firewall (UDP and TCP)",
             )
 
 
-_RATE_OVER = 5
-"""Newest values of the history that a rate is the average of."""
-_MOST_TEXT = 300
-"""Characters of a problem."""
-WITHOUT_KEY = "other nodes tell this only with a cluster key (--cluster-key-file)"
+_RATE_SAMPLES = 5
+"""A rate is the average of this many samples."""
+_MAX_PROBLEM_LENGTH = 300
+WITHOUT_KEY = "other nodes report this only with a cluster key (--cluster-key-file)"
 
 
 class Summaries:
-    """The summaries of all nodes; ``tracker`` None: there is no cluster key."""
+    """Traffic, cache and health of all nodes.
+
+    Nodes send their summaries in announces, but only with a cluster key. Without one, ``tracker``
+    is None.
+    """
 
     def __init__(
         self,
@@ -174,7 +170,7 @@ class Summaries:
         problems: Callable[[], Sequence[schema.NodeProblem]],
         departed: Callable[[], Collection[str]],
     ) -> None:
-        """``departed``: nodes that have died or left, whose last summaries count no more."""
+        """The summaries of ``departed`` nodes are ignored."""
         self._node_id = node_id
         self._tracker = tracker
         self._cache = cache
@@ -184,7 +180,7 @@ class Summaries:
         self._departed = departed
 
     def own(self) -> schema.NodeSummary:
-        """This node's, now."""
+        """This node's summary."""
         history, problems, totals = self._history(), self._problems(), self._totals()
         errors = sum(each.level == "error" for each in problems)
         return schema.NodeSummary(
@@ -197,12 +193,12 @@ class Summaries:
             cache_limit_bytes=self._cache.limit,
             errors=errors,
             warnings=len(problems) - errors,
-            subject=problems[0].subject[:_MOST_TEXT] if problems else "",
-            problem=problems[0].text[:_MOST_TEXT] if problems else "",
+            subject=problems[0].subject[:_MAX_PROBLEM_LENGTH] if problems else "",
+            problem=problems[0].text[:_MAX_PROBLEM_LENGTH] if problems else "",
         )
 
     def text(self) -> str:
-        """The same for an announcement; without the problem's words if these are too long."""
+        """This node's summary as JSON for an announce; a problem that is too long is omitted."""
         own = self.own()
         text = msgspec.json.encode(own).decode()
         if len(text) > MAX_SUMMARY:
@@ -210,7 +206,7 @@ class Summaries:
         return text
 
     async def all(self) -> schema.ClusterSummary:
-        """This node's, and those that the others have told."""
+        """The summaries of all live nodes."""
         if self._tracker is None:
             return schema.ClusterSummary(nodes=(self.own(),), error=WITHOUT_KEY)
         try:
@@ -223,12 +219,12 @@ class Summaries:
 
 
 def _rate(one: Sequence[int], other: Sequence[int]) -> int:
-    newest = [*one[-_RATE_OVER:], *other[-_RATE_OVER:]]
+    newest = [*one[-_RATE_SAMPLES:], *other[-_RATE_SAMPLES:]]
     return sum(newest) * 2 // len(newest) if newest else 0
 
 
 def _parsed(summaries: Iterable[Summary]) -> Iterator[schema.NodeSummary]:
-    """Those that can be read; the tracker knows who has sent each."""
+    """Decode the valid summaries. Node ids come from the tracker."""
     for each in summaries:
         try:
             found = schema.decode(each.text, schema.NodeSummary)
@@ -238,7 +234,7 @@ def _parsed(summaries: Iterable[Summary]) -> Iterator[schema.NodeSummary]:
 
 
 class NodeControl:
-    """Answers each route of the control API by the method of its name (`api.server.build_api`)."""
+    """Has one method per route of the control API; `api.routes` describes them."""
 
     def __init__(
         self,
@@ -278,7 +274,6 @@ class NodeControl:
         content.cache.on_drop.append(self._dropped)
 
     async def status(self) -> schema.Status:
-        """The node's state; traffic of the swarm up to this moment."""
         await self._content.session.refresh_traffic()
         config, own = self._base.config, self._base.own
         node = schema.NodeStatus(
@@ -332,23 +327,19 @@ class NodeControl:
         )
 
     async def problems(self) -> Sequence[schema.NodeProblem]:
-        """What is wrong now."""
         return self._problems.now()
 
     async def cluster(self) -> schema.ClusterSummary:
-        """Traffic, cache and health of all nodes that tell of it."""
         return await self._summaries.all()
 
     async def transfers(self) -> schema.Transfers:
-        """What moves now."""
         return schema.Transfers(transfers=self._activity.rows())
 
     async def history(self) -> schema.History:
-        """Rates of the last minutes."""
         return self._activity.history()
 
     async def blobs(self, query: BlobQuery) -> schema.Blobs:
-        """Blobs of the cache that match: by default by recency, those on their way last."""
+        """Matching blobs, by default in order of last use, with incomplete ones last."""
         text, order = query.q.lower(), query.sort.removeprefix("-")
         rows = [
             row
@@ -382,7 +373,7 @@ class NodeControl:
             return schema.BlobAction(digest=digest, action=action, text=text)
         match action:
             case "pin" | "unpin":
-                text = await self._pin(digest, kept=action == "pin")
+                text = await self._pin(digest, pinned=action == "pin")
             case "evict":
                 text = await self._evict(digest)
             case _:
@@ -390,44 +381,36 @@ class NodeControl:
         return schema.BlobAction(digest=digest, action=action, text=text)
 
     async def images(self, query: ImageQuery) -> schema.Images:
-        """Images of which there are blobs here."""
         return await self._cached_images.rows(query.q)
 
     async def act_on_image(self, action: str, request: schema.ImageRequest) -> schema.ImageAction:
-        """Pin, unpin or evict the blobs of an image."""
         return await self._cached_images.act(request.image, action)
 
     async def settings(self) -> schema.Settings:
-        """What can be changed."""
         return schema.Settings(settings=self._settings.all())
 
     async def change(self, change: schema.SettingChange) -> schema.Settings:
-        """Change one setting, and tell everybody who listens."""
         setting = await self._settings.change(change.key, change.value)
         text = f"{setting.key} is {setting.value or 'the default'}"
-        self._tell("setting-changed", setting.key, text, setting=setting)
+        self._publish("setting-changed", setting.key, text, setting=setting)
         return await self.settings()
 
     async def preheat(self, request: schema.PreheatRequest) -> schema.PreheatJob:
-        """Begin to bring an image to nodes."""
         return await self._preheater.start(request)
 
     async def preheat_jobs(self) -> schema.PreheatJobs:
-        """Jobs of this node."""
         return schema.PreheatJobs(jobs=tuple(self._preheater.jobs()))
 
     async def preheat_job(self, number: int) -> schema.PreheatJob:
-        """One of them."""
         return self._preheater.job(number)
 
     async def cancel_preheat(self, number: int) -> schema.PreheatJob:
-        """Go on with it no longer."""
         return await self._preheater.cancel(number)
 
-    async def _pin(self, digest: Digest, *, kept: bool) -> str:
-        await self._cache.pin(digest, pinned=kept)
-        text = "stays until it is unpinned" if kept else "may be evicted"
-        self._tell("blob-changed", digest, f"{digest} {text}", blob=self._row(digest))
+    async def _pin(self, digest: Digest, *, pinned: bool) -> str:
+        await self._cache.pin(digest, pinned=pinned)
+        text = "stays until it is unpinned" if pinned else "may be evicted"
+        self._publish("blob-changed", digest, f"{digest} {text}", blob=self._row(digest))
         return text
 
     async def _evict(self, digest: Digest) -> str:
@@ -440,18 +423,17 @@ class NodeControl:
 
     async def _verify(self, digest: Digest) -> str:
         if await self._cache.verify(digest):
-            return "every byte is right"
+            return "the digest matches"
         raise ApiError(f"{digest} was damaged on disk; it is dropped", status=409)
 
     async def _act_on_external(self, digest: Digest, action: str) -> str:
         if action != "verify" or self._containerd_store is None:
             raise ApiError(
-                f"{digest} lies in containerd's store only, and stays as long as containerd keeps "
-                "it there",
+                f"{digest} is only in containerd's store, which containerd manages",
                 status=409,
             )
         if await self._containerd_store.verify(digest):
-            return "every byte is right"
+            return "the digest matches"
         raise ApiError(f"{digest} is damaged in containerd's store; it is not used", status=409)
 
     def _rows(self) -> list[schema.BlobStatus]:
@@ -489,18 +471,20 @@ class NodeControl:
     def _committed(self, digest: Digest) -> None:
         self._present.add(digest)
         row = self._row(digest)
-        self._tell("blob-added", digest, f"{digest} is here, {format_size(row.size)}", blob=row)
+        self._publish(
+            "blob-added", digest, f"{digest} is cached, {format_size(row.size)}", blob=row
+        )
 
     def _dropped(self, digest: Digest) -> None:
         if digest in self._present:
             self._present.discard(digest)
             if digest in self._cache:
-                text = f"{digest} lies in containerd's store only"
-                self._tell("blob-changed", digest, text, blob=self._row(digest))
+                text = f"{digest} is only in containerd's store"
+                self._publish("blob-changed", digest, text, blob=self._row(digest))
                 return
-            self._tell("blob-evicted", digest, f"{digest} is gone from the cache")
+            self._publish("blob-evicted", digest, f"{digest} was evicted")
 
-    def _tell(
+    def _publish(
         self,
         kind: str,
         subject: str,
@@ -535,11 +519,11 @@ class NodeControl:
         state = self._containerd_store.state
         return schema.ContainerdStatus(
             path=str(state.path),
-            error=state.trouble,
+            error=state.error,
             blobs=state.blobs,
             bytes=state.size,
-            unverified=state.waiting,
-            corrupt=state.wrong,
+            unverified=state.unverified,
+            corrupt=state.corrupt,
         )
 
     def _traffic(self) -> schema.TrafficStatus:

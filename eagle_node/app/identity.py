@@ -1,7 +1,4 @@
-"""Who this node is: its id, its address and ports, and the lock on its data directory.
-
-The address at which other nodes reach this one is found at the start, and followed since.
-"""
+"""The node's id, advertised address and ports, and the lock on its data directory."""
 
 from __future__ import annotations
 
@@ -18,6 +15,7 @@ from pathlib import Path
 from msgspec import Struct
 
 from eagle_node.common.errors import StartError
+from eagle_node.common.files import write_atomically
 from eagle_node.common.net import (
     Address,
     InterfaceWatch,
@@ -27,19 +25,22 @@ from eagle_node.common.net import (
 )
 from eagle_node.common.values import NodeId, new_node_id
 from eagle_node.config.config import Config
-from eagle_node.config.values import HostTarget
+from eagle_node.config.values import HostTarget, is_ip
 
 log = logging.getLogger(__name__)
 
 
 def node_id(data_dir: Path) -> NodeId:
-    """The id kept in the data directory, drawn when there is none."""
+    """The id in the data directory, which is created on first use."""
     path = data_dir / "node-id"
     try:
         text = path.read_text(encoding="ascii").strip()
     except FileNotFoundError:
         text = new_node_id()
-        path.write_text(text + "\n", encoding="ascii")
+        try:
+            write_atomically(path, f"{text}\n".encode(), mode=0o600, is_durable=True)
+        except OSError as error:
+            raise StartError(f"cannot write {path}: {error.strerror}") from error
     except (OSError, UnicodeDecodeError) as error:
         raise StartError(f"cannot read {path}: {error}") from error
     if len(text) != 32 or set(text) - set("0123456789abcdef"):
@@ -52,15 +53,14 @@ _OTHERS = 0o007
 
 @contextmanager
 def lock_data_dir(directory: Path) -> Iterator[None]:
-    """Hold ``directory`` for this process; `StartError` names the process that holds it already.
+    """Lock ``directory`` with flock(2). `StartError` names the process that holds the lock.
 
-    The lock is the kernel's (flock), so a killed process leaves none behind. While it is held,
-    new files of this process are open to nobody to whom the directory is closed: its mode is 0700,
-    or what an administrator has given to its group.
+    Meanwhile the umask follows the directory's mode: 0700, or with the group rights that an
+    administrator has set.
     """
     try:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        mode = _close_to_others(directory)
+        mode = _restrict_mode(directory)
         descriptor = os.open(directory / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     except FileExistsError as error:
         raise StartError(
@@ -91,8 +91,8 @@ def lock_data_dir(directory: Path) -> Iterator[None]:
         os.close(descriptor)
 
 
-def _close_to_others(directory: Path) -> int:
-    """Take what every user of the host may do there from them; the permissions that are left."""
+def _restrict_mode(directory: Path) -> int:
+    """Set mode 0700 if all users have access. Returns the resulting mode."""
     mode = directory.stat().st_mode & 0o777
     if not mode & _OTHERS:
         return mode
@@ -113,25 +113,22 @@ def _close_to_others(directory: Path) -> int:
 
 
 LOOPBACK = "127.0.0.1"
-"""Of a host that has no other address yet."""
-_LOOK_S = 5.0
-"""Between two looks at the other nodes: they may be reached from another address."""
+"""Advertised while the host has no other address."""
+_POLL_S = 5.0
+"""Interval of checks for new members, which may be reached from another address."""
 _SETTLE_S = 1.0
-"""A change counts when it is still there after so long: DHCP clients and routing daemons remove the
-old one before they add the new one."""
-_MAX_ASKED = 64
-"""Nodes to which the route is looked up."""
-_ANYWHERE = (Address("192.0.2.1", 9), Address("2001:db8::1", 9))
+"""A change must last this long: DHCP clients remove the old address before they add the new one."""
+_MAX_ROUTE_LOOKUPS = 64
+_DEFAULT_ROUTE_TARGETS = (Address("192.0.2.1", 9), Address("2001:db8::1", 9))
 """Documentation networks (RFC 5737, RFC 3849), to ask the routing table for the default route."""
 
 
 def advertised_host(config: Config, others: Set[str] = frozenset(), current: str = "") -> str:
     """The IP address at which other nodes reach this host.
 
-    It is ``--advertise``, else the only address where this node listens (``--bind``), else
-    the source address of the routes to most of ``others`` (IP addresses), or to the configured
-    nodes. ``current`` stays while half of them are reached from
-    it. While no node is known, it is that of the default route, else any address of an interface.
+    In order: ``--advertise``; ``--bind``; the source address of most routes to ``others`` or to the
+    configured nodes; that of the default route; any interface address. ``current`` is kept while at
+    least half of the routes use it.
     """
     if config.advertise:
         return config.advertise
@@ -142,7 +139,7 @@ def advertised_host(config: Config, others: Set[str] = frozenset(), current: str
         if current and sources[current] * 2 >= sources.total():
             return current
         return sources.most_common(1)[0][0]
-    for target in _ANYWHERE:
+    for target in _DEFAULT_ROUTE_TARGETS:
         if source := _source(target):
             return source
     found = list(interface_addresses())
@@ -173,18 +170,18 @@ async def follow_address(
         while True:
             if changed and (found := await _new_host(config, current, others)):
                 log.warning(
-                    "the address of this host has changed from %s to %s: telling other nodes",
+                    "the address of this host has changed from %s to %s: advertising it",
                     current,
                     found,
                 )
                 current = found
                 await move(found)
-            changed = await interfaces.wait(_LOOK_S) or others() != known
+            changed = await interfaces.wait(_POLL_S) or others() != known
             known = others()
 
 
 async def _new_host(config: Config, current: str, others: Callable[[], Set[str]]) -> str:
-    """Another address than ``current`` that is there for `_SETTLE_S`; empty: there is none."""
+    """A new address that has been stable for `_SETTLE_S`, or ""."""
     found = ""
     while True:
         before = found
@@ -198,10 +195,10 @@ async def _new_host(config: Config, current: str, others: Callable[[], Set[str]]
 
 def _sources(config: Config, others: Set[str]) -> Iterator[str]:
     """This host's address on the route to each of the other nodes; no loopback address."""
-    targets = [Address(host, 9) for host in sorted(others)[:_MAX_ASKED]]
+    targets = [Address(host, 9) for host in sorted(others)[:_MAX_ROUTE_LOOKUPS]]
     if not targets:
         joined = (each.address for each in config.join if isinstance(each, HostTarget))
-        targets = [*config.seeder, *filter(_is_ip, joined)]
+        targets = [*config.seeder, *(each for each in joined if is_ip(each.host))]
     vip = str(config.vip.ip) if config.vip is not None else ""
     for target in targets:
         source = _source(target)
@@ -210,7 +207,7 @@ def _sources(config: Config, others: Set[str]) -> Iterator[str]:
 
 
 def _source(target: Address) -> str:
-    """Empty: there is no route, or it does not leave this host."""
+    """The source address of the route to ``target``; empty if there is none or it is loopback."""
     try:
         source = route_source(target)
     except OSError:
@@ -218,17 +215,11 @@ def _source(target: Address) -> str:
     return "" if is_loopback(source) else source
 
 
-def _is_ip(address: Address) -> bool:
-    """Whether an address is no name: asking for names may take long."""
-    try:
-        ip_address(address.host)
-    except ValueError:
-        return False
-    return True
-
-
 class NodePorts(Struct, frozen=True, kw_only=True):
-    """Where a node listens; 0: it does not."""
+    """The content of ``ports.json``; 0 means not listening.
+
+    ``swarm`` is the torrent port and ``metainfo`` the seeder port.
+    """
 
     proxy: int
     api: int
@@ -239,3 +230,8 @@ class NodePorts(Struct, frozen=True, kw_only=True):
     raft: int
     webhook: int
     http: int
+
+
+def port_label(key: str) -> str:
+    """A key of ``ports.json`` as the options name it."""
+    return {"swarm": "torrent", "metainfo": "seeder"}.get(key, key)

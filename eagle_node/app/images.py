@@ -1,8 +1,4 @@
-"""Images that this node was asked for: their blobs, what is here of each, and what can be done with
-it.
-
-Names of images, and totals of bytes, outlive a restart.
-"""
+"""Maps blobs to image names, and pins and evicts images. Names and byte totals are saved."""
 
 from __future__ import annotations
 
@@ -31,41 +27,39 @@ from eagle_node.download.download import INLINE_LIMIT
 from eagle_node.registry.images import BlobDescriptor, ManifestContent, parse_image
 from eagle_node.registry.names import BadName, BlobRef, Repository
 
-MOST_BLOBS = 16384
-"""Blobs and manifests whose names are kept: some MiB."""
-MOST_NAMES = 8
-"""Of one of them."""
-MOST_IMAGES = 1024
-_MOST_OF_IMAGE = 256
-"""Manifests of an image that are kept, and blobs."""
+MAX_BLOBS = 16384
+"""Blobs and manifests whose names are kept; they take a few MiB."""
+MAX_NAMES = 8
+"""Per blob."""
+MAX_IMAGES = 1024
+_MAX_DIGESTS_PER_IMAGE = 256
 
 
 class KnownImage(Struct, frozen=True, kw_only=True):
-    """An image, as far as this node has been asked for it."""
+    """The parts of an image that clients have requested."""
 
     name: str
     """``registry/repository:tag``, or ``registry/repository@digest``."""
     manifests: tuple[Digest, ...]
-    """What the name leads to first; behind an index the manifests of its platforms."""
+    """The top manifest or index, then the platform manifests."""
     blobs: tuple[BlobDescriptor, ...] = ()
-    """Configs and layers of the platforms that somebody has asked for."""
+    """Configs and layers of the requested platforms."""
     pulled_at: float = 0.0
-    """When a client of this node asked for it last, in seconds since 1970; 0: never."""
+    """Unix time of the last pull through this node; 0 if there was none."""
 
 
 class KnownImages:
-    """Images, and names for blobs.
+    """The known images, and the image names of each blob, latest first.
 
-    Names of a blob are for people, the latest first: ``registry/repository:tag``, or without a tag.
-    A manifest that is asked for by its digest has the names under which the tag, or the index, led
-    to it; and what it names has its names.
+    A manifest inherits the names of the tag or index that refers to it. A blob inherits those of
+    its manifests.
     """
 
     def __init__(self, wall_clock: Callable[[], float] = time) -> None:
         self.wall_clock = wall_clock
-        self._names: BoundedDict[Digest, tuple[str, ...]] = BoundedDict(MOST_BLOBS)
+        self._names: BoundedDict[Digest, tuple[str, ...]] = BoundedDict(MAX_BLOBS)
         self._changed: set[Digest] = set()
-        self._images: BoundedDict[str, KnownImage] = BoundedDict(MOST_IMAGES)
+        self._images: BoundedDict[str, KnownImage] = BoundedDict(MAX_IMAGES)
         self._changed_images: set[str] = set()
 
     def all(self) -> Sequence[KnownImage]:
@@ -77,20 +71,20 @@ class KnownImages:
         return self._names.get(digest, ())
 
     def name(self, digest: Digest) -> str:
-        """The latest one; empty: not known."""
+        """The latest name of a blob, or ""."""
         return next(iter(self.names(digest)), "")
 
-    def asked(self, blob: BlobRef) -> None:
-        """Somebody wants ``blob``."""
-        self._note(blob.digest, self._known(blob.digest, blob.repository))
+    def record_blob(self, blob: BlobRef) -> None:
+        """Record the repository from which a blob is requested."""
+        self._add_names(blob.digest, self._names_in(blob.digest, blob.repository))
 
-    def given(
+    def record_pull(
         self, repository: Repository, reference: str, digest: Digest | None, named: ManifestContent
     ) -> None:
-        """A client was given the manifest that ``reference`` names, or was told its digest."""
-        self.named(repository, reference, digest, named, pulled_at=self.wall_clock())
+        """Record a manifest that a client has requested with GET or HEAD."""
+        self.record_manifest(repository, reference, digest, named, pulled_at=self.wall_clock())
 
-    def named(
+    def record_manifest(
         self,
         repository: Repository,
         reference: str,
@@ -99,28 +93,28 @@ class KnownImages:
         *,
         pulled_at: float = 0.0,
     ) -> None:
-        """``reference`` leads to a manifest that names these."""
+        """Record that ``reference`` resolves to ``digest``, a manifest with this content."""
         if digest is not None:
             for name in self._images_of(repository, reference, digest):
-                self._note_image(name, digest, named, pulled_at)
+                self._add_manifest(name, digest, named, pulled_at)
         if not looks_like_digest(reference):
             names = [f"{repository}:{reference}"]
         elif digest is not None:
-            names = self._known(digest, repository)
+            names = self._names_in(digest, repository)
         else:
             names = [str(repository)]
         children = [*named.manifests, *(blob.digest for blob in named.blobs)]
         for each in [*([digest] if digest else []), *children]:
-            self._note(each, names)
+            self._add_names(each, names)
 
     def forget(self, name: str) -> None:
-        """An image was evicted: its blobs that are left are those of other images."""
+        """Record that an image was evicted. Its remaining blobs belong to other images."""
         if (image := self._images.get(name)) is not None:
             self._images[name] = replace(image, blobs=())
             self._changed_images.add(name)
 
     def restore(self, names: Mapping[Digest, Iterable[str]], images: Iterable[KnownImage]) -> None:
-        """Take up what was known before a restart, oldest first."""
+        """Load the saved state, oldest first."""
         for digest, known in names.items():
             self._names[digest] = tuple(known)
         for image in images:
@@ -132,17 +126,17 @@ class KnownImages:
         return {digest: self._names[digest] for digest in changed if digest in self._names}
 
     def take_changed_images(self) -> Sequence[KnownImage]:
-        """Images that are new, or others, since the last call; the latest last."""
+        """Images that have changed since the last call, the latest last."""
         changed, self._changed_images = self._changed_images, set()
         return [image for name, image in self._images.items() if name in changed]
 
-    def put_back(self, changed: Iterable[Digest], images: Iterable[KnownImage]) -> None:
-        """They could not be saved."""
+    def mark_changed(self, changed: Iterable[Digest], images: Iterable[KnownImage]) -> None:
+        """Mark entries as changed again after saving failed."""
         self._changed.update(changed)
         self._changed_images.update(image.name for image in images)
 
     def _images_of(self, repository: Repository, reference: str, digest: Digest) -> Sequence[str]:
-        """The images that a manifest belongs to; one that is asked for by digest may be one."""
+        """The images that contain a manifest, by default ``repository@digest``."""
         if not looks_like_digest(reference):
             return [f"{repository}:{reference}"]
         prefixes = (f"{repository}:", f"{repository}@")
@@ -152,33 +146,35 @@ class KnownImages:
             if digest in image.manifests and image.name.startswith(prefixes)
         ] or [f"{repository}@{digest}"]
 
-    def _note_image(
+    def _add_manifest(
         self, name: str, digest: Digest, named: ManifestContent, pulled_at: float
     ) -> None:
-        """A tag that has moved begins anew."""
+        """A tag with a new digest replaces its old image."""
         image = self._images.get(name)
         if image is None or digest not in image.manifests:
             image = KnownImage(name=name, manifests=(digest,))
         blobs = {blob.digest: blob for blob in (*image.blobs, *named.blobs)}
         self._images[name] = replace(
             image,
-            manifests=tuple(dict.fromkeys([*image.manifests, *named.manifests]))[:_MOST_OF_IMAGE],
-            blobs=tuple(blobs.values())[:_MOST_OF_IMAGE],
+            manifests=tuple(dict.fromkeys([*image.manifests, *named.manifests]))[
+                :_MAX_DIGESTS_PER_IMAGE
+            ],
+            blobs=tuple(blobs.values())[:_MAX_DIGESTS_PER_IMAGE],
             pulled_at=pulled_at or image.pulled_at,
         )
         self._changed_images.add(name)
 
-    def _known(self, digest: Digest, repository: Repository) -> list[str]:
+    def _names_in(self, digest: Digest, repository: Repository) -> list[str]:
         """Names of a blob within a repository: at least the repository's own."""
         name = str(repository)
         return [each for each in self.names(digest) if _is_of(each, name)] or [name]
 
-    def _note(self, digest: Digest, names: Sequence[str]) -> None:
-        """``names`` go first; a repository's bare name goes when there is one with a tag."""
+    def _add_names(self, digest: Digest, names: Sequence[str]) -> None:
+        """Put ``names`` first. A tagged name replaces the bare repository name."""
         before = self.names(digest)
         found = dict.fromkeys([*names, *before])
         tagged = {name.rpartition(":")[0] for name in found}
-        now = tuple(name for name in found if name not in tagged)[:MOST_NAMES]
+        now = tuple(name for name in found if name not in tagged)[:MAX_NAMES]
         self._names[digest] = now
         if now != before:
             self._changed.add(digest)
@@ -189,7 +185,7 @@ def _is_of(name: str, repository: str) -> bool:
 
 
 SAVE_S = 5.0
-"""Between two looks whether there is something new: what a crash may cost."""
+"""Save interval; a crash loses at most this much."""
 
 
 _CREATE = (
@@ -206,7 +202,7 @@ _ADD_IMAGES = (
 
 
 class SavedState(TableStore):
-    """Fills ``images`` at the start, and saves them and the totals while its block lasts.
+    """Loads image names and byte totals at start-up, and saves them periodically.
 
     ``metrics`` count from the start of this process.
     """
@@ -217,7 +213,7 @@ class SavedState(TableStore):
         super().__init__(path)
         self._images = images
         self._metrics = metrics
-        self._memory = OptionalStore("names of images and totals")
+        self._optional = OptionalStore("names of images and totals")
         self._since = ""
         self._before: Mapping[str, int] = {}
         """Totals of all former processes."""
@@ -227,7 +223,7 @@ class SavedState(TableStore):
         await super().__aenter__()
         now = datetime.now(UTC).isoformat(timespec="seconds").replace("+00:00", "Z")
         first = "INSERT INTO start SELECT ? WHERE NOT EXISTS (SELECT * FROM start)"
-        await self._memory.attempt(self._execute((first, [(now,)])))
+        await self._optional.attempt(self._execute((first, [(now,)])))
         row = await self._row("SELECT since FROM start")
         self._since = str(row[0]) if row is not None else now
         rows = await self._rows("SELECT name, bytes FROM total")
@@ -245,7 +241,7 @@ class SavedState(TableStore):
         await super().__aexit__(*error)
 
     async def run(self) -> None:
-        """Save what is new now and then; until cancelled."""
+        """Save changes until cancelled."""
         while True:
             await asyncio.sleep(SAVE_S)
             await self._save()
@@ -264,7 +260,7 @@ class SavedState(TableStore):
         )
 
     def _counted(self) -> Mapping[str, int]:
-        """Each total: what former processes had counted, and this one."""
+        """The totals of earlier processes plus this one."""
         metrics = self._metrics
         counted = {
             **dict.fromkeys(("cache", "peers", "registry"), 0),
@@ -280,10 +276,10 @@ class SavedState(TableStore):
         images = self._images.take_changed_images()
         if not names and not images and totals == self._saved:
             return
-        if await self._memory.attempt(self._write(names, images, totals)):
+        if await self._optional.attempt(self._write(names, images, totals)):
             self._saved = totals
         else:
-            self._images.put_back(names, images)
+            self._images.mark_changed(names, images)
 
     async def _write(
         self,
@@ -297,11 +293,11 @@ class SavedState(TableStore):
                 "INSERT OR REPLACE INTO image VALUES (?, ?)",
                 [(digest, "\n".join(known)) for digest, known in names.items()],
             ),
-            (f"DELETE FROM image WHERE rowid <= ({oldest.format('image')})", [(MOST_BLOBS,)]),
+            (f"DELETE FROM image WHERE rowid <= ({oldest.format('image')})", [(MAX_BLOBS,)]),
             ("INSERT OR REPLACE INTO known_image VALUES (?, ?, ?, ?)", list(map(_row, images))),
             (
                 f"DELETE FROM known_image WHERE rowid <= ({oldest.format('known_image')})",
-                [(MOST_IMAGES,)],
+                [(MAX_IMAGES,)],
             ),
             ("INSERT OR REPLACE INTO total VALUES (?, ?)", list(totals.items())),
         )
@@ -326,14 +322,15 @@ def _image(name: str, manifests: str, blobs: str, pulled_at: float) -> KnownImag
     )
 
 
-_LEAST_S = 1.0
-_SHARE = 100.0
-"""A number of nodes counts for so many times as long as it took to be found, `_LEAST_S` at least: a
-tracker with 1,000 nodes looks at 10,000 rows for an image."""
-_PATIENCE_S = 1.0
-"""For the trackers, each time that somebody looks at the images; the rest is counted next time."""
+_MIN_COUNT_TTL_S = 1.0
+_COUNT_TTL_FACTOR = 100.0
+"""A node count is cached for this many times its query time: a tracker with 1,000 nodes reads
+10,000 rows per image.
+"""
+_COUNT_TIMEOUT_S = 1.0
+"""Time for tracker queries per listing. The next listing counts the remaining images."""
 CountHolders = Callable[[Iterable[Digest]], Awaitable[int]]
-"""How many nodes have all of these blobs; `Unavailable` when no tracker tells."""
+"""Counts the nodes that have all of these blobs. Raises `Unavailable` without a tracker."""
 
 
 class CachedImages:
@@ -353,20 +350,18 @@ class CachedImages:
         self._count_holders = count_holders
         self._default_registry = default_registry
         self._clock = clock
-        self._holders: BoundedDict[str, tuple[int, float]] = BoundedDict(MOST_IMAGES)
-        """Nodes that have an image, and when they are to be counted again."""
+        self._holders: BoundedDict[str, tuple[int, float]] = BoundedDict(MAX_IMAGES)
+        """The node count of each image, and when it expires."""
 
     async def rows(self, text: str) -> schema.Images:
-        """Images of which a blob is here, the latest first."""
+        """Images with at least one cached blob, the latest first."""
         words = text.lower()
         found = [each for each in self._present() if words in each.name.lower()]
         await self._count(found)
         return schema.Images(images=tuple(map(self._row, found)))
 
     async def act(self, name: str, action: str) -> schema.ImageAction:
-        """``pin``, ``unpin`` or ``evict`` what is here of an image; `ApiError` if that cannot
-        be.
-        """
+        """``pin``, ``unpin`` or ``evict`` the cached blobs of an image. Raises `ApiError`."""
         image = self._find(name)
         match action:
             case "pin":
@@ -395,24 +390,24 @@ class CachedImages:
         raise ApiError(f"{wanted} is not in the cache of this node", status=404)
 
     def _row(self, image: KnownImage) -> schema.ImageStatus:
-        here = [blob for blob in image.blobs if blob.digest in self._cache]
+        cached = [blob for blob in image.blobs if blob.digest in self._cache]
         counted = self._holders.get(image.name)
-        is_whole = len(here) == len(image.blobs)
+        is_complete = len(cached) == len(image.blobs)
         since = self._images.wall_clock() - image.pulled_at if image.pulled_at else None
         return schema.ImageStatus(
             image=image.name,
             digest=image.manifests[0],
             layers=sum(not blob.is_config for blob in image.blobs),
-            have_layers=sum(not blob.is_config for blob in here),
+            have_layers=sum(not blob.is_config for blob in cached),
             size=sum(blob.size for blob in image.blobs),
-            have_bytes=sum(blob.size for blob in here),
+            have_bytes=sum(blob.size for blob in cached),
             pinned=self._is_pinned(image),
             last_pulled_s=None if since is None else round(max(0.0, since), 3),
-            nodes=None if counted is None else max(counted[0], int(is_whole)),
+            nodes=None if counted is None else max(counted[0], int(is_complete)),
         )
 
     def _resident(self, image: KnownImage) -> list[Digest]:
-        """Its blobs in the cache's own files: what lies in containerd's store stays there."""
+        """The image's blobs in the cache directory, without those only in containerd's store."""
         return [blob.digest for blob in image.blobs if self._cache.is_resident(blob.digest)]
 
     def _is_pinned(self, image: KnownImage) -> bool:
@@ -423,16 +418,23 @@ class CachedImages:
         resident = self._resident_or_refuse(image)
         for digest in resident:
             await self._cache.pin(digest, pinned=True)
-        here = sum(blob.digest in self._cache for blob in image.blobs)
-        if here < len(image.blobs):
-            return f"{here} of {len(image.blobs)} blobs are here, and stay; preheat it for the rest"
+        cached = sum(blob.digest in self._cache for blob in image.blobs)
+        if cached < len(image.blobs):
+            return (
+                f"pinned the {cached} of {len(image.blobs)} blobs that are cached; preheat it for "
+                "the rest"
+            )
         return "stays until it is unpinned"
 
     async def _unpin(self, image: KnownImage) -> str:
-        """Let its blobs go, but not those that another pinned image needs."""
-        others = [each for each in self._present() if each is not image and self._is_pinned(each)]
-        needed = {blob.digest: each.name for each in others for blob in each.blobs}
+        """Unpin the blobs that no other pinned image needs. Tags of one image share their pin."""
         resident = self._resident_or_refuse(image)
+        others = [
+            each
+            for each in self._present()
+            if self._is_pinned(each) and set(self._resident(each)) != set(resident)
+        ]
+        needed = {blob.digest: each.name for each in others for blob in each.blobs}
         if all(digest in needed for digest in resident):
             raise ApiError(
                 f"{needed[resident[0]]} has the same blobs and is pinned; unpin it first",
@@ -471,25 +473,27 @@ class CachedImages:
         if resident := self._resident(image):
             return resident
         raise ApiError(
-            f"{image.name} lies in containerd's store only, and stays as long as containerd keeps "
-            "it there",
+            f"{image.name} is only in containerd's store, which containerd manages",
             status=409,
         )
 
     async def _count(self, images: Iterable[KnownImage]) -> None:
-        """Ask the trackers about images whose numbers are old, the latest first."""
+        """Refresh expired node counts from the trackers."""
         now = self._clock()
         old = [each for each in images if self._holders.get(each.name, (0, now))[1] <= now]
         try:
-            async with asyncio.timeout(_PATIENCE_S):
+            async with asyncio.timeout(_COUNT_TIMEOUT_S):
                 for image in old:
-                    # Smaller ones travel with a seeder's answer: trackers do not know them.
+                    # Seeders send smaller blobs inline, so trackers do not know them.
                     offered = [each.digest for each in image.blobs if each.size > INLINE_LIMIT]
                     if not offered:
                         continue
                     begun = self._clock()
                     count = await self._count_holders(offered)
                     took_s = self._clock() - begun
-                    self._holders[image.name] = count, begun + max(_LEAST_S, _SHARE * took_s)
+                    self._holders[image.name] = (
+                        count,
+                        begun + max(_MIN_COUNT_TTL_S, _COUNT_TTL_FACTOR * took_s),
+                    )
         except (TimeoutError, Unavailable):
             return

@@ -1,4 +1,4 @@
-"""What the rest of a node is built on: its ports, its blobs, its registries, its transfers."""
+"""The lower layers of a node: ports, cache, registry clients and downloads."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ T = TypeVar("T")
 
 
 class Listeners(Struct, frozen=True, kw_only=True):
-    """Open ports; who connects waits until their part serves them. None: there is no such part."""
+    """Bound ports; connections queue until they are served. None if the service is off."""
 
     proxy: socket.socket | None
     api: socket.socket
@@ -79,24 +79,24 @@ class Listeners(Struct, frozen=True, kw_only=True):
 
 
 class Base(Struct, frozen=True, kw_only=True):
-    """What every part may use."""
+    """Shared by all parts."""
 
     config: Config
     stack: AsyncExitStack
     """Closes the parts, the last one first."""
     work: dict[str, Callable[[], Coroutine[Any, Any, None]]]
-    """What runs as long as the node does, by name."""
+    """Tasks that run as long as the node, by name."""
     metrics: Metrics
     events: EventLog
     tracer: Tracer | None
-    """Records what requests cost; None: nobody wants to know."""
+    """None if tracing is off."""
     identity: NodeIdentity | None
-    """Certificates made from the cluster key; None: nodes speak clear text to each other."""
+    """Certificates derived from the cluster key; None without a key."""
     listeners: Listeners
     own: OwnNode
 
     async def open(self, part: AbstractAsyncContextManager[T]) -> T:
-        """Start a part, which the node's end closes."""
+        """Start a part; it is closed when the node stops."""
         return await self.stack.enter_async_context(part)
 
     def runs(self, role: Role) -> bool:
@@ -114,7 +114,7 @@ class Base(Struct, frozen=True, kw_only=True):
 
 
 async def open_base(config: Config, stack: AsyncExitStack) -> Base:
-    """Opens all ports; those of the session and of the cluster follow with them."""
+    """Open all ports but those of BitTorrent, gossip and raft."""
     metrics, events = Metrics(), EventLog()
     stack.enter_context(log_events(events))
     identifier, host = node_id(config.data_dir), advertised_host(config)
@@ -166,7 +166,7 @@ def _listen(
     except StartError as error:
         if Role.TRACKER in runs:
             raise
-        log.info("%s; segments are sent at another port", error)
+        log.info("%s; serving segments on a free port instead", error)
         http = listen("http", Address(nodes.host, 0), "--tracker-port")
     if Role.TRACKER in runs:
         ports["tracker"] = ports["http"]
@@ -218,7 +218,7 @@ class Content(Struct, frozen=True, kw_only=True):
     saved: SavedState
 
     def held(self, digest: Digest) -> int:
-        """Bytes of a blob that are here."""
+        """The cached bytes of a blob."""
         if digest in self.cache:
             return self.cache.size(digest)
         partial_blob = self.cache.partial_blobs().get(digest)
@@ -227,12 +227,12 @@ class Content(Struct, frozen=True, kw_only=True):
         return sum(partial_blob.layout.segments[index].length for index in partial_blob.have)
 
     def watch_traffic(self) -> None:
-        """Look at the session's traffic as often as the limits need it."""
+        """Poll the session's traffic, more often while a rate limit is set."""
         self.session.watch_traffic(GOVERN_INTERVAL_S if self.limiter.active else 1.0)
 
 
 async def open_content(base: Base) -> Content:
-    """The session's port is known from here on."""
+    """Open the cache and the BitTorrent session."""
     config, metrics = base.config, base.metrics
     images = KnownImages()
     saved = await base.open(SavedState(config.data_dir / "saved.sqlite", images, metrics))
@@ -258,11 +258,7 @@ async def open_content(base: Base) -> Content:
 
 
 def torrent_host(config: Config, host: str) -> str:
-    """Where the session listens: where others reach this node, and only there, unless told
-    otherwise.
-
-    Empty: at every address, since none of this host's is the advertised one.
-    """
+    """The BitTorrent bind address: ``--bind``, else ``host`` if it is local, else "" for all."""
     return config.bind or (host if is_local(host) else "")
 
 
@@ -274,16 +270,13 @@ class Seeders(Struct, frozen=True, kw_only=True):
     trust: SeederTrust
 
     def owners(self, repository: str) -> Sequence[Address]:
-        """The seeders in the order in which they ask for a repository; a dead one last.
-
-        ``repository``, or file, begins with its registry.
-        """
+        """The seeders for ``registry/repository`` in rendezvous order, unreachable ones last."""
         if not self.own.shares(repository.partition("/")[0]):
             return ()
         return self.client.live_first(rendezvous(repository, self.own.seeders()))
 
     def at(self, own: T, seeder: Address) -> T | RemoteSeeder:
-        """Who answers at a seeder; ``own`` if that is this node."""
+        """A client for ``seeder``, or ``own`` if that is this node."""
         if self.own.is_self(seeder):
             return own
         authorizes = self.trust.may_authorize(seeder)
@@ -291,19 +284,18 @@ class Seeders(Struct, frozen=True, kw_only=True):
 
 
 class Registries(Struct, frozen=True, kw_only=True):
-    """What asks registries, and what remembers their answers."""
+    """Registry clients and their caches."""
 
     client: RegistryClient
     targets: DialPolicy
-    """Which addresses that others name this node may connect to."""
     seeders: Seeders
     forwarding: CredentialForwarding
     manifests: ManifestStore
     files: FileStore
     gateway: RegistryGateway
-    """Asks for other nodes."""
+    """Sends registry requests for other nodes."""
     via_seeder: RegistryViaSeeder
-    """Asks for this node's clients."""
+    """Sends registry requests for this node's clients."""
     memory: AuthorizationMemory
     access: AuthorizationCache
     origins: OriginSource
@@ -311,7 +303,7 @@ class Registries(Struct, frozen=True, kw_only=True):
 
 
 async def open_registries(base: Base, content: Content) -> Registries:
-    """First what asks registries itself, then what asks the seeders."""
+    """Open the direct registry clients, then those that go through seeders."""
     config, own = base.config, base.own
     targets = DialPolicy(own.ports.values)
     client = await base.open(
@@ -327,7 +319,7 @@ async def open_registries(base: Base, content: Content) -> Registries:
     permissions = await base.open(AuthorizationStore(config.data_dir, config.stale_if_error))
     manifests, files = await _open_stores(base, content)
     gateway = RegistryGateway(
-        client, manifests, config, permissions, note_image=content.images.named
+        client, manifests, config, permissions, note_image=content.images.record_manifest
     )
     seeders = await _open_seeders(base)
     via_seeder = RegistryViaSeeder(
@@ -358,7 +350,7 @@ async def open_registries(base: Base, content: Content) -> Registries:
 
 
 async def _open_stores(base: Base, content: Content) -> tuple[ManifestStore, FileStore]:
-    """What is known of manifests and files, kept by nodes that are asked for them."""
+    """The manifest and file stores; only proxies and seeders open them."""
     directory = base.config.data_dir
     manifests = ManifestStore(
         directory / "manifests.sqlite", max_bytes=manifest_bytes(base.config.cache_size)
@@ -411,7 +403,7 @@ async def _open_origins(
 
 
 class Sharing(Struct, frozen=True, kw_only=True):
-    """What moves blobs between this node and others, and tells the trackers of it."""
+    """The parts that download, upload and announce blobs."""
 
     downloads: Downloads
     containerd_store: ContainerdStore | None
@@ -499,8 +491,8 @@ async def _open_context(
 def source_of(
     content: Content, registries: Registries, blob: BlobRef, credentials: Credentials
 ) -> Source:
-    """The blob store or the registry; the repository that a blob is asked of is kept in mind."""
-    content.images.asked(blob)
+    """The blob store or registry as a source. Also records the blob's repository."""
+    content.images.record_blob(blob)
     return registries.origins.source(blob, credentials)
 
 

@@ -1,4 +1,4 @@
-"""What of a node can be changed while it runs."""
+"""Settings that can be changed while the node runs."""
 
 from __future__ import annotations
 
@@ -20,13 +20,11 @@ from eagle_node.config.values import did_you_mean
 log = logging.getLogger(__name__)
 
 _LEVELS = ("debug", "info", "warning", "error")
-_MOST_HOLDERS = 99
+_MAX_HOLDERS = 99
 _COUNTS = {f"{role}s": count for role, count in RoleCounts().counts.items()}
 
 
 class _ChangeableSetting(Struct, frozen=True, kw_only=True):
-    """One thing to change."""
-
     help: str
     scope: str
     get: Callable[[], str]
@@ -36,58 +34,55 @@ class _ChangeableSetting(Struct, frozen=True, kw_only=True):
 
 
 class NodeSettings:
-    """The settings by name; those of the node are what its options set at the start.
-
-    ``cluster`` None: roles are pinned, nothing is agreed on.
-    """
+    """The settings by name. ``cluster`` is None if roles are static."""
 
     def __init__(self, content: Content, *, cluster: ClusterReport | None) -> None:
         self._content = content
         cache, limiter = content.cache, content.limiter
-        self._knobs = {
-            "upload-limit": _node_knob(
+        self._settings = {
+            "upload-limit": _node_setting(
                 "upload-limit",
                 lambda: format_exact_size(limiter.limits.upload),
                 self._set_upload,
             ),
-            "download-limit": _node_knob(
+            "download-limit": _node_setting(
                 "download-limit",
                 lambda: format_exact_size(limiter.limits.download),
                 self._set_download,
             ),
-            "cache-size": _node_knob(
+            "cache-size": _node_setting(
                 "cache-size", lambda: format_exact_size(cache.limit), self._set_cache
             ),
-            "log-level": _node_knob("log-level", _log_level, _set_level),
+            "log-level": _node_setting("log-level", _log_level, _set_level),
         }
         for role in ("trackers", "seeders"):
-            self._knobs[role] = _role_knob(role, cluster)
+            self._settings[role] = _role_setting(role, cluster)
 
     def all(self) -> tuple[Setting, ...]:
         """Every setting as it is now."""
-        return tuple(self._setting(key) for key in self._knobs)
+        return tuple(self._setting(key) for key in self._settings)
 
     async def change(self, key: str, value: str) -> Setting:
-        """Change one; `UsageError` for a value that is none, `ApiError` when it cannot be done."""
-        if key not in self._knobs:
-            hint = did_you_mean(key, list(self._knobs))
+        """Change a setting. Raises `UsageError` for an invalid value, else `ApiError`."""
+        if key not in self._settings:
+            hint = did_you_mean(key, list(self._settings))
             raise ApiError(f"there is no setting {key[:40]!r}{hint}", status=404)
         try:
-            await self._knobs[key].set(value)
+            await self._settings[key].set(value)
         except ValueError as error:
             raise UsageError(f"{key}: {error}") from error
         log.info("%s is %s from now on", key, value or "the default")
         return self._setting(key)
 
     def _setting(self, key: str) -> Setting:
-        knob = self._knobs[key]
+        setting = self._settings[key]
         return Setting(
             key=key,
-            value=knob.get(),
-            scope=knob.scope,
-            changeable=knob.changeable,
-            help=knob.help,
-            default=knob.default,
+            value=setting.get(),
+            scope=setting.scope,
+            changeable=setting.changeable,
+            help=setting.help,
+            default=setting.default,
         )
 
     async def _set_upload(self, value: str) -> None:
@@ -106,22 +101,22 @@ class NodeSettings:
             raise ApiError(str(error), status=409) from error
 
 
-def _node_knob(
+def _node_setting(
     option: str, get: Callable[[], str], change: Callable[[str], Awaitable[None]]
 ) -> _ChangeableSetting:
     text = OPTIONS[option].help.partition(" (default")[0]
     return _ChangeableSetting(help=text, scope="node", get=get, set=change)
 
 
-def _role_knob(role: str, cluster: ClusterReport | None) -> _ChangeableSetting:
+def _role_setting(role: str, cluster: ClusterReport | None) -> _ChangeableSetting:
     async def change(value: str) -> None:
         if cluster is None:
             raise ApiError(
-                f"{role} cannot be changed: the roles of this cluster are pinned by flags",
+                f"{role} cannot be changed: the roles of this cluster are static",
                 status=409,
             )
-        if value and not (value.isascii() and value.isdigit() and int(value) <= _MOST_HOLDERS):
-            raise ValueError(f"{value[:40]!r} is not a number from 0 to {_MOST_HOLDERS}")
+        if value and not (value.isascii() and value.isdigit() and int(value) <= _MAX_HOLDERS):
+            raise ValueError(f"{value[:40]!r} is not a number from 0 to {_MAX_HOLDERS}")
         await cluster.set(role, value)
 
     return _ChangeableSetting(
@@ -140,5 +135,5 @@ def _log_level() -> str:
 
 async def _set_level(value: str) -> None:
     if value not in _LEVELS:
-        raise ValueError(f"{value[:40]!r} is none of {', '.join(_LEVELS)}")
+        raise ValueError(f"{value[:40]!r} is not one of {', '.join(_LEVELS)}")
     logging.getLogger().setLevel(value.upper())

@@ -28,8 +28,8 @@ DEFAULT_API = "http://127.0.0.1:43003"
 DEFAULT_WEB = "127.0.0.1:43080"
 _SERVICE_DEFAULT = f"{SERVICE_FILE} if it exists"
 _JSON = "Print JSON"
-_FEW = 5
-"""Words that are told all when another one was written."""
+_MAX_LISTED_CHOICES = 5
+"""Up to this many choices are listed in full after a wrong one."""
 
 
 class _HelpFormatter(argparse.RawDescriptionHelpFormatter):
@@ -45,12 +45,12 @@ class _HelpFormatter(argparse.RawDescriptionHelpFormatter):
             yield from action._get_subactions()  # noqa: SLF001
 
     def _format_action(self, action: argparse.Action) -> str:
-        """As the library's, without a line that repeats the heading of a list of commands."""
+        """Omit the line that repeats the heading of a list of commands."""
         text = super()._format_action(action)
         return text.partition("\n")[2] if isinstance(action, argparse._SubParsersAction) else text  # noqa: SLF001
 
     def _split_lines(self, text: str, width: int) -> list[str]:
-        """As the library's, without breaks in names such as ``eagle-node``."""
+        """Do not break lines at hyphens, as in ``eagle-node``."""
         return textwrap.wrap(" ".join(text.split()), width, break_on_hyphens=False)
 
 
@@ -70,14 +70,13 @@ class Parser(argparse.ArgumentParser):
         self.add_argument("-h", "--help", action="help", help="Show this help")
 
     def error(self, message: str) -> NoReturn:
-        """Tell what is wrong, and where to read more."""
         raise UsageError(f"{message}; see {self.prog} --help")
 
     def _check_value(self, action: argparse.Action, value: Any) -> None:
-        """As the library's, with what was probably meant."""
+        """Suggest the nearest choice."""
         known = list(action.choices or ())
         if known and value not in known:
-            hint = did_you_mean(str(value), known) if len(known) > _FEW else ""
+            hint = did_you_mean(str(value), known) if len(known) > _MAX_LISTED_CHOICES else ""
             hint = hint or f"; write one of {', '.join(known)}"
             raise argparse.ArgumentError(action, f"{value!r} is unknown{hint}")
 
@@ -113,7 +112,7 @@ def build_parser() -> Parser:
 
 
 def _build(words: Sequence[str] | None = None) -> tuple[Parser, dict[str, Parser]]:
-    """All commands; with ``words`` only those among them have their arguments."""
+    """Build the parsers. For speed, only commands among ``words`` get their arguments."""
     parser = Parser(prog="eagle-node", text=help_texts.MAIN)
     parser.usage = "%(prog)s COMMAND [OPTION ...]"
     parser.add_argument(
@@ -123,7 +122,7 @@ def _build(words: Sequence[str] | None = None) -> tuple[Parser, dict[str, Parser
         version=f"eagle-node {__version__}",
         help="Print the version",
     )
-    adder = parser.add_subparsers(
+    subparsers = parser.add_subparsers(
         dest="command",
         metavar="COMMAND",
         title="commands",
@@ -131,7 +130,7 @@ def _build(words: Sequence[str] | None = None) -> tuple[Parser, dict[str, Parser
         parser_class=Parser,
     )
     commands = {
-        name: adder.add_parser(name, help=text.summary, text=text)
+        name: subparsers.add_parser(name, help=text.summary, text=text)
         for name, text in (
             ("run", help_texts.RUN),
             ("status", help_texts.STATUS),
@@ -159,7 +158,7 @@ def _build(words: Sequence[str] | None = None) -> tuple[Parser, dict[str, Parser
         ("images", _fill_images),
         ("preheat", _fill_preheat),
         ("keys", _fill_keys),
-        ("mirror", fill_mirror),
+        ("mirror", _fill_mirror),
         ("doctor", _fill_doctor),
         ("ca", _fill_ca),
     ):
@@ -200,25 +199,17 @@ def _add_options(parser: Parser, *, hidden: bool = False) -> None:
 
 def _add_option(group: argparse._ActionsContainer, option: Option, *, hidden: bool = False) -> None:
     help_text = argparse.SUPPRESS if hidden else option.help.replace("%", "%%")
+    syntax: dict[str, Any] = {"choices": option.kind.choices or None}
     if option.kind is kinds.SWITCH:
-        group.add_argument(
-            option.flag,
-            dest=option.name,
-            metavar=option.kind.metavar,
-            action="append",
-            nargs="?",
-            const="true",
-            help=help_text,
-        )
-    else:
-        group.add_argument(
-            option.flag,
-            dest=option.name,
-            metavar=option.kind.metavar,
-            choices=option.kind.choices or None,
-            action="append",
-            help=help_text,
-        )
+        syntax = {"nargs": "?", "const": "true"}
+    group.add_argument(
+        option.flag,
+        dest=option.name,
+        metavar=option.kind.metavar,
+        action="append",
+        help=help_text,
+        **syntax,
+    )
 
 
 def _fill_doctor(parser: Parser) -> None:
@@ -242,14 +233,14 @@ def _fill_status(parser: Parser) -> None:
     parser.add_argument(
         "--watch",
         nargs="?",
-        type=_period,
+        type=_interval,
         const=1.0,
         metavar="SECONDS",
         help="Repeat until Ctrl-C (default: every second)",
     )
     parser.add_argument("--cluster", action="store_true", help="Show all nodes of the cluster")
     _add_node(parser)
-    add_api_options(parser)
+    _add_api_options(parser)
 
 
 def _fill_get(parser: Parser) -> None:
@@ -297,7 +288,7 @@ def _fill_get(parser: Parser) -> None:
         metavar="URL",
         help=f"Proxy of the node (also {PROXY_VARIABLE}; default: {DEFAULT_PROXY})",
     )
-    add_api_options(parser)
+    _add_api_options(parser)
 
 
 def _fill_tui(parser: Parser) -> None:
@@ -312,22 +303,22 @@ def _fill_tui(parser: Parser) -> None:
     parser.add_argument(
         "--read-only",
         action=argparse.BooleanOptionalAction,
-        help="Change nothing at nodes (default for --web)",
+        help="Disable all actions (default for --web)",
     )
     parser.add_argument("--light", action="store_true", help="Light theme; key t switches")
     parser.add_argument(
         "--theme", metavar="NAME", help="Colours, such as nord or dracula; Ctrl-P lists them"
     )
-    add_api_options(parser)
+    _add_api_options(parser)
 
 
-def _period(text: str) -> float:
+def _interval(text: str) -> float:
     try:
         seconds = float(text)
     except ValueError:
         seconds = 0.0
     if not 0.1 <= seconds <= 3600:
-        raise argparse.ArgumentTypeError(f"{text!r} is not a period; write 0.1 to 3600 seconds")
+        raise argparse.ArgumentTypeError(f"{text!r} is not an interval; write 0.1 to 3600 seconds")
     return seconds
 
 
@@ -336,7 +327,7 @@ def _fill_images(parser: Parser) -> None:
         "image",
         nargs="?",
         metavar="IMAGE",
-        help="Part of the names to list, or the image to change",
+        help="Filter for the list, or the image to pin, unpin or evict",
     )
     actions = parser.add_mutually_exclusive_group()
     for action, help_text in (
@@ -354,7 +345,7 @@ def _fill_images(parser: Parser) -> None:
     )
     _add_node(parser)
     parser.add_argument("--json", action="store_true", help=_JSON)
-    add_api_options(parser)
+    _add_api_options(parser)
 
 
 def _fill_preheat(parser: Parser) -> None:
@@ -375,7 +366,7 @@ def _fill_preheat(parser: Parser) -> None:
     parser.add_argument("--list", action="store_true", help="List the jobs")
     parser.add_argument("--cancel", type=_job, metavar="JOB", help="Cancel a job")
     parser.add_argument("--json", action="store_true", help=_JSON)
-    add_api_options(parser)
+    _add_api_options(parser)
 
 
 def _add_node(parser: Parser) -> None:
@@ -386,7 +377,7 @@ def _add_node(parser: Parser) -> None:
     )
 
 
-def add_api_options(parser: Parser) -> None:
+def _add_api_options(parser: Parser) -> None:
     """The options of a command that asks a running node."""
     parser.add_argument(
         "--api",
@@ -424,11 +415,11 @@ def _fill_demo(parser: Parser) -> None:
 
 
 def _fill_keys(parser: Parser) -> None:
-    adder = parser.add_subparsers(
+    subparsers = parser.add_subparsers(
         dest="action", metavar="ACTION", title="actions", required=True, parser_class=Parser
     )
     for name, text in help_texts.KEY_ACTIONS.items():
-        action = adder.add_parser(name, help=text.summary, text=text)
+        action = subparsers.add_parser(name, help=text.summary, text=text)
         action.add_argument("file", metavar="FILE", help="Cluster key file")
         action.add_argument("--json", action="store_true", help=_JSON)
         if name in ("use", "remove"):
@@ -443,11 +434,11 @@ def _fill_keys(parser: Parser) -> None:
 
 
 def _fill_ca(parser: Parser) -> None:
-    adder = parser.add_subparsers(
+    subparsers = parser.add_subparsers(
         dest="action", metavar="ACTION", title="actions", required=True, parser_class=Parser
     )
     for name, text in help_texts.CA_ACTIONS.items():
-        action = adder.add_parser(name, help=text.summary, text=text)
+        action = subparsers.add_parser(name, help=text.summary, text=text)
         _add_config(action, _SERVICE_DEFAULT)
         for option in ("data-dir", "intercept-host", "registry"):
             _add_option(action, OPTIONS[option])
@@ -493,13 +484,12 @@ _REGISTRY = {
 }
 
 
-def fill_mirror(parser: argparse.ArgumentParser) -> None:
-    """Add the actions and their options; actions' parsers are of the parser's own class."""
-    adder: Any = parser.add_subparsers(
+def _fill_mirror(parser: argparse.ArgumentParser) -> None:
+    subparsers: Any = parser.add_subparsers(
         dest="action", metavar="ACTION", title="actions", required=True, parser_class=type(parser)
     )
     for name, text in help_texts.MIRROR_ACTIONS.items():
-        action = adder.add_parser(name, help=text.summary, text=text)
+        action = subparsers.add_parser(name, help=text.summary, text=text)
         _add_common(action)
         if name != "uninstall":
             _add_mirror(action, name)

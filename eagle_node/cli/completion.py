@@ -13,7 +13,7 @@ from eagle_node.config.load import FILE_VARIABLE
 
 SHELLS = ("bash", "zsh", "fish")
 _FILES = ("FILE", "PATH", "DIR")
-"""What stands for a value that is a file's name."""
+"""Metavars that complete to file names."""
 _ENVIRONMENT = f"""\
 {FILE_VARIABLE}   The configuration file, when --config does not name one.
 {ENVIRONMENT_PREFIX}OPTION   Each option of run: --upload-limit is {ENVIRONMENT_PREFIX}UPLOAD_LIMIT.
@@ -36,7 +36,7 @@ def completion(arguments: argparse.Namespace) -> Exit:
 
 
 def _parsers(parser: argparse.ArgumentParser) -> Iterator[argparse.ArgumentParser]:
-    """That of each command; argparse has no public way to them."""
+    """The parser and all its subparsers; argparse has no public API for this."""
     yield parser
     for action in parser._actions:  # noqa: SLF001
         if isinstance(action, argparse._SubParsersAction):  # noqa: SLF001

@@ -26,7 +26,7 @@ from eagle_node.cli.demo_registry import (
     DemoRegistry,
     build_image,
 )
-from eagle_node.cli.download_image import Fetcher, blob_source, resolve, together
+from eagle_node.cli.download_image import Fetcher, blob_source, gather_or_cancel, resolve
 from eagle_node.cli.output import Exit, own_command
 from eagle_node.cli.run import until_signal
 from eagle_node.common.errors import StartError, Unavailable
@@ -39,10 +39,9 @@ from eagle_node.registry.names import Repository, Tag
 if TYPE_CHECKING:
     from rich.table import Table
 
-START_S = 120.0
-"""Seconds that a node may take until it is ready."""
-STOP_S = 10.0
-"""Seconds that it may take to stop before it is killed."""
+_START_TIMEOUT_S = 120.0
+_STOP_TIMEOUT_S = 10.0
+"""Time between SIGTERM and SIGKILL."""
 _POLL_S = 0.05
 _LOOPBACK = (
     *("--advertise", "127.0.0.1", "--bind", "127.0.0.1"),
@@ -58,7 +57,7 @@ class DemoNode(Struct, frozen=True, kw_only=True):
     name: str
     proxy_url: str
     api_url: str
-    pins: tuple[str, ...]
+    peer_flags: tuple[str, ...]
     """Flags that make another node use this one's seeder and tracker."""
 
 
@@ -80,12 +79,12 @@ async def running_node(name: str, directory: Path, *flags: str) -> AsyncIterator
             start_new_session=True,
         )
     try:
-        ports = await _ready(process, data / "ports.json", log)
+        ports = await _wait_ready(process, data / "ports.json", log)
         yield DemoNode(
             name=name,
             proxy_url=f"http://127.0.0.1:{ports['proxy']}",
             api_url=f"http://127.0.0.1:{ports['api']}",
-            pins=(
+            peer_flags=(
                 *("--role", "proxy,peer", "--seeder", f"127.0.0.1:{ports['metainfo']}"),
                 *("--tracker", f"http://127.0.0.1:{ports['tracker']}"),
             ),
@@ -101,16 +100,20 @@ def _clean_environment() -> dict[str, str]:
     }
 
 
-async def _ready(process: asyncio.subprocess.Process, ports: Path, log: Path) -> dict[str, int]:
-    """Where the node listens, once it says that it is ready."""
+async def _wait_ready(
+    process: asyncio.subprocess.Process, ports: Path, log: Path
+) -> dict[str, int]:
+    """Wait until the node is ready; returns its ports."""
     try:
-        async with asyncio.timeout(START_S):
+        async with asyncio.timeout(_START_TIMEOUT_S):
             while process.returncode is None:
-                if (found := _read_ports(ports)) and await _says_ready(found["api"]):
+                if (found := _read_ports(ports)) and await _is_ready(found["api"]):
                     return found
                 await asyncio.sleep(_POLL_S)
     except TimeoutError:
-        raise StartError(f"a node was not ready after {START_S:.0f} s{_tail(log)}") from None
+        raise StartError(
+            f"a node was not ready after {_START_TIMEOUT_S:.0f} s{_tail(log)}"
+        ) from None
     raise StartError(f"a node ended with status {process.returncode}{_tail(log)}")
 
 
@@ -122,7 +125,7 @@ def _read_ports(path: Path) -> dict[str, int]:
     return ports
 
 
-async def _says_ready(port: int) -> bool:
+async def _is_ready(port: int) -> bool:
     async with ApiClient(f"http://127.0.0.1:{port}") as api:
         try:
             return (await api.ready()).ready
@@ -132,7 +135,7 @@ async def _says_ready(port: int) -> bool:
 
 def _tail(log: Path) -> str:
     lines = log.read_text(errors="replace").splitlines()[-10:]
-    return "; the end of its log:\n  " + "\n  ".join(lines) if lines else ", without a word"
+    return "; the end of its log:\n  " + "\n  ".join(lines) if lines else "; its log is empty"
 
 
 async def _stop(process: asyncio.subprocess.Process) -> None:
@@ -141,7 +144,7 @@ async def _stop(process: asyncio.subprocess.Process) -> None:
         return
     process.terminate()
     try:
-        async with asyncio.timeout(STOP_S):
+        async with asyncio.timeout(_STOP_TIMEOUT_S):
             await process.wait()
     except TimeoutError:
         pass
@@ -152,11 +155,11 @@ async def _stop(process: asyncio.subprocess.Process) -> None:
 
 
 class Pulled(Struct, frozen=True, kw_only=True):
-    """An image that came whole: every blob had the digest that it was asked for by."""
+    """A completed, verified pull."""
 
     manifest: Digest
     sizes: Mapping[Digest, int]
-    """Bytes that came of each blob."""
+    """Bytes received per blob."""
     seconds: float
 
 
@@ -170,7 +173,7 @@ async def pull(mirror: str, image: ImageReference) -> Pulled:
             source = blob_source(image.repository, blob.digest, blob.size)
             return await fetcher.to_stream(source, None, lambda _: None)
 
-        sizes = await together([read(blob) for blob in resolved.blobs])
+        sizes = await gather_or_cancel([read(blob) for blob in resolved.blobs])
     return Pulled(
         manifest=resolved.top.digest,
         sizes={blob.digest: size for blob, size in zip(resolved.blobs, sizes, strict=True)},
@@ -184,15 +187,11 @@ class Outcome(Struct, frozen=True, kw_only=True):
     name: str
     pulled: Pulled
     traffic: TrafficStatus
-    """The node's own account."""
+    """As reported by the node."""
 
 
 def faults(image: DemoImage, outcomes: Sequence[Outcome], sent: Mapping[Digest, int]) -> list[str]:
-    """What is wrong with a demo in which the registry ``sent`` so many bytes; empty: nothing.
-
-    Right is: every node got the image's very manifest and every byte of each blob, and the
-    registry sent each blob exactly once.
-    """
+    """Check that every node got the whole image and the registry ``sent`` each blob once."""
     found: list[str] = []
     sizes = {blob.digest: blob.size for blob in image.blobs}
     for outcome in outcomes:
@@ -221,9 +220,9 @@ def report(image: DemoImage, outcomes: Sequence[Outcome], sent: Mapping[Digest, 
     digests = sum(len(outcome.pulled.sizes) for outcome in outcomes)
     table.add_column("node", footer="all")
     table.add_column("from the registry", footer=format_size(total), justify="right")
-    table.add_column("from other nodes", footer=format_size(peers), justify="right")
+    table.add_column("from peers", footer=format_size(peers), justify="right")
     table.add_column("time", footer=f"{slowest:.2f} s", justify="right")
-    table.add_column("digests right", footer=str(digests), justify="right")
+    table.add_column("verified blobs", footer=str(digests), justify="right")
     for outcome in outcomes:
         table.add_row(
             outcome.name,
@@ -238,7 +237,7 @@ def report(image: DemoImage, outcomes: Sequence[Outcome], sent: Mapping[Digest, 
 def document(
     image: DemoImage, outcomes: Sequence[Outcome], sent: Mapping[Digest, int], found: Sequence[str]
 ) -> dict[str, Any]:
-    """The same for scripts; ``found`` are the `faults`."""
+    """The report as JSON; ``found`` are the `faults`."""
     return {
         "image": {"digest": image.digest, "size_bytes": image.size, "blobs": len(image.blobs)},
         "registry_sent_bytes": sum(sent.values()),
@@ -257,12 +256,11 @@ def document(
 
 
 REGISTRY = "registry.demo"
-"""Name that the nodes and their clients know the demo's registry by."""
 IMAGE = ImageReference(Repository(REGISTRY, REPOSITORY), Tag(TAG))
 
 
 def demo(arguments: argparse.Namespace) -> int:
-    """Run the demo; 0 only when every byte came as it should."""
+    """Run the demo; exits with 0 if it finds no `faults`."""
     console = Console(highlight=False, stderr=arguments.json)
     with _directory(keep=arguments.keep, console=console) as directory:
         work = _demo(directory, arguments, console)
@@ -287,10 +285,10 @@ async def _demo(directory: Path, arguments: argparse.Namespace, console: Console
         print(json.dumps(document(image, outcomes, registry.sent, found), indent=2))
     console.print(report(image, outcomes, registry.sent))
     for fault in found:
-        console.print(f"wrong: {fault}", style="bold red")
+        console.print(f"error: {fault}", style="bold red")
     if not found:
         console.print(
-            f"{len(outcomes)} nodes have {format_size(image.size)} each, every digest is right, "
+            f"{len(outcomes)} nodes have {format_size(image.size)} each, all digests match, "
             "and the registry sent each blob once.",
             style="bold green",
         )
@@ -325,7 +323,7 @@ async def _start_nodes(
     first = await start(1)
     async with asyncio.TaskGroup() as tasks:
         others = [
-            tasks.create_task(start(number, *first.pins), name=f"start-{number}")
+            tasks.create_task(start(number, *first.peer_flags), name=f"start-{number}")
             for number in range(2, count + 1)
         ]
     return [first, *(task.result() for task in others)]

@@ -23,7 +23,7 @@ MANIFEST_TYPE = "application/vnd.oci.image.manifest.v1+json"
 CONFIG_TYPE = "application/vnd.oci.image.config.v1+json"
 LAYER_TYPE = "application/vnd.oci.image.layer.v1.tar"
 SHARES = (0.45, 0.25, 0.15, 0.1, 0.05)
-"""The layers' parts of the image's size."""
+"""The size of each layer, as a fraction of the image."""
 
 
 class Blob(Struct, frozen=True, kw_only=True):
@@ -36,7 +36,7 @@ class Blob(Struct, frozen=True, kw_only=True):
 
     @property
     def descriptor(self) -> dict[str, Any]:
-        """As manifests name it (OCI image-spec, descriptor.md)."""
+        """OCI image-spec, descriptor.md."""
         return {"mediaType": self.media_type, "digest": self.digest, "size": self.size}
 
 
@@ -49,7 +49,6 @@ class DemoImage(Struct, frozen=True, kw_only=True):
 
     @property
     def digest(self) -> Digest:
-        """The manifest's digest."""
         return digest_of(self.manifest)
 
     @property
@@ -123,7 +122,6 @@ class DemoRegistry:
 
     @property
     def url(self) -> str:
-        """Its base URL."""
         return f"http://{self.address}"
 
     @asynccontextmanager

@@ -1,7 +1,4 @@
-"""``doctor``: what could prevent this host's node from working, and what to do.
-
-It checks other nodes, registries and the running node. Nothing is changed.
-"""
+"""``doctor``: checks the host, its node, other nodes and registries. It changes nothing."""
 
 from __future__ import annotations
 
@@ -51,7 +48,7 @@ from eagle_node.runtimes.mirrors import installed_runtimes
 from eagle_node.runtimes.system_files import HostFiles, Mirror
 
 _TIMEOUT_S = 10.0
-_SKEW_S = 60.0
+_MAX_SKEW_S = 60.0
 """Tokens and certificates are commonly allowed a minute; the Date header counts whole seconds."""
 
 
@@ -78,7 +75,7 @@ async def check_registries(config: Config) -> list[Finding]:
 
 
 async def check_nodes(config: Config) -> list[Finding]:
-    """Whether pinned seeders and trackers accept connections."""
+    """Whether static seeders and trackers accept connections."""
     seeders = [("seeder", address) for address in config.seeder]
     trackers = [("tracker", _address(url)) for url in config.tracker]
     return list(await asyncio.gather(*(_connects(*each) for each in [*seeders, *trackers])))
@@ -99,13 +96,13 @@ async def _registry(
     except Unavailable as failure:
         return _unreachable(endpoint, where, failure)
     if status >= 500 or status == 404:
-        text = f"{url} answers {status}: it is no registry, or broken"
+        text = f"{url} answers {status}: it is not a working registry"
         return [error(subject, text, f"correct --registry {endpoint.name}=URL, or tell its owner")]
     return [ok(subject, f"{where} answers"), *_skew(subject, date)]
 
 
 def _unreachable(endpoint: RegistryEndpoint, where: str, failure: Unavailable) -> list[Finding]:
-    """What `Transport` says of a registry, and what to do about its cause."""
+    """A finding with the remedy for the cause of ``failure``."""
     subject = f"registry {endpoint.name}"
     _, _, reason = str(failure).partition(": ")  # it begins with the registry's name
     match failure.__cause__:
@@ -115,18 +112,18 @@ def _unreachable(endpoint: RegistryEndpoint, where: str, failure: Unavailable) -
         case aiohttp.ClientError() | TimeoutError():
             text, _, remedy = reason.partition("; ")
             remedy = remedy or (
-                f"look at DNS, routes and firewalls from here (curl -v {endpoint.url('/v2/')}); "
-                f"if it is reached elsewhere: --registry {endpoint.name}=URL"
+                f"check DNS, routes and firewalls from here (curl -v {endpoint.url('/v2/')}); "
+                f"if it has another URL: --registry {endpoint.name}=URL"
             )
             return [error(subject, f"{where} does not answer: {text}", remedy)]
     if not readable(endpoint):
-        return []  # `check_secrets` tells which, and what to do
-    remedy = "correct client-cert-file and client-key-file: each must be of the other"
+        return []  # `check_secrets` reports this
+    remedy = "correct client-cert-file and client-key-file: the key must match the certificate"
     return [error(subject, str(failure), remedy)]
 
 
 def _skew(subject: str, date: str) -> list[Finding]:
-    """What the registry's clock says about ours."""
+    """Compare this host's clock with the registry's ``Date`` header."""
     try:
         theirs = email.utils.parsedate_to_datetime(date)
     except ValueError:
@@ -134,10 +131,10 @@ def _skew(subject: str, date: str) -> list[Finding]:
     if theirs.tzinfo is None:
         return []
     ahead = (datetime.datetime.now(datetime.UTC) - theirs).total_seconds()
-    if abs(ahead) <= _SKEW_S:
+    if abs(ahead) <= _MAX_SKEW_S:
         return []
     way = "ahead of" if ahead > 0 else "behind"
-    text = f"this host's clock is {abs(ahead):.0f} s {way} the one of {subject}"
+    text = f"this host's clock is {abs(ahead):.0f} s {way} that of {subject}"
     return [warning("clock", text, "timedatectl set-ntp true (or run chrony, ntpd)")]
 
 
@@ -147,7 +144,7 @@ def _trust_remedy(endpoint: RegistryEndpoint, reason: str) -> str:
     if "expired" in reason:
         return "have its owner renew it; until then cached images are served"
     if endpoint.ca_file is not None:
-        return f"{endpoint.ca_file} does not hold the CA that has signed it: put that one there"
+        return f"{endpoint.ca_file} does not contain the CA that signed it: add that CA"
     return f"if its CA is a private one: ca-file in the [[registry]] table of {endpoint.name}"
 
 
@@ -157,7 +154,7 @@ async def _connects(what: str, address: Address) -> Finding:
             _, writer = await asyncio.open_connection(address.host, address.port)
     except (OSError, TimeoutError) as failure:
         text = f"{address} does not accept connections: {error_text(failure)}"
-        remedy = f"start the node there, let its port through, or correct --{what}"
+        remedy = f"start the node there, open its port in the firewall, or correct --{what}"
         return error(what, text, remedy)
     writer.close()
     return ok(what, f"{address} accepts connections")
@@ -169,12 +166,12 @@ def _address(url: str) -> Address:
 
 
 async def check_status(config: Config, running: RunningNode | None) -> list[Finding]:
-    """Whether it is ready, what it says is wrong, and whom it sees."""
+    """The running node's readiness, problems and members."""
     if running is None:
         text = f"no node runs on {config.data_dir}"
         return [warning("node", text, "start it: eagle-node run, or systemctl start eagle-node")]
     port = running.ports.get("api") or config.api_listen.port
-    url = f"http://{Address(_reached(config.api_listen.host), port)}"
+    url = f"http://{Address(_connect_host(config.api_listen.host), port)}"
     try:
         token = read_token(config.api_token_file) if config.api_token_file else None
         async with ApiClient(url, token=token) as api:
@@ -184,20 +181,20 @@ async def check_status(config: Config, running: RunningNode | None) -> list[Find
     return [*_node(status, readiness), *_containerd(status), *_cluster(status)]
 
 
-def _reached(host: str) -> str:
-    """An address to dial for one to listen on."""
-    return dict.fromkeys(("0.0.0.0", "::", ""), "127.0.0.1").get(host, host)
+def _connect_host(host: str) -> str:
+    """The address to connect to for a bind address."""
+    return "127.0.0.1" if host in ("0.0.0.0", "::", "") else host
 
 
 def _node(status: Status, readiness: Readiness) -> list[Finding]:
-    """What the node itself says is wrong, with its way out."""
+    """The problems that the node reports."""
     errors = [
         error(each.subject, f"the node is not ready: {each.text}", each.remedy)
         for each in readiness.problems
         if each.level == "error"
     ]
     warnings = [
-        warning(each.subject, _without(each.subject, each.text), each.remedy)
+        warning(each.subject, _strip_subject(each.subject, each.text), each.remedy)
         for each in readiness.problems
         if each.level != "error"
     ]
@@ -207,8 +204,8 @@ def _node(status: Status, readiness: Readiness) -> list[Finding]:
     return [ok("node", f"version {status.node.version} is ready; roles: {roles}"), *warnings]
 
 
-def _without(subject: str, text: str) -> str:
-    """``text`` as it reads behind its subject, which it may repeat."""
+def _strip_subject(subject: str, text: str) -> str:
+    """Remove ``subject`` from the start of ``text``."""
     return text.removeprefix(f"{subject}: ").removeprefix(f"{subject} ")
 
 
@@ -220,12 +217,12 @@ def _containerd(status: Status) -> list[Finding]:
     findings = [
         ok(
             "content store",
-            f"{store.blobs} blobs, {format_size(store.bytes)}, are offered out of {store.path}; "
-            f"{store.unverified} are to be verified",
+            f"{store.blobs} blobs, {format_size(store.bytes)}, are offered from {store.path}; "
+            f"{store.unverified} are not verified yet",
         )
     ]
     if store.corrupt:
-        text = f"{store.corrupt} files in {store.path} hold other bytes than their names say"
+        text = f"{store.corrupt} files in {store.path} do not match their digests"
         findings.append(warning("content store", text, "the node's log names them: ctr content rm"))
     return findings
 
@@ -237,7 +234,7 @@ def _cluster(status: Status) -> list[Finding]:
         warning(
             "cluster",
             f"{each.name or each.id} at {each.address} is {each.state}",
-            "start it, or let the gossip port through (UDP and TCP) in both directions",
+            "start it, or open the gossip port (UDP and TCP) in both directions",
         )
         for each in members
         if each.state in ("suspect", "dead")
@@ -250,17 +247,17 @@ def _cluster(status: Status) -> list[Finding]:
 async def check_host(
     config: Config, environment: Mapping[str, str], *, runtimes: bool = True
 ) -> list[Finding]:
-    """Everything about a node with this configuration on this host, in the order of its parts."""
+    """Run all checks."""
     running = await asyncio.to_thread(running_node, config.data_dir)
     now = datetime.datetime.now(datetime.UTC)
-    local, reached, nodes, status, asked = await asyncio.gather(
+    local, registries, nodes, status, mirrors = await asyncio.gather(
         asyncio.to_thread(_local, config, running, now),
         check_registries(config),
         check_nodes(config),
         check_status(config, running),
         _runtimes(config, running, environment if runtimes else None),
     )
-    return [*status, *local, *reached, *nodes, *asked]
+    return [*status, *local, *registries, *nodes, *mirrors]
 
 
 def _local(config: Config, running: RunningNode | None, now: datetime.datetime) -> list[Finding]:
@@ -278,7 +275,7 @@ def _local(config: Config, running: RunningNode | None, now: datetime.datetime) 
 async def _runtimes(
     config: Config, running: RunningNode | None, environment: Mapping[str, str] | None
 ) -> list[Finding]:
-    """What the runtimes do; that there is no node to ask has been told already."""
+    """Check the container runtimes. A missing node is reported by `check_status` only."""
     if environment is None or Role.PROXY not in config.roles:
         return []
     files = HostFiles()
@@ -287,7 +284,7 @@ async def _runtimes(
         return [ok("runtimes", "no container runtime is installed on this host")]
     listen = config.proxy_listen
     port = (running.ports.get("proxy") if running else 0) or listen.port
-    host = "127.0.0.1" if listen.host in ("0.0.0.0", "::", "") else listen.host
+    host = _connect_host(listen.host)
     findings = await check(
         files, installed, Mirror(url=f"http://{Address(host, port)}"), environment
     )
@@ -301,7 +298,9 @@ def doctor(arguments: argparse.Namespace) -> Exit:
     file = service_file(arguments.config, os.environ)
     config = load(given_options(arguments), file=file, environment=os.environ)
 
-    logging.getLogger("eagle_node").addHandler(logging.NullHandler())  # findings tell it all
+    logging.getLogger("eagle_node").addHandler(
+        logging.NullHandler()
+    )  # the findings replace the log
     findings = asyncio.run(check_host(config, os.environ, runtimes=not arguments.no_runtimes))
     if file:
         findings.insert(0, ok("configuration", f"{file} is read"))

@@ -17,9 +17,10 @@ from pathlib import Path
 
 from msgspec import Struct
 
+from eagle_node.app.identity import port_label
 from eagle_node.common.errors import EagleError
 from eagle_node.common.findings import Finding, error, ok, warning
-from eagle_node.common.net import Address, bind_address
+from eagle_node.common.net import Address, bind_address, is_of_this_host
 from eagle_node.common.text import format_size
 from eagle_node.config.config import Config
 from eagle_node.config.values import RegistryConfig, Role
@@ -32,9 +33,9 @@ class RunningNode(Struct, frozen=True, kw_only=True):
     """A node's process."""
 
     pid: int | None
-    """None: it does not say."""
+    """None if the lock file has none."""
     ports: Mapping[str, int]
-    """By what listens there; empty while it starts. 0: nothing does."""
+    """The content of ``ports.json``; empty while the node starts."""
 
 
 def running_node(data_dir: Path) -> RunningNode | None:
@@ -61,22 +62,22 @@ def _ports(data_dir: Path) -> Mapping[str, int]:
 
 _MEMORY = ("tmpfs", "ramfs")
 _REMOTE = ("nfs", "nfs4", "cifs", "smb3", "9p", "ceph", "fuse.sshfs", "fuse.glusterfs")
-_LEAST = 1 << 30
-"""Bytes of room below which hardly any image fits."""
-_LEAST_INODES = 10_000
+_MIN_FREE_BYTES = 1 << 30
+"""Few images fit into less."""
+_MIN_FREE_INODES = 10_000
 
 
 def check_data_dir(config: Config) -> list[Finding]:
     """Whether the node can keep its data there, safely and with room for the cache."""
     directory = config.data_dir
     present = _nearest(directory)
-    findings = [*_rights(directory, present)]
+    findings = [*_permissions(directory, present)]
     try:
-        room = os.statvfs(present)
+        usage = os.statvfs(present)
     except OSError as failure:
-        text = f"cannot look at {present}: {failure.strerror}"
-        return [*findings, error("disk", text, "look at the mount, or choose another --data-dir")]
-    return [*findings, *_file_system(directory, present), *_room(config, room)]
+        text = f"cannot access {present}: {failure.strerror}"
+        return [*findings, error("disk", text, "check the mount, or choose another --data-dir")]
+    return [*findings, *_file_system(directory, present), *_free_space(config, usage)]
 
 
 def file_system_of(path: Path) -> str:
@@ -97,31 +98,31 @@ def file_system_of(path: Path) -> str:
 
 
 def _nearest(directory: Path) -> Path:
-    """The directory itself, or the nearest of its parents that is there."""
+    """The directory, or its nearest existing parent."""
     return next((each for each in (directory, *directory.parents) if each.exists()), Path("/"))
 
 
-def _rights(directory: Path, present: Path) -> list[Finding]:
+def _permissions(directory: Path, present: Path) -> list[Finding]:
     flag = "choose another with --data-dir"
     try:
-        was = present.stat()
+        info = present.stat()
     except OSError as failure:
-        return [error("data", f"cannot look at {present}: {failure.strerror}", flag)]
-    if not stat.S_ISDIR(was.st_mode):
+        return [error("data", f"cannot access {present}: {failure.strerror}", flag)]
+    if not stat.S_ISDIR(info.st_mode):
         return [error("data", f"{present} is not a directory", flag)]
     if not os.access(present, os.W_OK | os.X_OK):
         who = f"user {os.geteuid()}"
         text = f"{who} may not write in {present}"
         return [error("data", text, f"run this as the node's user, chown {present}, or {flag}")]
     if present != directory:
-        return [ok("data", f"{directory} is not there yet; it can be made")]
-    if was.st_mode & stat.S_IWOTH:
+        return [ok("data", f"{directory} does not exist yet; it can be created")]
+    if info.st_mode & stat.S_IWOTH:
         text = f"every user may write in {directory}"
         return [error("data", text, f"chmod 700 {directory}")]
-    if was.st_uid != os.geteuid() and os.geteuid() != 0:
-        text = f"{directory} belongs to user {was.st_uid}"
+    if info.st_uid != os.geteuid() and os.geteuid() != 0:
+        text = f"{directory} belongs to user {info.st_uid}"
         return [warning("data", text, f"run the node as that user, or {flag}")]
-    return [ok("data", f"{directory} can be written")]
+    return [ok("data", f"{directory} is writable")]
 
 
 def _file_system(directory: Path, present: Path) -> list[Finding]:
@@ -131,7 +132,7 @@ def _file_system(directory: Path, present: Path) -> list[Finding]:
         text = f"{directory} is on {kind}: the cache takes memory, and is gone after a restart"
         return [warning("disk", text, remedy)]
     if kind in _REMOTE:
-        text = f"{directory} is on {kind}: slow, and its locks are not to be relied on"
+        text = f"{directory} is on {kind}: slow, and its locks are unreliable"
         return [warning("disk", text, remedy)]
     if kind == "overlay":
         text = f"{directory} is on overlay, a container's own layer: it is gone with the container"
@@ -139,13 +140,13 @@ def _file_system(directory: Path, present: Path) -> list[Finding]:
     return []
 
 
-def _room(config: Config, room: os.statvfs_result) -> list[Finding]:
-    free = max(0, room.f_bavail * room.f_frsize - config.cache_reserve)
+def _free_space(config: Config, usage: os.statvfs_result) -> list[Finding]:
+    free = max(0, usage.f_bavail * usage.f_frsize - config.cache_reserve)
     used = _used(config.data_dir / "cache")
     limit = config.cache_size
     shown = f"{format_size(free)} free for the cache, after --cache-reserve"
     findings: list[Finding] = []
-    if free + used < _LEAST:
+    if free + used < _MIN_FREE_BYTES:
         remedy = "make room, lower --cache-reserve, or choose another --data-dir"
         findings.append(error("disk", f"only {shown}", remedy))
     elif limit and free + used < limit:
@@ -154,8 +155,8 @@ def _room(config: Config, room: os.statvfs_result) -> list[Finding]:
         findings.append(warning("disk", text, remedy))
     else:
         findings.append(ok("disk", f"{shown}, with {format_size(used)} in it"))
-    if room.f_files > 0 and room.f_favail < _LEAST_INODES:
-        text = f"only {room.f_favail} files more fit on this file system (inodes)"
+    if usage.f_files > 0 and usage.f_favail < _MIN_FREE_INODES:
+        text = f"only {usage.f_favail} inodes are free on this file system"
         findings.append(error("disk", text, "make room, or choose another --data-dir"))
     return findings
 
@@ -172,8 +173,8 @@ def _used(cache: Path) -> int:
     return total
 
 
-FILES_WANTED = 16384
-"""Each connection of the swarm and each open segment is a file; a busy seeder has thousands."""
+MIN_OPEN_FILES = 16384
+"""Each peer connection and open segment needs a descriptor; a busy seeder has thousands."""
 _TIME_ERROR = 5
 """adjtimex(2): the clock is not synchronised."""
 _TIMEX_BYTES = 512
@@ -182,16 +183,16 @@ _LIMIT = re.compile(r"^Max open files\s+\d+\s+(\d+|unlimited)", re.MULTILINE)
 
 
 def check_clock() -> Finding:
-    """Whether something keeps the time: certificates and tokens are judged by it."""
+    """Whether the clock is synchronised: certificates and tokens depend on it."""
     try:
         state = ctypes.CDLL(None).adjtimex(ctypes.create_string_buffer(_TIMEX_BYTES))
     except (OSError, AttributeError):
         state = -1
     if state == _TIME_ERROR:
-        text = "the kernel does not know its clock to be synchronised"
+        text = "the clock is not synchronised"
         return warning("clock", text, "timedatectl set-ntp true (or run chrony, ntpd)")
     if state < 0:
-        text = "the kernel does not tell whether its clock is synchronised"
+        text = "cannot check whether the clock is synchronised"
         return warning("clock", text, "compare with another host: date -u")
     return ok("clock", "the clock is synchronised")
 
@@ -200,12 +201,12 @@ def check_file_limit(running: RunningNode | None) -> Finding:
     """How many files the node may open; a node that does not run would get this process's limit."""
     pid = running.pid if running else None
     limit = _limit_of(pid) if pid else resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    if limit == resource.RLIM_INFINITY or limit >= FILES_WANTED:
+    if limit == resource.RLIM_INFINITY or limit >= MIN_OPEN_FILES:
         shown = "any number of" if limit == resource.RLIM_INFINITY else f"{limit}"
         return ok("files", f"the node may open {shown} files")
     return warning(
         "files",
-        f"the node may open {limit} files only; a busy one wants {FILES_WANTED}",
+        f"the node may open {limit} files only; a busy one needs {MIN_OPEN_FILES}",
         "LimitNOFILE=1048576 in its systemd unit, or ulimit -Hn 1048576 before it starts",
     )
 
@@ -221,40 +222,35 @@ def _limit_of(pid: int) -> int:
 
 
 def check_advertised(config: Config) -> list[Finding]:
-    """Whether other nodes are told an address that leads here."""
+    """Whether ``--advertise`` is an address of this host."""
     address = config.advertise
     if not address:
         return []
-    family = socket.AF_INET6 if ":" in address else socket.AF_INET
-    with socket.socket(family, socket.SOCK_DGRAM) as probe:
-        try:
-            probe.bind((address, 0))
-        except OSError:
-            text = f"{address} (--advertise) is no address of this host"
-            remedy = "correct it, unless somebody (NAT) passes on to this host what is sent there"
-            return [warning("advertise", text, remedy)]
+    if not is_of_this_host(address):
+        text = f"{address} (--advertise) is not an address of this host"
+        return [warning("advertise", text, "correct it, unless NAT forwards it to this host")]
     return [ok("advertise", f"{address} is an address of this host")]
 
 
 _LISTEN = "0A"
 """TCP_LISTEN, as /proc/net/tcp writes it (proc(5))."""
-_WHICH_NODE = ("--config", "--data-dir")
+_IDENTITY_FLAGS = ("--config", "--data-dir")
 _SOCKET = re.compile(r"socket:\[(\d+)\]\Z")
 
 
 class Listener(Struct, frozen=True, kw_only=True):
-    """What the node opens."""
+    """A port that the node opens."""
 
     name: str
     """As in ``ports.json``."""
     flag: str
     address: Address
     udp: bool = False
-    """Whether datagrams come there too."""
+    """Whether it uses UDP as well as TCP."""
 
 
 def listeners(config: Config) -> Sequence[Listener]:
-    """Those of a node with this configuration; roles that it may be given are counted."""
+    """The ports of a node with this configuration, including those of elected roles."""
     roles = config.roles | config.elected
     port = config.torrent_tls_port if config.cluster_key_file else config.torrent_port
     flag = "--torrent-tls-port" if config.cluster_key_file else "--torrent-port"
@@ -264,6 +260,10 @@ def listeners(config: Config) -> Sequence[Listener]:
     ]
     if Role.PROXY in roles:
         found.append(Listener(name="proxy", flag="--proxy-listen", address=config.proxy_listen))
+    if config.webhook_listen is not None:
+        found.append(
+            Listener(name="webhook", flag="--webhook-listen", address=config.webhook_listen)
+        )
     if Role.SEEDER in roles:
         address = config.listen_address(config.seeder_port)
         found.append(Listener(name="metainfo", flag="--seeder-port", address=address))
@@ -280,14 +280,17 @@ def listeners(config: Config) -> Sequence[Listener]:
 
 
 def check_ports(config: Config, running: RunningNode | None) -> list[Finding]:
-    """One finding for all ports that are as they should be, and one for each that is not."""
+    """One finding for all usable ports, and one for each conflict."""
     wanted = listeners(config)
     if running is not None:
-        return _own(wanted, running)
+        return _running_ports(wanted, running)
     findings, free = [], []
     nodes: dict[int, list[str]] = {}
     for listener in wanted:
-        reason, port = _refusal(listener), f"{listener.address.port} ({listener.name})"
+        reason, port = (
+            _bind_error(listener),
+            f"{listener.address.port} ({port_label(listener.name)})",
+        )
         pid = None if reason is None else _process_at(listener.address.port)
         if reason is None:
             free.append(port)
@@ -302,7 +305,7 @@ def check_ports(config: Config, running: RunningNode | None) -> list[Finding]:
 
 
 def other_node(pid: int) -> Sequence[str] | None:
-    """The flags that say which node a process runs; None: it is no node, or not ours to look at."""
+    """``--config`` and ``--data-dir`` of a process; None if it is not a node or is not readable."""
     try:
         words = Path(f"/proc/{pid}/cmdline").read_bytes().decode(errors="replace").split("\0")
     except OSError:
@@ -310,19 +313,21 @@ def other_node(pid: int) -> Sequence[str] | None:
     named = any(re.search(r"eagle[-_]node", word) for word in words[:4])
     if not named or "run" not in words:
         return None
-    pairs = [" ".join(pair) for pair in itertools.pairwise(words) if pair[0] in _WHICH_NODE]
-    joined = [word for word in words if word.startswith(tuple(f"{each}=" for each in _WHICH_NODE))]
+    pairs = [" ".join(pair) for pair in itertools.pairwise(words) if pair[0] in _IDENTITY_FLAGS]
+    joined = [
+        word for word in words if word.startswith(tuple(f"{each}=" for each in _IDENTITY_FLAGS))
+    ]
     return [*pairs, *joined]
 
 
 def _process_at(port: int) -> int | None:
-    """Who listens on a TCP port; None when that cannot be seen."""
+    """The process that listens on a TCP port, if it can be found."""
     inodes = set(_listening_inodes(port))
     for process in Path("/proc").glob("[0-9]*") if inodes else ():
         try:
             if not inodes.isdisjoint(_sockets(process)):
                 return int(process.name)
-        except OSError:  # it has ended, or is not ours to look at
+        except OSError:  # it has ended, or access is denied
             continue
     return None
 
@@ -338,17 +343,20 @@ def _sockets(process: Path) -> Iterator[str]:
             yield found[1]
 
 
-def _own(wanted: Sequence[Listener], running: RunningNode) -> list[Finding]:
+def _running_ports(wanted: Sequence[Listener], running: RunningNode) -> list[Finding]:
     pid = f" (process {running.pid})" if running.pid else ""
     if not running.ports:
         text = f"the node{pid} runs and does not listen yet"
         return [warning("ports", text, "wait a moment; if it stays so, read its log")]
-    where = ", ".join(f"{port} ({name})" for name, port in running.ports.items() if port)
+    where = ", ".join(
+        f"{port} ({port_label(name)})" for name, port in running.ports.items() if port
+    )
     findings = [ok("ports", f"the node{pid} listens on {where}")]
     for listener in wanted:
         port = running.ports.get(listener.name, 0)
         if listener.address.port not in (0, port) and port:
-            text = f"the running node has {listener.name} on {port}, not {listener.address.port}"
+            name = port_label(listener.name)
+            text = f"the running node has {name} on {port}, not {listener.address.port}"
             remedy = (
                 f"give doctor the node's own --config and flags, or restart it ({listener.flag})"
             )
@@ -358,14 +366,14 @@ def _own(wanted: Sequence[Listener], running: RunningNode) -> list[Finding]:
 
 def _taken(listener: Listener, reason: str, pid: int | None) -> Finding:
     by = "" if pid is None else f", which {_name_of(pid)} (process {pid}) uses"
-    text = f"cannot listen on {listener.address} ({listener.name}){by}: {reason}"
+    text = f"cannot listen on {listener.address} ({port_label(listener.name)}){by}: {reason}"
     return error("ports", text, f"stop what uses it, or choose another with {listener.flag}")
 
 
 def _taken_by_node(pid: int, ports: Sequence[str]) -> Finding:
     flags = " ".join(other_node(pid) or ("--data-dir", "DIR"))
     text = f"another node (process {pid}) has {', '.join(ports)}"
-    remedy = f"to look at that one: eagle-node doctor {flags}; a second one needs ports of its own"
+    remedy = f"to check that node: eagle-node doctor {flags}; a second one needs ports of its own"
     return error("ports", text, remedy)
 
 
@@ -376,7 +384,7 @@ def _name_of(pid: int) -> str:
         return "a program"
 
 
-def _refusal(listener: Listener) -> str | None:
+def _bind_error(listener: Listener) -> str | None:
     """Why the port cannot be opened; None: it can."""
     kinds = [socket.SOCK_STREAM, *([socket.SOCK_DGRAM] if listener.udp else [])]
     address = listener.address
@@ -407,27 +415,25 @@ def _listening_inodes(port: int) -> Iterator[str]:
 
 
 def check_content(config: Config, running: RunningNode | None) -> list[Finding]:
-    """Whether blobs can be offered from there; a running node tells itself (`check_status`)."""
+    """Whether containerd's content store is readable. A running node reports this itself."""
     chosen = config.containerd_store
     if chosen is None or running is not None:
         return []
     try:
-        found = list_store(chosen.path or configured_root(), None, thorough=True)
-    except StoreUnreadable as trouble:
-        return [
-            warning("content store", f"no blobs are offered: {trouble.reason}", trouble.way_out)
-        ]
+        found = list_store(chosen.path or configured_root(), None, full_scan=True)
+    except StoreUnreadable as failure:
+        return [warning("content store", f"no blobs are offered: {failure.reason}", failure.remedy)]
     total = format_size(sum(identity.size for identity in found.files.values()))
     text = f"user {os.geteuid()} reads {found.directory}: {len(found.files)} blobs, {total}"
     return [ok("content store", text)]
 
 
-_SOON = datetime.timedelta(days=30)
+_EXPIRY_WARNING = datetime.timedelta(days=30)
 
 
 def check_secrets(config: Config, *, now: datetime.datetime) -> list[Finding]:
     """Findings about each file that the configuration names, and about the local CA."""
-    findings = [*_cluster_key(config), *_private(config)]
+    findings = [*_cluster_key(config), *_secret_files(config)]
     for registry in config.registry:
         findings += _certificates(registry, now)
     return [*findings, *_local_ca(config, now)]
@@ -439,7 +445,7 @@ def _cluster_key(config: Config) -> Iterator[Finding]:
         if config.in_cluster or config.seeder or config.tracker:
             yield warning(
                 "cluster key",
-                "there is none: whoever reaches the nodes' ports can join and read",
+                "there is none: any host that reaches the nodes' ports can join and read blobs",
                 "eagle-node keys generate FILE, copy it to every node, --cluster-key-file FILE",
             )
         return
@@ -458,7 +464,7 @@ def _cluster_key(config: Config) -> Iterator[Finding]:
         yield warning("cluster key", f"{path} is writable by its group", f"chmod g-w {path}")
 
 
-def _private(config: Config) -> Iterator[Finding]:
+def _secret_files(config: Config) -> Iterator[Finding]:
     """Secrets that only the node's user should read."""
     files = (("api token", config.api_token_file), ("credentials", config.docker_config))
     for subject, path in files:
@@ -470,23 +476,23 @@ def _private(config: Config) -> Iterator[Finding]:
                 pass
         except OSError as failure:
             text = f"cannot read {path}: {failure.strerror}"
-            yield error(subject, text, "make it, or correct the node's configuration")
+            yield error(subject, text, "create it, or correct the node's configuration")
             continue
         if mode & stat.S_IRWXO:
             yield warning(subject, f"{path} is open to every user", f"chmod o= {path}")
         else:
-            yield ok(subject, f"{path} is there, and not open to every user")
+            yield ok(subject, f"{path} exists and is not open to every user")
 
 
 def readable(registry: RegistryEndpoint | RegistryConfig) -> bool:
-    """Whether the files of a registry are there, and hold what they should."""
+    """Whether a registry's certificate and key files are readable PEM files."""
     certificates = (registry.ca_file, registry.client_cert_file)
-    return all(_holds(path, b"CERTIFICATE-----") for path in certificates) and _holds(
+    return all(_contains(path, b"CERTIFICATE-----") for path in certificates) and _contains(
         registry.client_key_file, b"PRIVATE KEY-----"
     )
 
 
-def _holds(path: Path | None, kind: bytes) -> bool:
+def _contains(path: Path | None, kind: bytes) -> bool:
     try:
         return path is None or kind in path.read_bytes()
     except OSError:
@@ -496,13 +502,13 @@ def _holds(path: Path | None, kind: bytes) -> bool:
 def _certificates(registry: RegistryConfig, now: datetime.datetime) -> Iterator[Finding]:
     subject, key = f"registry {registry.name}", registry.client_key_file
     for path in filter(None, (registry.ca_file, registry.client_cert_file)):
-        yield _dated(subject, path, now)
-    if key is not None and not _holds(key, b"PRIVATE KEY-----"):
-        text = f"{key} is not there, cannot be read, or holds no PEM key"
+        yield _certificate_expiry(subject, path, now)
+    if key is not None and not _contains(key, b"PRIVATE KEY-----"):
+        text = f"{key} is missing, cannot be read, or holds no PEM key"
         yield error(subject, text, "correct client-key-file, or let the node's user read it")
 
 
-def _dated(subject: str, path: Path, now: datetime.datetime) -> Finding:
+def _certificate_expiry(subject: str, path: Path, now: datetime.datetime) -> Finding:
     """Whether every certificate of a PEM file is valid now and for a while."""
     from cryptography import x509
 
@@ -537,6 +543,6 @@ def _expiry(
 ) -> Finding:
     if ends <= now:
         return error(subject, f"{what} has expired on {ends:%Y-%m-%d}", remedy)
-    if ends <= now + _SOON:
+    if ends <= now + _EXPIRY_WARNING:
         return warning(subject, f"{what} expires on {ends:%Y-%m-%d}", remedy)
     return ok(subject, f"{what} is valid until {ends:%Y-%m-%d}")

@@ -64,7 +64,7 @@ class _Speed(ProgressColumn):
 
 
 class Progress:
-    """Bars on standard error while the ``with`` lasts; none where that is no terminal."""
+    """Progress bars on standard error, if that is a terminal."""
 
     def __init__(self, *, total: int | None, quiet: bool) -> None:
         console = Console(stderr=True)
@@ -81,8 +81,6 @@ class Progress:
         )
         self._total = total
         self._all: TaskID | None = None
-        self.moved = 0
-        """Bytes so far."""
 
     def __enter__(self) -> Self:
         self._bars.start()
@@ -94,46 +92,44 @@ class Progress:
 
     @property
     def is_shown(self) -> bool:
-        """Whether there are bars that somebody sees."""
         return not self._bars.disable
 
-    def tell_split(self, split: str) -> None:
-        """Where the bytes have come from so far, in a few words."""
+    def show_sources(self, split: str) -> None:
+        """Show the bytes per source beside the total."""
         if self._all is not None:
             self._bars.update(self._all, split=split)
 
     @contextmanager
     def item(self, name: str, size: int | None) -> Iterator[Callable[[int], None]]:
-        """A bar for one part, which goes away once the part is here."""
+        """A bar for one blob, while the block lasts. Yields the function that advances it."""
         bar = self._bars.add_task(name.removeprefix("sha256:")[:12], total=size, split="")
 
-        def moved(count: int) -> None:
-            self.moved += count
+        def advance(count: int) -> None:
             self._bars.advance(bar, count)
             if self._all is not None:
                 self._bars.advance(self._all, count)
 
         try:
-            yield moved
+            yield advance
         finally:
             self._bars.remove_task(bar)
 
 
-_SILENCE_S = 120.0
-"""A node that sends nothing for so long is given up; it has tried all its sources by then."""
+_READ_TIMEOUT_S = 120.0
+"""By then the node has tried all its sources."""
 _CHUNK = 1 << 20
 _ATTEMPTS = 3
-"""For a download that breaks off; each goes on where the one before it ended."""
+"""Each attempt resumes the previous one."""
 ByteCounter = Callable[[int], None]
-"""Hears of each run of bytes."""
+"""Called with the size of each chunk."""
 
 
 class DownloadRefused(EagleError):
-    """The node, or the origin behind it, does not give what was asked for."""
+    """The node or the origin answers with a 4xx status."""
 
 
 class VerifiedManifest(Struct, frozen=True, kw_only=True):
-    """As it came, verified."""
+    """A manifest's original bytes and their digest."""
 
     digest: Digest
     media_type: str
@@ -141,7 +137,7 @@ class VerifiedManifest(Struct, frozen=True, kw_only=True):
 
 
 class Source(Struct, frozen=True):
-    """Where at the proxy something is, and what it is."""
+    """The path of a blob or file at the proxy, and its expected digest."""
 
     path: str
     query: Mapping[str, str]
@@ -151,12 +147,12 @@ class Source(Struct, frozen=True):
 
 
 class ResolvedFile(Struct, frozen=True):
-    """What a file is."""
+    """The digest and size of a file."""
 
     digest: Digest
     size: int
     trust: str
-    """``first``: recorded by this very call; ``recorded`` before; ``new``: recorded anew."""
+    """``first``: recorded by this call; ``recorded``: known before; ``new``: replaced."""
 
 
 def blob_source(repository: Repository, digest: Digest, size: int | None = None) -> Source:
@@ -172,7 +168,7 @@ def file_source(url: str, digest: Digest, size: int | None = None) -> Source:
 
 
 class Fetcher:
-    """Asks the proxy at ``proxy``; an async context. ``authorization`` is shown to the origin."""
+    """A client of the node's proxy. The node passes ``authorization`` on to the origin."""
 
     def __init__(self, proxy: str, *, authorization: str | None = None) -> None:
         self._proxy = proxy.rstrip("/")
@@ -182,7 +178,7 @@ class Fetcher:
         self._session: aiohttp.ClientSession | None = None
 
     async def __aenter__(self) -> Self:
-        timeout = aiohttp.ClientTimeout(total=None, sock_connect=5.0, sock_read=_SILENCE_S)
+        timeout = aiohttp.ClientTimeout(total=None, sock_connect=5.0, sock_read=_READ_TIMEOUT_S)
         self._session = aiohttp.ClientSession(
             timeout=timeout, headers=self._headers, read_bufsize=_CHUNK, auto_decompress=False
         )
@@ -197,8 +193,8 @@ class Fetcher:
         path = f"/v2/{image.repository.name}/manifests/{image.reference}"
         query = {"ns": image.repository.registry}
         headers = {"Accept": ", ".join(MANIFESTS)}
-        async with self._get(path, query, headers) as answer:
-            body, media_type = await answer.read(), answer.content_type
+        async with self._get(path, query, headers) as response:
+            body, media_type = await response.read(), response.content_type
         digest = digest_of(body)
         if ":" in image.reference and digest != image.reference:
             raise DigestMismatch(f"asked for {image} and got {digest}")
@@ -207,21 +203,21 @@ class Fetcher:
     async def resolve(
         self, url: str, *, trust_new: bool, progress: Callable[[int], None]
     ) -> ResolvedFile:
-        """What the file at ``url`` is, as it was at its first fetch, else `DownloadRefused`.
+        """The digest of the file at ``url``; `DownloadRefused` if it differs from the recorded one.
 
-        ``progress`` hears how many bytes have come so far, where it has to be read for that.
+        ``progress`` gets the total bytes so far if the node has to download the file.
         """
         assert self._session is not None, "used outside of its `async with`"
         query = {"url": url, **({"trust": "new"} if trust_new else {})}
         with self._translated():
-            answer = await self._session.post(
+            response = await self._session.post(
                 URL(self._proxy + "/eagle/v1/resolve").with_query(query)
             )
         try:
-            await self._refuse(answer)
+            await self._raise_for_status(response)
             while True:
                 with self._translated():
-                    line = await answer.content.readline()
+                    line = await response.content.readline()
                 match json.loads(line or b"{}"):
                     case {"received": int(received)}:
                         progress(received)
@@ -234,20 +230,20 @@ class Fetcher:
                             f"{self._proxy} closed the connection before it sent the digest"
                         )
         finally:
-            answer.release()
+            response.release()
 
     async def to_file(self, source: Source, path: Path, progress: ByteCounter) -> int:
-        """Bring ``source`` to ``path``; what is there of it already is kept. Its size.
+        """Download ``source`` to ``path`` and return its size.
 
-        Until it is whole and verified it is ``.NAME.part`` beside it, which a later call goes on
-        with; what has the wrong digest is removed.
+        It is ``.NAME.part`` until it is verified. A later call resumes that file; a digest mismatch
+        deletes it.
         """
         part = path.with_name(f".{path.name}.part")
         try:
             with part.open("a+b") as file:
-                _claim(file, path)
+                _lock(file, path)
                 try:
-                    size = await self._fill(source, file, progress)
+                    size = await self._resume(source, file, progress)
                     file.flush()
                     await asyncio.to_thread(os.fsync, file.fileno())
                     os.replace(part, path)
@@ -264,13 +260,13 @@ class Fetcher:
     async def to_stream(
         self, source: Source, stream: BinaryIO | None, progress: ByteCounter
     ) -> int:
-        """Write ``source`` to ``stream`` as it comes, or nowhere; its size.
+        """Write ``source`` to ``stream``, or discard it. Returns its size.
 
         `DigestMismatch` can come only after the last byte.
         """
         digest, size = hashlib.sha256(), 0
-        async with self._get(source.path, source.query, {}) as answer:
-            async for chunk in self._chunks(answer):
+        async with self._get(source.path, source.query, {}) as response:
+            async for chunk in self._chunks(response):
                 digest.update(chunk)
                 size += len(chunk)
                 if stream is not None:
@@ -279,25 +275,25 @@ class Fetcher:
         _check(source, digest.hexdigest())
         return size
 
-    async def _fill(self, source: Source, file: BinaryIO, progress: ByteCounter) -> int:
+    async def _resume(self, source: Source, file: BinaryIO, progress: ByteCounter) -> int:
         digest, size = await asyncio.to_thread(_hash_of, file)
         progress(size)
         for attempt in range(_ATTEMPTS):
             try:
                 if source.size is None or size < source.size:
                     headers = {"Range": f"bytes={size}-"} if size else {}
-                    async with self._get(source.path, source.query, headers) as answer:
-                        if answer.status != 206 and size:
+                    async with self._get(source.path, source.query, headers) as response:
+                        if response.status != 206 and size:
                             file.truncate(0)
                             progress(-size)
                             digest, size = hashlib.sha256(), 0
-                        async for chunk in self._chunks(answer):
+                        async for chunk in self._chunks(response):
                             file.write(chunk)
                             digest.update(chunk)
                             size += len(chunk)
                             progress(len(chunk))
                 break
-            except _PastTheEnd:
+            except _RangeNotSatisfiable:
                 break
             except Unavailable:
                 if attempt == _ATTEMPTS - 1:
@@ -305,10 +301,10 @@ class Fetcher:
         _check(source, digest.hexdigest())
         return size
 
-    async def _chunks(self, answer: aiohttp.ClientResponse) -> AsyncIterator[bytes]:
+    async def _chunks(self, response: aiohttp.ClientResponse) -> AsyncIterator[bytes]:
         while True:
             with self._translated():
-                chunk = await answer.content.read(_CHUNK)
+                chunk = await response.content.read(_CHUNK)
             if not chunk:
                 return
             yield chunk
@@ -320,22 +316,21 @@ class Fetcher:
         assert self._session is not None, "used outside of its `async with`"
         url = URL(self._proxy + path).with_query(query)
         with self._translated():
-            answer = await self._session.get(url, headers=headers)
+            response = await self._session.get(url, headers=headers)
         try:
-            await self._refuse(answer)
-            yield answer
+            await self._raise_for_status(response)
+            yield response
         finally:
-            answer.release()
+            response.release()
 
-    async def _refuse(self, answer: aiohttp.ClientResponse) -> None:
-        """Raise what an unsuccessful answer means."""
-        if answer.status == 416:
-            raise _PastTheEnd
-        if answer.status not in (200, 206):
+    async def _raise_for_status(self, response: aiohttp.ClientResponse) -> None:
+        if response.status == 416:
+            raise _RangeNotSatisfiable
+        if response.status not in (200, 206):
             with self._translated():
-                message = _message(await answer.read())
-            kind = Unavailable if answer.status >= 500 else DownloadRefused
-            raise kind(f"{answer.status} {answer.reason}: {message}")
+                message = _message(await response.read())
+            kind = Unavailable if response.status >= 500 else DownloadRefused
+            raise kind(f"{response.status} {response.reason}: {message}")
 
     @contextlib.contextmanager
     def _translated(self) -> Iterator[None]:
@@ -347,15 +342,15 @@ class Fetcher:
                 "eagle-node run, or name another with --proxy"
             ) from error
         except (aiohttp.ClientError, TimeoutError) as error:
-            raise Unavailable(f"{self._proxy}: {error or 'it timed out'}") from error
+            raise Unavailable(f"{self._proxy}: {error_text(error)}") from error
 
 
-class _PastTheEnd(EagleError):
-    """All bytes are here already."""
+class _RangeNotSatisfiable(EagleError):
+    """Status 416: the partial file is already complete."""
 
 
-def _claim(file: BinaryIO, path: Path) -> None:
-    """Have it alone, or say that somebody else writes it."""
+def _lock(file: BinaryIO, path: Path) -> None:
+    """Lock the partial file against a second ``get``."""
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError as error:
@@ -363,7 +358,7 @@ def _claim(file: BinaryIO, path: Path) -> None:
 
 
 def _hash_of(file: BinaryIO) -> tuple[hashlib._Hash, int]:
-    """Of what a former call left, and its size; the file is at its end then."""
+    """Hash a partial file; returns hash and size, and leaves the position at its end."""
     digest, size = hashlib.sha256(), 0
     file.seek(0)
     while chunk := file.read(_CHUNK):
@@ -385,12 +380,11 @@ def _message(body: bytes) -> str:
         return repr(body[:200])
 
 
-_AT_ONCE = 4
-"""Blobs that are fetched at a time."""
+_MAX_PARALLEL_BLOBS = 4
 _OCI_LAYOUT = json.dumps({"imageLayoutVersion": "1.0.0"})
 _REF_NAME = "org.opencontainers.image.ref.name"
 _FULL_NAME = "io.containerd.image.name"
-"""What containerd, docker and podman take for an image's name when they load an archive."""
+"""containerd, docker and podman read the image name from this annotation."""
 
 
 class ImageContents(Struct, frozen=True, kw_only=True):
@@ -400,9 +394,8 @@ class ImageContents(Struct, frozen=True, kw_only=True):
     top: VerifiedManifest
     """What the layout's index names: the manifest, or the index of several."""
     manifests: tuple[VerifiedManifest, ...]
-    """Of images; all of them are verified."""
+    """Image manifests, without indexes."""
     indexes: tuple[VerifiedManifest, ...] = ()
-    """That name them."""
     blobs: tuple[BlobDescriptor, ...] = ()
 
     @property
@@ -414,7 +407,7 @@ class ImageContents(Struct, frozen=True, kw_only=True):
 async def resolve(fetcher: Fetcher, image: ImageReference, platform: str) -> ImageContents:
     """The manifests of ``image`` for a platform, or for ``all``; empty: for this host.
 
-    An image for one platform is what it is, unless another platform was asked for.
+    A single-platform image is accepted unless ``platform`` names another one.
     """
     wanted = parse_platform(platform)
 
@@ -424,12 +417,12 @@ async def resolve(fetcher: Fetcher, image: ImageReference, platform: str) -> Ima
     async def config(manifest: VerifiedManifest) -> bytes:
         return await _config(fetcher, image, manifest)
 
-    chooser = ManifestSelector(image=str(image), read=read, read_config=config)
+    selector = ManifestSelector(image=str(image), read=read, read_config=config)
     top = await fetcher.manifest(image)
-    chosen = await chooser.select(top, wanted, strict=bool(platform))
+    chosen = await selector.select(top, wanted, strict=bool(platform))
     manifests, indexes = chosen.images, chosen.indexes
     if wanted != ALL:
-        # An image for several versions of an OS, as Windows has them, is the first one.
+        # Windows images have one manifest per OS version: use the first.
         manifests, indexes = manifests[:1], ()
     blobs = {
         blob.digest: blob
@@ -446,7 +439,7 @@ async def resolve(fetcher: Fetcher, image: ImageReference, platform: str) -> Ima
 
 
 async def to_layout(
-    fetcher: Fetcher, pulled: ImageContents, directory: Path, progress: Progress
+    fetcher: Fetcher, contents: ImageContents, directory: Path, progress: Progress
 ) -> None:
     """Write an OCI image layout, or add to the one that is there (OCI image-spec, image-layout.md).
 
@@ -455,34 +448,37 @@ async def to_layout(
     blobs = directory / "blobs" / "sha256"
     try:
         _prepare(directory)
-        await _fetch_all(fetcher, pulled, blobs, progress)
-        for each in (*pulled.indexes, *pulled.manifests):
+        await _fetch_all(fetcher, contents, blobs, progress)
+        for each in (*contents.indexes, *contents.manifests):
             write_atomically(blobs / digest_hex(each.digest), each.body)
-        write_atomically(directory / "index.json", _index(directory / "index.json", pulled))
+        write_atomically(directory / "index.json", _index(directory / "index.json", contents))
     except OSError as error:
         raise EagleError(f"cannot write {directory}: {error.strerror}") from error
 
 
 async def to_archive(
-    fetcher: Fetcher, pulled: ImageContents, out: Path | BinaryIO, progress: Progress
+    fetcher: Fetcher, contents: ImageContents, out: Path | BinaryIO, progress: Progress
 ) -> None:
     """Write what ``docker load`` reads: a tar of an OCI layout with docker's ``manifest.json``.
 
-    What a file is made of lies in ``.NAME.parts`` beside it until it is whole; a later call goes on
-    with that.
+    For a file, blobs are kept in ``.NAME.parts`` until it is complete, so that a later call
+    resumes.
     """
-    if len(pulled.manifests) != 1:
+    if len(contents.manifests) != 1:
         raise EagleError("an archive holds one platform; name it with --platform")
     if not isinstance(out, Path):
         with tempfile.TemporaryDirectory(prefix=".eagle-get-") as name:
             await asyncio.to_thread(
-                _pack, await _docker_layout(fetcher, pulled, name, progress), out
+                _pack, await _docker_layout(fetcher, contents, name, progress), out
             )
         return
     parts = out.with_name(f".{out.name}.parts")
     try:
         parts.mkdir(exist_ok=True)
-        layout, packed = await _docker_layout(fetcher, pulled, parts, progress), parts / "image.tar"
+        layout, packed = (
+            await _docker_layout(fetcher, contents, parts, progress),
+            parts / "image.tar",
+        )
         with packed.open("wb") as file:
             await asyncio.to_thread(_pack, layout, file)
         os.replace(packed, out)
@@ -492,30 +488,30 @@ async def to_archive(
 
 
 async def _docker_layout(
-    fetcher: Fetcher, pulled: ImageContents, parent: Path | str, progress: Progress
+    fetcher: Fetcher, contents: ImageContents, parent: Path | str, progress: Progress
 ) -> Path:
-    """The layout in ``parent`` that becomes the archive; what is there of it already is kept."""
-    layout = Path(parent) / digest_hex(pulled.top.digest)
-    await to_layout(fetcher, pulled, layout, progress)
-    (layout / "manifest.json").write_text(json.dumps([_docker_entry(pulled)]))
+    """Write or resume the layout in ``parent`` that becomes the archive."""
+    layout = Path(parent) / digest_hex(contents.top.digest)
+    await to_layout(fetcher, contents, layout, progress)
+    (layout / "manifest.json").write_text(json.dumps([_docker_entry(contents)]))
     return layout
 
 
-async def to_cache(fetcher: Fetcher, pulled: ImageContents, progress: Progress) -> None:
+async def to_cache(fetcher: Fetcher, contents: ImageContents, progress: Progress) -> None:
     """Read every blob to its end, so that the node has all of them."""
-    places = asyncio.Semaphore(_AT_ONCE)
+    slots = asyncio.Semaphore(_MAX_PARALLEL_BLOBS)
 
     async def read(blob: BlobDescriptor) -> None:
-        async with places:
-            source = blob_source(pulled.image.repository, blob.digest, blob.size)
-            with progress.item(blob.digest, blob.size) as moved:
-                await fetcher.to_stream(source, None, moved)
+        async with slots:
+            source = blob_source(contents.image.repository, blob.digest, blob.size)
+            with progress.item(blob.digest, blob.size) as advance:
+                await fetcher.to_stream(source, None, advance)
 
-    await together([read(blob) for blob in pulled.blobs])
+    await gather_or_cancel([read(blob) for blob in contents.blobs])
 
 
 async def _config(fetcher: Fetcher, image: ImageReference, manifest: VerifiedManifest) -> bytes:
-    """What the manifest calls its config; empty: it has none that would be one."""
+    """The manifest's image config; empty if it has none."""
     if (named := image_config(manifest.body)) is None:
         return b""
     content = io.BytesIO()
@@ -525,7 +521,7 @@ async def _config(fetcher: Fetcher, image: ImageReference, manifest: VerifiedMan
 
 
 def _prepare(directory: Path) -> None:
-    """An empty layout, or the one that is there; anything else is left alone."""
+    """Create a layout unless there is one. Refuses other non-empty directories."""
     if directory.exists() and not (directory / "oci-layout").exists():
         empty = directory.is_dir() and not any(directory.iterdir())
         if not empty:
@@ -535,25 +531,25 @@ def _prepare(directory: Path) -> None:
 
 
 async def _fetch_all(
-    fetcher: Fetcher, pulled: ImageContents, blobs: Path, progress: Progress
+    fetcher: Fetcher, contents: ImageContents, blobs: Path, progress: Progress
 ) -> None:
-    places = asyncio.Semaphore(_AT_ONCE)
+    slots = asyncio.Semaphore(_MAX_PARALLEL_BLOBS)
 
-    async def bring(blob: BlobDescriptor) -> None:
-        async with places:
+    async def download(blob: BlobDescriptor) -> None:
+        async with slots:
             path = blobs / digest_hex(blob.digest)
-            with progress.item(blob.digest, blob.size) as moved:
-                if await asyncio.to_thread(_is_whole, path, blob):
-                    moved(blob.size)
+            with progress.item(blob.digest, blob.size) as advance:
+                if await asyncio.to_thread(_is_complete, path, blob):
+                    advance(blob.size)
                     return
-                source = blob_source(pulled.image.repository, blob.digest, blob.size)
-                await fetcher.to_file(source, path, moved)
+                source = blob_source(contents.image.repository, blob.digest, blob.size)
+                await fetcher.to_file(source, path, advance)
 
-    await together([bring(blob) for blob in pulled.blobs])
+    await gather_or_cancel([download(blob) for blob in contents.blobs])
 
 
-def _is_whole(path: Path, blob: BlobDescriptor) -> bool:
-    """Whether an earlier fetch has left it there: the right bytes, not only as many."""
+def _is_complete(path: Path, blob: BlobDescriptor) -> bool:
+    """Whether ``path`` has the blob's size and digest."""
     try:
         if path.stat().st_size != blob.size:
             return False
@@ -563,8 +559,8 @@ def _is_whole(path: Path, blob: BlobDescriptor) -> bool:
         return False
 
 
-async def together(work: Sequence[Coroutine[Any, Any, T]]) -> list[T]:
-    """All results; the first error as it is."""
+async def gather_or_cancel(work: Sequence[Coroutine[Any, Any, T]]) -> list[T]:
+    """Run concurrently; the first error cancels the rest and is raised unwrapped."""
     try:
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(each) for each in work]
@@ -573,21 +569,23 @@ async def together(work: Sequence[Coroutine[Any, Any, T]]) -> list[T]:
     return [task.result() for task in tasks]
 
 
-def _index(path: Path, pulled: ImageContents) -> bytes:
+def _index(path: Path, contents: ImageContents) -> bytes:
     """The layout's index with this image in it; one of the same name is replaced."""
-    name = str(pulled.image.reference)
+    name = str(contents.image.reference)
     kept: list[Any] = []
     if path.exists():
         try:
             kept = json.loads(path.read_text())["manifests"]
         except (ValueError, LookupError, TypeError) as error:
-            raise EagleError(f"{path} is no index of an OCI layout; choose another -o") from error
+            raise EagleError(
+                f"{path} is not the index of an OCI layout; choose another -o"
+            ) from error
     kept = [each for each in kept if _name_of(each) != name]
     named = {
-        "mediaType": pulled.top.media_type,
-        "digest": pulled.top.digest,
-        "size": len(pulled.top.body),
-        "annotations": {_REF_NAME: name, _FULL_NAME: str(pulled.image)},
+        "mediaType": contents.top.media_type,
+        "digest": contents.top.digest,
+        "size": len(contents.top.body),
+        "annotations": {_REF_NAME: name, _FULL_NAME: str(contents.image)},
     }
     document = {
         "schemaVersion": 2,
@@ -602,14 +600,14 @@ def _name_of(descriptor: Any) -> str:
     return str(annotations.get(_REF_NAME, "")) if isinstance(annotations, dict) else ""
 
 
-def _docker_entry(pulled: ImageContents) -> dict[str, Any]:
+def _docker_entry(contents: ImageContents) -> dict[str, Any]:
     """The image in ``manifest.json`` (docker's image specification v1.2)."""
-    document = json.loads(pulled.manifests[0].body)
+    document = json.loads(contents.manifests[0].body)
     layers = [f"blobs/sha256/{digest_hex(layer['digest'])}" for layer in document["layers"]]
-    tagged = ":" not in pulled.image.reference
+    tagged = ":" not in contents.image.reference
     return {
         "Config": f"blobs/sha256/{digest_hex(document['config']['digest'])}",
-        "RepoTags": [str(pulled.image)] if tagged else None,
+        "RepoTags": [str(contents.image)] if tagged else None,
         "Layers": layers,
     }
 

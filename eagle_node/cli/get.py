@@ -1,4 +1,4 @@
-"""``eagle-node get``: an image, a blob or a file through the swarm, by way of the node's proxy."""
+"""``get``: downloads an image, a blob or a file through the node's proxy."""
 
 from __future__ import annotations
 
@@ -34,25 +34,24 @@ from eagle_node.common.values import Digest, parse_digest
 from eagle_node.registry.images import ImageReference, parse_image, parse_platform
 from eagle_node.registry.names import DOCKER_HUB, BadName
 
-_PERIOD_S = 1.0
-"""Between two questions."""
+_POLL_S = 1.0
 _NAMES = {"cache": "the cache", "peers": "peers", "registry": "the registry"}
-"""Sources for people: as the log of pulls names them."""
+"""The same words as in the log of pulls."""
 
 
-class Split:
-    """What the node has served since `begin`, to this download and to whoever else asked it."""
+class SourceCounter:
+    """Bytes per source that the node has served since `begin`, to all its clients."""
 
     def __init__(self, arguments: argparse.Namespace) -> None:
         self._arguments = arguments
         self._before: ServedFrom | None = None
 
     async def begin(self) -> None:
-        """Remember the node's account as it is."""
+        """Read the node's counters as the baseline."""
         self._before = await self._served()
 
     async def so_far(self) -> Mapping[str, int] | None:
-        """Bytes by source; None when the API does not answer: it is only told of."""
+        """Bytes by source; None if the control API does not answer."""
         after = await self._served() if self._before is not None else None
         if self._before is None or after is None:
             return None
@@ -71,34 +70,36 @@ class Split:
             return None
 
 
-def spell_split(split: Mapping[str, int]) -> str:
+def _format_sources(sources: Mapping[str, int]) -> str:
     """``48.0 MiB from the cache, 0 B from peers, 1.2 KiB from the registry``."""
-    return ", ".join(f"{format_size(count)} from {_NAMES[name]}" for name, count in split.items())
+    return ", ".join(f"{format_size(count)} from {_NAMES[name]}" for name, count in sources.items())
 
 
 @asynccontextmanager
-async def shown(split: Split, *, total: int | None, quiet: bool) -> AsyncIterator[Progress]:
-    """Bars while the block lasts, with the split where somebody sees it."""
+async def _show_progress(
+    sources: SourceCounter, *, total: int | None, quiet: bool
+) -> AsyncIterator[Progress]:
+    """Show progress bars, with the bytes per source, while the block lasts."""
     tasks = TaskSet()
     with Progress(total=total, quiet=quiet) as progress:
         if progress.is_shown:
-            tasks.spawn(_watch(split, progress), name="source-split")
+            tasks.spawn(_watch(sources, progress), name="source-split")
         try:
             yield progress
         finally:
             await tasks.cancel()
 
 
-async def _watch(split: Split, progress: Progress) -> None:
+async def _watch(sources: SourceCounter, progress: Progress) -> None:
     while True:
-        await asyncio.sleep(_PERIOD_S)
-        if (found := await split.so_far()) is not None:
+        await asyncio.sleep(_POLL_S)
+        if (found := await sources.so_far()) is not None:
             parts = (
                 f"{format_size(count)} from {_NAMES[name]}"
                 for name, count in found.items()
                 if count
             )
-            progress.tell_split(" · ".join(parts))
+            progress.show_sources(" · ".join(parts))
 
 
 STDOUT = "-"
@@ -106,11 +107,11 @@ _TRUST = {
     "first": "First download of this URL: its digest is recorded, and later downloads must match.",
     "new": "The new digest replaces the recorded one.",
 }
-"""What is said of how a file's digest was learnt."""
+"""Notices by `ResolvedFile.trust`."""
 
 
 def get(arguments: argparse.Namespace) -> int:
-    """Fetch what is named; raises `UsageError` before anything is asked of the node."""
+    """Validate the arguments, then download."""
     authorization = _authorization(arguments.header)
     is_url = arguments.what.startswith(("http://", "https://"))
     if not is_url and (arguments.digest or arguments.trust_new):
@@ -129,10 +130,10 @@ def get(arguments: argparse.Namespace) -> int:
 async def _get_url(
     arguments: argparse.Namespace, digest: Digest | None, authorization: str | None
 ) -> Exit:
-    """A file, by the digest that is given or else was recorded."""
-    _need_no_image(arguments)
+    """Download a file by the given or the recorded digest."""
+    _reject_image_options(arguments)
     out = arguments.output or _name_of(arguments.what)
-    started, split = time.monotonic(), await _begun(arguments)
+    started, sources = time.monotonic(), await _start_counter(arguments)
     async with Fetcher(proxy_url(arguments), authorization=authorization) as fetcher:
         trust = "given"
         if digest is None:
@@ -141,21 +142,21 @@ async def _get_url(
             source = file_source(arguments.what, digest, file.size)
         else:
             source = file_source(arguments.what, digest)
-        out, size = await _bring(arguments, fetcher, source, out, split)
-    await _tell(arguments, out, digest, size, started, split, trust=trust)
+        out, size = await _download(arguments, fetcher, source, out, sources)
+    await _print_result(arguments, out, digest, size, started, sources, trust=trust)
     return Exit.OK
 
 
 async def _resolve(arguments: argparse.Namespace, fetcher: Fetcher) -> ResolvedFile:
     with Progress(total=None, quiet=arguments.json) as progress:
-        came = 0
+        total = 0
 
         def received(count: int) -> None:
-            nonlocal came
-            moved(max(0, count - came))
-            came = max(came, count)
+            nonlocal total
+            advance(max(0, count - total))
+            total = max(total, count)
 
-        with progress.item("reading", None) as moved:
+        with progress.item("reading", None) as advance:
             return await fetcher.resolve(
                 arguments.what, trust_new=arguments.trust_new, progress=received
             )
@@ -164,36 +165,40 @@ async def _resolve(arguments: argparse.Namespace, fetcher: Fetcher) -> ResolvedF
 async def _get_blob(
     arguments: argparse.Namespace, source: Source, authorization: str | None
 ) -> Exit:
-    _need_no_image(arguments)
+    _reject_image_options(arguments)
     out = arguments.output or source.digest.removeprefix("sha256:")
-    started, split = time.monotonic(), await _begun(arguments)
+    started, sources = time.monotonic(), await _start_counter(arguments)
     async with Fetcher(proxy_url(arguments), authorization=authorization) as fetcher:
-        out, size = await _bring(arguments, fetcher, source, out, split)
-    await _tell(arguments, out, source.digest, size, started, split)
+        out, size = await _download(arguments, fetcher, source, out, sources)
+    await _print_result(arguments, out, source.digest, size, started, sources)
     return Exit.OK
 
 
-async def _bring(
-    arguments: argparse.Namespace, fetcher: Fetcher, source: Source, out: str, split: Split
+async def _download(
+    arguments: argparse.Namespace,
+    fetcher: Fetcher,
+    source: Source,
+    out: str,
+    sources: SourceCounter,
 ) -> tuple[str, int]:
-    """Bring ``source`` to where it is wanted; where that is (empty: the cache), and its size."""
-    async with shown(split, total=source.size, quiet=arguments.json) as progress:
-        with progress.item(source.digest, source.size) as moved:
+    """Download a blob or file. Returns the destination (empty for the cache) and the size."""
+    async with _show_progress(sources, total=source.size, quiet=arguments.json) as progress:
+        with progress.item(source.digest, source.size) as advance:
             if arguments.format == "cache":
-                return "", await fetcher.to_stream(source, None, moved)
+                return "", await fetcher.to_stream(source, None, advance)
             if out == STDOUT:
-                size = await fetcher.to_stream(source, sys.stdout.buffer, moved)
+                size = await fetcher.to_stream(source, sys.stdout.buffer, advance)
                 sys.stdout.buffer.flush()
                 return out, size
             path = Path(out)
-            _need_directory(path.parent)
-            with _going_on():
-                return out, await fetcher.to_file(source, path, moved)
+            _require_directory(path.parent)
+            with _resume_hint():
+                return out, await fetcher.to_file(source, path, advance)
 
 
 @contextmanager
-def _going_on() -> Iterator[None]:
-    """Say, when somebody interrupts the block, that nothing is lost."""
+def _resume_hint() -> Iterator[None]:
+    """Print how to resume if the block is interrupted."""
     try:
         yield
     except asyncio.CancelledError:
@@ -214,12 +219,12 @@ async def _get_image(
     out = arguments.output or (name if layout else f"{name}.tar")
     if layout and out == STDOUT:
         raise UsageError("an OCI layout is a directory; use --format docker for standard output")
-    started, split = time.monotonic(), await _begun(arguments)
+    started, sources = time.monotonic(), await _start_counter(arguments)
     async with Fetcher(proxy_url(arguments), authorization=authorization) as fetcher:
         pulled = await resolve(fetcher, image, arguments.platform)
-        async with shown(split, total=pulled.size, quiet=arguments.json) as progress:
+        async with _show_progress(sources, total=pulled.size, quiet=arguments.json) as progress:
             if layout:
-                with _going_on():
+                with _resume_hint():
                     await to_layout(fetcher, pulled, Path(out), progress)
             elif arguments.format == "cache":
                 out = ""
@@ -228,26 +233,26 @@ async def _get_image(
                 await to_archive(fetcher, pulled, sys.stdout.buffer, progress)
             else:
                 path = Path(out)
-                _need_directory(path.parent)
-                with _going_on():
+                _require_directory(path.parent)
+                with _resume_hint():
                     await to_archive(fetcher, pulled, path, progress)
-    await _tell(arguments, out, pulled.top.digest, pulled.size, started, split)
+    await _print_result(arguments, out, pulled.top.digest, pulled.size, started, sources)
     return Exit.OK
 
 
-async def _tell(
+async def _print_result(
     arguments: argparse.Namespace,
     out: str,
     digest: Digest,
     size: int,
     started: float,
-    split: Split,
+    sources: SourceCounter,
     *,
     trust: str | None = None,
 ) -> None:
-    """Say on standard error what has come, and from where as far as the node's API tells."""
+    """Print digest, size, time and sources of the download."""
     seconds = time.monotonic() - started
-    parts = await split.so_far()
+    parts = await sources.so_far()
     if arguments.json:
         document: dict[str, object] = {"digest": digest, "size": size}
         document |= {"seconds": round(seconds, 3), "from": parts}
@@ -261,16 +266,16 @@ async def _tell(
     where = "the node's cache" if not out else "standard output" if out == STDOUT else out
     line = f"{digest} in {where}: {format_size(size)} in {seconds:.1f} s ({rate}/s)"
     if parts is not None:
-        line += f"; this node served {spell_split(parts)}"
+        line += f"; this node served {_format_sources(parts)}"
     print(line, file=sys.stderr)
     if trust in _TRUST:
         print(_TRUST[trust], file=sys.stderr)
 
 
-async def _begun(arguments: argparse.Namespace) -> Split:
-    split = Split(arguments)
-    await split.begin()
-    return split
+async def _start_counter(arguments: argparse.Namespace) -> SourceCounter:
+    sources = SourceCounter(arguments)
+    await sources.begin()
+    return sources
 
 
 def _authorization(headers: list[str] | None) -> str | None:
@@ -301,7 +306,7 @@ def _blob(arguments: argparse.Namespace) -> Source:
 
 
 def _digest(arguments: argparse.Namespace) -> Digest | None:
-    """What a file must be; None: what it was at its first fetch."""
+    """The value of ``--digest``, if given."""
     if arguments.digest is None:
         return None
     if arguments.trust_new:
@@ -320,13 +325,13 @@ def _name_of(what: str) -> str:
     return name
 
 
-def _need_no_image(arguments: argparse.Namespace) -> None:
+def _reject_image_options(arguments: argparse.Namespace) -> None:
     if arguments.format not in (None, "cache"):
         raise UsageError(f"--format {arguments.format} is for images")
     if arguments.platform:
         raise UsageError("--platform is for images")
 
 
-def _need_directory(directory: Path) -> None:
+def _require_directory(directory: Path) -> None:
     if not directory.is_dir():
         raise EagleError(f"there is no directory {directory}")

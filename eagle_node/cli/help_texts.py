@@ -1,4 +1,4 @@
-"""What ``--help`` says beside the options, in lines of at most 80 characters."""
+"""Descriptions and examples for ``--help``, in lines of at most 80 characters."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ with each other, so the registry sends each layer once.
 
 All commands: eagle-node --help. Options of a command: eagle-node help COMMAND.
 """
-"""What ``eagle-node`` alone says."""
+"""Printed when no command is given."""
 
 
 class Text(Struct, frozen=True, kw_only=True):
-    """A command's words."""
+    """The help text of a command."""
 
     summary: str
     """For the list of commands."""
@@ -137,8 +137,8 @@ examples:
 IMAGES = Text(
     summary="List the images in the cache, or pin and evict them",
     description="""\
-List the images of which the node has layers. The table shows how many layers
-are complete here, of all, and how many nodes offer the whole image to others.
+List the images in the node's cache. The table shows cached and total layers,
+and the number of nodes that offer the whole image.
 """,
     epilog="""\
 examples:
@@ -210,7 +210,6 @@ KEY_ACTIONS = {
     ),
     "remove": Text(summary="Remove a key", description="Remove a key that is not in use.\n"),
 }
-"""What `KEYS` can do, by name."""
 
 DOCTOR = Text(
     summary="Find problems of a node and their solutions",
@@ -282,7 +281,6 @@ runtime does not pull through the node, and says what to do.
 """,
     ),
 }
-"""What `MIRROR` can do, by name."""
 
 CA = Text(
     summary="Let the proxy cache HTTPS traffic to registries",
@@ -325,7 +323,6 @@ CA is trusted.
 """,
     ),
 }
-"""What `CA` can do, by name."""
 
 COMPLETION = Text(
     summary="Print the completion script of a shell",

@@ -1,6 +1,4 @@
-"""``images``: the images in a node's cache. ``preheat``: an image to nodes before anybody
-pulls it.
-"""
+"""``images`` lists, pins and evicts cached images; ``preheat`` manages preheat jobs."""
 
 from __future__ import annotations
 
@@ -28,7 +26,7 @@ if TYPE_CHECKING:
 
 
 def images(arguments: argparse.Namespace) -> int:
-    """List images, or do something with one of them."""
+    """List images, or pin, unpin or evict one."""
     if arguments.all_nodes and arguments.node:
         raise UsageError("--all-nodes and --node exclude each other")
     if arguments.action is None:
@@ -75,27 +73,27 @@ async def _act(arguments: argparse.Namespace) -> int:
 
 
 def table(rows: Sequence[tuple[ImageStatus, str]]) -> Table:
-    """Like ``crictl images``; each with the node that has it, empty: the one that was asked."""
+    """A table like ``crictl images``. Each row has a node name with ``--all-nodes``, else ""."""
     from rich.markup import escape
     from rich.table import Table
 
     made = Table(box=None, pad_edge=False)
     for heading in ("image", "tag"):
         made.add_column(heading, overflow="fold")
-    of_all = any(node for _, node in rows)
-    if of_all:
+    has_nodes = any(node for _, node in rows)
+    if has_nodes:
         made.add_column("node", overflow="fold")
-    for heading in ("layers", "size") if of_all else ("layers", "size", "nodes"):
+    for heading in ("layers", "size") if has_nodes else ("layers", "size", "nodes"):
         made.add_column(heading, justify="right", no_wrap=True)
     for heading in ("last pull", "pinned"):
         made.add_column(heading, no_wrap=True)
     for row, node in rows:
         name, tag = split_image(row.image)
-        holders = [] if of_all else ["-" if row.nodes is None else f"{row.nodes:,}"]
+        holders = [] if has_nodes else ["-" if row.nodes is None else f"{row.nodes:,}"]
         made.add_row(
             escape(name),
             escape(tag),
-            *([escape(node)] if of_all else []),
+            *([escape(node)] if has_nodes else []),
             f"{row.have_layers}/{row.layers}",
             format_size(row.size),
             *holders,
@@ -106,7 +104,7 @@ def table(rows: Sequence[tuple[ImageStatus, str]]) -> Table:
 
 
 def _ago(seconds: float | None) -> str:
-    """In one unit, as container runtimes tell it."""
+    """An age in its largest unit."""
     if seconds is None:
         return "-"
     for size, unit in ((86400, "d"), (3600, "h"), (60, "min")):
@@ -115,18 +113,17 @@ def _ago(seconds: float | None) -> str:
     return f"{int(seconds)} s ago"
 
 
-_LOOK_S = 0.5
-"""Between two looks at a job."""
-_MOST_LOST = 60
-"""Looks in a row that may fail: a node that restarts goes on with its jobs."""
-_MOST_ROWS = 20
-"""Targets that are shown, those that have trouble first."""
-_NAMELESS: Mapping[str, str] = {}
+_POLL_S = 0.5
+_MAX_FAILED_POLLS = 60
+"""Consecutive failed polls to tolerate: a job continues after its node restarts."""
+_MAX_ROWS = 20
+"""Nodes that are shown, failed ones first."""
+_NO_NAMES: Mapping[str, str] = {}
 ENDED = ("succeeded", "failed", "cancelled")
 
 
 def preheat(arguments: argparse.Namespace) -> int:
-    """Begin a job and follow it, or list or cancel jobs; the exit code tells what came of it."""
+    """Start a job and wait for it, or list or cancel jobs."""
     if arguments.image is not None and (arguments.list or arguments.cancel is not None):
         raise UsageError("--list and --cancel take no IMAGE; see eagle-node preheat --help")
     if arguments.cancel is not None:
@@ -151,7 +148,7 @@ async def _preheat(arguments: argparse.Namespace) -> Exit:
             )
         except ApiRefused as error:
             if error.status == 400:
-                raise UsageError(_of_flags(error.detail)) from error
+                raise UsageError(_with_flag_name(error.detail)) from error
             raise Unavailable(error.detail) from error
         if arguments.detach:
             _print(job, arguments)
@@ -169,34 +166,34 @@ async def _preheat(arguments: argparse.Namespace) -> Exit:
     return Exit.OK if job.state == "succeeded" else Exit.FAILURE
 
 
-def _of_flags(detail: str) -> str:
-    """What is wrong with a member of the request, said of the flag that gave it."""
+def _with_flag_name(detail: str) -> str:
+    """Name the flag instead of the request field in an error message."""
     return f"--{detail}" if detail.startswith(("nodes:", "platform:")) else detail
 
 
 async def _follow(
     api: ApiClient, job: PreheatJob, names: Mapping[str, str], *, quiet: bool
 ) -> PreheatJob:
-    """The job once it has ended; shows how far it is, on a terminal all the time."""
+    """Poll the job until it ends, showing progress on a terminal."""
     from rich.console import Console
     from rich.live import Live
 
     console = Console(stderr=True, highlight=False)
     quiet = quiet or not console.is_terminal
-    lost = 0
+    failures = 0
     with Live(console=console, auto_refresh=False, transient=True) as live:
         while job.state not in ENDED:
             if not quiet:
                 live.update(_screen(job, names), refresh=True)
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_POLL_S)
             try:
                 job = await api.preheat_job(job.id)
-                lost = 0
+                failures = 0
             except ApiRefused:
                 raise
             except Unavailable:
-                lost += 1
-                if lost > _MOST_LOST:
+                failures += 1
+                if failures > _MAX_FAILED_POLLS:
                     raise
     return job
 
@@ -233,7 +230,7 @@ async def _cancel(arguments: argparse.Namespace) -> int:
 
 
 def _print(
-    job: PreheatJob, arguments: argparse.Namespace, names: Mapping[str, str] = _NAMELESS
+    job: PreheatJob, arguments: argparse.Namespace, names: Mapping[str, str] = _NO_NAMES
 ) -> None:
     if arguments.json:
         print(json.dumps(msgspec.to_builtins(job), indent=2))
@@ -249,7 +246,7 @@ def _print(
         print("the job continues; to see its progress: eagle-node preheat --list")
     for target in job.targets:
         if target.state == "failed":
-            print(f"  {_named(target, names)}: {target.error}")
+            print(f"  {_target_name(target, names)}: {target.error}")
 
 
 def _screen(job: PreheatJob, names: Mapping[str, str]) -> RenderableType:
@@ -261,18 +258,22 @@ def _screen(job: PreheatJob, names: Mapping[str, str]) -> RenderableType:
     table = Table(box=None, pad_edge=False, show_header=False)
     order = {"failed": 0, "running": 1, "pending": 2, "succeeded": 3}
     shown = sorted(job.targets, key=lambda each: (order.get(each.state, 1), each.address))
-    for target in shown[:_MOST_ROWS]:
+    for target in shown[:_MAX_ROWS]:
         bar = ProgressBar(total=max(1, job.size_bytes), completed=target.have_bytes, width=30)
         blobs = f"{target.blobs}/{job.blobs}"
         table.add_row(
-            escape(_named(target, names)), bar, blobs, format_size(target.have_bytes), target.state
+            escape(_target_name(target, names)),
+            bar,
+            blobs,
+            format_size(target.have_bytes),
+            target.state,
         )
     head = f"job {job.id}  {job.image}  {job.state}  {_done(job)} nodes"
-    rest = f"and {len(shown) - _MOST_ROWS} more" if len(shown) > _MOST_ROWS else ""
+    rest = f"and {len(shown) - _MAX_ROWS} more" if len(shown) > _MAX_ROWS else ""
     return Group(escape(head), table, rest)
 
 
-def _named(target: PreheatTarget, names: Mapping[str, str]) -> str:
+def _target_name(target: PreheatTarget, names: Mapping[str, str]) -> str:
     name = names.get(target.node)
     return f"{name} ({target.address})" if name else target.address
 

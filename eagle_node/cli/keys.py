@@ -1,6 +1,4 @@
-"""``keys``: the cluster key file, and a new key without an outage. ``ca``: this host's own
-CA, with which the proxy opens HTTPS.
-"""
+"""``keys`` manages the cluster key file, ``ca`` the local CA for TLS interception."""
 
 from __future__ import annotations
 
@@ -39,7 +37,7 @@ from eagle_node.security.trust_stores import RECORD, Stores
 
 
 def keys(arguments: argparse.Namespace) -> Exit:
-    """Do what ``arguments.action`` names; `UsageError` says what stands in its way."""
+    """Run an action of ``keys``."""
     path = Path(arguments.file)
     match arguments.action:
         case "generate":
@@ -65,7 +63,7 @@ def _document(path: Path) -> dict[str, Any]:
 
 
 def _state(number: int) -> str:
-    """Of a key by its place in the file."""
+    """The first key in the file is in use."""
     return "accepted" if number else "in use"
 
 
@@ -101,7 +99,7 @@ def _remove(path: Path, key_id: str) -> str:
 
 
 def _find(path: Path, ring: list[KeyRing], key_id: str) -> KeyRing:
-    """The one key whose id begins like this."""
+    """The only key whose id starts with ``key_id``."""
     found = [each for each in ring if each.key_id().startswith(key_id.lower())]
     if len(found) != 1 or not key_id:
         what = "more than one key" if found else "no key"
@@ -117,7 +115,7 @@ def _write(path: Path, ring: list[KeyRing]) -> None:
 
 
 def ca(arguments: argparse.Namespace) -> Exit:
-    """Do what ``arguments.action`` names; `UsageError` says what stands in its way."""
+    """Run an action of ``ca``."""
     file = service_file(arguments.config, os.environ)
     config = load_config(given_options(arguments), file=file, environment=os.environ)
     match arguments.action:
@@ -144,25 +142,25 @@ def _init(config: Config, *, replace: bool, unconstrained: bool) -> None:
             "then eagle-node ca trust"
         )
     hosts = None if unconstrained else [pattern.host for pattern in patterns]
-    made = create(hosts, now=datetime.datetime.now(datetime.UTC))
-    save(made, path)
-    print(f"{path}: new CA {made.fingerprint}")
-    print(f"  signs {_signs(made)}")
+    authority = create(hosts, now=datetime.datetime.now(datetime.UTC))
+    save(authority, path)
+    print(f"{path}: new CA {authority.fingerprint}")
+    print(f"  signs {_signs(authority)}")
     print("  next, let the programs of this host trust it:")
     print(f"  eagle-node ca trust --data-dir {config.data_dir}")
 
 
-def _show(made: LocalCa) -> None:
+def _show(authority: LocalCa) -> None:
     """Lines that PEM readers skip, then the certificate."""
-    print(f"subject:     {made.certificate.subject.rfc4514_string()}")
-    print(f"SHA-256:     {made.fingerprint}")
-    print(f"expires:     {made.expires:%Y-%m-%d %H:%M} UTC")
-    print(f"signs:       {_signs(made)}")
-    print(made.pem.decode(), end="")
+    print(f"subject:     {authority.certificate.subject.rfc4514_string()}")
+    print(f"SHA-256:     {authority.fingerprint}")
+    print(f"expires:     {authority.expires:%Y-%m-%d %H:%M} UTC")
+    print(f"signs:       {_signs(authority)}")
+    print(authority.pem.decode(), end="")
 
 
 def _trust(config: Config, *, remove: bool, by_hand: bool) -> None:
-    """A running node opens with the CA only while it is trusted, so the mark is last, or first."""
+    """Install or remove the CA. It is marked as trusted only while it is installed."""
     path = _path(config)
     stores = Stores(config.data_dir / RECORD)
     if remove:
@@ -170,31 +168,33 @@ def _trust(config: Config, *, remove: bool, by_hand: bool) -> None:
         removed = stores.remove()
         for each in removed:
             print(f"removed {each}")
-        print(_AFTER if removed else "nothing was installed")
+        print(_RESTART_HINT if removed else "nothing was installed")
         return
-    made = _existing(config)
+    authority = _existing(config)
     if not by_hand:
         hosts = [
-            str(each) for each in _patterns(config) if not each.below and made.permits(each.host)
+            str(each)
+            for each in _patterns(config)
+            if not each.below and authority.permits(each.host)
         ]
-        for each in stores.install(made.pem, hosts):
+        for each in stores.install(authority.pem, hosts):
             print(f"wrote {each}")
-        print(_AFTER)
-    mark_trusted(made, path)
+        print(_RESTART_HINT)
+    mark_trusted(authority, path)
     print("a running node uses this CA from now on")
 
 
-_AFTER = "restart containerd and dockerd: programs in Go read the system's CAs when they start"
+_RESTART_HINT = "restart containerd and dockerd: they read the system's CAs only when they start"
 
 
 def _existing(config: Config) -> LocalCa:
-    made = load(_path(config))
-    if made is None:
+    authority = load(_path(config))
+    if authority is None:
         raise UsageError(
-            f"there is no CA in {config.data_dir}; make one with: eagle-node ca init "
+            f"there is no CA in {config.data_dir}; create one with: eagle-node ca init "
             f"--data-dir {config.data_dir}"
         )
-    return made
+    return authority
 
 
 def _path(config: Config) -> Path:
@@ -207,7 +207,7 @@ def _patterns(config: Config) -> Sequence[HostPattern]:
     return InterceptPolicy(config).patterns
 
 
-def _signs(made: LocalCa) -> str:
-    if made.hosts is None:
+def _signs(authority: LocalCa) -> str:
+    if authority.hosts is None:
         return "any host (--unconstrained)"
-    return f"{', '.join(made.hosts)} and what is below these names; nothing else"
+    return f"{', '.join(authority.hosts)} and their subdomains; nothing else"

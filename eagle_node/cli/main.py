@@ -1,4 +1,4 @@
-"""The entry point: one command, its errors as one line, its outcome as an exit code."""
+"""The entry point: runs a command, and turns errors into one line and an exit code."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from eagle_node.cli.output import Exit
 from eagle_node.common.errors import EagleError, NoAnswer, UsageError
 from eagle_node.common.text import printable_lines
 
-_FULL = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO)
-"""What writing to standard output can end with, besides a pipe that nobody reads any more."""
+_WRITE_ERRORS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO)
+"""Errors of writing to standard output, other than a broken pipe."""
 _NO_ANSWER = "; start one with eagle-node run, or name another with --api"
 
 
@@ -40,7 +40,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         sys.stderr.close()
         return Exit.FAILURE
     except OSError as error:
-        if error.errno not in _FULL:
+        if error.errno not in _WRITE_ERRORS:
             raise
         # What is left in the buffer would be written again at the end of the process.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
@@ -95,8 +95,8 @@ def _print_version(*, as_json: bool) -> None:
 
 
 def _report(error: EagleError) -> int:
-    way_out = _NO_ANSWER if isinstance(error, NoAnswer) else ""
-    print(printable_lines(f"eagle-node: {error}{way_out}"), file=sys.stderr)
+    remedy = _NO_ANSWER if isinstance(error, NoAnswer) else ""
+    print(printable_lines(f"eagle-node: {error}{remedy}"), file=sys.stderr)
     return Exit.USAGE if isinstance(error, UsageError) else Exit.FAILURE
 
 

@@ -1,4 +1,4 @@
-"""``eagle-node mirror``: points the host's container runtimes at the node, or takes it back."""
+"""``mirror``: adds the node to the configuration of container runtimes, or removes it."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from eagle_node.cli.output import Exit, report
 from eagle_node.common.errors import UsageError
 from eagle_node.common.text import MASK, is_secret_parameter, without_secrets
 from eagle_node.config.values import parse_registry_name, parse_registry_url
-from eagle_node.runtimes.check import check, variables
+from eagle_node.runtimes.check import check
 from eagle_node.runtimes.containerd import confirm
 from eagle_node.runtimes.mirrors import (
     ALL_OTHERS,
@@ -41,21 +41,13 @@ from eagle_node.runtimes.system_files import (
     read_backup,
 )
 
-
-async def run_check(
-    files: HostFiles, runtimes: Sequence[Runtime], mirror: Mirror, *, as_json: bool
-) -> Exit:
-    """Print what is found; FAILURE when pulls of a runtime do not pass the node."""
-    return report(await check(files, runtimes, mirror, variables()), as_json=as_json)
-
-
 _SETTING = re.compile(r"""(.[ \t-]*["']?([\w.-]+)["']?[ \t]*[:=][ \t]*)[^\s{\[]""")
 """A key with a value in a diff of TOML, YAML or JSON."""
 _ALL = "all registries without settings of their own"
 
 
 def mirror(arguments: argparse.Namespace) -> Exit:
-    """Do what ``arguments.action`` names; errors say what stands in its way."""
+    """Run an action of ``mirror``."""
     files = HostFiles(Path(arguments.root))
     if not files.root.is_dir():
         raise UsageError(f"--root: {files.root} is not a directory")
@@ -65,14 +57,15 @@ def mirror(arguments: argparse.Namespace) -> Exit:
     match arguments.action:
         case "install":
             plan = install(files, runtimes, wanted, record)
-            return _carry_out(arguments, files, plan, runtimes, record, wanted)
+            return _apply_plan(arguments, files, plan, runtimes, record, wanted)
         case "uninstall":
             plan = uninstall(files, runtimes, record)
-            return _carry_out(arguments, files, plan, runtimes, record, wanted)
+            return _apply_plan(arguments, files, plan, runtimes, record, wanted)
         case "show":
             return _show(arguments, [show(files, each, wanted) for each in runtimes], wanted.url)
         case _:
-            return asyncio.run(run_check(files, runtimes, wanted, as_json=arguments.json))
+            findings = asyncio.run(check(files, runtimes, wanted, os.environ))
+            return report(findings, as_json=arguments.json)
 
 
 def _runtimes(given: Sequence[str] | None, files: HostFiles) -> list[Runtime]:
@@ -103,7 +96,7 @@ def _mirror(arguments: argparse.Namespace, runtimes: Sequence[Runtime], record: 
 
 
 def _installed(runtimes: Sequence[Runtime], record: Backup) -> str:
-    """The node's proxy by the last install; `UsageError` when runtimes were given several."""
+    """The proxy URL of the last install; `UsageError` if the runtimes use different ones."""
     urls = sorted(installed_urls(record, runtimes))
     if len(urls) > 1:
         raise UsageError(
@@ -120,7 +113,7 @@ def _registry(text: str, runtimes: Sequence[Runtime]) -> str:
     return parse_registry_name(text)
 
 
-def _carry_out(
+def _apply_plan(
     arguments: argparse.Namespace,
     files: HostFiles,
     plan: InstallPlan,
@@ -130,11 +123,11 @@ def _carry_out(
 ) -> Exit:
     installs = arguments.action == "install"
     if not arguments.dry_run:
-        is_sure = installs and Runtime.CONTAINERD in runtimes
-        apply(files, plan, url=wanted.url, confirm=partial(confirm, files) if is_sure else None)
+        needs_check = installs and Runtime.CONTAINERD in runtimes
+        apply(files, plan, url=wanted.url, confirm=partial(confirm, files) if needs_check else None)
     notes = [*plan.notes]
     if installs and files.root == Path("/"):
-        notes += asyncio.run(_about_node(wanted.url))
+        notes += asyncio.run(_node_notes(wanted.url))
     if arguments.json:
         print(json.dumps(_document(arguments, plan, runtimes, notes), indent=2))
         return Exit.OK
@@ -145,8 +138,8 @@ def _carry_out(
         print(_change_text(change, installs=installs, dry_run=arguments.dry_run, record=record))
     if not plan.needed:
         for each in runtimes:
-            is_there = installs and show(files, each, wanted).registries
-            print(f"{each}: {'already configured' if is_there else 'not configured'}")
+            is_configured = installs and show(files, each, wanted).registries
+            print(f"{each}: {'already configured' if is_configured else 'not configured'}")
     for note in notes:
         print(f"note: {note}")
     for runtime, command in (plan.activations or {}).items():
@@ -156,8 +149,8 @@ def _carry_out(
     return Exit.OK
 
 
-async def _about_node(url: str) -> Sequence[str]:
-    """That there is no node to ask, if there is none."""
+async def _node_notes(url: str) -> Sequence[str]:
+    """A note if no node answers at ``url``."""
     from eagle_node.runtimes.check import check_node
 
     found = await check_node(url)
@@ -172,7 +165,7 @@ def _change_text(change: Change, *, installs: bool, dry_run: bool, record: Backu
         return f"{change.path}: {would}created"
     if not installs:
         whole = change.path in record and change.after == record[change.path].before
-        return f"{change.path}: {would}{'as it was before' if whole else 'without our part'}"
+        return f"{change.path}: {would}{'restored' if whole else 'cleared of the mirror settings'}"
     if dry_run or change.without_ours is None:
         return f"{change.path}: {would}changed"
     return f"{change.path}: changed; the old file is kept as {backup_path(change.path)}"

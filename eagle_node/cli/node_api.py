@@ -22,7 +22,7 @@ from eagle_node.config.values import parse_http_url
 def api_client(arguments: argparse.Namespace, *, read_only: bool = False) -> ApiClient:
     """A client of the node at ``--api``, with the token in ``--api-token-file`` if there is one.
 
-    With ``--node`` it asks that one through the other.
+    With ``--node``, that node forwards the requests to the named one.
     """
     path = token_file(arguments)
     client = ApiClient(
@@ -43,7 +43,7 @@ def proxy_url(arguments: argparse.Namespace) -> str:
 
 
 def token_file(arguments: argparse.Namespace) -> Path | None:
-    """Where the API's secret is; None: it asks for none."""
+    """The file with the API token, if one is given."""
     path = arguments.api_token_file or os.environ.get(TOKEN_VARIABLE)
     return Path(path) if path else None
 

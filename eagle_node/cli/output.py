@@ -1,4 +1,4 @@
-"""Exit codes, findings of checks on a screen, and how this program starts itself once more."""
+"""Exit codes, output of findings, and the command line that starts this program."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ if TYPE_CHECKING:
     from rich.console import Console
 
 _WIDE = 1000
-"""Cells of a line that no terminal shows."""
+"""Line width if the output is not a terminal."""
 
 
 class Exit(enum.IntEnum):
-    """What the command's exit status tells."""
+    """Exit codes."""
 
     OK = 0
     FAILURE = 1
@@ -31,14 +31,14 @@ class Exit(enum.IntEnum):
 
 
 def stdout_console() -> Console:
-    """Standard output; a row of a table is one line for ``grep``, however long it is."""
+    """A console that does not wrap table rows in a pipe."""
     from rich.console import Console
 
     return Console(highlight=False, width=None if sys.stdout.isatty() else _WIDE)
 
 
 def own_command() -> list[str]:
-    """The words that start this program again, from any directory, however it was packed."""
+    """The command that starts this program from any directory, for every package format."""
     if getattr(sys, "frozen", False):
         return [sys.executable]
     program = Path(sys.argv[0])
@@ -64,7 +64,7 @@ def report(findings: Sequence[Finding], *, as_json: bool) -> Exit:
 
 
 def _lines(findings: Sequence[Finding]) -> Iterator[str]:
-    """Whole lines where nobody looks at a screen: a command is not broken in two."""
+    """Unwrapped lines for pipes and files."""
     width = max((len(finding.subject) for finding in findings), default=0)
     for finding in findings:
         mark, _ = _MARKS[finding.level]

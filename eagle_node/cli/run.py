@@ -1,7 +1,7 @@
-"""``run``: a node until a signal stops it. Signals and log lines of all commands.
+"""``run``, signal handling, systemd notification and log formats.
 
-Log lines go to standard error, one per event, UTC, as text or as JSON. What others send cannot
-forge lines or control a terminal, and no secret is shown.
+The log goes to standard error, one line per event, in UTC. Control characters are escaped and
+secrets are masked.
 """
 
 from __future__ import annotations
@@ -29,9 +29,10 @@ from eagle_node.config.config import Config
 from eagle_node.config.load import load
 
 log = logging.getLogger(__name__)
-SAME_S = 1.0
-"""Signals this soon after the first are the same: whoever stops a process group or a control group
-reaches the single executable's loader as well, which passes on what it gets."""
+SIGNAL_DEBOUNCE_S = 1.0
+"""Signals within this time count as one. A signal to the process group arrives twice, because the
+single executable's loader forwards it.
+"""
 
 
 async def until_signal(
@@ -40,13 +41,9 @@ async def until_signal(
     on_sigterm: Exit,
     stopping: Callable[[], None] = lambda: None,
 ) -> Exit:
-    """Run ``work``, cancelled by the first SIGTERM or SIGINT; its exit code, or the signal's.
+    """Run ``work`` until it ends or SIGTERM or SIGINT cancels it. Returns the exit code.
 
-    SIGTERM ends what runs for ever as meant (``on_sigterm`` is OK), and breaks off other work.
-    ``stopping`` is called with the first signal.
-
-    From `SAME_S` seconds after the first signal the default handlers are back, so that a second one
-    ends the process.
+    The first signal calls ``stopping``. After `SIGNAL_DEBOUNCE_S` a second one kills the process.
     """
     codes = {signal.SIGTERM: on_sigterm, signal.SIGINT: Exit.INTERRUPTED}
     loop = asyncio.get_running_loop()
@@ -57,8 +54,8 @@ async def until_signal(
     def stop(number: signal.Signals) -> None:
         nonlocal again
         if not received:
-            again = time.monotonic() + SAME_S
-            loop.call_later(SAME_S, restore)
+            again = time.monotonic() + SIGNAL_DEBOUNCE_S
+            loop.call_later(SIGNAL_DEBOUNCE_S, restore)
             task.cancel()
             stopping()
         received.append(number)
@@ -83,34 +80,33 @@ async def until_signal(
     return codes[received[0]] if received else result or Exit.OK
 
 
-_BEATS = 3
-"""Signs of life within systemd's patience: one may come late."""
+_PINGS_PER_TIMEOUT = 3
+"""Watchdog pings per timeout, so that one may be late."""
 
 
 class ServiceManager:
-    """The service manager that ``environment`` names; without one nothing is sent.
+    """sd_notify(3); does nothing without ``NOTIFY_SOCKET``.
 
-    Signs of life come from the event loop: a process whose loop stands still is restarted, after
-    ``WatchdogSec=`` of its unit.
+    The event loop sends the watchdog pings, so systemd restarts a process whose loop hangs.
     """
 
     def __init__(self, environment: Mapping[str, str]) -> None:
         self._address = environment.get("NOTIFY_SOCKET", "")
-        self._interval_s = _watchdog_s(environment) / _BEATS
+        self._interval_s = _watchdog_s(environment) / _PINGS_PER_TIMEOUT
 
     def ready(self) -> None:
-        """The service has started; signs of life follow for as long as the event loop runs."""
+        """Report readiness and start the watchdog pings."""
         self._send("READY=1")
         if self._address and self._interval_s:
-            self._beat()
+            self._ping()
 
     def stopping(self) -> None:
         """The service begins to stop."""
         self._send("STOPPING=1")
 
-    def _beat(self) -> None:
+    def _ping(self) -> None:
         self._send("WATCHDOG=1")
-        asyncio.get_running_loop().call_later(self._interval_s, self._beat)
+        asyncio.get_running_loop().call_later(self._interval_s, self._ping)
 
     def _send(self, state: str) -> None:
         if not self._address:
@@ -122,13 +118,13 @@ class ServiceManager:
             try:
                 channel.sendto(state.encode(), address)
             except OSError as error:
-                log.warning("cannot tell systemd %s: %s", state, error.strerror)
+                log.warning("cannot send %s to systemd: %s", state, error.strerror)
 
 
 def _watchdog_s(environment: Mapping[str, str]) -> float:
-    """How long systemd waits for a sign of life; 0: it does not (sd_watchdog_enabled(3)).
+    """The watchdog timeout, or 0 (sd_watchdog_enabled(3)).
 
-    ``WATCHDOG_PID`` is the parent where a loader starts this process, as the single executable has.
+    For the single executable, ``WATCHDOG_PID`` is the parent process, its loader.
     """
     pid = environment.get("WATCHDOG_PID", "")
     text = environment.get("WATCHDOG_USEC", "")
@@ -140,7 +136,7 @@ def _watchdog_s(environment: Mapping[str, str]) -> float:
 _CA_FILE = "SSL_CERT_FILE"
 """Names the certificates that OpenSSL trusts by default."""
 _NOISY = ("aiohttp.access", "asyncio", "grpc", "pyroute2", "zeroconf")
-"""Libraries whose lines below a warning tell nothing of ours."""
+"""Libraries that are logged only from level warning."""
 
 
 def configure_logging(config: Config) -> None:
@@ -150,14 +146,14 @@ def configure_logging(config: Config) -> None:
     root = logging.getLogger()
     root.handlers = [handler]
     root.setLevel(config.log_level.upper())
-    logging.getLogger("aiohttp.server").addFilter(_shorten_clients_faults)
+    logging.getLogger("aiohttp.server").addFilter(_shorten_client_errors)
     for name in _NOISY:
         logging.getLogger(name).setLevel(logging.WARNING)
     logging.captureWarnings(True)
 
 
-def _shorten_clients_faults(record: logging.LogRecord) -> bool:
-    """Make one line, at level info, of what aiohttp tells with a traceback: no HTTP, or gone."""
+def _shorten_client_errors(record: logging.LogRecord) -> bool:
+    """Log invalid requests and disconnects as one info line, without aiohttp's traceback."""
     from aiohttp.http_exceptions import HttpProcessingError
 
     error = record.exc_info[1] if record.exc_info else None
@@ -173,7 +169,6 @@ class TextLines(logging.Formatter):
     """``time LEVEL logger [request] message``; an exception follows with its newlines escaped."""
 
     def format(self, record: logging.LogRecord) -> str:
-        """The line of ``record``."""
         request = request_id.get()
         name = record.name.removeprefix("eagle_node.")
         parts = [_time(record), f"{record.levelname:<7}", name]
@@ -188,11 +183,10 @@ class TextLines(logging.Formatter):
 class JsonLines(logging.Formatter):
     """An object with ``time``, ``level``, ``logger``, ``message``, ``request``, ``exception``.
 
-    Of an image that was pulled, ``pull`` has the facts (`ImagePull`).
+    The line of a finished pull also has ``pull`` (`ImagePull`).
     """
 
     def format(self, record: logging.LogRecord) -> str:
-        """The line of ``record``."""
         line = {
             "time": _time(record),
             "level": record.levelname.lower(),
@@ -244,11 +238,11 @@ def run(arguments: argparse.Namespace) -> int:
     with _without_ca_certificates():
         from eagle_node.app.app import run_node
 
-    faulthandler.enable()  # systemd ends a process that stands still with SIGABRT
+    faulthandler.enable()  # systemd's watchdog sends SIGABRT
     manager = ServiceManager(os.environ)
 
     def stopping() -> None:
-        log.info("a signal stops this node: it answers running requests for some seconds")
+        log.info("stopping on a signal: running requests get a few seconds to finish")
         manager.stopping()
 
     work = run_node(config, ready=lambda _: manager.ready())

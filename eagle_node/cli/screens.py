@@ -27,46 +27,45 @@ from eagle_node.api.schema import (
 from eagle_node.common.text import format_size
 
 _COLOURS = {Tone.CACHE: "#009e73", Tone.PEERS: "#56b4e9", Tone.REGISTRY: "#e69f00"}
-"""Of the bar: Okabe and Ito's, for the colour-blind, on any background."""
+"""Okabe and Ito's colour-blind safe palette."""
 _SIGNS = {"error": ("✖", "red"), "warning": ("▲", "yellow")}
-"""Of problems, by their level."""
 _LEGEND = "◆ this node  ★ leader"
-_MADE_ID = re.compile(r"[0-9a-f]{32}\Z")
+_GENERATED_ID = re.compile(r"[0-9a-f]{32}\Z")
 _ID_DIGITS = 12
 _STATES = {"dead": "red", "suspect": "yellow", "alive": "green"}
-"""Colours, those in trouble first."""
+"""Colour by member state, in sort order."""
 
 
 def screen(status: Status, readiness: Readiness, *, width: int, members: int) -> RenderableType:
-    """One screen: the answers first, then the facts, then at most ``members`` members."""
+    """Readiness and savings, then details, then up to ``members`` members."""
     table = Table(show_header=False, box=None, pad_edge=False)
     table.add_column(style="bold", no_wrap=True)
     table.add_column()
-    for label, value in _answers(status, readiness, width):
+    for label, value in _summary_rows(status, readiness, width):
         table.add_row(label, value)
-    for label, facts in _facts(status, readiness):
+    for label, facts in _detail_rows(status, readiness):
         table.add_row(label, escape(facts))
     if len(status.cluster.members) < 2 or not members:
         return table
     return Group(table, Text(), *_members(status, members))
 
 
-def lost(shown: RenderableType, *, since: str, age_s: float) -> RenderableType:
+def with_stale_notice(shown: RenderableType, *, since: str, age_s: float) -> RenderableType:
     """``shown`` under a line that says how old it is."""
     text = f"✖ not reachable since {since}: what you see is {span(age_s)} old"
     return Group(Text(text, style="bold red"), Text(), shown)
 
 
 def without_registry(served: ServedFrom) -> float | None:
-    """Part of the bytes served that no registry sent for it; None: nothing was served."""
+    """The fraction of served bytes from cache and peers; None if nothing was served."""
     return served.saved / served.total if served.total else None
 
 
-def _answers(status: Status, readiness: Readiness, width: int) -> list[tuple[str, Text]]:
+def _summary_rows(status: Status, readiness: Readiness, width: int) -> list[tuple[str, Text]]:
     """Is it working, and what did it save?"""
     rows = [("works", _state(status, readiness)), *map(_problem, readiness.problems)]
-    moved = _moved(status)
-    served = moved.served_from
+    traffic = _traffic(status)
+    served = traffic.served_from
     share = without_registry(served)
     if share is None:
         return [*rows, ("saved", Text("nothing yet: no client has pulled through this node"))]
@@ -88,7 +87,7 @@ def _state(status: Status, readiness: Readiness) -> Text:
         why = "" if readiness.problems else f": {'; '.join(readiness.reasons)}"
         state = Text(f"✖ not ready{why}", style="red")
     elif readiness.problems:
-        state = Text("▲ ready, but see below", style="yellow")
+        state = Text("▲ ready, with warnings", style="yellow")
     else:
         state = Text("● ready", style="green")
     return state.append(f", up for {span(status.node.uptime_s)}", style="default")
@@ -101,8 +100,8 @@ def _problem(problem: NodeProblem) -> tuple[str, Text]:
     return "problem", text
 
 
-def _moved(status: Status) -> Totals | TrafficStatus:
-    """Bytes since the node was first started, or since its last start if that is all it knows."""
+def _traffic(status: Status) -> Totals | TrafficStatus:
+    """The saved totals, or else the traffic since the last start."""
     return status.totals or status.traffic
 
 
@@ -110,8 +109,8 @@ def _coloured(line: Line) -> Text:
     return Text.assemble(*((text, _COLOURS.get(tone, "")) for text, tone in line))
 
 
-def _facts(status: Status, readiness: Readiness) -> list[tuple[str, str]]:
-    node, traffic, cache = status.node, _moved(status), status.cache
+def _detail_rows(status: Status, readiness: Readiness) -> list[tuple[str, str]]:
+    node, traffic, cache = status.node, _traffic(status), status.cache
     limit = f" of {format_size(cache.limit_bytes)}" if cache.limit_bytes else ", no limit"
     blobs = "1 blob" if cache.blobs == 1 else f"{cache.blobs} blobs"
     place = "/".join(part for part in (node.zone, node.rack) if part)
@@ -140,36 +139,40 @@ def _facts(status: Status, readiness: Readiness) -> list[tuple[str, str]]:
             + (f" ({_short(node.id)})" if node.name else ""),
         ),
         ("roles", f"{', '.join(node.roles)}; version {node.version}"),
-        ("cluster", f"{status.cluster.name}: {_health(status)}; {_who_decides(status, readiness)}"),
+        ("cluster", f"{status.cluster.name}: {_health(status)}; {_leader_text(status, readiness)}"),
     ]
 
 
 def _containerd(status: Status) -> list[tuple[str, str]]:
-    """What is offered out of containerd's store, beside the cache."""
+    """The row for containerd's content store."""
     store = status.containerd
     if store is None or store.error:
         return []
     blobs = "1 blob" if store.blobs == 1 else f"{store.blobs} blobs"
-    waiting = f"; {store.unverified} to be verified" if store.unverified else ""
-    wrong = f"; {store.corrupt} damaged" if store.corrupt else ""
-    return [("containerd", f"{format_size(store.bytes)} beside it, {blobs}{waiting}{wrong}")]
+    unverified = f"; {store.unverified} to be verified" if store.unverified else ""
+    corrupt = f"; {store.corrupt} damaged" if store.corrupt else ""
+    return [
+        ("containerd", f"{format_size(store.bytes)} in its store, {blobs}{unverified}{corrupt}")
+    ]
 
 
 def _health(status: Status) -> str:
-    """How many nodes there are, and of which something is wrong; not who has left."""
+    """The number of live, suspect and dead nodes."""
     states = Counter(member.state for member in status.cluster.members)
     live = states["alive"] + states["suspect"]
     parts = ["this node alone" if live == 1 else f"{live:,} nodes"]
     return ", ".join([*parts, *(f"{states[s]:,} {s}" for s in ("suspect", "dead") if states[s])])
 
 
-def _who_decides(status: Status, readiness: Readiness) -> str:
+def _leader_text(status: Status, readiness: Readiness) -> str:
     cluster = status.cluster
     if cluster.leader is None and cluster.leases and not cluster.term:
         return "roles are elected by etcd"
     if cluster.leader is None:
-        pinned = not cluster.term and readiness.ready  # who seeks a cluster is not ready
-        return "roles are pinned by flags" if pinned else "no leader at this moment"
+        is_static = (
+            not cluster.term and readiness.ready
+        )  # a node that is still joining is not ready
+        return "roles are static" if is_static else "no leader at this moment"
     if cluster.leader == status.node.id:
         return f"this node leads in term {cluster.term}"
     leader = labels(cluster.members).get(cluster.leader) or _short(cluster.leader)
@@ -177,19 +180,19 @@ def _who_decides(status: Status, readiness: Readiness) -> str:
 
 
 def _short(node: str) -> str:
-    """A made id by its beginning, as commits are: there are columns to its right."""
-    return node[:_ID_DIGITS] if _MADE_ID.match(node) else node
+    """Abbreviate a generated id."""
+    return node[:_ID_DIGITS] if _GENERATED_ID.match(node) else node
 
 
-def _members(status: Status, most: int) -> list[RenderableType]:
-    """Those in trouble first; the rest is counted."""
+def _members(status: Status, max_rows: int) -> list[RenderableType]:
+    """The member table, unhealthy members first."""
     table = Table("", "member", "address", "state", "roles", "zone", box=None, pad_edge=False)
     order, named = list(_STATES), labels(status.cluster.members)
     members = sorted(
         status.cluster.members,
         key=lambda member: order.index(member.state) if member.state in order else len(order),
     )
-    shown = members if len(members) <= most else members[: most - 1]
+    shown = members if len(members) <= max_rows else members[: max_rows - 1]
     for member in shown:
         state = Text(member.state, style=_STATES.get(member.state, ""))
         table.add_row(
@@ -211,7 +214,7 @@ def _members(status: Status, most: int) -> list[RenderableType]:
 
 
 def cluster_screen(cluster: ClusterStatus, summary: ClusterSummary, *, rows: int) -> RenderableType:
-    """Totals, then at most ``rows`` nodes: those in trouble first, then those that move most."""
+    """Totals, then up to ``rows`` nodes: unhealthy ones first, then by traffic."""
     summaries = {each.id: each for each in summary.nodes}
     members = [each for each in cluster.members if each.state in _STATES]
     members.sort(key=lambda member: _order(member, summaries.get(member.id)))
@@ -239,9 +242,9 @@ def cluster_screen(cluster: ClusterStatus, summary: ClusterSummary, *, rows: int
 
 
 def _order(member: MemberStatus, node: NodeSummary | None) -> tuple[object, ...]:
-    trouble = (node.errors, node.warnings) if node is not None else (0, 0)
-    moves = node.in_rate + node.out_rate if node is not None else 0
-    return (list(_STATES).index(member.state), -trouble[0], -trouble[1], -moves, member.name)
+    problems = (node.errors, node.warnings) if node is not None else (0, 0)
+    rate = node.in_rate + node.out_rate if node is not None else 0
+    return (list(_STATES).index(member.state), -problems[0], -problems[1], -rate, member.name)
 
 
 def _figures(node: NodeSummary | None) -> tuple[str, ...]:

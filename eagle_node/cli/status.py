@@ -31,23 +31,23 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 _MEMBERS_SHOWN = 20
-"""Rows of the members' table where no terminal says how many fit."""
-_AROUND = 3
+"""Rows of the member table if the output is not a terminal."""
+_MARGIN_LINES = 3
 """Lines around the members: the headings, a blank one, and the bottom that stays empty."""
 
 
 class _View(Struct, Generic[T], frozen=True):
-    """Something to look at: how to ask for it, and how to show the answer."""
+    """How to fetch and show a status document."""
 
-    ask: Callable[[ApiClient], Awaitable[T]]
+    fetch: Callable[[ApiClient], Awaitable[T]]
     document: Callable[[T], object]
     """What ``--json`` prints."""
     screen: Callable[[T, int, int], RenderableType]
-    """For a width in cells, with at most so many members."""
+    """Takes the answer, the width and the maximum number of members."""
 
 
 def show_status(arguments: argparse.Namespace) -> int:
-    """Print what the node at ``--api`` tells; raises `Unavailable` when none answers."""
+    """Print the node's status. Raises `Unavailable` if it does not answer."""
     client = api_client(arguments)
     if arguments.cluster:
         asyncio.run(_show(client, arguments, _CLUSTER))
@@ -62,7 +62,7 @@ async def _show(client: ApiClient, arguments: argparse.Namespace, view: _View[T]
             watch = _watch_json if arguments.json else _watch
             await watch(api, view, arguments.watch)
             return
-        answer = await view.ask(api)
+        answer = await view.fetch(api)
     if arguments.json:
         print(json.dumps(view.document(answer), indent=2))
         return
@@ -70,7 +70,7 @@ async def _show(client: ApiClient, arguments: argparse.Namespace, view: _View[T]
     console.print(view.screen(answer, console.width, _MEMBERS_SHOWN))
 
 
-async def _ask_node(api: ApiClient) -> tuple[Status, Readiness]:
+async def _fetch_node(api: ApiClient) -> tuple[Status, Readiness]:
     return await api.status(), await api.ready()
 
 
@@ -80,7 +80,7 @@ def _node_screen(answer: tuple[Status, Readiness], width: int, members: int) -> 
     return screen(*answer, width=width, members=members)
 
 
-async def _ask_cluster(api: ApiClient) -> tuple[ClusterStatus, ClusterSummary]:
+async def _fetch_cluster(api: ApiClient) -> tuple[ClusterStatus, ClusterSummary]:
     return (await api.status()).cluster, await api.cluster()
 
 
@@ -92,28 +92,24 @@ def _cluster_screen(
     return cluster_screen(*answer, rows=members)
 
 
-_NODE = _View(_ask_node, lambda answer: msgspec.to_builtins(answer[0]), _node_screen)
-_CLUSTER = _View(_ask_cluster, lambda answer: msgspec.to_builtins(answer[1]), _cluster_screen)
+_NODE = _View(_fetch_node, lambda answer: msgspec.to_builtins(answer[0]), _node_screen)
+_CLUSTER = _View(_fetch_cluster, lambda answer: msgspec.to_builtins(answer[1]), _cluster_screen)
 
 
 async def _watch_json(api: ApiClient, view: _View[T], period_s: float) -> None:
-    """A line each time: the answer, or while the node is away an ``error``."""
-    document = view.document(await view.ask(api))
+    """Print one JSON line per interval, with ``error`` while the node is unreachable."""
+    document = view.document(await view.fetch(api))
     while True:
         print(json.dumps(document), flush=True)
         await asyncio.sleep(period_s)
         try:
-            document = view.document(await view.ask(api))
+            document = view.document(await view.fetch(api))
         except Unavailable as error:
             document = {"error": str(error)}
 
 
 async def _watch(api: ApiClient, view: _View[T], period_s: float) -> None:
-    """Show it every ``period_s`` seconds; a node that goes away after the first is waited for.
-
-    A terminal is drawn anew each time. A pipe or a file gets one screen after the other, each
-    under its time.
-    """
+    """Show the status every ``period_s`` seconds: redrawn on a terminal, else appended."""
     from rich.live import Live
 
     console = stdout_console()
@@ -131,19 +127,19 @@ async def _watch(api: ApiClient, view: _View[T], period_s: float) -> None:
 async def _screens(
     api: ApiClient, view: _View[T], console: Console, period_s: float
 ) -> AsyncGenerator[RenderableType]:
-    """A screen every ``period_s`` seconds; `Unavailable` when the first question fails."""
-    from eagle_node.cli.screens import lost
+    """Yield a screen per interval. Only a failure of the first request is raised."""
+    from eagle_node.cli.screens import with_stale_notice
 
-    answer = await view.ask(api)
+    answer = await view.fetch(api)
     answered_at, lost_since = monotonic(), ""
     while True:
         shown = _fitted(view, answer, console)
         if lost_since:
-            shown = lost(shown, since=lost_since, age_s=monotonic() - answered_at)
+            shown = with_stale_notice(shown, since=lost_since, age_s=monotonic() - answered_at)
         yield shown
         await asyncio.sleep(period_s)
         try:
-            answer = await view.ask(api)
+            answer = await view.fetch(api)
             answered_at, lost_since = monotonic(), ""
         except Unavailable:
             lost_since = lost_since or _time()
@@ -159,7 +155,7 @@ def _fitted(view: _View[T], answer: T, console: Console) -> RenderableType:
     if not console.is_terminal:
         return view.screen(answer, width, _MEMBERS_SHOWN)
     facts = view.screen(answer, width, 0)
-    left = console.height - len(console.render_lines(facts)) - _AROUND
+    left = console.height - len(console.render_lines(facts)) - _MARGIN_LINES
     members = max(0, left)
     while members:
         shown = view.screen(answer, width, members)
@@ -171,7 +167,7 @@ def _fitted(view: _View[T], answer: T, console: Console) -> RenderableType:
 
 
 _DRIVER_VARIABLE = "TEXTUAL_DRIVER"
-"""Names what stands for the terminal when a browser is behind it."""
+"""Set by textual-serve when a browser shows the dashboard."""
 
 
 def dashboard(arguments: argparse.Namespace) -> int:
@@ -223,11 +219,11 @@ def _serve(arguments: argparse.Namespace, client: ApiClient, *, read_only: bool)
         command += ["--node", arguments.node]
     command += ["--theme", theme, "--read-only" if read_only else "--no-read-only"]
 
-    def tell(url: str) -> None:
+    def on_ready(url: str) -> None:
         print(f"open {url}", flush=True)
         if not is_loopback(address.host):
             print(
-                "eagle-node: this page is not encrypted: who can read the traffic can "
+                "eagle-node: this page is not encrypted: anyone who can read the traffic can "
                 f"{'see' if read_only else 'control'} the node. Safer: loopback, and ssh -L",
                 file=sys.stderr,
             )
@@ -240,7 +236,7 @@ def _serve(arguments: argparse.Namespace, client: ApiClient, *, read_only: bool)
                 listener=listener,
                 host=address.host,
                 theme=theme,
-                tell=tell,
+                on_ready=on_ready,
             )
 
     with listen_tcp(address, flag="--web") as listener:
@@ -259,6 +255,6 @@ def _web_address(text: str) -> Address:
         unspecified = False
     if unspecified:
         raise UsageError(
-            f"--web: browsers cannot name {address.host}; write the address that they use"
+            f"--web: browsers cannot connect to {address.host}; write the address that they use"
         )
     return address

@@ -1,16 +1,16 @@
-"""What every part uses. It knows nothing of the parts.
+"""Helpers for all other packages.
 
-``values``       digests, ids, the order of nodes for a key
+``values``       digests, ids, rendezvous hashing
 ``layout``       how a blob is cut into segments
 ``ranges``       byte ranges and sets of bytes
-``errors``       errors that more than one part handles
-``findings``     what a check has found
-``files``        small files that are replaced as a whole
+``errors``       errors that more than one package handles
+``findings``     results of checks
+``files``        atomic file writes
 ``json``         typed messages from other hosts
-``text``         sizes as people write them, texts without secrets
+``text``         size formats, masking of secrets
 ``tasks``        background tasks, threads, shared work, rate limits
 ``net``          addresses, listening sockets, interfaces
-``dial``         look-ups and connections
+``dial``         DNS lookups and outgoing connections
 ``http_server``  limits of HTTP listeners, sendfile
 ``sqlite``       SQLite files, each behind one thread
 ``metrics``      every metric

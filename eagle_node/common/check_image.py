@@ -1,7 +1,7 @@
-"""The check image: a tiny image that only a node serves, so that its pull proves who was asked.
+"""A tiny image that only a node serves. Pulling it proves that a runtime uses the mirror.
 
-Its repository is reserved in every registry. Each tag is an image of its own, one empty layer and a
-config that holds the tag, so that a runtime which has one of them must still ask for the next.
+Its repository is reserved in every registry. Each tag is a different image (one empty layer and a
+config that contains the tag), so a runtime cannot answer from its own cache.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from eagle_node.common.values import Digest, digest_of
 
 REPOSITORY = "eagle-node/mirror-check"
 MANIFEST_TYPE = "application/vnd.oci.image.manifest.v1+json"
-NOWHERE = "mirror-check.eagle-node.invalid"
-"""A registry that nobody has (RFC 6761 6.4), for runtimes that ask the node for all of them."""
+PLACEHOLDER_REGISTRY = "mirror-check.eagle-node.invalid"
+"""A registry that cannot exist (RFC 6761 6.4), for runtimes that mirror all registries."""
 
 _TAG = re.compile(r"check-[0-9a-f]{16}\Z")
 _EMPTY_TAR = bytes(1024)
@@ -41,7 +41,7 @@ class CheckImage(Struct, frozen=True, kw_only=True):
 
 
 def is_check_tag(tag: str) -> bool:
-    """Whether the repository has such a tag: ``check-`` and 16 hex digits, any of them."""
+    """Whether ``tag`` is ``check-`` followed by 16 hex digits."""
     return bool(_TAG.match(tag))
 
 

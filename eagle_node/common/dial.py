@@ -1,14 +1,12 @@
-"""Looks up host names and connects, if the address is allowed for whoever has named it.
+"""DNS lookups and outgoing connections, with protection against request forgery (SSRF).
 
-A node connects to addresses that others name: in requests, redirects, the gossip, plans. Through it
-they could reach what is closed to them: services that listen on this host's loopback only, the
-cloud's metadata service. So the address itself is judged when the connection is about to be made,
-after names are resolved, however it was written.
+A node connects to addresses from requests, redirects, gossip and plans. Other hosts must not reach
+loopback services or the cloud's metadata service this way. So the resolved address is checked right
+before connecting.
 
-``getaddrinfo`` honours ``nsswitch.conf``, as the runtimes beside us do, but cannot be stopped: with
-dead servers it takes seconds for each of them, each try and each search domain. So each look-up has
-a thread of its own, which is left to its fate when time is up; what it still finds serves whoever
-asks next.
+``getaddrinfo`` honours ``nsswitch.conf``, like the container runtimes, but cannot be cancelled. So
+each lookup has its own thread, which keeps running after a timeout. The next caller gets its
+result.
 """
 
 from __future__ import annotations
@@ -34,111 +32,111 @@ from eagle_node.common.net import Address, is_loopback, is_of_this_host
 from eagle_node.common.tasks import Clock, monotonic
 
 DNS_TIMEOUT_S = 7.0
-"""For one name: a second server is asked after 5 s (resolv.conf(5), ``timeout``)."""
-_LEAST_S = 1.0
-"""For who joins a look-up that has taken most of its time."""
-KEPT_S = 30.0
+"""Longer than the 5 s after which a second server is asked (resolv.conf(5), ``timeout``)."""
+_MIN_WAIT_S = 1.0
+"""Minimum wait of a caller that joins a running lookup."""
+LATE_RESULT_TTL_S = 30.0
 """How long an answer that came too late is kept."""
-_MOST_THREADS = 32
+_MAX_THREADS = 32
 _RESOLV_CONF = Path("/etc/resolv.conf")
 _SERVER = re.compile(r"^\s*nameserver\s+(\S+)", re.MULTILINE)
-Where = tuple[str, int] | tuple[str, int, int, int]
-Found = tuple[socket.AddressFamily, Where]
+SocketAddress = tuple[str, int] | tuple[str, int, int, int]
+ResolvedAddress = tuple[socket.AddressFamily, SocketAddress]
 """Address family and socket address; its port is 0."""
 
 
 class DnsError(OSError):
-    """A name stands for no address; says why, and who says so."""
+    """A host name does not resolve."""
 
 
 class DnsTimeout(DnsError):
-    """It is not known whether it does: nobody answers."""
+    """No DNS server answers."""
 
 
-class _LookUp(Struct):
-    """One that is under way, or that came too late."""
+class _Lookup(Struct):
+    """A lookup that is running, or that finished after its timeout."""
 
-    outcome: asyncio.Future[Sequence[Found]]
-    began: float
-    until: float = math.inf
-    """When it is to be forgotten; infinite while somebody has yet to give up."""
+    outcome: asyncio.Future[Sequence[ResolvedAddress]]
+    started_at: float
+    expires_at: float = math.inf
+    """Infinite until a caller has timed out."""
 
 
 class Resolver:
-    """Looks names up, each once at a time, for all who ask."""
+    """Resolves host names. Concurrent callers share one lookup per name."""
 
     def __init__(
         self,
         *,
-        look_up_s: float = DNS_TIMEOUT_S,
-        ask: Callable[[str], Sequence[Found]] | None = None,
+        timeout_s: float = DNS_TIMEOUT_S,
+        ask: Callable[[str], Sequence[ResolvedAddress]] | None = None,
         clock: Clock = monotonic,
     ) -> None:
         """``ask`` blocks, and raises `socket.gaierror`; the default is ``getaddrinfo``."""
-        self._look_up_s = look_up_s
-        self._ask = ask or _getaddrinfo
+        self._timeout_s = timeout_s
+        self._resolve = ask or _getaddrinfo
         self._clock = clock
-        self._look_ups: dict[str, _LookUp] = {}
+        self._lookups: dict[str, _Lookup] = {}
         self._threads = 0
 
-    async def addresses(self, host: str) -> Sequence[Found]:
-        """All addresses of ``host``, which may be one; `DnsError`, `DnsTimeout`."""
+    async def addresses(self, host: str) -> Sequence[ResolvedAddress]:
+        """The addresses of a name or IP literal. Raises `DnsError` or `DnsTimeout`."""
         if (literal := _literal(host)) is not None:
             return [literal]
         now = self._clock()
-        self._forget(now)
-        look_up = self._look_ups.get(host) or self._begin(host, now)
-        left_s = look_up.began + self._look_up_s - now
-        await asyncio.wait([look_up.outcome], timeout=max(left_s, min(_LEAST_S, self._look_up_s)))
-        if not look_up.outcome.done():
-            look_up.until = self._clock() + KEPT_S
+        self._expire(now)
+        lookup = self._lookups.get(host) or self._start(host, now)
+        left_s = lookup.started_at + self._timeout_s - now
+        await asyncio.wait([lookup.outcome], timeout=max(left_s, min(_MIN_WAIT_S, self._timeout_s)))
+        if not lookup.outcome.done():
+            lookup.expires_at = self._clock() + LATE_RESULT_TTL_S
             raise DnsTimeout(dns_timeout_text(host))
-        if self._look_ups.get(host) is look_up:
-            del self._look_ups[host]
-        return look_up.outcome.result()
+        if self._lookups.get(host) is lookup:
+            del self._lookups[host]
+        return lookup.outcome.result()
 
     def is_resolving(self, host: str) -> bool:
         """Whether ``host`` is being looked up."""
-        return host in self._look_ups and not self._look_ups[host].outcome.done()
+        return host in self._lookups and not self._lookups[host].outcome.done()
 
-    def _begin(self, host: str, now: float) -> _LookUp:
-        if self._threads >= _MOST_THREADS:
+    def _start(self, host: str, now: float) -> _Lookup:
+        if self._threads >= _MAX_THREADS:
             raise DnsTimeout(
-                f"host name {host} cannot be looked up: {_MOST_THREADS} others still wait for "
-                f"{servers()}"
+                f"host name {host} cannot be looked up: {_MAX_THREADS} others still wait for "
+                f"{dns_servers()}"
             )
         loop = asyncio.get_running_loop()
-        look_up = self._look_ups[host] = _LookUp(loop.create_future(), now)
-        look_up.outcome.add_done_callback(_retrieved)
+        lookup = self._lookups[host] = _Lookup(loop.create_future(), now)
+        lookup.outcome.add_done_callback(_retrieved)
         self._threads += 1
         threading.Thread(
             target=self._work,
-            args=(host, look_up.outcome, loop),
+            args=(host, lookup.outcome, loop),
             name=f"look-up-{host}",
             daemon=True,
         ).start()
-        return look_up
+        return lookup
 
     def _work(
         self,
         host: str,
-        outcome: asyncio.Future[Sequence[Found]],
+        outcome: asyncio.Future[Sequence[ResolvedAddress]],
         loop: asyncio.AbstractEventLoop,
     ) -> None:
         """In a thread of its own."""
-        found: Sequence[Found] = ()
+        found: Sequence[ResolvedAddress] = ()
         error: DnsError | None = None
         try:
-            found = self._ask(host)
+            found = self._resolve(host)
         except (OSError, UnicodeError) as failure:
-            error = _look_up_error(host, failure)
+            error = _dns_error(host, failure)
         with suppress(RuntimeError):  # the loop has ended before the look-up
             loop.call_soon_threadsafe(self._done, outcome, found, error)
 
     def _done(
         self,
-        outcome: asyncio.Future[Sequence[Found]],
-        found: Sequence[Found],
+        outcome: asyncio.Future[Sequence[ResolvedAddress]],
+        found: Sequence[ResolvedAddress],
         error: DnsError | None,
     ) -> None:
         self._threads -= 1
@@ -147,22 +145,22 @@ class Resolver:
         else:
             outcome.set_result(found)
 
-    def _forget(self, now: float) -> None:
-        """Drop what came too late, if it is old or no answer."""
-        for host, look_up in list(self._look_ups.items()):
-            outcome = look_up.outcome
-            is_late = outcome.done() and look_up.until < math.inf
-            if is_late and (look_up.until <= now or outcome.exception() is not None):
-                del self._look_ups[host]
+    def _expire(self, now: float) -> None:
+        """Drop late results that have expired or failed."""
+        for host, lookup in list(self._lookups.items()):
+            outcome = lookup.outcome
+            is_late = outcome.done() and lookup.expires_at < math.inf
+            if is_late and (lookup.expires_at <= now or outcome.exception() is not None):
+                del self._lookups[host]
 
 
 def dns_timeout_text(host: str) -> str:
-    """That nobody says what ``host`` stands for."""
-    return f"host name {host} cannot be looked up: no answer from {servers()}"
+    """The error text for a lookup that timed out."""
+    return f"host name {host} cannot be looked up: no answer from {dns_servers()}"
 
 
-def servers() -> str:
-    """The DNS servers that this host asks, for people."""
+def dns_servers() -> str:
+    """This host's DNS servers, for error messages."""
     try:
         named = _SERVER.findall(_RESOLV_CONF.read_text(errors="replace"))
     except OSError:
@@ -172,8 +170,8 @@ def servers() -> str:
     return f"DNS server{'s' if len(named) > 1 else ''} {', '.join(named)} ({_RESOLV_CONF})"
 
 
-def _literal(host: str) -> Found | None:
-    """The address that ``host`` is; one with a scope is for the system to understand."""
+def _literal(host: str) -> ResolvedAddress | None:
+    """Parse an IP literal. Addresses with a scope are left to ``getaddrinfo``."""
     try:
         version = ipaddress.ip_address(host).version
     except ValueError:
@@ -185,28 +183,28 @@ def _literal(host: str) -> Found | None:
     return socket.AF_INET6, (host, 0, 0, 0)
 
 
-def _getaddrinfo(host: str) -> Sequence[Found]:
+def _getaddrinfo(host: str) -> Sequence[ResolvedAddress]:
     infos = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)
-    found = [(family, where) for family, _, _, _, where in infos]
+    found = [(family, sockaddr) for family, _, _, _, sockaddr in infos]
     return list(dict.fromkeys(found))  # type: ignore[arg-type]
 
 
-def _look_up_error(host: str, failure: OSError | UnicodeError) -> DnsError:
+def _dns_error(host: str, failure: OSError | UnicodeError) -> DnsError:
     if isinstance(failure, socket.gaierror) and failure.errno == socket.EAI_AGAIN:
         return DnsTimeout(dns_timeout_text(host))
-    return DnsError(f"host name {host} does not resolve ({servers()})")
+    return DnsError(f"host name {host} does not resolve ({dns_servers()})")
 
 
-def _retrieved(outcome: asyncio.Future[Sequence[Found]]) -> None:
-    """Mark an exception as seen: nobody may be left who waits for it."""
+def _retrieved(outcome: asyncio.Future[Sequence[ResolvedAddress]]) -> None:
+    """Mark an exception as retrieved: all callers may have timed out."""
     if not outcome.cancelled():
         outcome.exception()
 
 
 TIMEOUT_S = 15.0
 """For looking up a name and trying all its addresses; clients give a proxy 30 s (Go's default)."""
-_TRY_S = 5.0
-"""For one address while there are others."""
+_ATTEMPT_TIMEOUT_S = 5.0
+"""Connect timeout for every address but the last."""
 _RESTRICTED_IPV4 = (
     "0.0.0.0/8",  # "this host"; Linux connects to loopback
     "127.0.0.0/8",
@@ -243,7 +241,7 @@ _SCOPES = (
 
 
 class NamedBy(enum.Enum):
-    """Who has named an address that this node is to connect to."""
+    """The source of an address to connect to."""
 
     THIS_HOST = "this host"
     """A process of this host, which could connect there itself, or the node's configuration."""
@@ -251,30 +249,30 @@ class NamedBy(enum.Enum):
 
     @classmethod
     def peer(cls, peername: Sequence[object] | None) -> NamedBy:
-        """The other end of a connection, by its socket address; None: it has gone."""
+        """Classify the remote end of a connection; ``peername`` is None if it is closed."""
         host = str(peername[0]) if peername else ""
         return cls.THIS_HOST if host and is_loopback(host) else cls.ANOTHER_HOST
 
 
 class RefusedAddress(Unavailable, OSError):
-    """Another host has named an address to which this node does not connect for other hosts."""
+    """`DialPolicy` forbids the address."""
 
 
 class DialPolicy:
-    """Judges addresses; ``own_ports`` are those that this node listens on."""
+    """Decides which addresses the node may connect to; it listens on ``own_ports``."""
 
     def __init__(self, own_ports: Callable[[], Collection[int]] = tuple) -> None:
         self._own_ports = own_ports
 
-    def check(self, where: Sequence[object], named_by: NamedBy) -> None:
-        """Raise `RefusedAddress` if ``named_by`` may not have this node connect to ``where``.
+    def check(self, sockaddr: Sequence[object], named_by: NamedBy) -> None:
+        """Raise `RefusedAddress` if ``named_by`` may not have this node connect to ``sockaddr``.
 
-        ``where`` is a socket address. For other hosts the node connects neither to restricted
+        ``sockaddr`` is a socket address. For other hosts the node connects neither to restricted
         addresses (`is_restricted`) nor to its own listeners, which a firewall may close to them.
         """
         if named_by is NamedBy.THIS_HOST:
             return
-        host, port = str(where[0]), where[1]
+        host, port = str(sockaddr[0]), sockaddr[1]
         if is_restricted(host):
             raise RefusedAddress(
                 f"{host} is a loopback, link-local or metadata address: this node does not connect "
@@ -286,17 +284,16 @@ class DialPolicy:
             )
 
     def check_named(self, target: Address, named_by: NamedBy) -> None:
-        """As `check`, for a proxy's target: names are passed, since the proxy looks them up."""
+        """Like `check`, for the target of an upstream proxy, which resolves names itself."""
         address = numeric_address(target.host)
         if address is not None:
             self.check((address, target.port), named_by)
 
 
 def is_peer(host: str, own_host: str) -> bool:
-    """Whether another node can be at ``host``, an IP address that others have told of.
+    """Whether ``host``, an IP address reported by another node, is allowed for a peer.
 
-    ``own_host`` is this node's own address: nodes are on loopback, or on one cable without other
-    addresses, together or not at all.
+    A loopback or link-local address is allowed only if ``own_host`` has the same scope.
     """
     try:
         return not is_restricted(host) or any(
@@ -307,9 +304,9 @@ def is_peer(host: str, own_host: str) -> bool:
 
 
 def peer_filter(own_host: str) -> Iterator[tuple[str, str, bool]]:
-    """The same as ranges: first and last address, and whether peers are there.
+    """`is_peer` as IP ranges: first address, last address, whether it is allowed.
 
-    Later ranges go before earlier ones; what is in none may be a peer's.
+    Later ranges override earlier ones. Addresses outside all ranges are allowed.
     """
     for first, last in restricted_ranges():
         yield first, last, False
@@ -318,7 +315,7 @@ def peer_filter(own_host: str) -> Iterator[tuple[str, str, bool]]:
 
 
 def numeric_address(host: str) -> str | None:
-    """The IP address that ``host`` spells in any way (``127.1``); None: it is a name."""
+    """Normalise any notation of an IP address (``127.1``); None for a host name."""
     try:
         found = socket.getaddrinfo(host, None, flags=socket.AI_NUMERICHOST)
     except (OSError, UnicodeError):
@@ -369,15 +366,14 @@ async def dial(
     resolver: Resolver,
     timeout_s: float = TIMEOUT_S,
 ) -> socket.socket:
-    """A connected socket.
+    """Connect to ``target``.
 
-    `Unavailable` or `ConnectTimeout`: it failed; `RefusedAddress`: ``named_by`` may reach
-    none of the target's addresses.
+    Raises `Unavailable`, `ConnectTimeout`, or `RefusedAddress` if none of its addresses is allowed.
     """
     try:
         async with asyncio.timeout(timeout_s):
             found = await _look_up(target, resolver)
-            return await _first_that_answers(target, _allowed(found, named_by, targets))
+            return await _connect_any(target, _allowed(found, named_by, targets))
     except TimeoutError:
         raise ConnectTimeout(
             f"cannot connect to {target}: no answer within {timeout_s:g} s"
@@ -385,18 +381,20 @@ async def dial(
 
 
 class ConnectTimeout(Unavailable):
-    """Nobody has answered in time."""
+    """Resolving or connecting timed out."""
 
 
-_Found = tuple[int, Where]
+_Candidate = tuple[int, SocketAddress]
 
 
-def _allowed(found: Sequence[_Found], named_by: NamedBy, targets: DialPolicy) -> Sequence[_Found]:
+def _allowed(
+    found: Sequence[_Candidate], named_by: NamedBy, targets: DialPolicy
+) -> Sequence[_Candidate]:
     allowed, refusal = [], None
-    for family, where in found:
+    for family, sockaddr in found:
         try:
-            targets.check(where, named_by)
-            allowed.append((family, where))
+            targets.check(sockaddr, named_by)
+            allowed.append((family, sockaddr))
         except RefusedAddress as error:
             refusal = error
     if refusal is not None and not allowed:
@@ -404,39 +402,41 @@ def _allowed(found: Sequence[_Found], named_by: NamedBy, targets: DialPolicy) ->
     return allowed
 
 
-async def _look_up(target: Address, resolver: Resolver) -> Sequence[_Found]:
+async def _look_up(target: Address, resolver: Resolver) -> Sequence[_Candidate]:
     try:
         found = await resolver.addresses(target.host)
     except DnsTimeout as error:
         raise ConnectTimeout(f"cannot connect to {target}: {error}") from error
     except DnsError as error:
         raise Unavailable(str(error)) from error
-    return [(family, (where[0], target.port, *where[2:])) for family, where in found]
+    return [(family, (sockaddr[0], target.port, *sockaddr[2:])) for family, sockaddr in found]
 
 
-async def _first_that_answers(target: Address, places: Sequence[_Found]) -> socket.socket:
+async def _connect_any(target: Address, candidates: Sequence[_Candidate]) -> socket.socket:
     reason = "no address"
-    for number, (family, where) in enumerate(places, 1):
+    for number, (family, sockaddr) in enumerate(candidates, 1):
         try:
-            return await _connected(family, where, None if number == len(places) else _TRY_S)
+            return await _connect(
+                family, sockaddr, None if number == len(candidates) else _ATTEMPT_TIMEOUT_S
+            )
         except TimeoutError:
-            reason = f"no answer within {_TRY_S:g} s"
+            reason = f"no answer within {_ATTEMPT_TIMEOUT_S:g} s"
         except OSError as error:
             reason = os.strerror(error.errno) if error.errno else str(error)
     raise Unavailable(f"cannot connect to {target}: {reason}")
 
 
-async def _connected(family: int, where: Where, limit: float | None) -> socket.socket:
-    made = socket.socket(family, socket.SOCK_STREAM)
+async def _connect(family: int, sockaddr: SocketAddress, limit: float | None) -> socket.socket:
+    sock = socket.socket(family, socket.SOCK_STREAM)
     try:
-        made.setblocking(False)
-        made.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        sock.setblocking(False)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         async with asyncio.timeout(limit):
-            await asyncio.get_running_loop().sock_connect(made, where)
+            await asyncio.get_running_loop().sock_connect(sock, sockaddr)
     except BaseException:
-        made.close()
+        sock.close()
         raise
-    return made
+    return sock
 
 
 def _is_within(host: str, scope: Sequence[ipaddress.IPv4Network | ipaddress.IPv6Network]) -> bool:

@@ -1,6 +1,4 @@
-"""The errors that more than one part handles. Each names the cause, the way out and the registry
-status it means.
-"""
+"""Errors that more than one package handles."""
 
 from __future__ import annotations
 
@@ -8,10 +6,7 @@ from eagle_node.common.text import without_secrets
 
 
 class EagleError(Exception):
-    """Root of every error that eagle-node raises on purpose; its text is fit to show a user.
-
-    What a caller or another server has sent may be quoted in it: secrets are masked.
-    """
+    """Base class of expected errors. The message is shown to users, with secrets masked."""
 
     def __init__(self, message: str = "") -> None:
         super().__init__(without_secrets(message))
@@ -26,11 +21,11 @@ class StartError(EagleError):
 
 
 class BadDigest(EagleError):
-    """A string that should be a digest is none."""
+    """A string is not a valid digest."""
 
 
 class Denied(EagleError):
-    """The origin (or its token service) refuses or does not know what was asked for.
+    """The registry or its token service answers with an error.
 
     ``status`` is the HTTP status to give to the client (401, 403, 404, 416, 429 ...), ``code`` the
     OCI error code, ``challenge`` the ``WWW-Authenticate`` value of a 401, ``retry_after`` the
@@ -53,7 +48,7 @@ class Denied(EagleError):
         self.retry_after = retry_after
 
     def copy(self) -> Denied:
-        """An equal error without traceback, fit to be kept or to be raised once more."""
+        """A copy without traceback, to be cached or raised again."""
         return Denied(
             str(self),
             status=self.status,
@@ -68,16 +63,15 @@ class Unavailable(EagleError):
 
 
 class NoResponse(Unavailable):
-    """A source has not answered at all in the time that it was given: asking again may cost as
-    much."""
+    """A source did not respond before the timeout. A retry may take as long."""
 
 
 class Unreachable(Unavailable):
-    """Nobody answers at another node's address, or does any longer: its work falls to others."""
+    """Another node cannot be reached."""
 
 
 class NoAnswer(Unavailable):
-    """No node answers where a command or the dashboard asked one."""
+    """A command or the dashboard cannot reach the node."""
 
 
 class DigestMismatch(EagleError):
@@ -85,7 +79,7 @@ class DigestMismatch(EagleError):
 
 
 class Malformed(EagleError):
-    """A message of another node, or of a client, breaks its grammar; the text says where."""
+    """A message from another node or a client is invalid."""
 
 
 class Unverifiable(EagleError):

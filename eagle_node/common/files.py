@@ -1,4 +1,4 @@
-"""Small files that are replaced as a whole."""
+"""Atomic file writes."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ def write_atomically(
     owner: os.stat_result | None = None,
     is_durable: bool = False,
 ) -> None:
-    """Replace a file in one step: who reads it sees the old content or the new one.
+    """Replace a file atomically. After an `OSError` the old file is unchanged.
 
-    ``owner``: whose user and group the file gets, where this process may set them. ``is_durable``:
-    the content is on disk before it is seen. `OSError` leaves everything as it was.
+    The file gets the user and group of ``owner`` if this process is root. With ``is_durable`` it is
+    synced before the rename.
     """
     part = path.with_name(f".{path.name}.part")
     flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC

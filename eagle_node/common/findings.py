@@ -1,4 +1,4 @@
-"""What a check has found, for people who have to act on it."""
+"""Results of checks, as ``doctor``, ``mirror check`` and ``status`` show them."""
 
 from __future__ import annotations
 
@@ -8,35 +8,32 @@ from msgspec import Struct
 
 
 class Level(enum.StrEnum):
-    """How bad it is."""
+    """Severity."""
 
     OK = "ok"
     WARNING = "warning"
-    """It works; somebody should know."""
+    """It works, but needs attention."""
     ERROR = "error"
     """It does not work."""
 
 
 class Finding(Struct, frozen=True, kw_only=True):
-    """One fact and, unless all is well, what to do about it."""
+    """The result of one check, with a remedy if it failed."""
 
     level: Level
     subject: str
-    """What it is about: a runtime, ``node``, ``ports`` …"""
+    """A runtime, ``node``, ``ports`` …"""
     text: str
     remedy: str = ""
 
 
 def ok(subject: str, text: str) -> Finding:
-    """All is well."""
     return Finding(level=Level.OK, subject=subject, text=text)
 
 
 def warning(subject: str, text: str, remedy: str) -> Finding:
-    """It works, but."""
     return Finding(level=Level.WARNING, subject=subject, text=text, remedy=remedy)
 
 
 def error(subject: str, text: str, remedy: str) -> Finding:
-    """It does not work."""
     return Finding(level=Level.ERROR, subject=subject, text=text, remedy=remedy)

@@ -1,13 +1,12 @@
-"""What all HTTP listeners need: limits for connections, sendfile(2), protection from web pages.
+"""Shared by all HTTP listeners: connection limits, sendfile(2), protection against web pages.
 
-A page can send requests to loopback and to the local network blindly (CSRF), and read the answers
-once its own name is made to resolve to there (DNS rebinding). Browsers say whose page it is in
-``Origin`` (RFC 6454) and ``Sec-Fetch-Site`` (W3C Fetch Metadata), and by which name they know the
-server in ``Host``. Programs that are no browsers send neither of the first two.
+A web page can send requests to loopback and the local network (CSRF), and can read the responses by
+DNS rebinding. ``Origin`` (RFC 6454), ``Sec-Fetch-Site`` (W3C Fetch Metadata) and ``Host`` reveal
+such requests.
 
-Off loopback a node may have any name, so ``Host`` does not tell a page that has made its own name
-resolve to the node, and over plain HTTP browsers send no ``Sec-Fetch-Site``. But they send
-``Accept-Language``, which a page can change and not leave out, and which no registry client sends.
+Outside loopback any ``Host`` may be valid, and browsers send no ``Sec-Fetch-Site`` over plain HTTP.
+There ``Accept-Language`` identifies them: a page cannot omit it, and registry clients never send
+it.
 """
 
 from __future__ import annotations
@@ -32,28 +31,25 @@ from msgspec import Struct
 from eagle_node.common.tasks import TaskSet
 
 log = logging.getLogger(__name__)
-WAIT_S = 60.0
-"""For a whole request, from the connection's start or its last answer on."""
+IDLE_TIMEOUT_S = 60.0
+"""Time for a complete request to arrive on a new or idle connection."""
 LISTENER_FILES = 8
-"""One in so many of the files that the process may open are for the connections of a listener."""
+"""A listener may use 1/N of the open file limit."""
 LISTENER_CONNECTIONS = 16_384
-"""At most: each node of a cluster keeps one to a tracker."""
+"""Maximum per listener. Every node keeps one connection to a tracker."""
 _HOST_SHARE = 4
-"""A host with more than one in so many of a listener's connections makes room for its own."""
+"""A host that has more than 1/N of a listener's connections loses its own first."""
 _LINGER_S = 60.0
-"""For a client to take the end of its last answer."""
-_QUIET_S = 0.2
-"""How long no request may be answered before a listener is quiet."""
-_PAUSE_S = 1.0
-"""Until the next attempt, when no more files can be opened."""
+"""Time for a client to read the rest of its last response."""
+_IDLE_AFTER_S = 0.2
+"""Time without requests after which a listener is idle."""
+_ACCEPT_RETRY_S = 1.0
+"""Delay after accept(2) fails, usually for lack of file descriptors."""
 Handler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
 
 
 def file_limit_share(part: int, *, maximum: int) -> int:
-    """One in ``part`` of the files that this process may open, but not more than ``maximum``.
-
-    Whoever opens connections to one listener must leave files to the others.
-    """
+    """1/``part`` of the open file limit, at most ``maximum``, so that no listener uses it up."""
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     return maximum if limit == resource.RLIM_INFINITY else max(8, min(maximum, limit // part))
 
@@ -65,21 +61,21 @@ class _Connection(Struct):
 
 
 class Connections:
-    """The connections of one listener, at most ``maximum``, as far as they can be closed.
+    """Limits the connections of one listener to ``maximum``.
 
-    A connection waits until it has a whole request, and again after the answer. One that has waited
-    for ``wait_s`` is closed; where there is one too many, so is the one that has waited longest. A
-    request that is being answered is never cut off.
+    A connection is idle until a complete request has arrived, and again after the response. It is
+    closed after ``wait_s`` idle seconds. Above the limit, the connection that has been idle longest
+    is closed. Active connections are never closed.
     """
 
-    def __init__(self, maximum: int, *, wait_s: float = WAIT_S) -> None:
+    def __init__(self, maximum: int, *, wait_s: float = IDLE_TIMEOUT_S) -> None:
         self._most = maximum
         self._wait_s = wait_s
         self._all: dict[Hashable, _Connection] = {}
-        self._waiting: dict[Hashable, _Connection] = {}
-        """Those of them that wait, the longest first."""
+        self._idle: dict[Hashable, _Connection] = {}
+        """Idle connections, oldest first."""
         self._hosts: Counter[str] = Counter()
-        self._rests = asyncio.Event()
+        self._all_idle = asyncio.Event()
         """Set when the last request has been answered."""
         self._timer: asyncio.TimerHandle | None = None
 
@@ -90,102 +86,100 @@ class Connections:
         """A connection was made; ``close`` ends it."""
         self._all[key] = _Connection(host, close)
         self._hosts[host] += 1
-        self.waits(key, close)
+        self.mark_idle(key, close)
         if len(self._all) > self._most:
             self._close(self._to_close(host))
 
     def closed(self, key: Hashable) -> None:
-        """It has ended, or is somebody else's now."""
-        self._waiting.pop(key, None)
+        """Stop tracking a connection."""
+        self._idle.pop(key, None)
         if (connection := self._all.pop(key, None)) is not None:
             self._hosts[connection.host] -= 1
             if not self._hosts[connection.host]:
                 del self._hosts[connection.host]
-        self._note_rest()
+        self._notify_if_idle()
 
-    def waits(self, key: Hashable, close: Callable[[], object]) -> None:
-        """The next request may come."""
+    def mark_idle(self, key: Hashable, close: Callable[[], object]) -> None:
+        """The connection waits for its next request."""
         connection = self._all.get(key)
         if connection is not None:
             connection.close, connection.since = close, asyncio.get_running_loop().time()
-            self._waiting.pop(key, None)
-            self._waiting[key] = connection
-            self._note_rest()
-            self._arm()
+            self._idle.pop(key, None)
+            self._idle[key] = connection
+            self._notify_if_idle()
+            self._start_timer()
 
-    def works(self, key: Hashable) -> None:
-        """A whole request is here."""
-        self._waiting.pop(key, None)
+    def mark_active(self, key: Hashable) -> None:
+        """A complete request has arrived."""
+        self._idle.pop(key, None)
 
     async def wait_idle(self) -> None:
         """Return once no request is being answered.
 
-        One that comes within `_QUIET_S` after the last belongs to the same client: who reads a file
-        in ranges may make a connection for each.
+        Waits `_IDLE_AFTER_S` for a further request: a client may open one connection per range.
         """
         while self._is_busy:
-            self._rests.clear()
-            await self._rests.wait()
-            await asyncio.sleep(_QUIET_S)
+            self._all_idle.clear()
+            await self._all_idle.wait()
+            await asyncio.sleep(_IDLE_AFTER_S)
 
-    def _note_rest(self) -> None:
+    def _notify_if_idle(self) -> None:
         if not self._is_busy:
-            self._rests.set()
+            self._all_idle.set()
 
     @property
     def _is_busy(self) -> bool:
-        return len(self._all) > len(self._waiting)
+        return len(self._all) > len(self._idle)
 
     def close_waiting(self) -> None:
-        """End those on which nothing is asked; the listener is closed."""
-        while self._waiting:
-            self._close(next(iter(self._waiting)))
+        """Close all idle connections, at shutdown."""
+        while self._idle:
+            self._close(next(iter(self._idle)))
         if self._timer is not None:
             self._timer.cancel()
 
     def _to_close(self, host: str) -> Hashable:
         if self._hosts[host] * _HOST_SHARE > self._most:
-            return next(key for key, each in self._waiting.items() if each.host == host)
-        return next(iter(self._waiting))
+            return next(key for key, each in self._idle.items() if each.host == host)
+        return next(iter(self._idle))
 
     def _close(self, key: Hashable) -> None:
-        connection = self._waiting[key]
+        connection = self._idle[key]
         self.closed(key)
         connection.close()
 
-    def _arm(self) -> None:
-        if self._timer is None and self._waiting:
-            due = next(iter(self._waiting.values())).since + self._wait_s
+    def _start_timer(self) -> None:
+        if self._timer is None and self._idle:
+            due = next(iter(self._idle.values())).since + self._wait_s
             self._timer = asyncio.get_running_loop().call_at(due, self._expire)
 
     def _expire(self) -> None:
         self._timer = None
         before = asyncio.get_running_loop().time() - self._wait_s
-        while self._waiting:
-            key, connection = next(iter(self._waiting.items()))
+        while self._idle:
+            key, connection = next(iter(self._idle.items()))
             if connection.since > before:
                 break
             self._close(key)
-        self._arm()
+        self._start_timer()
 
 
 class HttpServer(web.Server):
-    """aiohttp's server of ``handler``, whose connections are counted among ``connections``.
+    """An aiohttp server with the limits of ``connections``.
 
-    ``streamed``: bodies are read as they come, for as long as that takes; else they are a part of
-    the request, which must be whole in time.
+    With ``streamed``, request bodies have no timeout. Otherwise a request is complete only with its
+    body.
     """
 
     def __init__(
         self, handler: Handler, connections: Connections, *, streamed: bool, **options: Any
     ) -> None:
-        super().__init__(self._answer, access_log=None, **options)
-        self._answer_to = handler
+        super().__init__(self._handle, access_log=None, **options)
+        self._handler = handler
         self._open = connections
         self._streamed = streamed
 
     def connection_made(self, handler: web.RequestHandler, transport: asyncio.Transport) -> None:
-        """Count it."""
         super().connection_made(handler, transport)
         peer = transport.get_extra_info("peername")
         self._open.opened(handler, str(peer[0]) if peer else "", transport.abort)
@@ -193,31 +187,30 @@ class HttpServer(web.Server):
     def connection_lost(
         self, handler: web.RequestHandler, exc: BaseException | None = None
     ) -> None:
-        """Count it no longer."""
         super().connection_lost(handler, exc)
         self._open.closed(handler)
 
-    async def _answer(self, request: web.BaseRequest) -> web.StreamResponse:
+    async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
         connection, is_answered = request.protocol, False
 
-        def works() -> None:
+        def mark_active() -> None:
             if not is_answered:
-                self._open.works(connection)
+                self._open.mark_active(connection)
 
         if self._streamed:
-            works()
+            mark_active()
         else:
-            request.content.on_eof(works)
+            request.content.on_eof(mark_active)
         try:
-            return await self._answer_to(request)
+            return await self._handler(request)
         finally:
             is_answered = True
             if connection.transport is not None:
-                self._open.waits(connection, partial(_end, connection.transport))
+                self._open.mark_idle(connection, partial(_end, connection.transport))
 
 
 def _end(transport: asyncio.Transport) -> None:
-    """Close it once the last answer is sent, which a client that does not read cannot hold up."""
+    """Close after the last response is sent; abort if the client does not read it."""
     transport.close()
     asyncio.get_running_loop().call_later(_LINGER_S, transport.abort)
 
@@ -235,16 +228,20 @@ async def accept(
             try:
                 accepted, peer = await loop.sock_accept(listener)
             except OSError as error:
-                log.warning("no connection is accepted for %g s: %s", _PAUSE_S, error.strerror)
-                await asyncio.sleep(_PAUSE_S)
+                log.warning(
+                    "no connection is accepted for %g s: %s", _ACCEPT_RETRY_S, error.strerror
+                )
+                await asyncio.sleep(_ACCEPT_RETRY_S)
                 continue
-            greeting = handshakes.spawn(_greet(accepted, server, tls), name="connection")
-            connections.opened(greeting, str(peer[0]), greeting.cancel)
-            greeting.add_done_callback(connections.closed)
+            handshake = handshakes.spawn(_handshake(accepted, server, tls), name="connection")
+            connections.opened(handshake, str(peer[0]), handshake.cancel)
+            handshake.add_done_callback(connections.closed)
 
 
-async def _greet(accepted: socket.socket, server: HttpServer, tls: ssl.SSLContext | None) -> None:
-    """Make a connection of what was accepted; who breaks it off, or is no TLS client, is left."""
+async def _handshake(
+    accepted: socket.socket, server: HttpServer, tls: ssl.SSLContext | None
+) -> None:
+    """Run the TLS handshake, if any, and pass the socket to ``server``. Failures are ignored."""
     try:
         with suppress(OSError):
             await asyncio.get_running_loop().connect_accepted_socket(server, accepted, ssl=tls)
@@ -253,13 +250,14 @@ async def _greet(accepted: socket.socket, server: HttpServer, tls: ssl.SSLContex
         raise
 
 
-_TURN = 4 << 20
-"""Bytes of one turn, so that a client that takes everything at once leaves some to the others; also
-what Linux lets a socket buffer grow to (tcp(7), ``tcp_wmem``)."""
-_AT_ONCE = 64 << 10
-"""Bytes that are sent without waiting for a turn, if the socket has room."""
+_MAX_SEND_BYTES = 4 << 20
+"""Bytes per sendfile call, so that a fast client does not starve others. Also Linux's largest
+socket buffer (tcp(7), ``tcp_wmem``).
+"""
+_MAX_INLINE_BYTES = 64 << 10
+"""Up to this many bytes are sent without yielding to the event loop."""
 _CHUNK = 256 << 10
-"""Bytes read at a time: what TLS encrypts in one go (asyncio's sslproto), worth a thread's turn."""
+"""Bytes per read with TLS: what asyncio's sslproto encrypts at once."""
 
 
 async def send_slice(
@@ -269,10 +267,7 @@ async def send_slice(
     offset: int,
     length: int,
 ) -> int:
-    """Send bytes of ``file`` in the body of ``response``; how many, fewer when it is shorter.
-
-    `ConnectionError` when the client has gone.
-    """
+    """Like `send_file`, into the body of ``response``. Also works with TLS."""
     if transport is None or transport.is_closing():
         raise ConnectionResetError("the client has gone")
     if transport.get_extra_info("sslcontext") is None:
@@ -290,30 +285,30 @@ async def send_slice(
 
 
 async def send_file(transport: asyncio.Transport, file: BinaryIO, offset: int, length: int) -> int:
-    """Send ``length`` bytes of ``file`` from ``offset``; how many, fewer when the file is shorter.
+    """Send a range of ``file``. Returns the bytes sent, which are fewer if the file ends early.
 
-    asyncio's own sendfile tells epoll twice of every buffer that it fills. `ConnectionError` when
-    the client has gone.
+    Raises `ConnectionError` if the client has disconnected. asyncio's own sendfile costs two
+    epoll_ctl calls per buffer.
     """
     if transport.get_write_buffer_size():
-        # It waits until what was written before is out.
+        # asyncio flushes the write buffer first.
         return await asyncio.get_running_loop().sendfile(transport, file, offset, length)
     sent = 0
-    if length <= _AT_ONCE:
+    if length <= _MAX_INLINE_BYTES:
         client: socket.socket = transport.get_extra_info("socket")
         with suppress(BlockingIOError, InterruptedError):
             sent = os.sendfile(client.fileno(), file.fileno(), offset, length)
         if sent == length:
             return sent
-    sending = _Sending(transport, file.fileno(), offset + sent, length - sent)
+    sender = _FileSender(transport, file.fileno(), offset + sent, length - sent)
     try:
-        return sent + await sending.result
+        return sent + await sender.result
     finally:
-        sending.close()
+        sender.close()
 
 
-class _Sending:
-    """One run of bytes; writes whenever the socket has room.
+class _FileSender:
+    """Sends one range whenever the socket is writable.
 
     asyncio refuses to watch the descriptor of a transport; it watches a duplicate.
     """
@@ -326,20 +321,20 @@ class _Sending:
         self._offset, self._stop, self._start = offset, offset + length, offset
         self.result: asyncio.Future[int] = self._loop.create_future()
         self._socket = os.dup(client.fileno())
-        self._loop.add_writer(self._socket, self._more)
+        self._loop.add_writer(self._socket, self._on_writable)
 
     def close(self) -> None:
         """Leave the socket to its transport."""
         self._loop.remove_writer(self._socket)
         os.close(self._socket)
 
-    def _more(self) -> None:
+    def _on_writable(self) -> None:
         if self.result.done():
             return
         if self._transport.is_closing():
             self.result.set_exception(ConnectionResetError("the client has gone"))
             return
-        wanted = min(_TURN, self._stop - self._offset)
+        wanted = min(_MAX_SEND_BYTES, self._stop - self._offset)
         try:
             sent = os.sendfile(self._socket, self._file, self._offset, wanted)
         except (BlockingIOError, InterruptedError):
@@ -352,9 +347,9 @@ class _Sending:
             self.result.set_result(self._offset - self._start)
 
 
-_OTHERS = ("cross-site", "same-site")
+_OTHER_SITES = ("cross-site", "same-site")
 """Values of ``Sec-Fetch-Site``; "same-site" is another port of the same host, for example."""
-_SAFE = ("GET", "HEAD")
+_SAFE_METHODS = ("GET", "HEAD")
 
 
 def csrf_error(
@@ -364,15 +359,14 @@ def csrf_error(
     names: tuple[str, ...] | None,
     has_pages: bool = False,
 ) -> str:
-    """Why a request is not to be served; empty: it may be.
+    """The reason to refuse a request from a web page, or "" if it is allowed.
 
-    ``names`` are host names of a listener on loopback beside loopback's own; None: it is not on
-    loopback, and programs may call it by any name. A server that ``has_pages`` serves these, and
-    people who follow a link of another site; one without is for programs, which send no ``Origin``.
-    ``headers`` finds names in any case (`multidict.CIMultiDict`).
+    ``names`` are additional host names of a loopback listener; None allows any name. A server that
+    ``has_pages`` also allows its own pages, and links from other sites. ``headers`` must be
+    case-insensitive.
     """
     host = headers.get("Host")
-    if names is not None and host is not None and not _is_named(host, names):
+    if names is not None and host is not None and not _is_allowed_host(host, names):
         return (
             f"this server is not called {host[:100]!r}: on loopback it answers to localhost and "
             "loopback addresses only"
@@ -380,18 +374,18 @@ def csrf_error(
     if names is None and not has_pages and "Accept-Language" in headers and not _is_ip(host or ""):
         return "browsers may use this server by its IP address only, not by a name"
     followed = (headers.get("Sec-Fetch-Mode"), headers.get("Sec-Fetch-Dest"))
-    if has_pages and method in _SAFE and followed == ("navigate", "document"):
+    if has_pages and method in _SAFE_METHODS and followed == ("navigate", "document"):
         return ""
     origin = headers.get("Origin")
     if origin is not None and not (has_pages and origin.partition("://")[2] == host):
         return f"pages of {origin[:100]!r} may not use this server"
-    if headers.get("Sec-Fetch-Site") in _OTHERS:
+    if headers.get("Sec-Fetch-Site") in _OTHER_SITES:
         return "pages of other sites may not use this server"
     return ""
 
 
 def csrf_middleware(names: tuple[str, ...] | None) -> Middleware:
-    """For a port that only programs use; ``names`` as for `csrf_error`."""
+    """Apply `csrf_error` to a port that serves no pages."""
 
     @web.middleware
     async def guard(
@@ -407,7 +401,7 @@ def csrf_middleware(names: tuple[str, ...] | None) -> Middleware:
 
 
 def is_json(content_type: str) -> bool:
-    """Whether a media type is JSON (RFC 6839 section 3.1); no page may send it unasked."""
+    """Whether a media type is JSON (RFC 6839 section 3.1), which needs a CORS preflight."""
     kind = content_type.partition(";")[0].strip().lower()
     return kind == "application/json" or (
         kind.startswith("application/") and kind.endswith("+json")
@@ -415,31 +409,31 @@ def is_json(content_type: str) -> bool:
 
 
 @lru_cache(maxsize=256)
-def _is_named(named: str, names: tuple[str, ...]) -> bool:
+def _is_allowed_host(header: str, names: tuple[str, ...]) -> bool:
     """Whether a ``Host`` field names loopback or one of ``names``, on any port.
 
     Tunnels and port forwards arrive by another port. ``.localhost`` is loopback everywhere
     (RFC 6761 section 6.3).
     """
-    host = _host_of(named)
-    if _is_ip(named):
+    host = _host_of(header)
+    if _is_ip(header):
         return ipaddress.ip_address(host).is_loopback or host in names
     name = host.removesuffix(".")
     return name == "localhost" or name.endswith(".localhost") or name in names
 
 
-def _is_ip(named: str) -> bool:
-    """Whether a ``Host`` field holds an IP address, which no page can make its own."""
+def _is_ip(header: str) -> bool:
+    """Whether a ``Host`` field is an IP address, which rules out DNS rebinding."""
     try:
-        ipaddress.ip_address(_host_of(named))
+        ipaddress.ip_address(_host_of(header))
     except ValueError:
         return False
     return True
 
 
-def _host_of(named: str) -> str:
+def _host_of(header: str) -> str:
     """A ``Host`` field without its port."""
-    host = named.strip().lower()
+    host = header.strip().lower()
     if host.startswith("["):
         return host[1:].partition("]")[0]
     return host.partition(":")[0] if host.count(":") == 1 else host

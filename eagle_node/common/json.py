@@ -16,10 +16,10 @@ _UNUSUAL = re.compile(rb'\\[^"\\/]|[^ -~]')
 
 
 def decode(body: bytes, kind: type[T], clean: Callable[[str], str] = printable) -> T:
-    """The ``kind`` of message that ``body`` is; `ValueError` names the field that is wrong.
+    """Decode ``body`` as ``kind``; `ValueError` names the invalid field.
 
-    Texts go through ``clean``: they end on terminals. Unknown keys are ignored: newer nodes add
-    some.
+    Strings go through ``clean``, because terminals show them. Unknown keys are ignored, because
+    newer nodes may add some.
     """
     # Whatever is not printable is escaped in JSON, or beyond ASCII, or the character DEL.
     may_be_unusual = b"\\" in body or not body.isascii() or b"\x7f" in body

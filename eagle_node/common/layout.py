@@ -17,30 +17,30 @@ from msgspec import Struct
 
 LAYOUT_VERSION = 5
 MAX_SIZE = 1 << 40
-"""Bytes that a blob may have: sizes come from strangers, and bound what a layout costs."""
+"""Maximum blob size in bytes. Sizes are untrusted input, and a layout's cost grows with them."""
 
-_USUAL = 512 << 10
-"""Bytes of most segments of blobs up to 64 MiB. With twice as much, waves over links of 5 and
-10 Mbit/s take 1.5 to 2 % longer, but two nodes on 2.5 Gbit/s bring 128 MiB at 1.2 times the rate:
-each segment costs some 3 ms of a processor, at both ends of a link together."""
+_TYPICAL_SIZE = 512 << 10
+"""Size of most segments of blobs up to 64 MiB. Twice the size is 1.5 to 2 % slower in swarms on 5
+and 10 Mbit/s links, but 20 % faster between two nodes at 2.5 Gbit/s: a segment costs about 3 ms of
+CPU.
+"""
 _MIN_SIZE = 256 << 10
 """Bytes of the first and last segments: each costs a connection per hop."""
 _MAX_SEGMENT_SIZE = 64 << 20
-_START = 4
-"""Up to `_USUAL` bytes, a segment is at most this fraction of what precedes it ..."""
-_GROWTH = 56
-"""... above, this fraction of it: everybody waits for as long as the largest segment takes to reach
-the seeder, so a blob's largest is a sixty-fourth of it ..."""
-_TAIL = 8
-"""... and this one of what is left from its start."""
+_START_DIVISOR = 4
+"""Up to `_TYPICAL_SIZE` bytes, a segment is at most 1/N of the bytes before it."""
+_GROWTH_DIVISOR = 56
+"""The same above `_TYPICAL_SIZE`. All peers wait for the largest segment: 1/64 of the blob."""
+_TAIL_DIVISOR = 8
+"""A segment is at most 1/N of the remaining bytes."""
 _PIECES = 16
-"""Pieces that a segment is cut into, within ..."""
-_PIECE = (16 << 10, 64 << 10)
-"""... these bounds in bytes. A hop can pass a piece on once it has all of it, and sends several at
-a time: in the small segments at the end, pieces are what the last node waits for at every hop. But
-every hop passes on 32 bytes for each, and says that it has it."""
+"""Target number of pieces per segment."""
+_PIECE_SIZES = (16 << 10, 64 << 10)
+"""Smallest and largest piece in bytes. A peer forwards only complete pieces, so small ones lower
+the delay per hop. But each costs a 32-byte hash and a ``have`` message.
+"""
 _MAX_PIECES = 64
-"""Pieces of the large segments, of large blobs."""
+"""Larger segments get larger pieces to stay within this number."""
 
 
 class Segment(Struct, frozen=True):
@@ -58,7 +58,7 @@ class Segment(Struct, frozen=True):
     @property
     def piece_length(self) -> int:
         """Bytes of a BitTorrent piece: a power of two, at least 16 KiB (BEP 52)."""
-        piece, largest = _PIECE
+        piece, largest = _PIECE_SIZES
         while (piece * _PIECES < self.length and piece < largest) or (
             piece * _MAX_PIECES < self.length
         ):
@@ -103,6 +103,6 @@ def layout_of(size: int) -> Layout:
 
 
 def _length_at(before: int, left: int) -> int:
-    grown = max(_MIN_SIZE, min(_USUAL, before // _START), before // _GROWTH)
-    wanted = min(_MAX_SEGMENT_SIZE, grown, max(_MIN_SIZE, left // _TAIL))
+    grown = max(_MIN_SIZE, min(_TYPICAL_SIZE, before // _START_DIVISOR), before // _GROWTH_DIVISOR)
+    wanted = min(_MAX_SEGMENT_SIZE, grown, max(_MIN_SIZE, left // _TAIL_DIVISOR))
     return 1 << (wanted.bit_length() - 1)

@@ -46,7 +46,7 @@ OPENMETRICS_VERSION = "1.0.0"
 
 
 class Format(enum.Enum):
-    """What can be answered; the value is the Content-Type."""
+    """An exposition format; the value is its Content-Type."""
 
     TEXT = "text/plain; version=0.0.4; charset=utf-8"
     OPENMETRICS = f"application/openmetrics-text; version={OPENMETRICS_VERSION}; charset=utf-8"
@@ -204,9 +204,8 @@ class _Offer(Struct, frozen=True):
 
 
 def choose_format(accept: str) -> Format:
-    """The format that ``accept`` prefers; text when it names neither, or likes both as much.
-
-    OpenMetrics of another version than ours is as good as none.
+    """The format that ``accept`` prefers, by default text. Other OpenMetrics versions are
+    ignored.
     """
     quality = {Format.TEXT: 0.0, Format.OPENMETRICS: 0.0}
     for offer in _offers(accept):

@@ -30,9 +30,9 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 _HOST = re.compile(r"[A-Za-z0-9_](?:[A-Za-z0-9_.-]*[A-Za-z0-9_.])?\Z")
-"""A name or an IPv4 literal; whether it resolves is for the resolver to say."""
-_TURNS = 3
-"""Of the loop, until an accepted connection's protocol knows of it."""
+"""The syntax of a host name or an IPv4 literal."""
+_ACCEPT_ITERATIONS = 3
+"""Event loop iterations until an accepted connection reaches its protocol."""
 _PORT = re.compile(r"[0-9]{1,5}\Z")
 _LOOPBACK_NAMES = (
     *("localhost", "localhost4", "localhost6", "ip6-localhost", "ip6-loopback"),
@@ -40,8 +40,7 @@ _LOOPBACK_NAMES = (
 )
 _NOT_YET_VALID = 9
 """OpenSSL's ``X509_V_ERR_CERT_NOT_YET_VALID``."""
-_BRIEF = 300
-"""Characters of an error's words."""
+_MAX_ERROR_LENGTH = 300
 
 
 class Address(Struct, frozen=True):
@@ -78,9 +77,9 @@ def parse_address(text: str, *, default_port: int | None = None) -> Address:
 
 
 def raw_url(text: str) -> URL:
-    """``text`` as a URL, byte for byte; `ValueError` if it is none.
+    """Parse a URL without re-encoding it. Raises `ValueError`.
 
-    `yarl` takes any host there, and fails when it is asked for it.
+    `yarl` accepts a non-ASCII host here and fails later, so it is checked now.
     """
     url = URL(text, encoded=True)
     if not (url.raw_host or "").isascii():
@@ -96,16 +95,16 @@ def is_loopback(host: str) -> bool:
     except ValueError:
         return host == "localhost"
     if isinstance(ip, ipaddress.IPv6Address) and ip.ipv4_mapped is not None:
-        ip = ip.ipv4_mapped  # of callers of a listener for IPv4 and IPv6
+        ip = ip.ipv4_mapped  # IPv4 client of a dual-stack listener
     return ip.is_loopback
 
 
 @lru_cache(1024)
 def is_host_local(authority: str) -> bool:
-    """Whether ``host`` or ``host:port`` names another machine on each host: the host itself.
+    """Whether ``host`` or ``host:port`` always means the local machine.
 
-    Such are loopback addresses, and the names that hosts give to them (RFC 6761 section 6.3, and
-    the ``/etc/hosts`` of Debian and Fedora).
+    True for loopback addresses and their usual names (RFC 6761 section 6.3, and ``/etc/hosts`` of
+    Debian and Fedora).
     """
     try:
         host = parse_address(authority.lower(), default_port=0).host
@@ -122,10 +121,7 @@ def is_host_local(authority: str) -> bool:
 
 
 def peer_address(peername: tuple[Any, ...] | None) -> Address | None:
-    """The other end of a connection, by its socket address; None: it is closed.
-
-    IPv4 addresses are written as such, also those of callers of a listener for IPv4 and IPv6.
-    """
+    """The remote address of a connection, with mapped IPv4 unwrapped; None if it is closed."""
     return Address(str(peername[0]).removeprefix("::ffff:"), peername[1]) if peername else None
 
 
@@ -150,7 +146,7 @@ def _has_ipv6() -> bool:
 
 
 def listen_tcp(address: Address, *, flag: str) -> socket.socket:
-    """A bound TCP listener; `StartError` names address, reason and ``flag``, the way out."""
+    """Open a TCP listener. `StartError` suggests changing ``flag``."""
     try:
         family, where = bind_address(address, socket.SOCK_STREAM)
     except (OSError, UnicodeError) as error:
@@ -165,25 +161,25 @@ def listen_tcp(address: Address, *, flag: str) -> socket.socket:
         listener.setblocking(False)
     except OSError as error:
         listener.close()
-        raise StartError(f"cannot listen on {address}: {_way_out(error, address, flag)}") from error
+        raise StartError(f"cannot listen on {address}: {_remedy(error, address, flag)}") from error
     return listener
 
 
-def _way_out(error: OSError, address: Address, flag: str) -> str:
+def _remedy(error: OSError, address: Address, flag: str) -> str:
     match error.errno:
         case errno.EADDRNOTAVAIL:
             return f"this host has no address {address.host}; choose another with {flag}"
         case errno.EACCES:
-            return f"{error.strerror}; ports below 1024 are root's, choose another with {flag}"
+            return f"{error.strerror}; ports below 1024 need root, choose another with {flag}"
     return f"{error.strerror}; stop what uses it or choose another with {flag}"
 
 
 def error_text(error: Exception) -> str:
-    """What the system says of a failed connection, without the library's own wrapping of it."""
+    """A short reason for a failed connection, without the library's wrapping."""
     inner = getattr(error, "os_error", error)  # aiohttp.ClientConnectorError
     if isinstance(inner, ssl.SSLCertVerificationError):
-        return f"its TLS certificate is not trusted: {inner.verify_message}{_clock(inner)}"
-    if isinstance(inner, ssl.SSLError):  # whose number is none of the system's
+        return f"its TLS certificate is not trusted: {inner.verify_message}{_clock_hint(inner)}"
+    if isinstance(inner, ssl.SSLError):  # its errno is not a system errno
         return f"TLS failed: {(inner.reason or str(inner)).lower().replace('_', ' ')}"
     if isinstance(inner, OSError) and inner.errno is not None:
         # asyncio's strerror repeats the address; negative numbers are getaddrinfo's.
@@ -193,20 +189,20 @@ def error_text(error: Exception) -> str:
     return first_line(str(inner)) or "no answer in time"
 
 
-async def read_body(response: ClientResponse, most: int) -> bytes:
-    """The whole body of an answer; aiohttp's `ClientError` if it has more than ``most`` bytes."""
+async def read_body(response: ClientResponse, max_bytes: int) -> bytes:
+    """Read a response body; raises aiohttp's `ClientError` above ``max_bytes`` bytes."""
     from aiohttp import ClientPayloadError
 
     body = bytearray()
     async for chunk in response.content.iter_any():
         body += chunk
-        if len(body) > most:
-            raise ClientPayloadError(f"the answer has more than {most} bytes")
+        if len(body) > max_bytes:
+            raise ClientPayloadError(f"the answer has more than {max_bytes} bytes")
     return bytes(body)
 
 
-def _clock(error: ssl.SSLCertVerificationError) -> str:
-    """What this host's clock says, if that may be why a certificate is not valid yet."""
+def _clock_hint(error: ssl.SSLCertVerificationError) -> str:
+    """A hint at this host's clock if a certificate is not valid yet."""
     if error.verify_code != _NOT_YET_VALID:
         return ""
     now = datetime.datetime.now(datetime.UTC)
@@ -214,10 +210,10 @@ def _clock(error: ssl.SSLCertVerificationError) -> str:
 
 
 def first_line(text: str) -> str:
-    """The first line of a library's words, bounded: some quote what a stranger has sent."""
+    """The first line of a library's message, truncated: it may quote untrusted input."""
     line = next(iter(text.splitlines()), "").strip().rstrip(":")
     line = "".join(each if each.isprintable() else "�" for each in line)
-    return line if len(line) <= _BRIEF else f"{line[:_BRIEF]}…"
+    return line if len(line) <= _MAX_ERROR_LENGTH else f"{line[:_MAX_ERROR_LENGTH]}…"
 
 
 def bound_address(listener: socket.socket) -> Address:
@@ -246,15 +242,15 @@ def is_of_this_host(ip: str) -> bool:
 
 
 async def stop_accepting(server: asyncio.Server) -> None:
-    """Close a server's listeners once the connections that they have accepted are made.
+    """Close a server after its accepted connections are set up.
 
-    A connection that asyncio accepts in the very turn of the loop in which its server is closed is
-    lost to both: `Server._attach` fails, and the socket stays open (CPython 3.11).
+    CPython 3.11 leaks a socket that is accepted in the loop iteration in which the server closes:
+    `Server._attach` fails.
     """
     loop = asyncio.get_running_loop()
     for listener in server.sockets:
         loop.remove_reader(listener.fileno())
-    for _ in range(_TURNS):
+    for _ in range(_ACCEPT_ITERATIONS):
         await asyncio.sleep(0)
     server.close()
 
@@ -271,10 +267,7 @@ _GLOBAL = "00"
 
 
 class InterfaceWatch:
-    """Tells when a link, an address or a route of this host has changed, inside ``with``.
-
-    Where the kernel does not tell (gVisor), nothing seems to change.
-    """
+    """Watches links, addresses and routes through netlink. Under gVisor it reports nothing."""
 
     def __init__(self) -> None:
         self._changed = asyncio.Event()
@@ -286,7 +279,7 @@ class InterfaceWatch:
             self._socket.setblocking(False)
             self._socket.bind((0, _GROUPS))
         except OSError as error:
-            log.debug("the kernel does not tell of changed interfaces: %s", error)
+            log.debug("cannot watch network interfaces: %s", error)
             self._close()
         else:
             asyncio.get_running_loop().add_reader(self._socket, self._drain, self._socket)
@@ -307,7 +300,7 @@ class InterfaceWatch:
         return changed
 
     def _drain(self, source: socket.socket) -> None:
-        """What has changed does not matter: who waits looks at everything."""
+        """Discard the messages: the caller reads the whole state again."""
         self._changed.set()
         with suppress(OSError):  # nothing more, or more than the kernel could keep (ENOBUFS)
             while True:
@@ -322,7 +315,7 @@ class InterfaceWatch:
 def end_lost_connections() -> None:
     """End this process's TCP connections from addresses that the host does not have any more.
 
-    Nothing arrives on them, so their users would wait for their timeouts, each its own.
+    Otherwise each of them would hang until its timeout.
     """
     known: dict[str, bool] = {}
     for number in os.listdir("/proc/self/fd"):

@@ -1,5 +1,4 @@
-"""Spans for an OpenTelemetry collector. Imported only if traces are wanted: it needs the extra
-``otel``.
+"""Exports spans to an OpenTelemetry collector. Needs the extra ``otel``.
 
 A thread sends them from a queue that drops what a slow or dead collector does not accept.
 """
@@ -24,7 +23,7 @@ from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExporter, Spa
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from eagle_node.common.errors import EagleError, UsageError
-from eagle_node.common.tracing import Attributes, Kind, Tracer
+from eagle_node.common.tracing import Attributes, SpanKind, Tracer
 
 log = logging.getLogger(__name__)
 _KINDS = {
@@ -36,7 +35,7 @@ _W3C = TraceContextTextMapPropagator()
 
 
 class OtelTracer:
-    """A `Tracer` whose spans ``processor`` gets.
+    """A `Tracer` that passes its spans to ``processor``.
 
     Sampling, limits and the resource follow OpenTelemetry's own variables (``OTEL_…``).
     """
@@ -53,7 +52,7 @@ class OtelTracer:
         """A span for a request with these headers; a malformed ``traceparent`` counts as none."""
         return self.start(name, "server", attributes, _W3C.extract(headers, Context()))
 
-    def start(self, name: str, kind: Kind, attributes: Attributes, within: Context) -> OtelSpan:
+    def start(self, name: str, kind: SpanKind, attributes: Attributes, within: Context) -> OtelSpan:
         """A span below the one of ``within``."""
         made = self._tracer.start_span(
             name, context=within, kind=_KINDS[kind], attributes=dict(attributes)
@@ -69,16 +68,14 @@ class OtelSpan:
         self._recorded = recorded
         self._context = trace.set_span_in_context(recorded, Context())
 
-    def child(self, name: str, kind: Kind, attributes: Attributes) -> OtelSpan:
-        """A span below this one."""
+    def child(self, name: str, kind: SpanKind, attributes: Attributes) -> OtelSpan:
         return self._tracer.start(name, kind, attributes, self._context)
 
     def note(self, attributes: Attributes) -> None:
-        """Tell more of it."""
         self._recorded.set_attributes(dict(attributes))
 
     def fail(self, error: BaseException) -> None:
-        """Only errors of ours are told in words: those are fit to be shown."""
+        """Only an `EagleError` is recorded with its message, which has no secrets."""
         if isinstance(error, asyncio.CancelledError):
             self._recorded.set_attribute("eagle.cancelled", True)
             return
@@ -93,15 +90,14 @@ class OtelSpan:
         return carrier
 
     def end(self) -> None:
-        """The work is done."""
         self._recorded.end()
 
 
 PATH = "/v1/traces"
-"""Of traces below a collector's base URL (OTLP specification, OTLP/HTTP Request)."""
+"""Relative to the collector's base URL (OTLP specification, OTLP/HTTP Request)."""
 
 
-class Delivery:
+class _ExportQueue:
     """A queue of spans and the thread that empties it.
 
     The queue is bounded (2048 spans, ``OTEL_BSP_MAX_QUEUE_SIZE``); what does not fit is dropped, so
@@ -115,14 +111,14 @@ class Delivery:
         """Takes spans that have ended, from any thread."""
 
     def close(self) -> None:
-        """Send what waits, unless the collector was in trouble already; blocks."""
+        """Flush the queue, unless the collector is failing. Blocks."""
         if self._exporter.is_failing:
             self._exporter.shutdown()
         self.processor.shutdown()  # type: ignore[no-untyped-call]
 
 
 class _Exporter(SpanExporter):
-    """The library's exporter; logs the change."""
+    """Wraps the OTLP exporter; logs when it starts and stops failing."""
 
     def __init__(self, endpoint: str) -> None:
         self._endpoint = endpoint
@@ -159,7 +155,7 @@ class _Exporter(SpanExporter):
 class _Session(requests.Session):
     """Remembers how the latest request went.
 
-    Proxy variables of the environment are ignored: on hosts like ours they point at this program.
+    Ignores proxy variables: they usually point at this node.
     """
 
     def __init__(self) -> None:
@@ -168,7 +164,6 @@ class _Session(requests.Session):
         self.outcome = "nothing was sent"
 
     def request(self, *args: Any, **options: Any) -> requests.Response:
-        """As the parent's."""
         try:
             response = super().request(*args, **options)
         except requests.RequestException as error:
@@ -189,31 +184,31 @@ def _reason(error: requests.RequestException) -> str:
     return str(error)
 
 
-_LAST_S = 3.0
-"""For a collector to take the last spans of a node that stops."""
+_FLUSH_TIMEOUT_S = 3.0
+"""Time to export the remaining spans at shutdown."""
 
 
 @asynccontextmanager
 async def open_tracing(endpoint: str, about: Mapping[str, str]) -> AsyncIterator[Tracer]:
     """Record spans for the collector at the base URL ``endpoint`` while the block lasts.
 
-    ``about`` describes the node in OpenTelemetry's words.
+    ``about`` holds the resource attributes.
     """
     try:
-        delivery = Delivery(endpoint)
-        tracer = OtelTracer(delivery.processor, about)
+        queue = _ExportQueue(endpoint)
+        tracer = OtelTracer(queue.processor, about)
     except ValueError as error:
         raise UsageError(f"OpenTelemetry's variables (OTEL_…) are wrong: {error}") from error
-    with _quiet():
+    with _silence_library():
         try:
             yield tracer
         finally:
-            await _ended(delivery.close)
+            await _close_with_timeout(queue.close)
 
 
 @contextmanager
-def _quiet() -> Iterator[None]:
-    """Keep the library's log lines, one for each failure, to itself: `Delivery` tells of them."""
+def _silence_library() -> Iterator[None]:
+    """Silence the library, which logs every failure. `_Exporter` logs only changes."""
     library = logging.getLogger("opentelemetry")
     before, library.propagate = library.propagate, False
     handler = logging.NullHandler()
@@ -225,8 +220,8 @@ def _quiet() -> Iterator[None]:
         library.propagate = before
 
 
-async def _ended(close: Callable[[], None]) -> None:
-    """Run ``close`` in a thread of its own, which nobody waits for when it takes too long."""
+async def _close_with_timeout(close: Callable[[], None]) -> None:
+    """Run ``close`` in a daemon thread and wait up to `_FLUSH_TIMEOUT_S` for it."""
     loop, ended = asyncio.get_running_loop(), asyncio.Event()
 
     def end() -> None:
@@ -236,7 +231,7 @@ async def _ended(close: Callable[[], None]) -> None:
 
     threading.Thread(target=end, name="last-spans", daemon=True).start()
     try:
-        async with asyncio.timeout(_LAST_S):
+        async with asyncio.timeout(_FLUSH_TIMEOUT_S):
             await ended.wait()
     except TimeoutError:
-        log.info("the trace collector has not taken the last spans; they are lost")
+        log.info("the trace collector did not accept the last spans in time: dropped them")

@@ -10,8 +10,8 @@ from msgspec import Struct
 
 _UNIT = re.compile(r"bytes[ \t]*=(.*)\Z", re.IGNORECASE)
 _RANGE = re.compile(r"([0-9]*)[ \t]*-[ \t]*([0-9]*)\Z")
-_BEYOND = 1 << 63
-"""Stands for every number that is larger: no blob has so many bytes."""
+_MAX_OFFSET = 1 << 63
+"""Replaces larger numbers; no blob is this large."""
 MAX_RANGES = 256
 """Ranges that one request may name. Each costs a part's header of about 120 bytes and a seek;
 lazy pullers that are refused ask for one range at a time."""
@@ -38,14 +38,12 @@ class ByteRange(Struct, frozen=True):
 
 
 def resolve_ranges(header: str | None, size: int) -> tuple[ByteRange, ...] | None:
-    """The parts of ``size`` bytes that a ``Range`` header asks for; None: the whole, as a 200.
+    """The ranges that a ``Range`` header requests from ``size`` bytes; None means a full 200.
 
-    One part for each range, in the order in which they are asked for: podman takes no other answer.
-    Only those that overlap are joined, so that an answer never has a byte twice (RFC 9110
-    15.3.7.2). A range that reaches over the end is cut; one beyond it, or that ends before it
-    begins, is passed over. When none is left that raises `Unsatisfiable`, as registries answer. A
-    header that is malformed otherwise or has an unknown unit is ignored (14.2). Of an empty blob
-    there is only the whole: clients that put ``bytes=0-`` on every request get it.
+    The order of the request is kept, because podman requires it. Only overlapping ranges are merged
+    (RFC 9110 15.3.7.2). A range is truncated at the end of the blob. Ranges beyond the end and
+    reversed ones are skipped; if none remains, `Unsatisfiable` is raised. A malformed header is
+    ignored (14.2), and so is any header for an empty blob.
     """
     match = _UNIT.match(header.strip(" \t")) if header and size else None
     if match is None:
@@ -64,7 +62,7 @@ def resolve_ranges(header: str | None, size: int) -> tuple[ByteRange, ...] | Non
             return None
     if members and not wanted:
         raise Unsatisfiable
-    return _apart(wanted) or None
+    return _merge_overlapping(wanted) or None
 
 
 def resolve_range(header: str | None, size: int) -> ByteRange | None:
@@ -77,7 +75,7 @@ def resolve_range(header: str | None, size: int) -> ByteRange | None:
 
 
 def joined(ranges: Iterable[ByteRange]) -> tuple[ByteRange, ...]:
-    """The same bytes in order, each once, in as few ranges as possible."""
+    """Sort the ranges and merge those that overlap or touch."""
     found: list[ByteRange] = []
     for each in sorted(ranges, key=lambda each: each.start):
         if found and each.start <= found[-1].stop:
@@ -87,8 +85,8 @@ def joined(ranges: Iterable[ByteRange]) -> tuple[ByteRange, ...]:
     return tuple(found)
 
 
-def _apart(ranges: Sequence[ByteRange]) -> tuple[ByteRange, ...]:
-    """The same bytes, each once: what overlaps stands where the first of it was."""
+def _merge_overlapping(ranges: Sequence[ByteRange]) -> tuple[ByteRange, ...]:
+    """Merge overlapping ranges, each at the position of its first member."""
     found: list[tuple[int, ByteRange]] = []
     for position, each in sorted(enumerate(ranges), key=lambda each: each[1].start):
         if found and each.start < found[-1][1].stop:
@@ -100,7 +98,7 @@ def _apart(ranges: Sequence[ByteRange]) -> tuple[ByteRange, ...]:
 
 
 def _resolve(member: str, size: int) -> ByteRange:
-    """One range of a list; `ValueError` for what is none."""
+    """Parse one range. Raises `ValueError` or `Unsatisfiable`."""
     match = _RANGE.match(member)
     if match is None or match.groups() == ("", ""):
         raise ValueError(f"{member[:80]!r} is not a range")
@@ -115,15 +113,15 @@ def _resolve(member: str, size: int) -> ByteRange:
 
 
 def _number(digits: str) -> int | None:
-    """Their value, `_BEYOND` at the most; None when there are none."""
+    """The value of ``digits``, capped at `_MAX_OFFSET`; None if empty."""
     significant = digits.lstrip("0")
     if len(significant) > 18:
-        return _BEYOND
+        return _MAX_OFFSET
     return int(significant or "0") if digits else None
 
 
 class IntervalSet:
-    """Offsets in few runs. Invariant: runs are not empty, in order, and never touch."""
+    """A set of byte offsets, stored as sorted, non-empty runs that do not touch."""
 
     __slots__ = ("_starts", "_stops")
 
@@ -140,18 +138,17 @@ class IntervalSet:
         return bool(self._starts)
 
     def copy(self) -> IntervalSet:
-        """Another one that holds the same."""
         made = IntervalSet()
         made._starts, made._stops = self._starts.copy(), self._stops.copy()
         return made
 
     @property
     def total(self) -> int:
-        """How many offsets it holds."""
+        """The number of bytes in the set."""
         return sum(self._stops) - sum(self._starts)
 
     def add(self, run: ByteRange) -> None:
-        """Hold these too; what overlaps or touches becomes one run."""
+        """Add a range, merging it with runs that it overlaps or touches."""
         if run.stop <= run.start:
             return
         first = bisect.bisect_left(self._stops, run.start)
@@ -163,7 +160,7 @@ class IntervalSet:
         self._stops[first:last] = [stop]
 
     def discard(self, run: ByteRange) -> None:
-        """Hold none of these."""
+        """Remove a range."""
         if run.stop <= run.start:
             return
         kept = [
@@ -184,16 +181,16 @@ class IntervalSet:
         return max(offset, self._stops[at]) if at >= 0 else offset
 
     def covers(self, run: ByteRange) -> bool:
-        """Whether it holds all of them."""
+        """Whether all of ``run`` is in the set."""
         return self.end_of(run.start) >= run.stop
 
     def intersects(self, run: ByteRange) -> bool:
-        """Whether it holds any of them."""
+        """Whether any of ``run`` is in the set."""
         after = bisect.bisect_right(self._stops, run.start)
         return after < len(self._starts) and max(run.start, self._starts[after]) < run.stop
 
     def gaps(self, run: ByteRange) -> Iterator[ByteRange]:
-        """Those of ``run`` that it does not hold, in order."""
+        """The parts of ``run`` that are not in the set, in order."""
         offset = run.start
         while offset < run.stop:
             offset = self.end_of(offset)

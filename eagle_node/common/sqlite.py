@@ -22,14 +22,14 @@ T = TypeVar("T")
 _DAMAGED = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
 _PRIMARY_CODE = 0xFF
 """Bits of an extended result code that hold the primary one (sqlite.org/rescode.html)."""
-_LEAST_ROOM = 256 << 10
-"""Bytes that opening a database may take: its log, the index of it, a page or two."""
+_MIN_FREE_BYTES = 256 << 10
+"""Disk space needed to open a database: the WAL, its index and a few pages."""
 Migration = Sequence[str]
 """Statements that change the schema from one version to the next."""
 
 
 class Damaged(StartError):
-    """The file is not what SQLite wrote."""
+    """The database file is corrupt."""
 
 
 class Database:
@@ -140,13 +140,13 @@ class Database:
             self._connection = None
             code = getattr(error, "sqlite_errorcode", 0) & _PRIMARY_CODE
             raise (Damaged if code in _DAMAGED else StartError)(
-                f"cannot use the database {self._name}: {error}; {self._way_out()}"
+                f"cannot use the database {self._name}: {error}; {self._remedy()}"
             ) from error
 
-    def _way_out(self) -> str:
-        """SQLite calls a disk that is full an I/O error while it opens a file."""
+    def _remedy(self) -> str:
+        """SQLite reports a full disk as an I/O error while it opens a file."""
         with suppress(OSError):
-            if shutil.disk_usage(Path(self._name).parent).free < _LEAST_ROOM:
+            if shutil.disk_usage(Path(self._name).parent).free < _MIN_FREE_BYTES:
                 return "its disk is full: make room there, or choose another --data-dir"
         return "if it is damaged, remove it or choose another --data-dir"
 
@@ -175,7 +175,7 @@ class Database:
 
 
 def tables(connection: sqlite3.Connection) -> Tables:
-    """The same file through sqlite-utils, for what is rare: its import takes 0.1 s."""
+    """Wrap a connection in sqlite-utils. Not for hot paths: the import takes 0.1 s."""
     from sqlite_utils import Database as Tables
 
     return Tables(connection)
@@ -218,25 +218,25 @@ class TableStore:
 
 
 class OptionalStore:
-    """While its file cannot be used (full disk) nothing is kept or found.
+    """Ignores failures of a store that the node can run without, for example on a full disk.
 
-    ``what`` is that, in words; trouble is logged when it begins and when it ends.
+    The first failure and the recovery are logged; ``what`` names the data there.
     """
 
     def __init__(self, what: str) -> None:
         self._what = what
-        self._works = True
+        self._is_working = True
 
     async def attempt(self, use: Awaitable[T]) -> T | None:
-        """The result of a use of the file; None when it cannot be used."""
+        """The result of ``use``, or None if the store fails."""
         try:
             result = await use
         except Unavailable as error:
-            if self._works:
+            if self._is_working:
                 log.warning("cannot save %s: %s", self._what, error)
-            self._works = False
+            self._is_working = False
             return None
-        if not self._works:
+        if not self._is_working:
             log.info("saving %s again", self._what)
-        self._works = True
+        self._is_working = True
         return result

@@ -1,6 +1,4 @@
-"""Background tasks whose failures are logged, work in threads, work that callers share, and a limit
-for bytes per second.
-"""
+"""Background tasks, threads, single flight, batching and rate limits."""
 
 from __future__ import annotations
 
@@ -17,7 +15,7 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 R = TypeVar("R")
 failed_tasks: ContextVar[dict[str, str]] = ContextVar("failed_tasks")
-"""Of the node that runs in this context: essential tasks that have failed, by name, and why."""
+"""The error of each failed essential task of this node, by task name."""
 
 
 class TaskSet:
@@ -51,7 +49,7 @@ class TaskSet:
         self._tasks.add(task)
         task.add_done_callback(self._finished)
         if essential:
-            task.add_done_callback(_note_failure)
+            task.add_done_callback(_record_failure)
         return task
 
     async def cancel(self) -> None:
@@ -69,7 +67,7 @@ class TaskSet:
             log.error("background task %s failed", task.get_name(), exc_info=error)
 
 
-def _note_failure(task: asyncio.Task[Any]) -> None:
+def _record_failure(task: asyncio.Task[Any]) -> None:
     failed = failed_tasks.get(None)
     if failed is not None and not task.cancelled() and (error := task.exception()) is not None:
         failed[task.get_name()] = f"{type(error).__name__}: {error}"
@@ -82,12 +80,12 @@ async def run_to_end(work: Coroutine[Any, Any, T], *, name: str) -> T:
         return await wait_to_end(task)
     except asyncio.CancelledError:
         if not task.cancelled() and (error := task.exception()) is not None:
-            log.info("%s failed after it had been given up: %s", name, error)
+            log.info("cancelled task %s failed: %s", name, error)
         raise
 
 
 async def wait_to_end(running: asyncio.Future[T]) -> T:
-    """The result of what is under way; a caller that is cancelled waits until it has ended."""
+    """Await ``running``. If the caller is cancelled, it still waits for the end."""
     try:
         return await asyncio.shield(running)
     except asyncio.CancelledError:
@@ -101,10 +99,7 @@ async def wait_to_end(running: asyncio.Future[T]) -> T:
 
 @asynccontextmanager
 async def background(work: Coroutine[Any, Any, T], *, name: str) -> AsyncIterator[asyncio.Task[T]]:
-    """``work`` as a task, for who has something to do meanwhile; leaving the block cancels it.
-
-    What it raises is for who awaits the task.
-    """
+    """Run ``work`` as a task until the block ends. Await the task to get its result or error."""
     task = asyncio.get_running_loop().create_task(work, name=name)
     try:
         yield task
@@ -127,8 +122,8 @@ P = ParamSpec("P")
 async def run_in_thread(work: Callable[P, T], /, *arguments: P.args, **named: P.kwargs) -> T:
     """Like `asyncio.to_thread`, but a caller that is cancelled waits until the thread is done.
 
-    For work on what the caller closes or deletes next: a thread that goes on with the number of a
-    closed descriptor writes into whatever file has got that number since.
+    Use it for files that the caller closes next: otherwise the thread could write to a reused file
+    descriptor.
     """
     loop = asyncio.get_running_loop()
     running = loop.run_in_executor(None, partial(work, *arguments, **named))
@@ -140,10 +135,9 @@ V = TypeVar("V")
 
 
 class SingleFlight(Generic[K, V]):
-    """Runs work once per key while it is under way; all callers get its result or its error.
+    """Concurrent calls with the same key share one execution, like Go's singleflight.
 
-    A caller that is cancelled leaves the others unharmed; the last one takes the work with it.
-    Nothing is remembered once the work has ended.
+    The work is cancelled when its last caller is. Results are not cached.
     """
 
     def __init__(self, name: str) -> None:
@@ -152,11 +146,11 @@ class SingleFlight(Generic[K, V]):
         self._waiting: dict[asyncio.Task[V], int] = {}
 
     async def run(self, key: K, work: Callable[[], Awaitable[V]]) -> V:
-        """The result of ``work()``, started here unless it is under way for ``key`` already."""
+        """The result of ``work()``, or of the call that is already running for ``key``."""
         flight = self._flights.get(key)
         if flight is None:
             loop = asyncio.get_running_loop()
-            flight = loop.create_task(self._fly(key, work), name=self._name)
+            flight = loop.create_task(self._execute(key, work), name=self._name)
             self._flights[key] = flight
             self._waiting[flight] = 0
         self._waiting[flight] += 1
@@ -169,7 +163,7 @@ class SingleFlight(Generic[K, V]):
                 self._forget(key, flight)
                 flight.cancel()
 
-    async def _fly(self, key: K, work: Callable[[], Awaitable[V]]) -> V:
+    async def _execute(self, key: K, work: Callable[[], Awaitable[V]]) -> V:
         flight = asyncio.current_task()
         try:
             return await work()
@@ -188,28 +182,27 @@ monotonic: Clock = time.monotonic
 
 
 class RateLimit:
-    """At most ``rate`` bytes/s over all who take from it; a rate of 0 is no limit.
+    """A token bucket of ``rate`` bytes/s; 0 is unlimited.
 
-    ``take`` waits for its turn (first come, first served). ``charge`` records bytes that have
-    already moved elsewhere (libtorrent's sockets): the budget goes into debt, takers wait it off.
+    ``take`` waits in FIFO order. ``charge`` deducts bytes that libtorrent has already transferred,
+    which delays later calls of ``take``.
     """
 
     BURST_S = 0.1
     """Seconds of unused rate that may be saved up."""
     DEBT_S = 1.0
-    """Seconds of rate that charges may take away in advance: foreign traffic that runs a little
-    over its share for hours must not lock everybody else out for minutes."""
+    """Maximum deficit from ``charge``, in seconds of rate, so that it cannot starve ``take``."""
 
     def __init__(self, rate: int, *, clock: Clock = monotonic) -> None:
         self._rate = rate
         self._clock = clock
         self._tokens = rate * self.BURST_S
         self._updated = clock()
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
         self.taken = 0
         """Bytes taken so far, limited or not."""
         self.waiting = 0
-        """Takers that wait for their turn."""
+        """Number of callers blocked in ``take``."""
 
     @property
     def rate(self) -> int:
@@ -229,7 +222,7 @@ class RateLimit:
             return
         self.waiting += 1
         try:
-            async with self._turn:
+            async with self._lock:
                 self._refill()
                 self._tokens -= count
                 while self._rate > 0 and self._tokens < 0:
@@ -239,7 +232,7 @@ class RateLimit:
             self.waiting -= 1
 
     def charge(self, count: int) -> None:
-        """Account for ``count`` bytes that moved without asking."""
+        """Deduct ``count`` bytes that were already transferred."""
         if self._rate > 0:
             self._refill()
             bound = min(self._tokens, -self._rate * self.DEBT_S)
@@ -253,33 +246,33 @@ class RateLimit:
 
 
 class Batches(Generic[T, R]):
-    """Work that is done for many at once: who asks while it is under way shares the next turn.
+    """Batches calls: items that arrive while ``work`` runs form the next batch.
 
-    ``work`` gives a result for each thing that was asked for, or fails for all.
+    ``work`` returns one result per item, or fails for all.
     """
 
     def __init__(self, work: Callable[[Sequence[T]], Coroutine[Any, Any, Sequence[R]]]) -> None:
         self._work = work
         self._waiting: list[tuple[T, asyncio.Future[R]]] = []
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
 
     async def ask(self, item: T) -> R:
         """The result for ``item``."""
         answer: asyncio.Future[R] = asyncio.get_running_loop().create_future()
         self._waiting.append((item, answer))
-        async with self._turn:
+        async with self._lock:
             if not answer.done():
-                await run_to_end(self._answer(), name="batch")
+                await run_to_end(self._run_batch(), name="batch")
         return answer.result()
 
-    async def _answer(self) -> None:
+    async def _run_batch(self) -> None:
         waiting, self._waiting = self._waiting, []
         work = self._work([item for item, _ in waiting])
         results = (await asyncio.gather(work, return_exceptions=True))[0]
         if isinstance(results, BaseException):
             for _, answer in waiting:
                 answer.set_exception(results)
-                answer.exception()  # who has asked may be gone
+                answer.exception()  # the caller may have been cancelled
         else:
             for (_, answer), result in zip(waiting, results, strict=True):
                 answer.set_result(result)

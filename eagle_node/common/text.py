@@ -1,4 +1,4 @@
-"""Texts for people: sizes and rates, no secrets, no characters that control a terminal.
+"""Formats sizes, masks secrets and removes control characters.
 
 ``50M`` and ``50MiB`` count by 1024, ``50MB`` by 1000.
 """
@@ -11,7 +11,7 @@ from urllib.parse import parse_qsl
 
 MASK = "***"
 _MIN_SECRET = 8
-"""Characters of a secret that is known by its value; shorter ones would mask words."""
+"""Shorter secrets are not registered: they would mask ordinary words."""
 _SECRET_PREFIXES = ("x-amz-", "x-goog-", "x-oss-", "x-ms-")
 _SECRET_NAMES = frozenset(
     {
@@ -54,13 +54,13 @@ def is_secret_parameter(name: str) -> bool:
 
 
 def is_signed(url: str) -> bool:
-    """Whether the query of a URL, or of a path, opens what it names, as a password does."""
+    """Whether the query of a URL or path contains a signature or token."""
     query = parse_qsl(url.partition("?")[2], keep_blank_values=True)
     return any(is_secret_parameter(name) for name, _ in query)
 
 
 def register_secret(value: str) -> None:
-    """Have `without_secrets` mask ``value`` from now on, wherever it stands."""
+    """Make `without_secrets` mask ``value`` from now on."""
     if len(value) >= _MIN_SECRET:
         _known[value] = None
 
@@ -87,7 +87,7 @@ def _masked(found: re.Match[str]) -> str:
 
 
 def printable(text: str) -> str:
-    """``text`` on one line, each character that a terminal obeys or hides replaced.
+    """``text`` on one line, with unprintable characters replaced.
 
     These are the control characters, marks that reverse the direction of writing, and line and
     paragraph separators.
@@ -103,7 +103,7 @@ def printable_lines(text: str) -> str:
 
 
 def escaped(text: str) -> str:
-    """As `printable`, with escapes that tell which characters there were."""
+    """Like `printable`, but with backslash escapes."""
     if text.isprintable():
         return text
     return "".join(c if c.isprintable() else _escape(c) for c in text)
@@ -120,7 +120,7 @@ _SIZE = re.compile(
 
 
 def parse_size(text: str) -> int:
-    """Bytes (or bytes/s) that ``text`` spells; `ValueError` names the forms that are accepted."""
+    """Parse bytes or bytes/s; `ValueError` lists the accepted forms."""
     match = _SIZE.match(text)
     if match is None:
         raise ValueError(f"{text!r} is not a size; write it like 500000, 50M, 50MB or 50MiB")
@@ -130,7 +130,7 @@ def parse_size(text: str) -> int:
 
 
 def format_size(count: float) -> str:
-    """``count`` bytes for people, by 1024: ``1.5 GiB``."""
+    """A rounded size in binary units: ``1.5 GiB``."""
     for unit in ("B", "KiB", "MiB", "GiB"):
         if abs(count) < 1024:
             return f"{count:.0f} {unit}" if unit == "B" else f"{count:.1f} {unit}"

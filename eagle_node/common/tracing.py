@@ -1,8 +1,7 @@
 """Request ids, and spans of the trace that a request belongs to.
 
-Whoever answers requests opens the first span with a `Tracer` (`serving`). Whatever works for the
-request finds it in its context, as it finds `request_id`, and opens spans below it. Without a
-tracer all of this does nothing.
+A server opens the root span with `serving`. Other code finds it in a context variable and opens
+child spans. Without a tracer these functions do nothing.
 """
 
 from __future__ import annotations
@@ -19,37 +18,36 @@ from eagle_node.common.net import Address
 
 log = logging.getLogger(__name__)
 REQUEST_ID_HEADER = "X-Request-Id"
-_FORM = re.compile(r"[A-Za-z0-9._:@/+=-]{1,64}\Z")
+_REQUEST_ID = re.compile(r"[A-Za-z0-9._:@/+=-]{1,64}\Z")
 request_id: ContextVar[str] = ContextVar("request_id", default="")
 """Identifier of the client request being served, from proxy to seeder to origin; empty: none."""
 
 
 def valid_request_id(text: str) -> str:
-    """``text`` if it can be an identifier, for logs and headers alike; else a new one."""
-    return text if _FORM.match(text) else secrets.token_hex(8)
+    """``text`` if it is safe for logs and headers, else a new id."""
+    return text if _REQUEST_ID.match(text) else secrets.token_hex(8)
 
 
-Kind = Literal["server", "client", "internal"]
-"""Of a span (OpenTelemetry): answers a remote request, makes one, or neither."""
+SpanKind = Literal["server", "client", "internal"]
 Attributes = Mapping[str, str | int]
-"""What is told of a span; never credentials, and no query of a URL, where signatures stand."""
+"""Span attributes. They must not contain credentials or URL queries."""
 TRACE_HEADERS = ("traceparent", "tracestate")
-"""In which a trace goes from one process to the next (W3C Trace Context)."""
+"""W3C Trace Context."""
 
 
 class Span(Protocol):
-    """A piece of work that is recorded from its making to its `end`."""
+    """An operation that is recorded until `end`."""
 
-    def child(self, name: str, kind: Kind, attributes: Attributes) -> Span:
+    def child(self, name: str, kind: SpanKind, attributes: Attributes) -> Span:
         """A span below this one, which may have ended."""
         ...
 
     def note(self, attributes: Attributes) -> None:
-        """Tell more of it."""
+        """Set attributes."""
         ...
 
     def fail(self, error: BaseException) -> None:
-        """It did not succeed; being cancelled is told, and no failure."""
+        """Record an error. Cancellation is recorded, but not as an error."""
         ...
 
     def headers(self) -> Mapping[str, str]:
@@ -76,41 +74,41 @@ _current: ContextVar[Span | None] = ContextVar("span", default=None)
 def serving(
     tracer: Tracer | None, name: str, headers: Mapping[str, str], attributes: Attributes
 ) -> Iterator[None]:
-    """The block answers a request."""
+    """Run the block in the root span of a request."""
     with _open(tracer.serve(name, headers, attributes) if tracer is not None else None):
         yield
 
 
 @contextmanager
-def span(name: str, kind: Kind, attributes: Attributes) -> Iterator[None]:
+def span(name: str, kind: SpanKind, attributes: Attributes) -> Iterator[None]:
     """The block is a span below the current one, if there is one.
 
     Not for blocks that yield to a caller: an asynchronous generator shares its caller's context.
     """
-    above = _current.get()
-    with _open(above.child(name, kind, attributes) if above is not None else None):
+    parent = _current.get()
+    with _open(parent.child(name, kind, attributes) if parent is not None else None):
         yield
 
 
 def note(attributes: Attributes) -> None:
-    """Tell more of the current span."""
+    """Set attributes on the current span."""
     if (current := _current.get()) is not None:
         current.note(attributes)
 
 
 def note_failure(error: BaseException) -> None:
-    """The current span does not succeed, though no error leaves its block."""
+    """Record a handled error on the current span."""
     if (current := _current.get()) is not None:
         current.fail(error)
 
 
 def peer_attributes(address: Address) -> Attributes:
-    """Whom a client's span asks."""
+    """The server attributes of a client span."""
     return {"server.address": address.host, "server.port": address.port}
 
 
 def trace_headers() -> Mapping[str, str]:
-    """What a request to another process bears to belong to the current span; may be nothing."""
+    """Headers that propagate the current span, if there is one."""
     current = _current.get()
     return current.headers() if current is not None else {}
 

@@ -1,4 +1,4 @@
-"""Names of content, nodes and torrents; the order of nodes for a key; a dictionary of bounded size.
+"""Digests, ids, rendezvous hashing and a bounded dictionary.
 
 Only sha256 digests name blobs that are cached and shared. Content with a digest of another
 registered algorithm (sha512) is passed on.
@@ -22,7 +22,7 @@ _GRAMMAR = re.compile(r"[a-z0-9]+(?:[.+_-][a-z0-9]+)*:[a-zA-Z0-9=_-]+\Z")
 
 
 def parse_digest(text: str) -> Digest:
-    """The digest that ``text`` spells; `BadDigest` says what is wrong with it otherwise."""
+    """Validate a sha256 digest. Raises `BadDigest`."""
     if _DIGEST.match(text):
         return Digest(text)
     if is_of_other_algorithm(text):
@@ -51,14 +51,14 @@ def digest_of(data: bytes) -> Digest:
 
 
 NodeId = NewType("NodeId", str)
-"""32 hex digits, drawn once per data directory."""
+"""32 random hex digits, one id per data directory."""
 InfoHash = NewType("InfoHash", bytes)
 """20 bytes: a v2 info-hash cut to the length that announces carry (BEP 52)."""
 
 Origin = NewType("Origin", str)
 """Where bytes of a blob came from: a registry's name, or the hashed URL of a file of a server."""
 UNKNOWN = Origin("")
-"""No origin: nobody may read by it."""
+"""An origin that authorizes no client."""
 
 
 def new_node_id() -> NodeId:
@@ -70,7 +70,7 @@ T = TypeVar("T")
 
 
 def rendezvous(key: str, nodes: Iterable[T], *, name: Callable[[T], str] = str) -> list[T]:
-    """``nodes`` in the order in which they own ``key``: the owner first, then its stand-ins.
+    """Sort ``nodes`` by rendezvous hash: the owner of ``key`` first, then its fallbacks.
 
     A node's weight is SHA-256(key, NUL, name) as a big-endian number, the highest first. Depends on
     the set of names only, not on their order; ``key`` must hold no NUL.
@@ -93,17 +93,17 @@ V = TypeVar("V")
 
 
 class BoundedDict(OrderedDict[K, V]):
-    """A mapping of at most ``most`` entries: what was set longest ago goes first.
+    """A mapping of up to ``max_size`` entries that evicts the oldest write.
 
-    ``move_to_end`` makes it one of the least recently used.
+    Call ``move_to_end`` on reads to make it an LRU cache.
     """
 
-    def __init__(self, most: int) -> None:
+    def __init__(self, max_size: int) -> None:
         super().__init__()
-        self._most = most
+        self._max_size = max_size
 
     def __setitem__(self, key: K, value: V) -> None:
         super().__setitem__(key, value)
         self.move_to_end(key)
-        while len(self) > self._most:
+        while len(self) > self._max_size:
             self.popitem(last=False)

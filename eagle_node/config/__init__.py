@@ -1,7 +1,7 @@
 """One frozen configuration, loaded once: flag, environment, file, default.
 
 ``config``     every option once: name, type, default, help
-``values``     what options can say, and how it is written
+``values``     value types and their parsers
 ``load``       flags, environment and file, parsed and put together
-``documents``  the pages made from them
+``documents``  generates docs/options.md and reference.toml
 """

@@ -34,15 +34,15 @@ class Option(Struct, frozen=True, kw_only=True):
     """The flag without its dashes, and the TOML key."""
     kind: ValueType
     help: str
-    """What it does and its default, as a fragment of a sentence."""
+    """Help text, including the default."""
     default: str
-    """As it is written; empty: there is none."""
+    """In flag syntax; empty if there is no default."""
     example: str
     """A value in TOML, for options without a default."""
     many: bool
     """May be given several times (a list in TOML, separated by blanks in the environment)."""
     heading: str
-    """Of the group that begins with this option."""
+    """Set on the first option of each group."""
 
     @property
     def flag(self) -> str:
@@ -103,8 +103,8 @@ class Config:
     )
     advertise: str = option(
         values.REACHABLE_IP,
-        "Address announced to other nodes (default: --bind, else the one from which this host "
-        "reaches them)",
+        "Address that other nodes use to reach this one (default: --bind, else the source "
+        "address of the route to them)",
         example='"10.0.0.1"',
     )
     name: str = option(values.NAME, "Display name (default: hostname)", example='"web-1"')
@@ -148,7 +148,7 @@ class Config:
         example='["10.0.0.1", "dns:nodes.example", "mdns"]',
     )
     dns_server: Address | None = option(
-        values.RESOLVER,
+        values.DNS_SERVER,
         "DNS server for --join (default: those of /etc/resolv.conf)",
         example='"10.0.0.53"',
     )
@@ -160,9 +160,9 @@ class Config:
     )
     lease_store: EtcdOption | None = option(
         values.LEASE_STORE,
-        "etcd, if it is to elect seeders, trackers and the holder of the virtual IP: "
-        "etcd://HOST:PORT,… or, with TLS, etcds://…; the same on all nodes (default: the nodes "
-        "elect them)",
+        "etcd cluster that elects seeders, trackers and the holder of the virtual IP: "
+        "etcd://HOST:PORT,… or, with TLS, etcds://…; the same on all nodes (default: built-in "
+        "raft)",
         example='"etcd://10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379"',
         secret=True,
     )
@@ -174,7 +174,7 @@ class Config:
         secret=True,
     )
     exclude_role: frozenset[str] = option(
-        values.NEVER,
+        values.EXCLUDED_ROLES,
         "Roles that this node never takes: a list of seeder, tracker, vip and voter",
         example='"seeder,vip"',
     )
@@ -216,7 +216,7 @@ class Config:
         example='".corp.example,10.0.0.0/8"',
     )
     p2p_url_pattern: tuple[str, ...] = option(
-        values.RULE,
+        values.REGEX,
         "Regular expression: the proxy serves GET requests for matching URLs (they must contain "
         "a sha256) through P2P; repeatable",
         many=True,
@@ -230,7 +230,7 @@ class Config:
         example='["ghcr.io", "registry.example:5000", "*.example.com"]',
     )
     allow_connect: TunnelPolicy = option(
-        values.TUNNEL,
+        values.ALLOW_CONNECT,
         "Hosts that HTTPS clients may reach through the proxy (CONNECT): any, intercepted "
         "(those of --intercept-host) or none (decrypted connections only); auto is any if "
         "--proxy-listen is on loopback, else intercepted",
@@ -263,7 +263,7 @@ class Config:
         example='"/etc/eagle-node/webhook-token"',
     )
     webhook_nodes: str = option(
-        values.WHICH,
+        values.NODE_SELECTION,
         "Nodes that fetch pushed images: all, seeders, zone=NAME or N%",
         default="seeders",
     )
@@ -279,7 +279,7 @@ class Config:
     seeder_port: int = option(values.PORT, "gRPC service of a seeder", default="55008")
     tracker_port: int = option(
         values.PORT,
-        "HTTP service of every node for others: trackers, parts of blobs",
+        "HTTP between nodes: tracker and blob ranges",
         default="6969",
     )
     gossip_port: int = option(values.PORT, "Cluster membership, UDP and TCP", default="7946")
@@ -294,7 +294,7 @@ class Config:
         values.SIZE, "Free space to leave on the file system", default="1GiB"
     )
     containerd_store: ContainerdStoreOption | None = option(
-        values.STORE,
+        values.CONTAINERD_STORE,
         "Share the blobs in containerd's content store: its root directory, or auto to read "
         "that from containerd's configuration (default: none)",
         example='"auto"',
@@ -311,7 +311,7 @@ class Config:
         values.SIZE, "Maximum download rate from other hosts; 0 = unlimited", default="0"
     )
     blob_store: str = option(
-        values.STORAGE_URL,
+        values.BLOB_STORE_URL,
         "Blob store behind a seeder's cache: file://, s3://, gs:// or az:// (default: none)",
         example='"s3://bucket/prefix"',
     )
@@ -340,7 +340,7 @@ class Config:
         values.SECONDS, 'How long a registry\'s "access denied" is cached', default="10"
     )
     tag_ttl: float = option(
-        values.SECONDS_OR_NONE,
+        values.SECONDS_OR_ZERO,
         "How long a resolved tag is shared between nodes; 0 = every node asks the registry",
         default="5",
     )
@@ -350,7 +350,7 @@ class Config:
         default="86400",
     )
     parallel_segments: int = option(
-        values.count(least=1),
+        values.count(minimum=1),
         "Segments of a blob that are downloaded from one peer in parallel",
         default="6",
     )
@@ -358,12 +358,12 @@ class Config:
         values.SECONDS, "Time without progress after which a source is replaced", default="3"
     )
     max_torrents: int = option(
-        values.count(least=1),
+        values.count(minimum=1),
         "Maximum number of active torrents; inactive ones start again when used",
         default="4000",
     )
     unchoke_slots: int = option(
-        values.count(least=1),
+        values.count(minimum=1),
         "Peers that may download from this node at the same time",
         default="64",
     )
@@ -384,7 +384,7 @@ class Config:
         default="15",
     )
     registry_retries: int = option(
-        values.count(least=0),
+        values.count(minimum=0),
         "Reconnects without progress before a download from a registry fails",
         default="4",
     )
@@ -399,14 +399,14 @@ class Config:
     )
 
     roles: frozenset[Role] = frozenset(Role)
-    """Roles that this process holds from its start to its end; decided by `load`."""
+    """Static roles; set by `load`."""
     elected: frozenset[Role] = frozenset()
     """Roles that this process holds while it has their leases; decided by `load`."""
     in_cluster: bool = False
-    """Whether the node looks for others and has roles elected; decided by `load`."""
+    """Whether the node runs discovery, gossip and elections; set by `load`."""
 
     def listen_address(self, port: int) -> Address:
-        """Where a port for other nodes is opened."""
+        """The bind address of a port for other nodes."""
         return Address(self.bind or "::", port)
 
 

@@ -1,8 +1,7 @@
-"""Loading: flag > environment > file > variables of OpenTelemetry > default.
+"""Loads and validates the configuration.
 
-Then what only several options together tell.
-
-The highest source that sets an option wins as a whole; lists are not joined.
+Precedence: flag, ``EAGLE_NODE_…`` variable, file, standard variable (``HTTPS_PROXY`` …), default.
+Lists from different sources are not merged.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from msgspec import Struct
 
 from eagle_node.common.errors import UsageError
 from eagle_node.common.net import Address
-from eagle_node.config import values as kinds
+from eagle_node.config import values
 from eagle_node.config.config import ENVIRONMENT_PREFIX, OPTIONS, Config, Option
 from eagle_node.config.values import (
     ELECTABLE,
@@ -35,7 +34,7 @@ from eagle_node.config.values import (
 
 
 class OptionValue(Struct, frozen=True, kw_only=True):
-    """A parsed value, and who said so."""
+    """A parsed value and its source."""
 
     value: object
     """A tuple of values for an option that may repeat."""
@@ -51,8 +50,7 @@ _STANDARD = {
     "http-proxy": ("HTTP_PROXY", "http_proxy"),
     "no-proxy": ("NO_PROXY", "no_proxy"),
 }
-"""Variables that set an option, the last one that is not empty: OpenTelemetry's specification of
-SDK environment variables, and those that curl and Go's net/http read."""
+"""Standard variables of OpenTelemetry, curl and Go. The last non-empty one wins."""
 
 
 def from_flags(given: Mapping[str, Sequence[str]]) -> dict[str, OptionValue]:
@@ -66,7 +64,7 @@ def from_flags(given: Mapping[str, Sequence[str]]) -> dict[str, OptionValue]:
 def from_environment(environment: Mapping[str, str]) -> dict[str, OptionValue]:
     """Settings of ``EAGLE_NODE_…`` variables; an empty one counts as absent.
 
-    Variables of other names are left alone: Kubernetes makes such for a service called eagle-node.
+    Unknown names are ignored: Kubernetes sets such variables for a service called eagle-node.
     """
     return {
         option.name: _parsed(option, text.split() if option.many else [text], where=option.variable)
@@ -76,7 +74,7 @@ def from_environment(environment: Mapping[str, str]) -> dict[str, OptionValue]:
 
 
 def from_standard_environment(environment: Mapping[str, str]) -> dict[str, OptionValue]:
-    """Settings of variables that all programs share; ours say more, so they count less."""
+    """Settings of standard variables such as ``HTTPS_PROXY``."""
     return {
         name: _parsed(OPTIONS[name], [text], where=variable)
         for name, variables in _STANDARD.items()
@@ -86,7 +84,7 @@ def from_standard_environment(environment: Mapping[str, str]) -> dict[str, Optio
 
 
 def parse_value(option: Option, text: str, *, where: str) -> object:
-    """The value that ``text`` spells; `UsageError` names where it stands and the accepted forms."""
+    """Parse an option's value; `UsageError` names its source and the accepted forms."""
     try:
         return option.kind.parse(text)
     except ValueError as error:
@@ -94,8 +92,8 @@ def parse_value(option: Option, text: str, *, where: str) -> object:
 
 
 def _parsed(option: Option, texts: Sequence[str], *, where: str) -> OptionValue:
-    values = tuple(parse_value(option, text, where=where) for text in texts)
-    return OptionValue(value=values if option.many else values[-1], where=where)
+    parsed_values = tuple(parse_value(option, text, where=where) for text in texts)
+    return OptionValue(value=parsed_values if option.many else parsed_values[-1], where=where)
 
 
 _REGISTRY_KEYS = {
@@ -118,7 +116,7 @@ def read_file(path: Path) -> dict[str, OptionValue]:
 
 
 def parse_toml(text: str, path: Path) -> dict[str, OptionValue]:
-    """Settings of ``text``; relative file names in it count from the directory of ``path``."""
+    """Settings of ``text``; relative paths start at the directory of ``path``."""
     try:
         document = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
@@ -127,7 +125,7 @@ def parse_toml(text: str, path: Path) -> dict[str, OptionValue]:
 
 
 def _setting(name: str, value: object, text: str, path: Path) -> OptionValue:
-    where = f"{_place(text, path, name)}: {name}"
+    where = f"{_location(text, path, name)}: {name}"
     option = OPTIONS.get(name)
     if option is None:
         raise UsageError(f"{where}: unknown key{did_you_mean(name, OPTIONS)}")
@@ -135,16 +133,16 @@ def _setting(name: str, value: object, text: str, path: Path) -> OptionValue:
         return OptionValue(value=_registries(value, text, path, where), where=where)
     if not option.many:
         return OptionValue(value=_scalar(option, value, path, where), where=where)
-    values = value if isinstance(value, list) else [value]
+    parsed_values = value if isinstance(value, list) else [value]
     return OptionValue(
-        value=tuple(_scalar(option, each, path, where) for each in values), where=where
+        value=tuple(_scalar(option, each, path, where) for each in parsed_values), where=where
     )
 
 
 def _scalar(option: Option, value: object, path: Path, where: str) -> object:
     if type(value) not in option.kind.toml:
         many = " or a list of such" if option.many else ""
-        raise UsageError(f"{where}: {_shown(value)} is not {option.kind.forms}{many}")
+        raise UsageError(f"{where}: {_format_value(value)} is not {option.kind.forms}{many}")
     text = str(value).lower() if isinstance(value, bool) else str(value)
     parsed = parse_value(option, text, where=where)
     return path.parent / parsed if isinstance(parsed, Path) else parsed
@@ -154,7 +152,7 @@ def _registries(value: object, text: str, path: Path, where: str) -> tuple[Regis
     if isinstance(value, list) and all(isinstance(each, dict) for each in value):
         return tuple(_registry(each, text, path, where) for each in value)
     raise UsageError(
-        f"{where}: {_shown(value)} is not a [[registry]] table: write its name in two brackets"
+        f"{where}: {_format_value(value)} is not a [[registry]] table: use double brackets"
     )
 
 
@@ -162,34 +160,36 @@ def _registry(table: Mapping[str, object], text: str, path: Path, where: str) ->
     for key, value in table.items():
         if key not in _REGISTRY_KEYS:
             hint = did_you_mean(key, _REGISTRY_KEYS)
-            raise UsageError(f"{_place(text, path, key)}: [[registry]] {key}: unknown key{hint}")
+            raise UsageError(f"{_location(text, path, key)}: [[registry]] {key}: unknown key{hint}")
         if type(value) is not _REGISTRY_KEYS[key]:
             forms = "true or false" if _REGISTRY_KEYS[key] is bool else "a string"
-            place = _place(text, path, key)
-            raise UsageError(f"{place}: [[registry]] {key}: {_shown(value)} is not {forms}")
+            location = _location(text, path, key)
+            raise UsageError(
+                f"{location}: [[registry]] {key}: {_format_value(value)} is not {forms}"
+            )
     fields = {key: str(value) for key, value in table.items()}
     for key in ("name", "url"):
         if key not in fields:
             raise UsageError(f"{where}: a [[registry]] table has no {key}")
 
     def file(key: str) -> Path | None:
-        return path.parent / kinds.parse_path(fields[key]) if key in fields else None
+        return path.parent / values.parse_path(fields[key]) if key in fields else None
 
     try:
         return RegistryConfig(
-            name=kinds.parse_registry_name(fields["name"]),
-            url=kinds.parse_registry_url(fields["url"]),
+            name=values.parse_registry_name(fields["name"]),
+            url=values.parse_registry_url(fields["url"]),
             ca_file=file("ca-file"),
             client_cert_file=file("client-cert-file"),
             client_key_file=file("client-key-file"),
             plain_http_storage=table.get("plain-http-storage", False) is True,
-            proxy=kinds.parse_proxy_url(fields["proxy"]) if "proxy" in fields else "",
+            proxy=values.parse_proxy_url(fields["proxy"]) if "proxy" in fields else "",
         )
     except ValueError as error:
         raise UsageError(f"{where} {fields['name']}: {error}") from None
 
 
-def _place(text: str, path: Path, key: str) -> str:
+def _location(text: str, path: Path, key: str) -> str:
     """``file:line`` of the first line that sets ``key`` or opens its table; else the file."""
     setter = re.compile(rf"""\s*(?:\[{{1,2}}\s*)?["']?{re.escape(key)}["']?\s*(?:[=.\]])""")
     for number, line in enumerate(text.splitlines(), 1):
@@ -198,69 +198,70 @@ def _place(text: str, path: Path, key: str) -> str:
     return str(path)
 
 
-def _shown(value: object) -> str:
+def _format_value(value: object) -> str:
     """A wrong value as TOML writes it, shortened."""
     text = str(value).lower() if isinstance(value, bool) else repr(value)
     return text if len(text) <= 60 else f"{text[:57]}…"
 
 
-_ALWAYS = frozenset({Role.PROXY, Role.PEER})
+_BASE_ROLES = frozenset({Role.PROXY, Role.PEER})
 
 
 def with_roles(config: Config) -> Config:
-    """``config`` with its roles and places decided; `UsageError` for what cannot work.
+    """Fill in roles and join targets. Raises `UsageError` for conflicting options.
 
-    Roles are elected when ``--role auto``, ``--join``, ``--vip`` or ``--lease-store`` asks for it,
-    unless seeders and trackers are pinned. Multicast is sent by who was asked to find others, so a
-    bare node is alone.
+    Roles are elected with ``--join``, ``--vip`` or ``--lease-store``, and with ``--role auto``
+    unless both seeders and trackers are static. A node without these options sends no multicast.
     """
     choice = config.role or RoleOption()
-    pinned = (config.seeder, config.tracker)
-    asks = bool(config.join) or config.vip is not None or config.lease_store is not None
-    if asks or (choice.auto and not all(pinned)):
+    static = (config.seeder, config.tracker)
+    wants_cluster = bool(config.join) or config.vip is not None or config.lease_store is not None
+    if wants_cluster or (choice.auto and not all(static)):
         return _in_cluster(config, choice)
     if config.exclude_role:
         raise UsageError("--exclude-role excludes elected roles: it needs --role auto or --join")
     if choice.auto and choice.roles:
         raise UsageError(
-            f"--role auto,{_written(choice.roles)} has roles elected, which --seeder and --tracker "
-            "together rule out; leave out auto, or these"
+            f"--role auto,{_role_list(choice.roles)} elects roles, but --seeder and --tracker make "
+            "them static; remove auto or these options"
         )
-    config = replace(config, roles=choice.roles or (_ALWAYS if any(pinned) else frozenset(Role)))
-    _check_alone(config)
+    config = replace(
+        config, roles=choice.roles or (_BASE_ROLES if any(static) else frozenset(Role))
+    )
+    _check_static_roles(config)
     return config
 
 
 def _in_cluster(config: Config, choice: RoleOption) -> Config:
-    is_open = choice.auto or not choice.roles
-    roles = choice.roles | (_ALWAYS if is_open else frozenset())
+    is_auto = choice.auto or not choice.roles
+    roles = choice.roles | (_BASE_ROLES if is_auto else frozenset())
     if wrong := roles & config.exclude_role:
         raise UsageError(
-            f"--role has {_written(wrong)}, which --exclude-role excludes; say one of both"
+            f"--role has {_role_list(wrong)}, which --exclude-role excludes; remove it from one"
         )
-    elected = ELECTABLE - roles - config.exclude_role if is_open else frozenset()
+    elected = ELECTABLE - roles - config.exclude_role if is_auto else frozenset()
     return replace(
         config,
         roles=roles,
         elected=frozenset(map(Role, elected)),
         in_cluster=True,
-        join=_places(config),
+        join=_join_targets(config),
     )
 
 
-def _places(config: Config) -> tuple[JoinTarget, ...]:
-    """Where to look: as told, else the local network; whoever has the virtual address is there."""
-    places: tuple[JoinTarget, ...] = config.join or (MdnsTarget(),)
+def _join_targets(config: Config) -> tuple[JoinTarget, ...]:
+    """``--join`` (by default mDNS), plus the virtual IP."""
+    targets: tuple[JoinTarget, ...] = config.join or (MdnsTarget(),)
     if config.vip is not None:
-        places = (*places, HostTarget(address=Address(str(config.vip.ip), config.gossip_port)))
-    return tuple(dict.fromkeys(places))
+        targets = (*targets, HostTarget(address=Address(str(config.vip.ip), config.gossip_port)))
+    return tuple(dict.fromkeys(targets))
 
 
-def _check_alone(config: Config) -> None:
-    """`UsageError` when a node would look for others that nobody has named."""
+def _check_static_roles(config: Config) -> None:
+    """Raise `UsageError` if a node with static roles lacks a seeder or tracker."""
     roles = config.roles
-    written = _written(roles)
-    if roles & _ALWAYS and Role.SEEDER not in roles and not config.seeder:
+    written = _role_list(roles)
+    if roles & _BASE_ROLES and Role.SEEDER not in roles and not config.seeder:
         raise UsageError(
             f"role {written} needs a seeder: name one with --seeder HOST:PORT, find one with "
             "--join, or add seeder to --role"
@@ -272,21 +273,21 @@ def _check_alone(config: Config) -> None:
         )
 
 
-def _written(roles: frozenset[Role]) -> str:
+def _role_list(roles: frozenset[Role]) -> str:
     return ",".join(sorted(roles))
 
 
 FILE_VARIABLE = f"{ENVIRONMENT_PREFIX}CONFIG"
 """Names the configuration file when ``--config`` does not."""
 SERVICE_FILE = Path("/etc/eagle-node/config.toml")
-"""Of the node that is this host's service, as packages install it."""
+"""The configuration file of the packaged systemd service."""
 ROOT_DATA_DIR = Path("/var/lib/eagle-node")
 
 
 def load(
     flags: Mapping[str, Sequence[str]], *, file: str | None, environment: Mapping[str, str]
 ) -> Config:
-    """The configuration of one node, valid as a whole; `UsageError` names what is not, and where.
+    """Load and validate the configuration. Raises `UsageError`.
 
     ``flags`` holds the texts given on the command line by option name, ``file`` the path given
     with ``--config``.
@@ -304,7 +305,7 @@ def load(
 def service_file(
     given: str | None, environment: Mapping[str, str], *, installed: Path = SERVICE_FILE
 ) -> str | None:
-    """The file for a command that is about this host's node: the service's when none is named."""
+    """The configuration file for client commands, by default that of the service."""
     named = given or environment.get(FILE_VARIABLE)
     if named or not os.access(installed, os.R_OK):
         return named
@@ -312,7 +313,7 @@ def service_file(
 
 
 def assemble(settings: Settings, *, default_data_dir: Path) -> Config:
-    """The configuration that ``settings`` make of the defaults."""
+    """Apply ``settings`` to the defaults and validate the result."""
     given: dict[str, Any] = {
         name.replace("-", "_"): setting.value for name, setting in settings.items()
     }
@@ -320,8 +321,7 @@ def assemble(settings: Settings, *, default_data_dir: Path) -> Config:
     _check_registries(config)
     if config.containerd_dedupe and config.containerd_store is None:
         raise UsageError(
-            "--containerd-dedupe is about blobs that containerd has: say where with "
-            "--containerd-store auto"
+            "--containerd-dedupe needs containerd's content store: add --containerd-store auto"
         )
     return with_roles(config)
 

@@ -1,4 +1,4 @@
-"""What options can say, how it is written, and what TOML may have in its place. No I/O."""
+"""The value types of options and their parsers. No I/O."""
 
 from __future__ import annotations
 
@@ -19,28 +19,26 @@ from eagle_node.common.net import Address, is_loopback, parse_address
 from eagle_node.common.text import parse_size
 
 _LABEL = re.compile(r"(?!-)[A-Za-z0-9_-]{1,63}(?<!-)\Z")
-"""Of a DNS name."""
 HTTPS_PORT = 443
 """Port of hosts that are named without one (RFC 9110 section 4.2.2)."""
-_MOST_CHARACTERS = 253
-"""Of a DNS name (RFC 1035 section 2.3.4, without the root)."""
+_MAX_NAME_LENGTH = 253
+"""RFC 1035 section 2.3.4, without the root label."""
 
 
 class TunnelPolicy(enum.StrEnum):
-    """Where ``CONNECT`` may lead."""
+    """The allowed targets of ``CONNECT``."""
 
     AUTO = "auto"
     """`ANY` while the proxy listens on loopback, `INTERCEPTED` else."""
     ANY = "any"
-    """Everywhere."""
     INTERCEPTED = "intercepted"
-    """To hosts on the intercept list, whether they can be opened or not."""
+    """Hosts of ``--intercept-host``, even if they cannot be decrypted."""
     NONE = "none"
-    """Nowhere unseen: only hosts that are really opened."""
+    """No tunnels: only decrypted connections."""
 
 
 class HostPattern(Struct, frozen=True):
-    """A host, or with ``below`` every name below it, at one port."""
+    """A host and port; with ``below``, all its subdomains instead."""
 
     host: str
     """In its canonical form (`canonical_host`)."""
@@ -48,7 +46,7 @@ class HostPattern(Struct, frozen=True):
     below: bool = False
 
     def matches(self, target: Address) -> bool:
-        """Whether a target with a canonical host is meant."""
+        """Whether ``target``, whose host is canonical, matches."""
         if target.port != self.port:
             return False
         return target.host.endswith(f".{self.host}") if self.below else target.host == self.host
@@ -69,7 +67,7 @@ def parse_pattern(text: str) -> HostPattern:
         target = None
     if target is None or (below and (is_ip(target.host) or "." not in target.host)):
         raise ValueError(
-            f"{text[:80]!r} is no host to open; write registry.example, registry.example:5000, "
+            f"{text[:80]!r} is not a host pattern; write registry.example, registry.example:5000, "
             "*.example.com or [2001:db8::7]:5000"
         )
     return HostPattern(target.host, target.port, below)
@@ -81,7 +79,7 @@ def parse_target(text: str, *, default_port: int | None = None) -> Address:
         raise ValueError(f"{text[:80]!r} is not host:port")
     parsed = parse_address(text, default_port=default_port)
     if parsed.port == 0:
-        raise ValueError(f"{text[:80]!r} has port 0, where nobody listens")
+        raise ValueError(f"{text[:80]!r} has the invalid port 0")
     return Address(canonical_host(parsed.host), parsed.port)
 
 
@@ -92,7 +90,7 @@ def canonical_host(host: str) -> str:
     except ValueError:
         name = host.lower().removesuffix(".")
     labels = name.split(".")
-    if len(name) > _MOST_CHARACTERS or not all(map(_LABEL.match, labels)) or labels[-1].isdecimal():
+    if len(name) > _MAX_NAME_LENGTH or not all(map(_LABEL.match, labels)) or labels[-1].isdecimal():
         raise ValueError(f"{host[:80]!r} is neither a host name nor an IP address")
     return name
 
@@ -107,7 +105,7 @@ def is_ip(host: str) -> bool:
 
 
 class HostTarget(Struct, frozen=True, kw_only=True):
-    """One node, or the virtual address, by IP or by a name that may stand for several."""
+    """A node or the virtual IP, by address or host name."""
 
     address: Address
 
@@ -127,23 +125,23 @@ class DnsTarget(Struct, frozen=True, kw_only=True):
 
 
 class MdnsTarget(Struct, frozen=True, kw_only=True):
-    """Whoever announces the same cluster on the local network."""
+    """Nodes that announce the same cluster by multicast DNS."""
 
     def __str__(self) -> str:
         return "mdns"
 
 
 JoinTarget: TypeAlias = HostTarget | DnsTarget | MdnsTarget
-"""A value of ``--join``; its text reads back as itself."""
+"""A value of ``--join``; ``str`` gives its flag syntax."""
 
 
 class VipAddress(Struct, frozen=True, kw_only=True):
-    """A virtual address of the cluster, with its network's length."""
+    """The virtual IP with its prefix length."""
 
     ip: IPv4Address | IPv6Address
     length: int
     interface: str | None = None
-    """Where it belongs; None: the interface that is in its network."""
+    """None selects the interface in the same subnet."""
 
     def __str__(self) -> str:
         place = f"@{self.interface}" if self.interface else ""
@@ -151,7 +149,7 @@ class VipAddress(Struct, frozen=True, kw_only=True):
 
 
 class Role(enum.StrEnum):
-    """What a process can be for others."""
+    """A role of a node."""
 
     PROXY = "proxy"
     PEER = "peer"
@@ -162,21 +160,21 @@ class Role(enum.StrEnum):
 ELECTABLE = frozenset({Role.SEEDER, Role.TRACKER})
 """Roles that a lease can give to a node."""
 EXCLUDABLE = ("seeder", "tracker", "vip", "voter")
-"""What a node can be kept from: elected roles, the virtual address, a vote in elections."""
+"""The values of ``--exclude-role``."""
 
 
 class RoleOption(Struct, frozen=True, kw_only=True):
-    """What ``--role`` says."""
+    """The value of ``--role``."""
 
     auto: bool = False
     """The cluster may give this node more roles."""
     roles: frozenset[Role] = frozenset()
-    """Roles that it holds in any case."""
+    """Static roles."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RegistryConfig:
-    """Where one registry name is really reached, and how it is trusted."""
+    """The upstream URL and TLS settings of a registry."""
 
     name: str
     """The name in image references, ``host`` or ``host:port``."""
@@ -189,20 +187,20 @@ class RegistryConfig:
     client_key_file: Path | None = None
     """PEM key of the client certificate."""
     proxy: str = field(default="", repr=False)
-    """URL of the proxy on the way to it; ``none``: there is none, empty: as for all others."""
+    """Proxy URL; ``none`` for no proxy, empty for the global setting."""
     plain_http_storage: bool = False
     """Whether it may redirect from HTTPS to storage at plain HTTP."""
 
 
 class ContainerdStoreOption(Struct, frozen=True, kw_only=True):
-    """What ``--containerd-store`` says."""
+    """The value of ``--containerd-store``."""
 
     path: Path | None = None
-    """containerd's root, or its content store; None: as its own configuration says."""
+    """containerd's root or content store; None reads it from containerd's configuration."""
 
 
 class EtcdOption(Struct, frozen=True, kw_only=True):
-    """What ``--lease-store`` says."""
+    """The value of ``--lease-store``."""
 
     urls: tuple[str, ...]
     """Base URLs of etcd's members."""
@@ -220,7 +218,7 @@ def did_you_mean(word: str, known: Iterable[str]) -> str:
 
 
 NO_PROXY = "none"
-"""Stands for a proxy's URL where there is no proxy."""
+"""The value that disables a proxy."""
 _AUTO = "auto"
 _HOST_NAME = re.compile(r"(?!\d+\Z)[A-Za-z0-9_](?:[A-Za-z0-9_.-]{0,251}[A-Za-z0-9_.])?\Z")
 _REGISTRY = re.compile(r"(?:\[[0-9a-f:.]+\]|[a-z0-9](?:[a-z0-9.-]{0,251}[a-z0-9])?)(?::\d{1,5})?\Z")
@@ -229,20 +227,20 @@ _NUMBER = re.compile(r"\d{1,15}(?:\.\d{1,9})?\Z")
 
 
 class ValueType(Struct, frozen=True, kw_only=True):
-    """How the values of an option are written."""
+    """The syntax of an option's values."""
 
     metavar: str
     """Stands for the value in help texts."""
     parse: Callable[[str], object]
-    """The value that a text spells; `ValueError` says what is wrong and which forms are right."""
+    """Raises `ValueError` with the accepted forms."""
     toml: tuple[type, ...] = (str,)
     """TOML types that may stand in place of the text."""
     forms: str = "a string"
-    """What the file may hold, for the message about a wrong type."""
+    """The expected TOML type, for error messages."""
     choices: tuple[str, ...] = ()
     """All values, when these are few."""
     unset: object = None
-    """The value of an option without a default that nobody has set."""
+    """The value if the option is not set and has no default."""
 
 
 def one_of(*choices: str) -> ValueType:
@@ -251,7 +249,7 @@ def one_of(*choices: str) -> ValueType:
     def parse(text: str) -> str:
         if text not in choices:
             hint = did_you_mean(text, choices)
-            raise ValueError(f"{text!r} is none of {', '.join(choices)}{hint}")
+            raise ValueError(f"{text!r} is not one of {', '.join(choices)}{hint}")
         return text
 
     return ValueType(metavar="|".join(choices), parse=parse, choices=choices)
@@ -262,12 +260,12 @@ def address(default_port: int, *, metavar: str = "HOST:PORT") -> ValueType:
     return ValueType(metavar=metavar, parse=lambda text: _parse_host_port(text, default_port))
 
 
-def count(*, least: int, metavar: str = "N") -> ValueType:
-    """A whole number, at least ``least``."""
+def count(*, minimum: int, metavar: str = "N") -> ValueType:
+    """A whole number, at least ``minimum``."""
 
     def parse(text: str) -> int:
-        if not text.isdecimal() or len(text) > 9 or int(text) < least:
-            raise ValueError(f"{text!r} is not a whole number of at least {least}")
+        if not text.isdecimal() or len(text) > 9 or int(text) < minimum:
+            raise ValueError(f"{text!r} is not a whole number of at least {minimum}")
         return int(text)
 
     return ValueType(metavar=metavar, parse=parse, toml=(int,), forms="a whole number")
@@ -296,13 +294,13 @@ def parse_proxy_url(text: str) -> str:
     url = text if "://" in text else f"http://{text}"
     try:
         parts = urlsplit(url)
-        is_right = parts.scheme == "http" and bool(parts.hostname) and parts.port != 0
+        is_valid = parts.scheme == "http" and bool(parts.hostname) and parts.port != 0
     except ValueError:
-        is_right = False
-    if not is_right or parts.path not in ("", "/") or parts.query or parts.fragment:
+        is_valid = False
+    if not is_valid or parts.path not in ("", "/") or parts.query or parts.fragment:
         raise ValueError(
-            "this is not an HTTP proxy; write http://host:port, with the user and password that it "
-            "may want before the host, or none"
+            "this is not an HTTP proxy; write http://host:port (user and password go before the "
+            "host) or none"
         )
     return url.rstrip("/")
 
@@ -325,7 +323,7 @@ def _parse_text(text: str) -> str:
 
 def _parse_hosts(text: str) -> str:
     if not text.isprintable():
-        raise ValueError("this is not a list of hosts; write them with commas in between")
+        raise ValueError("this is not a list of hosts; separate them with commas")
     return text
 
 
@@ -349,13 +347,13 @@ def _parse_size(text: str) -> int:
 
 def _parse_seconds(text: str) -> float:
     if not _NUMBER.match(text) or float(text) == 0:
-        raise ValueError(f"{text!r} is not a time; write seconds above 0, like 30 or 2.5")
+        raise ValueError(f"{text!r} is not a duration; write seconds above 0, like 30 or 2.5")
     return float(text)
 
 
-def _parse_switch(text: str) -> bool:
+def _parse_boolean(text: str) -> bool:
     if text.lower() not in ("true", "false"):
-        raise ValueError(f"{text!r} is not a switch; write true or false")
+        raise ValueError(f"{text!r} is not a boolean; write true or false")
     return text.lower() == "true"
 
 
@@ -369,7 +367,7 @@ def _parse_ip(text: str) -> str:
 def _parse_reachable_ip(text: str) -> str:
     ip = ipaddress.ip_address(_parse_ip(text))
     if ip.is_unspecified or ip.is_multicast:
-        raise ValueError(f"{text!r} reaches no node; write the IP address of an interface")
+        raise ValueError(f"{text!r} is not a unicast address; write the IP address of an interface")
     return str(ip)
 
 
@@ -394,7 +392,7 @@ def _parse_tracker_url(text: str) -> str:
 
 
 def _parse_otlp_url(text: str) -> str:
-    """The base URL, also out of that of the traces."""
+    """The base URL; a trailing ``/v1/traces`` is removed."""
     forms = "http://host:4318 or https://host:4318"
     return parse_http_url(text, forms).removesuffix("/v1/traces")
 
@@ -404,24 +402,24 @@ def parse_http_url(text: str, forms: str) -> str:
     wrong = ValueError(f"{text!r} is not a base URL; write {forms}")
     try:
         url = urlsplit(text)
-        port_is_right = url.port != 0
+        is_port_valid = url.port != 0
     except ValueError:
         raise wrong from None
     plain = not (url.query or url.fragment or "@" in url.netloc) and text.isprintable()
-    if url.scheme not in ("http", "https") or not url.hostname or not port_is_right or not plain:
+    if url.scheme not in ("http", "https") or not url.hostname or not is_port_valid or not plain:
         raise wrong
     if " " in text:
         raise wrong
     return text.rstrip("/")
 
 
-def _parse_storage_url(text: str) -> str:
+def _parse_blob_store_url(text: str) -> str:
     if not _STORAGE_URL.match(text) or not text.isprintable():
         raise ValueError(f"{text!r} is not a blob store; write file:///dir or s3://bucket/prefix")
     return text
 
 
-def _parse_rule(text: str) -> str:
+def _parse_regex(text: str) -> str:
     try:
         re.compile(text)
     except re.error as error:
@@ -436,7 +434,7 @@ def _parse_roles(text: str) -> RoleOption:
     return RoleOption(auto=_AUTO in names, roles=frozenset(map(Role, names - {_AUTO})))
 
 
-def _parse_never(text: str) -> frozenset[str]:
+def _parse_excluded_roles(text: str) -> frozenset[str]:
     return _names(
         text, EXCLUDABLE, what="role to exclude", hint=f"a list of {','.join(EXCLUDABLE)}"
     )
@@ -458,7 +456,7 @@ def _parse_registry_pair(text: str) -> RegistryConfig:
 
 
 TEXT = ValueType(metavar="LABEL", parse=_parse_text, unset="")
-WHICH = ValueType(metavar="WHICH", parse=_parse_text)
+NODE_SELECTION = ValueType(metavar="WHICH", parse=_parse_text)
 NAME = ValueType(metavar="NAME", parse=_parse_name, unset="")
 PATH = ValueType(metavar="PATH", parse=parse_path)
 IP = ValueType(metavar="IP", parse=_parse_ip, unset="")
@@ -470,33 +468,30 @@ SIZE = ValueType(
 SECONDS = ValueType(
     metavar="SECONDS", parse=_parse_seconds, toml=(int, float), forms="a number of seconds"
 )
-SECONDS_OR_NONE = ValueType(
+SECONDS_OR_ZERO = ValueType(
     metavar="SECONDS",
-    parse=lambda text: 0.0 if text.strip() == "0" else _parse_seconds(text),
+    parse=lambda text: 0.0 if text.strip() in ("0", "0.0") else _parse_seconds(text),
     toml=(int, float),
     forms="a number of seconds",
 )
 """0 switches it off."""
-SWITCH = ValueType(metavar="true|false", parse=_parse_switch, toml=(bool,), forms="true or false")
+SWITCH = ValueType(metavar="true|false", parse=_parse_boolean, toml=(bool,), forms="true or false")
 ROLES = ValueType(metavar="auto|LIST", parse=_parse_roles)
-"""A `RoleOption`."""
-NEVER = ValueType(metavar="LIST", parse=_parse_never, unset=frozenset())
+EXCLUDED_ROLES = ValueType(metavar="LIST", parse=_parse_excluded_roles, unset=frozenset())
 """A set of names out of `EXCLUDABLE`."""
 TRACKER_URL = ValueType(metavar="URL", parse=_parse_tracker_url)
 PROXY_URL = ValueType(metavar="URL", parse=parse_proxy_url, unset="")
 HOSTS = ValueType(metavar="HOSTS", parse=_parse_hosts, unset="")
 OTLP_URL = ValueType(metavar="URL", parse=_parse_otlp_url, unset="")
-STORAGE_URL = ValueType(metavar="URL", parse=_parse_storage_url, unset="")
-RULE = ValueType(metavar="REGEX", parse=_parse_rule)
+BLOB_STORE_URL = ValueType(metavar="URL", parse=_parse_blob_store_url, unset="")
+REGEX = ValueType(metavar="REGEX", parse=_parse_regex)
 REGISTRY_NAME = ValueType(metavar="NAME", parse=parse_registry_name)
 REGISTRY = ValueType(metavar="NAME=URL", parse=_parse_registry_pair)
 HOST_PATTERN = ValueType(metavar="HOST[:PORT]", parse=parse_pattern)
-"""A `HostPattern`."""
 _POLICY = one_of(*TunnelPolicy)
-TUNNEL = ValueType(
+ALLOW_CONNECT = ValueType(
     metavar=_POLICY.metavar, parse=lambda text: TunnelPolicy(str(_POLICY.parse(text)))
 )
-"""A `TunnelPolicy`."""
 GOSSIP_PORT = 7946
 """Port of join targets that name none."""
 _DNS_PORT = 53
@@ -522,7 +517,7 @@ def _parse_dns(text: str, rest: str) -> DnsTarget:
     parsed = _parse_host(text, rest)
     name = parsed.host.removesuffix(".")
     if is_ip(name) or not all(map(_LABEL.match, name.split("."))):
-        raise ValueError(f"{text!r} names no DNS domain; write dns:NAME[:PORT]")
+        raise ValueError(f"{text!r} is not a DNS name; write dns:NAME[:PORT]")
     return DnsTarget(name=parsed.host, port=parsed.port)
 
 
@@ -530,10 +525,10 @@ def _parse_host(text: str, written: str) -> Address:
     try:
         parsed = _HOST_OR_IP.parse(written)
     except ValueError:
-        raise ValueError(f"{text!r} is no join target; {_JOIN_FORMS}") from None
+        raise ValueError(f"{text!r} is not a join target; {_JOIN_FORMS}") from None
     assert isinstance(parsed, Address)
     if parsed.port == 0:
-        raise ValueError(f"{text!r} has port 0, where nobody listens; {_JOIN_FORMS}")
+        raise ValueError(f"{text!r} has the invalid port 0; {_JOIN_FORMS}")
     return parsed
 
 
@@ -542,16 +537,16 @@ def _check_reachable(text: str, host: str) -> None:
         return
     ip = ipaddress.ip_address(host)
     if ip.is_unspecified or ip.is_multicast:
-        raise ValueError(f"{text!r} reaches no node; {_JOIN_FORMS}")
+        raise ValueError(f"{text!r} is not a unicast address; {_JOIN_FORMS}")
 
 
-def _parse_resolver(text: str) -> Address:
+def _parse_dns_server(text: str) -> Address:
     try:
         parsed = address(_DNS_PORT).parse(text)
     except ValueError:
         parsed = None
     if not isinstance(parsed, Address) or not is_ip(parsed.host) or parsed.port == 0:
-        raise ValueError(f"{text!r} is no resolver; write IP[:PORT], like 10.0.0.53")
+        raise ValueError(f"{text!r} is not a DNS server; write IP[:PORT], like 10.0.0.53")
     return parsed
 
 
@@ -561,11 +556,11 @@ def _parse_vip(text: str) -> VipAddress:
         raise ValueError(f"{text!r} names no interface after the @; {_VIP_FORMS}")
     host, slash, length = written.partition("/")
     if not slash or not length.isdecimal() or not length.isascii():
-        raise ValueError(f"{text!r} has no network length; {_VIP_FORMS}")
+        raise ValueError(f"{text!r} has no prefix length; {_VIP_FORMS}")
     try:
         parsed = ipaddress.ip_interface(f"{ipaddress.ip_address(host)}/{length[:4]}")
     except ValueError:
-        raise ValueError(f"{text!r} is no virtual address; {_VIP_FORMS}") from None
+        raise ValueError(f"{text!r} is not a virtual IP; {_VIP_FORMS}") from None
     _check_assignable(text, parsed)
     return VipAddress(
         ip=ipaddress.ip_address(host),
@@ -575,13 +570,13 @@ def _parse_vip(text: str) -> VipAddress:
 
 
 def _check_assignable(text: str, parsed: ipaddress.IPv4Interface | ipaddress.IPv6Interface) -> None:
-    """`ValueError` for addresses that no host may take over from another one."""
+    """Raise `ValueError` for an address that cannot be a virtual IP."""
     ip, network = parsed.ip, parsed.network
     special = ip.is_unspecified or ip.is_multicast or ip.is_link_local or is_loopback(str(ip))
     if special or getattr(ip, "ipv4_mapped", None) or getattr(ip, "scope_id", None):
         raise ValueError(f"{text!r} cannot move between hosts; write a unicast address of a LAN")
     if network.prefixlen == 0:
-        raise ValueError(f"{text!r} has a network of length 0; {_VIP_FORMS}")
+        raise ValueError(f"{text!r} has prefix length 0; {_VIP_FORMS}")
     wide = network.num_addresses > 2
     if wide and ip == network.network_address:
         raise ValueError(f"{text!r} is the network itself; write the address of a host in it")
@@ -610,8 +605,8 @@ def _parse_lease_store(text: str) -> EtcdOption:
     except (KeyError, ValueError):
         raise ValueError(
             "this is not an etcd cluster; write etcd://HOST:PORT,HOST:PORT,… or, with TLS, "
-            "etcds://HOST:PORT,…?ca-file=PATH&client-cert-file=PATH&client-key-file=PATH, each "
-            "part only if etcd asks for it; an account stands before the hosts, as in other URLs"
+            "etcds://HOST:PORT,…?ca-file=PATH&client-cert-file=PATH&client-key-file=PATH (each "
+            "parameter is optional; user and password go before the hosts)"
         ) from None
 
 
@@ -634,11 +629,8 @@ def _parse_store(text: str) -> ContainerdStoreOption:
 
 
 JOIN = ValueType(metavar="ADDR|dns:NAME|mdns", parse=_parse_join)
-"""A `JoinTarget`."""
-RESOLVER = ValueType(metavar="IP[:PORT]", parse=_parse_resolver)
+DNS_SERVER = ValueType(metavar="IP[:PORT]", parse=_parse_dns_server)
 LEASE_STORE = ValueType(metavar="URL", parse=_parse_lease_store)
-"""An `EtcdOption`."""
 TRACKER_STORE = ValueType(metavar="URL", parse=_parse_tracker_store, unset="")
-STORE = ValueType(metavar="auto|PATH", parse=_parse_store)
-"""A `ContainerdStoreOption`."""
+CONTAINERD_STORE = ValueType(metavar="auto|PATH", parse=_parse_store)
 VIP = ValueType(metavar="ADDR/LEN[@IFACE]", parse=_parse_vip)

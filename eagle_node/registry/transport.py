@@ -27,9 +27,9 @@ from eagle_node.common.dial import (
     DNS_TIMEOUT_S,
     DialPolicy,
     DnsTimeout,
-    Found,
     NamedBy,
     RefusedAddress,
+    ResolvedAddress,
     Resolver,
     dns_timeout_text,
 )
@@ -71,7 +71,7 @@ class HostNames(AbstractResolver):
         """Nothing is held: look-ups that are under way end on their own."""
 
 
-def _result(host: str, port: int, found: Found) -> ResolveResult:
+def _result(host: str, port: int, found: ResolvedAddress) -> ResolveResult:
     family, where = found
     scope = f"%{where[3]}" if len(where) == 4 and where[3] else ""
     return ResolveResult(
@@ -312,7 +312,7 @@ class Transport:
 
     async def __aenter__(self) -> Self:
         # Before the whole attempt to connect is given up, which could not tell why.
-        self._resolver = Resolver(look_up_s=min(DNS_TIMEOUT_S, _NAME_SHARE * self._timeout_s))
+        self._resolver = Resolver(timeout_s=min(DNS_TIMEOUT_S, _NAME_SHARE * self._timeout_s))
         self._sessions = {each: self._session(each) for each in NamedBy}
         return self
 

@@ -1,16 +1,14 @@
-"""Container runtimes: configures them to pull through the node, and takes that back again.
+"""Configures container runtimes to pull through the node, and shares containerd's blobs.
 
 ``mirrors``          install, uninstall and show, over all runtimes
-``containerd``, ``docker``, ``registries_conf``, ``rancher``  one runtime's files: old text to new
-text
+``containerd``, ``docker``, ``registries_conf``, ``rancher``  edit the files of one runtime
 ``toml_blocks``      marked blocks in TOML files that others write too
-``node_tables``      what these files say of a registry, as the node's own ``[[registry]]`` tables
+``node_tables``      copies a runtime's registry settings into the node's ``[[registry]]`` tables
 ``system_files``     a system's files, the planned changes and the backup
-``check``            do real pulls pass the node?
+``check``            tests the configuration with a real pull
 ``containerd_store``    offers the blobs that containerd has to other nodes
 ``verification_queue``  which of containerd's files is verified next (no IO)
 
-Each new text is parsed and compared with the old one's meaning plus ours. What others wrote keeps
-its bytes. The registry itself always stays the last place that a runtime asks, so a node that is
-down costs nothing but its help.
+Every edit is parsed again, to verify that it only adds the mirror. Other lines are kept byte for
+byte. The registry stays the fallback, so pulls work while the node is down.
 """

@@ -1,13 +1,10 @@
-"""Do the pulls of a host's runtimes pass the node? By their files, and by a real pull.
+"""Checks that runtimes pull through the node: in their configuration, and with a real pull.
 
-Images are pulled as the kubelet does (CRI, ``runtime.v1``). Few fields of Kubernetes' ``api.proto``
-are used: ``PullImageRequest`` and ``RemoveImageRequest`` hold an ``ImageSpec`` as field 1, and that
-holds the image's name as field 1, which is how protobuf's own wrappers hold a value.
-``ListImagesResponse`` holds each ``Image`` as field 1, and that holds its names with tags as
-field 2.
+It also checks that the node reaches the registries, because runtimes fall back silently.
 
-It is also checked whether the node reaches the registries of these images: where it does not, the
-runtime goes to the registry itself, and nobody notices.
+CRI (``runtime.v1``) is called without generated code. ``PullImageRequest`` and
+``RemoveImageRequest`` have an ``ImageSpec`` as field 1, whose field 1 is the name, like protobuf's
+wrapper types. ``ListImagesResponse`` has each ``Image`` as field 1, with its tags as field 2.
 """
 
 from __future__ import annotations
@@ -23,7 +20,7 @@ import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
-from eagle_node.common.check_image import NOWHERE, REPOSITORY
+from eagle_node.common.check_image import PLACEHOLDER_REGISTRY, REPOSITORY
 from eagle_node.common.errors import EagleError
 from eagle_node.common.findings import Finding, error, ok, warning
 from eagle_node.common.net import error_text
@@ -47,21 +44,12 @@ _LIST = "/runtime.v1.ImageService/ListImages"
 
 
 async def pull_image(socket: Path, reference: str, *, timeout_s: float) -> None:
-    """Pull an image as a kubelet does.
-
-    Raises `NotServed` when there is no CRI behind the socket, `PullFailed` with the runtime's words
-    when the pull fails.
-    """
+    """Pull an image as a kubelet does."""
     await _call(socket, _PULL, _image_request(reference), timeout_s)
 
 
-async def remove_image(socket: Path, reference: str, *, timeout_s: float) -> None:
-    """Remove an image, which need not be there; raises as `pull_image` does."""
-    await _call(socket, _REMOVE, _image_request(reference), timeout_s)
-
-
 async def list_images(socket: Path, *, timeout_s: float) -> list[str]:
-    """Images by name and tag; raises as `pull_image` does."""
+    """The names and tags of a CRI runtime's images."""
     response = await _call(socket, _LIST, b"", timeout_s)
     return [
         name.decode() for image in _values(response, field=1) for name in _values(image, field=2)
@@ -69,6 +57,7 @@ async def list_images(socket: Path, *, timeout_s: float) -> list[str]:
 
 
 async def _call(socket: Path, method: str, request: bytes, timeout_s: float) -> bytes:
+    """Call a CRI method. Raises `NotRunning` without CRI, else `PullFailed`."""
     import grpc
 
     async with grpc.aio.insecure_channel(f"unix://{socket}") as channel:
@@ -77,12 +66,12 @@ async def _call(socket: Path, method: str, request: bytes, timeout_s: float) -> 
             return response
         except grpc.aio.AioRpcError as error:
             if error.code() in (grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.UNAVAILABLE):
-                raise NotServed(f"{socket}: {error.details()}") from error
+                raise NotRunning(f"{socket}: {error.details()}") from error
             raise PullFailed(error.details() or str(error.code())) from error
 
 
 def _image_request(reference: str) -> bytes:
-    """Either request, for an image."""
+    """A ``PullImageRequest`` or ``RemoveImageRequest``."""
     from google.protobuf.wrappers_pb2 import BytesValue, StringValue
 
     image_spec = StringValue(value=reference).SerializeToString()
@@ -90,7 +79,7 @@ def _image_request(reference: str) -> bytes:
 
 
 def _values(message: bytes, *, field: int) -> Iterator[bytes]:
-    """What a message holds in a field of texts or messages."""
+    """The values of a repeated string or message field."""
     from google.protobuf.empty_pb2 import Empty
     from google.protobuf.unknown_fields import UnknownFieldSet
 
@@ -105,7 +94,7 @@ _CREDENTIALS = struct.Struct("3i")
 
 
 def listener_started(path: Path) -> float | None:
-    """Seconds since the epoch; None when nobody listens, or /proc does not tell."""
+    """The start time (Unix) of the process that listens on a socket; None if unknown."""
     try:
         with socket.socket(socket.AF_UNIX) as probe:
             probe.settimeout(5.0)
@@ -127,20 +116,17 @@ _TIMEOUT_S = 60.0
 
 
 class PullFailed(EagleError):
-    """The runtime did not pull the image; the text is what it says."""
+    """A pull failed; the message is the runtime's."""
 
 
-class NotServed(EagleError):
-    """There is nobody to ask: the runtime does not run, or its program is not there."""
+class NotRunning(EagleError):
+    """The runtime or node does not run, or its program is not installed."""
 
 
 async def pull(
     runtime: Runtime, reference: str, *, hosts_directory: str, environment: Mapping[str, str]
 ) -> str:
-    """Pull ``reference`` and remove it; how that was done, for people.
-
-    ``environment`` may name the runtimes' sockets as their own tools have it.
-    """
+    """Pull and remove ``reference``. Returns the name of the tool that was used."""
     match runtime:
         case Runtime.CONTAINERD:
             return await _containerd(reference, hosts_directory, environment)
@@ -152,7 +138,7 @@ async def pull(
 
 
 async def images(runtime: Runtime, environment: Mapping[str, str]) -> list[str]:
-    """Names with tags of the images that a runtime has; `NotServed` when it does not tell."""
+    """The names and tags of a runtime's images. Raises `NotRunning`."""
     match runtime:
         case Runtime.DOCKER:
             found = await docker_get(docker_socket(environment), "/images/json")
@@ -188,10 +174,10 @@ def cri_socket(runtime: Runtime, environment: Mapping[str, str]) -> Path:
 
 
 async def docker_get(socket: Path, path: str) -> object:
-    """A document of dockerd's API; `NotServed` when there is no dockerd."""
+    """A document of dockerd's API; `NotRunning` when there is no dockerd."""
     status, text = await _docker_call(socket, "GET", path)
     if status != 200:
-        raise NotServed(f"{socket}: {text}")
+        raise NotRunning(f"{socket}: {text}")
     document: object = json.loads(text)
     return document
 
@@ -200,10 +186,10 @@ async def _containerd(reference: str, hosts: str, environment: Mapping[str, str]
     """Through CRI, which reads ``config_path``; where that is switched off, with ``ctr``."""
     socket = containerd_socket(environment)
     if not socket.exists():
-        raise NotServed(f"containerd does not listen at {socket}")
+        raise NotRunning(f"containerd does not listen at {socket}")
     try:
         return await _cri(socket, reference)
-    except NotServed:
+    except NotRunning:
         ctr = ["ctr", "--address", str(socket)]
         await _run([*ctr, "content", "fetch", "--hosts-dir", hosts, reference])
         await _run([*ctr, "images", "rm", reference])
@@ -213,7 +199,7 @@ async def _containerd(reference: str, hosts: str, environment: Mapping[str, str]
 async def _cri(socket: Path, reference: str) -> str:
 
     await pull_image(socket, reference, timeout_s=_TIMEOUT_S)
-    await remove_image(socket, reference, timeout_s=_TIMEOUT_S)
+    await _call(socket, _REMOVE, _image_request(reference), _TIMEOUT_S)
     return "CRI"
 
 
@@ -242,11 +228,11 @@ async def _docker_call(
     try:
         async with (
             aiohttp.ClientSession(connector=connector, timeout=timeout) as session,
-            session.request(method, f"http://docker{path}", params=query) as answer,
+            session.request(method, f"http://docker{path}", params=query) as response,
         ):
-            return answer.status, await answer.text()
+            return response.status, await response.text()
     except (aiohttp.ClientError, TimeoutError) as error:
-        raise NotServed(f"dockerd does not answer at {socket}: {error_text(error)}") from error
+        raise NotRunning(f"dockerd does not answer at {socket}: {error_text(error)}") from error
 
 
 async def _podman(reference: str) -> str:
@@ -257,7 +243,7 @@ async def _podman(reference: str) -> str:
     if shutil.which("skopeo"):
         await _run(["skopeo", "inspect", "--config", f"docker://{reference}"])
         return "skopeo"
-    raise NotServed("there is neither podman nor skopeo to pull with")
+    raise NotRunning("there is neither podman nor skopeo to pull with")
 
 
 async def _run(argv: Sequence[str]) -> str:
@@ -271,7 +257,7 @@ async def _run(argv: Sequence[str]) -> str:
             env=dict(os.environ),
         )
     except FileNotFoundError as error:
-        raise NotServed(f"there is no program {argv[0]}") from error
+        raise NotRunning(f"there is no program {argv[0]}") from error
     try:
         async with asyncio.timeout(_TIMEOUT_S):
             output, errors = await child.communicate()
@@ -295,7 +281,7 @@ _MANIFESTS = ", ".join(
     )
 )
 _NO_IMAGE = "eagle-node/no-such-image:latest"
-"""Asked for where this host has no image of a registry: its 404 comes from the registry."""
+"""Requested if the host has no image of a registry: a 404 proves that it is reachable."""
 
 
 def split_image(name: str) -> tuple[str, str]:
@@ -306,8 +292,8 @@ def split_image(name: str) -> tuple[str, str]:
     return "docker.io", name if slash else f"library/{name}"
 
 
-def one_of_each(images: Iterable[str], registries: Iterable[str]) -> Mapping[str, str]:
-    """By registry, an image to ask for: one that this host has, if there is any."""
+def image_per_registry(images: Iterable[str], registries: Iterable[str]) -> Mapping[str, str]:
+    """One test image per registry, preferably one that this host has."""
     found = dict.fromkeys(registries, _NO_IMAGE)
     for name in images:
         registry, rest = split_image(name)
@@ -321,23 +307,23 @@ async def check_upstream(
 ) -> Finding:
     """Whether the node at ``url`` gets an image's manifest from its registry.
 
-    ``upstreams`` say how the runtime reaches registries: what the node may lack.
+    ``upstreams`` are the runtime's registry settings, for the remedy.
     """
-    status, message = await _ask(url, registry, image)
+    status, message = await _request_manifest(url, registry, image)
     if status in (0, 403, 429) or status >= 500:
         lines = next((table_of(each) for each in upstreams if each.name == registry), ())
         return error(
             runtime,
-            f"the node cannot pull from {registry}, so {runtime} goes there itself: {message}",
+            f"the node cannot pull from {registry}, so {runtime} pulls directly: {message}",
             _remedy(registry, status, message, lines),
         )
     if status == 200:
         return ok(runtime, f"the node gets {registry}/{image} from the registry")
-    secret = "; it asks for a password there" if status == 401 else ""
+    secret = "; the registry requires a login" if status == 401 else ""
     return ok(runtime, f"the node reaches {registry}{secret}")
 
 
-async def _ask(url: str, registry: str, image: str) -> tuple[int, str]:
+async def _request_manifest(url: str, registry: str, image: str) -> tuple[int, str]:
     """Status and reason of the node's answer; 0: there is none."""
     import aiohttp
 
@@ -346,19 +332,19 @@ async def _ask(url: str, registry: str, image: str) -> tuple[int, str]:
     timeout = aiohttp.ClientTimeout(total=_TIMEOUT_S)
     try:
         async with aiohttp.ClientSession(timeout=timeout, headers={"Accept": _MANIFESTS}) as node:
-            # Registries count GETs as pulls; only an error has a text that is worth one.
-            async with node.head(path, params={"ns": registry}) as answer:
-                if answer.status in (200, 401, 404):
-                    return answer.status, ""
-            async with node.get(path, params={"ns": registry}) as answer:
-                errors = (await answer.json(content_type=None)).get("errors") or [{}]
-                return answer.status, str(errors[0].get("message") or answer.reason)
+            # Registries count a GET as a pull, so send one only to read an error message.
+            async with node.head(path, params={"ns": registry}) as response:
+                if response.status in (200, 401, 404):
+                    return response.status, ""
+            async with node.get(path, params={"ns": registry}) as response:
+                errors = (await response.json(content_type=None)).get("errors") or [{}]
+                return response.status, str(errors[0].get("message") or response.reason)
     except (aiohttp.ClientError, TimeoutError, ValueError, AttributeError) as failure:
         return 0, error_text(failure)
 
 
 def _remedy(registry: str, status: int, message: str, table: Sequence[str]) -> str:
-    """What helps; ``table`` is the node's table as the runtime's files have it, if they do."""
+    """The remedy for a failed request; ``table`` has the runtime's settings, if any."""
     if status == 429:
         return f"wait, or give the node an account at the registry (docker-config in {CONFIG})"
     is_setting = status == 403 or "does not speak TLS" in message or "certificate" in message
@@ -366,13 +352,13 @@ def _remedy(registry: str, status: int, message: str, table: Sequence[str]) -> s
         wanted = ", ".join(table[1:] or _guess(registry, message))
         return f"the node needs a [[registry]] table in {CONFIG} with {wanted}; then: {RESTART}"
     return (
-        f"see whether this host reaches it (curl -v https://{registry}/v2/); if only by a company "
-        f"proxy: https-proxy in {CONFIG}; then: {RESTART}"
+        f"check that this host reaches it (curl -v https://{registry}/v2/); if it needs a proxy: "
+        f"https-proxy in {CONFIG}; then: {RESTART}"
     )
 
 
 def _guess(registry: str, message: str) -> Sequence[str]:
-    """Settings that the node may lack, by what it says."""
+    """Guess the missing settings from the node's error message."""
     scheme = "http" if "does not speak TLS" in message else "https"
     pairs = {"name": registry, "url": f"{scheme}://{registry}"}
     if "certificate" in message:
@@ -381,7 +367,7 @@ def _guess(registry: str, message: str) -> Sequence[str]:
 
 
 _MAX_REGISTRIES = 8
-"""Registries of one runtime that are tried: what is true of eight is true of the others."""
+"""Registries that are tested per runtime."""
 
 
 async def check(
@@ -390,19 +376,21 @@ async def check(
     mirror: Mirror,
     environment: Mapping[str, str],
 ) -> list[Finding]:
-    """Findings about the node and each runtime, in this order; errors say that pulls go past us."""
+    """Check the node, then each runtime. An error means that pulls bypass the node."""
     node = await check_node(mirror.url)
     findings = [node]
     for runtime in runtimes:
-        findings += await _runtime(files, runtime, mirror, environment, can_pull=not node.remedy)
+        findings += await _check_runtime(
+            files, runtime, mirror, environment, can_pull=not node.remedy
+        )
     return findings
 
 
 async def check_node(url: str) -> Finding:
     """Whether a node's proxy answers at ``url``."""
     try:
-        await _pulled(url)
-    except NotServed as failure:
+        await _served_tags(url)
+    except NotRunning as failure:
         return error(
             "node",
             f"no node answers at {url}: {failure}, so runtimes pull from the registries",
@@ -412,7 +400,7 @@ async def check_node(url: str) -> Finding:
     return ok("node", f"a node answers at {url}")
 
 
-async def _runtime(
+async def _check_runtime(
     files: HostFiles,
     runtime: Runtime,
     mirror: Mirror,
@@ -424,13 +412,13 @@ async def _runtime(
         view = show(files, runtime, mirror)
         backup, _ = read_backup(files)
         plan = install(files, [runtime], mirror, backup)
-        findings = _by_files(files, runtime, mirror, view, plan)
+        findings = _check_files(files, runtime, mirror, view, plan)
     except MirrorError as failure:
         text, _, remedy = str(failure).partition("; ")
         return [error(runtime, text, remedy or "correct that, and run this again")]
     if not view.registries:
         return findings
-    findings += await _by_process(files, runtime, mirror, environment)
+    findings += await _check_daemon(files, runtime, mirror, environment)
     if files.root != Path("/"):
         text = "not tested with a pull: the system below --root does not run here"
         return [*findings, warning(runtime, text, "run eagle-node mirror check on that host")]
@@ -439,12 +427,12 @@ async def _runtime(
     remedy = ACTIVATIONS.get(runtime, "look for another table of this registry: mirror show")
     if runtime is Runtime.CONTAINERD and runtime in (plan.activations or {}):
         remedy = f"eagle-node mirror install --runtime {runtime}"  # a restart alone does not help
-    for registry in _tried(view, mirror):
-        findings.append(await _by_pull(files, runtime, mirror, registry, remedy, environment))
-    return findings + await _by_upstream(files, view, mirror, plan, environment)
+    for registry in _registries_to_test(view, mirror):
+        findings.append(await _check_pull(files, runtime, mirror, registry, remedy, environment))
+    return findings + await _check_upstreams(files, view, mirror, plan, environment)
 
 
-async def _by_upstream(
+async def _check_upstreams(
     files: HostFiles,
     view: RuntimeView,
     mirror: Mirror,
@@ -454,45 +442,47 @@ async def _by_upstream(
     """Whether the node reaches the registries of this host's images, and those that were named."""
     runtime = view.runtime
     shared = runtime in (Runtime.PODMAN, Runtime.CRIO)
-    places = registries_conf.locations(files) if shared else {}
+    locations = registries_conf.locations(files) if shared else {}
     try:
         found = await images(runtime, environment)
-    except (NotServed, PullFailed):
+    except (NotRunning, PullFailed):
         found = []
-    used = [registry for registry, _ in map(split_image, found) if _passes(files, view, registry)]
-    public = {NOWHERE, *registries_conf.WELL_KNOWN}
-    named = [name for name in _tried(view, mirror) if name not in public]
+    used = [
+        registry for registry, _ in map(split_image, found) if _is_mirrored(files, view, registry)
+    ]
+    public = {PLACEHOLDER_REGISTRY, *registries_conf.WELL_KNOWN}
+    named = [name for name in _registries_to_test(view, mirror) if name not in public]
     asked = list(dict.fromkeys([*mirror.registries, *named, *used]))[:_MAX_REGISTRIES]
-    questions = []
-    for name, image in one_of_each(found, asked).items():
-        registry, _, path = places.get(name, name).partition("/")
+    checks = []
+    for name, image in image_per_registry(found, asked).items():
+        registry, _, path = locations.get(name, name).partition("/")
         below = f"{path}/{image}" if path else image
-        questions.append(check_upstream(runtime, mirror.url, registry, below, plan.upstreams))
-    return await asyncio.gather(*questions)
+        checks.append(check_upstream(runtime, mirror.url, registry, below, plan.upstreams))
+    return await asyncio.gather(*checks)
 
 
-def _passes(files: HostFiles, view: RuntimeView, registry: str) -> bool:
-    """Whether the files have pulls from a registry ask the node."""
+def _is_mirrored(files: HostFiles, view: RuntimeView, registry: str) -> bool:
+    """Whether the configuration mirrors ``registry`` through the node."""
     if registry in view.registries:
         return True
     own = view.runtime is Runtime.CONTAINERD and containerd.has_directory(files, registry)
     return ALL_OTHERS in view.registries and not own
 
 
-def _by_files(
+def _check_files(
     files: HostFiles, runtime: Runtime, mirror: Mirror, view: RuntimeView, plan: InstallPlan
 ) -> list[Finding]:
-    """What its files say: whether the node is asked, and what goes past it."""
+    """Check the runtime's configuration files."""
     remedy = f"eagle-node mirror install --runtime {runtime}"
     findings = []
     if not view.registries:
-        way_out = remedy if plan.needed else "do by hand what the next lines say"
-        findings.append(error(runtime, _not_set_up(files, runtime, mirror), way_out))
+        advice = remedy if plan.needed else "follow the warnings below"
+        findings.append(error(runtime, _not_set_up(files, runtime, mirror), advice))
     elif ALL_OTHERS not in view.registries:
         findings += [
             error(
                 runtime,
-                f"images of {name} are not pulled through the node, by its configuration",
+                f"images of {name} are not configured to be pulled through the node",
                 f"{remedy} --registry {name}",
             )
             for name in mirror.registries
@@ -505,18 +495,18 @@ def _by_files(
     ]
     own = Path.home() / ".config/containers/registries.conf"
     if runtime is Runtime.PODMAN and files.root == Path("/") and own.exists():
-        text = f"{own} is read instead of everything in /etc/containers, by this user"
+        text = f"this user's podman reads {own} instead of /etc/containers"
         findings.append(warning(runtime, text, f"move what you need to /etc, and remove {own}"))
     return findings
 
 
 def _not_set_up(files: HostFiles, runtime: Runtime, mirror: Mirror) -> str:
-    """Why the node is not asked, as exactly as the files tell."""
+    """Why the runtime does not use the node."""
     if runtime is Runtime.CONTAINERD:
         configuration = read_configuration(files, with_ours=True)
         if not configuration.roots and files.glob(f"{CERTS}/*/hosts.toml"):
             return (
-                f"it does not pull through the node: {configuration.place.path} has no "
+                f"it does not pull through the node: {configuration.effective_file.path} has no "
                 "config_path, so containerd does not read "
                 f"{CERTS}"
             )
@@ -525,10 +515,10 @@ def _not_set_up(files: HostFiles, runtime: Runtime, mirror: Mirror) -> str:
 
 def _split_note(note: str) -> tuple[str, str]:
     text, _, remedy = note.partition("; ")
-    return text, remedy or "nothing, if this is meant"
+    return text, remedy or "nothing, if this is intended"
 
 
-async def _by_process(
+async def _check_daemon(
     files: HostFiles, runtime: Runtime, mirror: Mirror, environment: Mapping[str, str]
 ) -> list[Finding]:
     """Whether the running daemon has read its files."""
@@ -538,9 +528,9 @@ async def _by_process(
         return await _docker_mirrors(mirror, environment)
     if runtime is not Runtime.CONTAINERD:
         return []
-    path = read_configuration(files, with_ours=True).place.path
+    path = read_configuration(files, with_ours=True).effective_file.path
     started = await asyncio.to_thread(listener_started, containerd_socket(environment))
-    changed = files.place(path).stat().st_mtime if files.read(path) is not None else 0.0
+    changed = files.resolve(path).stat().st_mtime if files.read(path) is not None else 0.0
     if started is not None and started < changed:
         text = f"it was started before {path} was last changed, so it may not have read it"
         return [warning(runtime, text, containerd.RESTART)]
@@ -550,7 +540,7 @@ async def _by_process(
 async def _docker_mirrors(mirror: Mirror, environment: Mapping[str, str]) -> list[Finding]:
     try:
         info = await docker_get(docker_socket(environment), "/info")
-    except NotServed:
+    except NotRunning:
         return []
     registry = info.get("RegistryConfig") if isinstance(info, dict) else None
     mirrors = (registry or {}).get("Mirrors") or []
@@ -560,15 +550,15 @@ async def _docker_mirrors(mirror: Mirror, environment: Mapping[str, str]) -> lis
     return [error(Runtime.DOCKER, text, docker.RELOAD)]
 
 
-def _tried(view: RuntimeView, mirror: Mirror) -> list[str]:
-    """Registries to pull from; one that nobody has stands for all."""
-    names = [NOWHERE if name == ALL_OTHERS else name for name in view.registries]
+def _registries_to_test(view: RuntimeView, mirror: Mirror) -> list[str]:
+    """The registries to test; a placeholder stands for all others."""
+    names = [PLACEHOLDER_REGISTRY if name == ALL_OTHERS else name for name in view.registries]
     hosts = [name for name in names if "/" not in name and "*" not in name]
     wanted = [name for name in hosts if not mirror.registries or name in mirror.registries]
     return (wanted or hosts)[:_MAX_REGISTRIES]
 
 
-async def _by_pull(
+async def _check_pull(
     files: HostFiles,
     runtime: Runtime,
     mirror: Mirror,
@@ -579,7 +569,9 @@ async def _by_pull(
     """Have the runtime pull an image that only the node has, and ask the node about it."""
     tag = f"check-{secrets.token_hex(8)}"
     roots = read_configuration(files, with_ours=True).roots
-    of_what = "images of any registry" if registry == NOWHERE else f"images of {registry}"
+    subject = (
+        "images of any registry" if registry == PLACEHOLDER_REGISTRY else f"images of {registry}"
+    )
     try:
         how = await pull(
             runtime,
@@ -587,20 +579,20 @@ async def _by_pull(
             hosts_directory=roots[0] if roots else CERTS,
             environment=environment,
         )
-        if tag in await _pulled(mirror.url):
-            return ok(runtime, f"{of_what} are pulled through the node ({how})")
+        if tag in await _served_tags(mirror.url):
+            return ok(runtime, f"{subject} are pulled through the node ({how})")
         text, why = "another node", "the image came, but not from this node"
-    except NotServed as failure:
+    except NotRunning as failure:
         text = f"not tested with a pull: {failure}"
         return warning(runtime, text, f"start {runtime} and run this again")
     except PullFailed as failure:
         text, why = "the registry itself", str(failure)
-    text = f"{of_what} are asked of {text}, not of the node at {mirror.url}: {why}"
+    text = f"{subject} are pulled from {text}, not from the node at {mirror.url}: {why}"
     return error(runtime, text, remedy)
 
 
-async def _pulled(url: str) -> list[str]:
-    """Tags of the check image that the node has served; `NotServed` when no node answers."""
+async def _served_tags(url: str) -> list[str]:
+    """Tags of the check image that the node has served; `NotRunning` when no node answers."""
     import aiohttp
 
     path = f"{url}/v2/{REPOSITORY}/tags/list"
@@ -608,17 +600,12 @@ async def _pulled(url: str) -> list[str]:
     try:
         async with (
             aiohttp.ClientSession(timeout=timeout) as session,
-            session.get(path, params={"ns": NOWHERE}) as answer,
+            session.get(path, params={"ns": PLACEHOLDER_REGISTRY}) as response,
         ):
-            document = await answer.json(content_type=None)
+            document = await response.json(content_type=None)
     except (aiohttp.ClientError, TimeoutError, ValueError) as failure:
-        raise NotServed(error_text(failure)) from failure
+        raise NotRunning(error_text(failure)) from failure
     tags = document.get("tags") if isinstance(document, dict) else None
     if not isinstance(tags, list) or document.get("name") != REPOSITORY:
-        raise NotServed("something else, or an older node, listens there")
+        raise NotRunning("something else, or an older node, listens there")
     return [str(tag) for tag in tags]
-
-
-def variables() -> Mapping[str, str]:
-    """The environment that runtimes' tools are told in."""
-    return os.environ

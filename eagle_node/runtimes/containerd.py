@@ -36,23 +36,23 @@ from eagle_node.runtimes.system_files import (
 )
 
 CAPABILITIES = ["pull", "resolve"]
-"""What a mirror can do: serve content, and say what a tag names."""
+"""A mirror serves content and resolves tags."""
 
 
 def with_host(base: bytes | None, url: str, path: str) -> bytes:
-    """``base`` with ``url`` as its first host; as it is when somebody has named that host there."""
+    """``base`` with ``url`` as its first host; unchanged if it has that host already."""
     body = [f'[host."{url}"]', '  capabilities = ["pull", "resolve"]']
     if base is None:
         return toml_blocks.new_file(body)
     document = toml_blocks.parse(base, path)
     hosts = document.get("host", {})
     if not isinstance(hosts, dict):
-        raise MirrorError(f"{path}: `host` is no table, so containerd cannot read it; mend it")
+        raise MirrorError(f"{path}: `host` is not a table, so containerd cannot read it; fix it")
     if has_host(base, url, path):
         return base
-    meant = {**document, "host": {**hosts, url: {"capabilities": CAPABILITIES}}}
+    expected = {**document, "host": {**hosts, url: {"capabilities": CAPABILITIES}}}
     text = base.decode()
-    changed = toml_blocks.merged(text, _blocks(toml_blocks.split(text), body), meant)
+    changed = toml_blocks.merged(text, _blocks(toml_blocks.split(text), body), expected)
     if changed is None or next(iter(toml_blocks.parse(changed.encode(), path)["host"])) != url:
         raise MirrorError(
             f"{path}: cannot put a host before the others, which are not written as tables; write "
@@ -62,7 +62,7 @@ def with_host(base: bytes | None, url: str, path: str) -> bytes:
 
 
 def new_hosts_toml(text: bytes, url: str | None, path: str) -> bytes:
-    """A new file of ours that says what ``text`` says, and has ``url`` as its first host."""
+    """A new file with the settings of ``text`` and ``url`` as its first host."""
     content = with_host(text, url, path) if url else text
     marks = (toml_blocks.BEGIN, toml_blocks.END)
     return toml_blocks.new_file(
@@ -71,7 +71,7 @@ def new_hosts_toml(text: bytes, url: str | None, path: str) -> bytes:
 
 
 def hosts_toml_from_certificates(files: HostFiles, directory: str) -> bytes | None:
-    """What certificates in a registry's directory mean where there is no ``hosts.toml``.
+    """The ``hosts.toml`` that is equivalent to the certificates in a registry's directory.
 
     They are named as Docker has it (containerd, core/remotes/docker/config, ``loadCertFiles``):
     ``*.crt`` are CAs, ``*.cert`` and ``*.key`` of one name belong together.
@@ -91,16 +91,16 @@ def hosts_toml_from_certificates(files: HostFiles, directory: str) -> bytes | No
 
 
 def check_movable(content: bytes, path: str) -> None:
-    """`MirrorError` when the file means something else in another directory."""
+    """Raise `MirrorError` if the file has relative paths, which break when it is copied."""
     document = toml_blocks.parse(content, path)
     hosts = document.get("host", {})
     for table in (document, *(hosts.values() if isinstance(hosts, dict) else ())):
         for name in file_names(table):
             if not posixpath.isabs(name):
                 raise MirrorError(
-                    f"{path} names the file {name} without its directory, and most pulls of "
-                    "containerd 2 do not read this file where it is; write the whole path there, "
-                    "and run this again"
+                    f"{path} has the relative path {name}, and must be copied because most pulls "
+                    "of containerd 2 ignore its directory; make the path absolute and run this "
+                    "again"
                 )
 
 
@@ -154,7 +154,7 @@ class ConfigFile(Struct, frozen=True, kw_only=True):
 
 
 class ContainerdConfig(Struct, frozen=True, kw_only=True):
-    """What the files say together about registries."""
+    """The merged registry configuration."""
 
     files: Sequence[ConfigFile]
     """In the order in which containerd reads them; ``config.toml`` is the first."""
@@ -175,7 +175,7 @@ class ContainerdConfig(Struct, frozen=True, kw_only=True):
         return split_roots(self.registry.get("config_path"))
 
     @property
-    def place(self) -> ConfigFile:
+    def effective_file(self) -> ConfigFile:
         """The file in which ``config_path`` takes effect, whether it is there yet or not.
 
         The last one that has the key decides, also with an empty text.
@@ -243,7 +243,7 @@ def split_roots(value: object) -> list[str]:
 
 
 def check_old_tables(configuration: ContainerdConfig) -> None:
-    """containerd does not start CRI with both ways to configure registries in its files."""
+    """Refuse the deprecated registry tables: CRI does not start with them and ``config_path``."""
     for file in configuration.files:
         configs = file.registry.get("configs") or {}
         old = [f"registry.configs.{name}.tls" for name, each in configs.items() if "tls" in each]
@@ -257,8 +257,8 @@ def check_old_tables(configuration: ContainerdConfig) -> None:
 
 
 def with_config_path(configuration: ContainerdConfig, root: str) -> bytes | None:
-    """New content of `ContainerdConfig.place`, by which containerd reads ``root`` and no other."""
-    file = configuration.place
+    """The content of `ContainerdConfig.effective_file` with ``config_path`` set to ``root``."""
+    file = configuration.effective_file
     if file.registry.get("config_path") == root:
         return file.content
     line = f'config_path = "{root}"'
@@ -269,7 +269,7 @@ def with_config_path(configuration: ContainerdConfig, root: str) -> bytes | None
     changed = toml_blocks.merged(
         text,
         _config_blocks(text, file.plugin, table, line),
-        _meant(file.document, file.plugin, root),
+        _expected(file.document, file.plugin, root),
     )
     if changed is None:
         raise MirrorError(
@@ -290,8 +290,8 @@ def _plugin(document: toml_blocks.Document, main: toml_blocks.Document | None) -
     # written as version 2, which containerd 1.x and 2.x both read.
     version = document.get("version", (main or {}).get("version", 1 if document else 2))
     first = _PLUGINS[min(max(version, 1), 3)] if isinstance(version, int) else _PLUGINS[2]
-    there = [name for name in (first, *_PLUGINS.values()) if _table(document, name) is not None]
-    return there[0] if there and version != 1 else first
+    existing = [name for name in (first, *_PLUGINS.values()) if _table(document, name) is not None]
+    return existing[0] if existing and version != 1 else first
 
 
 def _imports(files: HostFiles, path: str, document: toml_blocks.Document) -> list[str]:
@@ -308,7 +308,7 @@ def _table(document: toml_blocks.Document, plugin: str) -> dict[str, Any] | None
     return table if isinstance(table, dict) else None
 
 
-def _meant(document: toml_blocks.Document, plugin: str, root: str) -> toml_blocks.Document:
+def _expected(document: toml_blocks.Document, plugin: str, root: str) -> toml_blocks.Document:
     """``document`` with ``config_path`` set."""
     plugins = document.get("plugins", {})
     table = plugins.get(plugin, {})
@@ -322,8 +322,8 @@ def _config_blocks(text: str, plugin: str, table: str, line: str) -> Iterator[to
         if each.lstrip().startswith("config_path"):
             body = [toml_blocks.indent_of(each) + line]
             yield toml_blocks.Block(line=number, body=body, replaces=True)
-    for number, alone in toml_blocks.headers(lines):
-        if alone == {"plugins": {plugin: {"registry": {}}}}:
+    for number, header in toml_blocks.headers(lines):
+        if header == {"plugins": {plugin: {"registry": {}}}}:
             body = [f"{toml_blocks.indent_of(lines[number])}  {line}"]
             yield toml_blocks.Block(line=number + 1, body=body)
     yield toml_blocks.Block(line=len(lines), body=[table, f"  {line}"])
@@ -335,20 +335,20 @@ DEFAULT = "_default"
 
 
 class _Hosts(Struct, frozen=True, kw_only=True):
-    """What containerd is told about one registry."""
+    """containerd's settings for one registry."""
 
     path: str
-    """The ``hosts.toml`` that has to say it, in the first directory of ``config_path``."""
+    """The ``hosts.toml`` to write, in the first directory of ``config_path``."""
     base: bytes | None
-    """What is in that file without us."""
+    """That file's content without our block."""
     text: bytes | None
-    """What the file has to say without us; None: nothing."""
+    """The registry's existing settings, from any directory."""
     source: str
-    """Where that stands."""
+    """The path that ``text`` comes from."""
 
     @property
     def is_elsewhere(self) -> bool:
-        """Whether it stands in another directory of the list, which most pulls do not read."""
+        """Whether ``source`` is in a later directory, which most pulls ignore."""
         own = posixpath.dirname(posixpath.dirname(self.path))
         return not self.source.startswith(f"{own}/")
 
@@ -356,8 +356,7 @@ class _Hosts(Struct, frozen=True, kw_only=True):
 def install(files: HostFiles, mirror: Mirror) -> InstallPlan:
     """The plan; `MirrorError` when a file cannot be merged with ours.
 
-    Without ``runtimes.registries_conf`` the node is put before every registry. Otherwise it is put
-    before these, and stays where it is.
+    Mirrors ``mirror.registries``, or all if that is empty. Earlier installs are kept.
     """
     configuration = read_configuration(files)
     roots = configuration.roots or list(DEFAULT_ROOTS)
@@ -370,23 +369,23 @@ def install(files: HostFiles, mirror: Mirror) -> InstallPlan:
         )
     else:
         check_old_tables(configuration)
-        place = configuration.place
-        current, after = files.read(place.path), with_config_path(configuration, roots[0])
-        changes.append(_change(place.path, current, place.content, after))
+        effective_file = configuration.effective_file
+        current, after = files.read(effective_file.path), with_config_path(configuration, roots[0])
+        changes.append(_change(effective_file.path, current, effective_file.content, after))
         restart = {Runtime.CONTAINERD: RESTART} if after != current else {}
-    asked = set(mirror.registries or [DEFAULT])
-    for name in sorted({*_registries(files, roots), *asked}):
+    selected = set(mirror.registries or [DEFAULT])
+    for name in sorted({*_registries(files, roots), *selected}):
         hosts = _hosts(files, roots, name)
         upstream = _upstream(name, hosts, mirror)
-        is_asked = name in asked or _is_ours(files, hosts.path)
-        if not is_asked and not mirror.registries:
-            is_asked = not (upstream.obstacles or is_host_local(name))
-            notes += [] if is_asked else [_goes_past(upstream)]
-        if is_asked:
+        is_mirrored = name in selected or _is_ours(files, hosts.path)
+        if not is_mirrored and not mirror.registries:
+            is_mirrored = not (upstream.unsupported or is_host_local(name))
+            notes += [] if is_mirrored else [_bypass_note(upstream)]
+        if is_mirrored:
             upstreams.append(upstream)
-            notes += [_may_fail(upstream)] if upstream.obstacles else []
-        if is_asked or hosts.is_elsewhere:
-            changes.append(_host_change(files, hosts, mirror.url if is_asked else None))
+            notes += [_unreachable_note(upstream)] if upstream.unsupported else []
+        if is_mirrored or hosts.is_elsewhere:
+            changes.append(_host_change(files, hosts, mirror.url if is_mirrored else None))
     return InstallPlan(
         changes=tuple(changes),
         notes=tuple(notes),
@@ -404,22 +403,23 @@ def config_files(files: HostFiles) -> Sequence[str]:
 
 
 def unread_files(files: HostFiles, changes: Sequence[Change]) -> Iterator[str]:
-    """Others' ``hosts.toml`` files that nothing reads once our ``config_path`` is gone."""
+    """Notes about ``hosts.toml`` files that containerd ignores after uninstall."""
     after = {change.path: change.after for change in changes}
     before = read_configuration(files, with_ours=True)
-    if before.place.path not in after or read_configuration(files).roots:
+    if before.effective_file.path not in after or read_configuration(files).roots:
         return
     for root in before.roots:
         for path in files.glob(f"{root}/*/hosts.toml"):
             if after.get(path, b"") is not None:
                 yield (
-                    f"{path} is not read any more: {before.place.path} had no config_path before; "
+                    f"{path} is not read any more: {before.effective_file.path} had no "
+                    "config_path before; "
                     f'to change that, set config_path = "{root}" there'
                 )
 
 
 def confirm(files: HostFiles) -> None:
-    """Have containerd itself say that it reads what has been written; `MirrorError` if not."""
+    """Verify ``config_path`` with ``containerd config dump``. Raises `MirrorError`."""
     configuration, dumped = read_configuration(files, with_ours=True), files.containerd_dump()
     if (
         dumped is None
@@ -430,9 +430,9 @@ def confirm(files: HostFiles) -> None:
     roots = ":".join(containerd_roots(dumped)) or "none"
     wanted = ":".join(configuration.roots)
     raise MirrorError(
-        f"containerd does not take config_path from {configuration.place.path}: by `containerd "
-        f"config dump` it is {roots}; set it to {wanted} in the file where that stands, and run "
-        "this again"
+        f"containerd does not take config_path from {configuration.effective_file.path}: "
+        "`containerd "
+        f"config dump` shows {roots}; change that to {wanted} and run this again"
     )
 
 
@@ -462,7 +462,7 @@ def _base(files: HostFiles, path: str) -> bytes | None:
 
 
 def _is_ours(files: HostFiles, path: str) -> bool:
-    """Whether the node is put before a registry in this file by an earlier install."""
+    """Whether the file has a block of an earlier install."""
     return files.read(path) != _base(files, path)
 
 
@@ -480,10 +480,10 @@ def _registries(files: HostFiles, roots: Sequence[str]) -> set[str]:
 
 
 def _hosts(files: HostFiles, roots: Sequence[str], registry: str) -> _Hosts:
-    """What the directories say of a registry: the first that has something on it decides."""
+    """A registry's settings, from the first directory that has any."""
     names = directory_names(registry)
-    there = [name for name in names if name in files.directories(roots[0])]
-    path = f"{roots[0]}/{(there or names)[0]}/hosts.toml"
+    existing = [name for name in names if name in files.directories(roots[0])]
+    path = f"{roots[0]}/{(existing or names)[0]}/hosts.toml"
     base = _base(files, path)
     if base is not None:
         return _Hosts(path=path, base=base, text=base, source=path)
@@ -515,23 +515,22 @@ def _upstream(registry: str, hosts: _Hosts, mirror: Mirror) -> RuntimeRegistry:
     try:
         return upstream_of(registry, document, hosts.source, node=mirror.url)
     except ValueError as error:
-        raise MirrorError(f"{hosts.source} names a host that is none ({error}); mend it") from error
+        raise MirrorError(f"{hosts.source} has an invalid host ({error}); fix it") from error
 
 
-def _may_fail(upstream: RuntimeRegistry) -> str:
+def _unreachable_note(upstream: RuntimeRegistry) -> str:
     return (
-        f"the node may not reach {upstream.name}: by {upstream.source} containerd "
-        f"{' and '.join(upstream.obstacles)}, the node does not; if so, containerd goes there "
-        "itself, and `eagle-node mirror check` tells why"
+        f"the node may not reach {upstream.name}: {_difference(upstream)}; if so, containerd "
+        "pulls directly, and `eagle-node mirror check` shows why"
     )
 
 
-def _goes_past(upstream: RuntimeRegistry) -> str:
-    why = "it is a registry of this host"
-    if upstream.obstacles:
-        why = (
-            f"by {upstream.source} containerd {' and '.join(upstream.obstacles)}, the node does not"
-        )
+def _difference(upstream: RuntimeRegistry) -> str:
+    return f"containerd {' and '.join(upstream.unsupported)} ({upstream.source}), unlike the node"
+
+
+def _bypass_note(upstream: RuntimeRegistry) -> str:
+    why = _difference(upstream) if upstream.unsupported else "it is a registry of this host"
     return (
         f"pulls from {upstream.name} do not use the node: {why}; to change that, run: eagle-node "
         f"mirror install --registry {upstream.name}"

@@ -60,22 +60,22 @@ _BLOBS = Path("blobs", "sha256")
 class StoreUnreadable(Unavailable):
     """The store is not there, or cannot be read."""
 
-    def __init__(self, reason: str, way_out: str, *, missing: bool = False) -> None:
-        super().__init__(f"{reason}: {way_out}")
+    def __init__(self, reason: str, remedy: str, *, missing: bool = False) -> None:
+        super().__init__(f"{reason}: {remedy}")
         self.reason = reason
-        self.way_out = way_out
+        self.remedy = remedy
         self.missing = missing
-        """There is no containerd, or none that has ever pulled."""
+        """containerd is not installed, or has never pulled."""
 
 
 class StoreListing(Struct, frozen=True, kw_only=True):
-    """What lay in a store at one moment."""
+    """A snapshot of the store's directory."""
 
     directory: Path
     stamp: tuple[int, int, int]
     """Device, inode and time of change of the directory."""
     settled: bool = False
-    """Taken well after that change: nothing can have come since without another stamp."""
+    """Two scans saw this stamp, so any further change must alter it."""
     files: Mapping[Digest, FileIdentity] = {}
 
 
@@ -90,7 +90,7 @@ def configured_root(files: HostFiles | None = None) -> Path:
 def blobs_directory(path: Path) -> Path:
     """The directory of blobs below ``path``, containerd's root or its content store.
 
-    `StoreUnreadable` when neither is there, or when this user may not look.
+    Raises `StoreUnreadable` if it is missing or access is denied.
     """
     for store in (path / STORE, path):
         if _kind(store / _BLOBS) == stat.S_IFDIR:
@@ -104,26 +104,25 @@ def blobs_directory(path: Path) -> Path:
             missing=True,
         )
     raise StoreUnreadable(
-        f"{path} is no directory" if kind else f"{path} is not there",
+        f"{path} is not a directory" if kind else f"{path} does not exist",
         f"start containerd, or give its root (`root` in {CONFIG}) with --containerd-store",
         missing=not kind,
     )
 
 
-def list_store(path: Path, before: StoreListing | None, *, thorough: bool) -> StoreListing:
-    """What lies in the store at ``path``; ``before`` again while its directory is unchanged.
+def list_store(path: Path, before: StoreListing | None, *, full_scan: bool) -> StoreListing:
+    """List the store at ``path``; returns ``before`` if the directory is unchanged.
 
-    Files that are known by name and inode are only looked at again when ``thorough``. Raises
-    `StoreUnreadable`.
+    Only a ``full_scan`` scan calls stat on known files. Raises `StoreUnreadable`.
     """
     directory = blobs_directory(path)
     try:
         status = directory.stat()
         stamp = (status.st_dev, status.st_ino, status.st_mtime_ns)
         same = before is not None and (before.directory, before.stamp) == (directory, stamp)
-        if before is not None and same and before.settled and not thorough:
+        if before is not None and same and before.settled and not full_scan:
             return before
-        known = {} if thorough or before is None else before.files
+        known = {} if full_scan or before is None else before.files
         return StoreListing(
             directory=directory, stamp=stamp, settled=same, files=_files(directory, known)
         )
@@ -131,7 +130,7 @@ def list_store(path: Path, before: StoreListing | None, *, thorough: bool) -> St
         raise _forbidden(directory) from error
     except OSError as error:
         raise StoreUnreadable(
-            f"cannot read {directory} ({error.strerror})", "look at its disk and its mount"
+            f"cannot read {directory} ({error.strerror})", "check its disk and its mount"
         ) from error
 
 
@@ -179,9 +178,10 @@ _CREATE = (
 
 
 class VerifiedFiles(TableStore):
-    """The table. What an earlier boot has verified is forgotten: a crash may have torn it since.
+    """Verified files with their piece hashes.
 
-    So are the hashes of another layout's pieces.
+    Rows of an earlier boot are dropped, since a crash may have damaged the files. So are those of
+    another segment layout.
     """
 
     MIGRATIONS = (_CREATE,)
@@ -217,7 +217,7 @@ class VerifiedFiles(TableStore):
         return None if row is None else bytes(row[0])
 
     async def verified(self, digest: Digest, identity: FileIdentity, layers: bytes) -> None:
-        """A file has the digest of its name."""
+        """Record that a file matches its digest."""
         row = (
             digest,
             identity.device,
@@ -233,22 +233,18 @@ class VerifiedFiles(TableStore):
         )
 
     async def forget(self, digests: Collection[Digest]) -> None:
-        """Files are gone, or are others."""
+        """Delete the rows of removed or replaced files."""
         rows = [(digest,) for digest in digests]
         await self._execute(("DELETE FROM verified WHERE digest = ?", rows))
 
 
-QUIET_S = 3.0
-"""How long nobody may have used a copy: who pulls an image's layers, or a blob's segments, comes
-back for the next one within this."""
-_LOOK_S = 0.5
+IDLE_S = 3.0
+"""A cached copy is dropped after this idle time, which outlasts the pauses within a pull."""
+_DEDUPE_INTERVAL_S = 0.5
 
 
 class Deduplication:
-    """Watches the copies of external blobs; run it as a task.
-
-    Pinned blobs stay: whoever pinned them wants them here whatever containerd does.
-    """
+    """Drops cached blobs that containerd also has, unless they are pinned."""
 
     def __init__(
         self,
@@ -257,31 +253,31 @@ class Deduplication:
         offer: Callable[[Digest], Awaitable[object]],
         *,
         clock: Clock = monotonic,
-        quiet_s: float = QUIET_S,
+        idle_s: float = IDLE_S,
     ) -> None:
-        """``offer`` has peers find a blob in containerd's store, before the copy goes."""
+        """``offer`` starts seeding a blob from containerd's store before its copy is dropped."""
         self._cache = cache
         self._downloads = downloads
         self._offer = offer
         self._clock = clock
-        self._quiet_s = quiet_s
-        self._quiet_since: dict[Digest, float] = {}
+        self._idle_s = idle_s
+        self._idle_since: dict[Digest, float] = {}
 
     async def run(self) -> None:
         """Until cancelled."""
         while True:
-            await asyncio.sleep(_LOOK_S)
-            await self._look()
+            await asyncio.sleep(_DEDUPE_INTERVAL_S)
+            await self._drop_idle()
 
-    async def _look(self) -> None:
+    async def _drop_idle(self) -> None:
         now = self._clock()
         copies = {d for d in self._cache.external_blobs() if self._cache.is_resident(d)}
-        for gone in self._quiet_since.keys() - copies:
-            del self._quiet_since[gone]
+        for gone in self._idle_since.keys() - copies:
+            del self._idle_since[gone]
         for digest in copies:
             if self._is_used(digest):
-                self._quiet_since[digest] = now
-            elif now - self._quiet_since.setdefault(digest, now) >= self._quiet_s:
+                self._idle_since[digest] = now
+            elif now - self._idle_since.setdefault(digest, now) >= self._idle_s:
                 await self._drop(digest)
 
     def _is_used(self, digest: Digest) -> bool:
@@ -297,41 +293,40 @@ class Deduplication:
         try:
             await self._offer(digest)
         except EagleError as error:
-            log.info("the copy of %s stays: %s", digest, error)
-            self._quiet_since[digest] = self._clock()
+            log.info("keeping the cached copy of %s: %s", digest, error)
+            self._idle_since[digest] = self._clock()
             return
         if digest in self._cache.external_blobs() and not self._is_used(digest):
             await self._cache.drop(digest, spare=True)
 
 
 SCAN_S = 1.0
-"""Between two looks at the directory; only one that has changed is listed."""
+"""Scan interval. The directory is listed only if it has changed."""
 FULL_SCAN_S = 60.0
-"""Between two looks at every file."""
+"""Interval of scans that stat every file."""
 VERIFY_TIMEOUT_S = 5.0
-"""How long a client waits for a file to be verified; then the blob comes as if it were not here."""
+"""How long a client waits for verification before the blob is downloaded instead."""
 _STEP = 4 << 20
 """Bytes that a thread hashes at a time."""
 
 
 class StoreState(Struct, frozen=True, kw_only=True):
-    """What there is to tell about the store."""
+    """The status of the store."""
 
     path: Path
-    trouble: str
-    """Why it cannot be read, and the way out; empty when it can."""
+    error: str
+    """Why it cannot be read, with the remedy; empty if it can."""
     blobs: int
-    """Verified ones."""
+    """Number of verified blobs."""
     size: int
-    """Bytes of these."""
-    waiting: int
-    """Files that were not read yet."""
-    wrong: int
-    """Files whose bytes do not have the digest of their name."""
+    """Their size in bytes."""
+    unverified: int
+    corrupt: int
+    """Files that do not match their digest."""
 
 
 class ContainerdStore:
-    """Lends the blobs of a content store to the cache and to peers; an async context manager.
+    """Serves the blobs of containerd's content store to clients and peers.
 
     It is the `ExternalSeeder` of the downloads that it is given.
     """
@@ -347,11 +342,11 @@ class ContainerdStore:
         root_certificate: bytes = b"",
         clock: Clock = monotonic,
         scan_s: float = SCAN_S,
-        quiet_s: float = QUIET_S,
+        idle_s: float = IDLE_S,
     ) -> None:
         """``index`` is the database's file."""
         self._scan_s = scan_s
-        self._quiet_s = quiet_s
+        self._idle_s = idle_s
         chosen = config.containerd_store.path if config.containerd_store is not None else None
         self._config = config
         self._path = chosen or configured_root()
@@ -364,20 +359,20 @@ class ContainerdStore:
         self._clock = clock
         self._queue = VerificationQueue({})
         self._offers: dict[Digest, Sequence[SegmentTorrent]] = {}
-        """What peers may have; those that were used last come last."""
+        """Blobs offered to peers, least recently used first."""
         self._max_torrents = config.max_torrents
-        self._look: StoreListing | None = None
-        self._thorough_at = 0.0
-        self._trouble = ""
-        self._former: frozenset[Digest] = frozenset()
-        """What a former run has verified, until the first look."""
+        self._listing: StoreListing | None = None
+        self._full_scan_at = 0.0
+        self._error = ""
+        self._verified_before: frozenset[Digest] = frozenset()
+        """Blobs verified by an earlier process; cleared after the first scan."""
         self._to_offer: asyncio.Queue[Digest] = asyncio.Queue()
-        self._unread: set[Digest] = set()
-        """Files of which the log says that they cannot be read."""
+        self._unreadable: set[Digest] = set()
+        """Files whose read error has been logged."""
         self._urgent: dict[Digest, asyncio.Event] = {}
-        """Of files that are being read: set once somebody waits for them."""
-        self._decided: dict[Digest, asyncio.Event] = {}
-        """Set once nobody needs to wait for a file any more."""
+        """Per file being verified: set when a client waits for it."""
+        self._finished: dict[Digest, asyncio.Event] = {}
+        """Set when a file's verification has ended."""
         self._tasks = TaskSet()
         self._stack = AsyncExitStack()
 
@@ -386,7 +381,7 @@ class ContainerdStore:
             await stack.enter_async_context(self._index)
             stack.push_async_callback(self._tasks.cancel)
             remembered = await self._index.identities()
-            self._former = frozenset(remembered)
+            self._verified_before = frozenset(remembered)
             self._queue = VerificationQueue(remembered)
             self._tasks.spawn(
                 self._offer_external(), name="containerd-store-offers", essential=True
@@ -405,20 +400,19 @@ class ContainerdStore:
 
     @property
     def state(self) -> StoreState:
-        """What there is to tell about the store."""
         counts = self._queue.counts()
         external = self._cache.external_blobs().values()
         return StoreState(
             path=self._path,
-            trouble=self._trouble,
+            error=self._error,
             blobs=len(external),
             size=sum(each.size for each in external),
-            waiting=counts[VerificationState.FOUND] + counts[VerificationState.CHECKING],
-            wrong=counts[VerificationState.WRONG],
+            unverified=counts[VerificationState.FOUND] + counts[VerificationState.VERIFYING],
+            corrupt=counts[VerificationState.CORRUPT],
         )
 
     async def run(self) -> None:
-        """Look into the store, and drop copies of what is in it, until cancelled."""
+        """Scan the store and deduplicate until cancelled."""
         async with TaskSet() as tasks:
             if self._config.containerd_dedupe:
                 dedupe = Deduplication(
@@ -426,7 +420,7 @@ class ContainerdStore:
                     self._downloads,
                     self.torrents_of,
                     clock=self._clock,
-                    quiet_s=self._quiet_s,
+                    idle_s=self._idle_s,
                 )
                 tasks.spawn(dedupe.run(), name="containerd-store-dedupe")
             while True:
@@ -438,24 +432,20 @@ class ContainerdStore:
         return self._offers
 
     async def ready(self, digest: Digest) -> None:
-        """Have a file verified now that nobody has read yet; return after `VERIFY_TIMEOUT_S`
-        anyway.
-        """
+        """Verify a pending file now, waiting at most `VERIFY_TIMEOUT_S`."""
         self._queue.request(digest, self._clock())
         if not self._queue.is_urgent(digest):
             return
-        decided = self._decided.setdefault(digest, asyncio.Event())
+        finished = self._finished.setdefault(digest, asyncio.Event())
         self._read_next()
         if digest in self._urgent:
             self._urgent[digest].set()
         with suppress(TimeoutError):
             async with asyncio.timeout(VERIFY_TIMEOUT_S):
-                await decided.wait()
+                await finished.wait()
 
     async def torrents_of(self, digest: Digest) -> Sequence[SegmentTorrent]:
-        """The torrents of an external blob, offered from now on; none for one that travels
-        whole.
-        """
+        """Offer a blob and return its torrents; a blob that is sent inline has none."""
         if digest in self._offers:
             self._offers[digest] = self._offers.pop(digest)
             return self._offers[digest]
@@ -478,10 +468,10 @@ class ContainerdStore:
         return offered + len(layout_of(size).segments) <= self._max_torrents
 
     async def verify(self, digest: Digest) -> bool:
-        """Read an external blob again; False: it is wrong or gone, and offered no more."""
+        """Verify a blob again. If it is corrupt or missing, withdraw it and return False."""
         external = self._cache.external_blobs().get(digest)
         try:
-            if external is not None and (await self._fingerprint(external)).digest == digest:
+            if external is not None and (await self._hash(external)).digest == digest:
                 return True
         except Unavailable as error:
             log.warning("%s: %s", digest, error)
@@ -489,55 +479,55 @@ class ContainerdStore:
         return False
 
     async def _scan(self) -> None:
-        thorough = self._clock() >= self._thorough_at
+        full_scan = self._clock() >= self._full_scan_at
         try:
-            found = await run_in_thread(list_store, self._path, self._look, thorough=thorough)
+            found = await run_in_thread(list_store, self._path, self._listing, full_scan=full_scan)
         except StoreUnreadable as error:
-            self._lost(error)
+            self._store_failed(error)
             return
-        if self._trouble:
+        if self._error:
             log.info("containerd's content store %s can be read", found.directory)
-            self._trouble = ""
-        if thorough:
-            self._thorough_at = self._clock() + FULL_SCAN_S
-        if found is self._look:
+            self._error = ""
+        if full_scan:
+            self._full_scan_at = self._clock() + FULL_SCAN_S
+        if found is self._listing:
             self._read_next()
             return
-        self._look = found
+        self._listing = found
         withdrawn, offered = self._queue.listed(found.files)
         self._withdraw(withdrawn)
         for digest in offered:
             self._offer(self._file(digest))
         self._read_next()
-        if gone := self._former - found.files.keys():
+        if gone := self._verified_before - found.files.keys():
             await self._forget(gone)
-        self._former = frozenset()
+        self._verified_before = frozenset()
 
-    def _lost(self, error: StoreUnreadable) -> None:
-        if str(error) != self._trouble:
-            self._trouble = str(error)
-            expected = self._expected or self._look is not None or not error.missing
+    def _store_failed(self, error: StoreUnreadable) -> None:
+        if str(error) != self._error:
+            self._error = str(error)
+            expected = self._expected or self._listing is not None or not error.missing
             log.log(
                 logging.WARNING if expected else logging.INFO, "containerd's content: %s", error
             )
-        self._look = None
+        self._listing = None
         for digest in self._queue.clear():
             self._remove(digest)
         self._read_next()
 
     def _file_changed(self, digest: Digest) -> None:
-        """An external file is not what it was: it is looked at anew, like all others."""
-        self._thorough_at = 0.0
+        """Withdraw a changed file and schedule a full scan."""
+        self._full_scan_at = 0.0
         if self._queue.remove(digest):
             self._withdraw({digest})
         self._read_next()
 
     def _read_next(self) -> None:
-        """Read what is due, and let go who waits for what is decided."""
+        """Start the next verifications, and wake the clients of finished ones."""
         for digest in self._queue.next(self._clock()):
             self._tasks.spawn(self._check(self._file(digest)), name=f"verify-{digest[7:19]}")
-        for digest in [d for d in self._decided if not self._queue.is_urgent(d)]:
-            self._decided.pop(digest).set()
+        for digest in [d for d in self._finished if not self._queue.is_urgent(d)]:
+            self._finished.pop(digest).set()
 
     def _offer(self, external: ExternalBlob) -> None:
         self._cache.add_external(external)
@@ -548,7 +538,7 @@ class ContainerdStore:
         for digest in gone:
             self._remove(digest)
         if gone:
-            log.info("%d blobs are gone from %s, or are others", len(gone), self._path)
+            log.info("%d blobs were removed or replaced in %s", len(gone), self._path)
             self._tasks.spawn(self._forget(gone), name="containerd-store-forget")
 
     def _remove(self, digest: Digest) -> None:
@@ -571,45 +561,45 @@ class ContainerdStore:
         try:
             await self._index.forget(gone - self._cache.external_blobs().keys())
         except EagleError as error:
-            log.info("what is gone is remembered until the next start: %s", error)
+            log.info("cannot remove deleted blobs from the index: %s", error)
 
     def _file(self, digest: Digest) -> ExternalBlob:
-        assert self._look is not None, "files are found by looking"
-        path = self._look.directory / digest.removeprefix("sha256:")
-        return ExternalBlob(digest=digest, path=path, identity=self._look.files[digest])
+        assert self._listing is not None, "files come from a listing"
+        path = self._listing.directory / digest.removeprefix("sha256:")
+        return ExternalBlob(digest=digest, path=path, identity=self._listing.files[digest])
 
     async def _check(self, external: ExternalBlob) -> None:
         urgent = self._urgent[external.digest] = asyncio.Event()
         if self._queue.is_urgent(external.digest):
             urgent.set()
         try:
-            found = await self._fingerprint(external, urgent)
+            found = await self._hash(external, urgent)
         except EagleError as error:
             changed = isinstance(error, ExternalFileChanged) and not isinstance(
                 error, ExternalFileForbidden
             )
             if changed:
-                self._thorough_at = 0.0
-            elif external.digest not in self._unread:
-                self._unread.add(external.digest)
-                log.warning("cannot verify a blob of containerd's: %s", error)
+                self._full_scan_at = 0.0
+            elif external.digest not in self._unreadable:
+                self._unreadable.add(external.digest)
+                log.warning("cannot verify a blob in containerd's store: %s", error)
             self._queue.failed(external.digest, self._clock(), changed=changed)
             self._read_next()
             return
         finally:
             del self._urgent[external.digest]
-        self._unread.discard(external.digest)
-        right = found.digest == external.digest
-        if right:
+        self._unreadable.discard(external.digest)
+        is_valid = found.digest == external.digest
+        if is_valid:
             await self._remember(external, found)
         else:
             self._metrics.digest_mismatches.labels("containerd").inc()
             log.error(
-                "%s holds other bytes than its name says (%s); it is not used. Have containerd "
-                "fetch it again: ctr content rm %s, and pull",
+                "%s does not match its digest (it has %s) and is not used; to replace it: ctr "
+                "content rm %s, then pull again",
                 *(external.path, found.digest, external.digest),
             )
-        if self._queue.verified(external.digest, right=right):
+        if self._queue.verified(external.digest, is_valid=is_valid):
             self._offer(external)
         self._read_next()
 
@@ -619,12 +609,14 @@ class ContainerdStore:
         except EagleError as error:
             log.info("%s will be read again after a restart: %s", external.digest, error)
 
-    async def _fingerprint(
+    async def _hash(
         self, external: ExternalBlob, urgent: asyncio.Event | None = None
     ) -> BlobHashes:
-        """What a file's bytes are; read at a bounded rate until ``urgent`` is set."""
+        """Hash a file, at a limited rate until ``urgent`` is set."""
         if external.size > MAX_SIZE:
-            raise Unavailable(f"{external.path} has {format_size(external.size)}; no blob has")
+            raise Unavailable(
+                f"{external.path} is too large for a blob: {format_size(external.size)}"
+            )
         with await run_in_thread(external.open) as file:
             hashing = BlobHasher(file, external.size)
             steps = iter(hashing)
@@ -644,7 +636,7 @@ class ContainerdStore:
     async def _torrents(self, external: ExternalBlob) -> Sequence[SegmentTorrent]:
         layers = split_layers(await self._index.layers(external.digest) or b"", external.size)
         if not layers:
-            found = await self._fingerprint(external)
+            found = await self._hash(external)
             layers = split_layers(found.layers, external.size)
         return await asyncio.to_thread(_assemble, external, layers, self._root_certificate)
 

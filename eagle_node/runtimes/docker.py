@@ -48,7 +48,7 @@ def install(files: HostFiles, mirror: Mirror, backup: Backup) -> InstallPlan:
     document = parse(base or b"", CONFIG)
     mirrors = document.get(KEY, [])
     if not isinstance(mirrors, list):
-        raise MirrorError(f"{CONFIG}: {KEY} is no list, so dockerd cannot read it; mend it")
+        raise MirrorError(f"{CONFIG}: {KEY} is not a list, so dockerd cannot read it; fix it")
     after = base
     if not names(mirrors, mirror.url):
         after = _rendered({**document, KEY: [mirror.url, *mirrors]})
@@ -61,7 +61,7 @@ def install(files: HostFiles, mirror: Mirror, backup: Backup) -> InstallPlan:
 
 
 def stripped(current: bytes | None, backed_up: BackedUpFile | None) -> bytes | None:
-    """``current`` without the mirror that was recorded; what others have written since stays."""
+    """``current`` without our mirror; later changes by others are kept."""
     if current is None or backed_up is None:
         return current
     if backed_up.is_unchanged(current):
@@ -79,14 +79,14 @@ def stripped(current: bytes | None, backed_up: BackedUpFile | None) -> bytes | N
 
 
 def parse(content: bytes, path: str) -> dict[str, Any]:
-    """The object; an empty file is an empty one. `MirrorError` when it is something else."""
+    """Parse ``daemon.json``, which may be empty. Raises `MirrorError`."""
     try:
         text = content.decode()
         document = json.loads(text, object_pairs_hook=_unique) if text.strip() else {}
     except (ValueError, RecursionError) as error:
-        raise MirrorError(f"{path} is not JSON ({error}); mend it first") from error
+        raise MirrorError(f"{path} is not JSON ({error}); fix it first") from error
     if not isinstance(document, dict):
-        raise MirrorError(f"{path} holds no JSON object; mend it first")
+        raise MirrorError(f"{path} is not a JSON object; fix it first")
     return document
 
 
@@ -104,7 +104,7 @@ def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     if len(document) != len(pairs):
         keys = [key for key, _ in pairs]
         twice = next(key for key in keys if keys.count(key) > 1)
-        raise ValueError(f"the key {twice!r} stands there twice")
+        raise ValueError(f"the key {twice!r} appears twice")
     return document
 
 

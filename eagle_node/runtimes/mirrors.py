@@ -1,7 +1,4 @@
-"""Configures all runtimes of a host to ask the node first, takes that back, and shows it.
-
-Either all files are changed or none, each in one step.
-"""
+"""Installs, uninstalls and shows the mirror for all runtimes. All files change or none."""
 
 from __future__ import annotations
 
@@ -57,17 +54,19 @@ _RANCHER = (Runtime.K3S, Runtime.RKE2)
 
 
 def installed_runtimes(files: HostFiles) -> list[Runtime]:
-    """Those whose program, or whose containerd's files, are there, in a fixed order."""
+    """The runtimes that are installed, in a fixed order."""
     return [
         runtime
         for runtime, programs in _PROGRAMS.items()
         if any(_is_program(files, name) for name in programs)
-        or (runtime in _RANCHER and files.place(rancher.certs(runtime)).parent.is_dir())
+        or (runtime in _RANCHER and files.resolve(rancher.certs(runtime)).parent.is_dir())
     ]
 
 
 def _is_program(files: HostFiles, name: str) -> bool:
-    return any(os.access(files.place(f"{directory}/{name}"), os.X_OK) for directory in _DIRECTORIES)
+    return any(
+        os.access(files.resolve(f"{directory}/{name}"), os.X_OK) for directory in _DIRECTORIES
+    )
 
 
 ACTIVATIONS = {
@@ -83,7 +82,7 @@ _NODE_RESTART = {"eagle-node": node_tables.RESTART}
 def install(
     files: HostFiles, runtimes: Iterable[Runtime], mirror: Mirror, backup: Backup
 ) -> InstallPlan:
-    """What makes ``runtimes`` ask ``mirror`` first; `MirrorError` when one file stands in the way.
+    """Plan the changes that make ``runtimes`` use ``mirror``. Raises `MirrorError`.
 
     Registries of an earlier install stay, at the address of ``mirror``.
     """
@@ -91,7 +90,7 @@ def install(
     plans = [_install(files, runtime, mirror, backup) for runtime in chosen]
     changes = [change for plan in plans for change in plan.changes]
     upstreams = tuple(each for plan in plans for each in plan.upstreams)
-    node, notes = node_tables.take_over(files, upstreams)
+    node, notes = node_tables.import_registries(files, upstreams)
     changes += node
     activations = dict(_NODE_RESTART) if any(change.is_needed for change in node) else {}
     paths = {change.path for change in changes}
@@ -112,24 +111,21 @@ def install(
 
 
 def uninstall(files: HostFiles, runtimes: Iterable[Runtime], backup: Backup) -> InstallPlan:
-    """What takes all that back: byte for byte, or just our part where others have gone on writing.
-
-    A file that is as we left it gets back what stood there; what others have changed since is kept.
-    """
+    """Plan the removal: restore unchanged files from the backup, else remove only our part."""
     changes: list[Change] = []
     notes: list[str] = []
     forgotten: list[str] = []
     chosen = _distinct(runtimes)
-    for runtime in (*chosen, *([None] if _are_all(chosen, backup) else [])):
+    for runtime in (*chosen, *([None] if _removes_all(chosen, backup) else [])):
         for path in _config_files(files, runtime, backup):
             current, backed_up = files.read(path), backup.get(path)
             if backed_up is not None:
                 forgotten.append(path)
             if current is None:
                 if backed_up is not None:
-                    notes.append(f"{path} has been removed by somebody: nothing to take back there")
+                    notes.append(f"{path} no longer exists: nothing to restore")
                 continue
-            after = _without(path, current, backed_up)
+            after = _without_mirror(path, current, backed_up)
             change = Change(
                 path=path, runtime=runtime, current=current, without_ours=after, after=after
             )
@@ -150,8 +146,8 @@ def uninstall(files: HostFiles, runtimes: Iterable[Runtime], backup: Backup) -> 
 
 
 def installed_urls(backup: Backup, runtimes: Iterable[Runtime]) -> set[str]:
-    """The nodes' proxies that ``runtimes`` were told to ask, or else this host's others."""
-    kinds = {kind for runtime in runtimes for kind in _kinds(runtime)}
+    """The mirror URLs installed for ``runtimes``, or else for any runtime."""
+    kinds = {kind for runtime in runtimes for kind in _sharing_files(runtime)}
     theirs = {each.url for each in backup.values() if each.runtime in kinds}
     return theirs or {each.url for each in backup.values()}
 
@@ -164,28 +160,28 @@ def _install(files: HostFiles, runtime: Runtime, mirror: Mirror, backup: Backup)
             return containerd.install(files, mirror)
         case Runtime.DOCKER:
             return docker.install(files, mirror, backup)
-    earlier = {each.url for each in backup.values() if each.runtime in _kinds(runtime)}
+    earlier = {each.url for each in backup.values() if each.runtime in _sharing_files(runtime)}
     kept = [name for url in earlier for name in registries_conf.mirrored(files, Mirror(url=url))]
     asked = dict.fromkeys([*(mirror.registries or registries_conf.WELL_KNOWN), *sorted(kept)])
     return registries_conf.install(files, replace(mirror, registries=tuple(asked)), runtime)
 
 
 def _distinct(runtimes: Iterable[Runtime]) -> Sequence[Runtime]:
-    """podman and CRI-O read the same files: once is enough, and CRI-O needs one more remark."""
+    """podman and CRI-O share their files. Keep CRI-O, which also needs a reload."""
     chosen = sorted(set(runtimes))
     if Runtime.CRIO in chosen and Runtime.PODMAN in chosen:
         chosen.remove(Runtime.PODMAN)
     return chosen
 
 
-def _are_all(chosen: Sequence[Runtime], backup: Backup) -> bool:
+def _removes_all(chosen: Sequence[Runtime], backup: Backup) -> bool:
     """Whether no other runtime is left that pulls through the node."""
-    kinds = {kind for runtime in chosen for kind in _kinds(runtime)}
+    kinds = {kind for runtime in chosen for kind in _sharing_files(runtime)}
     return all(each.runtime is None or each.runtime in kinds for each in backup.values())
 
 
-def _kinds(runtime: Runtime | None) -> set[Runtime | None]:
-    """Who reads the same files."""
+def _sharing_files(runtime: Runtime | None) -> set[Runtime | None]:
+    """The runtimes that share configuration files with ``runtime``."""
     shared: set[Runtime | None] = {Runtime.PODMAN, Runtime.CRIO}
     return shared if runtime in shared else {runtime}
 
@@ -204,11 +200,11 @@ def _config_files(files: HostFiles, runtime: Runtime | None, backup: Backup) -> 
             found = [rancher.config(runtime)]
         case _:
             found = registries_conf.config_files(files)
-    backed_up = [path for path, each in backup.items() if each.runtime in _kinds(runtime)]
+    backed_up = [path for path, each in backup.items() if each.runtime in _sharing_files(runtime)]
     return list(dict.fromkeys([*found, *backed_up]))
 
 
-def _without(path: str, current: bytes, backed_up: BackedUpFile | None) -> bytes | None:
+def _without_mirror(path: str, current: bytes, backed_up: BackedUpFile | None) -> bytes | None:
     if backed_up is not None and backed_up.is_unchanged(current):
         return backed_up.before
     if path == docker.CONFIG:
@@ -227,16 +223,17 @@ _BACKUP_MODE = 0o600
 def apply(
     files: HostFiles, plan: InstallPlan, *, url: str, confirm: Callable[[], None] | None = None
 ) -> None:
-    """Make every change of ``plan``; `MirrorError` when one fails, and then none is made.
+    """Apply ``plan``. If a write or ``confirm`` fails, roll back and raise `MirrorError`.
 
-    The same goes for what ``confirm`` raises when all are made. What stood there is recorded first,
-    so that uninstall works after a crash at any point.
+    The backup is written first, so uninstall works after a crash at any point.
     """
     if not plan.needed and not plan.forgotten:
         return
     for change in plan.needed:
         if files.read(change.path) != change.current:
-            raise MirrorError(f"{change.path} has just been changed by somebody; run this again")
+            raise MirrorError(
+                f"{change.path} has just been changed by another program; run this again"
+            )
     old, made = read_backup(files)
     new = _next_backup(old, plan, url)
     directories: Sequence[str] = made
@@ -245,8 +242,8 @@ def apply(
         directories = _directories(files, made, plan.needed)
         _write_backup(files, {**old, **new}, directories)
         for change in plan.needed:
-            undo.append(partial(_put, files, change.path, change.current))
-            _put(files, change.path, change.after)
+            undo.append(partial(_replace_file, files, change.path, change.current))
+            _replace_file(files, change.path, change.after)
         if confirm is not None:
             confirm()
         _write_backup(files, new, directories)
@@ -260,7 +257,7 @@ def apply(
 
 
 def _next_backup(old: Backup, plan: InstallPlan, url: str) -> dict[str, BackedUpFile]:
-    """The record once all changes are made; what is as it was before us leaves it."""
+    """The backup after ``plan``, without the files that it restores."""
     backup = {path: each for path, each in old.items() if path not in plan.forgotten}
     for change in plan.needed:
         backup.pop(change.path, None)
@@ -275,65 +272,64 @@ def _next_backup(old: Backup, plan: InstallPlan, url: str) -> dict[str, BackedUp
 
 
 def _directories(files: HostFiles, made: Sequence[str], changes: Iterable[Change]) -> Sequence[str]:
-    """Those that we have made, and shall make for ``changes`` and the record; outermost first."""
+    """Directories created by this and earlier installs, outermost first."""
     paths = [FILE, *(change.path for change in changes if change.after is not None)]
     missing = [each for path in paths for each in missing_directories(files, path)]
     return sorted({*made, *missing}, key=lambda path: (path.count("/"), path))
 
 
 def _write_backup(files: HostFiles, backup: Backup, directories: Sequence[str]) -> None:
-    """The record and its copies of files; nothing is left of it when it is empty.
-
-    Directories of ours that are empty are removed on the way.
-    """
+    """Write the backup, or delete it if it is empty. Also removes our empty directories."""
     kept = {backup_path(path): each.before for path, each in backup.items()}
     for path, before in kept.items():
         if before is not None:
-            _put(files, path, before, mode=_BACKUP_MODE)
+            _replace_file(files, path, before, mode=_BACKUP_MODE)
     for path in files.glob(f"{DIRECTORY}/*.before"):
         if kept.get(path) is None:
-            files.place(path).unlink()
+            files.resolve(path).unlink()
     if backup:
-        _put(files, FILE, render_backup(backup, directories))
+        _replace_file(files, FILE, render_backup(backup, directories))
     else:
-        files.place(FILE).unlink(missing_ok=True)
+        files.resolve(FILE).unlink(missing_ok=True)
     for directory in reversed(directories):
         with contextlib.suppress(OSError):  # it is not empty: somebody uses it
-            files.place(directory).rmdir()
+            files.resolve(directory).rmdir()
 
 
-def _put(files: HostFiles, path: str, content: bytes | None, *, mode: int = _FILE_MODE) -> None:
+def _replace_file(
+    files: HostFiles, path: str, content: bytes | None, *, mode: int = _FILE_MODE
+) -> None:
     """Replace a file in one step, keeping owner, mode and attributes; None removes it."""
-    place = files.place(path)
+    target = files.resolve(path)
     if content is None:
-        place.unlink(missing_ok=True)
-        if place.parent.is_dir():
-            _sync_directory(place.parent)
+        target.unlink(missing_ok=True)
+        if target.parent.is_dir():
+            _sync_directory(target.parent)
         return
     for directory in missing_directories(files, path):
-        files.place(directory).mkdir(mode=0o755, exist_ok=True)
-    part = place.with_name(f".{place.name}.eagle-node.part")
+        files.resolve(directory).mkdir(mode=0o755, exist_ok=True)
+    part = target.with_name(f".{target.name}.eagle-node.part")
     try:
         descriptor = os.open(part, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
         with os.fdopen(descriptor, "wb") as file:
             file.write(content)
             file.flush()
-            _take_over(place, descriptor, mode)
+            _copy_owner_and_mode(target, descriptor, mode)
             os.fsync(descriptor)
-        if place.exists():
-            _copy_attributes(place, part)
-        os.replace(part, place)
+        if target.exists():
+            _copy_attributes(target, part)
+        os.replace(part, target)
     except OSError:
         with contextlib.suppress(OSError):
             part.unlink(missing_ok=True)
         raise
-    _sync_directory(place.parent)
+    _sync_directory(target.parent)
 
 
-def _take_over(place: Path, descriptor: int, mode: int) -> None:
+def _copy_owner_and_mode(target: Path, descriptor: int, mode: int) -> None:
     """Give a new file the owner and mode of the one that it replaces, or ``mode``."""
     try:
-        was = place.stat()
+        was = target.stat()
     except FileNotFoundError:
         os.fchmod(descriptor, mode)
         return
@@ -342,9 +338,9 @@ def _take_over(place: Path, descriptor: int, mode: int) -> None:
     os.fchmod(descriptor, stat.S_IMODE(was.st_mode))
 
 
-def _copy_attributes(place: Path, part: Path) -> None:
-    """Extended attributes (SELinux labels); the time of change is ours."""
-    shutil.copystat(place, part)
+def _copy_attributes(target: Path, part: Path) -> None:
+    """Copy extended attributes (SELinux labels), but not the modification time."""
+    shutil.copystat(target, part)
     os.utime(part)
 
 
@@ -364,13 +360,13 @@ class RuntimeView(Struct, frozen=True, kw_only=True):
 
     runtime: Runtime
     files: tuple[str, ...]
-    """Those that it reads, as far as they are there."""
+    """The configuration files that exist."""
     registries: Mapping[str, str]
-    """Registries whose pulls ask the node first, and the file that says so."""
+    """The configuration file of each mirrored registry."""
 
 
 def show(files: HostFiles, runtime: Runtime, mirror: Mirror) -> RuntimeView:
-    """Who is asked first, by the files; `MirrorError` when one cannot be read."""
+    """Read which registries are mirrored. Raises `MirrorError`."""
     match runtime:
         case Runtime.CONTAINERD:
             found = _containerd(files, mirror)

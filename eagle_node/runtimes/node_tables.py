@@ -1,7 +1,6 @@
-"""What runtimes' files say of a registry, as ``[[registry]]`` tables of the node. No IO.
+"""Converts a runtime's registry settings into ``[[registry]]`` tables of the node. No I/O.
 
-A runtime that reaches a registry by another address, or with a private CA, has that in its own
-files. The node needs the same, so `install` takes it over into the node's configuration.
+If a runtime reaches a registry at another URL or with a private CA, the node must do the same.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ CONFIG = "/etc/eagle-node/config.toml"
 CA_DIRECTORY = "/etc/eagle-node/ca"
 RESTART = "systemctl restart eagle-node"
 _HUB = ("docker.io", "registry-1.docker.io", "index.docker.io")
-"""Names of one registry; the node knows where it is."""
+"""Aliases of Docker Hub."""
 
 
 def upstream_of(
@@ -54,17 +53,17 @@ def upstream_of(
     pairs = _pairs(found.get("client"), directory)
     checks = {
         "does not verify the certificate": found.get("skip_verify") and server.startswith("https:"),
-        "sends headers of its own": found.get("header"),
-        "asks below a path without /v2": base is None,
-        "shows several client certificates": len(pairs) > 1,
+        "sends custom headers": found.get("header"),
+        "uses a path without /v2": base is None,
+        "has several client certificates": len(pairs) > 1,
     }
     return RuntimeRegistry(
         name=name,
         source=source,
-        url="" if base is None or _is_where_its_name_says(name, base) else base,
+        url="" if base is None or _is_default_url(name, base) else base,
         ca_files=ca_files,
         client=pairs[0] if pairs else (),
-        obstacles=[text for text, is_so in checks.items() if is_so],
+        unsupported=[text for text, is_so in checks.items() if is_so],
     )
 
 
@@ -83,13 +82,10 @@ def table_of(upstream: RuntimeRegistry) -> Sequence[str]:
     return ["[[registry]]", *(f"{key} = {quoted(text)}" for key, text in pairs.items() if text)]
 
 
-def take_over(
+def import_registries(
     files: HostFiles, upstreams: Iterable[RuntimeRegistry]
 ) -> tuple[Sequence[Change], Sequence[str]]:
-    """The changes of the node's configuration, and what people have to do by themselves.
-
-    Tables that somebody wrote there stay and count; those that an earlier install took over stay.
-    """
+    """Changes to the node's configuration, and notes for the user. Existing tables are kept."""
     upstreams = list(upstreams)
     bundles = [_bundled(files, each) for each in upstreams if len(each.ca_files) > 1]
     current = files.read(CONFIG)
@@ -116,7 +112,9 @@ def take_over(
         try:
             parse_toml(after.decode(), Path(CONFIG))
         except UsageError as error:
-            raise MirrorError(f"the node cannot use what runtimes' files say: {error}") from error
+            raise MirrorError(
+                f"the node cannot use the runtimes' registry settings: {error}"
+            ) from error
     change = Change(path=CONFIG, runtime=None, current=current, without_ours=base, after=after)
     return [*bundles, change], []
 
@@ -146,7 +144,7 @@ def _bundle(upstream: RuntimeRegistry) -> str:
 
 
 def _bundled(files: HostFiles, upstream: RuntimeRegistry) -> Change:
-    """The one file of CAs that the node takes, out of several."""
+    """Concatenate several CA files: the node takes only one."""
     path = _bundle(upstream)
     after = b"\n".join(files.read(each) or b"" for each in upstream.ca_files)
     return Change(path=path, runtime=None, current=files.read(path), without_ours=None, after=after)
@@ -174,10 +172,9 @@ def _serves(entry: object) -> bool:
 
 
 def _base_url(url: str, *, overrides: bool) -> str | None:
-    """A server as the node has it: ``/v2`` stands only before a path of repositories.
+    """The base URL in the node's syntax; None if the node cannot express it.
 
-    containerd adds ``/v2`` to a path that does not end with it, unless that is overridden; None:
-    there is none at all.
+    containerd appends ``/v2`` to a path unless ``override_path`` is set.
     """
     parts = urlsplit(url)
     path = parts.path.rstrip("/")
@@ -186,7 +183,7 @@ def _base_url(url: str, *, overrides: bool) -> str | None:
     return f"{parts.scheme}://{parts.netloc}{path.removesuffix('/v2')}"
 
 
-def _is_where_its_name_says(name: str, base: str) -> bool:
+def _is_default_url(name: str, base: str) -> bool:
     return base == f"https://{name}" or (
         name in _HUB and urlsplit(base).netloc in _HUB and not urlsplit(base).path
     )

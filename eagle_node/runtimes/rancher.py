@@ -1,8 +1,7 @@
 """k3s and RKE2: ``mirrors`` in ``registries.yaml``, from which they make containerd's files. No IO.
 
-Both write ``config.toml`` and ``hosts.toml`` of their own containerd anew at each start
-(k3s, pkg/agent/containerd), so that nothing may be changed there. The registry itself stays the
-last place that is asked.
+Both regenerate containerd's ``config.toml`` and ``hosts.toml`` at each start (k3s,
+pkg/agent/containerd), so those files cannot be edited.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ from eagle_node.runtimes.system_files import (
 from eagle_node.runtimes.toml_blocks import Block
 
 SOCKET = "/run/k3s/containerd/containerd.sock"
-"""Of the containerd that either of them runs."""
+"""The socket of the embedded containerd."""
 RESTART = {
     Runtime.K3S: "systemctl restart k3s   # on agents: k3s-agent",
     Runtime.RKE2: "systemctl restart rke2-server   # on agents: rke2-agent",
@@ -37,16 +36,16 @@ RESTART = {
 ALL = "*"
 """Stands for all registries without an entry of their own."""
 _KEY = re.compile(r"""("[^"]*"|'[^']*'|[^-\s"'#&*!|>%@`{}\[\],?][^#]*?)[ ]*:(?:[ ]+(.*))?""")
-_NOTHING = ("", "{}", "[]", "~", "null")
+_EMPTY_VALUES = ("", "{}", "[]", "~", "null")
 
 
 def config(runtime: Runtime) -> str:
-    """The file that people write."""
+    """The path of ``registries.yaml``."""
     return f"/etc/rancher/{runtime}/registries.yaml"
 
 
 def certs(runtime: Runtime) -> str:
-    """The directory of ``hosts.toml`` files that is made of it."""
+    """The directory of the generated ``hosts.toml`` files."""
     return f"/var/lib/rancher/{runtime}/agent/etc/containerd/certs.d"
 
 
@@ -59,7 +58,7 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime) -> InstallPlan:
     current = files.read(path)
     base = None if current is None else toml_blocks.stripped(current, path)
     upstreams = list(_upstreams(files, mirror, runtime))
-    names = [*(mirror.registries or (ALL,)), *_ours(current, base)]
+    names = [*(mirror.registries or (ALL,)), *_installed_registries(current, base)]
     text = (base or b"").decode("utf-8", "replace")
     if ALL in names:  # it does not stand for registries that have settings of their own
         others = [*(each.name for each in upstreams), *(_mirrors(text) or ())]
@@ -78,10 +77,10 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime) -> InstallPlan:
 
 
 def mirrored(files: HostFiles, mirror: Mirror, runtime: Runtime) -> Mapping[str, str]:
-    """Registries (`ALL` among them) whose pulls ask the node first, and the file that says so."""
+    """The configuration file of each mirrored registry, including `ALL`."""
     path = config(runtime)
     entries = _mirrors((files.read(path) or b"").decode("utf-8", "replace")) or {}
-    found = {name: path for name, text in entries.items() if _names(text, mirror.url)}
+    found = {name: path for name, text in entries.items() if _has_url(text, mirror.url)}
     for path in files.glob(f"{certs(runtime)}/*/hosts.toml"):
         if containerd.has_host(files.read(path) or b"", mirror.url, path):
             name = path.split("/")[-2]
@@ -89,7 +88,7 @@ def mirrored(files: HostFiles, mirror: Mirror, runtime: Runtime) -> Mapping[str,
     return found
 
 
-def _ours(current: bytes | None, base: bytes | None) -> Sequence[str]:
+def _installed_registries(current: bytes | None, base: bytes | None) -> Sequence[str]:
     """Registries whose mirrors an earlier install has changed."""
     now, before = (
         _mirrors((text or b"").decode("utf-8", "replace")) or {} for text in (current, base)
@@ -97,12 +96,12 @@ def _ours(current: bytes | None, base: bytes | None) -> Sequence[str]:
     return [name for name, text in now.items() if before.get(name) != text]
 
 
-def _names(text: str, url: str) -> bool:
+def _has_url(text: str, url: str) -> bool:
     return re.search(rf"{re.escape(url)}/?(?![\w./-])", text) is not None
 
 
 def _upstreams(files: HostFiles, mirror: Mirror, runtime: Runtime) -> Iterator[RuntimeRegistry]:
-    """How registries with settings of their own are reached, by the files that are made of them."""
+    """Registry settings, read from the generated ``hosts.toml`` files."""
     for path in files.glob(f"{certs(runtime)}/*/hosts.toml"):
         name = registry_of(path.split("/")[-2])
         if is_registry(name):
@@ -116,13 +115,13 @@ class _Key(Struct, frozen=True, kw_only=True):
     name: str
     indent: str
     value: str
-    """What stands on the same line."""
+    """The value on the same line."""
     line: int
     stop: int
 
 
 def _keys(lines: Sequence[str], start: int, stop: int) -> Sequence[_Key] | None:
-    """The keys of the mapping in ``lines[start:stop]``; None: it is written in another way."""
+    """The keys of the mapping in ``lines[start:stop]``; None if it is not in block style."""
     found: list[_Key] = []
     for number in range(start, stop):
         line = lines[number].rstrip()
@@ -144,7 +143,7 @@ def _keys(lines: Sequence[str], start: int, stop: int) -> Sequence[_Key] | None:
 
 
 def _mirrors(text: str) -> Mapping[str, str] | None:
-    """By registry, what ``mirrors`` says of it, without comments; None: see `_keys`."""
+    """The text of each ``mirrors`` entry without comments; None if not in block style."""
     lines = toml_blocks.split(text)
     keys = _keys(lines, 0, len(lines)) or ()
     mirrors = next((key for key in keys if key.name == "mirrors"), None)
@@ -176,7 +175,7 @@ def _with_endpoint(text: str, names: Sequence[str], url: str, path: str) -> str:
 
 
 def _blocks(lines: Sequence[str], names: Sequence[str], url: str) -> list[Block] | None:
-    """What has to be added to ``lines``; None: they are written in another way."""
+    """The blocks to add to ``lines``; None if they are not in block style."""
     keys = _keys(lines, 0, len(lines))
     if keys is None:
         return None
@@ -184,15 +183,17 @@ def _blocks(lines: Sequence[str], names: Sequence[str], url: str) -> list[Block]
     if mirrors is None:
         return [Block(line=len(lines), body=["mirrors:", *_entries_of(names, url, "  ")])]
     entries = _keys(lines, mirrors.line + 1, mirrors.stop)
-    if entries is None or (mirrors.value not in _NOTHING):
+    if entries is None or (mirrors.value not in _EMPTY_VALUES):
         return None
-    there = {each.name: each for each in entries}
-    new = [name for name in names if name not in there]
+    existing = {each.name: each for each in entries}
+    new = [name for name in names if name not in existing]
     blocks = [_below(mirrors, entries, _entries_of(new, url, ""))] if new else []
     for name in names:
-        if name not in there or _names("".join(lines[there[name].line : there[name].stop]), url):
+        if name not in existing or _has_url(
+            "".join(lines[existing[name].line : existing[name].stop]), url
+        ):
             continue
-        block = _endpoint(lines, there[name], url)
+        block = _endpoint(lines, existing[name], url)
         if block is None:
             return None
         blocks.append(block)
@@ -200,9 +201,9 @@ def _blocks(lines: Sequence[str], names: Sequence[str], url: str) -> list[Block]
 
 
 def _endpoint(lines: Sequence[str], entry: _Key, url: str) -> Block | None:
-    """What makes ``url`` the first endpoint of one registry."""
+    """The block that makes ``url`` the first endpoint of a registry."""
     settings = _keys(lines, entry.line + 1, entry.stop)
-    if settings is None or entry.value not in _NOTHING:
+    if settings is None or entry.value not in _EMPTY_VALUES:
         return None
     endpoint = next((key for key in settings if key.name == "endpoint"), None)
     if endpoint is None:
@@ -215,13 +216,13 @@ def _endpoint(lines: Sequence[str], entry: _Key, url: str) -> Block | None:
         indent, dash, _ = lines[number].partition("- ")
         if dash and not indent.strip():
             return Block(line=number, body=[f"{indent}- {quoted(url)}"])
-    if endpoint.value not in _NOTHING:
+    if endpoint.value not in _EMPTY_VALUES:
         return None
     return _below(endpoint, (), [f"- {quoted(url)}"])
 
 
 def _below(key: _Key, children: Sequence[_Key], body: Sequence[str]) -> Block:
-    """``body`` as the first lines of what ``key`` stands for."""
+    """A block that inserts ``body`` as the first children of ``key``."""
     indent = children[0].indent if children else f"{key.indent}  "
     body = [indent + line for line in body]
     if key.value:  # an empty mapping or list

@@ -45,7 +45,7 @@ _HOST_PORT = re.compile(r"([^:/\[\]]+):(\d+)(?=/|\Z)")
 
 
 class _RegistryTable(Struct, frozen=True, kw_only=True):
-    """The table that counts for a registry."""
+    """The effective table of a registry."""
 
     path: str
     number: int
@@ -83,7 +83,7 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime) -> InstallPlan:
     )
     needed = any(change.is_needed for change in changes)
     there = {*mirror.registries, *mirrored(files, mirror)}
-    notes = _special({k: v for k, v in tables.items() if k not in there}, mirror, runtime)
+    notes = _bypass_notes({k: v for k, v in tables.items() if k not in there}, mirror, runtime)
     reload: dict[str, str] = {}
     if needed and runtime is Runtime.CRIO:
         reload[runtime] = RELOAD
@@ -113,7 +113,7 @@ def mirror_location(mirror: Mirror, location: str) -> str:
 
 
 def mirrored(files: HostFiles, mirror: Mirror) -> Mapping[str, str]:
-    """Registries whose pulls ask the node first, and the file that says so."""
+    """The configuration file of each mirrored registry."""
     found: dict[str, str] = {}
     for pattern in (*_VENDOR, *_SYSTEM):
         for path in files.glob(pattern):
@@ -127,7 +127,7 @@ def mirrored(files: HostFiles, mirror: Mirror) -> Mapping[str, str]:
 
 
 def locations(files: HostFiles) -> Mapping[str, str]:
-    """Where the registries that have a table are, by their names in images."""
+    """The ``location`` of each configured registry, by prefix."""
     return {name: table.location for name, table in _effective(_bases(files)).items()}
 
 
@@ -170,7 +170,7 @@ def _effective(texts: Mapping[str, bytes | None]) -> dict[str, _RegistryTable]:
 def _tables(document: toml_blocks.Document, path: str) -> list[dict[str, Any]]:
     tables = document.get("registry", [])
     if not isinstance(tables, list) or not all(isinstance(each, dict) for each in tables):
-        raise MirrorError(f"{path}: `registry` is no list of tables; mend it")
+        raise MirrorError(f"{path}: `registry` is not a list of tables; fix it")
     return tables
 
 
@@ -188,7 +188,7 @@ def _location_at_node(mirror: Mirror, location: str) -> str:
 
 
 def _with_mirror(base: bytes, table: _RegistryTable, mirror: Mirror) -> bytes:
-    """Somebody's file with the node as the first mirror of one of its registries."""
+    """An existing file with the node as the first mirror of ``table``."""
     document = toml_blocks.parse(base, table.path)
     tables = _tables(document, table.path)
     theirs = tables[table.number]
@@ -204,12 +204,12 @@ def _with_mirror(base: bytes, table: _RegistryTable, mirror: Mirror) -> bytes:
     body = _mirror_lines(address, mirror)
     ours = {"location": address, "insecure": mirror.url.startswith("http:")}
     changed_table = {**theirs, "mirror": [ours, *mirrors]}
-    meant = {
+    expected = {
         **document,
         "registry": [changed_table if n == table.number else t for n, t in enumerate(tables)],
     }
     text = base.decode()
-    changed = toml_blocks.merged(text, _blocks(text, table.number, body), meant)
+    changed = toml_blocks.merged(text, _blocks(text, table.number, body), expected)
     if changed is None:
         raise MirrorError(
             f"{table.path}: cannot add a mirror to {_prefix(theirs)}, whose mirrors are not "
@@ -222,16 +222,16 @@ def _blocks(text: str, number: int, body: Sequence[str]) -> Iterator[toml_blocks
     """Before the table's first mirror, or at its end."""
     lines = toml_blocks.split(text)
     headers = list(toml_blocks.headers(lines))
-    starts = [line for line, alone in headers if alone == {"registry": [{}]}]
+    starts = [line for line, header in headers if header == {"registry": [{}]}]
     if number >= len(starts):
         return
-    later = [(line, alone) for line, alone in headers if line > starts[number]]
-    for line, alone in later:
-        if alone == {"registry": [{}]}:
+    later = [(line, header) for line, header in headers if line > starts[number]]
+    for line, header in later:
+        if header == {"registry": [{}]}:
             break
-        if alone == {"registry": {"mirror": [{}]}}:
-            for place in toml_blocks.above_comments(lines, line):
-                yield toml_blocks.Block(line=place, body=body)
+        if header == {"registry": {"mirror": [{}]}}:
+            for position in toml_blocks.above_comments(lines, line):
+                yield toml_blocks.Block(line=position, body=body)
             break
     end = later[0][0] if later else len(lines)
     while end - 1 > starts[number] and lines[end - 1].strip()[:1] in ("", "#"):
@@ -258,10 +258,10 @@ def _mirror_lines(address: str, mirror: Mirror) -> list[str]:
     return ["[[registry.mirror]]", f'location = "{address}"', f"insecure = {insecure}"]
 
 
-def _special(
+def _bypass_notes(
     tables: Mapping[str, _RegistryTable], mirror: Mirror, runtime: Runtime
 ) -> Iterator[str]:
-    """Tables for a part of a registry that has a mirror: the longest prefix counts."""
+    """Notes about tables with a longer prefix, which override a mirrored registry."""
     for registry in mirror.registries or WELL_KNOWN:
         for prefix, table in sorted(tables.items()):
             if prefix.startswith(f"{registry}/"):

@@ -1,8 +1,7 @@
-"""A system's configuration files: what is read, what is planned, and what stood there before.
+"""Access to a system's configuration files, planned changes, and the backup.
 
-The backup, ``record.json`` with a copy of each file, is in ``/etc`` beside the node's own
-configuration and belongs to root: the node's own user must not choose what is put back into a
-runtime's configuration.
+The backup (``record.json`` and a copy of each file) belongs to root, so that the node's user cannot
+choose what is restored into a runtime's configuration.
 """
 
 from __future__ import annotations
@@ -25,11 +24,10 @@ from msgspec import Struct
 from eagle_node.common.errors import EagleError
 
 DEFAULT_PROXY = "http://127.0.0.1:43002"
-"""Where a node listens for runtimes unless told otherwise."""
 
 
 class MirrorError(EagleError):
-    """A file stands in the way; nothing was written. The text names it and the way out."""
+    """A file cannot be changed; nothing was written. The message has the remedy."""
 
 
 class Runtime(enum.StrEnum):
@@ -45,7 +43,7 @@ class Runtime(enum.StrEnum):
 
 
 class Mirror(Struct, frozen=True, kw_only=True):
-    """What runtimes shall ask first, and for which registries."""
+    """The mirror to install, and for which registries."""
 
     url: str = DEFAULT_PROXY
     """``http://host:port`` of the node's proxy."""
@@ -64,14 +62,14 @@ class RuntimeRegistry(Struct, frozen=True, kw_only=True):
     name: str
     """As in image names."""
     source: str = ""
-    """The file that says so."""
+    """The file that these settings come from."""
     url: str = ""
-    """Base URL as the node's configuration has it; empty: what the name says."""
+    """Base URL in the node's syntax; empty for the default."""
     ca_files: Sequence[str] = ()
     client: Sequence[str] = ()
     """Files of a certificate and its key."""
-    obstacles: Sequence[str] = ()
-    """What the runtime does on this way and the node cannot, each a verb with its object."""
+    unsupported: Sequence[str] = ()
+    """Settings that the node does not support, as verb phrases."""
 
 
 class Change(Struct, frozen=True, kw_only=True):
@@ -80,11 +78,10 @@ class Change(Struct, frozen=True, kw_only=True):
     path: str
     """In the configured system: absolute, whatever the root."""
     runtime: Runtime | None
-    """Who reads the file; None: the node."""
+    """None for the node's own files."""
     current: bytes | None
-    """What stands there at this moment."""
     without_ours: bytes | None
-    """What would stand there without us: what uninstall leaves."""
+    """The content without our part, which uninstall restores."""
     after: bytes | None
 
     @property
@@ -94,30 +91,29 @@ class Change(Struct, frozen=True, kw_only=True):
 
 
 class InstallPlan(Struct, frozen=True, kw_only=True):
-    """Changes in the order to write them, and what people should know."""
+    """Changes in the order of writing, and notes for the user."""
 
     changes: tuple[Change, ...] = ()
     notes: tuple[str, ...] = ()
-    """For people, one sentence each."""
     activations: Mapping[str, str] | None = None
-    """Commands that make a runtime, or the node, read what is new."""
+    """Commands that make a runtime or the node reload its configuration."""
     upstreams: tuple[RuntimeRegistry, ...] = ()
-    """How the runtimes reach the registries whose pulls are to pass the node."""
+    """The runtimes' settings for the mirrored registries."""
 
     forgotten: tuple[str, ...] = ()
-    """Files that need no record any more, whether or not they change."""
+    """Files to drop from the backup."""
 
     @property
     def needed(self) -> tuple[Change, ...]:
-        """The changes that change something."""
+        """The changes whose content differs from the current file."""
         return tuple(change for change in self.changes if change.is_needed)
 
 
 class BackedUpFile(Struct, frozen=True, kw_only=True):
-    """What we remember of one file that we changed."""
+    """The backup of one changed file."""
 
     runtime: Runtime | None
-    """Who reads it; None: the node."""
+    """None for the node's own files."""
     url: str
     """The mirror that was put in."""
     before: bytes | None
@@ -139,7 +135,7 @@ Backup = Mapping[str, BackedUpFile]
 """By path."""
 _MAX_FILE_SIZE = 4 << 20
 """Bytes; containerd's own default configuration has 8 KiB."""
-_DUMP_S = 30.0
+_DUMP_TIMEOUT_S = 30.0
 """Seconds for ``containerd config dump``, which takes a tenth of one on an idle machine."""
 _MAX_LINKS = 40
 """Symbolic links on the way to one file (Linux' MAXSYMLINKS)."""
@@ -157,7 +153,7 @@ class HostFiles:
     def read(self, path: str) -> bytes | None:
         """A file's content, through symbolic links; None when there is none."""
         try:
-            with self.place(path).open("rb") as file:
+            with self.resolve(path).open("rb") as file:
                 content = file.read(_MAX_FILE_SIZE + 1)
         except (FileNotFoundError, NotADirectoryError):
             return None
@@ -178,7 +174,7 @@ class HostFiles:
     def directories(self, path: str) -> Sequence[str]:
         """Names of the directories in a directory, sorted; none when it is not there."""
         try:
-            return sorted(each.name for each in self.place(path).iterdir() if each.is_dir())
+            return sorted(each.name for each in self.resolve(path).iterdir() if each.is_dir())
         except (FileNotFoundError, NotADirectoryError):
             return []
         except OSError as error:
@@ -193,7 +189,10 @@ class HostFiles:
             return None
         try:
             done = subprocess.run(
-                ["containerd", "config", "dump"], capture_output=True, timeout=_DUMP_S, check=True
+                ["containerd", "config", "dump"],
+                capture_output=True,
+                timeout=_DUMP_TIMEOUT_S,
+                check=True,
             )
             document = tomllib.loads(done.stdout.decode())
         except (OSError, subprocess.SubprocessError, ValueError):
@@ -204,8 +203,8 @@ class HostFiles:
         """Where ``path`` is on this machine, before symbolic links are followed."""
         return self.root / path.lstrip("/")
 
-    def place(self, path: str) -> Path:
-        """Where the file really is: links are followed as the configured system would."""
+    def resolve(self, path: str) -> Path:
+        """The real path, with symbolic links resolved inside the root."""
         links = 0
         todo, done = path.strip("/").split("/"), "/"
         while todo:
@@ -225,7 +224,7 @@ class HostFiles:
 
 
 def explain(error: OSError) -> str:
-    """Why the system refused, and what to do about it."""
+    """The reason for an `OSError`, with a remedy if there is one."""
     reason = error.strerror or str(error)
     if error.errno in (errno.EACCES, errno.EPERM) and os.geteuid() != 0:
         return f"{reason}; run this command as root (sudo)"
@@ -262,12 +261,12 @@ def read_backup(files: HostFiles) -> tuple[Backup, Sequence[str]]:
     except (ValueError, KeyError, TypeError) as error:
         raise MirrorError(
             f"{files.root_joined(FILE)} is not a record of this version ({error!r}); the files "
-            f"beside it hold what stood in the configuration before"
+            "beside it are copies of the original configuration"
         ) from error
 
 
 def render_backup(backup: Backup, directories: Sequence[str]) -> bytes:
-    """``json``."""
+    """The content of ``record.json``."""
     entries = {
         path: {
             "runtime": each.runtime,
@@ -284,7 +283,7 @@ def render_backup(backup: Backup, directories: Sequence[str]) -> bytes:
 def missing_directories(files: HostFiles, path: str) -> list[str]:
     """Directories that a file at ``path`` needs and that are not there, outermost first."""
     parents = [str(parent) for parent in Path(path).parents]
-    return [each for each in reversed(parents) if not files.place(each).is_dir()]
+    return [each for each in reversed(parents) if not files.resolve(each).is_dir()]
 
 
 def _backed_up(files: HostFiles, path: str, entry: dict[str, Any]) -> BackedUpFile:

@@ -1,8 +1,8 @@
 """Marked blocks in TOML files that others write too. No IO.
 
-A block is whole lines between two marks. It may stand in for one line of theirs, which it keeps as
-a comment. Taking it out again needs nothing but the text, and gives back their bytes, also after
-they have changed other parts of the file.
+A block is the lines between two marker comments. It may replace one existing line, which it keeps
+as a comment. Removing the block restores the original bytes, even after other parts of the file
+have changed.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ BEGIN = (
 )
 END = "# <<< eagle-node mirror"
 _NEW = " [new file]"
-"""There was no file: once nothing else is in it, it can go."""
+"""Marks a file that was created for the block, and is deleted with it."""
 _OPEN = " [no newline]"
 """The line before, or the kept one, was the last and had no newline."""
 _KEPT = "# was: "
@@ -35,15 +35,15 @@ class Block(Struct, frozen=True, kw_only=True):
     """Index of the line that they are put before; the number of lines: after all."""
     body: Sequence[str]
     replaces: bool = False
-    """Whether they stand in for the line at `line`."""
+    """Whether the block replaces the line at `line`."""
 
 
 def parse(content: bytes, path: str) -> Document:
-    """The document; `MirrorError` names the file and the line when it is none."""
+    """Parse TOML. `MirrorError` names the file and line."""
     try:
         return tomllib.loads(content.decode())
     except (tomllib.TOMLDecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise MirrorError(f"{path} is not TOML ({error}); mend it first") from error
+        raise MirrorError(f"{path} is not TOML ({error}); fix it first") from error
 
 
 def new_file(body: Sequence[str]) -> bytes:
@@ -71,7 +71,7 @@ def inserted(text: str, block: Block) -> str:
 def stripped(content: bytes, path: str) -> bytes | None:
     """``content`` without our blocks; None when the file was made for one and holds nothing else.
 
-    `MirrorError` when an end mark lacks.
+    Raises `MirrorError` if an end mark is missing.
     """
     lines = split(content.decode("utf-8", "surrogateescape"))
     result: list[str] = []
@@ -95,12 +95,12 @@ def stripped(content: bytes, path: str) -> bytes | None:
     return None if was_new and not left else left
 
 
-def merged(text: str, blocks: Iterable[Block], meant: Document) -> str | None:
-    """``text`` with the first block that gives it the meaning ``meant``; None when none does."""
+def merged(text: str, blocks: Iterable[Block], expected: Document) -> str | None:
+    """``text`` with the first block that makes it parse as ``expected``; None if none does."""
     for block in blocks:
         candidate = inserted(text, block)
         try:
-            if tomllib.loads(candidate) == meant:
+            if tomllib.loads(candidate) == expected:
                 return candidate
         except tomllib.TOMLDecodeError:
             continue
@@ -108,7 +108,7 @@ def merged(text: str, blocks: Iterable[Block], meant: Document) -> str | None:
 
 
 def headers(lines: Sequence[str]) -> Iterator[tuple[int, Document]]:
-    """Lines that look like a table's header, with what each alone means."""
+    """The lines that look like table headers, each parsed on its own."""
     for number, line in enumerate(lines):
         if not line.lstrip().startswith("["):
             continue
@@ -119,7 +119,7 @@ def headers(lines: Sequence[str]) -> Iterator[tuple[int, Document]]:
 
 
 def above_comments(lines: Sequence[str], number: int) -> Iterator[int]:
-    """Where a block before line ``number`` may go: above the comment that belongs to it, or not."""
+    """Positions for a block before line ``number``: above its comment, then below it."""
     top = number
     while top and lines[top - 1].lstrip().startswith("#") and not lines[top - 1].startswith(END):
         top -= 1

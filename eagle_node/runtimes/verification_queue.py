@@ -1,9 +1,7 @@
-"""Which of containerd's files is read next, and which are offered. No IO.
+"""Decides which of containerd's files is verified next, and which are offered. No I/O.
 
-A file is *found* by a look into the store, *checked* by being read once, then *offered*, or passed
-over for as long as it stays what it is. Files that somebody waits for come first, then those whose
-copies the cache could drop, then the newest. One that changed while it was read is found anew by
-the next look.
+Files that a client waits for come first, then those that are also cached, then the newest. A
+corrupt file is ignored until it changes.
 """
 
 from __future__ import annotations
@@ -20,14 +18,14 @@ from eagle_node.common.values import Digest
 RETRY_S = 30.0
 """Seconds until a file that could not be read is tried again."""
 MAX_PARALLEL = 2
-"""Files that are read at a time because somebody waits; without anybody waiting, one."""
+"""Parallel reads while clients wait; otherwise there is one."""
 
 
 class VerificationState(enum.Enum):
     FOUND = enum.auto()
-    CHECKING = enum.auto()
+    VERIFYING = enum.auto()
     OFFERED = enum.auto()
-    WRONG = enum.auto()
+    CORRUPT = enum.auto()
 
 
 class _File(Struct):
@@ -51,14 +49,14 @@ class VerificationQueue:
         self._copied: set[Digest] = set()
         self._urgent: dict[Digest, None] = {}
         self._reading: set[Digest] = set()
-        """Files that are being read, whether they are still what they were or not."""
+        """Files being read, including those that were replaced meanwhile."""
         self._queue: list[Digest] | None = None
-        """Files to be read while nobody waits, the first one last; None: to be sorted anew."""
+        """The background queue, next file last; None if it must be sorted again."""
         self._retry_at = math.inf
-        """When files that could not be read are worth another look."""
+        """When to retry unreadable files."""
 
     def state(self, digest: Digest) -> VerificationState | None:
-        """Of a blob's file; None when there is none."""
+        """The state of a blob's file, if there is one."""
         file = self._files.get(digest)
         return file.state if file is not None else None
 
@@ -76,7 +74,7 @@ class VerificationQueue:
     def listed(
         self, files: Mapping[Digest, FileIdentity]
     ) -> tuple[Set[Digest], Mapping[Digest, FileIdentity]]:
-        """The store has these files, and no others; what to withdraw, then what to offer."""
+        """Apply a complete listing. Returns the blobs to withdraw and those to offer."""
         self._queue = None
         changed = [d for d, file in self._files.items() if files.get(d) != file.identity]
         withdrawn = {digest for digest in changed if self.remove(digest)}
@@ -89,7 +87,7 @@ class VerificationQueue:
         return withdrawn, offered
 
     def clear(self) -> Set[Digest]:
-        """The store cannot be read; what to withdraw until it can."""
+        """The store has become unreadable. Returns the blobs to withdraw."""
         offered = {
             digest: file.identity
             for digest, file in self._files.items()
@@ -101,7 +99,7 @@ class VerificationQueue:
         return offered.keys()
 
     def remove(self, digest: Digest) -> bool:
-        """A file is another one, or gone; whether it was offered."""
+        """Forget a replaced or deleted file. Returns whether it was offered."""
         file = self._files.pop(digest, None)
         self._urgent.pop(digest, None)
         return file is not None and file.state is VerificationState.OFFERED
@@ -113,19 +111,16 @@ class VerificationQueue:
 
     def request(self, digest: Digest, now: float) -> None:
         """Somebody waits for a blob."""
-        if self.state(digest) in (VerificationState.FOUND, VerificationState.CHECKING):
+        if self.state(digest) in (VerificationState.FOUND, VerificationState.VERIFYING):
             self._urgent[digest] = None
             self._files[digest].not_before = now
 
-    def verified(self, digest: Digest, *, right: bool) -> bool:
-        """A file was read; whether to offer it. ``right``: its bytes have the digest of its name.
-
-        One that was replaced meanwhile is to be read anew.
-        """
+    def verified(self, digest: Digest, *, is_valid: bool) -> bool:
+        """Record the result of a verification. Returns whether to offer the file."""
         if (file := self._read_file(digest)) is None:
             return False
-        file.state = VerificationState.OFFERED if right else VerificationState.WRONG
-        return right
+        file.state = VerificationState.OFFERED if is_valid else VerificationState.CORRUPT
+        return is_valid
 
     def failed(self, digest: Digest, now: float, *, changed: bool) -> None:
         """A file could not be read. ``changed``: it is not the one that was found."""
@@ -138,7 +133,7 @@ class VerificationQueue:
             self._retry_at = file.not_before
 
     def next(self, now: float) -> Sequence[Digest]:
-        """Files to be read from now on."""
+        """The files to start reading now."""
         if now >= self._retry_at:
             self._queue, self._retry_at = None, math.inf
         urgent = [digest for digest in self._urgent if self._may_read(digest, now)]
@@ -149,22 +144,22 @@ class VerificationQueue:
                 chosen.append(digest)
                 self._reading.add(digest)
         for digest in chosen:
-            self._files[digest].state = VerificationState.CHECKING
+            self._files[digest].state = VerificationState.VERIFYING
         return chosen
 
     def check(self) -> None:
         """Assert the invariants."""
         assert len(self._reading) <= MAX_PARALLEL
         for digest in self._urgent:
-            assert self.state(digest) in (VerificationState.FOUND, VerificationState.CHECKING)
+            assert self.state(digest) in (VerificationState.FOUND, VerificationState.VERIFYING)
         for digest, file in self._files.items():
-            assert file.state is not VerificationState.CHECKING or digest in self._reading
+            assert file.state is not VerificationState.VERIFYING or digest in self._reading
 
     def _read_file(self, digest: Digest) -> _File | None:
-        """What was read to its end; None: it was removed or replaced meanwhile."""
+        """End a read. Returns None if the file was removed or replaced meanwhile."""
         self._reading.discard(digest)
         file = self._files.get(digest)
-        if file is None or file.state is not VerificationState.CHECKING:
+        if file is None or file.state is not VerificationState.VERIFYING:
             return None
         self._urgent.pop(digest, None)
         return file

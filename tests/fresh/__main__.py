@@ -22,7 +22,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 RELEASES = ("bookworm", "trixie")
-PROOFS = {"demo": "digests right", "test": " passed"}
+PROOFS = {"demo": "verified blobs", "test": " passed"}
 """What the output of a target has to hold."""
 
 CLONE = "root/eagle-node"

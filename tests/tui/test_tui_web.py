@@ -93,7 +93,7 @@ async def _refused_elsewhere(browser: aiohttp.ClientSession, url: str) -> None:
 @pytest.mark.parametrize(
     ("arguments", "told"),
     [
-        (["--web", "0.0.0.0:0"], "browsers cannot name 0.0.0.0"),
+        (["--web", "0.0.0.0:0"], "browsers cannot connect to 0.0.0.0"),
         (["--web", "nowhere"], "has no port"),
         (["--web", "--theme", "nrod"], "did you mean nord"),
         ([], "needs a terminal"),

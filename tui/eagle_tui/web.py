@@ -166,11 +166,11 @@ async def serve(
     listener: socket.socket,
     host: str,
     theme: str,
-    tell: Callable[[str], None],
+    on_ready: Callable[[str], None],
 ) -> None:
     """Serve ``command``, a dashboard of the node at ``api``, at ``listener`` until cancelled.
 
-    ``host`` is what browsers call this machine. ``tell`` gets the address to open, with its token.
+    ``host`` is what browsers call this machine. ``on_ready`` gets the address with its token.
     """
     port = listener.getsockname()[1]
     name = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
@@ -180,7 +180,7 @@ async def serve(
     await runner.setup()
     try:
         await web.SockSite(runner, listener).start()
-        tell(f"http://{name}/?token={token}")
+        on_ready(f"http://{name}/?token={token}")
         await asyncio.Event().wait()
     finally:
         await runner.cleanup()

@@ -71,7 +71,7 @@ async def test_a_node_that_cannot_start_says_why_in_one_line(tmp_path: Path) -> 
 async def test_the_demo_passes_its_own_verdict() -> None:
     """Three nodes pull an image at once, and the registry sends each blob once."""
     done = await run([*COMMAND, "demo", "--size", "8M"])
-    assert "every digest is right" in done.stdout
+    assert "all digests match" in done.stdout
     assert "the registry sent each blob once" in " ".join(done.stdout.split())
 
 

@@ -72,7 +72,7 @@ async def test_a_cache_in_the_hands_of_people(tmp_path: Path) -> None:
 
             await until(only_that_is_left, what="blobs to go that somebody was still reading")
             assert (await refused(api, other, "verify")).status == 404
-            assert (await api.act(kept, "verify")).text == "every byte is right"
+            assert (await api.act(kept, "verify")).text == "the digest matches"
             await _break(node, kept)
             assert (await refused(api, kept, "verify")).status == 409
             assert (await api.blobs()).total == 0

@@ -64,7 +64,7 @@ async def test_registries(tmp_path: Path, unused_tcp_port: int) -> None:
     assert "does not answer" in found["gone"].text
     assert "--registry gone=URL" in found["gone"].remedy
     assert found["plain"].remedy.endswith(f"--registry plain=http://{plain.host}")
-    assert found["other"].remedy.startswith(f"{other.authority} does not hold the CA")
+    assert found["other"].remedy.startswith(f"{other.authority} does not contain the CA")
     assert "client-key-file" in found["unlike"].remedy
     assert "no-pem" not in found, "what is wrong with its files is told of the files"
 
@@ -78,7 +78,7 @@ async def test_a_clock_that_is_off_is_seen_at_the_registry() -> None:
     async with serving(in_1999) as origin:
         findings = await check_registries(registries(RegistryConfig(name="old", url=origin.url)))
     assert [each.level for each in findings] == [Level.OK, Level.WARNING]
-    assert "ahead of the one of registry old" in findings[1].text
+    assert "ahead of that of registry old" in findings[1].text
 
 
 async def test_pinned_nodes(unused_tcp_port: int) -> None:
@@ -157,4 +157,4 @@ async def test_what_does_not_work_is_status_1(tmp_path: Path, unused_tcp_port: i
     told = str(caught.value)
     assert f"no node runs on {tmp_path}" in told
     assert "✗ registry r.example" in told
-    assert "→ look at DNS, routes and firewalls" in told
+    assert "→ check DNS, routes and firewalls" in told

@@ -183,7 +183,7 @@ async def test_a_flipped_byte_is_never_served(tmp_path: Path) -> None:
         assert second not in await ground.rows()
         assert await ground.ports(second) == []
         await pull_blob(node, second)
-        assert "holds other bytes" in node.log()
+        assert "does not match its digest" in node.log()
 
 
 async def test_rights_are_the_registrys_also_for_what_containerd_has(tmp_path: Path) -> None:
@@ -229,7 +229,9 @@ async def _evict(node: Node, digest: str) -> None:
     async def is_done() -> bool:
         url = f"{node.api_url}/v1/blobs/{digest}/evict"
         async with http.client() as session, session.post(url, json={}) as answer:
-            return answer.status in (200, 409) and "containerd's store only" in await answer.text()
+            return (
+                answer.status in (200, 409) and "only in containerd's store" in await answer.text()
+            )
 
     await until(is_done, what=f"{digest} to be evicted", timeout=60)
 

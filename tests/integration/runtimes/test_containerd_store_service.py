@@ -91,7 +91,7 @@ async def containerd_store(
             metrics=parts.metrics,
             index=directory / "containerd-store.sqlite",
             scan_s=0.05,
-            quiet_s=0.3,
+            idle_s=0.3,
         )
         async with store:
             running = tasks.spawn(store.run(), name="containerd store")
@@ -110,16 +110,16 @@ async def test_a_store_may_come_and_go(tmp_path: Path, caplog: pytest.LogCapture
     async with containerd_store(tmp_path, store.root) as ground:
 
         async def is_troubled() -> bool:
-            return bool(ground.containerd_store.state.trouble)
+            return bool(ground.containerd_store.state.error)
 
         await until(is_troubled, what="the store to be missed")
         assert (
-            "is not there: start containerd, or give its root"
-            in ground.containerd_store.state.trouble
+            "does not exist: start containerd, or give its root"
+            in ground.containerd_store.state.error
         )
         digests = [store.put(data) for data in DATA]
         await ground.offers(*digests)
-        assert ground.containerd_store.state.trouble == ""
+        assert ground.containerd_store.state.error == ""
         assert (ground.containerd_store.state.blobs, ground.containerd_store.state.size) == (
             3,
             6 * MIB,
@@ -132,7 +132,7 @@ async def test_a_store_may_come_and_go(tmp_path: Path, caplog: pytest.LogCapture
         shutil.rmtree(store.root.rename(tmp_path / "gone"))  # a look finds all of it or nothing
         await ground.offers()
     told = [record.message for record in caplog.records if "content" in record.message]
-    assert [("is not there" in line, "can be read" in line) for line in told] == [
+    assert [("does not exist" in line, "can be read" in line) for line in told] == [
         *[(True, False), (False, True)] * 2,
         (True, False),
     ]
@@ -163,14 +163,14 @@ async def test_what_a_client_waits_for_is_verified_at_once(tmp_path: Path) -> No
     async with containerd_store(tmp_path, store.root, verify_rate=1) as ground:
 
         async def is_found() -> bool:
-            return ground.containerd_store.state.waiting == 2
+            return ground.containerd_store.state.unverified == 2
 
         await until(is_found, what="the files to be found")
         for digest in (right, wrong):
             await ground.parts.transfers.ready(digest)
         assert right in ground.parts.cache
         assert wrong not in ground.parts.cache
-        assert ground.containerd_store.state.wrong == 1
+        assert ground.containerd_store.state.corrupt == 1
         assert total(ground.parts.metrics.digest_mismatches) == 1
 
 
@@ -187,7 +187,7 @@ async def test_a_file_that_is_replaced_is_never_taken_for_the_old_one(tmp_path: 
         await ground.offers()
 
         async def is_found_out() -> bool:
-            return ground.containerd_store.state.wrong == 1
+            return ground.containerd_store.state.corrupt == 1
 
         await until(is_found_out, what="the damage to be found")
         store.put(DATA[0])

@@ -59,7 +59,7 @@ async def test_containerd(tmp_path: Path) -> None:
             assert "systemctl restart containerd" in told
             told = await machine.failing("check", *asked)
             assert "started before /etc/containerd/config.toml was last changed" in told
-            assert f"images of {ONE} are asked of the registry itself" in told
+            assert f"images of {ONE} are pulled from the registry itself" in told
             await process.terminate()
         async with machine.containerd():
             told = await machine.mirror("check", *asked)

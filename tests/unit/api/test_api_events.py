@@ -11,7 +11,7 @@ import pytest
 from aiohttp import web
 
 from eagle_node.api.client import ApiClient, ApiRefused
-from eagle_node.api.events import BACKLOG, KEPT, EventLog, Subscription, log_events
+from eagle_node.api.events import MAX_BACKLOG, MAX_EVENTS, EventLog, Subscription, log_events
 from eagle_node.api.schema import Event, LogLine
 from eagle_node.api.server import build_api
 from eagle_node.common.metrics import Metrics
@@ -73,14 +73,21 @@ async def test_a_gap_is_told() -> None:
     events = filled(1)
     with events.subscribed(replay=True) as subscription:
         (first,) = await waiting(subscription)
-    for number in range(2, KEPT + 2):
+    for number in range(2, MAX_EVENTS + 2):
         events.publish(event(number))
-    assert len(await subjects(events, after=first.id)) == KEPT
+    assert len(await subjects(events, after=first.id)) == MAX_EVENTS
     events.publish(event(0))
     assert await subjects(events, after=first.id) == ["events-missed"]
     boot = first.id.partition("-")[0]
-    for stranger in ("0-1", "nonsense", f"{boot}-99999999", f"{boot}--1", f"{boot}-"):
-        assert await subjects(events, after=stranger) == ["events-missed"]
+    for unknown in (
+        "0-1",
+        "nonsense",
+        f"{boot}-99999999",
+        f"{boot}--1",
+        f"{boot}-{5000 * '9'}",
+        f"{boot}-",
+    ):
+        assert await subjects(events, after=unknown) == ["events-missed"]
 
 
 async def test_a_gap_can_be_resumed_from() -> None:
@@ -95,7 +102,7 @@ async def test_a_slow_listener_gets_a_gap() -> None:
     """It does not make the node keep more and more for it."""
     events = EventLog()
     with events.subscribed() as slow, events.subscribed() as quick:
-        for number in range(BACKLOG + 1):
+        for number in range(MAX_BACKLOG + 1):
             events.publish(event(number))
             await quick.next(30.0)
         assert [told.kind for told in await waiting(slow)] == ["events-missed"]
@@ -181,7 +188,7 @@ async def test_kinds_are_chosen() -> None:
         async with aclosing(client.events(kinds=kinds, replay=True)) as told:
             assert [(await anext(told)).kind for _ in kinds] == ["lease-changed", "blob-added"]
         async with aclosing(client.events(kinds=("nonsense",))) as told:
-            with pytest.raises(ApiRefused, match="'nonsense' is none of") as caught:
+            with pytest.raises(ApiRefused, match="'nonsense' is not one of") as caught:
                 await anext(told)
     assert caught.value.status == 400
 

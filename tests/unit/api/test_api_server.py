@@ -166,7 +166,7 @@ async def test_a_mistyped_member_of_a_request_is_not_ignored() -> None:
     ):
         problem = await answer.json(content_type=None)
     assert answer.status == 400
-    assert "unknown field `node`; it may have image, nodes, platform" in problem["detail"]
+    assert "unknown field `node`; the fields are image, nodes, platform" in problem["detail"]
 
 
 CHANGE = b'{"key": "upload-limit", "value": "1"}'
@@ -456,7 +456,7 @@ async def test_the_token_is_that_of_the_other_node() -> None:
 
 async def test_an_answer_without_end_is_cut(monkeypatch: pytest.MonkeyPatch) -> None:
     """The client hears of it, and the node keeps nothing of it."""
-    monkeypatch.setattr(forward, "MOST_BYTES", 100_000)
+    monkeypatch.setattr(forward, "MAX_RESPONSE_BYTES", 100_000)
 
     async def endless(request: web.Request) -> web.StreamResponse:
         response = web.StreamResponse(headers={"Content-Type": "application/json"})

@@ -6,7 +6,7 @@ import pytest
 
 from eagle_node.api.events import EventLog
 from eagle_node.api.schema import ImagePull, ServedFrom
-from eagle_node.app.activity import KEPT_S, PeerRates, PullReports
+from eagle_node.app.activity import PEER_TTL_S, PeerRates, PullReports
 from eagle_node.common.values import Digest
 from eagle_node.proxy.pulls import CLIENT_GONE
 
@@ -16,8 +16,8 @@ BLOB = Digest("sha256:" + "a" * 64)
 def test_who_pauses_for_a_moment_stays() -> None:
     """A source that is between two segments is a source, at a rate that falls."""
     shares = PeerRates()
-    assert shares.even(BLOB, {"10.0.0.1": 1000}, 0.0) == [("10.0.0.1", 1000)]
-    ((host, rate),) = shares.even(BLOB, {}, 1.0)
+    assert shares.smooth(BLOB, {"10.0.0.1": 1000}, 0.0) == [("10.0.0.1", 1000)]
+    ((host, rate),) = shares.smooth(BLOB, {}, 1.0)
     assert host == "10.0.0.1"
     assert 500 < rate < 1000
 
@@ -25,27 +25,27 @@ def test_who_pauses_for_a_moment_stays() -> None:
 def test_who_gives_nothing_any_more_goes() -> None:
     """After some seconds without a byte it is no source."""
     shares = PeerRates()
-    shares.even(BLOB, {"10.0.0.1": 1000, "10.0.0.2": 10}, 0.0)
-    shares.even(BLOB, {"10.0.0.2": 10}, KEPT_S)
-    assert shares.even(BLOB, {"10.0.0.2": 10}, KEPT_S + 1) == [("10.0.0.2", 10)]
-    assert shares.even(BLOB, {}, 3 * KEPT_S) == []
+    shares.smooth(BLOB, {"10.0.0.1": 1000, "10.0.0.2": 10}, 0.0)
+    shares.smooth(BLOB, {"10.0.0.2": 10}, PEER_TTL_S)
+    assert shares.smooth(BLOB, {"10.0.0.2": 10}, PEER_TTL_S + 1) == [("10.0.0.2", 10)]
+    assert shares.smooth(BLOB, {}, 3 * PEER_TTL_S) == []
 
 
 def test_rates_follow_what_moves_whoever_looks() -> None:
     """Two looks in the same moment do not count twice, and the fastest is first."""
     shares = PeerRates()
-    shares.even(BLOB, {"10.0.0.1": 1000, "10.0.0.2": 10}, 0.0)
-    once = shares.even(BLOB, {"10.0.0.1": 0, "10.0.0.2": 4000}, 2.0)
-    assert once == shares.even(BLOB, {"10.0.0.1": 0, "10.0.0.2": 4000}, 2.0)
+    shares.smooth(BLOB, {"10.0.0.1": 1000, "10.0.0.2": 10}, 0.0)
+    once = shares.smooth(BLOB, {"10.0.0.1": 0, "10.0.0.2": 4000}, 2.0)
+    assert once == shares.smooth(BLOB, {"10.0.0.1": 0, "10.0.0.2": 4000}, 2.0)
     assert [host for host, _ in once] == ["10.0.0.2", "10.0.0.1"]
 
 
 def test_a_blob_that_nobody_looks_at_is_forgotten() -> None:
     """A rate of long ago is not evened out with that of a new transfer."""
     shares = PeerRates()
-    shares.even(BLOB, {"10.0.0.1": 1000}, 0.0)
-    shares.forget_old(KEPT_S + 1)
-    assert shares.even(BLOB, {"10.0.0.1": 8}, KEPT_S + 1) == [("10.0.0.1", 8)]
+    shares.smooth(BLOB, {"10.0.0.1": 1000}, 0.0)
+    shares.forget_old(PEER_TTL_S + 1)
+    assert shares.smooth(BLOB, {"10.0.0.1": 8}, PEER_TTL_S + 1) == [("10.0.0.1", 8)]
 
 
 def pull(image: str, error: str = "") -> ImagePull:

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
-from eagle_node.app.identity import advertised_host, missing_family
+from eagle_node.app.identity import advertised_host, missing_family, node_id
+from eagle_node.common.errors import StartError
 from eagle_node.config.load import load
 
 
@@ -37,3 +40,9 @@ def test_a_host_needs_the_kinds_of_addresses_that_others_are_at(
 ) -> None:
     """Loopback is where a host without an address says that it is: it tells nothing."""
     assert missing_family(own.split(), others.split()) == missing
+
+
+def test_a_node_id_that_cannot_be_written_is_a_start_error(tmp_path: Path) -> None:
+    with pytest.raises(StartError, match=r"cannot write .*node-id"):
+        node_id(tmp_path / "missing")
+    assert node_id(tmp_path) == node_id(tmp_path)

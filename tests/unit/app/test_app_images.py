@@ -10,7 +10,7 @@ import pytest
 
 from eagle_node.api.schema import ImageStatus
 from eagle_node.api.server import ApiError
-from eagle_node.app.images import MOST_NAMES, CachedImages, KnownImages, SavedState
+from eagle_node.app.images import MAX_NAMES, CachedImages, KnownImages, SavedState
 from eagle_node.cache.cache import BlobCache
 from eagle_node.common.errors import Unavailable, UsageError
 from eagle_node.common.metrics import Metrics
@@ -27,21 +27,21 @@ LAYERS = ManifestContent(blobs=[BlobDescriptor(digest=LAYER, size=5)])
 def test_a_blob_bears_every_name_that_it_is_known_by() -> None:
     """Two images share a layer: neither hides the other; the latest is first."""
     images = KnownImages()
-    images.given(APP, "1.2", MANIFEST, LAYERS)
-    images.given(CHECKOUT, "7", MANIFEST, LAYERS)
+    images.record_pull(APP, "1.2", MANIFEST, LAYERS)
+    images.record_pull(CHECKOUT, "7", MANIFEST, LAYERS)
     assert images.names(LAYER) == ("r.example/team/checkout:7", "r.example/team/app:1.2")
-    images.asked(BlobRef(APP, LAYER))
+    images.record_blob(BlobRef(APP, LAYER))
     assert images.name(LAYER) == "r.example/team/app:1.2"
 
 
 def test_a_tag_leads_to_what_is_asked_for_by_digest() -> None:
     """containerd asks for the tag's digest, for the index, for its platform's manifest."""
     images = KnownImages()
-    images.asked(BlobRef(APP, LAYER))
+    images.record_blob(BlobRef(APP, LAYER))
     assert images.names(LAYER) == ("r.example/team/app",)
-    images.given(APP, "1.2", INDEX, ManifestContent())
-    images.given(APP, INDEX, INDEX, ManifestContent(manifests=[MANIFEST]))
-    images.given(APP, MANIFEST, MANIFEST, LAYERS)
+    images.record_pull(APP, "1.2", INDEX, ManifestContent())
+    images.record_pull(APP, INDEX, INDEX, ManifestContent(manifests=[MANIFEST]))
+    images.record_pull(APP, MANIFEST, MANIFEST, LAYERS)
     assert images.names(LAYER) == ("r.example/team/app:1.2",)
 
 
@@ -49,8 +49,8 @@ def test_names_are_bounded() -> None:
     """A base layer belongs to more images than anybody reads."""
     images = KnownImages()
     for number in range(50):
-        images.given(APP, f"1.{number}", MANIFEST, LAYERS)
-    assert len(images.names(LAYER)) == MOST_NAMES
+        images.record_pull(APP, f"1.{number}", MANIFEST, LAYERS)
+    assert len(images.names(LAYER)) == MAX_NAMES
     assert images.name(LAYER).endswith(":1.49")
 
 
@@ -58,8 +58,8 @@ async def test_names_and_totals_outlast_a_restart(tmp_path: Path) -> None:
     """Two processes, one after the other: names are there, bytes add up, the start stays."""
     images, metrics = KnownImages(), Metrics()
     async with SavedState(tmp_path / "saved.sqlite", images, metrics) as saved:
-        images.given(APP, "1.2", MANIFEST, LAYERS)
-        images.given(CHECKOUT, "7", MANIFEST, LAYERS)
+        images.record_pull(APP, "1.2", MANIFEST, LAYERS)
+        images.record_pull(CHECKOUT, "7", MANIFEST, LAYERS)
         before = images.all()
         assert [image.name[-3:] for image in before] == ["t:7", "1.2"]
         metrics.served("cache", 100)
@@ -134,7 +134,7 @@ async def rig(root: Path) -> AsyncIterator[Rig]:
 async def test_an_image_tells_how_much_of_it_is_here(tmp_path: Path) -> None:
     """Layers are counted without the config; an image of which nothing is here is none."""
     async with rig(tmp_path) as node:
-        node.images.given(IMAGE, "1.2", digest_of(b"m"), named(BASE, TOP))
+        node.images.record_pull(IMAGE, "1.2", digest_of(b"m"), named(BASE, TOP))
         assert await node.rows() == {}
         await node.holds(CONFIG, BASE)
         assert await node.rows() == {
@@ -157,7 +157,7 @@ async def test_an_image_tells_how_much_of_it_is_here(tmp_path: Path) -> None:
 async def test_holders_are_counted_now_and_then(tmp_path: Path) -> None:
     """Old numbers are asked for again; without trackers there are none, and the list comes."""
     async with rig(tmp_path) as node:
-        node.images.given(HUB, "1.27", digest_of(b"m"), named(TOP))
+        node.images.record_pull(HUB, "1.27", digest_of(b"m"), named(TOP))
         await node.holds(CONFIG)
         node.holders = None
         assert [row.nodes for row in (await node.rows()).values()] == [None]
@@ -172,7 +172,7 @@ async def test_holders_are_counted_now_and_then(tmp_path: Path) -> None:
 async def test_a_pinned_image_stays_whole(tmp_path: Path) -> None:
     """Its short name does; until it is unpinned, nothing of it is evicted."""
     async with rig(tmp_path) as node:
-        node.images.given(HUB, "1.27", digest_of(b"m"), named(BASE, TOP))
+        node.images.record_pull(HUB, "1.27", digest_of(b"m"), named(BASE, TOP))
         await node.holds(CONFIG, BASE, TOP)
         assert (await node.cached.act("nginx:1.27", "pin")).text == "stays until it is unpinned"
         assert [row.pinned for row in (await node.rows()).values()] == [True]
@@ -188,8 +188,8 @@ async def test_a_pinned_image_stays_whole(tmp_path: Path) -> None:
 async def test_what_other_images_need_stays(tmp_path: Path) -> None:
     """Evicting and unpinning an image leave the layers that it shares."""
     async with rig(tmp_path) as node:
-        node.images.given(IMAGE, "1", digest_of(b"1"), named(BASE, TOP))
-        node.images.given(IMAGE, "2", digest_of(b"2"), named(BASE, OTHER, config=b"another"))
+        node.images.record_pull(IMAGE, "1", digest_of(b"1"), named(BASE, TOP))
+        node.images.record_pull(IMAGE, "2", digest_of(b"2"), named(BASE, OTHER, config=b"another"))
         await node.holds(CONFIG, b"another", BASE, TOP, OTHER)
         for tag in "12":
             await node.cached.act(f"r.example/team/app:{tag}", "pin")
@@ -207,12 +207,12 @@ async def test_what_other_images_need_stays(tmp_path: Path) -> None:
 async def test_a_tag_that_has_moved_is_another_image(tmp_path: Path) -> None:
     """The layers of the old one do not count; two platforms of one index do together."""
     async with rig(tmp_path) as node:
-        node.images.given(IMAGE, "main", digest_of(b"old"), named(BASE, TOP))
+        node.images.record_pull(IMAGE, "main", digest_of(b"old"), named(BASE, TOP))
         index, amd, arm = (digest_of(each) for each in (b"index", b"amd", b"arm"))
-        node.images.given(IMAGE, "main", index, ManifestContent())
-        node.images.given(IMAGE, index, index, ManifestContent(manifests=[amd, arm]))
-        node.images.given(IMAGE, amd, amd, named(BASE))
-        node.images.given(IMAGE, arm, arm, named(OTHER, config=b"another"))
+        node.images.record_pull(IMAGE, "main", index, ManifestContent())
+        node.images.record_pull(IMAGE, index, index, ManifestContent(manifests=[amd, arm]))
+        node.images.record_pull(IMAGE, amd, amd, named(BASE))
+        node.images.record_pull(IMAGE, arm, arm, named(OTHER, config=b"another"))
         await node.holds(BASE, TOP)
         (row,) = (await node.rows()).values()
         assert (row.digest, row.layers, row.have_layers) == (index, 2, 1)
@@ -222,7 +222,7 @@ async def test_an_image_by_digest_is_called_by_it(tmp_path: Path) -> None:
     """As Kubernetes pulls it where a digest is pinned."""
     async with rig(tmp_path) as node:
         digest = digest_of(b"m")
-        node.images.given(IMAGE, digest, digest, named(BASE))
+        node.images.record_pull(IMAGE, digest, digest, named(BASE))
         await node.holds(BASE)
         assert list(await node.rows()) == [f"r.example/team/app@{digest}"]
 
@@ -234,3 +234,13 @@ async def test_what_is_no_image_here_is_refused(tmp_path: Path) -> None:
             await node.cached.act("redis:7", "pin")
         with pytest.raises(UsageError):
             await node.cached.act("No Image", "pin")
+
+
+async def test_an_image_with_two_tags_can_be_unpinned(tmp_path: Path) -> None:
+    async with rig(tmp_path) as node:
+        for tag in ("1.27", "latest"):
+            node.images.record_pull(HUB, tag, digest_of(b"m"), named(BASE, TOP))
+        await node.holds(CONFIG, BASE, TOP)
+        await node.cached.act("nginx:1.27", "pin")
+        await node.cached.act("nginx:1.27", "unpin")
+        assert [row.pinned for row in (await node.rows()).values()] == [False, False]

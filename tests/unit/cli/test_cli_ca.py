@@ -68,7 +68,7 @@ def test_init_replaces_nothing_unasked(capsys: pytest.CaptureFixture[str], tmp_p
     ("argv", "said"),
     [
         (("init",), "--intercept-host HOST"),
-        (("init", "--intercept-host", "*"), "is no host to open"),
+        (("init", "--intercept-host", "*"), "is not a host pattern"),
         (("show",), "eagle-node ca init"),
         (("trust", "--intercept-host", "ghcr.io"), "eagle-node ca init"),
     ],

@@ -89,6 +89,8 @@ def test_roles_decide_which_ports_there_are(tmp_path: Path) -> None:
     elected = replace(lean, in_cluster=True, elected=frozenset({Role.SEEDER}))
     names = {each.name for each in listeners(elected)}
     assert names == {"proxy", "api", "swarm", "metainfo", "gossip", "raft"}
+    with_webhooks = replace(lean, webhook_listen=Address("127.0.0.1", 43004))
+    assert "webhook" in {each.name for each in listeners(with_webhooks)}
 
 
 def test_a_running_node_owns_its_ports(tmp_path: Path) -> None:
@@ -229,6 +231,6 @@ def test_a_store_that_is_not_there_comes_with_the_way_out(tmp_path: Path) -> Non
     config = config_for(tmp_path / "none")
     (finding,) = check_content(config, None)
     assert finding.level is Level.WARNING
-    assert "none is not there" in finding.text
+    assert "none does not exist" in finding.text
     assert "--containerd-store" in finding.remedy
     assert check_content(Config(), None) == []

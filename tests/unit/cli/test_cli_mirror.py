@@ -109,7 +109,7 @@ def test_install_show_uninstall(capsys: pytest.CaptureFixture[str], tmp_path: Pa
     _, out, _ = outcome(capsys, "install", *root, *elsewhere)
     assert "/_default/hosts.toml: changed\n" in out  # nothing was there before the node
     _, out, _ = outcome(capsys, "uninstall", *root)
-    assert "/etc/docker/daemon.json: as it was before" in out
+    assert "/etc/docker/daemon.json: restored" in out
     assert (tmp_path / DAEMON).read_text() == "{}"
     _, out, _ = outcome(capsys, "uninstall", *root)
     assert "not configured" in out

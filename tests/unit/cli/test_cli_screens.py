@@ -20,7 +20,7 @@ from eagle_node.api.schema import (
     Totals,
 )
 from eagle_node.cli.images import table
-from eagle_node.cli.screens import cluster_screen, lost, screen, without_registry
+from eagle_node.cli.screens import cluster_screen, screen, with_stale_notice, without_registry
 from tests.tui.fleet import Fleet
 from tests.unit.api.documents import IMAGES, STATUS
 
@@ -69,7 +69,7 @@ async def test_problems_are_told_first_and_with_their_remedy() -> None:
     for text in ("✖ the disk is full", "→ make room", "▲ alone", "→ correct --join"):
         assert text in told
     told = printed(status, Readiness(ready=True, reasons=(), problems=(alone,)))
-    assert "▲ ready, but" in told
+    assert "▲ ready, with" in told
     rows = told[told.index("member ") :].splitlines()[1:3]
     assert [row.split()[2] for row in rows] == ["dead", "suspect"]
 
@@ -80,7 +80,7 @@ async def test_what_lies_in_containerds_store_is_told_beside_the_cache() -> None
         path="/var/lib/containerd", error="", blobs=12, bytes=3 << 30, unverified=2, corrupt=1
     )
     status = replace(await Fleet().status(), containerd=store)
-    assert "3.0 GiB beside it, 12 blobs; 2 to be verified; 1 damaged" in printed(status)
+    assert "3.0 GiB in its store, 12 blobs; 2 to be verified; 1 damaged" in printed(status)
 
 
 async def test_made_ids_leave_room_for_what_is_said_of_members() -> None:
@@ -111,7 +111,7 @@ async def test_an_old_screen_says_that_it_is_old() -> None:
     console = Console(width=80, color_system=None)
     with console.capture() as captured:
         shown = screen(await Fleet().status(), READY, width=80, members=0)
-        console.print(lost(shown, since="09:30:00", age_s=75.0))
+        console.print(with_stale_notice(shown, since="09:30:00", age_s=75.0))
     first = captured.get().splitlines()[0]
     assert first == "✖ not reachable since 09:30:00: what you see is 1 min 15 s old"
 
@@ -166,7 +166,7 @@ async def test_the_leader_is_marked_on_its_own_line() -> None:
 @pytest.mark.parametrize(
     ("readiness", "told"),
     [
-        (READY, "roles are pinned by flags"),
+        (READY, "roles are static"),
         (Readiness(ready=False, reasons=("looking for the cluster",)), "no leader"),
     ],
 )

@@ -9,10 +9,17 @@ from collections.abc import Iterator, Sequence
 
 import pytest
 
-from eagle_node.common.dial import KEPT_S, DnsError, DnsTimeout, Found, Resolver, servers
+from eagle_node.common.dial import (
+    LATE_RESULT_TTL_S,
+    DnsError,
+    DnsTimeout,
+    ResolvedAddress,
+    Resolver,
+    dns_servers,
+)
 from tests.support.waiting import until
 
-HERE: Found = (socket.AF_INET, ("192.0.2.1", 0))
+HERE: ResolvedAddress = (socket.AF_INET, ("192.0.2.1", 0))
 SHORT_S = 0.05
 
 
@@ -24,7 +31,7 @@ class Server:
         self.asked: list[str] = []
         self.error: OSError | None = None
 
-    def ask(self, host: str) -> Sequence[Found]:
+    def ask(self, host: str) -> Sequence[ResolvedAddress]:
         """As ``getaddrinfo`` does: blocks."""
         self.asked.append(host)
         assert self.go.wait(60)
@@ -63,12 +70,12 @@ async def test_an_address_needs_nobody(server: Server, literal: str) -> None:
 
 async def test_who_asks_is_not_kept_waiting(server: Server) -> None:
     """The error names the host and who does not answer; a late answer serves the next."""
-    resolver = Resolver(look_up_s=SHORT_S, ask=server.ask)
+    resolver = Resolver(timeout_s=SHORT_S, ask=server.ask)
     for _ in range(2):
         with pytest.raises(DnsTimeout) as caught:
             await resolver.addresses("r.test")
     told = str(caught.value)
-    assert told == f"host name r.test cannot be looked up: no answer from {servers()}"
+    assert told == f"host name r.test cannot be looked up: no answer from {dns_servers()}"
     assert "/etc/resolv.conf" in told
     server.go.set()
 
@@ -84,19 +91,19 @@ async def test_who_asks_is_not_kept_waiting(server: Server) -> None:
 async def test_a_late_answer_is_not_kept_for_ever(server: Server) -> None:
     """Addresses change."""
     now = 10.0
-    resolver = Resolver(look_up_s=SHORT_S, ask=server.ask, clock=lambda: now)
+    resolver = Resolver(timeout_s=SHORT_S, ask=server.ask, clock=lambda: now)
     with pytest.raises(DnsTimeout):
         await resolver.addresses("r.test")
     server.go.set()
     assert await resolver.addresses("other.test") == [HERE]
-    now += KEPT_S
+    now += LATE_RESULT_TTL_S
     while len(server.asked) < 3:
         assert await resolver.addresses("r.test") == [HERE]
 
 
 async def test_look_ups_are_bounded(server: Server) -> None:
     """Each is a thread that cannot be stopped."""
-    resolver = Resolver(look_up_s=SHORT_S, ask=server.ask)
+    resolver = Resolver(timeout_s=SHORT_S, ask=server.ask)
     async with asyncio.TaskGroup() as group:
         asking = [group.create_task(_error(resolver, f"r{n}.test")) for n in range(50)]
     assert sum("others still wait" in str(each.result()) for each in asking) == 50 - 32

@@ -222,7 +222,7 @@ def test_places_to_look_at(flags: Mapping[str, Sequence[str]], places: list[str]
             "which --exclude-role excludes",
         ),
         ({"exclude-role": ["seeder"]}, "it needs --role auto or --join"),
-        ({**PINS, "role": ["auto,seeder"]}, "--seeder and --tracker together rule out"),
+        ({**PINS, "role": ["auto,seeder"]}, "--seeder and --tracker make them static"),
         ({"upload-limit": ["5Q"]}, "--upload-limit: '5Q' is not a size"),
         (
             {"registry": ["a.io=https://b.example", "A.io=https://c.example"]},

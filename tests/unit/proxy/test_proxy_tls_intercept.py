@@ -136,7 +136,7 @@ def test_a_pattern_is_a_host_at_a_port(
 )
 def test_a_pattern_names_a_host(text: str) -> None:
     """All the internet is none, nor is all of a top-level domain."""
-    with pytest.raises(ValueError, match="is no host to open"):
+    with pytest.raises(ValueError, match="is not a host pattern"):
         parse_pattern(text)
 
 

@@ -13,7 +13,12 @@ from aiohttp import web
 from yarl import URL
 
 from eagle_node.common.findings import Level
-from eagle_node.runtimes.check import check_upstream, listener_started, one_of_each, split_image
+from eagle_node.runtimes.check import (
+    check_upstream,
+    image_per_registry,
+    listener_started,
+    split_image,
+)
 from eagle_node.runtimes.system_files import Runtime, RuntimeRegistry
 from tests.integration.registry.origin import NAME
 from tests.support.clients.route import short_directory
@@ -72,7 +77,7 @@ def test_the_registry_of_an_image(name: str, parts: tuple[str, str]) -> None:
 def test_an_image_of_this_host_is_asked_for() -> None:
     """One of each registry; images without a tag have nothing to ask for."""
     images = ["r.example/a:<none>", "r.example/b:1", "r.example/c:2", "other.example/d:3"]
-    found = one_of_each(images, ["r.example", "new.example"])
+    found = image_per_registry(images, ["r.example", "new.example"])
     assert found["r.example"] == "b:1"
     assert list(found) == ["r.example", "new.example"]
 

@@ -121,7 +121,9 @@ def test_what_a_default_of_theirs_stands_for_stays_so() -> None:
 
 def test_a_file_that_cannot_be_copied_is_named() -> None:
     """A relative name means another file in another directory."""
-    with pytest.raises(MirrorError, match=r"docker/certs.d/r.example/hosts.toml names the file ca"):
+    with pytest.raises(
+        MirrorError, match=r"docker/certs.d/r.example/hosts.toml has the relative path ca"
+    ):
         planned({f"{DOCKER}/r.example/hosts.toml": 'ca = "ca.crt"\n'})
 
 
@@ -238,7 +240,7 @@ def test_registries_with_a_directory_of_their_own_use_the_node_as_well() -> None
     ]
     here, other = plan.notes
     assert here.endswith("eagle-node mirror install --registry localhost:5000")
-    assert "r.example/hosts.toml containerd does not verify the certificate" in other
+    assert "not verify the certificate (/etc/containerd/certs.d/r.example/hosts.toml)" in other
     assert f"{CERTS}/r.example/hosts.toml" in [
         c.path for c in planned(contents, "r.example").needed
     ]
@@ -257,8 +259,11 @@ def test_registries_with_a_directory_of_their_own_use_the_node_as_well() -> None
         ),
         ({CONFIG: f'version = 2\nplugins = {{"{V2}" = {{}}}}\n'}, "not written as a table"),
         ({CONFIG: "version = = 2"}, f"{CONFIG} is not TOML"),
-        ({DEFAULT: "host = 1"}, "`host` is no table"),
-        ({f"{CERTS}/ghcr.io/hosts.toml": 'server = "https://[::1"\n'}, "hosts.toml names a host"),
+        ({DEFAULT: "host = 1"}, "`host` is not a table"),
+        (
+            {f"{CERTS}/ghcr.io/hosts.toml": 'server = "https://[::1"\n'},
+            "hosts.toml has an invalid host",
+        ),
         ({DEFAULT: 'host = {"https://x" = {}}\n'}, "cannot put a host before the others"),
         ({DEFAULT: b"\xff".decode("latin-1") + "= 1"}, f"{DEFAULT} is not TOML"),
     ],
@@ -310,5 +315,5 @@ def test_config_path_is_set_where_it_is_missing(version: str, changed: list[str]
 def test_what_containerd_does_not_read_is_an_error() -> None:
     """So that install undoes what would have no effect."""
     containerd.confirm(recorded("2.4.2"))
-    with pytest.raises(MirrorError, match=r"config dump` it is none; set it to /srv/certs"):
+    with pytest.raises(MirrorError, match=r"config dump` shows none; change that to /srv/certs"):
         containerd.confirm(recorded("1.6.20"))

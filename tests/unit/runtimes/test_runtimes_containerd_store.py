@@ -42,7 +42,7 @@ def test_root_and_store_lead_to_the_same_blobs(root: Path) -> None:
 def test_what_is_no_store_is_named_with_the_way_out(tmp_path: Path) -> None:
     """Missing, empty, or no directory at all."""
     (tmp_path / "file").touch()
-    for name, text in (("missing", "is not there"), ("file", "is no directory")):
+    for name, text in (("missing", "does not exist"), ("file", "is not a directory")):
         with pytest.raises(StoreUnreadable, match=f"{name} {text}.*--containerd-store"):
             blobs_directory(tmp_path / name)
     with pytest.raises(StoreUnreadable, match=r"holds no content store.*--containerd-store"):
@@ -56,7 +56,7 @@ def test_only_blobs_count(root: Path) -> None:
     (directory / ("0" * 64)).symlink_to(directory / digest.removeprefix("sha256:"))
     (directory / ("1" * 64)).mkdir()
     os.mkfifo(directory / ("2" * 64))
-    found = list_store(root, None, thorough=True)
+    found = list_store(root, None, full_scan=True)
     assert [*found.files] == [digest]
     assert found.files[digest].size == 4
 
@@ -64,27 +64,27 @@ def test_only_blobs_count(root: Path) -> None:
 def test_a_directory_that_has_not_changed_is_not_listed_again(root: Path) -> None:
     """But for once: another change may have come within the same tick of the clock."""
     put(root, b"one")
-    first = list_store(root, None, thorough=False)
-    second = list_store(root, first, thorough=False)
+    first = list_store(root, None, full_scan=False)
+    second = list_store(root, first, full_scan=False)
     assert (first.settled, second.settled) == (False, True)
-    assert list_store(root, second, thorough=False) is second
+    assert list_store(root, second, full_scan=False) is second
     put(root, b"two")
-    third = list_store(root, second, thorough=False)
+    third = list_store(root, second, full_scan=False)
     assert len(third.files) == 2
 
 
 def test_known_files_are_looked_at_again_only_by_a_thorough_look(root: Path) -> None:
     """One that was replaced is another inode, and found at once."""
     digest = put(root, b"one")
-    first = list_store(root, None, thorough=False)
+    first = list_store(root, None, full_scan=False)
     path = first.directory / digest.removeprefix("sha256:")
     path.write_bytes(b"other")
-    assert list_store(root, first, thorough=False).files[digest] == first.files[digest]
-    thorough = list_store(root, first, thorough=True)
-    assert thorough.files[digest].size == 5
+    assert list_store(root, first, full_scan=False).files[digest] == first.files[digest]
+    full_scan = list_store(root, first, full_scan=True)
+    assert full_scan.files[digest].size == 5
     path.rename(path.with_name("aside"))
     path.write_bytes(b"new one")
-    assert list_store(root, thorough, thorough=False).files[digest].size == 7
+    assert list_store(root, full_scan, full_scan=False).files[digest].size == 7
 
 
 def test_the_root_is_what_containerds_configuration_says(tmp_path: Path) -> None:

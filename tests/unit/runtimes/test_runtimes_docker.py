@@ -35,8 +35,8 @@ def test_the_mirror_goes_first_and_the_rest_stays(text: str | None) -> None:
     for before in (text, json.dumps(theirs)):
         (change,) = planned(before).needed
         document = json.loads(before or "{}")
-        meant = {**document, docker.KEY: [DEFAULT_PROXY, *document.get(docker.KEY, [])]}
-        assert list(json.loads(change.after or b"").items()) == list(meant.items())
+        expected = {**document, docker.KEY: [DEFAULT_PROXY, *document.get(docker.KEY, [])]}
+        assert list(json.loads(change.after or b"").items()) == list(expected.items())
 
 
 def test_a_mirror_by_hand_is_enough() -> None:
@@ -56,9 +56,9 @@ def test_docker_mirrors_docker_hub_only() -> None:
     ("text", "told"),
     [
         ("{", "is not JSON"),
-        ("[]", "holds no JSON object"),
-        ('{"registry-mirrors": "x"}', "is no list"),
-        ('{"debug": true, "debug": false}', "'debug' stands there twice"),
+        ("[]", "is not a JSON object"),
+        ('{"registry-mirrors": "x"}', "is not a list"),
+        ('{"debug": true, "debug": false}', "'debug' appears twice"),
     ],
 )
 def test_what_dockerd_could_not_read_is_refused(text: str, told: str) -> None:

@@ -198,7 +198,7 @@ def test_a_file_that_moves_under_the_plan_is_not_overwritten(tmp_path: Path) -> 
     files = HostFiles(tmp_path)
     plan = install(files, [Runtime.DOCKER], Mirror(), {})
     write(tmp_path, DAEMON, '{"debug": true}')
-    with pytest.raises(MirrorError, match="just been changed by somebody"):
+    with pytest.raises(MirrorError, match="just been changed by another"):
         apply(files, plan, url=DEFAULT_PROXY)
     assert (tmp_path / DAEMON).read_text() == '{"debug": true}'
 
@@ -218,7 +218,7 @@ def test_links_do_not_lead_out_of_the_root(tmp_path: Path) -> None:
     files = HostFiles(tmp_path)
     (tmp_path / "a").symlink_to("/b/../c")
     (tmp_path / "c").symlink_to("../../../d")
-    assert files.place("/a") == tmp_path / "d"
+    assert files.resolve("/a") == tmp_path / "d"
     (tmp_path / "d").symlink_to("/a")
     with pytest.raises(MirrorError, match="symbolic links"):
-        files.place("/a")
+        files.resolve("/a")

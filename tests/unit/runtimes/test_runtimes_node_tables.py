@@ -70,21 +70,21 @@ def test_the_node_knows_docker_hub(server: str) -> None:
     ("hosts", "obstacle"),
     [
         ("skip_verify = true\n", "does not verify the certificate"),
-        ('[header]\nx-team = "a"\n', "sends headers of its own"),
-        ('server = "https://r.example/api"\noverride_path = true\n', "asks below a path"),
+        ('[header]\nx-team = "a"\n', "sends custom headers"),
+        ('server = "https://r.example/api"\noverride_path = true\n', "uses a path"),
     ],
 )
 def test_what_the_node_cannot_do_is_said(hosts: str, obstacle: str) -> None:
     """So that nobody looks for the reason in the node."""
     upstream = upstream_of("r.example", tomllib.loads(hosts), SOURCE, node=DEFAULT_PROXY)
-    assert obstacle in upstream.obstacles[0]
+    assert obstacle in upstream.unsupported[0]
 
 
 def test_plain_http_has_no_certificate_to_verify() -> None:
     """Many write ``skip_verify`` for such registries all the same."""
     hosts = {"host": {"http://r.example:5000": {"skip_verify": True}}}
     upstream = upstream_of("r.example:5000", hosts, SOURCE, node=DEFAULT_PROXY)
-    assert (upstream.url, upstream.obstacles) == ("http://r.example:5000", [])
+    assert (upstream.url, upstream.unsupported) == ("http://r.example:5000", [])
 
 
 def test_the_nodes_file_gets_what_it_lacks(tmp_path: Path) -> None:

@@ -86,17 +86,17 @@ configs: {}
 def test_the_node_goes_before_their_endpoints() -> None:
     """Whatever else is there stays, a registry of this host alone; uninstall gives all back."""
     text = after({CONFIG: THEIRS})
-    meant = yaml.safe_load(THEIRS)
-    for name, entry in meant["mirrors"].items():
+    expected = yaml.safe_load(THEIRS)
+    for name, entry in expected["mirrors"].items():
         if name != "localhost:5000":
             endpoints = [DEFAULT_PROXY, *(entry or {}).get("endpoint", ())]
-            meant["mirrors"][name] = {**(entry or {}), "endpoint": endpoints}
-    meant["mirrors"]["*"] = NODE
-    assert yaml.safe_load(text) == meant
+            expected["mirrors"][name] = {**(entry or {}), "endpoint": endpoints}
+    expected["mirrors"]["*"] = NODE
+    assert yaml.safe_load(text) == expected
     files = MemoryFiles({CONFIG: text.encode()})
     assert set(show(files, Runtime.K3S, Mirror()).registries) == {
         ALL_OTHERS,
-        *(set(meant["mirrors"]) - {"*", "localhost:5000"}),
+        *(set(expected["mirrors"]) - {"*", "localhost:5000"}),
     }
     assert after({CONFIG: text}) == text
     (change,) = uninstall(files, [Runtime.K3S], {}).needed

@@ -115,7 +115,7 @@ def test_an_ipv6_registry_is_refused() -> None:
     ("path", "text", "told"),
     [
         (MAIN, "[registries.search]\nregistries = []\n", "the old format"),
-        (MAIN, "registry = 1\n", "no list of tables"),
+        (MAIN, "registry = 1\n", "not a list of tables"),
         (MAIN, "[[registry]\n", "is not TOML"),
         (
             MAIN,

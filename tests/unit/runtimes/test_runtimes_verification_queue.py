@@ -34,7 +34,7 @@ def filled(
     assert queue.listed(files) == (set(), {})
     reading = next_of(queue)
     while any(digest in verified for digest in reading):
-        assert queue.verified(reading.pop(), right=True)
+        assert queue.verified(reading.pop(), is_valid=True)
         reading += next_of(queue)
     return queue
 
@@ -44,15 +44,15 @@ def test_a_file_is_offered_only_once_it_was_read() -> None:
     queue = VerificationQueue({})
     assert queue.listed({A: file(1)}) == (set(), {})
     assert next_of(queue) == [A]
-    assert queue.state(A) is VerificationState.CHECKING
-    assert queue.verified(A, right=True)
+    assert queue.state(A) is VerificationState.VERIFYING
+    assert queue.verified(A, is_valid=True)
     assert queue.state(A) is VerificationState.OFFERED
 
 
 def test_wrong_bytes_are_never_offered_nor_read_again() -> None:
     """Until the file is another one."""
     queue = filled({A: file(1)})
-    assert not queue.verified(A, right=False)
+    assert not queue.verified(A, is_valid=False)
     queue.listed({A: file(1)})
     queue.request(A, NOW)
     assert next_of(queue) == []
@@ -80,7 +80,7 @@ def test_what_was_read_of_a_file_that_was_replaced_meanwhile_is_void() -> None:
     queue = filled({A: file(1)})
     queue.listed({A: file(2)})
     assert next_of(queue) == []
-    assert not queue.verified(A, right=True)
+    assert not queue.verified(A, is_valid=True)
     assert next_of(queue) == [A]
 
 
@@ -91,20 +91,20 @@ def test_one_file_is_read_at_a_time_copies_first_then_the_newest() -> None:
     queue.listed({A: file(1, modified=1), B: file(2, modified=2), C: file(3, modified=3)})
     for digest in (A, C, B):
         assert next_of(queue) == [digest]
-        queue.verified(digest, right=True)
+        queue.verified(digest, is_valid=True)
 
 
 def test_what_somebody_waits_for_is_read_beside_the_others() -> None:
     """A few at a time; the rest of those that are waited for, before all others."""
     queue = filled({A: file(1, modified=9), B: file(2, modified=2), C: file(3, modified=3)})
-    assert queue.state(A) is VerificationState.CHECKING
+    assert queue.state(A) is VerificationState.VERIFYING
     queue.request(B, NOW)
     assert next_of(queue) == [B]
     queue.request(C, NOW)
     assert next_of(queue) == []
     assert queue.is_urgent(B)
     assert queue.is_urgent(C)
-    queue.verified(B, right=True)
+    queue.verified(B, is_valid=True)
     assert next_of(queue) == [C]
     assert not queue.is_urgent(B)
 
@@ -115,7 +115,7 @@ def test_a_file_that_is_being_read_in_peace_is_hurried_when_asked_for() -> None:
     queue.request(A, NOW)
     assert next_of(queue) == []
     assert queue.is_urgent(A)
-    queue.verified(A, right=True)
+    queue.verified(A, is_valid=True)
     assert not queue.is_urgent(A)
 
 
@@ -160,7 +160,7 @@ def test_counts_tell_how_far_it_is() -> None:
     """By state, none left out."""
     assert filled({A: file(1), B: file(2)}).counts() == {
         VerificationState.FOUND: 1,
-        VerificationState.CHECKING: 1,
+        VerificationState.VERIFYING: 1,
         VerificationState.OFFERED: 0,
-        VerificationState.WRONG: 0,
+        VerificationState.CORRUPT: 0,
     }
