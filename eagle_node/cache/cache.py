@@ -35,16 +35,15 @@ from eagle_node.config.config import Config
 
 log = logging.getLogger(__name__)
 _RECENCY_FLUSH_S = 5.0
-"""Between two writes of what was used: a kill forgets no more."""
+"""The LRU order is written to disk at this interval."""
 
 
 class BlobCache:
     """Committed and partial blobs under ``root``; an async context manager.
 
-    Invariant: ``used`` (committed bytes, plus what partial blobs have reserved) never exceeds the
-    limit, and reservations leave the configured reserve of the file system alone. When the limit
-    is lowered, what is being read then, or arrives, goes as soon as nobody reads it; until then
-    nothing else comes in.
+    Invariant: ``used`` (committed bytes plus reservations) never exceeds the limit, and
+    reservations leave ``--cache-reserve`` free on the disk. After the limit is lowered, blobs in
+    use are evicted when they are released. Until then no new blob is admitted.
     """
 
     def __init__(
@@ -62,22 +61,22 @@ class BlobCache:
         self._index = CacheIndex(root / "index.sqlite")
         self._blobs = CachedBlobs()
         self._resumable: dict[Digest, PartialRow] = {}
-        """Blobs that nobody works on, of which verified bytes are here."""
+        """Suspended partial blobs that have verified bytes on disk."""
         self._partial_blobs: dict[Digest, PartialBlob] = {}
         self._quota = Quota(config, root, self._blobs, self._partial_blobs)
         self._external: dict[Digest, ExternalBlob] = {}
-        """Whole blobs in files of others; some may be residents as well."""
+        """Whole blobs in containerd's files. The cache may have its own copy too."""
         self._origins: BoundedDict[tuple[Digest, Origin], None] = BoundedDict(MAX_ORIGINS)
-        """From where all bytes of a blob have come once, whether it is still here or not."""
+        """The origins that have sent each blob completely. Entries outlive eviction."""
         self._proofs: dict[tuple[Digest, Origin], Proof] = {}
-        """Comparisons under way."""
+        """Active origin checks."""
         self._is_above = False
-        """Whether a lower limit waits for readers and partial blobs to end."""
+        """Whether the cache exceeds its limit until blobs in use are released."""
         self._tasks = TaskSet()
         self.on_commit: list[Callable[[Digest], None]] = []
         """Called after a blob has become visible."""
         self.on_drop: list[Callable[[Digest], None]] = []
-        """Called before a blob's files (whole or arriving) are deleted."""
+        """Called before the files of a whole or partial blob are deleted."""
         self.on_external_removed: list[Callable[[Digest], None]] = []
         """Called when an external blob turns out to be gone or changed."""
 
@@ -97,7 +96,7 @@ class BlobCache:
         self._tasks.spawn(self._flush_recency(), name="cache-recency", essential=True)
         self._trim()
         if self._is_above:
-            log.warning("pinned blobs take more room than --cache-size: no other ones are kept")
+            log.warning("pinned blobs take more space than --cache-size: no other blobs are cached")
         self._gauge()
         return self
 
@@ -111,12 +110,12 @@ class BlobCache:
 
     @property
     def limit(self) -> int:
-        """Bytes; 0 is none."""
+        """Bytes; 0 means unlimited."""
         return self._quota.limit
 
     @property
     def used(self) -> int:
-        """Bytes of committed blobs, of what partial blobs have reserved, and of what is held."""
+        """Bytes of committed blobs, reservations and temporary files."""
         return self._quota.used
 
     def __contains__(self, digest: Digest) -> bool:
@@ -130,33 +129,30 @@ class BlobCache:
         return self._blobs.by_use()
 
     def partial_blobs(self) -> dict[Digest, PartialBlob]:
-        """Blobs on their way."""
         return dict(self._partial_blobs)
 
     def external_blobs(self) -> dict[Digest, ExternalBlob]:
-        """Blobs that lie in files of others: they take no room here, and are not evicted."""
+        """Blobs in containerd's files. They use no cache space and are not evicted."""
         return dict(self._external)
 
     def add_external(self, external: ExternalBlob) -> None:
-        """A verified blob lies in a file of somebody else's, and may be read from there."""
+        """Serve a verified blob from an external file."""
         self._external[external.digest] = external
 
     def remove_external(self, digest: Digest) -> None:
-        """An external file is gone, or not to be trusted any more; who reads it reads what he
-        has.
-        """
+        """Stop serving a blob from its external file. Open readers continue."""
         self._external.pop(digest, None)
 
     def is_resident(self, digest: Digest) -> bool:
-        """Whether a committed blob lies in files of the cache's own."""
+        """Whether the blob is committed in the cache's own files."""
         return digest in self._blobs
 
     def is_read(self, digest: Digest) -> bool:
-        """Whether somebody reads the cache's own copy, whole or arriving."""
+        """Whether the cache's own copy is being read or downloaded."""
         return self._blobs.is_in_use(digest) or digest in self._partial_blobs
 
     def size(self, digest: Digest) -> int:
-        """Bytes of a blob that is whole; `KeyError` when there is none."""
+        """The size of a whole blob. Raises `KeyError` if it is not cached."""
         return (self._blobs if digest in self._blobs else self._external)[digest].size
 
     def is_pinned(self, digest: Digest) -> bool:
@@ -164,10 +160,9 @@ class BlobCache:
         return self._blobs.is_pinned(digest)
 
     async def pin(self, digest: Digest, *, pinned: bool) -> bool:
-        """Never evict a committed blob, or do so again; survives restarts. False: it is not here.
+        """Pin or unpin a committed blob, across restarts. Returns False if it is not cached.
 
-        Blobs that are kept count against the limit; when nothing else is left to evict, new ones
-        find no room.
+        Pinned blobs count against the limit, so they can leave no space for new ones.
         """
         is_awaited = self._blobs.is_pinned_ahead(digest)
         if digest not in self._blobs and (pinned or not is_awaited):
@@ -180,9 +175,9 @@ class BlobCache:
         return True
 
     def resize(self, size: int) -> None:
-        """Another limit, 0 for none; `NoSpace` when the blobs that are kept need more.
+        """Set the limit; 0 means unlimited. Raises `NoSpace` if the pinned blobs need more.
 
-        Evicts what is above it, now or as soon as nobody reads it any more.
+        Blobs above the limit are evicted now, or when they are released.
         """
         pinned = self._blobs.pinned_size
         if 0 < size < pinned:
@@ -195,9 +190,9 @@ class BlobCache:
         self._gauge()
 
     async def verify(self, digest: Digest) -> bool:
-        """Read a committed blob again; False: it is wrong, and gone. Raises `KeyError` if absent.
+        """Hash a committed blob. If it is damaged, drop it and return False.
 
-        Whoever reads it meanwhile goes on reading what there is.
+        Open readers continue. Raises `KeyError` if it is not cached.
         """
         size = self._blobs[digest].size
         reader = self.open(digest)
@@ -213,44 +208,44 @@ class BlobCache:
         return right
 
     def set_manifest_bytes(self, size: int) -> None:
-        """So many bytes of the limit are used by manifests, which are kept elsewhere."""
+        """Count the manifest store's size against the limit."""
         self._quota.manifest_bytes = size
         self._trim()
         self._gauge()
 
     def check_room(self) -> None:
-        """Raise `NoSpace` when not even a byte could be taken in."""
+        """Raise `NoSpace` if the disk has no space for any blob."""
         self._quota.check()
 
     def resumable(self, digest: Digest, origin: Origin = UNKNOWN) -> int | None:
-        """Size of a blob of which verified segments of ``origin`` were kept; None: there are none.
+        """The size of a suspended blob that has verified segments from ``origin``, or None.
 
-        Those of another origin are no use: who may read there may not read them.
+        Segments from another origin are not used: the client may have no permission there.
         """
         row = self._resumable.get(digest)
         return row.size if row is not None and row.segments and row.origin == origin else None
 
     def came_from(self, digest: Digest, origins: Iterable[Origin]) -> bool:
-        """Whether all bytes of a blob have come from one of ``origins`` once, and were verified.
+        """Whether one of ``origins`` has sent the whole blob with the right digest.
 
-        Only then does the permission of that origin open a copy that is here.
+        Only then is this origin's permission valid for the cached copy.
         """
         return any((digest, each) in self._origins for each in origins)
 
     def origins_of(self, digest: Digest) -> list[Origin]:
-        """From where all bytes of a blob have come."""
+        """The origins that have sent the whole blob."""
         return [origin for known, origin in self._origins if known == digest]
 
     async def note_origin(self, digest: Digest, origin: Origin) -> None:
-        """All bytes of a blob have come from ``origin`` as well, and were verified."""
+        """Record that ``origin`` has sent the whole blob with the right digest."""
         self._origins[digest, origin] = None
         try:
             await self._index.came_from(digest, origin)
         except Unavailable as error:
-            log.warning("cannot remember where %s came from: %s", digest, error)
+            log.warning("blob %s: cannot record its origin: %s", digest, error)
 
     def prove(self, digest: Digest, origin: Origin, prove: Prove) -> Proof:
-        """The comparison of a blob that is here with what ``origin`` sends, begun if need be."""
+        """Start or join the comparison of a cached blob with the bytes from ``origin``."""
         proof = self._proofs.get((digest, origin))
         if proof is None or proof.has_ended:
             reader = self.open(digest)
@@ -269,11 +264,10 @@ class BlobCache:
             del self._proofs[proof.digest, origin]
 
     def directory(self, digest: Digest) -> files.BlobDirectory:
-        """Where a blob lies or arrives."""
         return files.blob_directory(self._root, digest)
 
     def open(self, digest: Digest) -> BlobReader | None:
-        """A pinned reader of a committed, external or partial blob; None when there is none."""
+        """A reader of a committed, external or partial blob, or None. It prevents eviction."""
         if digest in self._blobs:
             self._blobs.touch(digest)
             return self._reader(digest, self._blobs[digest].size, None)
@@ -281,7 +275,7 @@ class BlobCache:
             try:
                 return ExternalReader(external, self.directory(digest))
             except ExternalFileChanged as error:
-                log.info("%s is not served from there any more: %s", digest, error)
+                log.info("blob %s: no longer served from its external file: %s", digest, error)
                 self.remove_external(digest)
                 for listener in self.on_external_removed:
                     listener(digest)
@@ -291,16 +285,16 @@ class BlobCache:
         return None
 
     async def begin(self, digest: Digest, size: int, origin: Origin = UNKNOWN) -> PartialBlob:
-        """Start (or resume) the partial blob of a blob of ``size`` bytes; nothing more is reserved
-        yet.
+        """Start or resume a partial blob of ``size`` bytes, without reserving space.
 
-        Segments that are kept from an earlier partial blob are there already, if they are intact
-        and came from the same ``origin``.
+        Suspended segments are reused if they are intact and came from the same ``origin``.
         """
         assert digest not in self._blobs
         assert digest not in self._partial_blobs
         if size > MAX_SIZE:
-            raise Unavailable(f"{digest} cannot have {size} bytes: no blob has")
+            raise Unavailable(
+                f"{digest} cannot have {size} bytes: that exceeds the maximum blob size"
+            )
         row = self._resumable.pop(digest, None)
         self._free_inodes()
         if row is not None and (row.size, row.origin) != (size, origin):
@@ -325,7 +319,7 @@ class BlobCache:
         return partial_blob
 
     def reserve(self, partial_blob: PartialBlob, numbers: Iterable[int]) -> None:
-        """Make room for segments before their bytes come; `NoSpace` says why there is none."""
+        """Reserve space for segments before they are written. Raises `NoSpace`."""
         segments, wanted = partial_blob.layout.segments, set(numbers) - partial_blob.reserved
         if wanted:
             self._make_room(sum(segments[index].length for index in wanted), partial_blob.digest)
@@ -333,7 +327,7 @@ class BlobCache:
             self._gauge()
 
     def reserve_range(self, partial_blob: PartialBlob, run: ByteRange) -> None:
-        """Make room for bytes of one segment; `NoSpace` says why there is none."""
+        """Reserve space for a range within one segment. Raises `NoSpace`."""
         if partial_blob.layout.at(run.start).index in partial_blob.reserved:
             return
         if needed := sum(gap.length for gap in partial_blob.reserved_ranges.gaps(run)):
@@ -343,10 +337,7 @@ class BlobCache:
 
     @contextlib.asynccontextmanager
     async def reserve_file(self, size: int) -> AsyncIterator[BinaryIO]:
-        """A file of ``size`` bytes for content without a digest yet, gone when the block ends.
-
-        It has its room on the disk from the start; `NoSpace` says why there is none.
-        """
+        """A preallocated temporary file for content whose digest is unknown. Raises `NoSpace`."""
         self._make_room(size)
         self._quota.held += size
         try:
@@ -361,7 +352,7 @@ class BlobCache:
             self._gauge()
 
     def promote(self, partial_blob: PartialBlob, index: int) -> None:
-        """Make the parts of a segment, which cover it, the segment's file."""
+        """Rename a range file that covers its whole segment to the segment file."""
         segment = partial_blob.layout.segments[index]
         run = ByteRange(segment.start, segment.stop)
         partial_blob.reserved_ranges.discard(run)
@@ -376,7 +367,7 @@ class BlobCache:
         partial_blob.bytes_written(index, segment.length)
 
     async def segment_done(self, partial_blob: PartialBlob, index: int) -> None:
-        """A segment's file is whole: readers may have it, and a restart keeps it."""
+        """Mark a segment as complete: it is readable, and survives a restart."""
         if partial_blob.phase is not Phase.ARRIVING or index in partial_blob.have:
             return
         segment = partial_blob.layout.segments[index]
@@ -392,7 +383,7 @@ class BlobCache:
         await self._index.segments_verified(partial_blob.digest, [index])
 
     async def segment_lost(self, partial_blob: PartialBlob, index: int) -> None:
-        """The file of a segment that was whole cannot be read: it has to come again."""
+        """Discard a complete segment that is unreadable, so that it is downloaded again."""
         if partial_blob.phase is not Phase.ARRIVING or index not in partial_blob.have:
             return
         with contextlib.suppress(OSError):
@@ -403,7 +394,7 @@ class BlobCache:
     async def commit(self, partial_blob: PartialBlob, torrents: bytes) -> None:
         """Make a VERIFIED partial blob visible: marker by atomic rename, then the index.
 
-        The marker is what counts: a blob that the index cannot take is hashed at the next start.
+        The marker is authoritative. If the index fails, the blob is hashed at the next start.
         """
         assert partial_blob.phase is Phase.VERIFIED
         digest, size = partial_blob.digest, partial_blob.layout.size
@@ -418,7 +409,7 @@ class BlobCache:
         try:
             await self._index.commit(digest, size, used, origins)
         except Unavailable as error:
-            log.warning("cannot remember that %s is whole: %s", digest, error)
+            log.warning("blob %s: cannot add it to the index: %s", digest, error)
         if digest in self._blobs:
             self._tasks.spawn(self._flush(digest), name=f"flush-{digest[7:19]}")
             for listener in self.on_commit:
@@ -426,9 +417,7 @@ class BlobCache:
         self._trim()
 
     async def suspend(self, partial_blob: PartialBlob) -> None:
-        """Nobody works on a partial blob any more: keep its whole segments for a later
-        resumption.
-        """
+        """Close a partial blob, and retain its complete segments for a later resume."""
         digest, size = partial_blob.digest, partial_blob.layout.size
         if digest not in self._partial_blobs:
             return
@@ -445,7 +434,7 @@ class BlobCache:
                 partial_blob.have,
                 partial_blob.segments_with_ranges(),
             )
-            # Again, since whoever said so segment by segment may have been cancelled meanwhile.
+            # Record all segments again, because a `segment_done` may have been cancelled.
             await self._index.segments_verified(digest, partial_blob.have)
         except OSError as error:
             log.warning("cannot clean up %s: %s", partial_blob.directory.path, error)
@@ -464,9 +453,9 @@ class BlobCache:
             self._forget_partial(partial_blob.digest)
 
     async def drop(self, digest: Digest, *, spare: bool = False) -> bool:
-        """Remove a committed blob that nobody reads; False when it is in use or not there.
+        """Remove a committed blob. Returns False if it is in use or not cached.
 
-        ``spare``: it lies elsewhere as well, so this is no eviction.
+        ``spare`` means that an external copy remains, so it is not counted as an eviction.
         """
         if digest not in self._blobs or self._blobs.is_in_use(digest):
             return False
@@ -513,7 +502,7 @@ class BlobCache:
         self._gauge()
 
     def _trim(self) -> None:
-        """Evict what is above the limit, as far as nobody reads it; remember whether more is."""
+        """Evict unused blobs down to the limit, and record whether it is still exceeded."""
         self._drop_resumable(self._above())
         for digest in self._blobs.blobs_to_evict(self._above()):
             self._drop_now(digest)
@@ -531,7 +520,7 @@ class BlobCache:
         self._free_inodes()
 
     def _free_inodes(self) -> None:
-        """Evict until new files fit on the disk, as far as nobody reads what is here."""
+        """Evict unused blobs until the disk has enough free inodes."""
         while self._resumable and self._quota.lacks_inodes():
             self._drop_resumable(1)
         if self._quota.lacks_inodes():
@@ -569,7 +558,7 @@ class BlobCache:
         self._gauge()
 
     def _delete(self, digest: Digest, forget: Coroutine[Any, Any, None]) -> None:
-        """Hide a blob at once; free its bytes before anything else may take the room."""
+        """Delete the files at once, so that the space is free. The index follows later."""
         directory = self.directory(digest)
         with contextlib.suppress(OSError):
             directory.remove()
@@ -601,7 +590,7 @@ class BlobCache:
             self._blobs.put_back(touched)
 
     async def _reconcile(self) -> None:
-        """Make memory, index and disk agree; the disk's markers say what is whole."""
+        """Load the index and compare it with the disk. The marker files are authoritative."""
         rows = {row.digest: row for row in await self._index.committed()}
         arriving = {row.digest: row for row in await self._index.arriving()}
         try:
@@ -615,7 +604,7 @@ class BlobCache:
                 self._blobs.restore(digest, CachedBlob(size=size, used=row.used))
                 continue
             if digest not in found.outdated:
-                log.warning("cached blob %s is gone or damaged; forgotten", digest)
+                log.warning("cached blob %s is gone or damaged; removed from the index", digest)
                 await self._index.forget(digest)
         await self._forget_outdated(found.outdated)
         for digest, size in found.whole.items():

@@ -1,5 +1,4 @@
-"""The cache on disk: one directory for each blob, one file for each segment, and an index in
-SQLite.
+"""The cache on disk: a directory per blob, a file per segment, and an index in SQLite.
 
     CACHE/ab/<hex>/<hex>.0000 …      segment files, as BitTorrent names them
     CACHE/ab/<hex>/<hex>.0007.parts  ranges of a segment that is not here whole; has holes
@@ -37,7 +36,7 @@ _MARKER = "whole"
 
 
 class BlobDirectory(Struct, frozen=True):
-    """Where one blob lies or arrives."""
+    """The directory of a whole or partial blob."""
 
     path: Path
     digest: Digest
@@ -47,12 +46,12 @@ class BlobDirectory(Struct, frozen=True):
         return self.path / segment_name(self.digest, index)
 
     def part(self, index: int) -> Path:
-        """The file of the parts of segment ``index``, each where it lies in the segment."""
+        """The sparse file with the downloaded ranges of segment ``index``."""
         return self.path / f"{segment_name(self.digest, index)}.parts"
 
     @property
     def torrents(self) -> Path:
-        """The file that keeps the segments' metainfo."""
+        """The file with the segments' metainfo."""
         return self.path / "torrents"
 
     def commit(self, size: int, torrents: bytes) -> None:
@@ -73,9 +72,9 @@ class BlobDirectory(Struct, frozen=True):
     def prune(
         self, size: int, segments: Iterable[int], parts: Iterable[int] = ()
     ) -> frozenset[int]:
-        """Delete everything but ``segments`` of a blob of ``size`` bytes; those that are intact.
+        """Delete all files but ``segments`` and the range files of ``parts``.
 
-        The part files of the segments ``parts`` stay as well.
+        Returns the segments whose files have the right length.
         """
         parted = {self.part(index) for index in parts}
         wanted = set(segments)
@@ -109,7 +108,7 @@ class BlobDirectory(Struct, frozen=True):
         return None if layout == LAYOUT_VERSION else size
 
     def _marked(self) -> tuple[int | None, object]:
-        """Size and layout version by the marker; a size of None: there is no marker of ours."""
+        """Size and layout version from the marker. The size is None without a valid marker."""
         try:
             marker = json.loads((self.path / _MARKER).read_bytes())
             size, layout = marker["size"], marker["layout"]
@@ -118,7 +117,7 @@ class BlobDirectory(Struct, frozen=True):
         return (size, layout) if isinstance(size, int) else (None, None)
 
     def sync(self) -> None:
-        """Flush data and names to the disk (power loss, not kill -9, is what this is for)."""
+        """Flush the files and the directory to disk, so that they survive a power loss."""
         for entry in (*self.path.iterdir(), self.path):
             descriptor = os.open(entry, os.O_RDONLY)
             try:
@@ -141,13 +140,13 @@ def segment_name(digest: Digest, index: int) -> str:
 
 
 def blob_directory(root: Path, digest: Digest) -> BlobDirectory:
-    """The place of ``digest`` under the cache's ``root``."""
+    """The directory of ``digest`` under the cache's ``root``."""
     name = digest_hex(digest)
     return BlobDirectory(root / f"{name[:2]}/{name}", digest)
 
 
 def scan(root: Path) -> Iterator[BlobDirectory]:
-    """Every blob directory under ``root``; what does not belong there is passed over."""
+    """Every blob directory under ``root``. Other entries are skipped."""
     for shelf in sorted(root.glob("[0-9a-f][0-9a-f]/")):
         for entry in sorted(shelf.iterdir()):
             try:
@@ -157,7 +156,7 @@ def scan(root: Path) -> Iterator[BlobDirectory]:
 
 
 def allocate(root: Path, size: int) -> BinaryIO:
-    """A file without a name under ``root`` that has its room on the disk; `OSError`."""
+    """A preallocated temporary file under ``root``. Raises `OSError`."""
     file = cast(BinaryIO, tempfile.TemporaryFile(dir=root))  # noqa: SIM115
     try:
         if size:
@@ -169,7 +168,7 @@ def allocate(root: Path, size: int) -> BinaryIO:
 
 
 def boot_id() -> str:
-    """Identifier of this boot of the machine: what was only in its memory died with the last."""
+    """The kernel's boot id. Unflushed data of another boot may be lost."""
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
     except OSError:
@@ -177,15 +176,15 @@ def boot_id() -> str:
 
 
 def boot_and_layout(layout: int = LAYOUT_VERSION) -> str:
-    """For how long to believe what is kept of segments that were not flushed to the disk.
+    """Unflushed segments are valid only while this value is unchanged.
 
-    Numbers of another layout name other bytes, sometimes as many.
+    In another layout version, the same segment number means other bytes.
     """
     return f"{boot_id()} layout {layout}"
 
 
 _BYTES = ("committed", "arriving", "segment")
-"""Tables of what is here."""
+"""The tables that describe files on disk."""
 MAX_ORIGINS = 65536
 """Pairs of blob and origin that are remembered; the oldest go first."""
 
@@ -197,17 +196,17 @@ class CommittedRow(Struct, frozen=True, kw_only=True):
     size: int
     used: int
     durable: bool
-    """Known to have survived a power loss: flushed, or committed since this boot."""
+    """Whether no power loss can have damaged it: it is flushed, or from this boot."""
 
 
 class PartialRow(Struct, frozen=True, kw_only=True):
-    """A blob on its way, and which of its segments have been verified since this boot."""
+    """A partial blob, and the segments that were verified since this boot."""
 
     digest: Digest
     size: int
     segments: frozenset[int]
     parts: tuple[ByteRange, ...] = ()
-    """Bytes of other segments; known in memory only."""
+    """Ranges of incomplete segments. They are not stored in the index."""
     origin: Origin = UNKNOWN
     """Where all of these bytes came from; empty: unknown."""
 
@@ -238,11 +237,10 @@ class CacheIndex(TableStore):
     MIGRATIONS = (_CREATE, _ADD_PINS, _ADD_ORIGINS)
 
     def __init__(self, path: Path | None, *, layout: int = LAYOUT_VERSION) -> None:
-        """``layout``: what the numbers of segments refer to."""
+        """``layout`` is the layout version of the segment numbers."""
         super().__init__(path)
         self._boot = boot_id()
         self._written_by = boot_and_layout(layout)
-        """What arrives."""
 
     async def committed(self) -> list[CommittedRow]:
         """All whole blobs."""
@@ -255,7 +253,7 @@ class CacheIndex(TableStore):
         ]
 
     async def arriving(self) -> list[PartialRow]:
-        """All blobs on their way that this boot wrote in this layout; other ones are deleted."""
+        """The partial blobs of this boot and layout. Other rows are deleted."""
         await self._execute(
             ("DELETE FROM arriving WHERE boot <> ?", [(self._written_by,)]),
             ("DELETE FROM segment WHERE digest NOT IN (SELECT digest FROM arriving)", [()]),
@@ -280,7 +278,7 @@ class CacheIndex(TableStore):
         ]
 
     async def begin(self, digest: Digest, size: int, origin: Origin = UNKNOWN) -> None:
-        """A blob starts to arrive (again)."""
+        """Record that a download starts or resumes."""
         await self._execute(
             (
                 "DELETE FROM segment WHERE digest = ? AND digest NOT IN"
@@ -308,7 +306,7 @@ class CacheIndex(TableStore):
     async def commit(
         self, digest: Digest, size: int, used: int, origins: Iterable[Origin] = ()
     ) -> None:
-        """An partial blob is whole; all of it came from each of ``origins``."""
+        """Record that a blob is complete, and came from ``origins``."""
         await self._execute(
             ("DELETE FROM segment WHERE digest = ?", [(digest,)]),
             ("DELETE FROM arriving WHERE digest = ?", [(digest,)]),
@@ -325,7 +323,7 @@ class CacheIndex(TableStore):
         return [(Digest(digest), Origin(origin)) for digest, origin in rows]
 
     async def came_from(self, digest: Digest, origin: Origin) -> None:
-        """All bytes of a blob have come from ``origin`` as well; true whether it is here or not."""
+        """Add an origin of a blob. The row outlives eviction."""
         await self._execute(*_came_from(digest, [origin]))
 
     async def flushed(self, digest: Digest) -> None:
@@ -333,7 +331,7 @@ class CacheIndex(TableStore):
         await self._execute(("UPDATE committed SET boot = NULL WHERE digest = ?", [(digest,)]))
 
     async def used(self, recency: Mapping[Digest, int]) -> int:
-        """Remember when blobs were last used; how many were."""
+        """Store when blobs were last used. Returns their number."""
         await self._execute(
             (
                 "UPDATE committed SET used = ? WHERE digest = ?",
@@ -343,11 +341,9 @@ class CacheIndex(TableStore):
         return len(recency)
 
     async def pinned(self) -> set[Digest]:
-        """Blobs that people want to keep."""
         return {Digest(digest) for (digest,) in await self._rows("SELECT digest FROM pinned")}
 
     async def pin(self, digest: Digest, *, pinned: bool) -> None:
-        """A blob is to be kept, or is not any longer."""
         statement = (
             "INSERT OR IGNORE INTO pinned VALUES (?)"
             if pinned
@@ -356,11 +352,11 @@ class CacheIndex(TableStore):
         await self._execute((statement, [(digest,)]))
 
     async def forget(self, digest: Digest) -> None:
-        """A blob is gone, and need not be kept any longer."""
+        """Delete a blob's rows, including its pin."""
         await self._delete([digest], *_BYTES, "pinned")
 
     async def lost(self, digests: Iterable[Digest]) -> None:
-        """Of these blobs nothing is here; those that people want to keep are when they come."""
+        """Delete the rows of blobs, but not their pins."""
         await self._delete(digests, *_BYTES)
 
     async def _delete(self, digests: Iterable[Digest], *tables: str) -> None:
@@ -382,12 +378,12 @@ _CHUNK = 1 << 20
 
 
 class RecoveredBlobs(Struct, frozen=True, kw_only=True):
-    """What a cache may go on with."""
+    """The result of `recovery_scan`."""
 
     whole: Mapping[Digest, int]
     """Sizes of whole blobs."""
     resumable: Mapping[Digest, PartialRow]
-    """Blobs of which whole segments are here."""
+    """Partial blobs with complete segments."""
     outdated: Mapping[Digest, int]
     """Sizes of blobs that were whole in another layout, and have been deleted."""
 
@@ -397,7 +393,7 @@ def recovery_scan(
     committed: Mapping[Digest, CommittedRow],
     arriving: Mapping[Digest, PartialRow],
 ) -> RecoveredBlobs:
-    """Compare the disk with what the index knows; deletes what is of no use. Blocks; `OSError`."""
+    """Compare the disk with the index, and delete unusable files. Blocks; raises `OSError`."""
     whole: dict[Digest, int] = {}
     resumable: dict[Digest, PartialRow] = {}
     outdated: dict[Digest, int] = {}
@@ -417,7 +413,7 @@ def recovery_scan(
 
 
 def has_digest(directory: BlobDirectory, size: int) -> bool:
-    """Whether a blob that a crash of the machine may have torn still has its digest; blocks."""
+    """Whether the blob's files match its digest. Blocks."""
     digest = hashlib.sha256()
     try:
         for segment in layout_of(size).segments:

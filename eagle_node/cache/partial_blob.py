@@ -1,17 +1,15 @@
-"""A blob on its way into the cache: which bytes are here, and which are requested.
+"""A blob that is being downloaded: which bytes are on disk, and which are requested.
 
-Segments come in any order, bytes are read in order. Whoever fetches bytes writes segment files and
-says so. Readers wait for the bytes that they need. The digest is computed as the blob grows, and
-the last bytes are held back until it is right, so no client ever sees the clean end of a wrong
-body.
+Segments arrive in any order, and readers wait for the bytes that they need. The digest is computed
+as the blob grows. The last byte is readable only after the digest is verified, so a client never
+receives a complete wrong body.
 
-When only ranges are requested, nothing is held back: the digest would never be known, and a client
-that asks for the tail alone (lazy pullers keep their index there) must get it.
+If only ranges are requested, the last byte is readable at once. The digest is never computed then,
+and lazy pullers need the end of a layer for its index.
 
-A segment is the unit of a torrent, and it is large in a large blob: 32 MiB in the middle of 1 GiB.
-So where a reader wants less than half of a segment, only that range is fetched, widened to `BLOCK`.
-Such ranges lie in files of their own until they cover their segment. Readers get them, other nodes
-do not.
+Segments of large blobs are large: 32 MiB in the middle of 1 GiB. So if a reader requests less than
+half of a segment, only that range is fetched, aligned to `BLOCK`. Such ranges are stored in a range
+file until they cover their segment. They are served to readers, but not seeded.
 """
 
 from __future__ import annotations
@@ -36,21 +34,23 @@ from eagle_node.common.ranges import ByteRange, IntervalSet, joined
 from eagle_node.common.values import UNKNOWN, Digest, Origin
 
 BLOCK = 16 << 10
-"""Bytes that parts are multiples of, counted from their segment's start: BitTorrent's block
-(BEP 52), and the largest record of TLS (RFC 8446 section 5.1), below which nothing is saved."""
+"""Ranges are aligned to this size within their segment.
+
+It is BitTorrent's block (BEP 52) and the largest TLS record (RFC 8446 section 5.1).
+"""
 _RANGE_SHARE = 2
-"""Less than a segment's length divided by this is a part."""
+"""A request for less than the segment's length divided by this is fetched as a range."""
 
 
 class ReadRequest(Struct):
-    """The range that a reader has asked for, and how far it has come."""
+    """A reader's requested range and current offset."""
 
     wanted: ByteRange
     offset: int
 
     @property
     def left(self) -> ByteRange:
-        """What it still waits for."""
+        """The range that is not read yet."""
         return ByteRange(self.offset, self.wanted.stop)
 
     def of(self, segment: Segment) -> ByteRange:
@@ -59,14 +59,14 @@ class ReadRequest(Struct):
         return ByteRange(start, max(start, stop))
 
     def is_small(self, segment: Segment) -> bool:
-        """Whether so little of ``segment`` is wanted that the rest of it is left alone.
+        """Whether only a range of ``segment`` is fetched for this request.
 
         It does not change while the reader proceeds.
         """
         return self.of(segment).length * _RANGE_SHARE < segment.length
 
     def blocks(self, segment: Segment) -> ByteRange:
-        """The blocks of ``segment`` that hold what is still waited for."""
+        """The blocks of ``segment`` that contain the unread bytes."""
         wanted = self.of(segment)
         first = max(wanted.start, self.offset) - segment.start
         last = wanted.stop - segment.start
@@ -76,15 +76,15 @@ class ReadRequest(Struct):
 
 
 def read_request(wanted: ByteRange) -> ReadRequest:
-    """Of a reader that has read nothing yet."""
+    """A request that starts at the beginning of ``wanted``."""
     return ReadRequest(wanted, wanted.start)
 
 
 def ranges_to_fetch(layout: Layout, ranges: Sequence[ByteRange]) -> list[ByteRange]:
-    """What to fetch for each of ``ranges``, none of them empty, if all of them are read.
+    """The range to fetch for each of the non-empty ``ranges``.
 
-    Runs of blocks, or of whole segments where all ranges together want at least half of one. They
-    are equal for ranges that are fetched together, and else apart from each other.
+    Results are aligned to blocks, or to segments if at least half of a segment is requested in
+    total. Any two results are equal or disjoint.
     """
     blocks = joined(
         ByteRange(each.start // BLOCK * BLOCK, min(layout.size, -(-each.stop // BLOCK) * BLOCK))
@@ -105,15 +105,15 @@ def ranges_to_fetch(layout: Layout, ranges: Sequence[ByteRange]) -> list[ByteRan
 
 
 _HELD_BACK = 1
-"""Bytes that are kept from readers until the digest is verified: without them no body ends."""
+"""Bytes at the end of a blob that are readable only after the digest is verified."""
 _HASH_CHUNK = 256 << 10
 """Bytes that are read and hashed at a time: they stay in a core's second-level cache."""
 _NEXT = 2
-"""Segments ahead of each reader that count as urgent."""
+"""This many of each reader's next segments are urgent."""
 
 
 class Phase(enum.Enum):
-    """Where a partial blob is in its life; only the first may be followed by another."""
+    """The state of a partial blob. VERIFIED and FAILED are final."""
 
     ARRIVING = enum.auto()
     VERIFIED = enum.auto()
@@ -138,7 +138,7 @@ class PartialBlob:
     ) -> None:
         self.directory = directory
         self.origin = origin
-        """Where all of its bytes come from, however they travel; empty: unknown."""
+        """The origin of all of its bytes, also of those from peers; empty if unknown."""
         self.layout = layout
         self.have = set(have)
         self.resumed = frozenset(self.have)
@@ -148,15 +148,15 @@ class PartialBlob:
         self.all_requested = False
         self.requests: dict[object, ReadRequest] = {}
         self.ranges = IntervalSet(parts)
-        """Bytes that lie in part files."""
+        """The bytes in range files."""
         self.reserved = set(have)
-        """Segments that there is room for."""
+        """Segments with reserved space."""
         self.reserved_ranges = self.ranges.copy()
-        """Bytes of other segments that there is room for."""
+        """Ranges of other segments with reserved space."""
         self.accepts_ranges = True
-        """Whether the source can send parts; if not, whole segments come instead."""
+        """Whether the source can send ranges. Otherwise whole segments are fetched."""
         self.writing: set[int] = set()
-        """Segments that somebody writes the file of."""
+        """Segments that have an open writer."""
         self.readers = 0
         """Open readers, whether they wait for bytes or not."""
         self.received = 0
@@ -166,34 +166,33 @@ class PartialBlob:
 
     @property
     def digest(self) -> Digest:
-        """The digest that the whole will have."""
         return self.directory.digest
 
     @property
     def complete(self) -> bool:
-        """Every segment is here (not yet: verified)."""
+        """Whether all segments are on disk. The digest may not be verified yet."""
         return len(self.have) == len(self.layout.segments)
 
     @property
     def reserved_size(self) -> int:
-        """Bytes that there is room for, here or not."""
+        """Reserved bytes, written or not."""
         return self._length_of(self.reserved) + self.reserved_ranges.total
 
     @property
     def outstanding(self) -> int:
-        """Bytes of segments that there is room for, and that are not on the disk yet."""
+        """Bytes of reserved segments that are not complete yet."""
         return self._length_of(self.reserved - self.have)
 
     @property
     def unfinished(self) -> int:
-        """Bytes that are here of segments that are not."""
+        """Bytes on disk that belong to incomplete segments."""
         return sum(self._grown.values()) + self.ranges.total
 
     def missing(self) -> list[int]:
-        """Segments that are not here and that somebody wants, most urgent first.
+        """The requested segments that are missing, most urgent first.
 
-        What each reader needs next comes before what any reader needs later. Those of which only
-        parts are wanted are not among them.
+        The next segments of all readers come first. Segments that are fetched as ranges are
+        excluded.
         """
         with_ranges = self._segments_with_ranges()
         order = dict.fromkeys(self._urgent(with_ranges))
@@ -208,9 +207,9 @@ class PartialBlob:
         return self._urgent(self._segments_with_ranges())
 
     def missing_ranges(self) -> list[ByteRange]:
-        """Bytes that are not here, of segments of which only parts are wanted.
+        """The missing ranges of the segments that are fetched as ranges.
 
-        In the order in which readers have asked; each run within a segment, and apart from others.
+        They are disjoint and in request order. Each is within one segment.
         """
         with_ranges = self._segments_with_ranges()
         here = self.ranges.copy()
@@ -233,14 +232,14 @@ class PartialBlob:
         )
 
     def wants_more(self) -> bool:
-        """Whether anything that is not here is wanted."""
+        """Whether any requested bytes are missing."""
         return bool(self.missing() or self.missing_ranges())
 
     def _length_of(self, indices: Iterable[int]) -> int:
         return sum(self.layout.segments[index].length for index in indices)
 
     def _segments_with_ranges(self) -> set[int]:
-        """The segments that are not here, and of which nobody wants more than parts."""
+        """The missing segments that have only small requests."""
         if self.all_requested or not self.accepts_ranges:
             return set()
         with_ranges: set[int] = set()
@@ -258,28 +257,28 @@ class PartialBlob:
         return list(order)
 
     def bytes_written(self, index: int, count: int) -> None:
-        """The file of segment ``index`` now holds its first ``count`` bytes for readers to use."""
+        """Make the first ``count`` bytes of segment ``index`` readable."""
         self._grown[index] = count
         self._signal()
 
     def write_aborted(self, index: int) -> None:
-        """The bytes of an incomplete segment are not to be used any more."""
+        """Discard the bytes of an incomplete segment."""
         self.writing.discard(index)
         if self._grown.pop(index, 0):
             self._rewrites[index] += 1
 
     def rewrites(self, index: int) -> int:
-        """How often bytes of a segment that readers may have seen were lost."""
+        """How often readable bytes of a segment were discarded."""
         return self._rewrites[index]
 
     def keep_only(self, intact: Iterable[int]) -> None:
-        """Before anybody reads: of the segments that were to be resumed only these are here."""
+        """Resume only the ``intact`` segments. Call it before any reader opens."""
         self.have.intersection_update(intact)
         self.reserved.intersection_update(intact)
         self.resumed = frozenset(self.have)
 
     def segment_lost(self, index: int) -> None:
-        """The file of segment ``index``, which was whole, is of no use: it has to come again."""
+        """Mark a complete segment as missing again."""
         self.have.discard(index)
         self.resumed -= {index}
         self._rewrites[index] += 1
@@ -295,13 +294,13 @@ class PartialBlob:
         self._signal()
 
     def range_written(self, run: ByteRange) -> None:
-        """The part file of a segment now holds these bytes for readers to use."""
+        """Make bytes in a range file readable."""
         if self.layout.at(run.start).index not in self.have:
             self.ranges.add(run)
             self._signal()
 
     def ranges_cover(self, index: int) -> bool:
-        """Whether a segment that nobody writes has come as parts, all of it."""
+        """Whether ranges cover a segment that is neither complete nor being written."""
         segment = self.layout.segments[index]
         return (
             index not in self.have
@@ -310,7 +309,7 @@ class PartialBlob:
         )
 
     def segments_with_ranges(self) -> set[int]:
-        """Segments that have a part file."""
+        """Segments that have a range file."""
         return {
             segment.index
             for run in self.ranges
@@ -318,7 +317,7 @@ class PartialBlob:
         }
 
     def place(self, offset: int) -> Path:
-        """The file that byte ``offset``, which is readable, is read from."""
+        """The file that contains the readable byte ``offset``."""
         segment = self.layout.at(offset)
         if segment.index in self.have or offset < self._grown_to(segment):
             return self.directory.segment(segment.index)
@@ -332,17 +331,17 @@ class PartialBlob:
         self._signal()
 
     def notify(self) -> None:
-        """Wake everybody who waits for a change: demand has changed."""
+        """Wake all callers of `wait_changed`."""
         self._signal()
 
     def request_all(self) -> None:
-        """All of the blob has to come, and none of it may end before it is verified."""
+        """Request the whole blob. Its last byte is then readable only after verification."""
         if not self.all_requested:
             self.all_requested = True
             self._signal()
 
     def request_ranges_only(self) -> None:
-        """Nothing has to come but what readers ask for; only before anybody reads the whole."""
+        """Undo `request_all`, unless a reader is active."""
         if self.all_requested and not self.requests:
             self.all_requested = False
             self._signal()
@@ -354,9 +353,9 @@ class PartialBlob:
         await asyncio.shield(self._changed)
 
     async def wait_readable(self, offset: int, stop: int) -> ByteRange:
-        """Wait until bytes from ``offset`` on may be read; a run within one file, never empty.
+        """Wait until ``offset`` is readable. Returns a non-empty range within one file.
 
-        Raises the partial blob's error once it has failed (bytes that are here are still given).
+        After a failure, bytes on disk stay readable, and missing ones raise the error.
         """
         segment = self.layout.at(offset)
         while True:
@@ -430,10 +429,9 @@ class PartialBlob:
 
 @contextmanager
 def requesting(partial_blob: PartialBlob, indices: Iterable[int]) -> Iterator[None]:
-    """Have the segments ``indices`` brought, as a reader of theirs would.
+    """Request the segments ``indices`` like a reader. Invalid indices are ignored.
 
-    Even without any it keeps the partial blob from being suspended: its segments stay on offer to
-    the peer that downloads them. Numbers that the layout has not got are passed over.
+    Even without indices this prevents suspension, so peers can continue to download the segments.
     """
     wanted = {object(): read_request(run) for run in segment_ranges(partial_blob.layout, indices)}
     partial_blob.readers += 1
@@ -449,7 +447,7 @@ def requesting(partial_blob: PartialBlob, indices: Iterable[int]) -> Iterator[No
 
 
 def segment_ranges(layout: Layout, indices: Iterable[int]) -> list[ByteRange]:
-    """The bytes of segments, neighbours joined."""
+    """The byte ranges of segments; adjacent ones are merged."""
     found: list[ByteRange] = []
     for index in sorted(set(indices)):
         if not 0 <= index < len(layout.segments):

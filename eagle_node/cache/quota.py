@@ -1,5 +1,4 @@
-"""What takes room in the cache, how much fits, and which blobs are evicted first. No IO but
-statvfs(2).
+"""The cache's used space, limits and eviction order. The only I/O is statvfs(2).
 
 Least recently used blobs are evicted first, never one that is being read or that is pinned.
 """
@@ -22,23 +21,22 @@ from eagle_node.config.config import Config
 
 
 class CachedBlob(Struct, frozen=True, kw_only=True):
-    """A committed blob as the policy sees it."""
+    """A committed blob."""
 
     size: int
-    """Bytes."""
     used: int
     """Recency: larger is later."""
 
 
 class CachedBlobs:
-    """Invariant: who is kept is here, who is awaited is not; readers may outlive a blob."""
+    """The committed blobs with their LRU order, pins and readers. A reader may outlive its blob."""
 
     def __init__(self) -> None:
         self._blobs: dict[Digest, CachedBlob] = {}
         self._users: Counter[Digest] = Counter()
         self._pinned: set[Digest] = set()
         self._pinned_ahead: set[Digest] = set()
-        """To be kept once they are here."""
+        """Pins of blobs that are not cached now."""
         self._latest = 0
         """Recency of the blob that was used last."""
         self._touched: dict[Digest, int] = {}
@@ -54,20 +52,19 @@ class CachedBlobs:
 
     @property
     def size(self) -> int:
-        """Bytes of all."""
         return sum(each.size for each in self._blobs.values())
 
     def by_use(self) -> dict[Digest, CachedBlob]:
-        """All, most recently used last."""
+        """All blobs, most recently used last."""
         return dict(sorted(self._blobs.items(), key=lambda item: item[1].used))
 
     def restore(self, digest: Digest, blob: CachedBlob) -> None:
-        """One that was here before, with its recency of then."""
+        """Add a blob from the index, with its stored recency."""
         self._blobs[digest] = blob
         self._latest = max(self._latest, blob.used)
 
     def add(self, digest: Digest, size: int) -> int:
-        """A blob is whole; its recency."""
+        """Add a blob as the most recently used one. Returns its recency."""
         self._latest += 1
         self._blobs[digest] = CachedBlob(size=size, used=self._latest)
         if digest in self._pinned_ahead:
@@ -76,41 +73,38 @@ class CachedBlobs:
         return self._latest
 
     def touch(self, digest: Digest) -> None:
-        """A blob is used."""
+        """Mark a blob as the most recently used one."""
         self._touched[digest] = self.add(digest, self._blobs[digest].size)
 
     def take_touched(self) -> dict[Digest, int]:
-        """Recency of those that were used since the last call."""
+        """The recency of the blobs that were used since the last call."""
         touched, self._touched = self._touched, {}
         return touched
 
     def put_back(self, touched: Mapping[Digest, int]) -> None:
-        """What was taken could not be noted: the next call has it again, unless it is outdated."""
+        """Undo `take_touched` after a failed write. Newer values win."""
         here = {digest: used for digest, used in touched.items() if digest in self._blobs}
         self._touched = {**here, **self._touched}
 
     def remove(self, digest: Digest) -> None:
-        """A blob is dropped."""
         del self._blobs[digest]
         self._touched.pop(digest, None)
         self._pinned.discard(digest)
 
     def acquire(self, digest: Digest) -> None:
-        """Somebody reads it, whole or arriving."""
+        """Protect a whole or partial blob from eviction until `release`."""
         self._users[digest] += 1
 
     def release(self, digest: Digest) -> None:
-        """He has finished."""
         self._users[digest] -= 1
         if not self._users[digest]:
             del self._users[digest]
 
     def is_in_use(self, digest: Digest) -> bool:
-        """Whether somebody reads it."""
         return digest in self._users
 
     def pin(self, digests: Iterable[Digest], *, pinned: bool) -> None:
-        """Never evict these, or do so again; those that are not here once they are."""
+        """Pin or unpin blobs. The pin of a missing blob applies once it is added."""
         for digest in digests:
             self._pinned.discard(digest)
             self._pinned_ahead.discard(digest)
@@ -118,20 +112,18 @@ class CachedBlobs:
                 (self._pinned if digest in self._blobs else self._pinned_ahead).add(digest)
 
     def is_pinned_ahead(self, digest: Digest) -> bool:
-        """Whether a blob that is not here is to be kept once it is."""
+        """Whether a missing blob will be pinned once it is added."""
         return digest in self._pinned_ahead
 
     def is_pinned(self, digest: Digest) -> bool:
-        """Whether it is never evicted."""
         return digest in self._pinned
 
     @property
     def pinned_size(self) -> int:
-        """Bytes of those that are never evicted."""
         return sum(self._blobs[digest].size for digest in self._pinned)
 
     def blobs_to_evict(self, needed: int) -> list[Digest]:
-        """Those to evict to free ``needed`` bytes, or all that may be, oldest first."""
+        """The blobs to evict for ``needed`` bytes, oldest first. They may not be enough."""
         chosen: list[Digest] = []
         for digest, blob in self.by_use().items():
             if needed <= 0:
@@ -143,11 +135,11 @@ class CachedBlobs:
 
 
 _FREE_INODES = 100
-"""That stay free for new files: a blob needs one for each of its segments, and a few more."""
+"""A blob needs one inode per segment, and a few more."""
 
 
 class Quota:
-    """Compares what is used with what may be; every look at the disk may raise `NoSpace`."""
+    """Compares the used space with the limits. Raises `NoSpace` if statvfs fails."""
 
     def __init__(
         self,
@@ -161,13 +153,13 @@ class Quota:
         self._blobs = blobs
         self._partial_blobs = partial_blobs
         self.held = 0
-        """Bytes of files that have no digest yet."""
+        """Bytes of temporary files."""
         self.manifest_bytes = 0
-        """Bytes that others use of the limit."""
+        """The manifest store's size, which counts against the limit."""
 
     @property
     def limit(self) -> int:
-        """Bytes; 0 is none."""
+        """Bytes; 0 means unlimited."""
         return self._config.cache_size
 
     @limit.setter
@@ -176,20 +168,20 @@ class Quota:
 
     @property
     def used(self) -> int:
-        """Bytes of committed blobs, of what partial blobs have reserved, and of what is held."""
+        """Bytes of committed blobs, reservations and temporary files."""
         reserved = sum(each.reserved_size for each in self._partial_blobs.values())
         return self.held + reserved + self._blobs.size
 
     def short(self, needed: int, resumable: int) -> int:
-        """Bytes that have to go for ``needed`` more, beside ``resumable``; none if not positive."""
+        """Bytes to evict so that ``needed`` and ``resumable`` bytes fit. May be negative."""
         return max(self.above(needed + resumable), self._under_reserve(needed))
 
     def above(self, more: int) -> int:
-        """Bytes by which what is used, and ``more``, is over the limit; none if not positive."""
+        """Bytes above the limit after adding ``more``. May be negative."""
         return self.used + self.manifest_bytes + more - self.limit if self.limit else 0
 
     def check(self) -> None:
-        """Raise `NoSpace` when not even a byte could be taken in."""
+        """Raise `NoSpace` if the disk has no space for any blob."""
         if self.lacks_inodes() and not self._blobs:
             raise NoSpace(
                 f"the disk of {self._root} has {self._disk().f_favail} free inodes (df -i): remove "
@@ -203,14 +195,14 @@ class Quota:
             )
 
     def lacks_inodes(self) -> bool:
-        """Whether files may soon not fit, however small; file systems without a limit tell 0."""
+        """Whether inodes are running out. File systems without a limit report a total of 0."""
         disk = self._disk()
         return disk.f_files > 0 and disk.f_favail < _FREE_INODES
 
     def refusal(self, needed: int, wanted_for: str) -> NoSpace:
-        """Why nothing that could be evicted makes room for ``needed`` bytes."""
+        """The error for ``needed`` bytes that eviction cannot free."""
         return NoSpace(
-            f"no room for {format_size(needed)} of {wanted_for}: the cache holds "
+            f"no space for {format_size(needed)} of {wanted_for}: the cache holds "
             f"{format_size(self.used)} of {format_size(self.limit)} (--cache-size), the disk "
             f"of {self._root} has {format_size(self._free())} free, of which "
             f"{format_size(self._config.cache_reserve)} are reserved (--cache-reserve), and what "

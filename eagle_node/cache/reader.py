@@ -1,12 +1,11 @@
 """Reads a blob, whole or partial, as slices of open files that a socket can send directly.
 
-A blob may also lie in a file of containerd's. The file is known by its identity: whoever replaces,
-truncates or writes to it changes that, and what was verified of it holds no more. A reader keeps
-the file open, so one that is removed meanwhile is read to its end.
+An external blob is a file of containerd's. It counts as verified only while its `FileIdentity` is
+unchanged. A reader holds the file open, so it can finish after the file is deleted.
 
-A registry's permission opens a cached copy only if the registry has the bytes itself. That it names
-the digest, or the size, proves nothing: whoever knows these can run a registry that does. So it
-sends the blob once, and its readers get the cached copy as far as it was the same.
+A registry's permission is valid for a cached copy only if this registry has the bytes. Anybody who
+knows digest and size can run a registry that answers a HEAD. So a new origin must send the blob
+once (`Proof`), and its clients get the cached copy as far as the bytes have matched.
 """
 
 from __future__ import annotations
@@ -34,8 +33,7 @@ from eagle_node.common.tasks import run_in_thread
 from eagle_node.common.values import Digest
 
 _MAX_AHEAD = 16
-"""Runs that are wanted beside the one that is read: twice as many as are fetched at a time
-(`download.range_source.MAX_PARALLEL`)."""
+"""Ranges that are requested in advance: twice `download.range_source.MAX_PARALLEL`."""
 
 
 class FileSlice(Struct, frozen=True):
@@ -47,7 +45,7 @@ class FileSlice(Struct, frozen=True):
 
 
 class BlobReader:
-    """One client's view of a blob; close it to let go of the pin."""
+    """Reads a blob for one client. The blob is not evicted until the reader is closed."""
 
     def __init__(
         self,
@@ -66,7 +64,6 @@ class BlobReader:
 
     @property
     def digest(self) -> Digest:
-        """The blob's digest."""
         return self._directory.digest
 
     @property
@@ -80,7 +77,7 @@ class BlobReader:
         return "cache" if self._partial_blob is None else self._partial_blob.source
 
     def close(self) -> None:
-        """Let go of the pin; harmless when repeated."""
+        """Release the blob. Idempotent."""
         if self._release is not None:
             self._release()
             self._release = None
@@ -90,7 +87,7 @@ class BlobReader:
 
     @contextmanager
     def expecting(self, ranges: Sequence[ByteRange]) -> Iterator[None]:
-        """In the block ``ranges`` are read in their order: the next ones are fetched meanwhile."""
+        """Prefetch ``ranges`` while the block reads them in this order."""
         if self._partial_blob is None or len(ranges) < 2:
             yield
             return
@@ -104,9 +101,8 @@ class BlobReader:
     async def slices(self, wanted: ByteRange) -> AsyncGenerator[FileSlice, None]:
         """The bytes of ``wanted`` in order, as they become readable; use it with `aclosing`.
 
-        Raises the partial blob's error, or `Unavailable` when a file has been taken away
-        underneath, or when a segment of which bytes were given is written anew: they may have been
-        other bytes.
+        Raises the partial blob's error. Raises `Unavailable` if a file was deleted, or if a partly
+        read segment is rewritten, because its earlier bytes may have been wrong.
         """
         offset = wanted.start
         with self._demand(wanted):
@@ -139,7 +135,7 @@ class BlobReader:
                     count = min(max_size, stop - offset)
                     chunk = await run_in_thread(os.pread, part.file.fileno(), count, offset)
                     if not chunk:
-                        raise Unavailable(f"{self.digest} became shorter while it was read")
+                        raise Unavailable(f"{self.digest} was truncated while it was read")
                     offset += len(chunk)
                     yield chunk
 
@@ -185,17 +181,17 @@ class BlobReader:
 
 
 class _Ahead:
-    """Makes a partial blob want the next of many ranges, while a client reads one after the other.
+    """Requests the next ranges of a multi-range read in advance.
 
-    Few at a time: every change of a partial blob looks at all that is wanted.
+    It requests few at a time, because each change of a partial blob scans all requests.
     """
 
     def __init__(self, partial_blob: PartialBlob, ranges: Sequence[ByteRange]) -> None:
         self._partial_blob = partial_blob
         self._left = deque(ranges_to_fetch(partial_blob.layout, ranges))
-        """One for each range that has not been read."""
+        """The range to fetch for each unread range."""
         self._next = deque(dict.fromkeys(self._left))
-        """Those that are not wanted yet."""
+        """The ranges that are not requested yet."""
         self._wanted: set[ByteRange] = set()
         self._fill()
 
@@ -207,7 +203,7 @@ class _Ahead:
             self._fill()
 
     def close(self) -> None:
-        """Want nothing any more."""
+        """Cancel all requests."""
         for run in list(self._wanted):
             self._forget(run)
         self._partial_blob.notify()
@@ -235,9 +231,9 @@ def _open(path: Path) -> Iterator[BinaryIO]:
 
 
 _STEP = 16 << 20
-"""Bytes between two looks at the file's identity."""
+"""Bytes between two checks of the file's identity."""
 _HELD_BACK = 1
-"""Bytes of a range that are sent after the last look: no body of a changed file ends cleanly."""
+"""Bytes that are sent after the last check, so that a changed file gives an incomplete body."""
 
 
 class ExternalFileChanged(Unavailable):
@@ -245,22 +241,21 @@ class ExternalFileChanged(Unavailable):
 
 
 class ExternalFileForbidden(ExternalFileChanged):
-    """An external file may not be read, though it may be the right one."""
+    """An external file cannot be opened, though it may be unchanged."""
 
 
 class FileIdentity(Struct, frozen=True, kw_only=True):
-    """What tells a file from another, and from itself with other content (stat(2))."""
+    """The stat(2) fields that change when a file is replaced or modified."""
 
     device: int
     inode: int
     size: int
     modified_ns: int
     changed_ns: int
-    """Of the last change of content, name or rights; no program can set it."""
+    """ctime, which no program can set."""
 
     @classmethod
     def of(cls, status: os.stat_result) -> Self:
-        """That of the file that ``status`` was taken of."""
         return cls(
             device=status.st_dev,
             inode=status.st_ino,
@@ -279,7 +274,6 @@ class ExternalBlob(Struct, frozen=True, kw_only=True):
 
     @property
     def size(self) -> int:
-        """Bytes of the blob."""
         return self.identity.size
 
     def open(self) -> BinaryIO:
@@ -297,14 +291,14 @@ class ExternalBlob(Struct, frozen=True, kw_only=True):
         status = os.fstat(file.fileno())
         found = FileIdentity.of(status)
         if not status.st_nlink:
-            # Its removal is its last change, and leaves the content as it was.
+            # Unlinking changes ctime, but not the content.
             found = replace(found, changed_ns=self.identity.changed_ns)
         if found != self.identity:
             raise ExternalFileChanged(f"{self.path} has changed since it was verified")
 
 
 class ExternalReader(BlobReader):
-    """A client's view of a blob in an external file."""
+    """Reads a blob from an external file."""
 
     def __init__(self, external: ExternalBlob, directory: BlobDirectory) -> None:
         """`ExternalFileChanged` when the file is not the one that was verified."""
@@ -313,7 +307,7 @@ class ExternalReader(BlobReader):
         super().__init__(directory, layout_of(external.size), None, self._file.close)
 
     async def slices(self, wanted: ByteRange) -> AsyncGenerator[FileSlice, None]:
-        """The bytes of ``wanted`` in order; `ExternalFileChanged` once the file is another one."""
+        """The bytes of ``wanted`` in order. Raises `ExternalFileChanged` if the file changes."""
         offset = wanted.start
         while offset < wanted.stop:
             self._external.check(self._file)
@@ -341,46 +335,46 @@ def open_regular(path: Path) -> BinaryIO:
 
 
 class NotProven(Unavailable):
-    """A blob is here, but not from where this reader may read it."""
+    """The cached blob came from another origin than the one that authorizes this client."""
 
 
 class Proof:
-    """How much of a blob an origin has shown to have; readers wait for it to grow."""
+    """Checks that an origin has a cached blob, by comparing bytes.
+
+    Readers wait for its progress.
+    """
 
     def __init__(self, reader: BlobReader) -> None:
-        """``reader`` is of the copy that is here; it is closed at the end."""
+        """``reader`` reads the cached copy, and is closed at the end."""
         self._reader = reader
         self.proven = 0
-        """Bytes from the start that the origin has sent, or that a seeder has had from it."""
+        """Length of the prefix that the origin has sent, to this node or to a seeder."""
         self.error: EagleError | None = None
         self.has_ended = False
-        """It proves no more than it has."""
         self._task: asyncio.Task[None] | None = None
         self._readers = 0
         self._changed = asyncio.Event()
 
     @property
     def digest(self) -> Digest:
-        """The blob's digest."""
         return self._reader.digest
 
     @property
     def size(self) -> int:
-        """Bytes of the blob."""
         return self._reader.size
 
     @property
     def is_whole(self) -> bool:
-        """Whether the origin has all of it."""
+        """Whether the whole blob has matched."""
         return self.proven == self.size
 
     def start(self, task: asyncio.Task[None]) -> None:
-        """``task`` runs it; once that has ended, for whatever reason, nobody waits any longer."""
+        """Attach the task that runs the check. All waiting ends when the task does."""
         self._task = task
         task.add_done_callback(lambda _: self._end())
 
     async def run(self, prove: Prove) -> None:
-        """Have ``prove`` call `compare` or `reached` until the end; its error is the readers'."""
+        """Run ``prove``, which calls `compare` or `reached`. Readers get its error."""
         try:
             await prove(self)
         except EagleError as error:
@@ -392,7 +386,7 @@ class Proof:
         self._wake()
 
     async def compare(self, data: bytes) -> None:
-        """These are next bytes that the origin has sent; `DigestMismatch` if they are others."""
+        """Compare the origin's next bytes. Raises `DigestMismatch` if they differ."""
         offset = 0
         run = ByteRange(self.proven, min(self.proven + len(data), self.size))
         async with aclosing(self._reader.slices(run)) as slices:
@@ -402,7 +396,7 @@ class Proof:
                     break
                 offset += part.length
         if offset < len(data):
-            raise DigestMismatch(f"other bytes than those of {self.digest} came for it")
+            raise DigestMismatch(f"the origin sent other bytes than those of {self.digest}")
         self.reached(run.stop)
 
     async def is_content(self, data: bytes) -> bool:
@@ -415,7 +409,7 @@ class Proof:
         self._wake()
 
     async def beyond(self, offset: int) -> int:
-        """How much is proven, once that is more than ``offset`` bytes; raises why it is not."""
+        """Wait until more than ``offset`` bytes have matched, and return their number."""
         while self.proven <= offset:
             if self.has_ended:
                 raise self.error or Unavailable(f"{self.digest} was not compared to its end")
@@ -423,11 +417,11 @@ class Proof:
         return self.proven
 
     def join(self) -> None:
-        """Somebody reads what is proven."""
+        """Add a reader."""
         self._readers += 1
 
     def leave(self) -> None:
-        """He has finished; the last one ends what nobody waits for."""
+        """Remove a reader. The last one cancels an unfinished check."""
         self._readers -= 1
         if not self._readers and self._task is not None and not self.is_whole:
             self.has_ended = True
@@ -439,11 +433,11 @@ class Proof:
 
 
 Prove = Callable[[Proof], Awaitable[None]]
-"""Asks the origin, or who has asked it; raises an `EagleError` when it does not have the blob."""
+"""Feeds a check from the origin or a seeder. Raises an `EagleError` if the blob is not there."""
 
 
 class ProvenReader(BlobReader):
-    """A client's view of a blob, as far as it is proven."""
+    """Reads a cached blob as far as its origin check has come."""
 
     def __init__(self, reader: BlobReader, proof: Proof, directory: BlobDirectory) -> None:
         def release() -> None:
@@ -456,7 +450,7 @@ class ProvenReader(BlobReader):
         proof.join()
 
     async def slices(self, wanted: ByteRange) -> AsyncGenerator[FileSlice, None]:
-        """The bytes of ``wanted`` in order, as they are proven."""
+        """The bytes of ``wanted`` in order, once they have matched."""
         offset = wanted.start
         while offset < wanted.stop:
             stop = min(await self._proof.beyond(offset), wanted.stop)

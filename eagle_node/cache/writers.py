@@ -1,4 +1,4 @@
-"""Writes what arrives of a blob: whole segments from their start, or ranges of them."""
+"""Writes downloaded segments and ranges to disk."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import run_in_thread
 
 _RESERVE = 1 << 20
-"""Bytes of a range that room is made for at a time: a reader may lose interest in the rest."""
+"""Space for a range is reserved in steps of this size, because its reader may leave early."""
 
 
 class SegmentWriter:
@@ -25,7 +25,7 @@ class SegmentWriter:
     """
 
     def __init__(self, cache: BlobCache, partial_blob: PartialBlob, index: int) -> None:
-        """A file that somebody else may still write to is left behind."""
+        """An existing file is unlinked, because another writer may still have it open."""
         cache.reserve(partial_blob, [index])
         self._partial_blob = partial_blob
         self._segment = partial_blob.layout.segments[index]
@@ -46,7 +46,7 @@ class SegmentWriter:
         self.close()
 
     def close(self) -> None:
-        """Leave the segment, whole or not."""
+        """Close the file. An incomplete segment is discarded."""
         os.close(self._file)
         if not self.is_whole:
             self._partial_blob.write_aborted(self._segment.index)
@@ -67,7 +67,7 @@ class SegmentWriter:
 
 
 class RangeWriter:
-    """Appends to one run of a segment's part file; a context manager."""
+    """Writes one range into a segment's range file; a context manager."""
 
     def __init__(self, cache: BlobCache, partial_blob: PartialBlob, run: ByteRange) -> None:
         self._cache = cache
@@ -92,15 +92,15 @@ class RangeWriter:
 
     @property
     def wanted(self) -> bool:
-        """Whether more of the run is to come: a reader waits for its next byte.
+        """Whether a reader still waits for the next byte of the range.
 
-        The last block comes in any case: leaving it would cost the connection that carries it.
+        The last block is always read, so that the connection can be reused.
         """
         left = self._run.stop - self.offset
         return 0 < left <= BLOCK or (left > 0 and self._partial_blob.wants_byte(self.offset))
 
     async def write(self, data: bytes) -> None:
-        """Append; bytes beyond the run are passed over. `NoSpace` or `Unavailable`."""
+        """Append, ignoring bytes beyond the range. Raises `NoSpace` or `Unavailable`."""
         data = data[: self._run.stop - self.offset]
         stop = self.offset + len(data)
         if stop > self._reserved:

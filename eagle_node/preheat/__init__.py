@@ -1,9 +1,9 @@
-"""Preheating: images at nodes before anybody pulls them.
+"""Preheating downloads images to nodes before they are pulled.
 
-``webhooks``  registries tell of pushes, Harbor asks for preheating
+``webhooks``  push notifications of registries, and Harbor's preheat requests
 ``jobs``      one job for each image: resolves it, and waits until every target has it
-``worker``    the other end: fetches what waits for this node at the trackers
+``worker``    runs the tasks that the trackers have queued for this node
 
-Nodes cannot dial each other for this, so a task waits at the trackers, which every node reports to
-anyway (`tracker.preheat_tasks`). A job has succeeded when every target has verified every blob.
+Tasks are queued at the trackers, because every node already announces to them
+(`tracker.preheat_tasks`). A job has succeeded when every target has verified every blob.
 """

@@ -1,6 +1,6 @@
-"""Preheat jobs of this node: each resolves an image, leaves a task at the trackers and follows it.
+"""Preheat jobs. Each resolves an image, queues a task at the trackers and polls its progress.
 
-Jobs are kept in SQLite, so they survive a restart.
+Jobs are stored in SQLite, so they survive a restart.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _PERCENT = re.compile(r"([0-9]{1,3})%\Z")
 
 
 class Selection(Struct, frozen=True, kw_only=True):
-    """``all``, ``seeders``, ``zone=NAME``, ``node=ID`` or ``N%``, as its text says."""
+    """The target nodes: ``all``, ``seeders``, ``zone=NAME``, ``node=ID`` or ``N%``."""
 
     text: str
     seeders: bool = False
@@ -45,9 +45,9 @@ class Selection(Struct, frozen=True, kw_only=True):
     percent: int = 100
 
     def of(self, nodes: Sequence[NodeInfo], *, group: str, key: str) -> list[NodeInfo]:
-        """Those that are meant, in order of their ids; only ``group``'s see each other's blobs.
+        """The selected nodes of ``group``, sorted by id.
 
-        Of ``N%`` at least one is meant; the same for the same ``key``, other ones for others.
+        ``N%`` selects at least one node, by rendezvous hashing on ``key``.
         """
         found = {
             node.node_id: node
@@ -62,7 +62,7 @@ class Selection(Struct, frozen=True, kw_only=True):
 
 
 def parse_selection(text: str) -> Selection:
-    """The selection that ``text`` spells; `UsageError` names the forms that there are."""
+    """Parse a selection. Raises `UsageError`, which lists the valid forms."""
     match text.partition("="):
         case ("all", "", ""):
             return Selection(text=text)
@@ -81,7 +81,7 @@ def parse_selection(text: str) -> Selection:
 
 
 KEPT = 200
-"""Jobs that have ended and are still told of; the oldest go first."""
+"""Length of the job history."""
 
 
 _CREATE = ("CREATE TABLE job (id INTEGER PRIMARY KEY AUTOINCREMENT, document TEXT NOT NULL)",)
@@ -107,7 +107,7 @@ class JobStore(TableStore):
         return await self._database.write(work)
 
     async def save(self, job: PreheatJob) -> None:
-        """Keep a job as it is, and forget the oldest beyond the limit."""
+        """Store a job, and delete the oldest ones beyond the limit."""
 
         def work(connection: sqlite3.Connection) -> None:
             row = {"id": job.id, "document": msgspec.json.encode(job).decode()}
@@ -123,28 +123,28 @@ MAX_QUEUED = 100
 MAX_PARALLEL = 4
 """Jobs that run at a time."""
 PATIENCE_S = 1800.0
-"""How long the targets may make no progress at all (Harbor waits as long)."""
+"""A job fails after this time without progress. Harbor has the same timeout."""
 GONE_S = 60.0
-"""A target that the trackers do not know for so long has failed; one that restarts is back."""
+"""A target fails if no tracker knows it for this long. A restart takes less."""
 _PATIENT_LOOKS = 20
 _RENEW_S = 1.0
-"""Between two looks at the targets' reports."""
+"""The targets' reports are polled at this interval."""
 
 
 class _JobRequest(Struct, frozen=True, kw_only=True):
-    """What a job needs beside its document; not kept, so gone after a restart."""
+    """The options of a job that are not stored, and so are lost at a restart."""
 
     credentials: Credentials = NODE_CREDENTIALS
     announced: bool = False
     strict: bool = False
-    """Whether somebody has named the platform: an image for another one is none."""
+    """Whether the platform was requested explicitly, so that the image must match it."""
 
 
 class PreheatService:
-    """Runs jobs; an async context manager, which takes up those that a restart broke off.
+    """Runs jobs; an async context manager that resumes unfinished jobs.
 
-    ``credentials`` of a request is shown to the registry, by this node and, where ``sealed``
-    (nodes speak TLS to trackers), by the targets; else they show their own.
+    This node sends a request's ``credentials`` to the registry. The targets get them only if
+    ``sealed`` (TLS to the trackers), and otherwise use their own logins.
     """
 
     def __init__(
@@ -167,7 +167,7 @@ class PreheatService:
         self._default_registry = default_registry
         self._sealed = sealed
         self._own_report = own_report
-        """What this node itself has done of a task: nobody else is asked about that."""
+        """Returns this node's progress. The trackers' reports about this node are ignored."""
         self._changed = changed
         self._clock = clock
         self._jobs: dict[int, PreheatJob] = {}
@@ -189,7 +189,7 @@ class PreheatService:
         return sorted(self._jobs.values(), key=lambda job: -job.id)
 
     def job(self, number: int) -> PreheatJob:
-        """One of them; `ApiError` when there is none."""
+        """The job with this id. Raises `ApiError` if there is none."""
         if number not in self._jobs:
             raise ApiError(f"there is no preheat job {number}", status=404)
         return self._jobs[number]
@@ -201,7 +201,7 @@ class PreheatService:
         credentials: Credentials = NODE_CREDENTIALS,
         announced: bool = False,
     ) -> PreheatJob:
-        """Begin a job, or join one that is under way for the same; `UsageError`, `ApiError`."""
+        """Start a job, or return an equal unfinished one. Raises `UsageError` or `ApiError`."""
         try:
             image = str(parse_image(request.image, default_registry=self._default_registry))
         except BadName as error:
@@ -269,7 +269,7 @@ class PreheatService:
         log.info("preheat job %d of %s has %s%s", number, job.image, job.state, why)
 
     async def _follow(self, number: int, order: _JobRequest) -> None:
-        """Resolve, leave the task, and look at its reports until all targets have ended."""
+        """Resolve the image, queue the task, and wait until all targets have ended."""
         job = self._jobs[number]
         image = parse_image(job.image, default_registry=self._default_registry)
         resolved = await resolve_image(
@@ -306,11 +306,11 @@ class PreheatService:
             await self._until_ended(number, preheat_task, nodes, resolved)
         finally:
             self._tasks.spawn(
-                self._tracker.cancel_task(preheat_task.id), name="preheat task-withdrawal"
+                self._tracker.cancel_task(preheat_task.id), name="preheat-task-cancel"
             )
 
     async def _targets(self, job: PreheatJob) -> list[NodeInfo]:
-        """The nodes that are meant; after a restart those that were meant before it."""
+        """The selected nodes. A resumed job uses its earlier selection."""
         known = await self._known_nodes()
         if job.targets:
             infos = {node.node_id: node for node in known}
@@ -322,11 +322,11 @@ class PreheatService:
         selection = parse_selection(job.nodes)
         found = selection.of(known, group=self._node().group, key=job.image)
         if not found:
-            raise Unavailable(f"none of the {len(known)} nodes is meant by {job.nodes}")
+            raise Unavailable(f"none of the {len(known)} nodes matches {job.nodes}")
         return found
 
     async def _known_nodes(self) -> list[NodeInfo]:
-        """The live nodes; waits a little while there are none, since even this one is one."""
+        """The live nodes. An empty list is retried, because at least this node will announce."""
         for _ in range(_PATIENT_LOOKS):
             if known := await self._tracker.nodes():
                 return known
@@ -355,7 +355,7 @@ class PreheatService:
                 and (report := self._own_report(preheat_task.id)) is not None
             ):
                 latest[own] = report
-            # What a tracker forgot when it restarted is still true.
+            # Earlier reports stay valid if a tracker restarts and loses them.
             latest = {**reports, **latest}
             if latest != reports:
                 moved_at, reports = self._clock(), latest
@@ -371,14 +371,14 @@ class PreheatService:
                 await self._keep(replace(job, state="succeeded"))
                 return
             if self._clock() - moved_at > PATIENCE_S:
-                raise Unavailable(f"no node has told of progress for {PATIENCE_S:.0f} s")
+                raise Unavailable(f"no node has reported progress for {PATIENCE_S:.0f} s")
             reports |= await self._gone(number, seen, reports)
             await asyncio.sleep(_RENEW_S)
 
     async def _gone(
         self, number: int, seen: dict[NodeId, float], reports: Mapping[NodeId, TaskReport]
     ) -> dict[NodeId, TaskReport]:
-        """Reports in the name of targets that no tracker has known for long."""
+        """Failure reports for the targets that no tracker has known for `GONE_S`."""
         try:
             known = {node.node_id for node in await self._tracker.nodes()}
         except Unavailable:

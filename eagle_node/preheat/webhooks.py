@@ -1,13 +1,12 @@
-"""The webhook listener: registries tell of pushes, Harbor asks for preheating.
+"""The webhook listener for push notifications and for Harbor's preheat requests.
 
-Understood are docker/distribution notifications
-(``application/vnd.docker.distribution.events.v1+json`` and v2), Harbor's webhook in its own form
-and as CloudEvents, and Harbor's preheat providers "Kraken" and "Dragonfly". Harbor knows three
-states; ``SUCCESS`` ends its polling, so it is told only when every node that was asked for has
-verified every blob.
+It supports docker/distribution notifications
+(``application/vnd.docker.distribution.events.v1+json`` and v2), Harbor's webhook (default format
+and CloudEvents), and Harbor's preheat providers "Kraken" and "Dragonfly". Harbor stops polling at
+``SUCCESS``, so this is reported only when every target has verified every blob.
 
-Answers come at once; the work is a job. A name in a message is looked up among the configured
-registries and never dialled as it stands.
+A request starts a job and is answered at once. A host name in a message only selects a configured
+registry; the node never connects to it.
 """
 
 from __future__ import annotations
@@ -50,34 +49,34 @@ from eagle_node.registry.responses import MANIFESTS
 
 log = logging.getLogger(__name__)
 MAX_EVENTS = 256
-"""In one notification; distribution sends one event at a time, or a few."""
+"""Events that are read per notification. distribution sends one or a few."""
 _HARBOR_PUSHED = ("PUSH_ARTIFACT", "harbor.artifact.pushed")
 
 
 class PushEvent(Struct, frozen=True, kw_only=True):
-    """An image that somebody has pushed; its names are as they came, and nobody's address."""
+    """A pushed image. Its names are not validated yet."""
 
     hosts: tuple[str, ...]
-    """What the registry may be called, the best guess first."""
+    """Possible names of the registry, the most likely first."""
     repository: str
     reference: str
-    """Digest, or tag where none was told."""
+    """The digest, or the tag if the event has no digest."""
 
 
 def parse_distribution(body: bytes) -> list[PushEvent]:
-    """The manifests whose push distribution tells of; `UsageError` for what is no notification."""
+    """The pushed manifests in a distribution notification. Raises `UsageError`."""
     return _pushes(_decoded(body), trusted=True)
 
 
 def parse_kraken(body: bytes) -> list[PushEvent]:
-    """What Harbor's "Kraken" provider asks for; its media types tell nothing, so all count."""
+    """The images in a request of Harbor's "Kraken" provider, whose media types are unreliable."""
     return _pushes(_lowered(_decoded(body)), trusted=False)
 
 
 def _pushes(document: Mapping[str, Any], *, trusted: bool) -> list[PushEvent]:
     events = document.get("events")
     if not isinstance(events, list):
-        raise UsageError("this is no notification: it has no list of events")
+        raise UsageError("not a notification: it has no list of events")
     return [
         pushed
         for event in events[:MAX_EVENTS]
@@ -87,11 +86,11 @@ def _pushes(document: Mapping[str, Any], *, trusted: bool) -> list[PushEvent]:
 
 
 def parse_harbor(body: bytes) -> list[PushEvent]:
-    """The artifacts whose push Harbor's webhook tells of; other events are nothing to do."""
+    """The pushed artifacts in a Harbor webhook. Other events are ignored."""
     document = _decoded(body)
     data = document.get("event_data", document.get("data"))
     if not isinstance(data, dict) or not isinstance(document.get("type"), str):
-        raise UsageError("this is no webhook of Harbor: it has no type, or no event_data or data")
+        raise UsageError("not a Harbor webhook: it has no type, or no event_data or data")
     if document["type"] not in _HARBOR_PUSHED:
         return []
     return list(_harbor_resources(data))
@@ -100,7 +99,7 @@ def parse_harbor(body: bytes) -> list[PushEvent]:
 def _harbor_resources(data: Mapping[str, Any]) -> Iterator[PushEvent]:
     repository, resources = data.get("repository"), data.get("resources")
     if not isinstance(repository, dict) or not isinstance(resources, list):
-        raise UsageError("this webhook of Harbor names no repository or no resources")
+        raise UsageError("this Harbor webhook has no repository or no resources")
     name = _text(repository, "repo_full_name")
     for resource in resources[:MAX_EVENTS]:
         if isinstance(resource, dict):
@@ -136,14 +135,14 @@ def _decoded(body: bytes) -> dict[str, Any]:
     try:
         document = json.loads(body)
     except (ValueError, RecursionError) as error:
-        raise UsageError(f"the body is no JSON: {error}") from error
+        raise UsageError(f"the body is not JSON: {error}") from error
     if not isinstance(document, dict):
-        raise UsageError("the body is no JSON object")
+        raise UsageError("the body is not a JSON object")
     return document
 
 
 def _lowered(value: Any) -> Any:
-    """The same with keys whose first letter is small, as distribution itself writes them."""
+    """Lower the first letter of the keys, as distribution writes them, down to ``depth``."""
     match value:
         case dict():
             return {
@@ -167,7 +166,7 @@ _SCOPES |= {"all_peers": "all"}
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DragonflyRequest:
     host: str
-    """Of the image's URL: unchecked, and nobody's address."""
+    """The host in the image's URL, not validated yet."""
     repository: str
     reference: str
     nodes: str
@@ -175,11 +174,11 @@ class DragonflyRequest:
 
 
 def parse_dragonfly(body: bytes) -> DragonflyRequest:
-    """The order in ``POST /oapi/v1/jobs``; `UsageError` says what is wrong with it."""
+    """Parse the body of ``POST /oapi/v1/jobs``. Raises `UsageError`."""
     match _decoded(body):
         case {"type": "preheat", "args": {"type": "image", "url": str(url), **others}}:
             return _dragonfly_request(url, others)
-    raise UsageError("only jobs of type preheat for an image with a url are taken")
+    raise UsageError("only jobs of type preheat for an image with a url are supported")
 
 
 def render_dragonfly(job: PreheatJob) -> dict[str, Any]:
@@ -201,9 +200,9 @@ def _dragonfly_request(url: str, others: Mapping[Any, Any]) -> DragonflyRequest:
         parsed = raw_url(url)
         route = parse_route("GET", parsed.raw_path, {}, default_registry="localhost")
     except (ValueError, BadName, BadDigest) as error:
-        raise UsageError(f"args.url: {url[:200]!r} is not a manifest's: {error}") from error
+        raise UsageError(f"args.url: {url[:200]!r} is not a manifest URL: {error}") from error
     if not isinstance(route, ManifestRoute) or not parsed.host:
-        raise UsageError(f"args.url: {url[:200]!r} is not a manifest's")
+        raise UsageError(f"args.url: {url[:200]!r} is not a manifest URL")
     scope, headers = others.get("scope", ""), others.get("headers")
     if scope not in _SCOPES:
         raise UsageError(f"args.scope: {str(scope)[:40]!r} is none of {', '.join(_SCOPES)[2:]}")
@@ -230,9 +229,8 @@ def _task(job: PreheatJob, target: PreheatTarget) -> dict[str, str]:
 _MAX_BODY = 1 << 20
 """Bytes of a notification."""
 _RATE = 10.0
-"""Requests per second ..."""
+"""Requests per second."""
 _BURST = 100.0
-"""... and how many at once."""
 _PARSERS = {
     "/v1/notifications": parse_distribution,
     "/v1/harbor": parse_harbor,
@@ -243,7 +241,7 @@ _CHALLENGE = {"WWW-Authenticate": 'Bearer realm="eagle-node webhooks"'}
 
 
 class RateLimiter:
-    """So many requests at once, and so many per second; those of strangers cost senders nothing."""
+    """A token bucket. Unauthenticated requests have their own, so they cannot block senders."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
@@ -263,10 +261,9 @@ class RateLimiter:
 class Webhooks:
     """Answers webhooks by starting jobs of ``jobs`` for ``nodes``.
 
-    ``token`` None: none is asked for. It may be shown as a bearer token, as the password of basic
-    credentials, as the bare ``Authorization``, before the path (``/t/TOKEN/…``, for senders that
-    know no credentials), or as the key of an HMAC of the body (``X-Hub-Signature-256``). ``names``
-    are as for `csrf_error`.
+    If ``token`` is set, a request must have it as a bearer token, as a Basic password, as the bare
+    ``Authorization``, in the path (``/t/TOKEN/…``, for senders without credentials), or as the key
+    of an HMAC of the body (``X-Hub-Signature-256``). ``names`` are as for `csrf_error`.
     """
 
     def __init__(
@@ -306,7 +303,7 @@ class Webhooks:
         return app
 
     async def _let_in(self, request: web.Request) -> None:
-        """`ApiError` when the sender may not, or not now."""
+        """Raise `ApiError` if the request is unauthorized or rate-limited."""
         if request.match_info.http_exception is not None or request.path in _HEALTH:
             return
         if why := csrf_error(request.method, request.headers, names=self._own_names):
@@ -346,7 +343,7 @@ class Webhooks:
     async def _notified(
         self, parse: Callable[[bytes], list[PushEvent]], request: web.Request
     ) -> web.Response:
-        """Start a job for each image; what is of no configured registry is left out."""
+        """Start a job for each image of a configured registry."""
         jobs: list[int] = []
         for each in parse(await request.read()):
             try:
@@ -372,7 +369,8 @@ class Webhooks:
         if registry is None:
             named = ", ".join(host[:100] for host in hosts) or "nobody"
             raise UsageError(
-                f"{named} is no configured registry of this node; name it with --registry NAME=URL"
+                f"{named} is not a configured registry of this node; add it with --registry "
+                "NAME=URL"
             )
         try:
             image = ImageReference(
@@ -388,7 +386,7 @@ class Webhooks:
 
 
 async def _shows(request: web.Request, token: str) -> bool:
-    """Whether the sender knows the token; every comparison takes the same time."""
+    """Whether the request has the token. Comparisons take constant time."""
     expected = token.encode()
     shown = [_as_sent(request.match_info.get("token", ""))]
     authorization = request.headers.get(hdrs.AUTHORIZATION, "")

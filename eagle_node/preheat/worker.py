@@ -1,4 +1,4 @@
-"""What other nodes want of this one: tasks, picked up at the trackers."""
+"""Runs the preheat tasks that the trackers have queued for this node."""
 
 from __future__ import annotations
 
@@ -31,25 +31,25 @@ MAX_PARALLEL = 3
 _REPORT_S = 1.0
 _MAX_REMEMBERED = 256
 _MAX_FAILURES = 10
-"""Reports in a row that a tracker does not take, until this node waits to hear from it."""
+"""Polling of a tracker stops after this many consecutive failures, until it signals a task."""
 _MAX_ERROR = 250
 
 Fetch = Callable[[BlobRef, Credentials], Awaitable[None]]
-"""Brings a blob into the cache, whole and verified; raises an `EagleError` when it cannot."""
+"""Downloads a whole blob into the cache. Raises an `EagleError` on failure."""
 NoteImage = Callable[[Repository, str, Digest, ManifestContent], None]
-"""Hears of an image: repository, tag or digest, its manifest's digest, its blobs."""
+"""Called for each image with repository, reference, digest and descriptors."""
 
 
 class _RunningTask(Struct):
-    """A task that this node is on, or has done."""
+    """The progress of a running or finished task."""
 
     preheat_task: PreheatTask
     """Without blobs once it has ended."""
     verified: int = 0
-    """Blobs that are here."""
+    """Number of cached blobs."""
     verified_bytes: int = 0
     current: set[Digest] = set()
-    """Blobs on their way."""
+    """Blobs that are being downloaded."""
     ended: bool = False
     error: str = ""
     task: asyncio.Task[None] | None = None
@@ -72,10 +72,10 @@ class PreheatWorker:
         self._note_image = note_image
         self._preheat_tasks: BoundedDict[str, _RunningTask] = BoundedDict(_MAX_REMEMBERED)
         self._asked: dict[str, int] = {}
-        """Trackers to report to, and how often in a row they did not answer."""
+        """The trackers to poll, with their consecutive failures."""
         self._woken = asyncio.Event()
         self._turn = asyncio.Lock()
-        """Of the task whose blobs are fetched."""
+        """One task downloads at a time."""
         self._tasks = TaskSet()
 
     async def __aenter__(self) -> PreheatWorker:
@@ -85,13 +85,13 @@ class PreheatWorker:
         await self._tasks.cancel()
 
     def check_trackers(self, trackers: Sequence[str]) -> None:
-        """Something waits for this node there."""
+        """Start to poll ``trackers``, which have tasks for this node."""
         for url in trackers:
             self._asked.setdefault(url, 0)
         self._woken.set()
 
     def report(self, preheat_task_id: str) -> TaskReport | None:
-        """How far this node is with a task; None when it has not begun."""
+        """This node's progress with a task, or None if it has not started."""
         running = self._preheat_tasks.get(preheat_task_id)
         return self._report(running) if running is not None else None
 
@@ -109,7 +109,7 @@ class PreheatWorker:
                     pass
 
     async def _exchange(self) -> None:
-        """Report to all trackers, and take up what waits there."""
+        """Send progress to the trackers, and start their new tasks."""
         reports = [self._report(each) for each in self._preheat_tasks.values()]
         ended = {report.preheat_task for report in reports if report.ended}
         wanted: dict[str, PreheatTask] = {}
@@ -140,14 +140,16 @@ class PreheatWorker:
             return
         running = self._preheat_tasks[preheat_task.id] = _RunningTask(preheat_task)
         log.info(
-            "preheat: fetching %d blobs of %s", len(preheat_task.blobs), preheat_task.repository
+            "preheat task: fetching %d blobs of %s",
+            len(preheat_task.blobs),
+            preheat_task.repository,
         )
         running.task = self._tasks.spawn(
-            self._work(running), name=f"preheat task-{preheat_task.id[:12]}"
+            self._work(running), name=f"preheat-task-{preheat_task.id[:12]}"
         )
 
     def _drop_all_but(self, wanted: Collection[str]) -> None:
-        """Give up what nobody wants any more; what is done is remembered."""
+        """Cancel the running tasks that are not in ``wanted``."""
         for preheat_task_id, running in list(self._preheat_tasks.items()):
             if preheat_task_id not in wanted and not running.ended and running.task is not None:
                 running.task.cancel()
@@ -170,11 +172,11 @@ class PreheatWorker:
             async with self._turn, asyncio.TaskGroup() as group:
                 for _ in range(MAX_PARALLEL):
                     work = self._fetch_blobs(running, repository, left)
-                    group.create_task(work, name=f"preheat task-{preheat_task.id[:12]}")
+                    group.create_task(work, name=f"preheat-task-{preheat_task.id[:12]}")
         except* EagleError as group_error:
             error = group_error.exceptions[0]
             running.error = str(error)[:_MAX_ERROR]
-            log.warning("preheat of %s failed: %s", preheat_task.repository, error)
+            log.warning("preheat task for %s failed: %s", preheat_task.repository, error)
         running.ended = True
         running.preheat_task = replace(preheat_task, blobs=())
         self._woken.set()

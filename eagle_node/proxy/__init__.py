@@ -1,9 +1,9 @@
 """What container runtimes talk to: a registry mirror, and a forward proxy.
 
-``server``         the listener: which handler a request is for
+``server``         the listener: routes each request to a handler
 ``blobs``          blobs, ranges
 ``manifests``      manifests
-``reverse_proxy``  everything else, passed on as it is
+``reverse_proxy``  forwards all other requests
 ``forward_proxy``  requests that name their server
 ``tls_intercept``  HTTPS: intercepted with the local CA, or tunnelled
 ``connections``    a client's connection, tunnels

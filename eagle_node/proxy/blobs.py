@@ -50,14 +50,14 @@ def none_match_fails(request: web.BaseRequest, etag: str) -> bool:
 
 
 def head_response(headers: Mapping[str, str], size: int | None) -> web.StreamResponse:
-    """The answer to a HEAD; without ``Content-Length`` when the size is not known."""
+    """The response to a HEAD. It has no ``Content-Length`` if the size is unknown."""
     response = web.StreamResponse(headers=headers)
     response.content_length = size
     return response
 
 
 class Part(Struct, frozen=True, kw_only=True):
-    """Bytes of a blob, and what goes before them on the wire."""
+    """One range of a response body, and the multipart header that precedes it."""
 
     before: bytes
     content: ByteRange
@@ -78,9 +78,9 @@ def plain_body(content: ByteRange) -> Body:
 
 
 def multipart_body(ranges: Sequence[ByteRange], size: int, content_type: str) -> tuple[str, Body]:
-    """The ``Content-Type`` of the answer, and its body.
+    """The ``Content-Type`` and the body of a multipart/byteranges response.
 
-    The boundary is random, so that no content can hold it by design.
+    The boundary is random, so an attacker cannot put it into a blob.
     """
     boundary = secrets.token_hex(16)
     parts = tuple(
@@ -108,10 +108,10 @@ async def send_blob(
     body: Body,
     answer: PullResponse,
 ) -> web.StreamResponse:
-    """Send ``body`` after the headers of ``response``, which promise its length.
+    """Send the headers of ``response``, then ``body``.
 
-    When they cannot all be delivered the connection is closed short of Content-Length: an
-    unexpected end, which clients resume or fail on, and never a clean end of a short body.
+    After an error the connection is closed before Content-Length is reached. So the client sees
+    that the body is incomplete, and resumes or fails.
     """
     response.content_length = body.length
     await response.prepare(request)
@@ -123,7 +123,9 @@ async def send_blob(
                     await response.write(part.before)
                 await _send_range(transport, response, reader, part.content, answer)
     except EagleError as error:
-        log.warning("cut off a client of %s: %s", reader.digest, error)
+        log.warning(
+            "blob %s: closed the client's connection before the end: %s", reader.digest, error
+        )
         answer.error = str(error)
         if transport is not None:
             transport.close()
@@ -144,7 +146,7 @@ async def _send_range(
             sent = await send_slice(transport, response, part.file, part.offset, part.length)
             answer.served(reader.source, sent)
             if sent < part.length:
-                raise Unavailable(f"a segment of {reader.digest} became shorter")
+                raise Unavailable(f"a segment of {reader.digest} was truncated")
 
 
 async def send_uncached(
@@ -155,15 +157,15 @@ async def send_uncached(
     run: ByteRange,
     answer: PullResponse,
 ) -> web.StreamResponse:
-    """Send ``run``; what fails before the first byte is raised, later the connection is cut.
+    """Stream ``run``. An error before the first byte is raised; a later one closes the connection.
 
-    The last chunk of a whole blob is held back until the digest is known to be right, so that no
-    client ever sees the clean end of a wrong body.
+    The last chunk of a whole blob is sent only after the digest is verified, so a client never
+    receives a complete wrong body.
     """
     async with aclosing(passed.chunks(run)) as chunks:
         held = await anext(chunks, b"")
         if not held:
-            raise Unavailable(f"nothing of {digest} came")
+            raise Unavailable(f"received no bytes of {digest}")
         hashed = hashlib.sha256(held)
         response.content_length = run.length
         await response.prepare(request)
@@ -179,7 +181,7 @@ async def send_uncached(
                     f"asked for {digest} but the bytes are sha256:{hashed.hexdigest()}"
                 )
         except EagleError as error:
-            log.warning("cut off a client of %s: %s", digest, error)
+            log.warning("blob %s: closed the client's connection before the end: %s", digest, error)
             answer.error = str(error)
             if request.transport is not None:
                 request.transport.close()
@@ -191,7 +193,7 @@ async def send_uncached(
 
 
 AskSize = Callable[[BlobRef, Credentials], Awaitable[int | None]]
-"""Has the registry itself tell a blob's size to this client."""
+"""Asks the registry itself for a blob's size, with the client's credentials."""
 
 
 class BlobHandler:
@@ -208,9 +210,9 @@ class BlobHandler:
     async def head(
         self, request: web.BaseRequest, blob: BlobRef, ask: AskSize | None = None
     ) -> web.StreamResponse:
-        """Size and digest; moves no bytes of the blob.
+        """Respond with size and digest, without downloading the blob.
 
-        ``ask``: has the registry asked now, unless it does not answer.
+        ``ask`` bypasses the cached authorization, unless the registry is unavailable.
         """
         note(blob.attributes)
         credentials = credentials_of(request)
@@ -218,7 +220,7 @@ class BlobHandler:
             try:
                 return head_response(_headers(blob), await ask(blob, credentials))
             except Unavailable as error:
-                log.info("%s; answering what it last said of %s", error, blob)
+                log.info("%s; using the cached size of %s", error, blob)
         return head_response(_headers(blob), await self._opener.size(blob, credentials))
 
     def changed(self, blob: BlobRef, request: web.BaseRequest) -> None:
@@ -227,7 +229,7 @@ class BlobHandler:
     async def get(
         self, request: web.BaseRequest, blob: BlobRef, pass_on: PassOn
     ) -> web.StreamResponse:
-        """The bytes asked for; passed on unstored when there is no room."""
+        """Serve the blob or its ranges. If the cache has no space, it is served without caching."""
         note(blob.attributes)
         with self._pulls.blob(request, blob) as answer:
             return await self._get(request, blob, pass_on, answer)
@@ -248,10 +250,10 @@ class BlobHandler:
                 blob, credentials_of(request), whole=_wants_whole(range_header)
             )
         except NotProven as error:
-            log.info("%s; passing the registry's answer on", error)
+            log.info("%s; forwarding the request to the registry", error)
             return await pass_on(request)
         except NoSpace as error:
-            log.warning("%s; streaming it without caching", error)
+            log.warning("blob %s: served without caching: %s", blob.digest, error)
             self._metrics.fallbacks.labels("unstored").inc()
             passed = await self._uncached(request, blob, range_header, headers, answer)
             if passed is None:
@@ -282,7 +284,7 @@ class BlobHandler:
         headers: dict[str, str],
         answer: PullResponse,
     ) -> web.StreamResponse | None:
-        """The answer by way of other nodes; None when they cannot give it."""
+        """Stream the blob from other nodes. Returns None if they cannot send it."""
         try:
             passed = await self._opener.open_uncached(blob, credentials_of(request))
             if passed is None:
@@ -294,7 +296,7 @@ class BlobHandler:
             run = body.parts[0].content
             return await send_uncached(request, response, blob.digest, passed, run, answer)
         except (Unavailable, Unsatisfiable, TooManyRanges) as error:
-            log.info("%s cannot be had from other nodes: %s", blob, error)
+            log.info("blob %s: not available from other nodes: %s", blob, error)
             return None
 
 

@@ -1,8 +1,7 @@
-"""A client's connection: is it ``CONNECT`` or HTTP? And two connections joined to a tunnel.
+"""Detects whether a connection starts with ``CONNECT``, and joins two connections to a tunnel.
 
-aiohttp reads HTTP and cannot let go of a connection. So the first eight bytes are read here and,
-unless they are ``CONNECT`` and a blank, aiohttp gets the connection as it is. From then on this
-costs nothing.
+aiohttp cannot give a connection back once it has read from it. So the first eight bytes are read
+here. Unless they start a ``CONNECT``, aiohttp takes the connection over.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from eagle_node.common.http_server import Connections
 from eagle_node.common.metrics import Metrics
 
 _LINGER_S = 2.0
-"""For a refused client to read why, and to hang up."""
+"""Time for a refused client to read the response and close the connection."""
 _CONNECT = b"CONNECT "
 _END = b"\r\n\r\n"
 _MAX_HEAD_SIZE = 16 << 10
@@ -26,7 +25,7 @@ ESTABLISHED = b"HTTP/1.1 200 Connection established\r\n\r\n"
 
 
 class ProtocolDetector(asyncio.Protocol):
-    """One client's connection until it is clear what it is."""
+    """Reads a new connection until its protocol is known."""
 
     def __init__(
         self,
@@ -43,7 +42,6 @@ class ProtocolDetector(asyncio.Protocol):
         self.transport: asyncio.Transport
         """The client's connection."""
         self.is_lost = False
-        """Whether it is closed."""
 
     @property
     def caller(self) -> NamedBy:
@@ -75,7 +73,7 @@ class ProtocolDetector(asyncio.Protocol):
         on_connect(self, head)
 
     def eof_received(self) -> None:
-        """Who ends before it has said anything wants nothing; the connection is closed."""
+        """The client closed its side before it sent a request: close the connection."""
         self.is_lost = True
         self._wake()
 
@@ -85,7 +83,7 @@ class ProtocolDetector(asyncio.Protocol):
         self._wake()
 
     async def first_bytes(self, timeout_s: float) -> bytes:
-        """What comes after the head; nothing when that takes too long, or the client has left.
+        """The bytes after the request head. They are empty after a timeout or a disconnect.
 
         Reading is paused afterwards.
         """
@@ -106,10 +104,10 @@ class ProtocolDetector(asyncio.Protocol):
         return taken
 
     def refuse(self, status: int, phrase: str, reason: str) -> None:
-        """Answer and `leave`.
+        """Send an error response and close the connection.
 
-        The reason stands in the status line, too: Go's clients show nothing else of an answer to
-        their ``CONNECT``.
+        The reason is also in the status line, because Go's clients show nothing else of a response
+        to ``CONNECT``.
         """
         text = "".join(each if " " <= each <= "~" else "?" for each in reason)
         body = f"{text}\n"
@@ -120,14 +118,14 @@ class ProtocolDetector(asyncio.Protocol):
         self.leave((head + body).encode("ascii"))
 
     def leave(self, last: bytes) -> None:
-        """Send the ``last`` bytes, and let go of the connection once the client has."""
+        """Send ``last``, and close the connection after the client has closed it."""
         if self.is_lost:
             return
         self.transport.set_protocol(_Leaving(self.transport))
         self.transport.write(last)
         try:
             self.transport.write_eof()
-        except OSError:  # the client has left; while nothing is read that goes unseen
+        except OSError:  # the client disconnected while reading was paused
             self.transport.abort()
             return
         self.transport.resume_reading()
@@ -145,10 +143,9 @@ class ProtocolDetector(asyncio.Protocol):
 
 
 class _Leaving(asyncio.Protocol):
-    """Reads nothing any more; closes when the client does, or soon.
+    """Discards input until the client closes the connection, or for `_LINGER_S`.
 
-    Closing at once would send a reset after bytes that were not read, and with it take back the
-    answer.
+    Closing with unread input would send a TCP reset, and the client could lose the response.
     """
 
     def __init__(self, transport: asyncio.Transport) -> None:
@@ -160,12 +157,14 @@ class _Leaving(asyncio.Protocol):
 
 
 IDLE_S = 900.0
-"""A tunnel in which nothing has moved for so long is closed: longer than the clients' own idle
-limits (Go's transports: 90 s), and than a registry's longest thought about an upload."""
+"""A tunnel is closed after this time without traffic.
+
+It is longer than clients' idle timeouts (Go: 90 s), and than a registry needs to finish an upload.
+"""
 _BUFFER = 256 << 10
-"""Bytes that may wait for a slow reader before the writer is stopped."""
+"""Bytes that are buffered for a slow reader before the sender is paused."""
 _RESET: Final = struct.pack("ii", 1, 0)
-"""SO_LINGER of no time: closing then sends a reset (socket(7))."""
+"""SO_LINGER with a timeout of 0: closing then sends a reset (socket(7))."""
 
 
 class Tunnel:
@@ -182,7 +181,7 @@ class Tunnel:
         self.client.other, self.server.other = self.server, self.client
 
     async def join(self, client: asyncio.Transport, server: socket.socket, first: bytes) -> None:
-        """Begin, with ``first`` bytes that the client has sent already; reads the client again.
+        """Start to copy in both directions. ``first`` was already read from the client.
 
         ``server`` is connected; reading of ``client`` is paused.
         """
@@ -206,7 +205,7 @@ class Tunnel:
         self._last_moved = self._loop.time()
 
     def check_ended(self) -> None:
-        """A connection is closed, or has sent its last byte."""
+        """Close the tunnel if both ends have finished. Called when one of them does."""
         ends = (self.client, self.server)
         if all(end.has_finished for end in ends):
             for end in ends:
@@ -225,7 +224,7 @@ class Tunnel:
 
 
 class TunnelEnd(asyncio.Protocol):
-    """One end: what it receives, the other sends, no faster than that can."""
+    """One connection of a tunnel. It writes what it receives to the other, with backpressure."""
 
     other: TunnelEnd
 
@@ -234,7 +233,7 @@ class TunnelEnd(asyncio.Protocol):
         self._bytes = metrics.tunnel_bytes.labels(direction)
         self.transport: asyncio.Transport | None = None
         self.is_full = False
-        """Whether it has more to send than it should."""
+        """Whether its write buffer is above the limit."""
         self.has_finished = False
         """Whether its peer will send no more."""
 
@@ -249,7 +248,7 @@ class TunnelEnd(asyncio.Protocol):
             self.other.transport.write(data)
 
     def eof_received(self) -> bool:
-        """The peer has sent its last byte, and may still listen."""
+        """Forward the half-close. The peer may still receive."""
         if self.has_finished:
             return True
         self.has_finished = True

@@ -1,14 +1,14 @@
-"""Files of any HTTPS server through the cluster, for ``eagle-node get URL``.
+"""Serves files of any HTTPS server through the cluster, for ``eagle-node get URL``.
 
-``GET /eagle/v1/file?url=URL&digest=sha256:…`` with the header ``X-Eagle-Node`` (any value: a web
-page cannot send it here unasked). The URL's host is looked up like a registry's name; plain HTTP
-is dialled only where ``--registry`` says so. ``Authorization`` is shown to the file's server. Who
-does not know the digest asks for it first (`ResolveHandler`).
+The request is ``GET /eagle/v1/file?url=URL&digest=sha256:…`` with the header ``X-Eagle-Node`` (any
+value; browsers cannot send it without a CORS preflight). The URL's host is treated like a registry,
+so plain HTTP needs ``--registry``. ``Authorization`` is forwarded to the server.
 
-Whoever names no digest trusts the first fetch: what it brings is recorded in this node's store, and
-the file is held to that until ``trust=new`` is said. The answer is a JSON object per line: a
-``received`` each second while the file is read for the first time, then its ``digest``, ``size``
-and ``trust`` (``first``, ``recorded`` or ``new``), or an ``error`` with its ``status``.
+A client that does not know the digest resolves it first (`ResolveHandler`). This is trust on first
+use: the node records the first digest, and refuses another one unless the request has
+``accept=new``. The response has one JSON object per line: ``received`` each second during the first
+download, then ``digest``, ``size`` and ``trust`` (``first``, ``recorded`` or ``new``), or ``error``
+and ``status``.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ HEADER = "X-Eagle-Node"
 
 
 class FileRequest(Struct, frozen=True):
-    """What is wanted, and where its server has it."""
+    """The requested file as a blob, and its URL."""
 
     blob: BlobRef
     url: URL
@@ -54,7 +54,7 @@ def parse_file(
     registries: Iterable[RegistryConfig],
     named_by: NamedBy = NamedBy.ANOTHER_HOST,
 ) -> FileRequest:
-    """The file that a request names; `BadName` and `BadDigest` say what is wrong with it."""
+    """The file and digest in a request. Raises `BadName` or `BadDigest`."""
     file, url = parse_url(query, headers, registries, named_by)
     return FileRequest(file.blob(parse_digest(query.get("digest", ""))), url)
 
@@ -65,23 +65,23 @@ def parse_url(
     registries: Iterable[RegistryConfig],
     named_by: NamedBy = NamedBy.ANOTHER_HOST,
 ) -> tuple[FileRef, URL]:
-    """The file whose URL a request names; `BadName` says what is wrong with it."""
+    """The file in a request's ``url`` parameter. Raises `BadName`."""
     if HEADER not in headers:
         raise BadName(f"this path needs the header {HEADER}", code="DENIED", status=403)
     text = query.get("url", "")
     try:
         url = raw_url(text)
         if url.scheme not in ("http", "https") or not url.host or url.user or url.password:
-            raise ValueError("no URL of a file")
+            raise ValueError("not a file URL")
         if not url.raw_path_qs.isprintable() or len(text) > 4096:
-            raise ValueError("no path that a server could know")
+            raise ValueError("invalid path")
     except ValueError as error:
         raise BadName(f"{text[:200]!r} is not an https URL without credentials") from error
     registry = registries_by_origin(registries).get(url.origin())
     if registry is None and url.scheme == "http":
         raise BadName(
-            f"plain HTTP is not used unasked: tell the node --registry {authority_of(url)}="
-            f"{url.origin()}",
+            "plain HTTP must be configured: start the node with --registry "
+            f"{authority_of(url)}={url.origin()}",
             code="DENIED",
             status=403,
         )
@@ -92,7 +92,7 @@ RESOLVE_PATH = "/eagle/v1/resolve"
 
 
 class ResolveHandler:
-    """Tells what a URL leads to; ``wall_clock`` gives seconds since the epoch, for the record."""
+    """Resolves a URL to a digest. ``wall_clock`` returns seconds since the epoch."""
 
     def __init__(
         self,
@@ -105,7 +105,7 @@ class ResolveHandler:
         self._wall_clock = wall_clock
 
     async def handle(self, request: web.BaseRequest, file: FileRef) -> web.StreamResponse:
-        """Lines of JSON; what fails before the first one is raised."""
+        """Stream JSON lines. An error before the first line is raised."""
         trust_new = request.query.get("trust") == "new"
         credentials = credentials_of(request)
         response: web.StreamResponse | None = None
@@ -122,7 +122,7 @@ class ResolveHandler:
             if response is None:
                 raise
             await response.write(_line({"error": str(error), "status": oci_error(error)[0]}))
-        assert response is not None, "it ends with what was found, or an error"
+        assert response is not None, "the stream ends with a digest or an error"
         await response.write_eof()
         return response
 
@@ -142,7 +142,7 @@ class ResolveHandler:
                                 await self._store.trust(file.name, self._now(found))
                             yield {"digest": found.digest, "size": found.size, "trust": trust}
         except Unavailable:
-            # Whether this reader may have it is asked again before the first byte.
+            # The client is still authorized before it gets the first byte.
             if trusted is None or trust_new:
                 raise
             yield {"digest": trusted.digest, "size": trusted.size, "trust": "recorded"}
@@ -155,7 +155,7 @@ class ResolveHandler:
 def check_trust(
     file: FileRef, trusted: TrustedDigest | None, found: FileDigest, *, trust_new: bool
 ) -> str:
-    """How what was found is trusted: ``first``, ``recorded`` or ``new``; `Denied` if it is not."""
+    """Why ``found`` is trusted: ``first``, ``recorded`` or ``new``. Raises `Denied` otherwise."""
     if trusted is None:
         return "first"
     if trusted.digest == found.digest:
@@ -163,10 +163,10 @@ def check_trust(
     if trust_new:
         return "new"
     raise Denied(
-        f"{file} is not what it was: at its first fetch through this node, on {trusted.at}, it was "
+        f"{file} has changed: at its first fetch through this node, on {trusted.at}, it was "
         f"{trusted.digest} ({format_size(trusted.size)}), now it is {found.digest} "
-        f"({format_size(found.size)}); if its owner has changed it, accept that with --trust-new; "
-        "if not, take what is known with --digest",
+        f"({format_size(found.size)}); accept the new content with --trust-new, or ask for the "
+        "old one with --digest",
         status=409,
         code="DENIED",
     )

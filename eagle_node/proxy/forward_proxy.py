@@ -1,10 +1,9 @@
 """The forward proxy: requests that name their server, in plain HTTP or on intercepted connections.
 
-By default those that read blobs and manifests are, when the registry is one that ``--registry``
-names as reached by plain HTTP at that address, or a host that is opened. User rules
-(``--p2p-url-pattern``, regular expressions over the whole URL) add GETs of other blobs: the URL
-must hold the blob's sha256, in hex, or nothing could be verified; its first match of the
-expression's group ``digest``, or else of 64 hex digits, names it.
+Reads of blobs and manifests are served from the cluster if the server is an intercepted host, or a
+plain HTTP registry of ``--registry``. ``--p2p-url-pattern`` (regular expressions over the whole
+URL) adds other GETs. Their URL must contain the SHA-256 of the content in hex, so that it can be
+verified: in the pattern's group ``digest``, or else as the first 64 hex digits.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ _READS = ("GET", "HEAD")
 _HEX = re.compile(r"(?<![0-9a-f])[0-9a-f]{64}(?![0-9a-f])")
 
 Routed = BlobRoute | ManifestRoute
-"""What is not simply passed on."""
+"""The routes that the node serves itself."""
 
 
 class UrlRules:
@@ -50,13 +49,13 @@ class UrlRules:
         self._expressions = compile_rules(config.p2p_url_pattern)
 
     def registry_at(self, url: URL) -> str | None:
-        """The registry that a request of the plain forward proxy is for; None: none of ours."""
+        """The configured registry at ``url``, if there is one."""
         return self._registries.get(url.origin())
 
     def route_at(
         self, registry: str, method: str, url: URL, named_by: NamedBy = NamedBy.ANOTHER_HOST
     ) -> Routed | None:
-        """What a request to ``registry`` means, by the URL that the client knows."""
+        """The blob or manifest that a request reads. None: the request is forwarded."""
         if method not in _READS:
             return None
         route = _parsed(method, registry, url, named_by)
@@ -66,7 +65,7 @@ class UrlRules:
         return None if blob is None else BlobRoute(blob)
 
     def writes_at(self, registry: str, method: str, url: URL) -> list[Route]:
-        """What a request to ``registry`` may change there, by each name that the registry has."""
+        """The routes that a write request may change, for each alias of ``registry``."""
         if method in _READS:
             return []
         place = self._places.get(registry)
@@ -100,7 +99,7 @@ def _parsed(
 
 
 def compile_rules(rules: Sequence[str]) -> list[re.Pattern[str]]:
-    """The expressions; `UsageError` names the first that is none."""
+    """Compile the patterns. Raises `UsageError` for an invalid one."""
     compiled = []
     for rule in rules:
         try:
@@ -116,7 +115,7 @@ _READ_METHODS = (hdrs.METH_GET, hdrs.METH_HEAD)
 
 
 class WriteObserver:
-    """Watches what is passed on; the same for the mirror's requests and the forward proxy's."""
+    """Invalidates cached responses after a push or delete through the mirror or forward proxy."""
 
     def __init__(self, blobs: BlobHandler, manifests: ManifestHandler) -> None:
         self._blobs = blobs
@@ -125,7 +124,7 @@ class WriteObserver:
     def forget_after_write(
         self, request: web.BaseRequest, route: Route, query: Mapping[str, str], status: int
     ) -> None:
-        """A request was passed on and answered; only writes that succeeded have changed anything.
+        """Invalidate what a forwarded request has changed, if it was a successful write.
 
         ``query`` is that of the URL at the registry.
         """
@@ -143,8 +142,7 @@ class WriteObserver:
 
 
 class ForwardProxy:
-    """What reads blobs and manifests of registries is answered as the mirror would; the rest is
-    passed on, with the client's own credentials."""
+    """Serves blobs and manifests like the mirror, and forwards all other requests unchanged."""
 
     def __init__(
         self,
@@ -171,7 +169,7 @@ class ForwardProxy:
     async def intercepted(
         self, request: web.BaseRequest, intercepted: InterceptedHost
     ) -> web.StreamResponse:
-        """A request on an opened connection, which must be for the server that it leads to."""
+        """A request on an intercepted connection. Its ``Host`` must match the ``CONNECT``."""
         _check_host(request, intercepted)
         url = _parse_target(f"{intercepted.origin}{request.raw_path}")
         return await self._answer(
@@ -184,13 +182,13 @@ class ForwardProxy:
     async def _answer(
         self, request: web.BaseRequest, registry: str | None, url: URL, pass_on: PassOn
     ) -> web.StreamResponse:
-        """Answer a request for ``url``, which ``registry`` serves; None: no registry's."""
+        """Handle a request for ``url``. ``registry`` is None if the server is not a registry."""
         if registry is None:
             return await pass_on(request)
         match self._rules.route_at(registry, request.method, url, client_of(request)):
             case BlobRoute(blob) if request.method == hdrs.METH_HEAD:
                 try:
-                    # A no must not be remembered: who pushes asks, then uploads, then may pull.
+                    # A 404 must not be cached: a push sends HEAD first, then uploads the blob.
                     return await pass_on(request)
                 except Unavailable:
                     return await self._blobs.head(request, blob)
@@ -228,7 +226,7 @@ def _check_host(request: web.BaseRequest, intercepted: InterceptedHost) -> None:
     Only requests of HTTP/1.0 may have no ``Host``.
     """
     if not request.raw_path.startswith("/"):
-        raise BadName(f"{request.raw_path[:200]!r} is no path at {intercepted.target}")
+        raise BadName(f"{request.raw_path[:200]!r} is not a path at {intercepted.target}")
     named = request.headers.getall(hdrs.HOST, [])
     if len(named) > 1 or not (named or request.version < (1, 1)):
         raise BadName(f"a request to {intercepted.target} must have one Host field")

@@ -31,17 +31,17 @@ from eagle_node.registry.responses import Manifest
 
 log = logging.getLogger(__name__)
 _ONCE_S = 60.0
-"""Seconds in which the same manifest, given to the same client again, is told of once."""
+"""A manifest that is served to the same client again within this time starts no prefetch."""
 _MAX_NOTIFIED = 4096
 _MAX_PARALLEL = 64
-"""Notices under way; more are left out, since a seeder that is so slow has enough to do."""
+"""Concurrent prefetch requests. Further ones are dropped, because the seeders are busy."""
 Notify = Callable[[Address, Repository, Sequence[BlobDescriptor], Credentials], Awaitable[None]]
 
 
 class PrefetchNotifier:
-    """Has each blob of an image fetched by the seeder that owns it, in the client's name.
+    """Asks the seeder of each blob of an image to prefetch it, with the client's credentials.
 
-    A notice is not repeated when it fails: its blobs then come when they are asked for.
+    A failed request is not retried. Its blobs are fetched when a client requests them.
     """
 
     def __init__(
@@ -68,9 +68,9 @@ class PrefetchNotifier:
     def manifest_served(
         self, repository: Repository, digest: Digest, body: bytes, credentials: Credentials
     ) -> None:
-        """A client was given the manifest ``digest``; returns at once and never fails.
+        """Start the prefetch requests for a manifest. Returns at once and never fails.
 
-        Blobs that this node holds, or that are on their way to it, are nobody's to fetch.
+        Blobs that this node has, or is downloading, are skipped.
         """
         key = self._memory.key(BlobRef(repository, digest), credentials)
         if self._was_notified(key):
@@ -105,7 +105,7 @@ class PrefetchNotifier:
         try:
             await self._tell(seeder, repository, blobs, credentials)
         except EagleError as error:
-            log.debug("seeder %s does not fetch ahead: %s", seeder, error)
+            log.debug("seeder %s: prefetch request failed: %s", seeder, error)
         finally:
             self._telling -= 1
 
@@ -114,16 +114,16 @@ _STALE = '110 eagle-node "Response is Stale"'
 """RFC 7234 section 5.5.1; RFC 9111 has dropped the header, and no other says the same."""
 
 NoteNames = Callable[[Repository, str, Digest | None, ManifestContent], None]
-"""Hears of each manifest that is given: repository, tag or digest, its digest, what it names."""
+"""Called for each served manifest with repository, reference, digest and descriptors."""
 ManifestServed = Callable[[Repository, Digest, bytes, Credentials], None]
-"""Hears of each manifest that a client is given: its repository, digest, bytes, and whom to."""
+"""Called for each served manifest body with repository, digest, body and credentials."""
 
 
 class ManifestHandler:
     """GET and HEAD of manifests.
 
-    A stale answer bears a ``Warning`` and its ``Age``; ``Cache-Control: no-cache`` in a request has
-    the registry asked, whatever is remembered.
+    A stale response has the headers ``Warning`` and ``Age``. A request with ``Cache-Control:
+    no-cache`` always goes to the registry.
     """
 
     def __init__(
@@ -145,7 +145,7 @@ class ManifestHandler:
     async def handle(
         self, request: web.BaseRequest, route: ManifestRoute, pass_on: PassOn
     ) -> web.StreamResponse:
-        """The manifest, or for HEAD what is known of it; passed on if it cannot be verified."""
+        """Serve the manifest. If it cannot be verified, forward the request."""
         asked = ManifestQuery(
             repository=route.repository,
             reference=route.reference,
@@ -160,7 +160,7 @@ class ManifestHandler:
             try:
                 answer = await self._manifests.get(asked)
             except Unverifiable as error:
-                log.info("%s; passing the registry's answer on", error)
+                log.info("%s; forwarding the request to the registry", error)
                 passed = await pass_on(request)
                 sent.passed_on("registry", passed.body_length)
                 return passed
@@ -198,12 +198,12 @@ class ManifestHandler:
         return web.Response(body=answer.body, headers=headers)
 
     def _note(self, route: ManifestRoute, answer: Manifest) -> None:
-        """Log when a registry's answers begin to be old ones, and when they are its own again."""
+        """Log when stale responses for a registry begin and end."""
         registry = route.repository.registry
         if answer.stale and registry not in self._stale:
             self._stale.add(registry)
             log.warning(
-                "registry %s cannot be asked; serving what it last said: %s, %d s old",
+                "registry %s is unavailable; serving cached manifest %s, %d s old",
                 registry,
                 route.path,
                 answer.age_s,

@@ -1,9 +1,8 @@
-"""One line and one event for each image that a client pulls through this node.
+"""One log line and one event for each image that a client pulls through this node.
 
-A client asks for an image in many requests: for its manifests by tag and by digest, then for the
-blobs that it lacks, several at a time. What belongs together is told by the client and by the
-digests that its manifests name. A pull has ended when every blob of them was sent, else when the
-client has been quiet for some seconds.
+A pull consists of many requests: manifests by tag and by digest, then the missing blobs. Requests
+are grouped by client and by the digests in the manifests. A pull ends when all of its blobs were
+sent, or when the client has been idle for some seconds.
 """
 
 from __future__ import annotations
@@ -30,11 +29,11 @@ from eagle_node.registry.names import BlobRef, Repository
 log = logging.getLogger(__name__)
 
 QUIET_S = 5.0
-"""Without a request, after which a pull has ended: the client had the other blobs already."""
+"""A pull ends after this time without a request: the client already has the other blobs."""
 _RETRY_FACTOR = 4
-"""Times as long after a blob has failed: docker tries a blob again after 5, 10 and 15 s."""
+"""Multiplies the idle time after a failed blob: docker retries after 5, 10 and 15 s."""
 _MAX_PULLS = 256
-"""Pulls that are followed at a time; the oldest is told of early."""
+"""Pulls that are tracked at a time. Beyond that, the oldest is reported early."""
 _MAX_AGENT_LENGTH = 64
 CLIENT_GONE = "the connection was closed"
 NODE_STOPPED = "this node was stopped"
@@ -47,32 +46,31 @@ class _Pull(Struct):
     """IP address, and the first product of its ``User-Agent``."""
     began: float
     last: float
-    """When the last answer ended."""
+    """When the last response ended."""
     known: set[str] = set()
     """Tag, manifests and blobs that belong to it."""
     missing: dict[Digest, int] = {}
-    """Bytes that were not sent of the blobs that its manifests name."""
+    """Bytes not yet sent, for each blob of its manifests."""
     errors: dict[str, str] = {}
-    """By what was asked for: asked for again, it may succeed."""
+    """The error of each tag or digest. A successful retry removes it."""
     sent: dict[Source, int] = field(default_factory=lambda: {"cache": 0, "peers": 0, "registry": 0})
     under_way: int = 0
-    """Requests."""
     manifests: int = 0
-    """Answers that had a manifest's bytes."""
+    """Number of responses with a manifest body."""
     blobs: int = 0
-    """Answers that had bytes of blobs."""
+    """Number of responses with blob data."""
     timer: asyncio.TimerHandle | None = None
 
 
 class PullResponse:
-    """The answer to one request of a pull: counts what is sent."""
+    """Counts the bytes of one response of a pull."""
 
     def __init__(self, metrics: Metrics, pull: _Pull | None = None) -> None:
         self.metrics = metrics
         self.size = 0
         """Bytes of the body that were sent."""
         self.error = ""
-        """Why it was cut short; empty: it was not."""
+        """Why the response is incomplete; empty if it is complete."""
         self._pull = pull
 
     def served(self, source: Source, count: int) -> None:
@@ -81,13 +79,13 @@ class PullResponse:
         self.passed_on(source, count)
 
     def passed_on(self, source: Source, count: int) -> None:
-        """As `served`, for what is in the metrics already."""
+        """Like `served`, for bytes that the metrics have already counted."""
         self.size += count
         if self._pull is not None:
             self._pull.sent[source] += count
 
     def has_manifest(self, digest: Digest | None, named: ManifestContent) -> None:
-        """It is a manifest that names these; nothing, where only its digest was asked for."""
+        """Add a manifest and its descriptors to the pull. ``named`` is empty for a HEAD."""
         if self._pull is None:
             return
         pull = self._pull
@@ -99,7 +97,7 @@ class PullResponse:
 
 
 class Pulls:
-    """Follows the pulls of all clients; ``tell`` hears of each when it has ended."""
+    """Tracks the pulls of all clients, and calls ``tell`` for each one that ends."""
 
     def __init__(
         self, metrics: Metrics, tell: Callable[[ImagePull], None], *, quiet_s: float = QUIET_S
@@ -110,14 +108,14 @@ class Pulls:
         self._pulls: list[_Pull] = []
         """Oldest first."""
         self._cut = CLIENT_GONE
-        """Why an answer broke off that nothing else is known of."""
+        """The reason that is reported for an aborted response."""
 
     def stop(self) -> None:
-        """From now on it is this node that breaks answers off."""
+        """Report responses that are aborted from now on as caused by the shutdown."""
         self._cut = NODE_STOPPED
 
     def close(self) -> None:
-        """End all pulls: what is still being answered is broken off."""
+        """End all pulls. Those with active requests have failed."""
         for pull in list(self._pulls):
             self._end(pull, NODE_STOPPED if pull.under_way else "")
 
@@ -125,7 +123,7 @@ class Pulls:
     def manifest(
         self, request: web.BaseRequest, repository: Repository, reference: str
     ) -> Iterator[PullResponse]:
-        """The block answers a request for a manifest."""
+        """Track a manifest request for the duration of the block."""
         client = _client(request)
         image = f"{repository}{'@' if looks_like_digest(reference) else ':'}{reference}"
         pull = self._with(client, repository, reference) or self._begin(client, repository, image)
@@ -136,8 +134,8 @@ class Pulls:
 
     @contextmanager
     def blob(self, request: web.BaseRequest, blob: BlobRef) -> Iterator[PullResponse]:
-        """The block answers a request for bytes of a blob."""
-        if blob.url_path:  # a file, and no part of an image
+        """Track a blob request for the duration of the block."""
+        if blob.url_path:  # a file by URL belongs to no image
             yield PullResponse(self._metrics)
             return
         client = _client(request)
@@ -188,7 +186,7 @@ class Pulls:
             pull.last = monotonic()
             if answer.error:
                 pull.errors[asked] = answer.error
-            elif pull.errors.get(asked) != NODE_STOPPED:  # which nothing that ends later makes good
+            elif pull.errors.get(asked) != NODE_STOPPED:  # this error is final
                 pull.errors.pop(asked, None)
             self._answered(pull)
 
@@ -204,7 +202,7 @@ class Pulls:
         pull.timer = asyncio.get_running_loop().call_later(wait_s, self._look, pull)
 
     def _look(self, pull: _Pull) -> None:
-        """End a pull that has been quiet for long enough; one timer serves all of its requests."""
+        """End the pull if it has been idle for long enough. Each pull has one timer."""
         pull.timer = None
         if pull.under_way:
             return
@@ -232,12 +230,12 @@ class Pulls:
             extra = {"pull": msgspec.to_builtins(ended), "has_event": True}
             log.info("%s", pull_summary(ended), extra=extra)
             self._tell(ended)
-        elif pull.blobs:  # read in parts, as they are needed: lazy pulling does that for ever
-            log.debug("parts of it: %s", pull_summary(ended))
+        elif pull.blobs:  # blobs without a manifest: lazy pulling would flood the log
+            log.debug("blobs only: %s", pull_summary(ended))
 
 
 def pull_summary(pull: ImagePull) -> str:
-    """The line that people read, and search for."""
+    """The log line of a pull."""
     client = f"{pull.client} ({pull.agent})" if pull.agent else pull.client
     sent = pull.served_from
     amount = f"{format_size(sent.total)} in {pull.seconds:.1f} s: {sent}"

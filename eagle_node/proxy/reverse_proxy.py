@@ -1,9 +1,9 @@
-"""Requests that are passed on as they are: tags, referrers, uploads, and all that is unknown here.
+"""Forwards the requests that the node does not serve itself: tags, referrers, uploads and others.
 
-Clients that name the registry in the path (podman, skopeo, buildah) ask ``GET /v2/`` before they
-have told which registry is meant, and from its answer alone they learn what to show. A mirror that
-asked for credentials there would be shown the same ones for every registry behind it, and would
-pass one registry's password on to another. So it asks for none, and says what to do instead.
+Clients that put the registry in the path (podman, skopeo, buildah) send ``GET /v2/`` first, without
+a registry, and take the challenge from this response alone. If the mirror sent a challenge, they
+would use the same credentials for all registries, and one registry's password would reach another.
+So it sends none, and its 401 says what to do instead.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _READS = (hdrs.METH_GET, hdrs.METH_HEAD)
 
 
 def client_sends_no_credentials(request: web.BaseRequest, route: Route) -> bool:
-    """Whether a 401 is lost on the client: it shows nothing, and the registry is in the path."""
+    """Whether the client cannot answer a 401: it is anonymous, and the registry is in the path."""
     shows = hdrs.AUTHORIZATION in request.headers
     return not shows and "ns" not in request.query and len(request.path) > len(route.path)
 
@@ -39,17 +39,17 @@ def client_sends_no_credentials(request: web.BaseRequest, route: Route) -> bool:
 def with_login_hint(
     refusal: Denied, request: web.BaseRequest, route: Route, registry: str
 ) -> Denied:
-    """``refusal``, or a better one for clients that cannot answer it.
+    """``refusal``, with a hint for clients that cannot answer its challenge.
 
-    The reason stands in the challenge as well (RFC 6750 section 3): a HEAD has no other place for
-    it, and with a HEAD pushes begin.
+    The hint is also in the challenge (RFC 6750 section 3), because a push starts with a HEAD, whose
+    response has no body.
     """
     if refusal.status != 401 or not client_sends_no_credentials(request, route):
         return refusal
     itself = f"use {registry} itself, with this node as HTTPS_PROXY"
     if request.method in _READS:
         itself += ", or give the node credentials to pull with (--docker-config)"
-    hint = f"{registry} wants credentials, and clients show a mirror none: {itself}"
+    hint = f"{registry} requires credentials, and clients send none to a mirror: {itself}"
     return Denied(
         f"{refusal}; {hint}",
         status=401,
@@ -59,15 +59,15 @@ def with_login_hint(
 
 
 _SILENCE_S = 300.0
-"""Within an upload: its client may be compressing what it sends."""
+"""Read timeout of an upload. It is long because the client may be compressing a layer."""
 Reply = AbstractAsyncContextManager[ForwardedResponse]
 PassOn = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
-"""Has a request answered by whom it is for."""
+"""Forwards a request to its server."""
 HeaderRewrite = Callable[[CIMultiDict[str]], CIMultiDict[str]]
 
 
 class ReverseProxy:
-    """Requests out, answers back, streamed both ways."""
+    """Forwards requests, and streams the bodies in both directions."""
 
     def __init__(self, upstream: RegistryClient, metrics: Metrics) -> None:
         self._upstream = upstream
@@ -76,7 +76,7 @@ class ReverseProxy:
     async def mirror(
         self, request: web.BaseRequest, registry: str, route: Route
     ) -> web.StreamResponse:
-        """Pass a mirror's request on to the registry that it is for."""
+        """Forward a mirror request to its registry."""
         if isinstance(route, PingRoute):
             return web.json_response(
                 {}, headers={"Docker-Distribution-Api-Version": "registry/2.0"}
@@ -99,19 +99,19 @@ class ReverseProxy:
         )
 
     async def size(self, blob: BlobRef, credentials: Credentials) -> int | None:
-        """The blob's size, as the registry tells it now; `Denied` or `Unavailable`."""
+        """Ask the registry for the blob's size. Raises `Denied` or `Unavailable`."""
         return (await self._upstream.check_blob(blob, credentials)).size
 
     async def absolute(self, request: web.BaseRequest, url: URL) -> web.StreamResponse:
-        """Pass a forward proxy's request on to whom it is for."""
+        """Forward a proxy request to the server in ``url``."""
         return await self._relay(request, self._forwarded(request, url))
 
     async def intercepted(
         self, request: web.BaseRequest, intercepted: InterceptedHost, url: URL
     ) -> web.StreamResponse:
-        """Pass a request on an opened connection on to the server that it is for.
+        """Forward a request from an intercepted connection.
 
-        ``url`` is the client's; the server is asked at its own.
+        ``url`` is what the client requested. It is rewritten to the registry's configured URL.
         """
         there = URL(to_registry(intercepted.base, url.raw_path_qs), encoded=True)
         return await self._relay(
@@ -161,7 +161,7 @@ class ReverseProxy:
 
 
 def client_of(request: web.BaseRequest) -> NamedBy:
-    """Who names what ``request`` names: a client of this host, or of another."""
+    """Whether the client runs on this host or on another one."""
     transport = request.transport
     return NamedBy.peer(None if transport is None else transport.get_extra_info("peername"))
 
@@ -171,15 +171,15 @@ def credentials_of(request: web.BaseRequest) -> Credentials:
 
 
 def may_push(request: web.BaseRequest) -> bool:
-    """Whether a HEAD may ask what still has to be uploaded: only the registry knows that now.
+    """Whether the request may be the existence check of a push, which must not be cached.
 
-    containerd names the registry (``ns``) at mirrors, and these only serve its pulls.
+    containerd sends ``ns`` to mirrors, and uses mirrors only for pulls.
     """
     return request.method == hdrs.METH_HEAD and "ns" not in request.query
 
 
 async def _invite(request: web.BaseRequest) -> None:
-    """Have a client that waits for it send its body (RFC 9110 section 10.1.1)."""
+    """Answer ``Expect: 100-continue`` (RFC 9110 section 10.1.1)."""
     if request.headers.get(hdrs.EXPECT, "").lower() == "100-continue" and request.body_exists:
         await request.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
 
@@ -193,7 +193,7 @@ def _body(request: web.BaseRequest) -> AsyncIterator[bytes] | None:
 
 
 async def _chunks(request: web.BaseRequest) -> AsyncIterator[bytes]:
-    """A request's body as it comes; TimeoutError when the client falls silent within it."""
+    """Stream a request's body. Raises TimeoutError if the client stalls."""
     while True:
         async with asyncio.timeout(_SILENCE_S):
             chunk = await request.content.readany()

@@ -1,4 +1,4 @@
-"""The proxy's listener: which handler a request is for, errors as OCI JSON, the check image."""
+"""The proxy's listener: routes requests, renders errors as OCI JSON, serves the check image."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ from eagle_node.security.local_ca import LocalCaFile
 
 log = logging.getLogger(__name__)
 _SHOWN = 200
-"""Characters of what is said about a request that cannot be read: much of it is the request."""
+"""Limits the parser's error message, which quotes the request."""
 
 
 class ProxyServer(HttpServer):
@@ -77,22 +77,22 @@ class _Protocol(web.RequestHandler):
         exc: BaseException | None = None,
         message: str | None = None,
     ) -> web.StreamResponse:
-        """The last answer on this connection: to garbage, or after a fault of ours."""
+        """Respond to a malformed request or an internal error, and close the connection."""
         if request.writer.output_size > 0:
-            raise ConnectionError("an answer was begun already") from exc
+            raise ConnectionError("the response has already started") from exc
         identifier = valid_request_id("")
         error: EagleError
         if status < 500:
             reason = " ".join((message or "").split())[:_SHOWN]
             error = BadName(
-                f"this is no HTTP request that can be read: {reason}",
+                f"malformed HTTP request: {reason}",
                 code="UNSUPPORTED",
                 status=status,
             )
-            log.info("a request of %s: %d %s", request.remote, status, error)
+            log.info("request from %s: %d %s", request.remote, status, error)
         else:
-            error = EagleError("a fault of this node; its log tells more")
-            log.error("a request of %s failed (%s)", request.remote, identifier, exc_info=exc)
+            error = EagleError("internal error; see this node's log")
+            log.error("request from %s failed (%s)", request.remote, identifier, exc_info=exc)
         status, headers, body = oci_error(error)
         headers[REQUEST_ID_HEADER] = identifier
         response = web.Response(status=status, headers=headers, body=body)
@@ -101,13 +101,13 @@ class _Protocol(web.RequestHandler):
 
 
 _MAX_TAGS = 64
-"""Tags that are remembered; a check looks at its own within seconds."""
+"""Tags that are remembered. A check needs its tag only for seconds."""
 
 
 class CheckImageHandler:
-    """Answers requests for the reserved repository, which every registry has here.
+    """Serves the reserved repository of the check image, under every registry name.
 
-    The list of its tags holds those whose config has been fetched, of whatever registry.
+    Its tag list contains the tags whose config was pulled.
     """
 
     def __init__(self) -> None:
@@ -115,7 +115,7 @@ class CheckImageHandler:
         self._pulled: BoundedDict[str, None] = BoundedDict(_MAX_TAGS)
 
     def answer(self, request: web.BaseRequest, route: Route) -> web.StreamResponse | None:
-        """The answer; None when the request is for something else."""
+        """The response, or None if the request is not for the check image."""
         if request.method not in (hdrs.METH_GET, hdrs.METH_HEAD):
             return None
         match route:
@@ -166,12 +166,12 @@ def _response(
 
 _READS = (hdrs.METH_GET, hdrs.METH_HEAD)
 _CLIENT_GONE = 499
-"""Status of an answer that the client has not waited for, as nginx counts it."""
+"""nginx's status for a request whose client closed the connection."""
 _BACKLOG = 1024
 _FILES = 4
-"""One in so many of the files that the process may open are for clients."""
+"""Client connections may use the open-file limit divided by this."""
 _SHUTDOWN_S = 3.0
-"""For requests under way."""
+"""Grace period for active requests."""
 
 
 class Proxy:
@@ -236,10 +236,10 @@ class Proxy:
         await self._resources.aclose()
 
     async def _stop_listening(self, listening: asyncio.Server, http: ProxyServer) -> None:
-        """Serve for `_SHUTDOWN_S` while requests are under way, then break them off all at once.
+        """Give active requests `_SHUTDOWN_S` to finish, then abort all connections at once.
 
-        containerd 2 reads a layer over many connections. It goes on at the registry when an answer
-        breaks off, and gives up when a connection is refused before one does.
+        containerd 2 reads a layer over many connections. It falls back to the registry if a
+        response is aborted, but fails if a new connection is refused first.
         """
         with suppress(TimeoutError):
             async with asyncio.timeout(_SHUTDOWN_S):

@@ -1,7 +1,7 @@
 """``CONNECT``: HTTPS to registries is intercepted with the local CA, all other HTTPS is tunnelled.
 
-By default the hosts are those that ``--registry`` names, by their names and where they are reached
-by HTTPS. Of others the node cannot know that they are registries.
+By default the intercepted hosts are the names and HTTPS URLs of ``--registry``. The node cannot
+know whether another host is a registry.
 """
 
 from __future__ import annotations
@@ -52,13 +52,13 @@ from eagle_node.security.local_ca import CannotOpen, HostCertificates, LocalCaFi
 log = logging.getLogger(__name__)
 HANDSHAKE_S = 20
 _SHUTDOWN_S = 30
-"""For a slow client to take what is still to be sent, and to answer the end of TLS."""
+"""Time for a slow client to read the remaining data and to answer close_notify."""
 HELLO = b"\x16"
 """First byte of TLS: a handshake record (RFC 8446 section 5.1)."""
 
 
 class ClientHello:
-    """Tries a client's hello, so that one that is refused is answered by an alert (sans IO).
+    """Checks a ClientHello without I/O, so that a refused client gets a TLS alert.
 
     `asyncio` drops the alerts of handshakes that fail, and the client would see a bare reset.
     """
@@ -68,7 +68,7 @@ class ClientHello:
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=True)
 
     def feed(self, received: bytes) -> bool:
-        """Whether the hello is whole, and good; ``ssl.SSLError`` if it is refused."""
+        """Whether the ClientHello is complete and valid. Raises ``ssl.SSLError`` if refused."""
         self._incoming.write(received)
         try:
             self._tls.do_handshake()
@@ -77,7 +77,7 @@ class ClientHello:
         return True
 
     def alert(self) -> bytes:
-        """What a client that is refused is to be told."""
+        """The TLS alert for a refused client."""
         return self._outgoing.read()
 
 
@@ -87,12 +87,11 @@ async def accept_tls(
     first: bytes,
     make_http: Callable[[asyncio.Transport], asyncio.Protocol],
 ) -> None:
-    """Shake hands as a server, then hand the inner connection to a protocol.
+    """Do the server's TLS handshake, then give the decrypted connection to an HTTP protocol.
 
-    ``first`` is what the client has sent, a hello that `ClientHello` found good; reading of
-    ``transport`` is paused. `OSError` (as ``ssl.SSLError`` is) when the handshake fails; the
-    connection is then closed. ``start_tls`` cannot be given first bytes, hence `asyncio`'s protocol
-    is used itself.
+    ``first`` has passed `ClientHello`, and reading of ``transport`` is paused. A failed handshake
+    raises `OSError` and closes the connection. This uses `SSLProtocol` directly, because
+    ``start_tls`` accepts no bytes that were already read.
     """
     loop = asyncio.get_running_loop()
     done: asyncio.Future[None] = loop.create_future()
@@ -123,7 +122,7 @@ async def accept_tls(
 
 
 class _Inner(asyncio.Protocol):
-    """The inner connection until it is made."""
+    """Creates the HTTP protocol once the handshake is done."""
 
     def __init__(self, make_http: Callable[[asyncio.Transport], asyncio.Protocol]) -> None:
         self._make_http = make_http
@@ -141,22 +140,20 @@ _FIELD_LINE = re.compile(rb"[!#$%&'*+.^_`|~0-9A-Za-z-]{1,100}:[\t\x20-\x7e\x80-\
 
 class ConnectAction(enum.Enum):
     INTERCEPT = "open"
-    """Opened with the local CA; without one tunnelled."""
+    """Intercept with the local CA. Without a usable CA, tunnel."""
     TUNNEL = "tunnel"
-    """Passed on as it is."""
     REFUSE = "refuse"
-    """Not made."""
 
 
 class InterceptedHost(Struct, frozen=True, kw_only=True):
-    """The server that the node stands in for on an opened connection."""
+    """The server that the node impersonates on an intercepted connection."""
 
     target: Address
-    """What the client has asked for."""
+    """The target of the ``CONNECT``."""
     registry: str | None
-    """The registry that it is in image references; None: it may not be asked for as one."""
+    """Its name in image references. None: it is not treated as a registry."""
     base: URL
-    """Where its API is really: see `registry.forwarding`."""
+    """Its base URL; see `registry.forwarding`."""
 
     @property
     def origin(self) -> URL:
@@ -171,10 +168,10 @@ class InterceptedHost(Struct, frozen=True, kw_only=True):
 
 
 def parse_head(head: bytes) -> Address:
-    """The target of a ``CONNECT``'s head, its last empty line included; `BadName` otherwise."""
+    """The target in a ``CONNECT`` head, which ends with an empty line. Raises `BadName`."""
     match = _REQUEST_LINE.match(head)
     if match is None:
-        raise BadName("this is no CONNECT host:port HTTP/1.1")
+        raise BadName("expected CONNECT host:port HTTP/1.1")
     lines = head[match.end() : -2]
     while lines:
         field = _FIELD_LINE.match(lines)
@@ -185,7 +182,7 @@ def parse_head(head: bytes) -> Address:
     try:
         return parse_target(target)
     except ValueError as error:
-        raise BadName(f"CONNECT to no host and port: {error}") from error
+        raise BadName(f"invalid CONNECT target: {error}") from error
 
 
 class InterceptPolicy:
@@ -196,9 +193,9 @@ class InterceptPolicy:
         self._by_origin = registries_by_origin(config.registry)
         self._only_configured = config.only_configured_registries
         self.given: Sequence[HostPattern] = config.intercept_host
-        """The list, if there was one."""
+        """The patterns of ``--intercept-host``."""
         self.patterns: Sequence[HostPattern] = config.intercept_host or _registry_hosts(config)
-        """Which hosts are opened."""
+        """The hosts that are intercepted."""
         places = (URL(each.url) for each in config.registry)
         self._named = {(each.host, each.port) for each in places}
         self._named |= {(each.host, each.port) for each in config.intercept_host if not each.below}
@@ -213,13 +210,12 @@ class InterceptPolicy:
         return ConnectAction.TUNNEL if self._policy is TunnelPolicy.ANY else ConnectAction.REFUSE
 
     def is_named(self, target: Address) -> bool:
-        """Whether the configuration names this very host and port: by ``--intercept-host``, or as
-        the place of a registry."""
+        """Whether ``--intercept-host`` or a registry's URL has exactly this host and port."""
         return (target.host, target.port) in self._named
 
     @property
     def may_tunnel_listed(self) -> bool:
-        """Whether hosts of the list that cannot be opened are tunnelled."""
+        """Whether listed hosts are tunnelled if they cannot be intercepted."""
         return self._policy is not TunnelPolicy.NONE
 
     def intercepted_host(self, target: Address) -> InterceptedHost:
@@ -232,7 +228,7 @@ class InterceptPolicy:
 
 
 def _registry_name(target: Address) -> str | None:
-    """The name in image references of the registry that HTTPS at ``target`` reaches."""
+    """The name in image references of the registry at ``target``."""
     host = f"[{target.host}]" if ":" in target.host else target.host
     try:
         return parse_registry(host if target.port == HTTPS_PORT else f"{host}:{target.port}")
@@ -251,16 +247,18 @@ def _registry_hosts(config: Config) -> Sequence[HostPattern]:
 
 
 _HELLO_S = 10.0
-"""For a client to begin TLS with a host that is to be opened; then the connection is tunnelled,
-since protocols in which the server speaks first are none of ours."""
+"""Time for a client to start TLS with an intercepted host.
+
+After it the connection is tunnelled: the protocol may be one in which the server sends first.
+"""
 _MAX_CONNECTIONS = 4096
-"""Connections that are being made or tunnelled at a time."""
+"""Concurrent handshakes and tunnels."""
 _MAX_NOTED = 1024
-_BROKEN = "a client broke off"
+_BROKEN = "handshake failed"
 
 
 class ConnectHandler:
-    """Serves ``CONNECT``; an async context manager that ends all tunnels."""
+    """Serves ``CONNECT``. `aclose` ends all tunnels."""
 
     def __init__(
         self,
@@ -288,10 +286,10 @@ class ConnectHandler:
             WeakKeyDictionary()
         )
         self.server: web.Server | None = None
-        """Serves HTTP on opened connections."""
+        """Serves HTTP on intercepted connections."""
 
     async def check(self) -> None:
-        """Tell which hosts of a list that was given cannot be opened now."""
+        """Log the hosts of ``--intercept-host`` that cannot be intercepted now."""
         for pattern in self._intercepts.given:
             try:
                 await self._leaves(Address(pattern.host, pattern.port))
@@ -302,11 +300,11 @@ class ConnectHandler:
         await self._tasks.cancel()
 
     def intercepted_on(self, transport: asyncio.BaseTransport | None) -> InterceptedHost | None:
-        """Whom the node stands in for on a connection; None: it is a plain one."""
+        """The intercepted host of a connection, or None for plain HTTP."""
         return None if transport is None else self._opened.get(transport)
 
     def begin(self, client: ProtocolDetector, head: bytes) -> None:
-        """Serve the ``CONNECT`` whose head has come."""
+        """Serve a ``CONNECT`` in the background."""
         self._tasks.spawn(self._serve(client, head), name="connect")
 
     async def _serve(self, client: ProtocolDetector, head: bytes) -> None:
@@ -318,7 +316,7 @@ class ConnectHandler:
             log.info("CONNECT: %d %s", status, error)
             self._metrics.connects.labels(outcome).inc()
             client.refuse(status, status.phrase, str(error))
-        except BaseException:  # cancelled, or a fault of ours: the client must not wait for it
+        except BaseException:  # cancellation or a bug: do not leave the client waiting
             client.transport.abort()
             raise
         finally:
@@ -326,13 +324,12 @@ class ConnectHandler:
 
     async def _connect(self, client: ProtocolDetector, target: Address) -> None:
         if self._under_way > _MAX_CONNECTIONS:
-            raise Unavailable(f"this proxy has {_MAX_CONNECTIONS} connections under way")
+            raise Unavailable(f"this proxy has reached its limit of {_MAX_CONNECTIONS} connections")
         action = self._intercepts.action(target)
         if action is ConnectAction.REFUSE:
             raise _denied(
-                f"this proxy leads to hosts on its intercept list only (--allow-connect), "
-                f"{target} is not "
-                f"on it (--intercept-host {target})"
+                "this proxy connects only to hosts on its intercept list (--allow-connect), "
+                f"{target} is not on it (--intercept-host {target})"
             )
         leaves = await self._leaves(target) if action is ConnectAction.INTERCEPT else None
         if leaves is not None:
@@ -343,20 +340,19 @@ class ConnectHandler:
             await self._tunnel(client, server, client.take())
 
     async def _leaves(self, target: Address) -> HostCertificates | None:
-        """Certificates for a host that is to be opened; None, told once, if it is tunnelled."""
+        """Certificates for intercepting ``target``. None, logged once: it is tunnelled."""
         try:
             return await self._ca.leaves(target.host)
         except CannotOpen as error:
             if not self._intercepts.may_tunnel_listed:
                 raise _denied(
-                    f"{target} cannot be opened, and this proxy makes no tunnels "
-                    f"(--allow-connect none): "
-                    f"{error}"
+                    f"{target} cannot be intercepted, and tunnels are disabled (--allow-connect "
+                    f"none): {error}"
                 ) from error
             self._note(
                 target,
                 str(error),
-                f"{target} is tunnelled unseen, all its layers come from the registry: {error}",
+                f"{target} is tunnelled, not intercepted; its layers are not cached: {error}",
             )
             return None
 
@@ -384,9 +380,8 @@ class ConnectHandler:
             self._note(
                 target,
                 _BROKEN,
-                f"a client broke off TLS with {target}, opened with the local CA: "
-                f"{_tls_reason(error)}; "
-                "if it does not trust the CA: eagle-node ca trust",
+                f"TLS handshake with a client failed for intercepted host {target}: "
+                f"{_tls_reason(error)}; if it does not trust the CA: eagle-node ca trust",
             )
             return
         self._noted.pop(target, None)
@@ -394,7 +389,7 @@ class ConnectHandler:
     async def _whole_hello(
         self, client: ProtocolDetector, target: Address, context: ssl.SSLContext, first: bytes
     ) -> bytes | None:
-        """The client's hello; None, and the connection ended, if it does not come or is refused."""
+        """Read the ClientHello. If it times out or is refused, disconnect and return None."""
         hello, received = ClientHello(context), first
         try:
             while not hello.feed(first):
@@ -421,10 +416,10 @@ class ConnectHandler:
     async def _tunnel_unopened(
         self, client: ProtocolDetector, target: Address, first: bytes
     ) -> None:
-        """What is not TLS goes on as it is; the client has been told that it is connected."""
+        """Tunnel a connection that is not TLS. The client already has the 200 response."""
         try:
             if not self._intercepts.may_tunnel_listed:
-                raise _denied(f"{target}: no TLS within, and --allow-connect none")
+                raise _denied(f"{target}: not TLS, and tunnels are disabled (--allow-connect none)")
             server = await self._dial(client, target)
         except EagleError as error:
             log.info("CONNECT: %s", error)
@@ -434,7 +429,7 @@ class ConnectHandler:
         await self._tunnel(client, server, first)
 
     async def _dial(self, client: ProtocolDetector, target: Address) -> socket.socket:
-        """A connection to what the client has named, and perhaps the configuration as well."""
+        """Connect to ``target``, if this client may reach it or the configuration names it."""
         named_by = NamedBy.THIS_HOST if self._intercepts.is_named(target) else client.caller
         targets, resolver = self._targets, self._resolver
         proxy = self._proxy_to(URL.build(scheme="https", host=target.host, port=target.port))
@@ -456,7 +451,7 @@ class ConnectHandler:
             tunnel.abort()
 
     def _note(self, target: Address, what: str, text: str) -> None:
-        """Tell it once, until it is over or something else is wrong."""
+        """Log a warning, unless the last one for ``target`` had the same cause."""
         if self._noted.get(target) != what and len(self._noted) < _MAX_NOTED:
             self._noted[target] = what
             log.warning("%s", text)
@@ -467,7 +462,7 @@ def _denied(text: str) -> Denied:
 
 
 def _status_and_outcome(error: EagleError) -> tuple[HTTPStatus, str]:
-    """The status to answer with, and the outcome to count."""
+    """The response status and the metric label for an error."""
     match error:
         case Denied() | BadName():
             return HTTPStatus(error.status), "refused"
@@ -481,7 +476,7 @@ def _status_and_outcome(error: EagleError) -> tuple[HTTPStatus, str]:
 
 
 def _tls_reason(error: OSError) -> str:
-    """What TLS said, without the library's own place in its sources."""
+    """OpenSSL's reason, without its source location."""
     if isinstance(error, ssl.SSLError) and error.reason:
         return error.reason.lower().replace("_", " ")
     return str(error) or type(error).__name__

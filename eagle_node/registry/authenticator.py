@@ -1,6 +1,6 @@
-"""Answers ``WWW-Authenticate`` with the right credentials, and keeps bearer tokens.
+"""Answers ``WWW-Authenticate`` challenges, and caches bearer tokens.
 
-By RFC 9110 section 11 and docs.docker.com/registry/spec/auth.
+See RFC 9110 section 11 and docs.docker.com/registry/spec/auth.
 """
 
 from __future__ import annotations
@@ -50,20 +50,20 @@ _TOKEN68 = re.compile(r"[ \t]+[A-Za-z0-9._~+/-]+=*(?=[ \t]*(?:,|\Z))")
 _ESCAPED = re.compile(r"\\(.)", re.DOTALL)
 _TO_ESCAPE = re.compile(r'(["\\])')
 _MAX_CHALLENGES = 16
-"""Schemes of one answer that are read; registries name one or two."""
+"""Challenges that are parsed per response. Registries send one or two."""
 _UNPRINTABLE = re.compile(r"[\x00-\x08\x0a-\x1f\x7f]")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BearerChallenge:
-    """A token of the service at ``realm`` (a URL) is wanted, good for ``scope``."""
+    """The registry requires a token for ``scope`` from the service at the URL ``realm``."""
 
     realm: str
     service: str = ""
     scope: str = ""
     """Space-separated ``type:name:actions``, as the token service takes them."""
     named_by: NamedBy = field(default=NamedBy.ANOTHER_HOST, compare=False)
-    """Who has named the realm: the server that sent the challenge."""
+    """Where the server runs that sent the challenge. It limits the realm's address."""
 
     def __post_init__(self) -> None:
         _check(self.realm, self.service, self.scope)
@@ -89,8 +89,8 @@ Challenge = BearerChallenge | BasicChallenge
 def parse_challenges(header: str) -> tuple[Challenge, ...]:
     """The challenges of a header value, in order (several header lines: joined with commas).
 
-    Unknown schemes are skipped, and so is a Bearer challenge without a realm, which leads nowhere.
-    What follows a syntax error, or `_MAX_CHALLENGES`, is ignored, whatever the text.
+    Unknown schemes and Bearer challenges without a realm are skipped. Parsing stops at a syntax
+    error, or after `_MAX_CHALLENGES`.
     """
     found: list[tuple[str, dict[str, str]]] = []
     position = 0
@@ -138,13 +138,13 @@ def _check(*values: str) -> None:
 
 CLIENT_ID = "eagle-node"
 DEFAULT_LIFE_S = 60.0
-"""Life of a token whose service tells none (the specification's default)."""
+"""Lifetime of a token without ``expires_in`` (the specification's default)."""
 _MARGIN_S = 10.0
-"""Remaining life at which a token is renewed, lest it expire on its way."""
+"""A token is renewed this long before it expires."""
 _MARGIN_SHARE = 0.2
-"""The same as a share of the whole life, for short ones."""
+"""The margin of short-lived tokens, as a fraction of their lifetime."""
 _MAX_LIFE_S = 10 * 86400.0
-"""A longer life is taken for a mistake."""
+"""A longer lifetime is treated as invalid."""
 _MAX_TOKENS = 4096
 _MAX_TOKEN_LENGTH = 32 << 10
 """Characters; servers take headers of 8 to 16 KiB."""
@@ -159,10 +159,9 @@ class _BearerToken:
 
 
 class TokenService:
-    """Answers Bearer challenges; tokens are kept, in memory only, until shortly before they expire.
+    """Fetches bearer tokens, and caches them in memory until shortly before they expire.
 
-    A token is known by registry, realm, service, scope and credential, and asked for once however
-    many need it at the time.
+    The key is registry, realm, service, scope and login. Concurrent callers share one request.
     """
 
     def __init__(self, transport: Transport, *, clock: Clock = monotonic) -> None:
@@ -179,11 +178,10 @@ class TokenService:
         login: RegistryLogin | None,
         rejected: str | None = None,
     ) -> str:
-        """The ``Authorization`` value that answers ``challenge``, anonymous without a
-        credential.
+        """The ``Authorization`` value for ``challenge``; an anonymous token without ``login``.
 
-        A kept one that equals ``rejected`` is thrown away and asked for anew. Raises `Denied` when
-        the service refuses, `Unavailable` when it cannot be had or the realm is not to be trusted.
+        A cached token that equals ``rejected`` is replaced. Raises `Denied` if the service refuses,
+        and `Unavailable` if it fails or the realm is not allowed.
         """
         key = _key(challenge, endpoint, login)
         token = self._tokens.get(key)
@@ -261,7 +259,7 @@ def _realm(challenge: BearerChallenge, endpoint: RegistryEndpoint) -> URL:
 async def _parse(
     reply: Reply, challenge: BearerChallenge, endpoint: RegistryEndpoint
 ) -> tuple[str, float]:
-    """Token and life of a service's answer."""
+    """The token and its lifetime in a token service's response."""
     source = f"token service of registry {endpoint.name}"
     if reply.status != 200:
         body = await reply.read(MAX_ERROR_BODY)
@@ -270,18 +268,20 @@ async def _parse(
 
 
 def parse_token(body: bytes, source: str) -> tuple[str, float]:
-    """Token and seconds of life in a token service's answer; `Unavailable` names ``source``."""
+    """The token and its lifetime in seconds. Raises `Unavailable`, which names ``source``."""
     try:
         tree: Any = json.loads(body)
         value = tree.get("token") or tree.get("access_token")
         life_s = float(tree.get("expires_in") or DEFAULT_LIFE_S)
         life_s = life_s if 0 < life_s < _MAX_LIFE_S else DEFAULT_LIFE_S
     except (ValueError, TypeError, AttributeError, OverflowError, RecursionError):
-        raise Unavailable(f"{source} sent no token but something that is not its JSON") from None
+        raise Unavailable(f"{source} sent no token: the response is malformed") from None
     if not isinstance(value, str) or not value.isascii() or not value.isprintable():
         raise Unavailable(f"{source} sent no usable token")
     if len(value) > _MAX_TOKEN_LENGTH:
-        raise Unavailable(f"{source} sent a token of {len(value)} characters; that is no header")
+        raise Unavailable(
+            f"{source} sent a token of {len(value)} characters, too long for a header"
+        )
     return value, life_s
 
 
@@ -303,33 +303,35 @@ def _refused(reply: Reply, body: bytes, challenge: BearerChallenge, source: str)
 _READ = frozenset({"GET", "HEAD"})
 _MAX_REMEMBERED_CHALLENGES = 4096
 PING_AFTER_S = 2.0
-"""How long an answer may take before the registry is pinged; for that answer there is twice the
-time, so that in all a second name server can still be asked (after 5 s, resolv.conf(5))."""
+"""The registry is pinged if a response takes longer than this.
+
+The ping's timeout is twice as long, so the sum leaves time to try a second name server (after 5 s,
+resolv.conf(5)).
+"""
 _ChallengeKey = tuple[str, str]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Login:
-    """Whose rights count."""
+    """How one request authenticates."""
 
     initial: str | None = field(default=None, repr=False)
     """``Authorization`` to send before any challenge is known."""
     login: RegistryLogin | None = None
-    """What to answer challenges with; None: as anybody."""
+    """The login for answering challenges. None: anonymous."""
     answers: bool
-    """Whether challenges are answered at all."""
 
 
 class Authenticator:
     """Sends requests with the right credentials.
 
-    A client's own ``Authorization`` goes alone: Bearer as it came; Basic as it came, and to the
-    token service if the registry wants a token. Without one, the node's credential for the registry
-    is used, else an anonymous token; for reading only, so that nobody writes with the node's
-    rights. A registry's challenge is remembered per repository, which saves the 401 next time.
+    A client's ``Authorization`` is sent unchanged; Basic also goes to the token service if the
+    registry requires a token. Without the header, the node's login is used, or else an anonymous
+    token. The node's login is never used for writes. Challenges are cached per repository, which
+    saves the 401 next time.
 
-    A registry that has not answered after ``ping_after_s`` gets a second request, ``GET /v2/``: if
-    it does not answer that either, it is `NoResponse` long before the transport's time is over.
+    If there is no response after ``ping_after_s``, the registry is pinged with ``GET /v2/``. If the
+    ping times out, the request fails with `NoResponse` without waiting for its own timeout.
     """
 
     def __init__(
@@ -355,10 +357,10 @@ class Authenticator:
     async def send(
         self, request: RegistryRequest, *, protection_space: str, credentials: Credentials
     ) -> AsyncIterator[Reply]:
-        """The registry's answer, a 401 only if nothing that we have convinces it.
+        """The registry's response. It is a 401 only if the challenge could not be met.
 
-        ``protection_space`` is what rights hang on within the registry, a repository's name or a
-        path; its challenge is remembered. Readers who were told to wait are refused at once.
+        Challenges are cached by ``protection_space``, a repository name or a path. Rate-limited
+        credentials are refused without a request.
         """
 
         async def ask(asked: RegistryRequest) -> Reply:
@@ -369,20 +371,20 @@ class Authenticator:
             yield reply
 
     async def effective_credentials(self, registry: str, credentials: Credentials) -> Credentials:
-        """Whose rights count, and whose limits: those of a node without a login are anybody's."""
+        """The credentials that the registry will see: a node without a login is anonymous."""
         if credentials != NODE_CREDENTIALS:
             return credentials
         try:
             own = await self._credentials.get(registry)
         except Unavailable:
-            return credentials  # which is told when they are needed
+            return credentials  # the error is raised when the login is used
         return ANONYMOUS if own is None else credentials
 
     @asynccontextmanager
     async def send_as_is(
         self, request: RegistryRequest, *, credentials: Credentials
     ) -> AsyncIterator[Reply]:
-        """The registry's answer to a request as it is, ``credentials`` being a part of it."""
+        """Send a request whose headers already contain ``credentials``."""
         async with self._minding(request, credentials, self._transport.open) as reply:
             yield reply
 
@@ -393,7 +395,7 @@ class Authenticator:
         credentials: Credentials,
         ask: Callable[[RegistryRequest], Awaitable[Reply]],
     ) -> AsyncIterator[Reply]:
-        """Ask if the registry may be asked, and note what comes of it."""
+        """Send the request if `RegistryHealth` admits it, and record the result there."""
         registry = request.endpoint.name
         if request.method in _READ:
             permit = self._health.admit(registry, credentials)
@@ -423,7 +425,7 @@ class Authenticator:
     async def _ask_while_alive(
         self, request: RegistryRequest, ask: Callable[[RegistryRequest], Awaitable[Reply]]
     ) -> Reply:
-        """The reply; `NoResponse` as soon as the registry does not answer a ping either."""
+        """The response. Raises `NoResponse` early if the registry does not answer a ping either."""
         limit = asyncio.timeout(None)
         pinging = asyncio.create_task(self._ping_late(request, limit))
         try:
@@ -434,10 +436,8 @@ class Authenticator:
         finally:
             pinging.cancel()
 
-    async def _ping_late(
-        self, request: RegistryRequest, limit: asyncio.Timeout
-    ) -> NoResponse | None:
-        """End ``limit`` if the registry does not answer a ping, and return how that failed."""
+    async def _ping_late(self, request: RegistryRequest, limit: asyncio.Timeout) -> NoResponse | None:
+        """Ping the registry. If the ping times out, expire ``limit`` and return the error."""
         await asyncio.sleep(self._ping_after_s)
         try:
             await self._pings.run(request.endpoint.name, lambda: self._ping(request))
@@ -445,11 +445,11 @@ class Authenticator:
             limit.reschedule(0)
             return error
         except EagleError:
-            pass  # which costs no time: the request itself will tell
+            pass  # not a timeout: the request reports its own error
         return None
 
     async def _ping(self, request: RegistryRequest) -> None:
-        """Return if the registry that ``request`` is for answers anything."""
+        """Send ``GET /v2/`` to the request's registry. Any response is a success."""
         ping = replace(
             request,
             method="GET",
@@ -496,7 +496,7 @@ class Authenticator:
     async def _first(
         self, request: RegistryRequest, caller: _Login, key: _ChallengeKey
     ) -> str | None:
-        """The ``Authorization`` to begin with."""
+        """The ``Authorization`` of the first attempt."""
         challenge = self._challenges.get(key)
         if challenge is None or not caller.answers or request.method not in _READ:
             return caller.initial
@@ -515,7 +515,7 @@ class Authenticator:
         key: _ChallengeKey,
         sent: str | None,
     ) -> str | None:
-        """Another ``Authorization`` to try after ``reply``; None: leave it at that."""
+        """The ``Authorization`` for a retry after ``reply``. None: do not retry."""
         if reply.status != 401 or reply.was_redirected or not caller.answers:
             return None
         challenge = _strongest(parse_challenges(reply.challenge or ""))
@@ -551,6 +551,6 @@ class Authenticator:
 
 
 def _strongest(challenges: tuple[Challenge, ...]) -> Challenge | None:
-    """Bearer before Basic: it carries rights, not passwords."""
+    """Prefer Bearer to Basic, because a token does not reveal the password."""
     bearer = next((c for c in challenges if isinstance(c, BearerChallenge)), None)
     return bearer or next(iter(challenges), None)

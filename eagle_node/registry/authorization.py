@@ -1,12 +1,12 @@
-"""Who may read what: a registry's decisions, remembered for a while.
+"""Caches which credentials may read which blobs.
 
-A cached blob is given only to clients that its registry would give it to. So each combination of
-registry, repository, digest and credentials is checked there.
+A cached blob is served only to clients that the registry would serve it to. So the registry is
+asked about each combination of repository, digest and credentials.
 
-Permissions are also kept on disk. After a restart they count only while the registry cannot be
-asked. Nothing in the file tells who or what: a row is named by a hash keyed with a secret of this
-node. A password could be guessed by who has the secret too, so it is hashed slowly first (RFC
-7914).
+Permissions are also stored on disk. After a restart they are used only while the registry is
+unavailable. The file contains no names or credentials: each row's key is a hash, keyed with a
+secret of this node. Passwords go through scrypt first (RFC 7914), so they are hard to guess even
+with the secret.
 """
 
 from __future__ import annotations
@@ -48,14 +48,14 @@ if TYPE_CHECKING:
     from eagle_node.registry.responses import Manifest
 
 DECISIVE_STATUSES = frozenset({401, 403, 404})
-"""Statuses that refuse what was asked for; others say nothing about permissions."""
+"""Statuses that deny the request. Other errors say nothing about permissions."""
 REPOSITORY_REFUSALS = frozenset({401, 403})
-"""Those that refuse the repository to a reader, not only what was asked for."""
+"""Statuses that deny access to the whole repository."""
 CLOCK_SLACK_S = 300.0
-"""How far ahead of the clock a permission may be: clocks are set. One that is further is void."""
+"""A stored permission is invalid if its time is further in the future than this."""
 _BATCH_S = 1.0
 _RENEW_S = 60.0
-"""A permission that was noted so lately is not noted again."""
+"""A permission is written to disk at most once in this time."""
 _MAX_PERMISSIONS = 65536
 _MAX_SLOW_HASHES = 1024
 _KEY_SIZE = 32
@@ -65,17 +65,17 @@ _BlobAndReader = tuple[BlobRef | Repository, Credentials]
 
 
 class StoredPermission(Struct, frozen=True, kw_only=True):
-    """What an origin has permitted to a reader."""
+    """A permission that was read from disk."""
 
     size: int | None
-    """Bytes of the blob, if they were told."""
+    """Size of the blob, if known."""
     age_s: float
 
 
 class _StoredDecision(Struct, frozen=True):
-    """The origin's last decision: a permission with its time and the blob's size, or None.
+    """A pending write. For a blob, the time of the permission, or None to delete it.
 
-    Of a repository: when it was refused.
+    For a repository, the time of the denial.
     """
 
     decided_at: float | None
@@ -101,11 +101,10 @@ _RENAME = (
 
 
 class AuthorizationStore:
-    """An async context manager over the file in ``directory``; readers are those of
-    `AuthorizationCache`.
+    """Stores permissions in ``directory``; an async context manager.
 
-    A memory, not a source of truth. Times are wall-clock, since they outlive the process; what is
-    older than ``limit_s`` is dropped.
+    It is only a cache. Times are wall-clock, because they outlive the process. Entries older than
+    ``limit_s`` are deleted.
     """
 
     def __init__(self, directory: Path, limit_s: float, clock: Clock = time.time) -> None:
@@ -120,9 +119,9 @@ class AuthorizationStore:
             _MAX_PERMISSIONS
         )
         self._slow: BoundedDict[str, bytes] = BoundedDict(_MAX_SLOW_HASHES)
-        """Slow hashes of passwords, for as long as this process lives; the writer thread's."""
+        """scrypt hashes of passwords. Only the database thread uses them."""
         self._wake = asyncio.Event()
-        self._memory = OptionalStore("the permissions that registries gave")
+        self._memory = OptionalStore("registry permissions")
         self._tasks = TaskSet()
 
     async def __aenter__(self) -> Self:
@@ -139,7 +138,7 @@ class AuthorizationStore:
     def allowed(
         self, blob: BlobRef, credentials: Credentials, size: int | None = None, age_s: float = 0.0
     ) -> None:
-        """The origin has let this reader have ``blob``, ``age_s`` ago."""
+        """Record that the registry allowed ``credentials`` to read ``blob``, ``age_s`` ago."""
         question, decided_at = (blob, credentials), self._clock() - age_s
         noted_at = self._noted.get(question, -math.inf)
         refused_at = self._refused.get((blob.repository, credentials), -math.inf)
@@ -149,14 +148,12 @@ class AuthorizationStore:
         self._note(question, _StoredDecision(decided_at, size))
 
     def revoked(self, blob: BlobRef, credentials: Credentials) -> None:
-        """An earlier permission of this reader is void."""
+        """Delete a permission."""
         self._noted.pop((blob, credentials), None)
         self._note((blob, credentials), _StoredDecision(None))
 
     def refused(self, blob: BlobRef, credentials: Credentials, status: int) -> None:
-        """The origin has refused ``blob``: what that voids counts no more
-        (`AuthorizationMemory.revoke`).
-        """
+        """Record a denial. It revokes permissions as `AuthorizationMemory.revoke` does."""
         if status in DECISIVE_STATUSES:
             self.revoked(blob, credentials)
         if status in REPOSITORY_REFUSALS and not blob.url_path:
@@ -165,7 +162,7 @@ class AuthorizationStore:
             self._note((blob.repository, credentials), _StoredDecision(now))
 
     async def recall(self, blob: BlobRef, *readers: Credentials) -> StoredPermission | None:
-        """The first permission of one of ``readers`` that is not too old."""
+        """The first unexpired permission of any of ``readers``."""
         await self._flush()
 
         def work(connection: sqlite3.Connection) -> StoredPermission | None:
@@ -234,7 +231,7 @@ class AuthorizationStore:
         return question.digest()[:_KEY_SIZE]
 
     def _who(self, reader: Credentials) -> bytes:
-        """A reader, as far as it can be told again; tokens are too long to be guessed."""
+        """A stable identifier of credentials. Tokens cannot be guessed, so they skip scrypt."""
         match reader:
             case Anonymous():
                 return b"\0anybody"
@@ -253,7 +250,7 @@ class AuthorizationStore:
 
 
 def _secret_in(path: Path) -> bytes:
-    """The key kept in a file that only this user reads, drawn when there is none."""
+    """Read the key from ``path``, or create a random one that only this user can read."""
     try:
         found = path.read_bytes()
         if len(found) == _KEY_SIZE:
@@ -274,48 +271,48 @@ def _secret_in(path: Path) -> bytes:
 
 
 AuthorizationKey = NewType("AuthorizationKey", bytes)
-"""Salted hashes of who asks in which repository, and for what; none can be read back from it."""
+"""A salted hash of credentials and repository, followed by one that includes the digest."""
 _REPOSITORY = 16
-"""Bytes of a key that stand for the reader and the repository."""
+"""Length of the key prefix that identifies credentials and repository."""
 
 
 class BlobPermission(Struct, frozen=True, kw_only=True):
-    """The right to read a blob."""
+    """The permission to read a blob."""
 
     size: int | None
-    """Bytes of the blob; None if the origin did not tell."""
+    """Size of the blob, if the registry sent it."""
     age_s: float = 0.0
-    """Seconds since the origin said so."""
+    """Seconds since the registry gave the permission."""
     stale: bool = False
-    """Whether it rests on an old decision, since the origin cannot be asked."""
+    """Whether it has expired, and is used because the registry is unavailable."""
     rate_limited: bool = False
-    """Whether it is stale because the registry has said to wait, so that nobody should ask it."""
+    """Whether it is stale because of a rate limit. Other nodes should not retry then."""
 
 
 class _Decision(Struct, frozen=True, kw_only=True):
-    """The origin's last decision: a refusal, or else a permission."""
+    """The registry's last decision: a denial, or else a permission."""
 
     decided_at: float
     size: int | None = None
     refusal: Denied | None = None
     refusals: int = 0
-    """How often the repository had been refused to the reader before."""
+    """Number of earlier denials for these credentials in this repository."""
 
 
 _NEVER = (-math.inf, 0)
 
 
 def _group(key: AuthorizationKey) -> bytes:
-    """What all keys of one reader in one repository have in common."""
+    """The prefix that all keys of the same credentials and repository share."""
     return key[:_REPOSITORY]
 
 
 class AuthorizationMemory:
-    """Remembers what origins have decided, the ``limit`` most recently used; ``store`` keeps it.
+    """An LRU cache of ``limit`` registry decisions, backed by ``store``.
 
-    A permission counts for ``allow_ttl_s``, and until ``stale_limit_s`` while the origin is down; a
-    refusal counts for ``deny_ttl_s`` and replaces the permission. A 401 or 403 voids whatever the
-    reader was permitted in the repository before. Times are seconds of ``clock``.
+    A permission is valid for ``allow_ttl_s``, and for ``stale_limit_s`` while the registry is down.
+    A denial is valid for ``deny_ttl_s`` and replaces the permission. A 401 or 403 revokes all
+    earlier permissions of the credentials in the repository. Times are seconds of ``clock``.
     """
 
     def __init__(
@@ -336,17 +333,17 @@ class AuthorizationMemory:
         self._salt = secrets.token_bytes(16)
         self._decisions: BoundedDict[AuthorizationKey, _Decision] = BoundedDict(limit)
         self._refused: BoundedDict[bytes, tuple[float, int]] = BoundedDict(limit)
-        """When a repository was last refused to a reader, and how often, by `_group`."""
+        """Time of the last denial and number of denials, by `_group`."""
 
     def __len__(self) -> int:
         return len(self._decisions)
 
     def key(self, blob: BlobRef, credentials: Credentials) -> AuthorizationKey:
-        """The key of a reader and of what it wants to read.
+        """The cache key for ``blob`` and ``credentials``.
 
-        A signed URL shows who asks as well, so its query counts.
+        A signed URL is a credential too, so its query is included.
         """
-        # Of files by URL each has rights of its own, and a URL may be signed.
+        # Each file URL has its own permissions.
         scope = blob.permission_key if blob.url_path else blob.permission_key[:2]
         hashed = self._hashed(*scope, credentials=credentials)
         group = hashed.digest()[:_REPOSITORY]
@@ -354,7 +351,7 @@ class AuthorizationMemory:
         return AuthorizationKey(group + hashed.digest())
 
     def fingerprint(self, *parts: str, credentials: Credentials) -> AuthorizationKey:
-        """A salted hash of a question and of who asks it."""
+        """A salted hash of ``parts`` and ``credentials``."""
         return AuthorizationKey(self._hashed(*parts, credentials=credentials).digest())
 
     def _hashed(self, *parts: str, credentials: Credentials) -> hashlib.blake2b:
@@ -362,7 +359,7 @@ class AuthorizationMemory:
         return hashlib.blake2b(text.encode("utf-8", "surrogateescape"), key=self._salt)
 
     def recall(self, blob: BlobRef, credentials: Credentials) -> BlobPermission | None:
-        """A decision that still counts; a refusal is raised as `Denied`, None: ask the origin."""
+        """The unexpired permission, or None on a cache miss. A cached denial raises `Denied`."""
         key = self.key(blob, credentials)
         decision = self._last(key)
         if decision is None:
@@ -376,10 +373,10 @@ class AuthorizationMemory:
         return BlobPermission(size=decision.size, age_s=age_s)
 
     async def recall_stale(self, blob: BlobRef, credentials: Credentials) -> BlobPermission | None:
-        """A permission that counts only while the origin cannot be asked, also of before a restart.
+        """A stale permission from memory or disk, for use while the registry is unavailable.
 
-        What the origin gave to anonymous readers, it gave to everybody: each of them could have
-        shown nothing as well. A permission for credentials counts for these.
+        An anonymous permission is valid for all clients, because any client can omit its
+        credentials.
         """
         readers = dict.fromkeys((credentials, ANONYMOUS))
         for reader in readers:
@@ -402,9 +399,9 @@ class AuthorizationMemory:
         *,
         age_s: float = 0.0,
     ) -> None:
-        """The origin has permitted it ``age_s`` ago; a size that was known stays known.
+        """Cache a permission that is ``age_s`` old.
 
-        A decision that is newer than this one stays.
+        It does not replace a newer decision, or erase a known size.
         """
         if self._store is not None:
             self._store.allowed(blob, credentials, size, age_s)
@@ -418,13 +415,13 @@ class AuthorizationMemory:
         self._decisions[key] = _Decision(decided_at=decided_at, size=size, refusals=refusals)
 
     def forget(self, blob: BlobRef, credentials: Credentials) -> None:
-        """What the origin decided may be so no longer."""
+        """Invalidate the cached decision."""
         self._decisions.pop(self.key(blob, credentials), None)
         if self._store is not None:
             self._store.revoked(blob, credentials)
 
     def remember_denied(self, blob: BlobRef, credentials: Credentials, refusal: Denied) -> None:
-        """The origin refused just now; only a 401, 403 or 404 is a decision on rights."""
+        """Cache a denial if its status is 401, 403 or 404."""
         if refusal.status in DECISIVE_STATUSES:
             self._decisions[self.key(blob, credentials)] = _Decision(
                 decided_at=self._clock(), refusal=refusal.copy()
@@ -432,9 +429,9 @@ class AuthorizationMemory:
             self.revoke(blob, credentials, refusal)
 
     def revoke(self, blob: BlobRef, credentials: Credentials, refusal: Denied) -> None:
-        """After ``refusal`` nothing counts that the reader was permitted before; see the class.
+        """Revoke the permissions that ``refusal`` contradicts.
 
-        Unlike `remember_denied` it refuses nothing by itself: the origin is asked.
+        Unlike `remember_denied`, this caches no denial: the next request goes to the registry.
         """
         if refusal.status not in DECISIVE_STATUSES:
             return
@@ -448,7 +445,7 @@ class AuthorizationMemory:
             del self._decisions[key]
 
     def _last(self, key: AuthorizationKey) -> _Decision | None:
-        """The last decision, unless it is a permission of before a refusal."""
+        """The last decision, unless it is a permission that a later denial has revoked."""
         decision = self._decisions.get(key)
         if decision is None or decision.refusal is not None:
             return decision
@@ -457,18 +454,18 @@ class AuthorizationMemory:
 
 
 class RegistryApi:
-    """Answers for registries: their client, or a seeder that asks them in this node's stead."""
+    """Access to registries, directly or through a seeder."""
 
     async def check_blob(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
-        """Return if the reader may have ``blob``; raises `Denied` or `Unavailable`."""
+        """Check that ``credentials`` may read ``blob``. Raises `Denied` or `Unavailable`."""
         raise NotImplementedError
 
     async def manifest(self, query: ManifestQuery) -> Manifest:
-        """The manifest for a reader who may have it; raises `Denied` or `Unavailable`."""
+        """Fetch a manifest. Raises `Denied` or `Unavailable`."""
         raise NotImplementedError
 
     async def effective_credentials(self, registry: str, credentials: Credentials) -> Credentials:
-        """Whose permissions count: a node without a login for ``registry`` is anybody."""
+        """The credentials that the registry will see: a node without a login is anonymous."""
         return ANONYMOUS if credentials == NODE_CREDENTIALS else credentials
 
     def repository_changed(self, repository: Repository) -> None:
@@ -476,7 +473,7 @@ class RegistryApi:
 
 
 class AuthorizationCache:
-    """Asks the origin whether a client may read a blob, unless it has decided so lately."""
+    """Asks the registry whether a client may read a blob, and caches the decision."""
 
     def __init__(
         self,
@@ -486,7 +483,7 @@ class AuthorizationCache:
         *,
         aliases: Callable[[str], Sequence[str]] = lambda registry: (registry,),
     ) -> None:
-        """``aliases``: the names of one registry, the one that is given first."""
+        """``aliases`` returns all names of a registry, starting with its argument."""
         self._upstream = upstream
         self._aliases = aliases
         self._metrics = metrics
@@ -496,21 +493,21 @@ class AuthorizationCache:
         self.remember_allowed = memory.remember_allowed
 
     def origins(self, blob: BlobRef) -> tuple[Origin, ...]:
-        """By which names the place is known that gives or refuses ``blob``.
+        """All names of the blob's origin.
 
-        Its permission opens a copy that is here if the copy came from there, under any of them.
+        The origin's permission is valid for a cached copy that came from one of them.
         """
         return tuple(origin_of(blob, each) for each in self._aliases(blob.repository.registry))
 
     async def effective_credentials(self, blob: BlobRef, credentials: Credentials) -> Credentials:
-        """Whose rights count; what is remembered is theirs."""
+        """The credentials that the registry will see. Decisions are cached under them."""
         return await self._upstream.effective_credentials(blob.repository.registry, credentials)
 
     async def check(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
-        """The client's right to read ``blob``; `Denied` is the origin's refusal.
+        """The client's permission to read ``blob``. Raises `Denied` if the registry denies it.
 
-        While the origin is down, or limits our rate, its last permission counts further (stale);
-        without one its `Unavailable`, or `Denied` with 429, is raised.
+        While the registry is down or rate-limits, a stale permission is returned. Without one,
+        `Unavailable` or `Denied` with 429 is raised.
         """
         with span("access check", "internal", blob.attributes):
             credentials = await self.effective_credentials(blob, credentials)
@@ -520,9 +517,9 @@ class AuthorizationCache:
             return await self._asking.run(key, lambda: self._ask(blob, credentials))
 
     def forget(self, blob: BlobRef, credentials: Credentials) -> None:
-        """This client has put or deleted ``blob``: the origin is asked anew, by this node itself.
+        """Invalidate the decision after this client has pushed or deleted ``blob``.
 
-        Seeders may remember an old decision, so they are not asked for a while.
+        Seeders may have cached the old decision, so they are bypassed for a while.
         """
         for reader in {credentials, ANONYMOUS}:
             self._memory.forget(blob, reader)

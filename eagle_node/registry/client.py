@@ -1,4 +1,4 @@
-"""The client of registries: check, fetch, forward."""
+"""The registry client: checks permissions, fetches blobs and manifests, forwards requests."""
 
 from __future__ import annotations
 
@@ -67,19 +67,19 @@ from eagle_node.registry.transport import RegistryRequest, Reply, Transport
 log = logging.getLogger(__name__)
 
 _NOT_BY_HEAD = frozenset({400, 403, 405, 501})
-"""What storage answers to a HEAD where it would serve a GET: S3 and GCS sign the method as well."""
+"""Statuses of a HEAD on a URL that is signed for GET: S3 and GCS sign the method too."""
 
 
 _MAX_SIZES = 65536
-"""Blobs whose size is remembered as manifests say it."""
+"""Number of blob sizes that are cached from manifests."""
 
 
 class RegistryClient(RegistryApi):
-    """Asks origin registries, with the client's rights or the node's.
+    """Sends requests to registries, with the client's credentials or the node's.
 
-    Every method raises `Denied` for what the origin refuses and
-    `Unavailable` for what cannot be had now; ``timeout_s`` bounds each silence, not the whole.
-    `UsageError` at construction names a malformed ``--registry``.
+    Every method raises `Denied` if the registry refuses, and `Unavailable` if it fails.
+    ``timeout_s`` limits each wait for data, not the whole request. The constructor raises
+    `UsageError` for a malformed ``--registry``.
     """
 
     def __init__(
@@ -129,22 +129,22 @@ class RegistryClient(RegistryApi):
         await self._resources.aclose()
 
     def base_url(self, registry: str) -> URL:
-        """Where ``registry`` is really reached; `Denied` with 404 if it may not be."""
+        """The base URL of ``registry``. Raises `Denied` with 404 if it is not allowed."""
         return self._endpoints.of(registry).base
 
     def proxies(self) -> tuple[str, ...]:
         return self._proxies.in_use(self._endpoints.configured())
 
     def proxy_to(self, url: URL) -> OutboundProxy | None:
-        """The proxy that leads to ``url``; None: it is reached directly."""
+        """The HTTP proxy for ``url``, or None for a direct connection."""
         return self._proxies.of(self._endpoints.at(url), url)
 
     def aliases(self, registry: str) -> tuple[str, ...]:
-        """The names of the registry that is reached where ``registry`` is, this one first."""
+        """All registry names with the same base URL, starting with ``registry``."""
         return self._endpoints.aliases(registry)
 
     def remember_size(self, digest: Digest, size: int) -> None:
-        """A manifest says that a blob has ``size`` bytes, which its registry may not tell."""
+        """Cache a blob's size from a manifest. Some registries send no Content-Length."""
         self._sizes[digest] = size
 
     def troubles(self) -> list[RegistryTrouble]:
@@ -163,11 +163,11 @@ class RegistryClient(RegistryApi):
         return await self._authorizer.effective_credentials(registry, credentials)
 
     async def own_login(self, registry: str) -> RegistryLogin | None:
-        """What this node proves itself with at ``registry`` for clients that show nothing."""
+        """This node's login for ``registry``, used for clients without credentials."""
         return await self._credentials.get(registry)
 
     async def manifest(self, query: ManifestQuery) -> Manifest:
-        """The manifest by GET, or what a HEAD tells; `DigestMismatch` if the digest is another."""
+        """GET or HEAD a manifest. Raises `DigestMismatch` if the digest does not match."""
         path = f"/v2/{query.repository.name}/manifests/{query.reference}"
         accept = {"Accept": ", ".join(query.accept) or "*/*"}
         request = self._request(query.repository, query.method, path, accept)
@@ -188,7 +188,7 @@ class RegistryClient(RegistryApi):
             )
 
     async def check_blob(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
-        """Whether the asker may read ``blob``, by a HEAD: returns, or raises `Denied`."""
+        """Check with a HEAD that ``credentials`` may read ``blob``."""
         state = await self._state(_Resource.of_blob(blob), credentials)
         return BlobPermission(size=state.size)
 
@@ -205,7 +205,7 @@ class RegistryClient(RegistryApi):
     ) -> AbstractAsyncContextManager[BlobStream]:
         """The bytes ``[start, stop)`` of ``blob``, unverified; ``stop`` None is its end.
 
-        Entering it raises when the origin refuses, or answers with something else than these bytes.
+        Entering the context raises if the registry refuses, or sends another range.
         """
         return self._open(
             _Resource.of_blob(blob), RequestedRange(start=start, stop=stop), credentials
@@ -231,12 +231,12 @@ class RegistryClient(RegistryApi):
         *,
         named_by: NamedBy = NamedBy.ANOTHER_HOST,
     ) -> AsyncIterator[ForwardedResponse]:
-        """The registry's answer to a request that needs nothing but passing on, refusals included.
+        """Forward a request to a registry, and yield its response, whatever the status.
 
-        ``path_and_query`` is of the registry (no mirror's prefix), percent-encoded; its ``ns`` is
-        dropped. Redirects are left to the client. ``Location`` and ``Link`` are turned such that
-        they work through this mirror (`with_mirror_links`). A challenge is answered as for blobs,
-        unless there is a body, which can be sent only once.
+        ``path_and_query`` is percent-encoded and has no registry prefix; ``ns`` is dropped. The
+        client follows redirects itself. ``Location`` and ``Link`` are rewritten to point to this
+        mirror (`with_mirror_links`). Challenges are answered unless the request has a body, which
+        can be sent only once.
         """
         endpoint = self._endpoints.of(registry)
         path, _, query = path_and_query.partition("?")
@@ -265,9 +265,9 @@ class RegistryClient(RegistryApi):
         *,
         named_by: NamedBy = NamedBy.ANOTHER_HOST,
     ) -> AsyncIterator[ForwardedResponse]:
-        """The answer to a forward proxy's request, by whatever server; credentials as they came.
+        """Forward a proxy request to any server, with its credentials unchanged.
 
-        A configured registry that is silent is left alone, as it is for mirrors' clients.
+        Requests to configured registries go through the circuit breaker.
         """
         endpoint = self._endpoints.at(url)
         credentials = forwarded_credentials(headers.get("Authorization", ""))
@@ -288,7 +288,7 @@ class RegistryClient(RegistryApi):
             yield ForwardedResponse(reply, end_to_end(reply.headers))
 
     async def _state(self, place: _Resource, credentials: Credentials) -> FileState:
-        """What a HEAD tells, or else the first byte: storage may take a URL signed for GET only."""
+        """Size and validator from a HEAD, or from a one-byte GET if the URL is signed for GET."""
         request = self._request(place.repository, "HEAD", place.path, {"Accept": "*/*"})
         async with self._send(request, place.repository, credentials) as reply:
             if 200 <= reply.status < 300:
@@ -309,7 +309,7 @@ class RegistryClient(RegistryApi):
     async def _open(
         self, place: _Resource, query: RequestedRange, credentials: Credentials
     ) -> AsyncIterator[BlobStream]:
-        """What was asked for, or the whole if the origin sends that."""
+        """Open the requested range, or the whole blob if the server ignores ``Range``."""
         async with self._get(place, query, credentials) as (reply, size):
             chunks, size = await self._body(place, reply, size, credentials)
             if size is not None:
@@ -322,8 +322,10 @@ class RegistryClient(RegistryApi):
                     raise
                 return
             if not place.digest:
-                raise Unavailable(f"{reply.name} does not tell the size of {place.subject}")
-            log.info("%s does not tell the size of %s: reading it twice", reply.name, place.subject)
+                raise Unavailable(f"{reply.name} does not report the size of {place.subject}")
+            log.info(
+                "%s does not report the size of %s: reading it twice", reply.name, place.subject
+            )
             self._sizes[place.digest] = sum([len(chunk) async for chunk in chunks])
         async with self._open(place, query, credentials) as stream:
             yield stream
@@ -331,12 +333,12 @@ class RegistryClient(RegistryApi):
     async def _body(
         self, place: _Resource, reply: Reply, size: int | None, credentials: Credentials
     ) -> tuple[AsyncIterator[bytes], int | None]:
-        """The decoded body of ``reply``, and the size of the whole blob, if anybody tells it."""
+        """The decoded body of ``reply``, and the size of the whole blob, if known."""
         known = self._sizes.get(place.digest)
         coding = content_coding(reply.headers)
         if coding and (size is None or size != known):  # else the header is there by mistake
             if reply.status == 206:
-                raise RangesNotSupported(f"{reply.name} sends parts of {place.subject} encoded")
+                raise RangesNotSupported(f"{reply.name} sends ranges of {place.subject} encoded")
             return decoded(reply, coding, place.subject), known
         if size is None:
             size = known if known is not None else (await self._state(place, credentials)).size
@@ -346,7 +348,7 @@ class RegistryClient(RegistryApi):
     async def _get(
         self, place: _Resource, query: RequestedRange, credentials: Credentials
     ) -> AsyncIterator[tuple[Reply, int | None]]:
-        """The answer that holds the bytes asked for, and the size of the whole if it tells it."""
+        """GET a range. Yields the response and the size of the whole blob, if known."""
         headers = {"Accept": "*/*"}
         if (wanted := query.header()) is not None:
             headers["Range"] = wanted
@@ -360,9 +362,9 @@ class RegistryClient(RegistryApi):
             yield reply, size
 
     def _refuse_web_page(self, place: _Resource, reply: Reply, size: int | None) -> None:
-        """Believe an answer of a web page's type only if it has the size that a manifest told.
+        """Refuse an HTML response, unless its size matches a manifest's descriptor.
 
-        Some servers send all blobs with this type; but a login page must prove no permission.
+        Some servers send all blobs as text/html, but a login page must not count as a permission.
         """
         if size is None or self._sizes.get(place.digest) != size:
             check_content_type(reply.headers, source=reply.name, subject=place.subject)
@@ -388,15 +390,15 @@ class RegistryClient(RegistryApi):
 
 
 class _Resource(Struct, frozen=True):
-    """Where at a registry something is, and what it is called in messages."""
+    """A blob or file on a server. ``subject`` is its name in messages."""
 
     repository: Repository
     path: str
     subject: str
     digest: str
-    """Its digest; empty: it is not known."""
+    """Empty if unknown."""
     own_url: bool
-    """Whether it is served at a URL that a client has named, which may be signed for GET only."""
+    """Whether a client supplied the URL, which may be signed for GET only."""
 
     @classmethod
     def of_blob(cls, blob: BlobRef) -> _Resource:
@@ -408,7 +410,7 @@ class _Resource(Struct, frozen=True):
 
 
 async def _refuse(reply: Reply, subject: str, not_found: str) -> None:
-    """Raise what an unsuccessful ``reply`` means."""
+    """Raise the error for an unsuccessful ``reply``."""
     try:
         body = await reply.read(MAX_ERROR_BODY)
     except Unavailable:
@@ -422,5 +424,5 @@ async def _refuse(reply: Reply, subject: str, not_found: str) -> None:
         challenge=reply.challenge,
         not_found=not_found,
     )
-    # The origin has permitted what it redirects to: another server's refusal is a fault.
+    # A redirect means that the registry allowed the request. So this is not a denial.
     raise Unavailable(str(error)) if reply.was_redirected else error

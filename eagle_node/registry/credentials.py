@@ -1,6 +1,4 @@
-"""Credentials: those of this node in docker's ``config.json``, and which of them other nodes may
-see.
-"""
+"""Credentials of clients, this node's logins in docker's ``config.json``, and their forwarding."""
 
 from __future__ import annotations
 
@@ -28,51 +26,49 @@ log = logging.getLogger(__name__)
 
 
 class Anonymous(Struct, frozen=True):
-    """Shows nothing, and gets what everybody gets."""
+    """No credentials."""
 
 
 class NodeCredentials(Struct, frozen=True):
-    """A client of this node that shows nothing: this node's own login counts
-    (``--docker-config``).
-    """
+    """A client of this node sent no credentials, so the node's login is used (--docker-config)."""
 
 
 @dataclass(frozen=True, slots=True)
 class ClientCredentials:
     authorization: str = field(repr=False)
-    """Its ``Authorization`` header; not empty."""
+    """The client's ``Authorization`` header; not empty."""
 
 
 Credentials = Anonymous | NodeCredentials | ClientCredentials
-"""With whose rights a registry is asked."""
+"""The credentials of a request to a registry."""
 ANONYMOUS = Anonymous()
 NODE_CREDENTIALS = NodeCredentials()
 
 
 def client_credentials(authorization: str | None) -> Credentials:
-    """Those of a client of this node, by its ``Authorization`` header."""
+    """The credentials of a client of this node, from its ``Authorization`` header."""
     return NODE_CREDENTIALS if authorization is None else forwarded_credentials(authorization)
 
 
 def forwarded_credentials(authorization: str) -> Anonymous | ClientCredentials:
-    """Those that another node shows for its client: never this node's own."""
+    """The credentials that another node has forwarded. They are never this node's login."""
     return ClientCredentials(authorization) if authorization else ANONYMOUS
 
 
 def authorization_of(credentials: Credentials) -> str:
-    """What another node is sent of them; empty: nothing, it asks as anybody."""
+    """The header to forward to another node; empty for anonymous access."""
     return credentials.authorization if isinstance(credentials, ClientCredentials) else ""
 
 
 def identity_of(credentials: Credentials) -> str:
-    """A text that differs wherever the rights may; it holds what a client has shown."""
+    """A string that is unique for these credentials. It contains the client's secret."""
     match credentials:
         case Anonymous():
             return "anybody"
         case NodeCredentials():
             return "this node"
         case ClientCredentials(authorization):
-            return f"shows {authorization}"
+            return f"client {authorization}"
 
 
 HUB_SERVER = "https://index.docker.io/v1/"
@@ -85,7 +81,7 @@ _OWN_PATHS = ("", "v1", "v2")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RegistryLogin:
-    """What a user proves itself with; exactly one of the two is not empty."""
+    """A user's login. Exactly one of the fields is set."""
 
     authorization: str = field(default="", repr=False)
     """``Authorization`` value of scheme Basic."""
@@ -98,13 +94,13 @@ class RegistryLogin:
 
 
 class DockerConfig(Struct, frozen=True, kw_only=True):
-    """The parts of the file that matter here; keys are registry names of ours."""
+    """The relevant content of ``config.json``, by normalized registry name."""
 
     logins: Mapping[str, RegistryLogin] = {}
     patterns: Mapping[str, RegistryLogin] = {}
     """For all registries that match ``*.example[:port]``, as kubelet reads pull secrets."""
     unused_keys: Sequence[str] = ()
-    """Keys that name a part of a registry, as podman reads them: they are used for nothing here."""
+    """Keys with a repository path, which podman supports. They are ignored here."""
     helpers: Mapping[str, str] = {}
     """Helper by registry."""
     default_helper: str = ""
@@ -131,7 +127,7 @@ def helper_server(registry: str) -> str:
 
 
 def parse_docker_config(text: str) -> DockerConfig:
-    """The configuration in ``text``; ValueError says what is wrong, without any secret."""
+    """Parse ``config.json``. Raises ValueError, whose message contains no secret."""
     try:
         tree = json.loads(text)
     except (ValueError, RecursionError):
@@ -170,9 +166,9 @@ def parse_helper_reply(text: str) -> RegistryLogin:
         tree = _table(json.loads(text), "it")
         user, secret = tree["Username"], tree["Secret"]
     except (ValueError, KeyError, RecursionError):
-        raise ValueError("its answer is not a credential") from None
+        raise ValueError("its output is not a credential") from None
     if not isinstance(user, str) or not isinstance(secret, str) or not secret:
-        raise ValueError("its answer is not a credential")
+        raise ValueError("its output is not a credential")
     return RegistryLogin(identity_token=secret) if user == TOKEN_USER else basic(user, secret)
 
 
@@ -183,7 +179,7 @@ def _matches(registry: str, pattern: str) -> bool:
 
 
 def _registry_of(key: str) -> str | None:
-    """The registry that a key (``host``, or a URL of it) stands for; None: no whole registry."""
+    """The registry of a key (``host`` or a URL). None if the key is not a whole registry."""
     host, _, path = key.removeprefix("https://").removeprefix("http://").partition("/")
     if path.strip("/") not in _OWN_PATHS:
         return None
@@ -202,7 +198,7 @@ def _login(key: str, entry: Mapping[str, Any]) -> RegistryLogin | None:
     if encoded:
         user, password = _decoded(key, encoded)
     if not isinstance(user, str) or not isinstance(password, str):
-        raise ValueError(f"auths[{key!r}] has a user name or password that is no string")
+        raise ValueError(f"auths[{key!r}] has a user name or password that is not a string")
     return basic(user, password) if user else None
 
 
@@ -232,7 +228,7 @@ def _table(value: object, name: str) -> Mapping[str, Any]:
 
 
 HELPER_TTL_S = 60.0
-"""How long a helper's answer is reused: a process for each blob would cost more than the blob."""
+"""A helper's result is cached this long, because a process per blob is too expensive."""
 _NOT_FOUND = b"credentials not found"
 """How a helper says that it has none (docker-credential-helpers, credentials/error.go)."""
 _Version = tuple[int, int, int]
@@ -244,11 +240,11 @@ class _CachedLogin(Struct, frozen=True):
 
 
 class DockerCredentials:
-    """Looks up the credential of a registry in the ``config.json`` at ``path``, if any.
+    """Finds a registry's login in the ``config.json`` at ``path``.
 
-    The file is read again when it changes; a missing one holds no credentials. A malformed file,
-    and a helper that fails or takes more than ``helper_timeout_s``, raise `Unavailable`: they are
-    this node's fault, and asking the registry anonymously instead would hide it.
+    The file is reloaded when it changes. A missing file means no logins. A malformed file, and a
+    helper that fails or exceeds ``helper_timeout_s``, raise `Unavailable`, because an anonymous
+    request would hide the problem.
     """
 
     def __init__(
@@ -268,7 +264,7 @@ class DockerCredentials:
         self._asking: SingleFlight[str, RegistryLogin | None] = SingleFlight("credential helper")
 
     def check_config(self) -> None:
-        """Have the log say what is wrong with the file before anybody needs it."""
+        """Log problems with the file at start-up."""
         try:
             self._current()
         except Unavailable as error:
@@ -314,11 +310,11 @@ class DockerCredentials:
     def _note_missing(self, missing: bool) -> None:
         if missing and not self._is_missing:
             log.warning(
-                "there is no %s (--docker-config): clients that send no credentials have none",
+                "there is no %s (--docker-config): clients without credentials pull anonymously",
                 self._path,
             )
         elif self._is_missing and not missing:
-            log.info("%s (--docker-config) is there", self._path)
+            log.info("%s (--docker-config) exists now", self._path)
         self._is_missing = missing
 
     async def _from_helper(self, helper: str, registry: str) -> RegistryLogin | None:
@@ -363,14 +359,14 @@ class DockerCredentials:
 
 
 OwnLogin = Callable[[str], Awaitable[RegistryLogin | None]]
-"""What this node proves itself with at a registry."""
+"""Returns this node's login for a registry."""
 
 
 async def forwardable(own: OwnLogin, registry: str, credentials: Credentials) -> Credentials:
-    """``credentials`` as another node may be sent them: this node's own login as a client's.
+    """Replace `NODE_CREDENTIALS` with the node's login, so that they can be sent to a seeder.
 
-    `NODE_CREDENTIALS` stay where they are an identity token: it opens more than reading.
-    `Unavailable` as `DockerCredentials.get`.
+    An identity token is not replaced, because it allows more than reading. Raises like
+    `DockerCredentials.get`.
     """
     if credentials != NODE_CREDENTIALS:
         return credentials
@@ -382,37 +378,36 @@ async def forwardable(own: OwnLogin, registry: str, credentials: Credentials) ->
 class SeederTrust(Struct, frozen=True, kw_only=True):
     """Which seeders are trusted, and with what.
 
-    With a cluster key all are: they have proven that they know it. Without one anybody can say in
-    the gossip that he is a seeder, so trust is for this process's own and for those that
-    ``--seeder`` names.
+    With a cluster key all seeders are trusted. Without one any host can claim the role in the
+    gossip, so only this process and the seeders of ``--seeder`` are trusted.
     """
 
     is_encrypted: bool
-    """Whether there is a cluster key: all connections between nodes are TLS of its authority."""
+    """Whether there is a cluster key, so that all connections between nodes use mutual TLS."""
     is_own: Callable[[Address], bool] = lambda _: False
     """Whether a seeder is this process."""
     named: Collection[Address] = ()
-    """What ``--seeder`` names."""
+    """The addresses of ``--seeder``."""
 
     def may_see_credentials(self, seeder: Address) -> bool:
-        """Whether a seeder may be sent credentials: nobody else reads them on the way."""
+        """Whether credentials can be sent to ``seeder`` without exposing them."""
         named = seeder in self.named and is_loopback(seeder.host)
         return self.is_encrypted or named or self.is_own(seeder)
 
     def may_be_asked(self, seeder: Address, url_path: str) -> bool:
-        """Whether a seeder may be asked for what is there: a signed URL is a credential."""
+        """Whether ``url_path`` may be sent to ``seeder``. A signed URL is a credential."""
         return self.may_see_credentials(seeder) or not is_signed(url_path)
 
     def may_authorize(self, seeder: Address) -> bool:
-        """Whether a reader gets what is cached here because a seeder says that it may."""
+        """Whether this node serves cached content on a permission that ``seeder`` reports."""
         return self.is_encrypted or seeder in self.named or self.is_own(seeder)
 
 
 class CredentialForwarding:
-    """Shows credentials to those seeders only that are trusted with them.
+    """Forwards credentials only to trusted seeders.
 
-    A reader who shows nothing has this node's own credentials, if it was given any for the
-    registry: another node uses its own for nobody but its own clients.
+    For a client without credentials, this node's login is forwarded. A seeder uses its own login
+    only for its own clients.
     """
 
     def __init__(self, own: OwnLogin, trust: SeederTrust) -> None:
@@ -425,18 +420,18 @@ class CredentialForwarding:
         return await forwardable(self._own, registry, credentials)
 
     def for_node(self, credentials: Credentials, node: Address) -> Credentials:
-        """What ``node`` is shown."""
+        """The credentials to send to ``node``."""
         if self.trust.may_see_credentials(node):
             return forwarded_credentials(authorization_of(credentials))
         if credentials != ANONYMOUS and not self._is_logged:
             self._is_logged = True
             log.warning(
-                "credentials stay on this node, since it speaks clear text to others: what needs "
-                "them comes straight from its registry; with --cluster-key-file, seeders fetch it "
-                "once for all nodes"
+                "credentials stay on this node, because traffic between nodes is not encrypted: "
+                "private images come straight from their registry; with --cluster-key-file, "
+                "seeders fetch them once for all nodes"
             )
         return ANONYMOUS
 
     def would_hide(self, credentials: Credentials, node: Address) -> bool:
-        """Whether ``node`` asks a registry with less than this node could show."""
+        """Whether there are credentials that are not sent to ``node``."""
         return credentials != ANONYMOUS and self.for_node(credentials, node) == ANONYMOUS

@@ -1,4 +1,4 @@
-"""Where a registry is really reached, and through which HTTP proxy."""
+"""The base URL and the HTTP proxy of each registry."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class RegistryEndpoint:
     name: str
     """The registry's name in references."""
     base: URL
-    """Where its API is: see `base_url`."""
+    """Its base URL; see `registry.forwarding`."""
     ca_file: Path | None = None
     client_cert_file: Path | None = None
     client_key_file: Path | None = None
@@ -51,7 +51,7 @@ class RegistryEndpoint:
     plain_http_storage: bool = False
     """Whether it may redirect from HTTPS to plain HTTP."""
     is_configured: bool = False
-    """Whether ``--registry`` names it as reached there."""
+    """Whether it comes from ``--registry``."""
 
     def url(self, path: str, query: str = "") -> URL:
         """The URL of a path and a query string that are encoded already."""
@@ -67,7 +67,7 @@ class Endpoints:
         self._only_configured = config.only_configured_registries
         self._configured = {e.name: e for e in map(_endpoint, config.registry)}
         self._names: dict[str, list[str]] = {}
-        """Of the registries that ``--registry`` names, by where they are reached."""
+        """The names of the configured registries, by base URL."""
         for each in self._configured.values():
             self._names.setdefault(_place(each.base), []).append(each.name)
             own = _unconfigured_name(each.base)
@@ -75,10 +75,10 @@ class Endpoints:
                 self._names[_place(each.base)].append(own)
 
         self._aliases: BoundedDict[str, tuple[str, ...]] = BoundedDict(1024)
-        """Asked for with every request."""
+        """Cached, because every request needs them."""
 
     def of(self, registry: str) -> RegistryEndpoint:
-        """Where ``registry`` is reached; `Denied` with 404 if it may not be."""
+        """The endpoint of ``registry``. Raises `Denied` with 404 if it is not allowed."""
         known = self._configured.get(registry)
         if known is not None:
             return known
@@ -97,7 +97,7 @@ class Endpoints:
         return registry in self._configured
 
     def aliases(self, registry: str) -> tuple[str, ...]:
-        """The names of the registry that is reached where ``registry`` is, this one first."""
+        """All registry names with the same base URL, starting with ``registry``."""
         found = self._aliases.get(registry)
         if found is None:
             known = self._configured.get(registry)
@@ -107,7 +107,7 @@ class Endpoints:
         return found
 
     def at(self, url: URL) -> RegistryEndpoint:
-        """The configured endpoint that shares ``url``'s origin; else a stranger's made of it."""
+        """The configured endpoint with the origin of ``url``, or else a default one."""
         for endpoint in self._configured.values():
             if same_origin(endpoint.base, url):
                 return endpoint
@@ -115,7 +115,7 @@ class Endpoints:
 
 
 def _unconfigured_name(base: URL) -> str | None:
-    """The name that leads to ``base`` without ``--registry``; None: there is none."""
+    """The registry name whose default URL is ``base``, if there is one."""
     try:
         name = parse_registry(authority_of(base))
     except BadName:
@@ -128,9 +128,9 @@ def _place(base: URL) -> str:
 
 
 def _default_place(registry: str) -> str:
-    """Where a registry is reached that ``--registry`` does not name.
+    """The base URL of a registry that is not configured.
 
-    Registries on the host itself speak plain HTTP, as container runtimes expect of them.
+    Registries on localhost use plain HTTP, as in container runtimes.
     """
     if registry == DOCKER_HUB:
         return _place(HUB_URL)
@@ -162,14 +162,14 @@ def _endpoint(config: RegistryConfig) -> RegistryEndpoint:
 
 _HOST_PORT = re.compile(r"(\[[^\]]*\]|[^:]*)(?::([0-9]{1,5}))?\Z")
 _MAX_HEAD = 16 << 10
-"""Bytes of a proxy's answer to a ``CONNECT``."""
+"""Bytes of a proxy's response to a ``CONNECT``."""
 _TUNNEL_S = 20.0
-"""For a proxy to connect to a host; clients give a proxy 30 s (Go's default)."""
+"""Time for a proxy to connect to a host. Clients wait 30 s (Go's default)."""
 
 
 @dataclass(frozen=True, slots=True)
 class OutboundProxy:
-    """One proxy; as a text its URL without credentials."""
+    """An HTTP proxy. Its string form is the URL without credentials."""
 
     url: URL
     headers: Mapping[str, str] = field(default_factory=dict, repr=False)
@@ -201,11 +201,11 @@ class NoProxy:
 
 
 class OutboundProxies:
-    """Which proxy leads to a URL.
+    """Chooses the HTTP proxy for a URL.
 
-    The node's own host and restricted addresses (`common.dial`) are reached directly: to a proxy
-    they mean another machine. A proxy that is this node itself is ignored: on hosts whose runtimes
-    use the node as ``HTTPS_PROXY`` the variable may be set for all programs.
+    Localhost and restricted addresses (`common.dial`) are reached directly, because they mean
+    another machine at the proxy. A proxy that is this node is ignored: ``HTTPS_PROXY`` may point to
+    the node for all programs of the host.
     """
 
     def __init__(self, config: Config) -> None:
@@ -215,7 +215,7 @@ class OutboundProxies:
         self._proxies: dict[str, OutboundProxy | None] = {}
 
     def of(self, endpoint: RegistryEndpoint, url: URL) -> OutboundProxy | None:
-        """The proxy to ask for ``url`` on behalf of ``endpoint``; None: none."""
+        """The proxy for a request of ``endpoint`` to ``url``; None for a direct connection."""
         host = url.host or ""
         proxy = self._proxy(endpoint.proxy or self._by_scheme.get(url.scheme, ""))
         if proxy is None or _means_this_host(host):
@@ -230,7 +230,7 @@ class OutboundProxies:
         return tuple(dict.fromkeys(str(found) for text in texts if (found := self._proxy(text))))
 
     def _proxy(self, text: str) -> OutboundProxy | None:
-        """The proxy of a URL as the configuration holds it."""
+        """The proxy for a configured URL, parsed once."""
         if text not in self._proxies:
             self._proxies[text] = self._parsed(text)
         return self._proxies[text]
@@ -254,10 +254,7 @@ class OutboundProxies:
 async def dial_through(
     proxy: OutboundProxy, target: Address, *, targets: DialPolicy, resolver: Resolver
 ) -> socket.socket:
-    """A connection to ``target`` that ``proxy`` has made (RFC 9110 section 9.3.6).
-
-    `Unavailable` says why there is none.
-    """
+    """Connect to ``target`` through ``proxy`` (RFC 9110 section 9.3.6). Raises `Unavailable`."""
     made = await dial(proxy.address, named_by=NamedBy.THIS_HOST, targets=targets, resolver=resolver)
     try:
         async with asyncio.timeout(_TUNNEL_S):
@@ -272,7 +269,7 @@ async def dial_through(
 
 
 async def _connect(made: socket.socket, target: Address, proxy: OutboundProxy) -> None:
-    """Have the proxy connect; `OSError` if it does not. What follows its head stays unread."""
+    """Send ``CONNECT``, and read only the response head. Raises `OSError` on failure."""
     loop = asyncio.get_running_loop()
     headers = {"Host": str(target), **proxy.headers}
     lines = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
@@ -285,13 +282,13 @@ async def _connect(made: socket.socket, target: Address, proxy: OutboundProxy) -
         head += byte
     status = re.match(rb"HTTP/1\.[01] ([0-9]{3})[ \r]", head)
     if status is None or not head.endswith(b"\r\n\r\n"):
-        raise OSError("its answer is no HTTP")
+        raise OSError("its response is not HTTP")
     if not status[1].startswith(b"2"):
         raise OSError(f"it answers {int(status[1])}")
 
 
 def _means_this_host(host: str) -> bool:
-    """Whether a URL's host can only mean this machine, or one on its cable."""
+    """Whether ``host`` is this machine or a link-local address."""
     address = numeric_address(host)
     return is_host_local(host) if address is None else is_restricted(address)
 

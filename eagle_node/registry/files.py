@@ -1,6 +1,4 @@
-"""Files of web servers, which have a URL where a blob has a digest, and their digests in
-SQLite.
-"""
+"""Files on web servers, identified by URL, and their digests in SQLite."""
 
 from __future__ import annotations
 
@@ -23,14 +21,14 @@ _ID_DIGITS = 16
 
 @dataclass(frozen=True, slots=True)
 class FileRef:
-    """A file of a server that is looked up like a registry."""
+    """A file on a web server. The server is configured like a registry."""
 
     registry: str
     """``host[:port]``, as `parse_registry` returns it."""
     url_path: str = field(repr=False)
-    """Path and query, which may be signed: never kept, never shown."""
+    """Path and query. The query may be signed, so it is never stored or logged."""
     named_by: NamedBy = field(default=NamedBy.ANOTHER_HOST, compare=False, repr=False)
-    """Who has named the server, unless it is configured."""
+    """Where the requesting client runs. It limits the addresses of unconfigured servers."""
 
     @property
     def path(self) -> str:
@@ -38,14 +36,14 @@ class FileRef:
 
     @property
     def repository(self) -> Repository:
-        """What rights to it hang on."""
+        """The scope of its permissions."""
         return Repository(self.registry, self.path.strip("/"), self.named_by)
 
     @property
     def name(self) -> str:
-        """What it is known by: server, path, and a hash of what of the query is no secret.
+        """Its identifier: server, path, and a hash of the query parameters that are not secret.
 
-        Two signed URLs of one file have one name; no query can be read back from it.
+        Two signed URLs of one file have the same name.
         """
         query = self.url_path.partition("?")[2]
         kept = [
@@ -72,11 +70,11 @@ class FileRef:
 
 
 def origin_of(blob: BlobRef, registry: str) -> Origin:
-    """Where the bytes of ``blob`` come from when ``registry`` is asked for it.
+    """The origin of ``blob`` when it is fetched from ``registry``.
 
-    For a blob of a registry that is the registry: it has the bytes, whatever the repository. A web
-    server may serve files of many owners, so there it is the one file; what its query says does not
-    count where the path names the digest.
+    For a registry blob it is the registry, whatever the repository. A web server may have files of
+    many owners, so there it is the single file. The query is ignored if the path contains the
+    digest.
     """
     if not blob.url_path:
         return Origin(registry)
@@ -86,16 +84,16 @@ def origin_of(blob: BlobRef, registry: str) -> Origin:
 
 
 class FileState(Struct, frozen=True, kw_only=True):
-    """What a server tells of a file without sending it."""
+    """A file's metadata from a HEAD."""
 
     size: int | None
-    """Bytes; None if it does not tell."""
+    """None if the server does not report it."""
     validator: str
     """Changes whenever the file does (RFC 9110 section 8.8); empty: the server gives none."""
 
 
 class FileDigest(Struct, frozen=True, kw_only=True):
-    """What a file was when it was last fetched."""
+    """Digest and size of a file at its last fetch."""
 
     digest: Digest
     size: int
@@ -106,16 +104,16 @@ def validator_of(headers: Mapping[str, str]) -> str:
 
 
 _MAX_SEEN = 20_000
-"""Files whose state is remembered; those seen first go first. What is trusted is never dropped."""
+"""Number of fetches that are recorded; the oldest is deleted first. Trusted digests stay."""
 
 
 class TrustedDigest(Struct, frozen=True, kw_only=True):
-    """What a file was at its first fetch, which it is held to."""
+    """The digest that a file must have, recorded at its first fetch."""
 
     digest: Digest
     size: int
     at: str
-    """When that was, in UTC, for people."""
+    """When it was recorded, in UTC, for messages."""
 
 
 _CREATE = (
@@ -127,12 +125,12 @@ _CREATE = (
 
 
 class FileStore(TableStore):
-    """What was seen, and what is trusted; `Unavailable` while the file cannot be used."""
+    """The last fetched and the trusted digest of each file. Database errors raise `Unavailable`."""
 
     MIGRATIONS = (_CREATE,)
 
     async def last_fetch(self, name: str, state: FileState | None = None) -> FileDigest | None:
-        """What the file was when it was last fetched, if it is still in that ``state`` (any)."""
+        """The result of the last fetch. With ``state``, only if the file is unchanged."""
         row = await self._row("SELECT digest, size, validator FROM seen WHERE name = ?", name)
         if row is None:
             return None
@@ -143,7 +141,7 @@ class FileStore(TableStore):
         return FileDigest(digest=Digest(digest), size=size) if same else None
 
     async def record_fetch(self, name: str, found: FileDigest, validator: str) -> None:
-        """Remember what the file was when its server gave ``validator`` for it."""
+        """Record the file's digest with its ``validator``."""
         row = (name, found.digest, found.size, validator)
         await self._execute(
             ("INSERT OR REPLACE INTO seen VALUES (?, ?, ?, ?)", [row]),
@@ -154,11 +152,11 @@ class FileStore(TableStore):
         )
 
     async def trusted(self, name: str) -> TrustedDigest | None:
-        """What the file is held to; None: it was never fetched by name."""
+        """The trusted digest, or None if the file was never resolved."""
         row = await self._row("SELECT digest, size, at FROM trusted WHERE name = ?", name)
         return None if row is None else TrustedDigest(digest=Digest(row[0]), size=row[1], at=row[2])
 
     async def trust(self, name: str, what: TrustedDigest) -> None:
-        """Hold the file to ``what`` from now on."""
+        """Set the file's trusted digest."""
         row = (name, what.digest, what.size, what.at)
         await self._execute(("INSERT OR REPLACE INTO trusted VALUES (?, ?, ?, ?)", [row]))

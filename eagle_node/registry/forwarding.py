@@ -1,4 +1,4 @@
-"""URLs and headers that change on their way between a client, this node and a registry. No IO.
+"""Rewrites URLs and headers of forwarded requests and responses. No I/O.
 
 A registry's API is found below its base URL:
 
@@ -23,7 +23,7 @@ from eagle_node.config.values import RegistryConfig
 
 
 def to_registry(base: URL, path: str) -> str:
-    """The URL of a path and query that clients ask for, which begins with ``/``."""
+    """The registry URL for a client's path and query, which starts with ``/``."""
     root, prefix = _parts(base)
     rest = path.removeprefix("/v2/")
     if prefix and rest != path and _has_name(rest):
@@ -34,7 +34,7 @@ def to_registry(base: URL, path: str) -> str:
 
 
 def from_registry(base: URL, path: str) -> str | None:
-    """The path that clients ask for to get to ``path`` at the registry; None: there is none."""
+    """The client's path for ``path`` at the registry, if there is one."""
     root, prefix = _parts(base)
     rest = path.removeprefix(f"{root}/v2/")
     if rest == path:
@@ -47,7 +47,7 @@ def from_registry(base: URL, path: str) -> str | None:
 
 
 def with_mount_source(query: str, rewrite: Callable[[str], str]) -> str:
-    """A raw query string in which ``from`` is turned, the repository to mount a blob from."""
+    """Rewrite ``from``, the source repository of a blob mount, in a raw query string."""
     parts = (part.partition("=") for part in query.split("&"))
     return "&".join(
         f"{key}={quote(rewrite(unquote(value)))}" if key == "from" else f"{key}{equals}{value}"
@@ -56,16 +56,16 @@ def with_mount_source(query: str, rewrite: Callable[[str], str]) -> str:
 
 
 def registries_by_origin(registries: Iterable[RegistryConfig]) -> dict[URL, str]:
-    """Names of the registries that have a server to themselves, by its origin.
+    """The names of the registries whose base URL has no path, by origin.
 
-    Others share their server, so that it tells nothing of the registry.
+    Registries with a path may share a server, so the origin does not identify them.
     """
     places = ((URL(each.url), each.name) for each in registries)
     return {url.origin(): name for url, name in places if not url.raw_path.strip("/")}
 
 
 def _parts(base: URL) -> tuple[str, str]:
-    """The path before ``/v2``, and what goes before the names of repositories."""
+    """The path before ``/v2``, and the prefix of repository names."""
     root, _, prefix = f"{base.raw_path.rstrip('/')}/".partition("/v2/")
     return root.rstrip("/"), prefix
 
@@ -90,14 +90,14 @@ _HOP_BY_HOP = frozenset(
 )
 _NOT_FORWARDED = frozenset({"host", "expect"})
 _LINK_TARGET = re.compile(r"<([^<>]*)>")
-"""RFC 8288 section 3; a URI holds neither bracket, so a search takes time in proportion."""
+"""RFC 8288 section 3. A URI contains neither bracket, so the search takes linear time."""
 _MAX_LINKS_LENGTH = 16 << 10
 """Characters of all ``Link`` lines together; registries send one link, to the next page."""
 Headers = MultiMapping[str] | CIMultiDictProxy[str] | Mapping[str, str]
 
 
 def end_to_end(headers: Headers) -> CIMultiDict[str]:
-    """``headers`` without those that concern one connection only."""
+    """``headers`` without the hop-by-hop ones."""
     named = {
         name.strip().lower()
         for key, value in headers.items()
@@ -109,7 +109,7 @@ def end_to_end(headers: Headers) -> CIMultiDict[str]:
 
 
 def forwarded_headers(headers: Headers) -> CIMultiDict[str]:
-    """The headers of a client's request that go on to another server."""
+    """The headers of a client's request that are forwarded."""
     kept = end_to_end(headers)
     for name in _NOT_FORWARDED:
         kept.popall(name, None)
@@ -117,13 +117,12 @@ def forwarded_headers(headers: Headers) -> CIMultiDict[str]:
 
 
 def with_mirror_links(headers: Headers, *, base: URL, registry: str) -> CIMultiDict[str]:
-    """An answer's end-to-end headers, such that a mirror's client can follow their links.
+    """A response's end-to-end headers, with links that point to this mirror.
 
-    A target in ``Location`` and ``Link`` that stays at the registry (relative, or at the origin of
-    ``base``) becomes ``/v2/…?ns=<registry>``: the client resolves it against this node, which
-    finds the registry by it again. A target elsewhere (blob storage) stays as it is. A ``Link``
-    that is longer than any registry's is dropped, and so is what would let web pages read the
-    answer (CORS): the node's own credentials may have opened it.
+    A ``Location`` or ``Link`` target at the registry becomes ``/v2/…?ns=<registry>``, which the
+    client resolves against this node. Other targets (blob storage) are unchanged. An oversized
+    ``Link`` is dropped. CORS headers are dropped too, because the response may have been fetched
+    with the node's login.
     """
     kept = end_to_end(headers)
     for name in {name for name in kept if name.lower().startswith("access-control-")}:
@@ -133,10 +132,9 @@ def with_mirror_links(headers: Headers, *, base: URL, registry: str) -> CIMultiD
 
 
 def with_moved_links(headers: Headers, *, base: URL, to: URL) -> CIMultiDict[str]:
-    """An answer's headers, such that links into ``base`` lead into ``to``.
+    """A response's headers, with links to ``base`` rewritten to ``to``.
 
-    For clients who know a registry by another origin than it is reached at. Links elsewhere stay as
-    they are.
+    Clients may know a registry under another origin than its configured URL.
     """
     kept = CIMultiDict(headers)
     origin = str(base.origin())
@@ -153,7 +151,7 @@ def with_moved_links(headers: Headers, *, base: URL, to: URL) -> CIMultiDict[str
 
 
 def _relink(headers: CIMultiDict[str], local: Callable[[str], str]) -> None:
-    """Turn the targets of ``Location`` and ``Link``; links longer than any registry's go."""
+    """Rewrite the targets of ``Location`` and ``Link``. An oversized ``Link`` is dropped."""
     if "Location" in headers:
         headers["Location"] = local(headers["Location"])
     links = ", ".join(headers.popall("Link", ()))
@@ -162,23 +160,23 @@ def _relink(headers: CIMultiDict[str], local: Callable[[str], str]) -> None:
 
 
 def without_ns(query: str) -> str:
-    """A raw query string without ``ns``, which tells a mirror the registry and is none of its."""
+    """A raw query string without ``ns``, which is meant only for mirrors."""
     return "&".join(p for p in query.split("&") if p.partition("=")[0] != "ns")
 
 
 def display_url(url: URL) -> str:
-    """``url`` for people: without query and user, where storage services put signatures."""
+    """``url`` for messages, without query and user, which may contain secrets."""
     return f"{url.scheme}://{url.host_port_subcomponent or ''}{url.raw_path}"
 
 
 def parse_length(value: Any) -> int | None:
-    """The bytes that a ``Content-Length`` value promises; None if it is missing or malformed."""
+    """Parse a ``Content-Length`` value. Returns None if it is missing or malformed."""
     text = str(value or "").strip()
     return int(text) if text.isascii() and text.isdecimal() and len(text) <= 19 else None
 
 
 def _localizer(base: URL, registry: str) -> Callable[[str], str]:
-    """What turns a target at the registry into one at this node; others stay as they are."""
+    """A function that rewrites links to the registry into links to this node."""
     origins = str(base.origin()), str(base.with_scheme("http").origin())
 
     def local(target: str) -> str:
@@ -198,19 +196,19 @@ def _localizer(base: URL, registry: str) -> Callable[[str], str]:
 MAX_REDIRECTS = 5
 _STORAGE = "to allow it: plain-http-storage = true in the [[registry]] table"
 REDIRECTS = frozenset({301, 302, 303, 307, 308})
-"""Statuses that lead elsewhere when a ``Location`` comes with them (RFC 9110 section 15.4)."""
+"""Redirect statuses (RFC 9110 section 15.4)."""
 
 
 def same_origin(one: URL, other: URL) -> bool:
-    """Whether credentials for ``one`` may be shown to ``other``: equal scheme, host and port."""
+    """Whether scheme, host and port are equal, so that both may get the same credentials."""
     return _origin(one) == _origin(other)
 
 
 def next_url(seen: Sequence[URL], location: str, *, may_leave_tls: bool = False) -> URL:
-    """The URL that ``location`` leads to from the last of ``seen``; `Unavailable` if it may not.
+    """Resolve ``location`` against the last of ``seen``. Raises `Unavailable` if it is refused.
 
-    ``may_leave_tls``: the registry is allowed to have its storage at plain HTTP.
-    Query strings are kept byte by byte: storage services sign them.
+    ``may_leave_tls`` allows a redirect to plain HTTP. The query is preserved exactly, because
+    storage services sign it.
     """
     current = seen[-1]
     try:
@@ -230,10 +228,9 @@ def next_url(seen: Sequence[URL], location: str, *, may_leave_tls: bool = False)
 
 
 def check_redirect(source: URL, target: URL, remedy: str = "refused") -> None:
-    """Raise `Unavailable` when ``source`` may not send this node on to ``target``.
+    """Raise `Unavailable` if ``target`` is not HTTP, or is a downgrade from TLS.
 
-    It may not from TLS to plain text. Which addresses it may lead to is judged when they are
-    connected to (`common.dial`).
+    Its address is checked later, when connecting (`common.dial`).
     """
     if target.scheme not in ("http", "https") or not target.host:
         raise Unavailable(f"{source.authority} leads to a URL that is not HTTP; refused")

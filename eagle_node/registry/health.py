@@ -1,14 +1,13 @@
 """Which registries may be asked now: circuit breaker, rate limits, pull quotas. No IO.
 
-    closed --silent--> suspect --silent--> open --(pause is over)--> half open: one request
+    closed --timeout-> suspect --timeout-> open --(pause is over)--> half open: one request
       ^                   |                 ^                                |     |
-      +---- answered -----+                 +------------- silent -----------+     |
+      +---- answered -----+                 +------------- timeout ----------+     |
       +------------------------------ answered ------------------------------------+
 
-A silent registry costs time: each request makes its client wait. So after one request without an
-answer the timeout is short. After a second one all requests are refused at once, but for one now
-and then. Pauses and timeouts double with each such request, so a registry that is merely slow is
-heard in the end.
+Each request to an unresponsive registry makes a client wait. So after one timeout, the next
+timeout is short. After a second one, requests fail at once, except for an occasional probe. The
+pause and the timeout double with each probe, so a slow registry succeeds in the end.
 """
 
 from __future__ import annotations
@@ -31,41 +30,40 @@ from eagle_node.common.values import BoundedDict
 from eagle_node.registry.credentials import Credentials, identity_of
 
 FIRST_PAUSE_S = 5.0
-"""For which nobody asks a registry that was silent twice ..."""
+"""The breaker stays open this long after the second timeout."""
 MAX_PAUSE_S = 30.0
-"""... and the most that this grows to: so late at the latest it is noticed that it is back."""
+"""The longest pause between probes."""
 FIRST_TIMEOUT_S = 3.0
-"""With a registry that is doubted: longer than TCP waits to send its first packet again, 1 s
-(RFC 6298)."""
+"""Timeout for a suspect registry. It exceeds TCP's first retransmission after 1 s (RFC 6298)."""
 _MAX_FAILURES = 10
 
 
 class Permit(Struct, frozen=True, kw_only=True):
-    """Leave to ask once."""
+    """Allows one request."""
 
     asked_at: float
     timeout_s: float | None = None
-    """Seconds of silence after which to give up; None: as ever."""
+    """A shorter timeout for this request. None: the default."""
     is_probe: bool = False
-    """Whether all others wait for what comes of it."""
+    """Whether it is the single request of a half-open breaker."""
 
 
 class CircuitBreaker:
-    """Of one registry. Invariant: at most one probe is under way, and only while it is open."""
+    """The breaker of one registry. At most one probe is active, and only while it is open."""
 
     def __init__(self) -> None:
         self._failures = 0
-        """Fruitless questions in a row; 0: closed, 1: doubted."""
+        """Consecutive timeouts. 0: closed, 1: suspect, more: open."""
         self._failed_at = 0.0
         self._until = 0.0
         self._probing = False
 
     def wait_s(self, now: float) -> float:
-        """Seconds until the next question may be asked, if it is not being asked."""
+        """Seconds until the next probe is allowed."""
         return max(0.0, self._until - now) if self._is_open else 0.0
 
     def request_permit(self, now: float) -> Permit | None:
-        """Leave to ask now; None: not yet, or somebody else is asking."""
+        """A permit, or None during the pause and while another probe is active."""
         if not self._is_open:
             return Permit(asked_at=now, timeout_s=FIRST_TIMEOUT_S if self._failures else None)
         if self._probing or now < self._until:
@@ -75,7 +73,7 @@ class CircuitBreaker:
         return Permit(asked_at=now, timeout_s=timeout_s, is_probe=True)
 
     def timed_out(self, permit: Permit, now: float) -> None:
-        """A question was not answered; those that were under way with it tell nothing new."""
+        """Record a timeout. Concurrent requests count as one."""
         if (self._is_open and not permit.is_probe) or (
             self._failures == 1 and permit.asked_at < self._failed_at
         ):
@@ -88,7 +86,7 @@ class CircuitBreaker:
             self._until = now + min(MAX_PAUSE_S, pause_s)
 
     def cancelled(self, permit: Permit) -> None:
-        """Whoever asked has left before there was an answer; the next one asks."""
+        """The request was cancelled, so the next one may probe."""
         if permit.is_probe:
             self._probing = False
 
@@ -106,33 +104,35 @@ class CircuitBreaker:
 
 
 MAX_WAIT_S = 3600.0
-"""A longer ``Retry-After`` is cut to this: nobody should be locked out for days by one header."""
+"""Limits ``Retry-After``, so that one header cannot block a registry for days."""
 FORGET_S = 600.0
-"""How long after it was last asked in vain a registry's trouble is told: one that nobody asks any
-more, such as a mistyped name, is nobody's concern."""
+"""A registry's failure is reported for this long after the last failed request.
+
+So a mistyped name disappears from the status.
+"""
 SUSPECT_S = 30.0
-"""How long a registry counts as silent because another node says so, unless it answers this one."""
+"""A registry is suspect for this long after another node has reported a timeout."""
 _MAX_REGISTRIES = 256
 _MAX_LIMITS = 4096
 _LIMITING = frozenset({429, 503})
 
 
 class RegistryTrouble(Struct, frozen=True, kw_only=True):
-    """A registry that cannot be asked, or not now."""
+    """A registry that is unavailable or rate-limits."""
 
     registry: str
     reason: str
     for_s: float
-    """Seconds since it last answered as it should."""
+    """Seconds since the first failure."""
     retry_in_s: float
-    """Seconds until it is asked again; 0: it is asked each time."""
+    """Seconds until the next attempt. 0: requests are not blocked."""
 
 
 class _Trouble(Struct):
     since: float
     reason: str
     last: float
-    """When it was last asked in vain."""
+    """When the last request failed."""
     breaker: CircuitBreaker = field(default_factory=CircuitBreaker)
 
 
@@ -142,12 +142,11 @@ class _Limit(Struct, frozen=True):
 
 
 class RegistryHealth:
-    """Notes each answer of a registry, and says whether it may be asked.
+    """Records the result of each registry request, and decides whether the next one is sent.
 
-    A reader who was told to wait (429 or 503 with ``Retry-After``) is not asked for until then; a
-    limit is the reader's own, by a salted hash of what he shows. A registry that is silent is asked
-    by one reader at a time, now and then (`CircuitBreaker`); one that answers, whatever it says, by
-    all. A question is no sign of silence if another one was answered after it was asked.
+    A 429 or 503 with ``Retry-After`` blocks requests with the same credentials until then. Timeouts
+    open the registry's `CircuitBreaker`, and any response closes it. A timeout is ignored if
+    another request got a response in the meantime.
     """
 
     def __init__(self, clock: Clock = monotonic) -> None:
@@ -155,22 +154,22 @@ class RegistryHealth:
         self._salt = secrets.token_bytes(16)
         self._limits: BoundedDict[tuple[str, bytes], _Limit] = BoundedDict(_MAX_LIMITS)
         self._troubles: BoundedDict[str, _Trouble] = BoundedDict(_MAX_REGISTRIES)
-        """The one that was asked in vain most lately comes last."""
+        """Ordered by the time of the last failure."""
         self._suspects: BoundedDict[str, float] = BoundedDict(_MAX_REGISTRIES)
-        """Until when another node's report counts."""
+        """When another node's report expires."""
         self._answered_at: BoundedDict[str, float] = BoundedDict(_MAX_REGISTRIES)
-        """When there last was an answer."""
+        """The time of each registry's last response."""
 
     def admit(self, registry: str, credentials: Credentials) -> Permit:
-        """Leave to ask the registry for this reader; else why not is raised.
+        """A permit for one request. Raises if a rate limit or the breaker blocks it.
 
-        What comes of it is told by `answered`, `failed` or `cancelled`.
+        The caller reports the result with `answered`, `failed` or `cancelled`.
         """
         now = self._clock()
         limit = self._limits.get(self._key(registry, credentials))
         if limit is not None and now < limit.until:
             left = math.ceil(limit.until - now)
-            raise _still(limit.refusal, f"it is asked again in {left} s", str(left))
+            raise _still(limit.refusal, f"next attempt in {left} s", str(left))
         doubted = now < self._suspects.get(registry, 0.0)
         trouble = self._troubles.get(registry)
         if trouble is None:
@@ -178,7 +177,7 @@ class RegistryHealth:
         permit = trouble.breaker.request_permit(now)
         if permit is None:
             left = math.ceil(trouble.breaker.wait_s(now))
-            when = f"it is asked again in {left} s" if left else "it is being asked again"
+            when = f"next attempt in {left} s" if left else "an attempt is in progress"
             raise NoResponse(f"{trouble.reason}; {when}")
         return replace(permit, timeout_s=FIRST_TIMEOUT_S) if doubted else permit
 
@@ -206,9 +205,9 @@ class RegistryHealth:
     def failed(
         self, registry: str, credentials: Credentials, error: EagleError, permit: Permit
     ) -> None:
-        """It could not be asked, or its token service has refused."""
+        """Record a request without a response, or a denial by the token service."""
         match error:
-            case RefusedAddress():  # of whoever asked, not of the registry
+            case RefusedAddress():  # caused by the client, not by the registry
                 self.cancelled(registry, permit)
             case NoResponse():
                 trouble = self._note_trouble(registry, str(error))
@@ -227,23 +226,23 @@ class RegistryHealth:
             self._limit(registry, credentials, wait_s, error)
 
     def cancelled(self, registry: str, permit: Permit) -> None:
-        """Whoever asked has left before there was an answer."""
+        """Record a request that was cancelled before its response."""
         if (trouble := self._troubles.get(registry)) is not None:
             trouble.breaker.cancelled(permit)
 
     def reported_silent(self, registry: str) -> None:
-        """Another node says that the registry is silent: for a while patience with it is short."""
+        """Another node reports a timeout: use short timeouts for a while."""
         self._suspects[registry] = self._clock() + SUSPECT_S
 
     def reported_alive(self, registry: str, age_s: float) -> None:
-        """Another node has had an answer of the registry ``age_s`` ago, so this one may ask."""
+        """Another node got a response ``age_s`` ago: forget older failures."""
         self._suspects.pop(registry, None)
         trouble = self._troubles.get(registry)
         if trouble is not None and self._clock() - age_s > trouble.last:
             del self._troubles[registry]
 
     def troubles(self) -> list[RegistryTrouble]:
-        """What is wrong now, for people."""
+        """The current failures, for the status."""
         now = self._clock()
         self._forget(now)
         waits = dict.fromkeys(self._troubles, 0.0)
@@ -277,7 +276,7 @@ class RegistryHealth:
         return trouble
 
     def _forget(self, now: float) -> None:
-        """Drop what nobody has asked for a while; the oldest come first."""
+        """Delete failures that are older than `FORGET_S`."""
         while self._troubles and next(iter(self._troubles.values())).last + FORGET_S <= now:
             self._troubles.popitem(last=False)
 
@@ -295,7 +294,7 @@ class RegistryHealth:
 
 
 def retry_after_s(headers: Mapping[str, str]) -> float:
-    """Seconds to wait (RFC 9110 section 10.2.3); a date counts from the answer's own ``Date``."""
+    """Seconds to wait (RFC 9110 section 10.2.3). A date is relative to the response's ``Date``."""
     value = headers.get("Retry-After", "").strip()
     if value.isascii() and value.isdecimal():
         return min(float(value[:9]), MAX_WAIT_S)
@@ -317,16 +316,16 @@ def _still(refusal: EagleError, addition: str, retry_after: str) -> EagleError:
 
 _VALUE = re.compile(r"\s*([0-9]{1,9})(?:\D.*?\bw=([0-9]{1,9}))?")
 _WINDOW_S = 3600.0
-"""For limits that name no time."""
+"""The window of limits that specify none."""
 _MAX_WINDOW_S = 30 * 86400.0
 _LOW = 10
-"""Less than the limit divided by this is little."""
+"""The remaining pulls are low below the limit divided by this."""
 _MAX_QUOTAS = 64
-"""Registries whose limits are kept."""
+"""Number of registries whose limits are tracked."""
 
 
 class PullLimit(Struct, frozen=True, kw_only=True):
-    """What a registry said last."""
+    """A registry's last ``RateLimit-*`` headers."""
 
     registry: str
     limit: int
@@ -334,7 +333,7 @@ class PullLimit(Struct, frozen=True, kw_only=True):
     remaining: int
     window_s: float
     age_s: float = 0.0
-    """Seconds since it said so."""
+    """Seconds since the response."""
 
     @property
     def is_low(self) -> bool:
@@ -351,7 +350,7 @@ class PullLimits:
         self._limits: dict[str, tuple[float, PullLimit]] = {}
 
     def note(self, registry: str, headers: Mapping[str, str]) -> None:
-        """``registry`` has answered with these headers; most tell of no limit."""
+        """Record the limit in a response's headers, if there is one."""
         limit = _VALUE.match(headers.get("RateLimit-Limit", ""))
         remaining = _VALUE.match(headers.get("RateLimit-Remaining", ""))
         if limit is None or remaining is None:
@@ -369,7 +368,7 @@ class PullLimits:
             self._forget(next(iter(self._limits)))
 
     def now(self) -> list[PullLimit]:
-        """What still counts: after its time a limit begins anew."""
+        """The limits whose window has not ended."""
         now = self._clock()
         for registry, (answered_at, quota) in list(self._limits.items()):
             if now - answered_at >= quota.window_s:

@@ -81,11 +81,11 @@ def split_image(name: str) -> tuple[str, str]:
 
 
 _MAX_MANIFEST_SIZE = 512 << 10
-"""Bytes of a manifest that is read here; one of the 127 layers that docker allows has 30 KiB."""
+"""Larger manifests are not parsed. One with docker's maximum of 127 layers has 30 KiB."""
 _MAX_CONFIG_SIZE = 4 << 20
-"""Bytes; as registries limit manifests."""
+"""Bytes; the same limit that registries have for manifests."""
 _MAX_BLOBS = 256
-"""Blobs of one image that are named."""
+"""Descriptors that are read from one manifest."""
 _FOREIGN = ("foreign", "nondistributable")
 """Words in the media types of layers that are not at the registry (OCI image-spec, layer.md). A
 descriptor's ``urls`` only say where else a blob is."""
@@ -99,19 +99,19 @@ class BlobDescriptor(Struct, frozen=True, kw_only=True):
 
 
 class ManifestContent(Struct, frozen=True):
-    """What a manifest names; nothing for what is none."""
+    """The descriptors of a manifest or index; empty for other content."""
 
     blobs: Sequence[BlobDescriptor] = ()
-    """Of an image: config and layers in the order in which clients ask for them, each once.
+    """An image's config and layers in pull order, without duplicates.
 
-    Blobs that are fetched elsewhere, or whose description is malformed, are left out.
+    Foreign layers and malformed descriptors are skipped.
     """
     manifests: Sequence[Digest] = ()
-    """Of an index: a manifest for each platform, of which a client wants one."""
+    """The manifests of an index."""
 
 
 def manifest_content(body: bytes) -> ManifestContent:
-    """What the manifest with these bytes names."""
+    """Parse the descriptors of a manifest or index."""
     if len(body) > _MAX_MANIFEST_SIZE:
         return ManifestContent()
     match document := _document(body):
@@ -131,20 +131,20 @@ def manifest_content(body: bytes) -> ManifestContent:
 
 
 def image_blobs(body: bytes) -> Sequence[BlobDescriptor]:
-    """Config and layers of an image's manifest; nothing for what is none."""
+    """Config and layers of an image manifest; empty for other content."""
     return manifest_content(body).blobs
 
 
 def all_image_blobs(body: bytes, *, image: str) -> Sequence[BlobDescriptor]:
     """Config and layers of an image's manifest, each once, however many there are.
 
-    `Unavailable` for what is none, and for blobs that cannot be fetched by what it says of them.
+    Raises `Unavailable` for other content, and for malformed descriptors.
     """
     match _document(body):
         case {"layers": list(layers), "config": dict(config)}:
             pass
         case _:
-            raise Unavailable(f"{image} is no image: its manifest names no config and layers")
+            raise Unavailable(f"{image} is not an image: its manifest names no config and layers")
     found: dict[Digest, BlobDescriptor] = {}
     for descriptor in (config, *layers):
         if _is_foreign(descriptor):
@@ -159,7 +159,7 @@ def all_image_blobs(body: bytes, *, image: str) -> Sequence[BlobDescriptor]:
 
 
 def image_config(body: bytes) -> BlobDescriptor | None:
-    """The config of an image's manifest; None where there is none of a size to be read whole."""
+    """The config descriptor of an image manifest. None if it is missing or too large."""
     if not isinstance(document := _document(body), dict):
         return None
     found = next(_described([document.get("config")]), None)
@@ -167,7 +167,7 @@ def image_config(body: bytes) -> BlobDescriptor | None:
 
 
 def _document(body: bytes) -> Any:
-    """What a manifest or config says; None for what is no JSON."""
+    """The parsed JSON, or None if it is malformed."""
     try:
         return json.loads(body)
     except (ValueError, RecursionError):
@@ -189,7 +189,7 @@ def _is_foreign(descriptor: object) -> bool:
 
 
 def _blob(descriptor: object) -> BlobDescriptor | None:
-    """What a descriptor names; None for a malformed one, or a digest that is not SHA-256."""
+    """Parse a descriptor. Returns None if it is malformed or its digest is not SHA-256."""
     match descriptor:
         case {"mediaType": str(), "digest": str(text), "size": int(size)} if 0 <= size <= MAX_SIZE:
             try:
@@ -211,9 +211,9 @@ _ARCHITECTURES = {
     "i386": "386",
     "i686": "386",
 }
-"""Go's names for other ones (containerd/platforms, database.go), and for the kernel's."""
+"""Maps aliases (containerd/platforms, database.go) and the kernel's names to GOARCH."""
 _USUAL = {"amd64": "v1", "arm": "v7", "arm64": "v8"}
-"""The variant that is meant where none is named (the same file)."""
+"""The default variants (database.go)."""
 _VERSION = re.compile(r"v([0-9]{1,3})\Z")
 _NOT_FOR_HOSTS = "unknown/unknown"
 """The platform of attestations beside images, as BuildKit writes it."""
@@ -258,9 +258,9 @@ def parse_platform(text: str) -> str:
 
 
 def index_entries(body: bytes) -> list[IndexEntry] | None:
-    """What an index names; None for a manifest of another kind, `Unavailable` for a broken one."""
+    """The entries of an index, or None for another manifest. Raises `Unavailable` if malformed."""
     if not isinstance(document := _document(body), dict):
-        raise Unavailable("the registry sent a manifest that is no JSON object")
+        raise Unavailable("the registry sent a manifest that is not a JSON object")
     manifests = document.get("manifests")
     if not isinstance(manifests, list):
         return None
@@ -282,11 +282,11 @@ def best_platform(wanted: str, known: Iterable[str]) -> str | None:
 
 
 def no_such_platform(image: str, wanted: str, known: Iterable[str]) -> Unavailable:
-    """The error that names the platforms that there are."""
+    """An error that lists the available platforms."""
     names = ", ".join(sorted({*known} - {"", _NOT_FOR_HOSTS}))
     if not names:
         return Unavailable(
-            f"{image} names no platform: it is no image that runs; ask for platform all"
+            f"{image} names no platform, so it is not a runnable image; ask for platform all"
         )
     return Unavailable(f"{image} is not made for {wanted}, but for {names}")
 
@@ -328,28 +328,26 @@ def _platform(value: Any) -> str:
 
 
 _MAX_MANIFESTS = 1024
-"""Manifests that are read for one image: what names them was written by anybody."""
+"""Manifests that are read for one image. An index is untrusted input."""
 _MAX_INDEXES = 64
-"""Indexes among them, which may lie within each other."""
+"""Nested indexes that are read for one image."""
 
 
 class HasBody(Protocol):
     @property
-    def body(self) -> bytes:
-        """Its bytes."""
-        ...
+    def body(self) -> bytes: ...
 
 
 M = TypeVar("M", bound=HasBody)
 
 
 class SelectedManifests(Struct, Generic[M], frozen=True, kw_only=True):
-    """What is wanted of an image."""
+    """The manifests of an image for the requested platform."""
 
     images: Sequence[M]
     """Manifests that name config and layers; at least one."""
     indexes: Sequence[M] = ()
-    """That led to them, the first one first."""
+    """The indexes that refer to them, starting with the top one."""
 
 
 class ManifestSelector(Struct, Generic[M], kw_only=True):
@@ -358,16 +356,16 @@ class ManifestSelector(Struct, Generic[M], kw_only=True):
     image: str
     """For messages."""
     read: Callable[[Digest], Awaitable[M]]
-    """A manifest of the image's repository."""
+    """Fetches a manifest from the image's repository."""
     read_config: Callable[[M], Awaitable[bytes]]
-    """What a manifest calls its config; empty: it has none."""
+    """Fetches a manifest's config; empty if it has none."""
     _known: dict[Digest, M] = {}
     _indexes: list[M] = []
 
     async def select(self, top: M, platform: str, *, strict: bool) -> SelectedManifests[M]:
-        """The manifests for ``platform``, or for ``all``; `Unavailable` names those that there are.
+        """The manifests for ``platform`` or ``all``. Raises `Unavailable` if there are none.
 
-        ``strict``: an image without an index, too, must be of that platform.
+        With ``strict``, an image without an index must match the platform too.
         """
         entries = index_entries(top.body)
         if entries is None:
@@ -392,7 +390,7 @@ class ManifestSelector(Struct, Generic[M], kw_only=True):
     async def _flat(
         self, entries: Sequence[IndexEntry], *, with_platforms: bool = True
     ) -> list[tuple[Digest, str]]:
-        """The images that entries lead to, and their platforms if these are asked for."""
+        """The image manifests below ``entries``, optionally with their platforms."""
         found: list[tuple[Digest, str]] = []
         for entry in entries:
             if entry.platform and not entry.is_index:
@@ -426,14 +424,14 @@ class ManifestSelector(Struct, Generic[M], kw_only=True):
 
 _FIRST_PAUSE_S = 0.1
 _ATTEMPTS = 7
-"""For a manifest that was announced and is not readable yet: 6.3 seconds with doubling pauses."""
+"""Attempts for a manifest that was just pushed: 6.3 seconds with exponential backoff."""
 
 
 class ResolvedImage(Struct, frozen=True, kw_only=True):
-    """What there is to fetch."""
+    """The blobs of an image."""
 
     digest: Digest
-    """Of the manifest or index that the name led to."""
+    """The digest of the top manifest or index."""
     blobs: tuple[BlobDescriptor, ...]
 
 
@@ -448,8 +446,8 @@ async def resolve_image(
 ) -> ResolvedImage:
     """The blobs of ``image`` for ``platform``, each once; `Denied` or `Unavailable` otherwise.
 
-    ``announced``: it was just pushed, so that a registry that does not know it yet is asked again.
-    ``strict``: an image without an index, too, must be of ``platform``, as its config says.
+    ``announced`` means that the image was just pushed, so a 404 is retried. With ``strict``, the
+    config of an image without an index must match ``platform``.
     """
     repository = image.repository
     attempts, pause_s = _ATTEMPTS if announced else 1, _FIRST_PAUSE_S

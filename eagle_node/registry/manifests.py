@@ -1,4 +1,4 @@
-"""Manifests and tags: the registry decides who gets them, and its answers are kept in SQLite."""
+"""The cache of manifests and tags in SQLite. The registry decides who may read them."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from eagle_node.registry.responses import Manifest, accepted, is_same_answer
 
 
 class ManifestQuery(Struct, frozen=True, kw_only=True):
-    """Which manifest, in which form, and for whom."""
+    """A client's request for a manifest."""
 
     repository: Repository
     reference: Reference
@@ -36,11 +36,10 @@ class ManifestQuery(Struct, frozen=True, kw_only=True):
     """Values of ``Accept``, in their order; they choose between the forms of a tag's manifest."""
     credentials: Credentials = NODE_CREDENTIALS
     no_cache: bool = False
-    """Whether nothing that is remembered will do; the client said ``Cache-Control: no-cache``."""
+    """Whether caches are bypassed, as for ``Cache-Control: no-cache``."""
 
     @property
     def is_digest(self) -> bool:
-        """Whether the reference pins the content."""
         return looks_like_digest(self.reference)
 
     def __str__(self) -> str:
@@ -48,17 +47,17 @@ class ManifestQuery(Struct, frozen=True, kw_only=True):
 
 
 MAX_BYTES = 256 << 20
-"""Of manifests that are kept; most have a few KiB."""
+"""Total size of the stored manifests. Most have a few KiB."""
 _MIN_BYTES = 16 << 20
 _SHARE = 16
-"""One byte in so many of the cache's limit is for manifests."""
+"""Manifests may use the cache's limit divided by this."""
 _MAX_TAGS = 50_000
 _MAX_RESPONSES = 32
-"""Answers for one tag that are looked at: runtimes differ in what they accept."""
+"""Stored responses that are read per tag. Runtimes send different ``Accept`` headers."""
 
 
 def manifest_bytes(cache_limit: int) -> int:
-    """Bytes of manifests that are kept beside blobs within ``cache_limit``; 0: there is none."""
+    """The share of ``cache_limit`` for manifests. A limit of 0 means unlimited."""
     if not cache_limit:
         return MAX_BYTES
     return min(cache_limit, MAX_BYTES, max(_MIN_BYTES, cache_limit // _SHARE))
@@ -67,7 +66,7 @@ def manifest_bytes(cache_limit: int) -> int:
 class TagResponse(Struct, frozen=True, kw_only=True):
     digest: Digest
     media_type: str
-    """Empty if it was not told."""
+    """Empty if the registry sent none."""
     accepts: frozenset[str]
     """The media types that were accepted: see `responses.accepted`."""
 
@@ -105,7 +104,7 @@ _ADD_SIZES = (
     "ALTER TABLE tag ADD COLUMN used INTEGER NOT NULL DEFAULT 0",
     "CREATE INDEX tag_used ON tag (used)",
 )
-"""What can be summed up without reading the manifests, and which tag was used last."""
+"""Sizes can be summed without reading the bodies, and tags get an LRU order."""
 
 
 _ADD_ACCEPTED = (
@@ -117,13 +116,13 @@ _ADD_ACCEPTED = (
     "DROP TABLE tag",
     "CREATE INDEX tag_answer_used ON tag_answer (used)",
 )
-"""A registry's answer for a tag depends on what the client accepts."""
+"""A registry's response for a tag depends on ``Accept``."""
 
 
 class ManifestStore(TableStore):
-    """The tables: a memory, so that no request fails for them.
+    """Stores manifests and tags. A database error counts as a cache miss.
 
-    At most ``max_bytes`` of manifests are kept; the least recently used go first, so do tags.
+    It holds at most ``max_bytes`` of manifests, and evicts the least recently used entries.
     """
 
     MIGRATIONS = (_CREATE, _ADD_ORIGINS, _ADD_SIZES, _ADD_ACCEPTED)
@@ -133,7 +132,7 @@ class ManifestStore(TableStore):
         self._max_bytes = max_bytes
         self._memory = OptionalStore("manifests")
         self.on_size: list[Callable[[int], None]] = []
-        """Called with the bytes of all manifests when one was kept."""
+        """Called with the total size after a manifest was stored."""
 
     async def get(self, digest: Digest, registry: str) -> StoredManifest | None:
         """A manifest by digest; None as well if ``registry`` has never sent it."""
@@ -150,7 +149,7 @@ class ManifestStore(TableStore):
         return await self._memory.attempt(self._database.write(work))
 
     async def put(self, manifest: StoredManifest, registry: str) -> None:
-        """Keep what ``registry`` has sent, and drop the least recently used beyond the limit."""
+        """Store a manifest from ``registry``, and evict others if the limit is exceeded."""
         if len(manifest.body) > self._max_bytes:
             return
 
@@ -177,7 +176,7 @@ class ManifestStore(TableStore):
             callback(total or 0)
 
     async def tag(self, repository: Repository, tag: str, answer: TagResponse) -> None:
-        """Remember what a tag names for clients that accept the same."""
+        """Store a tag's digest for one set of accepted media types."""
         accepts = " ".join(sorted(answer.accepts))
         row = (repository.registry, repository.name, tag, accepts, answer.digest, answer.media_type)
         await self._memory.attempt(
@@ -195,7 +194,7 @@ class ManifestStore(TableStore):
         )
 
     async def tagged(self, repository: Repository, tag: str) -> list[TagResponse]:
-        """What the registry last answered for a tag, by what was accepted; the latest first."""
+        """The last response for a tag per set of accepted media types, newest first."""
 
         rows = await self._memory.attempt(
             self._rows(
@@ -213,10 +212,12 @@ class ManifestStore(TableStore):
 
 
 _MAX_RECENT = 1024
-"""Answers that are remembered for a moment; each is a manifest of a few KiB."""
+"""Responses that are cached for ``tag_ttl_s``. Each has a few KiB."""
 _CHANGED_S = 600.0
-"""How long a manifest is asked for anew that was pushed or deleted through this node; longer than
-a permission is remembered by default."""
+"""A manifest bypasses the cache for this long after a push or delete through this node.
+
+It is longer than the default ``--authorization-ttl``.
+"""
 
 
 class _Recent(Struct, frozen=True):
@@ -225,13 +226,12 @@ class _Recent(Struct, frozen=True):
 
 
 class ManifestCache:
-    """Answers for manifests, each asked for once however many ask for it at the time.
+    """Serves manifests. Equal concurrent requests share one request to the source.
 
-    By digest: from the store once the registry has permitted it to this reader, while that is
-    remembered. By tag: from the source each time, or from its last answer to this reader for
-    ``tag_ttl_s``, a refusal likewise. A HEAD asks whether the stored manifest is still the answer,
-    since registries that limit pulls count only GETs. While the source cannot answer, or limits our
-    rate, what was last said to this reader counts within the memory's stale limit.
+    A digest is served from the store while the client's permission is cached. A tag goes to the
+    source; the response or denial is reused for ``tag_ttl_s``. A stored manifest is revalidated
+    with HEAD, because pull limits count only GETs. While the source is unavailable or rate-limits,
+    the client's last response is served stale.
     """
 
     def __init__(
@@ -259,7 +259,7 @@ class ManifestCache:
         self._written[repository, reference] = self._clock() + _CHANGED_S
 
     async def get(self, query: ManifestQuery) -> Manifest:
-        """The manifest; raises `Denied`, `Unavailable`, or `DigestMismatch` for wrong bytes."""
+        """The manifest. Raises `Denied`, `Unavailable`, or `DigestMismatch` for a wrong digest."""
         reader = await self._source.effective_credentials(
             query.repository.registry, query.credentials
         )
@@ -296,9 +296,9 @@ class ManifestCache:
         return answer
 
     async def _unchanged(self, query: ManifestQuery) -> Manifest | None:
-        """The stored manifest, if a HEAD says that it is still the answer; None: a GET is needed.
+        """The stored manifest, if a HEAD confirms it. None: a GET is needed.
 
-        What a HEAD is refused is asked for by GET, whose answer tells the reason.
+        A denied HEAD is repeated as GET, whose body contains the reason.
         """
         if query.method == "HEAD":
             return None
@@ -317,7 +317,7 @@ class ManifestCache:
         return await self._with_body(query, head)
 
     async def _with_body(self, query: ManifestQuery, answer: Manifest) -> Manifest | None:
-        """``answer`` as the answer to ``query``; None if its body is missing here as well."""
+        """Add the stored body to ``answer`` if ``query`` needs one. None: it is not stored."""
         if answer.body or query.method == "HEAD":
             return answer
         if answer.digest is None or not answer.authorizes:
@@ -334,21 +334,18 @@ class ManifestCache:
         )
 
     async def _void(self, query: ManifestQuery, refusal: Denied) -> None:
-        """What this reader was permitted before counts no more, by the tag and by its digests."""
+        """Revoke the client's permissions for the digest, or for all digests of the tag."""
         if query.is_digest:
             digests = [parse_digest(query.reference)]
         else:
             tagged = await self._store.tagged(query.repository, query.reference)
             digests = [each.digest for each in tagged]
-        # Where no digest is known, the repository has to be remembered as refused nevertheless.
+        # The denial of the repository is recorded even if no digest is known.
         for digest in digests or [digest_of(b"")]:
             self._memory.revoke(_blob(query, digest), query.credentials, refusal)
 
     async def _last_digests(self, query: ManifestQuery) -> list[Digest]:
-        """What was asked for by digest, or what the registry has answered for the tag.
-
-        The latest first; without answers that only clients get who accept other media types.
-        """
+        """The requested digest, or the tag's stored digests that match ``Accept``, newest first."""
         if query.is_digest:
             return [parse_digest(query.reference)]
         accepts = accepted(query.accept)
@@ -381,7 +378,7 @@ class ManifestCache:
             await self._store.tag(query.repository, query.reference, response)
 
     async def _stale(self, query: ManifestQuery, error: EagleError) -> Manifest:
-        """What the registry said before it went away; its failure when there is nothing."""
+        """The stale manifest. Raises ``error`` if there is none that the client may read."""
         for digest in await self._last_digests(query):
             grant = await self._memory.recall_stale(_blob(query, digest), query.credentials)
             kept = await self._kept(query, digest, grant)
@@ -392,7 +389,7 @@ class ManifestCache:
     async def _kept(
         self, query: ManifestQuery, digest: Digest, grant: BlobPermission | None
     ) -> Manifest | None:
-        """The stored manifest, if this registry has sent it: its permission opens no other's."""
+        """The stored manifest, if there is a permission and it came from this registry."""
         if grant is None:
             return None
         stored = await self._store.get(digest, query.repository.registry)
@@ -437,10 +434,10 @@ def _blob(query: ManifestQuery, digest: Digest) -> BlobRef:
 
 
 def verify_manifest(query: ManifestQuery, answer: Manifest) -> None:
-    """`DigestMismatch` unless the body has the digest that it is sent under and asked for by."""
+    """Raise `DigestMismatch` unless the body matches the requested and the reported digest."""
     named = parse_digest(query.reference) if query.is_digest else answer.digest
     found = digest_of(answer.body) if answer.body else answer.digest
     if query.method != "HEAD" and not answer.body:
-        raise Unavailable(f"an empty answer for manifest {query}")
+        raise Unavailable(f"empty response for manifest {query}")
     if found != answer.digest or (named is not None and found not in (named, None)):
-        raise DigestMismatch(f"manifest {query} came as {found} when {named} was expected")
+        raise DigestMismatch(f"manifest {query} has digest {found} when {named} was expected")

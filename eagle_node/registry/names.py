@@ -1,7 +1,6 @@
-"""Registries, repositories, blobs and tags: which of them a request path means, and errors as OCI
-JSON.
+"""Names of registries, repositories, blobs and tags; request routes; errors as OCI JSON.
 
-By the OCI distribution-spec, "Pulling", "Endpoints" and "Error codes". No IO.
+See the OCI distribution-spec, "Pulling", "Endpoints" and "Error codes". No I/O.
 """
 
 from __future__ import annotations
@@ -28,7 +27,6 @@ from eagle_node.common.errors import (
 from eagle_node.common.values import Digest, is_of_other_algorithm, looks_like_digest, parse_digest
 
 Tag = NewType("Tag", str)
-"""A name that a repository gives to a manifest, and may give to another one later."""
 Reference = Tag | Digest
 """What follows ``/manifests/``; only a digest holds a colon."""
 DOCKER_HUB = "docker.io"
@@ -45,7 +43,7 @@ _TAG = re.compile(r"[a-zA-Z0-9_][a-zA-Z0-9._-]{0,127}\Z")
 
 
 class BadName(EagleError):
-    """A client's request names nothing that a registry could serve.
+    """A request has an invalid name or path.
 
     ``code`` is the OCI error code and ``status`` the HTTP status to answer with.
     """
@@ -58,12 +56,12 @@ class BadName(EagleError):
 
 @dataclass(frozen=True, slots=True)
 class Repository:
-    """A repository of one registry; both names are as `parse_registry` and co. return them."""
+    """A repository of one registry. Both names are validated and normalized."""
 
     registry: str
     name: str
     named_by: NamedBy = field(default=NamedBy.ANOTHER_HOST, compare=False, repr=False)
-    """Who has named the registry, unless it is configured."""
+    """Where the requesting client runs. It limits the addresses of unconfigured registries."""
 
     @property
     def attributes(self) -> Mapping[str, str]:
@@ -75,14 +73,14 @@ class Repository:
 
 @dataclass(frozen=True, slots=True)
 class BlobRef:
-    """A blob, by the repository that it is read through: rights to it hang on the repository."""
+    """A blob in a repository. Permissions depend on the repository."""
 
     repository: Repository
     digest: Digest
     url_path: str = ""
-    """Path and query where the registry serves it; empty: where the protocol says."""
+    """Path and query of a file URL; empty for the standard blob path."""
     owner_key: str = field(default="", compare=False)
-    """What its seeder is chosen by; empty: its digest."""
+    """The key that chooses its seeder; empty for the digest."""
     is_manifest: bool = False
     """Whether it is asked for as a manifest: registries do not serve these as blobs."""
 
@@ -93,9 +91,9 @@ class BlobRef:
 
     @property
     def permission_key(self) -> tuple[str, ...]:
-        """What a right to it is for: repository, digest, and where it is asked for, if by a URL.
+        """What a permission applies to: repository, digest and, for a file, the URL.
 
-        A URL's query may be signed, so this is kept as a salted hash only.
+        A URL's query may be signed, so this is stored only as a salted hash.
         """
         what = f"manifests/{self.digest}" if self.is_manifest else self.digest
         named = (self.repository.registry, self.repository.name, what)
@@ -124,7 +122,7 @@ def parse_registry(text: str) -> str:
         raise BadName(f"registry name {text[:80]!r} has a port out of range")
     host = _canonical_ipv6(host) if host.startswith("[") else host
     if not host.startswith("[") and not _is_host(host):
-        raise BadName(f"{text[:80]!r} is not a registry name: {host[:80]!r} is no host")
+        raise BadName(f"{text[:80]!r} is not a registry name: {host[:80]!r} is not a host")
     name = host if port is None else f"{host}:{int(port)}"
     return _ALIASES.get(name, name)
 
@@ -146,10 +144,10 @@ def parse_repository_name(text: str) -> str:
 
 
 def parse_reference(text: str) -> Reference:
-    """The tag or digest that ``text`` spells.
+    """Parse a tag or digest.
 
-    A malformed tag is a 404, since no manifest can bear it (the OCI conformance suite asks for
-    this); a malformed digest raises `BadDigest`.
+    A malformed tag is a 404, as the OCI conformance suite requires. A malformed digest raises
+    `BadDigest`.
     """
     if looks_like_digest(text):
         return parse_digest(text)
@@ -183,14 +181,14 @@ def _is_host(host: str) -> bool:
 
 
 MAX_PATH = 2048
-"""Characters of a request path: a name of 255, a digest, an upload session, and room."""
+"""Characters of a request path: enough for a name of 255, a digest and an upload session."""
 _PORT_IN_PATH = re.compile(r"(localhost|[^_.]*\.[^_]*)__([0-9]{1,5})\Z")
 """``host__port``: no element of an image's name holds a colon, and no host a ``_``."""
 _READ = frozenset({"GET", "HEAD"})
 
 
 class PingRoute(Struct, frozen=True):
-    """``/v2/``: does the registry speak this protocol, and what credentials does it want."""
+    """``/v2/``, the API version check."""
 
     registry: str
     path: ClassVar[str] = "/v2/"
@@ -202,7 +200,6 @@ class ManifestRoute(Struct, frozen=True):
 
     @property
     def is_digest(self) -> bool:
-        """Whether the reference pins the content."""
         return looks_like_digest(self.reference)
 
     @property
@@ -256,7 +253,7 @@ class CatalogRoute(Struct, frozen=True):
 
 
 class OtherDigestRoute(Struct, frozen=True):
-    """Content with a digest that is not sha256: nothing here can verify it, so it is passed on."""
+    """Content whose digest is not sha256. The node cannot verify it, so it forwards the request."""
 
     repository: Repository
     kind: str
@@ -300,12 +297,13 @@ def parse_route(
 ) -> Route:
     """The route of a request whose path, still percent-encoded, is ``raw_path``.
 
-    The registry is ``?ns=`` (containerd); else the first path element, when it looks like a host
-    (holds ``.`` or ``:``, or is ``localhost``; ``host__port`` is ``host:port``) and more of the
-    name follows (podman); else ``default_registry``. Docker Hub's one-element names get their
-    ``library/``. Raises `BadName` for what no registry serves, and `BadDigest` for a malformed
-    digest. No registry's names need percent-encoding, so it is refused rather than decoded: nothing
-    can hide behind it. ``named_by`` is who sent the request.
+    The registry is ``?ns=`` (containerd), or else the first path element if it is a host and a name
+    follows (podman), or else ``default_registry``. A host contains ``.`` or ``:``, or is
+    ``localhost``; ``host__port`` means ``host:port``. Docker Hub's one-element names get
+    ``library/``.
+
+    Raises `BadName` or `BadDigest`. Percent-encoding is refused, because no valid name needs it.
+    ``named_by`` is where the client runs.
     """
     path = raw_path.partition("?")[0]
     elements = _elements(path)
@@ -400,15 +398,14 @@ def _session(text: str) -> str:
 
 
 def _unknown(path: str) -> BadName:
-    return BadName(f"{path[:200]!r} is no registry endpoint", code="NAME_UNKNOWN", status=404)
+    return BadName(f"{path[:200]!r} is not a registry endpoint", code="NAME_UNKNOWN", status=404)
 
 
 def oci_error(error: EagleError) -> tuple[int, dict[str, str], bytes]:
     """Status, headers and JSON body that tell a client about ``error``.
 
-    Faults of this node or of the way to the origin are 502, which makes every runtime turn to its
-    next mirror at once; 408 and 429 would make containerd ask the same one again, so the latter is
-    only ever the origin's own.
+    Node and network failures are 502, which makes every runtime try its next mirror at once.
+    containerd would retry a 408 or 429 on the same mirror, so a 429 comes only from the registry.
     """
     status, code = _meaning(error)
     headers = {

@@ -1,7 +1,7 @@
-"""What a registry's response is worth: a blob's bytes, a manifest, a refusal or a fault on the way.
+"""Parses and validates registry responses: blobs, manifests and errors.
 
-`Unverifiable` is raised for a manifest that does not have the digest that it is sent under, and for
-one that is larger than manifests are.
+`Unverifiable` is raised for a manifest that is too large, or whose digest is not the SHA-256 of its
+bytes by design (schema 1, other algorithms).
 """
 
 from __future__ import annotations
@@ -34,9 +34,8 @@ OCI_MANIFEST = "application/vnd.oci.image.manifest.v1+json"
 DOCKER_LIST = "application/vnd.docker.distribution.manifest.list.v2+json"
 DOCKER_MANIFEST = "application/vnd.docker.distribution.manifest.v2+json"
 MANIFESTS = (OCI_INDEX, OCI_MANIFEST, DOCKER_LIST, DOCKER_MANIFEST)
-"""What images are made of today."""
+"""The media types of current manifests and indexes."""
 INDEXES = frozenset({OCI_INDEX, DOCKER_LIST})
-"""Those that name a manifest for each platform."""
 SCHEMA_1 = frozenset(
     {
         "application/vnd.docker.distribution.manifest.v1+json",
@@ -46,7 +45,7 @@ SCHEMA_1 = frozenset(
 """Docker's first format: its digest leaves out the signature that the manifest ends with."""
 ANY = "*/*"
 _MAX_MEDIA_TYPES = 32
-"""Media types of one request that are looked at; containerd names five."""
+"""Media types that are read from one request. containerd sends five."""
 _MAX_MEDIA_TYPE_LENGTH = 255
 """Characters of a media type (RFC 6838 section 4.2: 127 on each side of the slash)."""
 
@@ -65,8 +64,8 @@ def accepted(headers: Iterable[str]) -> frozenset[str]:
 def is_same_answer(accepts: Set[str], *, media_type: str, accepted_then: Set[str]) -> bool:
     """Whether a registry that has answered ``media_type`` would do so for ``accepts`` as well.
 
-    The docker registry answers a client that accepts no index with the manifest for linux/amd64. So
-    a manifest is the answer for others only if the client that got it would have taken an index.
+    The docker registry sends the linux/amd64 manifest to a client that accepts no index. So a
+    manifest is reused for other clients only if the first client accepted an index too.
     """
     if accepts == accepted_then:
         return True
@@ -77,7 +76,7 @@ def is_same_answer(accepts: Set[str], *, media_type: str, accepted_then: Set[str
 
 
 class ForwardedResponse:
-    """An answer to pass on: status, end-to-end headers and body, whatever they say."""
+    """A response to forward: status, end-to-end headers and body."""
 
     def __init__(self, reply: Reply, headers: CIMultiDict[str]) -> None:
         self._reply = reply
@@ -86,7 +85,7 @@ class ForwardedResponse:
         """May hold a name more than once; ``Content-Length`` is there if the origin sent it."""
 
     def chunks(self) -> AsyncIterator[bytes]:
-        """The body as it comes, content codings untouched; `Unavailable` if it breaks off."""
+        """Stream the body without decoding it. Raises `Unavailable` if it is aborted."""
         return self._reply.chunks()
 
 
@@ -95,7 +94,7 @@ _WEB_PAGES = frozenset({"text/html", "application/xhtml+xml"})
 
 
 class RangesNotSupported(Unavailable):
-    """The server sends the whole when it is asked for a part."""
+    """The server cannot serve range requests."""
 
 
 class RequestedRange(Struct, frozen=True, kw_only=True):
@@ -106,17 +105,17 @@ class RequestedRange(Struct, frozen=True, kw_only=True):
 
     def __post_init__(self) -> None:
         if self.start < 0 or (self.stop is not None and self.stop <= self.start):
-            raise ValueError(f"no range of bytes: {self.start} to {self.stop}")
+            raise ValueError(f"invalid byte range: {self.start} to {self.stop}")
 
     def header(self) -> str | None:
-        """The ``Range`` value, or None if the whole is asked for."""
+        """The ``Range`` value, or None for the whole blob."""
         if self.start == 0 and self.stop is None:
             return None
         return f"bytes={self.start}-{'' if self.stop is None else self.stop - 1}"
 
 
 def check_content_type(headers: Mapping[str, str], *, source: str, subject: str) -> None:
-    """Raise `Unavailable` if an answer is a web page: login pages come with status 200 as well."""
+    """Raise `Unavailable` for an HTML response: login pages have status 200 too."""
     media_type = headers.get("Content-Type", "").partition(";")[0].strip().lower()
     if media_type in _WEB_PAGES:
         raise Unavailable(
@@ -134,16 +133,16 @@ def content_coding(headers: Mapping[str, str]) -> str:
 def whole_size(
     requested: RequestedRange, status: int, headers: Mapping[str, str], *, source: str, subject: str
 ) -> int | None:
-    """The size of the whole blob in an answer of status 200 or 206; None: it is not told.
+    """The size of the whole blob in a 200 or 206 response, if it reports one.
 
-    A 200 holds the whole, whatever was asked for. `Unavailable` for a 206 with another range.
+    A 200 always has the whole blob. A 206 with the wrong range raises `Unavailable`.
     """
     length = parse_length(headers.get("Content-Length"))
     if status == 200:
         return length
     match = _CONTENT_RANGE.match(headers.get("Content-Range", "").strip())
     if requested.header() is None or match is None:
-        raise Unavailable(f"{source} sent a part of {subject} without a range that was asked for")
+        raise Unavailable(f"{source} sent a 206 for {subject} without the requested range")
     first, last, size = (int(number) for number in match.groups())
     stop = size if requested.stop is None else min(requested.stop, size)
     if (first, last + 1) != (requested.start, stop) or length not in (None, stop - first):
@@ -155,7 +154,7 @@ def whole_size(
 
 
 MAX_ERROR_BODY = 1 << 16
-"""Bytes of an error answer that are read."""
+"""Bytes that are read of an error response."""
 _CODES = {
     401: "UNAUTHORIZED",
     403: "DENIED",
@@ -165,7 +164,7 @@ _CODES = {
     429: "TOOMANYREQUESTS",
 }
 _TRANSIENT = frozenset({407, 408, 421, 425})
-"""4xx statuses that speak of this connection or moment, not of what was asked for."""
+"""4xx statuses that are about the connection, not about the resource."""
 
 
 def refusal(
@@ -178,10 +177,10 @@ def refusal(
     challenge: str | None = None,
     not_found: str = "NAME_UNKNOWN",
 ) -> EagleError:
-    """The error that an answer of ``source``, asked for ``subject``, stands for.
+    """The error for a response of ``source`` about ``subject``.
 
-    ``not_found`` is the OCI code of a 404 that gives none itself. 4xx are `Denied`, everything
-    else, an unexpected success included, is `Unavailable`.
+    ``not_found`` is the default OCI code of a 404. 4xx is `Denied`. Any other status, even an
+    unexpected success, is `Unavailable`.
     """
     code, detail = _first_error(body)
     reason = f": {detail}" if detail else ""
@@ -222,33 +221,32 @@ _MAX_WARNINGS = 4
 
 
 class Manifest(Struct, frozen=True, kw_only=True):
-    """A manifest that the asker may read, or for a HEAD what is told of it."""
+    """A manifest that the client may read. After a HEAD it has only metadata."""
 
     digest: Digest | None
-    """None if a HEAD was not told."""
+    """None if a HEAD response has no digest."""
     media_type: str
-    """Without parameters; empty if it was not told."""
+    """Without parameters; empty if the registry sent none."""
     size: int | None
-    """Bytes; None if a HEAD was not told."""
+    """None if a HEAD response has no length."""
     body: bytes = b""
-    """Of that digest; may be empty in answer to a HEAD only."""
+    """Matches the digest. It may be empty only after a HEAD."""
     age_s: float = 0.0
-    """Seconds since the registry said that the asker may read it, and for a tag what it names."""
+    """Seconds since the registry's response."""
     stale: bool = False
-    """Whether it is an old answer, since the registry cannot be asked."""
+    """Whether it has expired, and is used because the registry is unavailable."""
     rate_limited: bool = False
-    """Whether it is stale because the registry has said to wait, so that nobody should ask it."""
+    """Whether it is stale because of a rate limit. Other nodes should not retry then."""
     authorizes: bool = True
-    """Whether its sender may authorize readers: that the asker may read what has this
-    digest, wherever it is kept."""
+    """Whether its sender is trusted to authorize the client for cached copies of this digest."""
     warnings: tuple[str, ...] = ()
-    """``Warning`` headers with which the registry told it, such as that it will be switched off."""
+    """The registry's ``Warning`` headers, such as deprecation notices."""
     source: Source = "registry"
     """Where the body comes from."""
 
 
 def registry_warnings(values: Iterable[str]) -> tuple[str, ...]:
-    """Those of ``Warning`` headers that a registry has for people (OCI distribution-spec)."""
+    """The ``Warning`` headers that are meant for users (OCI distribution-spec)."""
     return tuple(islice(filter(_WARNING.match, values), _MAX_WARNINGS))
 
 
@@ -271,10 +269,10 @@ def manifest_response(
     source: str,
     warnings: Iterable[str] = (),
 ) -> Manifest:
-    """The manifest made of these parts; ``body`` is None where the request excludes one.
+    """Build a `Manifest` from a response. ``body`` is None for a HEAD.
 
-    `DigestMismatch` when the body, or what the headers say of it, is not of the digest asked for. A
-    body's own digest is computed; ``Docker-Content-Digest`` is believed only where there is none.
+    Raises `DigestMismatch` if body, ``Docker-Content-Digest`` and requested digest differ. The header
+    alone is trusted only if there is no body.
     """
     media_type = headers.get("Content-Type", "").partition(";")[0].strip()
     named = headers.get("Docker-Content-Digest", "").strip()
@@ -307,15 +305,15 @@ _CODINGS = frozenset({"gzip", "x-gzip", "deflate"})
 _AUTOMATIC = zlib.MAX_WBITS | 32
 """zlib's window size that reads gzip and deflate alike."""
 _DECODED = 1 << 18
-"""Bytes of a chunk of what was compressed, at the most."""
+"""Bytes of a decompressed chunk."""
 
 
 class WrongSize(Unavailable):
-    """A body that came to its end has another length than was known of it."""
+    """A complete body has an unexpected length."""
 
 
 class BlobStream:
-    """The bytes ``[start, stop)`` of a blob of ``size`` bytes, once."""
+    """The bytes ``[start, stop)`` of a blob of ``size`` bytes. It can be read once."""
 
     def __init__(
         self,
@@ -328,26 +326,26 @@ class BlobStream:
         source: str,
         subject: str,
     ) -> None:
-        """``chunks`` is the body of an answer with ``status`` to a request for ``requested``."""
+        """``chunks`` and ``status`` belong to the response for ``requested``."""
         self._chunks = chunks
         self._source = source
         self._subject = subject
         self.size = size
         """Bytes of the whole blob."""
         self.sends_all = status == 200 and requested.header() is not None
-        """Whether this is the whole though a part was asked for: the server does no ranges."""
+        """Whether the server ignored ``Range`` and sends the whole blob."""
         self.start = 0 if self.sends_all else requested.start
         """Offset in the blob of the first byte."""
         self.stop = size if self.sends_all or requested.stop is None else min(requested.stop, size)
-        """Offset behind the last byte."""
+        """Offset after the last byte."""
         self.validator = validator
-        """What tells this state of it from others; empty: the server gives nothing."""
+        """``ETag`` or ``Last-Modified``; empty if the server sends neither."""
 
     async def chunks(self) -> AsyncIterator[bytes]:
         """The bytes in order, exactly ``stop - start`` of them; they are not verified here.
 
-        `Unavailable` when the origin stalls, breaks off or sends another number of bytes; the bytes
-        yielded before that are good to resume from.
+        Raises `Unavailable` if the server stalls, disconnects or sends the wrong length. A download
+        can resume after the bytes that were yielded.
         """
         wanted, came = self.stop - self.start, 0
         try:
@@ -364,16 +362,16 @@ class BlobStream:
             raise
         except Unavailable as error:
             raise Unavailable(
-                f"{error}; {came} of {wanted} bytes of {self._subject} came"
+                f"{error}; received {came} of {wanted} bytes of {self._subject}"
             ) from error
         if came < wanted:
             raise WrongSize(
-                f"{self._source} ended early; {came} of {wanted} bytes of {self._subject} came"
+                f"{self._source} ended early; received {came} of {wanted} bytes of {self._subject}"
             )
 
 
 async def decoded(reply: Reply, coding: str, subject: str) -> AsyncIterator[bytes]:
-    """The body of ``reply`` before it was encoded; `Unavailable` if that cannot be told."""
+    """Decompress the body of ``reply``. Raises `Unavailable` if that fails."""
     if coding not in _CODINGS:
         raise Unavailable(f"{reply.name} sent {subject} in Content-Encoding {coding[:40]}")
     decoder = zlib.decompressobj(_AUTOMATIC)
@@ -388,4 +386,4 @@ async def decoded(reply: Reply, coding: str, subject: str) -> AsyncIterator[byte
     except zlib.error:
         raise Unavailable(f"{reply.name} sent {subject} in a damaged {coding} coding") from None
     if not decoder.eof:
-        raise Unavailable(f"{reply.name} sent a part of {subject} only, in {coding} coding")
+        raise Unavailable(f"{reply.name} sent {subject} in a truncated {coding} coding")

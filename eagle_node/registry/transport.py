@@ -1,6 +1,6 @@
-"""One HTTP request to a registry and to where it redirects: DNS, TLS, timeouts, the download limit.
+"""Sends one HTTP request to a registry: DNS, TLS, redirects, timeouts, the download limit.
 
-Foreign errors become `Unavailable`. TLS verification is never off.
+Library errors become `Unavailable`. TLS verification is never off.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ log = logging.getLogger(__name__)
 
 
 class HostNames(AbstractResolver):
-    """A `Resolver` as aiohttp wants it; its errors are `OSError`s that tell people why."""
+    """Adapts a `Resolver` to aiohttp. It raises `OSError` with a readable reason."""
 
     def __init__(self, resolver: Resolver) -> None:
         self._resolver = resolver
@@ -68,7 +68,7 @@ class HostNames(AbstractResolver):
         return [_result(host, port, each) for each in wanted]
 
     async def close(self) -> None:
-        """Nothing is held: look-ups that are under way end on their own."""
+        """There is nothing to close: active lookups end on their own."""
 
 
 def _result(host: str, port: int, found: ResolvedAddress) -> ResolveResult:
@@ -89,7 +89,7 @@ _Versions = tuple[tuple[int, int, int] | None, ...]
 
 
 class TlsContexts:
-    """Verifying contexts, made when first used and kept until one of their files changes.
+    """Caches client TLS contexts until one of their files changes.
 
     A renewed certificate takes effect with the next connection; those that are open stay.
     """
@@ -98,11 +98,11 @@ class TlsContexts:
         self._contexts: dict[_Identity, tuple[_Versions, ssl.SSLContext]] = {}
 
     async def context(self, endpoint: RegistryEndpoint, *, own: bool) -> ssl.SSLContext:
-        """The context for a connection that ``endpoint`` leads to; `Unavailable` names bad files.
+        """The TLS context for a request of ``endpoint``. Raises `Unavailable` for bad files.
 
-        Its ``own`` host must convince its ``ca_file`` and is shown the client certificate. Another
-        one, which it redirects to, may also convince the system's CAs, since registries with
-        private CAs do send to public storage, and is shown none.
+        The registry's ``own`` host is verified with ``ca_file`` and gets the client certificate. A
+        redirect target gets no client certificate, and the system's CAs are trusted too, because
+        registries with private CAs redirect to public storage.
         """
         cert, key = endpoint.client_cert_file, endpoint.client_key_file
         identity: _Identity = (endpoint.ca_file, cert, key) if own else (endpoint.ca_file,)
@@ -123,7 +123,7 @@ class TlsContexts:
 
 
 def _version(path: Path | None) -> tuple[int, int, int] | None:
-    """Changes with the file; None for one that cannot be found, which is told when it is read."""
+    """A value that changes with the file; None if it is missing."""
     try:
         status = path.stat() if path is not None else None
     except OSError:
@@ -158,27 +158,26 @@ def _foreign_context(endpoint: RegistryEndpoint) -> ssl.SSLContext:
 
 _READ_BUFFER = 1 << 18
 _RECEIVE_WINDOW_S = 0.05
-"""Seconds of the download limit that the kernel may take in before we read it ..."""
+"""The socket's receive buffer holds this many seconds of the download limit."""
 _MIN_RECEIVE_WINDOW = 64 << 10
-"""... but no less than this many bytes: without a bound it takes in megabytes per connection."""
+"""The smallest receive buffer. By default the kernel buffers megabytes per connection."""
 _SEGMENT_PAYLOAD = 1448
 _SEGMENT_HEADERS = 66
 """Bytes of a full TCP segment with timestamps in an Ethernet frame; the limit is for the wire."""
 _CONNECT_S = 5.0
-"""Seconds in which a server has to accept a connection, if it may not be silent for longer: TCP
-sends its first packet again after 1 and 3 s (RFC 6298)."""
+"""The longest connect timeout. TCP retransmits a SYN after 1 and 3 s (RFC 6298)."""
 _NAME_SHARE = 0.9
-"""Of the time for one silence, the most that looking a name up may take."""
+"""The fraction of the timeout that a DNS lookup may take."""
 _MAX_NOTED = 1024
 _MAX_HEADERS_SIZE = 64 << 10
-"""Bytes of an answer's headers together; aiohttp bounds their number and each one's length."""
+"""Total bytes of a response's headers. aiohttp limits only their number and each length."""
 _AUTOMATIC = ("Accept", "Accept-Encoding", "Content-Type", "User-Agent")
-"""Headers that aiohttp would add on its own; a request carries what it was given."""
+"""Headers that aiohttp must not add on its own."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RegistryRequest:
-    """What to ask on behalf of ``endpoint``: of its own host, or of its token service."""
+    """A request to the registry ``endpoint``, or to its token service."""
 
     endpoint: RegistryEndpoint
     method: str
@@ -186,15 +185,15 @@ class RegistryRequest:
     headers: CIMultiDict[str] | Mapping[str, str] = field(default_factory=dict, repr=False)
     body: bytes | AsyncIterable[bytes] | None = field(default=None, repr=False)
     follow: bool = True
-    """Whether to follow the redirects of a GET or HEAD; those of other methods never are."""
+    """Whether redirects of a GET or HEAD are followed. Other methods never follow them."""
     timeout_s: float | None = None
-    """Seconds of silence after which to give up, if fewer than ever."""
+    """A timeout that is shorter than the default."""
     named_by: NamedBy = NamedBy.ANOTHER_HOST
-    """Who has named the server in `url`, unless that is the one that ``--registry`` names."""
+    """Where `url` came from. It limits the addresses of unconfigured servers."""
 
     @property
     def dialled_for(self) -> NamedBy:
-        """Who has named the server."""
+        """`named_by`, except that a configured registry may have any address."""
         if self.endpoint.is_configured and same_origin(self.url, self.endpoint.base):
             return NamedBy.THIS_HOST
         return self.named_by
@@ -210,11 +209,11 @@ class RegistryRequest:
     def name(self) -> str:
         if same_origin(self.url, self.endpoint.base):
             return f"registry {self.endpoint.name}"
-        return f"registry {self.endpoint.name} (by way of {self.url.authority})"
+        return f"registry {self.endpoint.name} (via {self.url.authority})"
 
 
 class _RegistryResponse(aiohttp.ClientResponse):
-    """An answer that knows where it comes from: what it names, that server has named."""
+    """A response that records whether its server runs on this host."""
 
     sender = NamedBy.ANOTHER_HOST
 
@@ -225,7 +224,7 @@ class _RegistryResponse(aiohttp.ClientResponse):
 
 
 class Reply:
-    """An answer whose body is still to be read; close it in any case."""
+    """A response whose body is not read yet. The caller must close it."""
 
     def __init__(
         self,
@@ -240,11 +239,11 @@ class Reply:
         self._timeout_s = timeout_s
         self._transport = transport
         self.name = name
-        """Whose answer it is, for messages."""
+        """The server's name in messages."""
         self.was_redirected = was_redirected
-        """Whether another server than the one that was asked gave it, after a redirect."""
+        """Whether it comes from another origin, after a redirect."""
         self.sender = response.sender
-        """Who names what the answer names: a server of this host, or of another."""
+        """Whether the server runs on this host or on another one."""
         self.status = response.status
         self.headers: CIMultiDictProxy[str] = response.headers
 
@@ -254,7 +253,7 @@ class Reply:
         return ", ".join(self.headers.getall("WWW-Authenticate", [])) or None
 
     async def chunks(self) -> AsyncIterator[bytes]:
-        """The body as it comes, within the download limit; `Unavailable` if it stalls or breaks."""
+        """Stream the body within the download limit. Raises `Unavailable` if it stalls or fails."""
         while chunk := await self._read():
             await self._transport.throttle(len(chunk))
             yield chunk
@@ -271,7 +270,7 @@ class Reply:
         return bytes(body)
 
     def close(self) -> None:
-        """Let go of the connection; it is used again if the body came to its end."""
+        """Release the connection. It is reused if the body was read completely."""
         self._response.release()
 
     async def _read(self) -> bytes:
@@ -280,12 +279,12 @@ class Reply:
 
 
 class Transport:
-    """Sends requests, follows redirects by hand, meters and times what comes back.
+    """Sends requests, follows redirects, and applies timeouts and the download limit.
 
-    Credentials and client certificates are shown to the origin of the first URL only. No byte for
-    ``timeout_s`` seconds, in any phase, is a failure. A GET or HEAD that meets a dropped keep-alive
-    connection is sent once more (aiohttp does that). ``targets`` judges each address that is
-    connected to. Behind a proxy that is the address in the URL; names are the proxy's to judge.
+    Credentials and client certificates go only to the origin of the first URL. A request fails
+    after ``timeout_s`` without data, in any phase. aiohttp retries a GET or HEAD once on a dropped
+    keep-alive connection. ``targets`` checks each address before connecting. Behind a proxy only IP
+    addresses in URLs are checked, because the proxy resolves the names.
     """
 
     def __init__(
@@ -306,12 +305,12 @@ class Transport:
         self._targets = targets
         self._proxies = proxies
         self._sessions: dict[NamedBy, aiohttp.ClientSession] = {}
-        """By who has named the server, since a connection that is open is not judged again."""
+        """One connection pool per `NamedBy`, because a reused connection is not checked again."""
         self._resolver = Resolver()
         self._unreachable: BoundedDict[str, None] = BoundedDict(_MAX_NOTED)
 
     async def __aenter__(self) -> Self:
-        # Before the whole attempt to connect is given up, which could not tell why.
+        # DNS times out before the connection attempt, so that the error names the cause.
         self._resolver = Resolver(timeout_s=min(DNS_TIMEOUT_S, _NAME_SHARE * self._timeout_s))
         self._sessions = {each: self._session(each) for each in NamedBy}
         return self
@@ -321,7 +320,7 @@ class Transport:
             await self._sessions.popitem()[1].close()
 
     def _session(self, named_by: NamedBy) -> aiohttp.ClientSession:
-        """A session to servers that ``named_by`` has named."""
+        """A session that connects only to addresses that ``named_by`` may reach."""
         connector = aiohttp.TCPConnector(
             limit=0,
             resolver=HostNames(self._resolver),
@@ -338,7 +337,7 @@ class Transport:
 
     @contextlib.asynccontextmanager
     async def send(self, request: RegistryRequest) -> AsyncIterator[Reply]:
-        """The answer to ``request``, whatever its status; `Unavailable` if none comes."""
+        """The response to ``request``, whatever its status. Raises `Unavailable` without one."""
         reply = await self.open(request)
         try:
             yield reply
@@ -354,7 +353,7 @@ class Transport:
             except NoResponse as error:
                 if same_origin(seen[0], request.url):
                     raise
-                # The server that was asked has answered; its storage is another matter.
+                # Only the redirect target timed out. This must not open the registry's breaker.
                 raise Unavailable(str(error)) from error
             location = response.headers.get("Location")
             may_follow = request.follow and request.method in ("GET", "HEAD")
@@ -385,7 +384,7 @@ class Transport:
     def _socket(self, named_by: NamedBy, info: aiohttp.AddrInfoType) -> socket.socket:
         """A socket to an address that ``named_by`` may reach; `RefusedAddress` for others.
 
-        Its receive window keeps the download limit, if there is one.
+        Its receive buffer is sized for the download limit, if there is one.
         """
         family, kind, protocol, _, where = info
         self._targets.check(where, named_by)
@@ -396,7 +395,7 @@ class Transport:
         return made
 
     def _way(self, request: RegistryRequest) -> tuple[OutboundProxy | None, NamedBy]:
-        """The proxy to ask, if any, and who has named the server that is connected to."""
+        """The HTTP proxy, if any, and the connection pool to use."""
         proxy = self._proxies.of(request.endpoint, request.url)
         if proxy is None:
             return None, request.dialled_for
@@ -416,7 +415,7 @@ class Transport:
         headers.setdefault("User-Agent", self._user_agent)
         if (identifier := request_id.get()) and same_origin(request.url, request.endpoint.base):
             headers[REQUEST_ID_HEADER] = valid_request_id(identifier)
-        if proxy is not None and context is None:  # else the CONNECT alone shows it
+        if proxy is not None and context is None:  # for HTTPS they go in the CONNECT only
             headers.update(proxy.headers)
         self._metrics.registry_requests.labels(request.method).inc()
         timeout_s = self._timeout_of(request)
@@ -478,19 +477,19 @@ class Transport:
 
 @contextlib.contextmanager
 def translated(name: str, timeout_s: float, *, registry: str = "NAME") -> Iterator[None]:
-    """Turns what the network and aiohttp raise into `Unavailable`; silence is `NoResponse`.
+    """Translate network and aiohttp errors to `Unavailable`, and timeouts to `NoResponse`.
 
-    ``registry`` is what ``--registry`` would name.
+    ``registry`` is the name for hints about ``--registry``.
     """
     try:
         yield
     except aiohttp.ConnectionTimeoutError as error:
-        raise NoResponse(f"{name}: there was no connection in time") from error
+        raise NoResponse(f"{name}: connection timed out") from error
     except aiohttp.ClientConnectorDNSError as error:
         kind = NoResponse if isinstance(error.os_error, DnsTimeout) else Unavailable
         raise kind(f"{name}: {error.os_error}") from error
     except TimeoutError as error:
-        raise NoResponse(f"{name}: nothing came for {timeout_s:g} s") from error
+        raise NoResponse(f"{name}: no data for {timeout_s:g} s") from error
     except (aiohttp.ClientError, OSError, UnicodeError) as error:
         if isinstance(inner := getattr(error, "os_error", None), RefusedAddress):
             raise RefusedAddress(f"{name}: {inner}") from error
@@ -498,7 +497,7 @@ def translated(name: str, timeout_s: float, *, registry: str = "NAME") -> Iterat
 
 
 def _trace(request: RegistryRequest, headers: CIMultiDict[str]) -> None:
-    """The registry goes on with the trace; who else it redirects to learns nothing of it."""
+    """Send trace headers to the registry, but not to redirect targets."""
     if not same_origin(request.url, request.endpoint.base):
         for name in TRACE_HEADERS:
             headers.popall(name, None)
@@ -510,7 +509,7 @@ def _trace(request: RegistryRequest, headers: CIMultiDict[str]) -> None:
 def _reason(error: Exception, registry: str) -> str:
     match error:
         case aiohttp.ClientHttpProxyError(status=407):
-            return "the proxy wants a user and a password: write them into its URL"
+            return "the proxy requires a user and a password: write them into its URL"
         case aiohttp.ClientHttpProxyError():
             return (
                 f"the proxy does not connect: it answers {error.status} {first_line(error.message)}"
@@ -518,7 +517,7 @@ def _reason(error: Exception, registry: str) -> str:
         case aiohttp.ClientConnectorCertificateError():
             return error_text(error)
         case aiohttp.ClientConnectorSSLError():
-            if getattr(error.os_error, "reason", None) == "WRONG_VERSION_NUMBER":  # plain HTTP's
+            if getattr(error.os_error, "reason", None) == "WRONG_VERSION_NUMBER":  # plain HTTP
                 url = f"http://{error.host}:{error.port}"
                 return f"it does not speak TLS; if it is plain HTTP: --registry {registry}={url}"
             return error_text(error)
@@ -526,9 +525,9 @@ def _reason(error: Exception, registry: str) -> str:
             number = error.os_error.errno
             return f"cannot connect: {os.strerror(number) if number else error.os_error}"
         case aiohttp.ServerDisconnectedError():
-            return "connection closed without an answer"
+            return "connection closed without a response"
         case aiohttp.ClientPayloadError():
             return "connection closed in the middle of the body"
         case aiohttp.ClientResponseError():
-            return f"what it sends is no HTTP: {first_line(error.message)}"
+            return f"its response is not HTTP: {first_line(error.message)}"
     return first_line(str(error)) or type(error).__name__

@@ -1,6 +1,6 @@
-"""Calls to seeders over gRPC: connections, silence, errors.
+"""The gRPC client for seeders: connections, timeouts, errors.
 
-One channel for each seeder, kept alive, and given up quickly when nobody answers.
+Each seeder has one channel with keep-alive and a short connect timeout.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     import grpc
 
 _OPTIONS: tuple[tuple[str, int | str], ...] = (
-    # A dead host behind an open connection is noticed after both times together.
+    # A dead host is detected after keep-alive time plus timeout.
     ("grpc.keepalive_time_ms", 10_000),
     # Bandwidth estimation costs the seeder a packet per message and node.
     ("grpc.http2.bdp_probe", 0),
@@ -59,7 +59,7 @@ _OPTIONS: tuple[tuple[str, int | str], ...] = (
 
 log = logging.getLogger(__name__)
 Forwarded = Callable[[Address], Credentials]
-"""The client's credentials as a seeder may see them."""
+"""Returns the credentials that may be sent to a seeder."""
 
 
 class Channels:
@@ -78,10 +78,10 @@ class Channels:
         self._channels: dict[Address, Any] = {}
 
     async def connected(self, address: Address) -> Any:
-        """A channel that is ready; `Unreachable` when it is not within the time for connecting.
+        """A connected channel. Raises `Unreachable` after the connect timeout.
 
-        gRPC itself would wait 20 s for a dead end, then longer each time; so a channel that fails
-        to connect is thrown away, and the next call begins anew.
+        gRPC would wait 20 s for a dead host, and then back off. So a failed channel is discarded,
+        and the next call opens a new one.
         """
         channel = self._channels.get(address)
         if channel is None:
@@ -97,7 +97,6 @@ class Channels:
         return channel
 
     async def close(self) -> None:
-        """Close every channel."""
         while self._channels:
             _, channel = self._channels.popitem()
             await channel.close()
@@ -119,7 +118,7 @@ class Channels:
 
 
 async def _ready(channel: Any) -> bool:
-    """Whether the attempt to connect that is under way, or begins now, succeeds."""
+    """Connect if necessary, and return whether the attempt succeeded."""
     import grpc
 
     state = channel.get_state(try_to_connect=True)
@@ -135,25 +134,25 @@ async def _ready(channel: Any) -> bool:
 
 
 AVOID_S = 5.0
-"""Seconds for which a seeder that did not accept a connection, or fell silent, comes last."""
+"""An unreachable seeder is tried last for this long."""
 SILENT_S = 4.0
 """Seconds without a message after which a seeder counts as dead; it sends one each second."""
 _FILE_SILENT_S = 20.0
 """The same for a seeder that resolves a file."""
 _CUT_OFF = ("UNAVAILABLE", "CANCELLED")
-"""What gRPC itself calls the end of a connection; seeders' own errors come with a trailer."""
+"""gRPC's statuses for a lost connection. A seeder's own errors have a trailer."""
 TAKEN_S = 5.0
-"""Seconds in which a seeder has to take a question; its event loop does no more."""
+"""Time for a seeder to acknowledge a call with its initial metadata."""
 ANSWERED_S = 40.0
-"""Seconds in which it has to answer: a registry that is silent is given up sooner than that."""
+"""Deadline of a unary call. It is longer than the registry timeout."""
 
 
 class SeederClient:
     """Calls to seeders; an async context manager.
 
-    ``server_name`` is the name that seeders' certificates are issued to. Each call is given the
-    credentials that this seeder may see. It raises the error that the seeder raised, or
-    `Unavailable`: `Unreachable` where no seeder is (any more), or it has fallen silent.
+    ``server_name`` is the name in seeders' certificates. The caller passes only credentials that
+    the seeder may see. A call raises the seeder's error, `Unreachable` if the connection fails or
+    times out, or `Unavailable`.
     """
 
     def __init__(
@@ -181,11 +180,11 @@ class SeederClient:
         await self._channels.close()
 
     async def prepare(self) -> None:
-        """Load what calls need, tens of milliseconds of a core: the first reader is not to wait."""
+        """Import gRPC and protobuf now, which saves the first client tens of milliseconds."""
         await asyncio.to_thread(_load)
 
     def live_first(self, seeders: Sequence[Address]) -> list[Address]:
-        """``seeders`` in their order, those that have failed just now last."""
+        """``seeders`` in order, with recently unreachable ones moved to the end."""
         now = self._clock()
         self._failed_at = {
             each: failed for each, failed in self._failed_at.items() if now - failed < AVOID_S
@@ -193,7 +192,7 @@ class SeederClient:
         return sorted(seeders, key=lambda each: each in self._failed_at)
 
     def fetch(self, seeder: Address, request: FetchRequest) -> AsyncGenerator[FetchReply, None]:
-        """What a seeder tells of a blob's segments as they become ready.
+        """Stream the metainfo of a blob's segments as they become ready.
 
         The caller limits the time until the first reply: the seeder may have to ask a registry, or
         to hash what it holds.
@@ -216,9 +215,9 @@ class SeederClient:
         *,
         silence_s: float,
     ) -> AsyncGenerator[bytes, None]:
-        """Bytes in order; where a seeder ends early, the next one goes on.
+        """Stream a range. If a seeder fails, the next one continues.
 
-        `Denied` is a seeder's for this client, `Unavailable` the last one's.
+        Raises `Denied` at once, or the last seeder's `Unavailable`.
         """
         offset, failure = run.start, Unavailable("no seeder is known")
         for seeder in seeders:
@@ -233,18 +232,18 @@ class SeederClient:
                     return
                 raise Unavailable(f"seeder {seeder} ended early")
             except Unavailable as error:
-                log.info("part of %s from seeder %s: %s", blob.digest, seeder, error)
+                log.info("blob %s: range from seeder %s failed: %s", blob.digest, seeder, error)
                 failure = error
         raise failure
 
     async def hashes(
         self, seeder: Address, blob: BlobRef, credentials: Credentials, run: ByteRange
     ) -> HashesReply:
-        """What the bytes hash to; `Unavailable` also from a seeder that does not hold them."""
+        """The block hashes of a range. Raises `Unavailable` if the seeder has not cached it."""
         request = message("ReadRequest", blob=_blob(blob), start=run.start, stop=run.stop)
         reply = await self._ask(seeder, "Hashes", request, credentials)
         if len(reply.hashes) % HASH or len(reply.info_hash) != INFO_HASH:
-            raise Unavailable(f"seeder {seeder} sent hashes of an odd length")
+            raise Unavailable(f"seeder {seeder} sent hashes of an invalid length")
         return HashesReply(
             hashes=tuple(reply.hashes[at : at + HASH] for at in range(0, len(reply.hashes), HASH)),
             info_hash=InfoHash(reply.info_hash),
@@ -258,7 +257,7 @@ class SeederClient:
         blobs: Sequence[BlobDescriptor],
         credentials: Credentials,
     ) -> None:
-        """Tell a seeder what may be wanted soon; it answers before it fetches any of it."""
+        """Ask a seeder to prefetch blobs. It replies before it fetches them."""
         request = message(
             "PrefetchRequest",
             registry=repository.registry,
@@ -268,7 +267,7 @@ class SeederClient:
         await self._ask(seeder, "Prefetch", request, credentials)
 
     async def manifest(self, seeder: Address, query: ManifestQuery) -> Manifest:
-        """What a registry answers, verified as far as a digest is known."""
+        """Fetch a manifest through a seeder, and verify its digest."""
         request = message(
             "ManifestRequest",
             registry=query.repository.registry,
@@ -294,14 +293,14 @@ class SeederClient:
     async def check_blob(
         self, seeder: Address, blob: BlobRef, credentials: Credentials
     ) -> BlobPermission:
-        """Whether a registry gives a blob to a reader; if not, that is `Denied`."""
+        """Check through a seeder that ``credentials`` may read ``blob``. Raises `Denied`."""
         reply = await self._ask(seeder, "Check", message("Blob", **_blob(blob)), credentials)
         return BlobPermission(**_answer(reply))
 
     def resolve(
         self, seeder: Address, file: FileRef, credentials: Credentials
     ) -> AsyncGenerator[ResolveFileReply, None]:
-        """What a seeder tells of a file: signs of life, then what it is."""
+        """Stream heartbeats, then the file's digest."""
         request = message("ResolveRequest", registry=file.registry, path=file.url_path)
         return self._events(seeder, "Resolve", request, credentials, _FILE_SILENT_S, _FILE_SILENT_S)
 
@@ -315,7 +314,7 @@ class SeederClient:
                     yield event
 
     async def _ask(self, seeder: Address, name: str, request: Any, credentials: Credentials) -> Any:
-        """The reply of a seeder that takes the question at once; a silent one comes last then."""
+        """Make a unary call. A seeder that does not acknowledge it in time is `Unreachable`."""
         method, channel = methods()[name], await self._connected(seeder)
         call = channel.unary_unary(method.path)(
             serialized(request), timeout=ANSWERED_S, metadata=self._metadata(credentials)
@@ -328,7 +327,7 @@ class SeederClient:
         except TimeoutError:
             self._failed_at[seeder] = self._clock()
             raise Unreachable(
-                f"seeder {seeder} did not take a question within {TAKEN_S:g} s"
+                f"seeder {seeder} did not acknowledge a call within {TAKEN_S:g} s"
             ) from None
         finally:
             call.cancel()
@@ -342,10 +341,10 @@ class SeederClient:
         first_s: float | None,
         silence_s: float,
     ) -> AsyncGenerator[Any, None]:
-        """The replies; a seeder that is `Unreachable` comes last then.
+        """Make a streaming call. Closing the generator cancels it.
 
-        It is so after ``silence_s`` without a reply, ``first_s`` for the first. Closing this
-        cancels the call.
+        Raises `Unreachable` after ``first_s`` without a first reply, or ``silence_s`` without the
+        next.
         """
         method, channel = methods()[name], await self._connected(seeder)
         call = channel.unary_stream(method.path)(
@@ -372,7 +371,6 @@ class SeederClient:
             call.cancel()
 
     def _metadata(self, credentials: Credentials) -> tuple[tuple[str, str | bytes], ...]:
-        """What a call bears beside its request."""
         authorization = authorization_of(credentials).encode("utf-8", "surrogateescape")
         return (
             (AUTHORIZATION, authorization),
@@ -402,7 +400,7 @@ def _blob(blob: BlobRef) -> dict[str, str]:
 
 
 def _answer(reply: Any) -> dict[str, Any]:
-    """What a ``metainfo.CheckReply`` says, as fields of `BlobPermission` and `Manifest`."""
+    """A ``metainfo.CheckReply`` as fields of `BlobPermission` and `Manifest`."""
     return {
         "size": reply.size if reply.sized else None,
         "age_s": reply.age_ms / 1000,
@@ -420,7 +418,7 @@ def _load() -> None:
 
 @contextmanager
 def _translated(address: Address) -> Iterator[None]:
-    """gRPC's errors and broken replies as the error family."""
+    """Translate gRPC errors and malformed replies to `EagleError`."""
     import grpc.aio
 
     try:
@@ -444,6 +442,6 @@ def _error_of(error: Any, address: Address) -> EagleError:
         if error.code().name in _CUT_OFF:
             return Unreachable(message)
     failure = decode_error(RpcStatus(status=error.code().name, message=message, trailer=trailer))
-    if isinstance(failure, NoSpace):  # there; here is another matter
+    if isinstance(failure, NoSpace):  # the seeder's cache is full, not this node's
         return Unavailable(f"seeder {address}: {failure}")
     return failure

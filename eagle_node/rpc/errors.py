@@ -1,7 +1,7 @@
-"""The error family as gRPC carries it: a status, a message and one binary trailer, and back.
+"""Converts between `EagleError` and a gRPC status with a binary trailer.
 
-The status is for any client; the trailer (``metainfo.Error``) lets ours raise the error that the
-seeder raised, with all its fields.
+Any client understands the status. The trailer (``metainfo.Error``) lets a node raise the seeder's
+error with all its fields.
 """
 
 from __future__ import annotations
@@ -41,14 +41,14 @@ _KINDS: dict[str, tuple[type[EagleError], str]] = {
     "unavailable": (Unavailable, "UNAVAILABLE"),
     "other": (EagleError, "UNKNOWN"),
 }
-"""Classes and their status, special ones first."""
+"""Error classes and their statuses, subclasses first."""
 _BARE_DENIED = {
     "UNAUTHENTICATED": (401, "UNAUTHORIZED"),
     "PERMISSION_DENIED": (403, "DENIED"),
     "NOT_FOUND": (404, "BLOB_UNKNOWN"),
     "INVALID_ARGUMENT": (400, "UNSUPPORTED"),
 }
-"""What statuses mean when the trailer is missing, as from a seeder of another make."""
+"""The meaning of statuses without a trailer, as other implementations send them."""
 
 
 class RpcStatus(Struct, frozen=True, kw_only=True):
@@ -62,7 +62,7 @@ class RpcStatus(Struct, frozen=True, kw_only=True):
 
 
 def encode_error(error: EagleError) -> RpcStatus:
-    """``error`` for the wire; one that knows a registry's answer to it arrives as `Denied`."""
+    """Encode ``error``. An error with an HTTP status is decoded as `Denied`."""
     http = getattr(error, "status", None)
     if http is None:
         kind, status = next(
@@ -70,14 +70,14 @@ def encode_error(error: EagleError) -> RpcStatus:
         )
         trailer = message("Error", kind=kind)
     else:
-        status = "INVALID_ARGUMENT"  # for a name that is none
+        status = "INVALID_ARGUMENT"  # BadName
         if isinstance(error, Denied):
             other = "UNAVAILABLE" if http >= 500 else "FAILED_PRECONDITION"
             status = _DENIED_STATUS.get(http, other)
         trailer = message("Error", kind="denied", status=http)
         for name in ("code", "challenge", "retry_after"):
             text = _unicode(getattr(error, name, None) or "")
-            if len(text) <= MAX_LENGTH[name]:  # a challenge that was cut would lie
+            if len(text) <= MAX_LENGTH[name]:  # a truncated challenge would be wrong
                 setattr(trailer, name, text)
     return RpcStatus(
         status=status,
@@ -89,8 +89,8 @@ def encode_error(error: EagleError) -> RpcStatus:
 def decode_error(failed: RpcStatus) -> EagleError:
     """The error that `encode_error` was given, or what the bare status means.
 
-    Errors of other classes than `common.errors` come back as the nearest one in it: a refusal with
-    a registry status as `Denied`, anything else as `Unavailable`.
+    Classes outside `common.errors` become `Denied` if they have an HTTP status, and otherwise
+    `Unavailable`.
     """
     try:
         detail = parsed("Error", failed.trailer)

@@ -1,6 +1,6 @@
-"""What a seeder tells, as values, and the names of what a call bears beside its request.
+"""The messages as Python values, and the keys of the call metadata.
 
-Credentials are among the latter: protobuf's messages print all of their fields.
+Credentials go in the metadata, because protobuf messages print all of their fields.
 """
 
 from __future__ import annotations
@@ -26,40 +26,40 @@ INFO_HASH = 20
 
 
 class FetchRequest(Struct, frozen=True, kw_only=True):
-    """A node wants a blob."""
+    """A node's request for a blob's metainfo."""
 
     blob: BlobRef
     credentials: Credentials
-    """As the seeder may see them."""
+    """Only credentials that the seeder may see."""
     first: Sequence[int] = ()
-    """Segments wanted before all others."""
+    """Segments to fetch first."""
     only_first: bool = False
-    """No segment but those in ``first`` is wanted, for as long as the stream lasts.
+    """Whether only ``first`` are requested.
 
-    The stream then ends with the download or with the caller, not with the last segment."""
+    The stream then stays open until the download ends or the caller cancels it.
+    """
 
 
 class LayoutEvent(Struct, frozen=True, kw_only=True):
     """The blob's size, before any of its segments."""
 
     size: int
-    """Bytes."""
     version: int
     """The segment layout that indexes refer to."""
     swarm_port: int = 0
-    """Where the seeder's swarm listens; 0: unknown."""
+    """The seeder's BitTorrent port; 0 if unknown."""
     http_port: int = 0
-    """Where the seeder sends segments, if not by BitTorrent; else 0."""
+    """The seeder's HTTP port if it sends the segments over HTTP; else 0."""
     age_ms: int = 0
-    """Since the registry said that the asker may read the blob."""
+    """The age of the client's permission."""
 
 
 class SegmentEvent(Struct, frozen=True, kw_only=True):
-    """A segment is at the seeder and can be swarmed."""
+    """The seeder is seeding a segment."""
 
     index: int
     root: bytes
-    """Of its hash tree, 32 bytes (BEP 52): the rest of the info dictionary is known."""
+    """The root of its hash tree, 32 bytes (BEP 52). It determines the info dictionary."""
 
 
 class InlineEvent(Struct, frozen=True, kw_only=True):
@@ -67,7 +67,7 @@ class InlineEvent(Struct, frozen=True, kw_only=True):
 
     data: bytes
     age_ms: int = 0
-    """As of `LayoutEvent`."""
+    """The age of the client's permission."""
 
 
 class HeartbeatEvent(Struct, frozen=True, kw_only=True):
@@ -76,13 +76,12 @@ class HeartbeatEvent(Struct, frozen=True, kw_only=True):
     received: int
     """Bytes of the blob that are at the seeder."""
     waiting: bool = False
-    """It waits for its turn to draw on the origin, where other blobs make progress."""
+    """Whether the download is queued behind others that make progress."""
 
 
 FetchReply = LayoutEvent | SegmentEvent | InlineEvent | HeartbeatEvent
-"""What a seeder tells about a blob, one at a time."""
 ResolveFileReply = HeartbeatEvent | FileDigest
-"""What it tells about a file; the digest comes last."""
+"""Heartbeats come first, the digest last."""
 _EVENTS: Mapping[str, type[Struct]] = {
     "layout": LayoutEvent,
     "segment": SegmentEvent,
@@ -90,7 +89,7 @@ _EVENTS: Mapping[str, type[Struct]] = {
     "beat": HeartbeatEvent,
     "found": FileDigest,
 }
-"""By the field that holds it; both have the same fields."""
+"""The class for each ``oneof`` field. Class and message have the same fields."""
 
 
 class HashesReply(Struct, frozen=True, kw_only=True):
@@ -99,13 +98,13 @@ class HashesReply(Struct, frozen=True, kw_only=True):
     hashes: tuple[bytes, ...]
     """One for each block (`cache.partial_blob.BLOCK`), in their order."""
     info_hash: InfoHash
-    """Of the segment's torrent, by which other nodes have the segment."""
+    """The info-hash of the segment's torrent."""
     node_id: NodeId
     """The seeder."""
 
 
 def message_of(name: str, event: FetchReply | ResolveFileReply) -> Any:
-    """The reply of that name with an event."""
+    """The protobuf reply ``name`` that contains ``event``."""
     part = next(part for part, kind in _EVENTS.items() if isinstance(event, kind))
     values = {each: getattr(event, each) for each in event.__struct_fields__}
     return message(name, **{part: values})

@@ -1,6 +1,4 @@
-"""Asks a registry or a web server by way of the seeder that owns the repository or file, else
-itself.
-"""
+"""Sends requests through the seeder that owns a repository or file, or else directly."""
 
 from __future__ import annotations
 
@@ -47,35 +45,37 @@ from eagle_node.rpc.messages import ResolveFileReply
 log = logging.getLogger(__name__)
 T = TypeVar("T", BlobPermission, Manifest)
 MAX_SEEDERS = 2
-"""Seeders that are asked before the registry itself: the owner, and a stand-in when it is gone."""
+"""Seeders that are tried before the registry: the owner and one fallback."""
 CHANGED_S = 30.0
-"""How long this node asks for itself after a push through it; seeders remember a tag, and that
-something is not there, for less (``--tag-ttl``, ``--denial-ttl``)."""
+"""Seeders are bypassed for this long after a push through this node.
+
+It is longer than they cache tags and denials (``--tag-ttl``, ``--denial-ttl``).
+"""
 _MAX_CHANGED = 1024
 _MAX_FAILING = 1024
 
 
 class FileResolverApi(Protocol):
-    """Who can tell what a file is: this node, or a seeder elsewhere."""
+    """Resolves a file URL to a digest, on this node or on a seeder."""
 
     def resolve(
         self, file: FileRef, credentials: Credentials
     ) -> AsyncGenerator[ResolveFileReply, None]:
-        """Signs of life, then what the file is; raises `Denied` or `Unavailable`."""
+        """Yield heartbeats, then the file's digest. Raises `Denied` or `Unavailable`."""
         ...
 
 
 class RegistryViaSeeder(RegistryApi):
-    """Answers like `RegistryClient`, by way of the seeder that owns the repository if possible.
+    """Works like `RegistryClient`, through the seeder that owns the repository if possible.
 
-    What a trusted seeder refuses, the registry has refused; after the refusal of another this node
-    asks the registry itself, unless it is that of a rate limit. It does so as well when no seeder
-    has a fresh answer, for a short time only if seeders could not reach it; if that fails, the
-    stale answer counts. Where this node's own gateway has waited in vain, it does not ask
-    again. Credentials go to other nodes only with a cluster key, so that nobody reads them on the
-    way. The node's own are shown to a seeder like a client's, if they are a name and a password; an
-    identity token stays. A seeder that may not authorize readers (``trust``) is not asked who may
-    read what is here already.
+    - A trusted seeder's denial is final, and so is any rate limit. After another denial this node
+      asks the registry directly.
+    - It also does so if no seeder has a current response, with a short timeout if the seeders timed
+      out. If that fails, a seeder's stale response is used.
+    - It does not retry after its own gateway has timed out.
+    - Credentials are forwarded only with a cluster key. This includes the node's user name and
+      password, but never an identity token.
+    - An untrusted seeder is not asked for blob permissions.
     """
 
     def __init__(
@@ -100,18 +100,13 @@ class RegistryViaSeeder(RegistryApi):
         self._written: BoundedDict[Repository, float] = BoundedDict(_MAX_CHANGED)
 
     async def effective_credentials(self, registry: str, credentials: Credentials) -> Credentials:
-        """Whose rights count for one who shows ``credentials``."""
         return await self._upstream.effective_credentials(registry, credentials)
 
     def repository_changed(self, repository: Repository) -> None:
-        """A client of this node has changed something in ``repository``.
-
-        Seeders may remember what was there before, so the registry itself is asked for a while.
-        """
+        """Bypass the seeders for a while, because they may have cached the old state."""
         self._written[repository] = self._clock() + CHANGED_S
 
     async def check_blob(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
-        """Return if the reader may have ``blob``; `Denied` or `Unavailable`."""
 
         async def ask(asker: RegistryApi, shown: Credentials) -> BlobPermission:
             return await asker.check_blob(blob, shown)
@@ -121,7 +116,6 @@ class RegistryViaSeeder(RegistryApi):
         return await self._ask(blob.repository, credentials, ask, self._trust.may_authorize)
 
     async def manifest(self, query: ManifestQuery) -> Manifest:
-        """The manifest for a reader who may have it; `Denied` or `Unavailable`."""
 
         async def ask(asker: RegistryApi, shown: Credentials) -> Manifest:
             return await asker.manifest(replace(query, credentials=shown))
@@ -182,7 +176,7 @@ class RegistryViaSeeder(RegistryApi):
         return self._written.get(repository, 0.0) > self._clock()
 
     async def _shown(self, registry: str, credentials: Credentials) -> Credentials | None:
-        """What to show to a gateway; None: it is not to be asked."""
+        """The credentials to send to a seeder. None: seeders must be bypassed."""
         shown = await forwardable(self._upstream.own_login, registry, credentials)
         is_allowed = shown == ANONYMOUS or (shown != NODE_CREDENTIALS and self._trust.is_encrypted)
         return shown if is_allowed else None
@@ -190,22 +184,23 @@ class RegistryViaSeeder(RegistryApi):
     def _note(
         self, seeder: Address, registry: str, outcome: str, error: EagleError | None = None
     ) -> None:
-        """Count what came of a request, and log where that changes; ``error`` names who failed."""
+        """Count the outcome of a request, and log when failures begin and end."""
         self._metrics.relays.labels(outcome).inc()
         way = (seeder, registry)
         if error is None:
             if self._failing.pop(way, None):
-                log.info("registry %s: answers come through seeder %s again", registry, seeder)
+                log.info("registry %s: requests through seeder %s succeed again", registry, seeder)
         elif way not in self._failing:
             self._failing[way] = True
-            log.warning("registry %s: no answer through seeder %s: %s", registry, seeder, error)
+            log.warning(
+                "registry %s: request through seeder %s failed: %s", registry, seeder, error
+            )
 
 
 class FilesViaSeeder:
-    """Resolves files by way of the seeder that owns their name; this node does when none can.
+    """Resolves a file on the seeder that owns its name, or else on this node.
 
-    Credentials go to other nodes only where a cluster key keeps them from being read on the way;
-    the node's own never do.
+    A client's credentials are forwarded only with a cluster key. The node's login never is.
     """
 
     def __init__(
@@ -226,7 +221,7 @@ class FilesViaSeeder:
     async def resolve(
         self, file: FileRef, credentials: Credentials
     ) -> AsyncGenerator[ResolveFileReply, None]:
-        """Signs of life, then what the file is; raises `Denied` or `Unavailable`."""
+        """Yield heartbeats, then the file's digest. Raises `Denied` or `Unavailable`."""
         for resolver in [*await self._others(file, credentials), self._own]:
             try:
                 async with aclosing(resolver.resolve(file, credentials)) as replies:
@@ -234,16 +229,16 @@ class FilesViaSeeder:
                         yield reply
                         if isinstance(reply, FileDigest):
                             return
-                raise Unavailable(f"nobody told what file {file} is")
+                raise Unavailable(f"file {file}: the stream ended without a digest")
             except Denied:
                 raise
             except EagleError as error:
                 if resolver is self._own:
                     raise
-                log.warning("%s; asking for file %s from here", error, file)
+                log.warning("%s; trying the next source for file %s", error, file)
 
     async def _others(self, file: FileRef, credentials: Credentials) -> list[FileResolverApi]:
-        """Seeders to be asked first; none beyond this node's own turn."""
+        """The usable seeders that rank before this node."""
         match credentials:
             case Anonymous():
                 secret = False
@@ -263,7 +258,7 @@ class FilesViaSeeder:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RemoteSeeder(RegistryApi):
-    """A seeder on another node, as one that asks registries and resolves files."""
+    """The registry gateway and file resolver of another node."""
 
     client: SeederClient
     address: Address
@@ -271,15 +266,12 @@ class RemoteSeeder(RegistryApi):
     """See `SeederTrust.may_authorize`."""
 
     async def check_blob(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
-        """As the seeder's gateway answers."""
         return await self.client.check_blob(self.address, blob, credentials)
 
     async def manifest(self, query: ManifestQuery) -> Manifest:
-        """As the seeder's gateway answers."""
         return replace(await self.client.manifest(self.address, query), authorizes=self.authorizes)
 
     def resolve(
         self, file: FileRef, credentials: Credentials
     ) -> AsyncGenerator[ResolveFileReply, None]:
-        """As the seeder answers."""
         return self.client.resolve(self.address, file, credentials)

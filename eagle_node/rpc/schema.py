@@ -1,8 +1,7 @@
 """Message classes of ``metainfo.proto``, made from the file itself when first used.
 
-protobuf brings no compiler along, and the modules that protoc writes refuse every protobuf older
-than their own. So the few kinds of lines in the file are read here; a test compares the result with
-protoc's.
+The protobuf package has no compiler, and protoc's modules refuse any older protobuf version. So
+this module parses the small subset that the file uses. A test compares the result with protoc's.
 """
 
 from __future__ import annotations
@@ -45,9 +44,9 @@ MAX_LENGTH = {
     "url": 4 << 10,
     "warnings": 258,
 }
-"""Characters or bytes of each field of text or bytes, whatever message it is in."""
+"""The maximum length of string and bytes fields, by field name."""
 _MAX_COUNT = {"accept": 64, "blobs": 256, "first": 16_384, "warnings": 4}
-"""Values of each repeated field."""
+"""The maximum number of values of repeated fields."""
 
 
 class Method(Struct, frozen=True):
@@ -66,23 +65,23 @@ def message(name: str, **fields: Any) -> Any:
 
 
 def serialized(made: Any) -> bytes:
-    """The wire form of a message; `Unavailable` for what its reader would refuse."""
+    """Serialize a message. Raises `Unavailable` if it exceeds the receiver's limits."""
     try:
         _check(made)
     except ValueError as error:
-        raise Unavailable(f"other nodes do not take this: {error}") from error
+        raise Unavailable(f"message exceeds the limits of other nodes: {error}") from error
     return bytes(made.SerializeToString())
 
 
 def parsed(name: str, data: bytes) -> Any:
-    """The message in ``data``; `ValueError` if there is none."""
+    """Parse a message. Raises `ValueError` if it is malformed or exceeds the limits."""
     from google.protobuf.message import DecodeError
 
     found = message(name)
     try:
         found.ParseFromString(data)
     except DecodeError as error:
-        raise ValueError(f"{len(data)} bytes are no {_PACKAGE}.{name}: {error}") from error
+        raise ValueError(f"{len(data)} bytes are not a {_PACKAGE}.{name}: {error}") from error
     _check(found)
     return found
 
@@ -140,7 +139,7 @@ def file_descriptor() -> FileDescriptorProto:
 def methods() -> Mapping[str, Method]:
     """All methods by their names, which no two services share.
 
-    For these protobuf is not imported, which takes longer than the rest of a server's start.
+    This does not import protobuf, which takes longer than the rest of a server's start.
     """
     found, service = {}, ""
     for words in _lines():
@@ -155,7 +154,7 @@ def methods() -> Mapping[str, Method]:
 
 @cache
 def _classes() -> dict[str, Any]:
-    """In a pool of their own, so that generated code for the same file can live beside them."""
+    """The message classes, in a private pool so that they do not conflict with generated code."""
     from google.protobuf.descriptor_pool import DescriptorPool
     from google.protobuf.message_factory import GetMessageClassesForFiles
 

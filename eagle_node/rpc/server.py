@@ -65,12 +65,12 @@ _OPTIONS: tuple[tuple[str, int], ...] = (
     ("grpc.max_metadata_size", 32 << 10),
     ("grpc.server_handshake_timeout_ms", 10_000),
 )
-"""A port in use is an error, our clients' keep-alive pings are not."""
+"""Binding a used port fails, and the clients' keep-alive pings are allowed."""
 _MAX_AUTHORIZATION = 16 << 10
 
 
 class SeederHandler(Protocol):
-    """What a seeder answers about blobs; its `EagleError`s reach the client as they are."""
+    """A seeder's blob methods. Their `EagleError`s are raised again at the client."""
 
     async def get_metainfo(self, url: str) -> bytes:
         """The bencoded torrent of the blob at ``url``, once the blob is whole here."""
@@ -83,7 +83,7 @@ class SeederHandler(Protocol):
     def prefetch(
         self, repository: Repository, blobs: Sequence[BlobDescriptor], credentials: Credentials
     ) -> None:
-        """Take note of what may be wanted soon."""
+        """Queue blobs for prefetching."""
         ...
 
     def read(
@@ -93,12 +93,12 @@ class SeederHandler(Protocol):
         ...
 
     async def hashes(self, blob: BlobRef, credentials: Credentials, run: ByteRange) -> HashesReply:
-        """What the bytes asked for hash to; `Unavailable` when they are not here."""
+        """The block hashes of a range. Raises `Unavailable` if it is not cached."""
         ...
 
 
 class RpcCaller(Struct, frozen=True):
-    """Who calls a method, and for whom."""
+    """The calling node, and its client's credentials."""
 
     host: str
     """Its IP address."""
@@ -107,7 +107,7 @@ class RpcCaller(Struct, frozen=True):
 
     @classmethod
     def of(cls, context: Any) -> Self:
-        """By the connection and the metadata of a call; ValueError if they are too long."""
+        """Read the peer address and metadata of a call. Raises ValueError if they are too long."""
         metadata = dict(context.invocation_metadata())
         authorization = metadata.get(AUTHORIZATION, b"")
         if len(authorization) > _MAX_AUTHORIZATION:
@@ -120,9 +120,9 @@ class RpcCaller(Struct, frozen=True):
         )
 
     def registry(self, name: str) -> str:
-        """The registry of that name; `Unavailable` for one that each host has for itself."""
+        """Parse a registry name. Raises `Unavailable` if another host names localhost."""
         if is_host_local(name) and not is_of_this_host(self.host):
-            raise Unavailable(f"{name} is another registry on each host: ask your own")
+            raise Unavailable(f"{name} is another registry on each host: ask it directly")
         return parse_registry(name)
 
     def repository(self, named: Any) -> Repository:
@@ -147,7 +147,7 @@ Replies = AsyncGenerator[Any, None]
 
 
 class _Answers:
-    """The replies to a request, by the name of the method."""
+    """The handler of each method."""
 
     def __init__(
         self, seeder: SeederHandler, registries: RegistryApi, files: FileResolverApi
@@ -173,7 +173,8 @@ class _Answers:
     async def _fetch(self, request: Any, caller: RpcCaller) -> Replies:
         if request.layout_version != LAYOUT_VERSION:
             raise Unavailable(
-                f"layout version {request.layout_version} is not spoken here, {LAYOUT_VERSION} is"
+                f"layout version {request.layout_version} is not supported; this seeder uses "
+                f"{LAYOUT_VERSION}"
             )
         wanted = FetchRequest(
             blob=caller.blob(request.blob),
@@ -245,7 +246,7 @@ class _Answers:
 def open_server(
     address: Address, credentials: grpc.ServerCredentials | None, *, flag: str
 ) -> tuple[grpc.aio.Server, int]:
-    """A server and its port, not started: who connects waits; `StartError` names ``flag``."""
+    """Bind a server without starting it, and return it with its port. Raises `StartError`."""
     import grpc.aio
 
     listen_tcp(address, flag=flag).close()
@@ -299,7 +300,7 @@ def _call(
             with serving(tracer, f"seeder {name}", headers, about):
                 caller = RpcCaller.of(context)
                 note({"eagle.request_id": request_id.get(), "eagle.node": caller.node_id})
-                if not method.streams:  # it tells at once that it was called
+                if not method.streams:  # acknowledge the call at once
                     await context.send_initial_metadata(())
                 async with aclosing(answer(parsed(method.request, raw), caller)) as replies:
                     async for reply in replies:
@@ -317,20 +318,20 @@ def _call(
 
 
 async def _write(context: Any, reply: bytes) -> None:
-    """Send a message; a caller that has hung up meanwhile cancels the call.
+    """Send a message. If the caller has disconnected, cancel the call.
 
-    gRPC tells of that by a cancellation a moment later, and logs the failed write as a fault.
+    Otherwise gRPC would log the failed write as an error, and cancel the call a moment later.
     """
     import grpc.aio
 
     try:
         await context.write(reply)
     except grpc.aio.InternalError as gone:
-        raise asyncio.CancelledError("the caller has hung up") from gone
+        raise asyncio.CancelledError("the caller has disconnected") from gone
 
 
 async def _abort(context: Any, failed: RpcStatus) -> NoReturn:
-    """End a call with an error; raises what gRPC wants raised then."""
+    """End a call with an error status."""
     import grpc
 
     trailer = ((TRAILER, failed.trailer),) if failed.trailer else ()

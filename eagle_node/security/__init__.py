@@ -2,9 +2,9 @@
 
 ``cluster_key``   the key file, its rotation, and keys derived from it for each use
 ``certificates``  the cluster's CA, the same on every node, and this process's certificate
-``local_ca``      a CA of this host alone, with which the proxy opens HTTPS connections
+``local_ca``      a CA of this host alone, with which the proxy intercepts HTTPS
 ``trust_stores``  where a host's programs look up which CAs to trust
 
-There is no enrolment: who has the key makes its own certificate. Names in certificates prove
-nothing beyond that, so nodes may have any address.
+There is no enrolment: a node that has the key issues its own certificate. Certificates prove only
+membership, so nodes may have any address.
 """

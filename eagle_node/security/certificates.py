@@ -1,10 +1,9 @@
-"""The cluster's certificate authority, and this process's certificate for HTTP, gRPC and
-BitTorrent.
+"""The cluster's CA, and this process's certificate for HTTP, gRPC and BitTorrent.
 
-The CA is a pure function of the cluster key. Every node makes the same CA, byte for byte: SSL
-torrents carry its certificate in their info dictionary, so any difference would give the same blob
-different info-hashes. So nothing in it is random or of its day: the private scalar and the serial
-number are derived, the signature is deterministic (RFC 6979), the validity is fixed.
+Every node derives the same CA from the cluster key, byte for byte. SSL torrents have the CA
+certificate in their info dictionary, so any difference would change the info-hashes. Therefore the
+private scalar and the serial number are derived, the signature is deterministic (RFC 6979), and the
+validity is fixed.
 """
 
 from __future__ import annotations
@@ -37,8 +36,10 @@ if TYPE_CHECKING:
 
 VALID_FROM = datetime.datetime(2000, 1, 1, tzinfo=datetime.UTC)
 VALID_TO = datetime.datetime(9999, 12, 31, 23, 59, 59, tzinfo=datetime.UTC)
-"""RFC 5280 4.1.2.5: never expires. Removing the key from the ring is what ends trust here, and a
-node whose clock is wrong must still find its peers."""
+"""No expiry (RFC 5280 4.1.2.5), so a node with a wrong clock can still connect.
+
+Trust ends when the key is removed from the ring.
+"""
 _ORDER = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551
 """Order of the group of P-256 (NIST SP 800-186, 3.2.1.3)."""
 _SCALAR_BYTES = 40
@@ -86,7 +87,7 @@ def _scalar(key: KeyRing) -> int:
 
 
 def _builder(key: KeyRing, private_key: EllipticCurvePrivateKey) -> CertificateBuilder:
-    # The name tells the CAs of a key ring apart, which verifiers look up by name.
+    # Each CA of a key ring has its own name, because verifiers find CAs by name.
     return certificate_builder(
         distinguished_name(f"eagle-node cluster {key.derive('ca name', 4).hex()}"),
         private_key.public_key(),
@@ -112,7 +113,7 @@ def certificate_builder(
     usages: Sequence[ObjectIdentifier] = (),
     serial_number: int | None = None,
 ) -> CertificateBuilder:
-    """A certificate that ``issuer`` is to sign; None: a CA that signs itself."""
+    """An unsigned certificate of ``issuer``. Without an issuer it is a self-signed CA."""
     from cryptography import x509
 
     is_ca = issuer is None
@@ -153,9 +154,9 @@ def _key_usage(*, signs_certificates: bool) -> KeyUsage:
 
 
 def load_chain(context: ssl.SSLContext, *, key: bytes, chain: bytes) -> None:
-    """Have ``context`` show ``chain``, both in PEM.
+    """Load ``key`` and ``chain``, both PEM, into ``context``.
 
-    Through a file in memory: the ssl module wants a path, and keys do not belong on disk.
+    The ssl module needs a path. A memfd provides one without writing the key to disk.
     """
     descriptor = os.memfd_create("eagle-node-identity", os.MFD_CLOEXEC)
     with os.fdopen(descriptor, "wb") as file:
@@ -199,7 +200,7 @@ class NodeIdentity:
     root: bytes
     """The CA of the primary key, the same bytes on every node."""
     trusted: bytes
-    """The CAs of all keys of the ring: peers may show a certificate of any of them."""
+    """The CAs of all keys of the ring. A peer's certificate may come from any of them."""
     certificate: bytes
     key: bytes = field(repr=False)
 
@@ -242,7 +243,7 @@ class NodeIdentity:
 
 
 def node_identity(key: KeyRing) -> NodeIdentity:
-    """A new identity for this process; two calls give two, of the same cluster."""
+    """A new private key with a certificate from the cluster's CA."""
     from cryptography.hazmat.primitives.asymmetric import ec
     from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 

@@ -52,7 +52,7 @@ class KeyRing:
         return tuple(_derived(key, label, length) for key in (self.primary, *self.others))
 
     def key_id(self) -> str:
-        """Eight hex digits that tell the primary from others and give nothing of it away."""
+        """Eight hex digits that identify the primary key without revealing it."""
         return self.derive("key id", 4).hex()
 
     def ring(self) -> Sequence[KeyRing]:
@@ -91,9 +91,9 @@ def create_key_file(path: Path) -> KeyRing:
             os.fsync(file.fileno())
     except FileExistsError as error:
         raise UsageError(
-            f"{path} is there already, and is never replaced: a node with another key than the "
-            f"others is alone. To see its keys: eagle-node keys list {path}; for a new key beside "
-            f"the old one: eagle-node keys add {path}; else name another file"
+            f"{path} already exists, and is never replaced: a node with a different key cannot "
+            f"join the cluster. To see its keys: eagle-node keys list {path}; to add a new key: "
+            f"eagle-node keys add {path}; else name another file"
         ) from error
     except FileNotFoundError as error:
         raise UsageError(f"cannot create {path}: there is no directory {path.parent}") from error
@@ -103,7 +103,7 @@ def create_key_file(path: Path) -> KeyRing:
 
 
 def replace_key_file(path: Path, key: KeyRing) -> None:
-    """Write a ring over the file in one step: who reads it sees the old keys or the new ones.
+    """Replace the key file atomically.
 
     Owner and mode stay as they are. `UsageError` when it cannot be written.
     """
@@ -160,13 +160,13 @@ def _derived(key: bytes, label: str, length: int) -> bytes:
 
 
 _LOOK_S = 2.0
-"""Between looks at the file: an operator who has changed it everywhere need not wait longer."""
+"""The key file is reloaded at this interval."""
 
 
 class ClusterKeyFile:
-    """The keys in a file; run `follow` as a task to have them follow it.
+    """The keys in a file. Run `follow` as a task to reload them.
 
-    A file that is wrong, or gone, changes nothing: the last good keys stay, and the log says so.
+    If the file is malformed or missing, the last valid keys stay in use and an error is logged.
     """
 
     def __init__(self, path: Path, *, look_s: float = _LOOK_S) -> None:
@@ -179,7 +179,7 @@ class ClusterKeyFile:
         """Called with the new keys, in the loop."""
 
     async def follow(self) -> None:
-        """Until cancelled."""
+        """Reload the file periodically, until cancelled."""
         while True:
             await asyncio.sleep(self._look_s)
             await self.look()
@@ -195,7 +195,7 @@ class ClusterKeyFile:
             return
         if self._broken:
             self._broken = False
-            log.info("the cluster key file %s is in order again", self._path)
+            log.info("the cluster key file %s is valid again", self._path)
         if keys != self.keys:
             self.keys = keys
             log.info("the cluster key file %s has changed: %s", self._path, _description(keys))

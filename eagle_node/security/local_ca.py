@@ -1,8 +1,7 @@
-"""This host's own certificate authority, with which the proxy opens HTTPS connections.
+"""This host's own certificate authority, with which the proxy intercepts HTTPS.
 
-Its key could impersonate web sites to every program that trusts it, so it is bound to the names
-that it was made for (name constraints, RFC 5280 section 4.2.1.10, critical): what is stolen with
-the key is these hosts, not the internet.
+Its key could impersonate web sites to every program that trusts it. So critical name constraints
+(RFC 5280 section 4.2.1.10) limit it to the hosts that it was created for.
 
 While a node runs, the CA may be made, replaced, trusted or removed at any time.
 """
@@ -47,9 +46,9 @@ CLOCK_SKEW = datetime.timedelta(hours=1)
 """How far behind the clock of a client may be."""
 _LONGEST_FILE = 64 << 10
 _NO_NAME = "invalid"
-"""A top-level domain that no name has (RFC 6761 section 6.4): permits DNS names nowhere."""
+"""A reserved top-level domain (RFC 6761 section 6.4). As a constraint it permits no real name."""
 _ALL_ADDRESSES = ("0.0.0.0/0", "::/0")
-"""Excluded, they leave no address to sign (CA/Browser Forum Baseline Requirements 7.1.2.10.8)."""
+"""Excluding these forbids all IP addresses (CA/Browser Forum Baseline Requirements 7.1.2.10.8)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -75,7 +74,7 @@ class LocalCa:
 
     @property
     def expires(self) -> datetime.datetime:
-        """When its certificates end to be valid, in UTC."""
+        """The end of its validity, in UTC."""
         return self.certificate.not_valid_after_utc
 
     @property
@@ -89,7 +88,7 @@ class LocalCa:
         return [host for host in hosts if host != _NO_NAME]
 
     def permits(self, host: str) -> bool:
-        """Whether clients will believe a certificate of ``host`` (in lower case, or an IP)."""
+        """Whether the name constraints permit ``host``, a lower-case name or an IP address."""
         hosts = self.hosts
         return hosts is None or any(
             host == each or (host.endswith(f".{each}") and not _address(each)) for each in hosts
@@ -103,7 +102,7 @@ def create(hosts: Iterable[str] | None, *, now: datetime.datetime) -> LocalCa:
     from cryptography.x509.oid import ExtendedKeyUsageOID
 
     private_key = ec.generate_private_key(ec.SECP256R1())
-    # A name of its own: programs look CAs up by it, and an old one may still be installed.
+    # The name is unique: programs find CAs by name, and an old one may still be installed.
     host = socket.gethostname()[:32] or "host"
     builder = certificate_builder(
         distinguished_name(f"eagle-node local CA {host} {secrets.token_hex(4)}"),
@@ -117,9 +116,9 @@ def create(hosts: Iterable[str] | None, *, now: datetime.datetime) -> LocalCa:
 
 
 def save(ca: LocalCa, path: Path) -> None:
-    """Write key and certificate in one step, for their owner only; `UsageError` if that fails.
+    """Write key and certificate atomically, with mode 0600. Raises `UsageError`.
 
-    The owner is the directory's, when root writes for a node that runs as somebody else.
+    The file gets the directory's owner, because root may write it for a node of another user.
     """
     from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
@@ -156,14 +155,14 @@ def load(path: Path) -> LocalCa | None:
     if not isinstance(private_key, ec.EllipticCurvePrivateKey) or not _belongs(
         private_key.public_key(), certificate
     ):
-        raise UsageError(f"the key in {path} is not the one of the certificate in it")
+        raise UsageError(f"the key in {path} does not match its certificate")
     return LocalCa(certificate=certificate, private_key=private_key)
 
 
 def mark_trusted(ca: LocalCa, path: Path) -> None:
-    """Note that programs trust the CA in the file ``path``: from now on a node opens with it.
+    """Record that this host's programs trust the CA in ``path``.
 
-    Until then it must not, or each program that goes through it would fail.
+    A node intercepts only after this, because TLS handshakes would fail before.
     """
     marker = trust_marker(path)
     try:
@@ -195,7 +194,7 @@ def _belongs(public_key: EllipticCurvePublicKey, certificate: Certificate) -> bo
 
 
 def _limits(hosts: Sequence[str]) -> NameConstraints:
-    """Each kind of name is constrained by itself, so a kind without hosts must be shut."""
+    """The name constraints. A name type without hosts must be forbidden explicitly."""
     from cryptography import x509
 
     addresses = [_address(host) for host in hosts]
@@ -225,15 +224,14 @@ def _address(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
 
 
 HOST_VALID_FOR = datetime.timedelta(days=2)
-"""Short, so that a leaf that leaks is soon worth nothing."""
+"""Short, so that a leaked certificate expires soon."""
 _RENEW_BEFORE = datetime.timedelta(days=1)
-"""Left at least when a leaf is shown: connections live for hours, and clocks differ."""
+"""A certificate is renewed this long before it expires: clocks differ."""
 _MOST_KEPT = 256
 Clock = Callable[[], datetime.datetime]
 
 
 def utc_now() -> datetime.datetime:
-    """The wall clock: certificates are about dates, not about time passed."""
     return datetime.datetime.now(datetime.UTC)
 
 
@@ -243,7 +241,7 @@ class _Kept(Struct, frozen=True):
 
 
 class HostCertificates:
-    """TLS for servers that stand in for other hosts, each with a certificate of ``ca``.
+    """Server TLS contexts for intercepted hosts, each with a certificate from ``ca``.
 
     All share one private key, which this process alone knows.
     """
@@ -257,10 +255,9 @@ class HostCertificates:
         self._kept: BoundedDict[str, _Kept] = BoundedDict(_MOST_KEPT)
 
     def context(self, host: str) -> ssl.SSLContext:
-        """TLS as ``host`` (a DNS name in lower case, or an IP address), HTTP/1.1 within.
+        """The HTTP/1.1 server context for ``host``, a lower-case name or an IP address.
 
-        A client that names another host in its hello (SNI) is sent away with an alert; one that
-        names none is taken to mean this one.
+        A client whose SNI is another host gets an alert. A client without SNI is accepted.
         """
         now = self._clock()
         kept = self._kept.get(host)
@@ -311,7 +308,7 @@ def _sign(
     from cryptography.hazmat.primitives.hashes import SHA256
     from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-    # No common name: constraints on DNS names would be held against it where there is none else.
+    # There is no common name, because verifiers may apply DNS name constraints to it.
     subject = x509.Name([x509.NameAttribute(NameOID.ORGANIZATION_NAME, "eagle-node proxy")])
     builder = certificate_builder(
         subject,
@@ -334,15 +331,15 @@ def _general_name(host: str) -> GeneralName:
 
 _EXPIRES_SOON = datetime.timedelta(days=60)
 _Version = tuple[tuple[int, int, int] | None, ...]
-"""Inode, change time and size of each file: others mean other content; None: it is not there."""
+"""Inode, ctime and size of each file; None for a missing one."""
 
 
 class CannotOpen(EagleError):
-    """There is no CA, or none that clients would believe; the text says what to do."""
+    """There is no CA that clients would accept. The message says what to do."""
 
 
 class LocalCaFile:
-    """Certificates of the CA in a file, as the file is when they are asked for."""
+    """The local CA in a file, reloaded when the file changes."""
 
     def __init__(self, path: Path, *, clock: Clock = utc_now) -> None:
         self._path = path
@@ -353,7 +350,7 @@ class LocalCaFile:
         self._reading = asyncio.Lock()
 
     async def leaves(self, host: str) -> HostCertificates:
-        """Certificates that clients of ``host`` will believe; else `CannotOpen`."""
+        """Certificates that clients accept for ``host``. Raises `CannotOpen` otherwise."""
         async with self._reading:
             version = await asyncio.to_thread(_version, self._files)
             if version != self._version:
@@ -379,10 +376,9 @@ class LocalCaFile:
             return CannotOpen(f"there is no local CA; make one: {self._command('init')}")
         if not is_trusted(ca, self._path):
             return CannotOpen(
-                "this host's programs do not trust the local CA yet; have them: "
-                f"{self._command('trust')}"
+                f"this host's programs do not trust the local CA yet; run: {self._command('trust')}"
             )
-        log.info("opening HTTPS with the local CA %s (%s)", self._path, ca.fingerprint)
+        log.info("intercepting HTTPS with the local CA %s (%s)", self._path, ca.fingerprint)
         if ca.expires - self._clock() < _EXPIRES_SOON:
             log.warning(
                 "the local CA expires on %s; make a new one in time: %s",
@@ -392,7 +388,7 @@ class LocalCaFile:
         return HostCertificates(ca, clock=self._clock)
 
     def _command(self, action: str) -> str:
-        """What to run; a CA that is there must be replaced."""
+        """The command to suggest. An existing CA needs ``--replace``."""
         command = f"eagle-node ca {action} --data-dir {self._path.parent}"
         return f"{command} --replace" if action == "init" and self._path.exists() else command
 

@@ -1,9 +1,8 @@
-"""Where a host's programs look up which CAs to trust; installs one there, and takes it away.
+"""Installs a CA in the host's trust stores, and removes it.
 
-Two kinds of places: the system's store, which every program reads (daemons in Go once, when they
-first need it), and directories per registry, which dockerd and the containers/image family
-(podman, skopeo, buildah, CRI-O) read anew for each pull. containerd's ``certs.d`` is left alone: a
-directory of a registry there takes the place of ``_default`` and the mirrors in it.
+Every program reads the system store; Go daemons read it only once. dockerd, podman, skopeo, buildah
+and CRI-O also read a directory per registry at each pull. containerd's ``certs.d`` is not changed,
+because a registry's directory there would override the mirrors in ``_default``.
 """
 
 from __future__ import annotations
@@ -20,12 +19,12 @@ from eagle_node.common.errors import StartError, UsageError
 from eagle_node.common.files import write_atomically
 
 NAME = "eagle-node-local-ca.crt"
-"""The file in each place; nobody else's has this name."""
+"""The name of the CA's file in each store."""
 RECORD = "local-ca.installed.json"
 """Within the data directory: which files and directories `install` has made."""
 
 _REGISTRY_DIRECTORIES = (Path("etc/docker"), Path("etc/containers"))
-"""Where programs have per-registry certificates, in ``certs.d``, if they are there at all."""
+"""Configuration directories with per-registry certificates in ``certs.d``."""
 
 
 class SystemStore(Struct, frozen=True):
@@ -44,17 +43,17 @@ _SYSTEM_STORES = (
 
 
 class Stores:
-    """The places below ``root``; ``record`` is the file that remembers what was made."""
+    """The trust stores below ``root``. The file ``record`` lists what was installed."""
 
     def __init__(self, record: Path, *, root: Path = Path("/")) -> None:
         self._record = record
         self._root = root
 
     def install(self, pem: bytes, hosts: Iterable[str]) -> Sequence[Path]:
-        """Have all programs trust the CA ``pem``, for ``hosts`` (as in image references) at once.
+        """Install the CA ``pem`` in the system store and for the registries ``hosts``.
 
-        The files that were written. What an earlier call made and this one would not is removed.
-        `StartError` when there is no system store, or it cannot be changed.
+        Returns the written files. Obsolete files of an earlier call are removed. Raises
+        `StartError` if the system store is missing or cannot be changed.
         """
         store = self._system_store()
         wanted = [self._root / store.anchors / NAME, *self._registry_files(hosts)]
@@ -74,7 +73,7 @@ class Stores:
         return wanted
 
     def remove(self) -> Sequence[Path]:
-        """Undo `install`; the files that were removed, none if nothing was installed."""
+        """Undo `install`, and return the removed files."""
         files, directories = self._recorded()
         try:
             removed = self._remove(files, directories)
@@ -90,8 +89,8 @@ class Stores:
             if (self._root / store.anchors).is_dir() and shutil.which(store.update[0]):
                 return store
         raise StartError(
-            "this system has no store of CA certificates that we know (package ca-certificates); "
-            "add the output of eagle-node ca show to its trusted CAs by hand"
+            "this system has no known store of CA certificates (package ca-certificates); add "
+            "the output of eagle-node ca show to its trusted CAs by hand"
         )
 
     def _registry_files(self, hosts: Iterable[str]) -> list[Path]:
@@ -139,7 +138,7 @@ class Stores:
 
 
 def _make_directories(directory: Path) -> list[Path]:
-    """Those that were not there."""
+    """Create ``directory`` and its parents, and return the new ones."""
     missing = []
     while not directory.exists():
         missing.append(directory)

@@ -1,8 +1,8 @@
 """Asks registries and web servers once for all nodes.
 
-A file has no digest before all of it was read. So it is read once, into a file of the cache that
-has no name, hashed on its way, and taken in as the blob that it then turns out to be: who asks for
-it next gets it from here. What has not changed since (`FileState.validator`) is not read again.
+A file's digest is known only after the download. So the file is downloaded into a temporary file,
+hashed, and added to the cache as a blob. It is not downloaded again while its `FileState.validator`
+is unchanged.
 """
 
 from __future__ import annotations
@@ -51,14 +51,13 @@ log = logging.getLogger(__name__)
 
 
 class RegistryGateway(RegistryApi):
-    """What registries say to readers on any node.
+    """Sends registry requests for the clients of all nodes, and caches the responses.
 
-    A reader is the credentials that it shows, as everywhere; one who shows none is anybody, and
-    never this node with its own credentials: these are for this node's clients. For the same reason
-    the memory of who may read what is not this node's own.
+    A client without credentials is anonymous here, because this node's login is only for its own
+    clients. For the same reason the gateway has its own authorization cache.
 
-    ``note_image`` hears of each manifest that is given without credentials, as it is public:
-    repository, tag or digest, its digest, and what it names.
+    ``note_image`` is called for each public manifest with repository, reference, digest and
+    descriptors.
     """
 
     def __init__(
@@ -86,12 +85,10 @@ class RegistryGateway(RegistryApi):
         )
 
     async def check_blob(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
-        """Return if the reader may have ``blob``; raises as `RegistryClient.check_blob` does."""
         self._require_served(blob.repository)
         return await self._access.check(blob, credentials)
 
     async def manifest(self, query: ManifestQuery) -> Manifest:
-        """The manifest for a reader who may have it; raises as `ManifestCache.get` does."""
         self._require_served(query.repository)
         found = await self._manifests.get(query)
         if self._note_image is not None and query.credentials == ANONYMOUS:
@@ -100,7 +97,7 @@ class RegistryGateway(RegistryApi):
         return found
 
     def _require_served(self, repository: Repository) -> None:
-        """Raise `Unavailable` for a registry that only this node may not ask."""
+        """Raise `Unavailable` if this node does not allow the registry. The caller's node may."""
         try:
             self._upstream.base_url(repository.registry)
         except Denied as error:
@@ -112,9 +109,9 @@ _READ = 1 << 20
 
 
 class FileResolver:
-    """Looks at files, each once at a time for all who ask.
+    """Resolves file URLs to digests. Concurrent callers share one download.
 
-    Raises `Denied` for what the server refuses to this reader, and `Unavailable`.
+    Raises `Denied` if the server refuses the credentials, and `Unavailable`.
     """
 
     def __init__(
@@ -139,7 +136,7 @@ class FileResolver:
     async def resolve(
         self, file: FileRef, credentials: Credentials
     ) -> AsyncGenerator[ResolveFileReply, None]:
-        """A sign of life each second, then what the file is."""
+        """Yield a heartbeat each second, then the file's digest."""
         async with TaskSet() as tasks:
             finding = tasks.spawn(self._found(file, credentials), name="file-look")
             while not finding.done():
@@ -158,7 +155,7 @@ class FileResolver:
             return error
 
     async def find(self, file: FileRef, credentials: Credentials) -> FileDigest:
-        """What the file is now; what it was, as long as its server is down and may be believed."""
+        """The file's digest. While its server is down, the last one, given a stale permission."""
         try:
             state = await self._upstream.file_state(file, credentials)
         except Unavailable:
@@ -176,7 +173,7 @@ class FileResolver:
     async def _fetched(
         self, file: FileRef, credentials: Credentials, state: FileState
     ) -> FileDigest:
-        """What one fetch for all finds; a refusal is for the reader in whose name that was."""
+        """Start or join the download. Retry if it was denied to another client."""
         while True:
             own = False
 
@@ -190,12 +187,17 @@ class FileResolver:
             except Denied as error:
                 if own:
                     raise
-                log.info("%s was denied to the first client that asked: %s", file, error)
+                log.info(
+                    "file %s: denied to another client, retrying with this client's credentials: "
+                    "%s",
+                    file,
+                    error,
+                )
 
     async def _fetch(self, file: FileRef, credentials: Credentials, state: FileState) -> FileDigest:
         if state.size is None:
             raise Unavailable(
-                f"registry {file.registry} does not tell the size of file {file}; name its digest"
+                f"registry {file.registry} does not report the size of file {file}; name its digest"
             )
         self._received[file.name] = 0
         try:
@@ -217,7 +219,7 @@ class FileResolver:
     async def _read(
         self, file: FileRef, credentials: Credentials, size: int, held: BinaryIO | None
     ) -> Digest:
-        """Read the file once, into ``held`` if there is room."""
+        """Download and hash the file, and write it to ``held`` if there is one."""
         hashed = hashlib.sha256()
 
         def take(chunk: bytes, offset: int) -> None:
@@ -241,14 +243,14 @@ class FileResolver:
 
     @asynccontextmanager
     async def _room(self, file: FileRef, size: int) -> AsyncIterator[BinaryIO | None]:
-        """Where the file is kept until its digest is known; nowhere when there is no room."""
+        """A temporary file in the cache, or None if there is no space."""
         async with AsyncExitStack() as stack:
             held = None
             try:
                 self._cache.check_room()
                 held = await stack.enter_async_context(self._cache.reserve_file(size))
             except NoSpace as error:
-                log.warning("file %s is read but not kept: %s", file, error)
+                log.warning("file %s: not cached: %s", file, error)
             yield held
 
     async def _take_in(self, blob: BlobRef, held: BinaryIO, size: int) -> None:
@@ -259,13 +261,13 @@ class FileResolver:
             download = await self._downloads.start(digest, source, whole=True, origins=origins)
             if download is None:
                 return
-            # It goes on when whoever looked has gone.
+            # The download continues if the caller is cancelled.
             unneeded = stack.pop_all().close
             download.finished.add_done_callback(lambda _: unneeded())
         try:
             await download.wait_finished()
         except NoSpace as error:
-            log.warning("file %s was read and cannot be kept: %s", digest, error)
+            log.warning("file %s: not cached: %s", digest, error)
 
 
 class _WebFile(Struct, frozen=True):
@@ -283,10 +285,10 @@ class _WebFile(Struct, frozen=True):
 
 
 class LocalFile:
-    """A file that is here, as a `ByteSource`; a context that keeps it open."""
+    """A local file as a `ByteSource`; a context manager."""
 
     def __init__(self, file: BinaryIO, size: int) -> None:
-        """``file`` is of ``size`` bytes, and may be closed before this ends."""
+        """The descriptor is duplicated, so the caller may close ``file``."""
         self._file = os.dup(file.fileno())
         self._size = size
 
@@ -308,11 +310,11 @@ class LocalFile:
             yield chunk
 
     def read(self, count: int, offset: int) -> bytes:
-        """At most ``count`` bytes, one at least; `Unavailable` if there are none."""
+        """Read 1 to ``count`` bytes. Raises `Unavailable` at the end of the file."""
         try:
             data = os.pread(self._file, count, offset)
         except OSError as error:
-            raise Unavailable(f"cannot read a file that was looked at: {error.strerror}") from error
+            raise Unavailable(f"cannot read a temporary file: {error.strerror}") from error
         if not data:
-            raise Unavailable("a file that was looked at became shorter")
+            raise Unavailable("a temporary file was truncated")
         return data

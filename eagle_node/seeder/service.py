@@ -1,4 +1,4 @@
-"""What a seeder answers to peers: the torrents of a blob's segments, as they become ready."""
+"""Sends peers the metainfo of a blob's segments as they become ready."""
 
 from __future__ import annotations
 
@@ -57,16 +57,16 @@ log = logging.getLogger(__name__)
 
 _BEAT_S = 1.0
 _READ = 256 << 10
-"""Bytes of an answer to `SeederService.read`."""
+"""Bytes per message of `SeederService.read`."""
 _MAX_AGE_MS = (1 << 64) - 1
-"""What the field holds at the most, however old a permission is."""
+"""The largest value of the uint64 field."""
 
 
 class SeederService:
-    """The handler behind the metainfo service.
+    """Handles the gRPC calls about blobs.
 
-    It serves clients of other nodes: who shows nothing is anybody, and has none of this node's own
-    credentials. A node that was given some for its clients shows them.
+    A call without credentials is anonymous, and never uses this node's login. A calling node
+    forwards its own login if it has one.
     """
 
     def __init__(
@@ -112,9 +112,9 @@ class SeederService:
         return await self._downloads.seeding.whole_torrent(blob.digest, self._announce_urls())
 
     async def fetch(self, request: FetchRequest) -> AsyncGenerator[FetchReply, None]:
-        """Layout, then each segment that is wanted as it becomes ready; small blobs whole.
+        """Yield the layout, then each requested segment when it is ready. Small blobs are inline.
 
-        Of a blob of which only parts are wanted the origin is asked for no more than these.
+        If only some segments are requested, only these are fetched from the origin.
         """
         blob, again = request.blob, False
         while True:
@@ -136,17 +136,21 @@ class SeederService:
             except Denied as error:
                 if authorized_at == math.inf:
                     raise
-                log.info("%s was denied to the first client that asked: %s", blob, error)
+                log.info(
+                    "blob %s: denied to another client, retrying with this client's credentials: "
+                    "%s",
+                    blob,
+                    error,
+                )
                 again = True
 
     async def read(
         self, blob: BlobRef, credentials: Credentials, run: ByteRange
     ) -> AsyncGenerator[bytes, None]:
-        """Bytes of a segment of which a peer's readers want only a part.
+        """Stream a range of a blob to a peer, fetching it if necessary.
 
-        They are fetched like any reader's here. No hash comes with them, since a segment has none
-        before all of it is here: the peer gives them to readers, as it gives them any range of a
-        blob that is not whole, and to nobody else.
+        The bytes are unverified, because an incomplete segment has no hashes. So the peer serves
+        them to its clients, but does not seed them.
         """
         reader = await self._manager.open(blob, credentials, whole=False)
         self._prefetcher.requested(blob.digest)
@@ -162,9 +166,9 @@ class SeederService:
             reader.close()
 
     async def hashes(self, blob: BlobRef, credentials: Credentials, run: ByteRange) -> HashesReply:
-        """What bytes of a segment that is here hash to, for who gets them from other nodes."""
+        """The block hashes of a cached range, for a peer that fetches it from other nodes."""
         if not self._downloads.has(blob.digest):
-            raise Unavailable(f"{blob.digest} is not here")
+            raise Unavailable(f"{blob.digest} is not cached")
         await self._manager.authorize(blob, credentials)
         self._require_origin(blob)
         segment, torrent = await self._segment_of(blob.digest, run)
@@ -184,7 +188,7 @@ class SeederService:
         return HashesReply(hashes=tuple(hashes), info_hash=torrent.info_hash, node_id=self._node_id)
 
     async def _segment_of(self, digest: Digest, run: ByteRange) -> tuple[Segment, SegmentTorrent]:
-        """The segment that holds what was asked for, all of it, and its torrent."""
+        """The segment that contains the whole range, and its torrent."""
         download, torrents = self._downloads.get(digest), {}
         if digest in self._cache:
             torrents = dict(enumerate(await self._downloads.seeding.torrents_of(digest)))
@@ -192,26 +196,23 @@ class SeederService:
         elif download is not None and download.has_begun:
             torrents, size = download.seeded, download.partial_blob.layout.size
         else:
-            raise Unavailable(f"{digest} is not here")
+            raise Unavailable(f"{digest} is not cached")
         if not 0 <= run.start < run.stop <= size:
             raise BadName(f"{digest} has no bytes {run.start} to {run.stop}")
         segment = layout_of(size).at(run.start)
         torrent = torrents.get(segment.index)
         if torrent is None or run.stop > segment.stop:
-            raise Unavailable(f"bytes {run.start} to {run.stop} of {digest} are not here")
+            raise Unavailable(f"bytes {run.start} to {run.stop} of {digest} are not cached")
         return segment, torrent
 
     def _require_origin(self, blob: BlobRef) -> None:
-        """Raise `NotProven` unless what is here comes from where ``blob`` is asked of."""
+        """Raise `NotProven` unless the cached copy came from the origin of ``blob``."""
         if not self._manager.is_from_there(blob):
-            raise NotProven(f"{blob} is here, but not from there")
+            raise NotProven(f"{blob} is cached, but from another origin")
 
     @contextmanager
     def _proof(self, blob: BlobRef, credentials: Credentials) -> Iterator[Proof | None]:
-        """How much of a whole blob this client may have; None: all, since it is from there.
-
-        It grows until the block ends: the registry sends the blob, to be compared.
-        """
+        """Join the blob's origin check during the block. None: the origin is already known."""
         proof = self._manager.proof(blob, credentials)
         if proof is None:
             yield None
@@ -225,7 +226,7 @@ class SeederService:
     def prefetch(
         self, repository: Repository, blobs: Sequence[BlobDescriptor], credentials: Credentials
     ) -> None:
-        """Note what may be asked for soon, if it is not here, for a reader of any node."""
+        """Queue blobs for prefetching, unless they are cached."""
         for blob in blobs:
             self._note_size(blob.digest, blob.size)
             self._prefetcher.note(BlobRef(repository, blob.digest), blob.size, credentials)
@@ -257,7 +258,7 @@ class SeederService:
     async def _whole(
         self, reader: BlobReader, proof: Proof | None, request: FetchRequest, authorized_at: float
     ) -> AsyncGenerator[FetchReply, None]:
-        """Replies about a whole blob, each segment once it is proven."""
+        """The replies for a cached blob. Each segment waits for the origin check, if any."""
         if reader.size <= INLINE_LIMIT:
             data = await reader.read()
             async for beat in self._proven(proof, reader.size):
@@ -281,7 +282,7 @@ class SeederService:
             yield _segment(torrent)
 
     async def _proven(self, proof: Proof | None, stop: int) -> AsyncIterator[HeartbeatEvent]:
-        """A sign of life each second until the bytes before ``stop`` are proven."""
+        """Yield a heartbeat each second until the bytes before ``stop`` have matched."""
         while proof is not None and proof.proven < stop:
             async with background(proof.beyond(proof.proven), name="proof-wait") as waiting:
                 async for beat in self._beats(waiting, received=proof.proven):
@@ -317,8 +318,8 @@ class SeederService:
     ) -> AsyncIterator[FetchReply]:
         """Segments as they become ready here or elsewhere, until the download has ended.
 
-        A seeder that gets the blob from others passes on what they announce: who asks it may be the
-        one from whom it gets them.
+        A seeder that downloads from peers also forwards the segments that they announce, because
+        the caller may be its parent.
         """
         sent: set[int] = set()
         while True:
@@ -336,9 +337,9 @@ class SeederService:
     async def _beats(
         self, awaited: asyncio.Future[Any], download: Download | None = None, *, received: int = 0
     ) -> AsyncIterator[HeartbeatEvent]:
-        """A sign of life each second until ``awaited`` is done; its result is for the caller.
+        """Yield a heartbeat each second until ``awaited`` is done.
 
-        ``received`` bytes are here, unless ``download`` knows more.
+        Heartbeats report the progress of ``download``, or else ``received``.
         """
         while not awaited.done():
             await asyncio.wait([awaited], timeout=_BEAT_S)
@@ -363,7 +364,7 @@ class SeederService:
 
 
 def _in_order(torrents: Sequence[SegmentTorrent], request: FetchRequest) -> list[SegmentTorrent]:
-    """Those that are wanted, the urgent ones first."""
+    """The requested torrents, urgent ones first."""
     urgent = set(request.first)
     wanted = [t for t in torrents if t.segment.index in urgent or not request.only_first]
     return sorted(wanted, key=lambda t: (t.segment.index not in urgent, t.segment.index))
@@ -376,7 +377,7 @@ def _layout(size: int, port: int, authorized_at: float) -> LayoutEvent:
 
 
 def _age_ms(authorized_at: float) -> int:
-    """Rounded up: no permission gets younger by being passed on."""
+    """The permission's age, rounded up so that forwarding never extends its lifetime."""
     age_ms = (monotonic() - authorized_at) * 1000
     return math.ceil(age_ms) if age_ms < _MAX_AGE_MS else _MAX_AGE_MS
 

@@ -1,4 +1,4 @@
-"""What every blob store does, as tests.
+"""Conformance tests for blob store drivers.
 
 For a driver's own test suite (pytest with pytest-asyncio in auto mode)::
 
@@ -36,7 +36,7 @@ class StorageConformance:
         assert await _read(storage.download(NAME)) == b"blob"
 
     async def test_a_large_blob_comes_back_as_it_was_stored(self, storage: Storage) -> None:
-        """Blobs of many parts, cut at odd places, are put together in order."""
+        """A multipart upload from unaligned chunks is assembled in order."""
         await storage.upload(NAME, _cut(LARGE, MIB + 7), size=len(LARGE))
         assert (await storage.stat(NAME)).size == len(LARGE)
         assert await _read(storage.download(NAME)) == LARGE
@@ -45,8 +45,7 @@ class StorageConformance:
             == (LARGE[9 * MIB - 1 : 17 * MIB])
         )
 
-    async def test_an_empty_blob_is_a_blob(self, storage: Storage) -> None:
-        """Nothing can be stored, and is found."""
+    async def test_an_empty_blob_can_be_stored(self, storage: Storage) -> None:
         await storage.upload(NAME, _cut(b"", 1), size=0)
         assert (await storage.stat(NAME)).size == 0
         assert await _read(storage.download(NAME)) == b""
@@ -60,7 +59,7 @@ class StorageConformance:
         for start, stop in ranges:
             assert await _read(storage.download(NAME, start=start, stop=stop)) == blob[start:stop]
 
-    async def test_what_is_not_there_is_not_found(self, storage: Storage) -> None:
+    async def test_a_missing_blob_is_not_found(self, storage: Storage) -> None:
         """Stat and download of an unknown name raise `BlobNotFound`."""
         with _raises(BlobNotFound):
             await storage.stat(NAME)
@@ -84,8 +83,7 @@ class StorageConformance:
                 await storage.stat(NAME)
         assert await _names(storage) == []
 
-    async def test_a_failed_upload_leaves_what_was_there(self, storage: Storage) -> None:
-        """A blob is not harmed by a later upload that fails."""
+    async def test_a_failed_upload_preserves_the_old_blob(self, storage: Storage) -> None:
         await storage.upload(NAME, _cut(b"old", 1), size=3)
         with _raises(_SourceError):
             await storage.upload(NAME, _failing(12), size=20 * MIB)
@@ -120,8 +118,7 @@ class StorageConformance:
                 await storage.stat(NAME)
         assert await _names(storage) == []
 
-    async def test_list_knows_whole_segments(self, storage: Storage) -> None:
-        """A prefix names a level, not the beginning of a name."""
+    async def test_a_list_prefix_matches_whole_path_elements(self, storage: Storage) -> None:
         for name in ("a/b/1", "a/b/2", "a/bc/3", "d"):
             await storage.upload(name, _cut(name.encode(), 9), size=len(name))
         assert await _names(storage) == ["a/b/1", "a/b/2", "a/bc/3", "d"]
@@ -132,13 +129,12 @@ class StorageConformance:
         assert [info async for info in storage.list("a/bc")] == [ObjectInfo(name="a/bc/3", size=6)]
 
     async def test_list_is_complete(self, storage: Storage) -> None:
-        """More blobs than fit into one answer are all listed, once."""
+        """A listing of several pages has each blob once."""
         names = [f"many/{number:04}" for number in range(150)]
         await asyncio.gather(*(storage.upload(name, _cut(b"x", 1), size=1) for name in names))
         assert await _names(storage, "many") == names
 
-    async def test_names_stay_inside(self, storage: Storage) -> None:
-        """What cannot name an object is refused before anything is touched."""
+    async def test_invalid_names_are_refused(self, storage: Storage) -> None:
         for name in (
             "",
             "/a",
@@ -160,8 +156,7 @@ class StorageConformance:
             with _raises(ValueError):
                 await storage.delete(name)
 
-    async def test_many_at_once(self, storage: Storage) -> None:
-        """Concurrent uploads and downloads do not mix."""
+    async def test_concurrent_uploads_and_downloads_do_not_mix(self, storage: Storage) -> None:
         blobs = {f"c/{number}": bytes([number]) * (number * 1000) for number in range(20)}
         await asyncio.gather(
             *(storage.upload(name, _cut(blob, 999), size=len(blob)) for name, blob in blobs.items())
@@ -170,7 +165,7 @@ class StorageConformance:
         assert read == list(blobs.values())
 
     async def test_concurrent_uploads_of_one_name_leave_one_of_them(self, storage: Storage) -> None:
-        """Two seeders that keep the same blob at once: one succeeds, the other may be told no."""
+        """Two seeders upload the same blob at once. One succeeds, and the other may fail."""
         one, two = b"1" * (9 * MIB), b"2" * (9 * MIB)
         ends = await asyncio.gather(
             *(storage.upload(NAME, _cut(blob, MIB), size=len(blob)) for blob in (one, two)),
@@ -180,8 +175,9 @@ class StorageConformance:
         assert all(end is None or isinstance(end, Unavailable) for end in ends)
         assert await _read(storage.download(NAME)) in (one, two)
 
-    async def test_a_download_can_be_left(self, storage: Storage) -> None:
-        """A reader that goes away early disturbs nobody."""
+    async def test_an_abandoned_download_does_not_affect_the_next_one(
+        self, storage: Storage
+    ) -> None:
         await storage.upload(NAME, _cut(LARGE, MIB), size=len(LARGE))
         async for _ in storage.download(NAME):
             break

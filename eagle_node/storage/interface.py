@@ -1,4 +1,4 @@
-"""What a blob store can do, and which driver a URL stands for."""
+"""The interface of blob store drivers, and the driver for each URL scheme."""
 
 from __future__ import annotations
 
@@ -31,36 +31,35 @@ class ObjectInfo(Struct, frozen=True, kw_only=True):
 class Storage(Protocol):
     """Blobs by name.
 
-    Names are as `check_name` wants them. All methods may be called concurrently, in one event loop.
-    Errors: `BlobNotFound` where a method says so, `NoSpace` for a full store, `Unavailable` for any
-    other fault of the store, `ValueError` for a name that is none.
+    Names must pass `check_name`. All methods may be called concurrently, in one event loop. They
+    raise `BlobNotFound` where documented, `NoSpace` for a full store, `Unavailable` for other store
+    failures, and `ValueError` for an invalid name.
     """
 
     async def stat(self, name: str) -> ObjectInfo:
-        """A blob's size; `BlobNotFound` unless it is there, whole."""
+        """A blob's size. Raises `BlobNotFound` unless its upload is complete."""
         ...
 
     async def upload(self, name: str, chunks: AsyncIterator[bytes], *, size: int) -> None:
         """Store the ``size`` bytes that ``chunks`` yields, in place of an older blob of that name.
 
-        Visible whole or not at all: when ``chunks`` raises, the error is passed on; when it yields
-        another number of bytes, `Unavailable` is raised; either way, and when this is cancelled,
-        the store is as before. Of concurrent uploads of one name, one succeeds; the others may
-        raise `Unavailable` (Azure's do).
+        The upload is atomic: after an error or cancellation the store is unchanged. An error of
+        ``chunks`` propagates, and a wrong number of bytes raises `Unavailable`. One of several
+        concurrent uploads of a name succeeds; the others may raise `Unavailable` (Azure's do).
         """
         ...
 
     def download(
         self, name: str, *, start: int = 0, stop: int | None = None
     ) -> AsyncIterator[bytes]:
-        """Bytes ``[start, stop)`` of a blob, cut as a slice is when they reach beyond its end.
+        """Stream ``blob[start:stop]``.
 
-        `BlobNotFound` is raised by the first step. Ends early only by an error.
+        The first iteration raises `BlobNotFound`. The stream never ends early without an error.
         """
         ...
 
     async def delete(self, name: str) -> None:
-        """Remove a blob; that it is not there is no error."""
+        """Remove a blob. A missing blob is not an error."""
         ...
 
     def list(self, prefix: str = "") -> AsyncIterator[ObjectInfo]:
@@ -69,10 +68,10 @@ class Storage(Protocol):
 
 
 class OpenStorage(Protocol):
-    """What an entry point of the group ``eagle_node.storage`` names.
+    """The type of entry points in the group ``eagle_node.storage``.
 
-    The URL is the user's, whole. `UsageError` for one that this driver cannot read; nothing needs
-    to be reachable yet.
+    It gets the complete URL, and raises `UsageError` if it is invalid. The store need not be
+    reachable yet.
     """
 
     def __call__(self, url: str) -> AbstractAsyncContextManager[Storage]: ...
@@ -109,8 +108,8 @@ _BUILT_IN = {
 def open_storage(url: str) -> AbstractAsyncContextManager[Storage]:
     """The store at ``url``; closed when the context is left.
 
-    `UsageError` when no driver knows the scheme, the driver cannot be loaded, or it cannot read the
-    URL. Built-in drivers come first, so that no plug-in takes their place unseen.
+    Raises `UsageError` if the driver is unknown or cannot be loaded, or if the URL is invalid.
+    Plug-ins cannot override built-in drivers.
     """
     scheme, separator, _ = url.partition("://")
     if not separator:

@@ -42,12 +42,12 @@ _FULL = re.compile(r"\(os error (?:28|122)\)")
 _QUERY = re.compile(r"\?[^\s)\"']+")
 """Queries of URLs hold signatures."""
 _NO_AUTHORITIES = "No CA certificates were loaded"
-"""What its TLS library says, in the debug text only, to plain HTTP as well."""
+"""obstore's debug text on a host without CA certificates, even for plain HTTP."""
 
 
 @contextmanager
 def translated(name: str) -> Iterator[None]:
-    """Raise what obstore says about the object ``name`` as `BlobNotFound` and co."""
+    """Translate obstore's errors to `BlobNotFound`, `NoSpace` or `Unavailable`."""
     from obstore.exceptions import BaseError
 
     try:
@@ -74,15 +74,15 @@ def first_line(error: BaseException) -> str:
 
 
 class UploadStopped(Exception):
-    """What a stopped source raises into the library, which then takes the upload back."""
+    """Raised by a stopped source, so that obstore aborts the upload."""
 
 
 class UploadSource:
     """Yields chunks that must add up to ``size``; an async iterator.
 
-    The library aborts a multipart upload only when its source raises; an upload that is merely
-    cancelled leaves parts in the bucket, invisible and paid for. So `stop` makes a step that is
-    under way, and all later ones, raise.
+    obstore aborts a multipart upload only if its source raises. A cancelled upload would leave
+    hidden parts in the bucket, which cost money. So `stop` makes the current and all later
+    iterations raise.
     """
 
     def __init__(self, name: str, chunks: AsyncIterator[bytes], *, size: int) -> None:
@@ -132,23 +132,22 @@ class UploadSource:
 
 T = TypeVar("T")
 _PART = 8 << 20
-"""Bytes of an uploaded part (S3 wants 5 MiB at least), and the most that goes up in one request."""
+"""Size of a multipart upload's parts (S3 requires 5 MiB). Smaller blobs take one request."""
 _PARTS = 9_000
-"""Parts of a blob at the most (S3 allows 10,000)."""
+"""S3 allows 10,000 parts."""
 _UPLOADS = 4
-"""Parts on their way at a time."""
 _WINDOW = 64 << 20
 """Bytes that one download request asks for."""
 _CHUNK = 256 << 10
 """Bytes that a download yields at a time, at least."""
 _STALL_S = 15.0
-"""Seconds without a byte, or without an answer to a small request, that end it."""
+"""Timeout for small requests, and for each chunk of a download."""
 _ABORT_S = 3.0
-"""Seconds that a cancelled upload has to take its parts back."""
+"""Time for a cancelled upload to delete its parts."""
 _REQUEST_S = 300.0
 """Seconds that a part or a window may take."""
 _STAGED = re.compile(r"#[0-9]+\Z")
-"""What ends the name of a file that the library writes an upload to, until it is whole."""
+"""The suffix of obstore's temporary upload files."""
 
 
 class ObstoreStorage:
@@ -176,7 +175,9 @@ class ObstoreStorage:
         except BlobNotFound as error:
             if error is source.error:
                 raise
-            raise Unavailable(f"the place for {name} does not exist: {error}") from error
+            raise Unavailable(
+                f"the bucket or directory for {name} does not exist: {error}"
+            ) from error
         finally:
             source.stop()
 
@@ -250,18 +251,18 @@ class ObstoreStorage:
                 left -= len(chunk)
                 yield bytes(chunk)
         if left:
-            raise Unavailable(f"{name} became shorter while it was read")
+            raise Unavailable(f"{name} was truncated while it was read")
 
     async def _next(self, items: AsyncIterator[T]) -> T | None:
-        """The next item; None: there is no more. TimeoutError when it does not come."""
+        """The next item, or None at the end. Raises TimeoutError after a stall."""
         async with asyncio.timeout(self._stall_s):
             return await anext(items, None)
 
 
 def open_file(url: str) -> AbstractAsyncContextManager[ObstoreStorage]:
-    """``file:///DIRECTORY``, which is made if it is not there; `StartError` when it cannot be.
+    """Open ``file:///DIRECTORY``, creating it if necessary. Raises `StartError`.
 
-    What uploads have left there that were killed is removed.
+    Temporary files of killed uploads are removed.
     """
     from obstore.exceptions import BaseError
     from obstore.store import LocalStore
@@ -287,9 +288,9 @@ async def _cleaned(storage: ObstoreStorage, directory: Path) -> AsyncIterator[Ob
 
 
 async def _remove_staged(directory: Path) -> None:
-    """Remove files of uploads that no other node is writing: neither now nor within a request.
+    """Remove temporary upload files older than `_REQUEST_S`; other nodes may write newer ones.
 
-    So those of an upload that was killed just now go in the second round.
+    A second pass removes the files of an upload that was killed just now.
     """
     for pause_s in (0.0, _REQUEST_S + 1):
         await asyncio.sleep(pause_s)
@@ -303,9 +304,9 @@ def _remove_older(directory: Path, since: float) -> None:
             try:
                 if path.stat().st_mtime < since:
                     path.unlink()
-                    log.info("removed %s, which an upload had left", path)
+                    log.info("removed incomplete upload %s", path)
             except OSError as error:
-                log.info("cannot remove %s, which an upload has left: %s", path, error.strerror)
+                log.info("cannot remove incomplete upload %s: %s", path, error.strerror)
 
 
 @asynccontextmanager

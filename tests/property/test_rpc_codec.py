@@ -114,5 +114,5 @@ def test_every_text_has_a_bound(kind: str, field: str) -> None:
         value.append(long)
     with pytest.raises(ValueError, match=f"{field}: longer than"):
         parsed(kind, made.SerializeToString())
-    with pytest.raises(Unavailable, match="other nodes do not take this"):
+    with pytest.raises(Unavailable, match="exceeds the limits of other nodes"):
         serialized(made)

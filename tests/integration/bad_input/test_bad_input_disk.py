@@ -46,7 +46,7 @@ async def test_a_blob_larger_than_the_disk(tmp_path: Path) -> None:
         flags = (*origin.flags, "--cache-reserve", "2MiB")
         async with eagle_node(disk / "a", *flags) as node:
             await pull_blob(node, large)
-            assert "no room for" in node.log()
+            assert "no space for" in node.log()
             assert "--cache-reserve" in node.log()
             await pull_blob(node, small)
             await pull_blob(node, small)

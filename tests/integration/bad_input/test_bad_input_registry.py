@@ -77,7 +77,7 @@ async def test_wrong_bytes_reach_no_cache(here: Pair) -> None:
         (Behaviour(page=True), "web page"),
         (Behaviour(status=500), "answered 500"),
         (Behaviour(status=503, headers={"Retry-After": "1"}), "answered 503"),
-        (Behaviour(stall=0), "nothing came for 2 s"),
+        (Behaviour(stall=0), "no data for 2 s"),
         (Behaviour(headers={"Content-Encoding": "gzip"}), "damaged gzip coding"),
     ],
     ids=["page", "500", "503", "stall", "encoded"],

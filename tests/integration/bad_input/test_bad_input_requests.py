@@ -65,8 +65,8 @@ async def node(tmp_path_factory: pytest.TempPathFactory, origin: Origin) -> Asyn
         (f"/v2/team/app/blobs/{DIGEST}?ns=169.254.169.254", 404, "not configured"),
         (f"/v2/team/app/blobs/{DIGEST}?ns=other.test", 404, "not configured"),
         (f"/v2/team/app/blobs/{DIGEST}?ns={NAME}", 404, "404"),
-        ("/", 404, "no registry endpoint"),
-        ("/v1/_ping", 404, "no registry endpoint"),
+        ("/", 404, "not a registry endpoint"),
+        ("/v1/_ping", 404, "not a registry endpoint"),
     ],
 )
 async def test_a_bad_target_is_named(node: Node, path: str, status: int, reason: str) -> None:

@@ -114,7 +114,7 @@ async def test_an_image_outlives_its_registry(here: Site) -> None:
     What nobody had fails at once, with the registry's own reason. When the registry is back, it is
     its word that counts again.
     """
-    told = ("serving what it last said", "answers again")
+    told = ("serving cached manifest", "answers again")
     before = [here.new.log().count(each) for each in told]
     for name in (*here.image.names, "other"):
         here.origin.always(name, Behaviour(status=500))
@@ -158,13 +158,13 @@ async def _is_asked_by_one_at_a_time(here: Site) -> None:
             group.create_task(_is_missing(node, blob_url(node, f"sha256:{number:064}")))
     assert here.link.connections - before <= 20, "300 questions were asked"
     [trouble] = await _troubles(here.seeder)
-    assert "nothing came for" in trouble["reason"]
+    assert "no data for" in trouble["reason"]
     await here.link.set(Fault.NONE)
     await _is_well_again(here)
 
 
 async def _is_missing(node: Node, url: str) -> None:
-    assert "nothing came for" in await refusal(url, status=502), node.log()
+    assert "no data for" in await refusal(url, status=502), node.log()
 
 
 async def _flapping(here: Site) -> None:

@@ -79,7 +79,7 @@ def _key(directory: Path) -> Sequence[str]:
 @pytest.mark.parametrize(
     "sealed",
     [
-        pytest.param(False, id="clear text", marks=pytest.mark.slow),
+        pytest.param(False, id="credentials stay on this node", marks=pytest.mark.slow),
         pytest.param(True, id="cluster key", marks=pytest.mark.alone),
     ],
 )

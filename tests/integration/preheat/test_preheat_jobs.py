@@ -175,7 +175,7 @@ async def test_what_cannot_be_preheated_is_told(tmp_path: Path) -> None:
                 ((absent,), r"status 1[\s\S]*job 1: \S+:absent failed[\s\S]*absent"),
                 (
                     (IMAGE, "--nodes", "zone=x"),
-                    r"status 1[\s\S]*none of the 1 nodes is meant by zone=x",
+                    r"status 1[\s\S]*none of the 1 nodes matches zone=x",
                 ),
                 ((IMAGE, "--nodes", "some"), r"status 2[\s\S]*none of all, seeders"),
                 (

@@ -55,14 +55,14 @@ async def post(url: str, document: object, headers: dict[str, str]) -> tuple[int
 
 
 async def strangers_get_nothing(base: str, node: Node) -> None:
-    """No token, no job; a name that is no configured registry is dialled by nobody."""
+    """No token, no job; a name that is not a configured registry is dialled by nobody."""
     args = {"type": "image", "url": "http://169.254.169.254/v2/a/b/manifests/c"}
     order = {"type": "preheat", "args": args}
     for path in ("/oapi/v1/jobs", "/v1/notifications", "/v1/harbor", "/registry/notifications"):
         assert (await post(base + path, order, {}))[0] == 401
     status, problem = await post(f"{base}/oapi/v1/jobs", order, HEADERS)
     assert status == 400
-    assert "169.254.169.254 is no configured registry" in problem["detail"]
+    assert "169.254.169.254 is not a configured registry" in problem["detail"]
     body = json.dumps(order).encode()
     for secret, answer in ((TOKEN, 400), ("another", 401)):
         made = hmac.new(secret.encode(), body, hashlib.sha256).hexdigest()

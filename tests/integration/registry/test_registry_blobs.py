@@ -98,8 +98,8 @@ async def test_a_server_without_ranges_sends_the_whole() -> None:
     ("headers", "reason"),
     [
         ({"Content-Range": "bytes 0-9/100"}, "sent bytes 0-9 of 100"),
-        ({"Content-Range": "bytes 5-9/*"}, "without a range"),
-        ({}, "without a range"),
+        ({"Content-Range": "bytes 5-9/*"}, "without the requested range"),
+        ({}, "without the requested range"),
     ],
 )
 async def test_a_wrong_range_is_not_used(headers: dict[str, str], reason: str) -> None:
@@ -257,7 +257,7 @@ async def test_a_silent_body_is_given_up() -> None:
         return response
 
     async with serving(stalling) as origin, upstream(at(origin), timeout_s=0.3) as client:
-        with pytest.raises(Unavailable, match=r"nothing came for 0\.3 s; 5000 of"):
+        with pytest.raises(Unavailable, match=r"no data for 0\.3 s; 5000 of"):
             await read(client)
 
 
@@ -269,7 +269,7 @@ async def test_a_silent_server_is_given_up() -> None:
         return web.Response()
 
     async with serving(silent) as origin, upstream(at(origin), timeout_s=0.3) as client:
-        with pytest.raises(Unavailable, match=r"registry origin\.test: nothing came for 0\.3 s"):
+        with pytest.raises(Unavailable, match=r"registry origin\.test: no data for 0\.3 s"):
             await client.check_blob(BLOB, NODE_CREDENTIALS)
 
 
@@ -284,7 +284,7 @@ async def test_a_server_that_answers_no_ping_is_given_up_sooner() -> None:
         serving(silent) as origin,
         upstream(at(origin), timeout_s=600, ping_after_s=0.05) as client,
     ):
-        with pytest.raises(NoResponse, match=r"registry origin\.test: nothing came for 0\.1 s"):
+        with pytest.raises(NoResponse, match=r"registry origin\.test: no data for 0\.1 s"):
             await client.check_blob(BLOB, NODE_CREDENTIALS)
 
 
@@ -393,7 +393,7 @@ async def test_a_signed_url_whose_size_nobody_tells_is_asked_a_few_times() -> No
 
     file = FileRef(NAME, "/a.bin?X-Amz-Signature=1")
     async with serving(chunked) as origin, upstream(at(origin)) as client, asyncio.timeout(5):
-        with pytest.raises(Unavailable, match="does not tell the size"):
+        with pytest.raises(Unavailable, match="does not report the size"):
             async with client.open_file(file, start=0, credentials=ANONYMOUS):
                 pass
         assert [seen.method for seen in origin.seen] == ["GET", "HEAD", "GET"]

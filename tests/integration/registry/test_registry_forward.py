@@ -149,7 +149,7 @@ async def test_a_limit_for_anonymous_readers_is_none_for_this_nodes_login(tmp_pa
             url, here = URL(f"{origin.url}/v2/limited"), NamedBy.THIS_HOST
             async with client.forward_url("GET", url, {}, None, named_by=here) as reply:
                 assert reply.status == 429
-            with pytest.raises(Denied, match="asked again in"):
+            with pytest.raises(Denied, match="next attempt in"):
                 async with client.forward_url("GET", url, {}, None, named_by=here):
                     pass
             assert await read(client) == CONTENT

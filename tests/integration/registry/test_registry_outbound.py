@@ -59,7 +59,11 @@ async def test_what_the_proxy_refuses_is_told_with_its_address_alone(unused_tcp_
     async with forward_proxy({"r.test": "127.0.0.1:9"}, authorization=AUTH.header) as proxy:
         gone = f"127.0.0.1:{unused_tcp_port}"
         for url, user, told in (
-            (f"http://wrong:secret-1234@{proxy.address}", "r.test", "wants a user and a password"),
+            (
+                f"http://wrong:secret-1234@{proxy.address}",
+                "r.test",
+                "requires a user and a password",
+            ),
             (f"http://{AUTH.user}:{AUTH.password}@{proxy.address}", "x.test", "answers 503"),
             (f"http://{AUTH.user}:{AUTH.password}@{gone}", "r.test", "cannot connect"),
         ):

@@ -163,7 +163,7 @@ async def test_a_held_file_that_cannot_be_read_to_its_end_is_unavailable(tmp_pat
         async with held.open(7, None) as stream:
             assert b"".join([chunk async for chunk in stream.chunks]) == DATA[7:]
         os.truncate(path, 1000)
-        with pytest.raises(Unavailable, match="became shorter"):
+        with pytest.raises(Unavailable, match="was truncated"):
             await asyncio.wait_for(drained(held), 60)
     with pytest.raises(Unavailable, match="cannot read"):
         await drained(held)

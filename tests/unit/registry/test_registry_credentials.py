@@ -279,7 +279,7 @@ def test_a_missing_file_is_told_once_and_once_more_when_it_is_there(
     assert f"there is no {config} (--docker-config)" in caplog.text
     write(config, auths={})
     credentials.check_config()
-    assert caplog.messages[1:] == [f"{config} (--docker-config) is there"]
+    assert caplog.messages[1:] == [f"{config} (--docker-config) exists now"]
 
 
 def test_a_malformed_file_is_told_before_it_is_needed(

@@ -147,7 +147,7 @@ class Scene:
         for _ in range(2):
             turn = self.health.admit(NAME, ALICE)
             self.now += 3
-            self.health.failed(NAME, ALICE, NoResponse("nothing came"), turn)
+            self.health.failed(NAME, ALICE, NoResponse("no data"), turn)
 
     @property
     def as_ever(self) -> Permit:
@@ -165,7 +165,7 @@ def test_a_reader_who_was_told_to_wait_waits(scene: Scene) -> None:
     """To the second; he is told how long."""
     scene.health.answered(NAME, ALICE, 429, {"Retry-After": "30"})
     scene.now += 29.5
-    with pytest.raises(Denied, match=r"r\.test answered 429; it is asked again in 1 s") as caught:
+    with pytest.raises(Denied, match=r"r\.test answered 429; next attempt in 1 s") as caught:
         scene.health.admit(NAME, ALICE)
     assert (caught.value.status, caught.value.retry_after) == (429, "1")
     scene.now += 0.5
@@ -238,12 +238,12 @@ def test_both_forms_of_retry_after_are_read(value: str, date: str, wait_s: float
 def test_a_silent_registry_is_left_alone_by_all(scene: Scene) -> None:
     """For a while, so that only one client in it waits, and not for long."""
     scene.silent()
-    with pytest.raises(NoResponse, match="nothing came; it is asked again in 5 s"):
+    with pytest.raises(NoResponse, match="no data; next attempt in 5 s"):
         scene.health.admit(NAME, BOB)
     scene.now += FIRST_PAUSE_S
     turn = scene.health.admit(NAME, BOB)
     assert turn.timeout_s == FIRST_TIMEOUT_S
-    with pytest.raises(NoResponse, match="nothing came; it is being asked again"):
+    with pytest.raises(NoResponse, match="no data; an attempt is in progress"):
         scene.health.admit(NAME, ALICE)
     scene.health.answered(NAME, BOB, 404, {})
     assert scene.health.admit(NAME, ALICE) == scene.as_ever
@@ -256,7 +256,7 @@ def test_one_question_too_hard_is_no_silence(scene: Scene) -> None:
     scene.now += 15
     scene.health.answered(NAME, BOB, 200, {})
     for turn in turns:
-        scene.health.failed(NAME, ALICE, NoResponse("nothing came"), turn)
+        scene.health.failed(NAME, ALICE, NoResponse("no data"), turn)
     assert scene.health.admit(NAME, BOB) == scene.as_ever
 
 

@@ -89,7 +89,7 @@ def test_who_wants_all_blobs_gets_all_or_an_error() -> None:
     with pytest.raises(Unavailable, match=r"app names a layer that cannot be fetched: .*sha512:0"):
         all_image_blobs(manifest(layer(b"x", digest="sha512:" + "0" * 128)), image="app")
     for odd in (b"", b"{}", b'{"layers": []}', b'{"manifests": []}'):
-        with pytest.raises(Unavailable, match="app is no image"):
+        with pytest.raises(Unavailable, match="app is not an image"):
             all_image_blobs(odd, image="app")
 
 

@@ -301,7 +301,7 @@ async def test_a_registry_opens_only_what_it_has_sent(scene: Scene, store: Manif
     other = Repository("other.test", "any")
     scene.registry.answer = replace(ANSWER, body=b"")
     await scene.get(replace(HEAD, repository=other, reference=DIGEST))
-    with pytest.raises(Unavailable, match="empty answer"):
+    with pytest.raises(Unavailable, match="empty response"):
         await scene.get(replace(BY_DIGEST, repository=other))
     scene.registry.answer = ANSWER
     assert (await scene.get(replace(BY_DIGEST, repository=other))).body == BODY

@@ -79,7 +79,7 @@ def test_a_partial_answer_must_agree_with_its_length() -> None:
 
 def test_an_unasked_partial_answer_is_refused() -> None:
     """A 206 to a plain GET is not the blob."""
-    with pytest.raises(Unavailable, match="without a range"):
+    with pytest.raises(Unavailable, match="without the requested range"):
         size_of(RequestedRange(start=0, stop=None), 206, Content_Range="bytes 0-9/10")
 
 

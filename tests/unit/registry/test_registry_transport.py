@@ -25,7 +25,7 @@ def test_what_is_no_http_is_told_in_a_line() -> None:
     error = aiohttp.ClientResponseError(ASKED, (), status=400, message=quoted)
     with pytest.raises(Unavailable) as caught, translated("registry r.example", 15.0):
         raise error
-    assert str(caught.value) == "registry r.example: what it sends is no HTTP: Bad status line"
+    assert str(caught.value) == "registry r.example: its response is not HTTP: Bad status line"
 
 
 @pytest.mark.parametrize("own", [True, False])

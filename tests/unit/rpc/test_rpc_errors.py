@@ -40,7 +40,7 @@ class _BadNameError(EagleError):
         (DigestMismatch("other bytes"), "DATA_LOSS"),
         (NoSpace("full"), "RESOURCE_EXHAUSTED"),
         (Unavailable("down"), "UNAVAILABLE"),
-        (NoResponse("nothing came"), "UNAVAILABLE"),
+        (NoResponse("no data"), "UNAVAILABLE"),
         (StartError("?"), "UNKNOWN"),
     ],
     ids=lambda value: value if isinstance(value, str) else type(value).__name__,

@@ -45,7 +45,7 @@ YES = BlobPermission(size=1)
 OLD = BlobPermission(size=2, age_s=9.0, stale=True)
 OWN = basic("node", "own")
 DOWN = Unavailable("registry r.test: cannot connect")
-SILENT = NoResponse("registry r.test through proxy http://p.test:3128: nothing came for 4 s")
+SILENT = NoResponse("registry r.test through proxy http://p.test:3128: no data for 4 s")
 
 
 def no(status: int) -> Denied:
@@ -165,7 +165,7 @@ async def test_an_old_word_counts_when_there_is_no_newer_one() -> None:
         await scene.relay.check_blob(BLOB, NODE_CREDENTIALS)
 
 
-@pytest.mark.parametrize("answer", [OLD, NoResponse("nothing came")], ids=["old", "none"])
+@pytest.mark.parametrize("answer", [OLD, NoResponse("no data")], ids=["old", "none"])
 async def test_what_desks_wait_for_in_vain_this_node_does_not_wait_for_long(
     answer: BlobPermission | EagleError,
 ) -> None:
@@ -214,8 +214,8 @@ async def test_the_culprit_is_named_once(
     for scene.first.answer in (error, error, YES, YES):
         await scene.relay.check_blob(BLOB, NODE_CREDENTIALS)
     assert caplog.messages == [
-        f"registry r.test: no answer through seeder 127.0.0.1:1: {error}",
-        "registry r.test: answers come through seeder 127.0.0.1:1 again",
+        f"registry r.test: request through seeder 127.0.0.1:1 failed: {error}",
+        "registry r.test: requests through seeder 127.0.0.1:1 succeed again",
     ]
     assert by_label(scene.metrics.relays) == {outcome: 2, "answered": 4}
 

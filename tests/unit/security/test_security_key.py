@@ -42,7 +42,7 @@ def test_new_keys_differ(tmp_path: Path) -> None:
 def test_a_key_file_is_never_overwritten(path: Path) -> None:
     """Creating it again is refused: nodes out there may use the old one."""
     key = create_key_file(path)
-    with pytest.raises(UsageError, match=r"cluster\.key is there already.*keys list"):
+    with pytest.raises(UsageError, match=r"cluster\.key already exists.*keys list"):
         create_key_file(path)
     assert load_key_file(path) == key
 

@@ -70,7 +70,7 @@ async def test_a_broken_file_changes_nothing(path: Path, caplog: pytest.LogCaptu
     assert [record.levelname for record in caplog.records] == ["ERROR"]
     replace_key_file(path, keys)
     await file.look()
-    assert caplog.records[-1].getMessage().endswith("is in order again")
+    assert caplog.records[-1].getMessage().endswith("is valid again")
     assert keys.primary.hex() not in caplog.text
 
 

@@ -166,7 +166,7 @@ def test_a_file_that_is_wrong_is_a_usage_error(tmp_path: Path) -> None:
     assert load(path) is None
     one, two = create(["ghcr.io"], now=NOW), create(["ghcr.io"], now=NOW)
     save(LocalCa(certificate=one.certificate, private_key=two.private_key), path)
-    with pytest.raises(UsageError, match="is not the one of the certificate"):
+    with pytest.raises(UsageError, match="does not match its certificate"):
         load(path)
     path.chmod(0o640)
     with pytest.raises(UsageError, match=f"chmod 600 {path}"):
