@@ -199,13 +199,13 @@ async def start_seeder(
         downloads=downloads,
         manager=manager,
         prefetcher=prefetcher,
-        note_size=registries.client.remember_size,
+        remember_size=registries.client.remember_size,
         scheduler=origins.scheduler,
         registry_at=lambda url: names.get(url, url.authority),
         announce_urls=base.own.announce_urls,
         report=transfers.announcer.report_soon,
         upload=content.limiter.upload,
-        swarm_port=content.session.port,
+        bittorrent_port=content.session.port,
         node_id=base.own.node_id,
         metrics=base.metrics,
     )
@@ -234,8 +234,8 @@ async def start_preheating(
             node_id=base.own.node_id,
             tracker=transfers.context.tracker,
             fetch=transfers.manager.fetch,
-            held=content.held,
-            note_image=content.images.record_manifest,
+            cached_bytes=content.held,
+            on_image=content.images.record_manifest,
         )
     )
     transfers.announcer.on_preheat_tasks.append(worker.check_trackers)
@@ -244,13 +244,13 @@ async def start_preheating(
     return await base.open(
         PreheatService(
             store=store,
-            upstream=registries.client,
+            registry_client=registries.client,
             tracker=transfers.context.tracker,
             node=base.own.info,
             default_registry=base.config.default_registry,
-            sealed=base.identity is not None,
+            is_encrypted=base.identity is not None,
             own_report=worker.report,
-            changed=JobEvents(base.events).publish,
+            on_change=JobEvents(base.events).publish,
         )
     )
 
@@ -271,8 +271,8 @@ async def start_proxy(
     manager, seeders = transfers.manager, registries.seeders
     prefetch = PrefetchNotifier(
         order=base.own.owners,
-        tell=partial(_prefetch, registries, seeder),
-        holds=transfers.downloads.has,
+        notify=partial(_prefetch, registries, seeder),
+        has_blob=transfers.downloads.has,
         memory=registries.memory,
     )
     base.stack.push_async_callback(prefetch.aclose)
@@ -294,8 +294,8 @@ async def start_proxy(
                 manifests,
                 metrics,
                 pulls,
-                given=prefetch.manifest_served if config.prefetch else None,
-                named=partial(_record_manifest, content, registries),
+                on_body=prefetch.manifest_served if config.prefetch else None,
+                on_manifest=partial(_record_manifest, content, registries),
             ),
             reverse_proxy=ReverseProxy(registries.client, metrics),
             rules=UrlRules(config),

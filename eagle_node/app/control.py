@@ -79,14 +79,14 @@ class Problems:
         for name, why in self._failed.items():
             yield error("node", f"a part has stopped: {name}: {why}", "restart the node")
         try:
-            self._cache.check_room()
+            self._cache.check_space()
         except NoSpace as full:
             remedy = f"make room on the disk of {self._data_dir}, or lower --cache-reserve"
             yield error("disk", str(full), remedy)
         if self._cluster is not None:
             yield from self._cluster.problems()
             yield from self._check_address(self._cluster)
-        for trouble in self._upstream.troubles():
+        for trouble in self._upstream.failures():
             remedy = (
                 "correct the configuration, or see whether this host reaches it (curl -v); cached "
                 "images are served meanwhile"
@@ -310,7 +310,7 @@ class NodeControl:
                     since_s=round(each.for_s, 3),
                     retry_in_s=round(each.retry_in_s, 3),
                 )
-                for each in self._registries.troubles()
+                for each in self._registries.failures()
             ),
             quotas=tuple(
                 schema.PullQuota(
@@ -368,7 +368,7 @@ class NodeControl:
         digest = parse_digest(named)
         if digest not in self._cache:
             raise ApiError(f"{digest} is not in the cache of this node", status=404)
-        if not self._cache.is_resident(digest):
+        if not self._cache.has_own_copy(digest):
             text = await self._act_on_external(digest, action)
             return schema.BlobAction(digest=digest, action=action, text=text)
         match action:
@@ -465,7 +465,7 @@ class NodeControl:
             image=self._images.name(digest),
             images=tuple(self._images.names(digest)),
             pinned=self._cache.is_pinned(digest),
-            source="cache" if self._cache.is_resident(digest) else "containerd",
+            source="cache" if self._cache.has_own_copy(digest) else "containerd",
         )
 
     def _committed(self, digest: Digest) -> None:

@@ -408,7 +408,7 @@ class CachedImages:
 
     def _resident(self, image: KnownImage) -> list[Digest]:
         """The image's blobs in the cache directory, without those only in containerd's store."""
-        return [blob.digest for blob in image.blobs if self._cache.is_resident(blob.digest)]
+        return [blob.digest for blob in image.blobs if self._cache.has_own_copy(blob.digest)]
 
     def _is_pinned(self, image: KnownImage) -> bool:
         resident = self._resident(image)

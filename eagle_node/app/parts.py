@@ -319,7 +319,7 @@ async def open_registries(base: Base, content: Content) -> Registries:
     permissions = await base.open(AuthorizationStore(config.data_dir, config.stale_if_error))
     manifests, files = await _open_stores(base, content)
     gateway = RegistryGateway(
-        client, manifests, config, permissions, note_image=content.images.record_manifest
+        client, manifests, config, permissions, on_image=content.images.record_manifest
     )
     seeders = await _open_seeders(base)
     via_seeder = RegistryViaSeeder(
@@ -436,10 +436,10 @@ async def open_transfers(base: Base, content: Content, registries: Registries) -
         prove=registries.origins.prove,
     )
     files = FileResolver(
-        upstream=registries.client,
+        registry_client=registries.client,
         cache=cache,
         downloads=downloads,
-        access=registries.access,
+        authorizations=registries.access,
         store=registries.files,
         config=config,
     )

@@ -17,11 +17,11 @@ from eagle_node.cache.partial_blob import PartialBlob, Phase
 from eagle_node.cache.quota import CachedBlob, CachedBlobs, Quota
 from eagle_node.cache.reader import (
     BlobReader,
+    CompareWithOrigin,
     ExternalBlob,
     ExternalFileChanged,
     ExternalReader,
-    Proof,
-    Prove,
+    OriginCheck,
 )
 from eagle_node.common.errors import DigestMismatch, NoSpace, StartError, Unavailable
 from eagle_node.common.layout import MAX_SIZE, layout_of
@@ -68,9 +68,9 @@ class BlobCache:
         """Whole blobs in containerd's files. The cache may have its own copy too."""
         self._origins: BoundedDict[tuple[Digest, Origin], None] = BoundedDict(MAX_ORIGINS)
         """The origins that have sent each blob completely. Entries outlive eviction."""
-        self._proofs: dict[tuple[Digest, Origin], Proof] = {}
+        self._origin_checks: dict[tuple[Digest, Origin], OriginCheck] = {}
         """Active origin checks."""
-        self._is_above = False
+        self._is_over_limit = False
         """Whether the cache exceeds its limit until blobs in use are released."""
         self._tasks = TaskSet()
         self.on_commit: list[Callable[[Digest], None]] = []
@@ -95,16 +95,16 @@ class BlobCache:
             raise
         self._tasks.spawn(self._flush_recency(), name="cache-recency", essential=True)
         self._trim()
-        if self._is_above:
+        if self._is_over_limit:
             log.warning("pinned blobs take more space than --cache-size: no other blobs are cached")
-        self._gauge()
+        self._update_metrics()
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        self._is_above = False
+        self._is_over_limit = False
         await self._tasks.cancel()
         try:
-            await self._note_use()
+            await self._save_recency()
         finally:
             await self._index.__aexit__()
 
@@ -143,11 +143,11 @@ class BlobCache:
         """Stop serving a blob from its external file. Open readers continue."""
         self._external.pop(digest, None)
 
-    def is_resident(self, digest: Digest) -> bool:
+    def has_own_copy(self, digest: Digest) -> bool:
         """Whether the blob is committed in the cache's own files."""
         return digest in self._blobs
 
-    def is_read(self, digest: Digest) -> bool:
+    def is_in_use(self, digest: Digest) -> bool:
         """Whether the cache's own copy is being read or downloaded."""
         return self._blobs.is_in_use(digest) or digest in self._partial_blobs
 
@@ -164,14 +164,14 @@ class BlobCache:
 
         Pinned blobs count against the limit, so they can leave no space for new ones.
         """
-        is_awaited = self._blobs.is_pinned_ahead(digest)
-        if digest not in self._blobs and (pinned or not is_awaited):
+        has_pending_pin = self._blobs.has_pending_pin(digest)
+        if digest not in self._blobs and (pinned or not has_pending_pin):
             return False
         self._blobs.pin([digest], pinned=pinned)
         await self._index.pin(digest, pinned=pinned)
-        if self._is_above:
+        if self._is_over_limit:
             self._trim()
-            self._gauge()
+            self._update_metrics()
         return True
 
     def resize(self, size: int) -> None:
@@ -187,7 +187,7 @@ class BlobCache:
             )
         self._quota.limit = size
         self._trim()
-        self._gauge()
+        self._update_metrics()
 
     async def verify(self, digest: Digest) -> bool:
         """Hash a committed blob. If it is damaged, drop it and return False.
@@ -198,22 +198,22 @@ class BlobCache:
         reader = self.open(digest)
         assert reader is not None
         try:
-            right = await asyncio.to_thread(has_digest, self.directory(digest), size)
+            is_intact = await asyncio.to_thread(has_digest, self.directory(digest), size)
         finally:
             reader.close()
-        if not right and digest in self._blobs:
+        if not is_intact and digest in self._blobs:
             log.error("cached blob %s is damaged on disk; dropped", digest)
             self._metrics.digest_mismatches.labels("cache").inc()
             self._drop_now(digest)
-        return right
+        return is_intact
 
     def set_manifest_bytes(self, size: int) -> None:
         """Count the manifest store's size against the limit."""
         self._quota.manifest_bytes = size
         self._trim()
-        self._gauge()
+        self._update_metrics()
 
-    def check_room(self) -> None:
+    def check_space(self) -> None:
         """Raise `NoSpace` if the disk has no space for any blob."""
         self._quota.check()
 
@@ -236,7 +236,7 @@ class BlobCache:
         """The origins that have sent the whole blob."""
         return [origin for known, origin in self._origins if known == digest]
 
-    async def note_origin(self, digest: Digest, origin: Origin) -> None:
+    async def add_origin(self, digest: Digest, origin: Origin) -> None:
         """Record that ``origin`` has sent the whole blob with the right digest."""
         self._origins[digest, origin] = None
         try:
@@ -244,24 +244,28 @@ class BlobCache:
         except Unavailable as error:
             log.warning("blob %s: cannot record its origin: %s", digest, error)
 
-    def prove(self, digest: Digest, origin: Origin, prove: Prove) -> Proof:
+    def check_origin(
+        self, digest: Digest, origin: Origin, compare: CompareWithOrigin
+    ) -> OriginCheck:
         """Start or join the comparison of a cached blob with the bytes from ``origin``."""
-        proof = self._proofs.get((digest, origin))
-        if proof is None or proof.has_ended:
+        origin_check = self._origin_checks.get((digest, origin))
+        if origin_check is None or origin_check.has_ended:
             reader = self.open(digest)
             if reader is None:
                 raise Unavailable(f"{digest} was evicted meanwhile")
-            proof = self._proofs[digest, origin] = Proof(reader)
-            work = self._prove(proof, origin, prove)
-            proof.start(self._tasks.spawn(work, name=f"proof-{digest[7:19]}"))
-        return proof
+            origin_check = self._origin_checks[digest, origin] = OriginCheck(reader)
+            work = self._run_origin_check(origin_check, origin, compare)
+            origin_check.start(self._tasks.spawn(work, name=f"origin-check-{digest[7:19]}"))
+        return origin_check
 
-    async def _prove(self, proof: Proof, origin: Origin, prove: Prove) -> None:
-        await proof.run(prove)
-        if proof.is_whole:
-            await self.note_origin(proof.digest, origin)
-        if self._proofs.get((proof.digest, origin)) is proof:
-            del self._proofs[proof.digest, origin]
+    async def _run_origin_check(
+        self, origin_check: OriginCheck, origin: Origin, compare: CompareWithOrigin
+    ) -> None:
+        await origin_check.run(compare)
+        if origin_check.is_whole:
+            await self.add_origin(origin_check.digest, origin)
+        if self._origin_checks.get((origin_check.digest, origin)) is origin_check:
+            del self._origin_checks[origin_check.digest, origin]
 
     def directory(self, digest: Digest) -> files.BlobDirectory:
         return files.blob_directory(self._root, digest)
@@ -299,13 +303,13 @@ class BlobCache:
         self._free_inodes()
         if row is not None and (row.size, row.origin) != (size, origin):
             row = None
-        kept = row.segments if row is not None else frozenset()
-        parts = row.parts if row is not None else ()
-        partial_blob = PartialBlob(self.directory(digest), layout_of(size), kept, parts, origin)
+        resumed = row.segments if row is not None else frozenset()
+        ranges = row.ranges if row is not None else ()
+        partial_blob = PartialBlob(self.directory(digest), layout_of(size), resumed, ranges, origin)
         self._partial_blobs[digest] = partial_blob
         try:
             intact = await run_in_thread(
-                partial_blob.directory.prune, size, kept, partial_blob.segments_with_ranges()
+                partial_blob.directory.prune, size, resumed, partial_blob.segments_with_ranges()
             )
             await self._index.begin(digest, size, origin)
         except OSError as error:
@@ -313,33 +317,33 @@ class BlobCache:
             raise NoSpace(f"cannot use {partial_blob.directory.path}: {error.strerror}") from error
         except BaseException:
             self._forget_partial(digest)
-            self._remember(digest, size, kept, parts, origin)
+            self._add_resumable(digest, size, resumed, ranges, origin)
             raise
-        partial_blob.keep_only(intact)
+        partial_blob.resume_only(intact)
         return partial_blob
 
     def reserve(self, partial_blob: PartialBlob, numbers: Iterable[int]) -> None:
         """Reserve space for segments before they are written. Raises `NoSpace`."""
         segments, wanted = partial_blob.layout.segments, set(numbers) - partial_blob.reserved
         if wanted:
-            self._make_room(sum(segments[index].length for index in wanted), partial_blob.digest)
+            self._make_space(sum(segments[index].length for index in wanted), partial_blob.digest)
             partial_blob.reserved |= wanted
-            self._gauge()
+            self._update_metrics()
 
-    def reserve_range(self, partial_blob: PartialBlob, run: ByteRange) -> None:
+    def reserve_range(self, partial_blob: PartialBlob, byte_range: ByteRange) -> None:
         """Reserve space for a range within one segment. Raises `NoSpace`."""
-        if partial_blob.layout.at(run.start).index in partial_blob.reserved:
+        if partial_blob.layout.at(byte_range.start).index in partial_blob.reserved:
             return
-        if needed := sum(gap.length for gap in partial_blob.reserved_ranges.gaps(run)):
-            self._make_room(needed, partial_blob.digest)
-            partial_blob.reserved_ranges.add(run)
-            self._gauge()
+        if needed := sum(gap.length for gap in partial_blob.reserved_ranges.gaps(byte_range)):
+            self._make_space(needed, partial_blob.digest)
+            partial_blob.reserved_ranges.add(byte_range)
+            self._update_metrics()
 
     @contextlib.asynccontextmanager
     async def reserve_file(self, size: int) -> AsyncIterator[BinaryIO]:
         """A preallocated temporary file for content whose digest is unknown. Raises `NoSpace`."""
-        self._make_room(size)
-        self._quota.held += size
+        self._make_space(size)
+        self._quota.temporary_bytes += size
         try:
             try:
                 file = await run_in_thread(files.allocate, self._root, size)
@@ -348,43 +352,45 @@ class BlobCache:
             with file:
                 yield file
         finally:
-            self._quota.held -= size
-            self._gauge()
+            self._quota.temporary_bytes -= size
+            self._update_metrics()
 
     def promote(self, partial_blob: PartialBlob, index: int) -> None:
         """Rename a range file that covers its whole segment to the segment file."""
         segment = partial_blob.layout.segments[index]
-        run = ByteRange(segment.start, segment.stop)
-        partial_blob.reserved_ranges.discard(run)
+        byte_range = ByteRange(segment.start, segment.stop)
+        partial_blob.reserved_ranges.discard(byte_range)
         self.reserve(partial_blob, [index])
         try:
-            os.replace(partial_blob.directory.part(index), partial_blob.directory.segment(index))
+            os.replace(
+                partial_blob.directory.range_file(index), partial_blob.directory.segment(index)
+            )
         except OSError as error:
             raise Unavailable(
                 f"cannot use {partial_blob.directory.path}: {error.strerror}"
             ) from error
-        partial_blob.ranges.discard(run)
+        partial_blob.ranges.discard(byte_range)
         partial_blob.bytes_written(index, segment.length)
 
     async def segment_done(self, partial_blob: PartialBlob, index: int) -> None:
         """Mark a segment as complete: it is readable, and survives a restart."""
-        if partial_blob.phase is not Phase.ARRIVING or index in partial_blob.have:
+        if partial_blob.phase is not Phase.DOWNLOADING or index in partial_blob.have:
             return
         segment = partial_blob.layout.segments[index]
-        run = ByteRange(segment.start, segment.stop)
-        has_part_file = partial_blob.reserved_ranges.intersects(run) or (
-            partial_blob.ranges.intersects(run)
+        byte_range = ByteRange(segment.start, segment.stop)
+        has_range_file = partial_blob.reserved_ranges.intersects(byte_range) or (
+            partial_blob.ranges.intersects(byte_range)
         )
         partial_blob.segment_done(index)
-        partial_blob.reserved_ranges.discard(run)
-        if has_part_file:
+        partial_blob.reserved_ranges.discard(byte_range)
+        if has_range_file:
             with contextlib.suppress(OSError):
-                partial_blob.directory.part(index).unlink(missing_ok=True)
+                partial_blob.directory.range_file(index).unlink(missing_ok=True)
         await self._index.segments_verified(partial_blob.digest, [index])
 
     async def segment_lost(self, partial_blob: PartialBlob, index: int) -> None:
         """Discard a complete segment that is unreadable, so that it is downloaded again."""
-        if partial_blob.phase is not Phase.ARRIVING or index not in partial_blob.have:
+        if partial_blob.phase is not Phase.DOWNLOADING or index not in partial_blob.have:
             return
         with contextlib.suppress(OSError):
             partial_blob.directory.segment(index).unlink(missing_ok=True)
@@ -421,8 +427,8 @@ class BlobCache:
         digest, size = partial_blob.digest, partial_blob.layout.size
         if digest not in self._partial_blobs:
             return
-        parts = tuple(partial_blob.ranges)
-        if isinstance(partial_blob.error, DigestMismatch) or not (partial_blob.have or parts):
+        ranges = tuple(partial_blob.ranges)
+        if isinstance(partial_blob.error, DigestMismatch) or not (partial_blob.have or ranges):
             await self.discard(partial_blob)
             return
         for listener in self.on_drop:
@@ -440,7 +446,9 @@ class BlobCache:
             log.warning("cannot clean up %s: %s", partial_blob.directory.path, error)
         finally:
             self._forget_partial(digest)
-            self._remember(digest, size, frozenset(partial_blob.have), parts, partial_blob.origin)
+            self._add_resumable(
+                digest, size, frozenset(partial_blob.have), ranges, partial_blob.origin
+            )
 
     async def discard(self, partial_blob: PartialBlob) -> None:
         """Drop a partial blob and its bytes."""
@@ -452,21 +460,21 @@ class BlobCache:
         finally:
             self._forget_partial(partial_blob.digest)
 
-    async def drop(self, digest: Digest, *, spare: bool = False) -> bool:
+    async def drop(self, digest: Digest, *, is_duplicate: bool = False) -> bool:
         """Remove a committed blob. Returns False if it is in use or not cached.
 
-        ``spare`` means that an external copy remains, so it is not counted as an eviction.
+        ``is_duplicate`` means that an external copy remains, so it is not counted as an eviction.
         """
         if digest not in self._blobs or self._blobs.is_in_use(digest):
             return False
-        self._drop_now(digest, spare=spare)
+        self._drop_now(digest, is_duplicate=is_duplicate)
         return True
 
     def check(self) -> None:
         """Assert the invariants."""
         assert not any(digest in self._blobs for digest in self._partial_blobs)
-        assert self.limit == 0 or self.used <= self.limit or self._is_above
-        assert not (self._is_above and self._blobs.blobs_to_evict(1))
+        assert self.limit == 0 or self.used <= self.limit or self._is_over_limit
+        assert not (self._is_over_limit and self._blobs.blobs_to_evict(1))
         for partial_blob in self._partial_blobs.values():
             partial_blob.check()
 
@@ -477,44 +485,44 @@ class BlobCache:
 
     def _release(self, digest: Digest) -> None:
         self._blobs.release(digest)
-        if self._is_above and not self._blobs.is_in_use(digest):
+        if self._is_over_limit and not self._blobs.is_in_use(digest):
             self._trim()
-            self._gauge()
+            self._update_metrics()
 
-    def _remember(
+    def _add_resumable(
         self,
         digest: Digest,
         size: int,
         segments: frozenset[int],
-        parts: tuple[ByteRange, ...] = (),
+        ranges: tuple[ByteRange, ...] = (),
         origin: Origin = UNKNOWN,
     ) -> None:
-        if segments or parts:
+        if segments or ranges:
             self._resumable[digest] = PartialRow(
-                digest=digest, size=size, segments=segments, parts=parts, origin=origin
+                digest=digest, size=size, segments=segments, ranges=ranges, origin=origin
             )
-            self._gauge()
+            self._update_metrics()
 
     def _forget_partial(self, digest: Digest) -> None:
         self._partial_blobs.pop(digest, None)
-        if self._is_above:
+        if self._is_over_limit:
             self._trim()
-        self._gauge()
+        self._update_metrics()
 
     def _trim(self) -> None:
         """Evict unused blobs down to the limit, and record whether it is still exceeded."""
-        self._drop_resumable(self._above())
-        for digest in self._blobs.blobs_to_evict(self._above()):
+        self._drop_resumable(self._excess())
+        for digest in self._blobs.blobs_to_evict(self._excess()):
             self._drop_now(digest)
-        self._is_above = self._above() > 0
+        self._is_over_limit = self._excess() > 0
 
-    def _make_room(self, needed: int, blob: Digest | None = None) -> None:
+    def _make_space(self, needed: int, blob: Digest | None = None) -> None:
         """Evict until ``needed`` more bytes fit under the limit and above the disk's reserve."""
-        self._drop_resumable(self._short(needed))
-        short = self._short(needed)
-        chosen = self._blobs.blobs_to_evict(short)
-        if sum(self._blobs[digest].size for digest in chosen) < short:
-            raise self._quota.refusal(needed, wanted_for=blob or "a file")
+        self._drop_resumable(self._shortfall(needed))
+        shortfall = self._shortfall(needed)
+        chosen = self._blobs.blobs_to_evict(shortfall)
+        if sum(self._blobs[digest].size for digest in chosen) < shortfall:
+            raise self._quota.no_space_error(needed, wanted_for=blob or "a file")
         for digest in chosen:
             self._drop_now(digest)
         self._free_inodes()
@@ -529,33 +537,33 @@ class BlobCache:
                 if not self._quota.lacks_inodes():
                     return
 
-    def _short(self, needed: int) -> int:
-        return self._quota.short(needed, self._resumable_size)
+    def _shortfall(self, needed: int) -> int:
+        return self._quota.shortfall(needed, self._resumable_size)
 
-    def _above(self) -> int:
-        return self._quota.above(self._resumable_size)
+    def _excess(self) -> int:
+        return self._quota.excess(self._resumable_size)
 
     @property
     def _resumable_size(self) -> int:
-        return sum(map(_held, self._resumable.values()))
+        return sum(map(_resumable_bytes, self._resumable.values()))
 
-    def _drop_resumable(self, short: int) -> None:
+    def _drop_resumable(self, shortfall: int) -> None:
         for digest in list(self._resumable):
-            if short <= 0:
+            if shortfall <= 0:
                 return
-            short -= _held(self._resumable.pop(digest))
+            shortfall -= _resumable_bytes(self._resumable.pop(digest))
             self._delete(digest, self._index.lost([digest]))
 
-    def _drop_now(self, digest: Digest, *, spare: bool = False) -> None:
-        done = "dropped the copy of" if spare else "evicted"
+    def _drop_now(self, digest: Digest, *, is_duplicate: bool = False) -> None:
+        done = "dropped the copy of" if is_duplicate else "evicted"
         log.info("%s %s (%s)", done, digest, format_size(self._blobs[digest].size))
         self._blobs.remove(digest)
-        if not spare:
+        if not is_duplicate:
             self._metrics.cache_evictions.inc()
         for listener in self.on_drop:
             listener(digest)
         self._delete(digest, self._index.forget(digest))
-        self._gauge()
+        self._update_metrics()
 
     def _delete(self, digest: Digest, forget: Coroutine[Any, Any, None]) -> None:
         """Delete the files at once, so that the space is free. The index follows later."""
@@ -564,7 +572,7 @@ class BlobCache:
             directory.remove()
         self._tasks.spawn(forget, name=f"forget-{digest[7:19]}")
 
-    def _gauge(self) -> None:
+    def _update_metrics(self) -> None:
         self._metrics.cache_used_bytes.set(self.used)
         self._metrics.cache_limit_bytes.set(self.limit)
         self._metrics.cache_blobs.set(len(self._blobs))
@@ -582,9 +590,9 @@ class BlobCache:
     async def _flush_recency(self) -> None:
         while True:
             await asyncio.sleep(self._recency_flush_s)
-            await self._note_use()
+            await self._save_recency()
 
-    async def _note_use(self) -> None:
+    async def _save_recency(self) -> None:
         touched = self._blobs.take_touched()
         if touched and await self._recency.attempt(self._index.used(touched)) is None:
             self._blobs.put_back(touched)
@@ -592,9 +600,9 @@ class BlobCache:
     async def _reconcile(self) -> None:
         """Load the index and compare it with the disk. The marker files are authoritative."""
         rows = {row.digest: row for row in await self._index.committed()}
-        arriving = {row.digest: row for row in await self._index.arriving()}
+        partial_rows = {row.digest: row for row in await self._index.partial_rows()}
         try:
-            found = await asyncio.to_thread(recovery_scan, self._root, rows, arriving)
+            found = await asyncio.to_thread(recovery_scan, self._root, rows, partial_rows)
         except OSError as error:
             raise StartError(
                 f"cannot use cache directory {self._root}: {error.strerror}"
@@ -611,8 +619,10 @@ class BlobCache:
             if digest not in rows:
                 await self._index.commit(digest, size, self._blobs.add(digest, size))
         self._blobs.pin(await self._index.pinned(), pinned=True)
-        for digest, begun in found.resumable.items():
-            self._remember(digest, begun.size, begun.segments, origin=begun.origin)
+        for digest, partial_row in found.resumable.items():
+            self._add_resumable(
+                digest, partial_row.size, partial_row.segments, origin=partial_row.origin
+            )
         self._origins.update(dict.fromkeys(await self._index.origins()))
 
     async def _forget_outdated(self, outdated: Mapping[Digest, int]) -> None:
@@ -625,7 +635,7 @@ class BlobCache:
             )
 
 
-def _held(row: PartialRow) -> int:
+def _resumable_bytes(row: PartialRow) -> int:
     segments = layout_of(row.size).segments
-    parts = sum(part.length for part in row.parts)
-    return parts + sum(segments[index].length for index in row.segments)
+    ranges = sum(each.length for each in row.ranges)
+    return ranges + sum(segments[index].length for index in row.segments)

@@ -45,7 +45,7 @@ class BlobDirectory(Struct, frozen=True):
         """The file of segment ``index``."""
         return self.path / segment_name(self.digest, index)
 
-    def part(self, index: int) -> Path:
+    def range_file(self, index: int) -> Path:
         """The sparse file with the downloaded ranges of segment ``index``."""
         return self.path / f"{segment_name(self.digest, index)}.parts"
 
@@ -60,38 +60,34 @@ class BlobDirectory(Struct, frozen=True):
         marker = json.dumps({"size": size, "layout": LAYOUT_VERSION}).encode()
         write_atomically(self.path / _MARKER, marker)
 
-    def withdraw(self) -> None:
-        """Make the blob invisible; its files may still be there."""
-        (self.path / _MARKER).unlink(missing_ok=True)
-
     def remove(self) -> None:
         """Delete everything of the blob; the marker goes first."""
-        self.withdraw()
+        (self.path / _MARKER).unlink(missing_ok=True)
         shutil.rmtree(self.path, ignore_errors=True)
 
     def prune(
-        self, size: int, segments: Iterable[int], parts: Iterable[int] = ()
+        self, size: int, segments: Iterable[int], ranges: Iterable[int] = ()
     ) -> frozenset[int]:
-        """Delete all files but ``segments`` and the range files of ``parts``.
+        """Delete all files but ``segments`` and the range files of ``ranges``.
 
         Returns the segments whose files have the right length.
         """
-        parted = {self.part(index) for index in parts}
+        range_files = {self.range_file(index) for index in ranges}
         wanted = set(segments)
-        kept = {
+        intact = {
             self.segment(segment.index): segment.index
             for segment in layout_of(size).segments
             if segment.index in wanted and _length(self.segment(segment.index)) == segment.length
         }
         self.path.mkdir(parents=True, exist_ok=True)
         for entry in self.path.iterdir():
-            if entry not in kept and entry not in parted:
+            if entry not in intact and entry not in range_files:
                 shutil.rmtree(entry) if entry.is_dir() else entry.unlink()
-        return frozenset(kept.values())
+        return frozenset(intact.values())
 
     def committed_size(self) -> int | None:
         """Bytes of a whole blob of this layout version; None for anything else."""
-        size, layout = self._marked()
+        size, layout = self._read_marker()
         if size is None or layout != LAYOUT_VERSION:
             return None
         try:
@@ -104,10 +100,10 @@ class BlobDirectory(Struct, frozen=True):
 
     def outdated_size(self) -> int | None:
         """Bytes of a blob that was whole in another layout version; None for anything else."""
-        size, layout = self._marked()
+        size, layout = self._read_marker()
         return None if layout == LAYOUT_VERSION else size
 
-    def _marked(self) -> tuple[int | None, object]:
+    def _read_marker(self) -> tuple[int | None, object]:
         """Size and layout version from the marker. The size is None without a valid marker."""
         try:
             marker = json.loads((self.path / _MARKER).read_bytes())
@@ -147,8 +143,8 @@ def blob_directory(root: Path, digest: Digest) -> BlobDirectory:
 
 def scan(root: Path) -> Iterator[BlobDirectory]:
     """Every blob directory under ``root``. Other entries are skipped."""
-    for shelf in sorted(root.glob("[0-9a-f][0-9a-f]/")):
-        for entry in sorted(shelf.iterdir()):
+    for prefix in sorted(root.glob("[0-9a-f][0-9a-f]/")):
+        for entry in sorted(prefix.iterdir()):
             try:
                 yield BlobDirectory(entry, parse_digest(f"sha256:{entry.name}"))
             except BadDigest:
@@ -183,7 +179,7 @@ def boot_and_layout(layout: int = LAYOUT_VERSION) -> str:
     return f"{boot_id()} layout {layout}"
 
 
-_BYTES = ("committed", "arriving", "segment")
+_CONTENT_TABLES = ("committed", "arriving", "segment")
 """The tables that describe files on disk."""
 MAX_ORIGINS = 65536
 """Pairs of blob and origin that are remembered; the oldest go first."""
@@ -205,7 +201,7 @@ class PartialRow(Struct, frozen=True, kw_only=True):
     digest: Digest
     size: int
     segments: frozenset[int]
-    parts: tuple[ByteRange, ...] = ()
+    ranges: tuple[ByteRange, ...] = ()
     """Ranges of incomplete segments. They are not stored in the index."""
     origin: Origin = UNKNOWN
     """Where all of these bytes came from; empty: unknown."""
@@ -252,7 +248,7 @@ class CacheIndex(TableStore):
             for digest, size, used, boot in rows
         ]
 
-    async def arriving(self) -> list[PartialRow]:
+    async def partial_rows(self) -> list[PartialRow]:
         """The partial blobs of this boot and layout. Other rows are deleted."""
         await self._execute(
             ("DELETE FROM arriving WHERE boot <> ?", [(self._written_by,)]),
@@ -353,11 +349,11 @@ class CacheIndex(TableStore):
 
     async def forget(self, digest: Digest) -> None:
         """Delete a blob's rows, including its pin."""
-        await self._delete([digest], *_BYTES, "pinned")
+        await self._delete([digest], *_CONTENT_TABLES, "pinned")
 
     async def lost(self, digests: Iterable[Digest]) -> None:
         """Delete the rows of blobs, but not their pins."""
-        await self._delete(digests, *_BYTES)
+        await self._delete(digests, *_CONTENT_TABLES)
 
     async def _delete(self, digests: Iterable[Digest], *tables: str) -> None:
         rows = [(digest,) for digest in digests]
@@ -391,7 +387,7 @@ class RecoveredBlobs(Struct, frozen=True, kw_only=True):
 def recovery_scan(
     root: Path,
     committed: Mapping[Digest, CommittedRow],
-    arriving: Mapping[Digest, PartialRow],
+    partial_rows: Mapping[Digest, PartialRow],
 ) -> RecoveredBlobs:
     """Compare the disk with the index, and delete unusable files. Blocks; raises `OSError`."""
     whole: dict[Digest, int] = {}
@@ -399,12 +395,14 @@ def recovery_scan(
     outdated: dict[Digest, int] = {}
     for directory in scan(root):
         digest, size = directory.digest, directory.committed_size()
-        row, begun = committed.get(digest), arriving.get(digest)
+        row, partial_row = committed.get(digest), partial_rows.get(digest)
         known = row is not None and row.durable
         if size is not None and (known or has_digest(directory, size)):
             whole[digest] = size
-        elif begun is not None and (intact := directory.prune(begun.size, begun.segments)):
-            resumable[digest] = replace(begun, segments=intact)
+        elif partial_row is not None and (
+            intact := directory.prune(partial_row.size, partial_row.segments)
+        ):
+            resumable[digest] = replace(partial_row, segments=intact)
         else:
             if (former := directory.outdated_size()) is not None:
                 outdated[digest] = former

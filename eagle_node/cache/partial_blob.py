@@ -91,31 +91,33 @@ def ranges_to_fetch(layout: Layout, ranges: Sequence[ByteRange]) -> list[ByteRan
         for each in ranges
     )
     wanted: Counter[Segment] = Counter()
-    for run in blocks:
-        for segment in layout.covering(run.start, run.stop):
-            wanted[segment] += min(run.stop, segment.stop) - max(run.start, segment.start)
+    for byte_range in blocks:
+        for segment in layout.covering(byte_range.start, byte_range.stop):
+            wanted[segment] += min(byte_range.stop, segment.stop) - max(
+                byte_range.start, segment.start
+            )
     whole = (
         ByteRange(segment.start, segment.stop)
         for segment, length in wanted.items()
         if length * _RANGE_SHARE >= segment.length
     )
-    runs = joined([*blocks, *whole])
-    starts = [run.start for run in runs]
-    return [runs[bisect.bisect_right(starts, each.start) - 1] for each in ranges]
+    merged = joined([*blocks, *whole])
+    starts = [byte_range.start for byte_range in merged]
+    return [merged[bisect.bisect_right(starts, each.start) - 1] for each in ranges]
 
 
-_HELD_BACK = 1
+_WITHHELD_BYTES = 1
 """Bytes at the end of a blob that are readable only after the digest is verified."""
 _HASH_CHUNK = 256 << 10
 """Bytes that are read and hashed at a time: they stay in a core's second-level cache."""
-_NEXT = 2
+_URGENT_SEGMENTS = 2
 """This many of each reader's next segments are urgent."""
 
 
 class Phase(enum.Enum):
     """The state of a partial blob. VERIFIED and FAILED are final."""
 
-    ARRIVING = enum.auto()
+    DOWNLOADING = enum.auto()
     VERIFIED = enum.auto()
     FAILED = enum.auto()
 
@@ -133,7 +135,7 @@ class PartialBlob:
         directory: BlobDirectory,
         layout: Layout,
         have: Iterable[int] = (),
-        parts: Iterable[ByteRange] = (),
+        ranges: Iterable[ByteRange] = (),
         origin: Origin = UNKNOWN,
     ) -> None:
         self.directory = directory
@@ -142,12 +144,12 @@ class PartialBlob:
         self.layout = layout
         self.have = set(have)
         self.resumed = frozenset(self.have)
-        self.phase = Phase.ARRIVING
+        self.phase = Phase.DOWNLOADING
         self.error: EagleError | None = None
         self.source: Source = "registry"
         self.all_requested = False
         self.requests: dict[object, ReadRequest] = {}
-        self.ranges = IntervalSet(parts)
+        self.ranges = IntervalSet(ranges)
         """The bytes in range files."""
         self.reserved = set(have)
         """Segments with reserved space."""
@@ -160,7 +162,7 @@ class PartialBlob:
         self.readers = 0
         """Open readers, whether they wait for bytes or not."""
         self.received = 0
-        self._grown: dict[int, int] = {}
+        self._written: dict[int, int] = {}
         self._rewrites: Counter[int] = Counter()
         self._changed: asyncio.Future[None] | None = None
 
@@ -186,7 +188,7 @@ class PartialBlob:
     @property
     def unfinished(self) -> int:
         """Bytes on disk that belong to incomplete segments."""
-        return sum(self._grown.values()) + self.ranges.total
+        return sum(self._written.values()) + self.ranges.total
 
     def missing(self) -> list[int]:
         """The requested segments that are missing, most urgent first.
@@ -194,7 +196,7 @@ class PartialBlob:
         The next segments of all readers come first. Segments that are fetched as ranges are
         excluded.
         """
-        with_ranges = self._segments_with_ranges()
+        with_ranges = self._fetched_as_ranges()
         order = dict.fromkeys(self._urgent(with_ranges))
         for request in self.requests.values():
             order.update(dict.fromkeys(self._absent(request.left, with_ranges)))
@@ -204,14 +206,14 @@ class PartialBlob:
 
     def urgent(self) -> list[int]:
         """The missing segments that readers need next."""
-        return self._urgent(self._segments_with_ranges())
+        return self._urgent(self._fetched_as_ranges())
 
     def missing_ranges(self) -> list[ByteRange]:
         """The missing ranges of the segments that are fetched as ranges.
 
         They are disjoint and in request order. Each is within one segment.
         """
-        with_ranges = self._segments_with_ranges()
+        with_ranges = self._fetched_as_ranges()
         here = self.ranges.copy()
         found: list[ByteRange] = []
         for request in self.requests.values() if with_ranges else ():
@@ -238,7 +240,7 @@ class PartialBlob:
     def _length_of(self, indices: Iterable[int]) -> int:
         return sum(self.layout.segments[index].length for index in indices)
 
-    def _segments_with_ranges(self) -> set[int]:
+    def _fetched_as_ranges(self) -> set[int]:
         """The missing segments that have only small requests."""
         if self.all_requested or not self.accepts_ranges:
             return set()
@@ -253,25 +255,27 @@ class PartialBlob:
     def _urgent(self, with_ranges: Set[int]) -> list[int]:
         order: dict[int, None] = {}
         for request in self.requests.values():
-            order.update(dict.fromkeys(islice(self._absent(request.left, with_ranges), _NEXT)))
+            order.update(
+                dict.fromkeys(islice(self._absent(request.left, with_ranges), _URGENT_SEGMENTS))
+            )
         return list(order)
 
     def bytes_written(self, index: int, count: int) -> None:
         """Make the first ``count`` bytes of segment ``index`` readable."""
-        self._grown[index] = count
-        self._signal()
+        self._written[index] = count
+        self.notify()
 
     def write_aborted(self, index: int) -> None:
         """Discard the bytes of an incomplete segment."""
         self.writing.discard(index)
-        if self._grown.pop(index, 0):
+        if self._written.pop(index, 0):
             self._rewrites[index] += 1
 
     def rewrites(self, index: int) -> int:
         """How often readable bytes of a segment were discarded."""
         return self._rewrites[index]
 
-    def keep_only(self, intact: Iterable[int]) -> None:
+    def resume_only(self, intact: Iterable[int]) -> None:
         """Resume only the ``intact`` segments. Call it before any reader opens."""
         self.have.intersection_update(intact)
         self.reserved.intersection_update(intact)
@@ -282,7 +286,7 @@ class PartialBlob:
         self.have.discard(index)
         self.resumed -= {index}
         self._rewrites[index] += 1
-        self._signal()
+        self.notify()
 
     def segment_done(self, index: int) -> None:
         """Segment ``index`` is whole."""
@@ -290,14 +294,14 @@ class PartialBlob:
         self.have.add(index)
         self.writing.discard(index)
         self.ranges.discard(ByteRange(segment.start, segment.stop))
-        self._grown.pop(index, None)
-        self._signal()
+        self._written.pop(index, None)
+        self.notify()
 
-    def range_written(self, run: ByteRange) -> None:
+    def range_written(self, byte_range: ByteRange) -> None:
         """Make bytes in a range file readable."""
-        if self.layout.at(run.start).index not in self.have:
-            self.ranges.add(run)
-            self._signal()
+        if self.layout.at(byte_range.start).index not in self.have:
+            self.ranges.add(byte_range)
+            self.notify()
 
     def ranges_cover(self, index: int) -> bool:
         """Whether ranges cover a segment that is neither complete nor being written."""
@@ -312,39 +316,35 @@ class PartialBlob:
         """Segments that have a range file."""
         return {
             segment.index
-            for run in self.ranges
-            for segment in self.layout.covering(run.start, run.stop)
+            for byte_range in self.ranges
+            for segment in self.layout.covering(byte_range.start, byte_range.stop)
         }
 
-    def place(self, offset: int) -> Path:
+    def path_of(self, offset: int) -> Path:
         """The file that contains the readable byte ``offset``."""
         segment = self.layout.at(offset)
-        if segment.index in self.have or offset < self._grown_to(segment):
+        if segment.index in self.have or offset < self._written_to(segment):
             return self.directory.segment(segment.index)
-        return self.directory.part(segment.index)
+        return self.directory.range_file(segment.index)
 
     def fail(self, error: EagleError) -> None:
         """No more bytes will come; readers get ``error``."""
-        if self.phase is Phase.ARRIVING:
+        if self.phase is Phase.DOWNLOADING:
             self.phase = Phase.FAILED
             self.error = error
-        self._signal()
-
-    def notify(self) -> None:
-        """Wake all callers of `wait_changed`."""
-        self._signal()
+        self.notify()
 
     def request_all(self) -> None:
         """Request the whole blob. Its last byte is then readable only after verification."""
         if not self.all_requested:
             self.all_requested = True
-            self._signal()
+            self.notify()
 
     def request_ranges_only(self) -> None:
         """Undo `request_all`, unless a reader is active."""
         if self.all_requested and not self.requests:
             self.all_requested = False
-            self._signal()
+            self.notify()
 
     async def wait_changed(self) -> None:
         """Wait for the next change of any kind."""
@@ -361,11 +361,11 @@ class PartialBlob:
         while True:
             end = segment.stop
             if segment.index not in self.have:
-                grown = self._grown_to(segment)
-                end = grown if offset < grown else self.ranges.end_of(offset)
+                written = self._written_to(segment)
+                end = written if offset < written else self.ranges.end_of(offset)
                 end = min(end, segment.stop)
             if self.all_requested and self.phase is not Phase.VERIFIED:
-                end = min(end, self.layout.size - _HELD_BACK)
+                end = min(end, self.layout.size - _WITHHELD_BYTES)
             end = min(end, stop)
             if end > offset and not isinstance(self.error, DigestMismatch):
                 return ByteRange(offset, end)
@@ -379,12 +379,12 @@ class PartialBlob:
         chunk = memoryview(bytearray(_HASH_CHUNK))
         for segment in self.layout.segments:
             while segment.index not in self.have:
-                if self.phase is not Phase.ARRIVING:
+                if self.phase is not Phase.DOWNLOADING:
                     return
                 await self.wait_changed()
             await asyncio.to_thread(self._hash, segment.index, digest, chunk)
         found = f"sha256:{digest.hexdigest()}"
-        if self.phase is not Phase.ARRIVING:
+        if self.phase is not Phase.DOWNLOADING:
             return
         if found != self.digest:
             self.fail(
@@ -392,17 +392,17 @@ class PartialBlob:
             )
             return
         self.phase = Phase.VERIFIED
-        self._signal()
+        self.notify()
 
     def check(self) -> None:
         """Assert the invariants."""
         assert (self.phase is Phase.FAILED) == (self.error is not None)
-        assert not self.have & self._grown.keys()
+        assert not self.have & self._written.keys()
         assert all(0 <= index < len(self.layout.segments) for index in self.have)
         assert not self.have & self.writing
-        for run in self.ranges:
+        for byte_range in self.ranges:
             assert not self.have & {
-                each.index for each in self.layout.covering(run.start, run.stop)
+                each.index for each in self.layout.covering(byte_range.start, byte_range.stop)
             }
 
     def _absent(self, wanted: ByteRange, with_ranges: Set[int] = frozenset()) -> Iterator[int]:
@@ -410,8 +410,8 @@ class PartialBlob:
             if segment.index not in self.have and segment.index not in with_ranges:
                 yield segment.index
 
-    def _grown_to(self, segment: Segment) -> int:
-        return segment.start + self._grown.get(segment.index, 0)
+    def _written_to(self, segment: Segment) -> int:
+        return segment.start + self._written.get(segment.index, 0)
 
     def _hash(self, index: int, digest: hashlib._Hash, chunk: memoryview) -> None:
         try:
@@ -421,7 +421,8 @@ class PartialBlob:
         except OSError as error:
             raise Unavailable(f"cannot read back {self.directory.path}: {error}") from error
 
-    def _signal(self) -> None:
+    def notify(self) -> None:
+        """Wake all callers of `wait_changed`."""
         if self._changed is not None and not self._changed.done():
             self._changed.set_result(None)
         self._changed = None
@@ -433,7 +434,10 @@ def requesting(partial_blob: PartialBlob, indices: Iterable[int]) -> Iterator[No
 
     Even without indices this prevents suspension, so peers can continue to download the segments.
     """
-    wanted = {object(): read_request(run) for run in segment_ranges(partial_blob.layout, indices)}
+    wanted = {
+        object(): read_request(byte_range)
+        for byte_range in segment_ranges(partial_blob.layout, indices)
+    }
     partial_blob.readers += 1
     partial_blob.requests.update(wanted)
     partial_blob.notify()

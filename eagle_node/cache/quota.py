@@ -35,7 +35,7 @@ class CachedBlobs:
         self._blobs: dict[Digest, CachedBlob] = {}
         self._users: Counter[Digest] = Counter()
         self._pinned: set[Digest] = set()
-        self._pinned_ahead: set[Digest] = set()
+        self._pending_pins: set[Digest] = set()
         """Pins of blobs that are not cached now."""
         self._latest = 0
         """Recency of the blob that was used last."""
@@ -67,8 +67,8 @@ class CachedBlobs:
         """Add a blob as the most recently used one. Returns its recency."""
         self._latest += 1
         self._blobs[digest] = CachedBlob(size=size, used=self._latest)
-        if digest in self._pinned_ahead:
-            self._pinned_ahead.discard(digest)
+        if digest in self._pending_pins:
+            self._pending_pins.discard(digest)
             self._pinned.add(digest)
         return self._latest
 
@@ -107,13 +107,13 @@ class CachedBlobs:
         """Pin or unpin blobs. The pin of a missing blob applies once it is added."""
         for digest in digests:
             self._pinned.discard(digest)
-            self._pinned_ahead.discard(digest)
+            self._pending_pins.discard(digest)
             if pinned:
-                (self._pinned if digest in self._blobs else self._pinned_ahead).add(digest)
+                (self._pinned if digest in self._blobs else self._pending_pins).add(digest)
 
-    def is_pinned_ahead(self, digest: Digest) -> bool:
+    def has_pending_pin(self, digest: Digest) -> bool:
         """Whether a missing blob will be pinned once it is added."""
-        return digest in self._pinned_ahead
+        return digest in self._pending_pins
 
     def is_pinned(self, digest: Digest) -> bool:
         return digest in self._pinned
@@ -134,7 +134,7 @@ class CachedBlobs:
         return chosen
 
 
-_FREE_INODES = 100
+_MIN_FREE_INODES = 100
 """A blob needs one inode per segment, and a few more."""
 
 
@@ -152,7 +152,7 @@ class Quota:
         self._root = root
         self._blobs = blobs
         self._partial_blobs = partial_blobs
-        self.held = 0
+        self.temporary_bytes = 0
         """Bytes of temporary files."""
         self.manifest_bytes = 0
         """The manifest store's size, which counts against the limit."""
@@ -170,13 +170,13 @@ class Quota:
     def used(self) -> int:
         """Bytes of committed blobs, reservations and temporary files."""
         reserved = sum(each.reserved_size for each in self._partial_blobs.values())
-        return self.held + reserved + self._blobs.size
+        return self.temporary_bytes + reserved + self._blobs.size
 
-    def short(self, needed: int, resumable: int) -> int:
+    def shortfall(self, needed: int, resumable: int) -> int:
         """Bytes to evict so that ``needed`` and ``resumable`` bytes fit. May be negative."""
-        return max(self.above(needed + resumable), self._under_reserve(needed))
+        return max(self.excess(needed + resumable), self._under_reserve(needed))
 
-    def above(self, more: int) -> int:
+    def excess(self, more: int) -> int:
         """Bytes above the limit after adding ``more``. May be negative."""
         return self.used + self.manifest_bytes + more - self.limit if self.limit else 0
 
@@ -197,9 +197,9 @@ class Quota:
     def lacks_inodes(self) -> bool:
         """Whether inodes are running out. File systems without a limit report a total of 0."""
         disk = self._disk()
-        return disk.f_files > 0 and disk.f_favail < _FREE_INODES
+        return disk.f_files > 0 and disk.f_favail < _MIN_FREE_INODES
 
-    def refusal(self, needed: int, wanted_for: str) -> NoSpace:
+    def no_space_error(self, needed: int, wanted_for: str) -> NoSpace:
         """The error for ``needed`` bytes that eviction cannot free."""
         return NoSpace(
             f"no space for {format_size(needed)} of {wanted_for}: the cache holds "

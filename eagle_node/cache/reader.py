@@ -4,8 +4,8 @@ An external blob is a file of containerd's. It counts as verified only while its
 unchanged. A reader holds the file open, so it can finish after the file is deleted.
 
 A registry's permission is valid for a cached copy only if this registry has the bytes. Anybody who
-knows digest and size can run a registry that answers a HEAD. So a new origin must send the blob
-once (`Proof`), and its clients get the cached copy as far as the bytes have matched.
+knows digest and size can byte_range a registry that answers a HEAD. So a new origin must send the
+blob once (`OriginCheck`), and its clients get the cached copy as far as the bytes have matched.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import run_in_thread
 from eagle_node.common.values import Digest
 
-_MAX_AHEAD = 16
+_MAX_PREFETCHED = 16
 """Ranges that are requested in advance: twice `download.range_source.MAX_PARALLEL`."""
 
 
@@ -58,7 +58,7 @@ class BlobReader:
         self._layout = layout
         self._partial_blob = partial_blob
         self._release: Callable[[], None] | None = release
-        self._ahead: _Ahead | None = None
+        self._prefetch: _RangePrefetch | None = None
         if partial_blob is not None:
             partial_blob.readers += 1
 
@@ -86,17 +86,17 @@ class BlobReader:
                 self._partial_blob.notify()
 
     @contextmanager
-    def expecting(self, ranges: Sequence[ByteRange]) -> Iterator[None]:
+    def prefetching(self, ranges: Sequence[ByteRange]) -> Iterator[None]:
         """Prefetch ``ranges`` while the block reads them in this order."""
         if self._partial_blob is None or len(ranges) < 2:
             yield
             return
-        self._ahead = _Ahead(self._partial_blob, ranges)
+        self._prefetch = _RangePrefetch(self._partial_blob, ranges)
         try:
             yield
         finally:
-            self._ahead.close()
-            self._ahead = None
+            self._prefetch.close()
+            self._prefetch = None
 
     async def slices(self, wanted: ByteRange) -> AsyncGenerator[FileSlice, None]:
         """The bytes of ``wanted`` in order, as they become readable; use it with `aclosing`.
@@ -105,35 +105,38 @@ class BlobReader:
         read segment is rewritten, because its earlier bytes may have been wrong.
         """
         offset = wanted.start
-        with self._demand(wanted):
+        with self._requesting(wanted):
             while offset < wanted.stop:
                 segment = self._layout.at(offset)
                 if self._partial_blob is not None:
                     await self._partial_blob.wait_readable(offset, wanted.stop)
                 rewrites = self._rewrites(segment.index)
-                place = self._place(segment, offset)
-                with _open(place) as file:
+                path = self._path_of(segment, offset)
+                with _open(path) as file:
                     last = min(segment.stop, wanted.stop)
                     while offset < last:
-                        run = await self._run(offset, last)
+                        byte_range = await self._readable(offset, last)
                         if self._rewrites(segment.index) != rewrites:
                             raise Unavailable(f"the source of {self.digest} was replaced")
-                        if self._partial_blob is not None and self._place(segment, offset) != place:
+                        if (
+                            self._partial_blob is not None
+                            and self._path_of(segment, offset) != path
+                        ):
                             break
-                        yield FileSlice(file, run.start - segment.start, run.length)
-                        offset = run.stop
+                        yield FileSlice(file, byte_range.start - segment.start, byte_range.length)
+                        offset = byte_range.stop
                         self._advance(offset)
-        if self._ahead is not None:
-            self._ahead.advance()
+        if self._prefetch is not None:
+            self._prefetch.advance()
 
     async def chunks(self, wanted: ByteRange, max_size: int) -> AsyncGenerator[bytes, None]:
         """The bytes of ``wanted`` in order, at most ``max_size`` at a time; errors as `slices`."""
         async with aclosing(self.slices(wanted)) as slices:
-            async for part in slices:
-                offset, stop = part.offset, part.offset + part.length
+            async for file_slice in slices:
+                offset, stop = file_slice.offset, file_slice.offset + file_slice.length
                 while offset < stop:
                     count = min(max_size, stop - offset)
-                    chunk = await run_in_thread(os.pread, part.file.fileno(), count, offset)
+                    chunk = await run_in_thread(os.pread, file_slice.file.fileno(), count, offset)
                     if not chunk:
                         raise Unavailable(f"{self.digest} was truncated while it was read")
                     offset += len(chunk)
@@ -141,23 +144,23 @@ class BlobReader:
 
     async def read(self, wanted: ByteRange | None = None) -> bytes:
         """The bytes of ``wanted`` (default: all) in memory; for small blobs."""
-        parts = []
+        chunks = []
         async with aclosing(self.slices(wanted or ByteRange(0, self.size))) as slices:
-            async for part in slices:
-                part.file.seek(part.offset)
-                parts.append(part.file.read(part.length))
-        return b"".join(parts)
+            async for file_slice in slices:
+                file_slice.file.seek(file_slice.offset)
+                chunks.append(file_slice.file.read(file_slice.length))
+        return b"".join(chunks)
 
     def _rewrites(self, index: int) -> int:
         return 0 if self._partial_blob is None else self._partial_blob.rewrites(index)
 
-    async def _run(self, offset: int, stop: int) -> ByteRange:
+    async def _readable(self, offset: int, stop: int) -> ByteRange:
         if self._partial_blob is None:
             return ByteRange(offset, stop)
         return await self._partial_blob.wait_readable(offset, stop)
 
     @contextmanager
-    def _demand(self, wanted: ByteRange) -> Iterator[None]:
+    def _requesting(self, wanted: ByteRange) -> Iterator[None]:
         if self._partial_blob is not None:
             if wanted.length == self.size:
                 self._partial_blob.request_all()
@@ -174,13 +177,13 @@ class BlobReader:
         if self._partial_blob is not None:
             self._partial_blob.requests[self].offset = offset
 
-    def _place(self, segment: Segment, offset: int) -> Path:
+    def _path_of(self, segment: Segment, offset: int) -> Path:
         if self._partial_blob is not None:
-            return self._partial_blob.place(offset)
+            return self._partial_blob.path_of(offset)
         return self._directory.segment(segment.index)
 
 
-class _Ahead:
+class _RangePrefetch:
     """Requests the next ranges of a multi-range read in advance.
 
     It requests few at a time, because each change of a partial blob scans all requests.
@@ -197,27 +200,27 @@ class _Ahead:
 
     def advance(self) -> None:
         """The next range has been read."""
-        run = self._left.popleft()
-        if run in self._wanted and not (self._left and self._left[0] == run):
-            self._forget(run)
+        byte_range = self._left.popleft()
+        if byte_range in self._wanted and not (self._left and self._left[0] == byte_range):
+            self._forget(byte_range)
             self._fill()
 
     def close(self) -> None:
         """Cancel all requests."""
-        for run in list(self._wanted):
-            self._forget(run)
+        for byte_range in list(self._wanted):
+            self._forget(byte_range)
         self._partial_blob.notify()
 
     def _fill(self) -> None:
-        while self._next and len(self._wanted) < _MAX_AHEAD:
-            run = self._next.popleft()
-            self._wanted.add(run)
-            self._partial_blob.requests[self, run] = read_request(run)
+        while self._next and len(self._wanted) < _MAX_PREFETCHED:
+            byte_range = self._next.popleft()
+            self._wanted.add(byte_range)
+            self._partial_blob.requests[self, byte_range] = read_request(byte_range)
         self._partial_blob.notify()
 
-    def _forget(self, run: ByteRange) -> None:
-        self._wanted.discard(run)
-        del self._partial_blob.requests[self, run]
+    def _forget(self, byte_range: ByteRange) -> None:
+        self._wanted.discard(byte_range)
+        del self._partial_blob.requests[self, byte_range]
 
 
 @contextmanager
@@ -230,9 +233,9 @@ def _open(path: Path) -> Iterator[BinaryIO]:
         yield file
 
 
-_STEP = 16 << 20
+_CHECK_INTERVAL = 16 << 20
 """Bytes between two checks of the file's identity."""
-_HELD_BACK = 1
+_WITHHELD_BYTES = 1
 """Bytes that are sent after the last check, so that a changed file gives an incomplete body."""
 
 
@@ -312,7 +315,9 @@ class ExternalReader(BlobReader):
         while offset < wanted.stop:
             self._external.check(self._file)
             left = wanted.stop - offset
-            length = min(_STEP, left - _HELD_BACK if left > _HELD_BACK else left)
+            length = min(
+                _CHECK_INTERVAL, left - _WITHHELD_BYTES if left > _WITHHELD_BYTES else left
+            )
             yield FileSlice(self._file, offset, length)
             offset += length
 
@@ -334,11 +339,11 @@ def open_regular(path: Path) -> BinaryIO:
     return file
 
 
-class NotProven(Unavailable):
+class UnverifiedOrigin(Unavailable):
     """The cached blob came from another origin than the one that authorizes this client."""
 
 
-class Proof:
+class OriginCheck:
     """Checks that an origin has a cached blob, by comparing bytes.
 
     Readers wait for its progress.
@@ -347,7 +352,7 @@ class Proof:
     def __init__(self, reader: BlobReader) -> None:
         """``reader`` reads the cached copy, and is closed at the end."""
         self._reader = reader
-        self.proven = 0
+        self.matched = 0
         """Length of the prefix that the origin has sent, to this node or to a seeder."""
         self.error: EagleError | None = None
         self.has_ended = False
@@ -366,17 +371,17 @@ class Proof:
     @property
     def is_whole(self) -> bool:
         """Whether the whole blob has matched."""
-        return self.proven == self.size
+        return self.matched == self.size
 
     def start(self, task: asyncio.Task[None]) -> None:
         """Attach the task that runs the check. All waiting ends when the task does."""
         self._task = task
         task.add_done_callback(lambda _: self._end())
 
-    async def run(self, prove: Prove) -> None:
-        """Run ``prove``, which calls `compare` or `reached`. Readers get its error."""
+    async def run(self, compare_all: CompareWithOrigin) -> None:
+        """Run ``compare_all``, which calls `compare` or `reached`. Readers get its error."""
         try:
-            await prove(self)
+            await compare_all(self)
         except EagleError as error:
             self.error = error
 
@@ -388,16 +393,16 @@ class Proof:
     async def compare(self, data: bytes) -> None:
         """Compare the origin's next bytes. Raises `DigestMismatch` if they differ."""
         offset = 0
-        run = ByteRange(self.proven, min(self.proven + len(data), self.size))
-        async with aclosing(self._reader.slices(run)) as slices:
-            async for part in slices:
-                sent = data[offset : offset + part.length]
-                if await run_in_thread(_read, part) != sent:
+        byte_range = ByteRange(self.matched, min(self.matched + len(data), self.size))
+        async with aclosing(self._reader.slices(byte_range)) as slices:
+            async for file_slice in slices:
+                sent = data[offset : offset + file_slice.length]
+                if await run_in_thread(_read, file_slice) != sent:
                     break
-                offset += part.length
+                offset += file_slice.length
         if offset < len(data):
             raise DigestMismatch(f"the origin sent other bytes than those of {self.digest}")
-        self.reached(run.stop)
+        self.reached(byte_range.stop)
 
     async def is_content(self, data: bytes) -> bool:
         """Whether ``data`` is the whole blob."""
@@ -405,16 +410,16 @@ class Proof:
 
     def reached(self, offset: int) -> None:
         """The origin has the bytes before ``offset``."""
-        self.proven = max(self.proven, offset)
+        self.matched = max(self.matched, offset)
         self._wake()
 
-    async def beyond(self, offset: int) -> int:
+    async def wait_beyond(self, offset: int) -> int:
         """Wait until more than ``offset`` bytes have matched, and return their number."""
-        while self.proven <= offset:
+        while self.matched <= offset:
             if self.has_ended:
                 raise self.error or Unavailable(f"{self.digest} was not compared to its end")
             await self._changed.wait()
-        return self.proven
+        return self.matched
 
     def join(self) -> None:
         """Add a reader."""
@@ -432,33 +437,35 @@ class Proof:
         self._changed = asyncio.Event()
 
 
-Prove = Callable[[Proof], Awaitable[None]]
+CompareWithOrigin = Callable[[OriginCheck], Awaitable[None]]
 """Feeds a check from the origin or a seeder. Raises an `EagleError` if the blob is not there."""
 
 
-class ProvenReader(BlobReader):
+class OriginCheckReader(BlobReader):
     """Reads a cached blob as far as its origin check has come."""
 
-    def __init__(self, reader: BlobReader, proof: Proof, directory: BlobDirectory) -> None:
+    def __init__(
+        self, reader: BlobReader, origin_check: OriginCheck, directory: BlobDirectory
+    ) -> None:
         def release() -> None:
             reader.close()
-            proof.leave()
+            origin_check.leave()
 
         super().__init__(directory, layout_of(reader.size), None, release)
         self._inner = reader
-        self._proof = proof
-        proof.join()
+        self._origin_check = origin_check
+        origin_check.join()
 
     async def slices(self, wanted: ByteRange) -> AsyncGenerator[FileSlice, None]:
         """The bytes of ``wanted`` in order, once they have matched."""
         offset = wanted.start
         while offset < wanted.stop:
-            stop = min(await self._proof.beyond(offset), wanted.stop)
+            stop = min(await self._origin_check.wait_beyond(offset), wanted.stop)
             async with aclosing(self._inner.slices(ByteRange(offset, stop))) as slices:
-                async for part in slices:
-                    yield part
+                async for file_slice in slices:
+                    yield file_slice
             offset = stop
 
 
-def _read(part: FileSlice) -> bytes:
-    return os.pread(part.file.fileno(), part.length, part.offset)
+def _read(file_slice: FileSlice) -> bytes:
+    return os.pread(file_slice.file.fileno(), file_slice.length, file_slice.offset)

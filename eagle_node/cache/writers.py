@@ -69,15 +69,15 @@ class SegmentWriter:
 class RangeWriter:
     """Writes one range into a segment's range file; a context manager."""
 
-    def __init__(self, cache: BlobCache, partial_blob: PartialBlob, run: ByteRange) -> None:
+    def __init__(self, cache: BlobCache, partial_blob: PartialBlob, byte_range: ByteRange) -> None:
         self._cache = cache
         self._partial_blob = partial_blob
-        self._run = run
-        self._segment = partial_blob.layout.at(run.start)
-        self._path = partial_blob.directory.part(self._segment.index)
-        self._reserved = run.start
+        self._range = byte_range
+        self._segment = partial_blob.layout.at(byte_range.start)
+        self._path = partial_blob.directory.range_file(self._segment.index)
+        self._reserved = byte_range.start
         self._file = -1
-        self.offset = run.start
+        self.offset = byte_range.start
         """Where the next byte goes."""
 
     def __enter__(self) -> Self:
@@ -96,17 +96,17 @@ class RangeWriter:
 
         The last block is always read, so that the connection can be reused.
         """
-        left = self._run.stop - self.offset
+        left = self._range.stop - self.offset
         return 0 < left <= BLOCK or (left > 0 and self._partial_blob.wants_byte(self.offset))
 
     async def write(self, data: bytes) -> None:
         """Append, ignoring bytes beyond the range. Raises `NoSpace` or `Unavailable`."""
-        data = data[: self._run.stop - self.offset]
+        data = data[: self._range.stop - self.offset]
         stop = self.offset + len(data)
         if stop > self._reserved:
-            ahead = min(self._run.stop, max(stop, self.offset + _RESERVE))
-            self._cache.reserve_range(self._partial_blob, ByteRange(self.offset, ahead))
-            self._reserved = ahead
+            reserve_to = min(self._range.stop, max(stop, self.offset + _RESERVE))
+            self._cache.reserve_range(self._partial_blob, ByteRange(self.offset, reserve_to))
+            self._reserved = reserve_to
         await _write(self._file, self._path, data, self.offset - self._segment.start)
         self._partial_blob.range_written(ByteRange(self.offset, stop))
         self.offset = stop

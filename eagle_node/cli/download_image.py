@@ -208,7 +208,7 @@ class Fetcher:
         ``progress`` gets the total bytes so far if the node has to download the file.
         """
         assert self._session is not None, "used outside of its `async with`"
-        query = {"url": url, **({"trust": "new"} if trust_new else {})}
+        query = {"url": url, **({"accept": "new"} if trust_new else {})}
         with self._translated():
             response = await self._session.post(
                 URL(self._proxy + "/eagle/v1/resolve").with_query(query)

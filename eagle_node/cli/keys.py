@@ -33,7 +33,7 @@ from eagle_node.security.local_ca import (
     save,
     unmark_trusted,
 )
-from eagle_node.security.trust_stores import RECORD, Stores
+from eagle_node.security.trust_stores import RECORD, TrustStores
 
 
 def keys(arguments: argparse.Namespace) -> Exit:
@@ -162,7 +162,7 @@ def _show(authority: LocalCa) -> None:
 def _trust(config: Config, *, remove: bool, by_hand: bool) -> None:
     """Install or remove the CA. It is marked as trusted only while it is installed."""
     path = _path(config)
-    stores = Stores(config.data_dir / RECORD)
+    stores = TrustStores(config.data_dir / RECORD)
     if remove:
         unmark_trusted(path)
         removed = stores.remove()

@@ -332,7 +332,7 @@ class Cluster:
             await stack.enter_async_context(self._tasks)
             self._tasks.spawn(self._join(), name="cluster join", essential=True)
             if self._keys is not None:
-                self._tasks.spawn(self._keys.follow(), name="cluster key file", essential=True)
+                self._tasks.spawn(self._keys.watch(), name="cluster key file", essential=True)
             self._update_candidates()
             self._update_roles()
             self._stack = stack.pop_all()

@@ -20,7 +20,13 @@ from msgspec import Struct
 
 from eagle_node.cache.cache import BlobCache
 from eagle_node.cache.partial_blob import PartialBlob, Phase
-from eagle_node.cache.reader import BlobReader, NotProven, Proof, Prove, ProvenReader
+from eagle_node.cache.reader import (
+    BlobReader,
+    CompareWithOrigin,
+    OriginCheck,
+    OriginCheckReader,
+    UnverifiedOrigin,
+)
 from eagle_node.common.errors import Denied, DigestMismatch, EagleError, NoSpace, Unavailable
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import Address
@@ -88,7 +94,7 @@ class Downloads:
 
     def http_port_of(self, digest: Digest) -> int:
         """Where peers get a blob over HTTP, if they do not get it by BitTorrent; else 0."""
-        if self._cache.is_resident(digest) or digest in self._running:
+        if self._cache.has_own_copy(digest) or digest in self._running:
             return 0
         return self.seeding.http_port
 
@@ -217,7 +223,7 @@ class Downloads:
             some = made[first : first + _COMPLETED_TOGETHER]
             torrents += await asyncio.gather(*(self.seeding.complete(t, directory) for t in some))
         await self._cache.commit(download.partial_blob, pack_torrents(torrents))
-        if self._cache.is_resident(download.digest):
+        if self._cache.has_own_copy(download.digest):
             self.seeding.add_committed(download.digest, torrents)
 
     async def _close(self, download: Download, error: EagleError) -> None:
@@ -293,7 +299,7 @@ _OWN_DOWNLOAD_TIMEOUT_S = 15.0
 """How long a client's own download is waited for, before the registry is asked beside it."""
 OriginSources = Callable[[BlobRef, Credentials], Source]
 """Makes the source that fetches a blob from the blob store or the registry, as this client."""
-OriginProofs = Callable[[BlobRef, Credentials], Prove]
+OriginProofs = Callable[[BlobRef, Credentials], CompareWithOrigin]
 """Has the registry send a blob that is here, to compare it, as this client."""
 
 
@@ -325,13 +331,13 @@ class DownloadManager:
         """A pinned reader of ``blob``; raises `Denied` or `Unavailable` before the first byte.
 
         ``whole``: download all of it, not only the ranges that are read. A copy from another
-        registry is given as far as this one proves to have it; `NotProven` for what is better asked
-        of the registry itself.
+        registry is given as far as this one proves to have it; `UnverifiedOrigin` for what is
+        better asked of the registry itself.
         """
         credentials = await self._access.effective_credentials(blob, credentials)
         if self.comes_from_elsewhere(blob) and blob.digest not in self._cache:
             await self.authorize(blob, credentials)
-            raise NotProven(f"{blob} is on its way here, but not from there")
+            raise UnverifiedOrigin(f"{blob} is on its way here, but not from there")
         download = await self._opened(blob, credentials, whole=whole)
         reader = self._cache.open(blob.digest)
         if reader is None:
@@ -401,7 +407,7 @@ class DownloadManager:
         def remember(opened: asyncio.Future[PartialBlob]) -> None:
             age_s = download.authorization_age_s
             if not opened.cancelled() and opened.exception() is None and age_s < math.inf:
-                self._access.remember_allowed(blob, credentials, age_s=age_s)
+                self._access.put_allowed(blob, credentials, age_s=age_s)
 
         download.opened.add_done_callback(remember)
         return download, math.inf
@@ -415,7 +421,7 @@ class DownloadManager:
         if (
             download is not None
             and download.started_for == (blob, credentials)
-            and self._access.recall(blob, credentials) is None
+            and self._access.get(blob, credentials) is None
         ):
             download.note_request()
             await asyncio.wait([download.opened], timeout=_OWN_DOWNLOAD_TIMEOUT_S)
@@ -435,7 +441,7 @@ class DownloadManager:
         download = self._downloads.get(blob.digest)
         return download is not None and download.origin not in self._access.origins(blob)
 
-    def proof(self, blob: BlobRef, credentials: Credentials) -> Proof | None:
+    def proof(self, blob: BlobRef, credentials: Credentials) -> OriginCheck | None:
         """How much of a whole blob this client may have; None: all, since it is from there.
 
         It grows while somebody has joined it: the registry, or a seeder, shows what it has.
@@ -453,7 +459,7 @@ class DownloadManager:
                 seeding=self._downloads.seeding,
                 otherwise=prove,
             )
-        return self._cache.prove(blob.digest, origins[0], prove)
+        return self._cache.check_origin(blob.digest, origins[0], prove)
 
     async def _proven(
         self, reader: BlobReader, blob: BlobRef, credentials: Credentials, *, whole: bool
@@ -461,17 +467,17 @@ class DownloadManager:
         """A reader of a copy that came from elsewhere; raises before the first byte."""
         try:
             if not whole:
-                raise NotProven(f"{blob} is here, but not from there")
+                raise UnverifiedOrigin(f"{blob} is here, but not from there")
             proof = self.proof(blob, credentials)
         except BaseException:
             reader.close()
             raise
         if proof is None:
             return reader
-        proven = ProvenReader(reader, proof, self._cache.directory(blob.digest))
+        proven = OriginCheckReader(reader, proof, self._cache.directory(blob.digest))
         try:
             if proven.size:
-                await proof.beyond(0)
+                await proof.wait_beyond(0)
         except BaseException:
             proven.close()
             raise
@@ -532,7 +538,7 @@ def _owners(context: DownloadContext, blob: BlobRef) -> list[Address]:
         return []
     owners = context.own_node.owners(blob.owner_key or blob.digest)
     trust = context.credential_forwarding.trust
-    return [each for each in owners if trust.may_be_asked(each, blob.url_path)]
+    return [each for each in owners if trust.may_see_url(each, blob.url_path)]
 
 
 def _origin_turn(context: DownloadContext, blob: BlobRef) -> OriginTurn:

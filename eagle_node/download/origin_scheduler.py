@@ -46,7 +46,7 @@ class ByteStream(Struct, frozen=True):
     size: int
     """Bytes of the whole blob."""
     chunks: AsyncIterator[bytes]
-    sends_all: bool = False
+    ignores_range: bool = False
     """Whether the whole comes though a part was asked for: the source does no ranges."""
 
 
@@ -61,7 +61,7 @@ def expect_part(stream: ByteStream) -> None:
     """Raise `RangesNotSupported` if the source sends the whole instead of the part that was
     asked for.
     """
-    if stream.sends_all:
+    if stream.ignores_range:
         raise RangesNotSupported("the source does no ranges: it sends the whole blob")
 
 

@@ -14,7 +14,7 @@ from contextlib import aclosing, asynccontextmanager
 
 from msgspec import Struct
 
-from eagle_node.cache.reader import Proof, Prove
+from eagle_node.cache.reader import CompareWithOrigin, OriginCheck
 from eagle_node.cache.writers import SegmentWriter
 from eagle_node.common.errors import Denied, DigestMismatch, NoSpace, Unavailable
 from eagle_node.common.layout import Segment
@@ -34,7 +34,7 @@ from eagle_node.download.origin_scheduler import (
     resumed,
 )
 from eagle_node.download.range_source import RangeFetches
-from eagle_node.registry.authorization import DECISIVE_STATUSES, AuthorizationCache
+from eagle_node.registry.authorization import DENIAL_STATUSES, AuthorizationCache
 from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.credentials import Credentials
 from eagle_node.registry.names import BlobRef
@@ -224,7 +224,7 @@ class _OriginConnection:
         if not self._fill.ranges:
             start, stop = 0, None
         async with source.open(start, stop) as stream:
-            if stream.sends_all:  # which is read on, rather than asked for again
+            if stream.ignores_range:  # which is read on, rather than asked for again
                 self._fill.ranges, start, stop = False, 0, None
                 download.request_all()
             if not download.has_begun:
@@ -307,14 +307,14 @@ class _RegistryBlob(Struct, frozen=True):
             self.blob, start=start, stop=stop, credentials=self.credentials
         )
         async with opened as stream:
-            yield ByteStream(stream.size, stream.chunks(), stream.sends_all)
+            yield ByteStream(stream.size, stream.chunks(), stream.ignores_range)
 
     async def size(self) -> int | None:
         """Bytes, by a HEAD; None if that tells nothing. `Denied`: this client may not read it."""
         try:
             return (await self.upstream.check_blob(self.blob, self.credentials)).size
         except (Denied, Unavailable) as error:
-            if isinstance(error, Denied) and error.status in DECISIVE_STATUSES:
+            if isinstance(error, Denied) and error.status in DENIAL_STATUSES:
                 raise
             log.debug("%s does not tell its size: %s", self.blob, error)
             return None
@@ -360,14 +360,14 @@ class OriginSource:
 
         return fill
 
-    def prove(self, blob: BlobRef, credentials: Credentials) -> Prove:
+    def prove(self, blob: BlobRef, credentials: Credentials) -> CompareWithOrigin:
         """Has the registry send a blob that is here from elsewhere, as this client may read it."""
 
-        async def compare(proof: Proof) -> None:
+        async def compare(proof: OriginCheck) -> None:
             log.info("%s is cached from elsewhere: comparing it with the registry's copy", blob)
             chunks = resumed(
                 _RegistryBlob(self._upstream, blob, credentials),
-                proof.proven,
+                proof.matched,
                 proof.size,
                 size=proof.size,
                 retries=self._config.registry_retries,

@@ -13,7 +13,7 @@ from typing import Any
 from msgspec import Struct
 
 from eagle_node.cache.partial_blob import PartialBlob
-from eagle_node.cache.reader import Proof, Prove
+from eagle_node.cache.reader import CompareWithOrigin, OriginCheck
 from eagle_node.common.errors import (
     Denied,
     DigestMismatch,
@@ -364,8 +364,8 @@ class P2PRun:
         request = FetchRequest(
             blob=self._blob,
             credentials=self._forwarded(seeder),
-            first=tuple(wanted[:_URGENT_SEGMENTS] if whole else wanted),
-            only_first=not whole,
+            urgent_segments=tuple(wanted[:_URGENT_SEGMENTS] if whole else wanted),
+            only_urgent=not whole,
         )
         with span("seeder stream", "client", {**self._blob.attributes, **peer_attributes(seeder)}):
             async for reply in self._context.seeder_client.fetch(seeder, request):
@@ -386,7 +386,7 @@ class P2PRun:
                 self._set_authorized(seeder, age_ms)
                 await self._begin(len(data), has_torrents=False)
                 await self._write_inline(data)
-            case HeartbeatEvent(received=received, waiting=waiting):
+            case HeartbeatEvent(received=received, queued=waiting):
                 self._failover.heartbeat(received, waiting=waiting)
 
     def _set_authorized(self, seeder: Address, age_ms: int) -> None:
@@ -412,7 +412,7 @@ class P2PRun:
         A seeder that is known by name only is left to the plan: announces name addresses.
         """
         await asyncio.sleep(_FIRST_PLAN_S)
-        if self._plan.known.is_set() or not layout.swarm_port:
+        if self._plan.known.is_set() or not layout.bittorrent_port:
             return
         try:
             host = str(ipaddress.ip_address(seeder.host))
@@ -421,7 +421,7 @@ class P2PRun:
         peer = PeerAddress(
             node_id=UNKNOWN,
             host=host,
-            port=layout.swarm_port,
+            port=layout.bittorrent_port,
             http_port=layout.http_port,
         )
         self._plan.use_seeder(peer)
@@ -574,7 +574,8 @@ _FIRST_REPLY_S = 15.0
 
 
 class SeederProof(Struct, frozen=True, kw_only=True):
-    """Proves a blob by what seeders announce of it, else by what the registry sends (`Prove`).
+    """Proves a blob by what seeders announce of it, else by what the registry sends
+    (`CompareWithOrigin`).
 
     A seeder sends the hash trees' roots of segments that came from this registry. That they are
     those of the copy here cannot be feigned: who knows them could have the bytes from the swarm.
@@ -585,9 +586,9 @@ class SeederProof(Struct, frozen=True, kw_only=True):
     credentials: Credentials
     seeders: Sequence[Address]
     seeding: Seeding
-    otherwise: Prove
+    otherwise: CompareWithOrigin
 
-    async def __call__(self, proof: Proof) -> None:
+    async def __call__(self, proof: OriginCheck) -> None:
         torrents = await self.seeding.torrents_of(proof.digest)
         for seeder in self.context.seeder_client.live_first(self.seeders)[:_MAX_SEEDERS]:
             try:
@@ -600,7 +601,9 @@ class SeederProof(Struct, frozen=True, kw_only=True):
                 return
         await self.otherwise(proof)
 
-    async def _ask(self, seeder: Address, proof: Proof, torrents: Sequence[SegmentTorrent]) -> None:
+    async def _ask(
+        self, seeder: Address, proof: OriginCheck, torrents: Sequence[SegmentTorrent]
+    ) -> None:
         registry, credential_forwarding = (
             self.blob.repository.registry,
             self.context.credential_forwarding,
@@ -620,7 +623,11 @@ class SeederProof(Struct, frozen=True, kw_only=True):
                 reply = await anext(replies, None)
 
     async def _handle(
-        self, reply: FetchReply, proof: Proof, torrents: Sequence[SegmentTorrent], proven: set[int]
+        self,
+        reply: FetchReply,
+        proof: OriginCheck,
+        torrents: Sequence[SegmentTorrent],
+        proven: set[int],
     ) -> None:
         match reply:
             case InlineEvent(data=data):

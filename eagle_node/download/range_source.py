@@ -88,7 +88,7 @@ async def read_from_seeders(
     `Denied` is a seeder's for this client, `Unavailable` the last one's.
     """
     silence_s = _ALLOWED_STALLS * context.config.source_timeout
-    chunks = context.seeder_client.read(seeders, blob, forwarded, run, silence_s=silence_s)
+    chunks = context.seeder_client.read(seeders, blob, forwarded, run, read_timeout_s=silence_s)
     async with aclosing(chunks):
         async for chunk in chunks:
             await context.download.take(len(chunk))

@@ -79,14 +79,14 @@ class Seeding:
 
     async def torrents_of(self, digest: Digest) -> Sequence[SegmentTorrent]:
         """The torrents of a whole blob, offered from now on; made again when they were lost."""
-        if self.external_seeder is not None and not self._cache.is_resident(digest):
+        if self.external_seeder is not None and not self._cache.has_own_copy(digest):
             return await self.external_seeder.torrents_of(digest)
         if digest not in self._seeded:
             resident = self._cache.blobs().get(digest)
             if resident is None:
                 raise Unavailable(f"{digest} is not in the cache")
             torrents = await asyncio.to_thread(self._load, digest, resident.size)
-            if not self._cache.is_resident(digest):
+            if not self._cache.has_own_copy(digest):
                 return await self.torrents_of(digest)
             self._offer(digest, torrents)
         return self._seeded[digest]
@@ -105,7 +105,7 @@ class Seeding:
             trackers,
             root_certificate=self._session.root_certificate,
         )
-        if not self._cache.is_resident(digest):
+        if not self._cache.has_own_copy(digest):
             raise Unavailable(f"{digest} was evicted meanwhile")
         self._session.seed_whole(info_hash, metainfo, directory.path.parent)
         self._whole[digest] = info_hash

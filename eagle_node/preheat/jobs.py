@@ -80,7 +80,7 @@ def parse_selection(text: str) -> Selection:
     )
 
 
-KEPT = 200
+MAX_HISTORY = 200
 """Length of the job history."""
 
 
@@ -112,7 +112,7 @@ class JobStore(TableStore):
         def work(connection: sqlite3.Connection) -> None:
             row = {"id": job.id, "document": msgspec.json.encode(job).decode()}
             jobs = tables(connection).table("job")
-            jobs.insert(row, replace=True).delete_where("id <= ?", [job.id - KEPT])
+            jobs.insert(row, replace=True).delete_where("id <= ?", [job.id - MAX_HISTORY])
 
         await self._database.write(work)
 
@@ -122,20 +122,20 @@ MAX_QUEUED = 100
 """Jobs that have not ended; further ones are refused."""
 MAX_PARALLEL = 4
 """Jobs that run at a time."""
-PATIENCE_S = 1800.0
+STALL_TIMEOUT_S = 1800.0
 """A job fails after this time without progress. Harbor has the same timeout."""
-GONE_S = 60.0
+MISSING_TIMEOUT_S = 60.0
 """A target fails if no tracker knows it for this long. A restart takes less."""
-_PATIENT_LOOKS = 20
-_RENEW_S = 1.0
+_MAX_EMPTY_POLLS = 20
+_POLL_S = 1.0
 """The targets' reports are polled at this interval."""
 
 
-class _JobRequest(Struct, frozen=True, kw_only=True):
+class _JobOptions(Struct, frozen=True, kw_only=True):
     """The options of a job that are not stored, and so are lost at a restart."""
 
     credentials: Credentials = NODE_CREDENTIALS
-    announced: bool = False
+    just_pushed: bool = False
     strict: bool = False
     """Whether the platform was requested explicitly, so that the image must match it."""
 
@@ -144,42 +144,42 @@ class PreheatService:
     """Runs jobs; an async context manager that resumes unfinished jobs.
 
     This node sends a request's ``credentials`` to the registry. The targets get them only if
-    ``sealed`` (TLS to the trackers), and otherwise use their own logins.
+    ``is_encrypted`` (TLS to the trackers), and otherwise use their own logins.
     """
 
     def __init__(
         self,
         *,
         store: JobStore,
-        upstream: RegistryClient,
+        registry_client: RegistryClient,
         tracker: TrackerClient,
         node: Callable[[], NodeInfo],
         default_registry: str,
-        sealed: bool,
+        is_encrypted: bool,
         own_report: Callable[[str], TaskReport | None],
-        changed: Callable[[PreheatJob], None],
+        on_change: Callable[[PreheatJob], None],
         clock: Clock = monotonic,
     ) -> None:
         self._store = store
-        self._upstream = upstream
+        self._registry_client = registry_client
         self._tracker = tracker
         self._node = node
         self._default_registry = default_registry
-        self._sealed = sealed
+        self._is_encrypted = is_encrypted
         self._own_report = own_report
         """Returns this node's progress. The trackers' reports about this node are ignored."""
-        self._changed = changed
+        self._on_change = on_change
         self._clock = clock
         self._jobs: dict[int, PreheatJob] = {}
         self._running: dict[int, asyncio.Task[None]] = {}
-        self._places = asyncio.Semaphore(MAX_PARALLEL)
+        self._slots = asyncio.Semaphore(MAX_PARALLEL)
         self._tasks = TaskSet()
 
     async def __aenter__(self) -> Self:
         for job in await self._store.load():
             self._jobs[job.id] = job
             if job.state not in ENDED:
-                self._spawn(job, _JobRequest())
+                self._spawn(job, _JobOptions())
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -199,7 +199,7 @@ class PreheatService:
         request: PreheatRequest,
         *,
         credentials: Credentials = NODE_CREDENTIALS,
-        announced: bool = False,
+        just_pushed: bool = False,
     ) -> PreheatJob:
         """Start a job, or return an equal unfinished one. Raises `UsageError` or `ApiError`."""
         try:
@@ -211,7 +211,7 @@ class PreheatService:
         waiting = [job for job in self._jobs.values() if job.state not in ENDED]
         for job in waiting:
             same = (job.image, job.nodes, job.platform) == (image, nodes, platform)
-            if same and not (announced and job.digest):
+            if same and not (just_pushed and job.digest):
                 return job
         if len(waiting) >= MAX_QUEUED:
             raise ApiError(
@@ -233,11 +233,11 @@ class PreheatService:
             size_bytes=0,
             targets=(),
         )
-        await self._keep(job)
-        order = _JobRequest(
-            credentials=credentials, announced=announced, strict=bool(request.platform)
+        await self._save(job)
+        options = _JobOptions(
+            credentials=credentials, just_pushed=just_pushed, strict=bool(request.platform)
         )
-        self._spawn(job, order)
+        self._spawn(job, options)
         return job
 
     async def cancel(self, number: int) -> PreheatJob:
@@ -249,36 +249,36 @@ class PreheatService:
         await asyncio.wait([task])
         await self._tracker.cancel_task(self._preheat_task_id(number))
         if self.job(number).state not in ENDED:
-            await self._keep(replace(self.job(number), state="cancelled"))
+            await self._save(replace(self.job(number), state="cancelled"))
         return self.job(number)
 
-    def _spawn(self, job: PreheatJob, order: _JobRequest) -> None:
-        task = self._tasks.spawn(self._run(job.id, order), name=f"preheat-{job.id}")
+    def _spawn(self, job: PreheatJob, options: _JobOptions) -> None:
+        task = self._tasks.spawn(self._run(job.id, options), name=f"preheat-{job.id}")
         self._running[job.id] = task
         task.add_done_callback(lambda _: self._running.pop(job.id, None))
 
-    async def _run(self, number: int, order: _JobRequest) -> None:
+    async def _run(self, number: int, options: _JobOptions) -> None:
         try:
-            async with self._places:
-                await self._keep(replace(self._jobs[number], state="running"))
-                await self._follow(number, order)
+            async with self._slots:
+                await self._save(replace(self._jobs[number], state="running"))
+                await self._execute(number, options)
         except EagleError as error:
-            await self._keep(replace(self._jobs[number], state="failed", error=str(error)))
+            await self._save(replace(self._jobs[number], state="failed", error=str(error)))
         job = self._jobs[number]
         why = f": {job.error}" if job.error else ""
         log.info("preheat job %d of %s has %s%s", number, job.image, job.state, why)
 
-    async def _follow(self, number: int, order: _JobRequest) -> None:
+    async def _execute(self, number: int, options: _JobOptions) -> None:
         """Resolve the image, queue the task, and wait until all targets have ended."""
         job = self._jobs[number]
         image = parse_image(job.image, default_registry=self._default_registry)
         resolved = await resolve_image(
-            self._upstream,
+            self._registry_client,
             image,
             platform=job.platform,
-            credentials=order.credentials,
-            announced=order.announced,
-            strict=order.strict,
+            credentials=options.credentials,
+            just_pushed=options.just_pushed,
+            strict=options.strict,
         )
         nodes = await self._targets(job)
         job = replace(
@@ -288,7 +288,7 @@ class PreheatService:
             size_bytes=sum(blob.size for blob in resolved.blobs),
             targets=tuple(_target(node, None, resolved) for node in nodes),
         )
-        await self._keep(job)
+        await self._save(job)
         preheat_task = PreheatTask(
             id=self._preheat_task_id(number),
             registry=image.repository.registry,
@@ -300,7 +300,7 @@ class PreheatService:
             targets=tuple(node.node_id for node in nodes),
             reference=image.reference,
             manifest=resolved.digest,
-            authorization=authorization_of(order.credentials) if self._sealed else "",
+            authorization=authorization_of(options.credentials) if self._is_encrypted else "",
         )
         try:
             await self._until_ended(number, preheat_task, nodes, resolved)
@@ -327,10 +327,10 @@ class PreheatService:
 
     async def _known_nodes(self) -> list[NodeInfo]:
         """The live nodes. An empty list is retried, because at least this node will announce."""
-        for _ in range(_PATIENT_LOOKS):
+        for _ in range(_MAX_EMPTY_POLLS):
             if known := await self._tracker.nodes():
                 return known
-            await asyncio.sleep(_RENEW_S)
+            await asyncio.sleep(_POLL_S)
         return []
 
     async def _until_ended(
@@ -342,7 +342,7 @@ class PreheatService:
     ) -> None:
         reports: dict[NodeId, TaskReport] = {}
         seen = dict.fromkeys(preheat_task.targets, self._clock())
-        moved_at = self._clock()
+        progressed_at = self._clock()
         while True:
             try:
                 latest = await self._tracker.add_task(preheat_task)
@@ -358,8 +358,8 @@ class PreheatService:
             # Earlier reports stay valid if a tracker restarts and loses them.
             latest = {**reports, **latest}
             if latest != reports:
-                moved_at, reports = self._clock(), latest
-            await self._tell(number, nodes, reports, resolved)
+                progressed_at, reports = self._clock(), latest
+            await self._update_targets(number, nodes, reports, resolved)
             job = self._jobs[number]
             if all(target.state in ENDED for target in job.targets):
                 failed = [target for target in job.targets if target.state == "failed"]
@@ -368,17 +368,17 @@ class PreheatService:
                         f"{len(failed)} of {len(job.targets)} nodes failed; "
                         f"{failed[0].address}: {failed[0].error}"
                     )
-                await self._keep(replace(job, state="succeeded"))
+                await self._save(replace(job, state="succeeded"))
                 return
-            if self._clock() - moved_at > PATIENCE_S:
-                raise Unavailable(f"no node has reported progress for {PATIENCE_S:.0f} s")
-            reports |= await self._gone(number, seen, reports)
-            await asyncio.sleep(_RENEW_S)
+            if self._clock() - progressed_at > STALL_TIMEOUT_S:
+                raise Unavailable(f"no node has reported progress for {STALL_TIMEOUT_S:.0f} s")
+            reports |= await self._missing_targets(number, seen, reports)
+            await asyncio.sleep(_POLL_S)
 
-    async def _gone(
+    async def _missing_targets(
         self, number: int, seen: dict[NodeId, float], reports: Mapping[NodeId, TaskReport]
     ) -> dict[NodeId, TaskReport]:
-        """Failure reports for the targets that no tracker has known for `GONE_S`."""
+        """Failure reports for the targets that no tracker has known for `MISSING_TIMEOUT_S`."""
         try:
             known = {node.node_id for node in await self._tracker.nodes()}
         except Unavailable:
@@ -394,10 +394,10 @@ class PreheatService:
                 error="the node is gone",
             )
             for node, at in seen.items()
-            if now - at > GONE_S and not (node in reports and reports[node].ended)
+            if now - at > MISSING_TIMEOUT_S and not (node in reports and reports[node].ended)
         }
 
-    async def _tell(
+    async def _update_targets(
         self,
         number: int,
         nodes: Sequence[NodeInfo],
@@ -407,13 +407,13 @@ class PreheatService:
         targets = tuple(_target(node, reports.get(node.node_id), resolved) for node in nodes)
         job = self._jobs[number]
         if targets != job.targets:
-            await self._keep(replace(job, targets=targets))
+            await self._save(replace(job, targets=targets))
 
-    async def _keep(self, job: PreheatJob) -> None:
+    async def _save(self, job: PreheatJob) -> None:
         job = replace(job, updated_at=wall_clock())
         self._jobs[job.id] = job
         await self._store.save(job)
-        self._changed(job)
+        self._on_change(job)
 
     def _preheat_task_id(self, number: int) -> str:
         return f"{self._node().node_id}-{number}"

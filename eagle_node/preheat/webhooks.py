@@ -65,15 +65,15 @@ class PushEvent(Struct, frozen=True, kw_only=True):
 
 def parse_distribution(body: bytes) -> list[PushEvent]:
     """The pushed manifests in a distribution notification. Raises `UsageError`."""
-    return _pushes(_decoded(body), trusted=True)
+    return _pushes(_decoded(body), check_media_type=True)
 
 
 def parse_kraken(body: bytes) -> list[PushEvent]:
     """The images in a request of Harbor's "Kraken" provider, whose media types are unreliable."""
-    return _pushes(_lowered(_decoded(body)), trusted=False)
+    return _pushes(_lowered(_decoded(body)), check_media_type=False)
 
 
-def _pushes(document: Mapping[str, Any], *, trusted: bool) -> list[PushEvent]:
+def _pushes(document: Mapping[str, Any], *, check_media_type: bool) -> list[PushEvent]:
     events = document.get("events")
     if not isinstance(events, list):
         raise UsageError("not a notification: it has no list of events")
@@ -81,7 +81,7 @@ def _pushes(document: Mapping[str, Any], *, trusted: bool) -> list[PushEvent]:
         pushed
         for event in events[:MAX_EVENTS]
         if isinstance(event, dict) and event.get("action") == "push"
-        for pushed in _push_event(event, trusted=trusted)
+        for pushed in _push_event(event, check_media_type=check_media_type)
     ]
 
 
@@ -109,11 +109,11 @@ def _harbor_resources(data: Mapping[str, Any]) -> Iterator[PushEvent]:
                 yield PushEvent(hosts=(host,), repository=name, reference=reference)
 
 
-def _push_event(event: Mapping[str, Any], *, trusted: bool) -> Iterator[PushEvent]:
+def _push_event(event: Mapping[str, Any], *, check_media_type: bool) -> Iterator[PushEvent]:
     target, request = event.get("target"), event.get("request")
     if not isinstance(target, dict):
         return
-    if trusted and _text(target, "mediaType") not in MANIFESTS:
+    if check_media_type and _text(target, "mediaType") not in MANIFESTS:
         return
     hosts = [_text(request, "host")] if isinstance(request, dict) else []
     hosts.append(_authority(_text(target, "url")))
@@ -207,13 +207,13 @@ def _dragonfly_request(url: str, others: Mapping[Any, Any]) -> DragonflyRequest:
     if scope not in _SCOPES:
         raise UsageError(f"args.scope: {str(scope)[:40]!r} is none of {', '.join(_SCOPES)[2:]}")
     found = headers if isinstance(headers, dict) else {}
-    shown = next((v for k, v in found.items() if str(k).lower() == "authorization"), None)
+    presented = next((v for k, v in found.items() if str(k).lower() == "authorization"), None)
     return DragonflyRequest(
         host=authority_of(parsed),
         repository=route.repository.name,
         reference=str(route.reference),
         nodes=_SCOPES[scope],
-        authorization=shown if isinstance(shown, str) and shown.isprintable() else None,
+        authorization=presented if isinstance(presented, str) and presented.isprintable() else None,
     )
 
 
@@ -288,7 +288,7 @@ class Webhooks:
     def app(self) -> web.Application:
         @web.middleware
         async def guard(request: web.Request, handler: Handler) -> web.StreamResponse:
-            await self._let_in(request)
+            await self._authorize(request)
             return await handler(request)
 
         app = web.Application(middlewares=[problems, guard], client_max_size=_MAX_BODY)
@@ -302,7 +302,7 @@ class Webhooks:
             app.router.add_get(f"{prefix}/oapi/v1/jobs/{{job}}", self._dragonfly_job)
         return app
 
-    async def _let_in(self, request: web.Request) -> None:
+    async def _authorize(self, request: web.Request) -> None:
         """Raise `ApiError` if the request is unauthorized or rate-limited."""
         if request.match_info.http_exception is not None or request.path in _HEALTH:
             return
@@ -310,7 +310,7 @@ class Webhooks:
             raise ApiError(why, status=403)
         if self._token is None and request.method == "POST" and not is_json(request.content_type):
             raise ApiError("without a token the body must be a JSON type", status=415)
-        if self._token is None or await _shows(request, self._token):
+        if self._token is None or await _has_token(request, self._token):
             self._senders.take()
             return
         self._unauthenticated.take()
@@ -324,13 +324,13 @@ class Webhooks:
         return web.json_response({"healthy": True})
 
     async def _dragonfly(self, request: web.Request) -> web.Response:
-        order = parse_dragonfly(await request.read())
+        preheat = parse_dragonfly(await request.read())
         job = await self._start(
-            (order.host,),
-            order.repository,
-            order.reference,
-            nodes=order.nodes,
-            credentials=client_credentials(order.authorization),
+            (preheat.host,),
+            preheat.repository,
+            preheat.reference,
+            nodes=preheat.nodes,
+            credentials=client_credentials(preheat.authorization),
         )
         return web.json_response(render_dragonfly(job))
 
@@ -367,7 +367,7 @@ class Webhooks:
         hosts = tuple(hosts)
         registry = next((self._names[host] for host in hosts if host in self._names), None)
         if registry is None:
-            named = ", ".join(host[:100] for host in hosts) or "nobody"
+            named = ", ".join(host[:100] for host in hosts) or "(no host)"
             raise UsageError(
                 f"{named} is not a configured registry of this node; add it with --registry "
                 "NAME=URL"
@@ -381,29 +381,29 @@ class Webhooks:
         return await self._jobs.start(
             PreheatRequest(image=str(image), nodes=nodes),
             credentials=credentials,
-            announced=True,
+            just_pushed=True,
         )
 
 
-async def _shows(request: web.Request, token: str) -> bool:
+async def _has_token(request: web.Request, token: str) -> bool:
     """Whether the request has the token. Comparisons take constant time."""
     expected = token.encode()
-    shown = [_as_sent(request.match_info.get("token", ""))]
+    presented = [_as_sent(request.match_info.get("token", ""))]
     authorization = request.headers.get(hdrs.AUTHORIZATION, "")
     scheme, _, value = authorization.partition(" ")
     match scheme.lower():
         case "bearer":
-            shown.append(_as_sent(value.strip()))
+            presented.append(_as_sent(value.strip()))
         case "basic":
-            shown.append(_password(value))
+            presented.append(_password(value))
         case _:
-            shown.append(_as_sent(authorization))
-    known = [hmac.compare_digest(each, expected) for each in shown]
+            presented.append(_as_sent(authorization))
+    known = [hmac.compare_digest(each, expected) for each in presented]
     signature = request.headers.get("X-Hub-Signature-256", "")
     if signature:
         body = await request.read()
-        made = "sha256=" + hmac.new(expected, body, hashlib.sha256).hexdigest()
-        known.append(hmac.compare_digest(_as_sent(signature), made.encode()))
+        computed = "sha256=" + hmac.new(expected, body, hashlib.sha256).hexdigest()
+        known.append(hmac.compare_digest(_as_sent(signature), computed.encode()))
     return any(known)
 
 

@@ -36,7 +36,7 @@ _MAX_ERROR = 250
 
 Fetch = Callable[[BlobRef, Credentials], Awaitable[None]]
 """Downloads a whole blob into the cache. Raises an `EagleError` on failure."""
-NoteImage = Callable[[Repository, str, Digest, ManifestContent], None]
+OnImage = Callable[[Repository, str, Digest, ManifestContent], None]
 """Called for each image with repository, reference, digest and descriptors."""
 
 
@@ -62,19 +62,19 @@ class PreheatWorker:
         node_id: NodeId,
         tracker: TrackerClient,
         fetch: Fetch,
-        held: Callable[[Digest], int],
-        note_image: NoteImage,
+        cached_bytes: Callable[[Digest], int],
+        on_image: OnImage,
     ) -> None:
         self._node_id = node_id
         self._tracker = tracker
         self._fetch = fetch
-        self._held = held
-        self._note_image = note_image
+        self._cached_bytes = cached_bytes
+        self._on_image = on_image
         self._preheat_tasks: BoundedDict[str, _RunningTask] = BoundedDict(_MAX_REMEMBERED)
-        self._asked: dict[str, int] = {}
+        self._polled: dict[str, int] = {}
         """The trackers to poll, with their consecutive failures."""
         self._woken = asyncio.Event()
-        self._turn = asyncio.Lock()
+        self._download_lock = asyncio.Lock()
         """One task downloads at a time."""
         self._tasks = TaskSet()
 
@@ -87,7 +87,7 @@ class PreheatWorker:
     def check_trackers(self, trackers: Sequence[str]) -> None:
         """Start to poll ``trackers``, which have tasks for this node."""
         for url in trackers:
-            self._asked.setdefault(url, 0)
+            self._polled.setdefault(url, 0)
         self._woken.set()
 
     def report(self, preheat_task_id: str) -> TaskReport | None:
@@ -99,8 +99,8 @@ class PreheatWorker:
         while True:
             await self._woken.wait()
             self._woken.clear()
-            while self._asked:
-                await self._exchange()
+            while self._polled:
+                await self._poll()
                 try:
                     async with asyncio.timeout(_REPORT_S):
                         await self._woken.wait()
@@ -108,32 +108,32 @@ class PreheatWorker:
                 except TimeoutError:
                     pass
 
-    async def _exchange(self) -> None:
+    async def _poll(self) -> None:
         """Send progress to the trackers, and start their new tasks."""
         reports = [self._report(each) for each in self._preheat_tasks.values()]
         ended = {report.preheat_task for report in reports if report.ended}
         wanted: dict[str, PreheatTask] = {}
-        sure = True
-        for url in list(self._asked):
+        all_answered = True
+        for url in list(self._polled):
             try:
                 waiting = await self._tracker.claim(url, self._node_id, reports)
             except Unavailable as error:
-                sure = False
-                self._asked[url] += 1
-                if self._asked[url] >= _MAX_FAILURES:
+                all_answered = False
+                self._polled[url] += 1
+                if self._polled[url] >= _MAX_FAILURES:
                     log.info("cannot report preheat progress to %s: %s", url, error)
-                    del self._asked[url]
+                    del self._polled[url]
                 continue
-            self._asked[url] = 0
+            self._polled[url] = 0
             wanted |= {preheat_task.id: preheat_task for preheat_task in waiting}
             if all(preheat_task.id in ended for preheat_task in waiting):
-                del self._asked[url]
+                del self._polled[url]
         for preheat_task in wanted.values():
-            self._take(preheat_task)
-        if sure:
+            self._start(preheat_task)
+        if all_answered:
             self._drop_all_but(wanted.keys())
 
-    def _take(self, preheat_task: PreheatTask) -> None:
+    def _start(self, preheat_task: PreheatTask) -> None:
         if preheat_task.id in self._preheat_tasks or not preheat_task.blobs:
             return
         if sum(not each.ended for each in self._preheat_tasks.values()) >= _MAX_REMEMBERED:
@@ -164,12 +164,12 @@ class PreheatWorker:
             )
             if preheat_task.reference:
                 reference = parse_reference(preheat_task.reference)
-                named = ManifestContent(
+                content = ManifestContent(
                     blobs=[BlobDescriptor(**asdict(blob)) for blob in preheat_task.blobs]
                 )
-                self._note_image(repository, reference, parse_digest(preheat_task.manifest), named)
+                self._on_image(repository, reference, parse_digest(preheat_task.manifest), content)
             left = iter(preheat_task.blobs)
-            async with self._turn, asyncio.TaskGroup() as group:
+            async with self._download_lock, asyncio.TaskGroup() as group:
                 for _ in range(MAX_PARALLEL):
                     work = self._fetch_blobs(running, repository, left)
                     group.create_task(work, name=f"preheat-task-{preheat_task.id[:12]}")
@@ -197,7 +197,7 @@ class PreheatWorker:
         return TaskReport(
             preheat_task=running.preheat_task.id,
             blobs=running.verified,
-            have_bytes=running.verified_bytes + sum(map(self._held, running.current)),
+            have_bytes=running.verified_bytes + sum(map(self._cached_bytes, running.current)),
             ended=running.ended,
             error=running.error,
         )

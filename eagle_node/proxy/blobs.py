@@ -17,7 +17,7 @@ from contextlib import aclosing
 from aiohttp import hdrs, web
 from msgspec import Struct
 
-from eagle_node.cache.reader import BlobReader, NotProven
+from eagle_node.cache.reader import BlobReader, UnverifiedOrigin
 from eagle_node.common.errors import Denied, DigestMismatch, EagleError, NoSpace, Unavailable
 from eagle_node.common.http_server import send_slice
 from eagle_node.common.metrics import Metrics
@@ -31,8 +31,8 @@ from eagle_node.common.ranges import (
 from eagle_node.common.tracing import note
 from eagle_node.common.values import Digest
 from eagle_node.download.manager import DownloadManager, UncachedBlob
-from eagle_node.proxy.pulls import PullResponse, Pulls
-from eagle_node.proxy.reverse_proxy import PassOn, credentials_of
+from eagle_node.proxy.pulls import Pulls, ResponseProgress
+from eagle_node.proxy.reverse_proxy import Forward, credentials_of
 from eagle_node.registry.authorization import AuthorizationCache
 from eagle_node.registry.credentials import Credentials
 from eagle_node.registry.names import BlobRef, oci_error
@@ -45,8 +45,8 @@ def none_match_fails(request: web.BaseRequest, etag: str) -> bool:
 
     A list of tags, ``*`` and the weak form of a tag match as well; our tags hold no comma.
     """
-    named = ",".join(request.headers.getall(hdrs.IF_NONE_MATCH, ())).split(",")
-    return any(each.strip().removeprefix("W/") in ("*", etag) for each in named)
+    etags = ",".join(request.headers.getall(hdrs.IF_NONE_MATCH, ())).split(",")
+    return any(each.strip().removeprefix("W/") in ("*", etag) for each in etags)
 
 
 def head_response(headers: Mapping[str, str], size: int | None) -> web.StreamResponse:
@@ -56,7 +56,7 @@ def head_response(headers: Mapping[str, str], size: int | None) -> web.StreamRes
     return response
 
 
-class Part(Struct, frozen=True, kw_only=True):
+class BodyPart(Struct, frozen=True, kw_only=True):
     """One range of a response body, and the multipart header that precedes it."""
 
     before: bytes
@@ -64,7 +64,7 @@ class Part(Struct, frozen=True, kw_only=True):
 
 
 class Body(Struct, frozen=True, kw_only=True):
-    parts: tuple[Part, ...]
+    parts: tuple[BodyPart, ...]
     after: bytes = b""
 
     @property
@@ -74,7 +74,7 @@ class Body(Struct, frozen=True, kw_only=True):
 
 
 def plain_body(content: ByteRange) -> Body:
-    return Body(parts=(Part(before=b"", content=content),))
+    return Body(parts=(BodyPart(before=b"", content=content),))
 
 
 def multipart_body(ranges: Sequence[ByteRange], size: int, content_type: str) -> tuple[str, Body]:
@@ -84,7 +84,8 @@ def multipart_body(ranges: Sequence[ByteRange], size: int, content_type: str) ->
     """
     boundary = secrets.token_hex(16)
     parts = tuple(
-        Part(before=_header(boundary, each, size, content_type), content=each) for each in ranges
+        BodyPart(before=_header(boundary, each, size, content_type), content=each)
+        for each in ranges
     )
     body = Body(parts=parts, after=f"\r\n--{boundary}--\r\n".encode())
     return f"multipart/byteranges; boundary={boundary}", body
@@ -106,7 +107,7 @@ async def send_blob(
     response: web.StreamResponse,
     reader: BlobReader,
     body: Body,
-    answer: PullResponse,
+    progress: ResponseProgress,
 ) -> web.StreamResponse:
     """Send the headers of ``response``, then ``body``.
 
@@ -117,16 +118,16 @@ async def send_blob(
     await response.prepare(request)
     transport = request.transport
     try:
-        with reader.expecting([part.content for part in body.parts]):
+        with reader.prefetching([part.content for part in body.parts]):
             for part in body.parts:
                 if part.before:
                     await response.write(part.before)
-                await _send_range(transport, response, reader, part.content, answer)
+                await _send_range(transport, response, reader, part.content, progress)
     except EagleError as error:
         log.warning(
             "blob %s: closed the client's connection before the end: %s", reader.digest, error
         )
-        answer.error = str(error)
+        progress.error = str(error)
         if transport is not None:
             transport.close()
         return response
@@ -139,12 +140,12 @@ async def _send_range(
     response: web.StreamResponse,
     reader: BlobReader,
     wanted: ByteRange,
-    answer: PullResponse,
+    progress: ResponseProgress,
 ) -> None:
     async with aclosing(reader.slices(wanted)) as slices:
         async for part in slices:
             sent = await send_slice(transport, response, part.file, part.offset, part.length)
-            answer.served(reader.source, sent)
+            progress.served(reader.source, sent)
             if sent < part.length:
                 raise Unavailable(f"a segment of {reader.digest} was truncated")
 
@@ -153,46 +154,48 @@ async def send_uncached(
     request: web.BaseRequest,
     response: web.StreamResponse,
     digest: Digest,
-    passed: UncachedBlob,
-    run: ByteRange,
-    answer: PullResponse,
+    uncached: UncachedBlob,
+    byte_range: ByteRange,
+    progress: ResponseProgress,
 ) -> web.StreamResponse:
-    """Stream ``run``. An error before the first byte is raised; a later one closes the connection.
+    """Stream ``byte_range``.
+
+    An error before the first byte is raised; a later one closes the connection.
 
     The last chunk of a whole blob is sent only after the digest is verified, so a client never
     receives a complete wrong body.
     """
-    async with aclosing(passed.chunks(run)) as chunks:
-        held = await anext(chunks, b"")
-        if not held:
+    async with aclosing(uncached.chunks(byte_range)) as chunks:
+        pending = await anext(chunks, b"")
+        if not pending:
             raise Unavailable(f"received no bytes of {digest}")
-        hashed = hashlib.sha256(held)
-        response.content_length = run.length
+        hashed = hashlib.sha256(pending)
+        response.content_length = byte_range.length
         await response.prepare(request)
         try:
             async for chunk in chunks:
                 hashed.update(chunk)
-                await response.write(held)
-                answer.served("peers", len(held))
-                held = chunk
-            if run.length == passed.size and f"sha256:{hashed.hexdigest()}" != digest:
-                answer.metrics.digest_mismatches.labels("peers").inc()
+                await response.write(pending)
+                progress.served("peers", len(pending))
+                pending = chunk
+            if byte_range.length == uncached.size and f"sha256:{hashed.hexdigest()}" != digest:
+                progress.metrics.digest_mismatches.labels("peers").inc()
                 raise DigestMismatch(
                     f"asked for {digest} but the bytes are sha256:{hashed.hexdigest()}"
                 )
         except EagleError as error:
             log.warning("blob %s: closed the client's connection before the end: %s", digest, error)
-            answer.error = str(error)
+            progress.error = str(error)
             if request.transport is not None:
                 request.transport.close()
             return response
-        await response.write(held)
-        answer.served("peers", len(held))
+        await response.write(pending)
+        progress.served("peers", len(pending))
     await response.write_eof()
     return response
 
 
-AskSize = Callable[[BlobRef, Credentials], Awaitable[int | None]]
+FetchSize = Callable[[BlobRef, Credentials], Awaitable[int | None]]
 """Asks the registry itself for a blob's size, with the client's credentials."""
 
 
@@ -200,71 +203,75 @@ class BlobHandler:
     """GET and HEAD of blobs."""
 
     def __init__(
-        self, opener: DownloadManager, access: AuthorizationCache, metrics: Metrics, pulls: Pulls
+        self,
+        manager: DownloadManager,
+        authorizations: AuthorizationCache,
+        metrics: Metrics,
+        pulls: Pulls,
     ) -> None:
         self._pulls = pulls
-        self._opener = opener
-        self._access = access
+        self._manager = manager
+        self._authorizations = authorizations
         self._metrics = metrics
 
     async def head(
-        self, request: web.BaseRequest, blob: BlobRef, ask: AskSize | None = None
+        self, request: web.BaseRequest, blob: BlobRef, fetch_size: FetchSize | None = None
     ) -> web.StreamResponse:
         """Respond with size and digest, without downloading the blob.
 
-        ``ask`` bypasses the cached authorization, unless the registry is unavailable.
+        ``fetch_size`` bypasses the cached authorization, unless the registry is unavailable.
         """
         note(blob.attributes)
         credentials = credentials_of(request)
-        if ask is not None:
+        if fetch_size is not None:
             try:
-                return head_response(_headers(blob), await ask(blob, credentials))
+                return head_response(_headers(blob), await fetch_size(blob, credentials))
             except Unavailable as error:
                 log.info("%s; using the cached size of %s", error, blob)
-        return head_response(_headers(blob), await self._opener.size(blob, credentials))
+        return head_response(_headers(blob), await self._manager.size(blob, credentials))
 
-    def changed(self, blob: BlobRef, request: web.BaseRequest) -> None:
-        self._access.forget(blob, credentials_of(request))
+    def invalidate(self, blob: BlobRef, request: web.BaseRequest) -> None:
+        self._authorizations.forget(blob, credentials_of(request))
 
     async def get(
-        self, request: web.BaseRequest, blob: BlobRef, pass_on: PassOn
+        self, request: web.BaseRequest, blob: BlobRef, forward: Forward
     ) -> web.StreamResponse:
         """Serve the blob or its ranges. If the cache has no space, it is served without caching."""
         note(blob.attributes)
-        with self._pulls.blob(request, blob) as answer:
-            return await self._get(request, blob, pass_on, answer)
+        with self._pulls.blob(request, blob) as progress:
+            return await self._get(request, blob, forward, progress)
 
     async def _get(
-        self, request: web.BaseRequest, blob: BlobRef, pass_on: PassOn, answer: PullResponse
+        self, request: web.BaseRequest, blob: BlobRef, forward: Forward, progress: ResponseProgress
     ) -> web.StreamResponse:
         started = time.monotonic()
         headers = _headers(blob)
         if none_match_fails(request, headers[hdrs.ETAG]):
-            await self._access.check(blob, credentials_of(request))
+            await self._authorizations.check(blob, credentials_of(request))
             return web.Response(status=304, headers=headers)
         range_header = request.headers.get(hdrs.RANGE)
         if request.headers.get(hdrs.IF_RANGE, headers[hdrs.ETAG]) != headers[hdrs.ETAG]:
             range_header = None
         try:
-            reader = await self._opener.open(
+            reader = await self._manager.open(
                 blob, credentials_of(request), whole=_wants_whole(range_header)
             )
-        except NotProven as error:
+        except UnverifiedOrigin as error:
             log.info("%s; forwarding the request to the registry", error)
-            return await pass_on(request)
+            return await forward(request)
         except NoSpace as error:
             log.warning("blob %s: served without caching: %s", blob.digest, error)
-            self._metrics.fallbacks.labels("unstored").inc()
-            passed = await self._uncached(request, blob, range_header, headers, answer)
-            if passed is None:
-                passed = await pass_on(request)
-                answer.passed_on("registry", passed.body_length)
-            return passed
+            self._metrics.fallbacks.labels("uncached").inc()
+            uncached = await self._uncached(request, blob, range_header, headers, progress)
+            if uncached is None:
+                uncached = await forward(request)
+                progress.forwarded("registry", uncached.body_length)
+            return uncached
         try:
             wanted = resolve_ranges(range_header, reader.size)
             response, body = _response(wanted, reader.size, headers)
             self._metrics.first_byte_seconds.observe(time.monotonic() - started)
-            return await send_blob(request, response, reader, body, answer)
+            return await send_blob(request, response, reader, body, progress)
         except Unsatisfiable:
             return _unsatisfiable(blob, reader.size)
         except TooManyRanges:
@@ -282,19 +289,21 @@ class BlobHandler:
         blob: BlobRef,
         range_header: str | None,
         headers: dict[str, str],
-        answer: PullResponse,
+        progress: ResponseProgress,
     ) -> web.StreamResponse | None:
         """Stream the blob from other nodes. Returns None if they cannot send it."""
         try:
-            passed = await self._opener.open_uncached(blob, credentials_of(request))
-            if passed is None:
+            uncached = await self._manager.open_uncached(blob, credentials_of(request))
+            if uncached is None:
                 return None
-            wanted = resolve_ranges(range_header, passed.size)
+            wanted = resolve_ranges(range_header, uncached.size)
             if wanted is not None and len(wanted) > 1:
                 return None
-            response, body = _response(wanted, passed.size, headers)
-            run = body.parts[0].content
-            return await send_uncached(request, response, blob.digest, passed, run, answer)
+            response, body = _response(wanted, uncached.size, headers)
+            byte_range = body.parts[0].content
+            return await send_uncached(
+                request, response, blob.digest, uncached, byte_range, progress
+            )
         except (Unavailable, Unsatisfiable, TooManyRanges) as error:
             log.info("blob %s: not available from other nodes: %s", blob, error)
             return None
@@ -311,10 +320,8 @@ def _headers(blob: BlobRef) -> dict[str, str]:
 
 
 def _unsatisfiable(blob: BlobRef, size: int) -> web.Response:
-    refusal = Denied(
-        f"{blob} has {size} bytes, none in this range", status=416, code="SIZE_INVALID"
-    )
-    status, headers, body = oci_error(refusal)
+    denial = Denied(f"{blob} has {size} bytes, none in this range", status=416, code="SIZE_INVALID")
+    status, headers, body = oci_error(denial)
     headers |= {hdrs.CONTENT_RANGE: f"bytes */{size}", hdrs.ACCEPT_RANGES: "bytes"}
     return web.Response(status=status, headers=headers, body=body)
 

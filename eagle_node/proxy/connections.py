@@ -60,7 +60,7 @@ class ProtocolDetector(asyncio.Protocol):
             return
         self._received += data
         if not self._received.startswith(_CONNECT[: len(self._received)]):
-            self._hand_over()
+            self._switch_to_http()
             return
         end = self._received.find(_END)
         if end < 0 and len(self._received) <= _MAX_HEAD_SIZE:
@@ -115,13 +115,13 @@ class ProtocolDetector(asyncio.Protocol):
             f"HTTP/1.1 {status} {phrase}: {text[:300]}\r\nContent-Type: text/plain\r\n"
             f"Content-Length: {len(body)}\r\nConnection: close\r\n\r\n"
         )
-        self.leave((head + body).encode("ascii"))
+        self.close_after((head + body).encode("ascii"))
 
-    def leave(self, last: bytes) -> None:
+    def close_after(self, last: bytes) -> None:
         """Send ``last``, and close the connection after the client has closed it."""
         if self.is_lost:
             return
-        self.transport.set_protocol(_Leaving(self.transport))
+        self.transport.set_protocol(_LingeringClose(self.transport))
         self.transport.write(last)
         try:
             self.transport.write_eof()
@@ -130,7 +130,7 @@ class ProtocolDetector(asyncio.Protocol):
             return
         self.transport.resume_reading()
 
-    def _hand_over(self) -> None:
+    def _switch_to_http(self) -> None:
         self._connections.closed(self)
         http = self._make_http()
         self.transport.set_protocol(http)
@@ -142,7 +142,7 @@ class ProtocolDetector(asyncio.Protocol):
             self._more.set_result(None)
 
 
-class _Leaving(asyncio.Protocol):
+class _LingeringClose(asyncio.Protocol):
     """Discards input until the client closes the connection, or for `_LINGER_S`.
 
     Closing with unread input would send a TCP reset, and the client could lose the response.
@@ -173,7 +173,7 @@ class Tunnel:
     def __init__(self, metrics: Metrics, *, idle_s: float = IDLE_S) -> None:
         self._loop = asyncio.get_running_loop()
         self._idle_s = idle_s
-        self._last_moved = self._loop.time()
+        self._last_activity = self._loop.time()
         self._timer: asyncio.TimerHandle | None = None
         self.ended: asyncio.Future[None] = self._loop.create_future()
         self.client = TunnelEnd(self, metrics, "from_client")
@@ -187,7 +187,7 @@ class Tunnel:
         """
         client.set_protocol(self.client)
         self.client.connection_made(client)
-        self._watch()
+        self._check_idle()
         await self._loop.create_connection(lambda: self.server, sock=server)
         if self.client.transport is None:
             self.server.reset()
@@ -201,8 +201,8 @@ class Tunnel:
         for end in (self.client, self.server):
             end.reset()
 
-    def moved(self) -> None:
-        self._last_moved = self._loop.time()
+    def record_activity(self) -> None:
+        self._last_activity = self._loop.time()
 
     def check_ended(self) -> None:
         """Close the tunnel if both ends have finished. Called when one of them does."""
@@ -215,12 +215,12 @@ class Tunnel:
             if self._timer is not None:
                 self._timer.cancel()
 
-    def _watch(self) -> None:
-        left = self._last_moved + self._idle_s - self._loop.time()
+    def _check_idle(self) -> None:
+        left = self._last_activity + self._idle_s - self._loop.time()
         if left <= 0:
             self.abort()
         else:
-            self._timer = self._loop.call_later(left, self._watch)
+            self._timer = self._loop.call_later(left, self._check_idle)
 
 
 class TunnelEnd(asyncio.Protocol):
@@ -242,7 +242,7 @@ class TunnelEnd(asyncio.Protocol):
         self.transport.set_write_buffer_limits(high=_BUFFER)
 
     def data_received(self, data: bytes) -> None:
-        self._tunnel.moved()
+        self._tunnel.record_activity()
         self._bytes.inc(len(data))
         if self.other.transport is not None:
             self.other.transport.write(data)
@@ -268,10 +268,10 @@ class TunnelEnd(asyncio.Protocol):
             self.other.transport.resume_reading()
 
     def connection_lost(self, error: Exception | None) -> None:
-        cut_off = error is not None or not self.has_finished
+        is_aborted = error is not None or not self.has_finished
         self.transport = None
         self.has_finished = True
-        if cut_off:
+        if is_aborted:
             self.other.reset()
         else:
             self.other.close()
@@ -287,7 +287,7 @@ class TunnelEnd(asyncio.Protocol):
 
 
 def reset(transport: asyncio.Transport) -> None:
-    made = transport.get_extra_info("socket")
-    if made is not None and made.fileno() >= 0:
-        made.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
+    sock = transport.get_extra_info("socket")
+    if sock is not None and sock.fileno() >= 0:
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
     transport.abort()

@@ -106,7 +106,7 @@ class ResolveHandler:
 
     async def handle(self, request: web.BaseRequest, file: FileRef) -> web.StreamResponse:
         """Stream JSON lines. An error before the first line is raised."""
-        trust_new = request.query.get("trust") == "new"
+        trust_new = request.query.get("accept") == "new"
         credentials = credentials_of(request)
         response: web.StreamResponse | None = None
         try:

@@ -21,10 +21,11 @@ from eagle_node.common.values import Digest, looks_like_digest, parse_digest
 from eagle_node.config.config import Config
 from eagle_node.proxy.blobs import BlobHandler
 from eagle_node.proxy.manifests import ManifestHandler
-from eagle_node.proxy.reverse_proxy import PassOn, ReverseProxy, client_of
+from eagle_node.proxy.reverse_proxy import Forward, ReverseProxy, client_location
 from eagle_node.proxy.tls_intercept import InterceptedHost
 from eagle_node.registry.forwarding import registries_by_origin
 from eagle_node.registry.names import (
+    READ_METHODS,
     BadName,
     BlobRef,
     BlobRoute,
@@ -35,17 +36,16 @@ from eagle_node.registry.names import (
     parse_route,
 )
 
-_READS = ("GET", "HEAD")
 _HEX = re.compile(r"(?<![0-9a-f])[0-9a-f]{64}(?![0-9a-f])")
 
-Routed = BlobRoute | ManifestRoute
+ServedRoute = BlobRoute | ManifestRoute
 """The routes that the node serves itself."""
 
 
 class UrlRules:
     def __init__(self, config: Config) -> None:
         self._registries = registries_by_origin(config.registry)
-        self._places = {each.name: URL(each.url) for each in config.registry}
+        self._base_urls = {each.name: URL(each.url) for each in config.registry}
         self._expressions = compile_rules(config.p2p_url_pattern)
 
     def registry_at(self, url: URL) -> str | None:
@@ -54,9 +54,9 @@ class UrlRules:
 
     def route_at(
         self, registry: str, method: str, url: URL, named_by: NamedBy = NamedBy.ANOTHER_HOST
-    ) -> Routed | None:
+    ) -> ServedRoute | None:
         """The blob or manifest that a request reads. None: the request is forwarded."""
-        if method not in _READS:
+        if method not in READ_METHODS:
             return None
         route = _parsed(method, registry, url, named_by)
         if isinstance(route, BlobRoute | ManifestRoute):
@@ -66,10 +66,10 @@ class UrlRules:
 
     def writes_at(self, registry: str, method: str, url: URL) -> list[Route]:
         """The routes that a write request may change, for each alias of ``registry``."""
-        if method in _READS:
+        if method in READ_METHODS:
             return []
-        place = self._places.get(registry)
-        names = {registry} | {name for name, at in self._places.items() if at == place}
+        base_url = self._base_urls.get(registry)
+        names = {registry} | {name for name, at in self._base_urls.items() if at == base_url}
         routes = (_parsed(method, name, url) for name in sorted(names))
         return [route for route in routes if route is not None]
 
@@ -111,9 +111,6 @@ def compile_rules(rules: Sequence[str]) -> list[re.Pattern[str]]:
     return compiled
 
 
-_READ_METHODS = (hdrs.METH_GET, hdrs.METH_HEAD)
-
-
 class WriteObserver:
     """Invalidates cached responses after a push or delete through the mirror or forward proxy."""
 
@@ -128,17 +125,17 @@ class WriteObserver:
 
         ``query`` is that of the URL at the registry.
         """
-        if request.method in _READ_METHODS or not 200 <= status < 300:
+        if request.method in READ_METHODS or not 200 <= status < 300:
             return
         match route:
             case ManifestRoute():
-                self._manifests.changed(route)
+                self._manifests.invalidate(route)
             case UploadRoute(repository):
                 for name in ("digest", "mount"):
                     if looks_like_digest(digest := query.get(name, "")):
-                        self._blobs.changed(BlobRef(repository, parse_digest(digest)), request)
+                        self._blobs.invalidate(BlobRef(repository, parse_digest(digest)), request)
             case BlobRoute(blob):
-                self._blobs.changed(blob, request)
+                self._blobs.invalidate(blob, request)
 
 
 class ForwardProxy:
@@ -162,7 +159,7 @@ class ForwardProxy:
         """A request in absolute form (RFC 9112 section 3.2.2)."""
         url = _absolute(request.raw_path)
         registry = self._rules.registry_at(url)
-        return await self._answer(
+        return await self._handle(
             request, registry, url, lambda each: self._reverse_proxy.absolute(each, url)
         )
 
@@ -172,31 +169,31 @@ class ForwardProxy:
         """A request on an intercepted connection. Its ``Host`` must match the ``CONNECT``."""
         _check_host(request, intercepted)
         url = _parse_target(f"{intercepted.origin}{request.raw_path}")
-        return await self._answer(
+        return await self._handle(
             request,
             intercepted.registry,
             url,
             lambda each: self._reverse_proxy.intercepted(each, intercepted, url),
         )
 
-    async def _answer(
-        self, request: web.BaseRequest, registry: str | None, url: URL, pass_on: PassOn
+    async def _handle(
+        self, request: web.BaseRequest, registry: str | None, url: URL, forward: Forward
     ) -> web.StreamResponse:
         """Handle a request for ``url``. ``registry`` is None if the server is not a registry."""
         if registry is None:
-            return await pass_on(request)
-        match self._rules.route_at(registry, request.method, url, client_of(request)):
+            return await forward(request)
+        match self._rules.route_at(registry, request.method, url, client_location(request)):
             case BlobRoute(blob) if request.method == hdrs.METH_HEAD:
                 try:
                     # A 404 must not be cached: a push sends HEAD first, then uploads the blob.
-                    return await pass_on(request)
+                    return await forward(request)
                 except Unavailable:
                     return await self._blobs.head(request, blob)
             case BlobRoute(blob):
-                return await self._blobs.get(request, blob, pass_on)
+                return await self._blobs.get(request, blob, forward)
             case ManifestRoute() as manifest:
-                return await self._manifests.handle(request, manifest, pass_on)
-        response = await pass_on(request)
+                return await self._manifests.handle(request, manifest, forward)
+        response = await forward(request)
         for route in self._rules.writes_at(registry, request.method, url):
             self._write_observer.forget_after_write(request, route, url.query, response.status)
         return response
@@ -205,7 +202,7 @@ class ForwardProxy:
 def _absolute(target: str) -> URL:
     url = _parse_target(target)
     if url.scheme != "http" or not url.host or not url.port:
-        raise _no_target(target)
+        raise _invalid_target(target)
     return url
 
 
@@ -213,10 +210,10 @@ def _parse_target(target: str) -> URL:
     try:
         return raw_url(target)
     except ValueError:
-        raise _no_target(target) from None
+        raise _invalid_target(target) from None
 
 
-def _no_target(target: str) -> BadName:
+def _invalid_target(target: str) -> BadName:
     return BadName(f"{target[:200]!r} is not a request target that this proxy serves")
 
 

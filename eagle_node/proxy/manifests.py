@@ -15,8 +15,8 @@ from eagle_node.common.tasks import Clock, TaskSet, monotonic
 from eagle_node.common.tracing import note
 from eagle_node.common.values import BoundedDict, Digest
 from eagle_node.proxy.blobs import head_response, none_match_fails
-from eagle_node.proxy.pulls import PullResponse, Pulls
-from eagle_node.proxy.reverse_proxy import PassOn, credentials_of, may_push
+from eagle_node.proxy.pulls import Pulls, ResponseProgress
+from eagle_node.proxy.reverse_proxy import Forward, credentials_of, may_push
 from eagle_node.registry.authorization import AuthorizationKey, AuthorizationMemory
 from eagle_node.registry.credentials import Credentials
 from eagle_node.registry.images import (
@@ -30,7 +30,7 @@ from eagle_node.registry.names import BlobRef, ManifestRoute, Repository
 from eagle_node.registry.responses import Manifest
 
 log = logging.getLogger(__name__)
-_ONCE_S = 60.0
+_DEDUPE_S = 60.0
 """A manifest that is served to the same client again within this time starts no prefetch."""
 _MAX_NOTIFIED = 4096
 _MAX_PARALLEL = 64
@@ -48,18 +48,18 @@ class PrefetchNotifier:
         self,
         *,
         order: Callable[[Digest], Sequence[Address]],
-        tell: Notify,
-        holds: Callable[[Digest], bool],
+        notify: Notify,
+        has_blob: Callable[[Digest], bool],
         memory: AuthorizationMemory,
         clock: Clock = monotonic,
     ) -> None:
         self._order = order
-        self._tell = tell
-        self._holds = holds
+        self._notify = notify
+        self._has_blob = has_blob
         self._memory = memory
         self._clock = clock
         self._notified: BoundedDict[AuthorizationKey, float] = BoundedDict(_MAX_NOTIFIED)
-        self._telling = 0
+        self._active = 0
         self._tasks = TaskSet()
 
     async def aclose(self) -> None:
@@ -75,22 +75,22 @@ class PrefetchNotifier:
         key = self._memory.key(BlobRef(repository, digest), credentials)
         if self._was_notified(key):
             return
-        shares: dict[Address, list[BlobDescriptor]] = {}
+        by_seeder: dict[Address, list[BlobDescriptor]] = {}
         for blob in image_blobs(body):
-            seeders = () if self._holds(blob.digest) else self._order(blob.digest)
+            seeders = () if self._has_blob(blob.digest) else self._order(blob.digest)
             if seeders:
-                shares.setdefault(seeders[0], []).append(blob)
-        for seeder, blobs in shares.items():
-            if self._telling >= _MAX_PARALLEL:
+                by_seeder.setdefault(seeders[0], []).append(blob)
+        for seeder, blobs in by_seeder.items():
+            if self._active >= _MAX_PARALLEL:
                 return
-            self._telling += 1
-            notice = self._send(seeder, repository, blobs, credentials)
-            self._tasks.spawn(notice, name=f"prefetch-notice-{seeder}")
+            self._active += 1
+            sending = self._send(seeder, repository, blobs, credentials)
+            self._tasks.spawn(sending, name=f"prefetch-notice-{seeder}")
 
     def _was_notified(self, key: AuthorizationKey) -> bool:
         now = self._clock()
         notified_at = self._notified.get(key)
-        if notified_at is not None and now - notified_at < _ONCE_S:
+        if notified_at is not None and now - notified_at < _DEDUPE_S:
             return True
         self._notified[key] = now
         return False
@@ -103,17 +103,17 @@ class PrefetchNotifier:
         credentials: Credentials,
     ) -> None:
         try:
-            await self._tell(seeder, repository, blobs, credentials)
+            await self._notify(seeder, repository, blobs, credentials)
         except EagleError as error:
             log.debug("seeder %s: prefetch request failed: %s", seeder, error)
         finally:
-            self._telling -= 1
+            self._active -= 1
 
 
 _STALE = '110 eagle-node "Response is Stale"'
 """RFC 7234 section 5.5.1; RFC 9111 has dropped the header, and no other says the same."""
 
-NoteNames = Callable[[Repository, str, Digest | None, ManifestContent], None]
+OnManifest = Callable[[Repository, str, Digest | None, ManifestContent], None]
 """Called for each served manifest with repository, reference, digest and descriptors."""
 ManifestServed = Callable[[Repository, Digest, bytes, Credentials], None]
 """Called for each served manifest body with repository, digest, body and credentials."""
@@ -132,21 +132,21 @@ class ManifestHandler:
         metrics: Metrics,
         pulls: Pulls,
         *,
-        given: ManifestServed | None = None,
-        named: NoteNames | None = None,
+        on_body: ManifestServed | None = None,
+        on_manifest: OnManifest | None = None,
     ) -> None:
         self._manifests = manifests
         self._metrics = metrics
         self._pulls = pulls
-        self._given = given
-        self._named = named
+        self._on_body = on_body
+        self._on_manifest = on_manifest
         self._stale: set[str] = set()
 
     async def handle(
-        self, request: web.BaseRequest, route: ManifestRoute, pass_on: PassOn
+        self, request: web.BaseRequest, route: ManifestRoute, forward: Forward
     ) -> web.StreamResponse:
         """Serve the manifest. If it cannot be verified, forward the request."""
-        asked = ManifestQuery(
+        query = ManifestQuery(
             repository=route.repository,
             reference=route.reference,
             method=request.method,
@@ -156,75 +156,75 @@ class ManifestHandler:
             or (route.is_digest and may_push(request)),
         )
         note({**route.repository.attributes, "oci.manifest.reference": str(route.reference)})
-        with self._pulls.manifest(request, asked.repository, asked.reference) as sent:
+        with self._pulls.manifest(request, query.repository, query.reference) as progress:
             try:
-                answer = await self._manifests.get(asked)
+                manifest = await self._manifests.get(query)
             except Unverifiable as error:
                 log.info("%s; forwarding the request to the registry", error)
-                passed = await pass_on(request)
-                sent.passed_on("registry", passed.body_length)
-                return passed
-            if answer.stale:
-                self._metrics.stale_responses.labels("digest" if asked.is_digest else "tag").inc()
-            self._note(route, answer)
-            named = (
-                manifest_content(answer.body)
+                response = await forward(request)
+                progress.forwarded("registry", response.body_length)
+                return response
+            if manifest.stale:
+                self._metrics.stale_responses.labels("digest" if query.is_digest else "tag").inc()
+            self._log_staleness(route, manifest)
+            content = (
+                manifest_content(manifest.body)
                 if request.method == hdrs.METH_GET
                 else ManifestContent()
             )
-            sent.has_manifest(answer.digest, named)
-            if self._named is not None:
-                self._named(asked.repository, asked.reference, answer.digest, named)
-            return self._respond(request, asked, answer, sent)
+            progress.add_manifest(manifest.digest, content)
+            if self._on_manifest is not None:
+                self._on_manifest(query.repository, query.reference, manifest.digest, content)
+            return self._respond(request, query, manifest, progress)
 
-    def changed(self, route: ManifestRoute) -> None:
-        self._manifests.changed(route.repository, route.reference)
+    def invalidate(self, route: ManifestRoute) -> None:
+        self._manifests.invalidate(route.repository, route.reference)
 
     def _respond(
         self,
         request: web.BaseRequest,
-        asked: ManifestQuery,
-        answer: Manifest,
-        sent: PullResponse,
+        query: ManifestQuery,
+        manifest: Manifest,
+        progress: ResponseProgress,
     ) -> web.StreamResponse:
-        headers = _headers(answer)
-        if answer.digest is not None and none_match_fails(request, headers[hdrs.ETAG]):
+        headers = _headers(manifest)
+        if manifest.digest is not None and none_match_fails(request, headers[hdrs.ETAG]):
             return web.Response(status=304, headers=headers)
         if request.method == hdrs.METH_HEAD:
-            return head_response(headers, answer.size)
-        sent.served(answer.source, len(answer.body))
-        if self._given is not None and answer.digest is not None:
-            self._given(asked.repository, answer.digest, answer.body, asked.credentials)
-        return web.Response(body=answer.body, headers=headers)
+            return head_response(headers, manifest.size)
+        progress.served(manifest.source, len(manifest.body))
+        if self._on_body is not None and manifest.digest is not None:
+            self._on_body(query.repository, manifest.digest, manifest.body, query.credentials)
+        return web.Response(body=manifest.body, headers=headers)
 
-    def _note(self, route: ManifestRoute, answer: Manifest) -> None:
+    def _log_staleness(self, route: ManifestRoute, manifest: Manifest) -> None:
         """Log when stale responses for a registry begin and end."""
         registry = route.repository.registry
-        if answer.stale and registry not in self._stale:
+        if manifest.stale and registry not in self._stale:
             self._stale.add(registry)
             log.warning(
                 "registry %s is unavailable; serving cached manifest %s, %d s old",
                 registry,
                 route.path,
-                answer.age_s,
+                manifest.age_s,
             )
-        elif not answer.stale and answer.source != "cache" and registry in self._stale:
+        elif not manifest.stale and manifest.source != "cache" and registry in self._stale:
             self._stale.discard(registry)
             log.info("registry %s answers again", registry)
 
 
-def _headers(answer: Manifest) -> CIMultiDict[str]:
+def _headers(manifest: Manifest) -> CIMultiDict[str]:
     headers = CIMultiDict(
         {
-            hdrs.CONTENT_TYPE: answer.media_type or "application/octet-stream",
+            hdrs.CONTENT_TYPE: manifest.media_type or "application/octet-stream",
             "Docker-Distribution-Api-Version": "registry/2.0",
         }
     )
-    if answer.digest is not None:
-        headers["Docker-Content-Digest"] = answer.digest
-        headers[hdrs.ETAG] = f'"{answer.digest}"'
-    if answer.stale:
-        headers[hdrs.AGE] = str(int(answer.age_s))
-    for warning in (*((_STALE,) if answer.stale else ()), *answer.warnings):
+    if manifest.digest is not None:
+        headers["Docker-Content-Digest"] = manifest.digest
+        headers[hdrs.ETAG] = f'"{manifest.digest}"'
+    if manifest.stale:
+        headers[hdrs.AGE] = str(int(manifest.age_s))
+    for warning in (*((_STALE,) if manifest.stale else ()), *manifest.warnings):
         headers.add(hdrs.WARNING, warning)
     return headers

@@ -28,7 +28,7 @@ from eagle_node.registry.names import BlobRef, Repository
 
 log = logging.getLogger(__name__)
 
-QUIET_S = 5.0
+IDLE_S = 5.0
 """A pull ends after this time without a request: the client already has the other blobs."""
 _RETRY_FACTOR = 4
 """Multiplies the idle time after a failed blob: docker retries after 5, 10 and 15 s."""
@@ -44,7 +44,7 @@ class _Pull(Struct):
     repository: Repository
     client: tuple[str, str]
     """IP address, and the first product of its ``User-Agent``."""
-    began: float
+    started_at: float
     last: float
     """When the last response ended."""
     known: set[str] = set()
@@ -54,7 +54,7 @@ class _Pull(Struct):
     errors: dict[str, str] = {}
     """The error of each tag or digest. A successful retry removes it."""
     sent: dict[Source, int] = field(default_factory=lambda: {"cache": 0, "peers": 0, "registry": 0})
-    under_way: int = 0
+    active_requests: int = 0
     manifests: int = 0
     """Number of responses with a manifest body."""
     blobs: int = 0
@@ -62,7 +62,7 @@ class _Pull(Struct):
     timer: asyncio.TimerHandle | None = None
 
 
-class PullResponse:
+class ResponseProgress:
     """Counts the bytes of one response of a pull."""
 
     def __init__(self, metrics: Metrics, pull: _Pull | None = None) -> None:
@@ -76,88 +76,88 @@ class PullResponse:
     def served(self, source: Source, count: int) -> None:
         """``count`` bytes of the body were sent, which came from ``source``."""
         self.metrics.served(source, count)
-        self.passed_on(source, count)
+        self.forwarded(source, count)
 
-    def passed_on(self, source: Source, count: int) -> None:
+    def forwarded(self, source: Source, count: int) -> None:
         """Like `served`, for bytes that the metrics have already counted."""
         self.size += count
         if self._pull is not None:
             self._pull.sent[source] += count
 
-    def has_manifest(self, digest: Digest | None, named: ManifestContent) -> None:
-        """Add a manifest and its descriptors to the pull. ``named`` is empty for a HEAD."""
+    def add_manifest(self, digest: Digest | None, content: ManifestContent) -> None:
+        """Add a manifest and its descriptors to the pull. ``content`` is empty for a HEAD."""
         if self._pull is None:
             return
         pull = self._pull
-        pull.known |= {*named.manifests, *([digest] if digest else [])}
-        for blob in named.blobs:
+        pull.known |= {*content.manifests, *([digest] if digest else [])}
+        for blob in content.blobs:
             if blob.digest not in pull.known:
                 pull.known.add(blob.digest)
                 pull.missing[blob.digest] = blob.size
 
 
 class Pulls:
-    """Tracks the pulls of all clients, and calls ``tell`` for each one that ends."""
+    """Tracks the pulls of all clients, and calls ``on_pull`` for each one that ends."""
 
     def __init__(
-        self, metrics: Metrics, tell: Callable[[ImagePull], None], *, quiet_s: float = QUIET_S
+        self, metrics: Metrics, on_pull: Callable[[ImagePull], None], *, idle_s: float = IDLE_S
     ) -> None:
         self._metrics = metrics
-        self._tell = tell
-        self._quiet_s = quiet_s
+        self._on_pull = on_pull
+        self._idle_s = idle_s
         self._pulls: list[_Pull] = []
         """Oldest first."""
-        self._cut = CLIENT_GONE
+        self._abort_reason = CLIENT_GONE
         """The reason that is reported for an aborted response."""
 
     def stop(self) -> None:
         """Report responses that are aborted from now on as caused by the shutdown."""
-        self._cut = NODE_STOPPED
+        self._abort_reason = NODE_STOPPED
 
     def close(self) -> None:
         """End all pulls. Those with active requests have failed."""
         for pull in list(self._pulls):
-            self._end(pull, NODE_STOPPED if pull.under_way else "")
+            self._end(pull, NODE_STOPPED if pull.active_requests else "")
 
     @contextmanager
     def manifest(
         self, request: web.BaseRequest, repository: Repository, reference: str
-    ) -> Iterator[PullResponse]:
+    ) -> Iterator[ResponseProgress]:
         """Track a manifest request for the duration of the block."""
         client = _client(request)
         image = f"{repository}{'@' if looks_like_digest(reference) else ':'}{reference}"
-        pull = self._with(client, repository, reference) or self._begin(client, repository, image)
+        pull = self._find(client, repository, reference) or self._begin(client, repository, image)
         pull.known.add(reference)
-        with self._answering(pull, reference) as answer:
-            yield answer
-            pull.manifests += answer.size > 0
+        with self._track(pull, reference) as progress:
+            yield progress
+            pull.manifests += progress.size > 0
 
     @contextmanager
-    def blob(self, request: web.BaseRequest, blob: BlobRef) -> Iterator[PullResponse]:
+    def blob(self, request: web.BaseRequest, blob: BlobRef) -> Iterator[ResponseProgress]:
         """Track a blob request for the duration of the block."""
         if blob.url_path:  # a file by URL belongs to no image
-            yield PullResponse(self._metrics)
+            yield ResponseProgress(self._metrics)
             return
         client = _client(request)
         pull = (
-            self._with(client, blob.repository, blob.digest)
-            or self._with(client, blob.repository)
+            self._find(client, blob.repository, blob.digest)
+            or self._find(client, blob.repository)
             or self._begin(client, blob.repository, str(blob))
         )
-        with self._answering(pull, blob.digest) as answer:
-            yield answer
-            pull.blobs += answer.size > 0
-            left = pull.missing.pop(blob.digest, 0) - answer.size
+        with self._track(pull, blob.digest) as progress:
+            yield progress
+            pull.blobs += progress.size > 0
+            left = pull.missing.pop(blob.digest, 0) - progress.size
             if left > 0:
                 pull.missing[blob.digest] = left
 
-    def _with(
+    def _find(
         self, client: tuple[str, str], repository: Repository, reference: str | None = None
     ) -> _Pull | None:
         """The client's latest pull from a repository that ``reference`` belongs to."""
         for pull in reversed(self._pulls):
-            is_theirs = pull.client == client and pull.repository == repository
-            if is_theirs and (reference is None or reference in pull.known):
+            matches = pull.client == client and pull.repository == repository
+            if matches and (reference is None or reference in pull.known):
                 return pull
         return None
 
@@ -165,51 +165,51 @@ class Pulls:
         if len(self._pulls) >= _MAX_PULLS:
             self._end(self._pulls[0])
         now = monotonic()
-        pull = _Pull(image=image, repository=repository, client=client, began=now, last=now)
+        pull = _Pull(image=image, repository=repository, client=client, started_at=now, last=now)
         self._pulls.append(pull)
         return pull
 
     @contextmanager
-    def _answering(self, pull: _Pull, asked: str) -> Iterator[PullResponse]:
-        answer = PullResponse(self._metrics, pull)
-        pull.under_way += 1
+    def _track(self, pull: _Pull, reference: str) -> Iterator[ResponseProgress]:
+        progress = ResponseProgress(self._metrics, pull)
+        pull.active_requests += 1
         try:
-            yield answer
+            yield progress
         except EagleError as error:
-            answer.error = str(error)
+            progress.error = str(error)
             raise
         except (ConnectionError, TimeoutError, asyncio.CancelledError):
-            answer.error = self._cut
+            progress.error = self._abort_reason
             raise
         finally:
-            pull.under_way -= 1
+            pull.active_requests -= 1
             pull.last = monotonic()
-            if answer.error:
-                pull.errors[asked] = answer.error
-            elif pull.errors.get(asked) != NODE_STOPPED:  # this error is final
-                pull.errors.pop(asked, None)
-            self._answered(pull)
+            if progress.error:
+                pull.errors[reference] = progress.error
+            elif pull.errors.get(reference) != NODE_STOPPED:  # this error is final
+                pull.errors.pop(reference, None)
+            self._request_ended(pull)
 
-    def _answered(self, pull: _Pull) -> None:
-        if pull.under_way or pull not in self._pulls:
+    def _request_ended(self, pull: _Pull) -> None:
+        if pull.active_requests or pull not in self._pulls:
             return
         if pull.blobs and pull.manifests and not (pull.missing or pull.errors):
             self._end(pull)
         elif pull.timer is None:
-            self._look_again(pull, self._quiet_s)
+            self._start_timer(pull, self._idle_s)
 
-    def _look_again(self, pull: _Pull, wait_s: float) -> None:
-        pull.timer = asyncio.get_running_loop().call_later(wait_s, self._look, pull)
+    def _start_timer(self, pull: _Pull, wait_s: float) -> None:
+        pull.timer = asyncio.get_running_loop().call_later(wait_s, self._end_if_idle, pull)
 
-    def _look(self, pull: _Pull) -> None:
+    def _end_if_idle(self, pull: _Pull) -> None:
         """End the pull if it has been idle for long enough. Each pull has one timer."""
         pull.timer = None
-        if pull.under_way:
+        if pull.active_requests:
             return
-        quiet_s = self._quiet_s * (_RETRY_FACTOR if pull.manifests and pull.errors else 1)
-        left_s = pull.last + quiet_s - monotonic()
+        idle_s = self._idle_s * (_RETRY_FACTOR if pull.manifests and pull.errors else 1)
+        left_s = pull.last + idle_s - monotonic()
         if left_s > 0:
-            self._look_again(pull, min(left_s, self._quiet_s))
+            self._start_timer(pull, min(left_s, self._idle_s))
         else:
             self._end(pull)
 
@@ -222,14 +222,14 @@ class Pulls:
             image=pull.image,
             client=host,
             agent=agent,
-            seconds=round(pull.last - pull.began, 3),
+            seconds=round(pull.last - pull.started_at, 3),
             served_from=ServedFrom(**pull.sent),
             error=next(iter(pull.errors.values()), error),
         )
         if pull.manifests or ended.error not in ("", CLIENT_GONE):
             extra = {"pull": msgspec.to_builtins(ended), "has_event": True}
             log.info("%s", pull_summary(ended), extra=extra)
-            self._tell(ended)
+            self._on_pull(ended)
         elif pull.blobs:  # blobs without a manifest: lazy pulling would flood the log
             log.debug("blobs only: %s", pull_summary(ended))
 

@@ -24,44 +24,49 @@ from eagle_node.proxy.tls_intercept import InterceptedHost
 from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.credentials import Credentials, client_credentials
 from eagle_node.registry.forwarding import to_registry, with_mount_source, with_moved_links
-from eagle_node.registry.names import BlobRef, PingRoute, Route, UploadRoute, repository_of
+from eagle_node.registry.names import (
+    READ_METHODS,
+    BlobRef,
+    PingRoute,
+    Route,
+    UploadRoute,
+    repository_of,
+)
 from eagle_node.registry.responses import ForwardedResponse
-
-_READS = (hdrs.METH_GET, hdrs.METH_HEAD)
 
 
 def client_sends_no_credentials(request: web.BaseRequest, route: Route) -> bool:
     """Whether the client cannot answer a 401: it is anonymous, and the registry is in the path."""
-    shows = hdrs.AUTHORIZATION in request.headers
-    return not shows and "ns" not in request.query and len(request.path) > len(route.path)
+    has_credentials = hdrs.AUTHORIZATION in request.headers
+    return not has_credentials and "ns" not in request.query and len(request.path) > len(route.path)
 
 
 def with_login_hint(
-    refusal: Denied, request: web.BaseRequest, route: Route, registry: str
+    denial: Denied, request: web.BaseRequest, route: Route, registry: str
 ) -> Denied:
-    """``refusal``, with a hint for clients that cannot answer its challenge.
+    """``denial``, with a hint for clients that cannot answer its challenge.
 
     The hint is also in the challenge (RFC 6750 section 3), because a push starts with a HEAD, whose
     response has no body.
     """
-    if refusal.status != 401 or not client_sends_no_credentials(request, route):
-        return refusal
-    itself = f"use {registry} itself, with this node as HTTPS_PROXY"
-    if request.method in _READS:
-        itself += ", or give the node credentials to pull with (--docker-config)"
-    hint = f"{registry} requires credentials, and clients send none to a mirror: {itself}"
+    if denial.status != 401 or not client_sends_no_credentials(request, route):
+        return denial
+    remedy = f"use {registry} itself, with this node as HTTPS_PROXY"
+    if request.method in READ_METHODS:
+        remedy += ", or give the node credentials to pull with (--docker-config)"
+    hint = f"{registry} requires credentials, and clients send none to a mirror: {remedy}"
     return Denied(
-        f"{refusal}; {hint}",
+        f"{denial}; {hint}",
         status=401,
         code="UNAUTHORIZED",
         challenge=f'Bearer error="invalid_token", error_description="{hint}"',
     )
 
 
-_SILENCE_S = 300.0
+_UPLOAD_TIMEOUT_S = 300.0
 """Read timeout of an upload. It is long because the client may be compressing a layer."""
-Reply = AbstractAsyncContextManager[ForwardedResponse]
-PassOn = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
+_PendingResponse = AbstractAsyncContextManager[ForwardedResponse]
+Forward = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
 """Forwards a request to its server."""
 HeaderRewrite = Callable[[CIMultiDict[str]], CIMultiDict[str]]
 
@@ -69,8 +74,8 @@ HeaderRewrite = Callable[[CIMultiDict[str]], CIMultiDict[str]]
 class ReverseProxy:
     """Forwards requests, and streams the bodies in both directions."""
 
-    def __init__(self, upstream: RegistryClient, metrics: Metrics) -> None:
-        self._upstream = upstream
+    def __init__(self, registry_client: RegistryClient, metrics: Metrics) -> None:
+        self._registry_client = registry_client
         self._metrics = metrics
 
     async def mirror(
@@ -84,27 +89,27 @@ class ReverseProxy:
         query = request.rel_url.raw_query_string
         if isinstance(route, UploadRoute):
             query = with_mount_source(query, partial(repository_of, registry))
-        return await self._relay(
+        return await self._stream(
             request,
-            self._upstream.forward(
+            self._registry_client.forward(
                 request.method,
                 registry,
                 f"{route.path}?{query}" if query else route.path,
                 request.headers,
                 _body(request),
                 credentials_of(request),
-                named_by=client_of(request),
+                named_by=client_location(request),
             ),
             raise_401=client_sends_no_credentials(request, route),
         )
 
     async def size(self, blob: BlobRef, credentials: Credentials) -> int | None:
         """Ask the registry for the blob's size. Raises `Denied` or `Unavailable`."""
-        return (await self._upstream.check_blob(blob, credentials)).size
+        return (await self._registry_client.check_blob(blob, credentials)).size
 
     async def absolute(self, request: web.BaseRequest, url: URL) -> web.StreamResponse:
         """Forward a proxy request to the server in ``url``."""
-        return await self._relay(request, self._forwarded(request, url))
+        return await self._stream(request, self._forwarded(request, url))
 
     async def intercepted(
         self, request: web.BaseRequest, intercepted: InterceptedHost, url: URL
@@ -113,43 +118,43 @@ class ReverseProxy:
 
         ``url`` is what the client requested. It is rewritten to the registry's configured URL.
         """
-        there = URL(to_registry(intercepted.base, url.raw_path_qs), encoded=True)
-        return await self._relay(
+        target = URL(to_registry(intercepted.base, url.raw_path_qs), encoded=True)
+        return await self._stream(
             request,
-            self._forwarded(request, there),
+            self._forwarded(request, target),
             lambda each: with_moved_links(each, base=intercepted.base, to=intercepted.origin),
         )
 
-    def _forwarded(self, request: web.BaseRequest, url: URL) -> Reply:
-        return self._upstream.forward_url(
-            request.method, url, request.headers, _body(request), named_by=client_of(request)
+    def _forwarded(self, request: web.BaseRequest, url: URL) -> _PendingResponse:
+        return self._registry_client.forward_url(
+            request.method, url, request.headers, _body(request), named_by=client_location(request)
         )
 
-    async def _relay(
+    async def _stream(
         self,
         request: web.BaseRequest,
-        reply: Reply,
-        turned: HeaderRewrite = lambda headers: headers,
+        reply: _PendingResponse,
+        rewrite: HeaderRewrite = lambda headers: headers,
         *,
         raise_401: bool = False,
     ) -> web.StreamResponse:
-        await _invite(request)
-        async with reply as answer:
-            if answer.status == 401 and raise_401:
-                challenge = answer.headers.get(hdrs.WWW_AUTHENTICATE)
+        await _send_continue(request)
+        async with reply as received:
+            if received.status == 401 and raise_401:
+                challenge = received.headers.get(hdrs.WWW_AUTHENTICATE)
                 raise Denied(
                     "the registry answered 401",
                     status=401,
                     code="UNAUTHORIZED",
                     challenge=challenge,
                 )
-            response = web.StreamResponse(status=answer.status, headers=turned(answer.headers))
-            if hdrs.CONTENT_LENGTH not in answer.headers and _has_body(request, answer.status):
+            response = web.StreamResponse(status=received.status, headers=rewrite(received.headers))
+            if hdrs.CONTENT_LENGTH not in received.headers and _has_body(request, received.status):
                 response.enable_chunked_encoding()
             await response.prepare(request)
-            if _has_body(request, answer.status):
+            if _has_body(request, received.status):
                 try:
-                    async for chunk in answer.chunks():
+                    async for chunk in received.chunks():
                         await response.write(chunk)
                         self._metrics.served("registry", len(chunk))
                 except Unavailable:
@@ -160,7 +165,7 @@ class ReverseProxy:
             return response
 
 
-def client_of(request: web.BaseRequest) -> NamedBy:
+def client_location(request: web.BaseRequest) -> NamedBy:
     """Whether the client runs on this host or on another one."""
     transport = request.transport
     return NamedBy.peer(None if transport is None else transport.get_extra_info("peername"))
@@ -178,7 +183,7 @@ def may_push(request: web.BaseRequest) -> bool:
     return request.method == hdrs.METH_HEAD and "ns" not in request.query
 
 
-async def _invite(request: web.BaseRequest) -> None:
+async def _send_continue(request: web.BaseRequest) -> None:
     """Answer ``Expect: 100-continue`` (RFC 9110 section 10.1.1)."""
     if request.headers.get(hdrs.EXPECT, "").lower() == "100-continue" and request.body_exists:
         await request.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
@@ -195,7 +200,7 @@ def _body(request: web.BaseRequest) -> AsyncIterator[bytes] | None:
 async def _chunks(request: web.BaseRequest) -> AsyncIterator[bytes]:
     """Stream a request's body. Raises TimeoutError if the client stalls."""
     while True:
-        async with asyncio.timeout(_SILENCE_S):
+        async with asyncio.timeout(_UPLOAD_TIMEOUT_S):
             chunk = await request.content.readany()
         if not chunk:
             return

@@ -43,10 +43,11 @@ from eagle_node.proxy.files import ResolveHandler
 from eagle_node.proxy.forward_proxy import ForwardProxy, UrlRules, WriteObserver
 from eagle_node.proxy.manifests import ManifestHandler
 from eagle_node.proxy.pulls import Pulls
-from eagle_node.proxy.reverse_proxy import ReverseProxy, client_of, may_push, with_login_hint
+from eagle_node.proxy.reverse_proxy import ReverseProxy, client_location, may_push, with_login_hint
 from eagle_node.proxy.tls_intercept import ConnectHandler, InterceptPolicy
 from eagle_node.registry.endpoints import OutboundProxy
 from eagle_node.registry.names import (
+    READ_METHODS,
     BadName,
     BlobRoute,
     CatalogRoute,
@@ -60,7 +61,7 @@ from eagle_node.registry.names import (
 from eagle_node.security.local_ca import LocalCaFile
 
 log = logging.getLogger(__name__)
-_SHOWN = 200
+_MAX_REASON_LENGTH = 200
 """Limits the parser's error message, which quotes the request."""
 
 
@@ -83,7 +84,7 @@ class _Protocol(web.RequestHandler):
         identifier = valid_request_id("")
         error: EagleError
         if status < 500:
-            reason = " ".join((message or "").split())[:_SHOWN]
+            reason = " ".join((message or "").split())[:_MAX_REASON_LENGTH]
             error = BadName(
                 f"malformed HTTP request: {reason}",
                 code="UNSUPPORTED",
@@ -114,9 +115,9 @@ class CheckImageHandler:
         self._blobs: BoundedDict[Digest, tuple[bytes, str]] = BoundedDict(3 * _MAX_TAGS)
         self._pulled: BoundedDict[str, None] = BoundedDict(_MAX_TAGS)
 
-    def answer(self, request: web.BaseRequest, route: Route) -> web.StreamResponse | None:
+    def handle(self, request: web.BaseRequest, route: Route) -> web.StreamResponse | None:
         """The response, or None if the request is not for the check image."""
-        if request.method not in (hdrs.METH_GET, hdrs.METH_HEAD):
+        if request.method not in READ_METHODS:
             return None
         match route:
             case TagsRoute(repository) if repository.name == REPOSITORY:
@@ -164,11 +165,10 @@ def _response(
     return web.Response(headers=headers, body=content)
 
 
-_READS = (hdrs.METH_GET, hdrs.METH_HEAD)
 _CLIENT_GONE = 499
 """nginx's status for a request whose client closed the connection."""
 _BACKLOG = 1024
-_FILES = 4
+_FILE_SHARE = 4
 """Client connections may use the open-file limit divided by this."""
 _SHUTDOWN_S = 3.0
 """Grace period for active requests."""
@@ -208,10 +208,10 @@ class Proxy:
         self._metrics = metrics
         self._tracer = tracer
         self._check = CheckImageHandler()
-        self._connects = ConnectHandler(
+        self._connect_handler = ConnectHandler(
             InterceptPolicy(config), ca, metrics, targets=targets, proxy_to=proxy_to
         )
-        self._connections = Connections(file_limit_share(_FILES, maximum=LISTENER_CONNECTIONS))
+        self._connections = Connections(file_limit_share(_FILE_SHARE, maximum=LISTENER_CONNECTIONS))
         self._resources = AsyncExitStack()
 
     async def __aenter__(self) -> Self:
@@ -219,13 +219,13 @@ class Proxy:
         http = ProxyServer(
             self._handle, self._connections, streamed=True, handler_cancellation=True
         )
-        self._connects.server = http
+        self._connect_handler.server = http
         self._resources.callback(self._pulls.close)
-        await self._connects.check()
+        await self._connect_handler.check()
         self._resources.push_async_callback(http.shutdown, _SHUTDOWN_S)
-        self._resources.push_async_callback(self._connects.aclose)
+        self._resources.push_async_callback(self._connect_handler.aclose)
         listening = await loop.create_server(
-            lambda: ProtocolDetector(http, self._connects.begin, self._connections),
+            lambda: ProtocolDetector(http, self._connect_handler.begin, self._connections),
             sock=self._listener,
             backlog=_BACKLOG,
         )
@@ -254,11 +254,11 @@ class Proxy:
 
     async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
         request_id.set(valid_request_id(request.headers.get(REQUEST_ID_HEADER, "")))
-        about = {"http.request.method": request.method, "eagle.request_id": request_id.get()}
-        with serving(self._tracer, "client request", request.headers, about):
-            return await self._answer(request)
+        attributes = {"http.request.method": request.method, "eagle.request_id": request_id.get()}
+        with serving(self._tracer, "client request", request.headers, attributes):
+            return await self._dispatch(request)
 
-    async def _answer(self, request: web.BaseRequest) -> web.StreamResponse:
+    async def _dispatch(self, request: web.BaseRequest) -> web.StreamResponse:
         kind, status, started = "other", 500, monotonic()
         response: web.StreamResponse | None
         try:
@@ -268,16 +268,16 @@ class Proxy:
                     code="UNSUPPORTED",
                     status=501,
                 )
-            intercepted = self._connects.intercepted_on(request.transport)
+            intercepted = self._connect_handler.intercepted_on(request.transport)
             if intercepted is not None:
-                kind = "opened"
+                kind = "intercepted"
                 response = await self._forward.intercepted(request, intercepted)
             elif not request.raw_path.startswith("/"):
                 kind = "forward"
                 response = await self._forward.plain(request)
             elif why := csrf_error(request.method, request.headers, names=self._names):
                 raise Denied(f"{why} (--proxy-listen)", status=403, code="DENIED")
-            elif request.rel_url.raw_path == files.PATH and request.method in _READS:
+            elif request.rel_url.raw_path == files.PATH and request.method in READ_METHODS:
                 kind = "file"
                 response = await self._file(request)
             elif (
@@ -291,10 +291,10 @@ class Proxy:
                     request.raw_path.partition("?")[0],
                     request.query,
                     default_registry=self._config.default_registry,
-                    named_by=client_of(request),
+                    named_by=client_location(request),
                 )
                 kind = type(route).__name__.removesuffix("Route").lower()
-                response = self._check.answer(request, route)
+                response = self._check.handle(request, route)
                 if response is None:
                     response = await self._mirror_or_refuse(request, route)
             status = response.status
@@ -322,7 +322,9 @@ class Proxy:
 
     async def _file(self, request: web.BaseRequest) -> web.StreamResponse:
         registries = self._config.registry
-        found = files.parse_file(request.query, request.headers, registries, client_of(request))
+        found = files.parse_file(
+            request.query, request.headers, registries, client_location(request)
+        )
         if request.method == hdrs.METH_HEAD:
             return await self._blobs.head(request, found.blob)
         return await self._blobs.get(
@@ -331,7 +333,9 @@ class Proxy:
 
     async def _resolve(self, request: web.BaseRequest) -> web.StreamResponse:
         registries = self._config.registry
-        file, _ = files.parse_url(request.query, request.headers, registries, client_of(request))
+        file, _ = files.parse_url(
+            request.query, request.headers, registries, client_location(request)
+        )
         return await self._resolver.handle(request, file)
 
     async def _mirror_or_refuse(self, request: web.BaseRequest, route: Route) -> web.StreamResponse:
@@ -341,18 +345,18 @@ class Proxy:
             raise with_login_hint(error, request, route, _registry(route)) from error
 
     async def _mirror(self, request: web.BaseRequest, route: Route) -> web.StreamResponse:
-        async def pass_on(request: web.BaseRequest) -> web.StreamResponse:
+        async def forward(request: web.BaseRequest) -> web.StreamResponse:
             return await self._reverse_proxy.mirror(request, _registry(route), route)
 
         match route:
             case BlobRoute(blob) if request.method == hdrs.METH_HEAD:
-                ask = self._reverse_proxy.size if may_push(request) else None
-                return await self._blobs.head(request, blob, ask)
+                fetch_size = self._reverse_proxy.size if may_push(request) else None
+                return await self._blobs.head(request, blob, fetch_size)
             case BlobRoute(blob) if request.method == hdrs.METH_GET:
-                return await self._blobs.get(request, blob, pass_on)
-            case ManifestRoute() if request.method in _READS:
-                return await self._manifests.handle(request, route, pass_on)
-        response = await pass_on(request)
+                return await self._blobs.get(request, blob, forward)
+            case ManifestRoute() if request.method in READ_METHODS:
+                return await self._manifests.handle(request, route, forward)
+        response = await forward(request)
         self._write_observer.forget_after_write(request, route, request.query, response.status)
         return response
 

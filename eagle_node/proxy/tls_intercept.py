@@ -44,10 +44,10 @@ from eagle_node.config.values import (
     parse_target,
 )
 from eagle_node.proxy.connections import ESTABLISHED, IDLE_S, ProtocolDetector, Tunnel
-from eagle_node.registry.endpoints import OutboundProxy, dial_through
+from eagle_node.registry.endpoints import OutboundProxy, connect_through
 from eagle_node.registry.forwarding import registries_by_origin
 from eagle_node.registry.names import BadName, parse_registry
-from eagle_node.security.local_ca import CannotOpen, HostCertificates, LocalCaFile
+from eagle_node.security.local_ca import CannotIntercept, HostCertificates, LocalCaFile
 
 log = logging.getLogger(__name__)
 HANDSHAKE_S = 20
@@ -139,7 +139,7 @@ _FIELD_LINE = re.compile(rb"[!#$%&'*+.^_`|~0-9A-Za-z-]{1,100}:[\t\x20-\x7e\x80-\
 
 
 class ConnectAction(enum.Enum):
-    INTERCEPT = "open"
+    INTERCEPT = "intercept"
     """Intercept with the local CA. Without a usable CA, tunnel."""
     TUNNEL = "tunnel"
     REFUSE = "refuse"
@@ -192,13 +192,15 @@ class InterceptPolicy:
         self._registries = {each.name: URL(each.url) for each in config.registry}
         self._by_origin = registries_by_origin(config.registry)
         self._only_configured = config.only_configured_registries
-        self.given: Sequence[HostPattern] = config.intercept_host
+        self.configured: Sequence[HostPattern] = config.intercept_host
         """The patterns of ``--intercept-host``."""
         self.patterns: Sequence[HostPattern] = config.intercept_host or _registry_hosts(config)
         """The hosts that are intercepted."""
-        places = (URL(each.url) for each in config.registry)
-        self._named = {(each.host, each.port) for each in places}
-        self._named |= {(each.host, each.port) for each in config.intercept_host if not each.below}
+        urls = (URL(each.url) for each in config.registry)
+        self._configured_hosts = {(each.host, each.port) for each in urls}
+        self._configured_hosts |= {
+            (each.host, each.port) for each in config.intercept_host if not each.below
+        }
         self._policy = config.allow_connect
         if self._policy is TunnelPolicy.AUTO:
             local = is_loopback(config.proxy_listen.host)
@@ -209,9 +211,9 @@ class InterceptPolicy:
             return ConnectAction.INTERCEPT
         return ConnectAction.TUNNEL if self._policy is TunnelPolicy.ANY else ConnectAction.REFUSE
 
-    def is_named(self, target: Address) -> bool:
+    def is_configured(self, target: Address) -> bool:
         """Whether ``--intercept-host`` or a registry's URL has exactly this host and port."""
-        return (target.host, target.port) in self._named
+        return (target.host, target.port) in self._configured_hosts
 
     @property
     def may_tunnel_listed(self) -> bool:
@@ -253,8 +255,8 @@ After it the connection is tunnelled: the protocol may be one in which the serve
 """
 _MAX_CONNECTIONS = 4096
 """Concurrent handshakes and tunnels."""
-_MAX_NOTED = 1024
-_BROKEN = "handshake failed"
+_MAX_WARNED = 1024
+_HANDSHAKE_FAILED = "handshake failed"
 
 
 class ConnectHandler:
@@ -262,7 +264,7 @@ class ConnectHandler:
 
     def __init__(
         self,
-        intercepts: InterceptPolicy,
+        policy: InterceptPolicy,
         ca: LocalCaFile,
         metrics: Metrics,
         *,
@@ -271,7 +273,7 @@ class ConnectHandler:
         idle_s: float = IDLE_S,
         hello_s: float = _HELLO_S,
     ) -> None:
-        self._intercepts = intercepts
+        self._policy = policy
         self._ca = ca
         self._metrics = metrics
         self._idle_s = idle_s
@@ -280,9 +282,9 @@ class ConnectHandler:
         self._proxy_to = proxy_to
         self._resolver = Resolver()
         self._tasks = TaskSet()
-        self._under_way = 0
-        self._noted: dict[Address, str] = {}
-        self._opened: WeakKeyDictionary[asyncio.BaseTransport, InterceptedHost] = (
+        self._active = 0
+        self._warned: dict[Address, str] = {}
+        self._intercepted: WeakKeyDictionary[asyncio.BaseTransport, InterceptedHost] = (
             WeakKeyDictionary()
         )
         self.server: web.Server | None = None
@@ -290,9 +292,9 @@ class ConnectHandler:
 
     async def check(self) -> None:
         """Log the hosts of ``--intercept-host`` that cannot be intercepted now."""
-        for pattern in self._intercepts.given:
+        for pattern in self._policy.configured:
             try:
-                await self._leaves(Address(pattern.host, pattern.port))
+                await self._certificates(Address(pattern.host, pattern.port))
             except Denied as error:
                 log.warning("%s", error)
 
@@ -301,14 +303,14 @@ class ConnectHandler:
 
     def intercepted_on(self, transport: asyncio.BaseTransport | None) -> InterceptedHost | None:
         """The intercepted host of a connection, or None for plain HTTP."""
-        return None if transport is None else self._opened.get(transport)
+        return None if transport is None else self._intercepted.get(transport)
 
     def begin(self, client: ProtocolDetector, head: bytes) -> None:
         """Serve a ``CONNECT`` in the background."""
         self._tasks.spawn(self._serve(client, head), name="connect")
 
     async def _serve(self, client: ProtocolDetector, head: bytes) -> None:
-        self._under_way += 1
+        self._active += 1
         try:
             await self._connect(client, parse_head(head))
         except EagleError as error:
@@ -320,73 +322,75 @@ class ConnectHandler:
             client.transport.abort()
             raise
         finally:
-            self._under_way -= 1
+            self._active -= 1
 
     async def _connect(self, client: ProtocolDetector, target: Address) -> None:
-        if self._under_way > _MAX_CONNECTIONS:
+        if self._active > _MAX_CONNECTIONS:
             raise Unavailable(f"this proxy has reached its limit of {_MAX_CONNECTIONS} connections")
-        action = self._intercepts.action(target)
+        action = self._policy.action(target)
         if action is ConnectAction.REFUSE:
             raise _denied(
                 "this proxy connects only to hosts on its intercept list (--allow-connect), "
                 f"{target} is not on it (--intercept-host {target})"
             )
-        leaves = await self._leaves(target) if action is ConnectAction.INTERCEPT else None
-        if leaves is not None:
-            await self._open(client, target, leaves)
+        certificates = (
+            await self._certificates(target) if action is ConnectAction.INTERCEPT else None
+        )
+        if certificates is not None:
+            await self._intercept(client, target, certificates)
         else:
-            server = await self._dial(client, target)
+            server = await self._connect_to_target(client, target)
             client.transport.write(ESTABLISHED)
             await self._tunnel(client, server, client.take())
 
-    async def _leaves(self, target: Address) -> HostCertificates | None:
+    async def _certificates(self, target: Address) -> HostCertificates | None:
         """Certificates for intercepting ``target``. None, logged once: it is tunnelled."""
         try:
-            return await self._ca.leaves(target.host)
-        except CannotOpen as error:
-            if not self._intercepts.may_tunnel_listed:
+            return await self._ca.certificates(target.host)
+        except CannotIntercept as error:
+            if not self._policy.may_tunnel_listed:
                 raise _denied(
                     f"{target} cannot be intercepted, and tunnels are disabled (--allow-connect "
                     f"none): {error}"
                 ) from error
-            self._note(
+            self._warn_once(
                 target,
                 str(error),
                 f"{target} is tunnelled, not intercepted; its layers are not cached: {error}",
             )
             return None
 
-    async def _open(
-        self, client: ProtocolDetector, target: Address, leaves: HostCertificates
+    async def _intercept(
+        self, client: ProtocolDetector, target: Address, certificates: HostCertificates
     ) -> None:
         client.transport.write(ESTABLISHED)
         first = await client.first_bytes(self._hello_s)
         if client.is_lost:
             return
         if not first.startswith(HELLO):
-            await self._tunnel_unopened(client, target, first)
+            await self._tunnel_non_tls(client, target, first)
             return
-        context = leaves.context(target.host)
+        context = certificates.context(target.host)
         try:
-            hello = await self._whole_hello(client, target, context, first)
+            hello = await self._read_hello(client, target, context, first)
             if hello is None:
                 return
-            whom = self._intercepts.intercepted_host(target)
+            host = self._policy.intercepted_host(target)
             await accept_tls(
-                client.transport, context, hello, lambda inner: self._hand_over(inner, whom)
+                client.transport, context, hello, lambda inner: self._serve_http(inner, host)
             )
         except OSError as error:
             self._metrics.connects.labels("failed").inc()
-            self._note(
+            self._warn_once(
                 target,
-                _BROKEN,
+                _HANDSHAKE_FAILED,
                 f"TLS handshake with a client failed for intercepted host {target}: "
                 f"{_tls_reason(error)}; if it does not trust the CA: eagle-node ca trust",
             )
             return
-        self._noted.pop(target, None)
+        self._warned.pop(target, None)
 
-    async def _whole_hello(
+    async def _read_hello(
         self, client: ProtocolDetector, target: Address, context: ssl.SSLContext, first: bytes
     ) -> bytes | None:
         """Read the ClientHello. If it times out or is refused, disconnect and return None."""
@@ -403,24 +407,24 @@ class ConnectHandler:
                 "CONNECT %s: the client's TLS hello is refused: %s", target, _tls_reason(error)
             )
             self._metrics.connects.labels("refused").inc()
-            client.leave(hello.alert())
+            client.close_after(hello.alert())
             return None
         return received
 
-    def _hand_over(self, inner: asyncio.Transport, whom: InterceptedHost) -> asyncio.Protocol:
+    def _serve_http(self, inner: asyncio.Transport, host: InterceptedHost) -> asyncio.Protocol:
         assert self.server is not None, "served before it was started"
-        self._metrics.connects.labels("opened").inc()
-        self._opened[inner] = whom
+        self._metrics.connects.labels("intercepted").inc()
+        self._intercepted[inner] = host
         return self.server()
 
-    async def _tunnel_unopened(
+    async def _tunnel_non_tls(
         self, client: ProtocolDetector, target: Address, first: bytes
     ) -> None:
         """Tunnel a connection that is not TLS. The client already has the 200 response."""
         try:
-            if not self._intercepts.may_tunnel_listed:
+            if not self._policy.may_tunnel_listed:
                 raise _denied(f"{target}: not TLS, and tunnels are disabled (--allow-connect none)")
-            server = await self._dial(client, target)
+            server = await self._connect_to_target(client, target)
         except EagleError as error:
             log.info("CONNECT: %s", error)
             self._metrics.connects.labels(_status_and_outcome(error)[1]).inc()
@@ -428,15 +432,15 @@ class ConnectHandler:
             return
         await self._tunnel(client, server, first)
 
-    async def _dial(self, client: ProtocolDetector, target: Address) -> socket.socket:
+    async def _connect_to_target(self, client: ProtocolDetector, target: Address) -> socket.socket:
         """Connect to ``target``, if this client may reach it or the configuration names it."""
-        named_by = NamedBy.THIS_HOST if self._intercepts.is_named(target) else client.caller
+        named_by = NamedBy.THIS_HOST if self._policy.is_configured(target) else client.caller
         targets, resolver = self._targets, self._resolver
         proxy = self._proxy_to(URL.build(scheme="https", host=target.host, port=target.port))
         if proxy is None:
             return await dial(target, named_by=named_by, targets=targets, resolver=resolver)
         targets.check_named(target, named_by)
-        return await dial_through(proxy, target, targets=targets, resolver=resolver)
+        return await connect_through(proxy, target, targets=targets, resolver=resolver)
 
     async def _tunnel(self, client: ProtocolDetector, server: socket.socket, first: bytes) -> None:
         if client.is_lost:
@@ -450,10 +454,10 @@ class ConnectHandler:
         finally:
             tunnel.abort()
 
-    def _note(self, target: Address, what: str, text: str) -> None:
+    def _warn_once(self, target: Address, cause: str, text: str) -> None:
         """Log a warning, unless the last one for ``target`` had the same cause."""
-        if self._noted.get(target) != what and len(self._noted) < _MAX_NOTED:
-            self._noted[target] = what
+        if self._warned.get(target) != cause and len(self._warned) < _MAX_WARNED:
+            self._warned[target] = cause
             log.warning("%s", text)
 
 

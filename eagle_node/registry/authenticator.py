@@ -36,7 +36,8 @@ from eagle_node.registry.credentials import (
 from eagle_node.registry.endpoints import RegistryEndpoint
 from eagle_node.registry.forwarding import check_redirect
 from eagle_node.registry.health import RegistryHealth
-from eagle_node.registry.responses import MAX_ERROR_BODY, refusal
+from eagle_node.registry.names import READ_METHODS
+from eagle_node.registry.responses import MAX_ERROR_BODY, error_for_status
 from eagle_node.registry.transport import RegistryRequest, Reply, Transport
 
 _TOKEN = r"[A-Za-z0-9!#$%&'*+.^_`|~-]+"
@@ -137,13 +138,13 @@ def _check(*values: str) -> None:
 
 
 CLIENT_ID = "eagle-node"
-DEFAULT_LIFE_S = 60.0
+DEFAULT_LIFETIME_S = 60.0
 """Lifetime of a token without ``expires_in`` (the specification's default)."""
 _MARGIN_S = 10.0
 """A token is renewed this long before it expires."""
 _MARGIN_SHARE = 0.2
 """The margin of short-lived tokens, as a fraction of their lifetime."""
-_MAX_LIFE_S = 10 * 86400.0
+_MAX_LIFETIME_S = 10 * 86400.0
 """A longer lifetime is treated as invalid."""
 _MAX_TOKENS = 4096
 _MAX_TOKEN_LENGTH = 32 << 10
@@ -168,7 +169,7 @@ class TokenService:
         self._transport = transport
         self._clock = clock
         self._tokens: BoundedDict[_TokenKey, _BearerToken] = BoundedDict(_MAX_TOKENS)
-        self._asking: SingleFlight[_TokenKey, _BearerToken] = SingleFlight("registry token")
+        self._in_flight: SingleFlight[_TokenKey, _BearerToken] = SingleFlight("registry token")
 
     async def authorization(
         self,
@@ -187,7 +188,7 @@ class TokenService:
         token = self._tokens.get(key)
         if token is None or token.value == rejected or token.renew_at <= self._clock():
             self._tokens.pop(key, None)
-            token = await self._asking.run(
+            token = await self._in_flight.run(
                 key, lambda: self._renew(key, challenge, endpoint, login)
             )
         return token.value
@@ -199,12 +200,12 @@ class TokenService:
         endpoint: RegistryEndpoint,
         login: RegistryLogin | None,
     ) -> _BearerToken:
-        asked_at = self._clock()
+        requested_at = self._clock()
         request = _request(challenge, endpoint, login)
         async with self._transport.send(request) as reply:
-            value, life_s = await _parse(reply, challenge, endpoint)
-        margin_s = min(_MARGIN_S, life_s * _MARGIN_SHARE)
-        token = _BearerToken(value=f"Bearer {value}", renew_at=asked_at + life_s - margin_s)
+            value, lifetime_s = await _parse(reply, challenge, endpoint)
+        margin_s = min(_MARGIN_S, lifetime_s * _MARGIN_SHARE)
+        token = _BearerToken(value=f"Bearer {value}", renew_at=requested_at + lifetime_s - margin_s)
         self._tokens[key] = token
         return token
 
@@ -263,7 +264,7 @@ async def _parse(
     source = f"token service of registry {endpoint.name}"
     if reply.status != 200:
         body = await reply.read(MAX_ERROR_BODY)
-        raise _refused(reply, body, challenge, source)
+        raise _token_error(reply, body, challenge, source)
     return parse_token(await reply.read(_MAX_REPLY), source)
 
 
@@ -272,8 +273,8 @@ def parse_token(body: bytes, source: str) -> tuple[str, float]:
     try:
         tree: Any = json.loads(body)
         value = tree.get("token") or tree.get("access_token")
-        life_s = float(tree.get("expires_in") or DEFAULT_LIFE_S)
-        life_s = life_s if 0 < life_s < _MAX_LIFE_S else DEFAULT_LIFE_S
+        lifetime_s = float(tree.get("expires_in") or DEFAULT_LIFETIME_S)
+        lifetime_s = lifetime_s if 0 < lifetime_s < _MAX_LIFETIME_S else DEFAULT_LIFETIME_S
     except (ValueError, TypeError, AttributeError, OverflowError, RecursionError):
         raise Unavailable(f"{source} sent no token: the response is malformed") from None
     if not isinstance(value, str) or not value.isascii() or not value.isprintable():
@@ -282,11 +283,11 @@ def parse_token(body: bytes, source: str) -> tuple[str, float]:
         raise Unavailable(
             f"{source} sent a token of {len(value)} characters, too long for a header"
         )
-    return value, life_s
+    return value, lifetime_s
 
 
-def _refused(reply: Reply, body: bytes, challenge: BearerChallenge, source: str) -> Exception:
-    error = refusal(
+def _token_error(reply: Reply, body: bytes, challenge: BearerChallenge, source: str) -> Exception:
+    error = error_for_status(
         reply.status,
         reply.headers,
         body,
@@ -300,7 +301,6 @@ def _refused(reply: Reply, body: bytes, challenge: BearerChallenge, source: str)
     return Unavailable(str(error))
 
 
-_READ = frozenset({"GET", "HEAD"})
 _MAX_REMEMBERED_CHALLENGES = 4096
 PING_AFTER_S = 2.0
 """The registry is pinged if a response takes longer than this.
@@ -312,14 +312,14 @@ _ChallengeKey = tuple[str, str]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class _Login:
+class _RequestAuth:
     """How one request authenticates."""
 
     initial: str | None = field(default=None, repr=False)
     """``Authorization`` to send before any challenge is known."""
     login: RegistryLogin | None = None
     """The login for answering challenges. None: anonymous."""
-    answers: bool
+    answers_challenges: bool
 
 
 class Authenticator:
@@ -363,11 +363,11 @@ class Authenticator:
         credentials are refused without a request.
         """
 
-        async def ask(asked: RegistryRequest) -> Reply:
-            return await self._open(asked, protection_space, credentials)
+        async def send(admitted: RegistryRequest) -> Reply:
+            return await self._open(admitted, protection_space, credentials)
 
-        reader = await self.effective_credentials(request.endpoint.name, credentials)
-        async with self._minding(request, reader, ask) as reply:
+        effective = await self.effective_credentials(request.endpoint.name, credentials)
+        async with self._send_if_healthy(request, effective, send) as reply:
             yield reply
 
     async def effective_credentials(self, registry: str, credentials: Credentials) -> Credentials:
@@ -385,27 +385,27 @@ class Authenticator:
         self, request: RegistryRequest, *, credentials: Credentials
     ) -> AsyncIterator[Reply]:
         """Send a request whose headers already contain ``credentials``."""
-        async with self._minding(request, credentials, self._transport.open) as reply:
+        async with self._send_if_healthy(request, credentials, self._transport.open) as reply:
             yield reply
 
     @asynccontextmanager
-    async def _minding(
+    async def _send_if_healthy(
         self,
         request: RegistryRequest,
         credentials: Credentials,
-        ask: Callable[[RegistryRequest], Awaitable[Reply]],
+        send: Callable[[RegistryRequest], Awaitable[Reply]],
     ) -> AsyncIterator[Reply]:
         """Send the request if `RegistryHealth` admits it, and record the result there."""
         registry = request.endpoint.name
-        if request.method in _READ:
+        if request.method in READ_METHODS:
             permit = self._health.admit(registry, credentials)
         else:
             permit = self._health.begin()
         try:
-            if request.method in _READ and permit.timeout_s is None:
-                reply = await self._ask_while_alive(request, ask)
+            if request.method in READ_METHODS and permit.timeout_s is None:
+                reply = await self._send_with_ping(request, send)
             else:
-                reply = await ask(replace(request, timeout_s=permit.timeout_s))
+                reply = await send(replace(request, timeout_s=permit.timeout_s))
         except EagleError as error:
             self._health.failed(registry, credentials, error, permit)
             raise
@@ -422,21 +422,23 @@ class Authenticator:
         finally:
             reply.close()
 
-    async def _ask_while_alive(
-        self, request: RegistryRequest, ask: Callable[[RegistryRequest], Awaitable[Reply]]
+    async def _send_with_ping(
+        self, request: RegistryRequest, send: Callable[[RegistryRequest], Awaitable[Reply]]
     ) -> Reply:
         """The response. Raises `NoResponse` early if the registry does not answer a ping either."""
         limit = asyncio.timeout(None)
-        pinging = asyncio.create_task(self._ping_late(request, limit))
+        pinging = asyncio.create_task(self._expire_if_dead(request, limit))
         try:
             async with limit:
-                return await ask(request)
+                return await send(request)
         except TimeoutError as error:
             raise (await pinging) or error from None
         finally:
             pinging.cancel()
 
-    async def _ping_late(self, request: RegistryRequest, limit: asyncio.Timeout) -> NoResponse | None:
+    async def _expire_if_dead(
+        self, request: RegistryRequest, limit: asyncio.Timeout
+    ) -> NoResponse | None:
         """Ping the registry. If the ping times out, expire ``limit`` and return the error."""
         await asyncio.sleep(self._ping_after_s)
         try:
@@ -464,90 +466,89 @@ class Authenticator:
     async def _open(
         self, request: RegistryRequest, protection_space: str, credentials: Credentials
     ) -> Reply:
-        caller = await self._caller(request, credentials)
+        auth = await self._request_auth(request, credentials)
         key = (request.endpoint.name, protection_space)
-        header = await self._first(request, caller, key)
+        header = await self._first_authorization(request, auth, key)
         reply = await self._transport.open(request.authorized(header))
         try:
-            better = await self._better(reply, request, caller, key, header)
+            retry = await self._retry_authorization(reply, request, auth, key, header)
         except BaseException:
             reply.close()
             raise
-        if better is None:
+        if retry is None:
             return reply
         reply.close()
-        return await self._transport.open(request.authorized(better))
+        return await self._transport.open(request.authorized(retry))
 
-    async def _caller(self, request: RegistryRequest, credentials: Credentials) -> _Login:
+    async def _request_auth(
+        self, request: RegistryRequest, credentials: Credentials
+    ) -> _RequestAuth:
         match credentials:
             case Anonymous():
-                return _Login(answers=True)
+                return _RequestAuth(answers_challenges=True)
             case ClientCredentials(authorization):
                 if request.body is not None or authorization[:6].lower() != "basic ":
-                    return _Login(initial=authorization, answers=False)
+                    return _RequestAuth(initial=authorization, answers_challenges=False)
                 login = RegistryLogin(authorization=authorization)
-                return _Login(initial=authorization, login=login, answers=True)
+                return _RequestAuth(initial=authorization, login=login, answers_challenges=True)
             case NodeCredentials():
-                if request.method not in _READ:
-                    return _Login(answers=False)
+                if request.method not in READ_METHODS:
+                    return _RequestAuth(answers_challenges=False)
                 own = await self._credentials.get(request.endpoint.name)
-                return _Login(login=own, answers=True)
+                return _RequestAuth(login=own, answers_challenges=True)
 
-    async def _first(
-        self, request: RegistryRequest, caller: _Login, key: _ChallengeKey
+    async def _first_authorization(
+        self, request: RegistryRequest, auth: _RequestAuth, key: _ChallengeKey
     ) -> str | None:
         """The ``Authorization`` of the first attempt."""
         challenge = self._challenges.get(key)
-        if challenge is None or not caller.answers or request.method not in _READ:
-            return caller.initial
+        if challenge is None or not auth.answers_challenges or request.method not in READ_METHODS:
+            return auth.initial
         try:
-            answer = await self._answer(challenge, request.endpoint, caller)
+            answer = await self._answer_challenge(challenge, request.endpoint, auth)
         except EagleError:
             self._challenges.pop(key, None)
             raise
-        return answer or caller.initial
+        return answer or auth.initial
 
-    async def _better(
+    async def _retry_authorization(
         self,
         reply: Reply,
         request: RegistryRequest,
-        caller: _Login,
+        auth: _RequestAuth,
         key: _ChallengeKey,
         sent: str | None,
     ) -> str | None:
         """The ``Authorization`` for a retry after ``reply``. None: do not retry."""
-        if reply.status != 401 or reply.was_redirected or not caller.answers:
+        if reply.status != 401 or reply.was_redirected or not auth.answers_challenges:
             return None
         challenge = _strongest(parse_challenges(reply.challenge or ""))
         if challenge is None:
             return None
         if isinstance(challenge, BearerChallenge):
             challenge = replace(challenge, named_by=reply.sender)
-        header = await self._answer(challenge, request.endpoint, caller, rejected=sent)
+        header = await self._answer_challenge(challenge, request.endpoint, auth, rejected=sent)
         if header is None or header == sent:
             return None
-        if request.method in _READ:
-            self._remember(key, challenge)
+        if request.method in READ_METHODS:
+            self._challenges[key] = challenge
         return header
 
-    async def _answer(
+    async def _answer_challenge(
         self,
         challenge: Challenge,
         endpoint: RegistryEndpoint,
-        caller: _Login,
+        auth: _RequestAuth,
         *,
         rejected: str | None = None,
     ) -> str | None:
         match challenge:
             case BearerChallenge():
                 return await self._tokens.authorization(
-                    challenge, endpoint=endpoint, login=caller.login, rejected=rejected
+                    challenge, endpoint=endpoint, login=auth.login, rejected=rejected
                 )
             case BasicChallenge():
-                return (caller.login.authorization or None) if caller.login else None
-
-    def _remember(self, key: _ChallengeKey, challenge: Challenge) -> None:
-        self._challenges[key] = challenge
+                return (auth.login.authorization or None) if auth.login else None
 
 
 def _strongest(challenges: tuple[Challenge, ...]) -> Challenge | None:

@@ -47,9 +47,9 @@ if TYPE_CHECKING:
     from eagle_node.registry.manifests import ManifestQuery
     from eagle_node.registry.responses import Manifest
 
-DECISIVE_STATUSES = frozenset({401, 403, 404})
+DENIAL_STATUSES = frozenset({401, 403, 404})
 """Statuses that deny the request. Other errors say nothing about permissions."""
-REPOSITORY_REFUSALS = frozenset({401, 403})
+REPOSITORY_DENIALS = frozenset({401, 403})
 """Statuses that deny access to the whole repository."""
 CLOCK_SLACK_S = 300.0
 """A stored permission is invalid if its time is further in the future than this."""
@@ -57,11 +57,11 @@ _BATCH_S = 1.0
 _RENEW_S = 60.0
 """A permission is written to disk at most once in this time."""
 _MAX_PERMISSIONS = 65536
-_MAX_SLOW_HASHES = 1024
+_MAX_PASSWORD_HASHES = 1024
 _KEY_SIZE = 32
 _SCRYPT = {"n": 1 << 14, "r": 8, "p": 1, "maxmem": 64 << 20}
 """RFC 7914: 16 MiB and some 50 ms for each guess."""
-_BlobAndReader = tuple[BlobRef | Repository, Credentials]
+_Subject = tuple[BlobRef | Repository, Credentials]
 
 
 class StoredPermission(Struct, frozen=True, kw_only=True):
@@ -113,21 +113,21 @@ class AuthorizationStore:
         self._clock = clock
         self._database = Database(directory / "rights.sqlite", (_CREATE, _ADD_REFUSALS, _RENAME))
         self._secret = b""
-        self._pending: dict[_BlobAndReader, _StoredDecision] = {}
-        self._noted: BoundedDict[_BlobAndReader, float] = BoundedDict(_MAX_PERMISSIONS)
-        self._refused: BoundedDict[tuple[Repository, Credentials], float] = BoundedDict(
+        self._pending: dict[_Subject, _StoredDecision] = {}
+        self._written_at: BoundedDict[_Subject, float] = BoundedDict(_MAX_PERMISSIONS)
+        self._denied: BoundedDict[tuple[Repository, Credentials], float] = BoundedDict(
             _MAX_PERMISSIONS
         )
-        self._slow: BoundedDict[str, bytes] = BoundedDict(_MAX_SLOW_HASHES)
+        self._password_hashes: BoundedDict[str, bytes] = BoundedDict(_MAX_PASSWORD_HASHES)
         """scrypt hashes of passwords. Only the database thread uses them."""
         self._wake = asyncio.Event()
         self._memory = OptionalStore("registry permissions")
         self._tasks = TaskSet()
 
     async def __aenter__(self) -> Self:
-        self._secret = await asyncio.to_thread(_secret_in, self._directory / "rights.key")
+        self._secret = await asyncio.to_thread(_load_secret, self._directory / "rights.key")
         await self._database.__aenter__()
-        self._tasks.spawn(self._keep(), name="rights", essential=True)
+        self._tasks.spawn(self._flush_periodically(), name="authorization-store", essential=True)
         return self
 
     async def __aexit__(self, *error: object) -> None:
@@ -139,38 +139,40 @@ class AuthorizationStore:
         self, blob: BlobRef, credentials: Credentials, size: int | None = None, age_s: float = 0.0
     ) -> None:
         """Record that the registry allowed ``credentials`` to read ``blob``, ``age_s`` ago."""
-        question, decided_at = (blob, credentials), self._clock() - age_s
-        noted_at = self._noted.get(question, -math.inf)
-        refused_at = self._refused.get((blob.repository, credentials), -math.inf)
-        if decided_at < refused_at or (noted_at > refused_at and decided_at < noted_at + _RENEW_S):
+        subject, decided_at = (blob, credentials), self._clock() - age_s
+        written_at = self._written_at.get(subject, -math.inf)
+        denied_at = self._denied.get((blob.repository, credentials), -math.inf)
+        if decided_at < denied_at or (
+            written_at > denied_at and decided_at < written_at + _RENEW_S
+        ):
             return
-        self._noted[question] = decided_at
-        self._note(question, _StoredDecision(decided_at, size))
+        self._written_at[subject] = decided_at
+        self._queue(subject, _StoredDecision(decided_at, size))
 
     def revoked(self, blob: BlobRef, credentials: Credentials) -> None:
         """Delete a permission."""
-        self._noted.pop((blob, credentials), None)
-        self._note((blob, credentials), _StoredDecision(None))
+        self._written_at.pop((blob, credentials), None)
+        self._queue((blob, credentials), _StoredDecision(None))
 
-    def refused(self, blob: BlobRef, credentials: Credentials, status: int) -> None:
+    def denied(self, blob: BlobRef, credentials: Credentials, status: int) -> None:
         """Record a denial. It revokes permissions as `AuthorizationMemory.revoke` does."""
-        if status in DECISIVE_STATUSES:
+        if status in DENIAL_STATUSES:
             self.revoked(blob, credentials)
-        if status in REPOSITORY_REFUSALS and not blob.url_path:
+        if status in REPOSITORY_DENIALS and not blob.url_path:
             now = self._clock()
-            self._refused[blob.repository, credentials] = now
-            self._note((blob.repository, credentials), _StoredDecision(now))
+            self._denied[blob.repository, credentials] = now
+            self._queue((blob.repository, credentials), _StoredDecision(now))
 
-    async def recall(self, blob: BlobRef, *readers: Credentials) -> StoredPermission | None:
-        """The first unexpired permission of any of ``readers``."""
+    async def get(self, blob: BlobRef, *identities: Credentials) -> StoredPermission | None:
+        """The first unexpired permission of any of ``identities``."""
         await self._flush()
 
         def work(connection: sqlite3.Connection) -> StoredPermission | None:
-            for reader in readers:
+            for identity in identities:
                 row: Any = connection.execute(
                     "SELECT decided_at, size FROM permission WHERE name = ? AND decided_at >="
                     " coalesce((SELECT decided_at FROM refusal WHERE name = ?), 0)",
-                    (self._name(blob, reader), self._name(blob.repository, reader)),
+                    (self._row_key(blob, identity), self._row_key(blob.repository, identity)),
                 ).fetchone()
                 if row is None:
                     continue
@@ -181,11 +183,11 @@ class AuthorizationStore:
 
         return await self._memory.attempt(self._database.read(work))
 
-    def _note(self, question: _BlobAndReader, note: _StoredDecision) -> None:
-        self._pending[question] = note
+    def _queue(self, subject: _Subject, decision: _StoredDecision) -> None:
+        self._pending[subject] = decision
         self._wake.set()
 
-    async def _keep(self) -> None:
+    async def _flush_periodically(self) -> None:
         while True:
             await self._wake.wait()
             await asyncio.sleep(_BATCH_S)
@@ -198,19 +200,19 @@ class AuthorizationStore:
             return
 
         def work(connection: sqlite3.Connection) -> None:
-            for (what, reader), note in pending.items():
-                name = self._name(what, reader)
-                if isinstance(what, Repository):
-                    row = (name, note.decided_at)
+            for (resource, identity), decision in pending.items():
+                name = self._row_key(resource, identity)
+                if isinstance(resource, Repository):
+                    row = (name, decision.decided_at)
                     connection.execute("INSERT OR REPLACE INTO refusal VALUES (?, ?)", row)
                     continue
-                if note.decided_at is None:
+                if decision.decided_at is None:
                     connection.execute("DELETE FROM permission WHERE name = ?", (name,))
                     continue
                 connection.execute(
                     "INSERT INTO permission VALUES (?, ?, ?) ON CONFLICT (name) DO UPDATE SET"
                     " decided_at = excluded.decided_at, size = coalesce(excluded.size, size)",
-                    (name, note.decided_at, note.size),
+                    (name, decision.decided_at, decision.size),
                 )
             connection.execute(
                 "DELETE FROM permission WHERE decided_at < ? OR name IN"
@@ -223,16 +225,20 @@ class AuthorizationStore:
 
         await self._memory.attempt(self._database.write(work))
 
-    def _name(self, what: BlobRef | Repository, reader: Credentials) -> bytes:
-        parts = (what.registry, what.name) if isinstance(what, Repository) else what.permission_key
+    def _row_key(self, resource: BlobRef | Repository, identity: Credentials) -> bytes:
+        parts = (
+            (resource.registry, resource.name)
+            if isinstance(resource, Repository)
+            else resource.permission_key
+        )
         text = "\0".join(parts).encode("utf-8", "surrogateescape")
-        question = hashlib.blake2b(text, key=self._secret)
-        question.update(self._who(reader))
-        return question.digest()[:_KEY_SIZE]
+        subject = hashlib.blake2b(text, key=self._secret)
+        subject.update(self._identity(identity))
+        return subject.digest()[:_KEY_SIZE]
 
-    def _who(self, reader: Credentials) -> bytes:
+    def _identity(self, identity: Credentials) -> bytes:
         """A stable identifier of credentials. Tokens cannot be guessed, so they skip scrypt."""
-        match reader:
+        match identity:
             case Anonymous():
                 return b"\0anybody"
             case NodeCredentials():
@@ -244,12 +250,12 @@ class AuthorizationStore:
         raw = authorization.encode("utf-8", "surrogateescape")
         if authorization[:7].lower() == "bearer ":
             return b"\0" + hashlib.blake2b(raw, key=self._secret).digest()
-        if authorization not in self._slow:
-            self._slow[authorization] = hashlib.scrypt(raw, salt=self._secret, **_SCRYPT)
-        return b"\0" + self._slow[authorization]
+        if authorization not in self._password_hashes:
+            self._password_hashes[authorization] = hashlib.scrypt(raw, salt=self._secret, **_SCRYPT)
+        return b"\0" + self._password_hashes[authorization]
 
 
-def _secret_in(path: Path) -> bytes:
+def _load_secret(path: Path) -> bytes:
     """Read the key from ``path``, or create a random one that only this user can read."""
     try:
         found = path.read_bytes()
@@ -260,19 +266,19 @@ def _secret_in(path: Path) -> bytes:
         pass
     except OSError as error:
         raise StartError(f"cannot read {path}: {error.strerror}") from error
-    drawn = secrets.token_bytes(_KEY_SIZE)
+    secret = secrets.token_bytes(_KEY_SIZE)
     try:
         file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         with os.fdopen(file, "wb") as opened:
-            opened.write(drawn)
+            opened.write(secret)
     except OSError as error:
         raise StartError(f"cannot write {path}: {error.strerror}") from error
-    return drawn
+    return secret
 
 
 AuthorizationKey = NewType("AuthorizationKey", bytes)
 """A salted hash of credentials and repository, followed by one that includes the digest."""
-_REPOSITORY = 16
+_GROUP_SIZE = 16
 """Length of the key prefix that identifies credentials and repository."""
 
 
@@ -294,8 +300,8 @@ class _Decision(Struct, frozen=True, kw_only=True):
 
     decided_at: float
     size: int | None = None
-    refusal: Denied | None = None
-    refusals: int = 0
+    denial: Denied | None = None
+    denials: int = 0
     """Number of earlier denials for these credentials in this repository."""
 
 
@@ -304,7 +310,7 @@ _NEVER = (-math.inf, 0)
 
 def _group(key: AuthorizationKey) -> bytes:
     """The prefix that all keys of the same credentials and repository share."""
-    return key[:_REPOSITORY]
+    return key[:_GROUP_SIZE]
 
 
 class AuthorizationMemory:
@@ -332,7 +338,7 @@ class AuthorizationMemory:
         self._store = store
         self._salt = secrets.token_bytes(16)
         self._decisions: BoundedDict[AuthorizationKey, _Decision] = BoundedDict(limit)
-        self._refused: BoundedDict[bytes, tuple[float, int]] = BoundedDict(limit)
+        self._denied: BoundedDict[bytes, tuple[float, int]] = BoundedDict(limit)
         """Time of the last denial and number of denials, by `_group`."""
 
     def __len__(self) -> int:
@@ -346,7 +352,7 @@ class AuthorizationMemory:
         # Each file URL has its own permissions.
         scope = blob.permission_key if blob.url_path else blob.permission_key[:2]
         hashed = self._hashed(*scope, credentials=credentials)
-        group = hashed.digest()[:_REPOSITORY]
+        group = hashed.digest()[:_GROUP_SIZE]
         hashed.update(blob.permission_key[2].encode())
         return AuthorizationKey(group + hashed.digest())
 
@@ -358,40 +364,40 @@ class AuthorizationMemory:
         text = "\0".join((*parts, identity_of(credentials)))
         return hashlib.blake2b(text.encode("utf-8", "surrogateescape"), key=self._salt)
 
-    def recall(self, blob: BlobRef, credentials: Credentials) -> BlobPermission | None:
+    def get(self, blob: BlobRef, credentials: Credentials) -> BlobPermission | None:
         """The unexpired permission, or None on a cache miss. A cached denial raises `Denied`."""
         key = self.key(blob, credentials)
         decision = self._last(key)
         if decision is None:
             return None
         age_s = self._clock() - decision.decided_at
-        if age_s >= (self._allow_ttl_s if decision.refusal is None else self._deny_ttl_s):
+        if age_s >= (self._allow_ttl_s if decision.denial is None else self._deny_ttl_s):
             return None
         self._decisions.move_to_end(key)
-        if decision.refusal is not None:
-            raise decision.refusal.copy()
+        if decision.denial is not None:
+            raise decision.denial.copy()
         return BlobPermission(size=decision.size, age_s=age_s)
 
-    async def recall_stale(self, blob: BlobRef, credentials: Credentials) -> BlobPermission | None:
+    async def get_stale(self, blob: BlobRef, credentials: Credentials) -> BlobPermission | None:
         """A stale permission from memory or disk, for use while the registry is unavailable.
 
         An anonymous permission is valid for all clients, because any client can omit its
         credentials.
         """
-        readers = dict.fromkeys((credentials, ANONYMOUS))
-        for reader in readers:
-            decision = self._last(self.key(blob, reader))
-            if decision is None or decision.refusal is not None:
+        identities = dict.fromkeys((credentials, ANONYMOUS))
+        for identity in identities:
+            decision = self._last(self.key(blob, identity))
+            if decision is None or decision.denial is not None:
                 continue
             age_s = self._clock() - decision.decided_at
             if age_s < self._stale_limit_s:
                 return BlobPermission(size=decision.size, age_s=age_s, stale=True)
-        kept = await self._store.recall(blob, *readers) if self._store is not None else None
-        if kept is None:
+        stored = await self._store.get(blob, *identities) if self._store is not None else None
+        if stored is None:
             return None
-        return BlobPermission(size=kept.size, age_s=kept.age_s, stale=True)
+        return BlobPermission(size=stored.size, age_s=stored.age_s, stale=True)
 
-    def remember_allowed(
+    def put_allowed(
         self,
         blob: BlobRef,
         credentials: Credentials,
@@ -407,12 +413,12 @@ class AuthorizationMemory:
             self._store.allowed(blob, credentials, size, age_s)
         key, decided_at = self.key(blob, credentials), self._clock() - age_s
         known = self._decisions.get(key)
-        refused_at, refusals = self._refused.get(_group(key), _NEVER)
-        if refused_at > decided_at or (known is not None and known.decided_at > decided_at):
+        denied_at, denials = self._denied.get(_group(key), _NEVER)
+        if denied_at > decided_at or (known is not None and known.decided_at > decided_at):
             return
         if size is None and known is not None:
             size = known.size
-        self._decisions[key] = _Decision(decided_at=decided_at, size=size, refusals=refusals)
+        self._decisions[key] = _Decision(decided_at=decided_at, size=size, denials=denials)
 
     def forget(self, blob: BlobRef, credentials: Credentials) -> None:
         """Invalidate the cached decision."""
@@ -420,37 +426,37 @@ class AuthorizationMemory:
         if self._store is not None:
             self._store.revoked(blob, credentials)
 
-    def remember_denied(self, blob: BlobRef, credentials: Credentials, refusal: Denied) -> None:
+    def put_denied(self, blob: BlobRef, credentials: Credentials, denial: Denied) -> None:
         """Cache a denial if its status is 401, 403 or 404."""
-        if refusal.status in DECISIVE_STATUSES:
+        if denial.status in DENIAL_STATUSES:
             self._decisions[self.key(blob, credentials)] = _Decision(
-                decided_at=self._clock(), refusal=refusal.copy()
+                decided_at=self._clock(), denial=denial.copy()
             )
-            self.revoke(blob, credentials, refusal)
+            self.revoke(blob, credentials, denial)
 
-    def revoke(self, blob: BlobRef, credentials: Credentials, refusal: Denied) -> None:
-        """Revoke the permissions that ``refusal`` contradicts.
+    def revoke(self, blob: BlobRef, credentials: Credentials, denial: Denied) -> None:
+        """Revoke the permissions that ``denial`` contradicts.
 
-        Unlike `remember_denied`, this caches no denial: the next request goes to the registry.
+        Unlike `put_denied`, this caches no denial: the next request goes to the registry.
         """
-        if refusal.status not in DECISIVE_STATUSES:
+        if denial.status not in DENIAL_STATUSES:
             return
         if self._store is not None:
-            self._store.refused(blob, credentials, refusal.status)
+            self._store.denied(blob, credentials, denial.status)
         key = self.key(blob, credentials)
-        if refusal.status in REPOSITORY_REFUSALS:
-            _, refusals = self._refused.get(_group(key), _NEVER)
-            self._refused[_group(key)] = self._clock(), refusals + 1
-        if (decision := self._decisions.get(key)) and decision.refusal is None:
+        if denial.status in REPOSITORY_DENIALS:
+            _, denials = self._denied.get(_group(key), _NEVER)
+            self._denied[_group(key)] = self._clock(), denials + 1
+        if (decision := self._decisions.get(key)) and decision.denial is None:
             del self._decisions[key]
 
     def _last(self, key: AuthorizationKey) -> _Decision | None:
         """The last decision, unless it is a permission that a later denial has revoked."""
         decision = self._decisions.get(key)
-        if decision is None or decision.refusal is not None:
+        if decision is None or decision.denial is not None:
             return decision
-        _, refusals = self._refused.get(_group(key), _NEVER)
-        return decision if decision.refusals == refusals else None
+        _, denials = self._denied.get(_group(key), _NEVER)
+        return decision if decision.denials == denials else None
 
 
 class RegistryApi:
@@ -477,20 +483,22 @@ class AuthorizationCache:
 
     def __init__(
         self,
-        upstream: RegistryApi,
+        registry_client: RegistryApi,
         memory: AuthorizationMemory,
         metrics: Metrics | None = None,
         *,
         aliases: Callable[[str], Sequence[str]] = lambda registry: (registry,),
     ) -> None:
         """``aliases`` returns all names of a registry, starting with its argument."""
-        self._upstream = upstream
+        self._registry_client = registry_client
         self._aliases = aliases
         self._metrics = metrics
         self._memory = memory
-        self._asking: SingleFlight[AuthorizationKey, BlobPermission] = SingleFlight("access check")
-        self.recall = memory.recall
-        self.remember_allowed = memory.remember_allowed
+        self._in_flight: SingleFlight[AuthorizationKey, BlobPermission] = SingleFlight(
+            "authorization check"
+        )
+        self.get = memory.get
+        self.put_allowed = memory.put_allowed
 
     def origins(self, blob: BlobRef) -> tuple[Origin, ...]:
         """All names of the blob's origin.
@@ -501,7 +509,9 @@ class AuthorizationCache:
 
     async def effective_credentials(self, blob: BlobRef, credentials: Credentials) -> Credentials:
         """The credentials that the registry will see. Decisions are cached under them."""
-        return await self._upstream.effective_credentials(blob.repository.registry, credentials)
+        return await self._registry_client.effective_credentials(
+            blob.repository.registry, credentials
+        )
 
     async def check(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
         """The client's permission to read ``blob``. Raises `Denied` if the registry denies it.
@@ -509,32 +519,34 @@ class AuthorizationCache:
         While the registry is down or rate-limits, a stale permission is returned. Without one,
         `Unavailable` or `Denied` with 429 is raised.
         """
-        with span("access check", "internal", blob.attributes):
+        with span("authorization check", "internal", blob.attributes):
             credentials = await self.effective_credentials(blob, credentials)
-            if (known := self._memory.recall(blob, credentials)) is not None:
+            if (known := self._memory.get(blob, credentials)) is not None:
                 return known
             key = self._memory.key(blob, credentials)
-            return await self._asking.run(key, lambda: self._ask(blob, credentials))
+            return await self._in_flight.run(
+                key, lambda: self._check_at_registry(blob, credentials)
+            )
 
     def forget(self, blob: BlobRef, credentials: Credentials) -> None:
         """Invalidate the decision after this client has pushed or deleted ``blob``.
 
         Seeders may have cached the old decision, so they are bypassed for a while.
         """
-        for reader in {credentials, ANONYMOUS}:
-            self._memory.forget(blob, reader)
-        self._upstream.repository_changed(blob.repository)
+        for identity in {credentials, ANONYMOUS}:
+            self._memory.forget(blob, identity)
+        self._registry_client.repository_changed(blob.repository)
 
-    async def _ask(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
+    async def _check_at_registry(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
         try:
-            found = await self._upstream.check_blob(blob, credentials)
-            self._memory.remember_allowed(blob, credentials, found.size, age_s=found.age_s)
+            found = await self._registry_client.check_blob(blob, credentials)
+            self._memory.put_allowed(blob, credentials, found.size, age_s=found.age_s)
         except (Denied, Unavailable) as error:
             if isinstance(error, Denied):
-                self._memory.remember_denied(blob, credentials, error)
+                self._memory.put_denied(blob, credentials, error)
                 if error.status != 429:
                     raise
-            stale = await self._memory.recall_stale(blob, credentials)
+            stale = await self._memory.get_stale(blob, credentials)
             if stale is None:
                 raise
             found = replace(stale, rate_limited=isinstance(error, Denied))

@@ -41,7 +41,7 @@ from eagle_node.registry.forwarding import (
     with_mirror_links,
     without_ns,
 )
-from eagle_node.registry.health import PullLimit, PullLimits, RegistryHealth, RegistryTrouble
+from eagle_node.registry.health import PullLimit, PullLimits, RegistryFailure, RegistryHealth
 from eagle_node.registry.manifests import ManifestQuery
 from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.registry.responses import (
@@ -57,8 +57,8 @@ from eagle_node.registry.responses import (
     check_size,
     content_coding,
     decoded,
+    error_for_status,
     manifest_response,
-    refusal,
     registry_warnings,
     whole_size,
 )
@@ -66,7 +66,7 @@ from eagle_node.registry.transport import RegistryRequest, Reply, Transport
 
 log = logging.getLogger(__name__)
 
-_NOT_BY_HEAD = frozenset({400, 403, 405, 501})
+_HEAD_NOT_SIGNED = frozenset({400, 403, 405, 501})
 """Statuses of a HEAD on a URL that is signed for GET: S3 and GCS sign the method too."""
 
 
@@ -107,7 +107,7 @@ class RegistryClient(RegistryApi):
         self._health = RegistryHealth(clock)
         self._quotas = PullLimits(metrics.pulls_remaining, clock)
         credentials = DockerCredentials(config.docker_config, clock=clock)
-        self._authorizer = Authenticator(
+        self._authenticator = Authenticator(
             self._transport,
             tokens=TokenService(self._transport, clock=clock),
             credentials=credentials,
@@ -147,8 +147,8 @@ class RegistryClient(RegistryApi):
         """Cache a blob's size from a manifest. Some registries send no Content-Length."""
         self._sizes[digest] = size
 
-    def troubles(self) -> list[RegistryTrouble]:
-        return self._health.troubles()
+    def failures(self) -> list[RegistryFailure]:
+        return self._health.failures()
 
     def quotas(self) -> list[PullLimit]:
         return self._quotas.now()
@@ -160,7 +160,7 @@ class RegistryClient(RegistryApi):
         self._health.reported_alive(registry, age_s)
 
     async def effective_credentials(self, registry: str, credentials: Credentials) -> Credentials:
-        return await self._authorizer.effective_credentials(registry, credentials)
+        return await self._authenticator.effective_credentials(registry, credentials)
 
     async def own_login(self, registry: str) -> RegistryLogin | None:
         """This node's login for ``registry``, used for clients without credentials."""
@@ -172,9 +172,9 @@ class RegistryClient(RegistryApi):
         accept = {"Accept": ", ".join(query.accept) or "*/*"}
         request = self._request(query.repository, query.method, path, accept)
         async with self._send(request, query.repository, query.credentials) as reply:
-            self._quotas.note(query.repository.registry, reply.headers)
+            self._quotas.record(query.repository.registry, reply.headers)
             if reply.status != 200:
-                await _refuse(reply, f"manifest {query}", "MANIFEST_UNKNOWN")
+                await _raise_for_status(reply, f"manifest {query}", "MANIFEST_UNKNOWN")
             check_content_type(reply.headers, source=reply.name, subject=f"manifest {query}")
             size = check_size(reply.headers, source=reply.name, subject=str(query))
             is_head = query.method == "HEAD"
@@ -249,11 +249,11 @@ class RegistryClient(RegistryApi):
             follow=False,
             named_by=named_by,
         )
-        async with self._authorizer.send(
+        async with self._authenticator.send(
             request, protection_space=path, credentials=credentials
         ) as reply:
-            through = with_mirror_links(reply.headers, base=endpoint.base, registry=registry)
-            yield ForwardedResponse(reply, through)
+            rewritten = with_mirror_links(reply.headers, base=endpoint.base, registry=registry)
+            yield ForwardedResponse(reply, rewritten)
 
     @asynccontextmanager
     async def forward_url(
@@ -284,22 +284,22 @@ class RegistryClient(RegistryApi):
             async with self._transport.send(request) as reply:
                 yield ForwardedResponse(reply, end_to_end(reply.headers))
             return
-        async with self._authorizer.send_as_is(request, credentials=credentials) as reply:
+        async with self._authenticator.send_as_is(request, credentials=credentials) as reply:
             yield ForwardedResponse(reply, end_to_end(reply.headers))
 
-    async def _state(self, place: _Resource, credentials: Credentials) -> FileState:
+    async def _state(self, resource: _Resource, credentials: Credentials) -> FileState:
         """Size and validator from a HEAD, or from a one-byte GET if the URL is signed for GET."""
-        request = self._request(place.repository, "HEAD", place.path, {"Accept": "*/*"})
-        async with self._send(request, place.repository, credentials) as reply:
+        request = self._request(resource.repository, "HEAD", resource.path, {"Accept": "*/*"})
+        async with self._send(request, resource.repository, credentials) as reply:
             if 200 <= reply.status < 300:
                 encoded = content_coding(reply.headers)
                 size = None if encoded else parse_length(reply.headers.get("Content-Length"))
-                self._refuse_web_page(place, reply, size)
+                self._refuse_web_page(resource, reply, size)
                 return FileState(size=size, validator=validator_of(reply.headers))
-            storage = reply.was_redirected or place.own_url
-            if not storage or reply.status not in _NOT_BY_HEAD:
-                await _refuse(reply, place.subject, "BLOB_UNKNOWN")
-        async with self._get(place, RequestedRange(start=0, stop=1), credentials) as (
+            storage = reply.was_redirected or resource.is_client_url
+            if not storage or reply.status not in _HEAD_NOT_SIGNED:
+                await _raise_for_status(reply, resource.subject, "BLOB_UNKNOWN")
+        async with self._get(resource, RequestedRange(start=0, stop=1), credentials) as (
             reply,
             size,
         ):
@@ -307,67 +307,67 @@ class RegistryClient(RegistryApi):
 
     @asynccontextmanager
     async def _open(
-        self, place: _Resource, query: RequestedRange, credentials: Credentials
+        self, resource: _Resource, query: RequestedRange, credentials: Credentials
     ) -> AsyncIterator[BlobStream]:
         """Open the requested range, or the whole blob if the server ignores ``Range``."""
-        async with self._get(place, query, credentials) as (reply, size):
-            chunks, size = await self._body(place, reply, size, credentials)
+        async with self._get(resource, query, credentials) as (reply, size):
+            chunks, size = await self._body(resource, reply, size, credentials)
             if size is not None:
-                about = {"source": reply.name, "subject": place.subject}
+                about = {"source": reply.name, "subject": resource.subject}
                 validator = validator_of(reply.headers)
                 try:
                     yield BlobStream(chunks, query, reply.status, size, validator, **about)
                 except WrongSize:
-                    self._sizes.pop(place.digest, None)
+                    self._sizes.pop(resource.digest, None)
                     raise
                 return
-            if not place.digest:
-                raise Unavailable(f"{reply.name} does not report the size of {place.subject}")
+            if not resource.digest:
+                raise Unavailable(f"{reply.name} does not report the size of {resource.subject}")
             log.info(
-                "%s does not report the size of %s: reading it twice", reply.name, place.subject
+                "%s does not report the size of %s: reading it twice", reply.name, resource.subject
             )
-            self._sizes[place.digest] = sum([len(chunk) async for chunk in chunks])
-        async with self._open(place, query, credentials) as stream:
+            self._sizes[resource.digest] = sum([len(chunk) async for chunk in chunks])
+        async with self._open(resource, query, credentials) as stream:
             yield stream
 
     async def _body(
-        self, place: _Resource, reply: Reply, size: int | None, credentials: Credentials
+        self, resource: _Resource, reply: Reply, size: int | None, credentials: Credentials
     ) -> tuple[AsyncIterator[bytes], int | None]:
         """The decoded body of ``reply``, and the size of the whole blob, if known."""
-        known = self._sizes.get(place.digest)
+        known = self._sizes.get(resource.digest)
         coding = content_coding(reply.headers)
         if coding and (size is None or size != known):  # else the header is there by mistake
             if reply.status == 206:
-                raise RangesNotSupported(f"{reply.name} sends ranges of {place.subject} encoded")
-            return decoded(reply, coding, place.subject), known
+                raise RangesNotSupported(f"{reply.name} sends ranges of {resource.subject} encoded")
+            return decoded(reply, coding, resource.subject), known
         if size is None:
-            size = known if known is not None else (await self._state(place, credentials)).size
+            size = known if known is not None else (await self._state(resource, credentials)).size
         return reply.chunks(), size
 
     @asynccontextmanager
     async def _get(
-        self, place: _Resource, query: RequestedRange, credentials: Credentials
+        self, resource: _Resource, query: RequestedRange, credentials: Credentials
     ) -> AsyncIterator[tuple[Reply, int | None]]:
         """GET a range. Yields the response and the size of the whole blob, if known."""
         headers = {"Accept": "*/*"}
         if (wanted := query.header()) is not None:
             headers["Range"] = wanted
-        request = self._request(place.repository, "GET", place.path, headers)
-        async with self._send(request, place.repository, credentials) as reply:
-            about = {"source": reply.name, "subject": place.subject}
+        request = self._request(resource.repository, "GET", resource.path, headers)
+        async with self._send(request, resource.repository, credentials) as reply:
+            about = {"source": reply.name, "subject": resource.subject}
             if reply.status not in (200, 206):
-                await _refuse(reply, place.subject, "BLOB_UNKNOWN")
+                await _raise_for_status(reply, resource.subject, "BLOB_UNKNOWN")
             size = whole_size(query, reply.status, reply.headers, **about)
-            self._refuse_web_page(place, reply, size)
+            self._refuse_web_page(resource, reply, size)
             yield reply, size
 
-    def _refuse_web_page(self, place: _Resource, reply: Reply, size: int | None) -> None:
+    def _refuse_web_page(self, resource: _Resource, reply: Reply, size: int | None) -> None:
         """Refuse an HTML response, unless its size matches a manifest's descriptor.
 
         Some servers send all blobs as text/html, but a login page must not count as a permission.
         """
-        if size is None or self._sizes.get(place.digest) != size:
-            check_content_type(reply.headers, source=reply.name, subject=place.subject)
+        if size is None or self._sizes.get(resource.digest) != size:
+            check_content_type(reply.headers, source=reply.name, subject=resource.subject)
 
     def _request(
         self, repository: Repository, method: str, path: str, headers: Mapping[str, str]
@@ -384,7 +384,7 @@ class RegistryClient(RegistryApi):
     def _send(
         self, request: RegistryRequest, repository: Repository, credentials: Credentials
     ) -> AbstractAsyncContextManager[Reply]:
-        return self._authorizer.send(
+        return self._authenticator.send(
             request, protection_space=repository.name, credentials=credentials
         )
 
@@ -397,7 +397,7 @@ class _Resource(Struct, frozen=True):
     subject: str
     digest: str
     """Empty if unknown."""
-    own_url: bool
+    is_client_url: bool
     """Whether a client supplied the URL, which may be signed for GET only."""
 
     @classmethod
@@ -409,13 +409,13 @@ class _Resource(Struct, frozen=True):
         return cls(file.repository, file.url_path, f"file {file}", "", True)
 
 
-async def _refuse(reply: Reply, subject: str, not_found: str) -> None:
+async def _raise_for_status(reply: Reply, subject: str, not_found: str) -> None:
     """Raise the error for an unsuccessful ``reply``."""
     try:
         body = await reply.read(MAX_ERROR_BODY)
     except Unavailable:
         body = b""
-    error = refusal(
+    error = error_for_status(
         reply.status,
         reply.headers,
         body,

@@ -64,7 +64,7 @@ def identity_of(credentials: Credentials) -> str:
     """A string that is unique for these credentials. It contains the client's secret."""
     match credentials:
         case Anonymous():
-            return "anybody"
+            return "anonymous"
         case NodeCredentials():
             return "this node"
         case ClientCredentials(authorization):
@@ -260,8 +260,8 @@ class DockerCredentials:
         self._version: _Version | None = None
         self._config = DockerConfig()
         self._is_missing = False
-        self._answers: dict[str, _CachedLogin] = {}
-        self._asking: SingleFlight[str, RegistryLogin | None] = SingleFlight("credential helper")
+        self._helper_results: dict[str, _CachedLogin] = {}
+        self._in_flight: SingleFlight[str, RegistryLogin | None] = SingleFlight("credential helper")
 
     def check_config(self) -> None:
         """Log problems with the file at start-up."""
@@ -288,7 +288,7 @@ class DockerCredentials:
             version = (status.st_mtime_ns, status.st_ino, status.st_size)
             if version != self._version:
                 self._config = parse_docker_config(self._path.read_text("utf-8"))
-                self._answers.clear()
+                self._helper_results.clear()
                 self._version = version
                 for key in self._config.unused_keys:
                     log.warning(
@@ -297,17 +297,17 @@ class DockerCredentials:
                         self._path,
                         key,
                     )
-            self._note_missing(False)
+            self._log_missing(False)
         except FileNotFoundError:
             self._config, self._version = DockerConfig(), None
-            self._note_missing(True)
+            self._log_missing(True)
         except OSError as error:
             raise Unavailable(f"cannot read credentials {self._path}: {error.strerror}") from error
         except ValueError as error:
             raise Unavailable(f"malformed credentials file {self._path}: {error}") from None
         return self._config
 
-    def _note_missing(self, missing: bool) -> None:
+    def _log_missing(self, missing: bool) -> None:
         if missing and not self._is_missing:
             log.warning(
                 "there is no %s (--docker-config): clients without credentials pull anonymously",
@@ -318,14 +318,14 @@ class DockerCredentials:
         self._is_missing = missing
 
     async def _from_helper(self, helper: str, registry: str) -> RegistryLogin | None:
-        known = self._answers.get(registry)
+        known = self._helper_results.get(registry)
         if known is not None and self._clock() < known.until:
             return known.login
-        login = await self._asking.run(registry, lambda: self._ask(helper, registry))
-        self._answers[registry] = _CachedLogin(login, self._clock() + HELPER_TTL_S)
+        login = await self._in_flight.run(registry, lambda: self._run_helper(helper, registry))
+        self._helper_results[registry] = _CachedLogin(login, self._clock() + HELPER_TTL_S)
         return login
 
-    async def _ask(self, helper: str, registry: str) -> RegistryLogin | None:
+    async def _run_helper(self, helper: str, registry: str) -> RegistryLogin | None:
         program = f"docker-credential-{helper}"
         try:
             process = await asyncio.create_subprocess_exec(
@@ -394,7 +394,7 @@ class SeederTrust(Struct, frozen=True, kw_only=True):
         named = seeder in self.named and is_loopback(seeder.host)
         return self.is_encrypted or named or self.is_own(seeder)
 
-    def may_be_asked(self, seeder: Address, url_path: str) -> bool:
+    def may_see_url(self, seeder: Address, url_path: str) -> bool:
         """Whether ``url_path`` may be sent to ``seeder``. A signed URL is a credential."""
         return self.may_see_credentials(seeder) or not is_signed(url_path)
 

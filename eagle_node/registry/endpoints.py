@@ -69,10 +69,10 @@ class Endpoints:
         self._names: dict[str, list[str]] = {}
         """The names of the configured registries, by base URL."""
         for each in self._configured.values():
-            self._names.setdefault(_place(each.base), []).append(each.name)
+            self._names.setdefault(_normalized(each.base), []).append(each.name)
             own = _unconfigured_name(each.base)
             if own is not None and own not in self._configured:
-                self._names[_place(each.base)].append(own)
+                self._names[_normalized(each.base)].append(own)
 
         self._aliases: BoundedDict[str, tuple[str, ...]] = BoundedDict(1024)
         """Cached, because every request needs them."""
@@ -88,7 +88,7 @@ class Endpoints:
                 status=404,
                 code="NAME_UNKNOWN",
             )
-        return RegistryEndpoint(name=registry, base=URL(_default_place(registry)))
+        return RegistryEndpoint(name=registry, base=URL(_default_url(registry)))
 
     def configured(self) -> Collection[RegistryEndpoint]:
         return self._configured.values()
@@ -101,8 +101,8 @@ class Endpoints:
         found = self._aliases.get(registry)
         if found is None:
             known = self._configured.get(registry)
-            place = _place(known.base) if known is not None else _default_place(registry)
-            found = tuple(dict.fromkeys((registry, *self._names.get(place, ()))))
+            base_url = _normalized(known.base) if known is not None else _default_url(registry)
+            found = tuple(dict.fromkeys((registry, *self._names.get(base_url, ()))))
             self._aliases[registry] = found
         return found
 
@@ -120,20 +120,20 @@ def _unconfigured_name(base: URL) -> str | None:
         name = parse_registry(authority_of(base))
     except BadName:
         return None
-    return name if _default_place(name) == _place(base) else None
+    return name if _default_url(name) == _normalized(base) else None
 
 
-def _place(base: URL) -> str:
+def _normalized(base: URL) -> str:
     return str(base).rstrip("/")
 
 
-def _default_place(registry: str) -> str:
+def _default_url(registry: str) -> str:
     """The base URL of a registry that is not configured.
 
     Registries on localhost use plain HTTP, as in container runtimes.
     """
     if registry == DOCKER_HUB:
-        return _place(HUB_URL)
+        return _normalized(HUB_URL)
     is_plain = is_host_local(registry) and not registry.endswith(":443")
     return f"http://{registry}" if is_plain else f"https://{registry}"
 
@@ -218,7 +218,7 @@ class OutboundProxies:
         """The proxy for a request of ``endpoint`` to ``url``; None for a direct connection."""
         host = url.host or ""
         proxy = self._proxy(endpoint.proxy or self._by_scheme.get(url.scheme, ""))
-        if proxy is None or _means_this_host(host):
+        if proxy is None or _is_local(host):
             return None
         if not endpoint.proxy and self._no_proxy.has(host, url.port or 0):
             return None
@@ -251,32 +251,32 @@ class OutboundProxies:
         return proxy
 
 
-async def dial_through(
+async def connect_through(
     proxy: OutboundProxy, target: Address, *, targets: DialPolicy, resolver: Resolver
 ) -> socket.socket:
     """Connect to ``target`` through ``proxy`` (RFC 9110 section 9.3.6). Raises `Unavailable`."""
-    made = await dial(proxy.address, named_by=NamedBy.THIS_HOST, targets=targets, resolver=resolver)
+    sock = await dial(proxy.address, named_by=NamedBy.THIS_HOST, targets=targets, resolver=resolver)
     try:
         async with asyncio.timeout(_TUNNEL_S):
-            await _connect(made, target, proxy)
+            await _connect(sock, target, proxy)
     except BaseException as error:
-        made.close()
+        sock.close()
         if isinstance(error, OSError):
             reason = error_text(error)
             raise Unavailable(f"proxy {proxy} does not connect to {target}: {reason}") from error
         raise
-    return made
+    return sock
 
 
-async def _connect(made: socket.socket, target: Address, proxy: OutboundProxy) -> None:
+async def _connect(sock: socket.socket, target: Address, proxy: OutboundProxy) -> None:
     """Send ``CONNECT``, and read only the response head. Raises `OSError` on failure."""
     loop = asyncio.get_running_loop()
     headers = {"Host": str(target), **proxy.headers}
     lines = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
-    await loop.sock_sendall(made, f"CONNECT {target} HTTP/1.1\r\n{lines}\r\n".encode("ascii"))
+    await loop.sock_sendall(sock, f"CONNECT {target} HTTP/1.1\r\n{lines}\r\n".encode("ascii"))
     head = bytearray()
     while not head.endswith(b"\r\n\r\n") and len(head) < _MAX_HEAD:
-        byte = await loop.sock_recv(made, 1)
+        byte = await loop.sock_recv(sock, 1)
         if not byte:
             break
         head += byte
@@ -287,7 +287,7 @@ async def _connect(made: socket.socket, target: Address, proxy: OutboundProxy) -
         raise OSError(f"it answers {int(status[1])}")
 
 
-def _means_this_host(host: str) -> bool:
+def _is_local(host: str) -> bool:
     """Whether ``host`` is this machine or a link-local address."""
     address = numeric_address(host)
     return is_host_local(host) if address is None else is_restricted(address)

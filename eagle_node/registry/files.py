@@ -46,14 +46,14 @@ class FileRef:
         Two signed URLs of one file have the same name.
         """
         query = self.url_path.partition("?")[2]
-        kept = [
+        public = [
             f"{key}={value}"
             for key, value in parse_qsl(query, keep_blank_values=True)
             if not is_secret_parameter(key)
         ]
-        if not kept:
+        if not public:
             return self.registry + self.path
-        hashed = hashlib.sha256("&".join(kept).encode("utf-8", "surrogateescape")).hexdigest()
+        hashed = hashlib.sha256("&".join(public).encode("utf-8", "surrogateescape")).hexdigest()
         return f"{self.registry}{self.path}?{hashed[:_ID_DIGITS]}"
 
     def blob(self, digest: Digest) -> BlobRef:
@@ -156,7 +156,7 @@ class FileStore(TableStore):
         row = await self._row("SELECT digest, size, at FROM trusted WHERE name = ?", name)
         return None if row is None else TrustedDigest(digest=Digest(row[0]), size=row[1], at=row[2])
 
-    async def trust(self, name: str, what: TrustedDigest) -> None:
+    async def trust(self, name: str, trusted: TrustedDigest) -> None:
         """Set the file's trusted digest."""
-        row = (name, what.digest, what.size, what.at)
+        row = (name, trusted.digest, trusted.size, trusted.at)
         await self._execute(("INSERT OR REPLACE INTO trusted VALUES (?, ?, ?, ?)", [row]))

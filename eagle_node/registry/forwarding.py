@@ -24,7 +24,7 @@ from eagle_node.config.values import RegistryConfig
 
 def to_registry(base: URL, path: str) -> str:
     """The registry URL for a client's path and query, which starts with ``/``."""
-    root, prefix = _parts(base)
+    root, prefix = _split_base(base)
     rest = path.removeprefix("/v2/")
     if prefix and rest != path and _has_name(rest):
         rest, _, query = rest.partition("?")
@@ -35,7 +35,7 @@ def to_registry(base: URL, path: str) -> str:
 
 def from_registry(base: URL, path: str) -> str | None:
     """The client's path for ``path`` at the registry, if there is one."""
-    root, prefix = _parts(base)
+    root, prefix = _split_base(base)
     rest = path.removeprefix(f"{root}/v2/")
     if rest == path:
         return None
@@ -60,11 +60,11 @@ def registries_by_origin(registries: Iterable[RegistryConfig]) -> dict[URL, str]
 
     Registries with a path may share a server, so the origin does not identify them.
     """
-    places = ((URL(each.url), each.name) for each in registries)
-    return {url.origin(): name for url, name in places if not url.raw_path.strip("/")}
+    urls = ((URL(each.url), each.name) for each in registries)
+    return {url.origin(): name for url, name in urls if not url.raw_path.strip("/")}
 
 
-def _parts(base: URL) -> tuple[str, str]:
+def _split_base(base: URL) -> tuple[str, str]:
     """The path before ``/v2``, and the prefix of repository names."""
     root, _, prefix = f"{base.raw_path.rstrip('/')}/".partition("/v2/")
     return root.rstrip("/"), prefix
@@ -110,10 +110,10 @@ def end_to_end(headers: Headers) -> CIMultiDict[str]:
 
 def forwarded_headers(headers: Headers) -> CIMultiDict[str]:
     """The headers of a client's request that are forwarded."""
-    kept = end_to_end(headers)
+    result = end_to_end(headers)
     for name in _NOT_FORWARDED:
-        kept.popall(name, None)
-    return kept
+        result.popall(name, None)
+    return result
 
 
 def with_mirror_links(headers: Headers, *, base: URL, registry: str) -> CIMultiDict[str]:
@@ -124,11 +124,11 @@ def with_mirror_links(headers: Headers, *, base: URL, registry: str) -> CIMultiD
     ``Link`` is dropped. CORS headers are dropped too, because the response may have been fetched
     with the node's login.
     """
-    kept = end_to_end(headers)
-    for name in {name for name in kept if name.lower().startswith("access-control-")}:
-        kept.popall(name, None)
-    _relink(kept, _localizer(base, registry))
-    return kept
+    result = end_to_end(headers)
+    for name in {name for name in result if name.lower().startswith("access-control-")}:
+        result.popall(name, None)
+    _rewrite_links(result, _mirror_rewriter(base, registry))
+    return result
 
 
 def with_moved_links(headers: Headers, *, base: URL, to: URL) -> CIMultiDict[str]:
@@ -136,27 +136,27 @@ def with_moved_links(headers: Headers, *, base: URL, to: URL) -> CIMultiDict[str
 
     Clients may know a registry under another origin than its configured URL.
     """
-    kept = CIMultiDict(headers)
+    result = CIMultiDict(headers)
     origin = str(base.origin())
 
-    def local(target: str) -> str:
+    def rewrite(target: str) -> str:
         path = target.removeprefix(origin)
         if not path.startswith("/"):
             return target
         path = from_registry(base, path) or path
         return path if target.startswith("/") else f"{to.origin()}{path}"
 
-    _relink(kept, local)
-    return kept
+    _rewrite_links(result, rewrite)
+    return result
 
 
-def _relink(headers: CIMultiDict[str], local: Callable[[str], str]) -> None:
+def _rewrite_links(headers: CIMultiDict[str], rewrite: Callable[[str], str]) -> None:
     """Rewrite the targets of ``Location`` and ``Link``. An oversized ``Link`` is dropped."""
     if "Location" in headers:
-        headers["Location"] = local(headers["Location"])
+        headers["Location"] = rewrite(headers["Location"])
     links = ", ".join(headers.popall("Link", ()))
     if links and len(links) <= _MAX_LINKS_LENGTH:
-        headers["Link"] = _LINK_TARGET.sub(lambda m: f"<{local(m[1])}>", links)
+        headers["Link"] = _LINK_TARGET.sub(lambda m: f"<{rewrite(m[1])}>", links)
 
 
 def without_ns(query: str) -> str:
@@ -175,26 +175,26 @@ def parse_length(value: Any) -> int | None:
     return int(text) if text.isascii() and text.isdecimal() and len(text) <= 19 else None
 
 
-def _localizer(base: URL, registry: str) -> Callable[[str], str]:
+def _mirror_rewriter(base: URL, registry: str) -> Callable[[str], str]:
     """A function that rewrites links to the registry into links to this node."""
     origins = str(base.origin()), str(base.with_scheme("http").origin())
 
-    def local(target: str) -> str:
+    def rewrite(target: str) -> str:
         path = target
         for origin in origins:
             path = path.removeprefix(origin)
-        asked = from_registry(base, path)
-        if asked is None:
+        client_path = from_registry(base, path)
+        if client_path is None:
             return target
-        path, _, query = asked.partition("?")
+        path, _, query = client_path.partition("?")
         queries = [q for q in (without_ns(query), f"ns={registry}") if q]
         return f"{path}?{'&'.join(queries)}"
 
-    return local
+    return rewrite
 
 
 MAX_REDIRECTS = 5
-_STORAGE = "to allow it: plain-http-storage = true in the [[registry]] table"
+_STORAGE_HINT = "to allow it: plain-http-storage = true in the [[registry]] table"
 REDIRECTS = frozenset({301, 302, 303, 307, 308})
 """Redirect statuses (RFC 9110 section 15.4)."""
 
@@ -216,7 +216,7 @@ def next_url(seen: Sequence[URL], location: str, *, may_leave_tls: bool = False)
             raise ValueError
         target = current.join(URL(location, encoded=True)).with_fragment(None)
         target = target.with_user(None) if target.raw_user is not None else target
-        check_redirect(target if may_leave_tls else current, target, _STORAGE)
+        check_redirect(target if may_leave_tls else current, target, _STORAGE_HINT)
     except ValueError:
         raise Unavailable(f"{current.authority} redirects to no usable URL") from None
     trail = " -> ".join(display_url(url) for url in [*seen, target])

@@ -41,7 +41,7 @@ _MAX_FAILURES = 10
 class Permit(Struct, frozen=True, kw_only=True):
     """Allows one request."""
 
-    asked_at: float
+    issued_at: float
     timeout_s: float | None = None
     """A shorter timeout for this request. None: the default."""
     is_probe: bool = False
@@ -65,17 +65,17 @@ class CircuitBreaker:
     def request_permit(self, now: float) -> Permit | None:
         """A permit, or None during the pause and while another probe is active."""
         if not self._is_open:
-            return Permit(asked_at=now, timeout_s=FIRST_TIMEOUT_S if self._failures else None)
+            return Permit(issued_at=now, timeout_s=FIRST_TIMEOUT_S if self._failures else None)
         if self._probing or now < self._until:
             return None
         self._probing = True
         timeout_s = FIRST_TIMEOUT_S * 2 ** (self._failures - 2)
-        return Permit(asked_at=now, timeout_s=timeout_s, is_probe=True)
+        return Permit(issued_at=now, timeout_s=timeout_s, is_probe=True)
 
     def timed_out(self, permit: Permit, now: float) -> None:
         """Record a timeout. Concurrent requests count as one."""
         if (self._is_open and not permit.is_probe) or (
-            self._failures == 1 and permit.asked_at < self._failed_at
+            self._failures == 1 and permit.issued_at < self._failed_at
         ):
             return
         self._probing = False
@@ -117,7 +117,7 @@ _MAX_LIMITS = 4096
 _LIMITING = frozenset({429, 503})
 
 
-class RegistryTrouble(Struct, frozen=True, kw_only=True):
+class RegistryFailure(Struct, frozen=True, kw_only=True):
     """A registry that is unavailable or rate-limits."""
 
     registry: str
@@ -128,7 +128,7 @@ class RegistryTrouble(Struct, frozen=True, kw_only=True):
     """Seconds until the next attempt. 0: requests are not blocked."""
 
 
-class _Trouble(Struct):
+class _Failure(Struct):
     since: float
     reason: str
     last: float
@@ -138,7 +138,7 @@ class _Trouble(Struct):
 
 class _Limit(Struct, frozen=True):
     until: float
-    refusal: EagleError
+    denial: EagleError
 
 
 class RegistryHealth:
@@ -153,7 +153,7 @@ class RegistryHealth:
         self._clock = clock
         self._salt = secrets.token_bytes(16)
         self._limits: BoundedDict[tuple[str, bytes], _Limit] = BoundedDict(_MAX_LIMITS)
-        self._troubles: BoundedDict[str, _Trouble] = BoundedDict(_MAX_REGISTRIES)
+        self._failing: BoundedDict[str, _Failure] = BoundedDict(_MAX_REGISTRIES)
         """Ordered by the time of the last failure."""
         self._suspects: BoundedDict[str, float] = BoundedDict(_MAX_REGISTRIES)
         """When another node's report expires."""
@@ -169,38 +169,40 @@ class RegistryHealth:
         limit = self._limits.get(self._key(registry, credentials))
         if limit is not None and now < limit.until:
             left = math.ceil(limit.until - now)
-            raise _still(limit.refusal, f"next attempt in {left} s", str(left))
-        doubted = now < self._suspects.get(registry, 0.0)
-        trouble = self._troubles.get(registry)
-        if trouble is None:
-            return Permit(asked_at=now, timeout_s=FIRST_TIMEOUT_S if doubted else None)
-        permit = trouble.breaker.request_permit(now)
+            raise _rate_limit_error(limit.denial, f"next attempt in {left} s", str(left))
+        is_suspect = now < self._suspects.get(registry, 0.0)
+        failure = self._failing.get(registry)
+        if failure is None:
+            return Permit(issued_at=now, timeout_s=FIRST_TIMEOUT_S if is_suspect else None)
+        permit = failure.breaker.request_permit(now)
         if permit is None:
-            left = math.ceil(trouble.breaker.wait_s(now))
+            left = math.ceil(failure.breaker.wait_s(now))
             when = f"next attempt in {left} s" if left else "an attempt is in progress"
-            raise NoResponse(f"{trouble.reason}; {when}")
-        return replace(permit, timeout_s=FIRST_TIMEOUT_S) if doubted else permit
+            raise NoResponse(f"{failure.reason}; {when}")
+        return replace(permit, timeout_s=FIRST_TIMEOUT_S) if is_suspect else permit
 
     def begin(self) -> Permit:
-        return Permit(asked_at=self._clock())
+        return Permit(issued_at=self._clock())
 
     def answered(
         self, registry: str, credentials: Credentials, status: int, headers: Mapping[str, str]
     ) -> None:
-        self._note_answer(registry)
+        self._record_response(registry)
         if status in _LIMITING:
             wait_s = retry_after_s(headers)
             message = f"registry {registry} answered {status}"
-            refusal = (
+            denial = (
                 Denied(message, status=429, code="TOOMANYREQUESTS")
                 if status == 429
                 else Unavailable(message)
             )
-            self._limit(registry, credentials, wait_s, refusal)
+            self._limit(registry, credentials, wait_s, denial)
         if status >= 500 or status == 429:
-            self._note_trouble(registry, f"registry {registry} answers {status}").breaker.answered()
+            self._record_failure(
+                registry, f"registry {registry} answers {status}"
+            ).breaker.answered()
         else:
-            self._troubles.pop(registry, None)
+            self._failing.pop(registry, None)
 
     def failed(
         self, registry: str, credentials: Credentials, error: EagleError, permit: Permit
@@ -210,15 +212,15 @@ class RegistryHealth:
             case RefusedAddress():  # caused by the client, not by the registry
                 self.cancelled(registry, permit)
             case NoResponse():
-                trouble = self._note_trouble(registry, str(error))
-                if self._answered_at.get(registry, -math.inf) < permit.asked_at:
-                    trouble.breaker.timed_out(permit, self._clock())
+                failure = self._record_failure(registry, str(error))
+                if self._answered_at.get(registry, -math.inf) < permit.issued_at:
+                    failure.breaker.timed_out(permit, self._clock())
             case Unavailable():
-                self._note_trouble(registry, str(error)).breaker.answered()
+                self._record_failure(registry, str(error)).breaker.answered()
             case Denied():
-                self._note_answer(registry)
-                if registry in self._troubles:
-                    self._troubles[registry].breaker.answered()
+                self._record_response(registry)
+                if registry in self._failing:
+                    self._failing[registry].breaker.answered()
             case _:
                 self.cancelled(registry, permit)
         if isinstance(error, Denied) and error.status == 429:
@@ -227,8 +229,8 @@ class RegistryHealth:
 
     def cancelled(self, registry: str, permit: Permit) -> None:
         """Record a request that was cancelled before its response."""
-        if (trouble := self._troubles.get(registry)) is not None:
-            trouble.breaker.cancelled(permit)
+        if (failure := self._failing.get(registry)) is not None:
+            failure.breaker.cancelled(permit)
 
     def reported_silent(self, registry: str) -> None:
         """Another node reports a timeout: use short timeouts for a while."""
@@ -237,60 +239,60 @@ class RegistryHealth:
     def reported_alive(self, registry: str, age_s: float) -> None:
         """Another node got a response ``age_s`` ago: forget older failures."""
         self._suspects.pop(registry, None)
-        trouble = self._troubles.get(registry)
-        if trouble is not None and self._clock() - age_s > trouble.last:
-            del self._troubles[registry]
+        failure = self._failing.get(registry)
+        if failure is not None and self._clock() - age_s > failure.last:
+            del self._failing[registry]
 
-    def troubles(self) -> list[RegistryTrouble]:
+    def failures(self) -> list[RegistryFailure]:
         """The current failures, for the status."""
         now = self._clock()
         self._forget(now)
-        waits = dict.fromkeys(self._troubles, 0.0)
+        waits = dict.fromkeys(self._failing, 0.0)
         for (registry, _), limit in self._limits.items():
             if registry in waits:
                 waits[registry] = max(waits[registry], limit.until - now)
         return [
-            RegistryTrouble(
+            RegistryFailure(
                 registry=registry,
-                reason=trouble.reason,
-                for_s=now - trouble.since,
-                retry_in_s=max(0.0, waits[registry], trouble.breaker.wait_s(now)),
+                reason=failure.reason,
+                for_s=now - failure.since,
+                retry_in_s=max(0.0, waits[registry], failure.breaker.wait_s(now)),
             )
-            for registry, trouble in self._troubles.items()
+            for registry, failure in self._failing.items()
         ]
 
     def check(self) -> None:
-        for trouble in self._troubles.values():
-            trouble.breaker.check()
+        for failure in self._failing.values():
+            failure.breaker.check()
 
-    def _note_answer(self, registry: str) -> None:
+    def _record_response(self, registry: str) -> None:
         self._suspects.pop(registry, None)
         self._answered_at[registry] = self._clock()
 
-    def _note_trouble(self, registry: str, reason: str) -> _Trouble:
+    def _record_failure(self, registry: str, reason: str) -> _Failure:
         now = self._clock()
         self._forget(now)
-        trouble = self._troubles.get(registry) or _Trouble(now, reason, now)
-        trouble.reason, trouble.last = reason, now
-        self._troubles[registry] = trouble
-        return trouble
+        failure = self._failing.get(registry) or _Failure(now, reason, now)
+        failure.reason, failure.last = reason, now
+        self._failing[registry] = failure
+        return failure
 
     def _forget(self, now: float) -> None:
         """Delete failures that are older than `FORGET_S`."""
-        while self._troubles and next(iter(self._troubles.values())).last + FORGET_S <= now:
-            self._troubles.popitem(last=False)
+        while self._failing and next(iter(self._failing.values())).last + FORGET_S <= now:
+            self._failing.popitem(last=False)
 
     def _limit(
-        self, registry: str, credentials: Credentials, wait_s: float, refusal: EagleError
+        self, registry: str, credentials: Credentials, wait_s: float, denial: EagleError
     ) -> None:
         if wait_s <= 0:
             return
         key = self._key(registry, credentials)
-        self._limits[key] = _Limit(self._clock() + wait_s, refusal)
+        self._limits[key] = _Limit(self._clock() + wait_s, denial)
 
     def _key(self, registry: str, credentials: Credentials) -> tuple[str, bytes]:
-        shown = identity_of(credentials).encode("utf-8", "surrogateescape")
-        return registry, hashlib.blake2b(shown, key=self._salt).digest()
+        identity = identity_of(credentials).encode("utf-8", "surrogateescape")
+        return registry, hashlib.blake2b(identity, key=self._salt).digest()
 
 
 def retry_after_s(headers: Mapping[str, str]) -> float:
@@ -307,10 +309,10 @@ def retry_after_s(headers: Mapping[str, str]) -> float:
     return min(max(wait_s, 0.0), MAX_WAIT_S)
 
 
-def _still(refusal: EagleError, addition: str, retry_after: str) -> EagleError:
-    message = f"{refusal}; {addition}"
-    if isinstance(refusal, Denied):
-        return Denied(message, status=refusal.status, code=refusal.code, retry_after=retry_after)
+def _rate_limit_error(denial: EagleError, addition: str, retry_after: str) -> EagleError:
+    message = f"{denial}; {addition}"
+    if isinstance(denial, Denied):
+        return Denied(message, status=denial.status, code=denial.code, retry_after=retry_after)
     return Unavailable(message)
 
 
@@ -349,7 +351,7 @@ class PullLimits:
         self._clock = clock
         self._limits: dict[str, tuple[float, PullLimit]] = {}
 
-    def note(self, registry: str, headers: Mapping[str, str]) -> None:
+    def record(self, registry: str, headers: Mapping[str, str]) -> None:
         """Record the limit in a response's headers, if there is one."""
         limit = _VALUE.match(headers.get("RateLimit-Limit", ""))
         remaining = _VALUE.match(headers.get("RateLimit-Remaining", ""))

@@ -117,15 +117,15 @@ def manifest_content(body: bytes) -> ManifestContent:
     match document := _document(body):
         case {"layers": list(layers)}:
             configs = [
-                replace(each, is_config=True) for each in _described([document.get("config")])
+                replace(each, is_config=True) for each in _descriptors([document.get("config")])
             ]
             found: dict[Digest, BlobDescriptor] = {}
-            for blob in (*configs, *_described(layers)):
+            for blob in (*configs, *_descriptors(layers)):
                 found.setdefault(blob.digest, blob)
             return ManifestContent(blobs=list(found.values())[:_MAX_BLOBS])
         case {"manifests": list(manifests)}:
             return ManifestContent(
-                manifests=[each.digest for each in _described(manifests)][:_MAX_BLOBS]
+                manifests=[each.digest for each in _descriptors(manifests)][:_MAX_BLOBS]
             )
     return ManifestContent()
 
@@ -162,7 +162,7 @@ def image_config(body: bytes) -> BlobDescriptor | None:
     """The config descriptor of an image manifest. None if it is missing or too large."""
     if not isinstance(document := _document(body), dict):
         return None
-    found = next(_described([document.get("config")]), None)
+    found = next(_descriptors([document.get("config")]), None)
     return found if found is not None and found.size <= _MAX_CONFIG_SIZE else None
 
 
@@ -174,7 +174,7 @@ def _document(body: bytes) -> Any:
         return None
 
 
-def _described(descriptors: Sequence[object]) -> Iterator[BlobDescriptor]:
+def _descriptors(descriptors: Sequence[object]) -> Iterator[BlobDescriptor]:
     for descriptor in descriptors:
         blob = None if _is_foreign(descriptor) else _blob(descriptor)
         if blob is not None:
@@ -212,10 +212,10 @@ _ARCHITECTURES = {
     "i686": "386",
 }
 """Maps aliases (containerd/platforms, database.go) and the kernel's names to GOARCH."""
-_USUAL = {"amd64": "v1", "arm": "v7", "arm64": "v8"}
+_DEFAULT_VARIANTS = {"amd64": "v1", "arm": "v7", "arm64": "v8"}
 """The default variants (database.go)."""
 _VERSION = re.compile(r"v([0-9]{1,3})\Z")
-_NOT_FOR_HOSTS = "unknown/unknown"
+_ATTESTATION_PLATFORM = "unknown/unknown"
 """The platform of attestations beside images, as BuildKit writes it."""
 
 
@@ -228,9 +228,9 @@ class IndexEntry(Struct, frozen=True, kw_only=True):
     is_index: bool = False
 
     @property
-    def is_for_hosts(self) -> bool:
+    def is_runnable(self) -> bool:
         """Whether it can be an image that runs."""
-        return self.platform != _NOT_FOR_HOSTS
+        return self.platform != _ATTESTATION_PLATFORM
 
 
 def normalized(text: str) -> str:
@@ -238,10 +238,10 @@ def normalized(text: str) -> str:
     system, _, architecture = text.lower().partition("/")
     architecture, _, variant = architecture.partition("/")
     architecture, _, implied = _ARCHITECTURES.get(architecture, architecture).partition("/")
-    variant = variant.removesuffix(".0") or implied or _USUAL.get(architecture, "")
+    variant = variant.removesuffix(".0") or implied or _DEFAULT_VARIANTS.get(architecture, "")
     if variant[:1].isdecimal():
         variant = f"v{variant}"
-    if variant == _USUAL.get(architecture, "") and architecture != "arm":
+    if variant == _DEFAULT_VARIANTS.get(architecture, "") and architecture != "arm":
         variant = ""
     return "/".join(filter(None, (system, architecture, variant)))
 
@@ -283,7 +283,7 @@ def best_platform(wanted: str, known: Iterable[str]) -> str | None:
 
 def no_such_platform(image: str, wanted: str, known: Iterable[str]) -> Unavailable:
     """An error that lists the available platforms."""
-    names = ", ".join(sorted({*known} - {"", _NOT_FOR_HOSTS}))
+    names = ", ".join(sorted({*known} - {"", _ATTESTATION_PLATFORM}))
     if not names:
         return Unavailable(
             f"{image} names no platform, so it is not a runnable image; ask for platform all"
@@ -300,7 +300,7 @@ def _split(text: str) -> tuple[str, int]:
     """Platform without variant, and the variant's number; 0: it has none that can be compared."""
     system, _, rest = text.partition("/")
     architecture, _, variant = rest.partition("/")
-    match = _VERSION.match(variant or _USUAL.get(architecture, ""))
+    match = _VERSION.match(variant or _DEFAULT_VARIANTS.get(architecture, ""))
     return (f"{system}/{architecture}", int(match[1])) if match else (text, 0)
 
 
@@ -376,18 +376,18 @@ class ManifestSelector(Struct, Generic[M], kw_only=True):
             return SelectedManifests(images=[top])
         self._indexes.append(top)
         if platform == ALL:
-            every = [digest for digest, _ in await self._flat(entries, with_platforms=False)]
+            every = [digest for digest, _ in await self._flatten(entries, with_platforms=False)]
             return SelectedManifests(images=await self._manifests(every), indexes=self._indexes)
         platforms = [(each.digest, each.platform) for each in entries if not each.is_index]
         if platform not in {name for _, name in platforms}:
-            platforms = await self._flat([each for each in entries if each.is_for_hosts])
+            platforms = await self._flatten([each for each in entries if each.is_runnable])
         best = best_platform(platform, {name for _, name in platforms if name})
         if best is None:
             raise no_such_platform(self.image, platform, [name for _, name in platforms])
         wanted = [digest for digest, name in platforms if name == best]
         return SelectedManifests(images=await self._manifests(wanted), indexes=self._indexes)
 
-    async def _flat(
+    async def _flatten(
         self, entries: Sequence[IndexEntry], *, with_platforms: bool = True
     ) -> list[tuple[Digest, str]]:
         """The image manifests below ``entries``, optionally with their platforms."""
@@ -404,7 +404,7 @@ class ManifestSelector(Struct, Generic[M], kw_only=True):
                 if len(self._indexes) >= _MAX_INDEXES:
                     raise Unavailable(f"{self.image} has more than {_MAX_INDEXES} indexes")
                 self._indexes.append(manifest)
-                found += await self._flat(inner, with_platforms=with_platforms)
+                found += await self._flatten(inner, with_platforms=with_platforms)
             elif with_platforms:
                 found.append((entry.digest, config_platform(await self.read_config(manifest))))
             else:
@@ -436,21 +436,21 @@ class ResolvedImage(Struct, frozen=True, kw_only=True):
 
 
 async def resolve_image(
-    upstream: RegistryClient,
+    registry_client: RegistryClient,
     image: ImageReference,
     *,
     platform: str,
     credentials: Credentials,
-    announced: bool = False,
+    just_pushed: bool = False,
     strict: bool = False,
 ) -> ResolvedImage:
     """The blobs of ``image`` for ``platform``, each once; `Denied` or `Unavailable` otherwise.
 
-    ``announced`` means that the image was just pushed, so a 404 is retried. With ``strict``, the
+    ``just_pushed`` means that the image was just pushed, so a 404 is retried. With ``strict``, the
     config of an image without an index must match ``platform``.
     """
     repository = image.repository
-    attempts, pause_s = _ATTEMPTS if announced else 1, _FIRST_PAUSE_S
+    attempts, pause_s = _ATTEMPTS if just_pushed else 1, _FIRST_PAUSE_S
 
     async def manifest(reference: str) -> Manifest:
         query = ManifestQuery(
@@ -460,10 +460,10 @@ async def resolve_image(
             accept=MANIFESTS,
             credentials=credentials,
         )
-        return await upstream.manifest(query)
+        return await registry_client.manifest(query)
 
     async def config(manifest: Manifest) -> bytes:
-        return await _config(upstream, image, manifest.body, credentials)
+        return await _config(registry_client, image, manifest.body, credentials)
 
     while True:
         try:
@@ -475,8 +475,8 @@ async def resolve_image(
                 raise
         await asyncio.sleep(pause_s)
         pause_s *= 2
-    chooser = ManifestSelector(image=str(image), read=manifest, read_config=config)
-    chosen = await chooser.select(top, platform, strict=strict)
+    selector = ManifestSelector(image=str(image), read=manifest, read_config=config)
+    chosen = await selector.select(top, platform, strict=strict)
     found = {
         blob.digest: blob
         for each in chosen.images
@@ -486,13 +486,16 @@ async def resolve_image(
 
 
 async def _config(
-    upstream: RegistryClient, image: ImageReference, manifest: bytes, credentials: Credentials
+    registry_client: RegistryClient,
+    image: ImageReference,
+    manifest: bytes,
+    credentials: Credentials,
 ) -> bytes:
     named = image_config(manifest)
     if named is None:
         return b""
     blob = BlobRef(image.repository, named.digest)
-    async with upstream.open_blob(blob, credentials=credentials) as stream:
+    async with registry_client.open_blob(blob, credentials=credentials) as stream:
         content = b"".join([chunk async for chunk in stream.chunks()])
     if digest_of(content) != named.digest:
         raise DigestMismatch(f"{image.repository.registry} sent other bytes than {blob}")

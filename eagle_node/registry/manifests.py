@@ -22,7 +22,7 @@ from eagle_node.registry.authorization import (
 )
 from eagle_node.registry.credentials import NODE_CREDENTIALS, Credentials
 from eagle_node.registry.names import BlobRef, Reference, Repository
-from eagle_node.registry.responses import Manifest, accepted, is_same_answer
+from eagle_node.registry.responses import Manifest, accepted, is_same_response
 
 
 class ManifestQuery(Struct, frozen=True, kw_only=True):
@@ -175,10 +175,10 @@ class ManifestStore(TableStore):
         for callback in self.on_size if total is not None else ():
             callback(total or 0)
 
-    async def tag(self, repository: Repository, tag: str, answer: TagResponse) -> None:
+    async def tag(self, repository: Repository, tag: str, result: TagResponse) -> None:
         """Store a tag's digest for one set of accepted media types."""
-        accepts = " ".join(sorted(answer.accepts))
-        row = (repository.registry, repository.name, tag, accepts, answer.digest, answer.media_type)
+        accepts = " ".join(sorted(result.accepts))
+        row = (repository.registry, repository.name, tag, accepts, result.digest, result.media_type)
         await self._memory.attempt(
             self._execute(
                 (
@@ -249,53 +249,53 @@ class ManifestCache:
         self._tag_ttl_s = tag_ttl_s
         self._clock = clock
         self._recent: BoundedDict[AuthorizationKey, _Recent] = BoundedDict(_MAX_RECENT)
-        self._asking: SingleFlight[tuple[AuthorizationKey, str, bool], Manifest] = SingleFlight(
+        self._in_flight: SingleFlight[tuple[AuthorizationKey, str, bool], Manifest] = SingleFlight(
             "manifest"
         )
         self._written: BoundedDict[tuple[Repository, str], float] = BoundedDict(_MAX_RECENT)
 
-    def changed(self, repository: Repository, reference: str) -> None:
+    def invalidate(self, repository: Repository, reference: str) -> None:
         self._source.repository_changed(repository)
         self._written[repository, reference] = self._clock() + _CHANGED_S
 
     async def get(self, query: ManifestQuery) -> Manifest:
         """The manifest. Raises `Denied`, `Unavailable`, or `DigestMismatch` for a wrong digest."""
-        reader = await self._source.effective_credentials(
+        credentials = await self._source.effective_credentials(
             query.repository.registry, query.credentials
         )
-        query = replace(query, credentials=reader)
+        query = replace(query, credentials=credentials)
         if self._written.get((query.repository, query.reference), 0.0) > self._clock():
             query = replace(query, no_cache=True)
         if query.is_digest and not query.no_cache:
             digest = parse_digest(query.reference)
-            grant = self._memory.recall(_blob(query, digest), query.credentials)
-            kept = await self._kept(query, digest, grant)
-            if kept is not None:
-                return kept
+            permission = self._memory.get(_blob(query, digest), query.credentials)
+            cached = await self._stored(query, digest, permission)
+            if cached is not None:
+                return cached
         key = self._key(query)
-        if not query.no_cache and (recent := self._recall(key)) is not None:
+        if not query.no_cache and (recent := self._get_recent(key)) is not None:
             found = await self._with_body(query, recent)
             if found is not None:
                 return found
-        question = (key, query.method, query.no_cache)
-        return await self._asking.run(question, lambda: self._ask(key, query))
+        flight = (key, query.method, query.no_cache)
+        return await self._in_flight.run(flight, lambda: self._fetch(key, query))
 
-    async def _ask(self, key: AuthorizationKey, query: ManifestQuery) -> Manifest:
+    async def _fetch(self, key: AuthorizationKey, query: ManifestQuery) -> Manifest:
         try:
-            answer = await self._unchanged(query) or await self._source.manifest(query)
+            result = await self._revalidate(query) or await self._source.manifest(query)
         except (Unavailable, Denied) as error:
             if isinstance(error, Denied) and error.status != 429:
-                self._note(key, error)
-                await self._void(query, error)
+                self._put_recent(key, error)
+                await self._revoke(query, error)
                 raise
             return await self._stale(query, error)
-        verify_manifest(query, answer)
-        await self._keep(query, answer)
-        if not answer.stale:
-            self._note(key, answer)
-        return answer
+        verify_manifest(query, result)
+        await self._save(query, result)
+        if not result.stale:
+            self._put_recent(key, result)
+        return result
 
-    async def _unchanged(self, query: ManifestQuery) -> Manifest | None:
+    async def _revalidate(self, query: ManifestQuery) -> Manifest | None:
         """The stored manifest, if a HEAD confirms it. None: a GET is needed.
 
         A denied HEAD is repeated as GET, whose body contains the reason.
@@ -316,24 +316,24 @@ class ManifestCache:
         verify_manifest(replace(query, method="HEAD"), head)
         return await self._with_body(query, head)
 
-    async def _with_body(self, query: ManifestQuery, answer: Manifest) -> Manifest | None:
-        """Add the stored body to ``answer`` if ``query`` needs one. None: it is not stored."""
-        if answer.body or query.method == "HEAD":
-            return answer
-        if answer.digest is None or not answer.authorizes:
+    async def _with_body(self, query: ManifestQuery, result: Manifest) -> Manifest | None:
+        """Add the stored body to ``result`` if ``query`` needs one. None: it is not stored."""
+        if result.body or query.method == "HEAD":
+            return result
+        if result.digest is None or not result.authorizes:
             return None
-        stored = await self._store.get(answer.digest, query.repository.registry)
+        stored = await self._store.get(result.digest, query.repository.registry)
         if stored is None:
             return None
         return replace(
-            answer,
+            result,
             media_type=stored.media_type,
             size=len(stored.body),
             body=stored.body,
             source="cache",
         )
 
-    async def _void(self, query: ManifestQuery, refusal: Denied) -> None:
+    async def _revoke(self, query: ManifestQuery, denial: Denied) -> None:
         """Revoke the client's permissions for the digest, or for all digests of the tag."""
         if query.is_digest:
             digests = [parse_digest(query.reference)]
@@ -342,7 +342,7 @@ class ManifestCache:
             digests = [each.digest for each in tagged]
         # The denial of the repository is recorded even if no digest is known.
         for digest in digests or [digest_of(b"")]:
-            self._memory.revoke(_blob(query, digest), query.credentials, refusal)
+            self._memory.revoke(_blob(query, digest), query.credentials, denial)
 
     async def _last_digests(self, query: ManifestQuery) -> list[Digest]:
         """The requested digest, or the tag's stored digests that match ``Accept``, newest first."""
@@ -352,27 +352,27 @@ class ManifestCache:
         return [
             each.digest
             for each in await self._store.tagged(query.repository, query.reference)
-            if is_same_answer(accepts, media_type=each.media_type, accepted_then=each.accepts)
+            if is_same_response(accepts, media_type=each.media_type, accepted_then=each.accepts)
         ]
 
-    async def _keep(self, query: ManifestQuery, answer: Manifest) -> None:
-        if answer.digest is None:
+    async def _save(self, query: ManifestQuery, result: Manifest) -> None:
+        if result.digest is None:
             return
-        if answer.body and answer.source != "cache":
+        if result.body and result.source != "cache":
             await self._store.put(
                 StoredManifest(
-                    digest=answer.digest, media_type=answer.media_type, body=answer.body
+                    digest=result.digest, media_type=result.media_type, body=result.body
                 ),
                 query.repository.registry,
             )
-        if answer.authorizes:
-            self._memory.remember_allowed(
-                _blob(query, answer.digest), query.credentials, age_s=answer.age_s
+        if result.authorizes:
+            self._memory.put_allowed(
+                _blob(query, result.digest), query.credentials, age_s=result.age_s
             )
         if not query.is_digest:
             response = TagResponse(
-                digest=answer.digest,
-                media_type=answer.media_type,
+                digest=result.digest,
+                media_type=result.media_type,
                 accepts=accepted(query.accept),
             )
             await self._store.tag(query.repository, query.reference, response)
@@ -380,17 +380,17 @@ class ManifestCache:
     async def _stale(self, query: ManifestQuery, error: EagleError) -> Manifest:
         """The stale manifest. Raises ``error`` if there is none that the client may read."""
         for digest in await self._last_digests(query):
-            grant = await self._memory.recall_stale(_blob(query, digest), query.credentials)
-            kept = await self._kept(query, digest, grant)
-            if kept is not None:
-                return replace(kept, stale=True, rate_limited=isinstance(error, Denied))
+            permission = await self._memory.get_stale(_blob(query, digest), query.credentials)
+            cached = await self._stored(query, digest, permission)
+            if cached is not None:
+                return replace(cached, stale=True, rate_limited=isinstance(error, Denied))
         raise error
 
-    async def _kept(
-        self, query: ManifestQuery, digest: Digest, grant: BlobPermission | None
+    async def _stored(
+        self, query: ManifestQuery, digest: Digest, permission: BlobPermission | None
     ) -> Manifest | None:
         """The stored manifest, if there is a permission and it came from this registry."""
-        if grant is None:
+        if permission is None:
             return None
         stored = await self._store.get(digest, query.repository.registry)
         if stored is None:
@@ -400,11 +400,11 @@ class ManifestCache:
             media_type=stored.media_type,
             size=len(stored.body),
             body=stored.body,
-            age_s=grant.age_s,
+            age_s=permission.age_s,
             source="cache",
         )
 
-    def _recall(self, key: AuthorizationKey) -> Manifest | None:
+    def _get_recent(self, key: AuthorizationKey) -> Manifest | None:
         recent = self._recent.get(key)
         if recent is None or recent.until <= self._clock():
             return None
@@ -413,12 +413,12 @@ class ManifestCache:
         age_s = self._tag_ttl_s - (recent.until - self._clock())
         return replace(recent.outcome, age_s=recent.outcome.age_s + age_s)
 
-    def _note(self, key: AuthorizationKey, outcome: Manifest | Denied) -> None:
+    def _put_recent(self, key: AuthorizationKey, outcome: Manifest | Denied) -> None:
         if self._tag_ttl_s <= 0:
             return
         now = self._clock()
-        kept = outcome.copy() if isinstance(outcome, Denied) else outcome
-        self._recent[key] = _Recent(now + self._tag_ttl_s, kept)
+        cached = outcome.copy() if isinstance(outcome, Denied) else outcome
+        self._recent[key] = _Recent(now + self._tag_ttl_s, cached)
         while next(iter(self._recent.values())).until <= now:
             self._recent.popitem(last=False)
 
@@ -433,11 +433,11 @@ def _blob(query: ManifestQuery, digest: Digest) -> BlobRef:
     return BlobRef(query.repository, digest, is_manifest=True)
 
 
-def verify_manifest(query: ManifestQuery, answer: Manifest) -> None:
+def verify_manifest(query: ManifestQuery, result: Manifest) -> None:
     """Raise `DigestMismatch` unless the body matches the requested and the reported digest."""
-    named = parse_digest(query.reference) if query.is_digest else answer.digest
-    found = digest_of(answer.body) if answer.body else answer.digest
-    if query.method != "HEAD" and not answer.body:
+    named = parse_digest(query.reference) if query.is_digest else result.digest
+    found = digest_of(result.body) if result.body else result.digest
+    if query.method != "HEAD" and not result.body:
         raise Unavailable(f"empty response for manifest {query}")
-    if found != answer.digest or (named is not None and found not in (named, None)):
+    if found != result.digest or (named is not None and found not in (named, None)):
         raise DigestMismatch(f"manifest {query} has digest {found} when {named} was expected")

@@ -184,7 +184,7 @@ MAX_PATH = 2048
 """Characters of a request path: enough for a name of 255, a digest and an upload session."""
 _PORT_IN_PATH = re.compile(r"(localhost|[^_.]*\.[^_]*)__([0-9]{1,5})\Z")
 """``host__port``: no element of an image's name holds a colon, and no host a ``_``."""
-_READ = frozenset({"GET", "HEAD"})
+READ_METHODS = frozenset({"GET", "HEAD"})
 
 
 class PingRoute(Struct, frozen=True):
@@ -276,14 +276,14 @@ Route = (
     | OtherDigestRoute
 )
 _METHODS: dict[type[Route], frozenset[str]] = {
-    PingRoute: _READ,
-    ManifestRoute: _READ | {"PUT", "DELETE"},
-    BlobRoute: _READ | {"DELETE"},
-    TagsRoute: _READ,
-    ReferrersRoute: _READ,
-    UploadRoute: _READ | {"POST", "PUT", "PATCH", "DELETE"},
-    CatalogRoute: _READ,
-    OtherDigestRoute: _READ | {"PUT", "DELETE"},
+    PingRoute: READ_METHODS,
+    ManifestRoute: READ_METHODS | {"PUT", "DELETE"},
+    BlobRoute: READ_METHODS | {"DELETE"},
+    TagsRoute: READ_METHODS,
+    ReferrersRoute: READ_METHODS,
+    UploadRoute: READ_METHODS | {"POST", "PUT", "PATCH", "DELETE"},
+    CatalogRoute: READ_METHODS,
+    OtherDigestRoute: READ_METHODS | {"PUT", "DELETE"},
 }
 
 
@@ -407,7 +407,7 @@ def oci_error(error: EagleError) -> tuple[int, dict[str, str], bytes]:
     Node and network failures are 502, which makes every runtime try its next mirror at once.
     containerd would retry a 408 or 429 on the same mirror, so a 429 comes only from the registry.
     """
-    status, code = _meaning(error)
+    status, code = _status_and_code(error)
     headers = {
         "Content-Type": "application/json",
         "Docker-Distribution-Api-Version": "registry/2.0",
@@ -421,7 +421,7 @@ def oci_error(error: EagleError) -> tuple[int, dict[str, str], bytes]:
     return status, headers, json.dumps(body).encode()
 
 
-def _meaning(error: EagleError) -> tuple[int, str]:
+def _status_and_code(error: EagleError) -> tuple[int, str]:
     match error:
         case Denied() | BadName():
             return error.status, error.code

@@ -61,7 +61,7 @@ def accepted(headers: Iterable[str]) -> frozenset[str]:
     return frozenset(kinds[:_MAX_MEDIA_TYPES] or [ANY])
 
 
-def is_same_answer(accepts: Set[str], *, media_type: str, accepted_then: Set[str]) -> bool:
+def is_same_response(accepts: Set[str], *, media_type: str, accepted_then: Set[str]) -> bool:
     """Whether a registry that has answered ``media_type`` would do so for ``accepts`` as well.
 
     The docker registry sends the linux/amd64 manifest to a client that accepts no index. So a
@@ -167,7 +167,7 @@ _TRANSIENT = frozenset({407, 408, 421, 425})
 """4xx statuses that are about the connection, not about the resource."""
 
 
-def refusal(
+def error_for_status(
     status: int,
     headers: Mapping[str, str],
     body: bytes,
@@ -205,10 +205,10 @@ def _first_error(body: bytes) -> tuple[str, str]:
         code, message = error.get("code"), error.get("message")
     except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
         return "", ""
-    return _word(code, 64), _word(message, 300)
+    return _printable(code, 64), _printable(message, 300)
 
 
-def _word(value: object, limit: int) -> str:
+def _printable(value: object, limit: int) -> str:
     text = value if isinstance(value, str) else ""
     return "".join(c if c.isprintable() else " " for c in text[:limit])
 
@@ -271,18 +271,18 @@ def manifest_response(
 ) -> Manifest:
     """Build a `Manifest` from a response. ``body`` is None for a HEAD.
 
-    Raises `DigestMismatch` if body, ``Docker-Content-Digest`` and requested digest differ. The header
-    alone is trusted only if there is no body.
+    Raises `DigestMismatch` if body, ``Docker-Content-Digest`` and requested digest differ. The
+    header alone is trusted only if there is no body.
     """
     media_type = headers.get("Content-Type", "").partition(";")[0].strip()
     named = headers.get("Docker-Content-Digest", "").strip()
-    claimed = _digest_header(headers)
+    reported = _digest_header(headers)
     is_pinned = looks_like_digest(reference)
-    if media_type.lower() in SCHEMA_1 or (looks_like_digest(named) and not (claimed or is_pinned)):
+    if media_type.lower() in SCHEMA_1 or (looks_like_digest(named) and not (reported or is_pinned)):
         raise Unverifiable(f"{source} sent manifest {named[:200]} as {media_type[:100]}")
-    digest = claimed if body is None else digest_of(body)
+    digest = reported if body is None else digest_of(body)
     expected = parse_digest(reference) if is_pinned else None
-    for other in (expected, claimed):
+    for other in (expected, reported):
         if other is not None and digest is not None and other != digest:
             raise DigestMismatch(f"{source} sent manifest {digest} when {other} was expected")
     return Manifest(
@@ -302,9 +302,9 @@ def _digest_header(headers: Mapping[str, str]) -> Digest | None:
 
 
 _CODINGS = frozenset({"gzip", "x-gzip", "deflate"})
-_AUTOMATIC = zlib.MAX_WBITS | 32
+_DETECT_HEADER = zlib.MAX_WBITS | 32
 """zlib's window size that reads gzip and deflate alike."""
-_DECODED = 1 << 18
+_MAX_DECODED_CHUNK = 1 << 18
 """Bytes of a decompressed chunk."""
 
 
@@ -332,11 +332,13 @@ class BlobStream:
         self._subject = subject
         self.size = size
         """Bytes of the whole blob."""
-        self.sends_all = status == 200 and requested.header() is not None
+        self.ignores_range = status == 200 and requested.header() is not None
         """Whether the server ignored ``Range`` and sends the whole blob."""
-        self.start = 0 if self.sends_all else requested.start
+        self.start = 0 if self.ignores_range else requested.start
         """Offset in the blob of the first byte."""
-        self.stop = size if self.sends_all or requested.stop is None else min(requested.stop, size)
+        self.stop = (
+            size if self.ignores_range or requested.stop is None else min(requested.stop, size)
+        )
         """Offset after the last byte."""
         self.validator = validator
         """``ETag`` or ``Last-Modified``; empty if the server sends neither."""
@@ -347,26 +349,27 @@ class BlobStream:
         Raises `Unavailable` if the server stalls, disconnects or sends the wrong length. A download
         can resume after the bytes that were yielded.
         """
-        wanted, came = self.stop - self.start, 0
+        wanted, received = self.stop - self.start, 0
         try:
             async for chunk in self._chunks:
-                part = chunk[: wanted - came]
-                came += len(part)
-                if part:
-                    yield part
-                if len(part) < len(chunk):
+                data = chunk[: wanted - received]
+                received += len(data)
+                if data:
+                    yield data
+                if len(data) < len(chunk):
                     raise WrongSize(f"{self._source} sends more than {wanted} bytes")
-                if came == wanted:
+                if received == wanted:
                     return
         except WrongSize:
             raise
         except Unavailable as error:
             raise Unavailable(
-                f"{error}; received {came} of {wanted} bytes of {self._subject}"
+                f"{error}; received {received} of {wanted} bytes of {self._subject}"
             ) from error
-        if came < wanted:
+        if received < wanted:
             raise WrongSize(
-                f"{self._source} ended early; received {came} of {wanted} bytes of {self._subject}"
+                f"{self._source} ended early; received {received} of {wanted} bytes of "
+                f"{self._subject}"
             )
 
 
@@ -374,13 +377,13 @@ async def decoded(reply: Reply, coding: str, subject: str) -> AsyncIterator[byte
     """Decompress the body of ``reply``. Raises `Unavailable` if that fails."""
     if coding not in _CODINGS:
         raise Unavailable(f"{reply.name} sent {subject} in Content-Encoding {coding[:40]}")
-    decoder = zlib.decompressobj(_AUTOMATIC)
+    decoder = zlib.decompressobj(_DETECT_HEADER)
     try:
         async for chunk in reply.chunks():
             while chunk:
                 if decoder.eof:  # gzip may consist of several members (RFC 1952 section 2.2)
-                    decoder = zlib.decompressobj(_AUTOMATIC)
-                yield decoder.decompress(chunk, _DECODED)
+                    decoder = zlib.decompressobj(_DETECT_HEADER)
+                yield decoder.decompress(chunk, _MAX_DECODED_CHUNK)
                 chunk = decoder.unconsumed_tail or decoder.unused_data
         yield decoder.flush()
     except zlib.error:

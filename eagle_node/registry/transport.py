@@ -53,7 +53,7 @@ from eagle_node.registry.forwarding import REDIRECTS, next_url, same_origin
 log = logging.getLogger(__name__)
 
 
-class HostNames(AbstractResolver):
+class AiohttpResolver(AbstractResolver):
     """Adapts a `Resolver` to aiohttp. It raises `OSError` with a readable reason."""
 
     def __init__(self, resolver: Resolver) -> None:
@@ -109,7 +109,7 @@ class TlsContexts:
         versions = tuple(map(_version, identity))
         known = self._contexts.get(identity)
         if known is None or known[0] != versions:
-            build = _own_context if own else _foreign_context
+            build = _own_context if own else _redirect_context
             try:
                 known = versions, await asyncio.to_thread(build, endpoint)
             except OSError as error:
@@ -149,7 +149,7 @@ def _own_context(endpoint: RegistryEndpoint) -> ssl.SSLContext:
     return context
 
 
-def _foreign_context(endpoint: RegistryEndpoint) -> ssl.SSLContext:
+def _redirect_context(endpoint: RegistryEndpoint) -> ssl.SSLContext:
     context = _context()
     if endpoint.ca_file is not None:
         context.load_verify_locations(cafile=endpoint.ca_file)
@@ -166,12 +166,12 @@ _SEGMENT_HEADERS = 66
 """Bytes of a full TCP segment with timestamps in an Ethernet frame; the limit is for the wire."""
 _CONNECT_S = 5.0
 """The longest connect timeout. TCP retransmits a SYN after 1 and 3 s (RFC 6298)."""
-_NAME_SHARE = 0.9
+_DNS_SHARE = 0.9
 """The fraction of the timeout that a DNS lookup may take."""
-_MAX_NOTED = 1024
+_MAX_WARNED = 1024
 _MAX_HEADERS_SIZE = 64 << 10
 """Total bytes of a response's headers. aiohttp limits only their number and each length."""
-_AUTOMATIC = ("Accept", "Accept-Encoding", "Content-Type", "User-Agent")
+_AUTO_HEADERS = ("Accept", "Accept-Encoding", "Content-Type", "User-Agent")
 """Headers that aiohttp must not add on its own."""
 
 
@@ -192,7 +192,7 @@ class RegistryRequest:
     """Where `url` came from. It limits the addresses of unconfigured servers."""
 
     @property
-    def dialled_for(self) -> NamedBy:
+    def effective_named_by(self) -> NamedBy:
         """`named_by`, except that a configured registry may have any address."""
         if self.endpoint.is_configured and same_origin(self.url, self.endpoint.base):
             return NamedBy.THIS_HOST
@@ -307,11 +307,11 @@ class Transport:
         self._sessions: dict[NamedBy, aiohttp.ClientSession] = {}
         """One connection pool per `NamedBy`, because a reused connection is not checked again."""
         self._resolver = Resolver()
-        self._unreachable: BoundedDict[str, None] = BoundedDict(_MAX_NOTED)
+        self._unreachable: BoundedDict[str, None] = BoundedDict(_MAX_WARNED)
 
     async def __aenter__(self) -> Self:
         # DNS times out before the connection attempt, so that the error names the cause.
-        self._resolver = Resolver(timeout_s=min(DNS_TIMEOUT_S, _NAME_SHARE * self._timeout_s))
+        self._resolver = Resolver(timeout_s=min(DNS_TIMEOUT_S, _DNS_SHARE * self._timeout_s))
         self._sessions = {each: self._session(each) for each in NamedBy}
         return self
 
@@ -323,7 +323,7 @@ class Transport:
         """A session that connects only to addresses that ``named_by`` may reach."""
         connector = aiohttp.TCPConnector(
             limit=0,
-            resolver=HostNames(self._resolver),
+            resolver=AiohttpResolver(self._resolver),
             socket_factory=partial(self._socket, named_by),
         )
         return aiohttp.ClientSession(
@@ -332,7 +332,7 @@ class Transport:
             cookie_jar=aiohttp.DummyCookieJar(),
             read_bufsize=_READ_BUFFER,
             response_class=_RegistryResponse,
-            skip_auto_headers=_AUTOMATIC,
+            skip_auto_headers=_AUTO_HEADERS,
         )
 
     @contextlib.asynccontextmanager
@@ -388,24 +388,24 @@ class Transport:
         """
         family, kind, protocol, _, where = info
         self._targets.check(where, named_by)
-        made = socket.socket(family, kind, protocol)
+        sock = socket.socket(family, kind, protocol)
         if self._download.rate > 0:
             window = max(_MIN_RECEIVE_WINDOW, int(self._download.rate * _RECEIVE_WINDOW_S))
-            made.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, window)
-        return made
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, window)
+        return sock
 
-    def _way(self, request: RegistryRequest) -> tuple[OutboundProxy | None, NamedBy]:
+    def _route(self, request: RegistryRequest) -> tuple[OutboundProxy | None, NamedBy]:
         """The HTTP proxy, if any, and the connection pool to use."""
         proxy = self._proxies.of(request.endpoint, request.url)
         if proxy is None:
-            return None, request.dialled_for
+            return None, request.effective_named_by
         target = Address(request.url.host or "", request.url.port or 0)
-        self._targets.check_named(target, request.dialled_for)
+        self._targets.check_named(target, request.effective_named_by)
         return proxy, NamedBy.THIS_HOST
 
     async def _exchange(self, request: RegistryRequest) -> _RegistryResponse:
         assert self._sessions, "used outside of its `async with`"
-        proxy, named_by = self._way(request)
+        proxy, named_by = self._route(request)
         name = request.name if proxy is None else f"{request.name} through proxy {proxy}"
         context = None
         if request.url.scheme == "https":
@@ -419,14 +419,14 @@ class Transport:
             headers.update(proxy.headers)
         self._metrics.registry_requests.labels(request.method).inc()
         timeout_s = self._timeout_of(request)
-        about: dict[str, str | int] = {
+        attributes: dict[str, str | int] = {
             "http.request.method": request.method,
             "server.address": request.url.host or "",
             "server.port": request.url.port or 0,
         }
         try:
             with (
-                span("registry request", "client", about),
+                span("registry request", "client", attributes),
                 translated(name, timeout_s, registry=request.endpoint.name),
             ):
                 _trace(request, headers)
@@ -453,9 +453,9 @@ class Transport:
             host = (request.url if proxy is None else proxy.url).host or ""
             if isinstance(error, NoResponse) and self._resolver.is_resolving(host):
                 error = NoResponse(f"{name}: {dns_timeout_text(host)}")
-            self._note_silent(request.url.authority, error)
+            self._log_unreachable(request.url.authority, error)
             raise error from error.__cause__
-        self._note_answering(request.url.authority)
+        self._log_reachable(request.url.authority)
         if sum(len(name) + len(value) for name, value in response.raw_headers) > _MAX_HEADERS_SIZE:
             response.close()
             raise Unavailable(f"{request.name} sent more than {_MAX_HEADERS_SIZE} bytes of headers")
@@ -464,12 +464,12 @@ class Transport:
             response.sender = NamedBy.ANOTHER_HOST  # wherever the proxy itself is
         return response
 
-    def _note_silent(self, server: str, error: Unavailable) -> None:
+    def _log_unreachable(self, server: str, error: Unavailable) -> None:
         if server not in self._unreachable:
             self._unreachable[server] = None
             log.warning("%s", error)
 
-    def _note_answering(self, server: str) -> None:
+    def _log_reachable(self, server: str) -> None:
         if server in self._unreachable:
             del self._unreachable[server]
             log.info("%s answers again", server)

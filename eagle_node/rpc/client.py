@@ -28,8 +28,8 @@ from eagle_node.registry.responses import Manifest, registry_warnings
 from eagle_node.rpc.errors import TRAILER, RpcStatus, decode_error
 from eagle_node.rpc.messages import (
     AUTHORIZATION,
-    HASH,
-    INFO_HASH,
+    HASH_SIZE,
+    INFO_HASH_SIZE,
     NODE_ID,
     REQUEST_ID,
     FetchReply,
@@ -135,15 +135,15 @@ async def _ready(channel: Any) -> bool:
 
 AVOID_S = 5.0
 """An unreachable seeder is tried last for this long."""
-SILENT_S = 4.0
+HEARTBEAT_TIMEOUT_S = 4.0
 """Seconds without a message after which a seeder counts as dead; it sends one each second."""
-_FILE_SILENT_S = 20.0
+_FILE_HEARTBEAT_TIMEOUT_S = 20.0
 """The same for a seeder that resolves a file."""
-_CUT_OFF = ("UNAVAILABLE", "CANCELLED")
+_CONNECTION_LOST = ("UNAVAILABLE", "CANCELLED")
 """gRPC's statuses for a lost connection. A seeder's own errors have a trailer."""
-TAKEN_S = 5.0
+ACK_TIMEOUT_S = 5.0
 """Time for a seeder to acknowledge a call with its initial metadata."""
-ANSWERED_S = 40.0
+CALL_TIMEOUT_S = 40.0
 """Deadline of a unary call. It is longer than the registry timeout."""
 
 
@@ -162,11 +162,11 @@ class SeederClient:
         credentials: grpc.ChannelCredentials | None = None,
         server_name: str | None = None,
         connect_timeout_s: float = 2.0,
-        silent_s: float = SILENT_S,
+        heartbeat_timeout_s: float = HEARTBEAT_TIMEOUT_S,
         clock: Clock = monotonic,
     ) -> None:
         self._node_id = node_id
-        self._silent_s = silent_s
+        self._heartbeat_timeout_s = heartbeat_timeout_s
         self._clock = clock
         self._channels = Channels(
             credentials=credentials, server_name=server_name, connect_timeout_s=connect_timeout_s
@@ -197,38 +197,42 @@ class SeederClient:
         The caller limits the time until the first reply: the seeder may have to ask a registry, or
         to hash what it holds.
         """
-        made = message(
+        proto = message(
             "FetchRequest",
             blob=_blob(request.blob),
             layout_version=LAYOUT_VERSION,
-            first=request.first,
-            only_first=request.only_first,
+            urgent_segments=request.urgent_segments,
+            only_urgent=request.only_urgent,
         )
-        return self._events(seeder, "Fetch", made, request.credentials, None, self._silent_s)
+        return self._events(
+            seeder, "Fetch", proto, request.credentials, None, self._heartbeat_timeout_s
+        )
 
     async def read(
         self,
         seeders: Sequence[Address],
         blob: BlobRef,
         forwarded: Forwarded,
-        run: ByteRange,
+        byte_range: ByteRange,
         *,
-        silence_s: float,
+        read_timeout_s: float,
     ) -> AsyncGenerator[bytes, None]:
         """Stream a range. If a seeder fails, the next one continues.
 
         Raises `Denied` at once, or the last seeder's `Unavailable`.
         """
-        offset, failure = run.start, Unavailable("no seeder is known")
+        offset, failure = byte_range.start, Unavailable("no seeder is known")
         for seeder in seeders:
-            request = message("ReadRequest", blob=_blob(blob), start=offset, stop=run.stop)
-            replies = self._stream(seeder, "Read", request, forwarded(seeder), silence_s, silence_s)
+            request = message("ReadRequest", blob=_blob(blob), start=offset, stop=byte_range.stop)
+            replies = self._stream(
+                seeder, "Read", request, forwarded(seeder), read_timeout_s, read_timeout_s
+            )
             try:
                 async with aclosing(replies):
                     async for reply in replies:
                         offset += len(reply.data)
                         yield reply.data
-                if offset == run.stop:
+                if offset == byte_range.stop:
                     return
                 raise Unavailable(f"seeder {seeder} ended early")
             except Unavailable as error:
@@ -237,15 +241,19 @@ class SeederClient:
         raise failure
 
     async def hashes(
-        self, seeder: Address, blob: BlobRef, credentials: Credentials, run: ByteRange
+        self, seeder: Address, blob: BlobRef, credentials: Credentials, byte_range: ByteRange
     ) -> HashesReply:
         """The block hashes of a range. Raises `Unavailable` if the seeder has not cached it."""
-        request = message("ReadRequest", blob=_blob(blob), start=run.start, stop=run.stop)
-        reply = await self._ask(seeder, "Hashes", request, credentials)
-        if len(reply.hashes) % HASH or len(reply.info_hash) != INFO_HASH:
+        request = message(
+            "ReadRequest", blob=_blob(blob), start=byte_range.start, stop=byte_range.stop
+        )
+        reply = await self._unary(seeder, "Hashes", request, credentials)
+        if len(reply.hashes) % HASH_SIZE or len(reply.info_hash) != INFO_HASH_SIZE:
             raise Unavailable(f"seeder {seeder} sent hashes of an invalid length")
         return HashesReply(
-            hashes=tuple(reply.hashes[at : at + HASH] for at in range(0, len(reply.hashes), HASH)),
+            hashes=tuple(
+                reply.hashes[at : at + HASH_SIZE] for at in range(0, len(reply.hashes), HASH_SIZE)
+            ),
             info_hash=InfoHash(reply.info_hash),
             node_id=NodeId(reply.node_id),
         )
@@ -264,7 +272,7 @@ class SeederClient:
             repository=repository.name,
             blobs=[{"digest": each.digest, "size": each.size} for each in blobs],
         )
-        await self._ask(seeder, "Prefetch", request, credentials)
+        await self._unary(seeder, "Prefetch", request, credentials)
 
     async def manifest(self, seeder: Address, query: ManifestQuery) -> Manifest:
         """Fetch a manifest through a seeder, and verify its digest."""
@@ -275,34 +283,41 @@ class SeederClient:
             reference=query.reference,
             head=query.method == "HEAD",
             accept=query.accept,
-            fresh=query.no_cache,
+            no_cache=query.no_cache,
         )
-        reply = await self._ask(seeder, "Manifest", request, query.credentials)
+        reply = await self._unary(seeder, "Manifest", request, query.credentials)
         with _translated(seeder):
-            answer = Manifest(
+            manifest = Manifest(
                 digest=parse_digest(reply.digest) if reply.digest else None,
                 media_type=reply.media_type,
                 body=reply.body,
                 warnings=registry_warnings(reply.warnings),
                 source="peers",
-                **_answer(reply.answer),
+                **_permission_fields(reply.permission),
             )
-        verify_manifest(query, answer)
-        return answer
+        verify_manifest(query, manifest)
+        return manifest
 
     async def check_blob(
         self, seeder: Address, blob: BlobRef, credentials: Credentials
     ) -> BlobPermission:
         """Check through a seeder that ``credentials`` may read ``blob``. Raises `Denied`."""
-        reply = await self._ask(seeder, "Check", message("Blob", **_blob(blob)), credentials)
-        return BlobPermission(**_answer(reply))
+        reply = await self._unary(seeder, "CheckBlob", message("Blob", **_blob(blob)), credentials)
+        return BlobPermission(**_permission_fields(reply))
 
     def resolve(
         self, seeder: Address, file: FileRef, credentials: Credentials
     ) -> AsyncGenerator[ResolveFileReply, None]:
         """Stream heartbeats, then the file's digest."""
-        request = message("ResolveRequest", registry=file.registry, path=file.url_path)
-        return self._events(seeder, "Resolve", request, credentials, _FILE_SILENT_S, _FILE_SILENT_S)
+        request = message("ResolveRequest", registry=file.registry, url_path=file.url_path)
+        return self._events(
+            seeder,
+            "ResolveFile",
+            request,
+            credentials,
+            _FILE_HEARTBEAT_TIMEOUT_S,
+            _FILE_HEARTBEAT_TIMEOUT_S,
+        )
 
     async def _events(self, seeder: Address, *call: Any) -> AsyncGenerator[Any, None]:
         """The events in the replies of a `_stream`."""
@@ -313,21 +328,23 @@ class SeederClient:
                 if event is not None:
                     yield event
 
-    async def _ask(self, seeder: Address, name: str, request: Any, credentials: Credentials) -> Any:
+    async def _unary(
+        self, seeder: Address, name: str, request: Any, credentials: Credentials
+    ) -> Any:
         """Make a unary call. A seeder that does not acknowledge it in time is `Unreachable`."""
         method, channel = methods()[name], await self._connected(seeder)
         call = channel.unary_unary(method.path)(
-            serialized(request), timeout=ANSWERED_S, metadata=self._metadata(credentials)
+            serialized(request), timeout=CALL_TIMEOUT_S, metadata=self._metadata(credentials)
         )
         try:
             with span(f"seeder {name}", "client", peer_attributes(seeder)), _translated(seeder):
-                async with asyncio.timeout(TAKEN_S):
+                async with asyncio.timeout(ACK_TIMEOUT_S):
                     await call.initial_metadata()
                 return parsed(method.reply, await call)
         except TimeoutError:
             self._failed_at[seeder] = self._clock()
             raise Unreachable(
-                f"seeder {seeder} did not acknowledge a call within {TAKEN_S:g} s"
+                f"seeder {seeder} did not acknowledge a call within {ACK_TIMEOUT_S:g} s"
             ) from None
         finally:
             call.cancel()
@@ -339,23 +356,23 @@ class SeederClient:
         request: Any,
         credentials: Credentials,
         first_s: float | None,
-        silence_s: float,
+        read_timeout_s: float,
     ) -> AsyncGenerator[Any, None]:
         """Make a streaming call. Closing the generator cancels it.
 
-        Raises `Unreachable` after ``first_s`` without a first reply, or ``silence_s`` without the
-        next.
+        Raises `Unreachable` after ``first_s`` without a first reply, or ``read_timeout_s`` without
+        the next.
         """
         method, channel = methods()[name], await self._connected(seeder)
         call = channel.unary_stream(method.path)(
             serialized(request), metadata=self._metadata(credentials)
         )
-        replies, patience_s = aiter(call), first_s
+        replies, timeout_s = aiter(call), first_s
         try:
             while True:
                 with _translated(seeder):
                     try:
-                        async with asyncio.timeout(patience_s):
+                        async with asyncio.timeout(timeout_s):
                             raw = await anext(replies)
                     except TimeoutError as error:
                         raise Unreachable(f"seeder {seeder} is silent") from error
@@ -363,7 +380,7 @@ class SeederClient:
                         return
                     reply = parsed(method.reply, raw)
                 yield reply
-                patience_s = silence_s
+                timeout_s = read_timeout_s
         except Unreachable:
             self._failed_at[seeder] = self._clock()
             raise
@@ -395,14 +412,14 @@ def _blob(blob: BlobRef) -> dict[str, str]:
         "registry": blob.repository.registry,
         "repository": "" if blob.url_path else blob.repository.name,
         "digest": blob.digest,
-        "path": blob.url_path,
+        "url_path": blob.url_path,
     }
 
 
-def _answer(reply: Any) -> dict[str, Any]:
+def _permission_fields(reply: Any) -> dict[str, Any]:
     """A ``metainfo.CheckReply`` as fields of `BlobPermission` and `Manifest`."""
     return {
-        "size": reply.size if reply.sized else None,
+        "size": reply.size if reply.has_size else None,
         "age_s": reply.age_ms / 1000,
         "stale": reply.stale,
         "rate_limited": reply.rate_limited,
@@ -439,7 +456,7 @@ def _error_of(error: Any, address: Address) -> EagleError:
     message = error.details() or f"seeder {address}: {error.code().name}"
     if not trailer:
         message = f"seeder {address}: {message}"
-        if error.code().name in _CUT_OFF:
+        if error.code().name in _CONNECTION_LOST:
             return Unreachable(message)
     failure = decode_error(RpcStatus(status=error.code().name, message=message, trailer=trailer))
     if isinstance(failure, NoSpace):  # the seeder's cache is full, not this node's

@@ -23,7 +23,7 @@ from eagle_node.rpc.schema import MAX_LENGTH, message, parsed, serialized
 TRAILER = "eagle-error-bin"
 """Key of the trailer; gRPC carries keys that end in ``-bin`` as bytes."""
 
-_MESSAGE_LIMIT = 1000
+_MAX_MESSAGE_LENGTH = 1000
 """Characters of an error's text that are sent: gRPC bounds it together with the trailer."""
 _DENIED_STATUS = {
     401: "UNAUTHENTICATED",
@@ -81,7 +81,7 @@ def encode_error(error: EagleError) -> RpcStatus:
                 setattr(trailer, name, text)
     return RpcStatus(
         status=status,
-        message=_unicode(str(error)[:_MESSAGE_LIMIT]),
+        message=_unicode(str(error)[:_MAX_MESSAGE_LENGTH]),
         trailer=serialized(trailer),
     )
 

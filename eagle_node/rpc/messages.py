@@ -19,9 +19,9 @@ from eagle_node.rpc.schema import message
 AUTHORIZATION = "authorization-bin"
 NODE_ID = "node-id"
 REQUEST_ID = "request-id"
-HASH = 32
+HASH_SIZE = 32
 """Bytes of a SHA-256 hash."""
-INFO_HASH = 20
+INFO_HASH_SIZE = 20
 """Bytes of an info-hash as BitTorrent's protocol has it (BEP 52)."""
 
 
@@ -31,10 +31,10 @@ class FetchRequest(Struct, frozen=True, kw_only=True):
     blob: BlobRef
     credentials: Credentials
     """Only credentials that the seeder may see."""
-    first: Sequence[int] = ()
+    urgent_segments: Sequence[int] = ()
     """Segments to fetch first."""
-    only_first: bool = False
-    """Whether only ``first`` are requested.
+    only_urgent: bool = False
+    """Whether only ``urgent_segments`` are requested.
 
     The stream then stays open until the download ends or the caller cancels it.
     """
@@ -46,7 +46,7 @@ class LayoutEvent(Struct, frozen=True, kw_only=True):
     size: int
     version: int
     """The segment layout that indexes refer to."""
-    swarm_port: int = 0
+    bittorrent_port: int = 0
     """The seeder's BitTorrent port; 0 if unknown."""
     http_port: int = 0
     """The seeder's HTTP port if it sends the segments over HTTP; else 0."""
@@ -75,7 +75,7 @@ class HeartbeatEvent(Struct, frozen=True, kw_only=True):
 
     received: int
     """Bytes of the blob that are at the seeder."""
-    waiting: bool = False
+    queued: bool = False
     """Whether the download is queued behind others that make progress."""
 
 
@@ -86,8 +86,8 @@ _EVENTS: Mapping[str, type[Struct]] = {
     "layout": LayoutEvent,
     "segment": SegmentEvent,
     "inline": InlineEvent,
-    "beat": HeartbeatEvent,
-    "found": FileDigest,
+    "heartbeat": HeartbeatEvent,
+    "file_digest": FileDigest,
 }
 """The class for each ``oneof`` field. Class and message have the same fields."""
 
@@ -105,17 +105,17 @@ class HashesReply(Struct, frozen=True, kw_only=True):
 
 def message_of(name: str, event: FetchReply | ResolveFileReply) -> Any:
     """The protobuf reply ``name`` that contains ``event``."""
-    part = next(part for part, kind in _EVENTS.items() if isinstance(event, kind))
+    field = next(field for field, kind in _EVENTS.items() if isinstance(event, kind))
     values = {each: getattr(event, each) for each in event.__struct_fields__}
-    return message(name, **{part: values})
+    return message(name, **{field: values})
 
 
 def event_of(reply: Any) -> Any:
     """The event in a reply; None for one that only newer releases know."""
-    part = reply.WhichOneof("event")
-    if part is None:
+    field = reply.WhichOneof("event")
+    if field is None:
         return None
-    kind, found = _EVENTS[part], getattr(reply, part)
-    if part == "found":
+    kind, found = _EVENTS[field], getattr(reply, field)
+    if field == "file_digest":
         parse_digest(found.digest)
     return kind(**{each: getattr(found, each) for each in kind.__struct_fields__})

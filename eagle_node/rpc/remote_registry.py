@@ -80,7 +80,7 @@ class RegistryViaSeeder(RegistryApi):
 
     def __init__(
         self,
-        upstream: RegistryClient,
+        registry_client: RegistryClient,
         *,
         order: Callable[[str], Sequence[Address]],
         gateway_at: Callable[[Address], RegistryApi | None],
@@ -89,7 +89,7 @@ class RegistryViaSeeder(RegistryApi):
         metrics: Metrics,
         clock: Clock = monotonic,
     ) -> None:
-        self._upstream = upstream
+        self._registry_client = registry_client
         self._order = order
         self._gateway_at = gateway_at
         self._trust = trust
@@ -100,7 +100,7 @@ class RegistryViaSeeder(RegistryApi):
         self._written: BoundedDict[Repository, float] = BoundedDict(_MAX_CHANGED)
 
     async def effective_credentials(self, registry: str, credentials: Credentials) -> Credentials:
-        return await self._upstream.effective_credentials(registry, credentials)
+        return await self._registry_client.effective_credentials(registry, credentials)
 
     def repository_changed(self, repository: Repository) -> None:
         """Bypass the seeders for a while, because they may have cached the old state."""
@@ -108,90 +108,94 @@ class RegistryViaSeeder(RegistryApi):
 
     async def check_blob(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
 
-        async def ask(asker: RegistryApi, shown: Credentials) -> BlobPermission:
-            return await asker.check_blob(blob, shown)
+        async def request(api: RegistryApi, forwarded: Credentials) -> BlobPermission:
+            return await api.check_blob(blob, forwarded)
 
         if blob.url_path or self._is_written(blob.repository):
-            return await ask(self._upstream, credentials)
-        return await self._ask(blob.repository, credentials, ask, self._trust.may_authorize)
+            return await request(self._registry_client, credentials)
+        return await self._request(blob.repository, credentials, request, self._trust.may_authorize)
 
     async def manifest(self, query: ManifestQuery) -> Manifest:
 
-        async def ask(asker: RegistryApi, shown: Credentials) -> Manifest:
-            return await asker.manifest(replace(query, credentials=shown))
+        async def request(api: RegistryApi, forwarded: Credentials) -> Manifest:
+            return await api.manifest(replace(query, credentials=forwarded))
 
         if not (self._tags or query.is_digest) or self._is_written(query.repository):
-            return await ask(self._upstream, query.credentials)
-        return await self._ask(query.repository, query.credentials, ask)
+            return await request(self._registry_client, query.credentials)
+        return await self._request(query.repository, query.credentials, request)
 
-    async def _ask(
+    async def _request(
         self,
         repository: Repository,
         credentials: Credentials,
-        ask: Callable[[RegistryApi, Credentials], Awaitable[T]],
-        may_ask: Callable[[Address], bool] = lambda _: True,
+        request: Callable[[RegistryApi, Credentials], Awaitable[T]],
+        may_use: Callable[[Address], bool] = lambda _: True,
     ) -> T:
         registry = repository.registry
-        shown = await self._shown(registry, credentials)
-        old: T | None = None
+        forwarded = await self._forwardable(registry, credentials)
+        stale: T | None = None
         for seeder in self._order(str(repository))[:MAX_SEEDERS]:
-            gateway = self._gateway_at(seeder) if may_ask(seeder) else None
-            if gateway is None or shown is None:
+            gateway = self._gateway_at(seeder) if may_use(seeder) else None
+            if gateway is None or forwarded is None:
                 continue
             try:
-                answer = await ask(gateway, shown)
+                response = await request(gateway, forwarded)
             except (Denied, Unverifiable) as error:
-                self._note(seeder, registry, "refused" if isinstance(error, Denied) else "answered")
+                self._record(
+                    seeder, registry, "refused" if isinstance(error, Denied) else "answered"
+                )
                 is_rate_limit = isinstance(error, Denied) and error.status == 429
                 if is_rate_limit or self._trust.may_authorize(seeder):
                     raise
                 break
             except NoResponse as error:
-                self._note(seeder, registry, "silent", error)
+                self._record(seeder, registry, "silent", error)
                 if self._trust.is_own(seeder):  # this node has just waited for the registry
-                    if old is None:
+                    if stale is None:
                         raise
-                    return old
-                self._upstream.reported_silent(registry)
+                    return stale
+                self._registry_client.reported_silent(registry)
                 continue
             except EagleError as error:
                 is_seeder = isinstance(error, Unreachable)
-                self._note(seeder, registry, "unreachable" if is_seeder else "failed", error)
+                self._record(seeder, registry, "unreachable" if is_seeder else "failed", error)
                 continue
-            self._note(seeder, registry, "stale" if answer.stale else "answered")
-            if not answer.stale:
-                self._upstream.reported_alive(registry, answer.age_s)
-            if not answer.stale or answer.rate_limited:
-                return answer
-            self._upstream.reported_silent(registry)
-            old = old or answer
+            self._record(seeder, registry, "stale" if response.stale else "answered")
+            if not response.stale:
+                self._registry_client.reported_alive(registry, response.age_s)
+            if not response.stale or response.rate_limited:
+                return response
+            self._registry_client.reported_silent(registry)
+            stale = stale or response
         try:
-            return await ask(self._upstream, credentials)
+            return await request(self._registry_client, credentials)
         except (Unavailable, Denied) as error:
-            if old is None or (isinstance(error, Denied) and error.status != 429):
+            if stale is None or (isinstance(error, Denied) and error.status != 429):
                 raise
-            return old
+            return stale
 
     def _is_written(self, repository: Repository) -> bool:
         return self._written.get(repository, 0.0) > self._clock()
 
-    async def _shown(self, registry: str, credentials: Credentials) -> Credentials | None:
+    async def _forwardable(self, registry: str, credentials: Credentials) -> Credentials | None:
         """The credentials to send to a seeder. None: seeders must be bypassed."""
-        shown = await forwardable(self._upstream.own_login, registry, credentials)
-        is_allowed = shown == ANONYMOUS or (shown != NODE_CREDENTIALS and self._trust.is_encrypted)
-        return shown if is_allowed else None
+        forwarded = await forwardable(self._registry_client.own_login, registry, credentials)
+        is_allowed = forwarded == ANONYMOUS or (
+            forwarded != NODE_CREDENTIALS and self._trust.is_encrypted
+        )
+        return forwarded if is_allowed else None
 
-    def _note(
+    def _record(
         self, seeder: Address, registry: str, outcome: str, error: EagleError | None = None
     ) -> None:
         """Count the outcome of a request, and log when failures begin and end."""
         self._metrics.relays.labels(outcome).inc()
-        way = (seeder, registry)
+        key = (seeder, registry)
         if error is None:
-            if self._failing.pop(way, None):
+            if self._failing.pop(key, None):
                 log.info("registry %s: requests through seeder %s succeed again", registry, seeder)
-        elif way not in self._failing:
-            self._failing[way] = True
+        elif key not in self._failing:
+            self._failing[key] = True
             log.warning(
                 "registry %s: request through seeder %s failed: %s", registry, seeder, error
             )
@@ -251,7 +255,7 @@ class FilesViaSeeder:
             resolver = self._resolver_at(seeder)
             if resolver is self._own:
                 break
-            if resolver is not None and self._trust.may_be_asked(seeder, file.url_path):
+            if resolver is not None and self._trust.may_see_url(seeder, file.url_path):
                 others.append(resolver)
         return others
 

@@ -35,7 +35,7 @@ MAX_LENGTH = {
     "media_type": 255,
     "metainfo": 64 << 20,
     "node_id": 64,
-    "path": 4 << 10,
+    "url_path": 4 << 10,
     "reference": 255,
     "registry": 300,
     "repository": 255,
@@ -45,7 +45,7 @@ MAX_LENGTH = {
     "warnings": 258,
 }
 """The maximum length of string and bytes fields, by field name."""
-_MAX_COUNT = {"accept": 64, "blobs": 256, "first": 16_384, "warnings": 4}
+_MAX_COUNT = {"accept": 64, "blobs": 256, "urgent_segments": 16_384, "warnings": 4}
 """The maximum number of values of repeated fields."""
 
 
@@ -64,13 +64,13 @@ def message(name: str, **fields: Any) -> Any:
     return _classes()[f"{_PACKAGE}.{name}"](**fields)
 
 
-def serialized(made: Any) -> bytes:
+def serialized(proto: Any) -> bytes:
     """Serialize a message. Raises `Unavailable` if it exceeds the receiver's limits."""
     try:
-        _check(made)
+        _check(proto)
     except ValueError as error:
         raise Unavailable(f"message exceeds the limits of other nodes: {error}") from error
-    return bytes(made.SerializeToString())
+    return bytes(proto.SerializeToString())
 
 
 def parsed(name: str, data: bytes) -> Any:
@@ -86,9 +86,9 @@ def parsed(name: str, data: bytes) -> Any:
     return found
 
 
-def _check(made: Any) -> None:
+def _check(proto: Any) -> None:
     """Raise `ValueError` for a field that is longer than it may be."""
-    for field, value in made.ListFields():
+    for field, value in proto.ListFields():
         name = field.name
         if name in _MAX_COUNT and len(value) > _MAX_COUNT[name]:
             raise ValueError(f"{name}: more than {_MAX_COUNT[name]} values")

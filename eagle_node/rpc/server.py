@@ -87,12 +87,14 @@ class SeederHandler(Protocol):
         ...
 
     def read(
-        self, blob: BlobRef, credentials: Credentials, run: ByteRange
+        self, blob: BlobRef, credentials: Credentials, byte_range: ByteRange
     ) -> AsyncGenerator[bytes, None]:
         """The bytes asked for, in order; closed when the client goes away."""
         ...
 
-    async def hashes(self, blob: BlobRef, credentials: Credentials, run: ByteRange) -> HashesReply:
+    async def hashes(
+        self, blob: BlobRef, credentials: Credentials, byte_range: ByteRange
+    ) -> HashesReply:
         """The block hashes of a range. Raises `Unavailable` if it is not cached."""
         ...
 
@@ -125,28 +127,28 @@ class RpcCaller(Struct, frozen=True):
             raise Unavailable(f"{name} is another registry on each host: ask it directly")
         return parse_registry(name)
 
-    def repository(self, named: Any) -> Repository:
+    def repository(self, proto: Any) -> Repository:
         """The repository that a message names."""
-        return Repository(self.registry(named.registry), parse_repository_name(named.repository))
+        return Repository(self.registry(proto.registry), parse_repository_name(proto.repository))
 
-    def file(self, named: Any) -> FileRef:
+    def file(self, proto: Any) -> FileRef:
         """The file that a message names."""
-        if not named.path.startswith("/") or not named.path.isprintable():
-            raise BadName(f"{named.path[:200]!r} is not a path")
-        return FileRef(self.registry(named.registry), named.path)
+        if not proto.url_path.startswith("/") or not proto.url_path.isprintable():
+            raise BadName(f"{proto.url_path[:200]!r} is not a path")
+        return FileRef(self.registry(proto.registry), proto.url_path)
 
-    def blob(self, named: Any) -> BlobRef:
+    def blob(self, proto: Any) -> BlobRef:
         """The blob that a message names."""
-        digest = parse_digest(named.digest)
-        if named.path:
-            return BlobRef(self.file(named).repository, digest, named.path)
-        return BlobRef(self.repository(named), digest)
+        digest = parse_digest(proto.digest)
+        if proto.url_path:
+            return BlobRef(self.file(proto).repository, digest, proto.url_path)
+        return BlobRef(self.repository(proto), digest)
 
 
 Replies = AsyncGenerator[Any, None]
 
 
-class _Answers:
+class _Handlers:
     """The handler of each method."""
 
     def __init__(
@@ -162,8 +164,8 @@ class _Answers:
             "Read": self._read,
             "Hashes": self._hashes,
             "Manifest": self._manifest,
-            "Check": self._check,
-            "Resolve": self._resolve,
+            "CheckBlob": self._check,
+            "ResolveFile": self._resolve,
         }
 
     async def _get_metainfo(self, request: Any, caller: RpcCaller) -> Replies:
@@ -179,8 +181,8 @@ class _Answers:
         wanted = FetchRequest(
             blob=caller.blob(request.blob),
             credentials=caller.credentials,
-            first=tuple(request.first),
-            only_first=request.only_first,
+            urgent_segments=tuple(request.urgent_segments),
+            only_urgent=request.only_urgent,
         )
         log.debug("node %s wants %s", caller.node_id, wanted.blob)
         async with aclosing(self._seeder.fetch(wanted)) as replies:
@@ -196,15 +198,15 @@ class _Answers:
         yield message("PrefetchReply")
 
     async def _read(self, request: Any, caller: RpcCaller) -> Replies:
-        run = ByteRange(request.start, request.stop)
-        sent = self._seeder.read(caller.blob(request.blob), caller.credentials, run)
+        byte_range = ByteRange(request.start, request.stop)
+        sent = self._seeder.read(caller.blob(request.blob), caller.credentials, byte_range)
         async with aclosing(sent):
             async for data in sent:
                 yield message("ReadReply", data=data)
 
     async def _hashes(self, request: Any, caller: RpcCaller) -> Replies:
-        run = ByteRange(request.start, request.stop)
-        reply = await self._seeder.hashes(caller.blob(request.blob), caller.credentials, run)
+        byte_range = ByteRange(request.start, request.stop)
+        reply = await self._seeder.hashes(caller.blob(request.blob), caller.credentials, byte_range)
         yield message(
             "HashesReply",
             hashes=b"".join(reply.hashes),
@@ -220,14 +222,14 @@ class _Answers:
                 method="HEAD" if request.head else "GET",
                 accept=tuple(request.accept),
                 credentials=caller.credentials,
-                no_cache=request.fresh,
+                no_cache=request.no_cache,
             )
         )
         yield message(
             "ManifestReply",
             digest=found.digest or "",
             media_type=found.media_type,
-            answer=_check_reply(found),
+            permission=_check_reply(found),
             body=b"" if request.head else found.body,
             warnings=found.warnings,
         )
@@ -271,7 +273,7 @@ def add_services(
     """Let ``server`` answer all methods of ``metainfo.proto``."""
     import grpc
 
-    answers = _Answers(seeder, registries, files).by_method
+    handlers = _Handlers(seeder, registries, files).by_method
     for name, method in methods().items():
         service, _, _ = method.path.strip("/").partition("/")
         of_kind = (
@@ -279,30 +281,30 @@ def add_services(
             if method.streams
             else grpc.unary_unary_rpc_method_handler
         )
-        handler = of_kind(_call(method, answers[name], tracer))
+        handler = of_kind(_call(method, handlers[name], tracer))
         server.add_generic_rpc_handlers(
             [grpc.method_handlers_generic_handler(service, {name: handler})]
         )
 
 
 def _call(
-    method: Method, answer: Callable[[Any, RpcCaller], Replies], tracer: Tracer | None
+    method: Method, handle: Callable[[Any, RpcCaller], Replies], tracer: Tracer | None
 ) -> Callable[[bytes, Any], Any]:
     """The method over raw bytes, so that malformed requests get our error."""
     service, name = method.path.strip("/").split("/")
-    about = {"rpc.system": "grpc", "rpc.service": service, "rpc.method": name}
+    attributes = {"rpc.system": "grpc", "rpc.service": service, "rpc.method": name}
 
     async def call(raw: bytes, context: Any) -> bytes | None:
         metadata = dict(context.invocation_metadata())
         request_id.set(valid_request_id(metadata.get(REQUEST_ID, "")))
         headers = {key: metadata[key] for key in TRACE_HEADERS if key in metadata}
         try:
-            with serving(tracer, f"seeder {name}", headers, about):
+            with serving(tracer, f"seeder {name}", headers, attributes):
                 caller = RpcCaller.of(context)
                 note({"eagle.request_id": request_id.get(), "eagle.node": caller.node_id})
                 if not method.streams:  # acknowledge the call at once
                     await context.send_initial_metadata(())
-                async with aclosing(answer(parsed(method.request, raw), caller)) as replies:
+                async with aclosing(handle(parsed(method.request, raw), caller)) as replies:
                     async for reply in replies:
                         if not method.streams:
                             return serialized(reply)
@@ -342,7 +344,7 @@ async def _abort(context: Any, failed: RpcStatus) -> NoReturn:
 def _check_reply(found: BlobPermission | Manifest) -> Any:
     return message(
         "CheckReply",
-        sized=found.size is not None,
+        has_size=found.size is not None,
         size=found.size or 0,
         age_ms=int(found.age_s * 1000),
         stale=found.stale,

@@ -271,7 +271,7 @@ class Deduplication:
 
     async def _drop_idle(self) -> None:
         now = self._clock()
-        copies = {d for d in self._cache.external_blobs() if self._cache.is_resident(d)}
+        copies = {d for d in self._cache.external_blobs() if self._cache.has_own_copy(d)}
         for gone in self._idle_since.keys() - copies:
             del self._idle_since[gone]
         for digest in copies:
@@ -284,7 +284,7 @@ class Deduplication:
         cache, downloads = self._cache, self._downloads
         return (
             cache.is_pinned(digest)
-            or cache.is_read(digest)
+            or cache.is_in_use(digest)
             or downloads.get(digest) is not None
             or downloads.seeding.is_downloaded(digest)
         )
@@ -297,7 +297,7 @@ class Deduplication:
             self._idle_since[digest] = self._clock()
             return
         if digest in self._cache.external_blobs() and not self._is_used(digest):
-            await self._cache.drop(digest, spare=True)
+            await self._cache.drop(digest, is_duplicate=True)
 
 
 SCAN_S = 1.0

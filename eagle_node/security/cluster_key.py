@@ -23,7 +23,7 @@ from eagle_node.common.files import write_atomically
 log = logging.getLogger(__name__)
 KEY_BYTES = 32
 _FLAG = "--cluster-key-file"
-_LONGEST_FILE = 64 << 10
+_MAX_FILE_SIZE = 64 << 10
 _HEX = re.compile(r"[0-9a-fA-F]{64}\Z")
 _CONTEXT = b"eagle-node/1 "
 """Begins the HKDF info of every derived key; the number changes when derivation does."""
@@ -65,12 +65,12 @@ def load_key_file(path: Path) -> KeyRing:
     try:
         with path.open("rb") as file:
             mode = os.fstat(file.fileno()).st_mode
-            content = file.read(_LONGEST_FILE + 1)
+            content = file.read(_MAX_FILE_SIZE + 1)
     except OSError as error:
         raise UsageError(f"cannot read {path} ({_FLAG}): {error.strerror}") from error
     if mode & stat.S_IRWXO:
         raise UsageError(f"{path} ({_FLAG}) is open to every user; run: chmod o= {path}")
-    if len(content) > _LONGEST_FILE:
+    if len(content) > _MAX_FILE_SIZE:
         raise UsageError(f"{path} ({_FLAG}) is too long to be a key file")
     return parse_keys(content.decode("ascii", "replace"), source=f"{path} ({_FLAG})")
 
@@ -159,32 +159,32 @@ def _derived(key: bytes, label: str, length: int) -> bytes:
     return HKDF(algorithm=SHA256(), length=length, salt=None, info=info).derive(key)
 
 
-_LOOK_S = 2.0
+_RELOAD_S = 2.0
 """The key file is reloaded at this interval."""
 
 
 class ClusterKeyFile:
-    """The keys in a file. Run `follow` as a task to reload them.
+    """The keys in a file. Run `watch` as a task to reload them.
 
     If the file is malformed or missing, the last valid keys stay in use and an error is logged.
     """
 
-    def __init__(self, path: Path, *, look_s: float = _LOOK_S) -> None:
+    def __init__(self, path: Path, *, reload_s: float = _RELOAD_S) -> None:
         """Read the file; `UsageError` when that fails."""
         self._path = path
-        self._look_s = look_s
+        self._reload_s = reload_s
         self._broken = False
         self.keys = load_key_file(path)
         self.on_change: list[Callable[[KeyRing], None]] = []
         """Called with the new keys, in the loop."""
 
-    async def follow(self) -> None:
+    async def watch(self) -> None:
         """Reload the file periodically, until cancelled."""
         while True:
-            await asyncio.sleep(self._look_s)
-            await self.look()
+            await asyncio.sleep(self._reload_s)
+            await self.reload()
 
-    async def look(self) -> None:
+    async def reload(self) -> None:
         """Read the file now."""
         try:
             keys = await asyncio.to_thread(load_key_file, self._path)

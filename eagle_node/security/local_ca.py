@@ -44,7 +44,7 @@ _TRUSTED_NAME = "local-ca.trusted"
 VALID_FOR = datetime.timedelta(days=3650)
 CLOCK_SKEW = datetime.timedelta(hours=1)
 """How far behind the clock of a client may be."""
-_LONGEST_FILE = 64 << 10
+_MAX_FILE_SIZE = 64 << 10
 _NO_NAME = "invalid"
 """A reserved top-level domain (RFC 6761 section 6.4). As a constraint it permits no real name."""
 _ALL_ADDRESSES = ("0.0.0.0/0", "::/0")
@@ -111,7 +111,7 @@ def create(hosts: Iterable[str] | None, *, now: datetime.datetime) -> LocalCa:
         usages=[ExtendedKeyUsageOID.SERVER_AUTH],
     )
     if hosts is not None:
-        builder = builder.add_extension(_limits(sorted(set(hosts))), critical=True)
+        builder = builder.add_extension(_name_constraints(sorted(set(hosts))), critical=True)
     return LocalCa(certificate=builder.sign(private_key, SHA256()), private_key=private_key)
 
 
@@ -140,7 +140,7 @@ def load(path: Path) -> LocalCa | None:
     try:
         with path.open("rb") as file:
             mode = os.fstat(file.fileno()).st_mode
-            content = file.read(_LONGEST_FILE)
+            content = file.read(_MAX_FILE_SIZE)
     except FileNotFoundError:
         return None
     except OSError as error:
@@ -152,8 +152,9 @@ def load(path: Path) -> LocalCa | None:
         certificate = x509.load_pem_x509_certificate(content)
     except (ValueError, TypeError) as error:
         raise UsageError(f"{path} holds no key and certificate in PEM: {error}") from error
-    if not isinstance(private_key, ec.EllipticCurvePrivateKey) or not _belongs(
-        private_key.public_key(), certificate
+    if (
+        not isinstance(private_key, ec.EllipticCurvePrivateKey)
+        or private_key.public_key() != certificate.public_key()
     ):
         raise UsageError(f"the key in {path} does not match its certificate")
     return LocalCa(certificate=certificate, private_key=private_key)
@@ -189,11 +190,7 @@ def trust_marker(path: Path) -> Path:
     return path.with_name(_TRUSTED_NAME)
 
 
-def _belongs(public_key: EllipticCurvePublicKey, certificate: Certificate) -> bool:
-    return certificate.public_key() == public_key
-
-
-def _limits(hosts: Sequence[str]) -> NameConstraints:
+def _name_constraints(hosts: Sequence[str]) -> NameConstraints:
     """The name constraints. A name type without hosts must be forbidden explicitly."""
     from cryptography import x509
 
@@ -202,8 +199,8 @@ def _limits(hosts: Sequence[str]) -> NameConstraints:
     names = [host for host, each in zip(hosts, addresses, strict=True) if each is None]
     permitted: list[GeneralName] = [x509.DNSName(name) for name in names or [_NO_NAME]]
     permitted += [x509.IPAddress(network) for network in networks]
-    shut = () if networks else map(ipaddress.ip_network, _ALL_ADDRESSES)
-    excluded: list[GeneralName] = [x509.IPAddress(network) for network in shut]
+    forbidden = () if networks else map(ipaddress.ip_network, _ALL_ADDRESSES)
+    excluded: list[GeneralName] = [x509.IPAddress(network) for network in forbidden]
     return x509.NameConstraints(permitted_subtrees=permitted, excluded_subtrees=excluded or None)
 
 
@@ -227,7 +224,7 @@ HOST_VALID_FOR = datetime.timedelta(days=2)
 """Short, so that a leaked certificate expires soon."""
 _RENEW_BEFORE = datetime.timedelta(days=1)
 """A certificate is renewed this long before it expires: clocks differ."""
-_MOST_KEPT = 256
+_MAX_CONTEXTS = 256
 Clock = Callable[[], datetime.datetime]
 
 
@@ -235,7 +232,7 @@ def utc_now() -> datetime.datetime:
     return datetime.datetime.now(datetime.UTC)
 
 
-class _Kept(Struct, frozen=True):
+class _CachedContext(Struct, frozen=True):
     context: ssl.SSLContext
     until: datetime.datetime
 
@@ -252,7 +249,7 @@ class HostCertificates:
         self.ca = ca
         self._clock = clock
         self._private_key = ec.generate_private_key(ec.SECP256R1())
-        self._kept: BoundedDict[str, _Kept] = BoundedDict(_MOST_KEPT)
+        self._contexts: BoundedDict[str, _CachedContext] = BoundedDict(_MAX_CONTEXTS)
 
     def context(self, host: str) -> ssl.SSLContext:
         """The HTTP/1.1 server context for ``host``, a lower-case name or an IP address.
@@ -260,14 +257,14 @@ class HostCertificates:
         A client whose SNI is another host gets an alert. A client without SNI is accepted.
         """
         now = self._clock()
-        kept = self._kept.get(host)
-        if kept is None or now >= kept.until:
-            kept = self._make(host, now)
-            self._kept[host] = kept
-        self._kept.move_to_end(host)
-        return kept.context
+        cached = self._contexts.get(host)
+        if cached is None or now >= cached.until:
+            cached = self._make(host, now)
+            self._contexts[host] = cached
+        self._contexts.move_to_end(host)
+        return cached.context
 
-    def _make(self, host: str, now: datetime.datetime) -> _Kept:
+    def _make(self, host: str, now: datetime.datetime) -> _CachedContext:
         from cryptography.hazmat.primitives.serialization import (
             Encoding,
             NoEncryption,
@@ -284,11 +281,11 @@ class HostCertificates:
             key=self._private_key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()),
             chain=certificate.public_bytes(Encoding.PEM) + self.ca.pem,
         )
-        context.sni_callback = _agreeing(host)
-        return _Kept(context, max(now, end - _RENEW_BEFORE))
+        context.sni_callback = _sni_check(host)
+        return _CachedContext(context, max(now, end - _RENEW_BEFORE))
 
 
-def _agreeing(host: str) -> Callable[[ssl.SSLObject, str | None, ssl.SSLContext], int | None]:
+def _sni_check(host: str) -> Callable[[ssl.SSLObject, str | None, ssl.SSLContext], int | None]:
     def check(_: ssl.SSLObject, named: str | None, __: ssl.SSLContext) -> int | None:
         if named is None or named.lower().removesuffix(".") == host:
             return None
@@ -334,7 +331,7 @@ _Version = tuple[tuple[int, int, int] | None, ...]
 """Inode, ctime and size of each file; None for a missing one."""
 
 
-class CannotOpen(EagleError):
+class CannotIntercept(EagleError):
     """There is no CA that clients would accept. The message says what to do."""
 
 
@@ -346,36 +343,38 @@ class LocalCaFile:
         self._clock = clock
         self._files = (path, trust_marker(path))
         self._version: _Version | None = None
-        self._leaves: HostCertificates | CannotOpen = CannotOpen()
+        self._certificates: HostCertificates | CannotIntercept = CannotIntercept()
         self._reading = asyncio.Lock()
 
-    async def leaves(self, host: str) -> HostCertificates:
-        """Certificates that clients accept for ``host``. Raises `CannotOpen` otherwise."""
+    async def certificates(self, host: str) -> HostCertificates:
+        """Certificates that clients accept for ``host``. Raises `CannotIntercept` otherwise."""
         async with self._reading:
             version = await asyncio.to_thread(_version, self._files)
             if version != self._version:
-                self._leaves = await asyncio.to_thread(self._read)
+                self._certificates = await asyncio.to_thread(self._read)
                 self._version = version
-        leaves = self._leaves
-        if isinstance(leaves, CannotOpen):
-            raise CannotOpen(str(leaves))
-        if self._clock() >= leaves.ca.expires:
-            raise CannotOpen(f"the local CA has expired; make a new one: {self._command('init')}")
-        if not leaves.ca.permits(host):
-            raise CannotOpen(
+        certificates = self._certificates
+        if isinstance(certificates, CannotIntercept):
+            raise CannotIntercept(str(certificates))
+        if self._clock() >= certificates.ca.expires:
+            raise CannotIntercept(
+                f"the local CA has expired; make a new one: {self._command('init')}"
+            )
+        if not certificates.ca.permits(host):
+            raise CannotIntercept(
                 f"the local CA was made for other hosts; make a new one: {self._command('init')}"
             )
-        return leaves
+        return certificates
 
-    def _read(self) -> HostCertificates | CannotOpen:
+    def _read(self) -> HostCertificates | CannotIntercept:
         try:
             ca = load(self._path)
         except UsageError as error:
-            return CannotOpen(str(error))
+            return CannotIntercept(str(error))
         if ca is None:
-            return CannotOpen(f"there is no local CA; make one: {self._command('init')}")
+            return CannotIntercept(f"there is no local CA; make one: {self._command('init')}")
         if not is_trusted(ca, self._path):
-            return CannotOpen(
+            return CannotIntercept(
                 f"this host's programs do not trust the local CA yet; run: {self._command('trust')}"
             )
         log.info("intercepting HTTPS with the local CA %s (%s)", self._path, ca.fingerprint)

@@ -42,7 +42,7 @@ _SYSTEM_STORES = (
 """Debian, Ubuntu, Alpine; Fedora, RHEL; SUSE."""
 
 
-class Stores:
+class TrustStores:
     """The trust stores below ``root``. The file ``record`` lists what was installed."""
 
     def __init__(self, record: Path, *, root: Path = Path("/")) -> None:
@@ -67,7 +67,7 @@ class Stores:
                 write_atomically(path, pem)
             self._remove(obsolete, [])
         except OSError as error:
-            raise _cannot(error) from error
+            raise _write_error(error) from error
         self._write_record(wanted, directories)
         self._update(store)
         return wanted
@@ -79,7 +79,7 @@ class Stores:
             removed = self._remove(files, directories)
             self._record.unlink(missing_ok=True)
         except OSError as error:
-            raise _cannot(error) from error
+            raise _write_error(error) from error
         if files:
             self._update(self._system_store())
         return removed
@@ -120,8 +120,8 @@ class Stores:
     def _recorded(self) -> tuple[list[Path], list[Path]]:
         """Files and directories that we have made."""
         try:
-            made = json.loads(self._record.read_text())
-            files, directories = made["files"], made["directories"]
+            record = json.loads(self._record.read_text())
+            files, directories = record["files"], record["directories"]
         except FileNotFoundError:
             return [], []
         except (OSError, ValueError, KeyError, TypeError) as error:
@@ -130,11 +130,11 @@ class Stores:
         return ours, [Path(each) for each in directories]
 
     def _write_record(self, files: Iterable[Path], directories: Iterable[Path]) -> None:
-        made = {
+        record = {
             "files": [str(each) for each in files],
             "directories": list(dict.fromkeys(str(each) for each in directories)),
         }
-        write_atomically(self._record, json.dumps(made, indent=1).encode())
+        write_atomically(self._record, json.dumps(record, indent=1).encode())
 
 
 def _make_directories(directory: Path) -> list[Path]:
@@ -148,7 +148,7 @@ def _make_directories(directory: Path) -> list[Path]:
     return missing
 
 
-def _cannot(error: OSError) -> StartError:
+def _write_error(error: OSError) -> StartError:
     return StartError(
         f"cannot change {error.filename}: {error.strerror}; run it as root, like the runtimes"
     )

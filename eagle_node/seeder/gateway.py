@@ -56,18 +56,18 @@ class RegistryGateway(RegistryApi):
     A client without credentials is anonymous here, because this node's login is only for its own
     clients. For the same reason the gateway has its own authorization cache.
 
-    ``note_image`` is called for each public manifest with repository, reference, digest and
+    ``on_image`` is called for each public manifest with repository, reference, digest and
     descriptors.
     """
 
     def __init__(
         self,
-        upstream: RegistryClient,
+        registry_client: RegistryClient,
         store: ManifestStore,
         config: Config,
-        rights: AuthorizationStore | None = None,
+        authorization_store: AuthorizationStore | None = None,
         *,
-        note_image: Callable[[Repository, str, Digest | None, ManifestContent], None] | None = None,
+        on_image: Callable[[Repository, str, Digest | None, ManifestContent], None] | None = None,
         clock: Clock = monotonic,
     ) -> None:
         memory = AuthorizationMemory(
@@ -75,37 +75,37 @@ class RegistryGateway(RegistryApi):
             config.denial_ttl,
             config.stale_if_error,
             clock,
-            store=rights,
+            store=authorization_store,
         )
-        self._upstream = upstream
-        self._note_image = note_image
-        self._access = AuthorizationCache(upstream, memory)
+        self._registry_client = registry_client
+        self._on_image = on_image
+        self._authorizations = AuthorizationCache(registry_client, memory)
         self._manifests = ManifestCache(
-            upstream, store, memory, tag_ttl_s=config.tag_ttl, clock=clock
+            registry_client, store, memory, tag_ttl_s=config.tag_ttl, clock=clock
         )
 
     async def check_blob(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
         self._require_served(blob.repository)
-        return await self._access.check(blob, credentials)
+        return await self._authorizations.check(blob, credentials)
 
     async def manifest(self, query: ManifestQuery) -> Manifest:
         self._require_served(query.repository)
         found = await self._manifests.get(query)
-        if self._note_image is not None and query.credentials == ANONYMOUS:
+        if self._on_image is not None and query.credentials == ANONYMOUS:
             content = manifest_content(found.body)
-            self._note_image(query.repository, query.reference, found.digest, content)
+            self._on_image(query.repository, query.reference, found.digest, content)
         return found
 
     def _require_served(self, repository: Repository) -> None:
         """Raise `Unavailable` if this node does not allow the registry. The caller's node may."""
         try:
-            self._upstream.base_url(repository.registry)
+            self._registry_client.base_url(repository.registry)
         except Denied as error:
             raise Unavailable(str(error)) from error
 
 
-_BEAT_S = 1.0
-_READ = 1 << 20
+_HEARTBEAT_S = 1.0
+_CHUNK_SIZE = 1 << 20
 
 
 class FileResolver:
@@ -117,20 +117,20 @@ class FileResolver:
     def __init__(
         self,
         *,
-        upstream: RegistryClient,
+        registry_client: RegistryClient,
         cache: BlobCache,
         downloads: Downloads,
-        access: AuthorizationCache,
+        authorizations: AuthorizationCache,
         store: FileStore,
         config: Config,
     ) -> None:
-        self._upstream = upstream
+        self._registry_client = registry_client
         self._cache = cache
         self._downloads = downloads
-        self._access = access
+        self._authorizations = authorizations
         self._store = store
         self._config = config
-        self._flights: SingleFlight[str, FileDigest] = SingleFlight("file-look")
+        self._flights: SingleFlight[str, FileDigest] = SingleFlight("resolve-file")
         self._received: dict[str, int] = {}
 
     async def resolve(
@@ -138,39 +138,41 @@ class FileResolver:
     ) -> AsyncGenerator[ResolveFileReply, None]:
         """Yield a heartbeat each second, then the file's digest."""
         async with TaskSet() as tasks:
-            finding = tasks.spawn(self._found(file, credentials), name="file-look")
-            while not finding.done():
-                await asyncio.wait([finding], timeout=_BEAT_S)
-                if not finding.done():
+            resolving = tasks.spawn(self._digest_or_error(file, credentials), name="resolve-file")
+            while not resolving.done():
+                await asyncio.wait([resolving], timeout=_HEARTBEAT_S)
+                if not resolving.done():
                     yield HeartbeatEvent(received=self._received.get(file.name, 0))
-            found = finding.result()
+            found = resolving.result()
             if isinstance(found, EagleError):
                 raise found
             yield found
 
-    async def _found(self, file: FileRef, credentials: Credentials) -> FileDigest | EagleError:
+    async def _digest_or_error(
+        self, file: FileRef, credentials: Credentials
+    ) -> FileDigest | EagleError:
         try:
-            return await self.find(file, credentials)
+            return await self.digest_of(file, credentials)
         except EagleError as error:
             return error
 
-    async def find(self, file: FileRef, credentials: Credentials) -> FileDigest:
+    async def digest_of(self, file: FileRef, credentials: Credentials) -> FileDigest:
         """The file's digest. While its server is down, the last one, given a stale permission."""
         try:
-            state = await self._upstream.file_state(file, credentials)
+            state = await self._registry_client.file_state(file, credentials)
         except Unavailable:
             old = await self._store.last_fetch(file.name)
             if old is None:
                 raise
-            await self._access.check(file.blob(old.digest), credentials)
+            await self._authorizations.check(file.blob(old.digest), credentials)
             return old
         found = await self._store.last_fetch(file.name, state)
         if found is None:
-            found = await self._fetched(file, credentials, state)
-        self._access.remember_allowed(file.blob(found.digest), credentials, size=found.size)
+            found = await self._fetch_shared(file, credentials, state)
+        self._authorizations.put_allowed(file.blob(found.digest), credentials, size=found.size)
         return found
 
-    async def _fetched(
+    async def _fetch_shared(
         self, file: FileRef, credentials: Credentials, state: FileState
     ) -> FileDigest:
         """Start or join the download. Retry if it was denied to another client."""
@@ -201,14 +203,14 @@ class FileResolver:
             )
         self._received[file.name] = 0
         try:
-            async with self._room(file, state.size) as held:
-                digest = await self._read(file, credentials, state.size, held)
-                if await self._upstream.file_state(file, credentials) != state:
+            async with self._temporary_file(file, state.size) as temporary:
+                digest = await self._read(file, credentials, state.size, temporary)
+                if await self._registry_client.file_state(file, credentials) != state:
                     raise Unavailable(f"file {file} changed while it was read; ask again")
                 blob = file.blob(digest)
-                await self._cache.note_origin(digest, self._access.origins(blob)[0])
-                if held is not None:
-                    await self._take_in(blob, held, state.size)
+                await self._cache.add_origin(digest, self._authorizations.origins(blob)[0])
+                if temporary is not None:
+                    await self._add_to_cache(blob, temporary, state.size)
         finally:
             del self._received[file.name]
         found = FileDigest(digest=digest, size=state.size)
@@ -217,18 +219,18 @@ class FileResolver:
         return found
 
     async def _read(
-        self, file: FileRef, credentials: Credentials, size: int, held: BinaryIO | None
+        self, file: FileRef, credentials: Credentials, size: int, temporary: BinaryIO | None
     ) -> Digest:
-        """Download and hash the file, and write it to ``held`` if there is one."""
+        """Download and hash the file, and write it to ``temporary`` if there is one."""
         hashed = hashlib.sha256()
 
-        def take(chunk: bytes, offset: int) -> None:
+        def write(chunk: bytes, offset: int) -> None:
             hashed.update(chunk)
-            if held is not None:
-                os.pwrite(held.fileno(), chunk, offset)
+            if temporary is not None:
+                os.pwrite(temporary.fileno(), chunk, offset)
 
         chunks = resumed(
-            _WebFile(self._upstream, file, credentials),
+            _WebFile(self._registry_client, file, credentials),
             0,
             size,
             size=size,
@@ -237,33 +239,33 @@ class FileResolver:
         )
         async with aclosing(chunks):
             async for chunk in chunks:
-                await run_in_thread(take, chunk, self._received[file.name])
+                await run_in_thread(write, chunk, self._received[file.name])
                 self._received[file.name] += len(chunk)
         return Digest(f"sha256:{hashed.hexdigest()}")
 
     @asynccontextmanager
-    async def _room(self, file: FileRef, size: int) -> AsyncIterator[BinaryIO | None]:
+    async def _temporary_file(self, file: FileRef, size: int) -> AsyncIterator[BinaryIO | None]:
         """A temporary file in the cache, or None if there is no space."""
         async with AsyncExitStack() as stack:
-            held = None
+            temporary = None
             try:
-                self._cache.check_room()
-                held = await stack.enter_async_context(self._cache.reserve_file(size))
+                self._cache.check_space()
+                temporary = await stack.enter_async_context(self._cache.reserve_file(size))
             except NoSpace as error:
                 log.warning("file %s: not cached: %s", file, error)
-            yield held
+            yield temporary
 
-    async def _take_in(self, blob: BlobRef, held: BinaryIO, size: int) -> None:
-        digest, origins = blob.digest, self._access.origins(blob)
+    async def _add_to_cache(self, blob: BlobRef, temporary: BinaryIO, size: int) -> None:
+        digest, origins = blob.digest, self._authorizations.origins(blob)
         with ExitStack() as stack:
-            file = stack.enter_context(LocalFile(held, size))
+            file = stack.enter_context(LocalFile(temporary, size))
             source = OriginFetch(file, self._config)
             download = await self._downloads.start(digest, source, whole=True, origins=origins)
             if download is None:
                 return
             # The download continues if the caller is cancelled.
-            unneeded = stack.pop_all().close
-            download.finished.add_done_callback(lambda _: unneeded())
+            close = stack.pop_all().close
+            download.finished.add_done_callback(lambda _: close())
         try:
             await download.wait_finished()
         except NoSpace as error:
@@ -273,15 +275,17 @@ class FileResolver:
 class _WebFile(Struct, frozen=True):
     """A file at its server, as a `ByteSource`."""
 
-    upstream: RegistryClient
+    registry_client: RegistryClient
     file: FileRef
     credentials: Credentials
 
     @asynccontextmanager
     async def open(self, start: int, stop: int | None) -> AsyncIterator[ByteStream]:
-        opened = self.upstream.open_file(self.file, start=start, credentials=self.credentials)
+        opened = self.registry_client.open_file(
+            self.file, start=start, credentials=self.credentials
+        )
         async with opened as stream:
-            yield ByteStream(stream.size, stream.chunks(), stream.sends_all)
+            yield ByteStream(stream.size, stream.chunks(), stream.ignores_range)
 
 
 class LocalFile:
@@ -305,7 +309,7 @@ class LocalFile:
 
     async def _chunks(self, offset: int, stop: int) -> AsyncIterator[bytes]:
         while offset < min(stop, self._size):
-            chunk = await run_in_thread(self.read, min(_READ, stop - offset), offset)
+            chunk = await run_in_thread(self.read, min(_CHUNK_SIZE, stop - offset), offset)
             offset += len(chunk)
             yield chunk
 

@@ -21,7 +21,7 @@ from yarl import URL
 
 from eagle_node.cache.cache import BlobCache
 from eagle_node.cache.partial_blob import BLOCK, requesting
-from eagle_node.cache.reader import BlobReader, NotProven, Proof
+from eagle_node.cache.reader import BlobReader, OriginCheck, UnverifiedOrigin
 from eagle_node.common.errors import Denied, Unavailable
 from eagle_node.common.layout import LAYOUT_VERSION, Segment, layout_of
 from eagle_node.common.metrics import Metrics
@@ -55,8 +55,8 @@ from eagle_node.torrent.metainfo import SegmentTorrent, leaf_hashes
 
 log = logging.getLogger(__name__)
 
-_BEAT_S = 1.0
-_READ = 256 << 10
+_HEARTBEAT_S = 1.0
+_CHUNK_SIZE = 256 << 10
 """Bytes per message of `SeederService.read`."""
 _MAX_AGE_MS = (1 << 64) - 1
 """The largest value of the uint64 field."""
@@ -76,13 +76,13 @@ class SeederService:
         downloads: Downloads,
         manager: DownloadManager,
         prefetcher: Prefetcher,
-        note_size: Callable[[Digest, int], None],
+        remember_size: Callable[[Digest, int], None],
         scheduler: OriginScheduler,
         registry_at: Callable[[URL], str],
         announce_urls: Callable[[], Sequence[str]],
         report: Callable[[], Awaitable[None]],
         upload: RateLimit,
-        swarm_port: int,
+        bittorrent_port: int,
         node_id: NodeId,
         metrics: Metrics,
     ) -> None:
@@ -90,13 +90,13 @@ class SeederService:
         self._downloads = downloads
         self._manager = manager
         self._prefetcher = prefetcher
-        self._note_size = note_size
+        self._remember_size = remember_size
         self._scheduler = scheduler
         self._registry_at = registry_at
         self._announce_urls = announce_urls
         self._report = report
         self._upload = upload
-        self._swarm_port = swarm_port
+        self._bittorrent_port = bittorrent_port
         self._node_id = node_id
         self._metrics = metrics
 
@@ -106,9 +106,9 @@ class SeederService:
         download, _ = await self._join(blob, ANONYMOUS, whole=True)
         if download is not None:
             await download.wait_finished()
-        with self._proof(blob, ANONYMOUS) as proof:
-            while proof is not None and not proof.is_whole:
-                await proof.beyond(proof.proven)
+        with self._origin_check(blob, ANONYMOUS) as origin_check:
+            while origin_check is not None and not origin_check.is_whole:
+                await origin_check.wait_beyond(origin_check.matched)
         return await self._downloads.seeding.whole_torrent(blob.digest, self._announce_urls())
 
     async def fetch(self, request: FetchRequest) -> AsyncGenerator[FetchReply, None]:
@@ -116,18 +116,18 @@ class SeederService:
 
         If only some segments are requested, only these are fetched from the origin.
         """
-        blob, again = request.blob, False
+        blob, is_retry = request.blob, False
         while True:
-            start = self._join(blob, request.credentials, whole=not request.only_first)
+            start = self._join(blob, request.credentials, whole=not request.only_urgent)
             async with background(start, name="fetch-start") as starting:
-                if again or self._manager.comes_from_elsewhere(blob):
-                    async for beat in self._beats(starting):
-                        yield beat
+                if is_retry or self._manager.comes_from_elsewhere(blob):
+                    async for heartbeat in self._heartbeats(starting):
+                        yield heartbeat
                 download, authorized_at = await starting
             if download is None:
                 replies = self._committed(request, authorized_at)
             else:
-                replies = self._arriving(download, request, authorized_at)
+                replies = self._downloading(download, request, authorized_at)
             try:
                 async with aclosing(replies):
                     async for reply in replies:
@@ -142,10 +142,10 @@ class SeederService:
                     blob,
                     error,
                 )
-                again = True
+                is_retry = True
 
     async def read(
-        self, blob: BlobRef, credentials: Credentials, run: ByteRange
+        self, blob: BlobRef, credentials: Credentials, byte_range: ByteRange
     ) -> AsyncGenerator[bytes, None]:
         """Stream a range of a blob to a peer, fetching it if necessary.
 
@@ -155,9 +155,9 @@ class SeederService:
         reader = await self._manager.open(blob, credentials, whole=False)
         self._prefetcher.requested(blob.digest)
         try:
-            if not 0 <= run.start < run.stop <= reader.size:
-                raise BadName(f"{blob} has no bytes {run.start} to {run.stop}")
-            async with aclosing(reader.chunks(run, _READ)) as chunks:
+            if not 0 <= byte_range.start < byte_range.stop <= reader.size:
+                raise BadName(f"{blob} has no bytes {byte_range.start} to {byte_range.stop}")
+            async with aclosing(reader.chunks(byte_range, _CHUNK_SIZE)) as chunks:
                 async for chunk in chunks:
                     await self._upload.take(len(chunk))
                     self._metrics.peer_upload_bytes.inc(len(chunk))
@@ -165,21 +165,23 @@ class SeederService:
         finally:
             reader.close()
 
-    async def hashes(self, blob: BlobRef, credentials: Credentials, run: ByteRange) -> HashesReply:
+    async def hashes(
+        self, blob: BlobRef, credentials: Credentials, byte_range: ByteRange
+    ) -> HashesReply:
         """The block hashes of a cached range, for a peer that fetches it from other nodes."""
         if not self._downloads.has(blob.digest):
             raise Unavailable(f"{blob.digest} is not cached")
         await self._manager.authorize(blob, credentials)
         self._require_origin(blob)
-        segment, torrent = await self._segment_of(blob.digest, run)
+        segment, torrent = await self._segment_of(blob.digest, byte_range)
         reader = self._cache.open(blob.digest)
         if reader is None:
             raise Unavailable(f"{blob.digest} was evicted meanwhile")
-        first = segment.start + (run.start - segment.start) // BLOCK * BLOCK
-        last = segment.start - (segment.start - run.stop) // BLOCK * BLOCK
+        first = segment.start + (byte_range.start - segment.start) // BLOCK * BLOCK
+        last = segment.start - (segment.start - byte_range.stop) // BLOCK * BLOCK
         try:
             async with aclosing(
-                reader.chunks(ByteRange(first, min(last, segment.stop)), _READ)
+                reader.chunks(ByteRange(first, min(last, segment.stop)), _CHUNK_SIZE)
             ) as chunks:
                 data = b"".join([chunk async for chunk in chunks])
         finally:
@@ -187,7 +189,9 @@ class SeederService:
         hashes = await asyncio.to_thread(leaf_hashes, memoryview(data))
         return HashesReply(hashes=tuple(hashes), info_hash=torrent.info_hash, node_id=self._node_id)
 
-    async def _segment_of(self, digest: Digest, run: ByteRange) -> tuple[Segment, SegmentTorrent]:
+    async def _segment_of(
+        self, digest: Digest, byte_range: ByteRange
+    ) -> tuple[Segment, SegmentTorrent]:
         """The segment that contains the whole range, and its torrent."""
         download, torrents = self._downloads.get(digest), {}
         if digest in self._cache:
@@ -197,38 +201,42 @@ class SeederService:
             torrents, size = download.seeded, download.partial_blob.layout.size
         else:
             raise Unavailable(f"{digest} is not cached")
-        if not 0 <= run.start < run.stop <= size:
-            raise BadName(f"{digest} has no bytes {run.start} to {run.stop}")
-        segment = layout_of(size).at(run.start)
+        if not 0 <= byte_range.start < byte_range.stop <= size:
+            raise BadName(f"{digest} has no bytes {byte_range.start} to {byte_range.stop}")
+        segment = layout_of(size).at(byte_range.start)
         torrent = torrents.get(segment.index)
-        if torrent is None or run.stop > segment.stop:
-            raise Unavailable(f"bytes {run.start} to {run.stop} of {digest} are not cached")
+        if torrent is None or byte_range.stop > segment.stop:
+            raise Unavailable(
+                f"bytes {byte_range.start} to {byte_range.stop} of {digest} are not cached"
+            )
         return segment, torrent
 
     def _require_origin(self, blob: BlobRef) -> None:
-        """Raise `NotProven` unless the cached copy came from the origin of ``blob``."""
+        """Raise `UnverifiedOrigin` unless the cached copy came from the origin of ``blob``."""
         if not self._manager.is_from_there(blob):
-            raise NotProven(f"{blob} is cached, but from another origin")
+            raise UnverifiedOrigin(f"{blob} is cached, but from another origin")
 
     @contextmanager
-    def _proof(self, blob: BlobRef, credentials: Credentials) -> Iterator[Proof | None]:
+    def _origin_check(
+        self, blob: BlobRef, credentials: Credentials
+    ) -> Iterator[OriginCheck | None]:
         """Join the blob's origin check during the block. None: the origin is already known."""
-        proof = self._manager.proof(blob, credentials)
-        if proof is None:
+        origin_check = self._manager.proof(blob, credentials)
+        if origin_check is None:
             yield None
             return
-        proof.join()
+        origin_check.join()
         try:
-            yield proof
+            yield origin_check
         finally:
-            proof.leave()
+            origin_check.leave()
 
     def prefetch(
         self, repository: Repository, blobs: Sequence[BlobDescriptor], credentials: Credentials
     ) -> None:
         """Queue blobs for prefetching, unless they are cached."""
         for blob in blobs:
-            self._note_size(blob.digest, blob.size)
+            self._remember_size(blob.digest, blob.size)
             self._prefetcher.note(BlobRef(repository, blob.digest), blob.size, credentials)
 
     async def _join(
@@ -242,73 +250,83 @@ class SeederService:
         self, request: FetchRequest, authorized_at: float
     ) -> AsyncGenerator[FetchReply, None]:
         blob = request.blob
-        if request.only_first:
+        if request.only_urgent:
             self._require_origin(blob)
         reader = self._cache.open(blob.digest)
         if reader is None:
             raise Unavailable(f"{blob.digest} was evicted meanwhile")
         try:
-            with self._proof(blob, request.credentials) as proof:
-                async with aclosing(self._whole(reader, proof, request, authorized_at)) as replies:
+            with self._origin_check(blob, request.credentials) as origin_check:
+                async with aclosing(
+                    self._whole(reader, origin_check, request, authorized_at)
+                ) as replies:
                     async for reply in replies:
                         yield reply
         finally:
             reader.close()
 
     async def _whole(
-        self, reader: BlobReader, proof: Proof | None, request: FetchRequest, authorized_at: float
+        self,
+        reader: BlobReader,
+        origin_check: OriginCheck | None,
+        request: FetchRequest,
+        authorized_at: float,
     ) -> AsyncGenerator[FetchReply, None]:
         """The replies for a cached blob. Each segment waits for the origin check, if any."""
         if reader.size <= INLINE_LIMIT:
             data = await reader.read()
-            async for beat in self._proven(proof, reader.size):
-                yield beat
-            async with background(self._upload.take(len(data)), name="upload-turn") as turn:
-                async for beat in self._beats(turn, received=len(data)):
-                    yield beat
-                await turn
+            async for heartbeat in self._wait_matched(origin_check, reader.size):
+                yield heartbeat
+            async with background(self._upload.take(len(data)), name="upload-limit") as throttled:
+                async for heartbeat in self._heartbeats(throttled, received=len(data)):
+                    yield heartbeat
+                await throttled
             self._metrics.peer_upload_bytes.inc(len(data))
             yield InlineEvent(data=data, age_ms=_age_ms(authorized_at))
             return
         torrents = await self._downloads.seeding.torrents_of(reader.digest)
-        async for beat in self._proven(proof, 1):
-            yield beat
+        async for heartbeat in self._wait_matched(origin_check, 1):
+            yield heartbeat
         await self._report()
-        layout = _layout(reader.size, self._swarm_port, authorized_at)
+        layout = _layout(reader.size, self._bittorrent_port, authorized_at)
         yield replace(layout, http_port=self._downloads.http_port_of(reader.digest))
         for torrent in _in_order(torrents, request):
-            async for beat in self._proven(proof, torrent.segment.stop):
-                yield beat
+            async for heartbeat in self._wait_matched(origin_check, torrent.segment.stop):
+                yield heartbeat
             yield _segment(torrent)
 
-    async def _proven(self, proof: Proof | None, stop: int) -> AsyncIterator[HeartbeatEvent]:
+    async def _wait_matched(
+        self, origin_check: OriginCheck | None, stop: int
+    ) -> AsyncIterator[HeartbeatEvent]:
         """Yield a heartbeat each second until the bytes before ``stop`` have matched."""
-        while proof is not None and proof.proven < stop:
-            async with background(proof.beyond(proof.proven), name="proof-wait") as waiting:
-                async for beat in self._beats(waiting, received=proof.proven):
-                    yield beat
+        while origin_check is not None and origin_check.matched < stop:
+            async with background(
+                origin_check.wait_beyond(origin_check.matched), name="origin-check-wait"
+            ) as waiting:
+                async for heartbeat in self._heartbeats(waiting, received=origin_check.matched):
+                    yield heartbeat
                 await waiting
 
-    async def _arriving(
+    async def _downloading(
         self, download: Download, request: FetchRequest, authorized_at: float
     ) -> AsyncGenerator[FetchReply, None]:
-        async for beat in self._beats(download.opened, download):
-            yield beat
+        async for heartbeat in self._heartbeats(download.opened, download):
+            yield heartbeat
         partial_blob = await download.opened
         authorized_at = download.authorized_at if authorized_at == math.inf else authorized_at
         if partial_blob.layout.size <= INLINE_LIMIT:
             download.request_all()
-            async for beat in self._beats(download.finished, download):
-                yield beat
+            async for heartbeat in self._heartbeats(download.finished, download):
+                yield heartbeat
             await download.finished
             async with aclosing(self._committed(request, authorized_at)) as replies:
                 async for reply in replies:
                     yield reply
             return
-        first = request.first if request.only_first else ()
+        first = request.urgent_segments if request.only_urgent else ()
         with requesting(partial_blob, first), self._scheduler.has_downloaders():
             await self._report()
-            yield _layout(partial_blob.layout.size, self._swarm_port, authorized_at)
+            yield _layout(partial_blob.layout.size, self._bittorrent_port, authorized_at)
             async for reply in self._published(download, request):
                 yield reply
         await download.finished
@@ -331,10 +349,10 @@ class SeederService:
                 yield _segment(torrent)
             if ended:
                 return
-            async for beat in self._beats(change, download):
-                yield beat
+            async for heartbeat in self._heartbeats(change, download):
+                yield heartbeat
 
-    async def _beats(
+    async def _heartbeats(
         self, awaited: asyncio.Future[Any], download: Download | None = None, *, received: int = 0
     ) -> AsyncIterator[HeartbeatEvent]:
         """Yield a heartbeat each second until ``awaited`` is done.
@@ -342,13 +360,13 @@ class SeederService:
         Heartbeats report the progress of ``download``, or else ``received``.
         """
         while not awaited.done():
-            await asyncio.wait([awaited], timeout=_BEAT_S)
+            await asyncio.wait([awaited], timeout=_HEARTBEAT_S)
             if not awaited.done():
                 if download is not None and download.has_begun:
                     received = download.partial_blob.received
                 yield HeartbeatEvent(
                     received=received,
-                    waiting=download is not None and self._scheduler.awaits(download),
+                    queued=download is not None and self._scheduler.awaits(download),
                 )
 
     def _blob_at(self, url: str) -> BlobRef:
@@ -365,14 +383,14 @@ class SeederService:
 
 def _in_order(torrents: Sequence[SegmentTorrent], request: FetchRequest) -> list[SegmentTorrent]:
     """The requested torrents, urgent ones first."""
-    urgent = set(request.first)
-    wanted = [t for t in torrents if t.segment.index in urgent or not request.only_first]
+    urgent = set(request.urgent_segments)
+    wanted = [t for t in torrents if t.segment.index in urgent or not request.only_urgent]
     return sorted(wanted, key=lambda t: (t.segment.index not in urgent, t.segment.index))
 
 
 def _layout(size: int, port: int, authorized_at: float) -> LayoutEvent:
     return LayoutEvent(
-        size=size, version=LAYOUT_VERSION, swarm_port=port, age_ms=_age_ms(authorized_at)
+        size=size, version=LAYOUT_VERSION, bittorrent_port=port, age_ms=_age_ms(authorized_at)
     )
 
 

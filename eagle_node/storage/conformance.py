@@ -31,13 +31,13 @@ class StorageConformance:
 
     async def test_a_blob_comes_back_as_it_was_stored(self, storage: Storage) -> None:
         """Upload, stat and download agree."""
-        await storage.upload(NAME, _cut(b"blob", 1), size=4)
+        await storage.upload(NAME, _chunked(b"blob", 1), size=4)
         assert await storage.stat(NAME) == ObjectInfo(name=NAME, size=4)
         assert await _read(storage.download(NAME)) == b"blob"
 
     async def test_a_large_blob_comes_back_as_it_was_stored(self, storage: Storage) -> None:
         """A multipart upload from unaligned chunks is assembled in order."""
-        await storage.upload(NAME, _cut(LARGE, MIB + 7), size=len(LARGE))
+        await storage.upload(NAME, _chunked(LARGE, MIB + 7), size=len(LARGE))
         assert (await storage.stat(NAME)).size == len(LARGE)
         assert await _read(storage.download(NAME)) == LARGE
         assert (
@@ -46,14 +46,14 @@ class StorageConformance:
         )
 
     async def test_an_empty_blob_can_be_stored(self, storage: Storage) -> None:
-        await storage.upload(NAME, _cut(b"", 1), size=0)
+        await storage.upload(NAME, _chunked(b"", 1), size=0)
         assert (await storage.stat(NAME)).size == 0
         assert await _read(storage.download(NAME)) == b""
 
     async def test_ranges_are_slices(self, storage: Storage) -> None:
         """Any range gives what a slice of the blob would."""
         blob = b"0123456789"
-        await storage.upload(NAME, _cut(blob, 3), size=10)
+        await storage.upload(NAME, _chunked(blob, 3), size=10)
         ranges = [(0, None), (0, 1), (3, 7), (9, 10), (4, None), (4, 99), (5, 5), (10, None)]
         ranges += [(10, 12), (11, None), (50, 60)]
         for start, stop in ranges:
@@ -70,8 +70,8 @@ class StorageConformance:
 
     async def test_an_upload_replaces(self, storage: Storage) -> None:
         """The last upload of a name wins, whatever the sizes."""
-        await storage.upload(NAME, _cut(b"longer", 2), size=6)
-        await storage.upload(NAME, _cut(b"new", 2), size=3)
+        await storage.upload(NAME, _chunked(b"longer", 2), size=6)
+        await storage.upload(NAME, _chunked(b"new", 2), size=3)
         assert await _read(storage.download(NAME)) == b"new"
 
     async def test_a_failed_upload_leaves_nothing(self, storage: Storage) -> None:
@@ -84,7 +84,7 @@ class StorageConformance:
         assert await _names(storage) == []
 
     async def test_a_failed_upload_preserves_the_old_blob(self, storage: Storage) -> None:
-        await storage.upload(NAME, _cut(b"old", 1), size=3)
+        await storage.upload(NAME, _chunked(b"old", 1), size=3)
         with _raises(_SourceError):
             await storage.upload(NAME, _failing(12), size=20 * MIB)
         assert await _read(storage.download(NAME)) == b"old"
@@ -93,7 +93,7 @@ class StorageConformance:
         """Too few or too many bytes are refused, in small blobs and in large ones."""
         for blob, size in ((b"four", 3), (b"four", 5), (LARGE, len(LARGE) + 1), (LARGE, 9 * MIB)):
             with _raises(Unavailable):
-                await storage.upload(NAME, _cut(blob, MIB), size=size)
+                await storage.upload(NAME, _chunked(blob, MIB), size=size)
             with _raises(BlobNotFound):
                 await storage.stat(NAME)
 
@@ -111,7 +111,7 @@ class StorageConformance:
 
     async def test_a_deleted_blob_is_gone(self, storage: Storage) -> None:
         """Deleting it again is no error."""
-        await storage.upload(NAME, _cut(b"blob", 4), size=4)
+        await storage.upload(NAME, _chunked(b"blob", 4), size=4)
         for _ in range(2):
             await storage.delete(NAME)
             with _raises(BlobNotFound):
@@ -120,7 +120,7 @@ class StorageConformance:
 
     async def test_a_list_prefix_matches_whole_path_elements(self, storage: Storage) -> None:
         for name in ("a/b/1", "a/b/2", "a/bc/3", "d"):
-            await storage.upload(name, _cut(name.encode(), 9), size=len(name))
+            await storage.upload(name, _chunked(name.encode(), 9), size=len(name))
         assert await _names(storage) == ["a/b/1", "a/b/2", "a/bc/3", "d"]
         assert await _names(storage, "a") == ["a/b/1", "a/b/2", "a/bc/3"]
         assert await _names(storage, "a/b") == ["a/b/1", "a/b/2"]
@@ -131,7 +131,7 @@ class StorageConformance:
     async def test_list_is_complete(self, storage: Storage) -> None:
         """A listing of several pages has each blob once."""
         names = [f"many/{number:04}" for number in range(150)]
-        await asyncio.gather(*(storage.upload(name, _cut(b"x", 1), size=1) for name in names))
+        await asyncio.gather(*(storage.upload(name, _chunked(b"x", 1), size=1) for name in names))
         assert await _names(storage, "many") == names
 
     async def test_invalid_names_are_refused(self, storage: Storage) -> None:
@@ -152,14 +152,17 @@ class StorageConformance:
             with _raises(ValueError):
                 await storage.stat(name)
             with _raises(ValueError):
-                await storage.upload(name, _cut(b"", 1), size=0)
+                await storage.upload(name, _chunked(b"", 1), size=0)
             with _raises(ValueError):
                 await storage.delete(name)
 
     async def test_concurrent_uploads_and_downloads_do_not_mix(self, storage: Storage) -> None:
         blobs = {f"c/{number}": bytes([number]) * (number * 1000) for number in range(20)}
         await asyncio.gather(
-            *(storage.upload(name, _cut(blob, 999), size=len(blob)) for name, blob in blobs.items())
+            *(
+                storage.upload(name, _chunked(blob, 999), size=len(blob))
+                for name, blob in blobs.items()
+            )
         )
         read = await asyncio.gather(*(_read(storage.download(name)) for name in blobs))
         assert read == list(blobs.values())
@@ -168,7 +171,7 @@ class StorageConformance:
         """Two seeders upload the same blob at once. One succeeds, and the other may fail."""
         one, two = b"1" * (9 * MIB), b"2" * (9 * MIB)
         ends = await asyncio.gather(
-            *(storage.upload(NAME, _cut(blob, MIB), size=len(blob)) for blob in (one, two)),
+            *(storage.upload(NAME, _chunked(blob, MIB), size=len(blob)) for blob in (one, two)),
             return_exceptions=True,
         )
         assert None in ends
@@ -178,7 +181,7 @@ class StorageConformance:
     async def test_an_abandoned_download_does_not_affect_the_next_one(
         self, storage: Storage
     ) -> None:
-        await storage.upload(NAME, _cut(LARGE, MIB), size=len(LARGE))
+        await storage.upload(NAME, _chunked(LARGE, MIB), size=len(LARGE))
         async for _ in storage.download(NAME):
             break
         assert await _read(storage.download(NAME, stop=3)) == LARGE[:3]
@@ -197,7 +200,7 @@ def _raises(kind: type[Exception]) -> Iterator[None]:
     raise AssertionError(f"{kind.__name__} was not raised")
 
 
-async def _cut(blob: bytes, length: int) -> AsyncIterator[bytes]:
+async def _chunked(blob: bytes, length: int) -> AsyncIterator[bytes]:
     for offset in range(0, len(blob), length):
         yield blob[offset : offset + length]
 

@@ -131,11 +131,11 @@ class UploadSource:
 
 
 T = TypeVar("T")
-_PART = 8 << 20
+_PART_SIZE = 8 << 20
 """Size of a multipart upload's parts (S3 requires 5 MiB). Smaller blobs take one request."""
-_PARTS = 9_000
+_MAX_PARTS = 9_000
 """S3 allows 10,000 parts."""
-_UPLOADS = 4
+_MAX_PARALLEL_PARTS = 4
 _WINDOW = 64 << 20
 """Bytes that one download request asks for."""
 _CHUNK = 256 << 10
@@ -168,7 +168,7 @@ class ObstoreStorage:
     async def upload(self, name: str, chunks: AsyncIterator[bytes], *, size: int) -> None:
         source = UploadSource(check_name(name), chunks, size=size)
         try:
-            if size <= _PART:
+            if size <= _PART_SIZE:
                 await self._put(name, b"".join([chunk async for chunk in source]))
             else:
                 await self._put_parts(name, source, size)
@@ -222,8 +222,8 @@ class ObstoreStorage:
                 self._store,
                 name,
                 source,
-                chunk_size=max(_PART, -(-size // _PARTS)),
-                max_concurrency=_UPLOADS,
+                chunk_size=max(_PART_SIZE, -(-size // _MAX_PARTS)),
+                max_concurrency=_MAX_PARALLEL_PARTS,
             )
         )
         try:
@@ -336,7 +336,7 @@ def open_bucket(url: str) -> AbstractAsyncContextManager[ObstoreStorage]:
     from obstore.store import from_url
 
     parts = urlsplit(url)
-    place, settings = parts.netloc + parts.path, _options(parts)
+    location, settings = parts.netloc + parts.path, _options(parts)
     client: Any = {
         "allow_http": settings.pop("allow_http", "false"),
         "connect_timeout": timedelta(seconds=3),
@@ -345,8 +345,8 @@ def open_bucket(url: str) -> AbstractAsyncContextManager[ObstoreStorage]:
     }
     if parts.scheme == "az":
         # Whatever its documentation says, the library takes the first part for the container.
-        settings["account_name"], _, place = place.partition("/")
-        if not place:
+        settings["account_name"], _, location = location.partition("/")
+        if not location:
             raise UsageError(
                 f"--blob-store {url!r} names no container; write az://ACCOUNT/CONTAINER"
             )
@@ -357,7 +357,7 @@ def open_bucket(url: str) -> AbstractAsyncContextManager[ObstoreStorage]:
         settings["credential_provider"] = lambda: {"token": "", "expires_at": None}
     try:
         store = from_url(
-            f"{parts.scheme}://{place}",
+            f"{parts.scheme}://{location}",
             client_options=client,
             retry_config={"max_retries": 3, "retry_timeout": timedelta(seconds=10)},
             **settings,

@@ -208,7 +208,7 @@ class TrackerServer:
 
         One that names the revision it has got waits for another, `LONG_POLL_S` at the most.
         """
-        self._state.check_room(request.node)
+        self._state.check_space(request.node)
         key = key_of(request)
         await self._load(key)
         if self._state.lets_others_in(request):
@@ -222,7 +222,7 @@ class TrackerServer:
 
     async def announce(self, announcement: Announcement) -> bool:
         """Take in what a node holds; whether it should say everything that it holds."""
-        self._state.check_room(announcement.node)
+        self._state.check_space(announcement.node)
         if self._table.is_stored(announcement):
             want_full = self._state.announce(announcement, self._clock())
             self._alive.add(announcement.node.node_id)

@@ -100,7 +100,7 @@ class TrackerState:
         for node in nodes:
             self._register(node, now).told = True
 
-    def check_room(self, node: NodeInfo) -> None:
+    def check_space(self, node: NodeInfo) -> None:
         """`Unavailable` if ``node`` is a new one, and one too many."""
         if node.node_id in self._nodes:
             return

@@ -20,7 +20,7 @@ from tests.support.waiting import TimedOut
 
 ROOT = Path(__file__).parents[2]
 
-Proof = Callable[[Path], Awaitable[None]]
+OriginCheck = Callable[[Path], Awaitable[None]]
 NAMES = (*ARTEFACTS, "engines", "systemd", "hosts")
 
 
@@ -38,7 +38,9 @@ async def main(argv: Sequence[str]) -> int:
     return int(not passed)
 
 
-def _proofs(names: Sequence[str], arch: str, dist: starts.Dist) -> Iterator[tuple[str, Proof, str]]:
+def _proofs(
+    names: Sequence[str], arch: str, dist: starts.Dist
+) -> Iterator[tuple[str, OriginCheck, str]]:
     """Label, what to do in an empty directory, and what has been shown when it does not fail."""
     for name in names:
         if name == "hosts":

@@ -64,8 +64,8 @@ from eagle_node.registry.names import (
 )
 from eagle_node.registry.responses import (
     RequestedRange,
+    error_for_status,
     manifest_response,
-    refusal,
     registry_warnings,
     whole_size,
 )
@@ -241,7 +241,7 @@ _HEADERS: Mapping[str, Parser] = {
     "accept": _text(choose_format, "application/openmetrics-text;version=1.0.0;q=0.5,*/*;q=0.1"),
     "accept-encoding": _text(accepts_gzip, "gzip;q=1.0, identity; q=0.5, *;q=0"),
     "rate-limit": _text(
-        lambda text: PullLimits(Metrics().pulls_remaining).note(
+        lambda text: PullLimits(Metrics().pulls_remaining).record(
             "a", {"RateLimit-Limit": text, "RateLimit-Remaining": text}
         ),
         "100;w=21600",
@@ -294,7 +294,7 @@ _DOCUMENTS: Mapping[str, Parser] = {
         partial(parse_token, source="a token service"), '{"token":"x","expires_in":300}'
     ),
     "refusal": _json(
-        lambda body: refusal(404, {}, body, source="a", subject="b"),
+        lambda body: error_for_status(404, {}, body, source="a", subject="b"),
         '{"errors":[{"code":"DENIED","message":"no"}]}',
     ),
     "distribution": _json(

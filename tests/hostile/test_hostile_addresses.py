@@ -155,12 +155,12 @@ def _calls(registry: str) -> Iterator[tuple[str, dict[str, Any]]]:
     about = {"registry": registry, "repository": "a/b"}
     blob = {**about, "digest": DIGEST}
     yield "GetMetaInfo", {"url": f"https://{registry}/v2/a/b/blobs/{DIGEST}"}
-    yield "Check", blob
+    yield "CheckBlob", blob
     yield "Manifest", {**about, "reference": "latest"}
     yield "Fetch", {"blob": blob, "layout_version": LAYOUT_VERSION}
     yield "Read", {"blob": blob, "stop": 1}
     yield "Prefetch", {**about, "blobs": [{"digest": DIGEST, "size": 5}]}
-    yield "Resolve", {"registry": registry, "path": "/file"}
+    yield "ResolveFile", {"registry": registry, "url_path": "/file"}
 
 
 async def test_other_nodes_do_not_have_a_seeder_look_at_its_host(tmp_path: Path) -> None:

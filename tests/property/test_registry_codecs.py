@@ -40,7 +40,7 @@ from eagle_node.registry.names import (
     parse_repository_name,
     parse_route,
 )
-from eagle_node.registry.responses import RequestedRange, refusal, whole_size
+from eagle_node.registry.responses import RequestedRange, error_for_status, whole_size
 
 LABEL = st.from_regex(r"[a-z0-9]([a-z0-9-]{0,10}[a-z0-9])?", fullmatch=True)
 DNS_NAMES = (
@@ -208,7 +208,7 @@ def test_every_answer_that_is_no_success_is_an_error_of_ours(
     status: int, body: bytes, retry: str
 ) -> None:
     """Whatever a registry sends as an error, it becomes one, with a status for the client."""
-    error = refusal(status, {"Retry-After": retry}, body, source="it", subject="that")
+    error = error_for_status(status, {"Retry-After": retry}, body, source="it", subject="that")
     assert isinstance(error, EagleError)
     assert oci_error(error)[0] not in (408, 500)
 

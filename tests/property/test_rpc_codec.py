@@ -32,10 +32,12 @@ from eagle_node.rpc.schema import file_descriptor, message, methods, parsed, ser
 _u32 = st.integers(0, 2**32 - 1)
 _u64 = st.integers(0, 2**64 - 1)
 _events: st.SearchStrategy[FetchReply] = st.one_of(
-    st.builds(LayoutEvent, size=_u64, version=_u32, swarm_port=_u32, http_port=_u32, age_ms=_u64),
+    st.builds(
+        LayoutEvent, size=_u64, version=_u32, bittorrent_port=_u32, http_port=_u32, age_ms=_u64
+    ),
     st.builds(SegmentEvent, index=_u32, root=st.binary(max_size=32)),
     st.builds(InlineEvent, data=st.binary(), age_ms=_u64),
-    st.builds(HeartbeatEvent, received=_u64, waiting=st.booleans()),
+    st.builds(HeartbeatEvent, received=_u64, queued=st.booleans()),
 )
 _fields = st.none() | st.text(min_size=1, max_size=200)
 _errors: st.SearchStrategy[EagleError] = st.one_of(

@@ -13,7 +13,7 @@ from aiohttp import web
 
 from eagle_node.cache.partial_blob import BLOCK
 from eagle_node.common.values import Digest
-from eagle_node.rpc.messages import HASH
+from eagle_node.rpc.messages import HASH_SIZE
 from eagle_node.security.cluster_key import create_key_file
 from eagle_node.tracker.client import TrackerClient
 from eagle_node.tracker.messages import Announcement, HeldBlob, NodeInfo
@@ -109,7 +109,7 @@ async def test_ranges_come_from_a_node_that_has_them(tmp_path: Path, sealed: boo
                 return await _uploaded(holder) - before[1] >= ASKED
 
             await until(has_sent, what="the holder to count what it has sent")
-            assert await _uploaded(here.seeder) - before[0] <= ASKED // BLOCK * HASH + LENGTH
+            assert await _uploaded(here.seeder) - before[0] <= ASKED // BLOCK * HASH_SIZE + LENGTH
             assert here.origin.sent(here.digest) == sent
 
 

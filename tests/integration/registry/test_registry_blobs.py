@@ -88,10 +88,10 @@ async def test_a_server_without_ranges_sends_the_whole() -> None:
 
     async with serving(whole) as origin, upstream(at(origin)) as client:
         async with client.open_blob(BLOB, start=10, stop=20) as stream:
-            assert stream.sends_all
+            assert stream.ignores_range
             assert b"".join([chunk async for chunk in stream.chunks()]) == CONTENT
         async with client.open_blob(BLOB) as stream:
-            assert not stream.sends_all
+            assert not stream.ignores_range
 
 
 @pytest.mark.parametrize(
@@ -168,7 +168,7 @@ async def test_an_encoded_body_is_decoded(coding: str, body: bytes, size: int | 
     [
         ("br", b"x", "in Content-Encoding br"),
         ("gzip", CONTENT, "damaged"),
-        ("gzip", PACKED[:-9], "part"),
+        ("gzip", PACKED[:-9], "truncated"),
     ],
 )
 async def test_a_body_that_cannot_be_decoded_is_no_blob(
@@ -257,7 +257,7 @@ async def test_a_silent_body_is_given_up() -> None:
         return response
 
     async with serving(stalling) as origin, upstream(at(origin), timeout_s=0.3) as client:
-        with pytest.raises(Unavailable, match=r"no data for 0\.3 s; 5000 of"):
+        with pytest.raises(Unavailable, match=r"no data for 0\.3 s; received 5000 of"):
             await read(client)
 
 

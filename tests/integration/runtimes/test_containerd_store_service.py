@@ -208,18 +208,18 @@ async def test_a_copy_is_dropped_once_nobody_uses_it(tmp_path: Path) -> None:
         await ground.offers(read, pinned, idle)
 
         async def is_dropped() -> bool:
-            return not cache.is_resident(idle)
+            return not cache.has_own_copy(idle)
 
         await until(is_dropped, what="the idle copy to be dropped")
-        assert cache.is_resident(read)
+        assert cache.has_own_copy(read)
         assert await reader.read() == DATA[0]
         reader.close()
 
         async def is_dropped_too() -> bool:
-            return not cache.is_resident(read)
+            return not cache.has_own_copy(read)
 
         await until(is_dropped_too, what="the other copy to be dropped")
-        assert cache.is_resident(pinned)
+        assert cache.has_own_copy(pinned)
         assert cache.used == 2 * MIB
         assert ground.parts.transfers.seeding.external().keys() >= {read, idle}
         assert ground.parts.transfers.http_port_of(idle) == HTTP_PORT

@@ -48,14 +48,14 @@ class MemorySource:
         self.opened.append((start, stop))
         self._moved.set()
         error = self.refuse(number)
-        sends_all = not self.ranges and (start, stop) != (0, None)
-        if sends_all:
+        ignores_range = not self.ranges and (start, stop) != (0, None)
+        if ignores_range:
             start, stop = 0, None
         if error is not None:
             raise error
         self.live += 1
         try:
-            yield ByteStream(len(self.data), self._send(number, start, stop), sends_all)
+            yield ByteStream(len(self.data), self._send(number, start, stop), ignores_range)
         finally:
             self.live -= 1
 

@@ -193,7 +193,7 @@ async def test_what_comes_from_the_store_rests_on_the_origins_word(
         memory = AuthorizationMemory(300.0, 0.0, 3600.0, lambda: now)
         access = AuthorizationCache(seeder.upstream, memory)
         origins = OriginSource(seeder.upstream, access, Config(), seeder.archive)
-        access.remember_allowed(BLOB, RIGHT, age_s=299.0)
+        access.put_allowed(BLOB, RIGHT, age_s=299.0)
         transfer = await seeder.node.transfers.start(
             BLOB.digest, origins.source(BLOB, RIGHT), whole=True
         )

@@ -36,10 +36,10 @@ async def looking(
     client = await enter(upstream(at(origin)))
     node = await enter(rig(directory))
     looks = FileResolver(
-        upstream=client,
+        registry_client=client,
         cache=node.cache,
         downloads=node.transfers,
-        access=AuthorizationCache(client, AuthorizationMemory(60.0, 1.0, 600.0)),
+        authorizations=AuthorizationCache(client, AuthorizationMemory(60.0, 1.0, 600.0)),
         store=await enter(FileStore(None)),
         config=Config(registry_retries=2),
     )
@@ -60,10 +60,10 @@ async def test_all_who_look_at_once_cause_one_fetch(tmp_path: Path) -> None:
     async with AsyncExitStack() as stack:
         looks, origin, node = await looking(stack, tmp_path, serve)
         assert (
-            await asyncio.gather(*(looks.find(FILE, NODE_CREDENTIALS) for _ in range(5)))
+            await asyncio.gather(*(looks.digest_of(FILE, NODE_CREDENTIALS) for _ in range(5)))
             == [FOUND] * 5
         )
-        assert await looks.find(FILE, NODE_CREDENTIALS) == FOUND
+        assert await looks.digest_of(FILE, NODE_CREDENTIALS) == FOUND
         assert gets(origin) == [None]
         reader = node.cache.open(FOUND.digest)
         assert reader is not None
@@ -88,10 +88,12 @@ async def test_a_refusal_is_for_the_reader_in_whose_name_a_file_is_read(tmp_path
     async with AsyncExitStack() as stack:
         looks, _, _ = await looking(stack, tmp_path, serve)
         first = asyncio.create_task(
-            looks.find(FileRef(NAME, "/a.bin?sig=expiring"), NODE_CREDENTIALS)
+            looks.digest_of(FileRef(NAME, "/a.bin?sig=expiring"), NODE_CREDENTIALS)
         )
         await asked.wait()
-        second = asyncio.create_task(looks.find(FileRef(NAME, "/a.bin?sig=good"), NODE_CREDENTIALS))
+        second = asyncio.create_task(
+            looks.digest_of(FileRef(NAME, "/a.bin?sig=good"), NODE_CREDENTIALS)
+        )
         await joining.wait()
         await asyncio.sleep(0.05)
         may_answer.set()
@@ -122,7 +124,7 @@ async def test_one_that_breaks_off_is_gone_on_with(tmp_path: Path) -> None:
 
     async with AsyncExitStack() as stack:
         looks, origin, _ = await looking(stack, tmp_path, serve)
-        assert await looks.find(FILE, NODE_CREDENTIALS) == FOUND
+        assert await looks.digest_of(FILE, NODE_CREDENTIALS) == FOUND
         assert gets(origin)[0] is None
         assert gets(origin)[1:] == ["bytes=100000-"]
 
@@ -143,7 +145,7 @@ async def test_one_who_goes_away_takes_no_bytes_along(tmp_path: Path) -> None:
             loop.call_soon(finding.cancel)
 
         node.transfers.on_start.append(leave)
-        finding = asyncio.create_task(looks.find(FILE, NODE_CREDENTIALS))
+        finding = asyncio.create_task(looks.digest_of(FILE, NODE_CREDENTIALS))
         await started.wait()
         transfer = node.transfers.get(digest_of(data))
         assert transfer is not None
@@ -187,7 +189,7 @@ async def test_one_that_changes_meanwhile_is_no_file(tmp_path: Path) -> None:
     async with AsyncExitStack() as stack:
         looks, _, node = await looking(stack, tmp_path, serve)
         with pytest.raises(Unavailable, match="changed while it was read"):
-            await looks.find(FILE, NODE_CREDENTIALS)
+            await looks.digest_of(FILE, NODE_CREDENTIALS)
         assert len(node.cache) == 0
         assert node.cache.used == 0
 
@@ -206,14 +208,14 @@ async def test_while_the_server_is_down_its_last_word_counts(tmp_path: Path) -> 
     async with AsyncExitStack() as stack:
         looks, _, _ = await looking(stack, tmp_path, serve)
         with pytest.raises(Denied):
-            await looks.find(FILE, NODE_CREDENTIALS)
-        assert await looks.find(FILE, ClientCredentials("Bearer me")) == FOUND
+            await looks.digest_of(FILE, NODE_CREDENTIALS)
+        assert await looks.digest_of(FILE, ClientCredentials("Bearer me")) == FOUND
         down = True
-        assert await looks.find(FILE, ClientCredentials("Bearer me")) == FOUND
+        assert await looks.digest_of(FILE, ClientCredentials("Bearer me")) == FOUND
         with pytest.raises(Unavailable):
-            await looks.find(FILE, ClientCredentials("Bearer you"))
+            await looks.digest_of(FILE, ClientCredentials("Bearer you"))
         with pytest.raises(Unavailable):
-            await looks.find(FileRef(NAME, "/b.bin"), ClientCredentials("Bearer me"))
+            await looks.digest_of(FileRef(NAME, "/b.bin"), ClientCredentials("Bearer me"))
 
 
 async def test_an_empty_file_is_a_file(tmp_path: Path) -> None:
@@ -224,4 +226,6 @@ async def test_an_empty_file_is_a_file(tmp_path: Path) -> None:
 
     async with AsyncExitStack() as stack:
         looks, _, _ = await looking(stack, tmp_path, serve)
-        assert await looks.find(FILE, NODE_CREDENTIALS) == FileDigest(digest=digest_of(b""), size=0)
+        assert await looks.digest_of(FILE, NODE_CREDENTIALS) == FileDigest(
+            digest=digest_of(b""), size=0
+        )

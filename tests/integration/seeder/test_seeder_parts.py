@@ -95,17 +95,17 @@ async def _until_told(replies: AsyncIterator[FetchReply], *wanted: int) -> None:
 async def test_the_origin_sends_only_the_segments_that_are_asked_for(tmp_path: Path) -> None:
     """None at first, then a few, then more; those that are here do not come again."""
     async with ground(tmp_path) as here:
-        async with aclosing(here.fetch(only_first=True)) as replies:
+        async with aclosing(here.fetch(only_urgent=True)) as replies:
             layout = await anext(replies)
             assert isinstance(layout, LayoutEvent)
             assert layout.size == SIZE
             assert await here.has_sent(PROBE)
-        async with aclosing(here.fetch(only_first=True, first=(20,))) as replies:
+        async with aclosing(here.fetch(only_urgent=True, urgent_segments=(20,))) as replies:
             await _until_told(replies, 20)
         expected = PROBE + SEGMENTS[20].length
         assert await here.has_sent(expected)
         wanted = (2, 3, 20, 30)
-        async with aclosing(here.fetch(only_first=True, first=wanted)) as replies:
+        async with aclosing(here.fetch(only_urgent=True, urgent_segments=wanted)) as replies:
             await _until_told(replies, *wanted)
         expected += sum(SEGMENTS[index].length for index in (2, 3, 30))
         assert await here.has_sent(expected)
@@ -114,7 +114,7 @@ async def test_the_origin_sends_only_the_segments_that_are_asked_for(tmp_path: P
 async def test_parts_and_then_the_whole_are_each_byte_once(tmp_path: Path) -> None:
     """The whole is verified, parts included, and served from the cache."""
     async with ground(tmp_path) as here:
-        async with aclosing(here.fetch(only_first=True, first=(7, 8))) as replies:
+        async with aclosing(here.fetch(only_urgent=True, urgent_segments=(7, 8))) as replies:
             await _until_told(replies, 7, 8)
         told = [each async for each in here.fetch()]
         indices = sorted(each.index for each in told if isinstance(each, SegmentEvent))
@@ -129,7 +129,7 @@ async def test_peers_of_the_same_part_cost_one_request(tmp_path: Path) -> None:
     async with ground(tmp_path) as here:
 
         async def read() -> None:
-            async with aclosing(here.fetch(only_first=True, first=(5,))) as replies:
+            async with aclosing(here.fetch(only_urgent=True, urgent_segments=(5,))) as replies:
                 await _until_told(replies, 5)
 
         await asyncio.gather(*(read() for _ in range(12)))

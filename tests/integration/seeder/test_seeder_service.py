@@ -78,12 +78,12 @@ class Seeder:
             downloads=node.transfers,
             manager=manager,
             prefetcher=self.prefetcher,
-            note_size=lambda digest, size: None,
+            remember_size=lambda digest, size: None,
             scheduler=OriginScheduler(),
             registry_at=lambda url: "registry.test",
             announce_urls=lambda: ["http://192.0.2.1:6969/announce"],
             report=self.report,
-            swarm_port=PORT,
+            bittorrent_port=PORT,
             upload=self.upload,
             node_id=NodeId("5" * 32),
             metrics=node.metrics,
@@ -134,7 +134,9 @@ async def seeder(tmp_path: Path) -> AsyncIterator[Seeder]:
 async def test_layout_first_then_every_segment_as_it_becomes_ready(seeder: Seeder) -> None:
     """The client's right to a cold blob is proven by the fetch in its name."""
     replies = await seeder.all()
-    assert aged(replies[0], 0) == LayoutEvent(size=SIZE, version=LAYOUT_VERSION, swarm_port=PORT)
+    assert aged(replies[0], 0) == LayoutEvent(
+        size=SIZE, version=LAYOUT_VERSION, bittorrent_port=PORT
+    )
     assert sorted(numbers(replies)) == ALL
     assert DIGEST in seeder.node.cache
     assert seeder.checker.asked == []
@@ -146,7 +148,7 @@ async def test_a_cached_blob_is_told_of_after_a_check_wanted_segments_first(
 ) -> None:
     """Metainfo of what is here comes at once, in the order that the peer asked for."""
     await ingest(seeder.node.cache, DATA)
-    replies = await seeder.all(first=(3, 1))
+    replies = await seeder.all(urgent_segments=(3, 1))
     assert isinstance(replies[0], LayoutEvent)
     assert numbers(replies) == [1, 3, 0, 2, *range(4, COUNT)]
     assert seeder.checker.asked == [RIGHT]
@@ -417,9 +419,9 @@ async def test_a_peer_that_wants_parts_has_only_these_fetched(seeder: Seeder) ->
     """First none, since it does not know the layout; then those that it names."""
     source = Script(DATA)
     seeder.source = lambda blob, who: source
-    asking = seeder.fetch(only_first=True)
+    asking = seeder.fetch(only_urgent=True)
     assert isinstance((await until_told(asking, 0))[0], LayoutEvent)
-    reading = seeder.fetch(only_first=True, first=(3, 1))
+    reading = seeder.fetch(only_urgent=True, urgent_segments=(3, 1))
     assert numbers(await until_told(reading, 2)) == [1, 3]
     assert sorted(source.brought) == [1, 3]
     for replies in (asking, reading):
@@ -431,7 +433,7 @@ async def test_parts_stay_on_offer_while_their_peer_listens(tmp_path: Path) -> N
     """It needs them for as long as its download takes; without it the arrival is suspended."""
     async with rig(tmp_path / "cache", linger_s=0.05) as node:
         seeder = Seeder(node)
-        replies = seeder.fetch(only_first=True, first=(2,))
+        replies = seeder.fetch(only_urgent=True, urgent_segments=(2,))
         await until_told(replies, 1)
         transfer = node.transfers.get(DIGEST)
         assert transfer is not None
@@ -450,7 +452,7 @@ async def test_parts_become_a_whole_that_is_verified(seeder: Seeder) -> None:
     """Segments that are here are not fetched again; who has listened hears the end."""
     source = Script(DATA)
     seeder.source = lambda blob, who: source
-    reading = seeder.fetch(only_first=True, first=(3,))
+    reading = seeder.fetch(only_urgent=True, urgent_segments=(3,))
     await until_told(reading, 1)
     assert sorted(numbers(await seeder.all())) == ALL
     assert sorted(source.brought) == ALL
@@ -461,7 +463,7 @@ async def test_parts_become_a_whole_that_is_verified(seeder: Seeder) -> None:
 async def test_parts_of_wrong_content_end_in_an_error(seeder: Seeder) -> None:
     """As soon as the whole shows that they are; until then they are what the origin has sent."""
     seeder.source = lambda blob, who: Script(content(SIZE, 1))
-    reading = seeder.fetch(only_first=True, first=(0,))
+    reading = seeder.fetch(only_urgent=True, urgent_segments=(0,))
     await until_told(reading, 1)
     with pytest.raises(DigestMismatch):
         await seeder.all()
@@ -473,7 +475,7 @@ async def test_parts_of_wrong_content_end_in_an_error(seeder: Seeder) -> None:
 async def test_parts_of_a_cached_blob_are_told_of_alone(seeder: Seeder) -> None:
     """And the stream ends: nothing more can come."""
     await ingest(seeder.node.cache, DATA)
-    replies = await seeder.all(only_first=True, first=(2, COUNT + 7))
+    replies = await seeder.all(only_urgent=True, urgent_segments=(2, COUNT + 7))
     assert isinstance(replies[0], LayoutEvent)
     assert numbers(replies) == [2]
 
@@ -482,7 +484,7 @@ async def test_parts_of_a_small_blob_are_the_whole(seeder: Seeder) -> None:
     """It travels with the answer."""
     data = DATA[:1000]
     seeder.source = lambda blob, who: Script(data)
-    [reply] = await seeder.all(blob=blob_of(data), only_first=True)
+    [reply] = await seeder.all(blob=blob_of(data), only_urgent=True)
     assert aged(reply, 0) == InlineEvent(data=data)
 
 

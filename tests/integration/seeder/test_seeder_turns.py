@@ -65,7 +65,7 @@ class Registry:
         """By a GET."""
         async with self.sources[blob.digest].open(start, stop) as stream:
             yield SimpleNamespace(
-                size=stream.size, sends_all=stream.sends_all, chunks=lambda: stream.chunks
+                size=stream.size, ignores_range=stream.ignores_range, chunks=lambda: stream.chunks
             )
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from eagle_node.cache.cache import BlobCache
 from eagle_node.cache.files import blob_directory
 from eagle_node.cache.partial_blob import PartialBlob
-from eagle_node.cache.reader import Proof, Prove
+from eagle_node.cache.reader import CompareWithOrigin, OriginCheck
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import Address
 from eagle_node.common.ranges import ByteRange
@@ -114,10 +114,10 @@ def directory_for(root: Path, digest: Digest) -> Path:
     return path
 
 
-def showing(data: bytes) -> Prove:
+def showing(data: bytes) -> CompareWithOrigin:
     """An origin that sends ``data`` to be compared."""
 
-    async def prove(proof: Proof) -> None:
+    async def prove(proof: OriginCheck) -> None:
         await proof.compare(data)
 
     return prove

@@ -369,7 +369,7 @@ async def drop_own_copy(node: Rig, directory: Path) -> None:
     node.cache.add_external(
         ExternalBlob(digest=DIGEST, path=path, identity=FileIdentity.of(path.stat()))
     )
-    assert await node.cache.drop(DIGEST, spare=True)
+    assert await node.cache.drop(DIGEST, is_duplicate=True)
 
 
 @pytest.mark.parametrize("which", ["segments", "whole"])
@@ -400,7 +400,7 @@ async def test_a_copy_that_is_dropped_as_it_is_committed_is_not_offered(tmp_path
     """Nor is it named among what is."""
     async with rig(tmp_path / "cache") as node:
         transfer = await begin(node, Script(DATA))
-        while not node.cache.is_resident(DIGEST):
+        while not node.cache.has_own_copy(DIGEST):
             await asyncio.wait([transfer.finished], timeout=0)
         await drop_own_copy(node, tmp_path)
         await transfer.wait_finished()

@@ -92,11 +92,11 @@ async def test_a_hit_is_a_request_and_a_check(tmp_path: Path) -> None:
         first, second = await traces.wait("client request", count=2)
         assert first.trace != second.trace
         assert first.parent == second.parent == ""
-        (check,) = await traces.wait("access check", trace=second.trace)
+        (check,) = await traces.wait("authorization check", trace=second.trace)
         assert below(check, second)
         assert {each.name for each in traces.spans if each.trace == second.trace} == {
             "client request",
-            "access check",
+            "authorization check",
         }
 
 

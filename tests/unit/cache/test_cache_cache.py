@@ -114,7 +114,7 @@ async def test_the_reserve_of_the_disk_is_left_alone(root: Path) -> None:
         with pytest.raises(NoSpace, match="reserved"):
             await ingest(cache, DATA)
         with pytest.raises(NoSpace, match="--cache-reserve"):
-            cache.check_room()
+            cache.check_space()
 
 
 async def test_blobs_are_evicted_for_inodes_too(root: Path) -> None:
@@ -305,7 +305,7 @@ async def test_another_size_than_before_starts_afresh(root: Path) -> None:
 async def test_an_absurd_size_is_refused_before_it_costs_anything(root: Path) -> None:
     """Sizes come from strangers."""
     async with make_cache(root) as cache:
-        with pytest.raises(Unavailable, match="no blob has"):
+        with pytest.raises(Unavailable, match="maximum blob size"):
             await cache.begin(DIGEST, 1 << 62)
         assert not cache.partial_blobs()
 
@@ -427,7 +427,7 @@ async def test_nobody_hears_of_a_blob_that_was_evicted_as_it_came(root: Path) ->
     async with make_cache(root) as cache:
         cache.on_commit.append(heard.append)
         coming = asyncio.create_task(ingest(cache, DATA))
-        while not cache.is_resident(DIGEST):
+        while not cache.has_own_copy(DIGEST):
             await asyncio.wait([coming], timeout=0)
         assert await cache.drop(DIGEST)
         await coming
@@ -618,7 +618,7 @@ async def test_where_blobs_came_from_is_known_after_a_restart(tmp_path: Path) ->
     one, other = Origin("one.test"), Origin("other.test")
     async with make_cache(tmp_path) as cache:
         await ingest(cache, DATA, one)
-        await cache.note_origin(DIGEST, other)
+        await cache.add_origin(DIGEST, other)
         await cache.drop(DIGEST)
     async with make_cache(tmp_path) as cache:
         assert cache.came_from(DIGEST, [one])

@@ -37,7 +37,7 @@ def test_a_blob_is_visible_from_its_marker_on(directory: BlobDirectory) -> None:
     assert directory.committed_size() == SIZE
     segments = {directory.segment(each.index).name for each in layout_of(SIZE).segments}
     assert names(directory) == {"whole", "torrents", *segments}
-    directory.withdraw()
+    directory.remove()
     assert directory.committed_size() is None
 
 

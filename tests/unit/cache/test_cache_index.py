@@ -17,6 +17,6 @@ async def test_segments_of_another_layout_are_forgotten(tmp_path: Path) -> None:
     async with CacheIndex(path, layout=LAYOUT_VERSION - 1) as before:
         await before.begin(DIGEST, 64 << 20)
         await before.segments_verified(DIGEST, [60])
-        assert [row.segments for row in await before.arriving()] == [{60}]
+        assert [row.segments for row in await before.partial_rows()] == [{60}]
     async with CacheIndex(path) as after:
-        assert await after.arriving() == []
+        assert await after.partial_rows() == []

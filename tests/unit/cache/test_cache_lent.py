@@ -34,7 +34,7 @@ async def test_a_lent_blob_is_read_like_any_other(tmp_path: Path) -> None:
     async with make_cache(tmp_path / "cache", limit=MIB) as cache:
         cache.add_external(external)
         assert external.digest in cache
-        assert not cache.is_resident(external.digest)
+        assert not cache.has_own_copy(external.digest)
         assert (cache.used, len(cache), cache.size(external.digest)) == (0, 0, len(DATA))
         reader = cache.open(external.digest)
         assert reader is not None
@@ -97,15 +97,15 @@ async def test_an_own_copy_is_preferred_until_it_is_dropped(tmp_path: Path) -> N
     async with BlobCache(Config(cache_reserve=0), tmp_path / "cache", metrics) as cache:
         await ingest(cache, DATA)
         cache.add_external(external)
-        assert cache.is_resident(external.digest)
+        assert cache.has_own_copy(external.digest)
         reader = cache.open(external.digest)
         assert reader is not None
-        assert cache.is_read(external.digest)
-        assert not await cache.drop(external.digest, spare=True)
+        assert cache.is_in_use(external.digest)
+        assert not await cache.drop(external.digest, is_duplicate=True)
         reader.close()
-        assert not cache.is_read(external.digest)
-        assert await cache.drop(external.digest, spare=True)
-        assert (external.digest in cache, cache.is_resident(external.digest)) == (True, False)
+        assert not cache.is_in_use(external.digest)
+        assert await cache.drop(external.digest, is_duplicate=True)
+        assert (external.digest in cache, cache.has_own_copy(external.digest)) == (True, False)
         assert cache.used == 0
         assert total(metrics.cache_evictions) == 0
 

@@ -110,7 +110,7 @@ async def test_many_ranges_are_wanted_a_few_at_a_time(
     reader = cache.open(DIGEST)
     assert isinstance(reader, BlobReader)
     ranges = [ByteRange(at, at + 9) for at in range(0, SIZE, 7 * BLOCK)]
-    with reader.expecting(ranges):
+    with reader.prefetching(ranges):
         for each in ranges:
             assert len(partial_blob.requests) <= 16
             wanted = partial_blob.missing_ranges()
@@ -166,7 +166,7 @@ async def test_a_reader_goes_from_a_part_to_the_segment_that_replaces_it(
     await bring(cache, partial_blob, DATA, [BIG.index])
     assert await client == DATA[BIG.start : BIG.start + 4 * BLOCK]
     assert cache.used == BIG.length
-    assert not partial_blob.directory.part(BIG.index).exists()
+    assert not partial_blob.directory.range_file(BIG.index).exists()
 
 
 async def test_a_part_beside_a_segment_that_is_being_written(
@@ -214,7 +214,7 @@ async def test_parts_survive_a_pause_and_not_a_restart(tmp_path: Path) -> None:
     async with make_cache(tmp_path / "cache") as cache:
         partial_blob = await cache.begin(DIGEST, SIZE)
         assert (partial_blob.have, list(partial_blob.ranges)) == ({0}, [])
-        assert not partial_blob.directory.part(BIG.index).exists()
+        assert not partial_blob.directory.range_file(BIG.index).exists()
 
 
 async def test_parts_alone_survive_a_pause(cache: BlobCache, partial_blob: PartialBlob) -> None:
@@ -223,7 +223,7 @@ async def test_parts_alone_survive_a_pause(cache: BlobCache, partial_blob: Parti
     partial_blob.fail(Unavailable("a pause"))
     await cache.suspend(partial_blob)
     assert cache.resumable(DIGEST) is None
-    part = partial_blob.directory.part(BIG.index)
+    part = partial_blob.directory.range_file(BIG.index)
     assert part.exists()
     other = content(2 * SIZE, 1)
     await bring(cache, await cache.begin(digest_of(other), len(other)), other)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from eagle_node.cache.reader import BlobReader, NotProven
+from eagle_node.cache.reader import BlobReader, UnverifiedOrigin
 from eagle_node.common.errors import Denied, DigestMismatch, NoSpace, Unavailable
 from eagle_node.common.net import Address
 from eagle_node.common.values import Origin, digest_of
@@ -237,7 +237,7 @@ async def test_a_permission_opens_no_copy_that_came_from_elsewhere(
     client.shown = wrong
     with pytest.raises((DigestMismatch, Unavailable)):
         await client.body()
-    with pytest.raises(NotProven):
+    with pytest.raises(UnverifiedOrigin):
         await client.open(whole=False)
     assert await client.peer.size(BLOB, RIGHT) is None
 
@@ -257,6 +257,6 @@ async def test_a_fetch_from_elsewhere_is_not_joined(client: Client) -> None:
     client.script.may_write.clear()
     (await client.open()).close()
     other = replace(BLOB, repository=Repository("other.test", "any"))
-    with pytest.raises(NotProven):
+    with pytest.raises(UnverifiedOrigin):
         await client.open(blob=other)
     client.script.may_write.set()

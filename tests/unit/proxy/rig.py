@@ -152,7 +152,7 @@ async def proxying(
         config = config or Config(registry=(at(origin),))
         client = await enter(upstream(config=config))
         metrics, pulled = Metrics(), list[ImagePull]()
-        pulls = Pulls(metrics, pulled.append, quiet_s=0.2)
+        pulls = Pulls(metrics, pulled.append, idle_s=0.2)
         cache = await enter(
             BlobCache(Config(cache_size=0, cache_reserve=0), directory / "cache", metrics)
         )

@@ -333,7 +333,7 @@ async def test_without_room_the_origin_serves_the_client_directly(proxy: Rig) ->
     proxy.opener.error = NoSpace("the disk is full")
     async with proxy.client.get(proxy.blob(DIGEST)) as answer:
         assert (answer.status, await answer.read()) == (200, DATA)
-    assert by_label(proxy.metrics.fallbacks) == {"unstored": 1}
+    assert by_label(proxy.metrics.fallbacks) == {"uncached": 1}
     assert len(proxy.cache) == 0
 
 

@@ -96,10 +96,10 @@ async def test_the_first_is_recorded_and_the_next_held_to_it(tmp_path: Path) -> 
         assert late["status"] == 409
         rig.looker.says = [Unavailable("down")]
         assert await look(rig) == (200, [{**told, "trust": "recorded"}])
-        assert (await look(rig, trust="new"))[0] == 502
+        assert (await look(rig, accept="new"))[0] == 502
         rig.looker.says = [NEW]
         told = {"digest": NEW.digest, "size": 3}
-        assert await look(rig, trust="new") == (200, [{**told, "trust": "new"}])
+        assert await look(rig, accept="new") == (200, [{**told, "trust": "new"}])
         assert await look(rig) == (200, [{**told, "trust": "recorded"}])
 
 

@@ -256,8 +256,8 @@ class Cluster:
         self.seeders = SEEDERS
         self.ahead = PrefetchNotifier(
             order=self.order,
-            tell=self.tell,
-            holds=self.held.__contains__,
+            notify=self.tell,
+            has_blob=self.held.__contains__,
             memory=AuthorizationMemory(60.0, 10.0, 600.0),
             clock=lambda: self.now,
         )

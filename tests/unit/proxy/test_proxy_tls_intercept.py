@@ -294,7 +294,7 @@ async def test_blobs_come_from_the_cache(proxy: Rig, ca: LocalCa) -> None:
         body = await answer.read()
         assert BLOB[5:10] in body
     assert proxy.origin.seen == []
-    assert by_label(proxy.metrics.connects)["opened"] >= 1
+    assert by_label(proxy.metrics.connects)["intercepted"] >= 1
 
 
 async def test_everything_else_is_passed_on_with_its_credentials(proxy: Rig, ca: LocalCa) -> None:

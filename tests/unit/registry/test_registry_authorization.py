@@ -210,7 +210,7 @@ async def test_a_fetch_by_way_of_another_node_rests_on_an_older_word(scene: Scen
     """The yes ends when it would have ended there, and an old one counts in outages only."""
     for age_s, fresh in ((299.0, True), (3000.0, False)):
         reader = ClientCredentials(f"Bearer {age_s}")
-        scene.access.remember_allowed(BLOB, reader, age_s=age_s)
+        scene.access.put_allowed(BLOB, reader, age_s=age_s)
         scene.origin.answer = DOWN
         grant = await scene.access.check(BLOB, reader)
         assert (grant.age_s, grant.stale) == (age_s, not fresh)
@@ -244,8 +244,8 @@ async def test_a_fault_is_not_remembered(scene: Scene) -> None:
 
 async def test_a_successful_fetch_is_a_yes(scene: Scene) -> None:
     """No question after the origin has just delivered; a size that was known stays."""
-    scene.access.remember_allowed(BLOB, ClientCredentials("Bearer a"), size=7)
-    scene.access.remember_allowed(BLOB, ClientCredentials("Bearer a"))
+    scene.access.put_allowed(BLOB, ClientCredentials("Bearer a"), size=7)
+    scene.access.put_allowed(BLOB, ClientCredentials("Bearer a"))
     assert await scene.access.check(BLOB, ClientCredentials("Bearer a")) == BlobPermission(size=7)
     assert scene.origin.asked == []
 

@@ -57,17 +57,15 @@ async def test_a_yes_is_known_to_the_next_process(life: Life, reader: Credential
     """To the same reader, of the same blob in the same repository; with its age, up to a limit."""
     async with life.rights() as rights:
         rights.allowed(BLOB, reader, 7)
-        assert await rights.recall(BLOB, reader) == StoredPermission(size=7, age_s=0.0)
+        assert await rights.get(BLOB, reader) == StoredPermission(size=7, age_s=0.0)
     life.now += LIMIT_S - 1
     async with life.rights() as rights:
-        assert await rights.recall(BLOB, OTHER, reader) == StoredPermission(
-            size=7, age_s=LIMIT_S - 1
-        )
-        assert await rights.recall(ELSEWHERE, reader) is None
+        assert await rights.get(BLOB, OTHER, reader) == StoredPermission(size=7, age_s=LIMIT_S - 1)
+        assert await rights.get(ELSEWHERE, reader) is None
         others: set[Credentials] = {NODE_CREDENTIALS, ANONYMOUS, PASSWORD, TOKEN, OTHER}
-        assert await rights.recall(BLOB, *(others - {reader})) is None
+        assert await rights.get(BLOB, *(others - {reader})) is None
         life.now += 1
-        assert await rights.recall(BLOB, reader) is None
+        assert await rights.get(BLOB, reader) is None
 
 
 async def test_a_yes_to_a_signed_url_is_for_its_signature(life: Life) -> None:
@@ -75,7 +73,7 @@ async def test_a_yes_to_a_signed_url_is_for_its_signature(life: Life) -> None:
     blobs = [replace(BLOB, url_path=f"/a{query}") for query in ("?sig=1", "?sig=2", "")]
     async with life.rights() as rights:
         rights.allowed(blobs[0], ANONYMOUS, 7)
-        known = [await rights.recall(blob, ANONYMOUS) for blob in blobs]
+        known = [await rights.get(blob, ANONYMOUS) for blob in blobs]
     assert known == [StoredPermission(size=7, age_s=0.0), None, None]
 
 
@@ -84,14 +82,14 @@ async def test_a_no_voids_it(life: Life) -> None:
     async with life.rights() as rights:
         rights.allowed(BLOB, PASSWORD, 7)
         rights.revoked(BLOB, PASSWORD)
-        assert await rights.recall(BLOB, PASSWORD) is None
+        assert await rights.get(BLOB, PASSWORD) is None
     async with life.rights() as rights:
-        assert await rights.recall(BLOB, PASSWORD) is None
+        assert await rights.get(BLOB, PASSWORD) is None
         rights.allowed(BLOB, PASSWORD, 7)
-        assert await rights.recall(BLOB, PASSWORD) is not None
+        assert await rights.get(BLOB, PASSWORD) is not None
         life.now += 100
         rights.allowed(BLOB, PASSWORD)
-        assert await rights.recall(BLOB, PASSWORD) == StoredPermission(size=7, age_s=0.0)
+        assert await rights.get(BLOB, PASSWORD) == StoredPermission(size=7, age_s=0.0)
 
 
 @pytest.mark.parametrize(("back_s", "known"), [(CLOCK_SLACK_S, True), (CLOCK_SLACK_S + 1, False)])
@@ -101,7 +99,7 @@ async def test_a_clock_that_was_set_back(life: Life, back_s: float, known: bool)
         rights.allowed(BLOB, ANONYMOUS)
     life.now -= back_s
     async with life.rights() as rights:
-        word = await rights.recall(BLOB, ANONYMOUS)
+        word = await rights.get(BLOB, ANONYMOUS)
         assert word == (StoredPermission(size=None, age_s=0.0) if known else None)
 
 
@@ -118,7 +116,7 @@ async def test_no_secret_is_in_the_files(life: Life) -> None:
     assert stat.S_IMODE(os.stat(key).st_mode) == 0o600
     key.write_bytes(b"damaged")
     async with life.rights() as rights:
-        assert await rights.recall(BLOB, PASSWORD, TOKEN) is None
+        assert await rights.get(BLOB, PASSWORD, TOKEN) is None
 
 
 async def test_access_uses_it_only_while_the_origin_is_down(life: Life) -> None:
@@ -153,10 +151,10 @@ async def test_a_refused_repository_is_refused_after_a_restart(life: Life) -> No
             rights.allowed(BLOB, reader)
             rights.allowed(other, reader)
         life.now += 1
-        rights.refused(BLOB, PASSWORD, 401)
+        rights.denied(BLOB, PASSWORD, 401)
     async with life.rights() as rights:
-        assert await rights.recall(other, PASSWORD) is None
-        assert await rights.recall(other, TOKEN) is not None
+        assert await rights.get(other, PASSWORD) is None
+        assert await rights.get(other, TOKEN) is not None
         rights.allowed(other, PASSWORD)
-        assert await rights.recall(other, PASSWORD) is not None
-        assert await rights.recall(BLOB, PASSWORD) is None
+        assert await rights.get(other, PASSWORD) is not None
+        assert await rights.get(BLOB, PASSWORD) is None

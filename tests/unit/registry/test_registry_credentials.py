@@ -339,9 +339,9 @@ def test_a_signed_url_is_a_credential() -> None:
     """Other seeders are not asked for what is there."""
     signed = "/a?X-Amz-Signature=5f"
     trust = discretion().trust
-    assert [trust.may_be_asked(each, signed) for each in (HERE, THERE)] == [True, False]
-    assert trust.may_be_asked(THERE, "/a?version=2")
-    assert discretion(sealed=True).trust.may_be_asked(THERE, signed)
+    assert [trust.may_see_url(each, signed) for each in (HERE, THERE)] == [True, False]
+    assert trust.may_see_url(THERE, "/a?version=2")
+    assert discretion(sealed=True).trust.may_see_url(THERE, signed)
 
 
 async def test_an_identity_token_goes_to_no_other_node() -> None:

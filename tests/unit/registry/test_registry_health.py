@@ -152,7 +152,7 @@ class Scene:
     @property
     def as_ever(self) -> Permit:
         """The leave that is given while nothing is wrong."""
-        return Permit(asked_at=self.now)
+        return Permit(issued_at=self.now)
 
 
 @pytest.fixture
@@ -247,7 +247,7 @@ def test_a_silent_registry_is_left_alone_by_all(scene: Scene) -> None:
         scene.health.admit(NAME, ALICE)
     scene.health.answered(NAME, BOB, 404, {})
     assert scene.health.admit(NAME, ALICE) == scene.as_ever
-    assert scene.health.troubles() == []
+    assert scene.health.failures() == []
 
 
 def test_one_question_too_hard_is_no_silence(scene: Scene) -> None:
@@ -297,7 +297,7 @@ def test_another_nodes_word_makes_for_little_patience(scene: Scene) -> None:
         turn = scene.health.admit(NAME, ALICE)
         assert turn.timeout_s == FIRST_TIMEOUT_S
         assert not turn.is_probe
-    assert scene.health.troubles() == []
+    assert scene.health.failures() == []
     scene.now += SUSPECT_S
     assert scene.health.admit(NAME, ALICE) == scene.as_ever
     scene.health.reported_silent(NAME)
@@ -313,7 +313,7 @@ def test_an_answer_to_another_node_ends_the_trouble(scene: Scene) -> None:
     assert not scene.admitted(ALICE)
     scene.health.reported_alive(NAME, 2.0)
     assert scene.admitted(ALICE)
-    assert scene.health.troubles() == []
+    assert scene.health.failures() == []
 
 
 def test_other_faults_keep_nobody_from_asking(scene: Scene) -> None:
@@ -332,12 +332,12 @@ def test_what_nobody_asks_any_more_is_forgotten(scene: Scene) -> None:
     scene.health.failed(
         NAME, NODE_CREDENTIALS, Unavailable("does not resolve"), scene.health.begin()
     )
-    assert len(scene.health.troubles()) == 2
+    assert len(scene.health.failures()) == 2
     scene.now += 1
-    [trouble] = scene.health.troubles()
+    [trouble] = scene.health.failures()
     assert (trouble.registry, trouble.for_s) == (NAME, FORGET_S)
     scene.now += FORGET_S
-    assert scene.health.troubles() == []
+    assert scene.health.failures() == []
 
 
 def test_trouble_is_told_until_it_is_over(scene: Scene) -> None:
@@ -346,11 +346,11 @@ def test_trouble_is_told_until_it_is_over(scene: Scene) -> None:
     scene.now += 10
     scene.health.answered(NAME, NODE_CREDENTIALS, 503, {"Retry-After": "20"})
     scene.health.answered("other.test", NODE_CREDENTIALS, 404, {})
-    [trouble] = scene.health.troubles()
+    [trouble] = scene.health.failures()
     assert (trouble.registry, trouble.reason) == (NAME, "registry r.test answers 503")
     assert (trouble.for_s, trouble.retry_in_s) == (10.0, 20.0)
     scene.health.answered(NAME, BOB, 401, {})
-    assert scene.health.troubles() == []
+    assert scene.health.failures() == []
 
 
 def test_what_is_noted_is_bounded(scene: Scene) -> None:
@@ -377,7 +377,7 @@ class Limits:
 
     def note(self, registry: str, headers: dict[str, str]) -> None:
         """An answer; names of headers have no case."""
-        self.quotas.note(registry, CIMultiDict(headers))
+        self.quotas.record(registry, CIMultiDict(headers))
 
 
 def test_the_last_word_counts_until_its_time_is_over() -> None:

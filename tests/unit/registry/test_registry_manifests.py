@@ -184,8 +184,8 @@ async def test_who_may_read_a_manifest_knows_of_no_blob(scene: Scene) -> None:
     """Registries do not serve a manifest's digest as a blob: a HEAD has to be refused as a GET."""
     await scene.get(BY_DIGEST)
     blob = BlobRef(TAG.repository, DIGEST)
-    assert scene.memory.recall(blob, ANONYMOUS) is None
-    assert await scene.memory.recall_stale(blob, ANONYMOUS) is None
+    assert scene.memory.get(blob, ANONYMOUS) is None
+    assert await scene.memory.get_stale(blob, ANONYMOUS) is None
 
 
 async def test_a_refusal_is_remembered_as_briefly(scene: Scene) -> None:
@@ -215,8 +215,8 @@ async def test_what_was_pushed_here_is_asked_for_anew(scene: Scene) -> None:
     """Tags and digests alike, whatever is remembered; others come from memory."""
     for asked in (TAG, BY_DIGEST, HEAD):
         await scene.get(asked)
-    scene.manifests.changed(TAG.repository, TAG.reference)
-    scene.manifests.changed(TAG.repository, DIGEST)
+    scene.manifests.invalidate(TAG.repository, TAG.reference)
+    scene.manifests.invalidate(TAG.repository, DIGEST)
     for asked in (TAG, BY_DIGEST):
         await scene.get(asked)
     assert len(scene.registry.asked) == 3

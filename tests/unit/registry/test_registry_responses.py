@@ -20,9 +20,9 @@ from eagle_node.registry.responses import (
     check_content_type,
     check_size,
     content_coding,
-    is_same_answer,
+    error_for_status,
+    is_same_response,
     manifest_response,
-    refusal,
     whole_size,
 )
 
@@ -47,7 +47,7 @@ def test_an_interval_is_asked_for_by_its_last_byte(
 def test_an_empty_interval_cannot_be_asked_for() -> None:
     """HTTP has no spelling for it."""
     for start, stop in ((3, 3), (4, 2), (-1, None)):
-        with pytest.raises(ValueError, match="no range"):
+        with pytest.raises(ValueError, match="invalid byte range"):
             RequestedRange(start=start, stop=stop)
 
 
@@ -199,7 +199,7 @@ def test_a_manifest_may_stand_for_an_index(
     accepts: set[str], media_type: str, then: set[str], same: bool
 ) -> None:
     """Unless the client that got it would have taken an index as well."""
-    assert is_same_answer(accepts, media_type=media_type, accepted_then=then) == same
+    assert is_same_response(accepts, media_type=media_type, accepted_then=then) == same
 
 
 @pytest.mark.parametrize(
@@ -215,7 +215,7 @@ def test_a_manifest_may_stand_for_an_index(
 )
 def test_a_4xx_is_the_origins_no(status: int, code: str) -> None:
     """It goes to the client with its own status and the code that fits."""
-    error = refusal(
+    error = error_for_status(
         status,
         {"Retry-After": "9"},
         b"",
@@ -234,7 +234,7 @@ def test_a_4xx_is_the_origins_no(status: int, code: str) -> None:
 @pytest.mark.parametrize("status", [204, 300, 304, 408, 425, 500, 502, 503, 504])
 def test_everything_else_is_a_fault(status: int) -> None:
     """Another source may do better; 408 in particular never reaches a client."""
-    error = refusal(status, {}, b"", source="it", subject="that")
+    error = error_for_status(status, {}, b"", source="it", subject="that")
     assert isinstance(error, Unavailable)
     assert str(status) in str(error)
 
@@ -242,7 +242,7 @@ def test_everything_else_is_a_fault(status: int) -> None:
 def test_the_origins_own_words_are_kept() -> None:
     """Code and message of its first error, without control characters."""
     body = json.dumps({"errors": [{"code": "NAME_UNKNOWN", "message": "no\nsuch repo"}]}).encode()
-    error = refusal(404, {}, body, source="it", subject="that", not_found="BLOB_UNKNOWN")
+    error = error_for_status(404, {}, body, source="it", subject="that", not_found="BLOB_UNKNOWN")
     assert isinstance(error, Denied)
     assert error.code == "NAME_UNKNOWN"
     assert str(error) == "it answered 404 for that: no such repo"

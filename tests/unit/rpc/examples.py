@@ -38,7 +38,7 @@ RIGHT = ClientCredentials("Bearer s\udcfccret")
 """A header that is no Unicode arrives as it is."""
 REPOSITORY = Repository("registry.example:5000", "library/eagle")
 BLOB = BlobRef(REPOSITORY, digest_of(b"blob"))
-REQUEST = FetchRequest(blob=BLOB, credentials=RIGHT, first=(3, 4), only_first=True)
+REQUEST = FetchRequest(blob=BLOB, credentials=RIGHT, urgent_segments=(3, 4), only_urgent=True)
 LAYERS = [
     BlobDescriptor(digest=digest_of(b"config"), size=6),
     BlobDescriptor(digest=digest_of(b"layer"), size=1 << 33),
@@ -73,7 +73,7 @@ HASHES = HashesReply(
 FILE = FileRef("files.example:8000", "/a.bin?x=1")
 FOUND = FileDigest(digest=digest_of(b"file"), size=1 << 33)
 REPLIES: tuple[FetchReply, ...] = (
-    LayoutEvent(size=1 << 33, version=1, swarm_port=61007, age_ms=1 << 33),
+    LayoutEvent(size=1 << 33, version=1, bittorrent_port=61007, age_ms=1 << 33),
     HeartbeatEvent(received=0),
     SegmentEvent(index=0, root=b"d4:infodee"),
     InlineEvent(data=b"", age_ms=7),

@@ -94,7 +94,7 @@ async def test_a_seeder_that_falls_silent_is_gone() -> None:
     handler = Handler(REPLIES[0], hang=True)
     async with (
         serving(handler) as seeder,
-        SeederClient(silent_s=0.2) as client,
+        SeederClient(heartbeat_timeout_s=0.2) as client,
     ):
         replies = client.fetch(seeder, REQUEST)
         assert await anext(replies) == REPLIES[0]
@@ -107,7 +107,7 @@ async def test_a_seeder_may_take_its_time_to_the_first_word() -> None:
     """It may be hashing what it holds."""
     async with (
         serving(Handler(hang=True)) as seeder,
-        SeederClient(silent_s=0.1) as client,
+        SeederClient(heartbeat_timeout_s=0.1) as client,
     ):
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(anext(client.fetch(seeder, REQUEST)), 0.5)
@@ -300,7 +300,7 @@ async def test_the_next_seeder_goes_on_where_one_ends(refusing: Address) -> None
     async with serving(broken) as first, serving(whole) as second, SeederClient() as client:
         credentials |= {first: RIGHT, second: ANONYMOUS}
         seeders = [refusing, first, second]
-        chunks = client.read(seeders, BLOB, credentials.__getitem__, run, silence_s=30)
+        chunks = client.read(seeders, BLOB, credentials.__getitem__, run, read_timeout_s=30)
         assert [chunk async for chunk in chunks] == [*BYTES, *BYTES]
     assert broken.asked == [(BLOB, RIGHT, run)]
     assert whole.asked == [(BLOB, ANONYMOUS, ByteRange(RUN.stop, run.stop))]
@@ -310,7 +310,7 @@ async def test_without_seeders_there_are_no_bytes() -> None:
     """A node that knows no seeder goes straight to the origin."""
     async with SeederClient() as client:
         with pytest.raises(Unavailable, match="no seeder is known"):
-            await anext(client.read([], BLOB, lambda _: RIGHT, RUN, silence_s=30))
+            await anext(client.read([], BLOB, lambda _: RIGHT, RUN, read_timeout_s=30))
 
 
 async def test_a_seeder_that_takes_no_questions_comes_last(silent: Address) -> None:

@@ -34,7 +34,7 @@ from tests.unit.rpc.examples import (
     serving,
 )
 
-_ROOM = Path(eagle_node.rpc.__file__).parent
+_PROTO_DIRECTORY = Path(eagle_node.rpc.__file__).parent
 
 
 @pytest.fixture(scope="module")
@@ -50,7 +50,7 @@ def generated(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Module
 
 
 def _protoc(*arguments: str) -> None:
-    assert protoc.main(["protoc", f"-I{_ROOM}", *arguments, "metainfo.proto"]) == 0
+    assert protoc.main(["protoc", f"-I{_PROTO_DIRECTORY}", *arguments, "metainfo.proto"]) == 0
 
 
 def test_the_file_is_read_as_protoc_reads_it(tmp_path: Path) -> None:
@@ -90,17 +90,19 @@ async def test_generated_clients_are_answered(generated: tuple[ModuleType, Modul
         blob = messages.Blob(
             registry=REPOSITORY.registry, repository=REPOSITORY.name, digest=BLOB.digest
         )
-        request = messages.FetchRequest(blob=blob, layout_version=LAYOUT_VERSION, first=[3])
-        events = [event async for event in stubs.SegmentsStub(channel).Fetch(request)]
-        check = await stubs.RegistryStub(channel).Check(blob)
+        request = messages.FetchRequest(
+            blob=blob, layout_version=LAYOUT_VERSION, urgent_segments=[3]
+        )
+        events = [event async for event in stubs.SeederStub(channel).Fetch(request)]
+        check = await stubs.SeederStub(channel).CheckBlob(blob)
     assert reply.metainfo == metainfo
     assert handler.asked == [
         "https://r/v2/a/blobs/sha256:0",
-        FetchRequest(blob=BLOB, credentials=ANONYMOUS, first=(3,)),
+        FetchRequest(blob=BLOB, credentials=ANONYMOUS, urgent_segments=(3,)),
         (BLOB, ANONYMOUS),
     ]
     kinds = [event.WhichOneof("event") for event in events]
-    assert kinds == ["layout", "beat", "segment", "inline"]
+    assert kinds == ["layout", "heartbeat", "segment", "inline"]
     assert events[0].layout.size == 1 << 33
     assert check.size == PERMISSION.size
 
@@ -118,8 +120,17 @@ async def test_generated_servers_are_understood(generated: tuple[ModuleType, Mod
         await context.abort(grpc.StatusCode.NOT_FOUND, request.blob.repository)
 
     server = grpc.aio.server()
-    stubs.add_SegmentsServicer_to_server(
-        SimpleNamespace(Fetch=fetch, Prefetch=None, Read=None, Hashes=hashes), server
+    stubs.add_SeederServicer_to_server(
+        SimpleNamespace(
+            Fetch=fetch,
+            Prefetch=None,
+            Read=None,
+            Hashes=hashes,
+            Manifest=None,
+            CheckBlob=None,
+            ResolveFile=None,
+        ),
+        server,
     )
     seeder = Address("127.0.0.1", server.add_insecure_port("127.0.0.1:0"))
     await server.start()

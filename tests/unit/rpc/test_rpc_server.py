@@ -35,12 +35,12 @@ async def _code(handler: Handler, name: str, raw: bytes, authorization: bytes = 
         ("Fetch", {"blob": _NAMED | {"digest": ""}, "layout_version": LAYOUT_VERSION}),
         ("Read", {"blob": _NAMED | {"registry": ""}}),
         ("Read", {"blob": _NAMED | {"repository": ""}}),
-        ("Read", {"blob": _NAMED | {"path": "no/path"}}),
-        ("Check", _NAMED | {"registry": "http://r.test"}),
+        ("Read", {"blob": _NAMED | {"url_path": "no/path"}}),
+        ("CheckBlob", _NAMED | {"registry": "http://r.test"}),
         ("Prefetch", {"registry": "r.test", "repository": "../etc"}),
         ("Prefetch", {"registry": "r.test", "repository": "a", "blobs": [{"digest": ""}]}),
         ("Manifest", {"registry": "r.test", "repository": "a", "reference": "a b"}),
-        ("Resolve", {"registry": "r.test", "path": "/a\nb"}),
+        ("ResolveFile", {"registry": "r.test", "url_path": "/a\nb"}),
     ],
 )
 async def test_names_are_checked_before_anybody_acts_on_them(
@@ -65,7 +65,7 @@ async def test_credentials_have_a_bound() -> None:
     """They are kept, if only as a hash."""
     handler = Handler()
     request = message("Blob", **_NAMED).SerializeToString()
-    assert await _code(handler, "Check", request, bytes(17 << 10)) == "INVALID_ARGUMENT"
+    assert await _code(handler, "CheckBlob", request, bytes(17 << 10)) == "INVALID_ARGUMENT"
     assert handler.asked == []
 
 

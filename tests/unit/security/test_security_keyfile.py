@@ -36,22 +36,22 @@ async def test_a_changed_file_is_followed(path: Path) -> None:
     file = ClusterKeyFile(path)
     told: list[KeyRing] = []
     file.on_change.append(told.append)
-    await file.look()
+    await file.reload()
     assert told == []
     ring = KeyRing(primary=new_key().primary, others=(file.keys.primary,))
     replace_key_file(path, ring)
-    await file.look()
-    await file.look()
+    await file.reload()
+    await file.reload()
     assert told == [ring]
     assert file.keys == ring
 
 
 async def test_following_goes_on_by_itself(path: Path) -> None:
     """A change is seen without anybody asking."""
-    file = ClusterKeyFile(path, look_s=0.01)
+    file = ClusterKeyFile(path, reload_s=0.01)
     changed = asyncio.get_running_loop().create_future()
     file.on_change.append(changed.set_result)
-    following = asyncio.ensure_future(file.follow())
+    following = asyncio.ensure_future(file.watch())
     replace_key_file(path, new_key())
     async with asyncio.timeout(60):
         assert await changed == file.keys
@@ -64,12 +64,12 @@ async def test_a_broken_file_changes_nothing(path: Path, caplog: pytest.LogCaptu
     file = ClusterKeyFile(path)
     keys = file.keys
     _spoil(path)
-    await file.look()
-    await file.look()
+    await file.reload()
+    await file.reload()
     assert file.keys == keys
     assert [record.levelname for record in caplog.records] == ["ERROR"]
     replace_key_file(path, keys)
-    await file.look()
+    await file.reload()
     assert caplog.records[-1].getMessage().endswith("is valid again")
     assert keys.primary.hex() not in caplog.text
 

@@ -16,7 +16,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 from eagle_node.common.errors import UsageError
 from eagle_node.security.local_ca import (
     HOST_VALID_FOR,
-    CannotOpen,
+    CannotIntercept,
     HostCertificates,
     LocalCa,
     LocalCaFile,
@@ -181,8 +181,8 @@ def test_a_file_that_is_wrong_is_a_usage_error(tmp_path: Path) -> None:
 async def lack(file: LocalCaFile, host: str = "ghcr.io") -> str:
     """Why a host cannot be opened; empty if it can."""
     try:
-        await file.leaves(host)
-    except CannotOpen as error:
+        await file.certificates(host)
+    except CannotIntercept as error:
         return str(error)
     return ""
 
@@ -196,8 +196,8 @@ async def test_a_running_node_follows_the_file(tmp_path: Path) -> None:
     save(one, path)
     assert f"ca trust --data-dir {tmp_path}" in await lack(file)
     mark_trusted(one, path)
-    first = await file.leaves("ghcr.io")
-    assert await file.leaves("ghcr.io") is first
+    first = await file.certificates("ghcr.io")
+    assert await file.certificates("ghcr.io") is first
     assert "--replace" in await lack(file, "quay.io")
     path.chmod(0o644)
     assert "chmod 600" in await lack(file)
@@ -205,7 +205,7 @@ async def test_a_running_node_follows_the_file(tmp_path: Path) -> None:
     save(other, path)
     assert "ca trust" in await lack(file)
     mark_trusted(other, path)
-    both = await asyncio.gather(file.leaves("ghcr.io"), file.leaves("ghcr.io"))
+    both = await asyncio.gather(file.certificates("ghcr.io"), file.certificates("ghcr.io"))
     assert both[0] is both[1]
     assert both[0].ca.pem == other.pem
     unmark_trusted(path)

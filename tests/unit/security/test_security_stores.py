@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from eagle_node.common.errors import StartError
-from eagle_node.security.trust_stores import NAME, RECORD, Stores
+from eagle_node.security.trust_stores import NAME, RECORD, TrustStores
 
 PEM = b"-----BEGIN CERTIFICATE-----\n"
 SYSTEM = f"usr/local/share/ca-certificates/{NAME}"
@@ -23,9 +23,9 @@ def root(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def stores(root: Path, tmp_path: Path) -> Stores:
+def stores(root: Path, tmp_path: Path) -> TrustStores:
     """That system's."""
-    return Stores(tmp_path / RECORD, root=root)
+    return TrustStores(tmp_path / RECORD, root=root)
 
 
 def everything(root: Path) -> set[str]:
@@ -33,7 +33,7 @@ def everything(root: Path) -> set[str]:
     return {str(each.relative_to(root)) for each in root.rglob("*")}
 
 
-def test_all_programs_that_are_there_are_told(stores: Stores, root: Path) -> None:
+def test_all_programs_that_are_there_are_told(stores: TrustStores, root: Path) -> None:
     """The system's store, and Docker's directories; none is made for podman, which is not here."""
     written = stores.install(PEM, ["ghcr.io", "registry.test:5000"])
     assert {str(each.relative_to(root)) for each in written} == {
@@ -45,7 +45,7 @@ def test_all_programs_that_are_there_are_told(stores: Stores, root: Path) -> Non
     assert {each.stat().st_mode & 0o777 for each in written} == {0o644}
 
 
-def test_removing_leaves_all_as_it_was(stores: Stores, root: Path, tmp_path: Path) -> None:
+def test_removing_leaves_all_as_it_was(stores: TrustStores, root: Path, tmp_path: Path) -> None:
     """What others put beside it stays."""
     other = root / "etc/docker/certs.d/ghcr.io/ca.crt"
     other.parent.mkdir(parents=True)
@@ -59,7 +59,7 @@ def test_removing_leaves_all_as_it_was(stores: Stores, root: Path, tmp_path: Pat
     assert stores.remove() == []
 
 
-def test_a_directory_that_others_use_meanwhile_stays(stores: Stores, root: Path) -> None:
+def test_a_directory_that_others_use_meanwhile_stays(stores: TrustStores, root: Path) -> None:
     """Though it was made for the CA."""
     stores.install(PEM, ["ghcr.io"])
     other = root / "etc/docker/certs.d/ghcr.io/ca.crt"
@@ -68,7 +68,7 @@ def test_a_directory_that_others_use_meanwhile_stays(stores: Stores, root: Path)
     assert other.exists()
 
 
-def test_installing_again_replaces(stores: Stores, root: Path) -> None:
+def test_installing_again_replaces(stores: TrustStores, root: Path) -> None:
     """Another CA, other hosts: what is not wanted any more goes; removing still undoes it all."""
     before = everything(root)
     stores.install(PEM, ["ghcr.io", "old.test"])
@@ -83,5 +83,5 @@ def test_installing_again_replaces(stores: Stores, root: Path) -> None:
 def test_a_system_without_a_store_is_told_of(tmp_path: Path) -> None:
     """Nothing is written, and the message says what to do by hand."""
     with pytest.raises(StartError, match="eagle-node ca show"):
-        Stores(tmp_path / RECORD, root=tmp_path).install(PEM, ["ghcr.io"])
+        TrustStores(tmp_path / RECORD, root=tmp_path).install(PEM, ["ghcr.io"])
     assert list(tmp_path.iterdir()) == []

@@ -46,11 +46,11 @@ def test_a_tracker_knows_a_limited_number_of_nodes_and_blobs() -> None:
     machine = TrackerState(interval_s=10.0, max_nodes=100)
     machine.restore((node(number) for number in range(100)), 0.0)
     with pytest.raises(Unavailable, match="nodes already"):
-        machine.check_room(node(100))
+        machine.check_space(node(100))
     for number in range(MAX_WAVES):
         machine.load(("", BLOB, number), (), 0.0)
     with pytest.raises(Unavailable, match="blobs already"):
         machine.load(("", blob("other"), SIZE), (), 0.0)
     machine.expire(30.0)
-    machine.check_room(node(100))
+    machine.check_space(node(100))
     machine.load(("", blob("other"), SIZE), (), 30.0)
