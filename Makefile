@@ -16,7 +16,7 @@ SUDO = $(or $(shell command -v sudo),$(error this needs root: run it as root, or
 AS_ROOT = $(if $(filter 0,$(shell id -u)),,$(SUDO))
 TEST_PACKAGES := $(shell sed 's/\#.*//' packaging/apt/test.txt)
 BENCHES := hit rights idle single memory pair lazy gossip failover dashboard preheat control wave
-FUZZ_S ?= 60
+FUZZ_S ?= 10
 WORKERS ?= $(shell echo $$((2 * $$(nproc))))
 SIDE_BY_SIDE := --numprocesses=$(WORKERS) --dist=load
 ONLY ?=
@@ -77,9 +77,9 @@ bench: $(STAMP) test-tools ## all benchmarks, one after the other
 	@for name in $(BENCHES); do echo "== $$name"; $(AS_ROOT) $(BIN)/python -m tests.bench.$$name; done
 
 .PHONY: fuzz
-fuzz: $(STAMP) ## every parser of network input with atheris, in eight groups of FUZZ_S seconds (default: 60)
+fuzz: $(STAMP) ## every parser of network input with atheris, FUZZ_S seconds each (default: 10)
 	@.ci/install $(VENV) tests/fuzz/requirements.txt 150
-	$(BIN)/python -m tests.fuzz -max_total_time=$(FUZZ_S)
+	$(BIN)/python -m tests.fuzz --seconds $(FUZZ_S)
 
 LOCK := $(BIN)/uv pip compile --quiet --generate-hashes --no-strip-extras --python-version 3.11 \
 	--custom-compile-command "make lock"

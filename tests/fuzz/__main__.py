@@ -1,60 +1,78 @@
-"""Fuzzes parsers with atheris: ``python -m tests.fuzz [NAME] [libFuzzer's flags]`` (`make fuzz`).
+"""Fuzzes parsers with atheris: ``python -m tests.fuzz [NAME...]`` (`make fuzz`).
 
-``NAME`` is a parser of `PARSERS`, or one of `GROUPS`: then the first byte of an input says which of
-its parsers reads the rest. Without a name all groups take their turn, each in a process of its own,
-and the exit status tells whether any of them has failed.
+Each parser runs in a process of its own. Its corpus, its log and the inputs that fail are kept in
+``build/fuzz/NAME``, so a run continues the previous one.
 """
 
 from __future__ import annotations
 
+import argparse
+import os
+import re
 import subprocess
 import sys
-import tempfile
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 _LIMITS = ("-timeout=20", "-rss_limit_mb=1024", "-max_len=16384")
 """Seconds and memory that one input may cost; bytes that it may have."""
+_RESULTS = Path("build/fuzz")
 
 
 def main() -> int:
-    """Exit status."""
-    names = [each for each in sys.argv[1:] if not each.startswith("-")]
-    flags = [each for each in sys.argv[1:] if each.startswith("-")]
-    if len(names) == 1:
-        _fuzz(names[0], flags)
-    from tests.fuzz.parsers import GROUPS
+    """The exit status: 1 if a parser has failed."""
+    parser = argparse.ArgumentParser(
+        description="Fuzz parsers of network input. Other flags go to libFuzzer."
+    )
+    parser.add_argument("names", nargs="*", help="parsers or groups of them (default: all)")
+    parser.add_argument("--seconds", type=int, default=10, help="for each parser")
+    parser.add_argument("--jobs", type=int, default=os.cpu_count(), help="parsers at a time")
+    parser.add_argument("--worker", help=argparse.SUPPRESS)
+    options, flags = parser.parse_known_args()
+    if options.worker:
+        _fuzz(options.worker, flags)
+    from tests.fuzz.parsers import GROUPS, PARSERS
 
-    failed = []
-    for name in names or GROUPS:
-        print(f"== {name}", flush=True)
-        if subprocess.run([sys.executable, "-m", "tests.fuzz", name, *flags]).returncode:
-            failed.append(name)
-    if failed:
-        print(f"failed: {', '.join(failed)}")
-    return bool(failed)
+    names = [name for each in options.names or GROUPS for name in GROUPS.get(each, [each])]
+    if unknown := sorted(set(names) - PARSERS.keys()):
+        parser.error(f"no parser is named {unknown[0]}; choose from {', '.join(PARSERS)}")
+    run = partial(_run_worker, flags=[f"-max_total_time={options.seconds}", *flags])
+    with ThreadPoolExecutor(options.jobs) as pool:
+        passed = sum(pool.map(run, names))
+    print(f"{passed} passed, {len(names) - passed} failed")
+    return passed < len(names)
+
+
+def _run_worker(name: str, flags: list[str]) -> bool:
+    """Fuzz one parser and print a line about it; whether it has passed."""
+    log = _RESULTS / name / "log"
+    log.parent.mkdir(parents=True, exist_ok=True)
+    command = [sys.executable, "-m", "tests.fuzz", "--worker", name, *flags]
+    with log.open("wb") as file, subprocess.Popen(command, stdout=file, stderr=file) as worker:
+        _, status, usage = os.wait4(worker.pid, 0)
+    done = None if status else re.search(rb"Done (\d+) runs", log.read_bytes())
+    outcome = f"{int(done[1]):>12,} inputs" if done else f"FAILED, see {log}"
+    print(f"{name:<24}{usage.ru_utime + usage.ru_stime:6.0f} CPU s  {outcome}", flush=True)
+    return done is not None
 
 
 def _fuzz(name: str, flags: list[str]) -> None:
-    """Until stopped, or as libFuzzer's flags say; ends the process."""
+    """Run libFuzzer, which ends the process."""
     import atheris  # type: ignore[import-not-found,import-untyped,unused-ignore]
 
     fuzzer: Any = atheris
-    # To instrument what is imported already, the standard library with it, takes minutes.
+    # It takes minutes to instrument the standard library as well.
     with fuzzer.instrument_imports(include=["eagle_node"]):
-        from tests.fuzz.parsers import GROUPS, PARSERS
-    parsers = list(GROUPS[name].values()) if name in GROUPS else [PARSERS[name]]
-
-    def try_input(data: bytes) -> None:
-        if data:
-            parsers[data[0] % len(parsers)].try_input(data[1:])
-
-    seeds = [bytes([n]) + seed for n, each in enumerate(parsers) for seed in each.seeds]
-    with tempfile.TemporaryDirectory(prefix=f"fuzz-{name}-") as corpus:
-        for number, seed in enumerate(seeds):
-            Path(corpus, str(number)).write_bytes(seed)
-        fuzzer.Setup([sys.argv[0], *_LIMITS, *flags, corpus], try_input)
-        fuzzer.Fuzz()
+        from tests.fuzz.parsers import PARSERS
+    corpus = _RESULTS / name / "corpus"
+    corpus.mkdir(exist_ok=True)
+    for number, seed in enumerate(PARSERS[name].seeds):
+        (corpus / f"seed-{number}").write_bytes(seed)
+    arguments = [sys.argv[0], *_LIMITS, f"-artifact_prefix={corpus.parent}/", *flags, str(corpus)]
+    fuzzer.Setup(arguments, PARSERS[name].try_input)
+    fuzzer.Fuzz()
 
 
 if __name__ == "__main__":

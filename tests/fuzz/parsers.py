@@ -427,5 +427,5 @@ GROUPS: Mapping[str, Mapping[str, Parser]] = {
     "wire": {**_WIRE, "mdns": Parser(read=_mdns, seeds=(_mdns_seed(),))},
     "seeder": _metainfo(),
 }
-"""Parsers by name, in groups that are fuzzed together."""
+"""Parsers by group and name."""
 PARSERS = {name: parser for group in GROUPS.values() for name, parser in group.items()}
