@@ -151,7 +151,9 @@ async def serve_nodes(base: Base, content: Content, transfers: Sharing) -> None:
     app = web.Application(middlewares=[csrf_middleware(names)])
     if base.runs(Role.TRACKER):
         database = config.data_dir / "tracker.sqlite"
-        tracker = await base.open(TrackerServer(config, base.metrics, database))
+        tracker = await base.open(
+            TrackerServer(config, base.metrics, database, own_address=base.own.tracker_address)
+        )
         app = tracker.app(names)
         if base.identity is not None:
             await add_forwarded_api(base, app)

@@ -139,6 +139,9 @@ class Metrics:
         "eagle_tracker_external_announces", "BitTorrent announces answered"
     )
     tracker_plans: Counter = _counter("eagle_tracker_plans", "Plans handed out")
+    tracker_queued: Gauge = _gauge(
+        "eagle_tracker_queued_holdings", "Holdings that the tracker has yet to write"
+    )
     members: Gauge = _gauge(
         "eagle_members", "Nodes in this node's view of the cluster, by state", "state"
     )

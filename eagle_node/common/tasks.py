@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Hashable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Hashable
 from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
@@ -13,7 +13,6 @@ from typing import Any, Generic, ParamSpec, Self, TypeVar
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
-R = TypeVar("R")
 failed_tasks: ContextVar[dict[str, str]] = ContextVar("failed_tasks")
 """The error of each failed essential task of this node, by task name."""
 
@@ -243,36 +242,3 @@ class RateLimit:
         limit = self._rate * self.BURST_S
         self._tokens = min(limit, self._tokens + (now - self._updated) * self._rate)
         self._updated = now
-
-
-class Batches(Generic[T, R]):
-    """Batches calls: items that arrive while ``work`` runs form the next batch.
-
-    ``work`` returns one result per item, or fails for all.
-    """
-
-    def __init__(self, work: Callable[[Sequence[T]], Coroutine[Any, Any, Sequence[R]]]) -> None:
-        self._work = work
-        self._waiting: list[tuple[T, asyncio.Future[R]]] = []
-        self._lock = asyncio.Lock()
-
-    async def ask(self, item: T) -> R:
-        """The result for ``item``."""
-        answer: asyncio.Future[R] = asyncio.get_running_loop().create_future()
-        self._waiting.append((item, answer))
-        async with self._lock:
-            if not answer.done():
-                await run_to_end(self._run_batch(), name="batch")
-        return answer.result()
-
-    async def _run_batch(self) -> None:
-        waiting, self._waiting = self._waiting, []
-        work = self._work([item for item, _ in waiting])
-        results = (await asyncio.gather(work, return_exceptions=True))[0]
-        if isinstance(results, BaseException):
-            for _, answer in waiting:
-                answer.set_exception(results)
-                answer.exception()  # the caller may have been cancelled
-        else:
-            for (_, answer), result in zip(waiting, results, strict=True):
-                answer.set_result(result)

@@ -395,7 +395,7 @@ class Config:
         default="8GiB",
     )
     announce_interval: float = option(
-        values.SECONDS, "Announce interval; a node that misses two is dropped", default="30"
+        values.SECONDS, "Announce interval; a node that misses two is dropped", default="15"
     )
 
     roles: frozenset[Role] = frozenset(Role)

@@ -58,6 +58,7 @@ class Announcer:
         self._downloads = downloads
         self._interval_s = interval_s
         self._sent: dict[Digest, HeldBlob] = {}
+        self._checksum = 0
         self._reachable = True
         self._wants_full = True
         self._alive_due = 0.0
@@ -108,14 +109,15 @@ class Announcer:
                 held = {digest: self._without_progress(held[digest]) for digest in held}
             announcement = self._announcement(held, full=full)
             news = announcement.held or announcement.dropped or announcement.gauged
-            if full or news or now >= self._alive_due:
+            if full or news or announcement.gone or now >= self._alive_due:
                 announcement = replace(
                     announcement, checksum=checksum_of(held), summary=self.summary()
                 )
                 if await self._send(announcement):
                     self._sent, self._announced = held, announcement.gauged or self._announced
+                    self._checksum = announcement.checksum
                     interval_s = self._tracker.interval_s() or self._interval_s
-                    self._alive_due = now + interval_s / 2 * random.uniform(0.8, 1.0)
+                    self._alive_due = now + interval_s * random.uniform(0.7, 0.9)
                     if progress:
                         self._progress_due = now + _PROGRESS_S
 
@@ -144,6 +146,8 @@ class Announcer:
             full=full,
             held=tuple(changed),
             dropped=dropped,
+            previous=self._checksum,
+            gone=self._tracker.take_unreachable(),
             gauged=gauged if full or gauged != self._announced else (),
         )
 
@@ -154,7 +158,7 @@ class Announcer:
             if self._reachable:
                 log.warning("%s", error)
             self._reachable = False
-            self._wants_full = True
+            self._alive_due = 0.0
             return False
         if waiting := self._tracker.trackers_with_tasks():
             for listener in self.on_preheat_tasks:

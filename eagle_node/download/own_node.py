@@ -18,7 +18,7 @@ from eagle_node.common.net import (
 from eagle_node.common.values import NodeId, ranked
 from eagle_node.config.config import Config
 from eagle_node.config.values import Role
-from eagle_node.tracker.messages import NodeInfo
+from eagle_node.tracker.messages import NodeInfo, TrackerAddress
 
 
 class OwnNode:
@@ -78,6 +78,11 @@ class OwnNode:
             seeder=Role.SEEDER in self.roles,
             http_port=self.ports["http"],
         )
+
+    def tracker_address(self) -> TrackerAddress | None:
+        """Where this node's tracker listens; None while it does not have that role."""
+        is_tracker = Role.TRACKER in self.roles
+        return TrackerAddress(self.host, self.ports["tracker"]) if is_tracker else None
 
     @property
     def roles(self) -> frozenset[Role]:

@@ -57,6 +57,8 @@ class PlanFollower:
             self._stripes = [[p for p in peers if p != parent] for peers in self._stripes]
         if parent.node_id != UNKNOWN:
             (self._gone if gone else self._failed)[parent.node_id] = self._context.clock()
+            if gone:
+                self._context.tracker.report_unreachable(parent.node_id)
 
     async def request(self, partial_blob: PartialBlob, *, parent_failed: bool) -> None:
         """Ask for a plan; where no tracker answers, a parent that failed gives way to the next."""

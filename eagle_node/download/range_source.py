@@ -17,7 +17,7 @@ from typing import Any
 
 from eagle_node.cache.partial_blob import BLOCK
 from eagle_node.cache.writers import RangeWriter
-from eagle_node.common.errors import NoSpace, Unavailable
+from eagle_node.common.errors import NoSpace, Unavailable, Unreachable
 from eagle_node.common.layout import Segment
 from eagle_node.common.net import Address
 from eagle_node.common.ranges import ByteRange
@@ -237,6 +237,8 @@ class RangeSource:
         except (Unavailable, IndexError) as error:
             log.info("part of %s: %s", self._blob.digest, error)
             self._context.failed_holders.avoid(holder, self._context.clock())
+            if isinstance(error, Unreachable):
+                self._context.tracker.report_unreachable(holder.node_id)
             return False
         return writer.offset >= run.stop
 

@@ -12,13 +12,22 @@ import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
 from contextlib import aclosing, asynccontextmanager, closing
 
-from aiohttp import ClientError, ClientResponse, ClientSession, ClientTimeout, hdrs, web
+from aiohttp import (
+    ClientConnectorError,
+    ClientError,
+    ClientResponse,
+    ClientSession,
+    ClientTimeout,
+    ConnectionTimeoutError,
+    hdrs,
+    web,
+)
 from yarl import URL
 
 from eagle_node.cache.cache import BlobCache
 from eagle_node.cache.reader import BlobReader
 from eagle_node.common.dial import is_peer
-from eagle_node.common.errors import BadDigest, EagleError, Unavailable
+from eagle_node.common.errors import BadDigest, EagleError, Unavailable, Unreachable
 from eagle_node.common.http_server import send_slice
 from eagle_node.common.layout import Segment
 from eagle_node.common.metrics import Metrics
@@ -207,5 +216,7 @@ class SegmentClient:
                 read_bufsize=_BUFFER,
             ) as answer:
                 yield answer
+        except (ClientConnectorError, ConnectionTimeoutError) as error:
+            raise Unreachable(f"node {at} does not answer: {error_text(error)}") from error
         except (ClientError, OSError, TimeoutError, asyncio.IncompleteReadError) as error:
             raise Unavailable(f"node {at} sends no more: {error_text(error)}") from error

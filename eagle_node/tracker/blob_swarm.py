@@ -68,6 +68,11 @@ class BlobSwarm:
         source = self._sources.get(node_id)
         return source is not None and source.downloading and source.progressed > since
 
+    def is_idle(self, node_id: NodeId) -> bool:
+        """Whether a member neither downloads nor uploads."""
+        source = self._sources[node_id]
+        return not (source.downloading or source.children)
+
     def is_stalled(self, node_id: NodeId, since: float) -> bool:
         """Whether a node that joined before ``since`` has got nothing yet."""
         source = self._sources[node_id]
@@ -139,7 +144,7 @@ class BlobSwarm:
         self._holders.remove(source)
         self._pace.forget(node_id)
         del self._sources[node_id]
-        source.known.transfers.discard(self._line)
+        source.known.transfers -= {id(self._line)}
         self._line.find_new_feeders(node_id)
         return self._take_changed() | {node_id}
 
@@ -261,7 +266,7 @@ class BlobSwarm:
         if group is None or group.is_slow or group.closed:
             return
         feeders = [self._sources[feeder] for feeder in {*source.parents} if feeder is not None]
-        if any(each.known.transfers - {self._line} for each in (source, *feeders)):
+        if any(each.known.transfers - {id(self._line)} for each in (source, *feeders)):
             gains.shared()
             return
         rates = [

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import io
 import logging
+import random
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import TYPE_CHECKING, Self, TypeVar
 from urllib.parse import urlencode
@@ -15,12 +16,13 @@ from msgspec.structs import replace
 from eagle_node.common import json
 from eagle_node.common.dial import is_peer
 from eagle_node.common.errors import Malformed, Unavailable
-from eagle_node.common.net import error_text, read_body
+from eagle_node.common.net import Address, error_text, read_body
 from eagle_node.common.tasks import Clock, monotonic
-from eagle_node.common.values import Digest, NodeId, ranked
+from eagle_node.common.values import BoundedDict, Digest, NodeId, ranked
 from eagle_node.tracker.messages import (
     LONG_POLL_S,
     MAX_BODY,
+    MAX_UNREACHABLE,
     Announcement,
     AnnounceReply,
     CheckedNodeId,
@@ -34,6 +36,7 @@ from eagle_node.tracker.messages import (
     Summary,
     TaskClaim,
     TaskReport,
+    UnreachablePeer,
     decode,
     encode,
 )
@@ -68,8 +71,7 @@ class _Standing(Struct):
     """Calls in a row that failed."""
     rest_until: float = 0.0
     """Asked for plans only after the others, and not told of announcements, until then."""
-    behind: bool = True
-    """Lacks an announcement that we sent, or never had a full one."""
+    wants_full: bool = False
     preheat_tasks: bool = False
     """Has said that something waits for us."""
     interval_s: float = 0.0
@@ -81,7 +83,7 @@ class _Standing(Struct):
         """Rest, twice as long each time."""
         pause = min(_LAST_BACKOFF_S, _FIRST_BACKOFF_S * 2 ** min(self.failures, 10))
         self.failures += 1
-        self.rest_until = now + pause
+        self.rest_until = now + pause * random.uniform(0.5, 1.0)
 
     def answered(self) -> None:
         """Trusted again."""
@@ -109,6 +111,9 @@ class TrackerClient:
         self._clock = clock
         self._session: ClientSession | None = None
         self._standings: dict[str, _Standing] = {}
+        self._listed: dict[str, frozenset[str]] = {}
+        """By configured URL: the trackers behind it, as the latest reply has listed them."""
+        self._unreachable: BoundedDict[NodeId, float] = BoundedDict(MAX_UNREACHABLE)
         self._planned_by: dict[Digest, tuple[str, float]] = {}
         """Who planned a blob last, and when; the latest last."""
 
@@ -154,19 +159,26 @@ class TrackerClient:
     async def announce(self, announcement: Announcement) -> bool:
         """Tell all trackers what this node holds; `Unavailable` when none takes it.
 
-        True asks for a full announcement: a tracker has missed something, or does not know this
-        node. Trackers that rest after failures are left out; they ask for a full one once they are
-        back.
+        Returns whether to send a full announcement next: a tracker has missed something, or is
+        new. Trackers in back-off are left out; the checksum shows later what they have missed.
         """
         now, body, urls = self._clock(), encode(announcement), self._urls()
         awake = {url for url in urls if self._awake(url, now)}
-        for url in urls - awake:
-            self._standing(url).behind = True
         errors = await asyncio.gather(*(self._tell(url, announcement, body) for url in awake))
         if None not in errors:
             reasons = "; ".join(error for error in errors if error) or "none is known, or all rest"
             raise Unavailable(f"no tracker takes announcements: {reasons}")
-        return any(self._standing(url).behind for url in awake if self._awake(url, now))
+        return any(url not in urls or self._standing(url).wants_full for url in self._urls())
+
+    def report_unreachable(self, node_id: NodeId) -> None:
+        """Have the next announcement tell all trackers that a peer does not answer."""
+        self._unreachable[node_id] = self._clock()
+
+    def take_unreachable(self) -> tuple[UnreachablePeer, ...]:
+        """The peers that were reported since the last call."""
+        now, reported = self._clock(), list(self._unreachable.items())
+        self._unreachable.clear()
+        return tuple(UnreachablePeer(node_id=node, ago_s=now - at) for node, at in reported)
 
     def trackers_with_tasks(self) -> list[str]:
         """Trackers that said, in answer to the latest announcement, that something waits for us."""
@@ -298,9 +310,17 @@ class TrackerClient:
         try:
             reply = decode(await self._call(url, "/v1/announce", body), AnnounceReply)
         except (Unavailable, Malformed) as error:
-            standing.behind = True
+            standing.wants_full = False
             return str(error)
-        standing.behind = not announcement.full and (standing.behind or reply.want_full)
+        standing.wants_full = reply.want_full and not announcement.full
+        listed = frozenset(
+            f"{url.partition(':')[0]}://{Address(each.host, each.port)}"
+            for each in reply.trackers
+            if is_peer(each.host, announcement.node.host)
+        )
+        for configured, before in self._listed.items():
+            if url == configured or url in before:
+                self._listed[configured] = listed
         standing.preheat_tasks = reply.preheat_tasks
         standing.interval_s = reply.interval_s
         standing.gauges = _at_hosts(reply.gauges, announcement.node)
@@ -348,7 +368,14 @@ class TrackerClient:
         return self._standing(url).rest_until <= now
 
     def _urls(self) -> set[str]:
-        urls = {url.rstrip("/") for url in self._trackers()}
+        """The trackers to call. A configured URL is used while none of its listed ones answers."""
+        configured = (url.rstrip("/") for url in self._trackers())
+        self._listed = {url: self._listed.get(url, frozenset()) for url in configured}
+        urls: set[str] = set()
+        for url, listed in self._listed.items():
+            urls |= listed
+            if all(self._standing(each).failures for each in listed):
+                urls.add(url)
         for gone in self._standings.keys() - urls:
             del self._standings[gone]
         return urls

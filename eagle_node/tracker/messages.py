@@ -10,7 +10,6 @@ import ipaddress
 import socket
 import zlib
 from collections.abc import Iterable, Mapping
-from functools import lru_cache
 from typing import Annotated, TypeVar
 
 import msgspec
@@ -27,6 +26,8 @@ LONG_POLL_S = 8.0
 """How long a plan that has not changed is held back: below the patience of proxies in between."""
 MAX_INTERVAL_S = 3600.0
 MAX_GAUGED = 8
+MAX_UNREACHABLE = 16
+MAX_TRACKERS = 32
 MAX_SUMMARY = 1024
 """Characters of what a node tells of itself."""
 MAX_COUNTED = 256
@@ -40,6 +41,7 @@ OptionalPort = Annotated[int, Meta(ge=0, le=65535)]
 Size = Annotated[int, Meta(ge=0, le=MAX_SIZE)]
 """Bytes of a blob, or a number of its segments: bounds the layout that the tracker computes."""
 Rate = Annotated[int, Meta(ge=0, le=1 << 60)]
+Checksum = Annotated[int, Meta(ge=0, lt=1 << 32)]
 Seconds = Annotated[float, Meta(ge=0, lt=1e9)]
 T = TypeVar("T")
 
@@ -59,7 +61,7 @@ def decode(body: bytes, kind: type[T]) -> T:
         raise Malformed(str(error)) from error
 
 
-class PeerAddress(Struct, frozen=True, kw_only=True, omit_defaults=True):
+class PeerAddress(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """Where a peer's swarm listener is."""
 
     node_id: CheckedNodeId
@@ -73,7 +75,7 @@ class PeerAddress(Struct, frozen=True, kw_only=True, omit_defaults=True):
         msgspec.structs.force_setattr(self, "host", canonical_ip(self.host))
 
 
-class NodeInfo(Struct, frozen=True, kw_only=True, omit_defaults=True):
+class NodeInfo(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """A node as it describes itself."""
 
     node_id: CheckedNodeId
@@ -95,7 +97,7 @@ class NodeInfo(Struct, frozen=True, kw_only=True, omit_defaults=True):
         msgspec.structs.force_setattr(self, "host", canonical_ip(self.host))
 
 
-class HeldBlob(Struct, frozen=True, kw_only=True, omit_defaults=True):
+class HeldBlob(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """What a node has of one blob."""
 
     digest: Annotated[Digest, Meta(min_length=71, max_length=71)]
@@ -167,9 +169,12 @@ class Announcement(Struct, frozen=True, kw_only=True, omit_defaults=True):
     full: bool = False
     held: tuple[HeldBlob, ...] = ()
     dropped: tuple[CheckedDigest, ...] = ()
-    checksum: Annotated[int, Meta(ge=0, lt=1 << 32)] = 0
-    """Of all that it holds (`checksum_of`): a tracker that knows another one asks for everything.
-    0: of nothing, or not known."""
+    checksum: Checksum = 0
+    """Of all that the node holds (`checksum_of`). A tracker that has stored another one asks for a
+    full announcement."""
+    previous: Checksum = 0
+    """The checksum before these changes. They are stored only on top of it."""
+    gone: Annotated[tuple[UnreachablePeer, ...], Meta(max_length=MAX_UNREACHABLE)] = ()
     gauged: Annotated[tuple[MeasuredRate, ...], Meta(max_length=MAX_GAUGED)] = ()
     """What it has measured of late."""
     summary: Annotated[str, Meta(max_length=MAX_SUMMARY)] = ""
@@ -187,6 +192,17 @@ def checksum_of(held: Mapping[Digest, HeldBlob]) -> int:
     return zlib.crc32(encode([held[digest] for digest in sorted(held)])) if held else 0
 
 
+class TrackerAddress(Struct, frozen=True):
+    """Where a tracker listens."""
+
+    host: str
+    """IP address, canonical text."""
+    port: Port
+
+    def __post_init__(self) -> None:
+        msgspec.structs.force_setattr(self, "host", canonical_ip(self.host.partition("%")[0]))
+
+
 class AnnounceReply(Struct, frozen=True, kw_only=True):
     """What the tracker makes of an announcement."""
 
@@ -199,6 +215,8 @@ class AnnounceReply(Struct, frozen=True, kw_only=True):
     interval_s: Annotated[float, Meta(ge=0, le=MAX_INTERVAL_S)] = 0.0
     """Seconds within which it should call again; who misses two such intervals is forgotten. 0: as
     it is configured."""
+    trackers: Annotated[tuple[TrackerAddress, ...], Meta(max_length=MAX_TRACKERS)] = ()
+    """All trackers that share this one's database. The node calls them instead."""
 
 
 class Summary(Struct, frozen=True, kw_only=True):
@@ -271,11 +289,11 @@ class TaskClaim(Struct, frozen=True, kw_only=True):
     reports: tuple[TaskReport, ...]
 
 
-@lru_cache(1 << 16)
 def canonical_ip(text: str) -> str:
     """The usual spelling of an IP address, v4-mapped v6 as v4; `ValueError` if it is none."""
     try:  # ten times as fast as below, which counts when a tracker starts
-        return socket.inet_ntop(socket.AF_INET, socket.inet_pton(socket.AF_INET, text))
+        socket.inet_pton(socket.AF_INET, text)  # takes the canonical spelling only
+        return text
     except OSError:
         pass
     address = ipaddress.ip_address(text)

@@ -15,12 +15,11 @@ segments, which a long look makes small.
 from __future__ import annotations
 
 import bisect
-import ipaddress
 import math
+import socket
 import zlib
 from collections import deque
 from collections.abc import Collection, Hashable, Iterator, Mapping
-from functools import lru_cache
 from itertools import islice
 
 from msgspec import Struct
@@ -50,23 +49,30 @@ def common_prefix(a: str, b: str) -> int:
     return width - (left ^ right).bit_length()
 
 
-@lru_cache(maxsize=1 << 16)
 def _number(host: str) -> tuple[int, int]:
-    address = ipaddress.ip_address(host)
-    return address.max_prefixlen, int(address)
+    """The bits of an IP address, and its value."""
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    packed = socket.inet_pton(family, host.partition("%")[0])
+    return 8 * len(packed), int.from_bytes(packed)
 
 
-def place_of(node: NodeInfo) -> int:
-    """The nearer two nodes are, the smaller is the XOR of their places.
+SEEDER_BIT = 1 << 32
+"""Zero in every location. Setting it sorts a seeder behind the other nodes of its rack."""
 
-    Another group is farthest, then another zone and rack; a seeder comes after the others of its
-    rack, among whom the address counts.
+
+def location_of(node: NodeInfo) -> int:
+    """A number of 63 bits. The nearer two nodes are, the more leading bits their locations share.
+
+    It has hashes of the group (8 bits), zone (10) and rack (12), `SEEDER_BIT`, and the IPv4
+    address. Of an IPv6 address it has the last 24 bits of the /64 prefix, and the last 8 bits.
     """
-    labels = b"".join(
-        zlib.crc32(label.encode()).to_bytes(4) for label in (node.group, node.zone, node.rack)
-    )
-    address = _number(node.host)[1].to_bytes(16) + zlib.crc32(node.node_id.encode()).to_bytes(4)
-    return int.from_bytes(labels + bytes([node.seeder]) + address)
+    group = zlib.crc32(node.group.encode())
+    zone = zlib.crc32(node.zone.encode(), group)
+    rack = zlib.crc32(node.rack.encode(), zone)
+    bits, address = _number(node.host)
+    if bits > 32:
+        address = (address >> 64 & 0xFFFFFF) << 8 | address & 0xFF
+    return (group & 0xFF) << 55 | (zone & 0x3FF) << 45 | (rack & 0xFFF) << 33 | address
 
 
 SUSPECT_S = 60.0
@@ -82,8 +88,11 @@ BELIEVED = 4
 """Complaints of one node that are believed at a time: who finds all others bad is bad itself."""
 
 
-class NodeRecord(Struct):
-    """A live node."""
+class NodeRecord(Struct, gc=False):
+    """A live node.
+
+    It has no lists or sets: those of 100,000 nodes would make each garbage collection a stall.
+    """
 
     info: NodeInfo
     expires: float
@@ -94,11 +103,11 @@ class NodeRecord(Struct):
     """It has been heard of what it holds since it became known, or asked to say so."""
     gone: bool = False
     """Somebody found that nobody answers at its address, after it last called."""
-    transfers: set[object] = set()
+    transfers: frozenset[int] = frozenset()
     """The swarms in which it takes a blob from others, or gives it to them."""
     complaints: dict[NodeId, float] = {}
     """Who got no progress from it, and when they first said so."""
-    voiced: list[float] = []
+    voiced: tuple[float, ...] = ()
     """When its own complaints were believed."""
     gauged: dict[tuple[NodeId, bool], tuple[int, float]] = {}
     """What came to it from another (or, False, to the other from it): bytes/s, and when told."""
@@ -133,6 +142,14 @@ class NodeRecord(Struct):
         }
         self.gauged[(other, came)] = (rate, now)
 
+    def may_complain(self, now: float) -> bool:
+        """Count a complaint by this node; False if it has made too many."""
+        self.voiced = tuple(when for when in self.voiced if now - when < SUSPECT_S)
+        if len(self.voiced) >= BELIEVED:
+            return False
+        self.voiced += (now,)
+        return True
+
     def votes(self, now: float) -> int:
         """Complaints that count: 0 trusted, 1 taken last, `BAN_VOTES` and more not at all."""
         if not self.complaints:
@@ -145,9 +162,7 @@ def complain(complainant: NodeRecord, accused: NodeRecord, now: float) -> None:
     since = accused.complaints.get(complainant.info.node_id)
     if since is not None and now - since < SUSPECT_S:
         return
-    complainant.voiced = [when for when in complainant.voiced if now - when < SUSPECT_S]
-    if len(complainant.voiced) < BELIEVED:
-        complainant.voiced.append(now)
+    if complainant.may_complain(now):
         accused.complaints = {
             who: when for who, when in accused.complaints.items() if now - when < SUSPECT_S
         }

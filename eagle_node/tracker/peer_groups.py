@@ -341,7 +341,7 @@ class GroupScheduler:
         """Assert that cells, hosts, parents and children agree."""
         for node_id, source in self._sources.items():
             assert bool(source.parents) == source.downloading
-            assert (self in source.known.transfers) == bool(source.parents or source.children)
+            assert (id(self) in source.known.transfers) == bool(source.parents or source.children)
             assert not source.downloading or source.group is not None
             assert source.group is None or source.group in self._cells
             for parent in set(source.parents) - {None}:
@@ -548,9 +548,9 @@ class GroupScheduler:
 
     def _note_transfer(self, source: SwarmMember) -> None:
         if source.parents or source.children:
-            source.known.transfers.add(self)
+            source.known.transfers |= {id(self)}
         else:
-            source.known.transfers.discard(self)
+            source.known.transfers -= {id(self)}
 
 
 def _forest(shape: TreeShape) -> StripedTrees:

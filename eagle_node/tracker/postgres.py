@@ -15,25 +15,33 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from eagle_node.common.errors import Unavailable, UsageError
 from eagle_node.common.net import first_line
-from eagle_node.tracker.storage import SCHEMA, Connection
+from eagle_node.tracker.messages import TrackerAddress, encode
+from eagle_node.tracker.tables import SAVE_HOLDINGS, SCHEMA, Connection
 
 if TYPE_CHECKING:
     import psycopg
 
 T = TypeVar("T")
-_TABLES = "eagle_node_2"
+_TABLES = "eagle_node_3"
 """Schema with the tables. Others get another one: old and new trackers run side by side."""
 _CONNECTIONS = 4
 _ANSWER_S = 10.0
 _DIALECT = {
-    "INTEGER PRIMARY KEY": "INTEGER GENERATED ALWAYS AS IDENTITY PRIMARY KEY",
-    "BLOB": "BYTEA",
+    "INTEGER PRIMARY KEY": "BIGINT GENERATED ALWAYS AS IDENTITY PRIMARY KEY",
     " WITHOUT ROWID": "",
     "group_concat": "string_agg",
-    "hex(have)": "encode(have, 'hex')",
     "?": "%s",
 }
 """What PostgreSQL calls what the storage's statements have in SQLite's words."""
+_SETTINGS = f"-c search_path={_TABLES} -c synchronous_commit=off -c jit=off -c enable_seqscan=off"
+"""Every query has an index; the statistics of a table that grows fast would hide that."""
+_TRACKERS = (
+    "CREATE TABLE tracker (host TEXT, port INTEGER, expires TIMESTAMPTZ, PRIMARY KEY (host, port))"
+)
+_REGISTER = (
+    "INSERT INTO tracker VALUES (?, ?, now() + make_interval(secs => ?))"
+    " ON CONFLICT (host, port) DO UPDATE SET expires = excluded.expires"
+)
 
 
 class PostgresEngine:
@@ -41,6 +49,9 @@ class PostgresEngine:
 
     `Unavailable` names what is wrong; `UsageError` when the driver is not installed.
     """
+
+    is_shared = True
+    max_batch = 25_000
 
     def __init__(self, url: str) -> None:
         self._url = url
@@ -60,7 +71,7 @@ class PostgresEngine:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        for connection in self._open:
+        for connection in tuple(self._open):
             connection.interrupt()
         await asyncio.to_thread(self._threads.shutdown)
         for connection in self._open:
@@ -73,6 +84,20 @@ class PostgresEngine:
     async def write(self, work: Callable[[Connection], T]) -> T:
         """Run ``work`` in a transaction; again if that failed for another one's sake."""
         return await self._submit(work, is_transaction=True)
+
+    async def register_tracker(
+        self, own: TrackerAddress | None, ttl_s: float
+    ) -> list[TrackerAddress]:
+        """List ``own`` for ``ttl_s``; returns all listed trackers."""
+
+        def work(connection: Connection) -> list[TrackerAddress]:
+            if own is not None:
+                connection.execute(_REGISTER, (own.host, own.port, ttl_s))
+            connection.execute("DELETE FROM tracker WHERE expires < now()")
+            rows = connection.execute("SELECT host, port FROM tracker ORDER BY 1, 2")
+            return [TrackerAddress(*row) for row in rows]
+
+        return await self._submit(work, is_transaction=False)
 
     async def _submit(self, work: Callable[[Connection], T], *, is_transaction: bool) -> T:
         loop = asyncio.get_running_loop()
@@ -107,7 +132,7 @@ class PostgresEngine:
             self._url,
             autocommit=True,
             connect_timeout=3,
-            options=f"-c search_path={_TABLES} -c synchronous_commit=off",
+            options=_SETTINGS,
         )
         connection = self._own.connection = _Connection(raw)
         self._open.add(connection)
@@ -115,7 +140,7 @@ class PostgresEngine:
             raw.execute("SELECT pg_advisory_xact_lock(hashtext('eagle-node'))")
             if raw.execute("SELECT to_regclass('node')").fetchall() == [(None,)]:
                 raw.execute(f"CREATE SCHEMA IF NOT EXISTS {_TABLES}".encode())
-                for statement in SCHEMA:
+                for statement in (*SCHEMA, _TRACKERS):
                     connection.execute(statement)
         return connection
 
@@ -145,13 +170,29 @@ class _Connection:
         """The same with a table of ``rows`` in the place of the braces."""
         if not rows:
             return []
-        columns = [list(column) for column in zip(*rows, strict=True)]
-        table = f"SELECT * FROM unnest({', '.join('?' * len(columns))})"
-        return list(self.execute(query.format(table), [*columns, *values]))
+        # One value of JSON: the driver takes longer to convert arrays than the server to answer.
+        columns = ", ".join(
+            f"(value ->> {at})::{'text' if isinstance(each, str) else 'bigint'}"
+            for at, each in enumerate(rows[0])
+        )
+        table = f"SELECT {columns} FROM jsonb_array_elements(?::jsonb)"
+        return list(self.execute(query.format(table), [encode(rows).decode(), *values]))
+
+    def save_holdings(self, groups: Sequence[tuple[str, int, int, int, str]], /) -> None:
+        rows = (
+            "SELECT json_array_elements_text(blobs::json)::bigint, location, node, port, have"
+            " FROM ({}) AS staged (blobs, location, node, port, have)"
+        )
+        self.execute_with(SAVE_HOLDINGS.format(rows), groups)
 
     def interrupt(self) -> None:
         """Make whatever waits for an answer fail."""
-        with suppress(OSError, ValueError), socket.socket(fileno=os.dup(self.raw.fileno())) as own:
+        import psycopg
+
+        with (
+            suppress(OSError, psycopg.Error),
+            socket.socket(fileno=os.dup(self.raw.fileno())) as own,
+        ):
             own.shutdown(socket.SHUT_RDWR)
 
 

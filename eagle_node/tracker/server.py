@@ -9,9 +9,11 @@ import asyncio
 import hashlib
 import json
 import logging
+import random
 import ssl
-from collections.abc import Sequence
-from contextlib import AsyncExitStack
+from collections.abc import Callable
+from contextlib import AsyncExitStack, suppress
+from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Self, TypeVar
 
@@ -20,12 +22,11 @@ from msgspec import Raw, Struct
 from msgspec.structs import replace
 
 from eagle_node.common.dial import is_peer
-from eagle_node.common.errors import BadDigest, EagleError, Malformed
+from eagle_node.common.errors import BadDigest, EagleError, Malformed, Unavailable
 from eagle_node.common.http_server import csrf_middleware
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import is_loopback
-from eagle_node.common.sqlite import OptionalStore
-from eagle_node.common.tasks import Batches, Clock, TaskSet, monotonic
+from eagle_node.common.tasks import Clock, TaskSet, monotonic
 from eagle_node.common.values import BoundedDict, Digest, NodeId, parse_digest
 from eagle_node.config.config import Config
 from eagle_node.tracker.bittorrent import (
@@ -39,6 +40,7 @@ from eagle_node.tracker.bittorrent import (
 from eagle_node.tracker.messages import (
     LONG_POLL_S,
     MAX_BODY,
+    MAX_TRACKERS,
     Announcement,
     AnnounceReply,
     CountRequest,
@@ -48,6 +50,7 @@ from eagle_node.tracker.messages import (
     PreheatTask,
     Summary,
     TaskClaim,
+    TrackerAddress,
     canonical_ip,
     decode,
     encode,
@@ -57,11 +60,13 @@ from eagle_node.tracker.preheat_tasks import PreheatTasks, owner_of
 from eagle_node.tracker.state import (
     MAX_NODES,
     STAND_BACK_S,
+    Holding,
     SwarmKey,
     TrackerState,
     key_of,
 )
-from eagle_node.tracker.storage import Engine, HolderStorage, SqliteEngine
+from eagle_node.tracker.storage import HolderStorage
+from eagle_node.tracker.tables import SqliteEngine
 
 if TYPE_CHECKING:
     from aiohttp.typedefs import Handler
@@ -69,7 +74,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 
-class Caller(Struct, frozen=True, kw_only=True):
+class Caller(Struct, frozen=True, kw_only=True, gc=False):
     """The other end of a connection."""
 
     host: str
@@ -120,6 +125,13 @@ _SWEEPS = 4
 """Looks for nodes that are gone, per interval."""
 _NEAREST = 16
 """Holders that one node is told of."""
+_LOOK_UP_S = 0.5
+"""How long a plan waits for the database."""
+_REGISTER_S = 3.0
+"""How often a tracker renews its entry in a shared database."""
+_MAX_LISTED = 50_000
+_MAX_SUMMARIES = 10_000
+"""More nodes, or summaries, do not fit into one answer."""
 _BIG = 64 << 10
 """Bodies above this many bytes are parsed off the event loop."""
 _MOST_NOTED = 1024
@@ -133,7 +145,7 @@ class TrackerServer:
 
     ``async with`` opens its table; `app` serves nodes and BitTorrent clients. Without
     ``--tracker-store`` and a ``database_path``, holdings are in memory only; ``clock`` gives
-    monotonic seconds.
+    monotonic seconds. ``own_address`` is None while this node does not have the tracker's role.
     """
 
     def __init__(
@@ -142,29 +154,22 @@ class TrackerServer:
         metrics: Metrics,
         database_path: Path | None,
         clock: Clock = monotonic,
+        own_address: Callable[[], TrackerAddress | None] = lambda: None,
     ) -> None:
+        self._own_address = own_address
         self._interval_s = config.announce_interval
         self._metrics = metrics
         self._clock = clock
-        self._is_shared = bool(config.tracker_store)
-        """Other trackers use the same tables."""
-        engine: Engine = SqliteEngine(database_path)
-        if config.tracker_store:
-            engine = PostgresEngine(config.tracker_store)
-        self._table = HolderStorage(engine)
+        self._shared = PostgresEngine(config.tracker_store) if config.tracker_store else None
+        self._trackers: tuple[TrackerAddress, ...] = ()
+        """All trackers that share the database."""
+        self._table = HolderStorage(self._shared or SqliteEngine(database_path))
+        metrics.tracker_queued.set_function(lambda: self._table.queued)
         self._state = TrackerState(interval_s=config.announce_interval)
         self._external_clients = ExternalClients()
-        self._order = asyncio.Lock()
-        """Held while table and state take in the same thing, so that they do so in one order."""
-        self._announcements: Batches[Announcement, bool] = Batches(self._take_in)
         self._watchers: dict[Watched, asyncio.Event] = {}
         self._summaries: dict[NodeId, tuple[str, float]] = {}
         """What live nodes have told of themselves, and when."""
-        self._alive: set[NodeId] = set()
-        """Nodes that have called, of which trackers that share the table have not been told."""
-        self._gone: set[NodeId] = set()
-        """Nodes that the state has forgotten, and the table not yet."""
-        self._optional = OptionalStore("who holds what")
         self._preheat_tasks = PreheatTasks(lambda node_id: self._state.node(node_id) is not None)
         self._callers = Callers()
         self._moved: BoundedDict[NodeId, None] = BoundedDict(_MOST_NOTED)
@@ -174,10 +179,14 @@ class TrackerServer:
     async def __aenter__(self) -> Self:
         async with AsyncExitStack() as stack:
             await stack.enter_async_context(self._table)
-            nodes = await self._optional.attempt(self._table.nodes())
-            self._state.restore(nodes or (), self._clock())
+            try:
+                self._state.restore(await self._table.load_nodes(), self._clock())
+            except Unavailable as error:
+                log.warning("the tracker starts without its table: %s", error)
             tasks = await stack.enter_async_context(TaskSet())
             tasks.spawn(self._sweep(), name="tracker expiry", essential=True)
+            if self._shared is not None:
+                tasks.spawn(self._register(self._shared), name="tracker list", essential=True)
             self._stack = stack.pop_all()
         return self
 
@@ -210,9 +219,11 @@ class TrackerServer:
         """
         self._state.check_space(request.node)
         key = key_of(request)
-        await self._load(key)
+        holdings = await self._stored_holders(request)
+        self._state.load(key, holdings, self._clock())
         if self._state.lets_others_in(request):
             await asyncio.sleep(STAND_BACK_S)
+            self._state.load(key, (), self._clock())
         plan = self._state.plan(request, self._clock())
         self._wake(but=(key, request.node.node_id))
         if plan.revision == request.after:
@@ -222,57 +233,31 @@ class TrackerServer:
 
     async def announce(self, announcement: Announcement) -> bool:
         """Take in what a node holds; whether it should say everything that it holds."""
-        self._state.check_space(announcement.node)
-        if self._table.is_stored(announcement):
-            want_full = self._state.announce(announcement, self._clock())
-            self._alive.add(announcement.node.node_id)
-        else:
-            want_full = await self._announcements.ask(announcement)
-        want_full |= self._table.lacks(announcement)
+        self._state.check_room(announcement.node)
+        want_full = self._state.announce(announcement, self._clock())
         if announcement.summary:
             self._summaries[announcement.node.node_id] = announcement.summary, self._clock()
         self._wake()
-        return want_full
-
-    async def _take_in(self, announcements: Sequence[Announcement]) -> list[bool]:
-        """Store them in one transaction; plans follow them even if that fails."""
-        async with self._order:
-            try:
-                await self._table.apply(*announcements)
-            finally:
-                wanted = [self._state.announce(each, self._clock()) for each in announcements]
-        return wanted
+        return await self._table.apply(announcement) or want_full
 
     async def holders(self, digest: Digest, group: str, near: str = "") -> list[Raw]:
-        """The live nodes of ``group`` that have a blob, or parts of it: a `Holder` each.
-
-        ``near``, a node's id: some only, the nearest to it first.
-        """
-        rows = await (
-            self._table.near_holders(digest, NodeId(near), group, _NEAREST)
-            if near
-            else self._table.holders(digest)
-        )
-        is_live = self._state.is_live
-        found = [row.holder for row in rows if row.group == group and is_live(row.node_id)]
-        return found[:_NEAREST] if near else found
+        """The live holders of a blob in ``group``, nearest to the node ``near``, as JSON."""
+        node = self._state.node(NodeId(near))
+        if node is None or node.group != group:
+            node = NodeInfo(node_id=NodeId(near), host="0.0.0.0", port=1, group=group)
+        rows, is_live = await self._table.holders(digest, node), self._state.is_live
+        live = (row.holder for row in rows if row.group == group and is_live(row.node_id))
+        return list(islice(live, _NEAREST))
 
     async def expire(self) -> None:
         """Forget nodes and other clients that missed two intervals."""
         self._external_clients.expire(self._clock() - _MISSED_INTERVALS * self._interval_s)
-        async with self._order:
-            self._gone.update(self._state.expire(self._clock()))
-            for node_id in self._gone:
+        while gone := self._state.expire(self._clock()):
+            self._table.forget(gone)
+            for node_id in gone:
                 self._summaries.pop(node_id, None)
             self._wake()
-            alive, self._alive = self._alive, set()
-            if self._is_shared:
-                await self._optional.attempt(self._table.keep(alive))
-            self._gone = {node_id for node_id in self._gone if not self._state.node(node_id)}
-            if self._gone:
-                forgotten = await self._optional.attempt(self._table.forget(self._gone))
-                if forgotten is not None:
-                    self._gone.clear()
+            await asyncio.sleep(0)
 
     async def _answer_plan(self, request: web.Request) -> web.Response:
         asked = await _decoded(request, PlanRequest)
@@ -307,6 +292,7 @@ class TrackerServer:
                 preheat_tasks=preheat_tasks,
                 gauges=gauges,
                 interval_s=self._state.interval_s,
+                trackers=self._trackers,
             )
         )
 
@@ -332,9 +318,11 @@ class TrackerServer:
         return replace(node, host=caller)
 
     async def _nodes(self, _: web.Request) -> web.Response:
+        _check_count(len(self._state), _MAX_LISTED)
         return _json(self._state.nodes())
 
     async def _answer_summaries(self, _: web.Request) -> web.Response:
+        _check_count(len(self._summaries), _MAX_SUMMARIES)
         now = self._clock()
         return _json(
             [
@@ -402,13 +390,29 @@ class TrackerServer:
             render_scrape([(each, clients.count(each)) for each in hashes if each in clients])
         )
 
-    async def _load(self, key: SwarmKey) -> None:
-        if self._state.is_loaded(key):
-            return
-        async with self._order:
-            if not self._state.is_loaded(key):
-                rows = await self._optional.attempt(self._table.holders(key[1]))
-                self._state.load(key, rows or (), self._clock())
+    async def _stored_holders(self, request: PlanRequest) -> list[Holding]:
+        """The holders near a node that joins a swarm; none if the database does not answer."""
+        key = key_of(request)
+        if not self._state.is_downloading(key, request.node.node_id):
+            self._state.load(key, (), self._clock())  # announcements reach the swarm meanwhile
+            with suppress(Unavailable, TimeoutError):
+                async with asyncio.timeout(_LOOK_UP_S):
+                    return await self._table.holders(request.digest, request.node)
+        return []
+
+    async def _register(self, database: PostgresEngine) -> None:
+        """List this tracker in the database, and read the list of all."""
+        is_complete = False  # after an outage, the others need a period to list themselves again
+        period_s = min(_REGISTER_S, self._interval_s / 2)
+        while True:
+            try:
+                listed = await database.register_tracker(self._own_address(), 3 * period_s)
+                if is_complete or not self._trackers:
+                    self._trackers = tuple(listed[:MAX_TRACKERS])
+                is_complete = True
+            except Unavailable:
+                is_complete = False
+            await asyncio.sleep(period_s * random.uniform(0.8, 1.0))
 
     async def _changes(self, watched: Watched) -> None:
         """Wait until a plan has changed, or for a while."""
@@ -429,7 +433,7 @@ class TrackerServer:
 
     async def _sweep(self) -> None:
         while True:
-            await asyncio.sleep(self._interval_s / _SWEEPS)
+            await asyncio.sleep(self._state.interval_s / _SWEEPS)
             await self.expire()
 
 
@@ -437,6 +441,14 @@ async def _decoded(request: web.Request, kind: type[T]) -> T:
     """The message in a request's body."""
     body = await request.read()
     return await asyncio.to_thread(decode, body, kind) if len(body) > _BIG else decode(body, kind)
+
+
+def _check_count(nodes: int, limit: int) -> None:
+    if nodes > limit:
+        raise web.HTTPUnprocessableEntity(
+            text=f"this tracker has {nodes} nodes and lists {limit} at most; "
+            "give each --isolation-group trackers of its own"
+        )
 
 
 async def _healthz(_: web.Request) -> web.Response:

@@ -9,6 +9,8 @@ from __future__ import annotations
 import zlib
 from collections import Counter
 from collections.abc import Collection, Iterable
+from itertools import islice
+from operator import attrgetter
 
 from msgspec import Raw, Struct, structs
 
@@ -23,6 +25,7 @@ from eagle_node.tracker.messages import (
     PeerAddress,
     Plan,
     PlanRequest,
+    UnreachablePeer,
     address_of,
     fits,
 )
@@ -39,8 +42,10 @@ MAX_NODES_OF_HOST = 256
 """Nodes at one address: without a cluster key, a host can announce nodes that do not exist."""
 MAX_WAVES = 8192
 """Blobs that somebody has asked for within two intervals."""
-_CALLS_PER_S = 500
-"""Nodes that should call a tracker each second; they do so twice as often, to be safe."""
+MAX_EXPIRED = 500
+"""Nodes that one call of `TrackerState.expire` removes."""
+NODES_PER_S = 250
+"""The announce interval is a second for so many nodes. Each keepalive may take a TLS handshake."""
 _GIVEN_UP = 5
 """Intervals after which a node that has got nothing of a blob is taken to want it no more."""
 _WORTH = 10
@@ -51,15 +56,15 @@ SwarmKey = tuple[str, Digest, int]
 liar, has told different sizes of a blob."""
 
 
-class HeldRow(Struct, frozen=True, kw_only=True):
+class Holding(Struct, frozen=True, kw_only=True, gc=False):
     """A holding as the table gives it."""
 
     node_id: NodeId
     have: bytes | None
     port: int = 0
     group: str = ""
-    place: int = 0
-    """See `place_of`."""
+    location: int = 0
+    """See `location_of`."""
     holder: Raw = Raw()
     """What nodes are told of it, a `Holder`."""
 
@@ -68,10 +73,16 @@ class TrackerState:
     """Nodes that miss two intervals disappear, with everything that is known of them."""
 
     def __init__(
-        self, *, interval_s: float, shape: ShapeFor = shape_for, max_nodes: int = MAX_NODES
+        self,
+        *,
+        interval_s: float,
+        shape: ShapeFor = shape_for,
+        max_nodes: int = MAX_NODES,
+        max_swarms: int = MAX_WAVES,
     ) -> None:
         self._least_interval_s = interval_s
         self._max_nodes = max_nodes
+        self._max_swarms = max_swarms
         self._shape = shape
         self._nodes: dict[NodeId, NodeRecord] = {}
         self._addresses: dict[tuple[str, int], NodeId] = {}
@@ -81,24 +92,33 @@ class TrackerState:
         self._gauging = BandwidthMeasurements(self._nodes)
         self._seeders: set[NodeId] = set()
         self._swarms: dict[SwarmKey, BlobSwarm] = {}
-        self._waves_of: dict[NodeId, set[SwarmKey]] = {}
+        self._waves_of: dict[NodeId, dict[SwarmKey, None]] = {}
         """In which waves a node is a source; every node has an entry."""
         self._changed: set[tuple[SwarmKey, NodeId]] = set()
+
+    def __len__(self) -> int:
+        return len(self._nodes)
 
     @property
     def interval_s(self) -> float:
         """Seconds within which each node should call: the more nodes, the longer."""
-        return min(max(self._least_interval_s, len(self._nodes) / _CALLS_PER_S), MAX_INTERVAL_S)
+        return self._interval_for(len(self._nodes))
+
+    def _interval_for(self, nodes: int) -> float:
+        return min(max(self._least_interval_s, nodes / NODES_PER_S), MAX_INTERVAL_S)
 
     def take_changed(self) -> set[tuple[SwarmKey, NodeId]]:
         """Whose plans have changed since this was last asked, and for which blob."""
         changed, self._changed = self._changed, set()
         return changed
 
-    def restore(self, nodes: Iterable[NodeInfo], now: float) -> None:
-        """Nodes of a former run; they have two intervals to call."""
-        for node in nodes:
-            self._register(node, now).told = True
+    def restore(self, nodes: Collection[NodeInfo], now: float) -> None:
+        """Add the stored nodes, at the start. They have two intervals to call."""
+        expires = now + 2 * self._interval_for(len(nodes))
+        for info in sorted(nodes, key=attrgetter("node_id")):
+            self._nodes[info.node_id] = NodeRecord(info, expires, told=True)
+            self._waves_of[info.node_id] = {}
+            self._remember(info)
 
     def check_space(self, node: NodeInfo) -> None:
         """`Unavailable` if ``node`` is a new one, and one too many."""
@@ -110,20 +130,27 @@ class TrackerState:
             raise Unavailable(f"it knows {MAX_NODES_OF_HOST} nodes at {node.host} already")
 
     def is_loaded(self, key: SwarmKey) -> bool:
-        """Whether the holders of a blob are in memory."""
+        """Whether a blob has a swarm."""
         return key in self._swarms
 
-    def load(self, key: SwarmKey, rows: Iterable[HeldRow], now: float) -> None:
-        """Take in all holders of a blob; `Unavailable` if too many blobs are asked for."""
-        if len(self._swarms) >= MAX_WAVES:
-            raise Unavailable(f"nodes ask for {MAX_WAVES} blobs already")
-        self._swarms[key] = BlobSwarm(key[2], now, self._shape)
+    def is_downloading(self, key: SwarmKey, node_id: NodeId) -> bool:
+        """Whether a node has a plan for a blob."""
+        return key in self._swarms and bool(self._swarms[key].parents_of(node_id))
+
+    def load(self, key: SwarmKey, rows: Iterable[Holding], now: float) -> None:
+        """Add stored holders to a blob's swarm; `Unavailable` if there are too many swarms."""
+        if key not in self._swarms:
+            if len(self._swarms) >= self._max_swarms:
+                self._evict_swarm()
+            self._swarms[key] = BlobSwarm(key[2], now, self._shape)
         segments = len(layout_of(key[2]).segments)
         for row in rows:
             known = self._nodes.get(row.node_id)
             if row.have is not None and not fits(row.have, segments):
                 continue
-            if known is not None and known.info.group == key[0]:
+            if known is None or known.gone or row.node_id in self._swarms[key]:
+                continue
+            if known.info.group == key[0]:
                 self._hold(key, known, row.have, now, port=row.port)
 
     def plan(self, request: PlanRequest, now: float) -> Plan:
@@ -136,15 +163,14 @@ class TrackerState:
         known.called = now
         key = key_of(request)
         swarm = self._swarms[key]
-        gone = self._still_gone(request, now)
+        gone = self._still_gone(request.node, request.gone, now)
         for node_id in gone:
-            if (accused := self._nodes.get(node_id)) is not None:
-                accused.gone = True
-            if key in self._waves_of.get(node_id, ()):
+            self._nodes[node_id].gone = True
+            if node_id in swarm:
                 self._drop(key, node_id)
         if not swarm.has_seeder_for(request.node.node_id):
             self._expect_seeder(key, known, but=gone)
-        self._waves_of[request.node.node_id].add(key)
+        self._waves_of[request.node.node_id][key] = None
         failed = frozenset((*request.failed, *gone))
         changed = swarm.join(known, failed, now, partial=request.partial, done=request.done)
         self._note_changes(key, changed)
@@ -177,6 +203,9 @@ class TrackerState:
         """Take in what a node holds; whether the node should say everything that it holds."""
         known = self._register(announcement.node, now)
         strange, known.told, known.called = not known.told, True, now
+        for unreachable in self._still_gone(announcement.node, announcement.gone, now):
+            if known.may_complain(now):
+                self._mark_gone(unreachable)
         for each in announcement.gauged:
             for one in self._gauging.take_in(known, each, now):
                 for key in list(self._waves_of[one.info.node_id]):
@@ -188,12 +217,12 @@ class TrackerState:
             for key in self._waves_of[node_id]
             if key[1] in announcement.dropped or self._swarms[key].is_stalled(node_id, given_up)
         }
-        if announcement.full:
+        if announcement.full and self._waves_of[node_id]:
             recent = now - self.interval_s
             named = {(group, held.digest, held.size) for held in announcement.held}
             gone |= {
                 key
-                for key in self._waves_of[node_id] - named
+                for key in self._waves_of[node_id].keys() - named
                 if not self._swarms[key].is_downloading(node_id, recent)
             }
         for key in gone:
@@ -231,16 +260,15 @@ class TrackerState:
     def expire(self, now: float) -> list[NodeId]:
         """Forget who missed two intervals, and waves that nobody asks for; the nodes forgotten."""
         before = now - 2 * self.interval_s
-        gone = [node_id for node_id, known in self._nodes.items() if known.expires < now]
+        expired = (node_id for node_id, known in self._nodes.items() if known.expires < now)
+        gone = list(islice(expired, MAX_EXPIRED))
         for node_id in gone:
             self._leave(node_id)
             self._forget(self._nodes.pop(node_id).info)
             del self._waves_of[node_id]
         for key, swarm in list(self._swarms.items()):
             if swarm.used < before and not swarm.downloading:
-                for node_id in swarm:
-                    self._waves_of[node_id].discard(key)
-                del self._swarms[key]
+                self._remove_swarm(key)
         return gone
 
     def check(self) -> None:
@@ -269,21 +297,43 @@ class TrackerState:
         revision = _revision(addresses) if addresses else ""
         return Plan(stripes=addresses, interval_s=self.interval_s, revision=revision)
 
-    def _still_gone(self, request: PlanRequest, now: float) -> list[NodeId]:
-        """Those that have not called since nobody answered there, as far as this tracker knows."""
-        silent = []
-        for each in request.gone:
-            known = self._nodes.get(each.node_id)
-            if known is None or known.called <= now - each.ago_s:
-                silent.append(each.node_id)
-        return [node_id for node_id in silent if node_id != request.node.node_id]
+    def _still_gone(
+        self, reporter: NodeInfo, peers: Iterable[UnreachablePeer], now: float
+    ) -> list[NodeId]:
+        """The reported peers of the reporter's group that have not called since."""
+        return [
+            each.node_id
+            for each in peers
+            if (known := self._nodes.get(each.node_id)) is not None
+            and each.node_id != reporter.node_id
+            and known.info.group == reporter.group
+            and known.called <= now - each.ago_s
+        ]
+
+    def _mark_gone(self, node_id: NodeId) -> None:
+        """Take a node out of new answers. Its running transfers stay: the report may be wrong."""
+        self._nodes[node_id].gone = True
+        for key in list(self._waves_of[node_id]):
+            if self._swarms[key].is_idle(node_id):
+                self._drop(key, node_id)
+
+    def _evict_swarm(self) -> None:
+        """Remove the oldest swarm without a downloader."""
+        idle = next((key for key, swarm in self._swarms.items() if not swarm.downloading), None)
+        if idle is None:
+            raise Unavailable(f"nodes ask for {self._max_swarms} blobs already")
+        self._remove_swarm(idle)
+
+    def _remove_swarm(self, key: SwarmKey) -> None:
+        for node_id in self._swarms.pop(key):
+            self._waves_of[node_id].pop(key, None)
 
     def _register(self, info: NodeInfo, now: float) -> NodeRecord:
         """The node, heard of now; what it holds is not known if it has moved."""
         known = self._nodes.get(info.node_id)
         if known is None:
             known = self._nodes[info.node_id] = NodeRecord(info, now + 2 * self.interval_s)
-            self._waves_of[info.node_id] = set()
+            self._waves_of[info.node_id] = {}
             self._remember(info)
             return known
         known.expires, known.gone = now + 2 * self.interval_s, False
@@ -315,7 +365,7 @@ class TrackerState:
     def _describe(self, key: SwarmKey, known: NodeRecord, now: float) -> None:
         self._note_changes(key, self._swarms[key].describe(known, now))
         if known.info.node_id not in self._swarms[key]:
-            self._waves_of[known.info.node_id].discard(key)
+            self._waves_of[known.info.node_id].pop(key, None)
 
     def _note_changes(self, key: SwarmKey, changed: Iterable[NodeId]) -> None:
         self._changed.update((key, node_id) for node_id in changed)
@@ -348,11 +398,11 @@ class TrackerState:
     ) -> None:
         swarm = self._swarms[key]
         self._note_changes(key, swarm.hold(known, have, now, fetching=fetching, port=port))
-        self._waves_of[known.info.node_id].add(key)
+        self._waves_of[known.info.node_id][key] = None
 
     def _drop(self, key: SwarmKey, node_id: NodeId) -> None:
         self._note_changes(key, self._swarms[key].drop(node_id))
-        self._waves_of[node_id].discard(key)
+        self._waves_of[node_id].pop(key, None)
 
     def _leave(self, node_id: NodeId) -> None:
         for key in list(self._waves_of[node_id]):
@@ -373,7 +423,7 @@ class TrackerState:
             if NodeId(node_id) not in self._swarms[key]:
                 expected = self._nodes[NodeId(node_id)]
                 self._note_changes(key, self._swarms[key].expect(expected))
-                self._waves_of[NodeId(node_id)].add(key)
+                self._waves_of[NodeId(node_id)][key] = None
 
 
 def key_of(request: PlanRequest) -> SwarmKey:

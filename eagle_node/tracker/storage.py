@@ -1,446 +1,290 @@
-"""Which node holds which blob: millions of rows, every query answered from an index.
+"""Which node holds which blob: nodes in memory, holdings in a database (`tables`).
 
-The same statements run in SQLite and, for several trackers that share them, in PostgreSQL.
+Announcements are queued, and one task writes the queue in batches. The queue also outlasts an
+outage of the database. A crash loses it; the stored checksums then differ from those in the next
+keepalives, and those nodes announce everything again.
 """
 
 from __future__ import annotations
 
-import sqlite3
-import struct
-import zlib
-from bisect import bisect_left
-from collections.abc import Collection, Iterable, Mapping, Sequence
-from contextlib import AsyncExitStack
-from itertools import chain, islice
-from operator import attrgetter
-from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol, Self, TypeVar
+import asyncio
+import itertools
+import logging
+import random
+from collections.abc import Callable, Collection, Iterable
+from contextlib import AsyncExitStack, suppress
+from functools import partial
+from typing import Self, TypeVar
 
+import msgspec
 from msgspec import Raw, Struct
 
-from eagle_node.common.sqlite import Database
-from eagle_node.common.tasks import Batches
-from eagle_node.common.values import BoundedDict, Digest, NodeId
-from eagle_node.tracker.messages import (
-    Announcement,
-    HeldBlob,
-    Holder,
-    NodeInfo,
-    address_of,
-    decode,
-    encode,
-)
-from eagle_node.tracker.nodes import place_of
-from eagle_node.tracker.state import HeldRow
+from eagle_node.common.errors import Unavailable
+from eagle_node.common.tasks import TaskSet
+from eagle_node.common.values import Digest, NodeId
+from eagle_node.tracker import tables
+from eagle_node.tracker.messages import Announcement, Holder, NodeInfo, address_of, encode
+from eagle_node.tracker.nodes import SEEDER_BIT, location_of
+from eagle_node.tracker.state import Holding
+from eagle_node.tracker.tables import Connection, Engine, NodeRow, Update, blob_keys
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
+log = logging.getLogger(__name__)
 T = TypeVar("T")
-_place = attrgetter("place")
-MAX_HELD = 8192
-"""Blobs that one node may hold."""
-_MAX_RECENT = 1 << 16
-"""Blobs whose holders are in memory: 400 bytes each, and 8 for each holder."""
+MAX_QUEUED = 8_000_000
+"""Holdings that may wait to be written: 64 MB."""
+_SHORT_QUEUE = 1000
+"""Below this many queued holdings, an announcement is answered after it is written ..."""
+_WRITE_WAIT_S = 0.5
+"""... or after this long."""
+_RETRY_S = 1.0
+_MAX_DROPPED = 50
+"""Nodes that one transaction deletes."""
+_NODES_PER_TURN = 500
+"""Nodes of a written batch that are handled before other tasks run."""
 _UNKNOWN = -1
-"""Instead of the checksum of what a node holds."""
-_MOST_ROWS = 1000
-"""Of one statement: SQLite takes 32,766 values."""
-
-SCHEMA = (
-    "CREATE TABLE node (number INTEGER PRIMARY KEY, id TEXT NOT NULL UNIQUE, info BLOB NOT NULL,"
-    " told BIGINT NOT NULL, heard BIGINT NOT NULL, held BLOB NOT NULL)",
-    "CREATE TABLE holding (blob BIGINT, node INTEGER, have BLOB NOT NULL, port INTEGER NOT NULL,"
-    " PRIMARY KEY (blob, node)) WITHOUT ROWID",
-)
-"""A blob is the beginning of its digest (`key_of`); ``have`` is empty for a whole one. Of a node
-``held`` is what `_HELD` packs, for each blob, ``told`` the checksum that it gave of all this, and
-``heard`` grows while a tracker hears of it."""
-_HELD = struct.Struct("<qI")
-"""A blob, and the checksum of what is stored of it: what has not changed is not written again."""
-
-NODES = "SELECT number, info, heard, told FROM node"
-SAVE_NODE = (
-    "INSERT INTO node (id, info, held, told, heard) VALUES (?, ?, ?, 0, 1) ON CONFLICT (id)"
-    " DO UPDATE SET info = excluded.info, heard = node.heard + 1"
-    " RETURNING number, held, told, heard"
-)
-KEEP_NODES = "UPDATE node SET heard = heard + 1 WHERE number IN ({}) RETURNING number, heard, told"
-SAVE_HELD = "UPDATE node SET held = ?, told = ? WHERE number = ?"
-SAVE_HOLDINGS = (
-    "INSERT INTO holding (blob, node, have, port) {}"
-    " ON CONFLICT (blob, node) DO UPDATE SET have = excluded.have, port = excluded.port"
-)
-DROP_HOLDINGS = "DELETE FROM holding WHERE blob IN ({}) AND node = ?"
-DROP_NODE = "DELETE FROM node WHERE id = ? AND heard = ? RETURNING number, held"
-HOLDERS = (
-    "SELECT blob, group_concat(node || ' ' || port || ' ' || hex(have), ',') FROM holding"
-    " WHERE blob IN ({}) GROUP BY blob"
-)
-"""One row a blob: with each row a thread gives up Python's lock, and a busy event loop returns it
-milliseconds later."""
-COUNT_HOLDERS = (
-    "SELECT count(*) FROM (SELECT 1 FROM holding WHERE blob IN ({}) AND length(have) = 0"
-    " GROUP BY node HAVING count(*) = ?) AS complete"
-)
+"""A checksum that no node sends."""
 
 
-class Connection(Protocol):
-    """What the storage uses of a `sqlite3.Connection`."""
+class _StoredNode(Struct, array_like=True, gc=False):
+    """A node as it is stored once its queued updates are written."""
 
-    def execute(self, query: str, values: Sequence[Any] = (), /) -> Iterable[tuple[Any, ...]]:
-        """The rows that a statement gives."""
-
-    def execute_with(
-        self, query: str, rows: Sequence[tuple[Any, ...]], /, *values: object
-    ) -> list[tuple[Any, ...]]:
-        """The same with a table of ``rows`` in the place of the braces."""
+    info: NodeInfo
+    number: int = 0
+    checksum: int = 0
+    version: int = 0
 
 
-class Engine(Protocol):
-    """A database that runs work in transactions; `Unavailable` when it cannot."""
+class HolderStorage:
+    """The holdings of all nodes; an async context manager."""
 
-    async def __aenter__(self) -> Self: ...
-
-    async def __aexit__(self, *_: object) -> None: ...
-
-    async def read(self, work: Callable[[Connection], T]) -> T:
-        """Run ``work``, which only reads."""
-
-    async def write(self, work: Callable[[Connection], T]) -> T:
-        """Run ``work``: all of it is done, or nothing."""
-
-
-class SqliteEngine:
-    """A SQLite file, or without a ``path`` memory; who reads does not wait for who writes."""
-
-    def __init__(self, path: Path | None) -> None:
-        self._writer = Database(path, MIGRATIONS)
-        self._reader = Database(path, MIGRATIONS) if path is not None else self._writer
+    def __init__(self, engine: Engine, *, max_queued: int = MAX_QUEUED) -> None:
+        self._engine = engine
+        self._max_queued = max_queued
+        self._nodes: dict[NodeId, _StoredNode] = {}
+        self._by_number: dict[int, _StoredNode] = {}
+        self._parsed: dict[str, Holding] = {}
+        """The holdings of complete blobs by their text in a look-up: two for a node at most."""
+        self._updates: dict[NodeId, list[Update]] = {}
+        self._dropped: list[_StoredNode] = []
+        self.queued = 0
+        """Holdings that are not written yet (`Update.size`)."""
+        self._has_writes = asyncio.Event()
+        self._flushes: set[asyncio.Future[None]] = set()
+        self._look_ups: list[tuple[int, int, asyncio.Future[list[str]]]] = []
+        self._has_look_ups = asyncio.Event()
         self._stack = AsyncExitStack()
 
     async def __aenter__(self) -> Self:
         async with AsyncExitStack() as stack:
-            for database in dict.fromkeys((self._writer, self._reader)):
-                await stack.enter_async_context(database)
+            await stack.enter_async_context(self._engine)
+            tasks = await stack.enter_async_context(TaskSet())
+            tasks.spawn(self._write_queue(), name="tracker writes", essential=True)
+            tasks.spawn(self._answer_look_ups(), name="tracker look-ups", essential=True)
             self._stack = stack.pop_all()
         return self
 
     async def __aexit__(self, *_: object) -> None:
         await self._stack.aclose()
 
-    async def read(self, work: Callable[[Connection], T]) -> T:
-        return await self._reader.read(lambda connection: work(_SqliteConnection(connection)))
+    async def load_nodes(self) -> list[NodeInfo]:
+        """Read the stored nodes, at the start; `Unavailable`."""
+        ((text,),) = await self._engine.read(lambda connection: [*connection.execute(tables.NODES)])
+        nodes = msgspec.json.decode(f"[{text or ''}]", type=list[_StoredNode])
+        self._nodes = {node.info.node_id: node for node in nodes}
+        self._by_number = {node.number: node for node in nodes}
+        return [node.info for node in nodes]
 
-    async def write(self, work: Callable[[Connection], T]) -> T:
-        return await self._writer.write(lambda connection: work(_SqliteConnection(connection)))
+    async def apply(self, announcement: Announcement) -> bool:
+        """Store an announcement; whether the node must send a full one.
 
-
-class _SqliteConnection:
-    def __init__(self, connection: sqlite3.Connection) -> None:
-        self.execute = connection.execute
-
-    def execute_with(
-        self, query: str, rows: Sequence[tuple[Any, ...]], /, *values: object
-    ) -> list[tuple[Any, ...]]:
-        found: list[tuple[Any, ...]] = []
-        for start in range(0, len(rows), _MOST_ROWS):
-            some = rows[start : start + _MOST_ROWS]
-            row = f"({', '.join('?' * len(some[0]))})"
-            table = "VALUES " + ", ".join([row] * len(some))
-            found += self.execute(query.format(table), [*chain(*some), *values])
-        return found
-
-
-_DROP = tuple(f"DROP TABLE IF EXISTS {table}" for table in ("torrent", "holding", "blob", "node"))
-MIGRATIONS = ((), (), (), (), (*_DROP, *SCHEMA))
-"""Nodes tell a tracker that does not know them everything: what was stored is not needed."""
-
-
-class Counts(Struct, frozen=True):
-    """Rows in the tables."""
-
-    nodes: int
-    holdings: int
-
-
-class _StoredNode(Struct):
-    """A node that this tracker has heard of, as it is stored."""
-
-    info: NodeInfo
-    number: int
-    heard: int
-    told: int
-    _whole: HeldRow | None = None
-
-    def holds(self, have: bytes | None = None, port: int = 0) -> HeldRow:
-        """Its entry among the holders of a blob; of all that it has whole, it is the same."""
-        if not have and not port:
-            self._whole = self._whole or self._entry(None, 0)
-            return self._whole
-        return self._entry(have or None, port)
-
-    def _entry(self, have: bytes | None, port: int) -> HeldRow:
-        return HeldRow(
-            node_id=self.info.node_id,
-            have=have,
-            port=port,
-            group=self.info.group,
-            place=place_of(self.info),
-            holder=Raw(encode(Holder(peer=address_of(self.info, port), have=have))),
-        )
-
-
-class _Change(Struct, frozen=True):
-    """What an announcement has made of its node."""
-
-    number: int
-    heard: int
-    told: int
-    held: Mapping[int, HeldBlob] = {}
-    gone: Collection[int] = ()
-
-
-class HolderStorage:
-    """The holdings of all nodes, while the ``async with`` lasts.
-
-    Holders of blobs that were asked for stay in memory, where announcements change them, too.
-    """
-
-    def __init__(self, engine: Engine) -> None:
-        self._engine = engine
-        self._nodes: dict[NodeId, _StoredNode] = {}
-        self._numbers: dict[int, _StoredNode] = {}
-        self._holders: BoundedDict[int, list[HeldRow]] = BoundedDict(_MAX_RECENT)
-        """Of each blob by place."""
-        self._look_ups: Batches[int, list[HeldRow]] = Batches(self._find)
-        self._reading: set[int] = set()
-        """Blobs that are looked up, as long as nothing is stored of them meanwhile."""
-
-    async def __aenter__(self) -> Self:
-        await self._engine.__aenter__()
-        return self
-
-    async def __aexit__(self, *error: object) -> None:
-        await self._engine.__aexit__(*error)
-
-    async def nodes(self) -> list[NodeInfo]:
-        """All nodes that have ever announced themselves and were not forgotten."""
-        rows = await self._rows(NODES)
-        infos = [decode(info, NodeInfo) for _, info, _, _ in rows]
-        for info, (number, _, heard, told) in zip(infos, rows, strict=True):
-            self._note_node(info, number, heard, told)
-        return infos
-
-    def is_stored(self, announcement: Announcement) -> bool:
-        """Whether an announcement tells nothing new."""
-        stored = self._nodes.get(announcement.node.node_id)
-        if stored is None or stored.info != announcement.node or announcement.dropped:
+        When the queue is full, it is not stored, and the node is asked later. The call waits for
+        the write only while the queue is short.
+        """
+        is_short = self.queued < _SHORT_QUEUE
+        node, has_changed = self._register(announcement.node)
+        is_current = node.checksum == announcement.checksum
+        has_blobs = announcement.full or announcement.held or announcement.dropped
+        applies = announcement.full or announcement.previous == node.checksum
+        if self.queued >= self._max_queued:
             return False
-        if announcement.full:
-            return 0 != announcement.checksum == stored.told
-        return not announcement.held
+        if has_blobs and applies and not (is_current and node.checksum):
+            self._queue(node.info.node_id).append(update := Update.of(announcement))
+            self.queued += update.size
+            node.checksum, has_changed, is_current = update.checksum, True, True
+        if has_changed and is_short:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_WRITE_WAIT_S):
+                    await self.flush()
+        return not is_current
 
-    def lacks(self, announcement: Announcement) -> bool:
-        """Whether the node holds something else than is stored."""
-        stored = self._nodes.get(announcement.node.node_id)
-        return stored is None or announcement.checksum not in (0, stored.told)
+    def forget(self, nodes: Iterable[NodeId]) -> None:
+        """Remove nodes and their holdings. Their rows stay while they call another tracker."""
+        for node_id in nodes:
+            if (node := self._nodes.pop(node_id, None)) is not None:
+                self._invalidate(node)
+                self._by_number.pop(node.number, None)
+                self.queued -= _size(self._updates.pop(node_id, ()))
+                self._dropped.append(node)
+                self._has_writes.set()
 
-    async def apply(self, *announcements: Announcement) -> None:
-        """Store what nodes say they hold; a full announcement is compared with what is stored.
+    async def flush(self) -> None:
+        """Wait until everything that is queued now is written, however long that takes."""
+        written = asyncio.get_running_loop().create_future()
+        self._flushes.add(written)
+        self._has_writes.set()
+        try:
+            await written
+        finally:
+            self._flushes.discard(written)
 
-        What would make it more than `MAX_HELD` blobs of one node is left out.
+    async def holders(self, digest: Digest, near: NodeInfo) -> list[Holding]:
+        """The nearest nodes that have a blob or parts of it, nearest first; `Unavailable`.
+
+        Nodes of other groups come last. There are at least `tables.MAX_NEAR`, if that many exist.
         """
-
-        # In one order, so that trackers that share a database do not wait for each other.
-        ordered = sorted(announcements, key=lambda each: each.node.node_id)
-        changes = await self._engine.write(lambda connection: _apply_all(connection, ordered))
-        for announcement, change in zip(ordered, changes, strict=True):
-            info = announcement.node
-            is_known = announcement.full or info.node_id in self._nodes
-            # Holders in memory may lack a node that was stored without this tracker's knowledge.
-            told = change.told if is_known else _UNKNOWN
-            self._note_node(info, change.number, change.heard, told)
-            self._note_holdings(self._nodes[info.node_id], change.held, change.gone)
-
-    async def holders(self, digest: Digest) -> Sequence[HeldRow]:
-        """Which nodes that this tracker has heard of have a blob, or parts of it; by place."""
-        found = self._holders.get(key := key_of(digest))
-        return found if found is not None else await self._look_ups.ask(key)
-
-    async def near_holders(
-        self, digest: Digest, node_id: NodeId, group: str, most: int
-    ) -> Sequence[HeldRow]:
-        """Holders near a node of ``group``, the next first; at least ``most`` if there are.
-
-        In order of places, who shares more leading bits with a node is closer to it.
-        """
-        holders, asker = await self.holders(digest), self._nodes.get(node_id)
-        if asker is None:
-            asker = _StoredNode(NodeInfo(node_id=node_id, host="::", port=1, group=group), 0, 0, 0)
-        place = asker.holds().place
-        at = bisect_left(holders, place, key=_place)
-        around = holders[max(0, at - most) : at + most]
-        return sorted(around, key=lambda each: each.place ^ place)
-
-    async def _find(self, blobs: Sequence[int]) -> list[list[HeldRow]]:
-        self._reading = set(blobs)
-        keys = [(blob,) for blob in self._reading]
-        rows = await self._engine.read(lambda connection: connection.execute_with(HOLDERS, keys))
-        found = {blob: self._read_holders(text) for blob, text in rows}
-        for (blob,) in keys:
-            holders = found.setdefault(blob, [])
-            if blob in self._reading:
-                self._holders[blob] = holders
-        return [found[blob] for blob in blobs]
-
-    def _read_holders(self, text: str) -> list[HeldRow]:
-        holders = []
-        for holding in text.split(","):
-            number, port, have = holding.split(" ")
-            if (node := self._numbers.get(int(number))) is not None:
-                holders.append(node.holds(bytes.fromhex(have), int(port)))
-        return sorted(holders, key=_place)
-
-    def _note_node(self, info: NodeInfo, number: int, heard: int, told: int) -> None:
-        """Take in how a node is stored now; if it has moved, holders are read anew."""
-        before, stored = self._nodes.get(info.node_id), _StoredNode(info, number, heard, told)
-        if before is not None and before.info == info:
-            before.number, before.heard, before.told = number, heard, told
-            stored = before
-        elif before is not None and before.holds() != stored.holds():
-            self._holders.clear()
-        self._nodes[info.node_id] = self._numbers[number] = stored
-
-    def _note_holdings(
-        self, node: _StoredNode, held: Mapping[int, HeldBlob], gone: Iterable[int]
-    ) -> None:
-        """Take in what a node has now, and what it has no more."""
-        for blob in chain(held, gone):
-            self._reading.discard(blob)
-            if (holders := self._holders.get(blob)) is not None:
-                at = bisect_left(holders, node.holds().place, key=_place)
-                is_listed = at < len(holders) and holders[at].node_id == node.info.node_id
-                row = held.get(blob)
-                new = [node.holds(row.have, row.port)] if row is not None else []
-                holders[at : at + is_listed] = new
+        location, found = location_of(near), asyncio.get_running_loop().create_future()
+        self._look_ups.append((blob_keys([digest])[0], location, found))
+        self._has_look_ups.set()
+        parsed = self._parsed.get
+        holdings = [each for text in await found if (each := parsed(text) or self._parse(text))]
+        holdings.sort(key=lambda each: each.location ^ location)
+        return holdings
 
     async def count_holders(self, digests: Collection[Digest]) -> int:
-        """How many nodes have every one of these blobs, complete."""
-        if not digests:
-            return 0
-        blobs = [(key_of(digest),) for digest in digests]
-        ((count,),) = await self._engine.read(
-            lambda connection: connection.execute_with(COUNT_HOLDERS, blobs, len(blobs))
+        """How many nodes have all of these blobs, complete; `Unavailable`."""
+        blobs = [(blob,) for blob in blob_keys(digests)]
+        rows = await self._engine.read(
+            lambda connection: connection.execute_with(tables.COUNT_HOLDERS, blobs, len(blobs))
         )
-        return int(count)
+        return int(rows[0][0]) if rows else 0
 
-    async def keep(self, nodes: Iterable[NodeId]) -> None:
-        """Have trackers that share the tables know that these nodes live, and see what they did.
+    def _register(self, info: NodeInfo) -> tuple[_StoredNode, bool]:
+        """The node, and whether it is new or has changed."""
+        node = self._nodes.get(info.node_id)
+        has_changed = node is None or node.info != info
+        if node is None:
+            node = self._nodes[info.node_id] = _StoredNode(info)
+        elif has_changed:
+            self._invalidate(node)
+            if location_of(info) != location_of(node.info):
+                node.checksum = _UNKNOWN
+            node.info = info
+        # A new version in shared tables keeps other trackers from deleting the node.
+        if has_changed or self._engine.is_shared:
+            self._queue(info.node_id)
+        return node, has_changed
 
-        A node that is stored otherwise than it told this tracker has to tell everything (`lacks`).
-        """
-        self._holders.clear()
-        stored = [self._nodes[node_id] for node_id in nodes if node_id in self._nodes]
-        keys = sorted((node.number,) for node in stored)
-        found: dict[int, tuple[int, int]] = {}
-        for start in range(0, len(keys), _MOST_ROWS):
-            some = keys[start : start + _MOST_ROWS]
+    def _queue(self, node_id: NodeId) -> list[Update]:
+        self._has_writes.set()
+        return self._updates.setdefault(node_id, [])
 
-            def work(connection: Connection, some: list[tuple[int]] = some) -> list[Any]:
-                return connection.execute_with(KEEP_NODES, some)
+    def _parse(self, text: str) -> Holding | None:
+        """None for a node that has not called this tracker."""
+        number, port, bitmap = text.split(":")
+        node = self._by_number.get(int(number))
+        if node is None:
+            return None
+        info, have = node.info, bytes.fromhex(bitmap) or None
+        holding = Holding(
+            node_id=info.node_id,
+            have=have,
+            port=int(port),
+            group=info.group,
+            location=location_of(info) | SEEDER_BIT * info.seeder,
+            holder=Raw(encode(Holder(peer=address_of(info, int(port)), have=have))),
+        )
+        if have is None and holding.port in (0, info.http_port):
+            self._parsed[text] = holding
+        return holding
 
-            found |= {
-                number: (heard, told) for number, heard, told in await self._engine.write(work)
-            }
-        for node in stored:
-            node.heard, node.told = found.get(node.number, (0, _UNKNOWN))
+    def _invalidate(self, node: _StoredNode) -> None:
+        for port in (0, node.info.http_port):
+            self._parsed.pop(f"{node.number}:{port}:", None)
 
-    async def forget(self, nodes: Collection[NodeId]) -> int:
-        """Remove nodes with all that they hold, but for those that another tracker has heard since.
+    async def _answer_look_ups(self) -> None:
+        """Answer all waiting look-ups with one query."""
+        while await self._has_look_ups.wait():
+            self._has_look_ups.clear()
+            waiting, self._look_ups = [each for each in self._look_ups if not each[2].done()], []
+            find = partial(tables.find_holders, look_ups=[each[:2] for each in waiting])
+            try:
+                results = await self._engine.read(find)
+            except Unavailable as error:
+                for _, _, found in waiting:
+                    if not found.done():
+                        found.set_exception(Unavailable(str(error)))
+            else:
+                for (_, _, found), holdings in zip(waiting, results, strict=True):
+                    if not found.done():
+                        found.set_result(holdings)
 
-        How many were named.
-        """
-        stored = [self._nodes[node_id] for node_id in nodes if node_id in self._nodes]
+    async def _write_queue(self) -> None:
+        while await self._has_writes.wait():
+            await self._drop_nodes()
+            batch = self._take_batch()
+            flushes = []
+            if not self._updates:
+                self._has_writes.clear()
+                flushes = list(self._flushes)
+            await self._save(batch)
+            for written in flushes:
+                if not written.done():
+                    written.set_result(None)
 
-        def work(connection: Connection) -> list[list[int]]:
-            return [_forget(connection, each) for each in stored]
+    async def _drop_nodes(self) -> None:
+        while some := self._dropped[:_MAX_DROPPED]:
+            versions = [(node.info.node_id, node.version) for node in some]
+            await self._write(partial(tables.drop_nodes, versions=versions))
+            del self._dropped[: len(some)]
 
-        for node, gone in zip(stored, await self._engine.write(work), strict=True):
-            self._note_holdings(node, {}, gone)
-            del self._nodes[node.info.node_id]
-            self._numbers.pop(node.number, None)
-        return len(nodes)
+    def _take_batch(self) -> list[tuple[_StoredNode, list[Update]]]:
+        batch, size = [], 0
+        for node_id, updates in self._updates.items():
+            batch.append((self._nodes[node_id], updates))
+            size += _size(updates) or tables.OVERHEAD
+            if size >= self._engine.max_batch:
+                break
+        for node, _ in batch:
+            del self._updates[node.info.node_id]
+        return batch
 
-    async def counts(self) -> Counts:
-        """How many rows there are."""
-        count = "SELECT (SELECT count(*) FROM node), (SELECT count(*) FROM holding)"
-        return Counts(*(await self._rows(count))[0])
+    async def _save(self, batch: list[tuple[_StoredNode, list[Update]]]) -> None:
+        nodes = [(node.info, updates) for node, updates in batch]
+        rows = await self._write(partial(tables.save_nodes, nodes=nodes))
+        for count, (node, updates) in enumerate(batch, 1):
+            self.queued -= _size(updates)
+            self._saved(node, rows[node.info.node_id])
+            if not count % _NODES_PER_TURN:
+                await asyncio.sleep(0)
 
-    async def _rows(self, query: str, *values: object) -> list[tuple[Any, ...]]:
-        return await self._engine.read(lambda connection: list(connection.execute(query, values)))
+    def _saved(self, node: _StoredNode, row: NodeRow) -> None:
+        """Follow the database: another tracker or a restore may have changed the node there."""
+        node_id, node.version = node.info.node_id, row.version
+        if self._nodes.get(node_id) is not node:
+            return
+        if self._by_number.get(row.number) is not node:
+            if self._by_number.get(node.number) is node:
+                self._invalidate(self._by_number.pop(node.number))
+            if (replaced := self._by_number.get(row.number)) is not None:
+                self._invalidate(replaced)
+            node.number, self._by_number[row.number] = row.number, node
+        if not self._updates.get(node_id) and node.checksum != _UNKNOWN:
+            node.checksum = row.checksum
 
-
-_Rows = dict[tuple[int, int], tuple[bytes, int]]
-"""What is to be stored of a blob and a node."""
-
-
-def _apply_all(connection: Connection, announcements: Iterable[Announcement]) -> list[_Change]:
-    """Store announcements: holdings of one blob together, which takes half the time."""
-    rows: _Rows = {}
-    changes = [_apply(connection, each, rows) for each in announcements]
-    connection.execute_with(SAVE_HOLDINGS, sorted((*key, *row) for key, row in rows.items()))
-    return changes
-
-
-def _apply(connection: Connection, announcement: Announcement, rows: _Rows) -> _Change:
-    """Store one announcement, but for the ``rows`` of holdings."""
-    info = announcement.node
-    ((number, packed, told, heard),) = list(
-        connection.execute(SAVE_NODE, (info.node_id, encode(info), b""))
-    )
-    held = {key_of(held.digest): held for held in announcement.held}
-    if not (announcement.full or held or announcement.dropped):
-        return _Change(number, heard, told)
-    news = {blob: _mark(each) for blob, each in held.items()}
-    before: dict[int, int] = dict(_HELD.iter_unpack(packed))
-    dropped = before.keys() if announcement.full else set(map(key_of, announcement.dropped))
-    gone = dropped - news.keys()
-    after = {blob: mark for blob, mark in (before | news).items() if blob not in gone}
-    after = dict(islice(after.items(), MAX_HELD))
-    told = announcement.checksum
-    connection.execute(
-        SAVE_HELD, (b"".join(_HELD.pack(*each) for each in after.items()), told, number)
-    )
-    _drop(connection, number, before.keys() - after.keys())
-    for blob in gone:
-        rows.pop((blob, number), None)
-    for blob in news.keys() & after.keys():
-        if before.get(blob) != after[blob]:
-            rows[(blob, number)] = held[blob].have or b"", held[blob].port
-    kept = {blob: each for blob, each in held.items() if blob in after}
-    return _Change(number, heard, told, kept, gone)
-
-
-def _mark(held: HeldBlob) -> int:
-    """The checksum of what is stored of a blob."""
-    return zlib.crc32(held.have or b"", held.port)
-
-
-def _forget(connection: Connection, node: _StoredNode) -> list[int]:
-    """Remove a node, unless another tracker has heard of it; the blobs that it held."""
-    blobs: list[int] = []
-    for number, held in list(connection.execute(DROP_NODE, (node.info.node_id, node.heard))):
-        blobs = [blob for blob, _ in _HELD.iter_unpack(held)]
-        _drop(connection, number, blobs)
-    return blobs
-
-
-def _drop(connection: Connection, node: int, blobs: Iterable[int]) -> None:
-    """Remove holdings of a node."""
-    connection.execute_with(DROP_HOLDINGS, [(blob,) for blob in sorted(blobs)], node)
+    async def _write(self, work: Callable[[Connection], T]) -> T:
+        """Try until the database takes it."""
+        for attempt in itertools.count():
+            try:
+                result = await self._engine.write(work)
+                break
+            except Unavailable as error:
+                if not attempt:
+                    log.warning("the tracker cannot write its table, and keeps trying: %s", error)
+                await asyncio.sleep(_RETRY_S * random.uniform(0.5, 1.0))
+        if attempt:
+            log.info("the tracker writes its table again")
+        return result
 
 
-def key_of(digest: Digest) -> int:
-    """The first 64 bits: who finds two blobs that share them has nodes ask in vain."""
-    return int.from_bytes(bytes.fromhex(digest[7:23]), signed=True)
+def _size(updates: Iterable[Update]) -> int:
+    return sum([update.size for update in updates])

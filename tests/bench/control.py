@@ -1,206 +1,309 @@
-"""What one tracker carries: look-ups and announcements of a whole site.
+"""One tracker under the load of a whole site: announcements, look-ups, a restart.
 
     python -m tests.bench.control --nodes 100000 --store postgresql
 
-The table is filled as nodes fill it: each announces all that it holds. Then a real tracker is
-started on it, and agents in this process call it as nodes do, first each kind of call for itself,
-then all at once at the pace of so many nodes: keepalives, announcements of changes, look-ups. The
-baseline is the bare database, asked for the same holders.
+Agents in this process call a real tracker. First every node announces its blobs, and the tracker
+restarts. Then each kind of call runs alone, without a pause. Then they run together, at the pace of
+a live site. The baseline is the bare database with the tracker's query.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import base64
+import gc
 import itertools
+import os
 import random
+import re
+import ssl
 import time
-from collections.abc import Sequence
-from contextlib import AsyncExitStack
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from statistics import quantiles
 
+from msgspec import Raw
+
 from eagle_node.common.values import Digest, NodeId, digest_of
-from eagle_node.tracker.messages import Announcement, HeldBlob, NodeInfo, checksum_of, encode
+from eagle_node.security.certificates import node_identity
+from eagle_node.security.cluster_key import ClusterKeyFile
+from eagle_node.tracker.messages import HeldBlob, NodeInfo, encode
+from eagle_node.tracker.nodes import location_of
 from eagle_node.tracker.postgres import PostgresEngine
-from eagle_node.tracker.storage import (
-    HOLDERS,
-    Connection,
-    Engine,
-    HolderStorage,
-    SqliteEngine,
-    key_of,
-)
+from eagle_node.tracker.state import NODES_PER_S
+from eagle_node.tracker.tables import Connection, Engine, SqliteEngine, blob_keys, find_holders
 from tests.bench.report import Limit, Report, bench, cpu_seconds, peak_rss_mib
+from tests.support import http
 from tests.support.node import Node, eagle_node
 from tests.support.postgres import postgres
 
-HOLDERS_EACH = 20
+LAYERS = 10
+IMAGES_PER_NODE = 20
 SIZE = 4 << 20
-INTERVAL_S = 30
-"""Between a node's keepalives."""
 CHURN_PER_S = 0.01 / 60
-"""Nodes that start anew, of all."""
+"""The share of the nodes that is replaced."""
+CHANGES_PER_S = 1 / 1000
+"""The share of the nodes that gets a blob and evicts one."""
 LOOK_UPS_PER_S = 1000
-BATCH = 100
-"""Announcements that are stored at once while the table is filled."""
+_MAX_BACKLOG = 6_000_000
+"""Agents pause above this queue, so the tracker defers none of them."""
+Call = Callable[[bytes], Awaitable[bytes]]
 
 
 class Site:
-    """Nodes in groups of `HOLDERS_EACH`, which hold the same blobs."""
+    """As many images as nodes. All nodes hold image 0, and 19 random ones: 200 blobs."""
 
-    def __init__(self, nodes: int, blobs: int) -> None:
-        self.nodes, self.blobs = nodes, blobs
+    def __init__(self, nodes: int) -> None:
+        self.nodes = nodes
+        self._images = [
+            Raw(encode([_held(_layer(image, n)) for n in range(LAYERS)])[1:-1])
+            for image in range(nodes)
+        ]
+        self._checksums: dict[int, int] = {}
 
     def node(self, number: int) -> NodeInfo:
-        """A node at an address of its own."""
-        host = f"10.{number >> 16}.{number >> 8 & 255}.{number & 255}"
-        return NodeInfo(node_id=NodeId(f"{number:032x}"), host=host, port=61007)
-
-    def digests(self, number: int) -> list[Digest]:
-        """What a node holds."""
-        first = number // HOLDERS_EACH * self.blobs
-        return [digest_of(str(blob).encode()) for blob in range(first, first + self.blobs)]
-
-    def whole(self, number: int) -> Announcement:
-        """All that a node holds."""
-        held = {digest: HeldBlob(digest=digest, size=SIZE) for digest in self.digests(number)}
-        return Announcement(
-            node=self.node(number),
-            full=True,
-            held=tuple(held.values()),
-            checksum=checksum_of(held),
+        """In one of three zones, 40 to a rack."""
+        return NodeInfo(
+            node_id=NodeId(digest_of(b"%d" % number)[-32:]),
+            host=f"10.{number >> 16}.{number >> 8 & 255}.{number & 255}",
+            port=61007,
+            http_port=6969,
+            zone=f"zone-{number // 40 % 3}",
+            rack=f"rack-{number // 40}",
         )
 
-    def change(self, number: int) -> Announcement:
-        """A node has another blob, and one less."""
-        digest = digest_of(f"{number}-{random.random()}".encode())
-        held = (HeldBlob(digest=digest, size=SIZE),)
-        return Announcement(node=self.node(number), held=held, dropped=(self.digests(number)[0],))
+    def any_node(self) -> int:
+        return random.randrange(self.nodes)
 
-    def keepalive(self, number: int) -> Announcement:
-        """A node lives."""
-        return Announcement(node=self.node(number))
+    def any_blob(self) -> Digest:
+        """One in twenty is held by all nodes."""
+        image = self.any_node() if random.randrange(IMAGES_PER_NODE) else 0
+        return _layer(image, random.randrange(LAYERS))
 
+    def look_up(self, digest: Digest | None = None) -> bytes:
+        near = self.node(self.any_node()).node_id
+        path = f"/v1/holders/{digest or self.any_blob()}?group=&near={near}"
+        return f"GET {path} HTTP/1.1\r\nHost: t\r\n\r\n".encode()
 
-class Agent:
-    """One connection to the tracker, with as little of a client as does."""
+    def full(self, number: int) -> bytes:
+        self._checksums[number] = 1
+        return self._post(number, full=True, held=[self._images[n] for n in self._held(number)])
 
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._reader, self._writer = reader, writer
+    def keepalive(self) -> bytes:
+        return self._post(self.any_node())
 
-    @classmethod
-    async def connect(cls, node: Node) -> Agent:
-        """A new connection."""
-        return cls(*await asyncio.open_connection("127.0.0.1", node.port("tracker")))
+    def change(self) -> bytes:
+        previous = self._checksums[number := self.any_node()]
+        self._checksums[number] += 1
+        evicted = _layer(self._held(number)[1], previous % LAYERS)
+        held = [_held(self.any_blob())]
+        return self._post(number, previous=previous, held=held, dropped=[evicted])
 
-    async def call(self, request: bytes) -> float:
-        """Seconds that an answer takes."""
-        begun = time.perf_counter()
-        self._writer.write(request)
-        head = await self._reader.readuntil(b"\r\n\r\n")
-        assert head.startswith(b"HTTP/1.1 200"), head
-        length = int(head.lower().partition(b"content-length:")[2].partition(b"\r\n")[0])
-        await self._reader.readexactly(length)
-        return time.perf_counter() - begun
+    def churn(self) -> Iterator[bytes]:
+        """In turns, a node stops and a new one starts."""
+        for number in itertools.count():
+            self._checksums[number] = 0
+            yield self._post(number, full=True)
+            yield self.full(self.nodes + number)
 
+    def _held(self, number: int) -> list[int]:
+        return [0, *random.Random(number).sample(range(1, self.nodes), IMAGES_PER_NODE - 1)]
 
-def post(announcement: Announcement) -> bytes:
-    """An announcement as it is sent."""
-    body = encode(announcement)
-    head = "POST /v1/announce HTTP/1.1\r\nHost: t\r\nContent-Type: application/json\r\n"
-    return f"{head}Content-Length: {len(body)}\r\n\r\n".encode() + body
-
-
-def look_ups(site: Site, count: int) -> list[bytes]:
-    """Nodes ask who has a blob, any blob of the site."""
-    found: list[bytes] = []
-    while len(found) < count:
-        asker = site.node(random.randrange(site.nodes)).node_id
-        for digest in random.sample(site.digests(random.randrange(site.nodes)), k=10):
-            line = f"GET /v1/holders/{digest}?group=&near={asker} HTTP/1.1"
-            found.append(f"{line}\r\nHost: t\r\n\r\n".encode())
-    random.shuffle(found)
-    return found
+    def _post(self, number: int, **fields: object) -> bytes:
+        fields |= {"checksum": self._checksums[number], "summary": "s" * 300}
+        body = encode({"node": self.node(number), **fields})
+        head = "POST /v1/announce HTTP/1.1\r\nHost: t\r\nContent-Type: application/json\r\n"
+        return f"{head}Content-Length: {len(body)}\r\n\r\n".encode() + body
 
 
-async def drive(agents: Sequence[Agent], requests: Sequence[bytes], seconds: float) -> list[float]:
-    """How long answers take when all agents call without a pause."""
-    end, source = time.perf_counter() + seconds, itertools.cycle(requests)
-
-    async def one(agent: Agent) -> list[float]:
-        found = []
-        while time.perf_counter() < end:
-            found.append(await agent.call(next(source)))
-        return found
-
-    return list(itertools.chain(*await asyncio.gather(*map(one, agents))))
+def _layer(image: int, number: int) -> Digest:
+    return digest_of(b"%d/%d" % (image, number))
 
 
-async def pace(
-    agents: Sequence[Agent], requests: Sequence[bytes], per_s: float, seconds: float
-) -> list[float]:
-    """How long answers take when calls come at random moments, ``per_s`` on average."""
-    end, source = time.perf_counter() + seconds, itertools.cycle(requests)
-
-    async def one(agent: Agent) -> list[float]:
-        found, due = [], time.perf_counter()
-        while (due := due + random.expovariate(per_s / len(agents))) < end:
-            await asyncio.sleep(due - time.perf_counter())
-            await agent.call(next(source))
-            found.append(time.perf_counter() - due)
-        return found
-
-    return list(itertools.chain(*await asyncio.gather(*map(one, agents))))
+def _held(digest: Digest) -> HeldBlob:
+    return HeldBlob(digest=digest, size=SIZE)
 
 
-async def fill(storage: HolderStorage, site: Site) -> float:
-    """Announcements per second, of nodes that tell for the first time."""
+class Agents:
+    """Minimal HTTP clients of one tracker. Methods return the seconds that each call took."""
+
+    def __init__(self, tracker: Node, connections: int, tls: ssl.SSLContext | None) -> None:
+        self.tracker, self._connections, self._tls = tracker, connections, tls
+
+    @asynccontextmanager
+    async def connect(self) -> AsyncIterator[Call]:
+        port = self.tracker.port("tracker")
+        reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=self._tls)
+
+        async def call(request: bytes) -> bytes:
+            writer.write(request)
+            head = await reader.readuntil(b"\r\n\r\n")
+            length = int(head.partition(b"Content-Length:")[2].partition(b"\r\n")[0])
+            body = await reader.readexactly(length)
+            assert head.startswith(b"HTTP/1.1 200"), body
+            return body
+
+        try:
+            yield call
+        finally:
+            writer.close()
+
+    async def call_once(self, request: bytes) -> bytes:
+        """On a new connection, as a node does that calls every few minutes."""
+        async with self.connect() as call:
+            return await call(request)
+
+    async def saturate(self, requests: Iterator[bytes]) -> list[float]:
+        """All connections call without a pause."""
+        times: list[float] = []
+
+        async def agent() -> None:
+            async with self.connect() as call:
+                for request in requests:
+                    begun = time.perf_counter()
+                    await call(request)
+                    times.append(time.perf_counter() - begun)
+
+        await asyncio.gather(*(agent() for _ in range(self._connections)))
+        return times
+
+    async def pace(self, requests: Iterator[bytes], per_s: float, *, reuse: bool) -> list[float]:
+        """Calls are due at random moments, and their time counts from then."""
+        times: list[float] = []
+
+        async def agent() -> None:
+            async with self.connect() as call:
+                due = time.perf_counter()
+                while True:
+                    due += random.expovariate(per_s / agents)
+                    await asyncio.sleep(due - time.perf_counter())
+                    if (request := next(requests, None)) is None:
+                        return
+                    await (call if reuse else self.call_once)(request)
+                    times.append(time.perf_counter() - due)
+
+        agents = 1 + int(per_s / 10)
+        await asyncio.gather(*(agent() for _ in range(agents)))
+        return times
+
+    async def until_queued(self, holdings: int) -> None:
+        """Wait until the tracker has at most so many holdings left to write."""
+        while True:
+            async with (
+                http.client() as client,
+                client.get(f"{self.tracker.api_url}/metrics", auto_decompress=True) as answer,
+            ):
+                metrics = await answer.read()
+            if float(re.findall(rb"\neagle_tracker_queued_holdings (\S+)", metrics)[0]) <= holdings:
+                return
+            await asyncio.sleep(0.2)
+
+
+def during(seconds: float, requests: Iterator[bytes]) -> Iterator[bytes]:
+    end = time.perf_counter() + seconds
+    return itertools.takewhile(lambda _: time.perf_counter() < end, requests)
+
+
+async def fill(agents: Agents, site: Site, look_ups: Iterator[bytes]) -> dict[str, float]:
+    """Every node announces its blobs for the first time; ends when all are in the database."""
+
+    async def announce() -> None:
+        for first in range(0, site.nodes, 5000):
+            await agents.until_queued(_MAX_BACKLOG)
+            await agents.saturate(map(site.full, range(first, min(site.nodes, first + 5000))))
+        await agents.until_queued(0)
+
+    begun, filling = time.perf_counter(), asyncio.create_task(announce())
+    meanwhile = itertools.takewhile(lambda _: not filling.done(), look_ups)
+    timing = asyncio.create_task(agents.pace(meanwhile, 100, reuse=True))
+    await filling
+    return {
+        "first_announces_per_s": site.nodes / (time.perf_counter() - begun),
+        "look_ups_meanwhile_p99_ms": _p99_ms(await timing),
+    }
+
+
+async def restart(agents: Agents, site: Site) -> float:
+    """Seconds from the start of the process to the first right answer."""
+    await agents.tracker.kill()
     begun = time.perf_counter()
-    for first in range(0, site.nodes, BATCH):
-        await storage.apply(*map(site.whole, range(first, min(site.nodes, first + BATCH))))
-    return site.nodes / (time.perf_counter() - begun)
+    await agents.tracker.start()
+    assert (await agents.call_once(site.look_up(_layer(0, 0)))).count(b"peer") == 16
+    return time.perf_counter() - begun
 
 
-async def bare(engine: Engine, site: Site, seconds: float) -> float:
-    """Holders that the database itself finds per second, for one who asks."""
-    keys = [key_of(random.choice(site.digests(random.randrange(site.nodes)))) for _ in range(1000)]
+async def load(
+    agents: Agents, site: Site, look_ups: Iterator[bytes], seconds: float
+) -> dict[str, float]:
+    """Each kind of call alone, then all at the pace of the site."""
+    result, pid = {}, agents.tracker.process.pid
+    keepalives = iter(site.keepalive, b"")
+    repeated = map(site.full, iter(site.any_node, -1))
+    await agents.saturate(during(seconds, look_ups))  # warms the caches
+    kinds = {"look_ups": look_ups, "repeated_announces": repeated, "keepalives": keepalives}
+    for name, calls in kinds.items():
+        before, times = cpu_seconds(pid), await agents.saturate(during(seconds, calls))
+        result[f"{name}_per_s"] = len(times) / seconds
+        result[f"{name}_p99_ms"] = _p99_ms(times)
+        result[f"{name}_cpu_us"] = (cpu_seconds(pid) - before) / len(times) * 1e6
+    await agents.until_queued(0)
+    others = [
+        (keepalives, min(site.nodes / 15, NODES_PER_S) / 0.8),
+        (iter(site.change, b""), site.nodes * CHANGES_PER_S),
+        (site.churn(), 2 * site.nodes * CHURN_PER_S),
+    ]
+    before, seconds = cpu_seconds(pid), 3 * seconds
+    times, *_ = await asyncio.gather(
+        agents.pace(during(seconds, look_ups), LOOK_UPS_PER_S, reuse=True),
+        *(agents.pace(during(seconds, calls), per_s, reuse=False) for calls, per_s in others),
+    )
+    cores = (cpu_seconds(pid) - before) / seconds
+    return result | {"live_look_ups_p99_ms": _p99_ms(times), "live_cores": cores}
+
+
+async def bare(engine: Engine, site: Site) -> float:
+    """Look-ups per second of the database alone, one at a time."""
+    blobs = blob_keys(site.any_blob() for _ in range(10_000))
+    wanted = [(blob, location_of(site.node(site.any_node()))) for blob in blobs]
 
     def ask(connection: Connection) -> float:
         begun = time.perf_counter()
-        for count, key in enumerate(itertools.cycle(keys), 1):
-            ((_, holders),) = connection.execute_with(HOLDERS, [(key,)])
-            assert holders.count(",") == HOLDERS_EACH - 1
-            if (passed := time.perf_counter() - begun) > seconds:
-                return count / passed
-        raise AssertionError
+        found = sum(len(find_holders(connection, [each])[0]) for each in wanted)
+        assert found > 18 * len(wanted), "holdings are missing"
+        return len(wanted) / (time.perf_counter() - begun)
 
-    return await engine.read(ask)
+    async with engine:
+        return await engine.read(ask)
 
 
 async def measure(options: argparse.Namespace, directory: Path) -> Report:
-    """Fill the table, then call a tracker on it."""
-    site, flags = Site(options.nodes, options.blobs), ["--announce-interval", "86400"]
+    site, flags, tls = Site(options.nodes), ["--announce-interval", "3600"], None
+    look_ups = itertools.cycle([site.look_up() for _ in range(100_000)])
+    gc.freeze()
+    if options.cluster_key:
+        (key := directory / "key").touch(0o600)
+        key.write_bytes(base64.b64encode(os.urandom(32)))
+        flags += ["--cluster-key-file", str(key)]
+        tls = node_identity(ClusterKeyFile(key).keys).ssl_context(server=False)
     async with AsyncExitStack() as stack:
         engine: Engine = SqliteEngine(directory / "data" / "tracker.sqlite")
         if options.store == "postgresql":
-            url = (await stack.enter_async_context(postgres("shared_buffers=1GB"))).url()
+            database = postgres("shared_buffers=4GB", "max_wal_size=8GB")
+            url = (await stack.enter_async_context(database)).url()
             engine, flags = PostgresEngine(url), [*flags, "--tracker-store", url]
-        (directory / "data").mkdir()
-        async with HolderStorage(engine) as storage:
-            result: dict[str, float] = {"first_announces_per_s": await fill(storage, site)}
-            baseline = await bare(engine, site, options.seconds)
-        wanted = look_ups(site, 20_000)
-        begun = time.perf_counter()
-        node = await stack.enter_async_context(eagle_node(directory, *flags, timeout=300))
-        agents = [await Agent.connect(node) for _ in range(options.connections)]
-        await agents[0].call(wanted[0])
-        result["restart_s"] = time.perf_counter() - begun
-        result |= await _calls(node, agents, site, wanted, options.seconds)
-        result["peak_rss_mib"] = peak_rss_mib(node.process.pid)
+        tracker = await stack.enter_async_context(eagle_node(directory, *flags))
+        agents = Agents(tracker, options.connections, tls)
+        result = await fill(agents, site, look_ups)
+        peak = peak_rss_mib(tracker.process.pid)
+        baseline = await bare(engine, site)
+        result["restart_s"] = await restart(agents, site)
+        result |= await load(agents, site, look_ups, options.seconds)
+        result["peak_rss_mib"] = max(peak, peak_rss_mib(tracker.process.pid))
     return Report(
         bench="control",
-        parameters={"nodes": site.nodes, "blobs": site.blobs, "store": options.store},
+        parameters={"nodes": site.nodes, "store": options.store, "cluster_key": tls is not None},
         limit=Limit(what="look-ups by the bare database", value=baseline, unit="1/s"),
         baseline={"look_ups_per_s": baseline},
         result=result,
@@ -211,41 +314,16 @@ async def measure(options: argparse.Namespace, directory: Path) -> Report:
     )
 
 
-async def _calls(
-    node: Node, agents: Sequence[Agent], site: Site, wanted: Sequence[bytes], seconds: float
-) -> dict[str, float]:
-    """Each kind of call alone, then as a site of this size makes them."""
-    some = random.sample(range(site.nodes), min(site.nodes, 500))
-    whole, alive = [post(site.whole(n)) for n in some], [post(site.keepalive(n)) for n in some]
-    result: dict[str, float] = {}
-    for name, calls in (("look_ups", wanted), ("whole_announces", whole), ("keepalives", alive)):
-        before = cpu_seconds(node.process.pid)
-        times = await drive(agents, calls, seconds)
-        result |= _told(name, times, seconds)
-        result[f"{name}_cpu_us"] = (cpu_seconds(node.process.pid) - before) / len(times) * 1e6
-    third = len(agents) // 3
-    keepalives, churn = site.nodes / INTERVAL_S, site.nodes * CHURN_PER_S
-    changes = [post(site.change(n)) for n in some]
-    live, *_ = await asyncio.gather(
-        pace(agents[:third], wanted, LOOK_UPS_PER_S, seconds),
-        pace(agents[third : 2 * third], alive, keepalives, seconds),
-        pace(agents[2 * third : -1], changes, keepalives / 10, seconds),
-        pace(agents[-1:], whole, churn, seconds),
-    )
-    return result | _told("live_look_ups", live, seconds)
-
-
-def _told(name: str, times: Sequence[float], seconds: float) -> dict[str, float]:
-    p99 = quantiles(times, n=100)[98] * 1000
-    return {f"{name}_per_s": len(times) / seconds, f"{name}_p99_ms": p99}
+def _p99_ms(times: Sequence[float]) -> float:
+    return quantiles(times, n=100, method="inclusive")[98] * 1000
 
 
 if __name__ == "__main__":
     bench(
         measure,
-        nodes=(2000, "that live"),
-        blobs=(200, "that each of them holds"),
-        connections=(16, "of agents"),
+        nodes=(10_000, "with 200 blobs each"),
+        connections=(16, "that call without a pause"),
         seconds=(5.0, "for each kind of call"),
         store=("sqlite", "or postgresql"),
+        cluster_key=(False, "all calls use TLS"),
     )

@@ -4,7 +4,7 @@
 
 Both in one run on the rig of `tests.bench.wave`: first all nodes pull an image at once, then a job
 brings another one of the same sizes to all of them. A job is told to nodes with their next sign of
-life, half of ``--announce-interval`` apart: how long that took is told beside the rest.
+life, ``--announce-interval`` apart: how long that took is told beside the rest.
 """
 
 from __future__ import annotations
@@ -129,5 +129,5 @@ if __name__ == "__main__":
         measure,
         nodes=(20, ""),
         rate=(20.0, "Mbit/s of each link"),
-        interval=(30.0, "--announce-interval of all nodes"),
+        interval=(15.0, "--announce-interval of all nodes"),
     )

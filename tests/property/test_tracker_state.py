@@ -17,7 +17,7 @@ from eagle_node.tracker.messages import (
     UnreachablePeer,
     pack,
 )
-from eagle_node.tracker.state import HeldRow, TrackerState
+from eagle_node.tracker.state import Holding, TrackerState
 from eagle_node.tracker.trees import MAX_PEERS
 
 SIZE = 5 << 20
@@ -81,7 +81,7 @@ class Trackers(RuleBasedStateMachine):
         key = (info.group, digest, size)
         if not self.machine.is_loaded(key):
             rows = [
-                HeldRow(node_id=node_id, have=have)
+                Holding(node_id=node_id, have=have)
                 for node_id, have in self.stored.get(key[:2], {}).items()
             ]
             self.machine.load(key, rows, self.now)

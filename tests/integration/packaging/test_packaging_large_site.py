@@ -39,11 +39,12 @@ async def test_a_large_site_pulls_with_and_without_its_stores(tmp_path: Path) ->
             "etcd://10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379": f"etcd://127.0.0.1:{ways[0].port}",
             "eagle@10.0.0.4/eagle": f"postgres:secret@127.0.0.1:{ways[1].port}/postgres",
         }
-        every = {"/etc/eagle-node/cluster.key": str(key), "interval = 120": "interval = 2"}
+        every = {"/etc/eagle-node/cluster.key": str(key)}
 
         async def start(name: str, file: str, *flags: str) -> Node:
             places = {**every, **(stores if file == "server.toml" else {})}
             config = installed(EXAMPLES / "large-site" / file, tmp_path / name, places)
+            flags += ("--announce-interval", "2")
             node = eagle_node(tmp_path / name, "--config", config, *registry.flags, *flags)
             return await stack.enter_async_context(node)
 
@@ -67,8 +68,8 @@ async def test_a_large_site_pulls_with_and_without_its_stores(tmp_path: Path) ->
         node_id = (await host.status())["node"]["id"]
 
         async def is_known() -> bool:
-            await table.nodes()
-            rows = await table.holders(Digest(second.layers[0].digest))
+            nodes = await table.load_nodes()
+            rows = await table.holders(Digest(second.layers[0].digest), nodes[0])
             return node_id in {row.node_id for row in rows}
 
         await until(is_known, what="the table to be right", timeout=60)

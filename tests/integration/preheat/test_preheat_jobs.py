@@ -24,7 +24,7 @@ from tests.support.registry import Registry, docker_registry
 from tests.support.waiting import until
 
 MIB = 1 << 20
-SOON = ("--announce-interval", "4")
+SOON = ("--announce-interval", "3")
 """Nodes look for preheat tasks every two seconds."""
 IMAGE = f"{NAME}/{REPOSITORY}:latest"
 

@@ -31,7 +31,7 @@ def flags(tmp_path: Path, registry_port: int, webhook_port: int) -> tuple[str, .
     token = tmp_path / "token"
     token.write_text(TOKEN + "\n")
     return (
-        *("--registry", f"{NAME}=http://127.0.0.1:{registry_port}", "--announce-interval", "8"),
+        *("--registry", f"{NAME}=http://127.0.0.1:{registry_port}", "--announce-interval", "4"),
         *("--webhook-listen", f"127.0.0.1:{webhook_port}", "--webhook-token-file", str(token)),
     )
 

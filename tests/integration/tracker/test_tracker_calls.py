@@ -7,6 +7,7 @@ import io
 import sqlite3
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, closing, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
@@ -32,6 +33,7 @@ from eagle_node.tracker.messages import (
     pack,
 )
 from tests.integration.tracker.support import RunningTracker, tracker
+from tests.support.postgres import postgres
 from tests.support.waiting import until
 from tests.unit.tracker.builders import BLOB, SEGMENTS, SIZE, blob, holds, info_hash, node, node_id
 
@@ -155,6 +157,40 @@ async def test_a_node_is_told_of_the_holders_near_it() -> None:
             await client.announce(holds(node(number, zone="c"), BLOB))
         assert len(found := await client.holders(BLOB, asker)) == 16
         assert found[0].peer.node_id == node_id(3)
+
+
+async def test_an_unreachable_node_leaves_the_answers_of_all_trackers() -> None:
+    """It is back with its next call. One node can report only a few others."""
+    async with tracker() as one, tracker() as other, clients([one.url, other.url]) as (client,):
+        digests = [blob(str(number)) for number in range(20)]
+        for number in range(1, 6):
+            await client.announce(holds(node(number), *digests))
+            client.report_unreachable(node_id(number))
+        await client.announce(Announcement(node=node(9), gone=client.take_unreachable()))
+        await client.announce(Announcement(node=node(1)))
+        for digest in digests:
+            found = {holder.peer.node_id for holder in await client.holders(digest, node(9))}
+            plan = await client.plan(replace(request(9), digest=digest))
+            assert found == set(peers_of(plan)[0]) == {node_id(1), node_id(5)}
+
+
+async def test_one_address_leads_to_all_trackers_of_a_database() -> None:
+    """The node follows when a tracker is added, and when the one at that address stops."""
+    own = Announcement(node=node(1, host="127.0.0.1"))
+
+    async def uses(*servers: RunningTracker) -> bool:
+        await client.announce(own)
+        return set(client.order(BLOB)) == {server.url for server in servers}
+
+    async with postgres() as database, AsyncExitStack() as stopped_first:
+        shared = partial(tracker, store=database.url(), interval_s=0.5)
+        first = await stopped_first.enter_async_context(shared())
+        async with clients([first.url.replace("127.0.0.1", "localhost")]) as (client,):
+            await until(partial(uses, first), what="the address behind the name")
+            async with shared() as second:
+                await until(partial(uses, first, second), what="both trackers")
+                await stopped_first.aclose()
+                await until(partial(uses, second), what="the second tracker alone")
 
 
 async def test_clients_find_each_other() -> None:

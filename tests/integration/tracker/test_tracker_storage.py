@@ -13,10 +13,11 @@ from msgspec.structs import replace
 
 from eagle_node.common.errors import Unavailable
 from eagle_node.common.values import Digest
-from eagle_node.tracker import storage as queries
-from eagle_node.tracker.messages import Announcement, pack
+from eagle_node.tracker import tables
+from eagle_node.tracker.messages import Announcement, HeldBlob, checksum_of, pack
 from eagle_node.tracker.postgres import PostgresEngine
-from eagle_node.tracker.storage import Counts, Engine, HolderStorage, SqliteEngine
+from eagle_node.tracker.storage import HolderStorage
+from eagle_node.tracker.tables import Engine, SqliteEngine
 from tests.support.faults import Fault, link
 from tests.support.postgres import Postgres, postgres
 from tests.support.registry import free_port
@@ -31,20 +32,34 @@ async def server() -> AsyncIterator[Postgres]:
 
 
 @pytest.fixture(params=["sqlite", "postgresql"])
-async def table(
-    request: pytest.FixtureRequest, server: Postgres, tmp_path: Path
-) -> AsyncIterator[HolderStorage]:
-    """An empty storage."""
-    engine: Engine = SqliteEngine(tmp_path / "tracker.sqlite")
+async def engine(request: pytest.FixtureRequest, server: Postgres, tmp_path: Path) -> Engine:
+    """An empty database."""
     if request.param == "postgresql":
-        engine = PostgresEngine(await server.make_database(tmp_path.name))
+        return PostgresEngine(await server.make_database(tmp_path.name))
+    return SqliteEngine(tmp_path / "tracker.sqlite")
+
+
+@pytest.fixture
+async def table(engine: Engine) -> AsyncIterator[HolderStorage]:
     async with HolderStorage(engine) as storage:
         yield storage
 
 
 async def holders(table: HolderStorage, digest: Digest) -> dict[int, bytes | None]:
-    """Who has a blob, by number."""
-    return {int(row.node_id, 16): row.have for row in await table.holders(digest)}
+    """The holders of a blob by number, after the queue is written."""
+    await table.flush()
+    return {int(row.node_id, 16): row.have for row in await table.holders(digest, node(0))}
+
+
+async def counts(table: HolderStorage, engine: Engine) -> tuple[int, ...]:
+    """Stored nodes and holdings, after the queue is written."""
+    await table.flush()
+    query = "SELECT (SELECT count(*) FROM node), (SELECT count(*) FROM holding)"
+    return (await engine.read(lambda connection: list(connection.execute(query))))[0]
+
+
+FULL = replace(holds(node(1), blob(), full=True), checksum=7)
+KEEPALIVE = Announcement(node=node(1), previous=7, checksum=7)
 
 
 async def test_who_holds_what(table: HolderStorage) -> None:
@@ -62,6 +77,7 @@ async def test_who_holds_all_of_an_image_is_counted(table: HolderStorage) -> Non
     await table.apply(holds(node(2), blob("a"), blob("b"), blob("c")))
     await table.apply(holds(node(3), blob("a")))
     await table.apply(holds(node(3), blob("b"), have=pack([0], SEGMENTS)))
+    await table.flush()
     counts = [await table.count_holders(set(map(blob, names))) for names in ("a", "ab", "abc")]
     assert counts == [3, 2, 1]
     assert await table.count_holders({blob("nobody's")}) == 0
@@ -74,7 +90,7 @@ async def test_progress_replaces_progress(table: HolderStorage) -> None:
     assert await holders(table, blob()) == {1: None}
 
 
-async def test_a_full_advert_is_compared(table: HolderStorage) -> None:
+async def test_a_full_announcement_is_compared(table: HolderStorage) -> None:
     """What a full announcement does not name is dropped, the rest stays."""
     await table.apply(holds(node(1), blob("a"), blob("b")))
     await table.apply(holds(node(1), blob("b"), blob("c"), full=True))
@@ -82,12 +98,12 @@ async def test_a_full_advert_is_compared(table: HolderStorage) -> None:
     assert found == [False, True, True]
 
 
-async def test_forgotten_nodes_take_their_rows_along(table: HolderStorage) -> None:
+async def test_forgotten_nodes_take_their_rows_along(table: HolderStorage, engine: Engine) -> None:
     """Nothing is left of a node that is gone, and nothing of others is touched."""
     await table.apply(holds(node(1), blob("a"), blob("b")))
     await table.apply(holds(node(2), blob("b")))
-    await table.forget([node_id(1)])
-    assert await table.counts() == Counts(1, 1)
+    table.forget([node_id(1)])
+    assert await counts(table, engine) == (1, 1)
     assert await holders(table, blob("b")) == {2: None}
 
 
@@ -97,61 +113,64 @@ async def test_holdings_survive_a_restart(tmp_path: Path) -> None:
     mine = node(1, zone="a", rack="r", group="g", upload_rate=5, seeder=True)
     async with HolderStorage(SqliteEngine(path)) as table:
         await table.apply(holds(mine, blob()))
+        await table.flush()
     async with HolderStorage(SqliteEngine(path)) as table:
-        assert await table.nodes() == [mine]
+        assert await table.load_nodes() == [mine]
         assert await holders(table, blob()) == {1: None}
 
 
-async def test_nodes_that_could_not_be_read_at_the_start_tell_everything(tmp_path: Path) -> None:
-    """Then they are among the holders again, also of blobs that were asked for meanwhile."""
-    told, path = replace(holds(node(1), blob(), full=True), checksum=7), tmp_path / "t.sqlite"
-    async with HolderStorage(SqliteEngine(path)) as table:
-        await table.apply(told)
-    async with HolderStorage(SqliteEngine(path)) as table:
-        assert await holders(table, blob()) == {}
-        await table.apply(sign := Announcement(node=node(1), checksum=7))
-        assert table.lacks(sign)
-        assert not table.is_stored(told)
-        await table.apply(told)
-        assert await holders(table, blob()) == {1: None}
+async def test_trackers_that_share_a_database_agree(server: Postgres, tmp_path: Path) -> None:
+    """Both get the same changes, and each misses some. Two keepalives repair the table."""
+    url, chance = await server.make_database(tmp_path.name), random.Random(1)
+    digests = [blob(str(number)) for number in range(8)]
+    held: dict[int, dict[Digest, HeldBlob]] = {number: {} for number in range(10)}
+
+    async def send(table: HolderStorage, number: int, announcement: Announcement) -> None:
+        if await table.apply(announcement):
+            blobs = tuple(held[number].values())
+            await table.apply(replace(announcement, full=True, held=blobs, dropped=()))
+
+    async def live(number: int) -> None:
+        for _ in range(20):
+            added, dropped = chance.sample(digests, 2)
+            info = node(number, rack=chance.choice("aaab"))
+            change = holds(info, added, have=chance.choice([None, pack([1], SEGMENTS)]))
+            previous = checksum_of(held[number])
+            held[number].pop(dropped, None)
+            held[number][added] = change.held[0]
+            checksum = checksum_of(held[number])
+            change = replace(change, dropped=(dropped,), previous=previous, checksum=checksum)
+            await asyncio.gather(*(send(t, number, change) for t in both if chance.random() < 0.7))
+        for table in both * 2:
+            await send(table, number, Announcement(node=info, checksum=checksum))
+            await table.flush()
+
+    both = [HolderStorage(PostgresEngine(url)) for _ in range(2)]
+    async with both[0], both[1]:
+        await asyncio.gather(*map(live, held))
+        for digest in digests:
+            right = {n: blobs[digest].have for n, blobs in held.items() if digest in blobs}
+            assert [await holders(table, digest) for table in both] == [right, right]
+        assert [table.queued for table in both] == [0, 0]
 
 
-async def test_trackers_that_share_a_database(server: Postgres, tmp_path: Path) -> None:
-    """They take in the same at the same time; a node is forgotten once none of them hears of it."""
+async def test_a_node_stays_while_it_calls_one_tracker(server: Postgres, tmp_path: Path) -> None:
+    """If another tracker deletes it all the same, it is asked for a full announcement."""
     url = await server.make_database(tmp_path.name)
-    digests = [blob(str(number)) for number in range(50)]
     async with (
         HolderStorage(PostgresEngine(url)) as one,
         HolderStorage(PostgresEngine(url)) as other,
     ):
-        for table in (one, other):
-            assert await table.nodes() == []
-        told = [holds(node(n), *digests[n:], full=True) for n in range(20)]
-        both = (table.apply(each) for each in told for table in (one, other))
-        await asyncio.gather(*both)
-        assert len(await one.holders(digests[-1])) == 20
-        await other.apply(Announcement(node=node(1)))
-        await one.forget([node_id(1)])
-        assert (await other.counts()).nodes == 20
-        await other.forget([node_id(1)])
-        assert (await one.counts()).nodes == 19
-
-
-async def test_a_node_stays_while_one_tracker_hears_of_it(server: Postgres, tmp_path: Path) -> None:
-    """One that another tracker has forgotten meanwhile has to tell everything anew."""
-    url, told = await server.make_database(tmp_path.name), holds(node(1), blob(), full=True)
-    signs = [Announcement(node=node(number), checksum=7) for number in (1, 2)]
-    async with (
-        HolderStorage(PostgresEngine(url)) as one,
-        HolderStorage(PostgresEngine(url)) as other,
-    ):
-        for table in (other, one):
-            await table.apply(*(replace(told, node=sign.node, checksum=7) for sign in signs))
-        await other.keep([node_id(1)])
-        await one.forget([node_id(1), node_id(2)])
-        assert await holders(other, blob()) == {1: None}
-        await other.keep([node_id(1), node_id(2)])
-        assert [other.lacks(sign) for sign in signs] == [False, True]
+        for order, left in (((one, other), {1: None}), ((other, one), {})):
+            for table in order:
+                await table.apply(FULL)
+                await table.flush()
+            one.forget([node_id(1)])
+            await one.flush()
+            assert await holders(other, blob()) == left
+        await other.apply(KEEPALIVE)
+        await other.flush()
+        assert await other.apply(KEEPALIVE)
 
 
 async def test_a_database_that_is_gone_or_refuses_is_named(server: Postgres) -> None:
@@ -163,7 +182,7 @@ async def test_a_database_that_is_gone_or_refuses_is_named(server: Postgres) -> 
     ):
         async with HolderStorage(PostgresEngine(url)) as table:
             with pytest.raises(Unavailable, match=told) as caught:
-                await table.nodes()
+                await table.load_nodes()
             assert "wr0ng" not in str(caught.value)
 
 
@@ -176,12 +195,12 @@ async def test_a_user_without_rights_is_told_so(server: Postgres, tmp_path: Path
         async with HolderStorage(PostgresEngine(guest)) as refused:
             for _ in range(2):
                 with pytest.raises(Unavailable, match="permission denied"):
-                    await refused.apply(holds(node(1), blob()))
-        assert await table.nodes() == []
+                    await refused.load_nodes()
+        assert await table.load_nodes() == []
 
 
 async def test_a_database_that_comes_back_is_used_again(server: Postgres, tmp_path: Path) -> None:
-    """Who waits for one that is silent, or away, is told so."""
+    """Look-ups fail meanwhile. Announcements wait in the queue."""
     await server.make_database(tmp_path.name)
     async with link(server.port) as way:
         url = f"postgresql://postgres:secret@127.0.0.1:{way.port}/{tmp_path.name}"
@@ -190,12 +209,13 @@ async def test_a_database_that_comes_back_is_used_again(server: Postgres, tmp_pa
                 (Fault.DOWN, "Connection refused"),
                 (Fault.SILENT, "no answer within|timeout expired"),
             ):
-                await table.apply(holds(node(1), blob()))
+                await table.flush()
                 await way.set(fault)
+                await table.apply(holds(node(1), blob(told)))
                 with pytest.raises(Unavailable, match=told):
-                    await table.count_holders({blob()})
+                    await table.holders(blob(), node(2))
                 await way.set(Fault.NONE)
-                assert await holders(table, blob()) == {1: None}
+                assert await holders(table, blob(told)) == {1: None}
 
 
 async def test_the_port_of_a_holding_is_the_latest(table: HolderStorage) -> None:
@@ -203,87 +223,81 @@ async def test_the_port_of_a_holding_is_the_latest(table: HolderStorage) -> None
     (held,) = holds(node(1), blob()).held
     for port in (0, 61009, 0):
         await table.apply(Announcement(node=node(1), held=(replace(held, port=port),)))
-        (row,) = await table.holders(blob())
+        await table.flush()
+        (row,) = await table.holders(blob(), node(2))
         assert (row.have, row.port) == (None, port)
 
 
-async def test_holders_in_memory_are_those_in_the_table(table: HolderStorage) -> None:
-    """Whatever nodes say, wherever they move, and whoever asks meanwhile."""
-    chance, digests = random.Random(1), [blob(str(number)) for number in range(6)]
-    part = pack([1], SEGMENTS)
-
-    async def announce(number: int) -> None:
-        info = node(number, rack=chance.choice(["", "", "", "r"]))
-        some = chance.sample(digests, chance.randrange(4))
-        told = holds(info, *some, have=chance.choice([None, part]), full=chance.random() < 0.3)
-        gone = tuple(set(chance.sample(digests, 2)) - set(some))
-        await table.apply(replace(told, dropped=() if told.full else gone))
-
-    for turn in range(60):
-        async with asyncio.TaskGroup() as group:
-            for _ in range(3):
-                group.create_task(table.holders(chance.choice(digests)))
-            group.create_task(table.forget([node_id(1)]) if turn % 9 == 8 else announce(turn % 5))
-        known = [list(await table.holders(digest)) for digest in digests]
-        await table.keep([])
-        assert known == [await table.holders(digest) for digest in digests]
-    assert any(known)
+async def test_a_look_up_reads_only_the_nearest_of_many_holders(table: HolderStorage) -> None:
+    """The own rack comes first, also a node that has moved there."""
+    nodes = [node(n, zone=f"z{n % 3}", rack=f"r{n % 60}") for n in range(300)]
+    await asyncio.gather(*(table.apply(replace(FULL, node=each)) for each in nodes))
+    moved = node(1, zone="z0", rack="r0")
+    assert await table.apply(replace(KEEPALIVE, node=moved))
+    await table.apply(replace(FULL, node=moved))
+    await table.flush()
+    found = [int(row.node_id, 16) for row in await table.holders(blob(), nodes[0])]
+    assert found[:6] == [0, 1, 60, 120, 180, 240]
+    assert all(number % 3 == 0 for number in found[6 : tables.MAX_NEAR])
+    assert len(found) <= 2 * tables.MAX_NEAR
+    assert await table.count_holders({blob()}) == 300
 
 
-async def test_a_node_that_is_stored_otherwise_lacks_something(table: HolderStorage) -> None:
-    """Its checksum says so; nothing new is not stored again."""
-    told = replace(holds(node(1), blob(), full=True), checksum=7)
-    alive = Announcement(node=node(1), checksum=7)
-    assert table.lacks(alive)
-    await table.apply(told)
-    assert table.is_stored(told)
-    assert table.is_stored(alive)
-    assert not table.lacks(alive)
-    assert table.lacks(replace(alive, checksum=8))
-    assert not table.is_stored(replace(told, checksum=8))
-    assert not table.is_stored(replace(alive, node=node(1, zone="b")))
-    assert not table.is_stored(replace(alive, dropped=(blob(),)))
+async def test_a_lost_change_is_noticed(table: HolderStorage) -> None:
+    """The tracker asks for a full announcement, also if another change has come since."""
+    assert await table.apply(KEEPALIVE)
+    assert not await table.apply(FULL)
+    assert not await table.apply(KEEPALIVE)
+    assert not await table.apply(replace(holds(node(1), blob("b")), previous=7, checksum=8))
+    assert await table.apply(replace(holds(node(1), blob("d")), previous=9, checksum=10))
+    assert await table.apply(replace(KEEPALIVE, previous=10, checksum=10))
 
 
-async def test_thousands_of_rows_are_one_transaction(table: HolderStorage) -> None:
+async def test_a_full_queue_defers_announcements(engine: Engine) -> None:
+    """The node is asked again once there is room."""
+    async with HolderStorage(engine, max_queued=1) as table:
+        await asyncio.gather(table.apply(replace(FULL, node=node(2))), table.apply(FULL))
+        assert await holders(table, blob()) == {2: None}
+        assert await table.apply(KEEPALIVE)
+
+
+async def test_thousands_of_rows_are_one_transaction(table: HolderStorage, engine: Engine) -> None:
     """An announcement of thousands of blobs is taken in whole, and compared whole."""
     digests = [blob(str(n)) for n in range(5000)]
     await table.apply(holds(node(1), *digests, full=True))
-    assert (await table.counts()).holdings == 5000
+    assert (await counts(table, engine))[1] == 5000
     await table.apply(holds(node(1), *digests[:100], full=True))
-    assert await table.counts() == Counts(1, 100)
+    assert await counts(table, engine) == (1, 100)
 
 
-async def test_a_node_holds_a_limited_number_of_blobs(table: HolderStorage) -> None:
+async def test_a_node_holds_a_limited_number_of_blobs(table: HolderStorage, engine: Engine) -> None:
     """More are not stored, whether they are told at once or one by one; those before stay right."""
-    digests = [blob(str(n)) for n in range(queries.MAX_HELD + 10)]
+    digests = [blob(str(n)) for n in range(tables.MAX_HELD + 10)]
     part = pack([0], SEGMENTS)
     for some in (digests[:10], digests):
         await table.apply(holds(node(1), *some))
-    assert (await table.counts()).holdings == queries.MAX_HELD
+    assert (await counts(table, engine))[1] == tables.MAX_HELD
     await table.apply(holds(node(1), digests[0], digests[-1], have=part))
     assert await holders(table, digests[0]) == {1: part}
     assert await holders(table, digests[-1]) == {}
 
 
 @pytest.mark.parametrize(
-    "query",
+    ("name", "row"),
     [
-        queries.HOLDERS,
-        queries.DROP_NODE,
-        queries.DROP_HOLDINGS,
-        queries.COUNT_HOLDERS,
+        ("HOLDERS", "(?, ?, ?)"),
+        ("SAVE_CHECKSUMS", "(?, ?)"),
+        *((name, "(?)") for name in ("READ_NODES", "DROP_NODE", "DROP_HOLDINGS", "COUNT_HOLDERS")),
     ],
 )
-async def test_every_query_uses_an_index(query: str) -> None:
-    """No query reads a whole table."""
-    query = query.format("VALUES (?), (?)")
+async def test_every_query_uses_an_index(name: str, row: str) -> None:
+    query = getattr(tables, name).format(f"VALUES {row}, {row}")
     values = (None,) * query.count("?")
     async with SqliteEngine(None) as engine:
         steps = await engine.read(
             lambda connection: list(connection.execute(f"EXPLAIN QUERY PLAN {query}", values))
         )
     # Constants, given values (so named since SQLite 3.46) and the digests asked for are no tables.
-    small = ("CONSTANT", "VALUES", "complete")
+    small = ("CONSTANT", "VALUES", "complete", "given", "side")
     scans = [text for *_, text in steps if text.startswith("SCAN")]
     assert not [text for text in scans if not any(each in text for each in small)]

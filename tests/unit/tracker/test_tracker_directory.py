@@ -9,7 +9,7 @@ from eagle_node.common.metrics import Metrics
 from eagle_node.config.config import Config
 from eagle_node.tracker.messages import Announcement, PlanRequest
 from eagle_node.tracker.server import TrackerServer
-from eagle_node.tracker.state import MAX_NODES_OF_HOST, MAX_WAVES, TrackerState
+from eagle_node.tracker.state import MAX_EXPIRED, MAX_NODES_OF_HOST, TrackerState
 from tests.unit.tracker.builders import BLOB, SIZE, blob, node, node_id
 
 
@@ -30,25 +30,27 @@ async def test_a_host_announces_a_limited_number_of_nodes() -> None:
 def test_the_more_nodes_there_are_the_less_often_each_of_them_calls() -> None:
     """Who was told of a long interval is not forgotten as soon as others have left."""
     machine = TrackerState(interval_s=10.0)
-    machine.restore((node(number) for number in range(1000)), 0.0)
-    assert machine.interval_s == 10.0
-    machine.restore((node(number) for number in range(10_000)), 0.0)
+    machine.restore([node(number) for number in range(5000)], 0.0)
     assert machine.interval_s == 20.0
     machine.announce(Announcement(node=node(1)), 30.0)
-    assert len(machine.expire(50.0)) == 9999
-    assert machine.interval_s == 10.0
+    assert machine.expire(39.0) == []
+    while gone := machine.expire(50.0):
+        assert len(gone) <= MAX_EXPIRED
+    assert (len(machine), machine.interval_s) == (1, 10.0)
     assert machine.expire(69.0) == []
     assert machine.expire(71.0) == [node_id(1)]
 
 
 def test_a_tracker_knows_a_limited_number_of_nodes_and_blobs() -> None:
-    """Until some of them are forgotten."""
-    machine = TrackerState(interval_s=10.0, max_nodes=100)
-    machine.restore((node(number) for number in range(100)), 0.0)
+    """Swarms without a downloader make room for new ones."""
+    machine = TrackerState(interval_s=10.0, max_nodes=100, max_swarms=2)
+    machine.restore([node(number) for number in range(100)], 0.0)
     with pytest.raises(Unavailable, match="nodes already"):
-        machine.check_space(node(100))
-    for number in range(MAX_WAVES):
-        machine.load(("", BLOB, number), (), 0.0)
+        machine.check_room(node(100))
+    for size in range(1, 5):
+        machine.load(("", BLOB, size), (), 0.0)
+        if size > 2:
+            machine.plan(PlanRequest(node=node(1), digest=BLOB, size=size), 0.0)
     with pytest.raises(Unavailable, match="blobs already"):
         machine.load(("", blob("other"), SIZE), (), 0.0)
     machine.expire(30.0)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec import structs
 
 from eagle_node.tracker.messages import Announcement, PlanRequest, pack
-from eagle_node.tracker.state import HeldRow
+from eagle_node.tracker.state import Holding
 from tests.unit.tracker.builders import (
     BLOB,
     NOTHING,
@@ -113,7 +113,7 @@ def test_who_is_restored_from_the_table_has_not_called() -> None:
     cluster = Cluster()
     cluster.now = 5.0
     cluster.machine.restore([node(1), node(2)], cluster.now)
-    cluster.machine.load(("", BLOB, SIZE), [HeldRow(node_id=node_id(1), have=None)], cluster.now)
+    cluster.machine.load(("", BLOB, SIZE), [Holding(node_id=node_id(1), have=None)], cluster.now)
     assert cluster.joins(node(3), gone=[1], ago_s=4.0) == [[]]
 
 
@@ -129,7 +129,7 @@ def test_a_holder_of_former_times_serves() -> None:
     """What the table knows of a blob is in the plan, if the node is alive and of the group."""
     cluster = Cluster()
     cluster.machine.restore([node(1), node(2, group="red")], 0.0)
-    rows = [HeldRow(node_id=node_id(n), have=None) for n in (1, 2, 3)]
+    rows = [Holding(node_id=node_id(n), have=None) for n in (1, 2, 3)]
     cluster.machine.load(("", blob(), SIZE), rows, 0.0)
     assert cluster.joins(node(9)) == [[1]]
 
@@ -400,7 +400,7 @@ def test_a_blob_may_be_offered_over_http_only() -> None:
     assert http_port() == 6969
     assert _parent(cluster, 2)[2] != before[2]
     cluster.machine.load(
-        ("", blob("other"), SIZE), [HeldRow(node_id=node(1).node_id, have=None)], 0.0
+        ("", blob("other"), SIZE), [Holding(node_id=node(1).node_id, have=None)], 0.0
     )
     assert http_port("other") == 0
 
@@ -409,7 +409,7 @@ def test_a_port_of_a_holding_survives_in_the_table() -> None:
     """A wave that is loaded anew sends peers there."""
     cluster = Cluster()
     cluster.announce(Announcement(node=node(1)))
-    row = HeldRow(node_id=node(1).node_id, have=None, port=6969)
+    row = Holding(node_id=node(1).node_id, have=None, port=6969)
     cluster.machine.load(("", BLOB, SIZE), [row], 0.0)
     asked = PlanRequest(node=node(2), digest=BLOB, size=SIZE)
     assert cluster.machine.plan(asked, cluster.now).stripes[0][0].http_port == 6969

@@ -1,0 +1,318 @@
+"""The tracker's tables and their statements, the same in SQLite and PostgreSQL.
+
+The functions here run in a database thread. Queries return one row with a long text: for each row
+a thread releases the GIL, and a busy event loop returns it up to milliseconds later.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from array import array
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import AsyncExitStack
+from itertools import chain, groupby, islice
+from pathlib import Path
+from struct import unpack
+from typing import Any, Protocol, Self, TypeVar
+
+from msgspec import Struct
+
+from eagle_node.common.sqlite import Database
+from eagle_node.common.values import Digest, NodeId
+from eagle_node.tracker.messages import Announcement, NodeInfo, decode, encode
+from eagle_node.tracker.nodes import location_of
+
+T = TypeVar("T")
+MAX_HELD = 8192
+"""Blobs that are stored for one node."""
+MAX_NEAR = 32
+"""Holders that a look-up reads on each side of a location."""
+OVERHEAD = 32
+"""What an update, and each offer in it, takes beside its blobs; in holdings."""
+_MAX_ROWS = 1000
+"""Rows of one statement: SQLite takes 32,766 values."""
+_NODES_PER_STEP = 16
+"""Nodes whose updates are merged between two statements, while the thread holds the GIL."""
+
+SCHEMA = (
+    "CREATE TABLE node (number INTEGER PRIMARY KEY, id TEXT NOT NULL UNIQUE, info TEXT NOT NULL,"
+    " checksum BIGINT NOT NULL DEFAULT 0, version BIGINT NOT NULL DEFAULT 0)",
+    "CREATE TABLE node_blobs (node BIGINT PRIMARY KEY, location BIGINT, blobs TEXT NOT NULL)",
+    "CREATE TABLE holding (blob BIGINT, location BIGINT, node BIGINT, port INTEGER NOT NULL,"
+    " have TEXT NOT NULL, PRIMARY KEY (blob, location, node)) WITHOUT ROWID",
+)
+"""``blob``: see `blob_keys`. ``location``: see `location_of`. ``have``: a bitmap in hex, empty for
+a complete blob. ``version`` grows with each write of a node. ``node_blobs`` lists a node's blobs as
+JSON; a second index on ``holding`` would double the writes."""
+
+NODES = (
+    "SELECT group_concat('[' || info || ',' || number || ',' || checksum || ',' || version || ']',"
+    " ',') FROM node"
+)
+SAVE_NODES = (
+    "INSERT INTO node (id, info) {} ON CONFLICT (id)"
+    " DO UPDATE SET info = excluded.info, version = node.version + 1"
+)
+READ_NODES = (
+    "SELECT group_concat('\"' || id || '\":[' || number || ',' || checksum || ',' || version"
+    " || coalesce(',' || location || ',' || blobs, '') || ']', ',')"
+    " FROM node LEFT JOIN node_blobs ON node = number WHERE id IN ({})"
+)
+SAVE_CHECKSUMS = (
+    "WITH given (node, value) AS ({}) UPDATE node SET checksum = value FROM given"
+    " WHERE number = given.node"
+)
+SAVE_BLOBS = (
+    "INSERT INTO node_blobs (node, location, blobs) {} ON CONFLICT (node)"
+    " DO UPDATE SET location = excluded.location, blobs = excluded.blobs"
+)
+SAVE_HOLDINGS = (
+    "INSERT INTO holding (blob, location, node, port, have) {} ORDER BY 1"
+    " ON CONFLICT (blob, location, node) DO UPDATE SET port = excluded.port, have = excluded.have"
+    " WHERE holding.port <> excluded.port OR holding.have <> excluded.have"
+)
+"""Sorted by blob, so that a batch writes each page once."""
+DROP_HOLDINGS = "DELETE FROM holding WHERE blob IN ({}) AND location = ? AND node = ?"
+DROP_NODE = "DELETE FROM node WHERE id = ? AND version = ? RETURNING number"
+DROP_BLOBS = "DELETE FROM node_blobs WHERE node = ? RETURNING location, blobs"
+_SIDE = (
+    "coalesce((SELECT group_concat(node || ':' || port || ':' || have, ' ') FROM"
+    " (SELECT node, port, have FROM holding WHERE blob = wanted AND location {} near"
+    f" ORDER BY location {{}} LIMIT {MAX_NEAR}) AS side), '')"
+)
+HOLDERS = (
+    "WITH given (number, wanted, near) AS ({}) SELECT group_concat(number || ' ' || "
+    f"{_SIDE.format('<', 'DESC')} || ' ' || {_SIDE.format('>=', 'ASC')}, ',') FROM given"
+)
+"""Takes the same time for a blob with 64 holders and for one with 100,000."""
+COUNT_HOLDERS = (
+    "SELECT count(*) FROM (SELECT 1 FROM holding WHERE blob IN ({}) AND have = ''"
+    " GROUP BY node HAVING count(*) = ?) AS complete"
+)
+
+Offer = tuple[int, str]
+"""How a node offers a blob: the columns ``port`` and ``have``."""
+
+
+class Connection(Protocol):
+    """A connection within a transaction. Statements are in SQLite's dialect."""
+
+    def execute(self, query: str, values: Sequence[Any] = (), /) -> Iterable[tuple[Any, ...]]:
+        """Run a statement; its rows."""
+
+    def execute_with(
+        self, query: str, rows: Sequence[tuple[Any, ...]], /, *values: object
+    ) -> list[tuple[Any, ...]]:
+        """Run a statement with a table of ``rows`` in the place of its braces."""
+
+    def save_holdings(self, groups: Sequence[tuple[str, int, int, int, str]], /) -> None:
+        """Run `SAVE_HOLDINGS`. A group is a JSON array of blobs, and the other four columns."""
+
+
+class Engine(Protocol):
+    """A database that runs work in a thread; `Unavailable` when it cannot."""
+
+    is_shared: bool
+    """Whether other trackers write to the same tables."""
+    max_batch: int
+    """Holdings that one transaction should write."""
+
+    async def __aenter__(self) -> Self: ...
+
+    async def __aexit__(self, *_: object) -> None: ...
+
+    async def read(self, work: Callable[[Connection], T]) -> T:
+        """Run ``work``, which only reads."""
+
+    async def write(self, work: Callable[[Connection], T]) -> T:
+        """Run ``work`` in a transaction."""
+
+
+class Update(Struct, frozen=True, gc=False):
+    """An announcement that waits to be written, at 8 bytes for each blob."""
+
+    previous: int | None
+    """The checksum that it applies to; None for a full announcement."""
+    checksum: int
+    held: Mapping[Offer, Sequence[int]]
+    dropped: Sequence[int]
+    size: int
+    """Its memory, in holdings."""
+
+    @classmethod
+    def of(cls, announcement: Announcement) -> Self:
+        digests: dict[tuple[int, bytes | None], list[Digest]] = defaultdict(list)
+        for held in announcement.held[:MAX_HELD]:
+            digests[held.port, held.have].append(held.digest)
+        blobs = {(port, (have or b"").hex()): blob_keys(d) for (port, have), d in digests.items()}
+        dropped = blob_keys(announcement.dropped[:MAX_HELD])
+        size = sum(OVERHEAD + len(have) // 8 + len(keys) for (_, have), keys in blobs.items())
+        previous = None if announcement.full else announcement.previous
+        return cls(previous, announcement.checksum, blobs, dropped, OVERHEAD + size + len(dropped))
+
+
+class NodeRow(Struct, array_like=True, gc=False):
+    """A node's rows in ``node`` and ``node_blobs``."""
+
+    number: int
+    checksum: int
+    version: int
+    location: int | None = None
+    blobs: tuple[int, ...] = ()
+
+
+def blob_keys(digests: Iterable[Digest]) -> Sequence[int]:
+    """The first 64 bits of each digest. A collision only makes a node ask a peer in vain."""
+    prefixes = bytes.fromhex("".join([digest[7:23] for digest in digests]))
+    return array("q", unpack(f">{len(prefixes) // 8}q", prefixes))
+
+
+def find_holders(connection: Connection, look_ups: Sequence[tuple[int, int]]) -> list[list[str]]:
+    """For each blob and location, the holdings around it as ``node:port:have``."""
+    rows = connection.execute_with(HOLDERS, [(n, *each) for n, each in enumerate(look_ups)])
+    found: list[list[str]] = [[] for _ in look_ups]
+    for (text,) in rows:
+        for number, *holdings in map(str.split, text.split(",")):
+            found[int(number)] = holdings
+    return found
+
+
+def save_nodes(
+    connection: Connection, nodes: Iterable[tuple[NodeInfo, Sequence[Update]]]
+) -> dict[NodeId, NodeRow]:
+    """Write nodes and their updates; returns their rows without the blobs."""
+    saved: dict[NodeId, NodeRow] = {}
+    groups: list[tuple[str, int, int, int, str]] = []
+    # All trackers lock nodes in the same order, so they do not deadlock.
+    for some in _chunks(sorted(nodes, key=lambda each: each[0].node_id), _NODES_PER_STEP):
+        connection.execute_with(SAVE_NODES, [(info.node_id, _json(info)) for info, _ in some])
+        ((text,),) = connection.execute_with(READ_NODES, [(info.node_id,) for info, _ in some])
+        rows = decode(f"{{{text}}}".encode(), dict[NodeId, NodeRow])
+        changed = []
+        for info, updates in some:
+            before = rows[info.node_id]
+            row, added = _merge(before, updates, location_of(info))
+            saved[info.node_id] = NodeRow(row.number, row.checksum, row.version)
+            if row is not before and row.location is not None:
+                changed.append(row)
+                kept = row.blobs if row.location == before.location else ()
+                _drop(connection, before.number, before.location, {*before.blobs}.difference(kept))
+                groups += [(_json(b), row.location, row.number, *o) for o, b in added.items()]
+        connection.execute_with(SAVE_CHECKSUMS, [(row.number, row.checksum) for row in changed])
+        lists = [(row.number, row.location, _json(row.blobs)) for row in changed]
+        connection.execute_with(SAVE_BLOBS, lists)
+    if groups:
+        connection.save_holdings(groups)
+    return saved
+
+
+def drop_nodes(connection: Connection, versions: Iterable[tuple[NodeId, int]]) -> None:
+    """Delete nodes and their holdings. A node stays if another tracker has written it since."""
+    for version in sorted(versions):
+        for (number,) in list(connection.execute(DROP_NODE, version)):
+            for location, blobs in list(connection.execute(DROP_BLOBS, (number,))):
+                _drop(connection, number, location, decode(blobs.encode(), list[int]))
+
+
+def _merge(
+    row: NodeRow, updates: Iterable[Update], location: int
+) -> tuple[NodeRow, Mapping[Offer, list[int]]]:
+    """A node's row after ``updates`` (``row`` itself if none applies), and the holdings to write.
+
+    An update that another tracker has written does not apply again.
+    """
+    offers: dict[int, Offer | None] = dict.fromkeys(row.blobs)
+    checksum, stored_at, has_changed = row.checksum, row.location, False
+    for update in updates:
+        if update.previous is None:
+            if update.checksum and (update.checksum, location) == (checksum, stored_at):
+                continue
+            offers, stored_at = {}, location
+        elif update.previous != checksum:
+            continue
+        for blob in update.dropped:
+            offers.pop(blob, None)
+        for offer, blobs in update.held.items():
+            offers |= dict.fromkeys(blobs, offer)
+        checksum, has_changed = update.checksum, True
+    if not has_changed:
+        return row, {}
+    added: dict[Offer, list[int]] = defaultdict(list)
+    for new, run in groupby(islice(offers, MAX_HELD), offers.get):
+        if new is not None:
+            added[new] += run
+    location = location if stored_at is None else stored_at
+    return NodeRow(row.number, checksum, row.version, location, tuple(offers)[:MAX_HELD]), added
+
+
+def _drop(connection: Connection, node: int, location: int | None, blobs: Collection[int]) -> None:
+    connection.execute_with(DROP_HOLDINGS, [(blob,) for blob in blobs], location, node)
+
+
+def _json(value: object) -> str:
+    return encode(value).decode()
+
+
+def _chunks(items: Sequence[T], size: int) -> Iterator[Sequence[T]]:
+    return (items[start : start + size] for start in range(0, len(items), size))
+
+
+_DROP = tuple(f"DROP TABLE IF EXISTS {table}" for table in ("torrent", "holding", "blob", "node"))
+MIGRATIONS = ((), (), (), (), (), (*_DROP, *SCHEMA))
+"""Older tables are dropped: nodes announce their blobs again."""
+_WRITER_SETTINGS = (
+    "PRAGMA temp_store = MEMORY",
+    f"PRAGMA journal_size_limit = {16 << 20}",
+    "CREATE TEMP TABLE staged (blobs, location, node, port, have)",
+)
+
+
+class SqliteEngine:
+    """A SQLite file, or memory without a ``path``. Reads of a file do not wait for writes."""
+
+    is_shared = False
+    max_batch = 4_000_000
+
+    def __init__(self, path: Path | None) -> None:
+        self._writer = Database(path, MIGRATIONS)
+        self._reader = Database(path, MIGRATIONS) if path is not None else self._writer
+        self._stack = AsyncExitStack()
+
+    async def __aenter__(self) -> Self:
+        async with AsyncExitStack() as stack:
+            for database in dict.fromkeys((self._writer, self._reader)):
+                await stack.enter_async_context(database)
+            await self._writer.read(lambda raw: raw.executescript(";".join(_WRITER_SETTINGS)))
+            self._stack = stack.pop_all()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self._stack.aclose()
+
+    async def read(self, work: Callable[[Connection], T]) -> T:
+        return await self._reader.read(lambda connection: work(_SqliteConnection(connection)))
+
+    async def write(self, work: Callable[[Connection], T]) -> T:
+        return await self._writer.write(lambda connection: work(_SqliteConnection(connection)))
+
+
+class _SqliteConnection:
+    def __init__(self, connection: sqlite3.Connection) -> None:
+        self.execute = connection.execute
+
+    def execute_with(
+        self, query: str, rows: Sequence[tuple[Any, ...]], /, *values: object
+    ) -> list[tuple[Any, ...]]:
+        found: list[tuple[Any, ...]] = []
+        for some in _chunks(rows, _MAX_ROWS):
+            row = f"({', '.join('?' * len(some[0]))})"
+            table = "VALUES " + ", ".join([row] * len(some))
+            found += self.execute(query.format(table), [*chain(*some), *values])
+        return found
+
+    def save_holdings(self, groups: Sequence[tuple[str, int, int, int, str]], /) -> None:
+        self.execute_with("INSERT INTO staged {}", groups)
+        rows = "SELECT value, location, node, port, have FROM staged, json_each(blobs)"
+        self.execute(SAVE_HOLDINGS.format(rows))
+        self.execute("DELETE FROM staged")
