@@ -138,8 +138,8 @@ def measure_bandwidth(base: Base, registries: Registries, transfers: Sharing) ->
     registries.origins.scheduler.link_rate = lambda: probe.rate
     if base.own.cluster is not None:
         probe.on_rate.append(base.own.cluster.note_link_rate)
-    transfers.announcer.gauged = lambda: probe.results
-    transfers.announcer.on_gauges.append(probe.measure)
+    transfers.announcer.measured = lambda: probe.results
+    transfers.announcer.on_probe_targets.append(probe.measure)
     base.work["links"] = probe.run
 
 

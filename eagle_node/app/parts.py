@@ -53,7 +53,7 @@ from eagle_node.rpc.remote_registry import RegistryViaSeeder, RemoteSeeder
 from eagle_node.security.certificates import SERVER_NAME, NodeIdentity, node_identity
 from eagle_node.security.cluster_key import ClusterKeyFile
 from eagle_node.seeder.gateway import FileResolver, RegistryGateway
-from eagle_node.torrent.bandwidth import GOVERN_INTERVAL_S, BandwidthLimiter, Limits, ReceiveWindow
+from eagle_node.torrent.bandwidth import ADJUST_INTERVAL_S, BandwidthLimiter, Limits, ReceiveWindow
 from eagle_node.torrent.peers import LocalTracker
 from eagle_node.torrent.session import TorrentSession
 from eagle_node.tracker.client import TrackerClient
@@ -228,7 +228,7 @@ class Content(Struct, frozen=True, kw_only=True):
 
     def watch_traffic(self) -> None:
         """Poll the session's traffic, more often while a rate limit is set."""
-        self.session.watch_traffic(GOVERN_INTERVAL_S if self.limiter.active else 1.0)
+        self.session.watch_traffic(ADJUST_INTERVAL_S if self.limiter.active else 1.0)
 
 
 async def open_content(base: Base) -> Content:

@@ -1,7 +1,6 @@
-"""Tells the trackers what this node offers: everything when one asks for it, else changes.
+"""Announces this node's blobs to the trackers: changes, and everything when a tracker asks.
 
-How far a blob is goes every `_PROGRESS_S`, and a sign of life with the checksum of everything at
-random moments, so that nodes that start together do not report together.
+Without changes it sends a keepalive in each announce interval, with jitter.
 """
 
 from __future__ import annotations
@@ -33,14 +32,13 @@ log = logging.getLogger(__name__)
 
 _BATCH_S = 1.0
 _PROGRESS_S = 4.0
-"""Between announcements that tell of nothing but more segments: who needs to know of them can wait,
-and in a wave they all meet on one tracker's link, with what it downloads itself."""
+"""Seconds between announcements that only add segments. In a wave, all nodes send them."""
 _SOON_S = 0.3
-"""How long somebody may wait for a report."""
-_SPREAD_S = 2.0
-"""Over which nodes report to a tracker that has just become one."""
+"""How long a caller waits for an urgent announcement."""
+_JITTER_S = 2.0
+"""The jitter of the first call to a new tracker."""
 _LAST_ANNOUNCEMENT_S = 0.5
-"""What stopping may cost where no tracker answers."""
+"""How long a stopping node waits for the trackers."""
 
 
 class Announcer:
@@ -61,21 +59,21 @@ class Announcer:
         self._checksum = 0
         self._reachable = True
         self._wants_full = True
-        self._alive_due = 0.0
+        self._keepalive_due = 0.0
         self._progress_due = 0.0
-        self._turn = asyncio.Lock()
-        self.gauged: Callable[[], tuple[MeasuredRate, ...]] = tuple
+        self._lock = asyncio.Lock()
+        self.measured: Callable[[], tuple[MeasuredRate, ...]] = tuple
         """What this node has measured of its link."""
         self.summary: Callable[[], str] = str
-        """What other nodes show their users of this one; empty: nothing."""
+        """This node's summary for the dashboard; may be empty."""
         self._announced: tuple[MeasuredRate, ...] = ()
-        self.on_gauges: list[Callable[[Sequence[PeerAddress]], None]] = []
-        """Called with the nodes against which this one should measure its link."""
+        self.on_probe_targets: list[Callable[[Sequence[PeerAddress]], None]] = []
+        """Called with the peers that this node should probe."""
         self.on_preheat_tasks: list[Callable[[Sequence[str]], None]] = []
-        """Called with the trackers at which something waits for this node."""
+        """Called with the trackers at which a preheat task waits."""
 
     async def run(self) -> None:
-        """Until cancelled; then tell that there is nothing here any more."""
+        """Announce until cancelled, then withdraw all blobs."""
         try:
             while True:
                 await self._report()
@@ -85,8 +83,8 @@ class Announcer:
 
     def roles_changed(self) -> None:
         """Call soon, at a random moment: a tracker may be new, or this node's roles."""
-        soon = asyncio.get_running_loop().time() + random.uniform(0.0, _SPREAD_S)
-        self._alive_due = min(self._alive_due, soon)
+        soon = asyncio.get_running_loop().time() + random.uniform(0.0, _JITTER_S)
+        self._keepalive_due = min(self._keepalive_due, soon)
 
     async def report_soon(self) -> None:
         """Tell what has changed now, so that plans made from here on know it.
@@ -98,7 +96,7 @@ class Announcer:
         await asyncio.wait([report], timeout=_SOON_S)
 
     async def _report(self, *, soon: bool = False) -> None:
-        async with self._turn:
+        async with self._lock:
             now = asyncio.get_running_loop().time()
             downloads = self._downloads
             held = held_blobs(downloads.seeding.seeded(), downloads.running())
@@ -108,16 +106,16 @@ class Announcer:
             if not progress:
                 held = {digest: self._without_progress(held[digest]) for digest in held}
             announcement = self._announcement(held, full=full)
-            news = announcement.held or announcement.dropped or announcement.gauged
-            if full or news or announcement.gone or now >= self._alive_due:
+            news = announcement.held or announcement.dropped or announcement.measured
+            if full or news or announcement.gone or now >= self._keepalive_due:
                 announcement = replace(
                     announcement, checksum=checksum_of(held), summary=self.summary()
                 )
                 if await self._send(announcement):
-                    self._sent, self._announced = held, announcement.gauged or self._announced
+                    self._sent, self._announced = held, announcement.measured or self._announced
                     self._checksum = announcement.checksum
                     interval_s = self._tracker.interval_s() or self._interval_s
-                    self._alive_due = now + interval_s * random.uniform(0.7, 0.9)
+                    self._keepalive_due = now + interval_s * random.uniform(0.7, 0.9)
                     if progress:
                         self._progress_due = now + _PROGRESS_S
 
@@ -129,7 +127,7 @@ class Announcer:
         return before if replace(now, have=before.have) == before else now
 
     async def _announce_nothing(self) -> None:
-        """Nobody should be sent here; a tracker that does not hear it forgets this node later."""
+        """Withdraw all blobs. A tracker that misses this lets the node expire."""
         announcement = Announcement(node=self._node(), full=True, held=(), dropped=())
         try:
             async with asyncio.timeout(_LAST_ANNOUNCEMENT_S):
@@ -140,7 +138,7 @@ class Announcer:
     def _announcement(self, held: Mapping[Digest, HeldBlob], *, full: bool) -> Announcement:
         changed = [row for digest, row in held.items() if full or self._sent.get(digest) != row]
         dropped = () if full else tuple(self._sent.keys() - held.keys())
-        gauged = self.gauged()
+        measured = self.measured()
         return Announcement(
             node=self._node(),
             full=full,
@@ -148,7 +146,7 @@ class Announcer:
             dropped=dropped,
             previous=self._checksum,
             gone=self._tracker.take_unreachable(),
-            gauged=gauged if full or gauged != self._announced else (),
+            measured=measured if full or measured != self._announced else (),
         )
 
     async def _send(self, announcement: Announcement) -> bool:
@@ -158,13 +156,13 @@ class Announcer:
             if self._reachable:
                 log.warning("%s", error)
             self._reachable = False
-            self._alive_due = 0.0
+            self._keepalive_due = 0.0
             return False
         if waiting := self._tracker.trackers_with_tasks():
             for listener in self.on_preheat_tasks:
                 listener(waiting)
-        if named := self._tracker.gauges():
-            for each in self.on_gauges:
+        if named := self._tracker.probe_targets():
+            for each in self.on_probe_targets:
                 each(named)
         if not self._reachable:
             log.info("tracker reachable again")
@@ -180,10 +178,10 @@ def _log_failure(report: asyncio.Future[None]) -> None:
 def held_blobs(
     seeded: Mapping[Digest, Sequence[SegmentTorrent]], running: Mapping[Digest, Download]
 ) -> dict[Digest, HeldBlob]:
-    """What there is to tell: committed blobs that are seeded, and segments of arriving ones.
+    """The seeded blobs, and the segments of running downloads.
 
-    No info-hashes: who knows them may have the bytes, and without a cluster key anybody can be a
-    tracker. Seeders tell them to those whom the registry lets read.
+    Info-hashes are left out: they give access to the bytes, and without a cluster key any host can
+    be a tracker.
     """
     held = {
         digest: HeldBlob(digest=digest, size=torrents[-1].segment.stop)
@@ -197,7 +195,7 @@ def held_blobs(
 
 
 def external_blobs(downloads: Downloads) -> dict[Digest, HeldBlob]:
-    """Blobs in files of others, which are offered over HTTP only."""
+    """Blobs in containerd's content store, which are offered over HTTP only."""
     return {
         digest: replace(holding, port=downloads.seeding.http_port)
         for digest, holding in held_blobs(downloads.seeding.external(), {}).items()

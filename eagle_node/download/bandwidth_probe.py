@@ -1,17 +1,9 @@
-"""Measures the bandwidth of this node's link while nothing uses it, and tells the trackers.
+"""Measures the bandwidth of this node's idle link, for the trackers.
 
-Every node sends some bytes to whoever asks for them. Who wants to know its link looks at what the
-kernel has received of them: that counts on while this process is busy. A shaper lets a burst pass
-at any rate (tc-tbf(8)), at the beginning and again after every pause that a lost packet makes; and
-what came behind that packet counts all at once when it has come again. So a slice of the time may
-show twice the rate of a link, and all of it is looked at: `_BURST` bytes do not count, the seconds
-that they take do. That finds less than a slow link's rate (0.88 of 2.5 Mbit/s in the median of 80
-measurements, 0.56 in the worst; a fifth of 1 Mbit/s), and never more. Who gets all the rest within
-`_MIN_S` is fast enough not to be told apart.
-
-Trackers name the others to measure against (`tracker.nodes`), and forget what is old; a node
-remembers its results so as to tell a tracker that is new. Nodes on one host are not measured: no
-link is between them.
+A probe downloads some bytes from a peer that a tracker has named. It reads the kernel's byte
+counter, which is right even while this process is busy. A shaper lets a burst pass at any rate
+(tc-tbf(8)), so the first `_BURST` bytes do not count, but their time does. The result is never too
+high. It is too low on slow links: 0.88 of 2.5 Mbit/s in the median, 0.2 of 1 Mbit/s.
 """
 
 from __future__ import annotations
@@ -29,18 +21,18 @@ from eagle_node.common.tasks import Clock, monotonic
 from eagle_node.common.values import NodeId
 from eagle_node.download.own_node import OwnNode
 from eagle_node.download.segment_http import PROBE_PATH, PROBE_SIZE, SegmentClient
-from eagle_node.tracker.messages import MAX_GAUGED, MeasuredRate, PeerAddress
-from eagle_node.tracker.nodes import GAUGE_S, GAUGES
+from eagle_node.tracker.messages import MAX_MEASURED, MeasuredRate, PeerAddress
+from eagle_node.tracker.nodes import MEASUREMENT_TTL_S, MIN_PROBES
 
 log = logging.getLogger(__name__)
 _BURST = 128 << 10
 """Bytes that do not count."""
 _ENOUGH = 256 << 10
-"""Bytes that count, after which the rest of a burst makes no great difference."""
+"""After so many counted bytes, a burst hardly changes the result."""
 _MEASURE_S = (0.4, 1.2)
-"""Seconds for which a link is looked at, at the least and however few bytes have come."""
+"""The shortest and the longest duration of a probe on a slow link."""
 _MIN_S = 0.03
-"""Seconds that all are taken to last at the least: below it is not the link that counts."""
+"""A shorter probe would measure the CPU, not the link."""
 MAX_RATE = int((PROBE_SIZE - _BURST) / _MIN_S)
 """Bytes/s: no link seems faster."""
 _RECEIVED = slice(128, 136)
@@ -54,7 +46,7 @@ async def measure_bandwidth(
 
     It is what the slower of both links has to spare now, within this node's download limit.
     """
-    least, maximum = _MEASURE_S
+    minimum, maximum = _MEASURE_S
     async with client.get(other, PROBE_PATH) as answer:
         if answer.status != 200 or answer.connection is None or answer.connection.transport is None:
             raise Unavailable(f"node {other.host} sends nothing to measure with: {answer.status}")
@@ -63,7 +55,7 @@ async def measure_bandwidth(
         async for data in answer.content.iter_any():
             await client.download.take(len(data))
             took, counted = clock() - begun, _received(wire) - before - _BURST
-            if took >= (least if counted >= _ENOUGH else maximum) and counted > 0:
+            if took >= (minimum if counted >= _ENOUGH else maximum) and counted > 0:
                 break
         answer.close()
     return max(1, int(counted / max(_MIN_S, took)))
@@ -76,17 +68,13 @@ def _received(wire: socket.socket) -> int:
 
 
 _REPORTED = 0.7
-"""Of what the gauge can tell apart: links that seem faster may be of any rate."""
+"""Above this share of `MAX_RATE`, the real rate may be much higher."""
 _SETTLE_S = 3.0
-"""After a measurement, until no more are taken to follow: trackers name faster nodes to one that
-seems slow."""
+"""How long the result waits for more probes: a node that seems slow gets more targets."""
 
 
 class BandwidthProbe:
-    """Measures against those that `measure` is called with.
-
-    ``is_idle`` tells whether nothing uses the link.
-    """
+    """Probes the peers that are passed to `measure`, while ``is_idle``."""
 
     def __init__(
         self,
@@ -103,22 +91,24 @@ class BandwidthProbe:
         self._metrics = metrics
         self._clock = clock
         self._results: dict[NodeId, tuple[MeasuredRate, float]] = {}
-        """And since when they are known; the latest at the end."""
-        self._named: asyncio.Queue[PeerAddress] = asyncio.Queue()
+        """Results with their times, the latest last."""
+        self._targets: asyncio.Queue[PeerAddress] = asyncio.Queue()
         self._waiting: set[PeerAddress] = set()
         self.on_rate: list[Callable[[int], None]] = []
-        """Called with what the link carries, bytes/s, after several others have taken part."""
+        """Called with the link's rate in bytes/s, after probes with several peers."""
 
     @property
     def results(self) -> tuple[MeasuredRate, ...]:
         """What is known, and not too old."""
-        oldest = self._clock() - GAUGE_S
-        return tuple(gauged for gauged, at in self._results.values() if at > oldest)[-MAX_GAUGED:]
+        oldest = self._clock() - MEASUREMENT_TTL_S
+        return tuple(measured for measured, at in self._results.values() if at > oldest)[
+            -MAX_MEASURED:
+        ]
 
     @property
     def rate(self) -> int:
         """Bytes/s that come from the best of the others; 0: unknown, or too fast to be told."""
-        rate = max((gauged.rate for gauged in self.results), default=0)
+        rate = max((measured.rate for measured in self.results), default=0)
         return rate if rate < _REPORTED * MAX_RATE else 0
 
     def measure(self, others: Sequence[PeerAddress]) -> None:
@@ -127,11 +117,11 @@ class BandwidthProbe:
         for other in others:
             if other not in self._waiting and other.host != own:
                 self._waiting.add(other)
-                self._named.put_nowait(other)
+                self._targets.put_nowait(other)
 
     async def settled(self) -> None:
-        """Return once all that were named have had their turn."""
-        await self._named.join()
+        """Wait until no probe is pending."""
+        await self._targets.join()
 
     async def run(self) -> None:
         """Until cancelled."""
@@ -140,18 +130,18 @@ class BandwidthProbe:
             if self._is_idle():
                 await self._measure(other)
             self._waiting.discard(other)
-            self._named.task_done()
+            self._targets.task_done()
 
     async def _next(self) -> PeerAddress:
-        """Whom to measure against next; the rate is told while there is nobody."""
+        """The next peer to probe. While there is none, the listeners get the rate."""
         rates = [each.rate for each in self.results if each.rate]
-        if len(rates) >= GAUGES:
+        if len(rates) >= MIN_PROBES:
             with suppress(TimeoutError):
                 async with asyncio.timeout(_SETTLE_S):
-                    return await self._named.get()
+                    return await self._targets.get()
             for listener in self.on_rate:
                 listener(max(rates))
-        return await self._named.get()
+        return await self._targets.get()
 
     async def _measure(self, other: PeerAddress) -> None:
         rate = 0
@@ -163,8 +153,8 @@ class BandwidthProbe:
             return
         log.debug("%d bytes/s came from %s", rate, other.host)
         self._results.pop(other.node_id, None)
-        gauged = MeasuredRate(node_id=other.node_id, rate=rate)
-        self._results[other.node_id] = gauged, self._clock()
-        while len(self._results) > MAX_GAUGED:
+        measured = MeasuredRate(node_id=other.node_id, rate=rate)
+        self._results[other.node_id] = measured, self._clock()
+        while len(self._results) > MAX_MEASURED:
             del self._results[next(iter(self._results))]
         self._metrics.link_bytes_per_second.set(max(each.rate for each in self.results))

@@ -106,7 +106,7 @@ class BlobStore:
 
     def upload(self, digest: Digest) -> None:
         """Upload a committed blob, when its turn comes."""
-        self._tasks.spawn(self._upload(digest), name=f"archive-{digest[7:19]}")
+        self._tasks.spawn(self._upload(digest), name=f"blob-store-{digest[7:19]}")
 
     async def _keep_origin(self, name: str) -> None:
         if not await self._has(name, 0):

@@ -23,16 +23,16 @@ from eagle_node.tracker.client import TrackerClient
 from eagle_node.tracker.messages import PeerAddress
 
 _AVOIDED_S = 30.0
-"""How long a node that failed to send a range is left aside."""
+"""How long a holder is skipped after a failed range request."""
 
 
 class FailedHolders(Struct):
     """Which nodes have failed to send a range."""
 
     seeders: dict[Address, NodeId] = {}
-    """Who answers at a metainfo address."""
+    """The node id of each seeder."""
     avoided: dict[PeerAddress, float] = {}
-    """Holders that failed, and until when they are left aside."""
+    """Failed holders, and until when they are skipped."""
 
     def avoid(self, holder: PeerAddress, now: float) -> None:
         """A holder has failed."""
@@ -58,8 +58,8 @@ class DownloadContext(Struct, frozen=True, kw_only=True):
     metrics: Metrics
     credential_forwarding: CredentialForwarding
     download: RateLimit
-    """What comes past the swarm is drawn from it."""
+    """The download limit for all traffic outside of libtorrent."""
     window: ReceiveWindow
     clock: Clock
     report: Callable[[], Coroutine[Any, Any, None]]
-    """Has the trackers know what has just changed here."""
+    """Announces changes at once."""

@@ -27,11 +27,11 @@ INLINE_LIMIT = 128 << 10
 """Blobs up to this many bytes travel whole with the seeder's answer: no swarm is as quick."""
 
 _MAX_SOURCES = 8
-"""Rights that a download knows of: a reader renews his token every few minutes."""
+"""Credentials that a download remembers. Clients renew their tokens every few minutes."""
 
 
 class Download:
-    """One blob on its way. ``opened`` resolves once its size is known and room has been found."""
+    """One blob's download. ``opened`` resolves once its size is known and space is reserved."""
 
     def __init__(
         self, digest: Digest, cache: BlobCache, session: TorrentSession, origin: Origin = UNKNOWN
@@ -61,9 +61,9 @@ class Download:
         self.authorized_at = math.inf
         """When (`monotonic`) an origin allowed the blob to the client that started this."""
         self._sources: OrderedDict[Hashable, Source] = OrderedDict()
-        """By the rights that they fetch with: the one in use, then those that stand by."""
+        """Sources by their credentials: the one in use, then the fallbacks."""
         self.started_for: Hashable = None
-        """The rights that it has been started with."""
+        """The credentials of the client that started it."""
         self._published: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         self._beginning = asyncio.Lock()
 
@@ -125,7 +125,7 @@ class Download:
         return next(iter(self._sources.values()))
 
     def add_credentials(self, credentials: Hashable, source: Source) -> None:
-        """``source`` could fill it as well; the latest of many are remembered."""
+        """Add a source with other credentials as a fallback."""
         if credentials in self._sources:
             return
         self._sources[credentials] = source
@@ -133,9 +133,9 @@ class Download:
             del self._sources[list(self._sources)[1]]
 
     def use_next_credentials(self) -> bool:
-        """The source in use is refused: the latest other one is in use then, if there is one.
+        """Switch to the latest other credentials after a refusal; whether there are any.
 
-        Only once the download has opened: until then the refusal is for who asked for it.
+        Before the download has opened, the refusal goes to the client instead.
         """
         if not self.opened.done() or len(self._sources) < 2:
             return False
@@ -155,7 +155,7 @@ class Download:
             self._partial_blob.request_all()
 
     def request_ranges_only(self) -> None:
-        """Whoever asks first reads ranges: what was to be fetched ahead for him is too much."""
+        """Limit a prefetch to the ranges that its first client reads."""
         self._whole = False
         if self._partial_blob is not None:
             self._partial_blob.request_ranges_only()
@@ -199,10 +199,9 @@ class Download:
         self._cache.reserve(self.partial_blob, indices)
 
     async def segment_written(self, index: int, torrent: SegmentTorrent | None = None) -> None:
-        """The file of a segment is whole: offer it to peers, then to readers and restarts.
+        """Offer a complete segment to peers and readers, and record it. Finishes when cancelled.
 
-        ``torrent`` is given by a source that already has it in the swarm. Finishes when cancelled:
-        who has written a segment may be given up, but nobody else would tell of it.
+        A source passes ``torrent`` if the session has it already.
         """
         name = f"segment-{self.digest[7:19]}.{index:04d}"
         await run_to_end(self._written(index, torrent), name=name)

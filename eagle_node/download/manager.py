@@ -38,7 +38,7 @@ from eagle_node.download.context import DownloadContext
 from eagle_node.download.download import Download, Source
 from eagle_node.download.p2p_source import P2PSource, SeederProof
 from eagle_node.download.range_source import read_from_seeders
-from eagle_node.download.seeder_failover import OriginTurn, SeederFailover
+from eagle_node.download.seeder_failover import SeederFailover, SeederOrder
 from eagle_node.download.seeding import Seeding
 from eagle_node.registry.authorization import AuthorizationCache, BlobPermission
 from eagle_node.registry.credentials import Credentials
@@ -106,7 +106,7 @@ class Downloads:
         return torrents[index] if index < len(torrents) else None
 
     async def ready(self, digest: Digest) -> None:
-        """Have the cache know what lies elsewhere on this host, before permissions are checked."""
+        """Look for the blob in containerd's content store, before permissions are checked."""
         external_seeder = self.seeding.external_seeder
         if external_seeder is not None and not self.has(digest):
             await external_seeder.ready(digest)
@@ -121,15 +121,12 @@ class Downloads:
         credentials: Hashable = None,
         origins: Sequence[Origin] = (UNKNOWN,),
     ) -> Download | None:
-        """The download of ``digest``, started with ``source`` unless it is under way already.
+        """The download of ``digest``; None if the blob is cached by now.
 
-        In that case ``source`` stands by: it goes on when the one in use is refused, as one is
-        whose reader's token has expired. ``credentials`` tells the rights that a source fetches
-        with from others; one of each stands by. ``prefetch``: nobody wants it yet, as far as this
-        caller knows. None when the cache has the blob by now: whoever looked there before may have
-        waited since.
-        ``origins`` are the names of where ``source`` gets the blob from; one that comes from
-        elsewhere is waited for, since this reader may not read its bytes.
+        A new one uses ``source``. A running one keeps it as a fallback for when its own
+        ``credentials`` are refused. ``prefetch``: no client wants the blob yet. ``origins`` name
+        the registry of ``source``. A download from another registry must end first, because this
+        client may not read its bytes.
         """
         while (download := self._running.get(digest)) is not None and (
             download.closing or download.origin not in origins
@@ -238,7 +235,7 @@ class Downloads:
             await self._cache.suspend(download.partial_blob)
 
     async def _abandon(self, download: Download) -> None:
-        """It was cancelled, or hit a fault of ours: whoever waits must not wait for ever."""
+        """Fail the readers of a download that was cancelled, or hit a bug."""
         error = Unavailable(f"the transfer of {download.digest} was given up")
         try:
             await self._close(download, error)
@@ -259,7 +256,7 @@ async def _resume(download: Download) -> None:
 
 
 async def _verify(download: Download, resuming: asyncio.Task[None]) -> None:
-    """Only what has been read once: a segment that cannot be is missing by then."""
+    """Verify the blob, after unreadable resumed segments have been dropped."""
     await asyncio.shield(resuming)
     if download.has_begun:
         await download.partial_blob.verify()
@@ -294,7 +291,7 @@ class UncachedBlob(Struct, frozen=True, kw_only=True):
 
 
 _MAX_SEEDERS = 2
-"""Seeders that are asked for what finds no room here: each fetches it if it has not got it."""
+"""Seeders that are tried for a blob that does not fit into the cache."""
 _OWN_DOWNLOAD_TIMEOUT_S = 15.0
 """How long a client's own download is waited for, before the registry is asked beside it."""
 OriginSources = Callable[[BlobRef, Credentials], Source]
@@ -363,7 +360,7 @@ class DownloadManager:
     async def _opened(
         self, blob: BlobRef, credentials: Credentials, *, whole: bool
     ) -> Download | None:
-        """As `join`, once there is something to promise this client."""
+        """As `join`, and wait until the size is known."""
         while True:
             download, authorized_at = await self.join(blob, credentials, whole=whole)
             try:
@@ -455,7 +452,7 @@ class DownloadManager:
                 context=self._context,
                 blob=blob,
                 credentials=credentials,
-                seeders=_origin_turn(self._context, blob).before,
+                seeders=_seeder_order(self._context, blob).before,
                 seeding=self._downloads.seeding,
                 otherwise=prove,
             )
@@ -484,7 +481,7 @@ class DownloadManager:
         return proven
 
     async def open_uncached(self, blob: BlobRef, credentials: Credentials) -> UncachedBlob | None:
-        """A way past the cache, from other nodes' seeders; None when there is none."""
+        """A reader that streams from other seeders, without the cache; None if there are none."""
         credentials = await self._access.effective_credentials(blob, credentials)
         grant = await self.authorize(blob, credentials)
         if self._context is None or not grant.size:
@@ -523,7 +520,7 @@ class DownloadManager:
         if context is None:
             return origin
         failover = SeederFailover(
-            partial(_origin_turn, context, blob),
+            partial(_seeder_order, context, blob),
             elected=context.own_node.cluster is not None,
             clock=context.clock,
         )
@@ -541,7 +538,7 @@ def _owners(context: DownloadContext, blob: BlobRef) -> list[Address]:
     return [each for each in owners if trust.may_see_url(each, blob.url_path)]
 
 
-def _origin_turn(context: DownloadContext, blob: BlobRef) -> OriginTurn:
+def _seeder_order(context: DownloadContext, blob: BlobRef) -> SeederOrder:
     owners = _owners(context, blob)
     before = tuple(takewhile(lambda seeder: not context.own_node.is_self(seeder), owners))
-    return OriginTurn(before=before, own_turn=len(before) < len(owners))
+    return SeederOrder(before=before, is_seeder=len(before) < len(owners))

@@ -1,17 +1,11 @@
-"""Which downloads may use the link to the registry now, which all downloads of a node share.
+"""Decides which downloads may use this node's link to the registry now.
 
-**Ahead.** Every byte that is fetched ahead of demand while somebody waits for another blob makes
-him wait longer. A fetch ahead therefore stands still, its connection open, as long as another one
-moves that was asked for; it goes on at once when it is asked for itself.
+**Prefetches** pause, with their connection open, while a requested blob downloads.
 
-**In turn.** Other nodes get a segment when all of it is here. Layers that arrive side by side
-finish their segments late, and the uplink has nothing to send meanwhile: with three layers on links
-of 10 Mbit/s it lost four seconds of 54. So where a link is known to be slow, and is filled already,
-a large blob that other nodes wait for is asked for when its turn has come: its size is known by
-then, so its readers have their headers, but it has no connection, which would bring bytes into the
-kernel's buffers even if nobody read them. A segment now and then shows its readers that it lives,
-since there are clients that give up on a body that stands still for a minute. Where one connection
-does not fill the link (a registry may limit each), the next one does not wait.
+**Large blobs queue** if the link is slow and full, and other nodes wait for segments. Parallel
+layers finish their segments late, and the uplink is idle meanwhile: 4 s of 54 with three layers at
+10 Mbit/s. A queued blob has a size, so its clients get their headers, but it has no connection. It
+gets a segment now and then, because some clients time out after a minute.
 """
 
 from __future__ import annotations
@@ -34,8 +28,7 @@ from eagle_node.registry.responses import RangesNotSupported
 
 log = logging.getLogger(__name__)
 MAX_LIMITED_S = 10.0
-"""For which a registry may ask a fetch to wait in the middle of a blob: clients wait at least 30 s
-for the next byte."""
+"""The longest ``Retry-After`` that a running download waits for. Clients wait at least 30 s."""
 _FIRST_PAUSE_S = 0.2
 _MAX_PAUSE_S = 5.0
 
@@ -101,13 +94,13 @@ async def resumed(
             raise
         except (Unavailable, Denied) as error:
             failures = 1 if offset > before else failures + 1
-            if failures > retries or not is_worth_waiting(error):
+            if failures > retries or not is_retryable(error):
                 raise
             log.info("resuming %s at %d: %s", subject, offset, error)
             await backoff(failures, error)
 
 
-def is_worth_waiting(error: EagleError) -> bool:
+def is_retryable(error: EagleError) -> bool:
     """Whether a source that has sent a part of a blob may soon send the rest."""
     return isinstance(error, Unavailable) or 0 < _limited_s(error) <= MAX_LIMITED_S
 
@@ -119,20 +112,20 @@ def _limited_s(error: EagleError | None) -> float:
 
 
 _FULL = 0.75
-"""Of the link's rate: who draws as much fills it."""
+"""The link counts as full at this share of its rate."""
 _WINDOW_S = 2.0
 """Seconds that a rate is measured over: longer than the pauses that congestion control makes."""
 _START_S = 1.0
-"""Seconds in which a connection may find its rate, and other nodes ask for what one has begun."""
+"""Seconds for a connection to reach its rate, and for other nodes to ask for the blob."""
 _SMALL_S = 1.0
 """Blobs that the link carries in so many seconds never wait."""
 _OVERLAP_S = 0.3
-"""Before a blob is whole the next one is asked for: origins take their time to answer."""
+"""The next blob is requested so long before the end of this one: registries answer late."""
 _CHECK_S = 0.1
 
 
 class _OriginDownload(Struct):
-    """A download that draws on the origin, or waits for its turn to."""
+    """A download that reads from the registry, or is queued."""
 
     since: float
     """When it began to do so."""
@@ -140,7 +133,7 @@ class _OriginDownload(Struct):
 
 
 class OriginScheduler:
-    """The downloads of one node that draw on the origin or the blob store."""
+    """The downloads of one node that read from the registry or the blob store."""
 
     def __init__(self, clock: Clock = monotonic) -> None:
         self._clock = clock
@@ -148,14 +141,14 @@ class OriginScheduler:
         """In the order in which they were begun."""
         self._ended: asyncio.Future[None] | None = None
         self._received: deque[tuple[float, int]] = deque()
-        """When so many bytes came, of late."""
+        """Times and sizes of recent chunks."""
         self._listeners = 0
         self.link_rate: Callable[[], int] = lambda: 0
         """What this node's link carries, bytes/s; 0: unknown, or too fast to matter."""
 
     @contextmanager
     def active(self, download: Download) -> Iterator[None]:
-        """``download`` draws on the origin while the block lasts."""
+        """``download`` reads from the registry while the block lasts."""
         self._origin_downloads[download] = _OriginDownload(self._clock())
         try:
             yield
@@ -167,7 +160,7 @@ class OriginScheduler:
 
     @contextmanager
     def has_downloaders(self) -> Iterator[None]:
-        """Another node is told of segments while the block lasts."""
+        """Another node waits for segments while the block lasts."""
         self._listeners += 1
         try:
             yield
@@ -175,51 +168,51 @@ class OriginScheduler:
             self._listeners -= 1
 
     async def idle(self) -> None:
-        """Wait until nothing that was asked for draws on the origin."""
+        """Wait until no requested blob is downloading."""
         while self._busy():
             await asyncio.shield(self._end())
 
     async def pause(self, download: Download) -> None:
-        """Wait until ``download`` is asked for, or nothing else is that draws."""
+        """Wait until ``download`` is requested, or no requested blob is downloading."""
         while not download.requested.done() and self._busy():
             await asyncio.wait(
                 [download.requested, self._end()], return_when=asyncio.FIRST_COMPLETED
             )
 
     def must_wait(self, download: Download, size: int | None = None) -> bool:
-        """Whether ``download``, of ``size`` bytes if that is known, should not draw yet."""
+        """Whether ``download``, of ``size`` bytes if that is known, has to queue."""
         rate = self.link_rate()
         if not rate or (size is not None and size < rate * _SMALL_S):
             return False
-        drawing = []
-        for other, draw in self._origin_downloads.items():
+        started = []
+        for other, entry in self._origin_downloads.items():
             if other is download:
                 break
-            if draw.waits:
+            if entry.waits:
                 return True
             if other.requested.done() and _left(other) > rate * _OVERLAP_S:
-                drawing.append(draw.since)
-        if not drawing:
+                started.append(entry.since)
+        if not started:
             return False
-        if self._clock() - max(drawing) < _START_S:
+        if self._clock() - max(started) < _START_S:
             return True
-        return bool(self._listeners) and self._speed(min(drawing)) >= rate * _FULL
+        return bool(self._listeners) and self._speed(min(started)) >= rate * _FULL
 
     @contextmanager
     def waiting(self, download: Download) -> Iterator[None]:
         """``download`` waits for its turn while the block lasts."""
-        draw = self._origin_downloads[download]
-        draw.waits = True
+        entry = self._origin_downloads[download]
+        entry.waits = True
         try:
             yield
         finally:
-            draw.waits, draw.since = False, self._clock()
+            entry.waits, entry.since = False, self._clock()
 
-    async def wait_turn(self, download: Download, at_most_s: float) -> bool:
-        """Wait until ``download``, which has begun, may draw; whether it may."""
-        until = self._clock() + at_most_s
+    async def wait_turn(self, download: Download, timeout_s: float) -> bool:
+        """Wait up to ``timeout_s`` until ``download`` may start; whether it may."""
+        until = self._clock() + timeout_s
         while self.must_wait(download, download.partial_blob.layout.size):
-            if _is_read_from_within(download):
+            if _has_range_reader(download):
                 return True
             if self._clock() >= until:
                 return False
@@ -227,7 +220,7 @@ class OriginScheduler:
         return True
 
     def awaits(self, download: Download) -> bool:
-        """Whether nothing comes of ``download`` because its turn has not come."""
+        """Whether ``download`` is queued."""
         return download in self._origin_downloads and self._origin_downloads[download].waits
 
     def record_bytes(self, size: int) -> None:
@@ -245,7 +238,7 @@ class OriginScheduler:
         return any(download.requested.done() for download in self._origin_downloads)
 
     def _end(self) -> asyncio.Future[None]:
-        """Done when the next download stops drawing."""
+        """Done when the next download ends."""
         if self._ended is None:
             self._ended = asyncio.get_running_loop().create_future()
         return self._ended
@@ -258,16 +251,13 @@ def _left(download: Download) -> float:
     return download.partial_blob.layout.size - download.partial_blob.received
 
 
-def _is_read_from_within(download: Download) -> bool:
-    """Whether somebody wants a range: he waits for more than his place in a pull."""
-    return any(demand.wanted.start for demand in download.partial_blob.requests.values())
+def _has_range_reader(download: Download) -> bool:
+    """Whether a client reads a range. Such a client does not queue."""
+    return any(request.wanted.start for request in download.partial_blob.requests.values())
 
 
 class ScheduledSource(Struct, frozen=True):
-    """A source of which a download that is fetched ahead reads only when nobody waits for others.
-
-    ``scheduler`` is told of what comes.
-    """
+    """A source that pauses a prefetch for requested blobs, and reports its bytes."""
 
     source: ByteSource
     scheduler: OriginScheduler

@@ -30,7 +30,7 @@ from eagle_node.download.origin_scheduler import (
     OriginScheduler,
     ScheduledSource,
     backoff,
-    is_worth_waiting,
+    is_retryable,
     resumed,
 )
 from eagle_node.download.range_source import RangeFetches
@@ -61,15 +61,15 @@ def _missing_bytes(
     return resumed(source, run.start, run.stop, size=size, retries=retries, subject=download.digest)
 
 
-_RETRIES_UNBEGUN = 1
+_RETRIES_AT_START = 1
 """A source that has not sent a byte yet is not worth waiting for: there may be others."""
 _PROBE = 1
 """Bytes that are asked for to learn the size, when not all of the blob has to come."""
 _MAX_CONNECTIONS = 4
 _SOON = 8 << 20
-"""Bytes ahead of a connection that it is trusted to bring in time ..."""
+"""A segment gets no connection of its own if another is within so many bytes ..."""
 _SOON_SEGMENTS = 2
-"""... and segments, however large."""
+"""... or so many segments before it."""
 
 
 class OriginFetch:
@@ -79,12 +79,12 @@ class OriginFetch:
         self._source = source
         self._config = config
         self._connections: set[_OriginConnection] = set()
-        self._parts = RangeFetches(self._part)
+        self._range_fetches = RangeFetches(self._fetch_range)
         self.ranges = True
         """Whether the source sends parts; else connections read from the start on."""
 
     async def __call__(self, download: Download) -> None:
-        """Bring what is missing and wanted; raises the first error."""
+        """Fetch all that is requested and missing; raises the first error."""
         try:
             async with asyncio.TaskGroup() as group:
                 self._start_connection(download, group, 0)
@@ -92,7 +92,7 @@ class OriginFetch:
                     await asyncio.wait([download.opened])
                 while download.has_begun:
                     self._dispatch(download, group)
-                    if not self._connections and not self._parts:
+                    if not self._connections and not self._range_fetches:
                         return
                     await download.partial_blob.wait_changed()
         except ExceptionGroup as errors:
@@ -109,16 +109,16 @@ class OriginFetch:
         return next(iter(download.partial_blob.missing()), None)
 
     def _dispatch(self, download: Download, group: asyncio.TaskGroup) -> None:
-        """Start what readers need next and nobody brings."""
+        """Start connections for what readers need next."""
         partial_blob = download.partial_blob
         partial_blob.accepts_ranges = partial_blob.accepts_ranges and self.ranges
-        self._parts.dispatch(download, group)
+        self._range_fetches.dispatch(download, group)
         urgent = self._out_of_reach(download, self._connections)
         maximum = _MAX_CONNECTIONS if self.ranges else 1
         if urgent is not None and len(self._connections) < maximum:
             self._start_connection(download, group, urgent)
 
-    async def _part(self, download: Download, run: ByteRange) -> None:
+    async def _fetch_range(self, download: Download, run: ByteRange) -> None:
         try:
             await fetch_range(download, run, self._source, self._config.registry_retries)
         except RangesNotSupported as error:
@@ -126,7 +126,7 @@ class OriginFetch:
             self.ranges = False
 
     def _out_of_reach(self, download: Download, connections: set[_OriginConnection]) -> int | None:
-        """A segment that a reader needs next and that none of ``connections`` will bring soon."""
+        """A segment that a reader needs next, and that none of ``connections`` reaches soon."""
         layout = download.partial_blob.layout
         for index in download.partial_blob.urgent():
             if not any(connection.reaches(layout.segments[index]) for connection in connections):
@@ -183,7 +183,7 @@ class _OriginConnection:
         return 0 <= segment.index - self.index <= _SOON_SEGMENTS or 0 <= ahead <= _SOON
 
     async def run(self, source: ByteSource, retries: int) -> None:
-        """Until nothing is left for it; `Unavailable` after ``retries`` fruitless breaks."""
+        """Fetch until nothing is left; `Unavailable` after ``retries`` without progress."""
         failures = 0
         try:
             while True:
@@ -200,9 +200,9 @@ class _OriginConnection:
                 except (Unavailable, Denied) as error:
                     begun = self._download.has_begun
                     failures = 1 if self._received > before else failures + 1
-                    if failures > (retries if begun else _RETRIES_UNBEGUN):
+                    if failures > (retries if begun else _RETRIES_AT_START):
                         raise
-                    if not is_worth_waiting(error) or (isinstance(error, Denied) and not begun):
+                    if not is_retryable(error) or (isinstance(error, Denied) and not begun):
                         raise
                     log.info("resuming %s at %s: %s", self._download.digest, self.offset, error)
                     await backoff(failures, error)
@@ -211,7 +211,7 @@ class _OriginConnection:
                 self._writer.close()
 
     async def _connection(self, source: ByteSource) -> bool:
-        """One connection for one run of segments; False when there is nothing to bring."""
+        """Fetch one run of segments; False if there is none."""
         download = self._download
         stop = None
         if download.has_begun:
@@ -270,7 +270,7 @@ class _OriginConnection:
         return index in self._download.partial_blob.missing()
 
     def _choose(self) -> bool:
-        """Move to where bytes are missing that no other connection brings."""
+        """Move to a missing segment that no other connection fetches."""
         if self.index not in self._download.partial_blob.missing():
             self.index = None
             self.index = self._fill.next_for(self._download, self)
@@ -290,8 +290,8 @@ class _OriginConnection:
         return None if (self.offset, stop) == (0, layout.size) else stop
 
 
-_SIGN_S = 10.0
-"""How long nothing comes of a blob that waits for its turn: less than clients put up with."""
+_KEEPALIVE_S = 10.0
+"""A queued blob gets a segment this often, so that its clients do not time out."""
 
 
 class _RegistryBlob(Struct, frozen=True):
@@ -316,7 +316,7 @@ class _RegistryBlob(Struct, frozen=True):
         except (Denied, Unavailable) as error:
             if isinstance(error, Denied) and error.status in DENIAL_STATUSES:
                 raise
-            log.debug("%s does not tell its size: %s", self.blob, error)
+            log.debug("%s: the size is unknown: %s", self.blob, error)
             return None
 
 
@@ -335,7 +335,7 @@ class OriginSource:
         self._config = config
         self._blob_store = blob_store
         self.scheduler = OriginScheduler()
-        """Which of the downloads that its sources fill may draw."""
+        """Decides which downloads may read now."""
         self._tasks = TaskSet()
 
     async def aclose(self) -> None:
@@ -360,8 +360,8 @@ class OriginSource:
 
         return fill
 
-    def prove(self, blob: BlobRef, credentials: Credentials) -> CompareWithOrigin:
-        """Has the registry send a blob that is here from elsewhere, as this client may read it."""
+    def prove(self, blob: BlobRef, credentials: Credentials) -> Prove:
+        """Compares a blob that was cached from another registry with this registry's copy."""
 
         async def compare(proof: OriginCheck) -> None:
             log.info("%s is cached from elsewhere: comparing it with the registry's copy", blob)
@@ -383,7 +383,7 @@ class OriginSource:
         await OriginFetch(ScheduledSource(source, self.scheduler, download), self._config)(download)
 
     async def _wait_for_turn(self, download: Download, registry: _RegistryBlob) -> None:
-        """Let others come first, once the readers of ``download`` know its size."""
+        """Queue behind other downloads, after the readers have got the size."""
         if download.has_begun or download.is_partial or not download.requested.done():
             return
         if not self.scheduler.must_wait(download):
@@ -393,7 +393,7 @@ class OriginSource:
             return
         await download.begin(size)
         with self.scheduler.waiting(download):
-            while not await self.scheduler.wait_turn(download, _SIGN_S):
+            while not await self.scheduler.wait_turn(download, _KEEPALIVE_S):
                 try:
                     source = ScheduledSource(registry, self.scheduler, download)
                     await fetch_one_segment(download, source, self._config.registry_retries)
@@ -428,4 +428,4 @@ class OriginSource:
         self, blob_store: BlobStore, ended: asyncio.Future[None], blob: BlobRef
     ) -> None:
         if not ended.cancelled() and isinstance(ended.exception(), DigestMismatch):
-            self._tasks.spawn(blob_store.delete(blob.digest), name="archive-forget")
+            self._tasks.spawn(blob_store.delete(blob.digest), name="blob-store-forget")

@@ -1,4 +1,4 @@
-"""Who this node is to others, and where their seeders and trackers are."""
+"""This node's address and roles, and the addresses of the seeders and trackers."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from eagle_node.tracker.messages import NodeInfo, TrackerAddress
 
 
 class OwnNode:
-    """This node among others: where it is reached, which roles it has, who has the other roles."""
+    """This node as other nodes see it, and the current seeders and trackers."""
 
     def __init__(
         self,

@@ -45,7 +45,7 @@ from eagle_node.download.segment_scheduler import (
     SegmentScheduler,
     StartSegment,
 )
-from eagle_node.download.segment_torrents import SUSPICIOUS_S, SegmentTorrents
+from eagle_node.download.segment_torrents import QUIET_S, SegmentTorrents
 from eagle_node.registry.credentials import ANONYMOUS, Credentials
 from eagle_node.registry.names import BlobRef
 from eagle_node.rpc.client import Forwarded
@@ -193,9 +193,7 @@ class P2PRun:
             if (step := self._failover.refresh()) is not None:
                 self._perform([step])
             parents = [
-                self._torrents.parent_state(stripe)
-                if quiet_s >= SUSPICIOUS_S
-                else ParentState.STALLED
+                self._torrents.parent_state(stripe) if quiet_s >= QUIET_S else ParentState.STALLED
                 for stripe, quiet_s in enumerate(self._scheduler.quiet_s())
             ]
             if self._torrents.events.empty():  # else there is progress that does not count yet

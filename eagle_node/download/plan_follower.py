@@ -1,4 +1,4 @@
-"""Asks the trackers whom to download a blob from."""
+"""Gets a download's plan from the trackers, and follows its changes."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from eagle_node.common.values import NodeId
 from eagle_node.download.context import DownloadContext
 from eagle_node.torrent.peers import measure_round_trip
 from eagle_node.tracker.messages import PeerAddress, Plan, PlanRequest, UnreachablePeer
-from eagle_node.tracker.nodes import SUSPECT_S
+from eagle_node.tracker.nodes import COMPLAINT_TTL_S
 
 log = logging.getLogger(__name__)
 
@@ -35,9 +35,9 @@ class PlanFollower:
         self._stripes: Sequence[Sequence[PeerAddress]] = ((),)
         """By stripe: the parent, then fallbacks."""
         self._failed: dict[NodeId, float] = {}
-        """Who made no progress, and when that was."""
+        """Parents that stalled, and when."""
         self._gone: dict[NodeId, float] = {}
-        """Who did not answer."""
+        """Parents that were unreachable, and when."""
 
     @property
     def stripes(self) -> int:
@@ -49,7 +49,7 @@ class PlanFollower:
         return self._stripes[index % len(self._stripes)]
 
     def mark_failed(self, parent: PeerAddress, *, gone: bool) -> None:
-        """Have the trackers know for `SUSPECT_S` that a parent has failed.
+        """Have the trackers know for `COMPLAINT_TTL_S` that a parent has failed.
 
         One that is gone leaves the plan: no tracker may be there to name another.
         """
@@ -91,7 +91,7 @@ class PlanFollower:
         self.known.set()
 
     async def measure_round_trips(self) -> None:
-        """Find out how far those are from whom this node downloads for the first time."""
+        """Measure the round-trip time to new parents."""
         parents = {peers[0].host: peers[0] for peers in self._stripes if peers}
         for host in self._context.window.downloads_from(self, parents):
             if (found := await measure_round_trip(parents[host])) is not None:
@@ -119,11 +119,13 @@ class PlanFollower:
             node=self._context.own_node.info(),
             digest=partial_blob.digest,
             size=partial_blob.layout.size,
-            failed=tuple(each for each, when in self._failed.items() if now - when < SUSPECT_S),
+            failed=tuple(
+                each for each, when in self._failed.items() if now - when < COMPLAINT_TTL_S
+            ),
             gone=tuple(
                 UnreachablePeer(node_id=each, ago_s=now - when)
                 for each, when in self._gone.items()
-                if now - when < SUSPECT_S
+                if now - when < COMPLAINT_TTL_S
             ),
             done=len(partial_blob.have),
             partial=not partial_blob.all_requested,

@@ -1,6 +1,4 @@
-"""Fetches the blobs that a manifest names before they are asked for, while nothing else is
-fetched.
-"""
+"""Prefetches the blobs of a manifest while the link to the registry is idle."""
 
 from __future__ import annotations
 
@@ -25,16 +23,15 @@ log = logging.getLogger(__name__)
 
 
 MAX_PARALLEL = 1
-"""Blobs that are fetched ahead at a time. In a manifest's order they come as clients ask for them,
-and what kernels buffer of a connection that makes way is a blob's worth at the most: with 3, a
-layer that is asked for shares a 50 Mbit/s link with two others for most of a second."""
+"""Prefetches at a time. A paused connection still fills the kernel's buffers: with three, a
+requested layer shares a link of 50 Mbit/s for most of a second."""
 MAX_BLOBS = 1024
 """Blobs that may wait for their turn, however small."""
 CACHE_SHARE = 4
 """What nobody has asked for yet takes at most this fraction of the cache."""
 UNREQUESTED_S = 600.0
-"""After so long what was fetched ahead no longer counts against the limit. A pull takes minutes;
-somebody who only reads manifests makes the seeder fetch no more than the limit in this time."""
+"""After this, a prefetched blob no longer counts against the limit. So a client that only reads
+manifests causes at most the limit in this time."""
 
 
 class _Prefetched(Struct, frozen=True, kw_only=True):
@@ -43,10 +40,9 @@ class _Prefetched(Struct, frozen=True, kw_only=True):
 
 
 class Prefetcher:
-    """Fetches blobs ahead of demand, each in the name of the client that was given its manifest.
+    """Prefetches blobs with the credentials of the client that got their manifest.
 
-    Invariant: the blobs that are noted (waiting, on their way, or here since less than
-    `UNREQUESTED_S`), and that nobody has asked for, have ``limit`` bytes at most together.
+    Invariant: the unrequested blobs of the last `UNREQUESTED_S` have at most ``limit`` bytes.
     """
 
     def __init__(
@@ -70,7 +66,7 @@ class Prefetcher:
         self._prefetched: dict[Digest, _Prefetched] = {}
         self._refused: dict[Digest, float] = {}
         """Blobs that the origin denied to anonymous clients, and when."""
-        self._places = asyncio.Semaphore(MAX_PARALLEL)
+        self._slots = asyncio.Semaphore(MAX_PARALLEL)
         self._tasks = TaskSet()
 
     async def aclose(self) -> None:
@@ -88,7 +84,7 @@ class Prefetcher:
         unclaimed = sum(noted.size for noted in self._prefetched.values())
         if unclaimed + size > self._limit or len(self._prefetched) >= MAX_BLOBS:
             log.debug(
-                "%s is not fetched ahead: nobody has asked yet for %s that were",
+                "%s is not prefetched: %s of prefetched blobs are still unused",
                 blob,
                 format_size(unclaimed),
             )
@@ -98,7 +94,7 @@ class Prefetcher:
         self._tasks.spawn(self._fetch(blob, credentials), name=f"prefetch-{digest[7:19]}")
 
     def requested(self, digest: Digest) -> None:
-        """Somebody asks for a blob: it is not fetched ahead any more, but for him."""
+        """A client has requested the blob, so it is no prefetch any more."""
         self._prefetched.pop(digest, None)
 
     def check(self) -> None:
@@ -106,7 +102,7 @@ class Prefetcher:
         assert len(self._prefetched) <= MAX_BLOBS
 
     async def _fetch(self, blob: BlobRef, credentials: Credentials) -> None:
-        async with self._places:
+        async with self._slots:
             await self._scheduler.idle()
             await self._downloads.ready(blob.digest)
             if blob.digest not in self._prefetched or self._downloads.has(blob.digest):

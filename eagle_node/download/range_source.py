@@ -221,12 +221,12 @@ class RangeSource:
         wanted = ByteRange(writer.offset - segment.start, run.stop - segment.start)
         begin = wanted.start // BLOCK * BLOCK
         blocks = ByteRange(begin, min(-(-wanted.stop // BLOCK) * BLOCK, segment.length))
-        came = self._context.segments.read(holder, path, blocks, BLOCK)
+        chunks = self._context.segments.read(holder, path, blocks, BLOCK)
         try:
             about = peer_attributes(Address(holder.host, holder.http_port))
             with span("holder blocks", "client", about):
-                async with aclosing(came):
-                    async for data in came:
+                async with aclosing(chunks):
+                    async for data in chunks:
                         self._verify(data, reply.hashes[begin // BLOCK - first])
                         await writer.write(data[writer.offset - segment.start - begin :])
                         begin += BLOCK

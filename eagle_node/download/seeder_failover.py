@@ -1,4 +1,4 @@
-"""Which seeder a download asks, when it is replaced, and when it is this node's turn. No IO."""
+"""Chooses the seeder that a download asks, and its replacement when it fails. No I/O."""
 
 from __future__ import annotations
 
@@ -10,12 +10,11 @@ from eagle_node.common.net import Address
 from eagle_node.common.tasks import Clock, monotonic
 
 ELECTION_S = 8.0
-"""How long the place of a seeder that is gone may be vacant: others are elected within 3 s of its
-death; where nobody leads, members take 6 s to miss it and name a stand-in."""
-_AGAIN_S = 1.0
-"""Between two questions to seeders that were gone."""
-_DISPLACED_S = 2.0
-"""How long one that is no seeder any more may send nothing: it may be waiting for its successor."""
+"""How long a download waits for a new seeder. An election takes 3 s, and 6 s without a leader."""
+_RETRY_S = 1.0
+"""Seconds between retries of unreachable seeders."""
+_FORMER_SEEDER_S = 2.0
+"""How long a former seeder may send nothing. It may be waiting for its successor."""
 
 
 class OpenStream(Struct, frozen=True):
@@ -25,50 +24,49 @@ class OpenStream(Struct, frozen=True):
 
 
 class FallBackToOrigin(Struct, frozen=True):
-    """Do without other nodes: the origin sends what is missing."""
+    """Download the rest from the registry."""
 
     reason: str
 
 
 NextStep = OpenStream | FallBackToOrigin | None
-"""None: nobody is to be asked yet, or it goes on as it is."""
+"""None: nothing changes."""
 
 
-class OriginTurn(Struct, frozen=True, kw_only=True):
-    """Who asks the origin for a blob, as it is at one moment."""
+class SeederOrder(Struct, frozen=True, kw_only=True):
+    """The current order of the seeders for a blob."""
 
     before: tuple[Address, ...]
-    """The seeders that own the blob before this node would, in the order to ask them."""
-    own_turn: bool
-    """After them it is this node's turn."""
+    """The seeders that rank before this node, in order."""
+    is_seeder: bool
+    """This node is a seeder, and comes after them."""
 
 
 class SeederFailover:
-    """The seeders of one download, who are asked one after the other.
+    """Asks the seeders of one download in order; newly elected ones come last.
 
-    Those that are elected later are asked last. While nobody is left to ask, and another one may be
-    elected, those before are asked again: they may have been restarted.
+    While it waits for an election, it retries the earlier ones: they may have restarted.
     """
 
     def __init__(
-        self, turn: Callable[[], OriginTurn], *, elected: bool, clock: Clock = monotonic
+        self, order: Callable[[], SeederOrder], *, elected: bool, clock: Clock = monotonic
     ) -> None:
-        """``elected``: ``turn`` changes when a seeder dies, as another one takes its place."""
-        self._turn_now = turn
-        self._turn = turn()
+        """``elected``: ``order`` changes when a seeder dies, as another one takes its place."""
+        self._current_order = order
+        self._order = order()
         self._elected = elected
         self._clock = clock
-        self._seeders = list(self._turn.before)
+        self._seeders = list(self._order.before)
         """All that have had the role so far."""
         self._asked = 0
         """Index of the seeder that is asked; the number of seeders: nobody is left."""
         self._gone = False
         """The seeder that was asked last is gone."""
-        self._vacant_since: float | None = None
+        self._waiting_since: float | None = None
         """Since when there has been no seeder to ask; None: there is, or none is waited for."""
-        self._again: int | None = None
-        """Who was asked again last, since then."""
-        self._again_at = 0.0
+        self._retried: int | None = None
+        """The index of the seeder that was retried last."""
+        self._retried_at = 0.0
         self._fetched = -1
         """Bytes that the seeder has got."""
         self.heard_at = 0.0
@@ -82,11 +80,11 @@ class SeederFailover:
     def is_over(self) -> bool:
         """Whether nobody else can be asked, now or later."""
         is_last = self._asked + 1 >= len(self._seeders)
-        return is_last and not (self._turn.own_turn or self._elected)
+        return is_last and not (self._order.is_seeder or self._elected)
 
     def order(self) -> list[Address]:
         """All seeders, those that have the role at this moment first."""
-        before = self._turn_now().before
+        before = self._current_order().before
         return [*before, *(each for each in self._seeders if each not in before)]
 
     def start(self) -> OpenStream:
@@ -96,16 +94,16 @@ class SeederFailover:
         return self._open(self._next_from(0) or 0)
 
     def refresh(self) -> NextStep:
-        """Take in who has the role now: one of them may be the one that is waited for."""
-        before, self._turn = self._turn, self._turn_now()
-        if self._turn == before:
+        """Read the current seeders; an awaited one may have been elected."""
+        before, self._order = self._order, self._current_order()
+        if self._order == before:
             return None
-        self._seeders += [each for each in self._turn.before if each not in self._seeders]
-        if self._vacant_since is None:
+        self._seeders += [each for each in self._order.before if each not in self._seeders]
+        if self._waiting_since is None:
             return None
         if (following := self._next_from(self._asked)) is not None:
             return self._open(following)
-        if self._turn.own_turn:
+        if self._order.is_seeder:
             return FallBackToOrigin("this node is the seeder in the place of one that is gone")
         return None
 
@@ -114,7 +112,7 @@ class SeederFailover:
 
         ``waiting``: for its turn at the origin.
         """
-        self._come_back()
+        self._retry_succeeded()
         if received > self._fetched or waiting:
             self._fetched = received
             self.heard_at = self._clock()
@@ -122,20 +120,20 @@ class SeederFailover:
     def heard(self) -> None:
         """The seeder has sent something new."""
         self.heard_at = self._clock()
-        self._come_back()
+        self._retry_succeeded()
 
-    def again(self) -> OpenStream | None:
-        """While no seeder is left: ask an earlier one again, every `_AGAIN_S`, in turn."""
+    def retry(self) -> OpenStream | None:
+        """While no seeder is left: ask an earlier one again, every `_RETRY_S`, in turn."""
         now = self._clock()
-        if self._vacant_since is None or now - self._vacant_since >= ELECTION_S:
+        if self._waiting_since is None or now - self._waiting_since >= ELECTION_S:
             return None
-        if self.is_open or now - self._again_at < _AGAIN_S:
+        if self.is_open or now - self._retried_at < _RETRY_S:
             return None
-        following = self._next_from(0 if self._again is None else self._again + 1)
+        following = self._next_from(0 if self._retried is None else self._retried + 1)
         following = self._next_from(0) if following is None else following
         if following is None:
             return None
-        self._again, self._again_at, self.is_open = following, now, True
+        self._retried, self._retried_at, self.is_open = following, now, True
         return OpenStream(self._seeders[following])
 
     def recheck(self) -> OpenStream | None:
@@ -144,7 +142,7 @@ class SeederFailover:
         The next seeder has to fetch the blob then, since perhaps no peer has the rest of it.
         """
         following = self._next_from(self._asked)
-        if self.is_open or self._vacant_since is not None or following is None:
+        if self.is_open or self._waiting_since is not None or following is None:
             return None
         opened = self._open(following)
         self.is_rechecked = True
@@ -158,47 +156,44 @@ class SeederFailover:
 
     def next(self, reason: str) -> NextStep:
         """Ask another seeder, wait for one to be elected, or do without."""
-        if self._vacant_since is not None:
-            if self._clock() - self._vacant_since < ELECTION_S:
+        if self._waiting_since is not None:
+            if self._clock() - self._waiting_since < ELECTION_S:
                 return None
             return FallBackToOrigin(f"{reason}; nobody took the seeder's place")
         self._asked += 1
         if (following := self._next_from(self._asked)) is not None:
             return self._open(following)
-        if self._elected and self._gone and not self._turn.own_turn:
-            self._vacant_since = self._again_at = self._clock()
+        if self._elected and self._gone and not self._order.is_seeder:
+            self._waiting_since = self._retried_at = self._clock()
             return None
         return FallBackToOrigin(reason)
 
-    def leave_displaced(self) -> NextStep:
-        """Ask somebody else than one that has lost the role, and sends nothing.
-
-        It may wait for another seeder, and that one for this node.
-        """
+    def leave_former_seeder(self) -> NextStep:
+        """Replace a silent seeder that has lost its role. Its successor may wait for this node."""
         if (
             not self.is_open
-            or self._vacant_since is not None
+            or self._waiting_since is not None
             or self._next_from(self._asked) == self._asked
-            or self._clock() - self.heard_at < _DISPLACED_S
+            or self._clock() - self.heard_at < _FORMER_SEEDER_S
         ):
             return None
         self.heard_at = self._clock()
         self._gone = True
         return self.next("the seeder has lost its role, and sends nothing")
 
-    def _come_back(self) -> None:
-        """One that was asked again has answered."""
-        if self._again is not None and self.is_open:
-            self._open(self._again)
+    def _retry_succeeded(self) -> None:
+        """A retried seeder has answered."""
+        if self._retried is not None and self.is_open:
+            self._open(self._retried)
 
     def _next_from(self, number: int) -> int | None:
         """Index of the first seeder from ``number`` on that has the role now."""
         numbers = range(number, len(self._seeders))
-        return next((each for each in numbers if self._seeders[each] in self._turn.before), None)
+        return next((each for each in numbers if self._seeders[each] in self._order.before), None)
 
     def _open(self, number: int) -> OpenStream:
         self._asked = number
-        self._vacant_since = self._again = None
+        self._waiting_since = self._retried = None
         self._gone = False
         self._fetched = -1
         self.is_open = True

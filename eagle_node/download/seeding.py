@@ -36,7 +36,7 @@ class ExternalSeeder(Protocol):
         """Those of an external blob, offered from now on; `Unavailable`."""
 
     async def ready(self, digest: Digest) -> None:
-        """Lend a blob that is there but was not verified yet; return soon in any case."""
+        """Verify and offer a blob that the store has; returns soon in any case."""
 
 
 class Seeding:
@@ -50,7 +50,7 @@ class Seeding:
         self._whole: dict[Digest, InfoHash] = {}
         """Torrents of whole blobs, for other BitTorrent clients."""
         self.external_seeder: ExternalSeeder | None = None
-        """Offers the blobs that lie in files of others."""
+        """Offers the blobs in containerd's content store."""
         self.http_port = 0
         """TCP port at which segments are sent over HTTP."""
         cache.on_drop.append(self._withdraw)

@@ -1,8 +1,7 @@
-"""Segments over HTTP: what libtorrent does not send, or not in parts.
+"""Segments over HTTP: ranges, and blobs in containerd's content store.
 
-``GET /v1/segments/DIGEST/INDEX/INFO-HASH`` gives the bytes of a segment, or a range of them. As
-with BitTorrent, who knows the info-hash may have them: seeders tell it to whom the registry lets
-read.
+``GET /v1/segments/DIGEST/INDEX/INFO-HASH`` gives a segment, or a range of it. As in BitTorrent, the
+info-hash gives access. Seeders send it only to clients that the registry allows.
 """
 
 from __future__ import annotations
@@ -65,13 +64,10 @@ class SegmentServer:
         upload: RateLimit,
         slots: int,
         metrics: Metrics,
-        patience_s: float = 600.0,
+        timeout_s: float = 600.0,
     ) -> None:
-        """``slots``: requests that are answered at a time.
-
-        Who takes less than `_STEP` bytes in ``patience_s`` makes room for others.
-        """
-        self._patience_s = patience_s
+        """``slots``: requests at a time. ``timeout_s``: for a reader to take one `_STEP`."""
+        self._timeout_s = timeout_s
         self._cache = cache
         self._find = find
         self._upload = upload
@@ -135,7 +131,7 @@ class SegmentServer:
                 while offset < stop:
                     count = min(stop - offset, self._step())
                     await self._upload.take(count)
-                    async with asyncio.timeout(self._patience_s):
+                    async with asyncio.timeout(self._timeout_s):
                         sent = await send_slice(
                             request.transport, response, part.file, offset, count
                         )
@@ -145,8 +141,8 @@ class SegmentServer:
                     offset += count
 
     def _step(self) -> int:
-        least, most = _STEP
-        return min(most, max(least, self._upload.rate // 8)) if self._upload.rate else most
+        minimum, maximum = _STEP
+        return min(maximum, max(minimum, self._upload.rate // 8)) if self._upload.rate else maximum
 
     async def _send_probe(self, request: web.Request) -> web.StreamResponse:
         """Bytes that nobody needs, and that do not count as a blob's."""

@@ -1,11 +1,12 @@
-"""Which segments are fetched, how long a parent is waited for, and what is tried next. No IO.
+"""Decides which segments are fetched, and what follows when a parent stalls. No I/O.
 
-Segments run WAITING (no metainfo) -> READY -> PREPARED (children may connect) -> ACTIVE (dials its
-parent) -> DONE. They are dealt to stripes, each with a parent of its own: ``window`` of each are
-ACTIVE at the most, and `LOOKAHEAD` more of all are prepared. When a parent is gone, the ACTIVE
-segments of its stripe are WITHOUT_PARENT: they dial its successor, who may not know them, so others
-take their places in the window. A stripe that gets less than `_PROGRESS` bytes in ``stall_s``
-seconds goes to the next `Fallback`; one that gets as many goes back to the planned parent.
+A segment goes WAITING (no metainfo) -> READY -> PREPARED (children may connect) -> ACTIVE (dials
+its parent) -> DONE. Each stripe has a parent and up to ``window`` ACTIVE segments; `LOOKAHEAD` more
+segments are prepared. When a parent is gone, its ACTIVE segments become WITHOUT_PARENT and leave
+the window, since the next parent may not know them.
+
+A stripe that gets less than `_PROGRESS` bytes in ``stall_s`` goes to the next `Fallback`. After
+progress it returns to the planned parent.
 """
 
 from __future__ import annotations
@@ -108,12 +109,11 @@ _PROBE_S = (0.02, 0.32)
 """Pause before a parent is probed: its connections end together, and in a wave that forms it may
 learn of a segment some milliseconds after its child. Doubles with each fruitless probe."""
 _QUIET_S = 1.0
-"""Quiet after which a parent is probed: it may be frozen, and all its connections look well."""
+"""A parent is probed after so much silence: a frozen process keeps its connections."""
 _ALLOWED_STALLS_WITHOUT_DATA = 2
-"""Stalls that a parent with nothing to give is granted: whoever is at fault above it is replaced
-first, by its own child."""
+"""Timeouts allowed to a parent that has nothing new. The faulty ancestor is replaced first."""
 _ALLOWED_FIRST_STALLS = 5
-"""Stalls before the first byte: it takes its time to reach the end of a long line."""
+"""Timeouts allowed before the first byte, which may pass through a long chain."""
 
 _PROGRESS = 48 << 10
 """Bytes that are progress. At 10 kB/s a segment takes a minute, in which its readers get nothing:
@@ -159,11 +159,11 @@ class StripeState(Struct):
             self.fallback = Fallback.PLANNED
 
     def probe(self, now: float) -> float | None:
-        """After how many seconds to probe a parent that let go; None: that is under way."""
+        """The delay of a probe after a lost connection; None if one is pending."""
         if now < self._probe_at:
             return None
-        least, maximum = _PROBE_S
-        pause_s: float = min(maximum, least * 2**self._probes)
+        minimum, maximum = _PROBE_S
+        pause_s: float = min(maximum, minimum * 2**self._probes)
         self._probes += 1
         self._probe_at = now + pause_s
         return pause_s
@@ -176,9 +176,9 @@ class StripeState(Struct):
         return True
 
     def stalled_s(self, parent: ParentState, quiet_s: float, now: float) -> float:
-        """For how long a parent has been giving nothing while it could.
+        """Seconds for which the parent has had pieces and sent none.
 
-        In a long line many have waited for seconds when their parent gets its first piece.
+        In a long chain, nodes wait for seconds until their parent has its first piece.
         """
         if parent is ParentState.NOTHING_NEW:
             self._nothing_new_at = now
@@ -186,7 +186,7 @@ class StripeState(Struct):
         return min(quiet_s, now - self._nothing_new_at)
 
     def allowed_stalls(self, parent: ParentState) -> int:
-        """Stalls that a parent is granted before the next stage."""
+        """Timeouts allowed before the next fallback."""
         match parent:
             case ParentState.NOTHING_NEW:
                 return (
@@ -198,18 +198,18 @@ class StripeState(Struct):
                 assert_never(parent)
 
     def next_fallback(self, parent: ParentState, now: float) -> Fallback:
-        """Turn to the next stage that can help, whose patience begins."""
+        """Go to the next fallback that can help, and restart the timeout."""
         self.progress_at = now
         self._received = 0
-        least = Fallback.NEXT_SEEDER if parent is ParentState.NONE else Fallback.NEXT_PARENT
-        self.fallback = Fallback(min(max(self.fallback + 1, least), Fallback.ORIGIN))
+        minimum = Fallback.NEXT_SEEDER if parent is ParentState.NONE else Fallback.NEXT_PARENT
+        self.fallback = Fallback(min(max(self.fallback + 1, minimum), Fallback.ORIGIN))
         return self.fallback
 
 
 LOOKAHEAD = 12
 """Segments beyond the window that are prepared: a child's window may be ahead of its parent's."""
 _ALLOWED_SEEDER_STALLS = 3
-"""Stalls that a seeder is granted before its origin's silence counts against it."""
+"""Timeouts allowed to a seeder, whose registry may be slow."""
 
 
 class SegmentState(enum.Enum):
@@ -254,7 +254,7 @@ class SegmentScheduler:
         self._stall_s = stall_s
         self._states: dict[int, SegmentState] = {}
         self._wanted: tuple[int, ...] | None = None
-        self._laid_out = False
+        self._has_layout = False
         self._plan_requested = False
         self._stripes = [StripeState(clock())]
 
@@ -266,7 +266,7 @@ class SegmentScheduler:
         ``has_torrents`` is False for a small blob that comes with the seeder's answer.
         """
         self._failover.heard()
-        self._laid_out = True
+        self._has_layout = True
         for index in range(segments):
             self._states.setdefault(
                 index, SegmentState.DONE if index in have else SegmentState.WAITING
@@ -316,7 +316,7 @@ class SegmentScheduler:
     def parent_lost(self, stripe: int) -> list[Action]:
         """A connection to a stripe's parent has ended.
 
-        It may be gone, frozen, or not yet know of a segment: who answers is dialled again.
+        The parent may be gone, frozen, or not know the segment yet. If it answers, it is redialled.
         """
         pause_s = self._stripe_of(stripe).probe(self._clock())
         return [] if pause_s is None else [ProbeParent(stripe, pause_s)]
@@ -352,7 +352,7 @@ class SegmentScheduler:
         self._failover.ended(gone=gone)
         if isinstance(error, Denied | NoSpace):
             return [Fail(error)]
-        if isinstance(error, DigestMismatch) and self._laid_out:
+        if isinstance(error, DigestMismatch) and self._has_layout:
             # All segments that the seeder has announced are of the same wrong bytes. No source can
             # repair what is here already; without any of it the origin may do better.
             return [Fail(error) if self._in(SegmentState.DONE) else FallBackToOrigin(str(error))]
@@ -366,9 +366,9 @@ class SegmentScheduler:
         """Time has passed; ``parents`` by stripe, `ParentState.STALLED` where none is given."""
         actions: list[Action] = []
         if self._lacks_metainfo():
-            actions += _actions(self._failover.leave_displaced())
+            actions += _actions(self._failover.leave_former_seeder())
         if self._needs_seeder():
-            actions += _actions(self._failover.again())
+            actions += _actions(self._failover.retry())
         return [*actions, *self._degrade_quiet(parents), *self._fill_window()]
 
     def quiet_s(self) -> list[float]:
@@ -404,7 +404,7 @@ class SegmentScheduler:
         return [index for index, state in self._states.items() if state in states]
 
     def _fill_window(self) -> list[Action]:
-        if self._wanted is None or not self._laid_out:
+        if self._wanted is None or not self._has_layout:
             return []
         missing = [i for i in self._wanted if self._states.get(i) is not SegmentState.DONE]
         if not missing:
@@ -430,7 +430,7 @@ class SegmentScheduler:
         return [*map(PrepareSegment, preparing), *map(StartSegment, starting)]
 
     def _starting(self, stripe: int, missing: Sequence[int]) -> Sequence[int]:
-        """What a connection has room to start; its patience begins with the first."""
+        """The segments that fit into a stripe's window. The first one starts the timeout."""
         state, stripes = self._stripes[stripe], len(self._stripes)
         if state.planning:
             return []
@@ -447,7 +447,7 @@ class SegmentScheduler:
 
     def _lacks_metainfo(self) -> bool:
         """Whether a seeder has yet to tell of something that is wanted."""
-        return not self._laid_out or any(
+        return not self._has_layout or any(
             self._states.get(index) is SegmentState.WAITING for index in self._wanted or ()
         )
 
@@ -478,8 +478,8 @@ class SegmentScheduler:
         return self._stall_s * (state.allowed_stalls(parent) if busy else _ALLOWED_SEEDER_STALLS)
 
     def _awaits_seeder(self, stripe: int) -> bool:
-        """Whether something of a connection is missing that nobody has been asked for."""
-        if not self._laid_out or self._wanted is None:
+        """Whether a stripe without active segments still lacks some."""
+        if not self._has_layout or self._wanted is None:
             return True
         stripes = len(self._stripes)
         missing = (i for i in self._wanted if self._states.get(i) is not SegmentState.DONE)
@@ -498,8 +498,8 @@ class SegmentScheduler:
                     return [
                         ConnectToAllPeers(stripe),
                     ]  # it is asked for the other stripe already
-                turn = self._failover.next("the swarm makes no progress")
-                return [ConnectToAllPeers(stripe), *_actions(turn)]
+                step = self._failover.next("the swarm makes no progress")
+                return [ConnectToAllPeers(stripe), *_actions(step)]
             case _:
                 return [FallBackToOrigin("the swarm makes no progress")]
 

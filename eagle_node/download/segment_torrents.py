@@ -1,4 +1,4 @@
-"""The torrents of a download's segments: whom each downloads from, until it is whole."""
+"""Runs the torrents of a download's segments, and connects each to its parent."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ from eagle_node.torrent.session import PeerDisconnected, TorrentEvent
 from eagle_node.tracker.messages import PeerAddress
 
 log = logging.getLogger(__name__)
-SUSPICIOUS_S = 0.75
-"""Without progress for so long, it is worth asking what is wrong with a segment's parent."""
+QUIET_S = 0.75
+"""After so long without progress, the state of the parent is checked."""
 CHANGE_PARENT_S = 2.0
-"""For so long a segment may come from whom it was started with, once the plan names another."""
+"""How long a segment may stay with its parent after the plan has changed."""
 _AHEAD = 32 << 20
 """Bytes of a segment over HTTP that may wait in memory for libtorrent's disk. After so many ..."""
 _AHEAD_PAUSE_S = 0.1
@@ -33,7 +33,7 @@ _AHEAD_PAUSE_S = 0.1
 
 
 class SegmentTorrents:
-    """Leaving the context lets go of the torrents that are not whole."""
+    """An async context manager that removes the unfinished torrents at its end."""
 
     def __init__(self, context: DownloadContext, download: Download, plan: PlanFollower) -> None:
         self._context = context
@@ -44,18 +44,18 @@ class SegmentTorrents:
         self._tasks = TaskSet()
         self._active: dict[int, int] = {}
         """Started, with the most bytes that each has had so far."""
-        self._moved_at: dict[int, float] = {}
+        self._progress_at: dict[int, float] = {}
         """When that was, of each that is active."""
-        self._elsewhere: dict[int, float] = {}
-        """Since when the plan names another parent than who sends it."""
+        self._replanned_at: dict[int, float] = {}
+        """Since when each segment's parent has differed from the plan."""
         self._parents: dict[int, PeerAddress] = {}
-        """Whom each active one has dialled first."""
+        """The parent of each active segment."""
         self._to_dial: dict[int, Sequence[PeerAddress]] = {}
-        """Whom a segment's next announce names; else it is the planned parent."""
+        """Peers for a segment's next announce, instead of the planned parent."""
         self._dialled: set[tuple[str, int]] = set()
         """Peers that this node has named to libtorrent: others have dialled this node."""
         self._requests: dict[int, tuple[PeerAddress, asyncio.Task[None]]] = {}
-        """Who was asked for a segment over HTTP."""
+        """The holder and the task of each HTTP request."""
 
     async def __aenter__(self) -> Self:
         return self
@@ -84,7 +84,7 @@ class SegmentTorrents:
     def start(self, index: int) -> None:
         """Dial its parent."""
         self._active[index] = 0
-        self._moved_at[index] = self._context.clock()
+        self._progress_at[index] = self._context.clock()
         info_hash = self._download.announced[index].info_hash
         short = info_hash.hex()[:6]  # as in libtorrent's own lines
         log.debug("%s: segment %d started, torrent %s", self._download.digest, index, short)
@@ -97,20 +97,19 @@ class SegmentTorrents:
                 self._redirect(index, peers)
 
     def reconnect_to_planned_parents(self) -> None:
-        """Dial the planned parent for what is active, and comes from somebody else.
+        """Move active segments to their planned parent.
 
-        Those who stand still go first: their parent may be behind this node by now, and wait for it
-        for ever, or the plan named nobody when they were started. Others have `CHANGE_PARENT_S` to
-        end as they have begun.
+        Stalled ones move at once: their parent may be waiting for this node by now. Others have
+        `CHANGE_PARENT_S` to finish.
         """
         now = self._context.clock()
-        for index, moved_at in self._moved_at.items():
+        for index, progress_at in self._progress_at.items():
             planned = self._plan.planned(index)[:1]
             if not planned or self._parents.get(index) in planned:
-                self._elsewhere.pop(index, None)
+                self._replanned_at.pop(index, None)
                 continue
-            since = self._elsewhere.setdefault(index, now)
-            if now - moved_at >= SUSPICIOUS_S or now - since >= CHANGE_PARENT_S:
+            since = self._replanned_at.setdefault(index, now)
+            if now - progress_at >= QUIET_S or now - since >= CHANGE_PARENT_S:
                 self._redirect(index, planned)
 
     def index_of(self, info_hash: InfoHash) -> int | None:
@@ -124,7 +123,7 @@ class SegmentTorrents:
         parent = self._parents.get(index)
         address = f"{parent.host}:{parent.port}" if parent is not None else "unknown"
         log.debug("%s: segment %d finished, parent %s", self._download.digest, index, address)
-        for of_active in (self._active, self._moved_at, self._elsewhere, self._parents):
+        for of_active in (self._active, self._progress_at, self._replanned_at, self._parents):
             of_active.pop(index, None)
         self._to_dial.pop(index, None)
         del self._download.downloading[info_hash]
@@ -139,11 +138,11 @@ class SegmentTorrents:
         if more <= 0:
             return 0
         self._active[index] = done
-        self._moved_at[index] = self._context.clock()
+        self._progress_at[index] = self._context.clock()
         return more
 
     def parent_of(self, stripe: int) -> PeerAddress | None:
-        """Whom the oldest active segment of a stripe was started with, else its planned parent."""
+        """The parent of a stripe's oldest active segment, else the planned one."""
         for index in sorted(self._parents):
             if index % self._plan.stripes == stripe:
                 return self._parents[index]
@@ -163,7 +162,7 @@ class SegmentTorrents:
         self._parents = {i: each for i, each in self._parents.items() if each != parent}
 
     def parent_state(self, stripe: int) -> ParentState:
-        """What those whom this node has dialled could send; its children are not among them."""
+        """Whether the peers that this node has dialled have missing pieces."""
         if any(index % self._plan.stripes == stripe for index in self._requests):
             return ParentState.STALLED
         connections, torrents = self._context.session.connections, self._download.announced
@@ -186,10 +185,7 @@ class SegmentTorrents:
         self._context.session.announce(self._download.announced[index].info_hash)
 
     async def _peers_to_dial(self, index: int) -> Sequence[PeerAddress]:
-        """Whom libtorrent is to dial for a segment, once there is somebody.
-
-        If the parent sends it over HTTP, it is asked for it here.
-        """
+        """The peers that libtorrent should dial. A parent that uses HTTP is asked here instead."""
         await self._plan.known.wait()
         peers = self._to_dial.pop(index, None) or self._plan.planned(index)[:1]
         self._dialled.update((peer.host, peer.port) for peer in peers)

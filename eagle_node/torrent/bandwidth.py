@@ -1,23 +1,13 @@
-"""One bandwidth limit for libtorrent and everything else; the receive window on slow links.
+"""One bandwidth limit for libtorrent and all other traffic; the receive window on slow links.
 
-libtorrent limits itself, a `RateLimit` limits the rest; the governor moves the border between them
-a few times a second. While only one of them has traffic it may have the whole limit; when both do,
-the swarm gets what the others leave, and at least half. What was too much or too little is made up
-for in the next second.
+libtorrent limits itself, and a `RateLimit` limits the rest. `BandwidthLimiter` divides the limit
+between them a few times a second. Either may use all of it; when both have traffic, libtorrent gets
+at least half.
 
-Left alone, a sender keeps as much in flight as the queue before the slowest link holds. In a wave
-that link is its own uplink: the acknowledgements of what it receives itself wait there too, and its
-own download slows down, as does that of every node behind it. So a receiver announces a window of
-what comes in the round trip and `_QUEUE_S` more.
-
-Too small a window is worse than none: a child whose own uplink holds back its acknowledgements for
-longer than the window lasts leaves its parent's uplink idle, most of all the seeder's, whose child
-has one or two segments to ask for at a time. Twenty nodes, 32 MiB, links of 10 Mbit/s and queues of
-50 ms, cubic, medians in direct downloads: 1.117 to 1.140 with 28 ms, 1.108 and 1.119 with 50, 1.103
-and 1.110 with 65, 1.115 with 80, 1.119 with 120. With 28 ms the seeder's connections stood before a
-full window for half of the time that they had something to send (``rwnd_limited``, ss(8)).
-
-That matters on slow links; beyond `_MAX_WINDOW` the kernel's own window is better.
+A TCP sender fills the queue of its uplink. Its own acknowledgements wait in that queue, which slows
+its download and all of its descendants. So a receiver limits its window to the round trip plus
+`_QUEUE_S`. Too small a window leaves the parent's uplink idle. Twenty nodes at 10 Mbit/s take 1.13
+direct downloads with 28 ms, 1.11 with 65 ms and 1.12 with 120 ms.
 """
 
 from __future__ import annotations
@@ -31,11 +21,10 @@ from eagle_node.common.tasks import Clock, RateLimit, monotonic
 from eagle_node.common.values import BoundedDict
 from eagle_node.torrent.session import Traffic
 
-GOVERN_INTERVAL_S = 0.25
-"""How often the border moves."""
+ADJUST_INTERVAL_S = 0.25
+"""How often the limit is divided anew."""
 _SETTLE_S = 2.0
-"""Seconds in which libtorrent is to make up for what it has moved too much or too little: left
-alone it is some percent off its limit, and a tenth and more for seconds."""
+"""Seconds over which libtorrent's deviation from its limit is corrected; it reaches 10 %."""
 _CREDIT_S = 0.25
 """Seconds of unused limit that may be made up for while the swarm is idle."""
 _BUSY_CREDIT_S = 2.0
@@ -45,15 +34,13 @@ once. With a quarter of a second it used 74 % of 100 kB/s and 84 % of 300 kB/s, 
 _BUSY_S = 5.0
 """How long the swarm is busy after it has last used half of the limit."""
 _RECEIVED = 0.97
-"""Of the download limit, what is aimed at: bytes under way when the border moves come on top, up to
-5 % of 4 MB/s over ten seconds (measured at the interface, a swarm and a registry sending at once).
-"""
+"""The target as a share of the download limit. Bytes in flight add up to 5 %."""
 _MIN_SHARE = 8
 """The part of the limit that the swarm may always have."""
 
 
 class _Direction(Struct):
-    """One direction of traffic; ``budget`` is drawn by everything but the swarm."""
+    """One direction of traffic. ``budget`` limits everything outside of libtorrent."""
 
     limit: int
     """Aimed at, bytes/s; 0: none."""
@@ -64,7 +51,7 @@ class _Direction(Struct):
     credit: float = 0.0
     """Bytes that were left unused of late; negative: that were too many. While others wait for
     their turn there is none: they take whatever the swarm leaves."""
-    resting_s: float = math.inf
+    idle_s: float = math.inf
     """Seconds since the swarm has last used half of the limit."""
 
     def share(self, swarm_total: int, elapsed_s: float) -> int:
@@ -75,9 +62,9 @@ class _Direction(Struct):
         taken = self.budget.taken
         earned = self.limit * elapsed_s - session - (taken - self.other_total)
         is_fast = 2 * session > self.limit * elapsed_s
-        self.resting_s = 0.0 if is_fast else self.resting_s + elapsed_s
-        most_s = _BUSY_CREDIT_S if self.resting_s < _BUSY_S else _CREDIT_S
-        self.credit = min(most_s * self.limit, max(-self.limit, self.credit + earned))
+        self.idle_s = 0.0 if is_fast else self.idle_s + elapsed_s
+        max_credit_s = _BUSY_CREDIT_S if self.idle_s < _BUSY_S else _CREDIT_S
+        self.credit = min(max_credit_s * self.limit, max(-self.limit, self.credit + earned))
         rate = (taken - self.other_total) / elapsed_s
         self.other_total = taken
         self.other_rate = 0.5 * self.other_rate + 0.5 * rate
@@ -112,12 +99,12 @@ class BandwidthLimiter:
         self._updated = clock()
         self._set = (-1, -1)
         self.upload = RateLimit(limits.upload, clock=clock)
-        """Drawn by everything that sends to other hosts, except the swarm."""
+        """Limits all uploads outside of libtorrent."""
         self._limits = limits
-        self.download = RateLimit(_aim(limits.download), clock=clock)
-        """Drawn by everything that receives from other hosts, except the swarm."""
+        self.download = RateLimit(_target(limits.download), clock=clock)
+        """Limits all downloads outside of libtorrent."""
         self._up = _Direction(limits.upload, self.upload)
-        self._down = _Direction(_aim(limits.download), self.download)
+        self._down = _Direction(_target(limits.download), self.download)
 
     def change(self, *, upload: int | None = None, download: int | None = None) -> None:
         """Other limits from here on, bytes/s; 0 is none; None: as before."""
@@ -126,8 +113,8 @@ class BandwidthLimiter:
             upload=before.upload if upload is None else upload,
             download=before.download if download is None else download,
         )
-        aims = (self._limits.upload, _aim(self._limits.download))
-        for direction, limit in zip((self._up, self._down), aims, strict=True):
+        targets = (self._limits.upload, _target(self._limits.download))
+        for direction, limit in zip((self._up, self._down), targets, strict=True):
             if direction.limit != limit:
                 direction.limit = direction.budget.rate = limit
                 direction.credit = 0.0
@@ -144,7 +131,7 @@ class BandwidthLimiter:
         return bool(self._up.limit or self._down.limit)
 
     def on_traffic(self, traffic: Traffic) -> None:
-        """Move the border; called with fresh totals every `GOVERN_INTERVAL_S`."""
+        """Divide the limit anew; called with fresh totals every `ADJUST_INTERVAL_S`."""
         now = self._clock()
         elapsed = max(0.001, now - self._updated)
         self._updated = now
@@ -162,7 +149,7 @@ class BandwidthLimiter:
         self._apply(*self._set)
 
 
-def _aim(download: int) -> int:
+def _target(download: int) -> int:
     return max(1, int(download * _RECEIVED)) if download else 0
 
 
@@ -179,7 +166,7 @@ _MAX_WINDOW = 192 << 10
 _MEASURE_S = 0.9
 """Seconds that a rate is measured over, at the least."""
 _ACTIVE = 64 << 10
-"""Bytes/s below which a download is resting, and tells nothing of its link."""
+"""Below this rate in bytes/s a download is idle, and says nothing about the link."""
 _DECAY = 0.99
 """What is left of the highest rate after each second that was slower. A window that soon followed a
 rate down would keep it there."""
@@ -194,7 +181,7 @@ class ReceiveWindow:
     def __init__(self, apply: Callable[[int], None], *, clock: Clock = monotonic) -> None:
         self._apply = apply
         self._clock = clock
-        self._looked_at = clock()
+        self._sampled_at = clock()
         self._received = 0
         self._rate = 0.0
         self._round_trips: BoundedDict[str, float] = BoundedDict(_MAX_HOSTS)
@@ -211,11 +198,11 @@ class ReceiveWindow:
     def on_traffic(self, traffic: Traffic) -> None:
         """Learn the download's rate; takes totals that are less than a second apart as well."""
         now = self._clock()
-        elapsed_s = now - self._looked_at
+        elapsed_s = now - self._sampled_at
         if elapsed_s < _MEASURE_S:
             return
         rate = (traffic.received - self._received) / elapsed_s
-        self._looked_at, self._received = now, traffic.received
+        self._sampled_at, self._received = now, traffic.received
         if rate >= _ACTIVE:
             self._rate = max(rate, self._rate * _DECAY)
             self._update()
@@ -242,7 +229,7 @@ class ReceiveWindow:
             self._apply(size)
 
     def _wanted(self) -> int:
-        """Twice the longest round trip that is drawn on: a window must not hold a rate down."""
+        """The window for twice the longest round trip, so that it never limits the rate."""
         hosts = frozenset[str]().union(*self._users.values())
         if not hosts or not self._rate or hosts - self._round_trips.keys():
             return 0

@@ -1,9 +1,8 @@
-"""Peers of this node's torrents: whom libtorrent dials, who is connected, who lives and how far
-away.
+"""The peers of this node's torrents: dialling, connections, liveness and round-trip times.
 
-A peer that an announce answer names is dialled immediately. One that is handed over by a call waits
-for libtorrent's next one-second tick. So the node is its own tracker (BEP 3, compact answers by
-BEP 23 and BEP 7): those of the cluster are told no info-hash.
+libtorrent dials a peer from an announce reply at once, but one from ``connect_peer()`` only at its
+next one-second tick. So the node is its own tracker (BEP 3, 7, 23). The cluster's trackers never
+see an info-hash.
 """
 
 from __future__ import annotations
@@ -243,7 +242,7 @@ class PeerConnection(Struct, frozen=True, kw_only=True):
 
 
 class PeerConnections:
-    """Those of the torrents ``handles``."""
+    """The connections of the torrents in ``handles``."""
 
     def __init__(self, handles: Mapping[InfoHash, Any]) -> None:
         self._handles = handles
@@ -257,11 +256,11 @@ class PeerConnections:
             self._linked[info_hash] = None
 
     def forget(self, info_hash: InfoHash) -> None:
-        """A torrent is let go."""
+        """A torrent was removed."""
         self._linked.pop(info_hash, None)
 
     def offers(self, info_hash: InfoHash) -> list[tuple[tuple[str, int], bool]]:
-        """The remote ends of a torrent's, and whether they have what is missing here."""
+        """A torrent's peers, and whether each has a missing piece."""
         handle = self._handles.get(info_hash)
         if handle is None:
             return []
@@ -280,10 +279,9 @@ class PeerConnections:
         )
 
     def close_idle(self, keep: int, is_needed: Callable[[InfoHash], bool]) -> None:
-        """End those of whole torrents that no peer draws on, but for the ``keep`` latest torrents'.
+        """Close idle connections of complete torrents, except of the ``keep`` latest torrents.
 
-        libtorrent would keep them for ever, one for each segment and neighbour, until its limit is
-        reached and nobody can be dialled. Whoever is interested again connects again.
+        libtorrent would keep one for each segment and peer, until it cannot dial any more.
         """
         excess = len(self._linked) - keep
         for info_hash in list(
@@ -300,7 +298,7 @@ class PeerConnections:
                 handle.resume()
 
     def latest(self, maximum: int) -> dict[InfoHash, list[PeerConnection]]:
-        """Those of the ``maximum`` torrents that were connected last."""
+        """The connections of the ``maximum`` torrents that were connected last."""
         found: dict[InfoHash, list[PeerConnection]] = {}
         for info_hash in list(reversed(self._linked))[:maximum]:
             peers = self._handles[info_hash].get_peer_info()

@@ -1,24 +1,20 @@
-"""The tracker: who has what, and from whom each node should download.
+"""The tracker: it knows which node has which blob, and plans each node's parents.
 
-Nodes make two JSON calls: ``plan`` for a blob that they need, again and again until they have it
-(it answers when something has changed), and ``announce`` for what they have. Unmodified BitTorrent
-clients announce and scrape by HTTP.
+Nodes call ``announce`` for the blobs that they have, and ``plan`` or ``holders`` for one that they
+need. ``docs/tracker.md`` explains both.
 
 ::
 
-    server ─┬► storage        what all nodes have, in SQLite or ``postgres``: survives a restart
-            └► state          nodes, and blobs that are asked for now; in memory, no I/O
-                 ├► blob_swarm    one blob: its sources, and each downloader's parents
-                 │    ├► peer_groups   who downloads together, and what feeds each group
-                 │    └► trees         who feeds whom within a group
+    server ─┬► storage        all holdings: the write queue and look-ups
+            │    └► tables        the SQL, run by SQLite or by ``postgres``
+            └► state          nodes, and swarms of blobs in demand; in memory, no I/O
+                 ├► blob_swarm    one blob: its holders, and each downloader's parents
+                 │    ├► peer_groups   groups of downloaders, and the source of each
+                 │    └► trees         the parents within a group
                  └► nodes         distance, bandwidth and complaints
 
 ``client``         the nodes' side: picks the tracker of a digest, fails over, backs off
-``messages``       the JSON of both calls
+``messages``       the JSON of all calls
 ``preheat_tasks``  blobs that wait at the tracker for certain nodes
-``bittorrent``     announce and scrape (BEP 3, 7, 23, 48, 52)
-
-A swarm is loaded from the storage when its blob is first asked for, kept current by every
-announcement, and dropped when nobody has asked for a while. A node that misses two announcements is
-removed from both.
+``bittorrent``     announce and scrape for other BitTorrent clients (BEP 3, 7, 23, 48, 52)
 """

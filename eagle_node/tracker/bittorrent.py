@@ -104,7 +104,7 @@ def parse_announce(query: str, remote: str) -> Announce:
 
 
 def parse_scrape(query: str) -> tuple[InfoHash, ...]:
-    """The info-hashes of a scrape; `Malformed` if none: the whole table is not for sale."""
+    """The info-hashes of a scrape; `Malformed` if none, as full scrapes are refused."""
     hashes = tuple(_info_hash(value) for name, value in _pairs(query) if name == "info_hash")
     if not 0 < len(hashes) <= MAX_SCRAPE:
         raise Malformed(f"info_hash: from 1 to {MAX_SCRAPE} are scraped at a time")

@@ -48,46 +48,46 @@ T = TypeVar("T")
 
 log = logging.getLogger(__name__)
 
-_FAITHFUL_S = 60.0
-"""How long the tracker that planned a blob last is asked for it first: two trackers that plan
-parts of one wave have its nodes wait for each other."""
-_SETTLED_S = 10.0
-"""How long a tracker must have been known before blobs are left with it. Several that are elected
-at once are heard of one by one, in any order: nodes that kept to their first would part a wave."""
-_LOOK_S = 0.5
-"""Until a question that is held back is put to a tracker that has come before the asked one."""
-_MOST_FAITHFUL = 1024
-"""Blobs of which that is remembered."""
+_STICKY_S = 60.0
+"""How long a blob stays with the tracker that planned it last. If two trackers plan one swarm,
+nodes may wait for each other."""
+_MIN_KNOWN_S = 10.0
+"""A blob stays only with a tracker that has been known so long. Nodes learn of newly elected
+trackers in different orders, and must end up with the same one."""
+_RECHECK_S = 0.5
+"""How often a long poll checks whether another tracker has become responsible."""
+_MAX_STICKY = 1024
+"""Blobs whose last tracker is remembered."""
 _FIRST_BACKOFF_S = 1.0
-_LAST_BACKOFF_S = 60.0
+_MAX_BACKOFF_S = 60.0
 
 
-class _Standing(Struct):
-    """How a tracker has behaved towards us."""
+class _TrackerStatus(Struct):
+    """A tracker's failures, and its latest reply."""
 
     known_since: float
-    """When this node heard of it; one that comes back is as new."""
+    """When it entered the list of trackers."""
     failures: int = 0
     """Calls in a row that failed."""
-    rest_until: float = 0.0
-    """Asked for plans only after the others, and not told of announcements, until then."""
+    retry_at: float = 0.0
+    """Until then it gets no announcements, and is asked last for plans."""
     wants_full: bool = False
     preheat_tasks: bool = False
-    """Has said that something waits for us."""
+    """A preheat task waits there for this node."""
     interval_s: float = 0.0
-    """Within which it wants to hear of us; 0: it does not say."""
-    gauges: tuple[PeerAddress, ...] = ()
-    """Against whom we should measure our link."""
+    """Its announce interval; 0: unknown."""
+    probe_targets: tuple[PeerAddress, ...] = ()
+    """The peers with which this node should measure its bandwidth."""
 
     def failed(self, now: float) -> None:
-        """Rest, twice as long each time."""
-        pause = min(_LAST_BACKOFF_S, _FIRST_BACKOFF_S * 2 ** min(self.failures, 10))
+        """Back off exponentially, with jitter."""
+        pause = min(_MAX_BACKOFF_S, _FIRST_BACKOFF_S * 2 ** min(self.failures, 10))
         self.failures += 1
-        self.rest_until = now + pause * random.uniform(0.5, 1.0)
+        self.retry_at = now + pause * random.uniform(0.5, 1.0)
 
     def answered(self) -> None:
-        """Trusted again."""
-        self.failures, self.rest_until = 0, 0.0
+        """End the back-off."""
+        self.failures, self.retry_at = 0, 0.0
 
 
 class TrackerClient:
@@ -110,12 +110,12 @@ class TrackerClient:
         self._timeout_s = timeout_s
         self._clock = clock
         self._session: ClientSession | None = None
-        self._standings: dict[str, _Standing] = {}
+        self._statuses: dict[str, _TrackerStatus] = {}
         self._listed: dict[str, frozenset[str]] = {}
         """By configured URL: the trackers behind it, as the latest reply has listed them."""
         self._unreachable: BoundedDict[NodeId, float] = BoundedDict(MAX_UNREACHABLE)
         self._planned_by: dict[Digest, tuple[str, float]] = {}
-        """Who planned a blob last, and when; the latest last."""
+        """The tracker that planned each blob last, and when."""
 
     async def __aenter__(self) -> Self:
         self._session = self._open_session()
@@ -129,28 +129,25 @@ class TrackerClient:
     def order(self, key: str) -> list[str]:
         """Trackers in the order to ask about ``key``: all nodes ask the same one first."""
         now = self._clock()
-        return sorted(
-            ranked(key, self._urls()), key=lambda url: self._standing(url).rest_until > now
-        )
+        return sorted(ranked(key, self._urls()), key=lambda url: self._status(url).retry_at > now)
 
     async def plan(self, request: PlanRequest, *, done: Callable[[], int] | None = None) -> Plan:
-        """Peers for a blob, by the tracker that planned it last; `Unavailable` when none answers.
+        """The plan for a blob; `Unavailable` when no tracker answers.
 
-        With ``after`` set it takes until the plan has changed, `LONG_POLL_S` at the most; another
-        tracker may be asked meanwhile. ``done`` says how many segments the node has by then: that
-        tracker puts in their order by it who waited with another one.
+        With ``after`` it waits up to `LONG_POLL_S` for a change, and may move to another tracker.
+        ``done`` gives the current number of segments, by which that tracker orders the swarm.
         """
         errors: dict[str, str] = {}
         for url in self._planners(request.digest):
             if done is not None:
                 request = replace(request, done=done())
             try:
-                answer = await self._planned(url, request, errors)
+                answer = await self._request_plan(url, request, errors)
                 if answer is None:
                     return await self.plan(request, done=done)
                 plan = decode(answer, Plan)
-                self._keep_to(url, request.digest)
-                stripes = tuple(_at_hosts(peers, request.node) for peers in plan.stripes)
+                self._stick_to(url, request.digest)
+                stripes = tuple(_dialable(peers, request.node) for peers in plan.stripes)
                 return replace(plan, stripes=stripes)
             except (Unavailable, Malformed) as error:
                 errors[url] = str(error)
@@ -163,12 +160,17 @@ class TrackerClient:
         new. Trackers in back-off are left out; the checksum shows later what they have missed.
         """
         now, body, urls = self._clock(), encode(announcement), self._urls()
-        awake = {url for url in urls if self._awake(url, now)}
-        errors = await asyncio.gather(*(self._tell(url, announcement, body) for url in awake))
+        available = {url for url in urls if self._is_available(url, now)}
+        errors = await asyncio.gather(
+            *(self._announce_to(url, announcement, body) for url in available)
+        )
         if None not in errors:
-            reasons = "; ".join(error for error in errors if error) or "none is known, or all rest"
+            reasons = (
+                "; ".join(error for error in errors if error)
+                or "none is known, or all have just failed"
+            )
             raise Unavailable(f"no tracker takes announcements: {reasons}")
-        return any(url not in urls or self._standing(url).wants_full for url in self._urls())
+        return any(url not in urls or self._status(url).wants_full for url in self._urls())
 
     def report_unreachable(self, node_id: NodeId) -> None:
         """Have the next announcement tell all trackers that a peer does not answer."""
@@ -181,31 +183,26 @@ class TrackerClient:
         return tuple(UnreachablePeer(node_id=node, ago_s=now - at) for node, at in reported)
 
     def trackers_with_tasks(self) -> list[str]:
-        """Trackers that said, in answer to the latest announcement, that something waits for us."""
-        return [url for url in self._urls() if self._standing(url).preheat_tasks]
+        """The trackers at which a preheat task waits for this node."""
+        return [url for url in self._urls() if self._status(url).preheat_tasks]
 
     def interval_s(self) -> float:
-        """Seconds within which trackers want to hear of this node; 0: none has said so."""
-        said = (self._standing(url).interval_s for url in self._urls())
+        """The shortest announce interval of the trackers; 0: unknown."""
+        said = (self._status(url).interval_s for url in self._urls())
         return min(filter(None, said), default=0.0)
 
-    def gauges(self) -> list[PeerAddress]:
-        """Against whom this node should measure its link, as trackers said at the latest
-        announcement.
-        """
-        named = (peer for url in sorted(self._urls()) for peer in self._standing(url).gauges)
+    def probe_targets(self) -> list[PeerAddress]:
+        """The peers with which this node should measure its bandwidth."""
+        named = (peer for url in sorted(self._urls()) for peer in self._status(url).probe_targets)
         return list(dict.fromkeys(named))
 
     async def holders(self, digest: Digest, node: NodeInfo) -> tuple[Holder, ...]:
-        """Who has a blob or segments of it, those nearest to ``node`` first; `Unavailable`.
-
-        Trackers that rest are left out: this is not worth waiting for.
-        """
+        """The nearest holders of a blob; `Unavailable`. Trackers in back-off are not asked."""
         errors = []
         query = urlencode({"group": node.group, "near": node.node_id})
         for url in self.order(digest):
-            if not self._awake(url, self._clock()):
-                errors.append(f"tracker {url} rests")
+            if not self._is_available(url, self._clock()):
+                errors.append(f"tracker {url} has just failed")
                 continue
             try:
                 answer = await self._call(url, f"/v1/holders/{digest}?{query}", None)
@@ -220,7 +217,7 @@ class TrackerClient:
         return await self._ask_first("/v1/nodes", None, list[NodeInfo])
 
     async def summaries(self) -> list[Summary]:
-        """What the live nodes tell of themselves, as the first tracker that answers knows it."""
+        """The summaries of the live nodes, from the first tracker that answers."""
         return await self._ask_first("/v1/summaries", None, list[Summary])
 
     async def count_holders(self, digests: Iterable[Digest]) -> int:
@@ -239,16 +236,12 @@ class TrackerClient:
         raise Unavailable("no tracker answers: " + ("; ".join(errors) or "none is known"))
 
     async def add_task(self, preheat_task: PreheatTask) -> dict[NodeId, TaskReport]:
-        """Leave or renew a preheat task; what its targets have reported to the tracker that has
-        it.
-        """
+        """Add or renew a preheat task; returns the reports of its targets."""
         body, kind = encode(preheat_task), dict[CheckedNodeId, TaskReport]
         return await self._ask_first("/v1/preheat-tasks", body, kind, key=preheat_task.id)
 
     async def cancel_task(self, preheat_task_id: str) -> None:
-        """Have all trackers forget a preheat task; those that do not answer forget it by
-        themselves.
-        """
+        """Remove a preheat task from all trackers. Where that fails, it expires."""
         body = encode(preheat_task_id)
         calls = (self._call(url, "/v1/preheat-tasks/cancel", body) for url in self._urls())
         for outcome in await asyncio.gather(*calls, return_exceptions=True):
@@ -258,7 +251,7 @@ class TrackerClient:
     async def claim(
         self, url: str, node: NodeId, reports: Iterable[TaskReport]
     ) -> list[PreheatTask]:
-        """Report to a tracker; what waits there for this node, done or not."""
+        """Send reports to a tracker; returns this node's preheat tasks there."""
         body = encode(TaskClaim(node_id=node, reports=tuple(reports)))
         try:
             answer = await self._call(url, "/v1/preheat-tasks/claim", body)
@@ -266,17 +259,17 @@ class TrackerClient:
         except Malformed as error:
             raise Unavailable(f"tracker {url}: {error}") from error
 
-    async def _planned(
+    async def _request_plan(
         self, url: str, request: PlanRequest, before: Collection[str]
     ) -> bytes | None:
-        """What one tracker answers, after those ``before``; None once another one precedes it."""
+        """One tracker's answer; None if another one, not in ``before``, has become responsible."""
         body = encode(request)
         if not request.after:
             return await self._call(url, "/v1/plan", body)
         call = self._call(url, "/v1/plan", body, self._timeout_s + LONG_POLL_S)
         answer = asyncio.create_task(call, name="held plan")
         try:
-            while not (await asyncio.wait([answer], timeout=_LOOK_S))[0]:
+            while not (await asyncio.wait([answer], timeout=_RECHECK_S))[0]:
                 left = (each for each in self._planners(request.digest) if each not in before)
                 if next(left, url) != url:
                     return None
@@ -285,34 +278,34 @@ class TrackerClient:
             answer.cancel()
 
     def _planners(self, digest: Digest) -> list[str]:
-        """The trackers to ask for a plan, in their order: a settled one that planned it first."""
+        """The trackers to ask for a plan, in order."""
         now, order = self._clock(), self.order(digest)
         last, when = self._planned_by.get(digest, ("", 0.0))
         if (
             last in order
-            and now - when < _FAITHFUL_S
-            and now - self._standing(last).known_since >= _SETTLED_S
-            and self._awake(last, now)
+            and now - when < _STICKY_S
+            and now - self._status(last).known_since >= _MIN_KNOWN_S
+            and self._is_available(last, now)
         ):
             order.remove(last)
             order.insert(0, last)
         return order
 
-    def _keep_to(self, url: str, digest: Digest) -> None:
+    def _stick_to(self, url: str, digest: Digest) -> None:
         self._planned_by.pop(digest, None)
         self._planned_by[digest] = url, self._clock()
-        if len(self._planned_by) > _MOST_FAITHFUL:
+        if len(self._planned_by) > _MAX_STICKY:
             del self._planned_by[next(iter(self._planned_by))]
 
-    async def _tell(self, url: str, announcement: Announcement, body: bytes) -> str | None:
+    async def _announce_to(self, url: str, announcement: Announcement, body: bytes) -> str | None:
         """Send an announcement to one tracker; what went wrong, if anything."""
-        standing = self._standing(url)
+        status = self._status(url)
         try:
             reply = decode(await self._call(url, "/v1/announce", body), AnnounceReply)
         except (Unavailable, Malformed) as error:
-            standing.wants_full = False
+            status.wants_full = False
             return str(error)
-        standing.wants_full = reply.want_full and not announcement.full
+        status.wants_full = reply.want_full and not announcement.full
         listed = frozenset(
             f"{url.partition(':')[0]}://{Address(each.host, each.port)}"
             for each in reply.trackers
@@ -321,19 +314,19 @@ class TrackerClient:
         for configured, before in self._listed.items():
             if url == configured or url in before:
                 self._listed[configured] = listed
-        standing.preheat_tasks = reply.preheat_tasks
-        standing.interval_s = reply.interval_s
-        standing.gauges = _at_hosts(reply.gauges, announcement.node)
+        status.preheat_tasks = reply.preheat_tasks
+        status.interval_s = reply.interval_s
+        status.probe_targets = _dialable(reply.probe_targets, announcement.node)
         return None
 
     async def _call(
         self, url: str, path: str, body: bytes | None, timeout_s: float | None = None
     ) -> bytes:
-        """What a POST of ``body`` is answered, or a GET when there is none."""
+        """POST ``body``, or GET without one; returns the body of the answer."""
         from aiohttp import ClientError, ClientTimeout
 
         assert self._session is not None, "used outside of its `async with`"
-        standing, headers = self._standing(url), {"Content-Type": "application/json"}
+        status, headers = self._status(url), {"Content-Type": "application/json"}
         timeout = ClientTimeout(total=timeout_s or self._timeout_s)
         try:
             async with self._session.request(
@@ -353,19 +346,19 @@ class TrackerClient:
             if response.status >= 500:
                 self._fail(url, why)
             raise Unavailable(f"tracker {url}: {why}")
-        if standing.failures:
+        if status.failures:
             log.info("tracker %s answers again", url)
-        standing.answered()
+        status.answered()
         return answer
 
     def _fail(self, url: str, why: str) -> None:
-        standing = self._standing(url)
-        if not standing.failures:
+        status = self._status(url)
+        if not status.failures:
             log.warning("tracker %s does not answer: %s", url, why)
-        standing.failed(self._clock())
+        status.failed(self._clock())
 
-    def _awake(self, url: str, now: float) -> bool:
-        return self._standing(url).rest_until <= now
+    def _is_available(self, url: str, now: float) -> bool:
+        return self._status(url).retry_at <= now
 
     def _urls(self) -> set[str]:
         """The trackers to call. A configured URL is used while none of its listed ones answers."""
@@ -374,18 +367,18 @@ class TrackerClient:
         urls: set[str] = set()
         for url, listed in self._listed.items():
             urls |= listed
-            if all(self._standing(each).failures for each in listed):
+            if all(self._status(each).failures for each in listed):
                 urls.add(url)
-        for gone in self._standings.keys() - urls:
-            del self._standings[gone]
+        for gone in self._statuses.keys() - urls:
+            del self._statuses[gone]
         return urls
 
-    def _standing(self, url: str) -> _Standing:
-        return self._standings.setdefault(url, _Standing(self._clock()))
+    def _status(self, url: str) -> _TrackerStatus:
+        return self._statuses.setdefault(url, _TrackerStatus(self._clock()))
 
 
-def _at_hosts(peers: Iterable[PeerAddress], node: NodeInfo) -> tuple[PeerAddress, ...]:
-    """Those at addresses where ``node`` can have peers."""
+def _dialable(peers: Iterable[PeerAddress], node: NodeInfo) -> tuple[PeerAddress, ...]:
+    """The peers that ``node`` may dial."""
     return tuple(peer for peer in peers if is_peer(peer.host, node.host))
 
 

@@ -23,13 +23,13 @@ from eagle_node.common.values import Digest, NodeId
 MAX_BODY = 8 << 20
 """Bytes that a message may have."""
 LONG_POLL_S = 8.0
-"""How long a plan that has not changed is held back: below the patience of proxies in between."""
+"""How long a request waits for a plan to change; below the timeouts of HTTP proxies."""
 MAX_INTERVAL_S = 3600.0
-MAX_GAUGED = 8
+MAX_MEASURED = 8
 MAX_UNREACHABLE = 16
 MAX_TRACKERS = 32
 MAX_SUMMARY = 1024
-"""Characters of what a node tells of itself."""
+"""Characters of a node's summary."""
 MAX_COUNTED = 256
 """Blobs of an image whose holders are counted."""
 
@@ -119,7 +119,7 @@ class UnreachablePeer(Struct, frozen=True, kw_only=True):
 
     node_id: CheckedNodeId
     ago_s: Seconds = 0.0
-    """Since when: it may be back, and have said so."""
+    """Seconds since the failure. A later call of the peer cancels the report."""
 
 
 class PlanRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -132,7 +132,7 @@ class PlanRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Peers that gave it no progress."""
     gone: tuple[UnreachablePeer, ...] = ()
     partial: bool = False
-    """It wants parts of the blob only, and so cannot feed others."""
+    """It wants only parts of the blob, so it cannot be a parent."""
     done: Size = 0
     """Segments that it has."""
     after: Text = ""
@@ -140,30 +140,27 @@ class PlanRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Plan(Struct, frozen=True, kw_only=True):
-    """Whom to take a blob from."""
+    """The peers from which a node downloads a blob."""
 
     stripes: tuple[tuple[PeerAddress, ...], ...]
     """Segment ``i`` comes from stripe ``i % len(stripes)``: its parent, then fallbacks in order."""
     interval_s: Annotated[float, Meta(gt=0, lt=1e9)]
-    """Seconds between announcements of a node; who misses two is forgotten."""
+    """The announce interval. A node that misses two is removed."""
     revision: Text = ""
-    """Names the parents: other parents, another revision."""
+    """Changes when the parents change."""
 
 
 class MeasuredRate(Struct, frozen=True, kw_only=True):
-    """What a node has found of the way to it from another one."""
+    """The result of a bandwidth probe."""
 
     node_id: CheckedNodeId
-    """Who sent."""
+    """The sender of the probe's bytes."""
     rate: Rate
     """Bytes/s; 0: it could not be measured."""
 
 
 class Announcement(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What a node holds. With ``full`` everything else that was known of it is forgotten.
-
-    One without holdings is a sign of life.
-    """
+    """Changes of what a node holds, or with ``full`` all of it. An empty one is a keepalive."""
 
     node: NodeInfo
     full: bool = False
@@ -175,10 +172,10 @@ class Announcement(Struct, frozen=True, kw_only=True, omit_defaults=True):
     previous: Checksum = 0
     """The checksum before these changes. They are stored only on top of it."""
     gone: Annotated[tuple[UnreachablePeer, ...], Meta(max_length=MAX_UNREACHABLE)] = ()
-    gauged: Annotated[tuple[MeasuredRate, ...], Meta(max_length=MAX_GAUGED)] = ()
-    """What it has measured of late."""
+    measured: Annotated[tuple[MeasuredRate, ...], Meta(max_length=MAX_MEASURED)] = ()
+    """Its recent bandwidth probes."""
     summary: Annotated[str, Meta(max_length=MAX_SUMMARY)] = ""
-    """What it tells the other nodes' users of its traffic and health: trackers keep it as it is."""
+    """Its traffic and health, for the dashboard. Trackers do not parse it."""
 
     def __post_init__(self) -> None:
         """Check all digests at once: an announcement may have thousands."""
@@ -204,23 +201,22 @@ class TrackerAddress(Struct, frozen=True):
 
 
 class AnnounceReply(Struct, frozen=True, kw_only=True):
-    """What the tracker makes of an announcement."""
+    """The answer to an announcement."""
 
     want_full: bool
-    """It did not know the node, or knew it elsewhere: it asks for everything the node holds."""
+    """The tracker asks for a full announcement."""
     preheat_tasks: bool = False
-    """Something waits for the node; see `PreheatTask`."""
-    gauges: tuple[PeerAddress, ...] = ()
-    """Nodes against which it should measure its link when it is idle."""
+    """A `PreheatTask` waits for the node."""
+    probe_targets: tuple[PeerAddress, ...] = ()
+    """The peers with which the node should measure its bandwidth when it is idle."""
     interval_s: Annotated[float, Meta(ge=0, le=MAX_INTERVAL_S)] = 0.0
-    """Seconds within which it should call again; who misses two such intervals is forgotten. 0: as
-    it is configured."""
+    """The announce interval. A node that misses two is removed. 0: the node's own setting."""
     trackers: Annotated[tuple[TrackerAddress, ...], Meta(max_length=MAX_TRACKERS)] = ()
     """All trackers that share this one's database. The node calls them instead."""
 
 
 class Summary(Struct, frozen=True, kw_only=True):
-    """What a node has told of itself."""
+    """A node's latest summary."""
 
     node_id: CheckedNodeId
     text: Annotated[str, Meta(max_length=MAX_SUMMARY)]
@@ -262,8 +258,8 @@ class PreheatTask(Struct, frozen=True, kw_only=True, omit_defaults=True):
     manifest: Text = ""
     """Digest that the reference leads to."""
     authorization: Annotated[str, Meta(max_length=16 << 10)] = ""
-    """To show to the registry (tokens with long lists of scopes have some thousand characters);
-    empty: each node shows its own. Never shown, never kept."""
+    """The Authorization header for the registry; empty: each node uses its own login. It is never
+    logged or stored."""
 
     def __repr__(self) -> str:
         return f"PreheatTask(id={self.id!r}, repository={self.repository!r})"

@@ -1,15 +1,12 @@
-"""What is known of a node: where it is, how fast, and who complained of it.
+"""What a tracker knows of a node: its location, its bandwidth, and complaints about it.
 
-**Distance**: zone and rack labels first, then the common address prefix.
+**Distance** follows the zone and rack labels, then the common address prefix.
 
-**Bandwidth** is measured between idle nodes. The live nodes of each zone form a circle by their
-ids, and each measures what the two before it send. Ids are random, so hosts of one kind, which
-often start one after the other, do not only meet their like. Who seems slow is measured against
-faster ones as well.
+**Bandwidth** is measured between idle nodes. The nodes of a zone form a ring by their random ids,
+and each probes its two predecessors. A node that seems slow also probes faster ones.
 
-**Throughput** of a download follows from the announcements. They tell of whole segments only,
-several of which are under way at a time, and come every few seconds. So it is known within some
-segments, which a long look makes small.
+**Throughput** of a download follows from announcements. They count whole segments, so it is exact
+only over several seconds.
 """
 
 from __future__ import annotations
@@ -28,13 +25,13 @@ from msgspec.structs import replace
 from eagle_node.common.layout import layout_of
 from eagle_node.common.values import NodeId
 from eagle_node.tracker.messages import MeasuredRate, NodeInfo, unpack
-from eagle_node.tracker.trees import USUAL_RATE, is_slow
+from eagle_node.tracker.trees import DEFAULT_RATE, is_slow
 
 
 def distance(a: NodeInfo, b: NodeInfo) -> tuple[int, int]:
     """Orders hosts by nearness: (0 same rack, 1 same zone, 2 elsewhere; minus common prefix bits).
 
-    Racks are told apart only within a zone. IPv4 and IPv6 addresses have no prefix in common.
+    Racks are at apart only within a zone. IPv4 and IPv6 addresses have no prefix in common.
     """
     labels = 2 if a.zone != b.zone else int(a.rack != b.rack)
     return labels, -common_prefix(a.host, b.host)
@@ -75,17 +72,16 @@ def location_of(node: NodeInfo) -> int:
     return (group & 0xFF) << 55 | (zone & 0x3FF) << 45 | (rack & 0xFFF) << 33 | address
 
 
-SUSPECT_S = 60.0
+COMPLAINT_TTL_S = 60.0
 """Seconds that a complaint counts."""
-BAN_VOTES = 2
-"""Complaints of different nodes that keep a node, unless a seeder, out of every plan."""
-GAUGE_S = 600.0
+BAN_COMPLAINTS = 2
+"""Complaints by so many nodes keep a node out of every plan, unless it is a seeder."""
+MEASUREMENT_TTL_S = 600.0
 """Seconds that a measured rate counts."""
-GAUGES = 2
-"""Others that must have taken part before a measured rate counts: with one, its own link may have
-been the slow one."""
-BELIEVED = 4
-"""Complaints of one node that are believed at a time: who finds all others bad is bad itself."""
+MIN_PROBES = 2
+"""A rate counts after probes with so many peers. A single peer may be the slow end itself."""
+MAX_COMPLAINTS = 4
+"""Complaints by one node that count at a time. With more, the fault is probably its own."""
 
 
 class NodeRecord(Struct, gc=False):
@@ -99,92 +95,94 @@ class NodeRecord(Struct, gc=False):
     """When it is forgotten unless it calls."""
     called: float = -math.inf
     """When it last called this process."""
-    told: bool = False
-    """It has been heard of what it holds since it became known, or asked to say so."""
+    has_announced: bool = False
+    """It has announced its blobs, or was asked to."""
     gone: bool = False
-    """Somebody found that nobody answers at its address, after it last called."""
+    """A peer has reported it unreachable since its last call."""
     transfers: frozenset[int] = frozenset()
-    """The swarms in which it takes a blob from others, or gives it to them."""
+    """The swarms in which it downloads or uploads, by the `id` of their schedulers."""
     complaints: dict[NodeId, float] = {}
-    """Who got no progress from it, and when they first said so."""
-    voiced: tuple[float, ...] = ()
-    """When its own complaints were believed."""
-    gauged: dict[tuple[NodeId, bool], tuple[int, float]] = {}
-    """What came to it from another (or, False, to the other from it): bytes/s, and when told."""
+    """The nodes that got no progress from it, and when they first reported that."""
+    complained_at: tuple[float, ...] = ()
+    """The times of its own recent complaints."""
+    measured: dict[tuple[NodeId, bool], tuple[int, float]] = {}
+    """Bytes/s and the time of the report, by peer and direction (True: received from the peer)."""
 
     @property
     def rated(self) -> NodeInfo:
-        """The node with the rate that is known of it: measured, and no more than it may send."""
-        rates = {other: rate for (other, _), (rate, _) in self.gauged.items() if rate}
-        if len(rates) < GAUGES:
+        """The node with its measured rate, capped by its upload limit."""
+        rates = {other: rate for (other, _), (rate, _) in self.measured.items() if rate}
+        if len(rates) < MIN_PROBES:
             return self.info
-        measured = max(rate for rate, _ in self.gauged.values())
+        measured = max(rate for rate, _ in self.measured.values())
         return replace(self.info, upload_rate=min(self.info.upload_rate or measured, measured))
 
-    def has_gauged(self, other: NodeId, now: float) -> bool:
-        """Whether it has measured what comes from ``other`` not long ago."""
-        _, told = self.gauged.get((other, True), (0, -GAUGE_S))
-        return now - told < GAUGE_S
+    def has_probed(self, other: NodeId, now: float) -> bool:
+        """Whether it has probed ``other`` recently."""
+        _, at = self.measured.get((other, True), (0, -MEASUREMENT_TTL_S))
+        return now - at < MEASUREMENT_TTL_S
 
-    def gauges_taken(self, now: float) -> int:
-        """How many others it has measured against not long ago, and found a rate."""
+    def probe_count(self, now: float) -> int:
+        """The number of its recent successful probes."""
         return sum(
-            came and rate > 0 and self.has_gauged(other, now)
-            for (other, came), (rate, _) in self.gauged.items()
+            is_inbound and rate > 0 and self.has_probed(other, now)
+            for (other, is_inbound), (rate, _) in self.measured.items()
         )
 
-    def gauge(self, other: NodeId, rate: int, now: float, *, came: bool) -> None:
-        """Take in what ``came`` to it from ``other``, or went there."""
-        self.gauged = {
-            pair: (known, told)
-            for pair, (known, told) in self.gauged.items()
-            if now - told < GAUGE_S
+    def record_rate(self, other: NodeId, rate: int, now: float, *, is_inbound: bool) -> None:
+        """Record the rate from ``other`` (``is_inbound``), or to it."""
+        self.measured = {
+            pair: (value, at)
+            for pair, (value, at) in self.measured.items()
+            if now - at < MEASUREMENT_TTL_S
         }
-        self.gauged[(other, came)] = (rate, now)
+        self.measured[(other, is_inbound)] = (rate, now)
 
     def may_complain(self, now: float) -> bool:
         """Count a complaint by this node; False if it has made too many."""
-        self.voiced = tuple(when for when in self.voiced if now - when < SUSPECT_S)
-        if len(self.voiced) >= BELIEVED:
+        self.complained_at = tuple(
+            when for when in self.complained_at if now - when < COMPLAINT_TTL_S
+        )
+        if len(self.complained_at) >= MAX_COMPLAINTS:
             return False
-        self.voiced += (now,)
+        self.complained_at += (now,)
         return True
 
-    def votes(self, now: float) -> int:
-        """Complaints that count: 0 trusted, 1 taken last, `BAN_VOTES` and more not at all."""
+    def complaint_count(self, now: float) -> int:
+        """Complaints that count: 0 trusted, 1 taken last, `BAN_COMPLAINTS` and more not at all."""
         if not self.complaints:
             return 0
-        return sum(now - when < SUSPECT_S for when in self.complaints.values())
+        return sum(now - when < COMPLAINT_TTL_S for when in self.complaints.values())
 
 
-def complain(complainant: NodeRecord, accused: NodeRecord, now: float) -> None:
-    """Note that ``complainant`` got no progress from ``accused``; saying it again adds nothing."""
-    since = accused.complaints.get(complainant.info.node_id)
-    if since is not None and now - since < SUSPECT_S:
+def complain(reporter: NodeRecord, reported: NodeRecord, now: float) -> None:
+    """Note that ``reporter`` got no progress from ``reported``; saying it again adds nothing."""
+    since = reported.complaints.get(reporter.info.node_id)
+    if since is not None and now - since < COMPLAINT_TTL_S:
         return
-    if complainant.may_complain(now):
-        accused.complaints = {
-            who: when for who, when in accused.complaints.items() if now - when < SUSPECT_S
+    if reporter.may_complain(now):
+        reported.complaints = {
+            who: when for who, when in reported.complaints.items() if now - when < COMPLAINT_TTL_S
         }
-        accused.complaints[complainant.info.node_id] = now
+        reported.complaints[reporter.info.node_id] = now
 
 
 class Rings:
-    """The circles of all groups and zones."""
+    """The ring of each group and zone."""
 
     def __init__(self) -> None:
         self._members: dict[tuple[str, str], list[NodeId]] = {}
         """Ascending."""
 
     def add(self, node: NodeInfo) -> None:
-        """``node`` lives."""
+        """Add ``node`` to its ring."""
         members = self._members.setdefault((node.group, node.zone), [])
         at = bisect.bisect_left(members, node.node_id)
         if members[at : at + 1] != [node.node_id]:
             members.insert(at, node.node_id)
 
     def discard(self, node: NodeInfo) -> None:
-        """``node`` is gone, or elsewhere."""
+        """Remove ``node`` from its ring."""
         members = self._members.get((node.group, node.zone), [])
         at = bisect.bisect_left(members, node.node_id)
         if members[at : at + 1] == [node.node_id]:
@@ -192,72 +190,71 @@ class Rings:
         if not members:
             self._members.pop((node.group, node.zone), None)
 
-    def before(self, node: NodeInfo, most: int) -> list[NodeId]:
-        """At most so many before ``node`` in its circle, the next first; none if it is alone."""
+    def before(self, node: NodeInfo, count: int) -> list[NodeId]:
+        """Up to ``count`` predecessors of ``node``, the nearest first."""
         members = self._members.get((node.group, node.zone), [])
         at = bisect.bisect_left(members, node.node_id)
-        return [members[at - step] for step in range(1, min(most, len(members) - 1) + 1)]
+        return [members[at - step] for step in range(1, min(count, len(members) - 1) + 1)]
 
 
-_AROUND = 16
-"""Nodes among which one looks for others to be measured against."""
-_MOST_GAUGES = 4
-"""Nodes that one is measured against at the most, not counting those that measure it."""
+_NEIGHBOURS = 16
+"""Predecessors among which a node's probe targets are chosen."""
+_MAX_PROBES = 4
+"""Peers that one node probes."""
 
 
 class BandwidthMeasurements:
-    """Follows the live nodes, which are those of ``nodes``."""
+    """Chooses probe targets among ``nodes``, and records the results."""
 
     def __init__(self, nodes: Mapping[NodeId, NodeRecord]) -> None:
         self._nodes = nodes
         self._rings = Rings()
 
     def add(self, info: NodeInfo) -> None:
-        """A node lives, as ``info`` says."""
+        """Make a node a possible target."""
         self._rings.add(info)
 
     def discard(self, info: NodeInfo) -> None:
-        """A node is gone, or not what ``info`` says any more."""
+        """Remove a node from the possible targets."""
         self._rings.discard(info)
 
-    def partners(self, known: NodeRecord, now: float) -> list[NodeInfo]:
-        """Against whom a node should measure its link; nobody while it, or they, are busy."""
-        if known.transfers:
+    def targets(self, record: NodeRecord, now: float) -> list[NodeInfo]:
+        """The peers that a node should probe. Both ends must be idle."""
+        if record.transfers:
             return []
-        taken = known.gauges_taken(now)
+        taken = record.probe_count(now)
         others = (
             other
-            for other in self._around(known)
+            for other in self._neighbours(record)
             if not (other.gone or other.transfers)
-            and other.info.host != known.info.host
-            and not known.has_gauged(other.info.node_id, now)
+            and other.info.host != record.info.host
+            and not record.has_probed(other.info.node_id, now)
         )
-        if taken < GAUGES:
-            return [other.info for other in islice(others, GAUGES - taken)]
-        faster = (o.info for o in others if is_slow(known.rated, o.rated.upload_rate))
-        return list(islice(faster, max(0, _MOST_GAUGES - taken)))
+        if taken < MIN_PROBES:
+            return [other.info for other in islice(others, MIN_PROBES - taken)]
+        faster = (o.info for o in others if is_slow(record.rated, o.rated.upload_rate))
+        return list(islice(faster, max(0, _MAX_PROBES - taken)))
 
-    def take_in(self, known: NodeRecord, gauged: MeasuredRate, now: float) -> Iterator[NodeRecord]:
-        """What came to a node from another one tells of both; those of whom it changes something.
-
-        They are to be asked for one after the other.
-        """
-        other = self._nodes.get(gauged.node_id)
-        if other is None or other is known or other.info.group != known.info.group:
+    def add_result(
+        self, record: NodeRecord, measured: MeasuredRate, now: float
+    ) -> Iterator[NodeRecord]:
+        """Record a probe at both of its ends; yields each end whose rate has changed."""
+        other = self._nodes.get(measured.node_id)
+        if other is None or other is record or other.info.group != record.info.group:
             return
-        for one, end, came in ((known, other, True), (other, known, False)):
+        for one, end, is_inbound in ((record, other, True), (other, record, False)):
             before = one.rated
-            one.gauge(end.info.node_id, gauged.rate, now, came=came)
+            one.record_rate(end.info.node_id, measured.rate, now, is_inbound=is_inbound)
             if one.rated != before:
                 yield one
 
-    def seems_slow(self, known: NodeRecord) -> bool:
+    def seems_slow(self, record: NodeRecord) -> bool:
         """Whether a node is slower than those around it, as far as is known."""
-        rates = sorted(other.rated.upload_rate for other in self._around(known))
-        return bool(rates) and is_slow(known.rated, rates[len(rates) // 2])
+        rates = sorted(other.rated.upload_rate for other in self._neighbours(record))
+        return bool(rates) and is_slow(record.rated, rates[len(rates) // 2])
 
-    def _around(self, known: NodeRecord) -> Iterator[NodeRecord]:
-        return (self._nodes[other] for other in self._rings.before(known.info, _AROUND))
+    def _neighbours(self, record: NodeRecord) -> Iterator[NodeRecord]:
+        return (self._nodes[other] for other in self._rings.before(record.info, _NEIGHBOURS))
 
 
 class MedianRate:
@@ -269,18 +266,18 @@ class MedianRate:
         """Ascending."""
 
     @property
-    def usual(self) -> int:
+    def median(self) -> int:
         """The median of the known rates."""
-        return self._rates[len(self._rates) // 2] if self._rates else USUAL_RATE
+        return self._rates[len(self._rates) // 2] if self._rates else DEFAULT_RATE
 
     def note(self, node: NodeInfo) -> None:
-        """Take in what ``node`` says of itself."""
+        """Add the rate of ``node``, if it is known."""
         if node.upload_rate:
             self._of[node.node_id] = node.upload_rate
             bisect.insort(self._rates, node.upload_rate)
 
     def forget(self, node_id: NodeId) -> None:
-        """Count a node no more."""
+        """Remove a node's rate."""
         rate = self._of.pop(node_id, None)
         if rate is not None:
             del self._rates[bisect.bisect_left(self._rates, rate)]
@@ -291,17 +288,17 @@ class MedianRate:
         assert all(node_id in nodes for node_id in self._of)
 
 
-_LOOK_S = 3.5
-"""Seconds that a look takes at the least: announcements come every 4 s while a blob does."""
-_UNDER_WAY = 2
-"""Largest segments that a node may have had most of, when a look began."""
+_MIN_WINDOW_S = 3.5
+"""The shortest time over which a rate is computed. A downloader announces every 4 s."""
+_IN_FLIGHT = 2
+"""Segments of the largest size that may have been almost complete at a sample."""
 _LEAD = 5
-"""Largest segments that a node gets during a look at those that it feeds, and is ahead of them."""
-_KEPT = 16
-"""Times that are remembered; a largest segment, or more, came between two of them."""
+"""Segments of the largest size by which a parent must lead before its child counts as slow."""
+_MAX_SAMPLES = 16
+"""Samples are at least one segment of the largest size apart."""
 
 
-class _Had(Struct, frozen=True):
+class _Sample(Struct, frozen=True):
     """How much of a blob a node had, and when."""
 
     size: int
@@ -310,55 +307,65 @@ class _Had(Struct, frozen=True):
 
 
 class ThroughputHistory:
-    """What one node has had of a blob of ``blob_size`` bytes, since it has the parents it has."""
+    """The progress of one node on a blob of ``blob_size`` bytes, since its parents last changed."""
 
     def __init__(self, blob_size: int) -> None:
         self._segments = layout_of(blob_size).segments
         self._largest = max((segment.length for segment in self._segments), default=0)
-        self._had: deque[_Had] = deque(maxlen=_KEPT)
-        self._last = _Had(0, 0.0)
+        self._samples: deque[_Sample] = deque(maxlen=_MAX_SAMPLES)
+        self._last = _Sample(0, 0.0)
         self._parents: Hashable = ()
         self._alone_since = -math.inf
 
     def note(self, have: bytes, parents: Hashable, now: float) -> None:
-        """Take in an announcement; with other ``parents`` than before all begins anew."""
+        """Record an announcement. The history restarts when ``parents`` change."""
         if parents != self._parents:
-            self._had.clear()
+            self._samples.clear()
             self._parents = parents
-        self._last = _Had(sum(self._segments[number].length for number in unpack(have)), now)
-        before = self._had[-1] if self._had else _Had(-self._largest, -math.inf)
+        self._last = _Sample(sum(self._segments[number].length for number in unpack(have)), now)
+        before = self._samples[-1] if self._samples else _Sample(-self._largest, -math.inf)
         if self._last.size - before.size >= self._largest or before.at < self._alone_since:
-            self._had.append(self._last)
+            self._samples.append(self._last)
 
     def shared(self) -> None:
-        """Other blobs have used the link till now: how little came says nothing of it."""
+        """Other blobs have shared the link, so earlier samples do not prove that it is slow."""
         self._alone_since = self._last.at
 
     @property
     def at_least(self) -> int:
-        """Bytes/s that it has had for sure, in one look or another; 0: it is too short to tell."""
-        under_way = _UNDER_WAY * self._largest
-        return max((int(self._rate(had, under_way)) for had in self._looks()), default=0)
+        """A lower bound of its best rate in bytes/s; 0 if the history is too short."""
+        in_flight = _IN_FLIGHT * self._largest
+        return max(
+            (int(self._rate(sample, in_flight)) for sample in self._old_samples()), default=0
+        )
 
     def rate_behind(self, other: ThroughputHistory, share: float) -> float:
-        """Bytes/s of ``other`` while it got `_LEAD` segments; 0: it is not as far ahead as that.
+        """The rate of ``other`` in bytes/s, if this node falls behind it; else 0.
 
-        Nor is it when this node had ``share`` of that rate in the same time.
+        It falls behind if ``other`` leads by `_LEAD` segments, and it got less than ``share`` of
+        that rate meanwhile.
         """
         lead = _LEAD * self._largest
-        ahead = next((had for had in other._looks() if other._last.size - had.size >= lead), None)
+        ahead = next(
+            (sample for sample in other._old_samples() if other._last.size - sample.size >= lead),
+            None,
+        )
         if ahead is None or other._last.size - self._last.size < lead:
             return 0.0
-        since = next((had for had in self._looks() if had.at <= ahead.at), None)
+        since = next((sample for sample in self._old_samples() if sample.at <= ahead.at), None)
         if since is None or since.at < self._alone_since:
             return 0.0
         if self._rate(since, -self._largest) >= share * other._rate(ahead):
             return 0.0
         return other._rate(ahead)
 
-    def _looks(self) -> Iterator[_Had]:
-        """When looks may have begun, the latest first."""
-        return (had for had in reversed(self._had) if self._last.at - had.at >= _LOOK_S)
+    def _old_samples(self) -> Iterator[_Sample]:
+        """The samples that are old enough, the latest first."""
+        return (
+            sample
+            for sample in reversed(self._samples)
+            if self._last.at - sample.at >= _MIN_WINDOW_S
+        )
 
-    def _rate(self, since: _Had, under_way: int = 0) -> float:
-        return (self._last.size - since.size - under_way) / (self._last.at - since.at)
+    def _rate(self, since: _Sample, in_flight: int = 0) -> float:
+        return (self._last.size - since.size - in_flight) / (self._last.at - since.at)

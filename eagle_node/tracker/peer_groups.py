@@ -1,4 +1,4 @@
-"""Which downloaders form a group, what feeds each group, and the nodes that have all of a blob."""
+"""Assigns the downloaders of a blob to peer groups, and gives each group a source."""
 
 from __future__ import annotations
 
@@ -15,114 +15,115 @@ from eagle_node.tracker.nodes import MedianRate, NodeRecord, ThroughputHistory, 
 from eagle_node.tracker.trees import (
     CHAIN,
     GroupCapacity,
-    Host,
-    Kind,
     StripedTrees,
     TreeShape,
-    fan_of,
+    Upstream,
+    UpstreamKind,
+    fan_out,
     is_slow,
     open_for_s,
     rank,
 )
 
 Order = tuple[int, bool, bool, int]
-"""Place of a cell in the line: generation, slow, outside the seeder's zone, number."""
+"""A group's position in the chain: generation, slow, outside the seeder's zone, number."""
 
 
 class PeerGroup(Struct, eq=False):
-    """One forest, and what feeds it from outside."""
+    """Nodes of one zone and speed that started a blob at about the same time."""
 
     order: Order
     zone: str
     is_slow: bool
-    """Of slow nodes: nobody else hangs on it while another host can be had."""
-    closed: bool
-    """Of one node that wants a part only: it cannot feed anybody."""
-    forest: StripedTrees
-    full: bool = False
-    """Some of it have the blob already: newcomers would be too far behind."""
-    host: PeerGroup | NodeId | None = None
-    """A cell earlier in the line, or a node; None: nothing is known that could feed it."""
-    guests: list[PeerGroup] = []
-    """The cells whose host this is."""
+    """Its members are slow. Faster groups download from it only if they have no other source."""
+    is_partial: bool
+    """Its only member wants a part of the blob, so it cannot be a source."""
+    trees: StripedTrees
+    is_full: bool = False
+    """A member has finished. New members would be too far behind."""
+    upstream: PeerGroup | NodeId | None = None
+    """Its source: an earlier group, or a node; None if there is none yet."""
+    downstream: list[PeerGroup] = []
+    """The groups that download from this one."""
 
-    def leave_host(self) -> None:
-        """Hang on nothing."""
-        if isinstance(self.host, PeerGroup):
-            self.host.guests.remove(self)
-        self.host = None
+    def detach(self) -> None:
+        """Detach the group from its source."""
+        if isinstance(self.upstream, PeerGroup):
+            self.upstream.downstream.remove(self)
+        self.upstream = None
 
-    def feed_from(self, host: PeerGroup | NodeId | None) -> None:
-        """Take the blob from ``host``."""
-        self.leave_host()
-        self.host = host
-        if isinstance(host, PeerGroup):
-            assert host.order < self.order, "a cell that waits for a later one"
-            host.guests.append(self)
+    def attach(self, upstream: PeerGroup | NodeId | None) -> None:
+        """Take the blob from ``upstream``."""
+        self.detach()
+        self.upstream = upstream
+        if isinstance(upstream, PeerGroup):
+            assert upstream.order < self.order, "a group that waits for a later one"
+            upstream.downstream.append(self)
 
     def stripes_of(self, member: NodeId) -> int:
-        """Into how many stripes ``member`` has the blob dealt.
+        """The number of stripes in the plan of ``member``.
 
-        Who is fed from outside has as many as the host, each from a place of its own: one place has
-        the rate of one stripe to spare.
+        A root has as many as the upstream group: each member there has capacity for one stripe.
         """
-        own = self.forest.stripes
-        if isinstance(self.host, PeerGroup) and member in self.forest.roots():
-            return max(own, self.host.forest.stripes)
+        own = self.trees.stripes
+        if isinstance(self.upstream, PeerGroup) and member in self.trees.roots():
+            return max(own, self.upstream.trees.stripes)
         return own
 
-    def feeder(self, member: NodeId, stripe: int) -> NodeId | None:
-        """Whom ``member`` takes ``stripe`` from."""
-        parent = self.forest.parent(member, stripe % self.forest.stripes)
+    def parent_of(self, member: NodeId, stripe: int) -> NodeId | None:
+        """The parent of ``member`` in ``stripe``."""
+        parent = self.trees.parent(member, stripe % self.trees.stripes)
         if parent is not None:
             return parent
-        if isinstance(self.host, PeerGroup):
-            forest = self.host.forest
-            return forest.spare(stripe % forest.stripes, self._turn(self.host.guests))
-        return self.host
+        if isinstance(self.upstream, PeerGroup):
+            trees = self.upstream.trees
+            return trees.spare(
+                stripe % trees.stripes, self._position_among(self.upstream.downstream)
+            )
+        return self.upstream
 
-    def _turn(self, guests: Sequence[PeerGroup]) -> int:
-        """Which of a host's spare places is this guest's; slow ones share one, as its rate is."""
-        return sum(not guest.is_slow for guest in guests[: guests.index(self)])
+    def _position_among(self, downstream: Sequence[PeerGroup]) -> int:
+        """Which free position of the upstream group this one uses. Slow groups share one."""
+        return sum(not later.is_slow for later in downstream[: downstream.index(self)])
 
 
 class SwarmMember(Struct):
     """A node that has the blob, a part of it, or is getting it."""
 
-    known: NodeRecord
+    record: NodeRecord
     complete: bool = False
     have: bytes = b""
     """Verified segments, unless complete."""
     done: int = 0
-    """How many segments it has had of late, as far as it has said."""
+    """The number of segments that it last reported."""
     joined: bool = False
-    """Has downloaded the blob from others; a seeder that has not, gets it from the origin."""
+    """It has asked for a plan. A seeder that has not gets the blob from the registry."""
     fetching: bool = False
-    """Has said that it gets the blob from the origin."""
+    """It has announced that it downloads the blob from the registry."""
     port: int = 0
     """Where it offers the blob over HTTP; 0: it does by BitTorrent."""
     downloading: bool = False
     group: PeerGroup | None = None
-    """Whose forest it stands in: set while it downloads, and as long as others of the cell do."""
+    """Its peer group. It stays there until all members have finished."""
     parents: tuple[NodeId | None, ...] = ()
-    """Whom it takes each stripe from; empty unless it downloads."""
+    """The parent of each stripe; empty unless it downloads."""
     children: dict[NodeId, int] = {}
     """Downloaders that take a stripe from it, and how many stripes each."""
     failed: frozenset[NodeId] = frozenset()
     """Peers that gave it no progress."""
     progressed: float = 0.0
     """When it last had more than before."""
-    gains: ThroughputHistory | None = None
-    """What it has had, while it gets the blob from others or from the origin."""
+    throughput: ThroughputHistory | None = None
+    """Its progress while it downloads."""
     required_rate: float = 0.0
-    """Bytes/s, if it holds up others: it waits behind them until it has shown so much."""
+    """It counts as slow until it reaches this rate in bytes/s; 0: it is not suspected."""
     slowed_down: set[NodeId] = set()
-    """Those who were set apart since they got much less from it than it had."""
+    """Its former children that were moved to a slow group because they fell behind it."""
 
     @property
     def info(self) -> NodeInfo:
         """The node."""
-        return self.known.info
+        return self.record.info
 
     @property
     def listener(self) -> NodeInfo:
@@ -133,110 +134,109 @@ class SwarmMember(Struct):
     @property
     def node_id(self) -> NodeId:
         """Of the node."""
-        return self.known.info.node_id
+        return self.record.info.node_id
 
     @property
     def seeder(self) -> bool:
-        """Gets the blob from its origin, for all."""
+        """Whether it gets the blob from the registry for the swarm."""
         return self.fetching or (self.info.seeder and not self.joined)
 
     @property
     def whole(self) -> bool:
-        """Has, or gets from the origin, all that anybody can ask for."""
+        """Whether it has the whole blob, or gets it from the registry."""
         return self.complete or self.seeder
 
     @property
     def load(self) -> int:
-        """Stripes that it feeds."""
+        """Stripes that it uploads."""
         return sum(self.children.values())
 
 
 _ZoneAndRack = tuple[str, str]
-_NEAR = 64
+_MAX_COMPARED = 64
 """Idle holders compared by distance."""
 
 
 class CompleteHolders:
-    """An index over the complete sources of a wave, seeders apart."""
+    """The members of a swarm that have the whole blob, by zone and rack; seeders separately."""
 
     def __init__(self) -> None:
         self._idle: dict[_ZoneAndRack, dict[NodeId, NodeInfo]] = {}
-        """By zone and rack: those that feed nobody."""
+        """The holders without children."""
         self._busy: dict[_ZoneAndRack, dict[NodeId, NodeInfo]] = {}
         self._at: dict[NodeId, _ZoneAndRack] = {}
         self.seeders: dict[NodeId, None] = {}
-        """Those that have the blob, or will get it from its origin, for all."""
+        """The members that get the blob from the registry."""
 
-    def place(self, source: SwarmMember) -> None:
-        """List ``source`` as what it is, after anything about it has changed."""
-        self.remove(source)
-        if source.seeder:
-            self.seeders[source.node_id] = None
-        elif source.complete:
-            at = (source.info.zone, source.info.rack)
-            shelf = self._busy if source.children else self._idle
-            shelf.setdefault(at, {})[source.node_id] = source.info
-            self._at[source.node_id] = at
+    def place(self, peer: SwarmMember) -> None:
+        """Index ``peer`` again after a change."""
+        self.remove(peer)
+        if peer.seeder:
+            self.seeders[peer.node_id] = None
+        elif peer.complete:
+            at = (peer.info.zone, peer.info.rack)
+            index = self._busy if peer.children else self._idle
+            index.setdefault(at, {})[peer.node_id] = peer.info
+            self._at[peer.node_id] = at
 
-    def remove(self, source: SwarmMember) -> None:
-        """List ``source`` no more."""
-        self.seeders.pop(source.node_id, None)
-        at = self._at.pop(source.node_id, None)
+    def remove(self, peer: SwarmMember) -> None:
+        """Remove ``peer`` from the index."""
+        self.seeders.pop(peer.node_id, None)
+        at = self._at.pop(peer.node_id, None)
         if at is not None:
-            for shelf in (self._idle, self._busy):
-                nodes = shelf.get(at, {})
-                nodes.pop(source.node_id, None)
+            for index in (self._idle, self._busy):
+                nodes = index.get(at, {})
+                nodes.pop(peer.node_id, None)
                 if not nodes:
-                    shelf.pop(at, None)
+                    index.pop(at, None)
 
     def idle(
-        self, info: NodeInfo, *, near: bool, but: Callable[[NodeId], bool] = lambda _: False
+        self, info: NodeInfo, *, near: bool, exclude: Callable[[NodeId], bool] = lambda _: False
     ) -> NodeId | None:
-        """The nearest idle holder but the node itself; ``near``: in its zone only.
-
-        ``but``: whom to pass over.
-        """
-        ring = self._ring(self._idle, info, near=near)
-        found = islice((node for node in ring if not but(node.node_id)), _NEAR)
+        """The nearest other idle holder that ``exclude`` allows; ``near``: in the same zone."""
+        nodes = self._by_rack(self._idle, info, near=near)
+        found = islice((node for node in nodes if not exclude(node.node_id)), _MAX_COMPARED)
         return min(found, key=lambda node: _far(node, info), default=_NOBODY).node_id or None
 
     def near(self, info: NodeInfo) -> Iterator[NodeId]:
         """Idle holders, then busy ones; those of the zone first."""
-        for shelf in (self._idle, self._busy):
-            ring = chain(self._ring(shelf, info, near=True), self._ring(shelf, info, near=False))
-            for node in sorted(islice(ring, _NEAR), key=lambda node: _far(node, info)):
+        for index in (self._idle, self._busy):
+            nodes = chain(
+                self._by_rack(index, info, near=True), self._by_rack(index, info, near=False)
+            )
+            for node in sorted(islice(nodes, _MAX_COMPARED), key=lambda node: _far(node, info)):
                 yield node.node_id
 
     def far(self, info: NodeInfo) -> Iterator[NodeId]:
         """Holders of other zones."""
-        for shelf in (self._idle, self._busy):
-            for node in self._ring(shelf, info, near=False):
+        for index in (self._idle, self._busy):
+            for node in self._by_rack(index, info, near=False):
                 if node.zone != info.zone:
                     yield node.node_id
 
-    def check(self, sources: Mapping[NodeId, SwarmMember]) -> None:
+    def check(self, members: Mapping[NodeId, SwarmMember]) -> None:
         """Assert that exactly the complete sources are listed, each where it belongs."""
-        assert self.seeders.keys() == {n for n, source in sources.items() if source.seeder}
+        assert self.seeders.keys() == {n for n, peer in members.items() if peer.seeder}
         idle = {node_id for nodes in self._idle.values() for node_id in nodes}
         busy = {node_id for nodes in self._busy.values() for node_id in nodes}
         assert not idle & busy
         assert idle | busy == self._at.keys()
-        whole = {n for n, source in sources.items() if source.complete and not source.seeder}
+        whole = {n for n, peer in members.items() if peer.complete and not peer.seeder}
         assert idle | busy == whole
-        assert all(not sources[node_id].children for node_id in idle)
-        assert all(sources[node_id].children for node_id in busy)
+        assert all(not members[node_id].children for node_id in idle)
+        assert all(members[node_id].children for node_id in busy)
 
-    def _ring(
-        self, shelf: Mapping[_ZoneAndRack, Mapping[NodeId, NodeInfo]], info: NodeInfo, *, near: bool
+    def _by_rack(
+        self, index: Mapping[_ZoneAndRack, Mapping[NodeId, NodeInfo]], info: NodeInfo, *, near: bool
     ) -> Iterator[NodeInfo]:
         """Own rack first, then the zone's others; or those of other zones."""
         own = (info.zone, info.rack)
         if near:
-            places = [at for at in (own, *shelf) if at[0] == info.zone]
+            places = [at for at in (own, *index) if at[0] == info.zone]
         else:
-            places = [at for at in shelf if at[0] != info.zone]
+            places = [at for at in index if at[0] != info.zone]
         for at in dict.fromkeys(places):
-            for node in shelf.get(at, {}).values():
+            for node in index.get(at, {}).values():
                 if node.node_id != info.node_id:
                     yield node
 
@@ -251,311 +251,307 @@ def _far(node: NodeInfo, info: NodeInfo) -> tuple[int, int]:
 ShapeFor = Callable[[int, int, int], TreeShape]
 """The shape for so many nodes, bytes of the blob, and usual bytes/s of a link."""
 _LEAD = 0.05
-"""Of a blob's segments, two at the least: who has so many more than another waits not for it."""
-_FEW = 32
-"""Hosts of a kind that are looked at: bounds the cost of a plan."""
+"""A node moves above another if it leads by this share of the segments, and by two at least."""
+_MAX_CANDIDATES = 32
+"""Sources of each kind that are compared. This bounds the cost of a plan."""
 
 
 class GroupScheduler:
-    """The cells of one wave; keeps the parents and children of its sources as the cells say."""
+    """The peer groups of one swarm. It keeps each member's parents and children up to date."""
 
     def __init__(
         self,
         size: int,
-        sources: Mapping[NodeId, SwarmMember],
+        members: Mapping[NodeId, SwarmMember],
         holders: CompleteHolders,
-        pace: MedianRate,
+        rates: MedianRate,
         shape_for: ShapeFor,
     ) -> None:
         self._size = size
-        self._sources = sources
+        self._members = members
         self._holders = holders
-        self._pace = pace
+        self._rates = rates
         self.changed: set[NodeId] = set()
-        """Downloaders whose parents have become others."""
+        """Downloaders whose parents have changed."""
         self._shape_for = shape_for
-        self._cells: list[PeerGroup] = []
-        """In the order of the line, but those of the last generation."""
+        self._groups: list[PeerGroup] = []
+        """In the order of the chain, except within the last generation."""
         self._generation = 0
         self._opened = float("-inf")
         """When the generation began."""
         self._numbers = 0
 
-    def enter(self, source: SwarmMember, now: float, *, is_slow: bool, partial: bool) -> None:
-        """``source`` downloads from now on: in an open cell, or in a new one behind all
-        others.
+    def enter(self, peer: SwarmMember, now: float, *, is_slow: bool, partial: bool) -> None:
+        """Add a downloader to an open group, or to a new one at the end of the chain.
 
-        Nodes of a wave that another tracker has planned till now come in any order; they are put
-        in the order of what they have.
+        Nodes that come from another tracker are sorted by how much they have.
         """
-        if now - self._opened > open_for_s(self._size, self._pace.usual):
+        if now - self._opened > open_for_s(self._size, self._rates.median):
             self._generation += 1
             self._opened = now
-        group = self._cell_for(source, is_slow=is_slow, partial=partial)
-        self._enter(source, group)
-        behind = source.done - max(2, int(_LEAD * len(layout_of(self._size).segments)))
-        touched = group.forest.advance(
-            source.node_id, lambda other: self._sources[other].done <= behind
+        group = self._group_for(peer, is_slow=is_slow, partial=partial)
+        self._enter(peer, group)
+        behind = peer.done - max(2, int(_LEAD * len(layout_of(self._size).segments)))
+        touched = group.trees.advance(
+            peer.node_id, lambda other: self._members[other].done <= behind
         )
         self._refresh(group, touched)
 
-    def stop(self, source: SwarmMember) -> None:
-        """``source`` downloads no more; it keeps its place, since others may hang on it."""
-        source.downloading = False
-        self._relink(source, ())
-        if source.group is not None:
-            self._prune(source.group)
+    def stop(self, peer: SwarmMember) -> None:
+        """``peer`` has stopped downloading. It stays in its group: it may have children."""
+        peer.downloading = False
+        self._relink(peer, ())
+        if peer.group is not None:
+            self._prune(peer.group)
 
-    def leave(self, source: SwarmMember) -> None:
-        """``source`` is in no cell any more; others take its place."""
-        group, source.group = source.group, None
+    def leave(self, peer: SwarmMember) -> None:
+        """Remove ``peer`` from its group."""
+        group, peer.group = peer.group, None
         if group is None:
             return
-        touched = group.forest.leave(source.node_id)
+        touched = group.trees.leave(peer.node_id)
         self._refresh(group, touched)
         self._prune(group)
 
-    def move_to_end(self, source: SwarmMember) -> None:
-        """To the end of its cell: who hung on it comes to its place."""
-        if source.group is not None and len(source.group.forest) > 1:
-            forest = source.group.forest
-            touched = forest.leave(source.node_id) | forest.join(source.node_id)
-            self._refresh(source.group, touched)
+    def move_to_end(self, peer: SwarmMember) -> None:
+        """Move ``peer`` to the end of its group. Its child takes its position."""
+        if peer.group is not None and len(peer.group.trees) > 1:
+            trees = peer.group.trees
+            touched = trees.leave(peer.node_id) | trees.join(peer.node_id)
+            self._refresh(peer.group, touched)
 
-    def isolate(self, source: SwarmMember) -> None:
-        """To a cell of slow nodes in the last generation."""
-        self.leave(source)
-        self._enter(source, self._cell_for(source, is_slow=True, partial=False))
+    def isolate(self, peer: SwarmMember) -> None:
+        """Move ``peer`` to a slow group."""
+        self.leave(peer)
+        self._enter(peer, self._group_for(peer, is_slow=True, partial=False))
 
-    def take_back(self, source: SwarmMember) -> None:
-        """From a cell of slow nodes to the end of one of usual ones."""
-        self.leave(source)
-        self._enter(source, self._cell_for(source, is_slow=False, partial=False))
+    def promote(self, peer: SwarmMember) -> None:
+        """Move ``peer`` from a slow group to the end of a normal one."""
+        self.leave(peer)
+        self._enter(peer, self._group_for(peer, is_slow=False, partial=False))
 
-    def find_new_feeders(self, host: NodeId | None) -> None:
-        """Find other hosts for the cells that hang on ``host``; None: on nothing."""
-        for group in [group for group in self._cells if group.host == host]:
-            self._hang(group)
+    def reassign(self, upstream: NodeId | None) -> None:
+        """Choose new sources for the groups whose source is ``upstream``, which may be None."""
+        for group in [group for group in self._groups if group.upstream == upstream]:
+            self._choose_upstream(group)
 
     def check(self) -> None:
-        """Assert that cells, hosts, parents and children agree."""
-        for node_id, source in self._sources.items():
-            assert bool(source.parents) == source.downloading
-            assert (id(self) in source.known.transfers) == bool(source.parents or source.children)
-            assert not source.downloading or source.group is not None
-            assert source.group is None or source.group in self._cells
-            for parent in set(source.parents) - {None}:
+        """Assert that groups, sources, parents and children agree."""
+        for node_id, peer in self._members.items():
+            assert bool(peer.parents) == peer.downloading
+            assert (id(self) in peer.record.transfers) == bool(peer.parents or peer.children)
+            assert not peer.downloading or peer.group is not None
+            assert peer.group is None or peer.group in self._groups
+            for parent in set(peer.parents) - {None}:
                 assert parent is not None
-                count = self._sources[parent].children[node_id]
-                assert count == source.parents.count(parent) > 0
-            assert all(node_id in self._sources[child].parents for child in source.children)
-            if source.downloading:
-                assert source.parents == self._feeders(source)
-        for group in self._cells:
-            group.forest.check()
-            assert len(group.forest)
-            assert all(self._sources[member].group is group for member in group.forest)
-            assert all(guest.host is group for guest in group.guests)
-            assert not isinstance(group.host, PeerGroup) or group in group.host.guests
-            assert not isinstance(group.host, str) or group.host in self._sources
+                count = self._members[parent].children[node_id]
+                assert count == peer.parents.count(parent) > 0
+            assert all(node_id in self._members[child].parents for child in peer.children)
+            if peer.downloading:
+                assert peer.parents == self._parents_of(peer)
+        for group in self._groups:
+            group.trees.check()
+            assert len(group.trees)
+            assert all(self._members[member].group is group for member in group.trees)
+            assert all(later.upstream is group for later in group.downstream)
+            assert not isinstance(group.upstream, PeerGroup) or group in group.upstream.downstream
+            assert not isinstance(group.upstream, str) or group.upstream in self._members
 
-    def _cell_for(self, source: SwarmMember, *, is_slow: bool, partial: bool) -> PeerGroup:
-        idle = None if is_slow else self._holders.idle(source.info, near=True, but=self._is_slow)
+    def _group_for(self, peer: SwarmMember, *, is_slow: bool, partial: bool) -> PeerGroup:
+        idle = None if is_slow else self._holders.idle(peer.info, near=True, exclude=self._is_slow)
         if not partial and idle is None:
             fitting = [
                 group
                 for group in self._current()
-                if (group.zone, group.is_slow, group.closed) == (source.info.zone, is_slow, False)
-                and not group.full
+                if (group.zone, group.is_slow, group.is_partial) == (peer.info.zone, is_slow, False)
+                and not group.is_full
             ]
-            if len(fitting) >= (self._side_by_side(source) if is_slow else 1):
-                return min(fitting, key=lambda group: len(group.forest))
-        return self._open(source.info.zone, is_slow=is_slow, closed=partial)
+            if len(fitting) >= (self._parallel_groups(peer) if is_slow else 1):
+                return min(fitting, key=lambda group: len(group.trees))
+        return self._open(peer.info.zone, is_slow=is_slow, is_partial=partial)
 
     def _is_slow(self, node_id: NodeId) -> bool:
-        return is_slow(self._sources[node_id].known.rated, self._pace.usual)
+        return is_slow(self._members[node_id].record.rated, self._rates.median)
 
-    def _room(self, group: PeerGroup, other: PeerGroup) -> GroupCapacity:
-        """What ``other`` has to spare for a cell of slow nodes."""
+    def _capacity(self, group: PeerGroup, other: PeerGroup) -> GroupCapacity:
+        """The spare capacity of ``other`` for ``group``."""
         if not group.is_slow:
             return GroupCapacity.FAST
-        slow = len(other.guests) - (usual := _usual_guests(other))
+        slow = len(other.downstream) - (usual := _fast_downstream(other))
         if other.is_slow:
-            return GroupCapacity.SLOW if not other.guests else GroupCapacity.NONE
-        fan = self._fan(self._sources[next(iter(group.forest))])
-        return GroupCapacity.FAST if not usual and slow < fan else GroupCapacity.NONE
+            return GroupCapacity.SLOW if not other.downstream else GroupCapacity.NONE
+        children = self._fan_out(self._members[next(iter(group.trees))])
+        return GroupCapacity.FAST if not usual and slow < children else GroupCapacity.NONE
 
-    def _side_by_side(self, source: SwarmMember) -> int:
-        """Into how many cells nodes as slow as ``source`` are dealt.
+    def _parallel_groups(self, peer: SwarmMember) -> int:
+        """The number of parallel groups for nodes as slow as ``peer``.
 
-        Where there are other zones, what this one has to spare is not for slow ones alone.
+        It is one if other zones need this zone's spare capacity as well.
         """
-        if any(group.zone != source.info.zone for group in self._current()):
+        if any(group.zone != peer.info.zone for group in self._current()):
             return 1
-        return self._fan(source)
+        return self._fan_out(peer)
 
-    def _fan(self, source: SwarmMember) -> int:
-        return fan_of(source.known.rated.upload_rate, self._pace.usual)
+    def _fan_out(self, peer: SwarmMember) -> int:
+        return fan_out(peer.record.rated.upload_rate, self._rates.median)
 
-    def _open(self, zone: str, *, is_slow: bool, closed: bool) -> PeerGroup:
+    def _open(self, zone: str, *, is_slow: bool, is_partial: bool) -> PeerGroup:
         self._numbers += 1
-        seeders = (self._sources[seeder].info for seeder in self._holders.seeders)
+        seeders = (self._members[seeder].info for seeder in self._holders.seeders)
         away = not any(seeder.zone == zone for seeder in seeders)
         group = PeerGroup(
-            order=(self._generation, is_slow or closed, away, self._numbers),
+            order=(self._generation, is_slow or is_partial, away, self._numbers),
             zone=zone,
             is_slow=is_slow,
-            closed=closed,
-            forest=_forest(CHAIN),
+            is_partial=is_partial,
+            trees=_new_trees(CHAIN),
         )
-        self._cells.append(group)
+        self._groups.append(group)
         return group
 
     def _current(self) -> Iterator[PeerGroup]:
-        """The cells of the last generation, which are the last ones."""
-        for group in reversed(self._cells):
+        """The groups of the last generation."""
+        for group in reversed(self._groups):
             if group.order[0] != self._generation:
                 return
             yield group
 
-    def _enter(self, source: SwarmMember, group: PeerGroup) -> None:
-        source.group = group
-        touched = group.forest.join(source.node_id)
-        if len(group.forest) == 1:
-            self._line_up(group)
-        shape = self._shape_for(len(group.forest), self._size, self._pace.usual)
-        if shape != TreeShape(group.forest.stripes, group.forest.arity):
-            members, group.forest = list(group.forest), _forest(shape)
+    def _enter(self, peer: SwarmMember, group: PeerGroup) -> None:
+        peer.group = group
+        touched = group.trees.join(peer.node_id)
+        if len(group.trees) == 1:
+            self._rechain(group)
+        shape = self._shape_for(len(group.trees), self._size, self._rates.median)
+        if shape != TreeShape(group.trees.stripes, group.trees.arity):
+            members, group.trees = list(group.trees), _new_trees(shape)
             for member in members:
-                touched |= group.forest.join(member)
+                touched |= group.trees.join(member)
         self._refresh(group, touched)
 
-    def _line_up(self, first: PeerGroup) -> None:
-        """Hang ``first`` and what is behind it in the last generation anew, in their order."""
+    def _rechain(self, first: PeerGroup) -> None:
+        """Choose new sources for ``first`` and the groups behind it, in order."""
         behind = (group for group in self._current() if group.order >= first.order)
         generation = sorted(behind, key=lambda group: group.order)
         for group in generation:
-            group.leave_host()
-            self._refresh(group, group.forest.roots())
+            group.detach()
+            self._refresh(group, group.trees.roots())
         for group in generation:
-            self._hang(group)
+            self._choose_upstream(group)
 
     def _prune(self, group: PeerGroup) -> None:
-        """Dissolve ``group``, and those that it hung on, if nobody there or behind needs
-        them.
-        """
+        """Remove ``group`` and its upstream groups, unless a downloader needs them."""
         candidate: PeerGroup | NodeId | None = group
         while isinstance(candidate, PeerGroup) and not self._is_needed(candidate):
-            candidate = self._dissolve(candidate)
+            candidate = self._remove(candidate)
 
     def _is_needed(self, group: PeerGroup) -> bool:
-        if group not in self._cells:
-            return True  # dissolved already
-        if not len(group.forest):
+        if group not in self._groups:
+            return True  # removed already
+        if not len(group.trees):
             return False
-        return bool(group.guests) or any(self._sources[m].downloading for m in group.forest)
+        return bool(group.downstream) or any(self._members[m].downloading for m in group.trees)
 
-    def _dissolve(self, group: PeerGroup) -> PeerGroup | NodeId | None:
-        """What it hung on."""
-        host = group.host
-        self._cells.remove(group)
-        group.leave_host()
-        for member in group.forest:
-            self._sources[member].group = None
-        for guest in list(group.guests):
-            self._hang(guest)
-        if isinstance(host, PeerGroup):
-            self._refresh(host, ())
-        return host
+    def _remove(self, group: PeerGroup) -> PeerGroup | NodeId | None:
+        """Remove ``group``; returns its source."""
+        upstream = group.upstream
+        self._groups.remove(group)
+        group.detach()
+        for member in group.trees:
+            self._members[member].group = None
+        for later in list(group.downstream):
+            self._choose_upstream(later)
+        if isinstance(upstream, PeerGroup):
+            self._refresh(upstream, ())
+        return upstream
 
-    def _hang(self, group: PeerGroup) -> None:
-        """Find the best host for ``group``."""
-        group.leave_host()
-        best = min(self._hosts(group), key=lambda pair: rank(pair[0]), default=None)
-        group.feed_from(best[1] if best else None)
-        self._refresh(group, group.forest.roots())
+    def _choose_upstream(self, group: PeerGroup) -> None:
+        """Choose the best source for ``group``."""
+        group.detach()
+        best = min(self._candidates(group), key=lambda pair: rank(pair[0]), default=None)
+        group.attach(best[1] if best else None)
+        self._refresh(group, group.trees.roots())
 
-    def _hosts(self, group: PeerGroup) -> Iterator[tuple[Host, PeerGroup | NodeId]]:
-        sample = self._sources[next(iter(group.forest))].info
-        for node_id in islice(self._holders.near(sample), _FEW):
-            if node_id not in group.forest:
-                yield self._holder(self._sources[node_id], group, sample), node_id
+    def _candidates(self, group: PeerGroup) -> Iterator[tuple[Upstream, PeerGroup | NodeId]]:
+        sample = self._members[next(iter(group.trees))].info
+        for node_id in islice(self._holders.near(sample), _MAX_CANDIDATES):
+            if node_id not in group.trees:
+                yield self._holder(self._members[node_id], group, sample), node_id
         for node_id in self._holders.seeders:
-            yield self._holder(self._sources[node_id], group, sample), node_id
-        earlier = (c for c in reversed(self._cells) if c.order < group.order and not c.closed)
-        for other in islice(earlier, _FEW):
+            yield self._holder(self._members[node_id], group, sample), node_id
+        earlier = (c for c in reversed(self._groups) if c.order < group.order and not c.is_partial)
+        for other in islice(earlier, _MAX_CANDIDATES):
             yield (
-                Host(
-                    kind=Kind.CELL,
+                Upstream(
+                    kind=UpstreamKind.GROUP,
                     near=other.zone == group.zone,
-                    load=_usual_guests(other),
+                    load=_fast_downstream(other),
                     is_slow=other.is_slow and not group.is_slow,
-                    room=self._room(group, other),
+                    capacity=self._capacity(group, other),
                     number=other.order[3],
                 ),
                 other,
             )
 
-    def _holder(self, source: SwarmMember, group: PeerGroup, sample: NodeInfo) -> Host:
-        return Host(
-            kind=Kind.SEEDER if source.seeder else Kind.COMPLETE,
-            near=source.info.zone == group.zone,
-            load=source.load,
-            votes=len(source.known.complaints),
-            distance=distance(source.info, sample),
-            is_slow=not group.is_slow and not source.seeder and self._is_slow(source.node_id),
-            room=GroupCapacity.NONE if group.is_slow and source.load else GroupCapacity.FAST,
+    def _holder(self, peer: SwarmMember, group: PeerGroup, sample: NodeInfo) -> Upstream:
+        return Upstream(
+            kind=UpstreamKind.SEEDER if peer.seeder else UpstreamKind.COMPLETE,
+            near=peer.info.zone == group.zone,
+            load=peer.load,
+            complaint_count=len(peer.record.complaints),
+            distance=distance(peer.info, sample),
+            is_slow=not group.is_slow and not peer.seeder and self._is_slow(peer.node_id),
+            capacity=GroupCapacity.NONE if group.is_slow and peer.load else GroupCapacity.FAST,
         )
 
     def _refresh(self, group: PeerGroup, touched: Collection[NodeId]) -> None:
-        """Note the parents of ``touched``, and of those outside that hang on ``group``."""
-        for guest in group.guests if len(group.forest) else ():
-            self._refresh_members(guest.forest.roots())
+        """Update the parents of ``touched``, and of the roots of the downstream groups."""
+        for later in group.downstream if len(group.trees) else ():
+            self._refresh_members(later.trees.roots())
         self._refresh_members(touched)
 
     def _refresh_members(self, members: Iterable[NodeId]) -> None:
         for member in members:
-            source = self._sources.get(member)
-            if source is not None and source.downloading and source.group is not None:
-                self._relink(source, self._feeders(source))
+            peer = self._members.get(member)
+            if peer is not None and peer.downloading and peer.group is not None:
+                self._relink(peer, self._parents_of(peer))
 
-    def _feeders(self, source: SwarmMember) -> tuple[NodeId | None, ...]:
-        assert source.group is not None
+    def _parents_of(self, peer: SwarmMember) -> tuple[NodeId | None, ...]:
+        assert peer.group is not None
         return tuple(
-            source.group.feeder(source.node_id, stripe)
-            for stripe in range(source.group.stripes_of(source.node_id))
+            peer.group.parent_of(peer.node_id, stripe)
+            for stripe in range(peer.group.stripes_of(peer.node_id))
         )
 
-    def _relink(self, source: SwarmMember, parents: tuple[NodeId | None, ...]) -> None:
-        if parents == source.parents:
+    def _relink(self, peer: SwarmMember, parents: tuple[NodeId | None, ...]) -> None:
+        if parents == peer.parents:
             return
-        for parent in {parent for parent in source.parents if parent is not None}:
-            if parent in self._sources:
-                self._sources[parent].children.pop(source.node_id, None)
-                self._place(self._sources[parent])
-        source.parents = parents
+        for parent in {parent for parent in peer.parents if parent is not None}:
+            if parent in self._members:
+                self._members[parent].children.pop(peer.node_id, None)
+                self._place(self._members[parent])
+        peer.parents = parents
         for parent in {parent for parent in parents if parent is not None}:
-            self._sources[parent].children[source.node_id] = parents.count(parent)
-            self._place(self._sources[parent])
-        self._note_transfer(source)
+            self._members[parent].children[peer.node_id] = parents.count(parent)
+            self._place(self._members[parent])
+        self._note_transfer(peer)
         if parents:
-            self.changed.add(source.node_id)
+            self.changed.add(peer.node_id)
 
     def _place(self, parent: SwarmMember) -> None:
-        """Note that it feeds others than before."""
+        """Index a member again after its children have changed."""
         self._holders.place(parent)
         self._note_transfer(parent)
 
-    def _note_transfer(self, source: SwarmMember) -> None:
-        if source.parents or source.children:
-            source.known.transfers |= {id(self)}
+    def _note_transfer(self, peer: SwarmMember) -> None:
+        if peer.parents or peer.children:
+            peer.record.transfers |= {id(self)}
         else:
-            source.known.transfers -= {id(self)}
+            peer.record.transfers -= {id(self)}
 
 
-def _forest(shape: TreeShape) -> StripedTrees:
+def _new_trees(shape: TreeShape) -> StripedTrees:
     return StripedTrees(stripes=shape.stripes, arity=shape.arity)
 
 
-def _usual_guests(group: PeerGroup) -> int:
-    return sum(not (guest.is_slow or guest.closed) for guest in group.guests)
+def _fast_downstream(group: PeerGroup) -> int:
+    return sum(not (later.is_slow or later.is_partial) for later in group.downstream)

@@ -113,14 +113,14 @@ class PostgresEngine:
         import psycopg
 
         while True:
-            known: _Connection | None = getattr(self._own, "connection", None)
+            record: _Connection | None = getattr(self._own, "connection", None)
             try:
-                connection = known or self._connect()
+                connection = record or self._connect()
                 with connection.raw.transaction() if is_transaction else nullcontext():
                     return work(connection)
             except psycopg.Error as error:
                 self._close()
-                if known is None:
+                if record is None:
                     raise Unavailable(f"PostgreSQL: {first_line(str(error))}") from error
                 # It was ended since its last use, or this transaction for another one's sake.
 
@@ -198,5 +198,5 @@ class _Connection:
 
 @lru_cache
 def _translated(query: str) -> bytes:
-    known = "|".join(map(re.escape, _DIALECT))
-    return re.sub(known, lambda found: _DIALECT[found[0]], query).encode()
+    record = "|".join(map(re.escape, _DIALECT))
+    return re.sub(record, lambda found: _DIALECT[found[0]], query).encode()

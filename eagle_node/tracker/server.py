@@ -59,7 +59,7 @@ from eagle_node.tracker.postgres import PostgresEngine
 from eagle_node.tracker.preheat_tasks import PreheatTasks, owner_of
 from eagle_node.tracker.state import (
     MAX_NODES,
-    STAND_BACK_S,
+    SLOW_NODE_DELAY_S,
     Holding,
     SwarmKey,
     TrackerState,
@@ -98,33 +98,32 @@ class Caller(Struct, frozen=True, kw_only=True, gc=False):
 
 
 class Callers:
-    """Remembers from where each node announces itself.
+    """The caller that each node announces from.
 
-    The first caller counts until it has been silent too long: another one that claims the same node
-    meanwhile does not speak for it.
+    Another caller can take a node's id only after the first one has missed two intervals.
     """
 
     def __init__(self) -> None:
         self._known: BoundedDict[NodeId, tuple[Caller, float]] = BoundedDict(MAX_NODES)
 
     def announced(self, node: NodeId, caller: Caller, now: float, until: float) -> None:
-        """A node has told what it holds, and may now be silent until then."""
-        known = self._known.get(node)
-        if known is None or now > known[1] or caller.is_same(known[0]):
+        """Record an announcement, which counts until ``until``."""
+        record = self._known.get(node)
+        if record is None or now > record[1] or caller.is_same(record[0]):
             self._known[node] = caller, until
 
-    def speaks_for(self, node: NodeId, caller: Caller, now: float) -> bool:
+    def is_caller_of(self, node: NodeId, caller: Caller, now: float) -> bool:
         """Whether ``caller`` is where the node has announced itself from."""
-        known = self._known.get(node)
-        return known is not None and now <= known[1] and caller.is_same(known[0])
+        record = self._known.get(node)
+        return record is not None and now <= record[1] and caller.is_same(record[0])
 
 
 _MISSED_INTERVALS = 2
 """Announcements that a node may miss before another caller can take its id."""
 _SWEEPS = 4
-"""Looks for nodes that are gone, per interval."""
-_NEAREST = 16
-"""Holders that one node is told of."""
+"""Checks for expired nodes in each interval."""
+_MAX_HOLDERS = 16
+"""Holders in one answer."""
 _LOOK_UP_S = 0.5
 """How long a plan waits for the database."""
 _REGISTER_S = 3.0
@@ -132,20 +131,19 @@ _REGISTER_S = 3.0
 _MAX_LISTED = 50_000
 _MAX_SUMMARIES = 10_000
 """More nodes, or summaries, do not fit into one answer."""
-_BIG = 64 << 10
+_LARGE_BODY = 64 << 10
 """Bodies above this many bytes are parsed off the event loop."""
-_MOST_NOTED = 1024
+_MAX_LOGGED = 1024
 Watched = tuple[SwarmKey, NodeId]
 """A downloader and its blob."""
 T = TypeVar("T")
 
 
 class TrackerServer:
-    """Who holds what, and who should take it from whom.
+    """Answers announcements, look-ups and requests for plans; an async context manager.
 
-    ``async with`` opens its table; `app` serves nodes and BitTorrent clients. Without
-    ``--tracker-store`` and a ``database_path``, holdings are in memory only; ``clock`` gives
-    monotonic seconds. ``own_address`` is None while this node does not have the tracker's role.
+    Without ``--tracker-store`` and ``database_path``, holdings are in memory only. ``own_address``
+    gives None while this node does not have the tracker role.
     """
 
     def __init__(
@@ -163,24 +161,24 @@ class TrackerServer:
         self._shared = PostgresEngine(config.tracker_store) if config.tracker_store else None
         self._trackers: tuple[TrackerAddress, ...] = ()
         """All trackers that share the database."""
-        self._table = HolderStorage(self._shared or SqliteEngine(database_path))
-        metrics.tracker_queued.set_function(lambda: self._table.queued)
+        self._storage = HolderStorage(self._shared or SqliteEngine(database_path))
+        metrics.tracker_queued.set_function(lambda: self._storage.queued)
         self._state = TrackerState(interval_s=config.announce_interval)
         self._external_clients = ExternalClients()
         self._watchers: dict[Watched, asyncio.Event] = {}
         self._summaries: dict[NodeId, tuple[str, float]] = {}
-        """What live nodes have told of themselves, and when."""
+        """Each node's latest summary, and its time."""
         self._preheat_tasks = PreheatTasks(lambda node_id: self._state.node(node_id) is not None)
         self._callers = Callers()
-        self._moved: BoundedDict[NodeId, None] = BoundedDict(_MOST_NOTED)
-        """Nodes of which it was told that they call from another address than they name."""
+        self._moved: BoundedDict[NodeId, None] = BoundedDict(_MAX_LOGGED)
+        """Nodes that were logged for calling from another address than they advertise."""
         self._stack = AsyncExitStack()
 
     async def __aenter__(self) -> Self:
         async with AsyncExitStack() as stack:
-            await stack.enter_async_context(self._table)
+            await stack.enter_async_context(self._storage)
             try:
-                self._state.restore(await self._table.load_nodes(), self._clock())
+                self._state.restore(await self._storage.load_nodes(), self._clock())
             except Unavailable as error:
                 log.warning("the tracker starts without its table: %s", error)
             tasks = await stack.enter_async_context(TaskSet())
@@ -213,47 +211,44 @@ class TrackerServer:
         return app
 
     async def plan(self, request: PlanRequest) -> Plan:
-        """Peers for a node that downloads a blob, per stripe and parent first.
-
-        One that names the revision it has got waits for another, `LONG_POLL_S` at the most.
-        """
-        self._state.check_space(request.node)
+        """The plan of a downloader. With ``after``, it waits up to `LONG_POLL_S` for a change."""
+        self._state.check_room(request.node)
         key = key_of(request)
         holdings = await self._stored_holders(request)
         self._state.load(key, holdings, self._clock())
-        if self._state.lets_others_in(request):
-            await asyncio.sleep(STAND_BACK_S)
+        if self._state.should_delay(request):
+            await asyncio.sleep(SLOW_NODE_DELAY_S)
             self._state.load(key, (), self._clock())
         plan = self._state.plan(request, self._clock())
-        self._wake(but=(key, request.node.node_id))
+        self._wake(exclude=(key, request.node.node_id))
         if plan.revision == request.after:
             await self._changes((key, request.node.node_id))
             plan = self._state.current_plan(request, self._clock())
         return plan
 
     async def announce(self, announcement: Announcement) -> bool:
-        """Take in what a node holds; whether it should say everything that it holds."""
+        """Apply an announcement; whether the node should send a full one."""
         self._state.check_room(announcement.node)
         want_full = self._state.announce(announcement, self._clock())
         if announcement.summary:
             self._summaries[announcement.node.node_id] = announcement.summary, self._clock()
         self._wake()
-        return await self._table.apply(announcement) or want_full
+        return await self._storage.apply(announcement) or want_full
 
     async def holders(self, digest: Digest, group: str, near: str = "") -> list[Raw]:
         """The live holders of a blob in ``group``, nearest to the node ``near``, as JSON."""
         node = self._state.node(NodeId(near))
         if node is None or node.group != group:
             node = NodeInfo(node_id=NodeId(near), host="0.0.0.0", port=1, group=group)
-        rows, is_live = await self._table.holders(digest, node), self._state.is_live
+        rows, is_live = await self._storage.holders(digest, node), self._state.is_live
         live = (row.holder for row in rows if row.group == group and is_live(row.node_id))
-        return list(islice(live, _NEAREST))
+        return list(islice(live, _MAX_HOLDERS))
 
     async def expire(self) -> None:
         """Forget nodes and other clients that missed two intervals."""
         self._external_clients.expire(self._clock() - _MISSED_INTERVALS * self._interval_s)
         while gone := self._state.expire(self._clock()):
-            self._table.forget(gone)
+            self._storage.forget(gone)
             for node_id in gone:
                 self._summaries.pop(node_id, None)
             self._wake()
@@ -261,7 +256,7 @@ class TrackerServer:
 
     async def _answer_plan(self, request: web.Request) -> web.Response:
         asked = await _decoded(request, PlanRequest)
-        asked = replace(asked, node=self._placed(asked.node, request))
+        asked = replace(asked, node=self._with_checked_address(asked.node, request))
         plan = await self.plan(asked)
         log.debug(
             "%s: plan for %s:%d: %s%s",
@@ -279,28 +274,30 @@ class TrackerServer:
 
     async def _announce_blobs(self, request: web.Request) -> web.Response:
         announcement = await _decoded(request, Announcement)
-        announcement = replace(announcement, node=self._placed(announcement.node, request))
+        announcement = replace(
+            announcement, node=self._with_checked_address(announcement.node, request)
+        )
         want_full = await self.announce(announcement)
         now = self._clock()
         until = now + _MISSED_INTERVALS * self._state.interval_s
         self._callers.announced(announcement.node.node_id, Caller.of(request), now, until)
         preheat_tasks = self._preheat_tasks.waits_for(announcement.node.node_id)
-        gauges = self._state.gauges_for(announcement.node.node_id, self._clock())
+        probe_targets = self._state.probe_targets(announcement.node.node_id, self._clock())
         return _json(
             AnnounceReply(
                 want_full=want_full,
                 preheat_tasks=preheat_tasks,
-                gauges=gauges,
+                probe_targets=probe_targets,
                 interval_s=self._state.interval_s,
                 trackers=self._trackers,
             )
         )
 
-    def _placed(self, node: NodeInfo, request: web.Request) -> NodeInfo:
-        """The node at an address that others may be sent to.
+    def _with_checked_address(self, node: NodeInfo, request: web.Request) -> NodeInfo:
+        """The node with an address that peers may dial.
 
-        A caller on loopback is believed. Others are where they call from, unless they have shown
-        that they know the cluster key and name an address that can be another host's.
+        The advertised address counts for callers on loopback, and with the cluster key if a peer
+        can be there. Otherwise the caller's own address counts.
         """
         caller = canonical_ip((request.remote or "0.0.0.0").partition("%")[0])
         if is_loopback(caller) or (request.secure and is_peer(node.host, caller)):
@@ -326,15 +323,15 @@ class TrackerServer:
         now = self._clock()
         return _json(
             [
-                Summary(node_id=node_id, text=text, age_s=round(now - told, 1))
-                for node_id, (text, told) in self._summaries.items()
+                Summary(node_id=node_id, text=text, age_s=round(now - at, 1))
+                for node_id, (text, at) in self._summaries.items()
             ]
         )
 
     async def _add_task(self, request: web.Request) -> web.Response:
         preheat_task = await _decoded(request, PreheatTask)
         self._check_caller(request, owner_of(preheat_task.id))
-        reports = self._preheat_tasks.leave(preheat_task, self._clock())
+        reports = self._preheat_tasks.add(preheat_task, self._clock())
         if reports is None:
             raise web.HTTPServiceUnavailable(text="too many preheat tasks wait here")
         return _json(reports)
@@ -351,8 +348,8 @@ class TrackerServer:
         return _json(None)
 
     def _check_caller(self, request: web.Request, node: NodeId) -> None:
-        """Refuse who speaks for another node: preheat jobs are told what is reported here."""
-        if not self._callers.speaks_for(node, Caller.of(request), self._clock()):
+        """Refuse a caller that acts for another node."""
+        if not self._callers.is_caller_of(node, Caller.of(request), self._clock()):
             raise web.HTTPForbidden(text="only the node itself may, after it has announced itself")
 
     async def _holders(self, request: web.Request) -> web.Response:
@@ -366,7 +363,7 @@ class TrackerServer:
 
     async def _count_holders(self, request: web.Request) -> web.Response:
         asked = await _decoded(request, CountRequest)
-        return _json(await self._table.count_holders(asked.digests))
+        return _json(await self._storage.count_holders(asked.digests))
 
     async def _announce(self, request: web.Request) -> web.Response:
         self._metrics.tracker_announces.inc()
@@ -397,7 +394,7 @@ class TrackerServer:
             self._state.load(key, (), self._clock())  # announcements reach the swarm meanwhile
             with suppress(Unavailable, TimeoutError):
                 async with asyncio.timeout(_LOOK_UP_S):
-                    return await self._table.holders(request.digest, request.node)
+                    return await self._storage.holders(request.digest, request.node)
         return []
 
     async def _register(self, database: PostgresEngine) -> None:
@@ -426,8 +423,8 @@ class TrackerServer:
             if self._watchers.get(watched) is changed:
                 del self._watchers[watched]
 
-    def _wake(self, but: Watched | None = None) -> None:
-        for watched in self._state.take_changed() - {but}:
+    def _wake(self, exclude: Watched | None = None) -> None:
+        for watched in self._state.take_changed() - {exclude}:
             if (changed := self._watchers.pop(watched, None)) is not None:
                 changed.set()
 
@@ -440,7 +437,11 @@ class TrackerServer:
 async def _decoded(request: web.Request, kind: type[T]) -> T:
     """The message in a request's body."""
     body = await request.read()
-    return await asyncio.to_thread(decode, body, kind) if len(body) > _BIG else decode(body, kind)
+    return (
+        await asyncio.to_thread(decode, body, kind)
+        if len(body) > _LARGE_BODY
+        else decode(body, kind)
+    )
 
 
 def _check_count(nodes: int, limit: int) -> None:

@@ -12,8 +12,8 @@ from eagle_node.common.net import Address
 from eagle_node.download.seeder_failover import (
     FallBackToOrigin,
     OpenStream,
-    OriginTurn,
     SeederFailover,
+    SeederOrder,
 )
 from eagle_node.download.segment_scheduler import (
     Action,
@@ -66,7 +66,7 @@ class History:
 
     def __init__(self, *, elected: bool) -> None:
         self.now = 0.0
-        self.turn = OriginTurn(before=SEEDERS[:2], own_turn=False)
+        self.turn = SeederOrder(before=SEEDERS[:2], is_seeder=False)
         self.failover = SeederFailover(lambda: self.turn, elected=elected, clock=lambda: self.now)
         self.scheduler = SegmentScheduler(
             self.failover, window=WINDOW, stall_s=3.0, clock=lambda: self.now
@@ -77,7 +77,7 @@ class History:
     def call(self, name: str, *arguments: Any) -> list[Action]:
         """What is done about one thing, up to the end."""
         if name == "elected":
-            self.turn = OriginTurn(before=arguments[0], own_turn=arguments[1])
+            self.turn = SeederOrder(before=arguments[0], is_seeder=arguments[1])
             step = self.failover.refresh()
             actions: list[Action] = [] if step is None else [step]
         elif name == "heartbeat":

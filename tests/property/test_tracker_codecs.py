@@ -15,7 +15,7 @@ from eagle_node.common.values import Digest, NodeId
 from eagle_node.tracker import messages
 from eagle_node.tracker.bittorrent import parse_announce
 from eagle_node.tracker.messages import (
-    MAX_GAUGED,
+    MAX_MEASURED,
     Announcement,
     AnnounceReply,
     HeldBlob,
@@ -91,9 +91,9 @@ MESSAGES: dict[type, st.SearchStrategy[Any]] = {
         full=st.booleans(),
         held=st.lists(holdings(), max_size=3).map(tuple),
         dropped=st.lists(digests, max_size=3).map(tuple),
-        gauged=st.lists(
+        measured=st.lists(
             st.builds(MeasuredRate, node_id=node_ids, rate=st.integers(0, 1 << 40)),
-            max_size=MAX_GAUGED,
+            max_size=MAX_MEASURED,
         ).map(tuple),
         summary=labels,
     ),
@@ -101,7 +101,7 @@ MESSAGES: dict[type, st.SearchStrategy[Any]] = {
         AnnounceReply,
         want_full=st.booleans(),
         preheat_tasks=st.booleans(),
-        gauges=st.lists(peers, max_size=4).map(tuple),
+        probe_targets=st.lists(peers, max_size=4).map(tuple),
     ),
     Holder: st.builds(Holder, peer=peers, have=st.none() | st.binary(max_size=9)),
 }

@@ -119,12 +119,12 @@ class Trackers(RuleBasedStateMachine):
     def measures(self, number: int, others: dict[int, int]) -> None:
         """A node tells what came from others; whom it should try next is in its group."""
         info = self.info(number)
-        gauged = tuple(
+        measured = tuple(
             MeasuredRate(node_id=NodeId(f"{other:032x}"), rate=rate)
             for other, rate in others.items()
         )
-        self.machine.announce(Announcement(node=info, gauged=gauged), self.now)
-        for peer in self.machine.gauges_for(info.node_id, self.now):
+        self.machine.announce(Announcement(node=info, measured=measured), self.now)
+        for peer in self.machine.probe_targets(info.node_id, self.now):
             other = self.info(int(peer.node_id, 16))
             assert peer.node_id != info.node_id
             assert other.group == info.group

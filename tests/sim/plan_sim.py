@@ -7,7 +7,8 @@ shares a segment once the origin, at link speed, has sent all of it. A node hear
 `Network.hint_s` after they have changed, and takes them for the next segment of the stripe. It
 notices a parent's end after `Network.probe_s`, a silent one after `Network.stall_s`; when its
 parent has had nothing new for twice as long, it takes one segment from any peer of its plan that
-has more. Links may be unequal without saying so; nodes have measured them then (`Network.gauged`),
+has more. Links may be unequal without saying so; nodes have measured them then
+(`Network.measured`),
 as the tracker told them to, more or less well. Time advances by half a hop for all nodes at once.
 
 ``python -m tests.sim.plan_sim --compare`` compares shapes of the trees.
@@ -31,7 +32,7 @@ from eagle_node.tracker.messages import (
     PlanRequest,
     UnreachablePeer,
 )
-from eagle_node.tracker.state import STAND_BACK_S, TrackerState
+from eagle_node.tracker.state import SLOW_NODE_DELAY_S, TrackerState
 from eagle_node.tracker.trees import TreeShape
 from tests.sim.plan_fluid import TRIFLE, Floats, Indices, deal
 from tests.sim.plan_hosts import Host, Network, Outcome
@@ -109,7 +110,7 @@ class Simulation:
         self.rng = random.Random(network.seed)
         self.hints: dict[int, float] = {}
         """Who is to hear of new parents, and when; in the order of time."""
-        if network.gauged:
+        if network.measured:
             self._gauge_all()
         for at, host in enumerate(hosts):
             if at == 0 or host.warm:
@@ -132,8 +133,8 @@ class Simulation:
             while joins and self.hosts[joins[-1]].joins <= now:
                 at = joins.pop()
                 self.joined[at] = True
-                if self.machine.lets_others_in(self._request(at)):
-                    late[at] = now + STAND_BACK_S
+                if self.machine.should_delay(self._request(at)):
+                    late[at] = now + SLOW_NODE_DELAY_S
                     continue
                 self._plan(at, now)
                 settled = now + 2 * self.network.hint_s
@@ -325,11 +326,11 @@ class Simulation:
 
     def _gauge(self, at: int, now: float) -> None:
         node = self.hosts[at].info
-        gauged = tuple(
+        measured = tuple(
             MeasuredRate(node_id=other.node_id, rate=self._gauged(at, self.index[other.node_id]))
-            for other in self.machine.gauges_for(node.node_id, now)
+            for other in self.machine.probe_targets(node.node_id, now)
         )
-        self.machine.announce(Announcement(node=node, gauged=gauged), now)
+        self.machine.announce(Announcement(node=node, measured=measured), now)
         self._note_changes(now, besides=at)
 
     def _gauged(self, at: int, other: int) -> int:

@@ -155,7 +155,7 @@ def ends(hosts: list[Host], outcome: Outcome, which: set[int]) -> float:
 def test_links_that_were_measured_hold_up_their_like_only(count: int, seed: int) -> None:
     """Nodes that say nothing are told apart by what they have measured between each other."""
     hosts, slow = unequal(count, seed)
-    outcome = run(hosts, replace(EVEN, gauged=True, seed=seed))
+    outcome = run(hosts, replace(EVEN, measured=True, seed=seed))
     assert ends(hosts, outcome, set(range(1, count + 1)) - slow) <= 1.15 * EVEN.direct_s
     assert ends(hosts, outcome, slow) <= 1.15 * 4 * EVEN.direct_s
     assert outcome.seeder_copies <= 1.01
@@ -186,7 +186,7 @@ def test_links_that_nobody_has_measured_are_found_on_the_way(
 def test_slow_nodes_cross_no_border_for_others_sake() -> None:
     """Where a zone feeds the next one, its slow nodes take their share of that, and no more."""
     hosts, slow = unequal(40, 1, zones=2)
-    outcome = run(hosts, replace(EVEN, gauged=True))
+    outcome = run(hosts, replace(EVEN, measured=True))
     assert max(outcome.zone_copies.values()) <= 1.02
     assert ends(hosts, outcome, set(range(1, 41)) - slow) <= 1.5 * EVEN.direct_s
     assert ends(hosts, outcome, slow) <= 1.15 * 4 * EVEN.direct_s
@@ -195,7 +195,7 @@ def test_slow_nodes_cross_no_border_for_others_sake() -> None:
 @pytest.mark.parametrize("seed", [1, *(pytest.param(n, marks=pytest.mark.slow) for n in (2, 3))])
 def test_disturbed_measurements_cost_only_who_was_misjudged(seed: int) -> None:
     """Results anywhere between a fifth and all of a rate: nine in ten are not held up."""
-    outcome = run(fleet(200, rate=0), replace(EVEN, gauged=True, gauge_least=0.2, seed=seed))
+    outcome = run(fleet(200, rate=0), replace(EVEN, measured=True, gauge_least=0.2, seed=seed))
     took = sorted(outcome.finished.values())
     assert took[len(took) * 9 // 10] <= 1.15 * EVEN.direct_s
     assert took[-1] <= 1.3 * EVEN.direct_s

@@ -54,7 +54,7 @@ async def serving(
 
 
 def service(
-    holder: Rig, *, upload: int = 0, slots: int = 4, patience_s: float = 60.0
+    holder: Rig, *, upload: int = 0, slots: int = 4, timeout_s: float = 60.0
 ) -> web.Application:
     """What a node serves."""
     app = web.Application()
@@ -64,7 +64,7 @@ def service(
         upload=RateLimit(upload),
         slots=slots,
         metrics=holder.metrics,
-        patience_s=patience_s,
+        timeout_s=timeout_s,
     ).add_to(app)
     return app
 
@@ -153,7 +153,7 @@ async def test_who_takes_nothing_makes_room_for_others(tmp_path: Path) -> None:
                 each.setsockopt(socket.SOL_SOCKET, option, 4096)  # the kernel takes no more for it
             listener.bind((LOOPBACK, 0))
             port = listener.getsockname()[1]
-            async with serving(service(holder, slots=1, patience_s=0.5), listener=listener) as at:
+            async with serving(service(holder, slots=1, timeout_s=0.5), listener=listener) as at:
                 silent.connect((LOOPBACK, port))
                 path = segment_path(torrent.digest, 0, torrent.info_hash)
                 silent.sendall(f"GET {path} HTTP/1.1\r\nHost: {LOOPBACK}\r\n\r\n".encode())

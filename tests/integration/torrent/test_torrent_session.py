@@ -12,7 +12,7 @@ import pytest
 
 from eagle_node.cache.files import blob_directory
 from eagle_node.common.errors import StartError
-from eagle_node.torrent.bandwidth import GOVERN_INTERVAL_S, BandwidthLimiter, Limits
+from eagle_node.torrent.bandwidth import ADJUST_INTERVAL_S, BandwidthLimiter, Limits
 from eagle_node.torrent.metainfo import (
     SegmentTorrent,
     add_piece_layer,
@@ -349,7 +349,7 @@ async def test_a_limit_counts_for_peers_on_this_host(
         governor.on_traffic,
         lambda traffic: totals.append(traffic.sent if up else traffic.received),
     ]
-    limited.watch_traffic(GOVERN_INTERVAL_S)
+    limited.watch_traffic(ADJUST_INTERVAL_S)
     governor.start()
     torrents = await torrents_of(holder, content(14 * MIB))  # each has a connection, from the start
     _, events = fetch(endpoint, swarm, torrents, tmp_path, holder.swarm.port)

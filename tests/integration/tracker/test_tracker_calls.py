@@ -91,7 +91,7 @@ async def announced(server: RunningTracker, path: str) -> Any:
     return lt.bdecode(body)
 
 
-async def test_plan_and_advertise() -> None:
+async def test_plan_and_announce() -> None:
     """A node gets those who advertised, and is handed out in turn."""
     async with tracker() as server, clients([server.url + "/"]) as (client,):
         assert await client.announce(holds(node(1), BLOB))
@@ -240,7 +240,7 @@ async def test_errors_are_problem_documents() -> None:
         assert (await get(server, "/healthz"))[:2] == (200, b"ok\n")
 
 
-async def test_big_adverts_are_taken() -> None:
+async def test_big_announcements_are_taken() -> None:
     """An announcement of thousands of blobs fits into a message."""
     async with tracker() as server, clients([server.url]) as (client,):
         digests = [blob(str(number)) for number in range(5000)]

@@ -50,7 +50,7 @@ def summaries(
 
 
 def announcement(node_id: NodeId, summary: str) -> Announcement:
-    """A sign of life with a summary."""
+    """A keepalive with a summary."""
     node = NodeInfo(node_id=node_id, host="127.0.0.1", port=7000)
     return Announcement(node=node, full=True, summary=summary)
 

@@ -13,8 +13,8 @@ from eagle_node.download.seeder_failover import (
     ELECTION_S,
     FallBackToOrigin,
     OpenStream,
-    OriginTurn,
     SeederFailover,
+    SeederOrder,
 )
 from eagle_node.download.segment_scheduler import (
     LOOKAHEAD,
@@ -48,11 +48,11 @@ class Story:
         seeders: int = 3,
         window: int = 2,
         have: Sequence[int] = (),
-        own_turn: bool = False,
+        is_seeder: bool = False,
         elected: bool = False,
     ) -> None:
         self.now = 100.0
-        self.turn = OriginTurn(before=(A, B, C)[:seeders], own_turn=own_turn)
+        self.turn = SeederOrder(before=(A, B, C)[:seeders], is_seeder=is_seeder)
         self.failover = SeederFailover(lambda: self.turn, elected=elected, clock=lambda: self.now)
         self.scheduler = SegmentScheduler(
             self.failover, window=window, stall_s=STALL, clock=lambda: self.now
@@ -80,9 +80,9 @@ class Story:
         """Nobody answers at its address."""
         return self.scheduler.stream_ended(Unavailable("nobody answers"), gone=True)
 
-    def elect(self, *seeders: Address, own_turn: bool = False) -> list[Action]:
+    def elect(self, *seeders: Address, is_seeder: bool = False) -> list[Action]:
         """Others have the role."""
-        self.turn = OriginTurn(before=seeders, own_turn=own_turn)
+        self.turn = SeederOrder(before=seeders, is_seeder=is_seeder)
         step = self.failover.refresh()
         return [] if step is None else [step]
 
@@ -511,8 +511,8 @@ def test_segments_that_are_here_are_not_fetched() -> None:
 
 def test_the_next_seeder_in_line_does_not_wait_for_those_who_wait_for_it() -> None:
     """With the last seeder before it gone, segments on their way do not keep it from the origin."""
-    for own_turn, actions in ((True, [FallBackToOrigin("the connection broke")]), (False, [])):
-        story = Story(seeders=1, own_turn=own_turn)
+    for is_seeder, actions in ((True, [FallBackToOrigin("the connection broke")]), (False, [])):
+        story = Story(seeders=1, is_seeder=is_seeder)
         story.lay_out()
         story.metainfo(0, 1)
         assert story.scheduler.stream_ended(BROKEN) == actions
@@ -540,13 +540,13 @@ def test_a_successor_of_the_last_seeder_is_waited_for() -> None:
 @pytest.mark.parametrize("laid_out", [True, False])
 def test_who_is_elected_goes_to_the_origin(laid_out: bool) -> None:
     """The others wait for it."""
-    (action,) = bereft(laid_out=laid_out).wait(2).elect(A, own_turn=True)
+    (action,) = bereft(laid_out=laid_out).wait(2).elect(A, is_seeder=True)
     assert isinstance(action, FallBackToOrigin)
 
 
 def test_a_seeder_that_was_elected_first_is_asked_first() -> None:
     """Even by a node whose turn at the origin comes next."""
-    assert bereft().wait(2).elect(A, B, own_turn=True) == [OpenStream(B)]
+    assert bereft().wait(2).elect(A, B, is_seeder=True) == [OpenStream(B)]
 
 
 def test_nobody_is_waited_for_long() -> None:
@@ -628,7 +628,7 @@ def test_one_that_loses_its_role_and_tells_nothing_is_left(first: bool) -> None:
     """It waits for its successor: this node, or another seeder that is known."""
     story = bereft()
     assert story.elect(B) == [OpenStream(B)]
-    assert (story.elect(own_turn=True) if first else story.elect(C)) == []
+    assert (story.elect(is_seeder=True) if first else story.elect(C)) == []
     assert story.quiet(1.5) == []
     (action,) = story.quiet(0.5)
     assert isinstance(action, FallBackToOrigin) if first else action == OpenStream(C)
@@ -651,5 +651,5 @@ def test_those_that_have_the_role_are_asked_for_ranges_first() -> None:
     assert story.failover.order() == [A, B]
     story.elect(C, B)
     assert story.failover.order() == [C, B, A]
-    story.elect(own_turn=True)
+    story.elect(is_seeder=True)
     assert story.failover.order() == [A, B, C]

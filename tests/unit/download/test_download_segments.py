@@ -11,7 +11,7 @@ import pytest
 from eagle_node.common.values import NodeId
 from eagle_node.download.download import Download
 from eagle_node.download.plan_follower import PlanFollower
-from eagle_node.download.segment_torrents import CHANGE_PARENT_S, SUSPICIOUS_S, SegmentTorrents
+from eagle_node.download.segment_torrents import CHANGE_PARENT_S, QUIET_S, SegmentTorrents
 from eagle_node.tracker.messages import PeerAddress, Plan, PlanRequest
 
 OLD, NEW = (
@@ -86,22 +86,22 @@ async def scene() -> Scene:
 async def test_what_stands_still_turns_to_the_plan(scene: Scene) -> None:
     """Who fed it may be behind this node by now; what moves is left where it is."""
     await scene.plan(NEW)
-    scene.now = SUSPICIOUS_S
+    scene.now = QUIET_S
     scene.torrents.progressed(1, 16384)
     scene.torrents.reconnect_to_planned_parents()
     assert scene.announced == [0]
     assert await scene.offers[0]() == [NEW]
-    scene.now = 1.9 * SUSPICIOUS_S
+    scene.now = 1.9 * QUIET_S
     scene.torrents.reconnect_to_planned_parents()
     assert scene.announced == [0]
-    scene.now = 2 * SUSPICIOUS_S
+    scene.now = 2 * QUIET_S
     scene.torrents.reconnect_to_planned_parents()
     assert scene.announced == [0, 1]
 
 
 async def test_what_stands_still_with_its_planned_parent_is_left(scene: Scene) -> None:
     """It has nothing to give yet: asking again would not help."""
-    scene.now = 10 * SUSPICIOUS_S
+    scene.now = 10 * QUIET_S
     scene.torrents.reconnect_to_planned_parents()
     assert scene.announced == []
 
@@ -140,7 +140,7 @@ async def test_what_was_started_while_nobody_was_planned_turns_to_the_plan() -> 
     await scene.start()
     scene.torrents.reconnect_to_planned_parents()
     await scene.plan(NEW)
-    scene.now = SUSPICIOUS_S
+    scene.now = QUIET_S
     scene.torrents.reconnect_to_planned_parents()
     assert scene.announced == [0, 1]
     assert await scene.offers[0]() == [NEW]

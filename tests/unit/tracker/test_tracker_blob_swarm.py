@@ -1,4 +1,4 @@
-"""From whom each downloader of one blob takes it: cells, their line, and failures."""
+"""From whom each downloader of one blob takes it: peer groups, their line, and failures."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from itertools import pairwise
 import pytest
 
 from eagle_node.tracker.messages import Announcement, NodeInfo
-from eagle_node.tracker.trees import USUAL_RATE, fan_of, open_for_s
+from eagle_node.tracker.trees import DEFAULT_RATE, fan_out, open_for_s
 from tests.unit.tracker.builders import BLOB, NOTHING, SIZE, Cluster, node, node_id
 
-FAST, LATE = 20_000_000, open_for_s(SIZE, USUAL_RATE) + 0.01
-"""Bytes/s of a usual node; seconds after which a cell takes nobody any more."""
+FAST, LATE = 20_000_000, open_for_s(SIZE, DEFAULT_RATE) + 0.01
+"""Bytes/s of a usual node; seconds after which a peer group takes nobody any more."""
 ORIGIN = node(1, zone="a", seeder=True)
 
 
@@ -62,14 +62,14 @@ def crossings(cluster: Cluster, infos: Sequence[NodeInfo]) -> dict[str, Fraction
     return crossed
 
 
-def test_the_first_hangs_on_the_seeder() -> None:
+def test_the_first_downloads_from_the_seeder() -> None:
     """Nobody else has anything yet."""
     assert cold().joins(node(2, zone="a")) == [[1]]
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 10, 100])
 def test_the_seeders_uplink_carries_one_copy(size: int) -> None:
-    """Nodes that ask at one time form one cell, which takes each byte from the seeder once."""
+    """Nodes that ask at one time form one group, which takes each byte from the seeder once."""
     infos = many(range(2, 2 + size))
     fed = loads(cold(*infos), infos)
     assert fed[1] == 1
@@ -90,7 +90,7 @@ def test_the_fallbacks_of_a_plan_end_at_the_seeder() -> None:
                 assert cluster.parents(node(below, zone="a"))[stripe] == above
 
 
-def test_a_cell_that_grows_changes_its_shape() -> None:
+def test_a_peer_group_that_grows_changes_its_shape() -> None:
     """Few nodes are a chain; where many join, all are fed in stripes, and told so."""
     infos = many(range(2, 102))
     cluster = cold(*infos[:5])
@@ -112,8 +112,8 @@ def test_asking_again_changes_nothing() -> None:
     assert {info.node_id: cluster.parents(info) for info in infos} == before
 
 
-def test_late_nodes_form_the_next_cell() -> None:
-    """Who comes after a cell has closed is fed by it, and feeds nobody in it."""
+def test_late_nodes_form_the_next_peer_group() -> None:
+    """Who comes after a peer group has closed is fed by it, and feeds nobody in it."""
     early, late = many(range(2, 10)), many(range(20, 28))
     cluster = cold(*early)
     before = [cluster.parents(info) for info in early]
@@ -143,7 +143,7 @@ def test_generations_form_a_line() -> None:
     assert max(loads(cluster, everybody).values()) == 1
 
 
-def test_a_cell_of_which_one_is_done_takes_nobody() -> None:
+def test_a_peer_group_of_which_one_is_done_takes_nobody() -> None:
     """Who asks when others have the blob already does not make them wait for it."""
     infos = many(range(2, 6))
     cluster = cold(*infos)
@@ -180,7 +180,7 @@ def test_a_zone_without_the_seeder_is_fed_meanwhile() -> None:
     assert loads(cold(*infos), infos)[1] == 1
 
 
-def test_late_nodes_of_a_zone_hang_on_their_zone() -> None:
+def test_late_nodes_of_a_zone_download_from_their_zone() -> None:
     """The second generation crosses no border that the first one has crossed."""
     infos = many(range(2, 5)) + many(range(10, 13), zone="b")
     cluster = cold(*infos)
@@ -202,7 +202,10 @@ def test_slow_nodes_are_apart() -> None:
     cluster = cold(*infos)
     assert not feeders(cluster, usual) & numbers(slow)
     outside = loads(cluster, slow)
-    assert sorted(outside[number] for number in numbers(usual))[-2:] == [0, fan_of(1_000_000, FAST)]
+    assert sorted(outside[number] for number in numbers(usual))[-2:] == [
+        0,
+        fan_out(1_000_000, FAST),
+    ]
 
 
 def test_who_turns_out_slow_is_moved() -> None:
@@ -216,7 +219,7 @@ def test_who_turns_out_slow_is_moved() -> None:
     assert set(cluster.parents(slow)) <= numbers(infos[1:])
 
 
-def test_one_complaint_puts_a_node_behind_its_cell() -> None:
+def test_one_complaint_puts_a_node_behind_its_peer_group() -> None:
     """Who complained comes to its place; nobody feeds two because of it."""
     infos = many(range(2, 12))
     cluster = cold(*infos)
@@ -249,7 +252,7 @@ def test_a_complainant_who_repeats_itself_demotes_nobody() -> None:
     assert cluster.parents(node(12, zone="a")) == [2]
 
 
-def test_an_idle_holder_beats_a_cell() -> None:
+def test_an_idle_holder_beats_a_peer_group() -> None:
     """Who can have a holder for itself does not join those who wait for each other."""
     cluster = Cluster()
     for holder in many((50, 51)):
@@ -265,7 +268,7 @@ def test_an_idle_holder_beats_a_cell() -> None:
 
 
 def test_a_holder_of_another_zone_does_not_draw_a_node_out_of_its_own() -> None:
-    """A cell of the own zone is joined although somebody far away is idle."""
+    """A peer group of the own zone is joined although somebody far away is idle."""
     infos = many(range(2, 5), zone="b")
     cluster = cold(*infos)
     cluster.holds(node(50, zone="c"))
@@ -274,7 +277,7 @@ def test_a_holder_of_another_zone_does_not_draw_a_node_out_of_its_own() -> None:
 
 
 def test_who_wants_a_part_feeds_nobody() -> None:
-    """A partial reader takes from the others' cell; nobody, of any time, takes from it."""
+    """A partial reader takes from the others' peer group; nobody, of any time, takes from it."""
     infos = many(range(2, 6))
     cluster = cold(*infos)
     reader = node(9, zone="a")
@@ -290,7 +293,7 @@ def test_who_wants_a_part_feeds_nobody() -> None:
 
 
 def test_who_wants_all_after_a_part_joins_the_others() -> None:
-    """A reader that asks for the whole blob stands in a cell like anybody else."""
+    """A reader that asks for the whole blob stands in a peer group like anybody else."""
     reader = node(2, zone="a")
     cluster = cold()
     cluster.joins(reader, partial=True)
@@ -302,7 +305,7 @@ def test_who_wants_all_after_a_part_joins_the_others() -> None:
 
 
 def test_who_is_done_takes_nothing_and_keeps_its_place() -> None:
-    """A member that has the blob goes on feeding those who hang on it."""
+    """A member that has the blob goes on feeding those who download from it."""
     infos = many(range(2, 12))
     cluster = cold(*infos)
     before = [cluster.parents(info) for info in infos[1:]]
@@ -314,7 +317,7 @@ def test_who_is_done_takes_nothing_and_keeps_its_place() -> None:
 @pytest.mark.parametrize("size", [16, 64])
 @pytest.mark.parametrize("dead", [2, 3, 4, 8, 9, 16, 17])
 def test_a_dead_members_place_is_filled(dead: int, size: int) -> None:
-    """Whoever of a cell dies, its children are fed by living ones, at nobody's greater cost."""
+    """Whoever of a group dies, its children are fed by living ones, at nobody's greater cost."""
     infos = many(range(2, 2 + size))
     cluster = cold(*infos)
     left = [info for info in infos if info.node_id != node_id(dead)]
@@ -335,7 +338,7 @@ def test_a_dead_node_is_in_no_plan() -> None:
             assert not any(4 in peers for peers in cluster.joins(info))
 
 
-def test_cells_of_a_dead_host_find_another() -> None:
+def test_peer_groups_of_a_dead_host_find_another() -> None:
     """When a holder that feeds a cell dies, the cell hangs on what is left, the seeder at last."""
     cluster = cold()
     for holder in many((50, 51)):
@@ -352,8 +355,8 @@ def test_cells_of_a_dead_host_find_another() -> None:
     assert set(cluster.parents(first)) == {1}
 
 
-def test_a_cell_outlives_the_cell_it_hangs_on() -> None:
-    """When all of the cell before it die, a cell takes their place at the seeder."""
+def test_a_peer_group_outlives_the_peer_group_it_downloads_from() -> None:
+    """When all of the peer group before it die, a peer group takes their place at the seeder."""
     early, late = many(range(2, 6)), many(range(20, 24))
     cluster = cold(*early)
     cluster.now = LATE

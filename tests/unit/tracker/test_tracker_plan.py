@@ -1,4 +1,4 @@
-"""What a cell hangs on, and who stands in for a parent, sentence by sentence."""
+"""What a peer group downloads from, and who stands in for a parent, sentence by sentence."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from msgspec.structs import replace
 from eagle_node.common.layout import layout_of
 from eagle_node.tracker.trees import (
     CHAIN,
+    DEFAULT_RATE,
     MAX_PEERS,
     SLOW,
     STRIPED,
     TREE,
-    USUAL_RATE,
-    Host,
-    Kind,
+    Upstream,
+    UpstreamKind,
     is_slow,
     open_for_s,
     order,
@@ -23,9 +23,9 @@ from eagle_node.tracker.trees import (
 )
 from tests.unit.tracker.builders import MIB, SIZE, node, node_id
 
-COMPLETE = Host(kind=Kind.COMPLETE, near=True, load=0)
-CELL = Host(kind=Kind.CELL, near=True, load=0, number=1)
-SEEDER = Host(kind=Kind.SEEDER, near=True, load=0)
+COMPLETE = Upstream(kind=UpstreamKind.COMPLETE, near=True, load=0)
+GROUP = Upstream(kind=UpstreamKind.GROUP, near=True, load=0, number=1)
+SEEDER = Upstream(kind=UpstreamKind.SEEDER, near=True, load=0)
 
 
 def numbers(ancestors: range, others: range, *failed: int) -> list[int]:
@@ -36,18 +36,18 @@ def numbers(ancestors: range, others: range, *failed: int) -> list[int]:
 
 def test_few_nodes_form_a_chain() -> None:
     """A hop is cheap as long as there are few; a lone node is a chain as well."""
-    assert {shape_for(nodes, SIZE, USUAL_RATE) for nodes in (0, 1, 2, 4, 10)} == {CHAIN}
+    assert {shape_for(nodes, SIZE, DEFAULT_RATE) for nodes in (0, 1, 2, 4, 10)} == {CHAIN}
 
 
 def test_many_nodes_form_two_trees_in_stripes() -> None:
     """Levels grow with the logarithm of the number of nodes; each uplink still carries one copy."""
-    assert {shape_for(nodes, SIZE, USUAL_RATE) for nodes in (100, 1000, 10_000)} == {STRIPED}
+    assert {shape_for(nodes, SIZE, DEFAULT_RATE) for nodes in (100, 1000, 10_000)} == {STRIPED}
     assert STRIPED.stripes == STRIPED.arity
 
 
-def test_a_growing_cell_leaves_the_chain_once() -> None:
+def test_a_growing_peer_group_leaves_the_chain_once() -> None:
     """From some number of nodes on, trees are better, and stay so."""
-    shapes = [shape_for(nodes, SIZE, USUAL_RATE) for nodes in range(1, 2000)]
+    shapes = [shape_for(nodes, SIZE, DEFAULT_RATE) for nodes in range(1, 2000)]
     chains = shapes.count(CHAIN)
     assert shapes == [CHAIN] * chains + [STRIPED] * (1999 - chains)
 
@@ -56,8 +56,8 @@ def test_a_growing_cell_leaves_the_chain_once() -> None:
 def test_a_blob_of_one_segment_goes_through_one_binary_tree(size: int) -> None:
     """What has no second segment, or none at all, has nothing to deal out."""
     assert len(layout_of(size).segments) <= 1
-    assert shape_for(2, size, USUAL_RATE) == CHAIN
-    assert shape_for(1000, size, USUAL_RATE) == TREE
+    assert shape_for(2, size, DEFAULT_RATE) == CHAIN
+    assert shape_for(1000, size, DEFAULT_RATE) == TREE
 
 
 def test_a_plain_tree_is_for_what_is_small_for_the_links() -> None:
@@ -66,15 +66,15 @@ def test_a_plain_tree_is_for_what_is_small_for_the_links() -> None:
     assert shape_for(1000, 256 << 10, 0) == CHAIN
 
 
-def test_a_cell_is_open_for_a_share_of_the_blobs_time() -> None:
+def test_a_peer_group_is_open_for_a_share_of_the_blobs_time() -> None:
     """The share is a twentieth, within 1.2 and 2 seconds."""
-    assert open_for_s(30 * USUAL_RATE, USUAL_RATE) == pytest.approx(1.5)
-    assert open_for_s(MIB, USUAL_RATE) == 1.2
-    assert open_for_s(1 << 40, USUAL_RATE) == 2.0
+    assert open_for_s(30 * DEFAULT_RATE, DEFAULT_RATE) == pytest.approx(1.5)
+    assert open_for_s(MIB, DEFAULT_RATE) == 1.2
+    assert open_for_s(1 << 40, DEFAULT_RATE) == 2.0
 
 
-def test_a_cell_is_open_even_if_nothing_flows() -> None:
-    """A usual rate of nothing opens a cell for as long as any may be."""
+def test_a_peer_group_is_open_even_if_nothing_flows() -> None:
+    """A usual rate of nothing opens a peer group for as long as any may be."""
     assert open_for_s(SIZE, 0) == 2.0
     assert open_for_s(0, 0) == 1.2
 
@@ -93,25 +93,25 @@ def test_slow_is_who_is_known_to_be_below_half_of_the_usual(rate: int, slow: boo
     [
         pytest.param(
             replace(COMPLETE, load=9, is_slow=True, near=False),
-            replace(COMPLETE, votes=1),
+            replace(COMPLETE, complaint_count=1),
             id="anything before one that somebody complained of",
         ),
         pytest.param(
-            replace(CELL, load=9, near=False),
-            replace(CELL, is_slow=True),
+            replace(GROUP, load=9, near=False),
+            replace(GROUP, is_slow=True),
             id="any usual one, however far, before slow ones",
         ),
         pytest.param(
-            replace(CELL, load=9),
+            replace(GROUP, load=9),
             replace(COMPLETE, near=False),
             id="a loaded one of the zone before a free one of another",
         ),
         pytest.param(SEEDER, replace(COMPLETE, load=1), id="what is free before what feeds"),
-        pytest.param(COMPLETE, CELL, id="a complete holder before those still downloading"),
-        pytest.param(CELL, SEEDER, id="those still downloading before the seeder"),
+        pytest.param(COMPLETE, GROUP, id="a complete holder before those still downloading"),
+        pytest.param(GROUP, SEEDER, id="those still downloading before the seeder"),
         pytest.param(
             replace(COMPLETE, load=2),
-            replace(CELL, load=1),
+            replace(GROUP, load=1),
             id="of two that feed, a complete one whatever its load",
         ),
         pytest.param(
@@ -124,10 +124,10 @@ def test_slow_is_who_is_known_to_be_below_half_of_the_usual(rate: int, slow: boo
             replace(COMPLETE, distance=(1, -32)),
             id="near ones before far ones",
         ),
-        pytest.param(replace(CELL, number=2), CELL, id="the last of the line of equals"),
+        pytest.param(replace(GROUP, number=2), GROUP, id="the last of the line of equals"),
     ],
 )
-def test_the_better_host_comes_first(better: Host, worse: Host) -> None:
+def test_the_better_host_comes_first(better: Upstream, worse: Upstream) -> None:
     """The first difference decides, in the order of complaints, speed, zone, load, kind, place."""
     assert rank(better) < rank(worse)
 

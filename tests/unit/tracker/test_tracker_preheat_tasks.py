@@ -14,7 +14,7 @@ from eagle_node.tracker.messages import (
     decode,
     encode,
 )
-from eagle_node.tracker.preheat_tasks import KEEP_S, MOST_KEPT_BLOBS, MOST_TASKS, PreheatTasks
+from eagle_node.tracker.preheat_tasks import KEEP_S, MAX_BLOBS, MAX_TASKS, PreheatTasks
 
 A, B, C = (NodeId(f"{number:032x}") for number in range(3))
 BLOB = TaskBlob(digest=Digest("sha256:" + "0" * 64), size=5)
@@ -40,7 +40,7 @@ def report(name: str = "x", *, ended: bool = True, error: str = "") -> TaskRepor
 def test_a_preheat_task_waits_until_each_target_has_ended_it() -> None:
     """Reports that are not final leave it waiting; a failure ends it as well."""
     board = PreheatTasks({A, B, C}.__contains__)
-    assert board.leave(preheat_task(), 0.0) == {}
+    assert board.add(preheat_task(), 0.0) == {}
     assert [board.waits_for(node) for node in (A, B, C)] == [True, True, False]
     assert [each.id for each in board.claim(A, [], 1.0)] == ["x"]
     board.claim(A, [report(ended=False)], 2.0)
@@ -48,31 +48,31 @@ def test_a_preheat_task_waits_until_each_target_has_ended_it() -> None:
     board.claim(A, [report()], 3.0)
     board.claim(B, [report(error="no room")], 3.0)
     assert [board.waits_for(node) for node in (A, B)] == [False, False]
-    assert board.leave(preheat_task(), 4.0) == {A: report(), B: report(error="no room")}
+    assert board.add(preheat_task(), 4.0) == {A: report(), B: report(error="no room")}
     board.check()
 
 
 def test_a_node_learns_of_itself_only() -> None:
     """A list of thousands of targets is not sent to each of them."""
     board = PreheatTasks({A, B, C}.__contains__)
-    board.leave(preheat_task(), 0.0)
+    board.add(preheat_task(), 0.0)
     assert board.claim(B, [], 0.0)[0].targets == (B,)
 
 
 def test_strangers_report_nothing() -> None:
     """A node that is no target does not count, nor does a report of what nobody has left."""
     board = PreheatTasks({A, B, C}.__contains__)
-    board.leave(preheat_task(), 0.0)
+    board.add(preheat_task(), 0.0)
     assert board.claim(C, [report(), report("y")], 0.0) == []
-    assert board.leave(preheat_task(), 0.0) == {}
+    assert board.add(preheat_task(), 0.0) == {}
     board.check()
 
 
 def test_what_is_not_renewed_is_forgotten() -> None:
     """Its owner has gone; what is withdrawn goes at once."""
     board = PreheatTasks({A, B, C}.__contains__)
-    board.leave(preheat_task("x"), 0.0)
-    board.leave(preheat_task("y"), 10.0)
+    board.add(preheat_task("x"), 0.0)
+    board.add(preheat_task("y"), 10.0)
     assert [each.id for each in board.claim(A, [], KEEP_S + 1)] == ["y"]
     board.withdraw("y")
     board.withdraw("y")
@@ -82,10 +82,10 @@ def test_what_is_not_renewed_is_forgotten() -> None:
 def test_there_is_room_for_so_many() -> None:
     """A further one is refused, one that is here already is renewed."""
     board = PreheatTasks({A, B, C}.__contains__)
-    for number in range(MOST_TASKS):
-        assert board.leave(preheat_task(str(number)), 0.0) is not None
-    assert board.leave(preheat_task("further"), 0.0) is None
-    assert board.leave(preheat_task("0"), 1.0) is not None
+    for number in range(MAX_TASKS):
+        assert board.add(preheat_task(str(number)), 0.0) is not None
+    assert board.add(preheat_task("further"), 0.0) is None
+    assert board.add(preheat_task("0"), 1.0) is not None
 
 
 def test_credentials_reach_the_targets_and_nobody_else() -> None:
@@ -110,10 +110,10 @@ def test_targets_that_the_tracker_does_not_know_are_not_kept() -> None:
     known = {A}
     board = PreheatTasks(known.__contains__)
     invented = [NodeId(f"{number:032x}") for number in range(10, 5000)]
-    board.leave(preheat_task("x", A, B, *invented), 0.0)
+    board.add(preheat_task("x", A, B, *invented), 0.0)
     assert [board.waits_for(node) for node in (A, B, invented[0])] == [True, False, False]
     known.add(B)
-    board.leave(preheat_task("x", A, B, *invented), 1.0)
+    board.add(preheat_task("x", A, B, *invented), 1.0)
     assert board.waits_for(B)
     board.check()
 
@@ -121,17 +121,17 @@ def test_targets_that_the_tracker_does_not_know_are_not_kept() -> None:
 def test_a_tracker_keeps_so_many_blobs_and_no_more() -> None:
     """However they are spread over preheat tasks; what goes makes room."""
     board = PreheatTasks({A}.__contains__)
-    half = replace(preheat_task("x", A), blobs=(BLOB,) * (MOST_KEPT_BLOBS // 2))
-    assert board.leave(half, 0.0) == {}
-    assert board.leave(replace(half, id="y"), 0.0) == {}
-    assert board.leave(preheat_task("z", A), 0.0) is None
+    half = replace(preheat_task("x", A), blobs=(BLOB,) * (MAX_BLOBS // 2))
+    assert board.add(half, 0.0) == {}
+    assert board.add(replace(half, id="y"), 0.0) == {}
+    assert board.add(preheat_task("z", A), 0.0) is None
     board.withdraw("x")
-    assert board.leave(preheat_task("z", A), 0.0) == {}
+    assert board.add(preheat_task("z", A), 0.0) == {}
 
 
 def test_who_has_reported_is_not_told_the_blobs_again() -> None:
     """A node asks each second while it works."""
     board = PreheatTasks({A}.__contains__)
-    board.leave(preheat_task("x", A), 0.0)
+    board.add(preheat_task("x", A), 0.0)
     assert [each.blobs for each in board.claim(A, [], 1.0)] == [(BLOB,)]
     assert [each.blobs for each in board.claim(A, [report(ended=False)], 2.0)] == [()]

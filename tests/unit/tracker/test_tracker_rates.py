@@ -8,9 +8,9 @@ import pytest
 
 from eagle_node.common.layout import layout_of
 from eagle_node.tracker.messages import Announcement, MeasuredRate, NodeInfo, PlanRequest, pack
-from eagle_node.tracker.nodes import GAUGE_S, NodeRecord, Rings
-from eagle_node.tracker.state import STAND_BACK_S
-from eagle_node.tracker.trees import fan_of
+from eagle_node.tracker.nodes import MEASUREMENT_TTL_S, NodeRecord, Rings
+from eagle_node.tracker.state import SLOW_NODE_DELAY_S
+from eagle_node.tracker.trees import fan_out
 from tests.unit.tracker.builders import BLOB, MIB, NOTHING, SEGMENTS, SIZE, Cluster, node, node_id
 
 FAST, LAME = 2_500_000, 625_000
@@ -41,18 +41,18 @@ class Measured(Cluster):
 
     def told(self, info: NodeInfo) -> list[int]:
         """Against whom a node should measure its link."""
-        return [number(p.node_id) for p in self.machine.gauges_for(info.node_id, self.now)]
+        return [number(p.node_id) for p in self.machine.probe_targets(info.node_id, self.now)]
 
     def tell(self, info: NodeInfo, others: Iterable[int], rate: int | None = None) -> None:
         """A node has measured against others."""
-        gauged = tuple(
+        measured = tuple(
             MeasuredRate(
                 node_id=node_id(other),
                 rate=self.rate(number(info.node_id), other) if rate is None else rate,
             )
             for other in others
         )
-        self.announce(Announcement(node=info, gauged=gauged))
+        self.announce(Announcement(node=info, measured=measured))
 
     def measure(self) -> None:
         """All do as they are told, until nobody is told any more."""
@@ -101,7 +101,7 @@ def test_every_node_measures_against_two_others() -> None:
     assert cluster.told(cluster.nodes[4]) == [3]
     cluster.measure()
     assert not any(cluster.told(info) for info in cluster.nodes)
-    cluster.now += GAUGE_S
+    cluster.now += MEASUREMENT_TTL_S
     for info in cluster.nodes:
         cluster.announce(Announcement(node=info))
     assert cluster.told(cluster.nodes[4]) == [4, 3]
@@ -138,7 +138,7 @@ def test_a_way_that_could_not_be_measured_says_nothing() -> None:
     """Old nodes and closed ports make nobody slow; others are measured against instead."""
     cluster = Measured(8)
     cluster.measure()
-    cluster.now += GAUGE_S / 2
+    cluster.now += MEASUREMENT_TTL_S / 2
     cluster.tell(cluster.nodes[4], [4, 3], rate=0)
     assert cluster.told(cluster.nodes[4]) == [2, 1]
     cluster.pull(*cluster.nodes)
@@ -159,7 +159,7 @@ def test_another_group_tells_nothing() -> None:
 
 @pytest.mark.parametrize("at_once", [True, False])
 def test_a_wave_is_told_who_is_slow(at_once: bool) -> None:
-    """Before it begins or in the middle of it: fast nodes hang on fast ones only."""
+    """Before it begins or in the middle of it: fast nodes download from fast ones only."""
     cluster = Measured(16, slow=(2, 3, 9, 14))
     if at_once:
         cluster.measure()
@@ -199,8 +199,8 @@ def test_a_limit_bounds_what_was_measured() -> None:
 
 def test_slow_nodes_hang_side_by_side() -> None:
     """Three of a quarter of the rate on the uplink that the last fast node has to spare."""
-    assert fan_of(LAME, FAST) == 3
-    assert fan_of(1, FAST) == 4, "however slow"
+    assert fan_out(LAME, FAST) == 3
+    assert fan_out(1, FAST) == 4, "however slow"
     cluster = Measured(16, slow=(2, 3, 4, 5))
     cluster.measure()
     cluster.pull(*cluster.nodes)
@@ -225,10 +225,10 @@ def test_a_slow_holder_feeds_its_like_only() -> None:
     assert cluster.parents(second) == [8]
 
 
-def test_who_is_banned_stands_in_one_cell() -> None:
+def test_who_is_banned_stands_in_one_peer_group() -> None:
     """Nobody knows how much it may be given."""
-    assert fan_of(0, FAST) == 1
-    assert fan_of(2 * FAST, FAST) == 1
+    assert fan_out(0, FAST) == 1
+    assert fan_out(2 * FAST, FAST) == 1
 
 
 def test_slow_nodes_let_the_others_in() -> None:
@@ -239,9 +239,9 @@ def test_slow_nodes_let_the_others_in() -> None:
 
     def lets(which: int, size: int = SIZE) -> bool:
         request = PlanRequest(node=cluster.nodes[which - 1], digest=BLOB, size=size)
-        return cluster.machine.lets_others_in(request)
+        return cluster.machine.should_delay(request)
 
-    assert STAND_BACK_S < 1.0
+    assert SLOW_NODE_DELAY_S < 1.0
     assert lets(7)
     assert not lets(8)
     assert not lets(7, size=MIB)
@@ -252,20 +252,20 @@ def test_slow_nodes_let_the_others_in() -> None:
 def test_one_measurement_is_none() -> None:
     """Between two nodes nobody can tell whose link it was, in whatever direction."""
     known = NodeRecord(node(1), 0.0)
-    for came in (True, False):
-        known.gauge(node_id(2), LAME, 0.0, came=came)
+    for is_inbound in (True, False):
+        known.record_rate(node_id(2), LAME, 0.0, is_inbound=is_inbound)
     assert known.rated == known.info
-    known.gauge(node_id(3), LAME, 0.0, came=False)
+    known.record_rate(node_id(3), LAME, 0.0, is_inbound=False)
     assert known.rated.upload_rate == LAME
-    known.gauge(node_id(4), FAST, 0.0, came=True)
+    known.record_rate(node_id(4), FAST, 0.0, is_inbound=True)
     assert known.rated.upload_rate == FAST
-    known.gauge(node_id(5), LAME, GAUGE_S, came=True)
+    known.record_rate(node_id(5), LAME, MEASUREMENT_TTL_S, is_inbound=True)
     assert known.rated == known.info, "what is old counts no more"
 
 
 @pytest.mark.parametrize(("rate", "feeds"), [(LAME, False), (FAST, True)])
 def test_who_gets_more_than_it_was_thought_to_is_taken_back(rate: int, feeds: bool) -> None:
-    """In the middle of the wave, by what it advertises: those who come now hang on it."""
+    """In the middle of the wave, by what it advertises: those who come now download from it."""
     cluster = Measured(12, slow=(7,))
     cluster.measure()
     cluster.pull(*cluster.nodes)

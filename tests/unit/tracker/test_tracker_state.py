@@ -58,7 +58,7 @@ def test_an_expected_seeder_that_is_none_any_more_is_not_waited_for() -> None:
 
 
 def test_who_goes_to_the_origin_takes_the_seeders_place() -> None:
-    """It waits for nobody, its children take what it left, and the wave hangs on it."""
+    """It waits for nobody, its children take what it left, and the wave downloads from it."""
     cluster = Cluster()
     cluster.announce(Announcement(node=node(1, seeder=True)))
     for number in (2, 3, 4):
@@ -336,7 +336,7 @@ def test_those_who_were_told_another_size_are_in_a_wave_of_their_own() -> None:
     assert cluster.parents(node(3)) == [1]
 
 
-def test_a_full_advert_replaces_what_was_known() -> None:
+def test_a_full_announcement_replaces_what_was_known() -> None:
     """Blobs that a full announcement does not name are the node's no more."""
     cluster = Cluster()
     cluster.holds(node(1))
@@ -344,7 +344,7 @@ def test_a_full_advert_replaces_what_was_known() -> None:
     assert cluster.joins(node(9)) == [[]]
 
 
-def test_a_full_advert_does_not_end_a_download() -> None:
+def test_a_full_announcement_does_not_end_a_download() -> None:
     """A node that has just joined a wave and has nothing yet stays in it."""
     cluster = Cluster()
     cluster.holds(node(1, seeder=True))
@@ -355,7 +355,7 @@ def test_a_full_advert_does_not_end_a_download() -> None:
 
 
 def test_a_seeder_that_feeds_others_never_waits_for_them() -> None:
-    """A seeder that asks for a plan while nodes hang on it keeps its place at the head."""
+    """A seeder that asks for a plan while nodes download from it keeps its place at the head."""
     cluster = Cluster()
     origin = node(1, seeder=True)
     cluster.holds(origin, have=NOTHING)

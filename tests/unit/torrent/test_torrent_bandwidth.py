@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from eagle_node.torrent.bandwidth import GOVERN_INTERVAL_S, BandwidthLimiter, Limits
+from eagle_node.torrent.bandwidth import ADJUST_INTERVAL_S, BandwidthLimiter, Limits
 from eagle_node.torrent.session import Traffic
 from tests.unit.common.virtual_time import run_virtually
 
@@ -58,9 +58,9 @@ async def simulate(
 
     tasks = [asyncio.create_task(take()) for _ in range(takers)]
     sent = held_back = 0.0
-    for interval in range(int(seconds / GOVERN_INTERVAL_S)):
-        await asyncio.sleep(GOVERN_INTERVAL_S)
-        held_back += shares[-1] * GOVERN_INTERVAL_S * obeys(interval)
+    for interval in range(int(seconds / ADJUST_INTERVAL_S)):
+        await asyncio.sleep(ADJUST_INTERVAL_S)
+        held_back += shares[-1] * ADJUST_INTERVAL_S * obeys(interval)
         if interval % at_once == at_once - 1:
             sent, held_back = sent + held_back, 0.0
         governor.on_traffic(traffic(int(sent)))

@@ -34,7 +34,7 @@ DONE = TaskReport(preheat_task=JOB.id, blobs=1, have_bytes=5, ended=True)
 CLAIM = encode(TaskClaim(node_id=TARGET, reports=(DONE,)))
 
 
-class Host:
+class Upstream:
     """Calls the tracker from one address."""
 
     def __init__(self, session: aiohttp.ClientSession) -> None:
@@ -55,14 +55,14 @@ class Host:
 
 
 @asynccontextmanager
-async def host(url: str, address: str) -> AsyncIterator[Host]:
+async def host(url: str, address: str) -> AsyncIterator[Upstream]:
     """One that calls from ``address``."""
     connector = aiohttp.TCPConnector(local_addr=(address, 0))
     async with aiohttp.ClientSession(url, connector=connector) as session:
-        yield Host(session)
+        yield Upstream(session)
 
 
-async def reports(owner: Host) -> Mapping[NodeId, TaskReport]:
+async def reports(owner: Upstream) -> Mapping[NodeId, TaskReport]:
     """What the owner of the job is told."""
     status, body = await owner.post("/v1/preheat-tasks", encode(JOB))
     assert status == 200
@@ -107,6 +107,6 @@ def test_a_node_is_known_by_its_certificate_or_its_address(caller: Caller, *, co
     callers = Callers()
     callers.announced(TARGET, Caller(host="10.0.0.1", certificate="old"), 0.0, until=60.0)
     callers.announced(TARGET, caller, 1.0, until=61.0)
-    assert callers.speaks_for(TARGET, caller, 1.0) is counts
+    assert callers.is_caller_of(TARGET, caller, 1.0) is counts
     callers.announced(TARGET, caller, 62.0, until=122.0)
-    assert callers.speaks_for(TARGET, caller, 62.0)
+    assert callers.is_caller_of(TARGET, caller, 62.0)

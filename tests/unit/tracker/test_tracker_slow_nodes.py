@@ -82,7 +82,7 @@ def test_who_gets_what_it_should_stays_in_its_place() -> None:
 
 
 def test_nobody_waits_for_a_link_that_has_become_slow() -> None:
-    """Who hung on it hangs on its feeder; it takes what the last one has to spare."""
+    """Who hung on it downloads from its feeder; it takes what the last one has to spare."""
     wave = Wave()
     wave.links[4] = SLOW
     wave.flows(16.0)
