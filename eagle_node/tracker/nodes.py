@@ -190,11 +190,11 @@ class Rings:
         if not members:
             self._members.pop((node.group, node.zone), None)
 
-    def before(self, node: NodeInfo, count: int) -> list[NodeId]:
+    def before(self, node: NodeInfo, count: int) -> Iterator[NodeId]:
         """Up to ``count`` predecessors of ``node``, the nearest first."""
         members = self._members.get((node.group, node.zone), [])
         at = bisect.bisect_left(members, node.node_id)
-        return [members[at - step] for step in range(1, min(count, len(members) - 1) + 1)]
+        return (members[at - step] for step in range(1, min(count, len(members) - 1) + 1))
 
 
 _NEIGHBOURS = 16
@@ -232,7 +232,8 @@ class BandwidthMeasurements:
         )
         if taken < MIN_PROBES:
             return [other.info for other in islice(others, MIN_PROBES - taken)]
-        faster = (o.info for o in others if is_slow(record.rated, o.rated.upload_rate))
+        rated = record.rated
+        faster = (o.info for o in others if is_slow(rated, o.rated.upload_rate))
         return list(islice(faster, max(0, _MAX_PROBES - taken)))
 
     def add_result(

@@ -10,13 +10,14 @@ import threading
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from eagle_node.common.errors import Unavailable, UsageError
 from eagle_node.common.net import first_line
+from eagle_node.common.tasks import TaskSet
 from eagle_node.tracker.messages import TrackerAddress, encode
-from eagle_node.tracker.tables import SAVE_HOLDINGS, SCHEMA, Connection
+from eagle_node.tracker.tables import SAVE_HOLDINGS, SCHEMA, Connection, find_holders
 
 if TYPE_CHECKING:
     import psycopg
@@ -59,6 +60,9 @@ class PostgresEngine:
         self._own = threading.local()
         """``connection`` of each thread."""
         self._open: set[_Connection] = set()
+        self._look_ups: list[tuple[int, int, asyncio.Future[list[str]]]] = []
+        self._has_look_ups = asyncio.Event()
+        self._tasks = TaskSet()
 
     async def __aenter__(self) -> Self:
         try:
@@ -68,9 +72,11 @@ class PostgresEngine:
                 "--tracker-store needs the driver of PostgreSQL, which is not installed here: pip "
                 f"install 'eagle-node[postgresql]', or leave out --tracker-store; {error}"
             ) from error
+        self._tasks.spawn(self._answer_look_ups(), name="tracker look-ups", essential=True)
         return self
 
     async def __aexit__(self, *_: object) -> None:
+        await self._tasks.cancel()
         for connection in tuple(self._open):
             connection.interrupt()
         await asyncio.to_thread(self._threads.shutdown)
@@ -85,6 +91,12 @@ class PostgresEngine:
         """Run ``work`` in a transaction; again if that failed for another one's sake."""
         return await self._submit(work, is_transaction=True)
 
+    async def look_up(self, blob: int, location: int) -> list[str]:
+        found: asyncio.Future[list[str]] = asyncio.get_running_loop().create_future()
+        self._look_ups.append((blob, location, found))
+        self._has_look_ups.set()
+        return await found
+
     async def register_tracker(
         self, own: TrackerAddress | None, ttl_s: float
     ) -> list[TrackerAddress]:
@@ -98,6 +110,23 @@ class PostgresEngine:
             return [TrackerAddress(*row) for row in rows]
 
         return await self._submit(work, is_transaction=False)
+
+    async def _answer_look_ups(self) -> None:
+        """Answer all waiting look-ups with one query."""
+        while await self._has_look_ups.wait():
+            self._has_look_ups.clear()
+            waiting, self._look_ups = [each for each in self._look_ups if not each[2].done()], []
+            find = partial(find_holders, look_ups=[each[:2] for each in waiting])
+            try:
+                results = await self.read(find)
+            except Unavailable as error:
+                for _, _, found in waiting:
+                    if not found.done():
+                        found.set_exception(Unavailable(str(error)))
+            else:
+                for (_, _, found), holdings in zip(waiting, results, strict=True):
+                    if not found.done():
+                        found.set_result(holdings)
 
     async def _submit(self, work: Callable[[Connection], T], *, is_transaction: bool) -> T:
         loop = asyncio.get_running_loop()

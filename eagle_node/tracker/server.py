@@ -131,6 +131,7 @@ _REGISTER_S = 3.0
 _MAX_LISTED = 50_000
 _MAX_SUMMARIES = 10_000
 """More nodes, or summaries, do not fit into one answer."""
+_LONG_ANNOUNCEMENT = 4 << 10
 _LARGE_BODY = 64 << 10
 """Bodies above this many bytes are parsed off the event loop."""
 _MAX_LOGGED = 1024
@@ -165,6 +166,8 @@ class TrackerServer:
         metrics.tracker_queued.set_function(lambda: self._storage.queued)
         self._state = TrackerState(interval_s=config.announce_interval)
         self._external_clients = ExternalClients()
+        self._long_announcements = asyncio.Lock()
+        """Admits one in each turn of the event loop, so that look-ups do not wait for all."""
         self._watchers: dict[Watched, asyncio.Event] = {}
         self._summaries: dict[NodeId, tuple[str, float]] = {}
         """Each node's latest summary, and its time."""
@@ -273,10 +276,14 @@ class TrackerServer:
         return _json(plan)
 
     async def _announce_blobs(self, request: web.Request) -> web.Response:
+        if len(await request.read()) > _LONG_ANNOUNCEMENT:
+            async with self._long_announcements:
+                await asyncio.sleep(0)
         announcement = await _decoded(request, Announcement)
-        announcement = replace(
-            announcement, node=self._with_checked_address(announcement.node, request)
-        )
+        if (
+            node := self._with_checked_address(announcement.node, request)
+        ) is not announcement.node:
+            announcement = replace(announcement, node=node)
         want_full = await self.announce(announcement)
         now = self._clock()
         until = now + _MISSED_INTERVALS * self._state.interval_s
@@ -300,9 +307,13 @@ class TrackerServer:
         can be there. Otherwise the caller's own address counts.
         """
         caller = canonical_ip((request.remote or "0.0.0.0").partition("%")[0])
-        if is_loopback(caller) or (request.secure and is_peer(node.host, caller)):
+        if (
+            node.host == caller
+            or is_loopback(caller)
+            or (request.secure and is_peer(node.host, caller))
+        ):
             return node
-        if node.host != caller and node.node_id not in self._moved:
+        if node.node_id not in self._moved:
             self._moved[node.node_id] = None
             log.warning(
                 "node %s says that it is at %s and calls from %s: others are sent there, since "

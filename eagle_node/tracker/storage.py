@@ -70,8 +70,6 @@ class HolderStorage:
         """Holdings that are not written yet (`Update.size`)."""
         self._has_writes = asyncio.Event()
         self._flushes: set[asyncio.Future[None]] = set()
-        self._look_ups: list[tuple[int, int, asyncio.Future[list[str]]]] = []
-        self._has_look_ups = asyncio.Event()
         self._stack = AsyncExitStack()
 
     async def __aenter__(self) -> Self:
@@ -79,7 +77,6 @@ class HolderStorage:
             await stack.enter_async_context(self._engine)
             tasks = await stack.enter_async_context(TaskSet())
             tasks.spawn(self._write_queue(), name="tracker writes", essential=True)
-            tasks.spawn(self._answer_look_ups(), name="tracker look-ups", essential=True)
             self._stack = stack.pop_all()
         return self
 
@@ -142,11 +139,10 @@ class HolderStorage:
 
         Nodes of other groups come last. There are at least `tables.MAX_NEAR`, if that many exist.
         """
-        location, found = location_of(near), asyncio.get_running_loop().create_future()
-        self._look_ups.append((blob_keys([digest])[0], location, found))
-        self._has_look_ups.set()
+        location = location_of(near)
+        found = await self._engine.look_up(blob_keys([digest])[0], location)
         parsed = self._parsed.get
-        holdings = [each for text in await found if (each := parsed(text) or self._parse(text))]
+        holdings = [each for text in found if (each := parsed(text) or self._parse(text))]
         holdings.sort(key=lambda each: each.location ^ location)
         return holdings
 
@@ -200,23 +196,6 @@ class HolderStorage:
     def _invalidate(self, node: _StoredNode) -> None:
         for port in (0, node.info.http_port):
             self._parsed.pop(f"{node.number}:{port}:", None)
-
-    async def _answer_look_ups(self) -> None:
-        """Answer all waiting look-ups with one query."""
-        while await self._has_look_ups.wait():
-            self._has_look_ups.clear()
-            waiting, self._look_ups = [each for each in self._look_ups if not each[2].done()], []
-            find = partial(tables.find_holders, look_ups=[each[:2] for each in waiting])
-            try:
-                results = await self._engine.read(find)
-            except Unavailable as error:
-                for _, _, found in waiting:
-                    if not found.done():
-                        found.set_exception(Unavailable(str(error)))
-            else:
-                for (_, _, found), holdings in zip(waiting, results, strict=True):
-                    if not found.done():
-                        found.set_result(holdings)
 
     async def _write_queue(self) -> None:
         while await self._has_writes.wait():

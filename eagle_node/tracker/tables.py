@@ -10,7 +10,7 @@ import sqlite3
 from array import array
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, closing, suppress
 from itertools import chain, groupby, islice
 from pathlib import Path
 from struct import unpack
@@ -81,9 +81,11 @@ _SIDE = (
     " (SELECT node, port, have FROM holding WHERE blob = wanted AND location {} near"
     f" ORDER BY location {{}} LIMIT {MAX_NEAR}) AS side), '')"
 )
+_AROUND = f"{_SIDE.format('<', 'DESC')} || ' ' || {_SIDE.format('>=', 'ASC')}"
+_LOOK_UP = f"SELECT {_AROUND} FROM (SELECT ? AS wanted, ? AS near)"
 HOLDERS = (
-    "WITH given (number, wanted, near) AS ({}) SELECT group_concat(number || ' ' || "
-    f"{_SIDE.format('<', 'DESC')} || ' ' || {_SIDE.format('>=', 'ASC')}, ',') FROM given"
+    "WITH given (number, wanted, near) AS ({})"
+    f" SELECT group_concat(number || ' ' || {_AROUND}, ',') FROM given"
 )
 """Takes the same time for a blob with 64 holders and for one with 100,000."""
 COUNT_HOLDERS = (
@@ -127,6 +129,9 @@ class Engine(Protocol):
 
     async def write(self, work: Callable[[Connection], T]) -> T:
         """Run ``work`` in a transaction."""
+
+    async def look_up(self, blob: int, location: int) -> list[str]:
+        """`find_holders` for one blob."""
 
 
 class Update(Struct, frozen=True, gc=False):
@@ -272,9 +277,11 @@ class SqliteEngine:
     """A SQLite file, or memory without a ``path``. Reads of a file do not wait for writes."""
 
     is_shared = False
-    max_batch = 4_000_000
+    max_batch = 2_500_000
 
     def __init__(self, path: Path | None) -> None:
+        self._path = path
+        self._direct: sqlite3.Connection | None = None
         self._writer = Database(path, MIGRATIONS)
         self._reader = Database(path, MIGRATIONS) if path is not None else self._writer
         self._stack = AsyncExitStack()
@@ -284,6 +291,8 @@ class SqliteEngine:
             for database in dict.fromkeys((self._writer, self._reader)):
                 await stack.enter_async_context(database)
             await self._writer.read(lambda raw: raw.executescript(";".join(_WRITER_SETTINGS)))
+            if self._path is not None:
+                self._direct = stack.enter_context(closing(sqlite3.connect(self._path, timeout=0)))
             self._stack = stack.pop_all()
         return self
 
@@ -295,6 +304,17 @@ class SqliteEngine:
 
     async def write(self, work: Callable[[Connection], T]) -> T:
         return await self._writer.write(lambda connection: work(_SqliteConnection(connection)))
+
+    async def look_up(self, blob: int, location: int) -> list[str]:
+        """On the event loop: it reads a page or two, which costs less than waking a thread.
+
+        It never waits for a lock there. After any error the thread tries, and reports its own.
+        """
+        if self._direct is not None:
+            with suppress(sqlite3.Error):
+                ((text,),) = self._direct.execute(_LOOK_UP, (blob, location))
+                return str(text).split()
+        return (await self.read(lambda each: find_holders(each, [(blob, location)])))[0]
 
 
 class _SqliteConnection:

@@ -87,7 +87,7 @@ def test_a_circle_holds_who_lives_in_a_zone() -> None:
         rings.add(info)
     assert [number(other) for other in rings.before(infos[3], 2)] == [5, 1]
     assert [number(other) for other in rings.before(infos[1], 8)] == [9, 7, 5]
-    assert rings.before(node(3, zone="b"), 2) == []
+    assert not list(rings.before(node(3, zone="b"), 2))
     rings.discard(infos[0])
     rings.discard(infos[0])
     assert [number(other) for other in rings.before(infos[3], 2)] == [1, 9]
