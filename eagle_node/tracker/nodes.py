@@ -97,8 +97,6 @@ class NodeRecord(Struct, gc=False):
     """When it last called this process."""
     has_announced: bool = False
     """It has announced its blobs, or was asked to."""
-    gone: bool = False
-    """A peer has reported it unreachable since its last call."""
     transfers: frozenset[int] = frozenset()
     """The swarms in which it downloads or uploads, by the `id` of their schedulers."""
     complaints: dict[NodeId, float] = {}
@@ -177,8 +175,9 @@ class Rings:
     def add(self, node: NodeInfo) -> None:
         """Add ``node`` to its ring."""
         members = self._members.setdefault((node.group, node.zone), [])
-        at = bisect.bisect_left(members, node.node_id)
-        if members[at : at + 1] != [node.node_id]:
+        if not members or members[-1] < node.node_id:  # a restart adds them in order
+            members.append(node.node_id)
+        elif members[at := bisect.bisect_left(members, node.node_id)] != node.node_id:
             members.insert(at, node.node_id)
 
     def discard(self, node: NodeInfo) -> None:
@@ -206,7 +205,8 @@ _MAX_PROBES = 4
 class BandwidthMeasurements:
     """Chooses probe targets among ``nodes``, and records the results."""
 
-    def __init__(self, nodes: Mapping[NodeId, NodeRecord]) -> None:
+    def __init__(self, nodes: Mapping[NodeId, NodeRecord], unreachable: Collection[NodeId]) -> None:
+        self._unreachable = unreachable
         self._nodes = nodes
         self._rings = Rings()
 
@@ -226,7 +226,7 @@ class BandwidthMeasurements:
         others = (
             other
             for other in self._neighbours(record)
-            if not (other.gone or other.transfers)
+            if not (other.info.node_id in self._unreachable or other.transfers)
             and other.info.host != record.info.host
             and not record.has_probed(other.info.node_id, now)
         )

@@ -13,7 +13,6 @@ import random
 import ssl
 from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
-from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Self, TypeVar
 
@@ -215,7 +214,7 @@ class TrackerServer:
 
     async def plan(self, request: PlanRequest) -> Plan:
         """The plan of a downloader. With ``after``, it waits up to `LONG_POLL_S` for a change."""
-        self._state.check_room(request.node)
+        self._state.check_limits(request.node)
         key = key_of(request)
         holdings = await self._stored_holders(request)
         self._state.load(key, holdings, self._clock())
@@ -231,7 +230,7 @@ class TrackerServer:
 
     async def announce(self, announcement: Announcement) -> bool:
         """Apply an announcement; whether the node should send a full one."""
-        self._state.check_room(announcement.node)
+        self._state.check_limits(announcement.node)
         want_full = self._state.announce(announcement, self._clock())
         if announcement.summary:
             self._summaries[announcement.node.node_id] = announcement.summary, self._clock()
@@ -243,9 +242,9 @@ class TrackerServer:
         node = self._state.node(NodeId(near))
         if node is None or node.group != group:
             node = NodeInfo(node_id=NodeId(near), host="0.0.0.0", port=1, group=group)
-        rows, is_live = await self._storage.holders(digest, node), self._state.is_live
-        live = (row.holder for row in rows if row.group == group and is_live(row.node_id))
-        return list(islice(live, _MAX_HOLDERS))
+        rows, gone = await self._storage.holders(digest, node), self._state.unreachable
+        live = [row.holder for row in rows if row.group == group and row.node_id not in gone]
+        return live[:_MAX_HOLDERS]
 
     async def expire(self) -> None:
         """Forget nodes and other clients that missed two intervals."""

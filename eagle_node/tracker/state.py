@@ -87,7 +87,9 @@ class TrackerState:
         """Swarm listeners of the nodes."""
         self._hosts: Counter[str] = Counter()
         """Nodes by address."""
-        self._bandwidth = BandwidthMeasurements(self._nodes)
+        self.unreachable: set[NodeId] = set()
+        """Nodes that a peer has reported since their last call."""
+        self._bandwidth = BandwidthMeasurements(self._nodes, self.unreachable)
         self._seeders: set[NodeId] = set()
         self._swarms: dict[SwarmKey, BlobSwarm] = {}
         self._swarms_of: dict[NodeId, dict[SwarmKey, None]] = {}
@@ -118,7 +120,7 @@ class TrackerState:
             self._swarms_of[info.node_id] = {}
             self._remember(info)
 
-    def check_space(self, node: NodeInfo) -> None:
+    def check_limits(self, node: NodeInfo) -> None:
         """`Unavailable` if ``node`` is a new one, and one too many."""
         if node.node_id in self._nodes:
             return
@@ -146,7 +148,11 @@ class TrackerState:
             record = self._nodes.get(row.node_id)
             if row.have is not None and not fits(row.have, segments):
                 continue
-            if record is None or record.gone or row.node_id in self._swarms[key]:
+            if (
+                record is None
+                or row.node_id in self.unreachable
+                or row.node_id in self._swarms[key]
+            ):
                 continue
             if record.info.group == key[0]:
                 self._hold(key, record, row.have, now, port=row.port)
@@ -162,7 +168,7 @@ class TrackerState:
         swarm = self._swarms[key]
         gone = self._still_gone(request.node, request.gone, now)
         for node_id in gone:
-            self._nodes[node_id].gone = True
+            self.unreachable.add(node_id)
             if node_id in swarm:
                 self._drop(key, node_id)
         if not swarm.has_seeder_for(request.node.node_id):
@@ -241,11 +247,6 @@ class TrackerState:
         """All live nodes."""
         return [record.info for record in self._nodes.values()]
 
-    def is_live(self, node_id: NodeId) -> bool:
-        """Whether a node is known, and nobody has found that it does not answer."""
-        record = self._nodes.get(node_id)
-        return record is not None and not record.gone
-
     def node(self, node_id: NodeId) -> NodeInfo | None:
         """A live node."""
         record = self._nodes.get(node_id)
@@ -260,6 +261,7 @@ class TrackerState:
             self._leave(node_id)
             self._forget(self._nodes.pop(node_id).info)
             del self._swarms_of[node_id]
+            self.unreachable.discard(node_id)
         for key, swarm in list(self._swarms.items()):
             if swarm.used < before and not swarm.downloading:
                 self._remove_swarm(key)
@@ -306,7 +308,7 @@ class TrackerState:
 
     def _mark_gone(self, node_id: NodeId) -> None:
         """Take a node out of new answers. Its running transfers stay: the report may be wrong."""
-        self._nodes[node_id].gone = True
+        self.unreachable.add(node_id)
         for key in list(self._swarms_of[node_id]):
             if self._swarms[key].is_idle(node_id):
                 self._drop(key, node_id)
@@ -330,7 +332,8 @@ class TrackerState:
             self._swarms_of[info.node_id] = {}
             self._remember(info)
             return record
-        record.expires, record.gone = now + 2 * self.interval_s, False
+        record.expires = now + 2 * self.interval_s
+        self.unreachable.discard(info.node_id)
         if record.info == info:
             return record
         described = structs.replace(
@@ -412,7 +415,7 @@ class TrackerState:
             for node_id in self._seeders
             if (record := self._nodes[node_id]).info.group == group
             and record is not joiner
-            and not record.gone
+            and node_id not in self.unreachable
             and node_id not in exclude
         ]
         for node_id in ranked(digest, seeders)[:1]:

@@ -266,18 +266,15 @@ def _chunks(items: Sequence[T], size: int) -> Iterator[Sequence[T]]:
 _DROP = tuple(f"DROP TABLE IF EXISTS {table}" for table in ("torrent", "holding", "blob", "node"))
 MIGRATIONS = ((), (), (), (), (), (*_DROP, *SCHEMA))
 """Older tables are dropped: nodes announce their blobs again."""
-_WRITER_SETTINGS = (
-    "PRAGMA temp_store = MEMORY",
-    f"PRAGMA journal_size_limit = {16 << 20}",
-    "CREATE TEMP TABLE staged (blobs, location, node, port, have)",
-)
+_READ_CACHE_KIB = 32 << 10
+"""Holds the inner pages of 20 million holdings."""
 
 
 class SqliteEngine:
     """A SQLite file, or memory without a ``path``. Reads of a file do not wait for writes."""
 
     is_shared = False
-    max_batch = 2_500_000
+    max_batch = 4_000_000
 
     def __init__(self, path: Path | None) -> None:
         self._path = path
@@ -290,9 +287,10 @@ class SqliteEngine:
         async with AsyncExitStack() as stack:
             for database in dict.fromkeys((self._writer, self._reader)):
                 await stack.enter_async_context(database)
-            await self._writer.read(lambda raw: raw.executescript(";".join(_WRITER_SETTINGS)))
+            await self._writer.read(self._prepare)
             if self._path is not None:
                 self._direct = stack.enter_context(closing(sqlite3.connect(self._path, timeout=0)))
+                self._direct.execute(f"PRAGMA cache_size = -{_READ_CACHE_KIB}")
             self._stack = stack.pop_all()
         return self
 
@@ -315,6 +313,18 @@ class SqliteEngine:
                 ((text,),) = self._direct.execute(_LOOK_UP, (blob, location))
                 return str(text).split()
         return (await self.read(lambda each: find_holders(each, [(blob, location)])))[0]
+
+    def _prepare(self, connection: sqlite3.Connection) -> None:
+        """Have large batches sorted in the data directory: a container may have no other.
+
+        Sorting in memory takes twice as long, and 300 bytes for each holding.
+        """
+        if self._path is not None:
+            directory = str(self._path.parent).replace("'", "''")
+            with suppress(UnicodeEncodeError):
+                connection.execute(f"PRAGMA temp_store_directory = '{directory}'")
+        connection.execute(f"PRAGMA journal_size_limit = {16 << 20}")
+        connection.execute("CREATE TEMP TABLE staged (blobs, location, node, port, have)")
 
 
 class _SqliteConnection:

@@ -46,7 +46,7 @@ def test_a_tracker_knows_a_limited_number_of_nodes_and_blobs() -> None:
     machine = TrackerState(interval_s=10.0, max_nodes=100, max_swarms=2)
     machine.restore([node(number) for number in range(100)], 0.0)
     with pytest.raises(Unavailable, match="nodes already"):
-        machine.check_room(node(100))
+        machine.check_limits(node(100))
     for size in range(1, 5):
         machine.load(("", BLOB, size), (), 0.0)
         if size > 2:
@@ -54,5 +54,5 @@ def test_a_tracker_knows_a_limited_number_of_nodes_and_blobs() -> None:
     with pytest.raises(Unavailable, match="blobs already"):
         machine.load(("", blob("other"), SIZE), (), 0.0)
     machine.expire(30.0)
-    machine.check_space(node(100))
+    machine.check_limits(node(100))
     machine.load(("", blob("other"), SIZE), (), 30.0)
