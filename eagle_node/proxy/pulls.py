@@ -39,7 +39,7 @@ CLIENT_GONE = "the connection was closed"
 NODE_STOPPED = "this node was stopped"
 
 
-class _Pull(Struct):
+class _Pull(Struct, eq=False):
     image: str
     repository: Repository
     client: tuple[str, str]

@@ -427,20 +427,28 @@ class Authenticator:
     ) -> Reply:
         """The response. Raises `NoResponse` early if the registry does not answer a ping either."""
         limit = asyncio.timeout(None)
-        pinging = asyncio.create_task(self._expire_if_dead(request, limit))
+        pinging: asyncio.Task[NoResponse | None] | None = None
+
+        def start_ping() -> None:
+            nonlocal pinging
+            pinging = asyncio.create_task(self._expire_if_dead(request, limit))
+
+        # A timer is cheaper than a task, and most responses come in time.
+        timer = asyncio.get_running_loop().call_later(self._ping_after_s, start_ping)
         try:
             async with limit:
                 return await send(request)
         except TimeoutError as error:
-            raise (await pinging) or error from None
+            raise (pinging and await pinging) or error from None
         finally:
-            pinging.cancel()
+            timer.cancel()
+            if pinging is not None:
+                pinging.cancel()
 
     async def _expire_if_dead(
         self, request: RegistryRequest, limit: asyncio.Timeout
     ) -> NoResponse | None:
         """Ping the registry. If the ping times out, expire ``limit`` and return the error."""
-        await asyncio.sleep(self._ping_after_s)
         try:
             await self._pings.run(request.endpoint.name, lambda: self._ping(request))
         except NoResponse as error:
