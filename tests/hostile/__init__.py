@@ -1,1 +1,1 @@
-"""Programs that speak to a node's ports and follow no rules. All input is harmless."""
+"""Clients that break the protocols on a node's ports. All input is harmless."""

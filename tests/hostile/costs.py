@@ -1,4 +1,4 @@
-"""What a node's process has cost, by the kernel's account (proc(5))."""
+"""The resource usage of a node's process (proc(5))."""
 
 from __future__ import annotations
 
@@ -23,6 +23,6 @@ def memory_mib(node: Node) -> float:
 
 
 def disk_bytes(node: Node) -> int:
-    """Of its data directory's files."""
+    """Total size of the files in its data directory."""
     files = (node.directory / "data").rglob("*")
     return sum(each.stat().st_size for each in files if each.is_file())

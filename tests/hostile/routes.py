@@ -1,4 +1,4 @@
-"""What a node's listeners answer over HTTP, as the program lists it."""
+"""The HTTP routes of a node's listeners, read from the program."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from eagle_node.preheat.webhooks import Webhooks
 from eagle_node.tracker.server import TrackerServer
 
 LISTENERS = ("--bind", "127.0.0.1", "--webhook-listen", "127.0.0.1:0")
-"""Flags of a node that has all of them, on loopback."""
+"""Flags that enable all listeners, on loopback."""
 _PARTS = {
     "action": "pin",
     "digest": "sha256:" + "0" * 64,
@@ -33,8 +33,6 @@ _PARTS = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HttpRoute:
-    """One of them."""
-
     listener: str
     """Its name in ``ports.json``."""
     method: str
@@ -42,7 +40,7 @@ class HttpRoute:
 
 
 def routes() -> Iterator[HttpRoute]:
-    """Those of the control API, the tracker and the webhooks, placeholders filled in."""
+    """The routes of the control API, the tracker and the webhooks, with placeholders filled in."""
     for route in ROUTES:
         yield HttpRoute(listener="api", method=route.method, path=route.template.format(**_PARTS))
     segments = web.Application()

@@ -1,4 +1,4 @@
-"""Other hosts name addresses that mean the node's own host: nothing there is connected to."""
+"""Server-side request forgery: other hosts cannot make a node connect to its local services."""
 
 from __future__ import annotations
 
@@ -77,8 +77,8 @@ async def _connected(proxy: tuple[str, int], namespace: str, target: str) -> int
     return status
 
 
-async def test_clients_of_other_hosts_do_not_reach_the_hosts_inside(tmp_path: Path) -> None:
-    """Neither by a request in plain HTTP nor by a tunnel; the host's own clients do."""
+async def test_remote_clients_cannot_reach_local_services(tmp_path: Path) -> None:
+    """This holds for plain HTTP and for tunnels. Local clients can reach them."""
     async with network(["node", "client"]) as net, service(net["node"]) as local:
         place, client = net["node"], net["client"].namespace
         with http.entered(place.namespace), socket.create_server((place.address, 0)) as probe:
@@ -100,9 +100,7 @@ async def test_clients_of_other_hosts_do_not_reach_the_hosts_inside(tmp_path: Pa
             assert await _got(reached, client, proxy=proxy) == (200, b"local")
 
 
-async def test_trackers_send_nobody_where_the_caller_is_not(tmp_path: Path) -> None:
-    """A host that names another one's address, or its own loopback, is told of where it calls
-    from."""
+async def test_a_tracker_replaces_a_false_address_with_the_source_address(tmp_path: Path) -> None:
     async with network(["tracker", "client"]) as net:
         place, caller = net["tracker"], net["client"]
         host, namespace = place.address, place.namespace
@@ -124,8 +122,7 @@ async def test_trackers_send_nobody_where_the_caller_is_not(tmp_path: Path) -> N
             assert {each["peer"]["host"] for each in holders} == {caller.address}
 
 
-async def test_registries_do_not_lead_to_the_hosts_inside(tmp_path: Path) -> None:
-    """Neither by a redirect nor by a token service, though a client of this host has asked."""
+async def test_redirects_and_token_realms_cannot_point_to_local_services(tmp_path: Path) -> None:
     async with (
         network(["node", "registry"]) as net,
         service(net["node"]) as local,
@@ -163,8 +160,7 @@ def _calls(registry: str) -> Iterator[tuple[str, dict[str, Any]]]:
     yield "ResolveFile", {"registry": registry, "url_path": "/file"}
 
 
-async def test_other_nodes_do_not_have_a_seeder_look_at_its_host(tmp_path: Path) -> None:
-    """A registry that they name is none of its own services; an open port looks like others."""
+async def test_other_nodes_cannot_probe_a_seeders_local_ports(tmp_path: Path) -> None:
     async with service() as local, eagle_node(tmp_path) as node:
         async with grpc.aio.insecure_channel(node.metainfo) as channel:
             for name in ("127.0.0.1", "localhost", "sub.localhost"):

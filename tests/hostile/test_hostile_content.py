@@ -1,4 +1,4 @@
-"""Who gets a cached blob from the port for other nodes, past the registry's permissions."""
+"""The peer port must not bypass the registry's permissions."""
 
 from __future__ import annotations
 
@@ -27,14 +27,13 @@ ALL = ("--role", "proxy,peer,seeder,tracker")
 
 
 async def status_of(url: str, headers: dict[str, str] | None = None) -> int:
-    """Of a GET by somebody who shows nothing."""
+    """The status of an anonymous GET."""
     async with http.client() as session, session.get(url, headers=headers) as answer:
         return answer.status
 
 
-async def test_no_tracker_is_told_what_opens_a_blob(tmp_path: Path) -> None:
-    """Who knows the info-hash may have the bytes, and without a cluster key anybody can be a
-    tracker. Seeders tell it to those whom the registry lets read."""
+async def test_trackers_never_learn_an_info_hash(tmp_path: Path) -> None:
+    """An info-hash gives access to the bytes, and without a key any host can be a tracker."""
     told: list[str] = []
 
     async def take(request: web.Request) -> web.Response:
@@ -66,8 +65,7 @@ async def test_no_tracker_is_told_what_opens_a_blob(tmp_path: Path) -> None:
         assert not [each for each in told if any(text in each for text in spelled)]
 
 
-async def test_strangers_get_nothing_from_a_node_with_a_cluster_key(tmp_path: Path) -> None:
-    """No route answers without a certificate of the cluster."""
+async def test_with_a_cluster_key_every_route_requires_a_certificate(tmp_path: Path) -> None:
     key = tmp_path / "cluster.key"
     key.write_text("5" * 64)
     key.chmod(0o600)

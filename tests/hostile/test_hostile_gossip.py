@@ -54,8 +54,7 @@ async def _introduced(node: Node, count: int) -> float:
     return cpu_s(node) - before
 
 
-async def test_a_large_cluster_is_joined_in_proportion(tmp_path: Path) -> None:
-    """Four times the members cost four times as much, not sixteen times."""
+async def test_the_cost_of_joining_is_linear_in_the_cluster_size(tmp_path: Path) -> None:
     small_s = await _cost_s(tmp_path / "small", 750)
     large_s = await _cost_s(tmp_path / "large", 3000)
     assert large_s < 8 * small_s + 0.5

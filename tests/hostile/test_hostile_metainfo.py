@@ -1,4 +1,4 @@
-"""Programs that know nothing of us: gRPC clients of the old contract, and BitTorrent clients."""
+"""Third-party programs: gRPC clients of ``GetMetaInfo``, and BitTorrent clients."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def _joined(directory: Path) -> bytes:
 
 
 async def test_a_cold_blob_becomes_a_torrent(stubs: Stubs, tmp_path: Path) -> None:
-    """The unary call brings the blob; a plain libtorrent session gets it from the node."""
+    """The unary call fetches the blob, and a plain libtorrent session downloads it."""
     async with one_node(tmp_path) as (origin, node):
         digest = origin.add_random(SIZE)
         metainfo = await _metainfo(stubs, node, _url(origin, digest))
@@ -142,7 +142,7 @@ async def test_qbittorrent_downloads_a_layer(stubs: Stubs, tmp_path: Path) -> No
         ("/etc/passwd", grpc.StatusCode.INVALID_ARGUMENT),
     ],
 )
-async def test_what_is_no_blob_has_no_torrent(
+async def test_a_url_that_is_not_a_blob_has_no_torrent(
     stubs: Stubs, tmp_path: Path, path: str, code: grpc.StatusCode
 ) -> None:
     """The status says why; nothing but the configured registry is asked."""

@@ -1,4 +1,4 @@
-"""Web pages in a browser on the host: no port that speaks HTTP does what they want."""
+"""Every HTTP port refuses cross-site requests from a browser on the host."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ PROXY = [
     )
 ]
 HEALTH = ("/health", "/healthy")
-"""Of the webhooks: they tell nothing, and cost nothing."""
+"""The webhooks' health checks, which reveal nothing."""
 PAGES = (
     {"Host": "pages.example"},
     {"Origin": "http://pages.example", "Sec-Fetch-Site": "cross-site"},
@@ -30,7 +30,7 @@ PAGES = (
 
 
 async def _status(method: str, url: str, headers: dict[str, str]) -> int:
-    """Of a request, with an empty document if it is a POST."""
+    """The status of a request. A POST has an empty document."""
     body = b"{}" if method == "POST" else None
     async with (
         client() as browser,
@@ -40,7 +40,7 @@ async def _status(method: str, url: str, headers: dict[str, str]) -> int:
 
 
 async def test_pages_of_other_sites_are_refused_on_every_port(tmp_path: Path) -> None:
-    """By their name for loopback and by their origin; types that a form can send change nothing."""
+    """This covers DNS rebinding, foreign origins, and the content types of forms."""
     async with (
         scripted_origin() as origin,
         eagle_node(tmp_path / "a", *origin.flags, *LISTENERS) as node,

@@ -1,7 +1,7 @@
-"""Every port and route of a node, as programs use it that follow no rules.
+"""Malformed input on every port and route of a node.
 
-Ports, routes and messages are those that the program lists itself, so that new ones are covered
-when they are added. All input is harmless.
+Ports, routes and messages are read from the program, so new ones are covered automatically. All
+input is harmless.
 """
 
 from __future__ import annotations
@@ -40,12 +40,12 @@ FLAGS = (
 KEY = KeyRing(primary=b"k" * 32)
 MIB = 1 << 20
 SILENCE_S = 0.3
-"""After which an answer is taken to have ended."""
+"""A response counts as complete after this time without data."""
 AT_A_TIME = 32
 MOST_MIB = 96
-"""By which a node may have grown: buffers of `AT_A_TIME` requests, and what it keeps."""
+"""Allowed memory growth: the buffers of `AT_A_TIME` requests, and caches."""
 MOST_CPU_S = 0.03
-"""For one of them, on average."""
+"""Average CPU time per request."""
 VALUES: tuple[object, ...] = (
     "9" * 100_000,
     -1,
@@ -62,7 +62,7 @@ VALUES: tuple[object, ...] = (
 
 
 def noise() -> list[bytes]:
-    """Valid messages of every protocol, most of them at the wrong port, and what is none."""
+    """Valid messages of every protocol, mostly at the wrong port, and garbage."""
     head = b"GET / HTTP/1.1\r\nHost: localhost\r\n"
     found = [seed for parser in PARSERS.values() for seed in parser.seeds]
     found += [b"", head, head + b"X: " + b"a" * MIB, head + b"X: a\r\n" * 50_000]
@@ -72,7 +72,7 @@ def noise() -> list[bytes]:
 
 
 async def say(port: int, data: bytes, tls: ssl.SSLContext | None = None) -> None:
-    """Send ``data`` on a connection of its own, and hear the answer."""
+    """Send ``data`` on a new connection, and read the response."""
     reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=tls)
     try:
         writer.write(data)
@@ -103,7 +103,7 @@ async def all_at_ease(node: Node, work: list[Any]) -> None:
 
 
 def key_flags(directory: Path) -> tuple[str, str]:
-    """Those of a node that has the key `KEY`."""
+    """The flags of a node with the key `KEY`."""
     path = directory / "cluster.key"
     path.write_bytes(b64encode(KEY.primary))
     path.chmod(0o600)
@@ -111,8 +111,9 @@ def key_flags(directory: Path) -> tuple[str, str]:
 
 
 @pytest.mark.parametrize("has_key", [False, True])
-async def test_ports_take_any_bytes(tmp_path: Path, has_key: bool) -> None:
-    """Whatever is sent there, by TCP or as a datagram, the node works on as before."""
+async def test_a_node_survives_any_bytes_on_any_tcp_or_udp_port(
+    tmp_path: Path, has_key: bool
+) -> None:
     flags = key_flags(tmp_path) if has_key else ()
     async with eagle_node(tmp_path, *FLAGS, *flags) as node:
         ports = json.loads((tmp_path / "data" / "ports.json").read_text())
@@ -145,7 +146,7 @@ def changed(document: Any) -> Iterator[Any]:
 
 
 def odd_messages(seeds: Iterable[bytes]) -> Iterator[bytes]:
-    """Some hundred of MessagePack: one value of a valid one was replaced."""
+    """Some hundred MessagePack messages, each a valid one with one value replaced."""
     found = (each for seed in seeds for each in changed(msgspec.msgpack.decode(seed)))
     for document in islice(found, 0, None, 15):
         with suppress(OverflowError):
@@ -153,8 +154,9 @@ def odd_messages(seeds: Iterable[bytes]) -> Iterator[bytes]:
 
 
 @pytest.mark.parametrize("has_key", [False, True])
-async def test_members_may_send_anything(tmp_path: Path, has_key: bool) -> None:
-    """Every message of the gossip and of raft, and odd ones, from a member that has the key."""
+async def test_a_node_survives_any_gossip_or_raft_message_from_a_member(
+    tmp_path: Path, has_key: bool
+) -> None:
     flags = key_flags(tmp_path) if has_key else ()
     tls = node_identity(KEY).ssl_context(server=False) if has_key else None
     cipher = PacketCipher("default", KEY if has_key else None)
@@ -172,8 +174,7 @@ async def test_members_may_send_anything(tmp_path: Path, has_key: bool) -> None:
         await all_at_ease(node, work)
 
 
-async def test_documents_may_hold_anything(tmp_path: Path) -> None:
-    """Any value in the place of any other is refused or taken, and never an error of the node's."""
+async def test_no_json_value_causes_an_internal_error(tmp_path: Path) -> None:
     failed: list[str] = []
     async with (
         eagle_node(tmp_path, *FLAGS) as node,

@@ -1,4 +1,4 @@
-"""Registries of others: their permission opens nothing that they have not sent."""
+"""A registry's permission is valid only for blobs that this registry has sent."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.waiting import until
 
 MIB = 1 << 20
 SIZES = (40_000, 3 * MIB + 5)
-"""One that travels in one message, and one that travels in segments."""
+"""An inline blob, and one with segments."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -54,8 +54,8 @@ async def scene(tmp_path: Path) -> AsyncIterator[Scene]:
         yield Scene(nodes=(first, second), one=one, two=two, digests=digests)
 
 
-async def test_a_registry_that_has_other_bytes_opens_no_copy(scene: Scene) -> None:
-    """Though it answers every question for the digest with yes, and tells the right size."""
+async def test_a_registry_with_other_bytes_cannot_authorize_the_cached_copy(scene: Scene) -> None:
+    """It answers every HEAD with 200 and the right size."""
     await scene.pull("one.test")
     for digest in scene.digests:
         scene.two.always(digest, Behaviour(wrong=True))
@@ -67,7 +67,7 @@ async def test_a_registry_that_has_other_bytes_opens_no_copy(scene: Scene) -> No
 
 
 async def test_a_second_registry_sends_a_shared_blob_once_for_all_nodes(scene: Scene) -> None:
-    """To prove that it has it; nothing is stored or sent twice after that."""
+    """The origin check needs one download. Nothing is stored twice."""
     await scene.pull("one.test")
 
     async def are_cached() -> bool:

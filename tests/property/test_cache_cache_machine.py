@@ -1,4 +1,4 @@
-"""The cache under random histories: arrivals, readers, failures, restarts."""
+"""The cache under random histories: downloads, readers, failures, restarts."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ class CacheMachine(RuleBasedStateMachine):
         return arrivals[pick % len(arrivals)]
 
     def suspend(self, partial_blob: PartialBlob) -> None:
-        """Its readers go as well: they get the error, even if the blob comes by another arrival."""
+        """Its readers get the error, even if another download completes the blob."""
         for digest, reader in self.readers:
             if digest == partial_blob.digest:
                 self.run(_in_loop(reader.close))
@@ -188,7 +188,7 @@ class CacheMachine(RuleBasedStateMachine):
 
 
 async def _in_loop(call: Callable[[], None]) -> None:
-    """What starts work in the background needs a loop that runs."""
+    """Run a function in the event loop, because it starts tasks."""
     call()
 
 

@@ -20,8 +20,7 @@ TARGETS = st.builds(Address, HOSTS, PORTS)
 
 
 @given(st.binary(max_size=200))
-def test_any_bytes_are_a_target_or_refused(data: bytes) -> None:
-    """Never anything else."""
+def test_any_bytes_are_parsed_or_refused(data: bytes) -> None:
     for head in (data, b"CONNECT " + data, b"CONNECT a.test:1 HTTP/1.1\r\n" + data):
         try:
             target = parse_head(head)
@@ -38,8 +37,7 @@ def test_every_host_and_port_is_a_target(target: Address, version: str) -> None:
 
 
 @given(TARGETS, TARGETS)
-def test_a_pattern_means_what_it_is_written_like(one: Address, other: Address) -> None:
-    """And nothing else; it reads back as itself."""
+def test_a_pattern_matches_only_its_host_and_round_trips(one: Address, other: Address) -> None:
     pattern = parse_pattern(str(one))
     assert pattern.matches(one)
     assert pattern.matches(other) == (one == other)

@@ -204,10 +204,9 @@ def test_no_docker_config_crashes_its_parser(text: str) -> None:
 
 
 @given(st.integers(0, 999), st.binary(max_size=200), st.text())
-def test_every_answer_that_is_no_success_is_an_error_of_ours(
+def test_every_error_response_becomes_an_error_with_a_status(
     status: int, body: bytes, retry: str
 ) -> None:
-    """Whatever a registry sends as an error, it becomes one, with a status for the client."""
     error = error_for_status(status, {"Retry-After": retry}, body, source="it", subject="that")
     assert isinstance(error, EagleError)
     assert oci_error(error)[0] not in (408, 500)
@@ -216,8 +215,7 @@ def test_every_answer_that_is_no_success_is_an_error_of_ours(
 @given(
     start=st.integers(0, 5000), length=st.none() | st.integers(1, 5000), size=st.integers(1, 5000)
 )
-def test_an_honest_server_is_believed(start: int, length: int | None, size: int) -> None:
-    """The 206 that RFC 9110 prescribes for our range tells the blob's size."""
+def test_a_valid_206_gives_the_blob_size(start: int, length: int | None, size: int) -> None:
     assume(start < size)
     asked = RequestedRange(start=start, stop=None if length is None else start + length)
     assume(asked.header() is not None)

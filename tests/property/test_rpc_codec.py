@@ -59,7 +59,7 @@ _errors: st.SearchStrategy[EagleError] = st.one_of(
 
 @given(_events)
 def test_events_survive_the_wire(event: FetchReply) -> None:
-    """A peer reads exactly what a seeder tells, values of zero included."""
+    """A peer reads exactly what a seeder sends, including zero values."""
     raw = serialized(message_of("FetchReply", event))
     assert event_of(parsed("FetchReply", raw)) == event
 
@@ -81,10 +81,7 @@ def test_errors_survive_the_wire(error: EagleError) -> None:
 
 
 @given(st.sampled_from(["UNKNOWN", "NOT_FOUND", "CANCELLED"]), st.text(), st.binary(max_size=100))
-def test_a_damaged_trailer_is_no_more_than_a_missing_one(
-    status: str, message: str, trailer: bytes
-) -> None:
-    """Arbitrary trailers decode to an error of the family."""
+def test_any_trailer_decodes_to_an_error(status: str, message: str, trailer: bytes) -> None:
     failed = RpcStatus(status=status, message=message, trailer=trailer)
     assert isinstance(decode_error(failed), EagleError)
 

@@ -1,4 +1,4 @@
-"""Manifests of every kind that registries hold, over blobs that are nothing in particular."""
+"""Manifests of every kind, with arbitrary blobs."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ MAGIC = {"gzip": GZIP, "zstd": ZSTD}
 
 
 def descriptor(media_type: str, content: bytes, **fields: Any) -> dict[str, Any]:
-    """What names ``content`` in a manifest."""
+    """The descriptor of ``content``."""
     named = {"mediaType": media_type, "digest": digest_of(content), "size": len(content)}
     return named | fields
 

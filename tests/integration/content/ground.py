@@ -1,4 +1,4 @@
-"""A registry, a seeder and a peer before it, and one question to both ways."""
+"""A registry, a seeder and a peer, to compare direct and mirrored responses."""
 
 from __future__ import annotations
 
@@ -30,8 +30,6 @@ class Answer:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Ground:
-    """All of it, running."""
-
     registry: Registry
     seeder: Node
     peer: Node
@@ -49,7 +47,7 @@ class Ground:
         return await _ask(method, url, headers)
 
     async def agree(self, path: str, *, method: str = "GET", **headers: str) -> Answer:
-        """The answer of both nodes, first and again; fails unless it is the registry's own."""
+        """Request twice from both nodes, and assert that each response equals the registry's."""
         expected = await self.direct(path, method=method, **headers)
         for node in (self.peer, self.seeder, self.peer):
             found = await self.through(path, node, method=method, **headers)
@@ -85,7 +83,7 @@ async def _ask(method: str, url: str, headers: Mapping[str, Any]) -> Answer:
 
 
 def _told(answer: Answer) -> dict[str, str]:
-    """What clients act on; of an error the text is whoever's who tells it."""
+    """The fields that clients act on. Error texts may differ."""
     names = TOLD if answer.status < 300 else ("Content-Type",)
     told = {name: answer.headers[name] for name in names if name in answer.headers}
     told["Content-Type"] = told.get("Content-Type", "").partition(";")[0]

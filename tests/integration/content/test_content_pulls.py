@@ -1,6 +1,6 @@
-"""Whatever a registry holds, a client gets it through a node as it is.
+"""A node serves all kinds of registry content unchanged.
 
-Then what the OCI conformance suite asks of pulls, and what lazy pullers begin with.
+This includes the OCI conformance suite's pull cases, and the first requests of lazy pullers.
 """
 
 from __future__ import annotations
@@ -44,14 +44,14 @@ pytestmark = pytest.mark.asyncio(loop_scope="module")
 MIB = 1 << 20
 SIZE = 3000
 LAZY_SIZE = 3 * MIB + 17
-"""Of a blob that a lazy puller reads, and that nobody has yet."""
+"""The size of an uncached blob that a lazy puller reads."""
 ABSENT = "sha256:" + "0" * 64
 EVERY_TYPE = ", ".join((OCI_INDEX, DOCKER_LIST, OCI_MANIFEST, DOCKER_MANIFEST, "*/*"))
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def here(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Ground]:
-    """One ground for all tests of this file."""
+    """One cluster for all tests of this file."""
     async with ground(tmp_path_factory.mktemp("content")) as made:
         yield made
 
@@ -86,8 +86,9 @@ async def test_an_image_is_byte_identical(here: Ground, docker: bool, compressio
 @pytest.mark.parametrize(
     ("media_type", "docker"), [(OCI_INDEX, False), (DOCKER_LIST, True)], ids=["OCI", "docker"]
 )
-async def test_an_index_and_all_that_it_names(here: Ground, media_type: str, docker: bool) -> None:
-    """Images of several architectures, and the attestations that build tools add."""
+async def test_an_index_is_served_with_all_platforms_and_attestations(
+    here: Ground, media_type: str, docker: bool
+) -> None:
     name = f"multi-{docker}".lower()
     images = {each: image(f"{name}-{each}", docker=docker) for each in ("amd64", "arm64")}
     entries = [entry(each, architecture) for architecture, each in images.items()]
@@ -146,8 +147,9 @@ async def test_referrers_are_found_as_the_registry_lists_them(here: Ground) -> N
 
 
 @pytest.mark.parametrize("stored", [DOCKER_LIST, DOCKER_MANIFEST, OCI_INDEX, OCI_MANIFEST])
-async def test_negotiation_is_the_registrys(here: Ground, stored: str) -> None:
-    """Clients that accept less get what it makes for them, in whatever order they come."""
+async def test_content_negotiation_matches_the_registry_in_any_order_of_clients(
+    here: Ground, stored: str
+) -> None:
     docker = stored in (DOCKER_LIST, DOCKER_MANIFEST)
     tag = "for-" + stored.rpartition("/")[2].replace("+", "-")
     document = image(tag, docker=docker)
@@ -168,10 +170,9 @@ async def test_negotiation_is_the_registrys(here: Ground, stored: str) -> None:
         assert "manifest.v1" in found.headers["Content-Type"]
 
 
-async def test_layers_that_are_elsewhere_are_left_to_the_client(
+async def test_foreign_layers_are_left_to_the_client(
     tmp_path: Path,
 ) -> None:
-    """The manifest of an image with foreign layers is served; nobody goes to their URLs."""
     async with scripted_origin() as origin, scripted_origin() as elsewhere:
         foreign = b"a base layer of another vendor"
         url = f"{elsewhere.url}/{elsewhere.add(foreign)}"
@@ -202,8 +203,7 @@ async def test_layers_that_are_elsewhere_are_left_to_the_client(
         assert len(origin.gets(digest_of(layer))) == 1
 
 
-async def test_a_sha512_blob_is_passed_on(here: Ground) -> None:
-    """Nothing here can name it, so nothing keeps it: each time it is the registry's answer."""
+async def test_a_sha512_blob_is_forwarded_and_never_cached(here: Ground) -> None:
     content = b"content of another algorithm" * 1000
     digest = f"sha512:{hashlib.sha512(content).hexdigest()}"
     await upload_blob(here.registry, REPOSITORY, content, digest=digest)
@@ -225,7 +225,7 @@ async def document(here: Ground) -> Document:
     return made
 
 
-async def test_the_protocol_is_spoken(here: Ground) -> None:
+async def test_the_version_check_succeeds(here: Ground) -> None:
     """``GET /v2/`` is a 200, with the header that old clients look for."""
     answer = await here.through("")
     assert answer.status == 200
@@ -244,17 +244,15 @@ async def test_the_protocol_is_spoken(here: Ground) -> None:
         "team/absent/tags/list",
     ],
 )
-async def test_what_is_not_there_is_a_404(
+async def test_missing_content_is_a_404_with_an_oci_error(
     here: Ground, document: Document, method: str, path: str
 ) -> None:
-    """With an OCI error that has a code, in upper case; a HEAD without a body."""
     if method == "HEAD" and path.endswith("list"):
         method = "GET"
     assert (await here.agree(path, method=method, Accept=OCI_MANIFEST)).status == 404
 
 
-async def test_lists_go_page_by_page(here: Ground, document: Document) -> None:
-    """The ``Link`` of each page leads through the node to the next."""
+async def test_pagination_links_lead_through_the_node(here: Ground, document: Document) -> None:
     names = [f"pages/{number}" for number in range(3)]
     for name in names:
         await document.push(here.registry, name, "latest")
@@ -284,8 +282,9 @@ async def test_lists_go_page_by_page(here: Ground, document: Document) -> None:
     ],
 )
 @pytest.mark.parametrize("scale", [1, 1000], ids=["small", "large"])
-async def test_ranges(here: Ground, wanted: str, first: int, last: int, scale: int) -> None:
-    """Cold at the peer, then at its seeder, then again: always the same 206."""
+async def test_a_range_is_the_same_cold_and_cached_at_peer_and_seeder(
+    here: Ground, wanted: str, first: int, last: int, scale: int
+) -> None:
     size = SIZE * scale
     content = random.Random(f"{wanted}{scale}").randbytes(size)
     digest = await upload_blob(here.registry, REPOSITORY, content)
@@ -332,8 +331,7 @@ async def test_stargz_and_soci_begin_with_two_bytes(here: Ground) -> None:
     assert (footer.status, footer.body) == (206, content[-51:])
 
 
-async def test_several_ranges_are_one_answer(here: Ground) -> None:
-    """Each part with its own Content-Range, cold and again."""
+async def test_several_ranges_are_one_multipart_response(here: Ground) -> None:
     path, content = await _blob(here, "several")
     wanted = [(0, 99), (MIB, MIB + 4095), (LAZY_SIZE - 10, LAZY_SIZE - 1)]
     header = "bytes=" + ",".join(f"{first}-{last}" for first, last in wanted)

@@ -121,7 +121,7 @@ async def test_referrers_are_listed_by_filter_and_by_page(sites: Mapping[str, Si
 
 
 async def test_without_the_api_there_is_the_fallback_tag(sites: Mapping[str, Site]) -> None:
-    """The 404 tells the client to look there, and it sees what was pushed to it just now."""
+    """The 404 sends the client to the tag, which includes a referrer that was just pushed."""
     here = sites[OLDER]
     subject = image("signed")
     await here.push(subject, "v1")

@@ -48,12 +48,8 @@ async def _is_greeted(node: Node, digest: Digest) -> bool:
         writer.close()
 
 
-async def test_only_the_key_admits(tmp_path: Path) -> None:
-    """Nodes of one key share; one with another key, or with none, has but the origin.
-
-    A plain BitTorrent client that knows info-hash and port is greeted by the node without a key,
-    not by one that has it.
-    """
+async def test_only_nodes_with_the_same_key_share_blobs(tmp_path: Path) -> None:
+    """Other nodes use the registry. Only a node without a key answers a plain BitTorrent client."""
     ours, theirs = _key(tmp_path / "ours"), _key(tmp_path / "theirs")
     async with scripted_site(tmp_path) as here:
         digest = here.registry.add_random(SIZE)

@@ -1,4 +1,4 @@
-"""Registries are asked once for all nodes: tags, manifests, rights, tokens, blobs."""
+"""Registries are asked once for all nodes: tags, manifests, permissions, tokens, blobs."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ from tests.support.registry import ACCESS, Credentials
 
 READER, OTHER, OWNER = "reader", "other", "owner"
 PATIENT = ("--tag-ttl", "120")
-"""Of the seeder: a wave on a busy machine is still one wave."""
+"""Long cache times for the seeder, so that a wave on a busy machine still coalesces."""
 KIB = 1 << 10
 SIZES = (300 * KIB, 40 * KIB, 2 * KIB)
-"""Of an image's layers: swarmed and inline ones."""
+"""Layer sizes, both torrents and inline."""
 
 
 @asynccontextmanager
@@ -46,7 +46,7 @@ async def cluster(
 async def _pull(
     node: Node, tag: str, digest: str, blobs: Sequence[str], headers: Mapping[str, str]
 ) -> None:
-    """As containerd and podman do it: look at the tag, get it, get the digest, get the blobs."""
+    """Pull like containerd and podman: HEAD the tag, then GET tag, digest and blobs."""
     shown = {"Accept": MANIFEST_TYPE, **headers}
     url = manifest_url(node, tag)
     async with http.client() as session, session.head(url, headers=shown) as head:
@@ -147,10 +147,9 @@ def _asked(directory: Path, since: int) -> Counter[tuple[str, str]]:
 
 
 async def test_a_private_wave_costs_the_registry_the_same(tmp_path: Path) -> None:
-    """With a cluster key one node asks, with the readers' credentials; a stranger gains nothing.
+    """With a cluster key, one node requests content and tokens with the clients' credentials.
 
-    Tokens are asked for once as well. Another user, with rights elsewhere, and one without
-    credentials are refused by every node while the image is in all caches.
+    Every node denies other users and anonymous clients, although the image is cached.
     """
     images = [files_image(tmp_path / tag, [300 * KIB], seed=tag) for tag in ("one", "three")]
     create_key_file(tmp_path / "key")

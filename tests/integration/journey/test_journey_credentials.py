@@ -1,4 +1,4 @@
-"""Whose credentials fetch what: a node's own are for its clients, a client's go to no stranger."""
+"""A node's login serves only its clients. A client's credentials go only to trusted seeders."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ async def site(directory: Path, *flags: str) -> AsyncIterator[Site]:
 
 
 async def test_without_a_key_credentials_go_to_the_registry_alone(tmp_path: Path) -> None:
-    """The node fetches private blobs itself; all that it sends to the seeder is looked at."""
+    """The node fetches private blobs itself. The test captures its traffic to the seeder."""
     async with site(tmp_path) as here:
         node, net = here.node, here.net
         async with capture(net["seeder"], other=net["node"]) as wire:
@@ -96,8 +96,7 @@ async def test_without_a_key_credentials_go_to_the_registry_alone(tmp_path: Path
         assert "--cluster-key-file" in node.log()
 
 
-async def test_without_a_key_public_blobs_come_by_the_seeder(tmp_path: Path) -> None:
-    """Also to clients that show credentials: the seeder asks the registry as anybody."""
+async def test_without_a_key_the_seeder_fetches_public_blobs_anonymously(tmp_path: Path) -> None:
     async with site(tmp_path) as here:
         node, net, digest = here.node, here.net, here.image.layers[0].digest
         async with capture(net["seeder"], other=net["node"]) as wire:
@@ -116,7 +115,7 @@ async def test_without_a_key_public_blobs_come_by_the_seeder(tmp_path: Path) -> 
 
 @pytest.mark.slow
 async def test_with_a_key_one_node_fetches_for_all(tmp_path: Path) -> None:
-    """Credentials go to the seeder, in a way that nobody on the wire can read."""
+    """The credentials reach the seeder encrypted."""
     create_key_file(tmp_path / "key")
     async with site(tmp_path, "--cluster-key-file", str(tmp_path / "key")) as here:
         node, net = here.node, here.net
@@ -140,9 +139,9 @@ def _own(path: Path) -> tuple[str, str]:
 async def test_a_seeders_own_credentials_are_for_its_own_clients(
     tmp_path: Path, cached: bool
 ) -> None:
-    """Who asks for nobody in particular by another node reads nothing private, cached or not.
+    """An anonymous client of another node cannot read private blobs, cached or not.
 
-    A node that was given credentials too shows them, and has the seeder fetch for it.
+    A node with its own login forwards it to the seeder.
     """
     image, port = random_image(tmp_path / "image", [600 * KIB]), free_port()
     digest, own = image.layers[0].digest, _own(tmp_path / "config.json")

@@ -12,11 +12,8 @@ from tests.support.site import scripted_site
 MIB = 1 << 20
 
 
-async def test_a_cache_too_small_for_what_is_asked_for_at_once(tmp_path: Path) -> None:
-    """Both clients get the right bytes at the same time, and the limit holds.
-
-    A blob that is larger than the whole cache is served unstored, and what is cached stays.
-    """
+async def test_concurrent_pulls_succeed_in_a_cache_that_is_too_small(tmp_path: Path) -> None:
+    """The limit holds. A blob larger than the cache is served uncached, and evicts nothing."""
     async with scripted_site(tmp_path) as here:
         node, origin = await here.node("a", "--cache-size", "8MiB"), here.registry
         digests = [origin.add_random(6 * MIB, seed=seed) for seed in range(2)]
@@ -34,11 +31,7 @@ async def test_a_cache_too_small_for_what_is_asked_for_at_once(tmp_path: Path) -
         assert len(origin.gets(small)) == 1
 
 
-async def test_what_finds_no_room_comes_from_other_nodes(tmp_path: Path) -> None:
-    """The least recently used blob goes, and comes again from a peer that still has it.
-
-    One that is larger than the cache is fetched by the seeder once for all nodes, and kept there.
-    """
+async def test_evicted_and_oversized_blobs_come_from_other_nodes(tmp_path: Path) -> None:
     async with scripted_site(tmp_path) as here:
         seeder, origin = await here.node("a"), here.registry
         child = await here.node("b", *seeder.pins, "--cache-size", "7MiB")

@@ -29,7 +29,7 @@ SIZE = 12 * MIB
 RATE = 20_000_000
 """Bits/s of each host's link: the blob takes about 5 s."""
 READER = ("--log-level", "debug", "--source-timeout", "15")
-"""Says whom it asks; on a busy machine no node is slow enough to be given up for the registry."""
+"""Debug logs, and a timeout long enough that a busy machine causes no fallback."""
 OVER_HTTP = "comes over HTTP from"
 
 
@@ -72,8 +72,7 @@ async def test_segments_come_out_of_containerds_files(tmp_path: Path, has_key: b
 
 
 @pytest.mark.parametrize("is_frozen", [False, True], ids=["killed", "frozen"])
-async def test_a_holder_that_is_lost_midway_is_replaced(tmp_path: Path, is_frozen: bool) -> None:
-    """By the seeder, which has got the blob from the registry."""
+async def test_the_seeder_replaces_a_peer_that_dies_midway(tmp_path: Path, is_frozen: bool) -> None:
     image = files_image(tmp_path / "image", [SIZE])
     layer = image.layers[0]
     async with AsyncExitStack() as stack:
@@ -121,8 +120,8 @@ async def test_a_holder_that_is_lost_midway_is_replaced(tmp_path: Path, is_froze
         holder.process.signal(signal.SIGKILL)
 
 
-async def test_a_holder_that_lies_is_found_out_and_replaced(tmp_path: Path) -> None:
-    """Nobody gets a byte of what it sends, and the registry is not asked again."""
+async def test_a_peer_that_sends_corrupt_data_is_replaced(tmp_path: Path) -> None:
+    """No client gets its bytes, and the registry is not asked again."""
     asked: list[str] = []
 
     async def lie(request: web.Request) -> web.Response:

@@ -44,13 +44,12 @@ class Site:
 
     @property
     def nodes(self) -> Sequence[Node]:
-        """All of them."""
         return (self.new, self.had, self.seeder)
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def here(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Site]:
-    """One for all tests, which leave it well: the registry is behind a link that is whole."""
+    """Shared by all tests, which must leave the registry healthy."""
     directory = tmp_path_factory.mktemp("site")
     async with AsyncExitStack() as stack:
         origin = await stack.enter_async_context(scripted_origin())
@@ -74,7 +73,7 @@ async def _troubles(node: Node) -> list[dict[str, Any]]:
 
 
 async def _is_well_again(here: Site) -> None:
-    """Every node gets the registry's own word, and tells of no trouble once it has."""
+    """Wait until every node gets current responses and reports no failure."""
     for node in here.nodes:
 
         async def is_fresh(node: Node = node) -> bool:
@@ -87,33 +86,27 @@ async def _is_well_again(here: Site) -> None:
 
 
 BROKEN = {Fault.RESET: "onnection", Fault.DOWN: "cannot connect: Connection refused"}
-"""What is told of registries that end or refuse connections."""
+"""The error messages for closed and refused connections."""
 
 
-async def test_an_image_outlives_its_connections(here: Site) -> None:
-    """It pulls by tag and digest, from a node that never had it too; a miss tells the reason.
+async def test_a_cached_image_is_served_while_registry_connections_fail(here: Site) -> None:
+    """This works by tag and digest on every node, and a miss reports the reason.
 
-    Of a registry that accepts connections and never answers only the first questions are waited
-    for: all others are answered at once, with what it last said or with the reason.
+    If the registry hangs, only the first requests wait.
     """
     for fault, reason in BROKEN.items():
         await _is_outlived(here, fault, reason)
     await _is_asked_by_one_at_a_time(here)
 
 
-async def test_what_a_registry_in_trouble_gives_is_kept(here: Site) -> None:
-    """What is cached always comes, what is not comes in the end."""
+async def test_pulls_succeed_with_an_unreliable_registry(here: Site) -> None:
     await _flapping(here)
     await _bursts(here)
     await _slow(here)
 
 
-async def test_an_image_outlives_its_registry(here: Site) -> None:
-    """It pulls by tag and digest, from nodes that never had it too, and is marked as an old word.
-
-    What nobody had fails at once, with the registry's own reason. When the registry is back, it is
-    its word that counts again.
-    """
+async def test_a_cached_image_is_served_stale_while_the_registry_is_down(here: Site) -> None:
+    """Uncached content fails at once. Responses are current again when the registry is back."""
     told = ("serving cached manifest", "answers again")
     before = [here.new.log().count(each) for each in told]
     for name in (*here.image.names, "other"):
@@ -193,7 +186,7 @@ async def _flapping(here: Site) -> None:
 
 
 async def _bursts(here: Site) -> None:
-    """Of everything that is asked for, the first two answers are errors."""
+    """The first two responses for each resource are errors."""
     other = ScriptedImage(here.origin, "burst")
     reasons: list[str] = []
     for name in (*here.image.names, *other.names):
@@ -215,7 +208,7 @@ async def _bursts(here: Site) -> None:
 
 
 async def _slow(here: Site) -> None:
-    """Each answer takes its time: they are the registry's own words, and no trouble."""
+    """Responses are slow, but neither stale nor reported as failures."""
     await here.link.set(Fault.DOWN)
     here.link.delay_s = 0.3
     await here.link.set(Fault.NONE)
@@ -228,8 +221,9 @@ async def _slow(here: Site) -> None:
 
 
 @pytest.mark.asyncio(loop_scope="function")
-async def test_an_image_outlives_the_certificate_of_its_registry(tmp_path: Path) -> None:
-    """An expired one is an outage, and its reason is told; a renewed one ends it."""
+async def test_an_expired_registry_certificate_is_an_outage_until_it_is_renewed(
+    tmp_path: Path,
+) -> None:
     image = random_image(tmp_path / "image", [40 * KIB])
     good, expired = issue(tmp_path / "good"), issue(tmp_path / "expired", expired=True)
     trusted, config = tmp_path / "ca.pem", tmp_path / "node.toml"
@@ -258,8 +252,8 @@ async def test_an_image_outlives_the_certificate_of_its_registry(tmp_path: Path)
 
 
 @pytest.mark.asyncio(loop_scope="function")
-async def test_a_registry_that_says_to_wait_is_not_asked_before(tmp_path: Path) -> None:
-    """Clients get what it last said, or its 429 and the time that is left; the rest waits too."""
+async def test_retry_after_is_obeyed(tmp_path: Path) -> None:
+    """Clients get a stale response, or the 429 with the remaining time."""
     async with pair(tmp_path, "--tag-ttl", "0.001", "--authorization-ttl", "0.001") as two:
         origin, image = two.origin, ScriptedImage(two.origin, "latest")
         assert await image.pull(two.child) == [None, None]
@@ -278,8 +272,9 @@ async def test_a_registry_that_says_to_wait_is_not_asked_before(tmp_path: Path) 
 
 @pytest.mark.asyncio(loop_scope="function")
 @pytest.mark.parametrize("known", [False, True])
-async def test_rights_are_not_made_up_in_an_outage(tmp_path: Path, known: bool) -> None:
-    """Who has shown credentials that never had a yes gets none, unless anybody had."""
+async def test_an_outage_gives_unknown_credentials_only_public_content(
+    tmp_path: Path, known: bool
+) -> None:
     shown = {"Authorization": "Bearer somebody"}
     async with scripted_site(tmp_path, "--tag-ttl", "0.001") as own:
         node, image = await own.node("a"), ScriptedImage(own.registry, "latest")

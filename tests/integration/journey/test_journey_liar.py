@@ -1,4 +1,4 @@
-"""Peers that send other bytes, and no hashes by which to tell them."""
+"""Peers that send corrupt pieces, and no hashes to verify them."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from tests.support.pulls import pull_blob
 MIB = 1 << 20
 SIZE = 8 * MIB
 PIECES = 16
-"""Of each segment of such a blob."""
+"""Pieces per segment."""
 UPLOAD = "4MB"
-"""Per second: the blob takes two, and a liar is quicker."""
+"""Bytes per second. The blob takes two seconds, and the corrupt peer is faster."""
 
 
-async def test_a_parent_that_lies_is_found_out_and_replaced(tmp_path: Path) -> None:
+async def test_a_parent_that_sends_corrupt_data_is_replaced(tmp_path: Path) -> None:
     """The tracker believes that it has everything; the registry is not asked again."""
     async with scripted_origin() as origin:
         digest = origin.add_random(SIZE)
@@ -46,8 +46,10 @@ async def test_a_parent_that_lies_is_found_out_and_replaced(tmp_path: Path) -> N
         assert origin.sent(digest) == SIZE
 
 
-async def test_one_that_lies_beside_an_honest_parent_holds_up_nobody(tmp_path: Path) -> None:
-    """What it sends again and again is no progress: what it spoils comes from the registry."""
+async def test_a_corrupt_peer_beside_a_good_parent_does_not_stall_the_download(
+    tmp_path: Path,
+) -> None:
+    """Repeated bad pieces are not progress, so the affected segments come from the registry."""
     async with scripted_origin() as origin, AsyncExitStack() as stack:
         digest = origin.add_random(SIZE)
         torrents = _torrents(tmp_path / "known", digest, origin.content(digest))
@@ -66,7 +68,7 @@ async def test_one_that_lies_beside_an_honest_parent_holds_up_nobody(tmp_path: P
 
 
 def _torrents(root: Path, digest: Digest, data: bytes) -> list[SegmentTorrent]:
-    """Of a blob's segments, as every node makes them."""
+    """The torrents of a blob's segments."""
     directory = blob_directory(root, digest)
     directory.path.mkdir(parents=True)
     made = []

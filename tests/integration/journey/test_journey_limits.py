@@ -16,19 +16,21 @@ LIMIT = 2_000_000
 """Bytes/s."""
 SECONDS = 6.0
 LEAST, MOST = 0.85, 1.05
-"""Of the limit, on average. libtorrent counts the headers of packets of 1500 bytes to its limit; on
-these links, which carry packets of 64 KiB, the same payload has hardly any."""
+"""The allowed average, as a fraction of the limit.
+
+libtorrent counts headers for packets of 1500 bytes, but these links carry packets of 64 KiB.
+"""
 SIZE = 19 << 20
-"""Of each of two blobs: more than the limit lets through in time, also if one has it alone."""
+"""The size of both blobs. Even one alone is more than the limit allows in the test's time."""
 
 
 @pytest.mark.alone
 async def test_limits_cover_all_that_a_node_receives_and_sends(tmp_path: Path) -> None:
-    """Down, together: one blob from a peer and one, for which the cache has no room, from the
-    registry. Up, together: two children pull different blobs from the only holder.
+    """Download and upload are measured at the same time, on separate links.
 
-    Both are measured at the same time, on links of their own. What new nodes measure their links
-    with is limited like the rest, but sent before the look: so they do not.
+    Download: one blob from a peer, and an uncached one from the registry. Upload: two children pull
+    different blobs from the only holder. Bandwidth measurement is off, because it would run before
+    the test starts to count.
     """
     image = random_image(tmp_path / "image", [SIZE, SIZE])
     first, second = (layer.digest for layer in image.layers)

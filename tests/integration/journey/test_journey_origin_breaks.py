@@ -15,8 +15,9 @@ UNREAD = MIB // 2
 """Bytes that may be lost with a connection: received, but not yet read."""
 
 
-async def test_a_pull_outlives_what_its_origin_cannot_do(tmp_path: Path) -> None:
-    """Two nodes before one registry that breaks off, or answers each question with the whole."""
+async def test_a_pull_survives_dropped_connections_and_missing_range_support(
+    tmp_path: Path,
+) -> None:
     async with pair(tmp_path, "--registry-retries", "1") as here:
         await _a_broken_connection_is_resumed_where_it_broke(here)
         await _peers_share_a_broken_fetch(here)
@@ -36,7 +37,7 @@ async def _a_broken_connection_is_resumed_where_it_broke(here: Pair) -> None:
 
 
 async def _peers_share_a_broken_fetch(here: Pair) -> None:
-    """Breaks at the seeder are no concern of its children: what is here is not fetched again."""
+    """The seeder resumes, and its children download nothing twice."""
     digest = here.origin.add_random(8 * MIB, seed=1)
     here.origin.script(digest, *(Behaviour(cut=2 * MIB + 1) for _ in range(3)))
     await pull_blob(here.child, digest)
@@ -45,10 +46,9 @@ async def _peers_share_a_broken_fetch(here: Pair) -> None:
 
 
 async def _an_origin_without_ranges(here: Pair) -> None:
-    """Whole blobs come as ever; after a break the origin sends all again, the client does not.
+    """After a dropped connection the origin resends everything, which the client does not see.
 
-    A client that wants a part gets the bytes that it asked for, though the origin can only send
-    all: once.
+    A range request gets the right bytes, and the origin sends the blob once.
     """
     digest, broken, part = (here.origin.add_random(3 * MIB, seed=seed) for seed in (2, 3, 4))
     for each in (digest, broken, part):

@@ -39,7 +39,7 @@ async def test_a_child_replaces_its_parent(tmp_path: Path) -> None:
 
 
 async def _in_the_middle(nodes: list[Node]) -> tuple[Node, Node]:
-    """The node that feeds the other, and the other, once they have a third of the blob."""
+    """Parent and child, once they have a third of the blob."""
     fed: list[Node] = []
 
     async def one_feeds() -> bool:

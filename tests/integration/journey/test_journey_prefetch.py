@@ -1,4 +1,4 @@
-"""Images whose layers are on their way before they are asked for."""
+"""Layers are prefetched when a client reads their manifest."""
 
 from __future__ import annotations
 
@@ -34,8 +34,7 @@ async def _until_cached(node: Node, count: int) -> None:
     await until(is_cached, what=f"{count} blobs to be in the cache")
 
 
-async def test_a_manifest_brings_its_layers_to_the_seeder(tmp_path: Path) -> None:
-    """Read through another node, by tag and by digest, many times: each blob comes once."""
+async def test_a_manifest_request_prefetches_each_layer_once(tmp_path: Path) -> None:
     image = many_layers_image(tmp_path / "image", size=3 * MIB)
     async with site(tmp_path, image=image) as here:
         seeder, node = await here.nodes("a", "b")
@@ -49,8 +48,9 @@ async def test_a_manifest_brings_its_layers_to_the_seeder(tmp_path: Path) -> Non
         assert await here.registry.blob_bytes() == {blob.digest: blob.size for blob in image.blobs}
 
 
-async def test_private_layers_come_with_the_clients_own_credentials(tmp_path: Path) -> None:
-    """Who reads the manifest without them has nothing fetched, and reads nothing afterwards."""
+async def test_private_layers_are_prefetched_only_with_the_clients_credentials(
+    tmp_path: Path,
+) -> None:
     image = many_layers_image(tmp_path / "image", count=5, size=2 * MIB)
     async with site(tmp_path, image=image, auth=AUTH) as here:
         seeder, node = await here.nodes("a", "b")
@@ -64,8 +64,9 @@ async def test_private_layers_come_with_the_clients_own_credentials(tmp_path: Pa
         await pull_blob(node, image.layers[0].digest, headers={"Authorization": AUTH.header})
 
 
-async def test_what_is_only_looked_at_is_not_fetched(tmp_path: Path) -> None:
-    """Neither for a HEAD, nor for an index, nor where it is switched off."""
+async def test_nothing_is_prefetched_for_a_head_or_an_index_or_when_disabled(
+    tmp_path: Path,
+) -> None:
     async with scripted_site(tmp_path) as here:
         origin = here.registry
         layer = origin.add_random(2 * MIB)

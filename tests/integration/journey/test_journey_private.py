@@ -26,7 +26,7 @@ WRONG = {"Authorization": Credentials(user="reader", password="guess").header}
 
 
 async def _all_refused(first: Node, second: Node, digest: str) -> None:
-    """Who shows nothing, or a wrong password, gets the registry's 401 and its challenge."""
+    """Missing and wrong credentials get the registry's 401 and challenge."""
     for node, headers in itertools.product((second, first), ({}, WRONG)):
         url = blob_url(node, digest)
         async with http.client() as session, session.get(url, headers=headers) as answer:
@@ -46,8 +46,7 @@ def _assert_no_secret(node: Node) -> None:
         assert not any(secret in content for secret in secrets), f"a secret is in {path}"
 
 
-async def test_a_cached_private_blob_is_no_public_one(tmp_path: Path) -> None:
-    """Only who shows the registry's own password gets it, from any node, before and after."""
+async def test_a_cached_private_blob_needs_the_password_on_every_node(tmp_path: Path) -> None:
     image = random_image(tmp_path / "image", [2 * MIB])
     digest = image.layers[0].digest
     async with site(tmp_path, "--log-level", "debug", image=image, auth=AUTH) as here:
@@ -65,8 +64,8 @@ async def test_a_cached_private_blob_is_no_public_one(tmp_path: Path) -> None:
         assert await here.registry.blob_requests() == {blob.digest: 1 for blob in image.blobs}
 
 
-async def test_a_node_that_restarts_in_an_outage_knows_who_may_read(tmp_path: Path) -> None:
-    """Whoever had a yes reads on, by tag too; nobody else does, and no secret was written."""
+async def test_permissions_survive_a_restart_during_an_outage(tmp_path: Path) -> None:
+    """Other clients are still denied, and no secret is on disk."""
     image = random_image(tmp_path / "image", [2 * MIB])
     async with site(tmp_path, image=image, auth=AUTH) as here:
         node = await here.node("a")

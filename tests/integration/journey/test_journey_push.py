@@ -1,4 +1,4 @@
-"""Pushing through a node: every form of upload, deletes, lists; nothing old is told afterwards."""
+"""Uploads, deletes and lists through a node. No stale response follows a write."""
 
 from __future__ import annotations
 
@@ -33,10 +33,7 @@ Pushing = tuple[Registry, Node, aiohttp.ClientSession]
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def pushing(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Pushing]:
-    """A registry, the node that is pushed through, a client; each test has repositories of its own.
-
-    The node has a seeder, which must not tell anything old either.
-    """
+    """A registry, a node with a seeder, and a client. Each test uses its own repositories."""
     directory = tmp_path_factory.mktemp("push")
     async with docker_registry(directory / "registry") as registry, AsyncExitStack() as stack:
         flags = (*registry.flags, "--registry", f"{ELSEWHERE}={registry.url}")
@@ -52,7 +49,7 @@ def _url(node: Node, path: str, **query: str) -> URL:
 async def _upload(
     session: aiohttp.ClientSession, node: Node, repository: str, content: bytes, *, chunks: int = 0
 ) -> str:
-    """A blob, in one request after the first or in chunks; where it says that it is."""
+    """Upload a blob, monolithic or chunked. Returns its location."""
     async with session.post(_url(node, f"{repository}/blobs/uploads/")) as begun:
         assert begun.status == 202
         where = URL(node.proxy_url).join(URL(begun.headers["Location"], encoded=True))
@@ -101,8 +98,7 @@ async def _status(session: aiohttp.ClientSession, method: str, url: URL | str) -
         return answer.status
 
 
-async def test_an_image_goes_up_through_a_node(pushing: Pushing) -> None:
-    """In one piece, in chunks and by a mount; what was not there before is there at once."""
+async def test_monolithic_chunked_and_mounted_uploads_are_visible_at_once(pushing: Pushing) -> None:
     registry, node, session = pushing
     layer = _url(node, f"team/app/blobs/{digest_of(LAYER)}")
     assert await _status(session, "HEAD", layer) == 404
@@ -125,8 +121,9 @@ async def test_an_image_goes_up_through_a_node(pushing: Pushing) -> None:
     assert len(agents) == 1
 
 
-async def test_a_push_by_the_forward_proxy_voids_what_was_said_before(pushing: Pushing) -> None:
-    """Refusals and tags, to readers by the mirror and by the forward proxy, of node and seeder."""
+async def test_a_push_through_the_forward_proxy_invalidates_cached_tags_and_denials(
+    pushing: Pushing,
+) -> None:
     registry, node, session = pushing
 
     def at_registry(path: str) -> str:
@@ -165,8 +162,7 @@ async def test_a_push_by_the_forward_proxy_voids_what_was_said_before(pushing: P
     assert await _status(session, "GET", _url(node, gone)) == 404
 
 
-async def test_what_is_deleted_is_gone(pushing: Pushing) -> None:
-    """Though manifest and blob are in the node's store and cache, and the right is remembered."""
+async def test_deleted_content_is_not_served_from_the_cache(pushing: Pushing) -> None:
     _, node, session = pushing
     for content in (LAYER, CONFIG):
         await _upload(session, node, "deleted/app", content)

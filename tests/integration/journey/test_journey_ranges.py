@@ -24,11 +24,10 @@ async def _leave_early(node: Node, digest: str, **headers: str) -> None:
         answer.close()
 
 
-async def test_a_client_that_goes_away(tmp_path: Path) -> None:
-    """The node takes no harm, and the next client gets the right bytes.
-
-    containerd's parallel chunks ask to the end and hang up: the rest is not fetched.
-    """
+async def test_a_client_disconnect_stops_its_range_and_harms_no_other_client(
+    tmp_path: Path,
+) -> None:
+    """containerd's parallel fetches request an open range, and disconnect after their chunk."""
     async with scripted_site(tmp_path) as here:
         node, origin = await here.node("a"), here.registry
         whole, tail = origin.add_random(SIZE), origin.add_random(4 * SIZE, seed=1)

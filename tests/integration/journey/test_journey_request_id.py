@@ -1,4 +1,4 @@
-"""One name for a request, from the client over two nodes to the registry."""
+"""A request has one id, from the client through two nodes to the registry."""
 
 from __future__ import annotations
 
@@ -20,11 +20,8 @@ def named(node: Node) -> set[str]:
     return {json.loads(line).get("request", "") for line in lines}
 
 
-async def test_a_request_keeps_its_name(tmp_path: Path) -> None:
-    """The client's id reaches the registry through another node's seeder.
-
-    An error tells the name that the log has: a made one, when the client's is missing or no id.
-    """
+async def test_the_request_id_reaches_the_registry_through_the_seeder(tmp_path: Path) -> None:
+    """An error response has the id of the log. A missing or invalid id is replaced."""
     async with pair(tmp_path, "--log-format", "json") as here:
         digest = here.origin.add_random(MIB)
         await pull_blob(here.child, digest, headers={"X-Request-Id": "pull-7731"})

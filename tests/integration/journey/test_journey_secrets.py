@@ -1,4 +1,4 @@
-"""Secrets of clients and of nodes: in memory and on their way, and nowhere else."""
+"""Secrets of clients and nodes are never stored or logged."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def helper(tmp_path: Path) -> Iterator[str]:
 
 
 async def _told(node: Node) -> list[bytes]:
-    """All that the node tells about itself."""
+    """Everything that the node's API returns."""
     told = []
     async with http.client() as session:
         for path in ("metrics", "v1/status", "v1/blobs", "v1/members", "v1/transfers"):
@@ -71,10 +71,10 @@ def _assert_none(secrets: Sequence[str], contents: Sequence[bytes]) -> None:
 
 
 async def test_secrets_are_written_nowhere(tmp_path: Path, helper: str) -> None:
-    """A private pull through two nodes by a client's password, and one by a node's own.
+    """Private pulls through two nodes, with a client's password and with a node's login.
 
-    Passwords, headers and tokens are in no log at its most verbose, no file, no status, no metric.
-    The node's own credentials are no other node's: there, who shows nothing reads nothing.
+    No password, header or token is in the debug log, a file, the status or a metric. Anonymous
+    clients of the other node cannot use the login.
     """
     image = files_image(tmp_path / "image", [300 * KIB])
     create_key_file(tmp_path / "key")
@@ -122,7 +122,7 @@ async def test_secrets_are_written_nowhere(tmp_path: Path, helper: str) -> None:
 
 
 class Expiring:
-    """A registry whose every token dies in the middle of the blob that it was shown for."""
+    """A registry whose tokens expire in the middle of each blob."""
 
     def __init__(self, content: bytes) -> None:
         self.content = content
@@ -133,7 +133,7 @@ class Expiring:
         self.issued = 0
 
     async def token(self, _: web.Request) -> web.StreamResponse:
-        """1, 2, 3 …, each of them good for an hour, as it says."""
+        """Issue the tokens 1, 2, 3 …, with a declared lifetime of an hour."""
         self.issued += 1
         return web.json_response({"token": str(self.issued), "expires_in": 3600})
 

@@ -20,7 +20,7 @@ from tests.support.waiting import until
 MIB = 1 << 20
 SIZE = 12 * MIB
 STALL_S = 2.0
-"""Of the child; the default would only make the tests slower."""
+"""The child's timeout. The default would only make the tests slower."""
 
 
 async def _in_the_middle(child: Node, digest: str) -> asyncio.Task[Download]:

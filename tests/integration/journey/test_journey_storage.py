@@ -1,4 +1,4 @@
-"""The seeder's blob store: kept, found again by others, and no way around the origin's word."""
+"""Seeders share a blob store, which never bypasses the registry's permissions."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.waiting import until
 
 MIB = 1 << 20
 _AT_ONCE_S = 8.0
-"""Less than a node waits for a seeder of which it hears nothing."""
+"""Shorter than the timeout for a seeder."""
 SIZE = 5 * MIB
 
 
@@ -33,10 +33,10 @@ async def _are_stored(store: Path, *digests: str) -> bool:
 
 
 async def test_a_fresh_seeder_finds_blobs_in_the_store(tmp_path: Path) -> None:
-    """With the origin up and saying yes, another node takes the bytes from the store.
+    """If the registry allows the request, another node reads the blob from the store.
 
-    Deleted at the origin: its 404. Altered in the store: a client of that copy is cut off, it is
-    deleted, and the next pull comes from the origin, right.
+    A blob that the registry has deleted is a 404. A corrupt stored copy aborts the response and is
+    deleted, and the next pull uses the registry.
     """
     store = tmp_path / "store"
     store.mkdir()
@@ -74,10 +74,7 @@ async def test_a_fresh_seeder_finds_blobs_in_the_store(tmp_path: Path) -> None:
 
 
 async def test_a_known_client_is_served_while_the_origin_is_down(tmp_path: Path) -> None:
-    """A node goes on giving what it holds to who had the origin's yes; strangers get 502.
-
-    So do all clients of a node that never had its yes, though the blob is in its store.
-    """
+    """Clients without a stale permission get 502, even if the blob is in the store."""
     store = tmp_path / "store"
     store.mkdir()
     flags = ("--authorization-ttl", "0.001", "--blob-store", f"file://{store}")

@@ -1,4 +1,4 @@
-"""A lazy puller: a blob as a file that can be sought in, over HTTP ranges of every form."""
+"""A lazy puller: reads a blob at random offsets, with HTTP ranges of every form."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from yarl import URL
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SeekableBlob:
-    """Reads at offsets of a blob of ``size`` bytes; each way raises for what is no good answer."""
+    """Reads ranges of a blob of ``size`` bytes, and raises on an invalid response."""
 
     session: aiohttp.ClientSession
     url: URL | str

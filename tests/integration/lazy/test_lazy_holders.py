@@ -31,7 +31,7 @@ PLACES = random.Random(3).sample(range(0, 15 * MIB, 300_000), 20)
 LENGTH = 100_000
 ASKED = len(PLACES) * LENGTH
 EDGES = 2 * BLOCK * len(PLACES)
-"""What ranges are widened by, at the most."""
+"""The most that block alignment adds to the ranges."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -56,7 +56,6 @@ class Ground:
 
 @asynccontextmanager
 async def ground(directory: Path, *flags: str) -> AsyncIterator[Ground]:
-    """All of it."""
     async with scripted_origin() as origin:
         digest = origin.add_random(SIZE)
         async with (
@@ -113,8 +112,7 @@ async def test_ranges_come_from_a_node_that_has_them(tmp_path: Path, sealed: boo
             assert here.origin.sent(here.digest) == sent
 
 
-async def test_what_a_liar_sends_reaches_nobody(tmp_path: Path) -> None:
-    """It says that it has the blob, and sends other bytes: the seeder sends the right ones."""
+async def test_a_corrupt_range_from_a_peer_is_replaced_by_the_seeders(tmp_path: Path) -> None:
     asked = 0
 
     async def lie(request: web.Request) -> web.Response:
@@ -140,8 +138,7 @@ async def test_what_a_liar_sends_reaches_nobody(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_a_holder_that_goes_away_is_done_without(tmp_path: Path) -> None:
-    """Killed between two ranges; the reader's bytes are right all the same."""
+async def test_ranges_survive_the_death_of_their_peer(tmp_path: Path) -> None:
     async with ground(tmp_path) as here:
         at = (*here.origin.flags, *here.seeder.pins)
         async with eagle_node(tmp_path / "holder", *at) as holder:

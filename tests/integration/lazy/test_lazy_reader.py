@@ -105,13 +105,10 @@ async def test_right_bytes_at_every_offset(here: Ground, size: int, reads: int) 
     assert await blob.sent() == before
 
 
-async def test_hardly_more_moves_than_is_asked_for(
+async def test_a_range_is_fetched_once_with_at_most_two_extra_blocks(
     here: Ground,
 ) -> None:
-    """From the registry once, for all nodes; of each range at most two blocks more.
-
-    Parts are read with the same rights as the whole, at a node that has them already.
-    """
+    """A cached range needs the same permission as the whole blob."""
     blob = await blob_of(here, 24 * MIB, "ranges")
     before = (await traffic(blob.peer))["peer_download_bytes"]
     places = random.Random(3).sample(range(0, 23 * MIB, 300_000), 20)
@@ -145,10 +142,9 @@ async def test_parallel_chunks_make_up_the_layer(here: Ground) -> None:
     assert await blob.sent() <= size * 1.6
 
 
-async def test_a_seeder_that_goes_away_is_done_without(
+async def test_ranges_fall_back_to_the_registry_when_the_seeder_dies(
     here: Ground,
 ) -> None:
-    """The next range comes from the registry, the same bytes."""
     made, *_ = here
     seeder, peer = await made.nodes("c", "d")
     blob = await blob_of((made, seeder, peer), 24 * MIB, "lost")
@@ -160,13 +156,10 @@ async def test_a_seeder_that_goes_away_is_done_without(
         assert (await traffic(peer))["registry_bytes"] <= MIB
 
 
-async def test_parts_of_what_a_registry_sends_wrongly_or_not_at_all(
+async def test_stalled_and_corrupt_ranges_do_not_affect_whole_reads(
     tmp_path_factory: pytest.TempPathFactory,
 ) -> None:
-    """A part whose source stands still holds up nobody who reads more than that.
-
-    A range cannot be verified, so it is the registry's word; the whole is, parts included.
-    """
+    """A range cannot be verified, but the whole blob is, including its ranges."""
     async with pair(tmp_path_factory.mktemp("pair")) as two, http.client() as session:
         origin, peer = two.origin, two.child
         digest = origin.add_random(24 * MIB)

@@ -43,7 +43,7 @@ async def _upload(url: str, content: bytes, shown: Mapping[str, str]) -> None:
 
 
 async def _status(method: str, url: str, shown: Mapping[str, str]) -> tuple[int, str]:
-    """Of an answer, with its challenge."""
+    """The status and challenge of a response."""
     async with http.client() as session, session.request(method, url, headers=shown) as answer:
         return answer.status, answer.headers.get("WWW-Authenticate", "")
 
@@ -57,10 +57,7 @@ async def _read(node: Node, content: bytes, start: int, shown: Mapping[str, str]
 
 
 async def test_a_lazy_session_outlives_its_first_token(tmp_path: Path) -> None:
-    """Through a peer and at its seeder: a range that is asked for with a newer token comes.
-
-    The transfer began with the first one, which the registry takes no longer.
-    """
+    """A range with a new token succeeds, although the download started with an expired one."""
     content = random_bytes(12 * MIB)
     scope = f"repository:{REPOSITORY}:pull"
     async with token_service() as service:

@@ -25,7 +25,7 @@ from tests.support.waiting import until
 
 MIB = 1 << 20
 SOON = ("--announce-interval", "3")
-"""Nodes look for preheat tasks every two seconds."""
+"""Nodes poll for preheat tasks every two seconds."""
 IMAGE = f"{NAME}/{REPOSITORY}:latest"
 
 
@@ -91,8 +91,8 @@ async def test_a_wave_after_a_preheat_asks_the_registry_for_no_blob(tmp_path: Pa
         assert await registry.blob_requests() == before
 
 
-async def test_a_job_goes_on_after_a_crash_of_its_node(tmp_path: Path) -> None:
-    """It is told from a cancelled one, which does not; Ctrl-C ends the command, not the job."""
+async def test_a_job_resumes_after_a_crash_of_its_node(tmp_path: Path) -> None:
+    """A cancelled job does not. Ctrl-C ends the command, not the job."""
     image = many_layers_image(tmp_path / "image", count=4, size=8 * MIB)
     async with docker_registry(tmp_path / "registry") as registry:
         await push(image, registry, REPOSITORY)
@@ -127,8 +127,7 @@ async def test_a_job_goes_on_after_a_crash_of_its_node(tmp_path: Path) -> None:
                 assert (await api.blobs()).total == len(image.blobs)
 
 
-async def test_a_node_believes_itself_alone_about_its_own_blobs(tmp_path: Path) -> None:
-    """A report in its name that all is done changes nothing: the job goes on."""
+async def test_a_node_ignores_forged_reports_about_itself(tmp_path: Path) -> None:
     image = many_layers_image(tmp_path / "image", count=2, size=8 * MIB)
     async with docker_registry(tmp_path / "registry") as registry:
         await push(image, registry, REPOSITORY)
@@ -162,8 +161,7 @@ async def test_a_node_believes_itself_alone_about_its_own_blobs(tmp_path: Path) 
             await until(has_moved, what="more bytes")
 
 
-async def test_what_cannot_be_preheated_is_told(tmp_path: Path) -> None:
-    """An image that is not there, nodes that are not, words that mean nothing."""
+async def test_invalid_images_nodes_and_platforms_are_reported(tmp_path: Path) -> None:
     image = many_layers_image(tmp_path / "image", count=1, size=MIB)
     async with docker_registry(tmp_path / "registry") as registry:
         await push(image, registry, REPOSITORY)

@@ -1,4 +1,4 @@
-"""A registry that tells of pushes, and Harbor that asks for preheating, at a real node."""
+"""Push notifications and Harbor's preheat requests at a real node."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ async def post(url: str, document: object, headers: dict[str, str]) -> tuple[int
 
 
 async def strangers_get_nothing(base: str, node: Node) -> None:
-    """No token, no job; a name that is not a configured registry is dialled by nobody."""
+    """A request without the token, or for an unknown registry, starts no job."""
     args = {"type": "image", "url": "http://169.254.169.254/v2/a/b/manifests/c"}
     order = {"type": "preheat", "args": args}
     for path in ("/oapi/v1/jobs", "/v1/notifications", "/v1/harbor", "/registry/notifications"):
@@ -77,10 +77,7 @@ async def strangers_get_nothing(base: str, node: Node) -> None:
 
 
 async def a_flood_of_strangers_keeps_nobody_out(base: str) -> None:
-    """They are told to come again later; who knows the token is heard all the same.
-
-    Bytes that are no UTF-8 in what they show are a refusal that counts like any other.
-    """
+    """Unauthenticated requests, also with invalid UTF-8, are rate-limited separately."""
     url = f"{base}/oapi/v1/jobs"
     for field in (b"X-Hub-Signature-256: sha256=\xe9", b"Authorization: Bearer \xe9"):
         assert set(await _statuses(base, field, count=150)) <= {b"401", b"429"}
@@ -120,9 +117,8 @@ async def test_a_push_warms_the_seeders_before_anybody_pulls(tmp_path: Path) -> 
         assert await registry.blob_bytes() == sent
 
 
-async def test_harbor_sees_an_honest_state_and_strangers_nothing(tmp_path: Path) -> None:
-    """PENDING until the nodes have verified everything, then SUCCESS with their names; FAILURE for
-    what cannot be had; without the token, or for a registry that is not configured, no job."""
+async def test_harbor_sees_the_true_job_state_and_needs_the_token(tmp_path: Path) -> None:
+    """A job is PENDING until all nodes have verified all blobs, then SUCCESS or FAILURE."""
     image: Image = many_layers_image(tmp_path / "image", count=3, size=2 * MIB)
     ports = free_port(), free_port()
     async with (

@@ -1,4 +1,4 @@
-"""A scripted origin: a real HTTP server that answers as a test tells it to, and keeps account."""
+"""A scripted origin: a real HTTP server that records its requests."""
 
 from __future__ import annotations
 
@@ -41,7 +41,6 @@ class Seen:
 
     @property
     def authorization(self) -> str | None:
-        """The credentials that were shown."""
         return self.headers.get("Authorization")
 
 

@@ -36,8 +36,9 @@ from tests.integration.registry.origin import (
 @pytest.mark.parametrize(
     ("start", "stop"), [(0, None), (7, None), (0, 10), (7, 10), (100_000, 10**9)]
 )
-async def test_the_bytes_that_were_asked_for_come(start: int, stop: int | None) -> None:
-    """Whole or in part, with the size of the whole; nothing else is asked of the origin."""
+async def test_a_blob_or_range_takes_one_request_and_reports_the_total_size(
+    start: int, stop: int | None
+) -> None:
     async with (
         serving(honest) as origin,
         upstream(at(origin)) as client,
@@ -52,8 +53,7 @@ async def test_the_bytes_that_were_asked_for_come(start: int, stop: int | None) 
     assert seen.headers["User-Agent"] == USER_AGENT
 
 
-async def test_a_head_tells_the_size() -> None:
-    """Without a byte of the body."""
+async def test_a_head_returns_the_size_without_a_body() -> None:
     metrics = Metrics()
     async with serving(honest) as origin, upstream(at(origin), metrics=metrics) as client:
         assert await client.check_blob(BLOB, NODE_CREDENTIALS) == BlobPermission(size=len(CONTENT))
@@ -80,8 +80,7 @@ async def test_the_download_limit_holds() -> None:
     assert len(CONTENT) < budget.taken < 1.05 * len(CONTENT)
 
 
-async def test_a_server_without_ranges_sends_the_whole() -> None:
-    """Which is told of the stream, so that nothing has to be asked for again."""
+async def test_a_stream_reports_that_the_server_ignored_the_range() -> None:
 
     async def whole(_: web.Request) -> web.Response:
         return web.Response(body=CONTENT)
@@ -113,8 +112,8 @@ async def test_a_wrong_range_is_not_used(headers: dict[str, str], reason: str) -
             await read(client, start=5, stop=10)
 
 
-async def test_a_login_page_is_no_blob_and_no_permission() -> None:
-    """Captive portals answer 200 to everything: neither a fetch nor a check believes them."""
+async def test_a_login_page_is_neither_a_blob_nor_a_permission() -> None:
+    """Captive portals answer 200 to everything."""
 
     async def portal(_: web.Request) -> web.Response:
         return web.Response(text="<h1>Welcome to the hotel</h1>", content_type="text/html")
@@ -126,8 +125,7 @@ async def test_a_login_page_is_no_blob_and_no_permission() -> None:
             await client.check_blob(BLOB, NODE_CREDENTIALS)
 
 
-async def test_a_page_of_the_right_size_is_a_blob() -> None:
-    """Some servers call everything a web page; the manifest's size tells it from a login page."""
+async def test_an_html_response_with_the_size_from_the_manifest_is_a_blob() -> None:
 
     async def page(_: web.Request) -> web.Response:
         return web.Response(body=CONTENT, content_type="text/html")
@@ -152,7 +150,7 @@ PACKED = gzip.compress(CONTENT[:1000]) + gzip.compress(CONTENT[1000:])
     ids=["gzip", "of unknown size", "deflate", "by mistake"],
 )
 async def test_an_encoded_body_is_decoded(coding: str, body: bytes, size: int | None) -> None:
-    """Though it was not asked for; unless the bytes as they came are what the manifest names."""
+    """The exception is a body that already has the size from the manifest."""
 
     async def encoded(_: web.Request) -> web.Response:
         return web.Response(body=body, headers={"Content-Encoding": coding})
@@ -171,10 +169,9 @@ async def test_an_encoded_body_is_decoded(coding: str, body: bytes, size: int | 
         ("gzip", PACKED[:-9], "truncated"),
     ],
 )
-async def test_a_body_that_cannot_be_decoded_is_no_blob(
+async def test_an_undecodable_body_is_an_error_that_names_the_coding(
     coding: str, body: bytes, reason: str
 ) -> None:
-    """The error names the coding."""
 
     async def encoded(_: web.Request) -> web.Response:
         return web.Response(body=body, headers={"Content-Encoding": coding})
@@ -188,8 +185,7 @@ async def test_a_body_that_cannot_be_decoded_is_no_blob(
     ("status", "code"),
     [(401, "UNAUTHORIZED"), (403, "DENIED"), (404, "BLOB_UNKNOWN"), (429, "TOOMANYREQUESTS")],
 )
-async def test_a_refusal_is_the_origins_own(status: int, code: str) -> None:
-    """By GET and by HEAD, with challenge and retry time."""
+async def test_a_denial_has_the_registrys_challenge_and_retry_after(status: int, code: str) -> None:
 
     async def refuse(_: web.Request) -> web.Response:
         headers = {"Retry-After": "30", "WWW-Authenticate": 'Digest realm="r"'}
@@ -204,8 +200,7 @@ async def test_a_refusal_is_the_origins_own(status: int, code: str) -> None:
             assert caught.value.retry_after == ("30" if status == 429 else None)
 
 
-async def test_an_origin_in_trouble_is_unavailable() -> None:
-    """5xx, and the status is in the message, with the origin's own words."""
+async def test_a_5xx_is_unavailable_with_the_registrys_message() -> None:
 
     async def trouble(_: web.Request) -> web.Response:
         return web.json_response(
@@ -217,8 +212,7 @@ async def test_an_origin_in_trouble_is_unavailable() -> None:
             await read(client)
 
 
-async def test_a_body_that_breaks_off_says_how_far_it_came() -> None:
-    """The bytes before that were handed on, for somebody to resume from."""
+async def test_a_truncated_body_yields_its_bytes_and_reports_their_number() -> None:
 
     async def truncated(request: web.Request) -> web.StreamResponse:
         response = web.StreamResponse()
@@ -245,8 +239,7 @@ async def test_a_body_that_breaks_off_says_how_far_it_came() -> None:
     assert came == CONTENT[:5000]
 
 
-async def test_a_silent_body_is_given_up() -> None:
-    """Silence is measured from the last byte, not from the start."""
+async def test_a_stalled_body_times_out_after_its_last_byte() -> None:
 
     async def stalling(request: web.Request) -> web.StreamResponse:
         response = web.StreamResponse()
@@ -261,8 +254,7 @@ async def test_a_silent_body_is_given_up() -> None:
             await read(client)
 
 
-async def test_a_silent_server_is_given_up() -> None:
-    """Before its headers, too."""
+async def test_a_server_that_sends_no_headers_times_out() -> None:
 
     async def silent(request: web.Request) -> web.StreamResponse:
         await request[CLOSING].wait()
@@ -273,8 +265,7 @@ async def test_a_silent_server_is_given_up() -> None:
             await client.check_blob(BLOB, NODE_CREDENTIALS)
 
 
-async def test_a_server_that_answers_no_ping_is_given_up_sooner() -> None:
-    """The time for one silence is for servers that are slow, not for those that are gone."""
+async def test_a_server_that_answers_no_ping_times_out_early() -> None:
 
     async def silent(request: web.Request) -> web.StreamResponse:
         await request[CLOSING].wait()
@@ -288,8 +279,8 @@ async def test_a_server_that_answers_no_ping_is_given_up_sooner() -> None:
             await client.check_blob(BLOB, NODE_CREDENTIALS)
 
 
-async def test_a_server_that_answers_pings_may_take_its_time() -> None:
-    """As a pull-through cache does that fetches the blob first."""
+async def test_a_slow_server_that_answers_pings_is_waited_for() -> None:
+    """A pull-through cache fetches the blob before it responds."""
     pinged = asyncio.Event()
 
     async def slow(request: web.Request) -> web.StreamResponse:
@@ -303,8 +294,7 @@ async def test_a_server_that_answers_pings_may_take_its_time() -> None:
         assert (await client.check_blob(BLOB, NODE_CREDENTIALS)).size == len(CONTENT)
 
 
-async def test_a_size_that_the_get_hides_is_asked_for_by_head() -> None:
-    """A chunked body is read against the size that HEAD tells; without one it is refused."""
+async def test_the_size_of_a_chunked_body_comes_from_a_head() -> None:
 
     async def chunked(request: web.Request) -> web.StreamResponse:
         if request.method == "HEAD":
@@ -323,7 +313,7 @@ async def test_a_size_that_the_get_hides_is_asked_for_by_head() -> None:
 
 @pytest.mark.parametrize(("told", "gets"), [(len(CONTENT), 1), (None, 2), (5000, 3)])
 async def test_a_chunked_blob_has_the_size_of_its_manifest(told: int | None, gets: int) -> None:
-    """If nobody tells one, or a wrong one, the body is read once more."""
+    """If the size is unknown or wrong, the body is read twice."""
 
     async def chunked(request: web.Request) -> web.StreamResponse:
         response = web.StreamResponse()
@@ -344,9 +334,8 @@ async def test_a_chunked_blob_has_the_size_of_its_manifest(told: int | None, get
 
 
 @pytest.mark.parametrize("status", [400, 403, 405, 501])
-async def test_a_url_that_was_signed_for_get_only_is_asked_by_get(status: int) -> None:
-    """The server signs the method: its no to a HEAD says nothing. The first byte proves the right
-    and tells the size; a registry's no to a HEAD for a blob of its own is a no."""
+async def test_a_url_that_is_signed_for_get_is_checked_with_get(status: int) -> None:
+    """A registry's own denial of a HEAD is final."""
 
     async def get_only(request: web.Request) -> web.StreamResponse:
         if request.method == "HEAD":
@@ -368,8 +357,7 @@ async def test_a_url_that_was_signed_for_get_only_is_asked_by_get(status: int) -
         assert [seen.method for seen in origin.seen] == ["HEAD"]
 
 
-async def test_a_signed_url_that_is_refused_is_refused() -> None:
-    """By the GET as well as by the HEAD."""
+async def test_a_signed_url_is_denied_if_head_and_get_are_denied() -> None:
 
     async def refuse(_: web.Request) -> web.Response:
         return web.Response(status=403)
@@ -380,8 +368,7 @@ async def test_a_signed_url_that_is_refused_is_refused() -> None:
     assert [seen.method for seen in origin.seen] == ["HEAD", "GET"]
 
 
-async def test_a_signed_url_whose_size_nobody_tells_is_asked_a_few_times() -> None:
-    """GET, HEAD, and the first byte: then it is given up, and its state has no size."""
+async def test_a_signed_url_without_a_size_fails_after_three_requests() -> None:
 
     async def chunked(request: web.Request) -> web.StreamResponse:
         if request.method == "HEAD":
@@ -413,7 +400,7 @@ async def test_a_refused_connection_names_registry_and_reason() -> None:
                 pass
 
 
-async def test_a_dropped_keep_alive_connection_is_dialled_again() -> None:
+async def test_a_dropped_keep_alive_connection_is_retried() -> None:
     """Servers close idle connections at the moment when they are used next."""
     connections = 0
 
@@ -436,8 +423,7 @@ async def test_a_dropped_keep_alive_connection_is_dialled_again() -> None:
     assert connections == 2
 
 
-async def test_garbage_is_no_answer() -> None:
-    """What is not HTTP is a fault of the origin."""
+async def test_a_response_that_is_not_http_is_unavailable() -> None:
 
     async def garbage(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
@@ -470,8 +456,7 @@ async def test_outages_are_logged_once(caplog: pytest.LogCaptureFixture) -> None
     ]
 
 
-async def test_a_reader_that_leaves_takes_its_connection_along() -> None:
-    """Cancelled in the middle of a body, nothing goes on in its name."""
+async def test_a_cancelled_read_closes_its_connection() -> None:
     left = asyncio.Event()
 
     async def endless(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -52,7 +52,7 @@ async def fetched(
         return b"".join([chunk async for chunk in stream.chunks()])
 
 
-async def test_an_image_goes_up_and_comes_down(tmp_path: Path) -> None:
+async def test_an_image_can_be_pushed_and_pulled(tmp_path: Path) -> None:
     """Upload, check, whole and ranged fetch, manifest by tag and digest, lists."""
     async with docker_registry(tmp_path) as registry, upstream(mapped(registry)) as client:
         assert await push_blob(client, REPOSITORY, CONTENT) == BLOB.digest
@@ -89,8 +89,7 @@ async def test_an_image_goes_up_and_comes_down(tmp_path: Path) -> None:
         assert tags == ["v1", "v2", "v3"]
 
 
-async def test_what_the_registry_lacks_is_not_found(tmp_path: Path) -> None:
-    """Blob, manifest and repository, with the registry's own codes."""
+async def test_missing_content_has_the_registrys_error_codes(tmp_path: Path) -> None:
     async with docker_registry(tmp_path) as registry, upstream(mapped(registry)) as client:
         for attempt in (client.check_blob(BLOB, NODE_CREDENTIALS), fetched(client)):
             with pytest.raises(Denied) as caught:
@@ -104,8 +103,7 @@ async def test_what_the_registry_lacks_is_not_found(tmp_path: Path) -> None:
         assert (caught.value.status, caught.value.code) == (404, "MANIFEST_UNKNOWN")
 
 
-async def test_passwords_open_what_they_open(tmp_path: Path) -> None:
-    """The client's own go first; the node's are for clients without; a wrong one is a 401."""
+async def test_the_clients_password_has_priority_over_the_nodes_login(tmp_path: Path) -> None:
     auth = tmp_path / "config.json"
     own = tmp_path / "own.json"
     own.write_text(
@@ -132,8 +130,7 @@ async def test_passwords_open_what_they_open(tmp_path: Path) -> None:
         assert [a.path for a in refused].count(BLOB.path) == 1
 
 
-async def test_a_cached_yes_outlives_the_registry(tmp_path: Path) -> None:
-    """Access by the registry's word, then by its last word while it is down."""
+async def test_a_cached_permission_is_used_while_the_registry_is_down(tmp_path: Path) -> None:
     now = 0.0
     memory = AuthorizationMemory(300, 10, 3600, lambda: now)
     async with (

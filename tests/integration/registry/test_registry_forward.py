@@ -1,4 +1,4 @@
-"""What is passed on as it is; manifests that are not what they should be; TLS on the way."""
+"""Forwarded requests, invalid manifests, and TLS."""
 
 from __future__ import annotations
 
@@ -49,8 +49,7 @@ async def manifest(client: RegistryClient, reference: str = "v1") -> Manifest:
     return await client.manifest(query)
 
 
-async def test_a_request_is_passed_on_without_what_is_ours() -> None:
-    """Method, path, query and body go; ``ns``, hop-by-hop headers and the mirror's Host do not."""
+async def test_a_request_is_forwarded_without_ns_host_and_hop_by_hop_headers() -> None:
 
     async def accept(_: web.Request) -> web.Response:
         return web.Response(
@@ -84,8 +83,7 @@ async def test_a_request_is_passed_on_without_what_is_ours() -> None:
     assert "X-Hop" not in seen.headers
 
 
-async def test_refusals_and_redirects_are_passed_on() -> None:
-    """They are the client's to deal with."""
+async def test_denials_and_redirects_are_forwarded_to_the_client() -> None:
 
     async def answer(request: web.Request) -> web.Response:
         if request.path.endswith("moved"):
@@ -99,8 +97,7 @@ async def test_refusals_and_redirects_are_passed_on() -> None:
             assert reply.status == 404
 
 
-async def test_a_path_that_is_none_reaches_nobody() -> None:
-    """What follows the authority begins with a slash."""
+async def test_a_path_without_a_leading_slash_is_not_sent() -> None:
     async with serving(honest) as origin, upstream(at(origin)) as client:
         with pytest.raises(ValueError, match="absolute path"):
             async with client.forward("GET", NAME, "@evil.test/", {}, None, NODE_CREDENTIALS):
@@ -108,9 +105,8 @@ async def test_a_path_that_is_none_reaches_nobody() -> None:
     assert origin.seen == []
 
 
-async def test_a_forward_proxys_request_goes_where_it_says() -> None:
-    """With the client's own headers, content codings untouched, no redirect followed; clients of
-    other hosts are not sent to loopback."""
+async def test_a_proxy_request_is_forwarded_unchanged() -> None:
+    """Redirects are not followed, and remote clients cannot reach loopback."""
 
     async def gzipped(_: web.Request) -> web.Response:
         return web.Response(body=b"\x1f\x8b", headers={"Content-Encoding": "gzip"})
@@ -130,8 +126,7 @@ async def test_a_forward_proxys_request_goes_where_it_says() -> None:
     assert "Proxy-Authorization" not in seen.headers
 
 
-async def test_a_limit_for_anonymous_readers_is_none_for_this_nodes_login(tmp_path: Path) -> None:
-    """Who shows nothing to the forward proxy is anonymous, whatever login the node has."""
+async def test_an_anonymous_rate_limit_does_not_block_the_nodes_login(tmp_path: Path) -> None:
 
     async def limited(request: web.Request) -> web.StreamResponse:
         if "Authorization" in request.headers:
@@ -155,8 +150,7 @@ async def test_a_limit_for_anonymous_readers_is_none_for_this_nodes_login(tmp_pa
             assert await read(client) == CONTENT
 
 
-async def test_strangers_are_refused_where_only_configured_registries_count() -> None:
-    """Nothing is dialled."""
+async def test_unconfigured_registries_can_be_refused_without_a_connection() -> None:
     async with upstream(config=Config(only_configured_registries=True)) as client:
         with pytest.raises(Denied, match=r"origin\.test is not configured"):
             await read(client)
@@ -164,8 +158,7 @@ async def test_strangers_are_refused_where_only_configured_registries_count() ->
             client.base_url("quay.io")
 
 
-async def test_a_manifest_is_verified() -> None:
-    """By the digest that was asked for, else by the one that the registry tells."""
+async def test_a_manifest_is_verified_against_the_requested_or_reported_digest() -> None:
 
     async def lie(request: web.Request) -> web.Response:
         return web.Response(
@@ -179,8 +172,7 @@ async def test_a_manifest_is_verified() -> None:
     assert origin.seen[0].headers["Accept"] == "a/b, c/d"
 
 
-async def test_a_manifest_without_end_is_cut_off() -> None:
-    """By its length if told, by its bytes if not."""
+async def test_an_oversized_manifest_is_refused_with_or_without_content_length() -> None:
 
     async def endless(request: web.Request) -> web.StreamResponse:
         if request.path.endswith("told"):
@@ -198,8 +190,7 @@ async def test_a_manifest_without_end_is_cut_off() -> None:
                 await manifest(client, reference)
 
 
-async def test_an_unasked_304_is_no_manifest() -> None:
-    """There is nothing that it could still be."""
+async def test_an_unexpected_304_is_an_error() -> None:
 
     async def unchanged(_: web.Request) -> web.Response:
         return web.Response(status=304)
@@ -209,8 +200,7 @@ async def test_an_unasked_304_is_no_manifest() -> None:
             await manifest(client)
 
 
-async def test_a_client_certificate_is_shown_to_its_registry_only(tmp_path: Path) -> None:
-    """A registry that wants one gets it; a server that it redirects to does not."""
+async def test_a_client_certificate_is_not_sent_to_redirect_targets(tmp_path: Path) -> None:
     tls = issue(tmp_path)
     wanting = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=tls.authority)
     wanting.load_cert_chain(tls.certificate, tls.key)
@@ -244,8 +234,7 @@ async def test_a_client_certificate_is_shown_to_its_registry_only(tmp_path: Path
     assert not shown["storage"]
 
 
-async def test_a_renewed_authority_takes_effect_at_once(tmp_path: Path) -> None:
-    """The file is read again when it changes; until it is the right one, the message says why."""
+async def test_a_changed_ca_file_takes_effect_at_once(tmp_path: Path) -> None:
     right, wrong = issue(tmp_path / "right"), issue(tmp_path / "wrong")
     server = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     server.load_cert_chain(right.certificate, right.key)
@@ -266,8 +255,7 @@ async def test_a_renewed_authority_takes_effect_at_once(tmp_path: Path) -> None:
             await read(client)
 
 
-async def test_plain_http_is_told_from_tls() -> None:
-    """A registry without TLS is common in tests: the message names the option for it."""
+async def test_the_error_for_a_plain_http_registry_names_the_option() -> None:
     async with serving(honest) as origin:
         where = f"https://{origin.host}"
         async with upstream(RegistryConfig(name=NAME, url=where)) as client:
@@ -275,8 +263,8 @@ async def test_plain_http_is_told_from_tls() -> None:
                 await read(client)
 
 
-async def test_tls_is_not_left(tmp_path: Path) -> None:
-    """A redirect from https to http is refused unless it is allowed; a token service always."""
+async def test_a_downgrade_to_http_is_refused(tmp_path: Path) -> None:
+    """It can be allowed for redirects, but never for a token service."""
     tls = issue(tmp_path)
     server = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     server.load_cert_chain(tls.certificate, tls.key)
@@ -301,8 +289,9 @@ async def test_tls_is_not_left(tmp_path: Path) -> None:
         assert [seen.authorization for seen in plain.seen] == [None]
 
 
-async def test_a_certificate_of_tomorrow_has_the_clock_checked(tmp_path: Path) -> None:
-    """It is this host's clock that is wrong, as a rule: after a start without its battery."""
+async def test_a_certificate_that_is_not_yet_valid_suggests_checking_the_clock(
+    tmp_path: Path,
+) -> None:
     tls = issue(tmp_path, early=True)
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     context.load_cert_chain(tls.certificate, tls.key)

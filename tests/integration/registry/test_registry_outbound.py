@@ -26,8 +26,8 @@ from tests.support.registry import Credentials, docker_registry
 AUTH = Credentials(user="corp", password="correct-horse-7731")
 
 
-async def test_plain_and_encrypted_registries_come_through_it(tmp_path: Path) -> None:
-    """With its own password, which no registry sees, and one connection for both requests."""
+async def test_http_and_https_registries_are_reached_through_the_proxy(tmp_path: Path) -> None:
+    """No registry sees the proxy's password, and the connection is reused."""
     tls = issue(tmp_path, "127.0.0.1", "tls.test")
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     context.load_cert_chain(tls.certificate, tls.key)
@@ -54,8 +54,7 @@ async def test_plain_and_encrypted_registries_come_through_it(tmp_path: Path) ->
         assert not any("Proxy-Authorization" in seen.headers for seen in encrypted.seen)
 
 
-async def test_what_the_proxy_refuses_is_told_with_its_address_alone(unused_tcp_port: int) -> None:
-    """Whether it wants a password, does not know the host, or is not there."""
+async def test_proxy_errors_name_its_address_without_the_password(unused_tcp_port: int) -> None:
     async with forward_proxy({"r.test": "127.0.0.1:9"}, authorization=AUTH.header) as proxy:
         gone = f"127.0.0.1:{unused_tcp_port}"
         for url, user, told in (

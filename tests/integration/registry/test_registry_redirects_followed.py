@@ -32,8 +32,7 @@ def to(location: str, status: int = 307) -> Handler:
 
 
 @pytest.mark.parametrize("status", [301, 302, 303, 307, 308])
-async def test_credentials_stay_with_the_registry(status: int) -> None:
-    """Another port is another server: the blob comes from there, the password does not go there."""
+async def test_credentials_do_not_follow_a_redirect_to_another_port(status: int) -> None:
     async with (
         serving(honest) as storage,
         serving(to(f"{storage.url}/bucket/x?sig=a%2Fb", status)) as origin,
@@ -47,8 +46,7 @@ async def test_credentials_stay_with_the_registry(status: int) -> None:
     assert at_storage.headers["Range"] == "bytes=5-9"
 
 
-async def test_credentials_are_kept_within_the_registry() -> None:
-    """A redirect to the same server is still that server."""
+async def test_credentials_follow_a_redirect_to_the_same_origin() -> None:
 
     async def move(request: web.Request) -> web.StreamResponse:
         if request.path == BLOB.path:
@@ -60,8 +58,7 @@ async def test_credentials_are_kept_within_the_registry() -> None:
     assert [seen.authorization for seen in origin.seen] == [BASIC, BASIC]
 
 
-async def test_credentials_do_not_come_back_by_a_detour() -> None:
-    """Once dropped they stay dropped: the way back is the stranger's idea."""
+async def test_dropped_credentials_are_not_restored_by_a_redirect_back() -> None:
 
     async def detour(request: web.Request) -> web.StreamResponse:
         if request.path == BLOB.path:
@@ -81,16 +78,14 @@ async def test_credentials_do_not_come_back_by_a_detour() -> None:
     assert [seen.authorization for seen in stranger.seen] == [None]
 
 
-async def test_a_loop_ends_and_is_named() -> None:
-    """After one round, not after a time-out."""
+async def test_a_redirect_loop_is_detected_after_one_round() -> None:
     async with serving(to("/v2/round")) as origin, upstream(at(origin)) as client:
         with pytest.raises(Unavailable, match=r"redirect loop: .*/v2/round -> .*/v2/round"):
             await read(client)
     assert len(origin.seen) == 2
 
 
-async def test_a_chain_ends() -> None:
-    """Five hops are followed, the sixth is not."""
+async def test_at_most_five_redirects_are_followed() -> None:
 
     async def further(request: web.Request) -> web.Response:
         return web.Response(status=302, headers={"Location": f"{request.path}/x"})
@@ -101,8 +96,8 @@ async def test_a_chain_ends() -> None:
     assert len(origin.seen) == 6
 
 
-async def test_a_no_of_the_storage_is_a_fault_of_the_registry() -> None:
-    """The registry has said yes; an expired signature is nothing that the client did."""
+async def test_a_denial_by_the_redirect_target_is_unavailable() -> None:
+    """The registry has allowed the request, so the client is not at fault."""
 
     async def expired(_: web.Request) -> web.Response:
         return web.Response(status=403)
@@ -118,8 +113,7 @@ async def test_a_no_of_the_storage_is_a_fault_of_the_registry() -> None:
             await client.check_blob(BLOB, NODE_CREDENTIALS)
 
 
-async def test_a_storage_that_signs_for_get_only_is_asked_by_get() -> None:
-    """The first byte proves the right to read, and tells the size."""
+async def test_storage_that_signs_for_get_is_checked_with_get() -> None:
 
     async def get_only(request: web.Request) -> web.StreamResponse:
         if request.method == "HEAD":
@@ -135,8 +129,7 @@ async def test_a_storage_that_signs_for_get_only_is_asked_by_get() -> None:
     assert storage.seen[-1].headers["Range"] == "bytes=0-0"
 
 
-async def test_the_registrys_own_no_to_head_is_no() -> None:
-    """Only behind a redirect is there doubt."""
+async def test_the_registrys_own_denial_of_a_head_is_final() -> None:
 
     async def forbid(_: web.Request) -> web.Response:
         return web.Response(status=403)

@@ -63,8 +63,7 @@ async def scene(tmp_path: Path) -> AsyncIterator[Scene]:
             yield Scene(service=service, registry=registry)
 
 
-async def test_anybody_reads_what_is_public(scene: Scene) -> None:
-    """By an anonymous token, asked for once; the challenge is asked for once as well."""
+async def test_public_content_needs_one_challenge_and_one_anonymous_token(scene: Scene) -> None:
     async with upstream(scene.registry) as client:
         await asyncio.gather(*(client.check_blob(PUBLIC, NODE_CREDENTIALS) for _ in range(5)))
         await client.check_blob(PUBLIC, NODE_CREDENTIALS)
@@ -89,8 +88,7 @@ async def test_a_password_is_traded_for_a_token(scene: Scene) -> None:
     )
 
 
-async def test_a_clients_token_is_used_as_it_came(scene: Scene) -> None:
-    """It opens what it opens and nothing else; an expired one is a 401, not replaced by ours."""
+async def test_a_clients_token_is_forwarded_and_never_replaced(scene: Scene) -> None:
     token = scene.service.token("user", ["repository:private/app:pull"])
     expired = scene.service.token("user", ["repository:private/app:pull"], age_s=3600)
     async with upstream(scene.registry) as client:
@@ -106,7 +104,7 @@ async def test_a_clients_token_is_used_as_it_came(scene: Scene) -> None:
 @pytest.mark.parametrize(
     "entry", [{"username": "user", "password": "secret"}, {"identitytoken": "refresh"}]
 )
-async def test_the_nodes_credentials_serve_clients_without(
+async def test_the_nodes_login_serves_clients_without_credentials(
     scene: Scene, tmp_path: Path, entry: dict[str, str]
 ) -> None:
     """User and password by GET, an identity token by POST (OAuth 2)."""
@@ -149,7 +147,7 @@ def counting() -> Handler:
 
 
 async def test_an_expired_token_is_renewed_once() -> None:
-    """A kept token that the registry no longer takes costs one renewal and one more request."""
+    """A rejected cached token costs one renewal and one more request."""
     async with (
         serving(counting()) as service,
         serving((guard := Guarded(f"{service.url}/t")).handle) as origin,
@@ -175,7 +173,7 @@ async def test_an_expired_token_is_renewed_once() -> None:
 
 
 async def test_a_token_is_renewed_shortly_before_it_expires() -> None:
-    """So that none expires on its way; without ``expires_in`` it lives a minute."""
+    """Without ``expires_in`` its lifetime is a minute."""
     now = 0.0
     async with (
         serving(counting()) as service,
@@ -214,8 +212,9 @@ def refusing(status: int, body: str = "{}") -> Handler:
         (500, "", "token service of registry origin.test answered 500"),
     ],
 )
-async def test_a_broken_token_service_is_a_fault(status: int, body: str, reason: str) -> None:
-    """Not a refusal: nobody has said no."""
+async def test_a_broken_token_service_is_unavailable_not_denied(
+    status: int, body: str, reason: str
+) -> None:
     async with (
         serving(refusing(status, body)) as service,
         serving(Guarded(service.url).handle) as origin,
@@ -238,7 +237,7 @@ async def test_a_rate_limited_token_service_is_a_429() -> None:
 
 
 async def test_a_token_service_that_moved_is_found_again() -> None:
-    """A remembered challenge that leads nowhere is forgotten."""
+    """A cached challenge is dropped when its realm fails."""
     has_moved, now = False, 0.0
     issue = counting()
 

@@ -1,4 +1,4 @@
-"""A token service (docs.docker.com/registry/spec/auth) whose tokens a real registry believes."""
+"""A token service (docs.docker.com/registry/spec/auth) for a real registry."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ class TokenService:
 
     @property
     def certificate_pem(self) -> bytes:
-        """What a registry needs to believe our tokens."""
+        """The certificate with which a registry verifies the tokens."""
         return self._certificate.public_bytes(serialization.Encoding.PEM)
 
     @property

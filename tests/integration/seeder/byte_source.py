@@ -11,7 +11,7 @@ from eagle_node.download.origin_scheduler import ByteStream
 
 
 class MemorySource:
-    """Serves ``data`` in chunks; keeps account of connections."""
+    """Serves ``data`` in chunks, and records its connections."""
 
     def __init__(self, data: bytes, *, chunk: int = 64 << 10) -> None:
         self.data = data
@@ -28,7 +28,7 @@ class MemorySource:
         self.break_with: EagleError | None = None
         """None: it just ends."""
         self.ranges = True
-        """Whether anything but the whole can be asked for."""
+        """Whether it supports ranges."""
         self.may_send = asyncio.Event()
         self.may_send.set()
         self.hold_at: int | None = None

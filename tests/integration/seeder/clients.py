@@ -22,7 +22,7 @@ RIGHT = ClientCredentials("Basic right")
 
 
 def refusal() -> Denied:
-    """What the origin says to everybody else."""
+    """The denial for all other credentials."""
     return Denied("no", status=401, code="UNAUTHORIZED", challenge='Basic realm="r"')
 
 
@@ -38,7 +38,7 @@ class Checker(RegistryApi):
         self.age_s = 0.0
 
     async def check_blob(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
-        """Yes to the right credentials only."""
+        """Allow only the right credentials."""
         self.asked.append(credentials)
         self.was_asked.set()
         await self.may_answer.wait()
@@ -48,5 +48,5 @@ class Checker(RegistryApi):
 
 
 def access_by(checker: Checker) -> AuthorizationCache:
-    """An access check that remembers nothing for long."""
+    """An authorization cache with short lifetimes."""
     return AuthorizationCache(checker, AuthorizationMemory(0.0, 0.0, 0.0))

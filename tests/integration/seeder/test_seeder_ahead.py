@@ -1,4 +1,4 @@
-"""Fetching ahead of demand: bounded, in the pauses, in the client's name."""
+"""Prefetching is limited, yields to requested blobs, and uses the client's credentials."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ class Seeder:
             self.prefetcher.check()
 
     async def ask(self, number: int) -> Download:
-        """Somebody wants the n-th blob now."""
+        """Request the n-th blob."""
         blob = self.blobs[number]
         self.prefetcher.requested(blob.digest)
         transfer = await self.node.transfers.start(
@@ -106,7 +106,7 @@ class Seeder:
                 await committed.wait()
 
     def outcomes(self) -> dict[str, int]:
-        """What became of the blobs that were noted."""
+        """The prefetch counters by outcome."""
         return by_label(self.node.metrics.prefetches)
 
 
@@ -125,19 +125,18 @@ def sent(count: int) -> Callable[[MemorySource], bool]:
 
 
 def hold(source: MemorySource, at: int = MIB) -> None:
-    """Have a source stand still."""
+    """Stall a source."""
     source.hold_at = at
     source.may_send.clear()
 
 
 async def some_turns() -> None:
-    """Whatever could move has moved."""
+    """Run the event loop until all tasks wait."""
     for _ in range(50):
         await asyncio.sleep(0.002)
 
 
-async def test_a_lazy_reader_ends_what_is_fetched_ahead(seeder: Seeder) -> None:
-    """It asks for ranges and for nothing else; who asks for the whole afterwards gets it."""
+async def test_a_range_request_stops_the_prefetch_of_its_blob(seeder: Seeder) -> None:
     source = seeder.source(0)
     hold(source)
     seeder.note(0)
@@ -159,8 +158,7 @@ async def test_a_lazy_reader_ends_what_is_fetched_ahead(seeder: Seeder) -> None:
     assert await read_whole(seeder.node, await seeder.ask(0)) == source.data
 
 
-async def test_what_is_noted_is_fetched_once_whole_and_as_the_client(seeder: Seeder) -> None:
-    """Notices of a whole wave are one fetch; the fetch proves the client's right to read."""
+async def test_a_blob_is_prefetched_once_with_the_clients_credentials(seeder: Seeder) -> None:
     for _ in range(20):
         seeder.note(0, 1)
     await seeder.until_cached(0, 1)
@@ -172,8 +170,7 @@ async def test_what_is_noted_is_fetched_once_whole_and_as_the_client(seeder: See
     assert seeder.checker.asked == []
 
 
-async def test_few_blobs_are_fetched_at_a_time_in_order(seeder: Seeder) -> None:
-    """The others wait for their turn, the first in the manifest come first."""
+async def test_few_blobs_are_prefetched_at_a_time_in_manifest_order(seeder: Seeder) -> None:
     for number in range(6):
         hold(seeder.source(number))
     seeder.note(*range(6))
@@ -190,8 +187,7 @@ async def test_few_blobs_are_fetched_at_a_time_in_order(seeder: Seeder) -> None:
     await seeder.until_cached(*range(6))
 
 
-async def test_demand_comes_first(seeder: Seeder) -> None:
-    """While a blob that was asked for moves, not a byte of the others does; then they go on."""
+async def test_prefetching_pauses_while_a_requested_blob_downloads(seeder: Seeder) -> None:
     ahead, asked = seeder.source(0), seeder.source(1)
     hold(ahead)
     hold(asked)
@@ -211,8 +207,7 @@ async def test_demand_comes_first(seeder: Seeder) -> None:
     assert ahead.opened == [(0, None)]
 
 
-async def test_a_blob_that_is_asked_for_meanwhile_goes_on_at_once(seeder: Seeder) -> None:
-    """On its connection, beside the one that it had made way for."""
+async def test_a_paused_prefetch_resumes_on_its_connection_when_requested(seeder: Seeder) -> None:
     ahead, asked = seeder.source(0), seeder.source(1)
     hold(ahead)
     hold(asked)
@@ -229,10 +224,9 @@ async def test_a_blob_that_is_asked_for_meanwhile_goes_on_at_once(seeder: Seeder
     asked.may_send.set()
 
 
-async def test_a_blob_that_waits_for_its_turn_is_fetched_at_once_when_it_is_asked_for(
+async def test_a_queued_blob_starts_at_once_when_requested(
     seeder: Seeder,
 ) -> None:
-    """As if it had not been noted, and only once."""
     hold(seeder.source(0))
     await seeder.ask(0)
     seeder.note(1)
@@ -244,8 +238,7 @@ async def test_a_blob_that_waits_for_its_turn_is_fetched_at_once_when_it_is_aske
     assert seeder.outcomes() == {}
 
 
-async def test_what_is_here_is_left_alone(seeder: Seeder) -> None:
-    """Nobody's rights are asked for either: nothing is told of it."""
+async def test_a_cached_blob_causes_no_request(seeder: Seeder) -> None:
     await ingest(seeder.node.cache, seeder.data[0])
     seeder.note(0, who=WRONG)
     await some_turns()
@@ -253,8 +246,7 @@ async def test_what_is_here_is_left_alone(seeder: Seeder) -> None:
     assert seeder.checker.asked == []
 
 
-async def test_a_refusal_is_the_end_of_it(seeder: Seeder) -> None:
-    """Who may read the blob then gets it by a fetch of his own."""
+async def test_a_denied_prefetch_does_not_block_an_authorized_client(seeder: Seeder) -> None:
     seeder.source(0).refuse = lambda number: refusal() if number == 0 else None
     seeder.note(0, who=WRONG)
     await seeder.source(0).until(lambda source: len(source.opened) == 1)
@@ -263,8 +255,7 @@ async def test_a_refusal_is_the_end_of_it(seeder: Seeder) -> None:
     assert seeder.fetched_as == [WRONG, RIGHT]
 
 
-async def test_what_nobody_may_read_is_not_tried_again_for_nobody(seeder: Seeder) -> None:
-    """Nodes that may not show their clients' credentials all give the same notice."""
+async def test_a_denied_anonymous_prefetch_is_not_repeated(seeder: Seeder) -> None:
     seeder.source(0).refuse = lambda number: refusal()
     for _ in range(3):
         seeder.note(0, who=ANONYMOUS)
@@ -279,8 +270,7 @@ async def test_what_nobody_may_read_is_not_tried_again_for_nobody(seeder: Seeder
     assert seeder.fetched_as == [ANONYMOUS, RIGHT, ANONYMOUS]
 
 
-async def test_a_refused_client_is_not_remembered_as_a_reader(seeder: Seeder) -> None:
-    """Only a fetch that began proves a right."""
+async def test_a_denied_prefetch_caches_no_permission(seeder: Seeder) -> None:
     seeder.source(0).refuse = lambda number: refusal()
     seeder.note(0, who=WRONG)
     await seeder.source(0).until(lambda source: len(source.opened) == 1)
@@ -289,8 +279,7 @@ async def test_a_refused_client_is_not_remembered_as_a_reader(seeder: Seeder) ->
         await seeder.access.check(seeder.blobs[0], ClientCredentials("Basic wrong"))
 
 
-async def test_what_nobody_asks_for_is_bounded(tmp_path: Path) -> None:
-    """Somebody who only reads manifests does not drain the registry into the cache."""
+async def test_prefetched_bytes_that_no_client_requests_are_limited(tmp_path: Path) -> None:
     async with rig(tmp_path / "cache") as node:
         seeder = Seeder(node, limit=2 * SIZE)
         seeder.note(0, 1, 2)
@@ -306,8 +295,7 @@ async def test_what_nobody_asks_for_is_bounded(tmp_path: Path) -> None:
         await seeder.prefetcher.aclose()
 
 
-async def test_most_of_the_cache_is_left_to_demand(tmp_path: Path) -> None:
-    """A share of its limit is the most that is fetched ahead, whatever is configured."""
+async def test_prefetching_uses_only_a_share_of_the_cache(tmp_path: Path) -> None:
     async with rig(tmp_path / "cache", limit=CACHE_SHARE * SIZE) as node:
         seeder = Seeder(node)
         seeder.note(0, 1)
@@ -316,8 +304,7 @@ async def test_most_of_the_cache_is_left_to_demand(tmp_path: Path) -> None:
         await seeder.prefetcher.aclose()
 
 
-async def test_nothing_is_fetched_ahead_without_a_limit(tmp_path: Path) -> None:
-    """0 is none."""
+async def test_a_limit_of_zero_disables_prefetching(tmp_path: Path) -> None:
     async with rig(tmp_path / "cache") as node:
         seeder = Seeder(node, limit=0)
         seeder.note(0)
@@ -326,8 +313,7 @@ async def test_nothing_is_fetched_ahead_without_a_limit(tmp_path: Path) -> None:
         await seeder.prefetcher.aclose()
 
 
-async def test_stopping_ends_what_is_under_way_and_what_waits(tmp_path: Path) -> None:
-    """At every moment; no connection stays open."""
+async def test_stopping_cancels_active_and_queued_prefetches(tmp_path: Path) -> None:
     for moment in range(4):
         async with rig(tmp_path / str(moment)) as node:
             seeder = Seeder(node)

@@ -1,4 +1,4 @@
-"""The blob store behind the cache: kept there once verified, found there again."""
+"""Verified blobs are uploaded to the blob store, and fetched from there."""
 
 from __future__ import annotations
 
@@ -161,8 +161,7 @@ async def put(store: Store, data: bytes, origin: OriginName = ORIGIN) -> None:
     store.kept.clear()
 
 
-async def test_a_verified_blob_is_kept(tmp_path: Path, store: Store) -> None:
-    """In the background, once it is committed."""
+async def test_a_committed_blob_is_uploaded_in_the_background(tmp_path: Path, store: Store) -> None:
     async with seeding(tmp_path, store) as seeder:
         assert await read_whole(seeder.node, await seeder.start()) == DATA
         await store.kept.wait()
@@ -183,10 +182,7 @@ async def test_a_blob_that_is_in_the_store_is_not_fetched_again(
     assert store.uploads == 0
 
 
-async def test_what_comes_from_the_store_rests_on_the_origins_word(
-    tmp_path: Path, store: Store
-) -> None:
-    """On an old one while the origin is down: the store does not make it newer."""
+async def test_the_store_does_not_renew_a_stale_permission(tmp_path: Path, store: Store) -> None:
     await put(store, DATA)
     now = 1000.0
     async with seeding(tmp_path, store) as seeder:
@@ -202,10 +198,9 @@ async def test_what_comes_from_the_store_rests_on_the_origins_word(
         assert 299 <= transfer.authorization_age_s < 360
 
 
-async def test_the_store_gives_nothing_to_whom_the_origin_refuses(
+async def test_a_stored_blob_is_denied_if_the_registry_denies_it(
     tmp_path: Path, store: Store
 ) -> None:
-    """A stored private blob is as private as before."""
     await put(store, DATA)
     async with seeding(tmp_path, store) as seeder:
         transfer = await seeder.start(ClientCredentials("Basic wrong"))
@@ -213,8 +208,9 @@ async def test_the_store_gives_nothing_to_whom_the_origin_refuses(
             await transfer.wait_opened()
 
 
-async def test_wrong_stored_bytes_are_deleted(tmp_path: Path, store: Store) -> None:
-    """They reach nobody; the next fetch goes to the origin and heals the store."""
+async def test_a_corrupt_stored_blob_is_deleted_and_fetched_again(
+    tmp_path: Path, store: Store
+) -> None:
     await put(store, bytes(len(DATA)))
     async with seeding(tmp_path, store) as seeder:
         with pytest.raises(DigestMismatch):
@@ -240,10 +236,9 @@ async def test_a_store_that_is_down_costs_nothing_but_a_warning(
 
 
 @pytest.mark.parametrize("after", [MIB, 2 * MIB + 55])
-async def test_a_store_that_breaks_off_is_continued_by_the_origin(
+async def test_the_registry_continues_a_failed_download_from_the_store(
     tmp_path: Path, store: Store, after: int
 ) -> None:
-    """From the first segment that is not whole."""
     await put(store, DATA)
     store.break_at = after
     async with seeding(tmp_path, store) as seeder:
@@ -267,8 +262,9 @@ async def test_an_object_that_vanishes_is_fetched_from_the_origin(
         assert await read_whole(seeder.node, await seeder.start()) == DATA
 
 
-async def test_no_room_is_not_looked_for_at_the_origin(tmp_path: Path, store: Store) -> None:
-    """The next source would find none either."""
+async def test_a_full_cache_causes_no_fallback_to_the_registry(
+    tmp_path: Path, store: Store
+) -> None:
     await put(store, DATA)
     async with seeding(tmp_path, store, limit=MIB) as seeder:
         transfer = await seeder.start()
@@ -277,10 +273,9 @@ async def test_no_room_is_not_looked_for_at_the_origin(tmp_path: Path, store: St
         assert seeder.fetched() == []
 
 
-async def test_a_blob_that_is_evicted_before_its_turn_is_not_kept(
+async def test_a_blob_that_is_evicted_before_its_upload_is_skipped(
     tmp_path: Path, store: Store
 ) -> None:
-    """There is nothing to upload any more."""
     async with seeding(tmp_path, store) as seeder:
         digest = await ingest(seeder.node.cache, DATA)
         await seeder.node.cache.drop(digest)
@@ -288,10 +283,9 @@ async def test_a_blob_that_is_evicted_before_its_turn_is_not_kept(
         assert store.uploads == 0
 
 
-async def test_a_registrys_permission_opens_no_blob_that_it_has_not_sent(
+async def test_a_stored_blob_is_used_only_for_registries_that_have_sent_it(
     tmp_path: Path, store: Store
 ) -> None:
-    """It sends the blob once; from then on the store has it from there as well."""
     await put(store, DATA, OriginName("other.test"))
     async with seeding(tmp_path, store) as seeder:
         assert await seeder.archive.find(BLOB.digest, [ORIGIN]) is None

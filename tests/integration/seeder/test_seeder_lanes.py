@@ -1,4 +1,4 @@
-"""Filling a transfer in order: lanes, resumption, ranges; real files, bytes from memory."""
+"""Downloads from the origin: connections, resuming, ranges. The source is in memory."""
 
 from __future__ import annotations
 
@@ -65,8 +65,9 @@ async def test_sizes_around_the_borders_of_segments(node: Rig, size: int) -> Non
 
 
 @pytest.mark.parametrize("error", [BROKEN, None])
-async def test_a_break_is_resumed_at_the_exact_byte(node: Rig, error: Unavailable | None) -> None:
-    """In the middle of a segment or at its border; whether it is an error or just an end."""
+async def test_a_dropped_connection_is_resumed_at_the_exact_byte(
+    node: Rig, error: Unavailable | None
+) -> None:
     source = MemorySource(SMALL)
     source.break_with = error
     source.break_at = lambda number: {0: 777_777, 1: MIB - 777_777}.get(number)
@@ -87,8 +88,8 @@ async def test_a_reader_gets_bytes_while_the_connection_hangs(node: Rig) -> None
     assert await read_whole(node, transfer) == SMALL
 
 
-async def test_a_source_without_progress_is_given_up(node: Rig) -> None:
-    """After as many fruitless resumptions as are configured; progress starts the count anew."""
+async def test_a_source_without_progress_fails_after_the_configured_retries(node: Rig) -> None:
+    """Progress resets the count."""
     source = MemorySource(SMALL)
     source.break_with = BROKEN
     source.break_at = lambda number: 100_000 if number < 4 else 0
@@ -98,8 +99,7 @@ async def test_a_source_without_progress_is_given_up(node: Rig) -> None:
     assert len(source.opened) == 4 + CONFIG.registry_retries
 
 
-async def test_a_source_that_never_answers_is_given_up_sooner(node: Rig) -> None:
-    """Nothing is begun yet: there may be others."""
+async def test_a_source_that_never_responds_fails_sooner(node: Rig) -> None:
     source = MemorySource(SMALL)
     source.refuse = lambda number: BROKEN
     transfer = await begin(node, source)
@@ -108,8 +108,7 @@ async def test_a_source_that_never_answers_is_given_up_sooner(node: Rig) -> None
     assert len(source.opened) == 2
 
 
-async def test_a_refusal_is_not_tried_again(node: Rig) -> None:
-    """The origin's no is a no."""
+async def test_a_denial_is_not_retried(node: Rig) -> None:
     source = MemorySource(SMALL)
     source.refuse = lambda number: Denied("no", status=403, code="DENIED")
     transfer = await begin(node, source)
@@ -118,8 +117,7 @@ async def test_a_refusal_is_not_tried_again(node: Rig) -> None:
     assert len(source.opened) == 1
 
 
-async def test_a_deep_reader_gets_a_lane_of_its_own(node: Rig) -> None:
-    """It does not wait for the bytes before it, and the first lane goes on."""
+async def test_a_reader_at_a_far_offset_gets_its_own_connection(node: Rig) -> None:
     source = MemorySource(DATA)
     source.hold_at = MIB
     source.may_send.clear()
@@ -139,8 +137,7 @@ async def test_a_deep_reader_gets_a_lane_of_its_own(node: Rig) -> None:
     assert len(source.opened) <= 4
 
 
-async def test_many_readers_do_not_play_ping_pong(node: Rig) -> None:
-    """Twelve readers all over the blob: few connections, hardly a byte twice."""
+async def test_many_readers_need_few_connections_and_few_duplicate_bytes(node: Rig) -> None:
     source = MemorySource(DATA)
     transfer = await begin(node, source)
     await transfer.wait_opened()
@@ -154,8 +151,8 @@ async def test_many_readers_do_not_play_ping_pong(node: Rig) -> None:
     assert source.sent <= SIZE * 1.1
 
 
-async def test_a_range_brings_no_more_than_its_segments(node: Rig) -> None:
-    """Of a cold blob one byte is asked for, to learn the size, then the segments of the range."""
+async def test_a_range_fetches_only_its_segments(node: Rig) -> None:
+    """A one-byte request finds the size first."""
     source = MemorySource(DATA)
     transfer = await begin(node, source, whole=False)
     await transfer.wait_opened()
@@ -167,8 +164,7 @@ async def test_a_range_brings_no_more_than_its_segments(node: Rig) -> None:
     assert bytes_on_disk(node.root) <= 4 * MIB
 
 
-async def test_small_ranges_bring_their_blocks_alone(node: Rig) -> None:
-    """At once, each by a request of its own; what is here is not asked for again."""
+async def test_small_ranges_fetch_only_their_missing_blocks_in_parallel(node: Rig) -> None:
     source = MemorySource(DATA)
     transfer = await begin(node, source, whole=False)
     await transfer.wait_opened()
@@ -183,8 +179,7 @@ async def test_small_ranges_bring_their_blocks_alone(node: Rig) -> None:
     assert not transfer.seeded
 
 
-async def test_a_part_that_breaks_off_is_resumed_at_the_exact_byte(node: Rig) -> None:
-    """And given up after as many fruitless tries as a whole blob."""
+async def test_a_dropped_range_is_resumed_at_the_exact_byte_with_limited_retries(node: Rig) -> None:
     source = MemorySource(DATA, chunk=5000)
     source.break_with = BROKEN
     source.break_at = lambda number: 10_000 if number == 1 else None
@@ -200,8 +195,7 @@ async def test_a_part_that_breaks_off_is_resumed_at_the_exact_byte(node: Rig) ->
     assert len(source.opened) == 4 + CONFIG.registry_retries
 
 
-async def test_parts_that_come_to_cover_a_segment_are_offered(node: Rig) -> None:
-    """Like a segment that came whole; the whole is verified with it."""
+async def test_ranges_that_cover_a_segment_are_seeded_and_verified(node: Rig) -> None:
     source = MemorySource(DATA)
     transfer = await begin(node, source, whole=False)
     partial_blob = await transfer.wait_opened()
@@ -218,7 +212,7 @@ async def test_parts_that_come_to_cover_a_segment_are_offered(node: Rig) -> None
 
 
 async def test_a_source_without_ranges_is_read_once(node: Rig) -> None:
-    """It answers the first question, for a byte, with the whole: nothing is asked for again."""
+    """It answers the one-byte request with the whole blob, which is used."""
     source = MemorySource(DATA)
     source.ranges = False
     transfer = await begin(node, source, whole=False)
@@ -230,8 +224,7 @@ async def test_a_source_without_ranges_is_read_once(node: Rig) -> None:
     assert source.opened == [(0, 1)]
 
 
-async def test_a_whole_that_comes_where_a_part_was_asked_for_is_read_on(node: Rig) -> None:
-    """After a break: what is here already is skipped."""
+async def test_a_resume_skips_known_bytes_if_the_server_ignores_the_range(node: Rig) -> None:
     source = MemorySource(DATA)
     source.ranges = False
     source.break_with = BROKEN
@@ -246,7 +239,7 @@ async def test_a_whole_that_comes_where_a_part_was_asked_for_is_read_on(node: Ri
 async def test_a_short_rate_limit_in_the_middle_is_waited_for(
     node: Rig, retry_after: str | None, *, waits: bool
 ) -> None:
-    """A client bears a second of silence better than a body that is cut off."""
+    """A second of delay is better for the client than an aborted body."""
     limited = Denied("slow down", status=429, code="TOOMANYREQUESTS", retry_after=retry_after)
     source = MemorySource(DATA)
     source.break_with = BROKEN
@@ -282,8 +275,7 @@ async def test_an_open_range_that_is_left_early_stops(node: Rig) -> None:
     assert source.live == 0
 
 
-async def test_no_room_passes_through(tmp_path: Path) -> None:
-    """It is not a fault of the source, so nothing is tried again."""
+async def test_a_full_cache_is_not_retried(tmp_path: Path) -> None:
     async with rig(tmp_path, limit=10 * MIB) as node:
         source = MemorySource(DATA)
         transfer = await begin(node, source)
@@ -303,8 +295,8 @@ async def leave_the_first_mib(node: Rig) -> None:
         await transfer.wait_finished()
 
 
-async def test_a_transfer_whose_first_source_was_given_up_goes_on(node: Rig) -> None:
-    """Also one that was given up as soon as it had begun, with segments of earlier to be hashed."""
+async def test_a_download_continues_after_its_first_source_is_cancelled(node: Rig) -> None:
+    """This holds even while resumed segments are still being hashed."""
     source = MemorySource(SMALL)
 
     async def impatient(transfer: Download) -> None:
@@ -322,8 +314,7 @@ async def test_a_transfer_whose_first_source_was_given_up_goes_on(node: Rig) -> 
         assert await read_whole(node, transfer) == SMALL
 
 
-async def test_a_beginning_without_room_is_taken_up_again(tmp_path: Path) -> None:
-    """Whoever comes next finds no transfer that has begun and never opens."""
+async def test_a_download_that_found_no_space_can_be_started_again(tmp_path: Path) -> None:
     async with rig(tmp_path, limit=2 * MIB) as node:
         source = MemorySource(SMALL)
 
@@ -339,8 +330,7 @@ async def test_a_beginning_without_room_is_taken_up_again(tmp_path: Path) -> Non
             assert await read_whole(node, transfer) == SMALL
 
 
-async def test_wrong_content_reaches_nobody(node: Rig) -> None:
-    """The last byte is never given, and nothing is kept."""
+async def test_corrupt_content_is_neither_completed_nor_cached(node: Rig) -> None:
     source = MemorySource(SMALL)
     fill = OriginFetch(source, CONFIG)
     transfer = await node.transfers.start(DIGEST, fill, whole=True)
@@ -362,8 +352,7 @@ async def test_stopping_closes_every_connection(tmp_path: Path) -> None:
         assert source.live == 0
 
 
-async def test_segments_that_are_kept_are_not_fetched_again(node: Rig) -> None:
-    """A resumption asks for the missing bytes alone."""
+async def test_a_resume_fetches_only_the_missing_segments(node: Rig) -> None:
     await leave_the_first_mib(node)
     again = MemorySource(SMALL)
     assert await read_whole(node, await begin(node, again)) == SMALL

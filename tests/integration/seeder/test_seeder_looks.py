@@ -1,4 +1,4 @@
-"""How files are looked at: a scripted server, a real cache."""
+"""Resolving file URLs to digests, with a scripted server and a real cache."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ FOUND = FileDigest(digest=digest_of(DATA), size=len(DATA))
 async def looking(
     stack: AsyncExitStack, directory: Path, handler: Handler
 ) -> tuple[FileResolver, Origin, Rig]:
-    """A looker before a server that answers as ``handler`` does."""
+    """A resolver for a server that responds with ``handler``."""
     enter = stack.enter_async_context
     origin = await enter(serving(handler))
     client = await enter(upstream(at(origin)))
@@ -51,8 +51,7 @@ def gets(origin: Origin) -> list[str | None]:
     return [seen.headers.get("Range") for seen in origin.seen if seen.method == "GET"]
 
 
-async def test_all_who_look_at_once_cause_one_fetch(tmp_path: Path) -> None:
-    """It is in the cache then, and not fetched again while the server says that it is the same."""
+async def test_concurrent_callers_share_one_download_until_the_file_changes(tmp_path: Path) -> None:
 
     async def serve(request: web.Request) -> web.Response:
         return web.Response(body=DATA, headers={"ETag": '"1"'})
@@ -72,8 +71,9 @@ async def test_all_who_look_at_once_cause_one_fetch(tmp_path: Path) -> None:
         assert node.cache.used == len(DATA)
 
 
-async def test_a_refusal_is_for_the_reader_in_whose_name_a_file_is_read(tmp_path: Path) -> None:
-    """Whoever has joined with a signature that is still good has it read by that one."""
+async def test_a_caller_with_a_valid_signature_retries_after_anothers_denial(
+    tmp_path: Path,
+) -> None:
     asked, joining, may_answer = asyncio.Event(), asyncio.Event(), asyncio.Event()
 
     async def serve(request: web.Request) -> web.Response:
@@ -102,8 +102,7 @@ async def test_a_refusal_is_for_the_reader_in_whose_name_a_file_is_read(tmp_path
         assert await second == FOUND
 
 
-async def test_one_that_breaks_off_is_gone_on_with(tmp_path: Path) -> None:
-    """From the byte where it broke."""
+async def test_a_dropped_download_resumes_at_the_exact_byte(tmp_path: Path) -> None:
     broken = False
 
     async def serve(request: web.Request) -> web.StreamResponse:
@@ -129,8 +128,7 @@ async def test_one_that_breaks_off_is_gone_on_with(tmp_path: Path) -> None:
         assert gets(origin)[1:] == ["bytes=100000-"]
 
 
-async def test_one_who_goes_away_takes_no_bytes_along(tmp_path: Path) -> None:
-    """What was read is taken into the cache, for who asks next."""
+async def test_a_downloaded_file_is_cached_even_if_the_caller_leaves(tmp_path: Path) -> None:
     data = content(8 * MIB)
 
     async def serve(request: web.Request) -> web.Response:
@@ -155,8 +153,7 @@ async def test_one_who_goes_away_takes_no_bytes_along(tmp_path: Path) -> None:
         assert digest_of(data) in node.cache
 
 
-async def test_a_held_file_that_cannot_be_read_to_its_end_is_unavailable(tmp_path: Path) -> None:
-    """It has become shorter, or nobody keeps it open any more; its own opener may have gone."""
+async def test_a_truncated_or_closed_local_file_is_unavailable(tmp_path: Path) -> None:
     path = tmp_path / "held"
     path.write_bytes(DATA)
     with path.open("rb") as file:
@@ -172,13 +169,12 @@ async def test_a_held_file_that_cannot_be_read_to_its_end_is_unavailable(tmp_pat
 
 
 async def drained(held: LocalFile) -> int:
-    """Bytes of a held file, all read."""
+    """Read a local file to its end."""
     async with held.open(0, None) as stream:
         return sum([len(chunk) async for chunk in stream.chunks])
 
 
-async def test_one_that_changes_meanwhile_is_no_file(tmp_path: Path) -> None:
-    """What was read may be of two files: nothing is recorded or kept."""
+async def test_a_file_that_changes_during_the_download_is_not_recorded(tmp_path: Path) -> None:
     looked = 0
 
     async def serve(request: web.Request) -> web.Response:
@@ -194,8 +190,9 @@ async def test_one_that_changes_meanwhile_is_no_file(tmp_path: Path) -> None:
         assert node.cache.used == 0
 
 
-async def test_while_the_server_is_down_its_last_word_counts(tmp_path: Path) -> None:
-    """For readers who had a yes of it; a file that nobody has looked at is not to be had."""
+async def test_authorized_clients_get_the_last_digest_while_the_server_is_down(
+    tmp_path: Path,
+) -> None:
     down = False
 
     async def serve(request: web.Request) -> web.Response:
@@ -218,8 +215,7 @@ async def test_while_the_server_is_down_its_last_word_counts(tmp_path: Path) -> 
             await looks.digest_of(FileRef(NAME, "/b.bin"), ClientCredentials("Bearer me"))
 
 
-async def test_an_empty_file_is_a_file(tmp_path: Path) -> None:
-    """Of no bytes."""
+async def test_an_empty_file_is_resolved(tmp_path: Path) -> None:
 
     async def serve(request: web.Request) -> web.Response:
         return web.Response(body=b"", headers={"ETag": '"1"', "Content-Length": "0"})

@@ -1,4 +1,4 @@
-"""A peer that wants parts of a blob, a real seeder, and a real registry that counts its bytes."""
+"""A peer requests single segments from a real seeder, whose registry counts the bytes."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ class Ground:
         return (await self.registry.blob_bytes()).get(DIGEST, 0)
 
     async def has_sent(self, expected: int) -> bool:
-        """Whether these are the bytes that it has sent; it writes them down after it has."""
+        """Wait until the registry's log has this many bytes. It logs after sending."""
 
         async def written_down() -> bool:
             return await self.sent() >= expected
@@ -71,7 +71,6 @@ class Ground:
 
 @asynccontextmanager
 async def ground(directory: Path) -> AsyncIterator[Ground]:
-    """All of it, running."""
     async with docker_registry(directory / "registry") as registry:
         await upload_blob(registry, REPOSITORY, DATA)
         at = registry.flags
@@ -111,8 +110,7 @@ async def test_the_origin_sends_only_the_segments_that_are_asked_for(tmp_path: P
         assert await here.has_sent(expected)
 
 
-async def test_parts_and_then_the_whole_are_each_byte_once(tmp_path: Path) -> None:
-    """The whole is verified, parts included, and served from the cache."""
+async def test_single_segments_and_then_the_whole_blob_fetch_each_byte_once(tmp_path: Path) -> None:
     async with ground(tmp_path) as here:
         async with aclosing(here.fetch(only_urgent=True, urgent_segments=(7, 8))) as replies:
             await _until_told(replies, 7, 8)
@@ -124,8 +122,7 @@ async def test_parts_and_then_the_whole_are_each_byte_once(tmp_path: Path) -> No
         assert await here.has_sent(PROBE + SIZE)
 
 
-async def test_peers_of_the_same_part_cost_one_request(tmp_path: Path) -> None:
-    """However many; after the first the origin is only asked whether they may read."""
+async def test_peers_that_request_the_same_segment_share_one_get(tmp_path: Path) -> None:
     async with ground(tmp_path) as here:
 
         async def read() -> None:
@@ -139,8 +136,9 @@ async def test_peers_of_the_same_part_cost_one_request(tmp_path: Path) -> None:
         assert len(heads) <= 1
 
 
-async def test_a_notice_brings_the_blob_and_serves_nobody_who_may_not_read(tmp_path: Path) -> None:
-    """It is told over the wire as peers tell it; repeated, it moves nothing."""
+async def test_a_prefetch_call_fetches_the_blob_once_and_gives_no_permission(
+    tmp_path: Path,
+) -> None:
     async with ground(tmp_path) as here:
         notice = partial(
             here.client.prefetch,

@@ -1,4 +1,4 @@
-"""What a seeder tells peers."""
+"""A seeder's replies to peers."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ class Seeder:
         self.reports = 0
         self.upload = RateLimit(0)
         self.shown = DATA
-        """What the registry sends of a blob that is here from elsewhere."""
+        """The registry's bytes for an origin check."""
         manager = DownloadManager(
             cache=node.cache,
             downloads=node.transfers,
@@ -98,7 +98,7 @@ class Seeder:
         return self.service.fetch(request(**fields))
 
     async def all(self, **fields: Any) -> list[FetchReply]:
-        """All that a peer is told but beats."""
+        """All replies except heartbeats."""
         return [each async for each in self.fetch(**fields) if not isinstance(each, HeartbeatEvent)]
 
 
@@ -117,7 +117,7 @@ def numbers(replies: list[FetchReply]) -> list[int]:
 
 
 def aged(reply: FetchReply, age_ms: int) -> FetchReply:
-    """The same, resting on a word of another age."""
+    """The same reply with another permission age."""
     assert isinstance(reply, LayoutEvent | InlineEvent)
     return replace(reply, age_ms=age_ms)
 
@@ -132,7 +132,7 @@ async def seeder(tmp_path: Path) -> AsyncIterator[Seeder]:
 
 
 async def test_layout_first_then_every_segment_as_it_becomes_ready(seeder: Seeder) -> None:
-    """The client's right to a cold blob is proven by the fetch in its name."""
+    """The download with the client's credentials also authorizes it."""
     replies = await seeder.all()
     assert aged(replies[0], 0) == LayoutEvent(
         size=SIZE, version=LAYOUT_VERSION, bittorrent_port=PORT
@@ -143,10 +143,9 @@ async def test_layout_first_then_every_segment_as_it_becomes_ready(seeder: Seede
     assert seeder.reports == 1
 
 
-async def test_a_cached_blob_is_told_of_after_a_check_wanted_segments_first(
+async def test_a_cached_blob_is_authorized_and_its_urgent_segments_come_first(
     seeder: Seeder,
 ) -> None:
-    """Metainfo of what is here comes at once, in the order that the peer asked for."""
     await ingest(seeder.node.cache, DATA)
     replies = await seeder.all(urgent_segments=(3, 1))
     assert isinstance(replies[0], LayoutEvent)
@@ -154,8 +153,7 @@ async def test_a_cached_blob_is_told_of_after_a_check_wanted_segments_first(
     assert seeder.checker.asked == [RIGHT]
 
 
-async def test_nobody_is_told_without_the_right_to_read(seeder: Seeder) -> None:
-    """Neither of a cached blob nor of one that is on its way."""
+async def test_a_denied_client_gets_no_metainfo(seeder: Seeder) -> None:
     await ingest(seeder.node.cache, DATA)
     with pytest.raises(Denied):
         await seeder.all(credentials=WRONG)
@@ -165,8 +163,9 @@ async def test_nobody_is_told_without_the_right_to_read(seeder: Seeder) -> None:
 
 @pytest.mark.parametrize("size", [0, 1, INLINE_LIMIT])
 @pytest.mark.parametrize("cached", [False, True])
-async def test_small_blobs_travel_with_the_answer(seeder: Seeder, size: int, cached: bool) -> None:
-    """Up to and including the limit, the empty one too; only once they are verified."""
+async def test_small_blobs_are_sent_inline_after_verification(
+    seeder: Seeder, size: int, cached: bool
+) -> None:
     data = DATA[:size]
     seeder.source = lambda blob, who: Script(data)
     if cached:
@@ -177,9 +176,10 @@ async def test_small_blobs_travel_with_the_answer(seeder: Seeder, size: int, cac
 
 @pytest.mark.parametrize("size", [SIZE, 1000])
 @pytest.mark.parametrize("cached", [False, True])
-async def test_the_age_of_the_word_is_told(seeder: Seeder, size: int, cached: bool) -> None:
-    """Of a blob that is here it is the registry's word to this client; of one that comes from
-    another seeder, the word that was told there."""
+async def test_replies_have_the_age_of_the_permission(
+    seeder: Seeder, size: int, cached: bool
+) -> None:
+    """A blob from another seeder has the age that this seeder reported."""
     data, told_s = DATA[:size], 299.0
 
     async def another(transfer: Download) -> None:
@@ -195,8 +195,9 @@ async def test_the_age_of_the_word_is_told(seeder: Seeder, size: int, cached: bo
     assert told_s * 1000 <= reply.age_ms < (told_s + 60) * 1000
 
 
-async def test_who_waits_for_the_upload_limit_hears_that_the_seeder_lives(seeder: Seeder) -> None:
-    """One small blob after the other goes out; to a silent seeder nobody would stay."""
+async def test_heartbeats_continue_while_the_upload_limit_delays_an_inline_blob(
+    seeder: Seeder,
+) -> None:
     data = DATA[:1000]
     await ingest(seeder.node.cache, data)
     seeder.upload.rate = 1
@@ -208,16 +209,14 @@ async def test_who_waits_for_the_upload_limit_hears_that_the_seeder_lives(seeder
     assert [type(reply) for reply in told] == [InlineEvent]
 
 
-async def test_one_byte_more_travels_in_the_swarm(seeder: Seeder) -> None:
-    """With a layout and a torrent."""
+async def test_a_blob_above_the_inline_limit_is_a_torrent(seeder: Seeder) -> None:
     data = DATA[: INLINE_LIMIT + 1]
     seeder.source = lambda blob, who: Script(data)
     replies = await seeder.all(blob=blob_of(data))
     assert [type(reply) for reply in replies] == [LayoutEvent, SegmentEvent]
 
 
-async def test_many_peers_cause_one_fetch(seeder: Seeder) -> None:
-    """All of them are told of all segments."""
+async def test_many_peers_share_one_download_and_get_all_segments(seeder: Seeder) -> None:
     sources: list[Script] = []
 
     def origin(blob: BlobRef, who: Credentials) -> Script:
@@ -231,7 +230,7 @@ async def test_many_peers_cause_one_fetch(seeder: Seeder) -> None:
 
 
 async def test_a_slow_peer_misses_no_segment(seeder: Seeder) -> None:
-    """Segments that become ready while the last reply is being sent are told next."""
+    """Segments that become ready during a reply are sent next."""
     may_go_on = asyncio.Event()
 
     async def origin(transfer: Download) -> None:
@@ -256,10 +255,10 @@ async def test_a_slow_peer_misses_no_segment(seeder: Seeder) -> None:
     assert sorted(numbers(told)) == ALL
 
 
-async def test_what_another_seeder_told_is_passed_on_before_its_bytes_are_here(
+async def test_metainfo_from_another_seeder_is_forwarded_before_its_bytes_arrive(
     seeder: Seeder,
 ) -> None:
-    """A peer may be the one from whom a new seeder gets the segment."""
+    """The calling peer may be this seeder's parent."""
     may_end = asyncio.Event()
 
     async def swarm(transfer: Download) -> None:
@@ -287,8 +286,7 @@ async def test_what_another_seeder_told_is_passed_on_before_its_bytes_are_here(
     assert sorted(numbers(told)) == [0, 3]
 
 
-async def test_a_refusal_is_for_whom_the_blob_was_asked_only(seeder: Seeder) -> None:
-    """A peer that joins a fetch that the origin refuses to somebody else gets one of its own."""
+async def test_a_peer_retries_a_download_that_was_denied_to_another_client(seeder: Seeder) -> None:
     refusing = Script(b"", error=refusal())
     refusing.may_begin.clear()
     seeder.source = lambda blob, who: Script(DATA) if who == RIGHT else refusing
@@ -303,8 +301,7 @@ async def test_a_refusal_is_for_whom_the_blob_was_asked_only(seeder: Seeder) -> 
     assert sorted(numbers(await friend)) == ALL
 
 
-async def test_a_peer_that_is_checked_again_hears_that_the_seeder_lives(seeder: Seeder) -> None:
-    """It has joined a fetch that was refused, and the registry takes its time to say yes to it."""
+async def test_heartbeats_continue_while_a_peer_is_authorized_again(seeder: Seeder) -> None:
     refusing = Script(b"", error=refusal())
     refusing.may_begin.clear()
     seeder.source = lambda blob, who: refusing
@@ -324,8 +321,9 @@ async def test_a_peer_that_is_checked_again_hears_that_the_seeder_lives(seeder: 
         assert sorted(numbers([each async for each in replies])) == ALL
 
 
-async def test_a_blob_that_is_committed_during_the_check_is_told_of(seeder: Seeder) -> None:
-    """The cache is looked into again afterwards: nothing is fetched twice."""
+async def test_a_blob_that_is_committed_during_authorization_is_not_fetched_twice(
+    seeder: Seeder,
+) -> None:
     source = Script(DATA)
     source.may_write.clear()
     seeder.source = lambda blob, who: source
@@ -349,8 +347,7 @@ async def test_wrong_content_ends_every_stream_with_an_error(seeder: Seeder) -> 
     assert len(seeder.node.swarm) == 0
 
 
-async def test_a_peer_that_goes_away_takes_nobody_with_it(seeder: Seeder) -> None:
-    """At any moment of its call; the fetch goes on for the others."""
+async def test_a_peer_disconnect_does_not_affect_other_peers(seeder: Seeder) -> None:
     source = Script(DATA)
     source.may_begin.clear()
     seeder.source = lambda blob, who: source
@@ -372,8 +369,7 @@ async def test_a_peer_that_goes_away_takes_nobody_with_it(seeder: Seeder) -> Non
     await asyncio.gather(waiting, *leaving, return_exceptions=True)
 
 
-async def test_the_torrent_of_a_whole_blob_by_its_url(seeder: Seeder) -> None:
-    """As clients of the older contract ask for it: once the blob is whole here."""
+async def test_get_metainfo_returns_the_torrent_of_a_whole_blob(seeder: Seeder) -> None:
     seeder.checker.may_answer.set()
     metainfo = await seeder.service.get_metainfo(f"http://r.test:5000/v2/team/app/blobs/{DIGEST}")
     info = lt.load_torrent_buffer(metainfo)
@@ -398,14 +394,13 @@ async def test_the_torrent_of_a_whole_blob_by_its_url(seeder: Seeder) -> None:
         "http://r.test/v2/a/blobs/sha256:short",
     ],
 )
-async def test_what_is_no_blobs_url_is_refused(seeder: Seeder, url: str) -> None:
-    """With an error that says so."""
+async def test_a_url_that_is_not_a_blob_is_refused(seeder: Seeder, url: str) -> None:
     with pytest.raises((BadName, BadDigest)):
         await seeder.service.get_metainfo(url)
 
 
 async def until_told(replies: AsyncIterator[FetchReply], count: int) -> list[FetchReply]:
-    """What a peer is told until it knows of so many segments, beats left out."""
+    """The replies up to this number of segments, without heartbeats."""
     told: list[FetchReply] = []
     async with asyncio.timeout(60):
         while len(numbers(told)) < count or not told:
@@ -415,8 +410,7 @@ async def until_told(replies: AsyncIterator[FetchReply], count: int) -> list[Fet
     return told
 
 
-async def test_a_peer_that_wants_parts_has_only_these_fetched(seeder: Seeder) -> None:
-    """First none, since it does not know the layout; then those that it names."""
+async def test_only_urgent_fetches_only_the_listed_segments(seeder: Seeder) -> None:
     source = Script(DATA)
     seeder.source = lambda blob, who: source
     asking = seeder.fetch(only_urgent=True)
@@ -429,8 +423,7 @@ async def test_a_peer_that_wants_parts_has_only_these_fetched(seeder: Seeder) ->
         await replies.aclose()
 
 
-async def test_parts_stay_on_offer_while_their_peer_listens(tmp_path: Path) -> None:
-    """It needs them for as long as its download takes; without it the arrival is suspended."""
+async def test_segments_are_seeded_while_the_peers_call_is_open(tmp_path: Path) -> None:
     async with rig(tmp_path / "cache", linger_s=0.05) as node:
         seeder = Seeder(node)
         replies = seeder.fetch(only_urgent=True, urgent_segments=(2,))
@@ -448,8 +441,7 @@ async def test_parts_stay_on_offer_while_their_peer_listens(tmp_path: Path) -> N
         await seeder.prefetcher.aclose()
 
 
-async def test_parts_become_a_whole_that_is_verified(seeder: Seeder) -> None:
-    """Segments that are here are not fetched again; who has listened hears the end."""
+async def test_single_segments_are_reused_and_verified_with_the_whole_blob(seeder: Seeder) -> None:
     source = Script(DATA)
     seeder.source = lambda blob, who: source
     reading = seeder.fetch(only_urgent=True, urgent_segments=(3,))
@@ -460,8 +452,7 @@ async def test_parts_become_a_whole_that_is_verified(seeder: Seeder) -> None:
     assert DIGEST in seeder.node.cache
 
 
-async def test_parts_of_wrong_content_end_in_an_error(seeder: Seeder) -> None:
-    """As soon as the whole shows that they are; until then they are what the origin has sent."""
+async def test_a_digest_mismatch_also_ends_streams_of_single_segments(seeder: Seeder) -> None:
     seeder.source = lambda blob, who: Script(content(SIZE, 1))
     reading = seeder.fetch(only_urgent=True, urgent_segments=(0,))
     await until_told(reading, 1)
@@ -472,24 +463,23 @@ async def test_parts_of_wrong_content_end_in_an_error(seeder: Seeder) -> None:
             pass
 
 
-async def test_parts_of_a_cached_blob_are_told_of_alone(seeder: Seeder) -> None:
-    """And the stream ends: nothing more can come."""
+async def test_only_urgent_on_a_cached_blob_sends_these_segments_and_ends(seeder: Seeder) -> None:
     await ingest(seeder.node.cache, DATA)
     replies = await seeder.all(only_urgent=True, urgent_segments=(2, COUNT + 7))
     assert isinstance(replies[0], LayoutEvent)
     assert numbers(replies) == [2]
 
 
-async def test_parts_of_a_small_blob_are_the_whole(seeder: Seeder) -> None:
-    """It travels with the answer."""
+async def test_only_urgent_on_a_small_blob_sends_it_inline(seeder: Seeder) -> None:
     data = DATA[:1000]
     seeder.source = lambda blob, who: Script(data)
     [reply] = await seeder.all(blob=blob_of(data), only_urgent=True)
     assert aged(reply, 0) == InlineEvent(data=data)
 
 
-async def test_a_notice_is_answered_before_anything_is_fetched(seeder: Seeder) -> None:
-    """What is fetched ahead is joined by those who ask for it, if they may read it."""
+async def test_a_prefetch_call_returns_at_once_and_authorized_peers_join_its_download(
+    seeder: Seeder,
+) -> None:
     source = Script(DATA)
     source.may_begin.clear()
     seeder.source = lambda blob, who: source
@@ -505,7 +495,6 @@ async def test_a_notice_is_answered_before_anything_is_fetched(seeder: Seeder) -
 
 
 async def test_an_evicted_blob_is_fetched_again(seeder: Seeder) -> None:
-    """Being told of once is no promise."""
     assert await seeder.all()
     assert await seeder.node.cache.drop(Digest(DIGEST))
     assert sorted(numbers(await seeder.all())) == ALL

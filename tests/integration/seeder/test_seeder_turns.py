@@ -1,4 +1,4 @@
-"""Large blobs that other nodes wait for come one after the other where that is quicker for all."""
+"""A seeder downloads large blobs one after the other if one of them saturates its link."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ RATE = MIB
 """Bytes/s of the link, as far as the seeder knows it."""
 REPOSITORY = Repository("registry.test", "team/app")
 UNTIL_LOOKED_S = 0.25
-"""Real seconds in which whoever waits has looked at the clock again."""
+"""Real seconds within which a queued download reads the clock again."""
 
 
 class Registry:
@@ -70,7 +70,7 @@ class Registry:
 
 
 class Seeder:
-    """Fetches blobs of `Registry`, each of which holds at its first MiB."""
+    """Fetches blobs from `Registry`. Each stalls after its first MiB."""
 
     def __init__(self, node: Rig) -> None:
         self.node = node
@@ -83,7 +83,7 @@ class Seeder:
         self.turns.link_rate = lambda: RATE
 
     async def ask(self, seed: int, *, size: int = SIZE) -> tuple[Download, MemorySource]:
-        """Somebody wants a blob."""
+        """Request a blob."""
         data = content(size, seed)
         source = self.registry.sources[digest_of(data)] = MemorySource(data)
         source.hold_at = MIB
@@ -95,18 +95,18 @@ class Seeder:
         return transfer, source
 
     async def draw(self, seed: int) -> tuple[Download, MemorySource]:
-        """The same, and its first MiB comes."""
+        """Request a blob, and wait for its first MiB."""
         transfer, source = await self.ask(seed)
         await source.until(lambda source: source.sent >= MIB)
         return transfer, source
 
     async def pass_time(self, seconds: float) -> None:
-        """The seeder's clock goes on, and whoever waits sees it."""
+        """Advance the seeder's clock, and let queued downloads see it."""
         self.now += seconds
         await asyncio.sleep(UNTIL_LOOKED_S)
 
     async def pass_with_link_full(self, seconds: float) -> None:
-        """The same, while what draws fills the link."""
+        """Advance the clock while the active download saturates the link."""
         for _ in range(round(seconds)):
             self.now += 1.0
             self.turns.record_bytes(RATE)
@@ -123,19 +123,19 @@ async def seeder(tmp_path: Path) -> AsyncIterator[Seeder]:
 
 @pytest.fixture
 def listener(seeder: Seeder) -> Iterator[None]:
-    """Another node is told of segments."""
+    """Another node waits for segments."""
     with ExitStack() as stack:
         stack.enter_context(seeder.turns.has_downloaders())
         yield
 
 
 def goes(source: MemorySource) -> None:
-    """Have what is left come."""
+    """Let the source send the rest."""
     source.may_send.set()
 
 
 async def come(sources: Iterable[MemorySource], transfers: Iterable[Download]) -> None:
-    """Have what is left come, and wait for the ends of transfers."""
+    """Let the sources send the rest, and wait for the downloads."""
     for source in sources:
         goes(source)
     async with asyncio.timeout(30):
@@ -144,8 +144,9 @@ async def come(sources: Iterable[MemorySource], transfers: Iterable[Download]) -
 
 
 @pytest.mark.usefixtures("listener")
-async def test_while_one_fills_the_link_the_next_waits_with_its_size_known(seeder: Seeder) -> None:
-    """No connection is open that would have the kernel's buffers filled; then all of it comes."""
+async def test_a_saturated_link_queues_the_next_blob_with_a_size_and_no_connection(
+    seeder: Seeder,
+) -> None:
     first, fills = await seeder.draw(1)
     second, later = await seeder.ask(2)
     partial_blob = await second.wait_opened()
@@ -159,8 +160,7 @@ async def test_while_one_fills_the_link_the_next_waits_with_its_size_known(seede
 
 
 @pytest.mark.usefixtures("listener")
-async def test_turns_come_in_the_order_of_asking(seeder: Seeder) -> None:
-    """With the first one at its end the second is asked for, and no other."""
+async def test_queued_blobs_start_in_request_order(seeder: Seeder) -> None:
     _, fills = await seeder.draw(1)
     second, later = await seeder.ask(2)
     third, last = await seeder.ask(3)
@@ -174,8 +174,8 @@ async def test_turns_come_in_the_order_of_asking(seeder: Seeder) -> None:
 
 
 @pytest.mark.usefixtures("listener")
-async def test_where_one_does_not_fill_the_link_the_next_joins_it(seeder: Seeder) -> None:
-    """A registry may limit each connection; a look takes a second."""
+async def test_the_next_blob_starts_if_the_link_is_not_saturated(seeder: Seeder) -> None:
+    """A registry may limit each connection. The measurement takes a second."""
     first, fills = await seeder.draw(1)
     second, later = await seeder.ask(2)
     await second.wait_opened()
@@ -187,8 +187,9 @@ async def test_where_one_does_not_fill_the_link_the_next_joins_it(seeder: Seeder
     await come((fills, later), (first, second))
 
 
-async def test_a_host_that_pulls_alone_has_its_layers_side_by_side(seeder: Seeder) -> None:
-    """Nobody waits for segments; until a second has passed others may be about to ask."""
+async def test_without_waiting_peers_layers_download_in_parallel_after_a_second(
+    seeder: Seeder,
+) -> None:
     first, fills = await seeder.draw(1)
     second, later = await seeder.ask(2)
     await second.wait_opened()
@@ -204,8 +205,9 @@ def _of_unknown_link(seeder: Seeder) -> int:
 
 @pytest.mark.usefixtures("listener")
 @pytest.mark.parametrize("size", [lambda seeder: RATE - 1, _of_unknown_link])
-async def test_what_waits_for_nobody(seeder: Seeder, size: Callable[[Seeder], int]) -> None:
-    """Small blobs, and any where nobody knows what the link carries."""
+async def test_small_blobs_and_unmeasured_links_are_not_queued(
+    seeder: Seeder, size: Callable[[Seeder], int]
+) -> None:
     first, fills = await seeder.draw(1)
     second, now = await seeder.ask(2, size=size(seeder))
     await now.until(lambda source: source.live == 1)
@@ -213,8 +215,7 @@ async def test_what_waits_for_nobody(seeder: Seeder, size: Callable[[Seeder], in
 
 
 @pytest.mark.usefixtures("listener")
-async def test_whoever_reads_a_range_does_not_wait_for_pulls(seeder: Seeder) -> None:
-    """It asks for what it needs now, of a blob that others want as a whole."""
+async def test_a_range_request_is_not_queued(seeder: Seeder) -> None:
     first, fills = await seeder.draw(1)
     second, now = await seeder.ask(2)
     partial_blob = await second.wait_opened()
@@ -224,8 +225,7 @@ async def test_whoever_reads_a_range_does_not_wait_for_pulls(seeder: Seeder) -> 
 
 
 @pytest.mark.usefixtures("listener")
-async def test_who_may_not_read_a_blob_hears_so_before_its_turn(seeder: Seeder) -> None:
-    """The question for the size is the proof of the right."""
+async def test_a_denial_is_reported_without_queueing(seeder: Seeder) -> None:
     first, fills = await seeder.draw(1)
     seeder.registry.refusal = refusal()
     second, later = await seeder.ask(2)
@@ -239,10 +239,8 @@ async def test_who_may_not_read_a_blob_hears_so_before_its_turn(seeder: Seeder) 
 @pytest.mark.parametrize(
     "answer", [Denied("no HEAD", status=405, code="UNSUPPORTED"), Unavailable("no answer")]
 )
-async def test_a_registry_that_tells_no_size_is_asked_for_the_blob(
-    seeder: Seeder, answer: EagleError
-) -> None:
-    """Readers want their headers, so nothing waits without them."""
+async def test_a_blob_of_unknown_size_is_not_queued(seeder: Seeder, answer: EagleError) -> None:
+    """Clients need the size for the response headers."""
     first, fills = await seeder.draw(1)
     seeder.registry.refusal = answer
     second, now = await seeder.ask(2)
@@ -251,8 +249,9 @@ async def test_a_registry_that_tells_no_size_is_asked_for_the_blob(
 
 
 @pytest.mark.usefixtures("listener")
-async def test_readers_of_what_waits_are_shown_that_it_lives(seeder: Seeder) -> None:
-    """A segment now and then, by a request that ends with it; the rest is asked for at the turn."""
+async def test_a_queued_blob_gets_an_occasional_segment_to_keep_readers_alive(
+    seeder: Seeder,
+) -> None:
     first, fills = await seeder.draw(1)
     second, later = await seeder.ask(2)
     partial_blob = await second.wait_opened()
@@ -269,10 +268,9 @@ async def test_readers_of_what_waits_are_shown_that_it_lives(seeder: Seeder) -> 
 
 @pytest.mark.usefixtures("listener")
 @pytest.mark.parametrize("break_with", [None, Unavailable("the connection broke")])
-async def test_a_sign_of_life_that_breaks_off_is_resumed(
+async def test_a_dropped_keep_alive_segment_is_resumed_at_the_exact_byte(
     seeder: Seeder, break_with: EagleError | None
 ) -> None:
-    """From the byte where it broke, in the same file: who reads the segment here reads on."""
     first, fills = await seeder.draw(1)
     second, later = await seeder.ask(2)
     later.break_at = lambda number: 100 << 10 if number == 0 else None
@@ -290,8 +288,7 @@ async def test_a_sign_of_life_that_breaks_off_is_resumed(
 
 
 @pytest.mark.usefixtures("listener")
-async def test_a_registry_without_ranges_is_asked_for_the_whole_instead(seeder: Seeder) -> None:
-    """Nothing else would come of what waits."""
+async def test_a_queued_blob_starts_if_the_registry_has_no_ranges(seeder: Seeder) -> None:
     first, fills = await seeder.draw(1)
     second, later = await seeder.ask(2)
     later.refuse = lambda number: (

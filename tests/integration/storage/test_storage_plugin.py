@@ -63,7 +63,7 @@ class TestShards(StorageConformance):
 
 
 def test_the_scheme_is_known() -> None:
-    """The plug-in's scheme is listed with the drivers in the box."""
+    """The plug-in's scheme is listed with the built-in ones."""
     assert "shards" in known_schemes()
 
 

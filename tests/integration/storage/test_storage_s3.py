@@ -92,8 +92,7 @@ async def test_an_upload_that_ends_early_leaves_no_parts(
     assert "<UploadId>" not in await _request(server, "GET", "/blobs?uploads")
 
 
-async def test_a_missing_bucket_is_a_fault_of_the_store(storage: Storage, server: str) -> None:
-    """An upload to nowhere is `Unavailable`: the blob was never the problem."""
+async def test_an_upload_to_a_missing_bucket_is_unavailable(storage: Storage, server: str) -> None:
     await _request(server, "DELETE", "/blobs")
     with pytest.raises(Unavailable, match="does not exist"):
         await storage.upload(NAME, _chunks(1), size=MIB)
@@ -119,8 +118,7 @@ async def test_a_dead_store_fails_quickly() -> None:
     assert time.monotonic() - begun < 30
 
 
-async def test_a_silent_store_is_given_up() -> None:
-    """A store that accepts connections and never answers does not hang its caller."""
+async def test_an_unresponsive_store_times_out() -> None:
     from obstore.store import S3Store
 
     with socket.create_server(("127.0.0.1", 0)) as listener:
@@ -149,7 +147,7 @@ async def _chunks(
         await asyncio.Event().wait()
 
 
-async def test_a_host_without_certificate_authorities_is_told(server: str, tmp_path: Path) -> None:
+async def test_missing_ca_certificates_are_reported(server: str, tmp_path: Path) -> None:
     """Not even a plain-HTTP bucket opens without them; the error says what is missing."""
     nothing = {"SSL_CERT_FILE": str(tmp_path / "none"), "SSL_CERT_DIR": str(tmp_path)}
     with _environment(**nothing), pytest.raises(UsageError, match="no certificate authorities"):

@@ -38,7 +38,7 @@ def make_cache(
 def write_segment(
     partial_blob: PartialBlob, data: bytes, index: int, *, count: int | None = None
 ) -> None:
-    """Put (the first ``count`` bytes of) a segment where it belongs, and tell nobody."""
+    """Write a segment, or its first ``count`` bytes, without notifying the cache."""
     segment = partial_blob.layout.segments[index]
     part = data[segment.start : segment.stop][:count]
     partial_blob.directory.segment(index).write_bytes(part)

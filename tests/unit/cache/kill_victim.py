@@ -1,4 +1,4 @@
-"""Takes blobs into a cache for ever, saying so; to be killed at any moment."""
+"""Adds blobs to a cache and prints its progress, until it is killed."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def blob(number: int) -> bytes:
 
 
 async def main(root: Path) -> None:
-    """Suspend every third arrival half-way and say so; evict by a limit of about ten blobs."""
+    """Suspend every third blob halfway. The limit is about ten blobs."""
     start = random.SystemRandom().randrange(1 << 30)
     async with make_cache(root, limit=10 * MIB) as cache:
         print("started", flush=True)

@@ -1,4 +1,4 @@
-"""Arrivals and their readers."""
+"""Partial blobs and their readers."""
 
 from __future__ import annotations
 
@@ -56,10 +56,9 @@ async def settle() -> None:
         await asyncio.sleep(0)
 
 
-async def test_bytes_go_out_in_order_while_segments_come_in_any(
+async def test_bytes_are_read_in_order_while_segments_arrive_in_any_order(
     cache: BlobCache, partial_blob: PartialBlob, reader: BlobReader
 ) -> None:
-    """The client's body is the blob, whatever the order of arrival."""
     client = reading(reader)
     verifier = asyncio.create_task(partial_blob.verify())
     for index in random.Random(5).sample(range(LAST + 1), LAST + 1):
@@ -131,10 +130,9 @@ async def test_a_failure_reaches_readers_after_the_bytes_that_are_here(
     assert b"".join(await reading(reader, 0, first)) == DATA[:first]
 
 
-async def test_what_readers_need_next_comes_first(
+async def test_the_next_two_segments_of_each_reader_come_first(
     cache: BlobCache, partial_blob: PartialBlob
 ) -> None:
-    """Two readers at different places: each one's next two segments precede all the rest."""
     readers = [cache.open(DIGEST) for _ in range(2)]
     deep, early = (
         reading(r, start) for r, start in zip(readers, (SEGMENTS[3].start, 0), strict=True) if r
@@ -149,7 +147,7 @@ async def test_what_readers_need_next_comes_first(
     await asyncio.wait([early])
 
 
-async def test_a_part_that_holds_the_last_byte_is_not_held_back(
+async def test_a_range_with_the_last_byte_needs_no_verification(
     cache: BlobCache, partial_blob: PartialBlob, reader: BlobReader
 ) -> None:
     """Lazy pullers keep an index at the end of a blob that is never fetched whole."""
@@ -157,10 +155,9 @@ async def test_a_part_that_holds_the_last_byte_is_not_held_back(
     assert b"".join(await reading(reader, SIZE - 10)) == DATA[-10:]
 
 
-async def test_who_reads_all_of_it_wants_the_whole(
+async def test_a_read_of_all_bytes_requests_and_verifies_the_whole_blob(
     partial_blob: PartialBlob, reader: BlobReader
 ) -> None:
-    """Also when nobody has said so before: a whole body is verified before it ends."""
     client = reading(reader)
     await settle()
     assert partial_blob.all_requested
@@ -168,17 +165,15 @@ async def test_who_reads_all_of_it_wants_the_whole(
     await asyncio.wait([client])
 
 
-async def test_nothing_is_missing_unless_somebody_wants_it(partial_blob: PartialBlob) -> None:
-    """A range does not bring the rest; asking for the whole does."""
+async def test_only_requested_segments_are_missing(partial_blob: PartialBlob) -> None:
     assert partial_blob.missing() == []
     partial_blob.all_requested = True
     assert partial_blob.missing() == list(range(LAST + 1))
 
 
-async def test_a_cancelled_reader_wants_nothing_any_more(
+async def test_a_cancelled_reader_removes_its_request(
     cache: BlobCache, partial_blob: PartialBlob, reader: BlobReader
 ) -> None:
-    """Its demand goes at once, its pin when it is closed; others wake to see it."""
     client = reading(reader, 2 * MIB)
     await settle()
     assert partial_blob.requests
@@ -193,10 +188,9 @@ async def test_a_cancelled_reader_wants_nothing_any_more(
     assert partial_blob.readers == 0
 
 
-async def test_a_reader_that_stops_reading_wants_nothing_any_more(
+async def test_a_reader_that_leaves_its_loop_removes_its_request(
     cache: BlobCache, partial_blob: PartialBlob, reader: BlobReader
 ) -> None:
-    """Leaving the loop over the slices is enough."""
     await bring(cache, partial_blob, DATA, [0])
     async with aclosing(reader.slices(ByteRange(0, SIZE))) as slices:
         await anext(slices)
@@ -204,10 +198,9 @@ async def test_a_reader_that_stops_reading_wants_nothing_any_more(
     assert not partial_blob.requests
 
 
-async def test_demand_shrinks_as_the_reader_proceeds(
+async def test_a_request_shrinks_as_its_reader_proceeds(
     cache: BlobCache, partial_blob: PartialBlob, reader: BlobReader
 ) -> None:
-    """What it has passed is not missing for it."""
     client = reading(reader)
     await settle()
     await bring(cache, partial_blob, DATA, [0, 1])
@@ -217,13 +210,10 @@ async def test_demand_shrinks_as_the_reader_proceeds(
     await asyncio.wait([client])
 
 
-async def test_no_body_is_made_of_two_sources(
+async def test_a_reader_fails_if_a_half_read_segment_is_rewritten(
     partial_blob: PartialBlob, reader: BlobReader, cache: BlobCache
 ) -> None:
-    """When a half-read segment is written anew, who has read of it is cut off.
-
-    Only the second source's bytes will be verified: the first one's may have been others.
-    """
+    """Only the second source's bytes are verified. The first source's may have been wrong."""
     client = reading(reader)
     write_segment(partial_blob, bytes(SIZE), 0, count=1000)
     partial_blob.bytes_written(0, 1000)
@@ -237,10 +227,9 @@ async def test_no_body_is_made_of_two_sources(
     assert b"".join(await reading(reader)) == DATA
 
 
-async def test_a_file_that_is_taken_away_is_an_error_of_ours(
+async def test_a_deleted_file_is_unavailable_for_readers_and_verification(
     cache: BlobCache, partial_blob: PartialBlob, reader: BlobReader
 ) -> None:
-    """Readers and the verifier get `Unavailable`."""
     await bring(cache, partial_blob, DATA)
     partial_blob.directory.segment(2).unlink()
     with pytest.raises(Unavailable, match="cannot be read"):
@@ -261,8 +250,7 @@ async def test_only_the_digest_of_nothing_verifies_an_empty_blob(cache: BlobCach
     await cache.suspend(wrong)
 
 
-async def test_an_arrival_fails_once(partial_blob: PartialBlob) -> None:
-    """The first error is the one that counts."""
+async def test_a_partial_blob_retains_its_first_error(partial_blob: PartialBlob) -> None:
     partial_blob.fail(Unavailable("first"))
     partial_blob.fail(Unavailable("second"))
     assert str(partial_blob.error) == "first"

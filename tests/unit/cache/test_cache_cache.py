@@ -83,7 +83,7 @@ async def test_the_least_recently_used_blob_goes_first(root: Path) -> None:
 
 
 async def test_a_blob_that_is_being_read_is_not_evicted(root: Path) -> None:
-    """Rather there is no room; once the reader has gone there is."""
+    """The cache has no space until the reader is closed."""
     async with make_cache(root, limit=3 * MIB) as cache:
         await ingest(cache, DATA)
         reader = cache.open(DIGEST)
@@ -99,8 +99,7 @@ async def test_a_blob_that_is_being_read_is_not_evicted(root: Path) -> None:
         cache.check()
 
 
-async def test_no_room_names_the_flags_that_make_room(root: Path) -> None:
-    """The message is for the person who runs the node."""
+async def test_the_no_space_error_names_the_flags(root: Path) -> None:
     async with make_cache(root, limit=MIB) as cache:
         with pytest.raises(NoSpace, match=r"(?s)--cache-size.*--cache-reserve"):
             await ingest(cache, DATA)
@@ -108,8 +107,7 @@ async def test_no_room_names_the_flags_that_make_room(root: Path) -> None:
         assert bytes_on_disk(root) == 0
 
 
-async def test_the_reserve_of_the_disk_is_left_alone(root: Path) -> None:
-    """A reserve beyond what is free leaves no room at all, whatever the limit."""
+async def test_the_disk_reserve_applies_whatever_the_limit(root: Path) -> None:
     async with make_cache(root, reserve=shutil.disk_usage(root.parent).total * 2) as cache:
         with pytest.raises(NoSpace, match="reserved"):
             await ingest(cache, DATA)
@@ -132,7 +130,7 @@ async def test_blobs_are_evicted_for_inodes_too(root: Path) -> None:
 
 
 async def test_a_reservation_counts_before_its_bytes_are_there(root: Path) -> None:
-    """Two arrivals cannot be promised the same room."""
+    """Two downloads cannot reserve the same space."""
     async with make_cache(root, limit=4 * MIB) as cache:
         one = await cache.begin(DIGEST, 3 * MIB)
         cache.reserve(one, ALL)
@@ -145,8 +143,7 @@ async def test_a_reservation_counts_before_its_bytes_are_there(root: Path) -> No
         cache.check()
 
 
-async def test_what_has_no_digest_yet_has_its_room(root: Path) -> None:
-    """It counts while it is held, leaves no file behind, and is refused like any blob."""
+async def test_a_temporary_file_counts_against_the_limit_until_it_is_closed(root: Path) -> None:
     async with make_cache(root, limit=4 * MIB) as cache:
         async with cache.reserve_file(3 * MIB) as file:
             assert os.fstat(file.fileno()).st_size == 3 * MIB
@@ -175,8 +172,8 @@ async def test_wrong_content_leaves_nothing_behind(root: Path) -> None:
         assert (len(cache), cache.resumable(partial_blob.digest)) == (0, None)
 
 
-async def test_a_suspended_arrival_resumes_with_its_whole_segments(root: Path) -> None:
-    """Partial files are deleted: nobody would count their bytes."""
+async def test_a_suspended_blob_resumes_with_its_complete_segments(root: Path) -> None:
+    """Incomplete files are deleted, because the quota does not count them."""
     async with make_cache(root) as cache:
         partial_blob = await cache.begin(DIGEST, len(DATA))
         await bring(cache, partial_blob, DATA, [0, 2])
@@ -206,7 +203,7 @@ async def test_a_restart_in_the_same_boot_resumes(root: Path) -> None:
 
 
 async def test_a_restart_after_a_boot_does_not_resume(root: Path) -> None:
-    """What was not flushed may be torn: unfinished arrivals are deleted."""
+    """Unflushed data may be lost, so partial blobs are deleted."""
     async with make_cache(root) as cache:
         await bring(cache, await cache.begin(DIGEST, len(DATA)), DATA, [0])
     age(root)
@@ -217,7 +214,7 @@ async def test_a_restart_after_a_boot_does_not_resume(root: Path) -> None:
 
 
 async def test_blobs_of_an_earlier_boot_are_hashed_again(root: Path) -> None:
-    """Unless they were flushed: a power loss tears files that a marker calls whole."""
+    """A power loss can damage committed files that were not flushed."""
     torn, right = content(MIB, 1), content(MIB, 2)
     async with make_cache(root) as cache:
         await ingest(cache, torn)
@@ -264,10 +261,9 @@ def remark(content: object) -> Callable[[BlobDirectory], object]:
         ),
     ],
 )
-async def test_what_is_not_whole_on_disk_is_no_blob(
+async def test_a_blob_needs_a_valid_marker_and_all_of_its_bytes(
     root: Path, damage: Callable[[BlobDirectory], object]
 ) -> None:
-    """A marker is worth nothing without every byte, nor are bytes without a marker that fits."""
     async with make_cache(root) as cache:
         await ingest(cache, DATA)
     damage(blob_directory(root, DIGEST))
@@ -303,7 +299,7 @@ async def test_another_size_than_before_starts_afresh(root: Path) -> None:
 
 
 async def test_an_absurd_size_is_refused_before_it_costs_anything(root: Path) -> None:
-    """Sizes come from strangers."""
+    """Sizes are untrusted input."""
     async with make_cache(root) as cache:
         with pytest.raises(Unavailable, match="maximum blob size"):
             await cache.begin(DIGEST, 1 << 62)
@@ -311,7 +307,7 @@ async def test_an_absurd_size_is_refused_before_it_costs_anything(root: Path) ->
 
 
 async def test_a_cancelled_start_can_be_tried_again(root: Path) -> None:
-    """Nothing is left half registered, and kept segments stay kept."""
+    """No partial state remains, and suspended segments are preserved."""
     async with make_cache(root) as cache:
         partial_blob = await cache.begin(DIGEST, len(DATA))
         await bring(cache, partial_blob, DATA, [0])
@@ -326,8 +322,7 @@ async def test_a_cancelled_start_can_be_tried_again(root: Path) -> None:
         assert (await cache.begin(DIGEST, len(DATA))).resumed == {0}
 
 
-async def test_kept_segments_make_room_before_blobs_do(root: Path) -> None:
-    """What is not whole is worth less; it is counted until then."""
+async def test_suspended_segments_are_evicted_before_whole_blobs(root: Path) -> None:
     blob = content(MIB, 1)
     async with make_cache(root, limit=4 * MIB) as cache:
         await ingest(cache, blob)
@@ -351,8 +346,7 @@ async def test_a_smaller_limit_evicts_at_the_next_start(root: Path) -> None:
         assert bytes_on_disk(root) == 2 * MIB
 
 
-async def test_listeners_hear_of_blobs_after_they_come_and_before_they_go(root: Path) -> None:
-    """The files are there whenever somebody is told."""
+async def test_commit_and_drop_callbacks_run_while_the_files_exist(root: Path) -> None:
     heard: list[tuple[str, bool]] = []
 
     async with make_cache(root) as cache:
@@ -397,16 +391,15 @@ def refuse(root: Path, change: str) -> None:
 
 
 def permit(root: Path) -> None:
-    """Have it take everything again."""
+    """Let the index accept writes again."""
     connection = sqlite3.connect(root / "index.sqlite")
     connection.execute("DROP TRIGGER refusal")
     connection.close()
 
 
-async def test_a_blob_that_the_index_cannot_take_is_whole(
+async def test_a_blob_is_committed_by_its_marker_even_if_the_index_fails(
     root: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Everybody hears of it, and the next start finds it by its marker."""
     heard: list[Digest] = []
     async with make_cache(root) as cache:
         cache.on_commit.append(heard.append)
@@ -421,8 +414,9 @@ async def test_a_blob_that_the_index_cannot_take_is_whole(
         assert await read_back(cache, DIGEST) == DATA
 
 
-async def test_nobody_hears_of_a_blob_that_was_evicted_as_it_came(root: Path) -> None:
-    """Another arrival may take its room before the index has it."""
+async def test_no_commit_callback_runs_for_a_blob_that_is_evicted_during_its_commit(
+    root: Path,
+) -> None:
     heard: list[Digest] = []
     async with make_cache(root) as cache:
         cache.on_commit.append(heard.append)
@@ -444,10 +438,9 @@ def recency(root: Path) -> list[str]:
     return [digest for (digest,) in rows]
 
 
-async def test_what_the_index_could_not_note_is_noted_later(
+async def test_a_failed_recency_write_is_logged_once_and_retried(
     root: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A disk that was full for a while costs no recency; it is logged once."""
 
     async def logged(text: str) -> None:
         async def is_there() -> bool:
@@ -477,8 +470,8 @@ async def test_a_full_disk_does_not_keep_a_cache_from_closing(root: Path) -> Non
         refuse(root, "UPDATE OF used")
 
 
-async def test_a_cache_directory_that_is_taken_away_is_no_space(root: Path) -> None:
-    """Clients are then served from the origin, unstored."""
+async def test_a_deleted_cache_directory_is_no_space(root: Path) -> None:
+    """Clients are then served without caching."""
     async with make_cache(root, reserve=1) as cache:
         partial_blob = await cache.begin(DIGEST, len(DATA))
         shutil.rmtree(root)
@@ -493,8 +486,7 @@ async def test_a_file_in_the_place_of_the_cache_is_a_start_error(root: Path) -> 
         await make_cache(root).__aenter__()
 
 
-async def test_a_lower_limit_waits_for_readers_only(root: Path) -> None:
-    """What is read at that moment goes when it is closed; the rest goes at once."""
+async def test_a_lower_limit_evicts_blobs_in_use_when_they_are_closed(root: Path) -> None:
     async with make_cache(root) as cache:
         first = await ingest(cache, content(2 * MIB, 1))
         await ingest(cache, content(2 * MIB, 2))
@@ -513,8 +505,7 @@ async def test_a_lower_limit_waits_for_readers_only(root: Path) -> None:
         await ingest(cache, content(MIB, 3))
 
 
-async def test_a_lower_limit_meets_an_arrival(root: Path) -> None:
-    """What arrives above a limit that was lowered meanwhile is not kept."""
+async def test_a_download_that_exceeds_a_lowered_limit_is_evicted_at_commit(root: Path) -> None:
     async with make_cache(root) as cache:
         data = content(2 * MIB, 1)
         partial_blob = await cache.begin(digest_of(data), len(data))
@@ -536,7 +527,7 @@ def outdate(root: Path, digest: Digest) -> None:
 async def test_blobs_of_another_layout_are_dropped_with_one_line(
     root: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """An upgrade is no damage, and needs nobody's attention."""
+    """An upgrade is not damage, so there is no warning."""
     async with make_cache(root) as cache:
         digests = [await ingest(cache, content(MIB, seed)) for seed in range(3)]
     for digest in digests:
@@ -555,7 +546,7 @@ async def test_blobs_of_another_layout_are_dropped_with_one_line(
 
 
 async def test_a_pin_outlives_a_blob_of_another_layout(root: Path) -> None:
-    """However often the node starts and the blob fails to come, it is kept when it does."""
+    """The pin applies when the blob is downloaded again, even after restarts and failures."""
     async with make_cache(root) as cache:
         await ingest(cache, DATA)
         await cache.pin(DIGEST, pinned=True)
@@ -571,8 +562,8 @@ async def test_a_pin_outlives_a_blob_of_another_layout(root: Path) -> None:
         assert cache.is_pinned(DIGEST)
 
 
-async def test_a_pin_of_a_blob_that_is_to_come_again_can_be_taken_away(root: Path) -> None:
-    """Others that are not here cannot be unpinned, nor pinned."""
+async def test_a_pending_pin_can_be_removed(root: Path) -> None:
+    """Other missing blobs can be neither pinned nor unpinned."""
     async with make_cache(root) as cache:
         await ingest(cache, DATA)
         await cache.pin(DIGEST, pinned=True)
@@ -585,8 +576,7 @@ async def test_a_pin_of_a_blob_that_is_to_come_again_can_be_taken_away(root: Pat
         assert not cache.is_pinned(DIGEST)
 
 
-async def test_a_limit_below_what_is_kept_is_refused(root: Path) -> None:
-    """People have said that it stays: they hear of it, and nothing changes."""
+async def test_a_limit_below_the_pinned_size_is_refused(root: Path) -> None:
     async with make_cache(root, limit=8 * MIB) as cache:
         kept, other = [await ingest(cache, content(2 * MIB, seed)) for seed in (1, 2)]
         await cache.pin(kept, pinned=True)
@@ -599,8 +589,8 @@ async def test_a_limit_below_what_is_kept_is_refused(root: Path) -> None:
         assert not cache.blobs()
 
 
-async def test_segments_of_another_origin_are_not_taken_up_again(tmp_path: Path) -> None:
-    """Who reads by that origin's permission would get bytes that it has never sent."""
+async def test_segments_of_another_origin_are_not_resumed(tmp_path: Path) -> None:
+    """Otherwise a client would get bytes that its registry has never sent."""
     one, other = Origin("one.test"), Origin("other.test")
     for origins, kept in ((one, one), {0}), ((one, other), set()):
         root = tmp_path / str(origins[1])
@@ -613,8 +603,7 @@ async def test_segments_of_another_origin_are_not_taken_up_again(tmp_path: Path)
             assert (await cache.begin(DIGEST, len(DATA), origins[1])).resumed == kept
 
 
-async def test_where_blobs_came_from_is_known_after_a_restart(tmp_path: Path) -> None:
-    """Also of those that were evicted since, and of each place that has sent them."""
+async def test_origins_survive_eviction_and_a_restart(tmp_path: Path) -> None:
     one, other = Origin("one.test"), Origin("other.test")
     async with make_cache(tmp_path) as cache:
         await ingest(cache, DATA, one)

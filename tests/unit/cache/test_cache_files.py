@@ -31,7 +31,7 @@ def names(directory: BlobDirectory) -> set[str]:
 
 
 def test_a_blob_is_visible_from_its_marker_on(directory: BlobDirectory) -> None:
-    """The marker comes by a rename and leaves no part behind."""
+    """The marker is written atomically, and leaves no temporary file."""
     assert directory.committed_size() is None
     directory.commit(SIZE, b"le")
     assert directory.committed_size() == SIZE
@@ -68,8 +68,7 @@ def test_pruning_leaves_the_intact_segments_that_were_named(directory: BlobDirec
     assert names(directory) == {directory.segment(0).name}
 
 
-def test_removing_takes_everything(directory: BlobDirectory) -> None:
-    """And is harmless when repeated."""
+def test_removing_deletes_all_files_and_is_idempotent(directory: BlobDirectory) -> None:
     directory.commit(SIZE, b"le")
     directory.remove()
     directory.remove()

@@ -1,4 +1,4 @@
-"""What the cache remembers of blobs on their way."""
+"""Partial blobs in the cache's index."""
 
 from __future__ import annotations
 

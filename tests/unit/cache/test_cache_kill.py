@@ -19,7 +19,7 @@ KILLS = 6
 
 
 def run_and_kill(root: Path, after_s: float, *, told: str, times: int = 1) -> None:
-    """Start a process that takes in blobs; kill it (SIGKILL) after it has told a fact so often."""
+    """Start a process that adds blobs, and SIGKILL it after it has printed an event so often."""
     with subprocess.Popen(
         [sys.executable, "-m", kill_victim.__name__, str(root)], stdout=subprocess.PIPE, text=True
     ) as victim:
@@ -54,7 +54,6 @@ async def test_a_killed_process_leaves_whole_blobs_or_none(tmp_path: Path) -> No
 
 
 async def test_segments_that_a_killed_process_verified_are_resumed(tmp_path: Path) -> None:
-    """What an arrival had, the next process has."""
     run_and_kill(tmp_path, 0.0, told="suspended")
     async with make_cache(tmp_path, limit=10 * MIB) as cache:
         kept = [each for each in scan(tmp_path) if cache.resumable(each.digest) is not None]

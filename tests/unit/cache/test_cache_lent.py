@@ -1,4 +1,4 @@
-"""Blobs in files of others."""
+"""Blobs in external files."""
 
 from __future__ import annotations
 
@@ -28,8 +28,7 @@ def lend(directory: Path, data: bytes = DATA) -> ExternalBlob:
     return ExternalBlob(digest=digest_of(data), path=path, identity=identity)
 
 
-async def test_a_lent_blob_is_read_like_any_other(tmp_path: Path) -> None:
-    """Whole and in ranges; it takes no room, and is no resident."""
+async def test_an_external_blob_is_readable_and_uses_no_cache_space(tmp_path: Path) -> None:
     external = lend(tmp_path)
     async with make_cache(tmp_path / "cache", limit=MIB) as cache:
         cache.add_external(external)
@@ -48,8 +47,7 @@ async def test_a_lent_blob_is_read_like_any_other(tmp_path: Path) -> None:
         cache.check()
 
 
-async def test_a_file_that_has_changed_is_not_opened(tmp_path: Path) -> None:
-    """It is recalled instead, and whoever listens hears of it."""
+async def test_a_changed_file_is_removed_from_the_cache_and_reported(tmp_path: Path) -> None:
     for alter in (Path.unlink, lambda path: path.write_bytes(DATA), lambda path: path.chmod(0o600)):
         external = lend(tmp_path)
         heard: list[Digest] = []
@@ -62,8 +60,7 @@ async def test_a_file_that_has_changed_is_not_opened(tmp_path: Path) -> None:
             assert heard == [external.digest]
 
 
-async def test_a_removed_file_is_read_to_its_end(tmp_path: Path) -> None:
-    """By who had opened it before."""
+async def test_an_open_reader_finishes_a_deleted_file(tmp_path: Path) -> None:
     external = lend(tmp_path)
     async with make_cache(tmp_path / "cache") as cache:
         cache.add_external(external)
@@ -76,7 +73,7 @@ async def test_a_removed_file_is_read_to_its_end(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("size", [0, len(DATA) - 1, len(DATA) + 1])
 async def test_a_changed_file_never_ends_a_body_cleanly(tmp_path: Path, size: int) -> None:
-    """The last byte is given only once the file has been looked at after all others were."""
+    """The file's identity is checked again before the last byte."""
     external = lend(tmp_path)
     async with make_cache(tmp_path / "cache") as cache:
         cache.add_external(external)
@@ -92,7 +89,7 @@ async def test_a_changed_file_never_ends_a_body_cleanly(tmp_path: Path, size: in
 
 
 async def test_an_own_copy_is_preferred_until_it_is_dropped(tmp_path: Path) -> None:
-    """Dropping a copy of what lies elsewhere is no eviction."""
+    """Dropping a duplicate is not an eviction."""
     external, metrics = lend(tmp_path), Metrics()
     async with BlobCache(Config(cache_reserve=0), tmp_path / "cache", metrics) as cache:
         await ingest(cache, DATA)
@@ -111,7 +108,7 @@ async def test_an_own_copy_is_preferred_until_it_is_dropped(tmp_path: Path) -> N
 
 
 def test_links_and_devices_are_not_followed(tmp_path: Path) -> None:
-    """Who can write to the store cannot make the node read other files, or wait for ever."""
+    """A writer to the store cannot make the node read other files, or block."""
     external = lend(tmp_path)
     (tmp_path / "link").symlink_to(external.path)
     os.mkfifo(tmp_path / "pipe")

@@ -1,4 +1,4 @@
-"""Parts of segments: what is wanted, where it lies, what becomes of it."""
+"""Ranges of segments: how they are requested, stored and merged."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ async def partial_blob(cache: BlobCache) -> PartialBlob:
 
 
 async def write(cache: BlobCache, partial_blob: PartialBlob, start: int, stop: int) -> None:
-    """Bring a part, in two writes."""
+    """Write a range in two steps."""
     half = (start + stop) // 2
     with RangeWriter(cache, partial_blob, ByteRange(start, stop)) as writer:
         await writer.write(DATA[start:half])
@@ -69,14 +69,15 @@ def reading(cache: BlobCache, start: int, stop: int) -> asyncio.Task[bytes]:
 
 
 async def demanded(partial_blob: PartialBlob) -> None:
-    """Wait until a reader has said what it wants."""
+    """Wait until a reader has made its request."""
     while not partial_blob.requests:
         await partial_blob.wait_changed()
 
 
 @given(st.integers(0, SIZE - 1), st.integers(1, SIZE), st.integers(0, SIZE))
-def test_parts_and_segments_together_are_what_is_wanted(start: int, length: int, come: int) -> None:
-    """Whatever is asked for: no byte of it is in neither, and parts are few blocks more."""
+def test_missing_ranges_and_segments_cover_every_request_with_few_extra_blocks(
+    start: int, length: int, come: int
+) -> None:
     wanted = ByteRange(start, min(SIZE, start + length))
     demand = ReadRequest(wanted, min(wanted.stop, wanted.start + come))
     for segment in layout_of(SIZE).covering(demand.left.start, demand.left.stop):
@@ -92,8 +93,7 @@ def test_parts_and_segments_together_are_what_is_wanted(start: int, length: int,
             assert not demand.is_small(segment)
 
 
-def test_ranges_are_judged_together() -> None:
-    """Most of a segment is fetched as a whole, in however many ranges it is read."""
+def test_ranges_that_cover_most_of_a_segment_fetch_the_segment() -> None:
     layout, start = layout_of(SIZE), BIG.start
     dense = [ByteRange(at, at + 2200) for at in range(start, BIG.stop, 3000)]
     assert set(ranges_to_fetch(layout, dense[:-1])) == {ByteRange(start, BIG.stop)}
@@ -103,10 +103,9 @@ def test_ranges_are_judged_together() -> None:
     ]
 
 
-async def test_many_ranges_are_wanted_a_few_at_a_time(
+async def test_many_ranges_are_requested_a_few_at_a_time(
     cache: BlobCache, partial_blob: PartialBlob
 ) -> None:
-    """Each change of an arrival looks at all that is wanted; what is read is wanted no more."""
     reader = cache.open(DIGEST)
     assert isinstance(reader, BlobReader)
     ranges = [ByteRange(at, at + 9) for at in range(0, SIZE, 7 * BLOCK)]
@@ -121,10 +120,9 @@ async def test_many_ranges_are_wanted_a_few_at_a_time(
     reader.close()
 
 
-async def test_a_small_range_wants_blocks_and_no_segment(
+async def test_a_range_below_half_a_segment_requests_only_its_blocks(
     cache: BlobCache, partial_blob: PartialBlob
 ) -> None:
-    """Half of a segment or more wants all of it; another reader's part of it comes with it."""
     small = reading(cache, BIG.start + BLOCK + 5, BIG.start + BLOCK + 6)
     await demanded(partial_blob)
     assert partial_blob.missing() == []
@@ -141,10 +139,9 @@ async def test_a_small_range_wants_blocks_and_no_segment(
     assert not partial_blob.wants_more()
 
 
-async def test_a_part_is_read_where_its_segment_is_not(
+async def test_a_stored_range_is_readable_without_its_segment(
     cache: BlobCache, partial_blob: PartialBlob
 ) -> None:
-    """Across the border of two segments as well; what is here is not wanted again."""
     start, stop = BIG.start - 3 * BLOCK, BIG.start + 2 * BLOCK
     client = reading(cache, start + 1, stop - 1)
     await demanded(partial_blob)
@@ -155,10 +152,10 @@ async def test_a_part_is_read_where_its_segment_is_not(
     assert await reading(cache, start, stop) == DATA[start:stop]
 
 
-async def test_a_reader_goes_from_a_part_to_the_segment_that_replaces_it(
+async def test_a_reader_switches_from_a_range_file_to_the_complete_segment(
     cache: BlobCache, partial_blob: PartialBlob
 ) -> None:
-    """The part's file is gone then, and its bytes are counted once."""
+    """The range file is deleted, and its bytes are counted once."""
     client = reading(cache, BIG.start, BIG.start + 4 * BLOCK)
     await demanded(partial_blob)
     await write(cache, partial_blob, BIG.start, BIG.start + BLOCK)
@@ -169,10 +166,9 @@ async def test_a_reader_goes_from_a_part_to_the_segment_that_replaces_it(
     assert not partial_blob.directory.range_file(BIG.index).exists()
 
 
-async def test_a_part_beside_a_segment_that_is_being_written(
+async def test_a_range_is_readable_while_its_segment_is_being_written(
     cache: BlobCache, partial_blob: PartialBlob
 ) -> None:
-    """Each byte is read from where it is."""
     cache.reserve(partial_blob, [BIG.index])
     write_segment(partial_blob, DATA, BIG.index, count=100)
     partial_blob.bytes_written(BIG.index, 100)
@@ -180,10 +176,9 @@ async def test_a_part_beside_a_segment_that_is_being_written(
     assert await reading(cache, BIG.start, BIG.start + 2 * BLOCK) == DATA[BIG.start :][: 2 * BLOCK]
 
 
-async def test_parts_that_cover_a_segment_are_the_segment(
+async def test_ranges_that_cover_a_segment_become_the_segment_unless_it_has_a_writer(
     cache: BlobCache, partial_blob: PartialBlob
 ) -> None:
-    """In whatever order they came; not while somebody writes it."""
     middle = BIG.start + BIG.length // 2
     await write(cache, partial_blob, middle, BIG.stop)
     assert not partial_blob.ranges_cover(BIG.index)
@@ -200,8 +195,8 @@ async def test_parts_that_cover_a_segment_are_the_segment(
     partial_blob.check()
 
 
-async def test_parts_survive_a_pause_and_not_a_restart(tmp_path: Path) -> None:
-    """Nothing has verified them: only the process that fetched them knows what they are."""
+async def test_ranges_survive_suspension_but_not_a_restart(tmp_path: Path) -> None:
+    """They are unverified, and the index does not record them."""
     async with make_cache(tmp_path / "cache") as cache:
         partial_blob = await cache.begin(DIGEST, SIZE)
         await bring(cache, partial_blob, DATA, [0])
@@ -217,8 +212,9 @@ async def test_parts_survive_a_pause_and_not_a_restart(tmp_path: Path) -> None:
         assert not partial_blob.directory.range_file(BIG.index).exists()
 
 
-async def test_parts_alone_survive_a_pause(cache: BlobCache, partial_blob: PartialBlob) -> None:
-    """Until room is needed; the whole is fetched as if there were none."""
+async def test_a_suspended_blob_with_only_ranges_stays_until_space_is_needed(
+    cache: BlobCache, partial_blob: PartialBlob
+) -> None:
     await write(cache, partial_blob, BIG.start, BIG.start + BLOCK)
     partial_blob.fail(Unavailable("a pause"))
     await cache.suspend(partial_blob)
@@ -230,8 +226,7 @@ async def test_parts_alone_survive_a_pause(cache: BlobCache, partial_blob: Parti
     assert not part.exists()
 
 
-async def test_parts_count_against_the_limit(tmp_path: Path) -> None:
-    """Not the segments that they are of: a lazy puller touches many."""
+async def test_ranges_count_against_the_limit_with_their_own_size(tmp_path: Path) -> None:
     async with make_cache(tmp_path / "cache", limit=MIB // 2) as cache:
         partial_blob = await cache.begin(DIGEST, SIZE)
         for segment in SEGMENTS[::2]:
@@ -242,10 +237,9 @@ async def test_parts_count_against_the_limit(tmp_path: Path) -> None:
         cache.check()
 
 
-async def test_a_part_that_nobody_waits_for_any_more_is_left(
+async def test_a_range_without_readers_is_abandoned_except_for_its_last_block(
     cache: BlobCache, partial_blob: PartialBlob
 ) -> None:
-    """But for its last block: that one costs less than a new connection."""
     stop = BIG.start + 8 * BLOCK
     client = reading(cache, BIG.start, stop)
     await demanded(partial_blob)
@@ -264,10 +258,9 @@ async def test_a_part_that_nobody_waits_for_any_more_is_left(
     assert list(partial_blob.ranges) == [ByteRange(BIG.start, stop)]
 
 
-async def test_who_wants_the_whole_wants_no_parts(
+async def test_no_ranges_are_fetched_for_a_whole_request_or_an_unsupported_source(
     cache: BlobCache, partial_blob: PartialBlob
 ) -> None:
-    """Nor does anybody, of a source that cannot send any."""
     client = reading(cache, BIG.start, BIG.start + 1)
     await demanded(partial_blob)
     partial_blob.accepts_ranges = False

@@ -37,6 +37,6 @@ def test_an_empty_blob_has_no_segments() -> None:
 
 @pytest.mark.parametrize("size", [-1, MAX_SIZE + 1, 1 << 63])
 def test_sizes_that_no_blob_has_are_refused(size: int) -> None:
-    """A stranger's word on a size must not cost memory without bound."""
+    """An untrusted size must not cost unlimited memory."""
     with pytest.raises(ValueError, match="no blob has"):
         layout_of(size)

@@ -28,8 +28,7 @@ def chosen(text: str, key: str = "image") -> list[int]:
     return [int(node.node_id, 16) for node in found]
 
 
-def test_each_form_means_its_nodes() -> None:
-    """Of the own group only: others cannot share with it."""
+def test_each_selection_matches_its_nodes_in_the_same_group() -> None:
     assert chosen("all") == list(range(9))
     assert chosen("100%") == list(range(9))
     assert chosen("seeders") == [0, 1]
@@ -37,8 +36,7 @@ def test_each_form_means_its_nodes() -> None:
     assert chosen("zone=") == []
 
 
-def test_a_part_is_the_same_for_the_same_image_only() -> None:
-    """Rounded up, so that it is never nothing; spread over the nodes by the image's name."""
+def test_a_percentage_is_rounded_up_and_depends_on_the_image() -> None:
     assert len(chosen("50%")) == 5
     assert len(chosen("1%")) == 1
     assert chosen("30%") == chosen("30%")
@@ -46,7 +44,6 @@ def test_a_part_is_the_same_for_the_same_image_only() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "ALL", "zone", "0%", "101%", "1.5%", "-1%", "%", "all=1"])
-def test_other_forms_are_refused(text: str) -> None:
-    """With the forms that there are."""
+def test_an_invalid_selection_lists_the_valid_forms(text: str) -> None:
     with pytest.raises(UsageError, match="none of all, seeders, zone=NAME, node=NAME and N%"):
         parse_selection(text)

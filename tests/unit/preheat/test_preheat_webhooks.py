@@ -1,4 +1,4 @@
-"""What registries and Harbor tell of pushes, as they write it."""
+"""Parsing the notifications of registries and Harbor."""
 
 from __future__ import annotations
 
@@ -49,15 +49,13 @@ def told(*events: object) -> bytes:
     return json.dumps({"events": events}).encode()
 
 
-def test_a_push_of_a_manifest_is_taken() -> None:
-    """By its digest, and by what the registry was called in the request and in the URL."""
+def test_a_manifest_push_has_its_digest_and_both_host_names() -> None:
     assert parse_distribution(told(event())) == [PUSHED]
     (found,) = parse_distribution(told(event(request={"host": "other"})))
     assert found.hosts == ("other", "r.example:5000")
 
 
-def test_other_events_are_nothing_to_do() -> None:
-    """Pulls, blobs, mounts and deletions; events that are none."""
+def test_other_and_malformed_events_are_ignored() -> None:
     others = [
         event(action="pull"),
         event(action="delete"),
@@ -79,8 +77,7 @@ def test_kraken_writes_capitals_and_no_media_type() -> None:
     assert parse_kraken(body) == [PUSHED]
 
 
-def test_harbor_in_both_forms() -> None:
-    """Its own and CloudEvents; other events than pushes are nothing to do."""
+def test_harbor_pushes_are_parsed_in_the_default_format_and_as_cloudevents() -> None:
     data = {
         "resources": [
             {"digest": DIGEST, "tag": "1.2", "resource_url": "r.example:5000/team/app:1.2"}
@@ -96,8 +93,7 @@ def test_harbor_in_both_forms() -> None:
 
 @pytest.mark.parametrize("parse", [parse_distribution, parse_kraken, parse_harbor, parse_dragonfly])
 @pytest.mark.parametrize("body", [b"", b"[]", b"{}", b'{"events": 1}', b"[" * 9999, b"\xff"])
-def test_what_is_no_message_is_refused(parse: Any, body: bytes) -> None:
-    """As the sender's fault."""
+def test_a_malformed_body_is_a_usage_error(parse: Any, body: bytes) -> None:
     with pytest.raises(UsageError):
         parse(body)
 
@@ -113,8 +109,7 @@ def order(**changes: Any) -> bytes:
     return json.dumps({"type": "preheat", "args": args | changes}).encode()
 
 
-def test_an_order_of_harbor() -> None:
-    """The image, the nodes, and what to show to the registry."""
+def test_a_dragonfly_request_has_image_nodes_and_credentials() -> None:
     found = parse_dragonfly(order())
     assert (found.host, found.repository, found.reference) == ("r.example:5000", "team/app", "1.2")
     assert (found.nodes, found.authorization) == ("all", "Bearer x")
@@ -133,8 +128,7 @@ def test_an_order_of_harbor() -> None:
         {"scope": "everybody"},
     ],
 )
-def test_an_order_that_makes_no_sense_is_refused(changes: dict[str, Any]) -> None:
-    """With the field that is wrong."""
+def test_an_invalid_dragonfly_request_names_the_wrong_field(changes: dict[str, Any]) -> None:
     with pytest.raises(UsageError, match=r"args|only jobs"):
         parse_dragonfly(order(**changes))
 
@@ -149,8 +143,7 @@ def test_an_order_that_makes_no_sense_is_refused(changes: dict[str, Any]) -> Non
         ("cancelled", "FAILURE"),
     ],
 )
-def test_harbor_is_told_one_of_three_states(state: str, shown: str) -> None:
-    """It knows no others."""
+def test_job_states_map_to_the_three_states_of_harbor(state: str, shown: str) -> None:
     target = PreheatTarget(node="n1", address="192.0.2.1", state="succeeded", blobs=1, have_bytes=1)
     job = PreheatJob(
         id=7,
@@ -181,8 +174,7 @@ class Clock:
         return self.seconds
 
 
-def test_a_burst_is_taken_and_then_so_many_per_second() -> None:
-    """A hundred at once, ten a second; who comes too often hears when to come again."""
+def test_the_rate_limiter_allows_a_burst_and_then_a_steady_rate() -> None:
     clock = Clock()
     allowance = RateLimiter(clock)
     for _ in range(100):

@@ -33,7 +33,7 @@ Serve = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
 
 async def origin(request: web.Request) -> web.StreamResponse:
-    """Says what it was asked, and with whose rights."""
+    """Echoes the request and its credentials."""
     body = await request.read()
     return web.json_response(
         {
@@ -51,7 +51,7 @@ def new_ca(*hosts: str) -> LocalCa:
 
 
 def put(ca: LocalCa, path: Path) -> None:
-    """Have a node open with ``ca``."""
+    """Make a node intercept with ``ca``."""
     save(ca, path)
     mark_trusted(ca, path)
 
@@ -82,7 +82,7 @@ async def connecting(rig: Rig, target: str, *, early: bytes = b"") -> AsyncItera
 
 
 async def refusal(rig: Rig, request: bytes) -> tuple[int, str]:
-    """Status and text of the answer to a CONNECT that leads nowhere; both say the same."""
+    """The status and reason of a refused CONNECT."""
     reader, writer = await asyncio.open_connection(rig.address.host, rig.address.port)
     writer.write(request)
     async with asyncio.timeout(30):

@@ -1,4 +1,4 @@
-"""A proxy on loopback: a real cache behind an opener from memory, a real HTTP origin beside it."""
+"""A proxy on loopback, with a real cache, a scripted download manager and a real HTTP origin."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class ScriptedPassed:
     error: EagleError | None = None
 
     async def chunks(self, run: ByteRange) -> AsyncGenerator[bytes, None]:
-        """In chunks that no range agrees with."""
+        """Chunks that are not aligned with any range."""
         wanted = self.data[run.start : run.stop]
         for start in range(0, len(wanted), 1000):
             yield wanted[start : start + 1000]
@@ -96,7 +96,7 @@ class CacheOpener:
 
 
 class ScriptedLooker:
-    """Tells of every file what a test has set, in order; an error is raised."""
+    """Yields the scripted replies for every file, and raises scripted errors."""
 
     def __init__(self) -> None:
         self.says: list[ResolveFileReply | EagleError] = []
@@ -104,7 +104,6 @@ class ScriptedLooker:
     async def resolve(
         self, file: FileRef, credentials: Credentials
     ) -> AsyncGenerator[ResolveFileReply, None]:
-        """The script."""
         for each in self.says:
             if isinstance(each, EagleError):
                 raise each
@@ -122,7 +121,7 @@ class Rig:
     origin: Origin
     metrics: Metrics
     pulled: list[ImagePull]
-    """What was told of clients' pulls."""
+    """The reported pulls."""
     client: aiohttp.ClientSession
     ca_file: Path
     """Where the local CA may be."""

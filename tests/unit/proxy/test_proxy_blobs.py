@@ -46,8 +46,7 @@ async def cached(proxy: Rig) -> Rig:
     return proxy
 
 
-async def test_a_whole_blob_is_a_200_with_all_that_clients_look_for(cached: Rig) -> None:
-    """Length, digest, tag and ranges are told; nothing is encoded."""
+async def test_a_whole_blob_is_a_200_with_length_digest_etag_and_accept_ranges(cached: Rig) -> None:
     headers = {"Accept-Encoding": "gzip, zstd"}
     async with cached.client.get(cached.blob(DIGEST), headers=headers) as answer:
         assert answer.status == 200
@@ -97,10 +96,10 @@ async def test_a_range_is_a_206_of_exactly_these_bytes(
         ("bytes=5-", False),
     ],
 )
-async def test_only_who_reads_all_of_it_makes_all_of_it_come(
+async def test_only_a_request_for_all_bytes_downloads_the_whole_blob(
     cached: Rig, header: str | None, whole: bool
 ) -> None:
-    """containerd 2.1 puts ``bytes=0-`` on every GET; a lazy puller's range brings no more."""
+    """containerd 2.1 sends ``bytes=0-`` with every GET."""
     headers = {"Range": header} if header else {}
     async with cached.client.get(cached.blob(DIGEST), headers=headers) as answer:
         await answer.read()
@@ -140,8 +139,7 @@ async def test_if_range_gives_the_range_of_the_same_blob_only(
 
 
 @pytest.mark.parametrize("condition", [ETAG, f"W/{ETAG}", f'"other", {ETAG}', "*"])
-async def test_who_has_the_blob_gets_a_304(cached: Rig, condition: str) -> None:
-    """Without a body and without opening it; the right to it is checked like any other."""
+async def test_a_matching_etag_is_a_304_after_authorization(cached: Rig, condition: str) -> None:
     url, headers = cached.blob(DIGEST), {"If-None-Match": condition}
     async with cached.client.get(url, headers=headers) as answer:
         assert (answer.status, await answer.read()) == (304, b"")
@@ -152,15 +150,13 @@ async def test_who_has_the_blob_gets_a_304(cached: Rig, condition: str) -> None:
         assert answer.status == 401
 
 
-async def test_who_has_another_blob_gets_this_one(cached: Rig) -> None:
-    """The tag is the digest."""
+async def test_another_etag_gets_the_blob(cached: Rig) -> None:
     headers = {"If-None-Match": '"another"'}
     async with cached.client.get(cached.blob(DIGEST), headers=headers) as answer:
         assert (answer.status, await answer.read()) == (200, DATA)
 
 
-async def test_head_tells_the_size_and_moves_nothing(proxy: Rig) -> None:
-    """The connection is good for the next request."""
+async def test_head_returns_the_size_without_a_download(proxy: Rig) -> None:
     proxy.opener.size_of = SIZE
     for _ in range(2):
         async with proxy.client.head(proxy.blob(DIGEST)) as answer:
@@ -171,8 +167,9 @@ async def test_head_tells_the_size_and_moves_nothing(proxy: Rig) -> None:
     assert proxy.opener.asked == []
 
 
-async def test_who_may_push_is_told_what_the_registry_has_now(tmp_path: Path) -> None:
-    """Not what it said lately; that only counts while it cannot be asked."""
+async def test_the_head_of_a_push_bypasses_the_cache_unless_the_registry_is_down(
+    tmp_path: Path,
+) -> None:
     statuses = [404, 503]
 
     async def registry(request: web.Request) -> web.StreamResponse:
@@ -195,8 +192,7 @@ async def test_head_has_no_ranges(proxy: Rig) -> None:
         assert "Content-Range" not in answer.headers
 
 
-async def test_head_without_a_known_size_tells_none(proxy: Rig) -> None:
-    """A length of 0 would be a lie."""
+async def test_head_omits_an_unknown_content_length(proxy: Rig) -> None:
     async with proxy.client.head(proxy.blob(DIGEST)) as answer:
         assert answer.status == 200
         assert "Content-Length" not in answer.headers
@@ -243,8 +239,7 @@ async def test_an_error_half_way_is_an_incomplete_body(
     assert partial_blob.readers == 0
 
 
-async def test_a_file_that_is_cut_underneath_is_an_incomplete_body(cached: Rig) -> None:
-    """The client does not wait for bytes that nobody has."""
+async def test_a_truncated_file_is_an_incomplete_body(cached: Rig) -> None:
     path = cached.cache.directory(DIGEST).segment(1)
     await asyncio.to_thread(path.write_bytes, DATA[MIB : MIB + 10])
     async with asyncio.timeout(60), cached.client.get(cached.blob(DIGEST)) as answer:
@@ -252,8 +247,7 @@ async def test_a_file_that_is_cut_underneath_is_an_incomplete_body(cached: Rig) 
             await answer.read()
 
 
-async def test_a_client_that_disconnects_lets_go_of_the_blob(proxy: Rig) -> None:
-    """Its pin and its demand go while the blob still arrives."""
+async def test_a_disconnect_releases_a_partial_blob_and_its_request(proxy: Rig) -> None:
     partial_blob = await proxy.cache.begin(DIGEST, SIZE)
     await bring(proxy.cache, partial_blob, DATA, [0])
     answer = await proxy.client.get(proxy.blob(DIGEST))
@@ -265,10 +259,9 @@ async def test_a_client_that_disconnects_lets_go_of_the_blob(proxy: Rig) -> None
             await partial_blob.wait_changed()
 
 
-async def test_a_client_that_disconnects_in_the_middle_of_a_slow_body_lets_go_of_it(
+async def test_a_disconnect_during_a_blocked_write_releases_the_blob(
     cached: Rig,
 ) -> None:
-    """Also when it is the socket that is waited for."""
     reader, writer = await asyncio.open_connection(cached.address.host, cached.address.port)
     big = content(40 * MIB, 1)
     digest = await ingest(cached.cache, big)
@@ -281,10 +274,9 @@ async def test_a_client_that_disconnects_in_the_middle_of_a_slow_body_lets_go_of
     await until(lambda: cached.cache.drop(digest), what="the pin to go")
 
 
-async def test_a_client_that_disconnects_while_its_blob_is_opened_is_not_waited_for(
+async def test_a_disconnect_cancels_the_open_and_is_not_a_server_error(
     proxy: Rig,
 ) -> None:
-    """The opener is cancelled, and this counts as no fault of the node."""
     proxy.opener.may_open.clear()
     asking = asyncio.create_task(proxy.client.get(proxy.blob(DIGEST)))
     await proxy.opener.was_asked.wait()
@@ -328,8 +320,7 @@ async def test_errors_before_the_first_byte_are_oci_errors(
         assert (answer.status, await answer.read()) == (status, b"")
 
 
-async def test_without_room_the_origin_serves_the_client_directly(proxy: Rig) -> None:
-    """Unstored, but served."""
+async def test_without_space_the_request_is_forwarded_to_the_registry(proxy: Rig) -> None:
     proxy.opener.error = NoSpace("the disk is full")
     async with proxy.client.get(proxy.blob(DIGEST)) as answer:
         assert (answer.status, await answer.read()) == (200, DATA)
@@ -337,8 +328,7 @@ async def test_without_room_the_origin_serves_the_client_directly(proxy: Rig) ->
     assert len(proxy.cache) == 0
 
 
-async def test_without_room_other_nodes_serve_the_client(proxy: Rig) -> None:
-    """The whole and a range; the origin is not asked, nothing is kept."""
+async def test_without_space_blobs_and_ranges_are_streamed_from_other_nodes(proxy: Rig) -> None:
     proxy.opener.error = NoSpace("the disk is full")
     proxy.opener.passed = ScriptedPassed(size=SIZE, data=DATA)
     async with proxy.client.get(proxy.blob(DIGEST)) as answer:
@@ -358,10 +348,9 @@ async def test_without_room_other_nodes_serve_the_client(proxy: Rig) -> None:
         ScriptedPassed(size=SIZE, data=DATA[:5000], error=Unavailable("they are gone")),
     ],
 )
-async def test_what_others_cannot_give_whole_and_right_is_cut_off(
+async def test_a_short_or_corrupt_uncached_stream_is_an_incomplete_body(
     proxy: Rig, passed: ScriptedPassed
 ) -> None:
-    """No client sees the clean end of a wrong or a short body."""
     proxy.opener.error = NoSpace("the disk is full")
     proxy.opener.passed = passed
     async with proxy.client.get(proxy.blob(DIGEST)) as answer:
@@ -369,8 +358,9 @@ async def test_what_others_cannot_give_whole_and_right_is_cut_off(
             await answer.read()
 
 
-async def test_what_others_cannot_give_at_all_comes_from_the_origin(proxy: Rig) -> None:
-    """As long as no byte was sent."""
+async def test_an_uncached_stream_falls_back_to_the_registry_before_its_first_byte(
+    proxy: Rig,
+) -> None:
     proxy.opener.error = NoSpace("the disk is full")
     proxy.opener.passed = ScriptedPassed(size=SIZE, data=b"", error=Unavailable("no seeder"))
     async with proxy.client.get(proxy.blob(DIGEST)) as answer:
@@ -393,7 +383,6 @@ async def test_parallel_ranges_make_up_the_blob(cached: Rig) -> None:
 
 
 async def test_one_connection_carries_many_requests(cached: Rig) -> None:
-    """Blobs leave the socket at a border that the next answer can follow."""
     path = cached.blob(DIGEST).removeprefix(cached.url)
     reader, writer = await asyncio.open_connection(cached.address.host, cached.address.port)
     for start in (0, MIB - 1, SIZE - 2):

@@ -33,8 +33,7 @@ async def proxy(tmp_path: Path) -> AsyncIterator[Rig]:
         yield rig
 
 
-async def test_a_tunnel_is_the_connection_itself(proxy: Rig) -> None:
-    """Bytes pass both ways as they are, and each end can finish before the other."""
+async def test_a_tunnel_copies_both_directions_and_supports_half_close(proxy: Rig) -> None:
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         received = await reader.read()
@@ -51,7 +50,7 @@ async def test_a_tunnel_is_the_connection_itself(proxy: Rig) -> None:
     }
 
 
-async def test_bytes_that_come_with_the_head_are_passed_on(proxy: Rig) -> None:
+async def test_bytes_that_come_with_the_head_are_forwarded(proxy: Rig) -> None:
     """A client need not wait for the proxy's answer."""
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -77,8 +76,7 @@ async def test_the_server_may_speak_first(proxy: Rig) -> None:
         assert await reader.read() == b"220 hello\r\n"
 
 
-async def test_a_reset_is_passed_on_as_a_reset(proxy: Rig) -> None:
-    """A client that is cut off does not see a clean end."""
+async def test_a_reset_is_forwarded_as_a_reset(proxy: Rig) -> None:
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readexactly(2)
@@ -92,8 +90,7 @@ async def test_a_reset_is_passed_on_as_a_reset(proxy: Rig) -> None:
             await reader.read()
 
 
-async def test_a_client_that_vanishes_takes_the_tunnel_along(proxy: Rig) -> None:
-    """The server's connection does not stay behind."""
+async def test_a_client_disconnect_closes_the_server_connection(proxy: Rig) -> None:
     ended: asyncio.Future[Exception | None] = asyncio.get_running_loop().create_future()
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -115,7 +112,7 @@ async def test_a_client_that_vanishes_takes_the_tunnel_along(proxy: Rig) -> None
 
 
 async def test_a_slow_reader_slows_the_sender(proxy: Rig) -> None:
-    """What is under way is bounded: the proxy does not take in what nobody reads."""
+    """The proxy's buffer is limited."""
     size = 64 << 20
     written = 0
 
@@ -150,8 +147,9 @@ async def test_a_slow_reader_slows_the_sender(proxy: Rig) -> None:
         (connect("evil\xff.test:443"), 400),
     ],
 )
-async def test_what_leads_nowhere_is_refused(proxy: Rig, request_bytes: bytes, status: int) -> None:
-    """In the status line too, which is all that clients in Go show; and the proxy goes on."""
+async def test_an_invalid_target_is_refused_with_the_reason_in_the_status_line(
+    proxy: Rig, request_bytes: bytes, status: int
+) -> None:
     answered, text = await refusal(proxy, request_bytes)
     assert answered == status
     assert text.endswith("\n")
@@ -159,8 +157,7 @@ async def test_what_leads_nowhere_is_refused(proxy: Rig, request_bytes: bytes, s
         assert answer.status == 200
 
 
-async def test_a_server_that_is_down_is_a_502(proxy: Rig) -> None:
-    """That names it, and why."""
+async def test_an_unreachable_server_is_a_502_with_its_name_and_the_reason(proxy: Rig) -> None:
     target = f"127.0.0.1:{free_port()}"
     status, text = await refusal(proxy, connect(target))
     assert (status, text) == (502, f"cannot connect to {target}: Connection refused\n")
@@ -176,7 +173,7 @@ async def test_tunnels_may_be_forbidden(tmp_path: Path) -> None:
 
 
 async def test_connect_comes_first_on_a_connection(proxy: Rig) -> None:
-    """After other requests it is refused, since their reader cannot let go of the connection."""
+    """After another request it is refused, because aiohttp owns the connection."""
     reader, writer = await asyncio.open_connection(proxy.address.host, proxy.address.port)
     async with asyncio.timeout(30):
         writer.write(b"GET /v2/ HTTP/1.1\r\nHost: localhost\r\n\r\n" + connect("a.test:443"))
@@ -208,8 +205,7 @@ async def test_a_head_may_come_in_pieces(
     writer.close()
 
 
-async def test_a_silent_tunnel_is_closed(tmp_path: Path) -> None:
-    """A connection that nobody uses any more does not live for ever."""
+async def test_an_idle_tunnel_is_closed(tmp_path: Path) -> None:
     ended = asyncio.Event()
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -234,7 +230,6 @@ async def test_a_silent_tunnel_is_closed(tmp_path: Path) -> None:
 
 
 async def test_a_proxy_that_stops_ends_its_tunnels(tmp_path: Path) -> None:
-    """No connection keeps it."""
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:

@@ -45,20 +45,19 @@ def test_a_url_is_a_blob_of_its_host() -> None:
     ],
 )
 def test_other_urls_are_refused(url: str, status: int) -> None:
-    """Plain HTTP unasked, other schemes, credentials, nothing at all."""
+    """This covers unconfigured plain HTTP, other schemes, credentials and an empty URL."""
     with pytest.raises(BadName) as caught:
         parse_file({"url": url, "digest": DIGEST}, MARKED, REGISTRIES)
     assert caught.value.status == status
 
 
-def test_a_page_cannot_ask() -> None:
-    """It may not send the header to another origin."""
+def test_the_custom_header_is_required() -> None:
+    """A web page cannot send it to another origin."""
     with pytest.raises(BadName, match=HEADER):
         parse_file({"url": "https://r.example/x", "digest": DIGEST}, {}, REGISTRIES)
 
 
-def test_without_a_digest_there_is_nothing_to_verify() -> None:
-    """So there is nothing to fetch."""
+def test_a_digest_is_required() -> None:
     with pytest.raises(BadDigest):
         parse_file({"url": "https://r.example/x"}, MARKED, REGISTRIES)
 
@@ -68,7 +67,7 @@ FILE = FileRef("files.example", "/a?sig=secret")
 
 
 async def nothing(_: Any) -> Any:
-    """The origin is not asked: the looker is."""
+    """An origin that these tests never reach."""
     raise AssertionError
 
 
@@ -80,8 +79,7 @@ async def look(rig: Rig, **more: str) -> tuple[int, list[Any]]:
         return answer.status, [json.loads(line) async for line in answer.content]
 
 
-async def test_the_first_is_recorded_and_the_next_held_to_it(tmp_path: Path) -> None:
-    """Until somebody accepts the new one; a look that fails leaves the record."""
+async def test_the_first_digest_is_trusted_until_a_new_one_is_accepted(tmp_path: Path) -> None:
     async with proxying(tmp_path, nothing) as rig:
         rig.looker.says = [HeartbeatEvent(received=2), OLD]
         told = {"digest": OLD.digest, "size": 3}
@@ -103,8 +101,9 @@ async def test_the_first_is_recorded_and_the_next_held_to_it(tmp_path: Path) -> 
         assert await look(rig) == (200, [{**told, "trust": "recorded"}])
 
 
-async def test_a_server_that_is_down_or_refuses_is_told(tmp_path: Path) -> None:
-    """A refusal counts even if the file was fetched before."""
+async def test_an_outage_is_reported_and_a_denial_overrides_the_recorded_digest(
+    tmp_path: Path,
+) -> None:
     async with proxying(tmp_path, nothing) as rig:
         rig.looker.says = [Unavailable("down")]
         assert (await look(rig))[0] == 502
@@ -114,8 +113,7 @@ async def test_a_server_that_is_down_or_refuses_is_told(tmp_path: Path) -> None:
         assert (await look(rig))[0] == 403
 
 
-async def test_web_pages_cannot_ask(tmp_path: Path) -> None:
-    """They cannot send the header here unasked; a GET changes nothing."""
+async def test_resolve_requires_post_and_the_custom_header(tmp_path: Path) -> None:
     async with proxying(tmp_path, nothing) as rig:
         rig.looker.says = [OLD]
         url = f"{rig.url}/eagle/v1/resolve?url=https://files.example/a"
@@ -125,8 +123,7 @@ async def test_web_pages_cannot_ask(tmp_path: Path) -> None:
             assert answer.status == 404
 
 
-def test_a_change_is_told_with_both_digests_and_the_ways_out() -> None:
-    """And without the query, which may be signed."""
+def test_a_changed_file_reports_both_digests_and_the_options_without_the_query() -> None:
     trusted = TrustedDigest(digest=OLD.digest, size=3, at="2026-11-21 12:00 UTC")
     found = FileDigest(digest=NEW.digest, size=5)
     with pytest.raises(Denied) as raised:

@@ -53,8 +53,7 @@ def test_blobs_of_a_configured_registry_go_through_the_swarm() -> None:
         ("GET", f"http://other.test:5000/v2/app/blobs/{DIGEST}"),
     ],
 )
-def test_everything_else_is_passed_on(method: str, url: str) -> None:
-    """Other methods, other things, other servers."""
+def test_other_methods_paths_and_servers_are_forwarded(method: str, url: str) -> None:
     assert blob_of(rules(), method, URL(url)) is None
 
 
@@ -76,25 +75,22 @@ def test_a_rule_may_say_where_the_digest_is() -> None:
 
 
 @pytest.mark.parametrize("path", ["/files/latest.tar", f"/files/{HEX}0", f"/files/{HEX[:-1]}"])
-def test_what_cannot_be_verified_does_not_go_through_the_swarm(path: str) -> None:
-    """A match without a whole sha256 is none."""
+def test_a_match_without_a_complete_sha256_is_forwarded(path: str) -> None:
     assert blob_of(rules(".*"), "GET", URL(BASE + path)) is None
 
 
-def test_rules_do_not_reach_other_servers() -> None:
-    """They are for registries that are configured: names are keys, never addresses."""
+def test_rules_apply_only_to_configured_registries() -> None:
     assert blob_of(rules(".*"), "GET", URL(f"http://other.test/{HEX}")) is None
 
 
-def test_a_rule_that_is_no_expression_is_a_usage_error() -> None:
+def test_an_invalid_regular_expression_is_a_usage_error() -> None:
     """It names the flag and the rule."""
     with pytest.raises(UsageError, match=r"--p2p-url-pattern '\['"):
         rules("[")
 
 
 @pytest.mark.parametrize("method", ["GET", "HEAD"])
-def test_manifests_are_answered_as_the_mirror_would(method: str) -> None:
-    """So that they are remembered, and there while the registry is not."""
+def test_manifests_are_served_as_by_the_mirror(method: str) -> None:
     url = URL(f"{BASE}/v2/team/app/manifests/latest")
     assert rules().registry_at(url) == "registry.test"
     route = rules().route_at("registry.test", method, url)
@@ -102,8 +98,7 @@ def test_manifests_are_answered_as_the_mirror_would(method: str) -> None:
     assert (route.repository.registry, route.reference) == ("registry.test", "latest")
 
 
-def test_what_is_asked_of_an_opened_host_is_of_its_registry() -> None:
-    """Whatever its address, and whether it is configured or not."""
+def test_requests_to_an_intercepted_host_belong_to_its_registry() -> None:
     url = URL(f"https://other.test/v2/app/blobs/{DIGEST}")
     route = rules().route_at("other.test", "HEAD", url)
     assert isinstance(route, BlobRoute)
@@ -111,8 +106,7 @@ def test_what_is_asked_of_an_opened_host_is_of_its_registry() -> None:
 
 
 @pytest.mark.parametrize("method", ["PUT", "DELETE"])
-def test_what_writes_is_told_from_what_reads(method: str) -> None:
-    """It is passed on, and known for what it changes."""
+def test_writes_are_forwarded_and_their_routes_are_recognized(method: str) -> None:
     url = URL(f"{BASE}/v2/team/app/manifests/latest")
     assert rules().route_at("registry.test", method, url) is None
     (route,) = rules().writes_at("registry.test", method, url)
@@ -121,8 +115,7 @@ def test_what_writes_is_told_from_what_reads(method: str) -> None:
     assert rules().writes_at("registry.test", method, URL(f"{BASE}/elsewhere")) == []
 
 
-def test_a_write_is_one_to_every_name_of_the_registry() -> None:
-    """What is remembered of the same place under another name is void as well."""
+def test_a_write_invalidates_every_alias_of_the_registry() -> None:
     other = RegistryConfig(name="alias.test", url=BASE)
     both = UrlRules(Config(registry=(*CONFIG.registry, other)))
     routes = both.writes_at("alias.test", "PUT", URL(f"{BASE}/v2/team/app/manifests/latest"))

@@ -29,7 +29,7 @@ REPOSITORY = Repository(NAME, "team/app")
 
 
 class Registry:
-    """An origin with one manifest, that can be told to be down, slow or silent on sizes."""
+    """An origin with one manifest. It can be down or slow, or omit the size."""
 
     def __init__(self) -> None:
         self.down = False
@@ -82,17 +82,16 @@ async def test_a_manifest_has_its_type_length_and_digest(proxy: Rig, reference: 
 
 
 async def test_a_digest_is_asked_for_once(proxy: Rig) -> None:
-    """Its content cannot change, and the origin's yes to this client is remembered."""
+    """Its content cannot change, and the client's permission is cached."""
     assert await get(proxy, DIGEST) == (200, BODY)
     assert await get(proxy, DIGEST) == (200, BODY)
     assert await get(proxy, DIGEST, If_None_Match=f'"{DIGEST}"') == (304, b"")
     assert len(proxy.origin.seen) == 1
 
 
-async def test_a_stored_manifest_is_given_only_to_whom_the_origin_would_give_it(
+async def test_a_stored_manifest_needs_a_permission_for_each_client(
     proxy: Rig,
 ) -> None:
-    """Another client's yes is not this one's."""
     assert await get(proxy, DIGEST) == (200, BODY)
     status, body = await get(proxy, DIGEST, Authorization="Basic wrong")
     assert (status, oci_code(body)) == (403, "DENIED")
@@ -105,10 +104,9 @@ async def test_a_tag_is_asked_for_each_time(proxy: Rig, registry: Registry) -> N
     assert await get(proxy, "latest") == (200, BODY + b"\n")
 
 
-async def test_requests_for_the_same_tag_at_the_same_time_are_one(
+async def test_concurrent_requests_for_a_tag_share_one_that_survives_a_disconnect(
     proxy: Rig, registry: Registry
 ) -> None:
-    """A client that goes away meanwhile takes none of the others with it."""
     registry.may_answer.clear()
     clients = [asyncio.create_task(get(proxy, "latest")) for _ in range(10)]
     await registry.asked.wait()
@@ -121,10 +119,9 @@ async def test_requests_for_the_same_tag_at_the_same_time_are_one(
 
 
 @pytest.mark.parametrize("reference", ["latest", DIGEST])
-async def test_what_was_seen_is_served_stale_while_the_origin_is_down(
+async def test_authorized_clients_get_a_stale_manifest_while_the_origin_is_down(
     tmp_path: Path, registry: Registry, reference: str
 ) -> None:
-    """To who was allowed to see it, marked as such; to nobody else."""
     async with proxying(tmp_path, registry) as proxy:
         assert await get(proxy, "latest", Authorization="Basic right") == (200, BODY)
         registry.down = True
@@ -139,23 +136,23 @@ async def test_what_was_seen_is_served_stale_while_the_origin_is_down(
         assert (await get(proxy, reference, **shown))[0] == 200
 
 
-async def test_what_was_public_is_served_stale_to_everybody(proxy: Rig, registry: Registry) -> None:
-    """Who shows credentials could have shown none."""
+async def test_a_public_manifest_is_served_stale_to_all_clients(
+    proxy: Rig, registry: Registry
+) -> None:
     assert await get(proxy, "latest") == (200, BODY)
     registry.down = True
     for reader in ({}, {"Authorization": "Basic other"}):
         assert await get(proxy, "latest", **reader) == (200, BODY)
 
 
-async def test_a_client_can_have_the_registry_asked(proxy: Rig) -> None:
-    """``Cache-Control: no-cache`` leaves what is remembered aside."""
+async def test_no_cache_bypasses_the_cache(proxy: Rig) -> None:
     assert await get(proxy, DIGEST) == (200, BODY)
     assert await get(proxy, DIGEST, Cache_Control="no-cache") == (200, BODY)
     assert len(proxy.origin.seen) == 2
 
 
 async def test_a_head_by_digest_asks_the_registry(proxy: Rig, registry: Registry) -> None:
-    """Who pushes wants to know what is there now; containerd's pulls name the registry (``ns``)."""
+    """A push needs the current state. containerd's pulls are recognized by ``ns``."""
     assert await get(proxy, DIGEST) == (200, BODY)
     named, unnamed = proxy.manifest(DIGEST), f"{proxy.url}/v2/{NAME}/team/app/manifests/{DIGEST}"
     for url in (named, unnamed):
@@ -167,8 +164,7 @@ async def test_a_head_by_digest_asks_the_registry(proxy: Rig, registry: Registry
         assert answer.status == 404
 
 
-async def test_what_cannot_be_verified_is_passed_on(tmp_path: Path) -> None:
-    """Unchanged and unkept: here a manifest that was pushed under its SHA-512 digest."""
+async def test_a_sha512_manifest_is_forwarded_and_not_stored(tmp_path: Path) -> None:
     told = {"Docker-Content-Digest": f"sha512:{'0' * 128}", "Content-Type": TYPE}
 
     async def registry(request: web.Request) -> web.StreamResponse:
@@ -182,8 +178,7 @@ async def test_what_cannot_be_verified_is_passed_on(tmp_path: Path) -> None:
                 assert answer.headers["Content-Length"] == str(len(BODY))
 
 
-async def test_a_registrys_warnings_reach_people(tmp_path: Path) -> None:
-    """Those that OCI clients print; what a cache on the way says is not the registry's."""
+async def test_only_oci_warnings_are_forwarded(tmp_path: Path) -> None:
     told = [f'299 - "{text}"' for text in ("moving", "and soon")]
 
     async def registry(request: web.Request) -> web.StreamResponse:
@@ -199,13 +194,11 @@ async def test_a_registrys_warnings_reach_people(tmp_path: Path) -> None:
 
 
 async def test_an_unknown_manifest_is_a_404(proxy: Rig) -> None:
-    """The origin's word, as an OCI error."""
     status, body = await get(proxy, "nothing")
     assert (status, oci_code(body)) == (404, "MANIFEST_UNKNOWN")
 
 
-async def test_a_manifest_of_another_digest_is_not_passed_on(tmp_path: Path) -> None:
-    """Wrong bytes are a fault of the origin: 502, and nothing is stored."""
+async def test_a_manifest_with_a_wrong_digest_is_a_502_and_not_stored(tmp_path: Path) -> None:
 
     async def lying(request: web.Request) -> web.StreamResponse:
         return web.Response(body=b"{}", headers={"Content-Type": TYPE})
@@ -216,8 +209,7 @@ async def test_a_manifest_of_another_digest_is_not_passed_on(tmp_path: Path) -> 
         assert (await get(proxy, DIGEST))[0] == 502
 
 
-async def test_head_without_a_length_tells_none(tmp_path: Path) -> None:
-    """Clients then GET; a length of 0 would be a lie."""
+async def test_head_omits_an_unknown_content_length(tmp_path: Path) -> None:
 
     async def silent(request: web.Request) -> web.StreamResponse:
         response = web.StreamResponse(headers={"Content-Type": TYPE})
@@ -245,7 +237,7 @@ SEEDERS = [Address("192.0.2.1", 1), Address("192.0.2.2", 1)]
 
 
 class Cluster:
-    """Two seeders that own every other blob, and what they were told."""
+    """Two seeders that own alternate blobs, and record their prefetch requests."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -274,7 +266,6 @@ class Cluster:
         blobs: Sequence[BlobDescriptor],
         credentials: Credentials,
     ) -> None:
-        """Take note."""
         assert repository == TEAM_REPOSITORY
         self.told.append((seeder, blobs, credentials))
         self.was_told.set()
@@ -282,7 +273,7 @@ class Cluster:
             raise self.error
 
     async def give(self, who: str | None = None) -> None:
-        """A client is given the manifest; all notices have been sent after this."""
+        """Serve the manifest, and wait until all prefetch requests are sent."""
         self.ahead.manifest_served(
             TEAM_REPOSITORY, MANIFEST, TEAM_MANIFEST, client_credentials(who)
         )
@@ -290,7 +281,7 @@ class Cluster:
             await asyncio.sleep(0)
 
     def blobs(self) -> dict[Address, list[BlobDescriptor]]:
-        """What each seeder was told of, in all."""
+        """The requested blobs of each seeder."""
         shares: dict[Address, list[BlobDescriptor]] = {}
         for seeder, blobs, _ in self.told:
             shares.setdefault(seeder, []).extend(blobs)
@@ -304,14 +295,14 @@ async def cluster() -> AsyncIterator[Cluster]:
     await running.ahead.aclose()
 
 
-async def test_each_blob_is_told_to_the_seeder_that_owns_it(cluster: Cluster) -> None:
+async def test_each_blob_is_prefetched_by_the_seeder_that_owns_it(cluster: Cluster) -> None:
     """Once, in the order of the manifest, with the client's own credentials."""
     await cluster.give("Basic right")
     assert cluster.blobs() == {SEEDERS[0]: BLOBS[0::2], SEEDERS[1]: BLOBS[1::2]}
     assert {who for _, _, who in cluster.told} == {client_credentials("Basic right")}
 
 
-async def test_blobs_that_are_here_are_nobodys_to_fetch(cluster: Cluster) -> None:
+async def test_cached_blobs_are_not_prefetched(cluster: Cluster) -> None:
     """A warm node that pulls again causes no traffic, whatever the seeders have evicted."""
     cluster.held.update(blob.digest for blob in BLOBS[:-1])
     await cluster.give()
@@ -321,7 +312,7 @@ async def test_blobs_that_are_here_are_nobodys_to_fetch(cluster: Cluster) -> Non
     assert len(cluster.told) == 1
 
 
-async def test_a_manifest_is_told_of_once_per_client_and_minute(cluster: Cluster) -> None:
+async def test_a_manifest_starts_one_prefetch_per_client_and_minute(cluster: Cluster) -> None:
     """Clients ask by tag, then by digest, and many at a time."""
     for _ in range(5):
         await cluster.give()
@@ -333,22 +324,19 @@ async def test_a_manifest_is_told_of_once_per_client_and_minute(cluster: Cluster
     assert len(cluster.told) == 6
 
 
-async def test_a_seeder_that_cannot_be_told_harms_nobody(cluster: Cluster) -> None:
-    """Its blobs come when they are asked for."""
+async def test_a_failed_prefetch_request_is_ignored(cluster: Cluster) -> None:
     cluster.error = Unavailable("down")
     await cluster.give()
     assert len(cluster.told) == 2
 
 
-async def test_without_seeders_nobody_is_told(cluster: Cluster) -> None:
-    """A node that goes straight to the origin fetches what is asked for."""
+async def test_without_seeders_nothing_is_prefetched(cluster: Cluster) -> None:
     cluster.seeders = []
     await cluster.give()
     assert cluster.told == []
 
 
-async def test_credentials_are_not_kept(cluster: Cluster) -> None:
-    """What was told is remembered by a salted hash, and a notice does not show them."""
+async def test_the_notifier_stores_no_credentials(cluster: Cluster) -> None:
     await cluster.give("Basic c2VjcmV0")
     assert "c2VjcmV0" not in repr(vars(cluster.ahead))
     assert "c2VjcmV0" not in repr(cluster.told)

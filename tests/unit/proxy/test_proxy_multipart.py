@@ -67,8 +67,7 @@ async def get(rig: Rig, header: str) -> tuple[aiohttp.ClientResponse, bytes]:
         return answer, await answer.read()
 
 
-async def test_several_ranges_are_one_multipart_answer(cached: Rig) -> None:
-    """Each part says where it belongs; the length is told in advance; only content is counted."""
+async def test_several_ranges_are_one_multipart_response_with_a_content_length(cached: Rig) -> None:
     answer, body = await get(cached, f"bytes=0-1, {MIB - 5}-{MIB + 4}, -3")
     assert answer.status == 206
     assert answer.headers["Content-Length"] == str(len(body))
@@ -91,10 +90,9 @@ async def test_several_ranges_are_one_multipart_answer(cached: Rig) -> None:
         (f"bytes=5-5{',5-5' * 100}", 5, 5),
     ],
 )
-async def test_what_comes_down_to_one_range_is_a_plain_206(
+async def test_ranges_that_merge_into_one_are_a_plain_206(
     cached: Rig, header: str, first: int, last: int
 ) -> None:
-    """No byte is sent twice, however often it is asked for."""
     answer, body = await get(cached, header)
     assert answer.status == 206
     assert answer.headers["Content-Range"] == f"bytes {first}-{last}/{SIZE}"
@@ -102,7 +100,6 @@ async def test_what_comes_down_to_one_range_is_a_plain_206(
 
 
 async def test_ranges_that_are_all_beyond_the_end_are_a_416(cached: Rig) -> None:
-    """As one is."""
     answer, _ = await get(cached, f"bytes={SIZE}-,{SIZE + 5}-{SIZE + 9}")
     assert (answer.status, answer.headers["Content-Range"]) == (416, f"bytes */{SIZE}")
 
@@ -117,15 +114,13 @@ async def test_too_many_ranges_are_refused(cached: Rig) -> None:
     assert len(parts_of(answer.headers, body)) == MAX_RANGES
 
 
-async def test_if_range_goes_for_lists_too(cached: Rig) -> None:
-    """Of another blob there is the whole."""
+async def test_if_range_applies_to_several_ranges_too(cached: Rig) -> None:
     headers = {"Range": "bytes=0-1,5-6", "If-Range": '"another"'}
     async with cached.client.get(cached.blob(DIGEST), headers=headers) as answer:
         assert (answer.status, await answer.read()) == (200, DATA)
 
 
-async def test_all_ranges_of_a_blob_on_its_way_are_wanted_at_once(proxy: Rig) -> None:
-    """The second does not wait for the first to be sent; nothing between them is wanted."""
+async def test_all_ranges_of_a_partial_blob_are_requested_at_once(proxy: Rig) -> None:
     partial_blob = await proxy.cache.begin(DIGEST, SIZE)
     last = partial_blob.layout.segments[-1].index
     header = {"Range": f"bytes=0-1,{SIZE - 2}-{SIZE - 1}"}
@@ -140,8 +135,7 @@ async def test_all_ranges_of_a_blob_on_its_way_are_wanted_at_once(proxy: Rig) ->
     assert not partial_blob.requests
 
 
-async def test_a_part_that_does_not_come_is_an_incomplete_body(proxy: Rig) -> None:
-    """Never a clean end: the boundary that ends the body is not sent."""
+async def test_a_failed_range_ends_the_body_without_the_final_boundary(proxy: Rig) -> None:
     partial_blob = await proxy.cache.begin(DIGEST, SIZE)
     await bring(proxy.cache, partial_blob, DATA, [0])
     header = {"Range": f"bytes=0-1,{SIZE - 2}-{SIZE - 1}"}

@@ -1,4 +1,4 @@
-"""What is told of an image that a client pulls: once, whatever the number of its requests."""
+"""Each pull is reported once, however many requests it has."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ async def ask(proxy: Rig, url: str, *, method: str = "GET", **headers: str) -> i
 
 
 async def told(proxy: Rig) -> ImagePull:
-    """The only pull that is told of."""
+    """The only reported pull."""
 
     async def is_told() -> bool:
         return bool(proxy.pulled)
@@ -101,8 +101,7 @@ async def test_a_pull_is_one_line(proxy: Rig, caplog: pytest.LogCaptureFixture) 
     assert f"pulled {NAME}/team/app:1.2 for 127.0.0.1 (containerd/v2.1.0): 5.5 KiB in " in line
 
 
-async def test_a_client_that_has_some_layers_has_pulled(proxy: Rig) -> None:
-    """It asks for those only that it lacks, and is quiet then."""
+async def test_a_pull_of_some_layers_ends_when_the_client_is_idle(proxy: Rig) -> None:
     await ask(proxy, proxy.manifest(digest_of(MANIFEST)))
     await ask(proxy, proxy.blob(digest_of(CONFIG)))
     pull = await told(proxy)
@@ -110,10 +109,9 @@ async def test_a_client_that_has_some_layers_has_pulled(proxy: Rig) -> None:
     assert (pull.served_from.cache, pull.error) == (len(CONFIG), "")
 
 
-async def test_a_failure_is_told_with_its_reason(
+async def test_a_failed_pull_is_reported_with_its_reason(
     proxy: Rig, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Unless the client has got it in the end."""
     caplog.set_level(logging.INFO)
     assert await ask(proxy, proxy.manifest("9.9")) == 404
     pull = await told(proxy)
@@ -122,8 +120,7 @@ async def test_a_failure_is_told_with_its_reason(
     assert pull.error in line
 
 
-async def test_a_failure_that_was_made_good_is_none(proxy: Rig) -> None:
-    """Clients try again."""
+async def test_a_successful_retry_clears_the_failure(proxy: Rig) -> None:
     await ask(proxy, proxy.manifest(digest_of(MANIFEST)))
     await ask(proxy, proxy.blob(digest_of(CONFIG)))
     await proxy.cache.drop(digest_of(LAYER))
@@ -133,8 +130,8 @@ async def test_a_failure_that_was_made_good_is_none(proxy: Rig) -> None:
     assert (await told(proxy)).error == ""
 
 
-async def test_what_a_stop_broke_off_is_told() -> None:
-    """Also when another part of the same blob, which was on its way already, ends well after it."""
+async def test_a_pull_that_the_shutdown_aborts_is_reported_as_failed() -> None:
+    """This holds even if another range of the same blob succeeds later."""
     told: list[ImagePull] = []
     pulls = Pulls(Metrics(), told.append)
     blob = BlobRef(Repository(NAME, "team/app"), digest_of(LAYER))
@@ -163,8 +160,7 @@ async def test_what_a_stop_broke_off_is_told() -> None:
     assert [each.error for each in told] == ["this node was stopped"]
 
 
-async def test_what_is_being_answered_when_the_node_ends_is_broken_off() -> None:
-    """The handler may hear of it only later."""
+async def test_closing_fails_pulls_with_active_requests() -> None:
     told: list[ImagePull] = []
     pulls = Pulls(Metrics(), told.append)
     blob = BlobRef(Repository(NAME, "team/app"), digest_of(LAYER))
@@ -183,8 +179,7 @@ async def test_what_is_being_answered_when_the_node_ends_is_broken_off() -> None
     assert [each.error for each in told] == ["this node was stopped"]
 
 
-async def test_lazy_reads_are_no_pulls(proxy: Rig) -> None:
-    """A snapshotter that reads parts of layers for as long as a container runs fills no log."""
+async def test_lazy_reads_are_not_reported_as_pulls(proxy: Rig) -> None:
     await ask(proxy, proxy.blob(digest_of(LAYER)), Range="bytes=10-20")
     await ask(proxy, proxy.manifest(digest_of(MANIFEST)))
     await told(proxy)

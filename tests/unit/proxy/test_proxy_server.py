@@ -1,4 +1,4 @@
-"""Requests that are no registry's, malformed or meant for somebody else."""
+"""Malformed and forwarded requests, and the check image."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ DIGEST = digest_of(b"blob")
 
 
 async def origin(request: web.Request) -> web.StreamResponse:
-    """Says what it was asked."""
+    """Echoes the request."""
     body = await request.read()
     return web.json_response(
         {"method": request.method, "path": request.raw_path, "sent": len(body)}
@@ -62,10 +62,9 @@ async def test_ping_is_answered_without_the_origin(proxy: Rig) -> None:
         ("ftp://example.com/x", 400, "NAME_INVALID"),
     ],
 )
-async def test_what_no_registry_serves_is_an_oci_error(
+async def test_a_malformed_or_unknown_path_is_an_oci_error(
     proxy: Rig, target: str, status: int, code: str
 ) -> None:
-    """400 for what is malformed, 404 for what is not there; never a 500."""
     request = f"GET {target} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n"
     answered, headers, body = await raw(proxy, request.encode())
     assert (answered, oci_code(body)) == (status, code)
@@ -89,8 +88,7 @@ async def test_what_no_registry_serves_is_an_oci_error(
         b"GET /v2/ HTTP/1.1\r\nHost: localhost\r\nX: " + b"y" * 100_000 + b"\r\n\r\n",
     ],
 )
-async def test_what_is_no_http_is_a_400(proxy: Rig, request_bytes: bytes) -> None:
-    """And the proxy goes on."""
+async def test_malformed_http_is_a_400(proxy: Rig, request_bytes: bytes) -> None:
     status, _, _ = await raw(proxy, request_bytes)
     assert status == 400
     async with proxy.client.get(f"{proxy.url}/v2/") as answer:
@@ -98,16 +96,14 @@ async def test_what_is_no_http_is_a_400(proxy: Rig, request_bytes: bytes) -> Non
 
 
 @pytest.mark.parametrize("method", ["POST", "PUT", "PATCH", "OPTIONS", "TRACE"])
-async def test_a_method_that_a_route_has_not_is_a_405(proxy: Rig, method: str) -> None:
-    """As an OCI error."""
+async def test_an_unsupported_method_is_a_405(proxy: Rig, method: str) -> None:
     url = proxy.blob(DIGEST)
     async with proxy.client.request(method, url) as answer:
         assert answer.status == 405
         assert oci_code(await answer.read()) == "UNSUPPORTED"
 
 
-async def test_uploads_and_tags_are_passed_on(proxy: Rig) -> None:
-    """The mirror is a way to the registry for all that it does not serve itself."""
+async def test_uploads_and_tag_lists_are_forwarded(proxy: Rig) -> None:
     body = content(300_000)
     url = f"{proxy.url}/v2/team/app/blobs/uploads/?ns={NAME}&mount=x"
     async with proxy.client.post(url, data=body) as answer:
@@ -135,7 +131,6 @@ async def test_a_mount_names_the_other_repository_as_the_registry_does(
 
 
 async def test_an_origin_that_ends_early_is_an_incomplete_body(tmp_path: Path) -> None:
-    """Passed on as what it is."""
 
     async def broken(request: web.Request) -> web.StreamResponse:
         response = web.StreamResponse(headers={"Content-Length": "1000"})
@@ -160,7 +155,7 @@ async def refusing(request: web.Request) -> web.Response:
     return web.Response(status=404)
 
 
-async def test_the_image_is_whole_and_its_pull_is_told(tmp_path: Path) -> None:
+async def test_the_check_image_is_served_and_its_pull_is_listed(tmp_path: Path) -> None:
     """Manifest, config and layer come from the node; then the tag is listed, for any registry."""
     async with proxying(tmp_path, refusing) as rig:
         base = f"{rig.url}/v2/r.example/{REPOSITORY}"
@@ -177,8 +172,9 @@ async def test_the_image_is_whole_and_its_pull_is_told(tmp_path: Path) -> None:
         assert await tags(rig.client, f"{rig.url}/v2/{REPOSITORY}") == [TAG]
 
 
-async def test_other_tags_are_the_registrys(tmp_path: Path) -> None:
-    """What is no check tag, and blobs of no check image, are asked of the registry."""
+async def test_other_tags_and_blobs_of_the_check_repository_go_to_the_registry(
+    tmp_path: Path,
+) -> None:
     async with proxying(tmp_path, refusing) as rig:
         for path in ("manifests/latest", f"blobs/sha256:{'0' * 64}"):
             async with rig.client.get(f"{rig.url}/v2/{REPOSITORY}/{path}?ns=x.example") as answer:
@@ -186,8 +182,7 @@ async def test_other_tags_are_the_registrys(tmp_path: Path) -> None:
     assert not is_check_tag("latest")
 
 
-async def test_the_memory_of_pulls_is_bounded(tmp_path: Path) -> None:
-    """Whoever pulls a thousand tags costs the node no more than the last few."""
+async def test_the_list_of_check_tags_is_bounded(tmp_path: Path) -> None:
     async with proxying(tmp_path, refusing) as rig:
         base = f"{rig.url}/v2/r.example/{REPOSITORY}"
         for number in range(80):

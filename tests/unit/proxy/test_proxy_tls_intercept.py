@@ -1,4 +1,4 @@
-"""What a CONNECT is, and what becomes of it."""
+"""Parsing CONNECT, the intercept policy, and intercepted connections."""
 
 from __future__ import annotations
 
@@ -99,8 +99,7 @@ def test_a_target_is_host_and_port(head: bytes, target: tuple[str, int]) -> None
         b"CONNECT " + b"y" * 20000,
     ],
 )
-def test_what_is_no_target_is_refused(head: bytes) -> None:
-    """With a 400."""
+def test_an_invalid_target_is_a_400(head: bytes) -> None:
     with pytest.raises(BadName) as caught:
         parse_head(head)
     assert caught.value.status == 400
@@ -134,22 +133,19 @@ def test_a_pattern_is_a_host_at_a_port(
 @pytest.mark.parametrize(
     "text", ["", "*", "*.com", "*.10.0.0.5", "a.*.b", "https://a.test", "a.test/x", "a:0", "a b"]
 )
-def test_a_pattern_names_a_host(text: str) -> None:
-    """All the internet is none, nor is all of a top-level domain."""
+def test_a_pattern_cannot_match_all_hosts_or_a_top_level_domain(text: str) -> None:
     with pytest.raises(ValueError, match="is not a host pattern"):
         parse_pattern(text)
 
 
-def test_the_configured_registries_are_opened_by_default() -> None:
-    """By their names, and where they are reached by HTTPS; nothing else."""
+def test_configured_registries_are_intercepted_by_name_and_https_url() -> None:
     policy = intercepts()
     assert list(map(str, policy.patterns)) == ["one.test", "10.0.0.5:5000", "two.test:8443"]
     assert policy.action(Address("one.test", 443)) is ConnectAction.INTERCEPT
     assert policy.action(Address("ghcr.io", 443)) is ConnectAction.TUNNEL
 
 
-def test_a_list_takes_the_place_of_the_default() -> None:
-    """What is not on it is tunnelled, configured or not."""
+def test_an_intercept_list_replaces_the_default() -> None:
     policy = intercepts("ghcr.io")
     assert policy.action(Address("ghcr.io", 443)) is ConnectAction.INTERCEPT
     assert policy.action(Address("one.test", 443)) is ConnectAction.TUNNEL
@@ -166,10 +162,9 @@ def test_a_list_takes_the_place_of_the_default() -> None:
         (Address("127.0.0.1", 43002), TunnelPolicy.NONE, ConnectAction.REFUSE),
     ],
 )
-def test_a_proxy_that_others_reach_is_no_open_relay(
+def test_a_proxy_on_a_public_address_is_not_an_open_proxy_by_default(
     listen: Address, tunnel: TunnelPolicy, way: ConnectAction
 ) -> None:
-    """Unless it is told to be one; hosts of the list are reached in any case."""
     policy = intercepts(proxy_listen=listen, allow_connect=tunnel)
     assert policy.action(Address("ghcr.io", 443)) is way
     assert policy.action(Address("one.test", 443)) is ConnectAction.INTERCEPT
@@ -188,16 +183,14 @@ def test_a_proxy_that_others_reach_is_no_open_relay(
         (("under_score.test", 443), None, "https://under_score.test"),
     ],
 )
-def test_an_opened_host_is_a_registry(
+def test_an_intercepted_host_maps_to_its_configured_registry(
     target: tuple[str, int], registry: str | None, base: str
 ) -> None:
-    """By its name or its address; it is reached where ``--registry`` says."""
     opened = intercepts().intercepted_host(Address(*target))
     assert (opened.registry, opened.base) == (registry, URL(base))
 
 
-def test_only_configured_registries_are_asked_for_blobs() -> None:
-    """An opened host that is none is passed on."""
+def test_an_unconfigured_intercepted_host_can_be_excluded_from_caching() -> None:
     opened = intercepts("ghcr.io", only_configured_registries=True).intercepted_host(
         Address("ghcr.io", 443)
     )
@@ -216,8 +209,7 @@ def test_only_configured_registries_are_asked_for_blobs() -> None:
         ("one.test:443:1", False),
     ],
 )
-def test_requests_must_be_for_the_host_that_was_opened(named: str, agrees: bool) -> None:
-    """By their Host field, in which HTTPS's port may be left out."""
+def test_the_host_header_must_match_the_intercepted_host(named: str, agrees: bool) -> None:
     assert intercepts().intercepted_host(Address("one.test", 443)).is_host(named) is agrees
 
 
@@ -271,8 +263,7 @@ async def test_a_ca_is_used_once_it_is_trusted(proxy: Rig) -> None:
     assert (await refusal(proxy, connect(f"{NAME}:443")))[0] == 504
 
 
-async def test_without_a_ca_and_without_tunnels_it_is_refused(tmp_path: Path) -> None:
-    """It is not looked into, and not let past unseen."""
+async def test_without_a_ca_and_without_tunnels_a_listed_host_is_refused(tmp_path: Path) -> None:
     config = Config(intercept_host=(HostPattern("a.test"),), allow_connect=TunnelPolicy.NONE)
     async with proxying(tmp_path, origin, config=config) as rig:
         status, text = await refusal(rig, connect("a.test:443"))
@@ -297,8 +288,7 @@ async def test_blobs_come_from_the_cache(proxy: Rig, ca: LocalCa) -> None:
     assert by_label(proxy.metrics.connects)["intercepted"] >= 1
 
 
-async def test_everything_else_is_passed_on_with_its_credentials(proxy: Rig, ca: LocalCa) -> None:
-    """Pings, tokens, tags and uploads go where the registry is really reached."""
+async def test_other_requests_are_forwarded_with_their_credentials(proxy: Rig, ca: LocalCa) -> None:
     headers = {"Authorization": "Bearer secret"}
     for method, path, body in (
         ("GET", "/v2/", b""),
@@ -350,7 +340,7 @@ async def test_links_lead_back_to_the_name_that_the_client_knows(tmp_path: Path)
 async def opening(
     rig: Rig, ca: LocalCa, target: str = f"{NAME}:443", *, server_name: str | None = NAME
 ) -> AsyncIterator[Streams]:
-    """An opened connection, as a client of HTTP by hand."""
+    """A raw intercepted connection."""
     context = trusting(ca)
     context.check_hostname = server_name is not None
     async with connecting(rig, target) as (reader, writer):
@@ -386,10 +376,9 @@ async def test_requests_may_be_pipelined(proxy: Rig, ca: LocalCa) -> None:
         (f"CONNECT {NAME}:443 HTTP/1.1\r\nHost: {NAME}", 501, "UNSUPPORTED"),
     ],
 )
-async def test_requests_must_agree_with_the_connection(
+async def test_a_request_for_another_host_is_refused(
     proxy: Rig, ca: LocalCa, request_text: str, status: int, code: str
 ) -> None:
-    """One host's connection is no way to another's."""
     async with opening(proxy, ca) as (reader, writer):
         writer.write(f"{request_text}\r\n\r\n".encode())
         answer, body = await answered(reader)
@@ -397,8 +386,7 @@ async def test_requests_must_agree_with_the_connection(
     assert proxy.origin.seen == []
 
 
-async def test_the_hello_must_agree_with_the_connection(proxy: Rig, ca: LocalCa) -> None:
-    """SNI of another host is answered with TLS's alert for it."""
+async def test_sni_of_another_host_gets_an_alert(proxy: Rig, ca: LocalCa) -> None:
     with pytest.raises(ssl.SSLError, match=r"(?i)unrecognized.name"):
         async with opening(proxy, ca, server_name="other.test"):
             pass
@@ -413,8 +401,7 @@ async def test_a_client_need_not_name_the_host_in_its_hello(proxy: Rig, ca: Loca
         assert (await reader.readline()).startswith(b"HTTP/1.0 200 ")
 
 
-async def test_addresses_are_opened_as_addresses(tmp_path: Path) -> None:
-    """A registry may be named by IP address and port."""
+async def test_ip_addresses_can_be_intercepted(tmp_path: Path) -> None:
     async with serving(origin) as server, proxying(tmp_path, origin) as _:
         host = server.host
         config = Config(
@@ -431,8 +418,7 @@ async def test_addresses_are_opened_as_addresses(tmp_path: Path) -> None:
                 assert tls.getpeercert()["subjectAltName"] == (("IP Address", "0:0:0:0:0:0:0:1"),)
 
 
-async def test_a_client_that_insists_on_http2_is_told(proxy: Rig, ca: LocalCa) -> None:
-    """It gets HTTP/1.1's answer to what it says, and the proxy goes on."""
+async def test_an_http2_preface_gets_an_http1_error(proxy: Rig, ca: LocalCa) -> None:
     context = trusting(ca)
     context.set_alpn_protocols(["h2"])
     async with connecting(proxy, f"{NAME}:443") as (reader, writer):
@@ -494,8 +480,9 @@ async def test_garbage_in_place_of_tls_ends_the_connection(
 
 
 @pytest.mark.parametrize("abrupt", ["hello", "request", "answer"])
-async def test_clients_may_vanish_at_any_moment(proxy: Rig, ca: LocalCa, abrupt: str) -> None:
-    """By a reset in the middle of the hello, of a request, of an answer; the proxy goes on."""
+async def test_the_proxy_survives_resets_in_handshake_request_and_response(
+    proxy: Rig, ca: LocalCa, abrupt: str
+) -> None:
     await ingest(proxy.cache, BLOB)
     async with connecting(proxy, f"{NAME}:443") as (reader, writer):
         if abrupt == "hello":
@@ -515,8 +502,7 @@ async def test_clients_may_vanish_at_any_moment(proxy: Rig, ca: LocalCa, abrupt:
         assert (await answered(reader))[0] == 200
 
 
-async def test_what_is_not_tls_is_tunnelled(tmp_path: Path) -> None:
-    """Plain HTTP within CONNECT to a listed host reaches the host, as it is."""
+async def test_other_protocols_than_tls_are_tunnelled(tmp_path: Path) -> None:
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         line = await reader.readline()
@@ -560,8 +546,8 @@ async def test_a_server_that_speaks_first_is_reached(tmp_path: Path) -> None:
         await connects.aclose()
 
 
-async def test_a_client_that_waits_to_be_invited_is(proxy: Rig, ca: LocalCa) -> None:
-    """curl does so before it uploads much."""
+async def test_expect_100_continue_is_answered(proxy: Rig, ca: LocalCa) -> None:
+    """curl sends it before large uploads."""
     async with opening(proxy, ca) as (reader, writer):
         writer.write(
             f"PUT /v2/app/blobs/uploads/1 HTTP/1.1\r\nHost: {NAME}\r\nContent-Length: 4\r\n"
@@ -592,10 +578,10 @@ async def test_hosts_that_the_ca_may_not_sign_are_tunnelled(
     assert any("--replace" in each.message for each in caplog.records)
 
 
-async def test_a_list_without_a_ca_is_told_of_at_the_start(
+async def test_an_intercept_list_without_a_ca_is_logged_at_the_start(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Who names hosts to open wants them opened; who configures registries need not."""
+    """Configured registries alone cause no warning."""
     for config, times in (
         (Config(intercept_host=(HostPattern("a.test"),)), 1),
         (Config(registry=(RegistryConfig(name="a.test", url="https://a.test"),)), 0),
@@ -607,7 +593,7 @@ async def test_a_list_without_a_ca_is_told_of_at_the_start(
 
 
 async def test_a_hello_may_come_in_pieces(proxy: Rig, ca: LocalCa) -> None:
-    """Long ones do, with keys against quantum computers."""
+    """A ClientHello with post-quantum keys spans several packets."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     client = trusting(ca).wrap_bio(to_client, to_server, server_hostname=NAME)
     async with connecting(proxy, f"{NAME}:443") as (reader, writer):
@@ -633,15 +619,13 @@ async def test_a_hello_may_come_in_pieces(proxy: Rig, ca: LocalCa) -> None:
                 continue
 
 
-async def test_a_tls_record_that_is_none_is_answered_by_an_alert(proxy: Rig, ca: LocalCa) -> None:
-    """As a server of TLS does, and not by a bare reset."""
+async def test_an_invalid_tls_record_gets_an_alert(proxy: Rig, ca: LocalCa) -> None:
     async with connecting(proxy, f"{NAME}:443", early=b"\x16\x03\x01\x00\x05hello") as (reader, _):
         record = await reader.read()
     assert (record[0], record[5]) == (0x15, 2)  # an alert, fatal
 
 
-async def test_a_refusal_to_a_client_that_has_left_is_dropped() -> None:
-    """Its connection is let go of; nothing fails, though the reset has come already."""
+async def test_refusing_a_disconnected_client_raises_no_error() -> None:
     fronts: asyncio.Queue[ProtocolDetector] = asyncio.Queue()
     server = await asyncio.get_running_loop().create_server(
         lambda: ProtocolDetector(

@@ -34,7 +34,7 @@ DOWN = Unavailable("origin is down")
 
 
 class Origin(RegistryApi):
-    """An origin in memory: answers what it is told to, and counts."""
+    """A scripted origin in memory that counts its requests."""
 
     def __init__(self) -> None:
         self.answer: BlobPermission | EagleError = BlobPermission(size=4)
@@ -45,7 +45,7 @@ class Origin(RegistryApi):
         self.open.set()
 
     async def effective_credentials(self, _: str, credentials: Credentials) -> Credentials:
-        """As told, this node has credentials of its own, or not."""
+        """The test decides whether this node has a login."""
         return ANONYMOUS if credentials == NODE_CREDENTIALS and not self.own else credentials
 
     async def check_blob(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
@@ -70,17 +70,15 @@ class Scene:
 
 @pytest.fixture
 def scene() -> Scene:
-    """Fresh, with an origin that permits everything."""
+    """The origin allows everything at first."""
     return Scene()
 
 
 def no(status: int) -> Denied:
-    """A refusal."""
     return Denied(f"answered {status}", status=status, code="X", challenge="Basic", retry_after="1")
 
 
-async def test_a_yes_is_remembered_for_its_time(scene: Scene) -> None:
-    """Asked once per five minutes, not once per request."""
+async def test_a_permission_is_cached_for_its_ttl(scene: Scene) -> None:
     for _ in range(3):
         assert await scene.access.check(BLOB, NODE_CREDENTIALS) == BlobPermission(size=4)
     scene.now += 299.9
@@ -91,8 +89,7 @@ async def test_a_yes_is_remembered_for_its_time(scene: Scene) -> None:
     assert len(scene.origin.asked) == 2
 
 
-async def test_a_word_is_for_one_reader_and_one_repository(scene: Scene) -> None:
-    """Another token, no token, or another repository is another question."""
+async def test_a_decision_applies_to_one_credential_and_one_repository(scene: Scene) -> None:
     scene.origin.own = True
     for blob in (BLOB, SAME_BLOB_ELSEWHERE):
         for authorization in (None, "", "this node", "anybody", "Bearer b"):
@@ -100,8 +97,7 @@ async def test_a_word_is_for_one_reader_and_one_repository(scene: Scene) -> None
     assert len(scene.origin.asked) == 10
 
 
-async def test_a_yes_to_a_signed_url_is_for_its_signature(scene: Scene) -> None:
-    """Nobody has it who shows no signature, or another one; while the origin is down as well."""
+async def test_a_permission_for_a_signed_url_needs_the_same_signature(scene: Scene) -> None:
     await scene.access.check(SIGNED, ANONYMOUS)
     scene.origin.answer = no(403)
     for other in (UNSIGNED, SIGNED_ANEW):
@@ -115,8 +111,8 @@ async def test_a_yes_to_a_signed_url_is_for_its_signature(scene: Scene) -> None:
             await scene.access.check(other, ANONYMOUS)
 
 
-async def test_a_yes_to_a_url_is_none_to_the_repository_that_is_named_with_it(scene: Scene) -> None:
-    """Another node names both, and may name any: the origin was asked for the URL."""
+async def test_a_permission_for_a_url_does_not_cover_its_repository(scene: Scene) -> None:
+    """Another node can send any repository with the URL, and only the URL was checked."""
     await scene.access.check(replace(BLOB, url_path="/of/anybody"), ANONYMOUS)
     scene.origin.answer = no(403)
     for other in (BLOB, replace(BLOB, url_path="/private")):
@@ -124,8 +120,7 @@ async def test_a_yes_to_a_url_is_none_to_the_repository_that_is_named_with_it(sc
             await scene.access.check(other, ANONYMOUS)
 
 
-async def test_a_no_to_an_unsigned_url_is_not_for_a_signed_one(scene: Scene) -> None:
-    """A signature is asked for, whatever was said to who had none."""
+async def test_a_denial_of_an_unsigned_url_does_not_apply_to_a_signed_one(scene: Scene) -> None:
     scene.origin.answer = no(403)
     with pytest.raises(Denied):
         await scene.access.check(UNSIGNED, ANONYMOUS)
@@ -134,8 +129,7 @@ async def test_a_no_to_an_unsigned_url_is_not_for_a_signed_one(scene: Scene) -> 
 
 
 @pytest.mark.parametrize("status", [401, 403, 404])
-async def test_a_no_is_remembered_for_a_short_time(scene: Scene, status: int) -> None:
-    """With everything that the client needs to do better; then the origin is asked again."""
+async def test_a_denial_is_cached_briefly_with_its_challenge(scene: Scene, status: int) -> None:
     scene.origin.answer = no(status)
     for _ in range(3):
         with pytest.raises(Denied) as caught:
@@ -148,10 +142,9 @@ async def test_a_no_is_remembered_for_a_short_time(scene: Scene, status: int) ->
 
 
 @pytest.mark.parametrize("trouble", [DOWN, no(429)])
-async def test_while_the_origin_cannot_say_its_last_yes_counts(
+async def test_a_stale_permission_is_used_during_an_outage_up_to_the_limit(
     scene: Scene, trouble: EagleError
 ) -> None:
-    """Up to the stale limit, and it is marked; then the trouble is the answer."""
     await scene.access.check(BLOB, NODE_CREDENTIALS)
     scene.origin.answer = trouble
     scene.now += 301
@@ -163,30 +156,24 @@ async def test_while_the_origin_cannot_say_its_last_yes_counts(
         await scene.access.check(BLOB, NODE_CREDENTIALS)
 
 
-async def test_nobody_gets_a_stale_grant_on_anothers_yes(scene: Scene) -> None:
-    """An origin that is down opens nothing."""
+async def test_a_stale_permission_does_not_apply_to_other_credentials(scene: Scene) -> None:
     await scene.access.check(BLOB, ClientCredentials("Bearer a"))
     scene.origin.answer = DOWN
     with pytest.raises(Unavailable):
         await scene.access.check(BLOB, ClientCredentials("Bearer b"))
 
 
-async def test_what_anybody_could_read_is_everybodys_while_the_origin_is_down(
+async def test_a_stale_anonymous_permission_applies_to_all_clients(
     scene: Scene,
 ) -> None:
-    """Who shows credentials could have shown none."""
     await scene.access.check(BLOB, NODE_CREDENTIALS)
     scene.origin.answer = DOWN
     assert (await scene.access.check(BLOB, ClientCredentials("Bearer b"))).stale
 
 
-async def test_what_a_node_may_read_itself_is_nobody_elses_while_the_origin_is_down(
+async def test_a_stale_permission_of_the_nodes_login_applies_only_to_that_login(
     scene: Scene,
 ) -> None:
-    """A reader who shows nothing has this node's own credentials; others, and strangers, have not.
-
-    A reader on another node who shows nothing is anybody.
-    """
     scene.origin.own = True
     await scene.access.check(BLOB, NODE_CREDENTIALS)
     scene.origin.answer = DOWN
@@ -197,8 +184,7 @@ async def test_what_a_node_may_read_itself_is_nobody_elses_while_the_origin_is_d
             await scene.access.check(BLOB, other)
 
 
-async def test_a_word_from_elsewhere_counts_from_when_it_was_said(scene: Scene) -> None:
-    """However many hands it has gone through, a yes ends after the same time."""
+async def test_a_forwarded_permission_retains_its_age(scene: Scene) -> None:
     scene.origin.answer = BlobPermission(size=4, age_s=299.0)
     assert (await scene.access.check(BLOB, NODE_CREDENTIALS)).age_s == 299.0
     scene.now += 2
@@ -206,8 +192,7 @@ async def test_a_word_from_elsewhere_counts_from_when_it_was_said(scene: Scene) 
     assert len(scene.origin.asked) == 2
 
 
-async def test_a_fetch_by_way_of_another_node_rests_on_an_older_word(scene: Scene) -> None:
-    """The yes ends when it would have ended there, and an old one counts in outages only."""
+async def test_a_download_through_another_node_does_not_renew_the_permission(scene: Scene) -> None:
     for age_s, fresh in ((299.0, True), (3000.0, False)):
         reader = ClientCredentials(f"Bearer {age_s}")
         scene.access.put_allowed(BLOB, reader, age_s=age_s)
@@ -219,8 +204,7 @@ async def test_a_fetch_by_way_of_another_node_rests_on_an_older_word(scene: Scen
             await scene.access.check(BLOB, reader)
 
 
-async def test_a_no_ends_the_yes_for_good(scene: Scene) -> None:
-    """Rights that were taken away do not come back when the origin goes down."""
+async def test_a_revoked_permission_is_not_used_during_an_outage(scene: Scene) -> None:
     await scene.access.check(BLOB, NODE_CREDENTIALS)
     scene.now += 301
     scene.origin.answer = no(403)
@@ -232,8 +216,7 @@ async def test_a_no_ends_the_yes_for_good(scene: Scene) -> None:
         await scene.access.check(BLOB, NODE_CREDENTIALS)
 
 
-async def test_a_fault_is_not_remembered(scene: Scene) -> None:
-    """The next request asks again: rate limits and outages say nothing about rights."""
+async def test_outages_and_rate_limits_are_not_cached(scene: Scene) -> None:
     for trouble in (DOWN, no(429), no(416)):
         scene.origin.answer = trouble
         with pytest.raises(type(trouble)):
@@ -242,16 +225,16 @@ async def test_a_fault_is_not_remembered(scene: Scene) -> None:
     assert await scene.access.check(BLOB, NODE_CREDENTIALS) == BlobPermission(size=4)
 
 
-async def test_a_successful_fetch_is_a_yes(scene: Scene) -> None:
-    """No question after the origin has just delivered; a size that was known stays."""
+async def test_a_successful_download_caches_a_permission_and_preserves_the_size(
+    scene: Scene,
+) -> None:
     scene.access.put_allowed(BLOB, ClientCredentials("Bearer a"), size=7)
     scene.access.put_allowed(BLOB, ClientCredentials("Bearer a"))
     assert await scene.access.check(BLOB, ClientCredentials("Bearer a")) == BlobPermission(size=7)
     assert scene.origin.asked == []
 
 
-async def test_many_who_ask_at_once_are_one_question(scene: Scene) -> None:
-    """A wave on one host costs the origin one request."""
+async def test_concurrent_checks_share_one_request(scene: Scene) -> None:
     scene.origin.open.clear()
     async with asyncio.TaskGroup() as group:
         checks = [group.create_task(scene.access.check(BLOB, NODE_CREDENTIALS)) for _ in range(5)]
@@ -261,8 +244,7 @@ async def test_many_who_ask_at_once_are_one_question(scene: Scene) -> None:
     assert len(scene.origin.asked) == 1
 
 
-async def test_the_memory_is_bounded(scene: Scene) -> None:
-    """The least recently used word goes first."""
+async def test_the_least_recently_used_decision_is_evicted(scene: Scene) -> None:
     await scene.access.check(BLOB, NODE_CREDENTIALS)
     for number in range(7):
         await scene.access.check(BLOB, ClientCredentials(f"Bearer {number}"))
@@ -276,15 +258,15 @@ async def test_the_memory_is_bounded(scene: Scene) -> None:
     assert len(scene.origin.asked) == asked + 1
 
 
-def test_a_key_tells_nothing_about_a_credential(scene: Scene) -> None:
-    """Hashed with a salt of the process, so a memory dump cannot be compared with known tokens."""
+def test_keys_are_salted(scene: Scene) -> None:
+    """A memory dump cannot be compared with known tokens."""
     other, reader = AuthorizationMemory(1, 1, 1), ClientCredentials("Bearer a")
     assert scene.memory.key(BLOB, reader) != other.key(BLOB, reader)
     assert scene.memory.key(BLOB, reader).find(b"Bearer") == -1
 
 
-async def test_a_refused_repository_voids_all_that_was_permitted_in_it(scene: Scene) -> None:
-    """A 404 speaks of the one blob only."""
+async def test_a_denied_repository_revokes_all_of_its_permissions(scene: Scene) -> None:
+    """A 404 applies only to one blob."""
     others = [replace(BLOB, digest=digest_of(bytes([n]))) for n in range(2)]
     for blob in (BLOB, *others):
         await scene.access.check(blob, ClientCredentials("Basic a"))

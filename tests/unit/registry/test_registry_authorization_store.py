@@ -1,4 +1,4 @@
-"""What is kept over restarts of who was given what."""
+"""Permissions on disk."""
 
 from __future__ import annotations
 
@@ -36,14 +36,14 @@ LIMIT_S = 1000.0
 
 
 class Life:
-    """One process after another on the same directory; the wall clock."""
+    """Opens the same directory repeatedly, with a settable wall clock."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.now = 1e9
 
     def rights(self) -> AuthorizationStore:
-        """Of the next process."""
+        """The store after a restart."""
         return AuthorizationStore(self.directory, LIMIT_S, lambda: self.now)
 
 
@@ -53,8 +53,10 @@ def life(tmp_path: Path) -> Life:
 
 
 @pytest.mark.parametrize("reader", [NODE_CREDENTIALS, ANONYMOUS, PASSWORD, TOKEN])
-async def test_a_yes_is_known_to_the_next_process(life: Life, reader: Credentials) -> None:
-    """To the same reader, of the same blob in the same repository; with its age, up to a limit."""
+async def test_a_permission_survives_a_restart_with_its_age(
+    life: Life, reader: Credentials
+) -> None:
+    """It applies to the same credentials, repository and blob, until the limit."""
     async with life.rights() as rights:
         rights.allowed(BLOB, reader, 7)
         assert await rights.get(BLOB, reader) == StoredPermission(size=7, age_s=0.0)
@@ -68,8 +70,7 @@ async def test_a_yes_is_known_to_the_next_process(life: Life, reader: Credential
         assert await rights.get(BLOB, reader) is None
 
 
-async def test_a_yes_to_a_signed_url_is_for_its_signature(life: Life) -> None:
-    """It is known for the same query, and for no other, nor for none."""
+async def test_a_permission_for_a_signed_url_needs_the_same_signature(life: Life) -> None:
     blobs = [replace(BLOB, url_path=f"/a{query}") for query in ("?sig=1", "?sig=2", "")]
     async with life.rights() as rights:
         rights.allowed(blobs[0], ANONYMOUS, 7)
@@ -77,8 +78,7 @@ async def test_a_yes_to_a_signed_url_is_for_its_signature(life: Life) -> None:
     assert known == [StoredPermission(size=7, age_s=0.0), None, None]
 
 
-async def test_a_no_voids_it(life: Life) -> None:
-    """In this process and in the next; a later yes counts again, and keeps the size."""
+async def test_a_denial_deletes_the_permission_until_it_is_allowed_again(life: Life) -> None:
     async with life.rights() as rights:
         rights.allowed(BLOB, PASSWORD, 7)
         rights.revoked(BLOB, PASSWORD)
@@ -93,8 +93,9 @@ async def test_a_no_voids_it(life: Life) -> None:
 
 
 @pytest.mark.parametrize(("back_s", "known"), [(CLOCK_SLACK_S, True), (CLOCK_SLACK_S + 1, False)])
-async def test_a_clock_that_was_set_back(life: Life, back_s: float, known: bool) -> None:
-    """A word from a little ahead is new; one from far ahead is not believed."""
+async def test_a_permission_from_the_near_future_is_valid_and_from_the_far_future_not(
+    life: Life, back_s: float, known: bool
+) -> None:
     async with life.rights() as rights:
         rights.allowed(BLOB, ANONYMOUS)
     life.now -= back_s
@@ -103,8 +104,8 @@ async def test_a_clock_that_was_set_back(life: Life, back_s: float, known: bool)
         assert word == (StoredPermission(size=None, age_s=0.0) if known else None)
 
 
-async def test_no_secret_is_in_the_files(life: Life) -> None:
-    """Nor names; the key is for this user alone, and without it nothing is recognized."""
+async def test_the_files_contain_no_secrets_or_names(life: Life) -> None:
+    """Only the owner can read the key, and the rows are useless without it."""
     async with life.rights() as rights:
         for reader in (PASSWORD, TOKEN):
             rights.allowed(BLOB, reader)
@@ -119,8 +120,7 @@ async def test_no_secret_is_in_the_files(life: Life) -> None:
         assert await rights.get(BLOB, PASSWORD, TOKEN) is None
 
 
-async def test_access_uses_it_only_while_the_origin_is_down(life: Life) -> None:
-    """What the origin says now always counts, a no for later outages as well."""
+async def test_stored_permissions_are_used_only_during_an_outage(life: Life) -> None:
     for answer in (None, DOWN, Denied("no", status=403, code="DENIED"), DOWN):
         async with life.rights() as rights:
             origin = Origin()
@@ -143,8 +143,7 @@ async def test_access_uses_it_only_while_the_origin_is_down(life: Life) -> None:
             assert origin.asked
 
 
-async def test_a_refused_repository_is_refused_after_a_restart(life: Life) -> None:
-    """For all that was permitted in it before, to this reader; a later yes counts again."""
+async def test_a_repository_denial_survives_a_restart(life: Life) -> None:
     other = replace(BLOB, digest=digest_of(b"other"))
     async with life.rights() as rights:
         for reader in (PASSWORD, TOKEN):

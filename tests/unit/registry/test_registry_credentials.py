@@ -112,7 +112,7 @@ def test_an_asterisk_stands_for_a_label(registry: str, user: str | None) -> None
     assert found == (None if user is None else basic(user, "x"))
 
 
-async def test_what_is_for_a_part_of_a_registry_is_named(
+async def test_an_entry_with_a_repository_path_is_reported_as_unused(
     config: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """podman keeps such entries; here they would leave a 401 without a reason."""
@@ -122,8 +122,7 @@ async def test_what_is_for_a_part_of_a_registry_is_named(
     assert "secret" not in caplog.text
 
 
-def test_secrets_do_not_show() -> None:
-    """Neither repr nor an error about the file gives one away."""
+def test_repr_and_errors_contain_no_secrets() -> None:
     assert "secret" not in repr(RegistryLogin(identity_token="secret"))
     assert encoded("user:secret") not in repr(basic("user", "secret"))
     with pytest.raises(ValueError, match=r"a\.test") as caught:
@@ -131,8 +130,7 @@ def test_secrets_do_not_show() -> None:
     assert "secret" not in str(caught.value)
 
 
-def test_a_credential_is_one_or_the_other() -> None:
-    """Neither both nor nothing."""
+def test_a_login_is_either_basic_or_an_identity_token() -> None:
     for fields in ({}, {"authorization": "Basic x", "identity_token": "y"}):
         with pytest.raises(ValueError, match="either"):
             RegistryLogin(**fields)
@@ -161,14 +159,12 @@ async def test_a_malformed_file_is_named(config: Path, text: str) -> None:
     assert await credentials.get("a.test") is None
 
 
-async def test_no_file_is_no_credential(config: Path) -> None:
-    """Whether none is configured or none is there."""
+async def test_a_missing_file_means_no_login(config: Path) -> None:
     assert await DockerCredentials(None).get("a.test") is None
     assert await DockerCredentials(config).get("a.test") is None
 
 
-async def test_the_file_is_followed(config: Path) -> None:
-    """A login takes effect with the next request, and so does a logout."""
+async def test_the_file_is_reloaded_when_it_changes(config: Path) -> None:
     credentials = DockerCredentials(config)
     for password in ("one", "two"):
         write(config, auths={"a.test": {"auth": encoded(f"user:{password}")}})
@@ -215,8 +211,7 @@ async def test_a_registrys_own_helper_comes_before_the_store(config: Path, helpe
         await credentials.get("b.test")
 
 
-async def test_what_the_helper_lacks_is_looked_up_in_the_file(config: Path, helpers: Path) -> None:
-    """Its exit status is 1 then, with a fixed sentence."""
+async def test_the_file_is_used_if_the_helper_has_no_login(config: Path, helpers: Path) -> None:
     install(
         helpers,
         "docker-credential-test",
@@ -267,10 +262,9 @@ async def test_a_helpers_answer_is_reused_for_a_while(config: Path, helpers: Pat
     assert await credentials.get("a.test") == basic("user", "3")
 
 
-def test_a_missing_file_is_told_once_and_once_more_when_it_is_there(
+def test_a_missing_file_and_its_return_are_logged_once(
     config: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A path with a typing error does not go unseen until the first private image."""
     caplog.set_level(logging.INFO)
     credentials = DockerCredentials(config)
     credentials.check_config()
@@ -282,10 +276,9 @@ def test_a_missing_file_is_told_once_and_once_more_when_it_is_there(
     assert caplog.messages[1:] == [f"{config} (--docker-config) exists now"]
 
 
-def test_a_malformed_file_is_told_before_it_is_needed(
+def test_a_malformed_file_is_logged_at_the_start(
     config: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Nobody else sees it until a client comes without credentials."""
     config.write_text("{")
     DockerCredentials(config).check_config()
     assert "malformed credentials file" in caplog.text
@@ -296,7 +289,7 @@ OWN = basic("node", "own")
 
 
 def discretion(own: RegistryLogin | None = None, *, sealed: bool = False) -> CredentialForwarding:
-    """Of a node with these credentials of its own, that was told of two seeders."""
+    """The forwarding of a node with this login and two configured seeders."""
 
     async def credential(registry: str) -> RegistryLogin | None:
         assert registry == "r.test"
@@ -306,8 +299,10 @@ def discretion(own: RegistryLogin | None = None, *, sealed: bool = False) -> Cre
 
 
 @pytest.mark.parametrize(("sealed", "node"), [(True, THERE), (False, HERE)])
-async def test_credentials_are_shown_where_nobody_reads_them(sealed: bool, node: Address) -> None:
-    """The reader's; this node's own for one who shows none; nothing when there are none."""
+async def test_credentials_are_forwarded_over_protected_connections(
+    sealed: bool, node: Address
+) -> None:
+    """They are the client's, or else the node's login."""
     for own, shown, expected in (
         (None, NODE_CREDENTIALS, ANONYMOUS),
         (OWN, NODE_CREDENTIALS, ClientCredentials(OWN.authorization)),
@@ -319,8 +314,9 @@ async def test_credentials_are_shown_where_nobody_reads_them(sealed: bool, node:
         assert not ours.would_hide(reader, node)
 
 
-async def test_in_clear_text_they_are_withheld(caplog: pytest.LogCaptureFixture) -> None:
-    """Which is said once; nothing is withheld of a reader who has none."""
+async def test_credentials_are_not_forwarded_in_clear_text_and_this_is_logged_once(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     caplog.set_level(logging.WARNING)
     nobody = discretion()
     for nothing in (NODE_CREDENTIALS, ANONYMOUS):
@@ -336,7 +332,7 @@ async def test_in_clear_text_they_are_withheld(caplog: pytest.LogCaptureFixture)
 
 
 def test_a_signed_url_is_a_credential() -> None:
-    """Other seeders are not asked for what is there."""
+    """It is not sent to untrusted seeders."""
     signed = "/a?X-Amz-Signature=5f"
     trust = discretion().trust
     assert [trust.may_see_url(each, signed) for each in (HERE, THERE)] == [True, False]
@@ -345,7 +341,6 @@ def test_a_signed_url_is_a_credential() -> None:
 
 
 async def test_an_identity_token_goes_to_no_other_node() -> None:
-    """What needs it is withheld, on any connection."""
     for sealed in (True, False):
         ours = discretion(RegistryLogin(identity_token="refresh"), sealed=sealed)
         reader = await ours.forwardable("r.test", NODE_CREDENTIALS)
@@ -353,8 +348,7 @@ async def test_an_identity_token_goes_to_no_other_node() -> None:
         assert ours.would_hide(reader, HERE)
 
 
-def test_without_a_key_nobody_is_trusted_for_what_he_says_he_is() -> None:
-    """Not even on loopback, where any process may say in the gossip that it is a seeder."""
+def test_without_a_key_a_seeder_from_the_gossip_is_untrusted_even_on_loopback() -> None:
     own, gossip = Address("192.0.2.7", 2), Address("127.0.0.1", 2)
     trust = SeederTrust(is_encrypted=False, is_own=own.__eq__, named=(HERE, THERE))
     told = (own, HERE, THERE, gossip)

@@ -61,8 +61,7 @@ def test_docker_hub_can_be_mapped_by_any_of_its_names() -> None:
     assert endpoints.of("docker.io").base == URL("https://hub.test")
 
 
-def test_strangers_can_be_shut_out() -> None:
-    """With ``only_configured``, another name is a 404 that names the way out."""
+def test_an_unconfigured_registry_can_be_a_404_that_names_the_option() -> None:
     endpoints = Endpoints(Config(registry=(MAPPED,), only_configured_registries=True))
     endpoints.of("ghcr.io")
     with pytest.raises(Denied, match=r"--registry quay\.io=URL") as caught:
@@ -102,8 +101,7 @@ def test_a_url_belongs_to_the_registry_of_its_origin() -> None:
     assert endpoints.at(URL("http://10.0.0.1:5001/x")).name == "10.0.0.1:5001"
 
 
-def test_names_of_one_registry_are_one() -> None:
-    """So that what one of them has sent is not fetched again by another; a mapped name moves."""
+def test_names_with_the_same_url_are_aliases() -> None:
     registries = (
         MAPPED,
         RegistryConfig(name="mirror.test", url="http://10.0.0.1:5000/cache"),
@@ -153,7 +151,7 @@ def through(config: Config, url: str, endpoint: RegistryEndpoint = ANY) -> str |
         (",., :5000", "corp.example", 5000, False),
     ],
 )
-def test_no_proxy_means_what_it_means_to_curl_and_go(
+def test_no_proxy_is_parsed_as_by_curl_and_go(
     entries: str, host: str, port: int, *, direct: bool
 ) -> None:
     """Names with all below them, addresses, networks, ports, and the asterisk."""
@@ -168,8 +166,7 @@ def test_each_scheme_has_its_proxy() -> None:
     assert through(config, "https://direct.example/v2/") is None
 
 
-def test_a_registry_may_have_its_own_or_none() -> None:
-    """Whatever the others have."""
+def test_a_registry_can_override_or_disable_the_proxy() -> None:
     own = RegistryEndpoint(name="r", base=URL("https://r"), proxy="http://own:80")
     none = RegistryEndpoint(name="r", base=URL("https://r"), proxy="none")
     config = Config(https_proxy=PROXY, no_proxy="*")
@@ -181,8 +178,8 @@ def test_a_registry_may_have_its_own_or_none() -> None:
     "host",
     ["localhost", "a.localhost", "127.0.0.1", "127.1", "0x7f000001", "[::1]", "169.254.169.254"],
 )
-def test_restricted_addresses_are_never_a_proxys(host: str) -> None:
-    """They would mean the proxy's host: the node goes there itself, and judges the address."""
+def test_restricted_addresses_bypass_the_proxy(host: str) -> None:
+    """At the proxy they would mean the proxy's own host."""
     assert through(Config(http_proxy=PROXY), f"http://{host}:5000/") is None
 
 
@@ -200,8 +197,7 @@ def test_a_proxy_that_is_the_node_itself_is_ignored(url: str, *, used: bool) -> 
     assert (through(Config(https_proxy=url), "https://r.example/") is not None) is used
 
 
-def test_credentials_are_shown_to_the_proxy_only() -> None:
-    """Texts of the proxy hold none; its password may hold any character."""
+def test_proxy_credentials_appear_only_in_the_header() -> None:
     config = Config(https_proxy="http://me:p%40ss%3Aword@proxy.corp:3128")
     proxies = OutboundProxies(config)
     proxy = proxies.of(ANY, URL("https://r.example/"))

@@ -1,4 +1,4 @@
-"""What files of web servers are known by."""
+"""Names and stored digests of files on web servers."""
 
 from __future__ import annotations
 
@@ -38,24 +38,21 @@ def test_signed_urls_of_one_file_have_one_name(query: str) -> None:
     assert name(f"https://files.example/a/b.bin?{query}") == "files.example/a/b.bin"
 
 
-def test_what_else_a_query_says_tells_files_apart() -> None:
-    """By a hash, from which it cannot be read."""
+def test_other_query_parameters_are_hashed_into_the_name() -> None:
     one, other = (name(f"https://files.example/get?file=secret{n}&token=x") for n in (1, 2))
     assert one != other
     assert "secret" not in one
     assert one == name("https://files.example/get?token=y&file=secret1")
 
 
-def test_a_file_shows_no_query() -> None:
-    """Neither as text nor in a traceback."""
+def test_str_and_repr_omit_the_query() -> None:
     file = FileRef("files.example", "/a?token=secret")
     assert "secret" not in f"{file!r} {file} {file.repository}"
     blob = file.blob(digest_of(b""))
     assert (blob.path, blob.owner_key) == ("/a?token=secret", "files.example/a")
 
 
-def test_a_validator_is_the_best_that_there_is() -> None:
-    """The entity tag before the date."""
+def test_etag_is_preferred_to_last_modified() -> None:
     assert validator_of({"ETag": '"1"', "Last-Modified": "yesterday"}) == '"1"'
     assert validator_of({"Last-Modified": "yesterday"}) == "yesterday"
     assert validator_of({}) == ""
@@ -64,8 +61,7 @@ def test_a_validator_is_the_best_that_there_is() -> None:
 FOUND = FileDigest(digest=digest_of(b"file"), size=4)
 
 
-async def test_what_was_seen_counts_for_the_state_that_it_was_seen_in() -> None:
-    """A server that gives no validator could have changed the file unseen."""
+async def test_a_recorded_digest_needs_the_same_non_empty_validator() -> None:
     async with FileStore(None) as store:
         await store.record_fetch("f/a", FOUND, '"1"')
         await store.record_fetch("f/b", FOUND, "")
@@ -78,8 +74,7 @@ async def test_what_was_seen_counts_for_the_state_that_it_was_seen_in() -> None:
         assert await store.last_fetch("f/c") is None
 
 
-async def test_what_is_trusted_is_kept(tmp_path: Path) -> None:
-    """Over a restart, until something else is."""
+async def test_a_trusted_digest_survives_a_restart_until_it_is_replaced(tmp_path: Path) -> None:
     first = TrustedDigest(digest=digest_of(b"1"), size=1, at="2026-11-21 12:00 UTC")
     second = TrustedDigest(digest=digest_of(b"2"), size=1, at="2026-11-22 12:00 UTC")
     async with FileStore(tmp_path / "files.sqlite") as store:

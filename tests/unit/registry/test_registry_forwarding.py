@@ -1,4 +1,4 @@
-"""Headers that go on, and those that do not."""
+"""Forwarded headers, links and redirects."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from eagle_node.registry.forwarding import (
 )
 
 
-def test_hop_by_hop_headers_stay_behind() -> None:
+def test_hop_by_hop_headers_are_dropped() -> None:
     """Those of RFC 9110 7.6.1, and those that Connection names."""
     headers = CIMultiDict(
         {
@@ -39,8 +39,7 @@ def test_hop_by_hop_headers_stay_behind() -> None:
     ]
 
 
-def test_a_forwarded_request_names_the_server_it_goes_to() -> None:
-    """The client's Host meant this node, and its Expect has been met."""
+def test_host_and_expect_are_not_forwarded() -> None:
     assert dict(
         forwarded_headers({"Host": "127.0.0.1:43002", "Expect": "100-continue", "A": "b"})
     ) == {"A": "b"}
@@ -101,8 +100,8 @@ def test_urls_are_shown_without_secrets() -> None:
     assert display_url(URL("https://u:p@s3.test:9000/b?sig=1")) == "https://s3.test:9000/b"
 
 
-def test_no_page_may_read_what_comes_through_a_mirror() -> None:
-    """A registry allows it for what it shows everybody; the node's credentials may show more."""
+def test_cors_headers_are_dropped() -> None:
+    """The node's login may give access to more than the registry's public content."""
     headers = {
         "Access-Control-Allow-Origin": "*",
         "access-control-expose-headers": "x",
@@ -138,8 +137,7 @@ def test_a_relative_target_stays_at_its_server() -> None:
         "\x00",
     ],
 )
-def test_downgrades_and_what_is_no_url_are_refused(location: str) -> None:
-    """A registry cannot make this node leave TLS."""
+def test_downgrades_and_invalid_urls_are_refused(location: str) -> None:
     with pytest.raises(Unavailable):
         next_url([REGISTRY], location)
 
@@ -157,8 +155,7 @@ def test_a_loop_is_named_without_its_queries() -> None:
     assert "secret" not in str(caught.value)
 
 
-def test_a_long_chain_ends() -> None:
-    """More than five hops is nobody's storage."""
+def test_more_than_five_redirects_are_refused() -> None:
     trail = [URL(f"https://r.test/{hop}") for hop in range(MAX_REDIRECTS + 1)]
     assert next_url(trail[:-1], "/next").path == "/next"
     with pytest.raises(Unavailable, match="more than 5 redirects"):
@@ -166,7 +163,7 @@ def test_a_long_chain_ends() -> None:
 
 
 def test_an_origin_is_scheme_host_and_port() -> None:
-    """Default ports are spelled out or not; everything else makes a stranger."""
+    """Default ports may be omitted."""
     assert same_origin(URL("https://a.test/x"), URL("https://a.test:443/y"))
     for other in ("http://a.test:443", "https://a.test:444", "https://b.test"):
         assert not same_origin(URL("https://a.test"), URL(other))

@@ -1,4 +1,4 @@
-"""When a registry that was silent is asked again, and with how much patience."""
+"""The circuit breaker, rate limits and pull limits."""
 
 from __future__ import annotations
 
@@ -32,22 +32,21 @@ from eagle_node.registry.health import (
 
 
 def asked(circuit: CircuitBreaker, now: float) -> Permit:
-    """A question that is let through."""
+    """A permit, which must be given."""
     turn = circuit.request_permit(now)
     assert turn is not None
     return turn
 
 
 def opened() -> CircuitBreaker:
-    """After two silences, the second one at 0."""
+    """An open breaker, whose second timeout was at time 0."""
     circuit = CircuitBreaker()
     circuit.timed_out(asked(circuit, -9.0), -6.0)
     circuit.timed_out(asked(circuit, -3.0), 0.0)
     return circuit
 
 
-def test_everybody_asks_until_there_is_silence() -> None:
-    """Without waiting for each other; after the first one with little patience."""
+def test_the_first_timeout_shortens_timeouts_and_blocks_nothing() -> None:
     circuit = CircuitBreaker()
     assert {asked(circuit, 0.0).timeout_s for _ in range(3)} == {None}
     circuit.timed_out(asked(circuit, 0.0), 15.0)
@@ -56,16 +55,14 @@ def test_everybody_asks_until_there_is_silence() -> None:
     assert circuit.request_permit(18.0 + FIRST_PAUSE_S - 0.1) is None
 
 
-def test_one_asks_at_a_time() -> None:
-    """The others are not kept waiting for it."""
+def test_other_requests_fail_at_once_during_a_probe() -> None:
     circuit = opened()
     assert asked(circuit, FIRST_PAUSE_S).is_probe
     assert circuit.request_permit(FIRST_PAUSE_S) is None
     assert circuit.request_permit(1e9) is None
 
 
-def test_pauses_and_patience_grow() -> None:
-    """Twice as long each time; the pause has a limit, patience that of any question."""
+def test_pauses_and_timeouts_double_and_the_pause_has_a_limit() -> None:
     circuit, now = opened(), 0.0
     pauses, patiences = [], []
     for _ in range(5):
@@ -78,8 +75,7 @@ def test_pauses_and_patience_grow() -> None:
     assert patiences == [FIRST_TIMEOUT_S * 2**n for n in range(5)]
 
 
-def test_questions_that_were_under_way_count_once() -> None:
-    """A wave that meets a silence together neither brings it about nor makes it longer."""
+def test_concurrent_timeouts_count_once() -> None:
     circuit = CircuitBreaker()
     wave = [asked(circuit, 0.0) for _ in range(20)]
     for turn in wave:
@@ -100,7 +96,7 @@ def test_questions_that_were_under_way_count_once() -> None:
     )
 )
 def test_there_is_never_more_than_one_probe(steps: list[tuple[str, int, float]]) -> None:
-    """Whatever comes of questions, in whatever order; and the wait is bounded."""
+    """This holds for any order of results, and the pause is bounded."""
     circuit, now = CircuitBreaker(), 0.0
     turns: list[Permit] = []
     for what, which, pause in steps:
@@ -128,14 +124,14 @@ ALICE, BOB = ClientCredentials("Basic a"), ClientCredentials("Basic b")
 
 
 class Scene:
-    """What is known, and the time."""
+    """A `RegistryHealth` with a settable clock."""
 
     def __init__(self) -> None:
         self.now = 50.0
         self.health = RegistryHealth(lambda: self.now)
 
     def admitted(self, reader: Credentials, registry: str = NAME) -> bool:
-        """Whether the registry may be asked for a reader."""
+        """Whether a request with these credentials is admitted."""
         try:
             self.health.admit(registry, reader)
         except (Denied, Unavailable):
@@ -143,7 +139,7 @@ class Scene:
         return True
 
     def silent(self) -> None:
-        """It is asked twice in vain, just now."""
+        """Record two timeouts."""
         for _ in range(2):
             turn = self.health.admit(NAME, ALICE)
             self.now += 3
@@ -151,18 +147,16 @@ class Scene:
 
     @property
     def as_ever(self) -> Permit:
-        """The leave that is given while nothing is wrong."""
+        """The permit for a healthy registry."""
         return Permit(issued_at=self.now)
 
 
 @pytest.fixture
 def scene() -> Scene:
-    """Nothing is known."""
     return Scene()
 
 
-def test_a_reader_who_was_told_to_wait_waits(scene: Scene) -> None:
-    """To the second; he is told how long."""
+def test_retry_after_blocks_requests_and_reports_the_remaining_time(scene: Scene) -> None:
     scene.health.answered(NAME, ALICE, 429, {"Retry-After": "30"})
     scene.now += 29.5
     with pytest.raises(Denied, match=r"r\.test answered 429; next attempt in 1 s") as caught:
@@ -172,8 +166,7 @@ def test_a_reader_who_was_told_to_wait_waits(scene: Scene) -> None:
     assert scene.admitted(ALICE)
 
 
-def test_a_limit_is_one_readers_at_one_registry(scene: Scene) -> None:
-    """Nobody is locked out by another's appetite."""
+def test_a_rate_limit_applies_to_one_credential_at_one_registry(scene: Scene) -> None:
     scene.health.answered(NAME, ALICE, 429, {"Retry-After": "30"})
     assert not scene.admitted(ALICE)
     assert scene.admitted(BOB)
@@ -184,30 +177,26 @@ def test_a_limit_is_one_readers_at_one_registry(scene: Scene) -> None:
 @pytest.mark.parametrize(
     ("limited", "other"), [(NODE_CREDENTIALS, ANONYMOUS), (ANONYMOUS, NODE_CREDENTIALS)]
 )
-def test_this_nodes_own_login_is_not_an_anonymous_reader(
+def test_the_nodes_login_does_not_share_the_anonymous_rate_limit(
     scene: Scene, limited: Credentials, other: Credentials
 ) -> None:
-    """Registries limit those who show nothing by their address, long before a login."""
     scene.health.answered(NAME, limited, 429, {"Retry-After": "30"})
     assert (scene.admitted(limited), scene.admitted(other)) == (False, True)
 
 
-def test_a_pause_of_a_503_is_kept_as_well(scene: Scene) -> None:
-    """It is a fault, not a refusal."""
+def test_retry_after_of_a_503_blocks_requests_as_unavailable(scene: Scene) -> None:
     scene.health.answered(NAME, NODE_CREDENTIALS, 503, {"Retry-After": "30"})
     with pytest.raises(Unavailable, match="answered 503"):
         scene.health.admit(NAME, NODE_CREDENTIALS)
 
 
 @pytest.mark.parametrize("status", [200, 401, 404, 429, 500, 503])
-def test_without_a_time_nobody_waits(scene: Scene, status: int) -> None:
-    """The next request may fare better."""
+def test_without_retry_after_nothing_is_blocked(scene: Scene, status: int) -> None:
     scene.health.answered(NAME, NODE_CREDENTIALS, status, {})
     assert scene.admitted(NODE_CREDENTIALS)
 
 
-def test_a_limit_of_the_token_service_is_the_registrys(scene: Scene) -> None:
-    """There is no way around it."""
+def test_a_rate_limit_of_the_token_service_blocks_the_registry(scene: Scene) -> None:
     refusal = Denied("slow", status=429, code="X", retry_after="7")
     scene.health.failed(NAME, ALICE, refusal, scene.health.begin())
     assert not scene.admitted(ALICE)
@@ -235,8 +224,7 @@ def test_both_forms_of_retry_after_are_read(value: str, date: str, wait_s: float
     assert retry_after_s({"Retry-After": value, "Date": date}) == wait_s
 
 
-def test_a_silent_registry_is_left_alone_by_all(scene: Scene) -> None:
-    """For a while, so that only one client in it waits, and not for long."""
+def test_an_open_breaker_blocks_all_credentials(scene: Scene) -> None:
     scene.silent()
     with pytest.raises(NoResponse, match="no data; next attempt in 5 s"):
         scene.health.admit(NAME, BOB)
@@ -250,8 +238,7 @@ def test_a_silent_registry_is_left_alone_by_all(scene: Scene) -> None:
     assert scene.health.failures() == []
 
 
-def test_one_question_too_hard_is_no_silence(scene: Scene) -> None:
-    """While others are answered, a list that takes too long to make is its own trouble."""
+def test_a_timeout_is_ignored_while_other_requests_succeed(scene: Scene) -> None:
     turns = [scene.health.admit(NAME, ALICE) for _ in range(3)]
     scene.now += 15
     scene.health.answered(NAME, BOB, 200, {})
@@ -260,8 +247,7 @@ def test_one_question_too_hard_is_no_silence(scene: Scene) -> None:
     assert scene.health.admit(NAME, BOB) == scene.as_ever
 
 
-def test_who_leaves_before_the_answer_leaves_the_question_to_the_next(scene: Scene) -> None:
-    """A client that hangs up says nothing of the registry."""
+def test_a_cancelled_probe_lets_the_next_request_probe(scene: Scene) -> None:
     scene.silent()
     scene.now += FIRST_PAUSE_S
     scene.health.cancelled(NAME, scene.health.admit(NAME, BOB))
@@ -273,8 +259,9 @@ def test_who_leaves_before_the_answer_leaves_the_question_to_the_next(scene: Sce
     [Unavailable("refused"), Denied("no token", status=401, code="X")],
     ids=["fault", "refusal"],
 )
-def test_whoever_says_something_is_not_silent(scene: Scene, error: Unavailable | Denied) -> None:
-    """Neither a refused connection nor a token service's no costs time."""
+def test_refused_connections_and_denials_close_the_breaker(
+    scene: Scene, error: Unavailable | Denied
+) -> None:
     scene.silent()
     scene.now += FIRST_PAUSE_S
     scene.health.failed(NAME, BOB, error, scene.health.admit(NAME, BOB))
@@ -283,15 +270,13 @@ def test_whoever_says_something_is_not_silent(scene: Scene, error: Unavailable |
 
 
 @pytest.mark.parametrize("status", [200, 500])
-def test_an_answer_ends_the_silence(scene: Scene, status: int) -> None:
-    """Whatever it says, and whoever has asked."""
+def test_any_response_closes_the_breaker(scene: Scene, status: int) -> None:
     scene.silent()
     scene.health.answered(NAME, ALICE, status, {})
     assert scene.health.admit(NAME, BOB) == scene.as_ever
 
 
-def test_another_nodes_word_makes_for_little_patience(scene: Scene) -> None:
-    """It may be that node's own trouble: everybody may ask, and an answer ends the doubt."""
+def test_another_nodes_timeout_only_shortens_timeouts_until_a_response(scene: Scene) -> None:
     scene.health.reported_silent(NAME)
     for _ in range(2):
         turn = scene.health.admit(NAME, ALICE)
@@ -305,8 +290,7 @@ def test_another_nodes_word_makes_for_little_patience(scene: Scene) -> None:
     assert scene.health.admit(NAME, ALICE) == scene.as_ever
 
 
-def test_an_answer_to_another_node_ends_the_trouble(scene: Scene) -> None:
-    """If it is newer than the trouble; this node may ask again, and tells of none meanwhile."""
+def test_a_newer_response_to_another_node_clears_the_failure(scene: Scene) -> None:
     scene.silent()
     scene.now += 3
     scene.health.reported_alive(NAME, 3.0)
@@ -316,14 +300,12 @@ def test_an_answer_to_another_node_ends_the_trouble(scene: Scene) -> None:
     assert scene.health.failures() == []
 
 
-def test_other_faults_keep_nobody_from_asking(scene: Scene) -> None:
-    """A refused connection costs no time."""
+def test_fast_failures_block_no_requests(scene: Scene) -> None:
     scene.health.failed(NAME, NODE_CREDENTIALS, Unavailable("refused"), scene.health.begin())
     assert scene.admitted(NODE_CREDENTIALS)
 
 
-def test_what_nobody_asks_any_more_is_forgotten(scene: Scene) -> None:
-    """A mistyped name is in trouble for ever otherwise; one that is asked stays."""
+def test_an_old_failure_is_forgotten(scene: Scene) -> None:
     for name in ("mistyped.test", NAME):
         scene.health.failed(
             name, NODE_CREDENTIALS, Unavailable("does not resolve"), scene.health.begin()
@@ -340,8 +322,7 @@ def test_what_nobody_asks_any_more_is_forgotten(scene: Scene) -> None:
     assert scene.health.failures() == []
 
 
-def test_trouble_is_told_until_it_is_over(scene: Scene) -> None:
-    """With its latest reason and since when; a client's own mistakes are none."""
+def test_a_failure_is_reported_with_reason_and_duration_until_it_ends(scene: Scene) -> None:
     scene.health.failed(NAME, NODE_CREDENTIALS, Unavailable("refused"), scene.health.begin())
     scene.now += 10
     scene.health.answered(NAME, NODE_CREDENTIALS, 503, {"Retry-After": "20"})
@@ -353,7 +334,7 @@ def test_trouble_is_told_until_it_is_over(scene: Scene) -> None:
     assert scene.health.failures() == []
 
 
-def test_what_is_noted_is_bounded(scene: Scene) -> None:
+def test_the_recorded_state_is_bounded(scene: Scene) -> None:
     """Names and credentials come from outside."""
     for number in range(5000):
         scene.health.answered(
@@ -376,12 +357,11 @@ class Limits:
         self.quotas = PullLimits(self.metrics.pulls_remaining, lambda: self.now)
 
     def note(self, registry: str, headers: dict[str, str]) -> None:
-        """An answer; names of headers have no case."""
+        """Record a response. Header names are case-insensitive."""
         self.quotas.record(registry, CIMultiDict(headers))
 
 
-def test_the_last_word_counts_until_its_time_is_over() -> None:
-    """As Docker Hub says it; the metric has the same number."""
+def test_a_pull_limit_is_reported_until_its_window_ends() -> None:
     scene = Limits()
     scene.note("docker.io", HUB)
     scene.note("docker.io", {"Content-Type": "a/b"})
@@ -397,8 +377,7 @@ def test_the_last_word_counts_until_its_time_is_over() -> None:
     assert by_label(scene.metrics.pulls_remaining) == {}
 
 
-def test_what_registries_say_is_bounded() -> None:
-    """In count and in size; what is no number is passed over."""
+def test_pull_limits_are_bounded_and_malformed_ones_ignored() -> None:
     scene = Limits()
     for value in ("", "-1", "many", "\u0661"):
         scene.note("odd.test", HUB | {"ratelimit-limit": value})

@@ -68,8 +68,8 @@ def test_a_layer_that_comes_twice_is_one_blob() -> None:
         layer(b"f", OCI + "layer.nondistributable.v1.tar+gzip"),
     ],
 )
-def test_layers_that_are_elsewhere_are_left_out(foreign: Any) -> None:
-    """Their registry does not have them, and this program dials no address out of a manifest."""
+def test_foreign_layers_are_skipped(foreign: Any) -> None:
+    """The registry does not have them, and the node connects to no URL from a manifest."""
     assert image_blobs(manifest(foreign, layer(b"own"))) == names(b"config", b"own")
 
 
@@ -80,8 +80,7 @@ def test_only_the_media_type_makes_a_layer_foreign(urls: list[str]) -> None:
     assert image_blobs(body) == all_image_blobs(body, image="app") == names(b"config", b"own")
 
 
-def test_who_wants_all_blobs_gets_all_or_an_error() -> None:
-    """However many there are; a layer that cannot be fetched is named."""
+def test_all_image_blobs_returns_every_blob_or_raises() -> None:
     many = [str(n).encode() for n in range(1000)]
     foreign = layer(b"f", DOCKER + "image.rootfs.foreign.diff.tar.gzip")
     body = manifest(foreign, *map(layer, many))
@@ -106,8 +105,7 @@ def test_who_wants_all_blobs_gets_all_or_an_error() -> None:
         {"digest": digest_of(b"x"), "size": 1},
     ],
 )
-def test_a_malformed_description_is_left_out(odd: Any) -> None:
-    """Those beside it are not harmed."""
+def test_a_malformed_descriptor_is_skipped(odd: Any) -> None:
     assert image_blobs(manifest(odd, layer(b"own"))) == names(b"config", b"own")
 
 
@@ -125,13 +123,12 @@ def test_a_malformed_description_is_left_out(odd: Any) -> None:
     ],
     ids=["empty", "list", "no text", "deep", "index", "schema 1", "odd", "huge"],
 )
-def test_what_is_no_images_manifest_names_nothing(body: bytes) -> None:
-    """An index above all: of its manifests a client wants one."""
+def test_other_content_than_an_image_manifest_has_no_blobs(body: bytes) -> None:
     assert image_blobs(body) == ()
 
 
 def test_the_number_of_blobs_is_bounded() -> None:
-    """A manifest is written by strangers."""
+    """A manifest is untrusted input."""
     assert len(image_blobs(manifest(*(layer(str(n).encode()) for n in range(1000))))) == 256
 
 
@@ -170,14 +167,12 @@ def test_another_default_registry_has_no_library() -> None:
 @pytest.mark.parametrize(
     "text", ["", ":", "@", "App", "a//b", "ghcr.io/", "a:b:c", "https://a/b", "a b", "-/a"]
 )
-def test_what_names_no_image_is_refused(text: str) -> None:
-    """With an error that says why."""
+def test_an_invalid_image_name_is_refused(text: str) -> None:
     with pytest.raises(BadName):
         parse_image(text, default_registry="docker.io")
 
 
-def test_a_malformed_digest_is_told() -> None:
-    """As such."""
+def test_a_malformed_digest_has_its_own_error() -> None:
     with pytest.raises(BadDigest):
         parse_image("a@sha256:0", default_registry="docker.io")
 
@@ -250,8 +245,9 @@ async def test_an_index_leads_to_the_image_of_a_platform(repository: Repository)
         await repository.choose(index, "linux/s390x")
 
 
-async def test_an_index_may_name_indexes_and_no_platforms(repository: Repository) -> None:
-    """Configs tell them then."""
+async def test_nested_indexes_without_platforms_are_resolved_by_the_configs(
+    repository: Repository,
+) -> None:
     inner = repository.index(repository.image("linux/arm64"), repository.image("linux/amd64"))
     index = repository.index(repository.index(inner), repository.image("linux/s390x"))
     for platform in ("linux/amd64", "linux/s390x"):
@@ -261,8 +257,9 @@ async def test_an_index_may_name_indexes_and_no_platforms(repository: Repository
         await repository.choose(index, "linux/386")
 
 
-async def test_an_image_without_an_index_is_what_it_is(repository: Repository) -> None:
-    """Unless a platform was asked for."""
+async def test_an_image_without_an_index_matches_unless_a_platform_is_required(
+    repository: Repository,
+) -> None:
     image = repository.image("linux/arm64")
     assert await repository.choose(image, "linux/amd64") == ["linux/arm64"]
     assert await repository.choose(image, "linux/arm64", strict=True) == ["linux/arm64"]
@@ -270,8 +267,7 @@ async def test_an_image_without_an_index_is_what_it_is(repository: Repository) -
         await repository.choose(image, "linux/amd64", strict=True)
 
 
-async def test_what_an_image_may_cost_is_bounded(repository: Repository) -> None:
-    """Indexes within indexes, and manifests in one."""
+async def test_the_numbers_of_indexes_and_manifests_are_bounded(repository: Repository) -> None:
     nested = repository.image("linux/amd64")
     for _ in range(100):
         nested = repository.index(nested)
@@ -322,37 +318,32 @@ def test_a_host_runs_older_variants(wanted: str, known: list[str], best: str | N
     assert best_platform(wanted, known) == best
 
 
-def test_a_platform_that_the_image_is_not_made_for_is_told() -> None:
-    """With those that it is made for."""
+def test_a_missing_platform_lists_the_available_ones() -> None:
     known = ["linux/arm64", "", "unknown/unknown", "linux/amd64"]
     told = str(no_such_platform("app", "linux/s390x", known))
     assert told == "app is not made for linux/s390x, but for linux/amd64, linux/arm64"
     assert "names no platform" in str(no_such_platform("chart", "linux/s390x", [""]))
 
 
-def test_an_image_is_no_index() -> None:
-    """It has no platform to choose."""
+def test_an_image_manifest_has_no_index_entries() -> None:
     assert index_entries(b'{"layers": []}') is None
 
 
 @pytest.mark.parametrize(
     "body", [b"", b"[]", b'{"manifests": [1]}', b'{"manifests": [{"digest": "sha256:0"}]}']
 )
-def test_a_broken_manifest_is_told(body: bytes) -> None:
-    """As the registry's fault."""
+def test_a_malformed_index_is_unavailable(body: bytes) -> None:
     with pytest.raises(Unavailable, match="the registry sent"):
         index_entries(body)
 
 
-def test_the_default_is_this_host() -> None:
-    """As Go names it."""
+def test_the_default_platform_is_this_hosts() -> None:
     assert parse_platform("").startswith("linux/")
     assert "x86" not in parse_platform("")
 
 
 @pytest.mark.parametrize("text", ["linux", "Linux/amd64", "linux/", "a/b/c/d", "linux/amd 64"])
-def test_what_is_no_platform_is_refused(text: str) -> None:
-    """With examples."""
+def test_an_invalid_platform_is_refused_with_examples(text: str) -> None:
     with pytest.raises(UsageError, match="is not like linux/amd64"):
         parse_platform(text)
 

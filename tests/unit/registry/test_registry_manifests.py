@@ -1,4 +1,4 @@
-"""What is remembered of manifests, for whom, and for how long."""
+"""The manifest cache and its store."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ BY_DIGEST = replace(TAG, reference=DIGEST)
 
 
 class Registry(RegistryApi):
-    """A source that says what it is told to say."""
+    """A scripted source."""
 
     def __init__(self) -> None:
         self.answer: Manifest | EagleError = ANSWER
@@ -65,7 +65,7 @@ class Registry(RegistryApi):
 
 
 class Scene:
-    """Manifests before a registry, and the time."""
+    """A manifest cache, its registry and a settable clock."""
 
     def __init__(self, store: ManifestStore, *, tag_ttl_s: float = 5.0) -> None:
         self.now = 1000.0
@@ -89,12 +89,11 @@ async def store() -> AsyncIterator[ManifestStore]:
 
 @pytest.fixture
 def scene(store: ManifestStore) -> Scene:
-    """A seeder's: it remembers tags for a moment."""
+    """A seeder's cache, which has a tag TTL."""
     return Scene(store)
 
 
-async def test_a_tag_is_asked_for_once_in_its_time(scene: Scene) -> None:
-    """With its age told; then again."""
+async def test_a_tag_is_cached_for_its_ttl_and_reports_its_age(scene: Scene) -> None:
     await scene.get(TAG)
     scene.now += 4
     assert (await scene.get(TAG)).age_s == 4
@@ -104,8 +103,8 @@ async def test_a_tag_is_asked_for_once_in_its_time(scene: Scene) -> None:
     assert len(scene.registry.asked) == 2
 
 
-async def test_each_reader_and_form_is_a_question_of_its_own(scene: Scene) -> None:
-    """Another reader, or other media types; the answer to a GET is good for a HEAD, too."""
+async def test_tags_are_cached_per_credentials_and_accept(scene: Scene) -> None:
+    """A cached GET also serves a HEAD."""
     await scene.get(replace(TAG, accept=("a/b, c/d",)))
     await scene.get(replace(HEAD, accept=("c/d", "a/b;q=0.5")))
     assert len(scene.registry.asked) == 1
@@ -115,13 +114,13 @@ async def test_each_reader_and_form_is_a_question_of_its_own(scene: Scene) -> No
     assert len(scene.registry.asked) == 4
 
 
-async def test_what_is_in_the_store_costs_no_get(scene: Scene) -> None:
-    """Registries that limit pulls count GETs: a HEAD tells whether a tag still names the same."""
+async def test_a_stored_manifest_is_revalidated_with_head(scene: Scene) -> None:
+    """Pull limits count only GETs."""
     scene.registry.honest = True
     for _ in range(3):
         await scene.get(HEAD)
         assert (await scene.get(TAG)).body == BODY
-        scene.now += 301  # past what is remembered of tags and rights
+        scene.now += 301  # after tags and permissions have expired
         assert (await scene.get(BY_DIGEST)).body == BODY
     assert [each.method for each in scene.registry.asked].count("GET") == 1
     newer = b"[]"
@@ -130,8 +129,8 @@ async def test_what_is_in_the_store_costs_no_get(scene: Scene) -> None:
     assert (await scene.get(TAG)).body == newer
 
 
-async def test_a_refused_head_is_asked_again_as_a_get(scene: Scene) -> None:
-    """Some registries know no HEAD, and only the answer to a GET tells why it is refused."""
+async def test_a_denied_head_is_repeated_as_get(scene: Scene) -> None:
+    """Some registries do not support HEAD, and only a GET returns the reason."""
     await scene.get(TAG)
     scene.now += 5
     scene.registry.knows_head = False
@@ -145,8 +144,7 @@ BOTH = replace(TAG, accept=(f"{OCI_MANIFEST}, {OCI_INDEX}",))
 SINGLE = replace(TAG, accept=(OCI_MANIFEST,))
 
 
-async def test_in_an_outage_a_tag_answers_what_is_accepted(scene: Scene) -> None:
-    """One client's manifest for linux/amd64 is not the answer for one that takes an index."""
+async def test_a_stale_tag_matches_the_clients_accept_header(scene: Scene) -> None:
     for asked, answer in ((BOTH, INDEX), (SINGLE, IMAGE)):
         scene.registry.answer = answer
         await scene.get(asked)
@@ -158,8 +156,7 @@ async def test_in_an_outage_a_tag_answers_what_is_accepted(scene: Scene) -> None
         assert (head.digest, head.media_type) == (answer.digest, answer.media_type)
 
 
-async def test_in_an_outage_the_wrong_manifest_is_no_answer(scene: Scene) -> None:
-    """The registry's failure is, if the node knows only what others accept."""
+async def test_an_outage_is_an_error_if_no_stored_manifest_matches_accept(scene: Scene) -> None:
     scene.registry.answer = IMAGE
     await scene.get(SINGLE)
     scene.registry.answer = Unavailable("down")
@@ -168,8 +165,7 @@ async def test_in_an_outage_the_wrong_manifest_is_no_answer(scene: Scene) -> Non
         await scene.get(BOTH)
 
 
-async def test_a_reader_does_not_profit_from_anothers_yes(scene: Scene) -> None:
-    """Neither by tag nor by digest, while the other's answer is remembered."""
+async def test_a_permission_does_not_apply_to_another_client(scene: Scene) -> None:
     await scene.get(TAG, ClientCredentials("Basic a"))
     scene.registry.answer = Denied("no", status=403, code="DENIED")
     for asked in (TAG, BY_DIGEST, HEAD):
@@ -180,16 +176,14 @@ async def test_a_reader_does_not_profit_from_anothers_yes(scene: Scene) -> None:
     assert (await scene.get(TAG, ClientCredentials("Basic a"))).body == BODY
 
 
-async def test_who_may_read_a_manifest_knows_of_no_blob(scene: Scene) -> None:
-    """Registries do not serve a manifest's digest as a blob: a HEAD has to be refused as a GET."""
+async def test_a_manifest_permission_does_not_apply_to_a_blob_with_its_digest(scene: Scene) -> None:
     await scene.get(BY_DIGEST)
     blob = BlobRef(TAG.repository, DIGEST)
     assert scene.memory.get(blob, ANONYMOUS) is None
     assert await scene.memory.get_stale(blob, ANONYMOUS) is None
 
 
-async def test_a_refusal_is_remembered_as_briefly(scene: Scene) -> None:
-    """A tag that is not there yet may be there soon; a limit is no word on the tag."""
+async def test_a_denial_is_cached_for_the_tag_ttl_but_a_rate_limit_is_not(scene: Scene) -> None:
     scene.registry.answer = Denied("unknown", status=404, code="MANIFEST_UNKNOWN")
     for _ in range(3):
         with pytest.raises(Denied):
@@ -203,16 +197,14 @@ async def test_a_refusal_is_remembered_as_briefly(scene: Scene) -> None:
     assert len(scene.registry.asked) == 3
 
 
-async def test_a_fresh_question_is_always_asked(scene: Scene) -> None:
-    """And its answer is for those who ask later."""
+async def test_no_cache_bypasses_and_updates_the_cache(scene: Scene) -> None:
     await scene.get(BY_DIGEST)
     await scene.get(replace(TAG, no_cache=True))
     await scene.get(replace(BY_DIGEST, no_cache=True))
     assert len(scene.registry.asked) == 3
 
 
-async def test_what_was_pushed_here_is_asked_for_anew(scene: Scene) -> None:
-    """Tags and digests alike, whatever is remembered; others come from memory."""
+async def test_a_pushed_tag_or_digest_bypasses_the_cache(scene: Scene) -> None:
     for asked in (TAG, BY_DIGEST, HEAD):
         await scene.get(asked)
     scene.manifests.invalidate(TAG.repository, TAG.reference)
@@ -223,16 +215,15 @@ async def test_what_was_pushed_here_is_asked_for_anew(scene: Scene) -> None:
     assert scene.registry.changed == [TAG.repository] * 2
 
 
-async def test_a_node_remembers_no_tags(store: ManifestStore) -> None:
-    """Else they would be as old as the memories of node and seeder together."""
+async def test_only_seeders_cache_tags(store: ManifestStore) -> None:
+    """Otherwise the TTLs of node and seeder would add up."""
     scene = Scene(store, tag_ttl_s=0.0)
     await scene.get(TAG)
     await scene.get(TAG)
     assert len(scene.registry.asked) == 2
 
 
-async def test_a_yes_ends_when_it_was_said_to(scene: Scene) -> None:
-    """An answer that was a memory already counts for the rest of its time."""
+async def test_a_forwarded_permission_retains_its_age(scene: Scene) -> None:
     scene.registry.answer = replace(ANSWER, age_s=298.0)
     await scene.get(BY_DIGEST)
     assert (await scene.get(BY_DIGEST)).age_s == 298.0
@@ -241,8 +232,7 @@ async def test_a_yes_ends_when_it_was_said_to(scene: Scene) -> None:
     assert len(scene.registry.asked) == 2
 
 
-async def test_while_the_registry_cannot_say_its_last_word_counts(scene: Scene) -> None:
-    """Within the limit, for those to whom it was said; the manifest comes from the store."""
+async def test_authorized_clients_get_a_stale_manifest_up_to_the_limit(scene: Scene) -> None:
     await scene.get(TAG, ClientCredentials("Basic a"))
     for trouble in (Unavailable("down"), Denied("wait", status=429, code="X")):
         scene.registry.answer = trouble
@@ -258,8 +248,7 @@ async def test_while_the_registry_cannot_say_its_last_word_counts(scene: Scene) 
         await scene.get(TAG, ClientCredentials("Basic a"))
 
 
-async def test_an_old_word_from_elsewhere_is_no_news(scene: Scene) -> None:
-    """It is kept with its age, and asked for again."""
+async def test_a_stale_response_from_a_seeder_is_requested_again(scene: Scene) -> None:
     scene.registry.answer = replace(ANSWER, age_s=3000.0, stale=True)
     assert (await scene.get(TAG)).stale
     assert (await scene.get(TAG)).stale
@@ -283,10 +272,9 @@ async def test_an_old_word_from_elsewhere_is_no_news(scene: Scene) -> None:
          DigestMismatch),
     ],
 )  # fmt: skip
-async def test_a_seeder_is_not_believed(
+async def test_a_seeders_manifest_is_verified(
     scene: Scene, asked: ManifestQuery, answer: Manifest, error: type[EagleError]
 ) -> None:
-    """Bytes have the digest that they are said to have, or go no further."""
     scene.registry.answer = answer
     with pytest.raises(error):
         await scene.get(asked)
@@ -295,8 +283,9 @@ async def test_a_seeder_is_not_believed(
         await scene.get(asked)
 
 
-async def test_a_registry_opens_only_what_it_has_sent(scene: Scene, store: ManifestStore) -> None:
-    """One that answers a HEAD with another's digest does not get that one's manifest."""
+async def test_a_registry_authorizes_only_manifests_that_it_has_sent(
+    scene: Scene, store: ManifestStore
+) -> None:
     await scene.get(TAG, ClientCredentials("Basic a"))
     other = Repository("other.test", "any")
     scene.registry.answer = replace(ANSWER, body=b"")
@@ -311,10 +300,9 @@ async def test_a_registry_opens_only_what_it_has_sent(scene: Scene, store: Manif
 
 @pytest.mark.parametrize("status", [401, 403, 404])
 @pytest.mark.parametrize("refused", [TAG, BY_DIGEST])
-async def test_a_refusal_voids_what_was_permitted(
+async def test_a_denial_revokes_the_clients_permissions_by_tag_and_digest(
     scene: Scene, refused: ManifestQuery, status: int
 ) -> None:
-    """By tag and by digest, also once the registry is down; others keep what they had."""
     for reader in ("Basic a", "Basic b"):
         await scene.get(TAG, ClientCredentials(reader))
     scene.registry.answer = Denied("no", status=status, code="DENIED")
@@ -329,7 +317,7 @@ async def test_a_refusal_voids_what_was_permitted(
         assert (await scene.get(asked, ClientCredentials("Basic b"))).stale
 
 
-async def test_an_answer_that_proves_nothing_opens_nothing_that_is_kept(scene: Scene) -> None:
+async def test_an_untrusted_seeder_cannot_authorize_a_stored_manifest(scene: Scene) -> None:
     """A node without a cluster key may name a private manifest's digest for any tag."""
     await scene.get(BY_DIGEST, ClientCredentials("Basic a"))
     scene.registry.answer = replace(ANSWER, body=b"", authorizes=False)
@@ -349,8 +337,7 @@ def _manifest(number: int, size: int) -> StoredManifest:
     return StoredManifest(digest=digest_of(body), media_type="a/b", body=body)
 
 
-async def test_manifests_take_so_many_bytes_and_no_more(tmp_path: Path) -> None:
-    """The least recently used go; one that is larger than all that may be kept is not kept."""
+async def test_the_store_evicts_by_lru_and_skips_oversized_manifests(tmp_path: Path) -> None:
     path, sizes = tmp_path / "manifests.sqlite", list[int]()
     async with ManifestStore(path, max_bytes=4 * MIB) as store:
         store.on_size.append(sizes.append)
@@ -367,13 +354,13 @@ async def test_manifests_take_so_many_bytes_and_no_more(tmp_path: Path) -> None:
 
 
 def test_manifests_share_the_limit_of_the_cache() -> None:
-    """A sixteenth of it, but room for a few large ones; without a limit 256 MiB."""
+    """They get a sixteenth of it, within a minimum and 256 MiB."""
     limits = (0, 10 * MIB, 50 * MIB, 1024 * MIB, 1 << 50)
     assert [manifest_bytes(limit) // MIB for limit in limits] == [256, 10, 16, 64, 256]
 
 
 async def test_the_store_keeps_manifests_and_tags_over_a_restart(tmp_path: Path) -> None:
-    """Of a tag, the last answer to each kind of client; the latest comes first."""
+    """A tag has one response per ``Accept``, newest first."""
     path, stored = tmp_path / "manifests.sqlite", _manifest(0, 9)
     answers = [
         TagResponse(digest=digest_of(each), media_type="a/b", accepts=frozenset(accepts))
@@ -393,8 +380,7 @@ async def test_the_store_keeps_manifests_and_tags_over_a_restart(tmp_path: Path)
         assert await store.tagged(Repository("other.test", "team/app"), "latest") == []
 
 
-async def test_tags_of_an_older_version_are_kept(tmp_path: Path) -> None:
-    """It did not note what a client accepts, so its answers are nobody's for certain."""
+async def test_tags_of_an_older_schema_are_migrated_without_accept(tmp_path: Path) -> None:
 
     class Older(TableStore):
         MIGRATIONS = ManifestStore.MIGRATIONS[:3]

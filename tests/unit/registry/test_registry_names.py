@@ -82,7 +82,7 @@ def test_registry_names_have_one_spelling(text: str, name: str) -> None:
         "exämple.test",
     ],
 )
-def test_what_is_no_host_and_port_is_no_registry(text: str) -> None:
+def test_an_invalid_registry_name_is_refused(text: str) -> None:
     """Schemes, paths, users, zones and malformed hosts are refused, and the text says which."""
     with pytest.raises(BadName, match=r"registry name|IPv6") as caught:
         parse_registry(text)
@@ -104,7 +104,7 @@ def test_repository_names_of_the_grammar_pass(name: str) -> None:
     assert parse_repository_name(name) == name
 
 
-def test_a_malformed_tag_is_a_manifest_that_nobody_has() -> None:
+def test_a_malformed_tag_is_a_404() -> None:
     """The conformance suite asks for 404 on ``.INVALID_MANIFEST_NAME``."""
     for text in (".INVALID_MANIFEST_NAME", "", "a" * 129, "-a", "a/b"):
         with pytest.raises(BadName) as caught:
@@ -139,10 +139,7 @@ def test_names_read_like_references() -> None:
         ("https://[2001:db8::1]:5000/", "[2001:db8::1]:5000"),
     ],
 )
-def test_a_url_names_its_registry_without_a_port_that_goes_without_saying(
-    url: str, name: str
-) -> None:
-    """As image references do."""
+def test_a_registry_name_omits_the_default_port(url: str, name: str) -> None:
     assert authority_of(URL(url)) == name
 
 
@@ -178,7 +175,7 @@ def test_each_endpoint_has_its_route(path: str, expected: Route) -> None:
 @pytest.mark.parametrize("kind", ["blobs", "manifests", "referrers"])
 @pytest.mark.parametrize("digest", ["sha512:" + "0" * 128, "blake3:ab", "sha512+b64u:A-b_="])
 def test_other_algorithms_have_a_route_of_their_own(kind: str, digest: str) -> None:
-    """Nothing is kept under a name that cannot be verified."""
+    """Content that cannot be verified is not cached."""
     expected = OtherDigestRoute(Repository("ghcr.io", "a/b"), kind, digest)
     found = route(f"/v2/a/b/{kind}/{digest}", ns="ghcr.io")
     assert (found, found.path) == (expected, f"/v2/a/b/{kind}/{digest}")
@@ -258,7 +255,7 @@ def test_docker_hubs_official_images_are_in_library() -> None:
         "/v2/é/manifests/v1",
     ],
 )
-def test_paths_that_could_be_read_twice_are_refused(path: str) -> None:
+def test_ambiguous_paths_are_refused(path: str) -> None:
     """Encoding, relative and empty elements, and excess length are 400."""
     with pytest.raises(BadName) as caught:
         route(path)
@@ -266,8 +263,7 @@ def test_paths_that_could_be_read_twice_are_refused(path: str) -> None:
 
 
 @pytest.mark.parametrize("path", ["/", "/v1/", "/v20", "/v2/a/b", "/v2/a/tags/", "/v2/a/tags/x"])
-def test_what_is_no_endpoint_is_not_found(path: str) -> None:
-    """A fast 404, as clients expect of a mirror that cannot help."""
+def test_an_unknown_endpoint_is_a_404(path: str) -> None:
     with pytest.raises(BadName) as caught:
         route(path)
     assert caught.value.status == 404
@@ -324,8 +320,7 @@ def test_each_error_has_its_status_and_code(error: EagleError, status: int, code
     assert headers["Content-Type"] == "application/json"
 
 
-def test_a_refusal_carries_what_the_client_needs_to_do_better() -> None:
-    """The origin's challenge and its retry time reach the client."""
+def test_a_denial_has_the_challenge_and_retry_after_headers() -> None:
     _, headers, _ = oci_error(
         Denied("x", status=401, code="UNAUTHORIZED", challenge='Basic realm="r"', retry_after="7")
     )

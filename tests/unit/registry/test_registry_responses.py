@@ -1,4 +1,4 @@
-"""Which answers to a blob request are believed."""
+"""Validation of registry responses."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from eagle_node.registry.responses import (
 
 
 def size_of(asked: RequestedRange, status: int, **headers: str) -> int | None:
-    """The size that an answer tells."""
+    """The blob size in a response."""
     named = {key.replace("_", "-"): value for key, value in headers.items()}
     return whole_size(asked, status, named, source="it", subject="blob")
 
@@ -51,8 +51,7 @@ def test_an_empty_interval_cannot_be_asked_for() -> None:
             RequestedRange(start=start, stop=stop)
 
 
-def test_a_whole_answer_tells_its_size_or_not() -> None:
-    """Whatever was asked for."""
+def test_the_size_of_a_200_is_its_content_length_if_any() -> None:
     assert size_of(RequestedRange(start=5, stop=10), 200, Content_Length="100") == 100
     assert size_of(RequestedRange(start=0, stop=None), 200) is None
 
@@ -61,24 +60,21 @@ def test_a_whole_answer_tells_its_size_or_not() -> None:
     "content_range",
     ["", "bytes 5-9/*", "bytes */100", "bytes 0-4/100", "bytes 5-8/100", "bytes 5-10/100", "x"],
 )
-def test_a_partial_answer_is_the_part_that_was_asked_for(content_range: str) -> None:
-    """Other offsets, or an unknown size, would splice wrong bytes."""
+def test_a_206_must_have_the_requested_range_and_a_size(content_range: str) -> None:
     asked = RequestedRange(start=5, stop=10)
     assert size_of(asked, 206, Content_Range="bytes 5-9/100", Content_Length="5") == 100
     with pytest.raises(Unavailable):
         size_of(asked, 206, Content_Range=content_range)
 
 
-def test_a_partial_answer_must_agree_with_its_length() -> None:
-    """Content-Length and Content-Range count the same bytes."""
+def test_content_range_and_content_length_must_agree() -> None:
     with pytest.raises(Unavailable):
         size_of(
             RequestedRange(start=5, stop=10), 206, Content_Range="bytes 5-9/100", Content_Length="6"
         )
 
 
-def test_an_unasked_partial_answer_is_refused() -> None:
-    """A 206 to a plain GET is not the blob."""
+def test_a_206_without_a_range_request_is_refused() -> None:
     with pytest.raises(Unavailable, match="without the requested range"):
         size_of(RequestedRange(start=0, stop=None), 206, Content_Range="bytes 0-9/10")
 
@@ -89,15 +85,14 @@ def test_a_range_that_reaches_over_the_end_is_clamped() -> None:
 
 
 @pytest.mark.parametrize("media_type", ["text/html; charset=utf-8", "TEXT/HTML"])
-def test_a_web_page_is_seen_through(media_type: str) -> None:
+def test_a_web_page_is_refused(media_type: str) -> None:
     """Login pages come with status 200 as well."""
     check_content_type({"Content-Type": "application/octet-stream"}, source="it", subject="blob")
     with pytest.raises(Unavailable, match="web page"):
         check_content_type({"Content-Type": media_type}, source="it", subject="blob")
 
 
-def test_a_coding_is_told_unless_it_is_none() -> None:
-    """``identity`` changes nothing (RFC 9110 section 12.5.3)."""
+def test_identity_is_not_a_content_coding() -> None:
     assert content_coding({}) == ""
     assert content_coding({"Content-Encoding": "Identity"}) == ""
     assert content_coding({"Content-Encoding": " GZIP"}) == "gzip"
@@ -109,7 +104,7 @@ OTHER = digest_of(b"other")
 
 
 def made(body: bytes | None, reference: str, told: str | None = None) -> Manifest:
-    """The reply of a registry that tells ``told`` as the digest."""
+    """The manifest of a response with the digest header ``told``."""
     headers = {"Content-Type": "application/vnd.oci.image.index.v1+json; charset=utf-8"}
     if told is not None:
         headers["Docker-Content-Digest"] = told
@@ -135,8 +130,7 @@ def test_a_digest_that_does_not_fit_is_wrong_content(
         made(body, reference, told)
 
 
-def test_a_head_tells_what_its_headers_tell() -> None:
-    """The digest asked for stands in for one that is missing or of an unknown algorithm."""
+def test_a_head_uses_its_digest_header_or_else_the_requested_digest() -> None:
     assert made(None, "v1").digest is None
     assert made(None, "v1", DIGEST).digest == DIGEST
     assert made(None, DIGEST, "sha512:00").digest == DIGEST
@@ -144,8 +138,7 @@ def test_a_head_tells_what_its_headers_tell() -> None:
 
 
 @pytest.mark.parametrize("body", [BODY, None])
-def test_what_has_no_sha256_of_its_bytes_cannot_be_verified(body: bytes | None) -> None:
-    """A tag that was pushed under a SHA-512 digest, and docker's schema 1."""
+def test_sha512_and_schema_1_manifests_are_unverifiable(body: bytes | None) -> None:
     with pytest.raises(Unverifiable, match="sha512"):
         made(body, "v1", f"sha512:{'0' * 128}")
     schema_1 = {"Content-Type": "application/vnd.docker.distribution.manifest.v1+prettyjws"}
@@ -175,8 +168,8 @@ def test_accept_headers_are_a_set(headers: tuple[str, ...], types: set[str]) -> 
     assert accepted(headers) == types
 
 
-def test_what_is_read_of_a_request_is_bounded() -> None:
-    """Each set is kept with the tag."""
+def test_accepted_media_types_are_bounded() -> None:
+    """They are stored with the tag."""
     found = accepted([",".join(f"a/{'x' * 999}{n}" for n in range(9)), *map(str, range(999))])
     assert len(found) <= 32
     assert max(map(len, found)) <= 255
@@ -195,10 +188,9 @@ def test_what_is_read_of_a_request_is_bounded() -> None:
         ({ANY, DOCKER_MANIFEST}, DOCKER_MANIFEST, {OCI_INDEX, DOCKER_LIST, "a/b"}, True),
     ],
 )
-def test_a_manifest_may_stand_for_an_index(
+def test_a_manifest_is_reused_only_if_its_client_accepted_the_same_indexes(
     accepts: set[str], media_type: str, then: set[str], same: bool
 ) -> None:
-    """Unless the client that got it would have taken an index as well."""
     assert is_same_response(accepts, media_type=media_type, accepted_then=then) == same
 
 
@@ -213,8 +205,7 @@ def test_a_manifest_may_stand_for_an_index(
         (451, "UNSUPPORTED"),
     ],
 )
-def test_a_4xx_is_the_origins_no(status: int, code: str) -> None:
-    """It goes to the client with its own status and the code that fits."""
+def test_a_4xx_is_a_denial_with_its_status_and_code(status: int, code: str) -> None:
     error = error_for_status(
         status,
         {"Retry-After": "9"},
@@ -232,14 +223,14 @@ def test_a_4xx_is_the_origins_no(status: int, code: str) -> None:
 
 
 @pytest.mark.parametrize("status", [204, 300, 304, 408, 425, 500, 502, 503, 504])
-def test_everything_else_is_a_fault(status: int) -> None:
+def test_other_statuses_are_unavailable(status: int) -> None:
     """Another source may do better; 408 in particular never reaches a client."""
     error = error_for_status(status, {}, b"", source="it", subject="that")
     assert isinstance(error, Unavailable)
     assert str(status) in str(error)
 
 
-def test_the_origins_own_words_are_kept() -> None:
+def test_the_registrys_error_message_is_preserved() -> None:
     """Code and message of its first error, without control characters."""
     body = json.dumps({"errors": [{"code": "NAME_UNKNOWN", "message": "no\nsuch repo"}]}).encode()
     error = error_for_status(404, {}, body, source="it", subject="that", not_found="BLOB_UNKNOWN")

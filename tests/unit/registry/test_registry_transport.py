@@ -1,4 +1,4 @@
-"""What is said of a registry that cannot be understood."""
+"""Transport errors and TLS contexts."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ ASKED = aiohttp.RequestInfo(
 )
 
 
-def test_what_is_no_http_is_told_in_a_line() -> None:
-    """The library quotes megabytes of what came: none of that gets into logs and answers."""
+def test_a_response_that_is_not_http_gives_a_one_line_error() -> None:
+    """aiohttp quotes megabytes of it, which must not reach logs and responses."""
     quoted = "Bad status line:\n\n  b'" + "\\x00" * 10**6 + "'\n    ^"
     error = aiohttp.ClientResponseError(ASKED, (), status=400, message=quoted)
     with pytest.raises(Unavailable) as caught, translated("registry r.example", 15.0):
@@ -32,7 +32,7 @@ def test_what_is_no_http_is_told_in_a_line() -> None:
 async def test_python_is_not_stricter_than_container_runtimes(
     own: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Contexts are strict by default from Python 3.13 on: here they are with any."""
+    """Python 3.13 makes contexts strict by default. This test does so on any version."""
     make = ssl.create_default_context
 
     def strict(*arguments: Any, **options: Any) -> ssl.SSLContext:

@@ -1,4 +1,4 @@
-"""A seeder's handler for the tests, and what is asked of it."""
+"""A scripted seeder handler, and example messages."""
 
 from __future__ import annotations
 

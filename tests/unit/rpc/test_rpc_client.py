@@ -49,7 +49,7 @@ from tests.unit.rpc.examples import (
 )
 
 GRPC_CONNECT_S = 20.0
-"""What gRPC gives a connection by default, at the least."""
+"""gRPC's default minimum connect timeout."""
 
 
 @pytest.fixture
@@ -61,7 +61,7 @@ def refusing() -> Address:
 
 @pytest.fixture
 def silent() -> Iterator[Address]:
-    """Connections are made, and nothing is ever said: what a black hole looks like to gRPC."""
+    """A port that accepts connections and never responds."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         yield Address("127.0.0.1", listener.getsockname()[1])
 
@@ -89,8 +89,7 @@ async def test_the_first_reply_does_not_wait_for_the_second() -> None:
         await replies.aclose()
 
 
-async def test_a_seeder_that_falls_silent_is_gone() -> None:
-    """Its connection looks well; the call on it ends, so that the next seeder can be asked."""
+async def test_a_seeder_without_heartbeats_is_unreachable() -> None:
     handler = Handler(REPLIES[0], hang=True)
     async with (
         serving(handler) as seeder,
@@ -103,8 +102,8 @@ async def test_a_seeder_that_falls_silent_is_gone() -> None:
         await asyncio.wait_for(handler.cancelled.wait(), 60)
 
 
-async def test_a_seeder_may_take_its_time_to_the_first_word() -> None:
-    """It may be hashing what it holds."""
+async def test_the_first_reply_has_no_timeout() -> None:
+    """The seeder may be hashing the blob."""
     async with (
         serving(Handler(hang=True)) as seeder,
         SeederClient(heartbeat_timeout_s=0.1) as client,
@@ -145,8 +144,7 @@ async def test_a_seeders_error_is_raised_here(error: EagleError) -> None:
     assert str(error) in str(raised.value)
 
 
-async def test_a_seeders_want_of_room_is_not_ours() -> None:
-    """Another seeder, or this node, may have some."""
+async def test_a_seeders_no_space_error_becomes_unavailable() -> None:
     async with (
         serving(Handler(error=NoSpace("the disk is full"))) as seeder,
         SeederClient() as client,
@@ -181,8 +179,9 @@ async def test_a_cancelled_caller_cancels_the_handler() -> None:
         await asyncio.wait_for(handler.cancelled.wait(), 60)
 
 
-async def test_callers_that_hang_up_are_no_faults(caplog: pytest.LogCaptureFixture) -> None:
-    """Whatever the seeder is about to send them; readers that jump around do it all the time."""
+async def test_a_caller_disconnect_is_not_logged_as_an_error(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     handler = Handler(*[InlineEvent(data=bytes(1 << 20))] * 8)
     async with serving(handler) as seeder, SeederClient() as client:
         for _ in range(20):
@@ -226,7 +225,7 @@ async def test_a_refusing_port_fails_at_once(refusing: Address) -> None:
     assert time.monotonic() - begun < GRPC_CONNECT_S / 2
 
 
-async def test_a_silent_port_fails_within_the_time_for_connecting(silent: Address) -> None:
+async def test_an_unresponsive_port_fails_within_the_connect_timeout(silent: Address) -> None:
     """A dead host costs the configured seconds, not gRPC's twenty."""
     begun = time.monotonic()
     async with SeederClient(connect_timeout_s=0.3) as client:
@@ -266,8 +265,7 @@ async def test_a_dead_seeder_comes_last_for_some_seconds(refusing: Address) -> N
         assert client.live_first([refusing, other]) == [refusing, other]
 
 
-async def test_questions_arrive_as_they_were_asked() -> None:
-    """And the answers as they were given."""
+async def test_requests_and_replies_arrive_unchanged() -> None:
     handler = Handler()
     async with serving(handler) as seeder, SeederClient() as client:
         assert await client.manifest(seeder, QUERY) == replace(MANIFEST, source="peers")
@@ -285,15 +283,15 @@ async def test_questions_arrive_as_they_were_asked() -> None:
     ]
 
 
-async def test_a_manifest_of_another_digest_is_no_answer() -> None:
-    """Whoever calls itself a seeder: the caller turns to the next one, or to the registry."""
+async def test_a_manifest_with_a_wrong_digest_is_refused() -> None:
     async with serving(Handler()) as seeder, SeederClient() as client:
         with pytest.raises(DigestMismatch, match="expected"):
             await client.manifest(seeder, replace(QUERY, reference=Tag(digest_of(b"other"))))
 
 
-async def test_the_next_seeder_goes_on_where_one_ends(refusing: Address) -> None:
-    """Each is shown what it may see; bytes that have come are not asked for again."""
+async def test_the_next_seeder_continues_a_range_with_its_own_allowed_credentials(
+    refusing: Address,
+) -> None:
     credentials: dict[Address, Credentials] = {refusing: RIGHT}
     broken, whole = Handler(error=Unavailable("broken off")), Handler()
     run = ByteRange(RUN.start, RUN.stop + RUN.length)
@@ -306,15 +304,13 @@ async def test_the_next_seeder_goes_on_where_one_ends(refusing: Address) -> None
     assert whole.asked == [(BLOB, ANONYMOUS, ByteRange(RUN.stop, run.stop))]
 
 
-async def test_without_seeders_there_are_no_bytes() -> None:
-    """A node that knows no seeder goes straight to the origin."""
+async def test_a_read_without_seeders_is_unavailable() -> None:
     async with SeederClient() as client:
         with pytest.raises(Unavailable, match="no seeder is known"):
             await anext(client.read([], BLOB, lambda _: RIGHT, RUN, read_timeout_s=30))
 
 
-async def test_a_seeder_that_takes_no_questions_comes_last(silent: Address) -> None:
-    """One that accepts connections and says nothing is given up, and avoided for a while."""
+async def test_a_seeder_that_acknowledges_no_call_is_tried_last(silent: Address) -> None:
     other = Address("127.0.0.1", 1)
     async with SeederClient(connect_timeout_s=0.2) as client:
         with pytest.raises(Unavailable):

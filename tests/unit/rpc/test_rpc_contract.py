@@ -1,4 +1,4 @@
-"""``metainfo.proto`` is the contract: what protoc makes of it agrees, and talks, with our code."""
+"""Code that protoc generates from ``metainfo.proto`` works with our client and server."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ def test_the_file_is_read_as_protoc_reads_it(tmp_path: Path) -> None:
 
 
 async def test_generated_clients_are_answered(generated: tuple[ModuleType, ModuleType]) -> None:
-    """Programs that were built from the file talk to our service, as anybody."""
+    """Their calls are anonymous."""
     messages, stubs = generated
     metainfo = bytes(6 << 20)  # more than gRPC's default limit of 4 MiB
     handler = Handler(*REPLIES, metainfo=metainfo)
@@ -108,7 +108,7 @@ async def test_generated_clients_are_answered(generated: tuple[ModuleType, Modul
 
 
 async def test_generated_servers_are_understood(generated: tuple[ModuleType, ModuleType]) -> None:
-    """Seeders of another make serve our client, their bare statuses included."""
+    """Other implementations may send statuses without our trailer."""
     messages, stubs = generated
 
     async def fetch(request: Any, _: Any) -> AsyncIterator[Any]:

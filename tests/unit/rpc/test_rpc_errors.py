@@ -1,4 +1,4 @@
-"""What the error family means to clients of any make."""
+"""Errors as gRPC statuses and trailers."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from eagle_node.rpc.schema import message, serialized
 
 
 class _BadNameError(EagleError):
-    """A refusal that another room defines, with the registry's answer to it."""
+    """Another package's error that has an HTTP status."""
 
     status = 400
     code = "NAME_INVALID"
@@ -54,29 +54,25 @@ def test_each_error_has_a_status(error: EagleError, status: str) -> None:
     ("status", "http"),
     [("UNAUTHENTICATED", 401), ("PERMISSION_DENIED", 403), ("NOT_FOUND", 404)],
 )
-def test_a_bare_refusal_is_a_denial(status: str, http: int) -> None:
-    """A seeder of another make refuses by status alone."""
+def test_a_denial_status_without_a_trailer_is_denied(status: str, http: int) -> None:
     error = decode_error(RpcStatus(status=status, message="no", trailer=b""))
     assert isinstance(error, Denied)
     assert error.status == http
 
 
 @pytest.mark.parametrize("status", ["UNAVAILABLE", "RESOURCE_EXHAUSTED", "INTERNAL", "UNKNOWN"])
-def test_a_bare_fault_means_that_another_may_deliver(status: str) -> None:
-    """Faults without our trailer are `Unavailable`, so the next seeder is asked."""
+def test_another_status_without_a_trailer_is_unavailable(status: str) -> None:
     error = decode_error(RpcStatus(status=status, message="", trailer=b""))
     assert type(error) is Unavailable
 
 
-def test_a_name_that_is_none_arrives_as_a_denial() -> None:
-    """A refusal of another room keeps its status and code on the way."""
+def test_an_error_with_an_http_status_arrives_as_a_denial() -> None:
     error = decode_error(encode_error(_BadNameError("A/B is no name")))
     assert isinstance(error, Denied)
     assert (error.status, error.code, str(error)) == (400, "NAME_INVALID", "A/B is no name")
 
 
-def test_a_denial_with_an_impossible_status_is_not_believed() -> None:
-    """Only error statuses of HTTP pass; what follows from the status of the call stands then."""
+def test_a_trailer_with_an_invalid_http_status_is_ignored() -> None:
     trailer = serialized(message("Error", kind="denied", status=200, code="OK"))
     error = decode_error(RpcStatus(status="UNAVAILABLE", message="?", trailer=trailer))
     assert type(error) is Unavailable
@@ -92,6 +88,6 @@ def test_a_long_challenge_is_left_out_rather_than_cut() -> None:
     assert error.challenge is None
 
 
-def test_text_that_is_no_unicode_can_be_sent() -> None:
+def test_text_with_surrogates_can_be_sent() -> None:
     """File names with undecodable bytes, for one, end up in messages."""
     assert encode_error(Unavailable("bad \udcff name")).message == "bad ? name"

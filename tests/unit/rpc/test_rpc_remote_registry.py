@@ -1,4 +1,4 @@
-"""Who asks a registry for a node: a seeder's gateway, or the node itself."""
+"""Registry requests through a seeder's gateway, and the fallback to direct ones."""
 
 from __future__ import annotations
 
@@ -49,12 +49,11 @@ SILENT = NoResponse("registry r.test through proxy http://p.test:3128: no data f
 
 
 def no(status: int) -> Denied:
-    """A refusal."""
     return Denied("no", status=status, code="X", retry_after="9")
 
 
 class Gateway(RegistryApi):
-    """Somebody who answers as told to, and notes which readers he was asked for."""
+    """A scripted gateway that records the credentials of its requests."""
 
     def __init__(self, answer: BlobPermission | EagleError) -> None:
         self.answer = answer
@@ -119,8 +118,7 @@ class Scene:
         return SEEDERS
 
 
-async def test_the_owner_of_the_repository_is_asked() -> None:
-    """It alone, and not the registry."""
+async def test_only_the_owner_of_the_repository_is_asked() -> None:
     scene = Scene()
     assert await scene.relay.check_blob(BLOB, NODE_CREDENTIALS) == YES
     assert scene.keys == ["r.test/team/app"]
@@ -128,8 +126,7 @@ async def test_the_owner_of_the_repository_is_asked() -> None:
     assert not scene.second.readers + scene.registry.readers
 
 
-async def test_a_stand_in_is_asked_then_the_registry() -> None:
-    """A node whose seeders are all gone is as well off as one without."""
+async def test_the_fallbacks_are_a_second_seeder_and_then_the_registry() -> None:
     scene = Scene()
     scene.first.answer = DOWN
     assert await scene.relay.check_blob(BLOB, NODE_CREDENTIALS) == YES
@@ -141,8 +138,7 @@ async def test_a_stand_in_is_asked_then_the_registry() -> None:
 
 
 @pytest.mark.parametrize("status", [401, 403, 404, 429])
-async def test_a_refusal_is_final(status: int) -> None:
-    """It is the registry's word; asking it once more would be no gain."""
+async def test_a_trusted_seeders_denial_is_final(status: int) -> None:
     scene = Scene()
     scene.first.answer = no(status)
     with pytest.raises(Denied):
@@ -150,8 +146,7 @@ async def test_a_refusal_is_final(status: int) -> None:
     assert not scene.second.readers + scene.registry.readers
 
 
-async def test_an_old_word_counts_when_there_is_no_newer_one() -> None:
-    """A seeder may be cut off from the registry alone; so the node tries."""
+async def test_a_stale_response_is_used_only_if_the_direct_request_fails() -> None:
     scene = Scene()
     scene.first.answer = OLD
     assert await scene.relay.check_blob(BLOB, NODE_CREDENTIALS) == YES
@@ -166,10 +161,9 @@ async def test_an_old_word_counts_when_there_is_no_newer_one() -> None:
 
 
 @pytest.mark.parametrize("answer", [OLD, NoResponse("no data")], ids=["old", "none"])
-async def test_what_desks_wait_for_in_vain_this_node_does_not_wait_for_long(
+async def test_a_timeout_at_the_seeders_shortens_the_direct_timeout(
     answer: BlobPermission | EagleError,
 ) -> None:
-    """It asks, since its way may be another one."""
     scene = Scene()
     scene.first.answer = scene.second.answer = answer
     assert await scene.relay.check_blob(BLOB, NODE_CREDENTIALS) == BlobPermission(size=0)
@@ -183,8 +177,7 @@ async def test_what_desks_wait_for_in_vain_this_node_does_not_wait_for_long(
     assert scene.registry.vouched == [("r.test", 0.0)]
 
 
-async def test_a_node_waits_once_for_a_silent_registry() -> None:
-    """Its own seeder has waited already."""
+async def test_a_timeout_at_the_nodes_own_gateway_is_not_retried() -> None:
     scene = Scene(own=SEEDERS[:1])
     scene.first.answer = SILENT
     with pytest.raises(NoResponse):
@@ -205,10 +198,9 @@ async def test_a_node_waits_once_for_a_silent_registry() -> None:
     ],
     ids=lambda each: str(each),
 )
-async def test_the_culprit_is_named_once(
+async def test_a_failure_is_logged_once_and_counted_by_its_cause(
     error: EagleError, outcome: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """By the log and the metric: the registry, the way to it, or the seeder."""
     caplog.set_level(logging.INFO)
     scene = Scene()
     for scene.first.answer in (error, error, YES, YES):
@@ -220,8 +212,7 @@ async def test_the_culprit_is_named_once(
     assert by_label(scene.metrics.relays) == {outcome: 2, "answered": 4}
 
 
-async def test_a_registry_that_says_to_wait_is_not_asked_by_others() -> None:
-    """The old word is taken at once."""
+async def test_a_rate_limited_stale_response_is_used_at_once() -> None:
     scene = Scene()
     scene.first.answer = BlobPermission(size=2, stale=True, rate_limited=True)
     assert (await scene.relay.check_blob(BLOB, NODE_CREDENTIALS)).rate_limited
@@ -245,18 +236,16 @@ async def test_credentials_leave_the_node_over_tls_only(private: bool) -> None:
         (RegistryLogin(identity_token="t"), True, [], [NODE_CREDENTIALS]),
     ],
 )
-async def test_the_nodes_own_credentials_are_like_a_clients(
+async def test_the_nodes_password_is_forwarded_over_tls_but_never_an_identity_token(
     own: RegistryLogin, private: bool, gateway: list[Credentials], registry: list[Credentials]
 ) -> None:
-    """Name and password over TLS; an identity token never leaves, and nobody reads as anybody."""
     scene = Scene(private=private)
     scene.registry.own = own
     await scene.relay.check_blob(BLOB, NODE_CREDENTIALS)
     assert (scene.first.readers, scene.registry.readers) == (gateway, registry)
 
 
-async def test_tags_can_be_kept_to_the_node() -> None:
-    """Digests still go through the seeder: they prove themselves."""
+async def test_tags_can_bypass_the_seeders_while_digests_use_them() -> None:
     scene = Scene(tags=False)
     asked = ManifestQuery(repository=REPOSITORY, reference=Tag("latest"), method="GET")
     await scene.relay.manifest(asked)
@@ -266,8 +255,7 @@ async def test_tags_can_be_kept_to_the_node() -> None:
     assert (scene.first.readers, scene.registry.readers) == ([ANONYMOUS], [NODE_CREDENTIALS])
 
 
-async def test_after_a_push_the_node_asks_for_itself() -> None:
-    """For that repository, until no gateway remembers what was there before."""
+async def test_a_repository_bypasses_the_seeders_for_a_while_after_a_push() -> None:
     scene = Scene()
     other = BlobRef(Repository("r.test", "other"), BLOB.digest)
     scene.relay.repository_changed(REPOSITORY)
@@ -279,15 +267,13 @@ async def test_after_a_push_the_node_asks_for_itself() -> None:
     assert len(scene.first.readers) == 2
 
 
-async def test_a_blob_at_a_place_of_its_own_is_the_nodes_to_ask_for() -> None:
-    """Gateways know repositories only."""
+async def test_a_file_url_is_checked_directly() -> None:
     scene = Scene()
     await scene.relay.check_blob(BlobRef(REPOSITORY, BLOB.digest, "/files/x"), NODE_CREDENTIALS)
     assert scene.first.readers == []
 
 
-async def test_anybody_is_asked_for_as_anybody() -> None:
-    """Readers on other nodes who show nothing have none of this node's own credentials."""
+async def test_an_anonymous_request_never_uses_the_nodes_login() -> None:
     scene = Scene(private=True)
     scene.registry.own = OWN
     await scene.relay.check_blob(BLOB, ANONYMOUS)
@@ -298,8 +284,7 @@ async def test_anybody_is_asked_for_as_anybody() -> None:
     assert scene.registry.readers == [ANONYMOUS]
 
 
-async def test_the_word_of_a_seeder_that_anybody_can_be_opens_nothing() -> None:
-    """Without a cluster key: for blobs the registry itself is asked."""
+async def test_an_untrusted_seeder_is_not_asked_for_blob_permissions() -> None:
     scene = Scene(named=())
     assert await scene.relay.check_blob(BLOB, NODE_CREDENTIALS) == BlobPermission(size=0)
     assert scene.first.readers + scene.second.readers == []
@@ -308,8 +293,7 @@ async def test_the_word_of_a_seeder_that_anybody_can_be_opens_nothing() -> None:
 
 
 @pytest.mark.parametrize("status", [401, 403, 404, 429])
-async def test_the_refusal_of_a_seeder_that_anybody_can_be_is_not_final(status: int) -> None:
-    """The registry is asked, but for one that is said to limit rates: the whole cluster would."""
+async def test_an_untrusted_seeders_denial_is_final_only_for_a_rate_limit(status: int) -> None:
     scene = Scene(named=())
     scene.first.answer = no(status)
     query = ManifestQuery(repository=REPOSITORY, reference=Tag("1"), method="HEAD")
@@ -331,7 +315,7 @@ ME = ClientCredentials("Bearer me")
 
 
 class Scripted:
-    """Gives a sign of life, then what it found, or an error."""
+    """Yields a heartbeat, then a digest or an error."""
 
     def __init__(self, error: EagleError | None = None, *, ends_early: bool = False) -> None:
         self.error = error
@@ -356,10 +340,7 @@ def looks(
     private: bool = False,
     login: RegistryLogin | None = None,
 ) -> FilesViaSeeder:
-    """With ``others`` at the seeders, in the order in which they own the file.
-
-    ``login`` is what this node has of its own.
-    """
+    """A resolver with ``others`` as seeders, in ownership order, and the node's ``login``."""
     at = dict(zip(FILE_SEEDERS, others, strict=False))
 
     async def own_login(_: str) -> RegistryLogin | None:
@@ -377,12 +358,11 @@ def looks(
 async def told(
     made: FilesViaSeeder, credentials: Credentials = NODE_CREDENTIALS, file: FileRef = FILE
 ) -> ResolveFileReply:
-    """The last word."""
+    """The last reply."""
     return [reply async for reply in made.resolve(file, credentials)][-1]
 
 
-async def test_the_owner_looks() -> None:
-    """Nobody else does."""
+async def test_only_the_owner_resolves_a_file() -> None:
     own, owner, next_one = Scripted(), Scripted(), Scripted()
     assert await told(looks(own, [owner, next_one])) == FOUND
     assert (own.asked, owner.asked, next_one.asked) == ([], [NODE_CREDENTIALS], [])
@@ -397,8 +377,9 @@ async def test_the_owner_looks() -> None:
     ],
     ids=["down", "full", "ends early"],
 )
-async def test_others_stand_in_for_one_that_fails(broken: Scripted) -> None:
-    """The next one, and after two this node itself."""
+async def test_the_fallbacks_for_a_file_are_a_second_seeder_and_then_this_node(
+    broken: Scripted,
+) -> None:
     own, stand_in = Scripted(), Scripted()
     assert await told(looks(own, [broken, stand_in])) == FOUND
     assert own.asked == []
@@ -407,22 +388,19 @@ async def test_others_stand_in_for_one_that_fails(broken: Scripted) -> None:
     assert (own.asked, third.asked) == ([NODE_CREDENTIALS], [])
 
 
-async def test_a_refused_file_is_final() -> None:
-    """It is the server's."""
+async def test_a_denial_of_a_file_is_final() -> None:
     own = Scripted()
     with pytest.raises(Denied):
         await told(looks(own, [Scripted(Denied("no", status=403, code="DENIED"))]))
     assert own.asked == []
 
 
-async def test_the_last_failure_is_told() -> None:
-    """This node's own, since nobody comes after it."""
+async def test_this_nodes_error_is_raised_if_all_resolvers_fail() -> None:
     with pytest.raises(Unavailable, match="no route"):
         await told(looks(Scripted(Unavailable("no route")), [Scripted(Unavailable("down"))]))
 
 
-async def test_credentials_go_where_nobody_reads_them() -> None:
-    """To other nodes under a cluster key only; the node's own never."""
+async def test_only_client_credentials_are_forwarded_and_only_with_a_cluster_key() -> None:
     own, owner = Scripted(), Scripted()
     await told(looks(own, [owner]), ME)
     assert (own.asked, owner.asked) == ([ME], [])
@@ -433,8 +411,7 @@ async def test_credentials_go_where_nobody_reads_them() -> None:
     assert owner.asked == [ME]
 
 
-async def test_signed_urls_go_where_credentials_may_go() -> None:
-    """Who has one can fetch the file."""
+async def test_signed_urls_are_forwarded_like_credentials() -> None:
     signed = FileRef("files.example", "/a.bin?X-Amz-Signature=5f")
     own, owner = Scripted(), Scripted()
     await told(looks(own, [owner]), file=signed)
@@ -443,8 +420,7 @@ async def test_signed_urls_go_where_credentials_may_go() -> None:
     assert owner.asked == [NODE_CREDENTIALS]
 
 
-async def test_a_seeder_asks_nobody_behind_itself() -> None:
-    """Its own turn is its own."""
+async def test_a_seeder_skips_the_seeders_that_rank_after_it() -> None:
     own = Scripted()
     assert await told(looks(own, [own, Scripted(Unavailable("down"))])) == FOUND
     assert own.asked == [NODE_CREDENTIALS]

@@ -1,4 +1,4 @@
-"""What a seeder makes of calls that are not as they should be, from hosts of any kind."""
+"""A seeder's handling of invalid calls."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _NAMED = {"registry": "r.test", "repository": "a/b", "digest": BLOB.digest}
 
 
 async def _code(handler: Handler, name: str, raw: bytes, authorization: bytes = b"") -> str:
-    """How a call ends."""
+    """The status code of a call."""
     async with serving(handler) as seeder, grpc.aio.insecure_channel(str(seeder)) as channel:
         call = channel.unary_stream(methods()[name].path)(
             raw, metadata=((AUTHORIZATION, authorization),)
@@ -43,10 +43,9 @@ async def _code(handler: Handler, name: str, raw: bytes, authorization: bytes = 
         ("ResolveFile", {"registry": "r.test", "url_path": "/a\nb"}),
     ],
 )
-async def test_names_are_checked_before_anybody_acts_on_them(
+async def test_invalid_names_are_refused_before_the_handler_runs(
     name: str, fields: dict[str, object]
 ) -> None:
-    """They are keys, never addresses; the status tells whose fault it is."""
     handler = Handler()
     request = message(methods()[name].request, **fields)
     assert await _code(handler, name, request.SerializeToString()) == "INVALID_ARGUMENT"
@@ -54,15 +53,13 @@ async def test_names_are_checked_before_anybody_acts_on_them(
 
 
 @pytest.mark.parametrize("name", ["Fetch", "Prefetch", "GetMetaInfo"])
-async def test_noise_is_the_callers_fault(name: str) -> None:
-    """Whatever kind of call it is."""
+async def test_garbage_is_an_invalid_argument_for_every_method(name: str) -> None:
     handler = Handler()
     assert await _code(handler, name, b"\xff") == "INVALID_ARGUMENT"
     assert handler.asked == []
 
 
-async def test_credentials_have_a_bound() -> None:
-    """They are kept, if only as a hash."""
+async def test_oversized_credentials_are_refused() -> None:
     handler = Handler()
     request = message("Blob", **_NAMED).SerializeToString()
     assert await _code(handler, "CheckBlob", request, bytes(17 << 10)) == "INVALID_ARGUMENT"
@@ -78,7 +75,7 @@ async def test_another_layout_version_is_refused() -> None:
 
 
 def test_another_host_cannot_ask_for_a_registry_on_loopback() -> None:
-    """It has its own of that name; other registries are asked for everybody."""
+    """Each host has its own localhost. Other registries are allowed."""
     for host in ("192.0.2.7", "2001:db8::7"):
         caller = RpcCaller(host, ANONYMOUS)
         with pytest.raises(Unavailable, match="localhost:5000 is another registry on each host"):

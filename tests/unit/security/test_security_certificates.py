@@ -67,8 +67,7 @@ def test_a_certificate_names_nodes_and_any_torrent() -> None:
     certificate.verify_directly_issued_by(authority_of(KEY).certificate)
 
 
-def test_private_keys_do_not_show() -> None:
-    """The text of an identity holds certificates only."""
+def test_repr_omits_private_keys() -> None:
     assert "PRIVATE" not in repr(node_identity(KEY))
 
 
@@ -163,8 +162,7 @@ async def test_nodes_of_a_cluster_talk_over_grpc() -> None:
 
 
 @pytest.mark.parametrize("plain", [False, True], ids=["another cluster", "no tls"])
-async def test_strangers_are_refused_over_grpc(plain: bool) -> None:
-    """They do not get as far as a request, and learn so without a long wait."""
+async def test_non_members_are_refused_quickly_over_grpc(plain: bool) -> None:
     handler = Handler(*REPLIES)
     foreign = None if plain else node_identity(FOREIGN).grpc_channel_credentials()
     client = SeederClient(credentials=foreign, server_name=SERVER_NAME)

@@ -127,7 +127,7 @@ def test_malformed_keys_are_refused(text: str, says: str) -> None:
         parse_keys(text, source="file")
 
 
-def test_errors_do_not_tell_the_key() -> None:
+def test_errors_do_not_contain_the_key() -> None:
     """A key with a typing error does not end up in a log."""
     with pytest.raises(UsageError) as raised:
         parse_keys(KEY.hex()[:-1] + "x", source="file")
@@ -135,8 +135,7 @@ def test_errors_do_not_tell_the_key() -> None:
     assert raised.value.__cause__ is None
 
 
-def test_a_key_does_not_show() -> None:
-    """The text of a ring holds no secret."""
+def test_repr_omits_the_keys() -> None:
     text = repr(KeyRing(primary=KEY, others=(OTHER,)))
     assert text == "KeyRing()"
 

@@ -31,8 +31,7 @@ def _spoil(path: Path) -> None:
     path.write_text("no key\n")
 
 
-async def test_a_changed_file_is_followed(path: Path) -> None:
-    """New keys are told once, to everybody who asked."""
+async def test_a_changed_file_calls_each_callback_once(path: Path) -> None:
     file = ClusterKeyFile(path)
     told: list[KeyRing] = []
     file.on_change.append(told.append)
@@ -46,8 +45,7 @@ async def test_a_changed_file_is_followed(path: Path) -> None:
     assert file.keys == ring
 
 
-async def test_following_goes_on_by_itself(path: Path) -> None:
-    """A change is seen without anybody asking."""
+async def test_the_file_is_reloaded_periodically(path: Path) -> None:
     file = ClusterKeyFile(path, reload_s=0.01)
     changed = asyncio.get_running_loop().create_future()
     file.on_change.append(changed.set_result)

@@ -55,7 +55,7 @@ def shake_hands(
     "host",
     ["ghcr.io", "a.example.com", "a.b.example.com", "10.0.0.5", "2001:db8::7", "localhost"],
 )
-def test_clients_believe_what_it_signs(host: str) -> None:
+def test_clients_accept_its_certificates(host: str) -> None:
     """Names, names below them, and addresses, each in a certificate of its own kind."""
     ca = create(["ghcr.io", "example.com", "10.0.0.5", "2001:db8::7", "localhost"], now=NOW)
     assert ca.permits(host)
@@ -75,8 +75,7 @@ def test_clients_believe_what_it_signs(host: str) -> None:
         (["2001:db8::7"], "10.0.0.5"),
     ],
 )
-def test_clients_do_not_believe_it_about_other_hosts(hosts: list[str], host: str) -> None:
-    """Whoever has the key: the client itself holds the certificate against the constraints."""
+def test_clients_enforce_its_name_constraints(hosts: list[str], host: str) -> None:
     ca = create(hosts, now=NOW)
     assert not ca.permits(host)
     with pytest.raises(ssl.SSLCertVerificationError, match=r"permitted subtree|excluded subtree"):
@@ -84,7 +83,6 @@ def test_clients_do_not_believe_it_about_other_hosts(hosts: list[str], host: str
 
 
 def test_an_unconstrained_ca_signs_any_host() -> None:
-    """If that is what was asked for."""
     ca = create(None, now=NOW)
     assert ca.hosts is None
     for host in ("ghcr.io", "10.0.0.5"):
@@ -112,14 +110,12 @@ def test_two_cas_have_names_of_their_own() -> None:
 
 
 def test_a_hello_that_names_another_host_is_refused() -> None:
-    """The certificate of one host is not shown to who asks for another."""
     ca = create(["ghcr.io"], now=NOW)
     with pytest.raises(ssl.SSLError):
         shake_hands(HostCertificates(ca), "ghcr.io", ca=ca, named="x.ghcr.io")
 
 
-def test_certificates_are_kept_while_they_are_fresh() -> None:
-    """And made anew in time."""
+def test_certificates_are_cached_and_renewed_before_they_expire() -> None:
     now = NOW - HOST_VALID_FOR / 2
     ca = create(["ghcr.io"], now=now)
     leaves = HostCertificates(ca, clock=lambda: now)
@@ -129,8 +125,8 @@ def test_certificates_are_kept_while_they_are_fresh() -> None:
     assert shake_hands(leaves, "ghcr.io", ca=ca) != first
 
 
-def test_few_certificates_are_kept() -> None:
-    """A wildcard has more names than there is memory."""
+def test_the_certificate_cache_is_bounded() -> None:
+    """A wildcard matches an unlimited number of names."""
     ca = create(["example.com"], now=NOW)
     leaves = HostCertificates(ca)
     first = leaves.context("a.example.com")
@@ -152,7 +148,7 @@ def test_the_file_is_private_and_reads_back(tmp_path: Path) -> None:
     assert [each.name for each in path.parent.iterdir()] == [path.name]
 
 
-def test_the_file_belongs_to_whom_the_directory_does(tmp_path: Path) -> None:
+def test_the_file_has_the_owner_of_its_directory(tmp_path: Path) -> None:
     """A node that is not root reads the CA that root has made for it."""
     os.chown(tmp_path, 12345, 23456)
     path = tmp_path / "local-ca.pem"
@@ -160,8 +156,7 @@ def test_the_file_belongs_to_whom_the_directory_does(tmp_path: Path) -> None:
     assert (path.stat().st_uid, path.stat().st_gid) == (12345, 23456)
 
 
-def test_a_file_that_is_wrong_is_a_usage_error(tmp_path: Path) -> None:
-    """That names the file, and none of its content."""
+def test_a_malformed_file_is_named_without_its_content(tmp_path: Path) -> None:
     path = tmp_path / "local-ca.pem"
     assert load(path) is None
     one, two = create(["ghcr.io"], now=NOW), create(["ghcr.io"], now=NOW)
@@ -179,7 +174,7 @@ def test_a_file_that_is_wrong_is_a_usage_error(tmp_path: Path) -> None:
 
 
 async def lack(file: LocalCaFile, host: str = "ghcr.io") -> str:
-    """Why a host cannot be opened; empty if it can."""
+    """Why a host cannot be intercepted; empty if it can."""
     try:
         await file.certificates(host)
     except CannotIntercept as error:
@@ -187,8 +182,8 @@ async def lack(file: LocalCaFile, host: str = "ghcr.io") -> str:
     return ""
 
 
-async def test_a_running_node_follows_the_file(tmp_path: Path) -> None:
-    """Made, trusted, broken, replaced or removed; what is wrong is told with the way out."""
+async def test_a_running_node_reloads_the_file(tmp_path: Path) -> None:
+    """The CA is created, trusted, damaged, replaced and removed. Each error names the remedy."""
     path = tmp_path / "local-ca.pem"
     file = LocalCaFile(path)
     assert f"ca init --data-dir {tmp_path}" in await lack(file)
@@ -214,8 +209,9 @@ async def test_a_running_node_follows_the_file(tmp_path: Path) -> None:
     assert "--replace" not in await lack(file)
 
 
-async def test_an_expired_ca_is_none(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """Clients would refuse its certificates; the log tells of it in time."""
+async def test_an_expired_ca_is_not_used_and_the_log_warns_in_advance(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     now = NOW
     path = tmp_path / "local-ca.pem"
     made = create(["ghcr.io"], now=NOW)

@@ -1,4 +1,4 @@
-"""Installing the local CA where programs look, and taking it away again."""
+"""Installing the local CA in trust stores, and removing it."""
 
 from __future__ import annotations
 
@@ -24,7 +24,6 @@ def root(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def stores(root: Path, tmp_path: Path) -> TrustStores:
-    """That system's."""
     return TrustStores(tmp_path / RECORD, root=root)
 
 
@@ -33,7 +32,9 @@ def everything(root: Path) -> set[str]:
     return {str(each.relative_to(root)) for each in root.rglob("*")}
 
 
-def test_all_programs_that_are_there_are_told(stores: TrustStores, root: Path) -> None:
+def test_the_ca_is_installed_for_each_program_that_is_present(
+    stores: TrustStores, root: Path
+) -> None:
     """The system's store, and Docker's directories; none is made for podman, which is not here."""
     written = stores.install(PEM, ["ghcr.io", "registry.test:5000"])
     assert {str(each.relative_to(root)) for each in written} == {
@@ -45,8 +46,9 @@ def test_all_programs_that_are_there_are_told(stores: TrustStores, root: Path) -
     assert {each.stat().st_mode & 0o777 for each in written} == {0o644}
 
 
-def test_removing_leaves_all_as_it_was(stores: TrustStores, root: Path, tmp_path: Path) -> None:
-    """What others put beside it stays."""
+def test_removing_restores_the_stores_and_preserves_other_files(
+    stores: TrustStores, root: Path, tmp_path: Path
+) -> None:
     other = root / "etc/docker/certs.d/ghcr.io/ca.crt"
     other.parent.mkdir(parents=True)
     other.write_text("another CA")
@@ -59,8 +61,7 @@ def test_removing_leaves_all_as_it_was(stores: TrustStores, root: Path, tmp_path
     assert stores.remove() == []
 
 
-def test_a_directory_that_others_use_meanwhile_stays(stores: TrustStores, root: Path) -> None:
-    """Though it was made for the CA."""
+def test_a_created_directory_stays_if_it_has_other_files(stores: TrustStores, root: Path) -> None:
     stores.install(PEM, ["ghcr.io"])
     other = root / "etc/docker/certs.d/ghcr.io/ca.crt"
     other.write_text("another CA")
@@ -68,8 +69,7 @@ def test_a_directory_that_others_use_meanwhile_stays(stores: TrustStores, root: 
     assert other.exists()
 
 
-def test_installing_again_replaces(stores: TrustStores, root: Path) -> None:
-    """Another CA, other hosts: what is not wanted any more goes; removing still undoes it all."""
+def test_installing_again_removes_obsolete_files(stores: TrustStores, root: Path) -> None:
     before = everything(root)
     stores.install(PEM, ["ghcr.io", "old.test"])
     stores.install(PEM + b"new", ["ghcr.io", "new.test"])
@@ -80,7 +80,7 @@ def test_installing_again_replaces(stores: TrustStores, root: Path) -> None:
     assert everything(root) == before
 
 
-def test_a_system_without_a_store_is_told_of(tmp_path: Path) -> None:
+def test_a_system_without_a_store_is_an_error(tmp_path: Path) -> None:
     """Nothing is written, and the message says what to do by hand."""
     with pytest.raises(StartError, match="eagle-node ca show"):
         TrustStores(tmp_path / RECORD, root=tmp_path).install(PEM, ["ghcr.io"])

@@ -113,7 +113,7 @@ def test_nodes_of_a_cluster_exchange_a_torrent(torrent: bytes, tmp_path: Path) -
 def test_a_node_of_another_cluster_gets_nothing(
     torrent: bytes, tmp_path: Path, dialling: bool
 ) -> None:
-    """A thief of the metainfo, with a certificate of another authority, fails the handshake."""
+    """A node that has the metainfo, but a certificate of another CA, fails the handshake."""
     with _Node() as seeder, _Node() as thief:
         files = node_identity(KEY).torrent_identity()
         seeding = seeder.add(torrent, tmp_path / "seed", files, seed=True)

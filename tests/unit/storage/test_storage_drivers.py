@@ -44,8 +44,7 @@ class TestDirectory(StorageConformance):
             await storage.upload(NAME, _one(bytes(12 << 20)), size=20 << 20)
         assert _files(tmp_path) == {}
 
-    async def test_what_a_killed_upload_left_is_removed(self, tmp_path: Path) -> None:
-        """Once it is so old that no other node can be writing it."""
+    async def test_old_files_of_killed_uploads_are_removed(self, tmp_path: Path) -> None:
         directory = tmp_path / "sha256"
         directory.mkdir()
         old, new, blob = (directory / name for name in ("a#1", "a#2", "a"))
@@ -109,8 +108,7 @@ def test_signed_urls_do_not_reach_the_logs() -> None:
     assert first_line(error) == "GET https://a.example/c/blob?… 403"
 
 
-async def test_a_source_that_ends_the_loop_is_passed_on() -> None:
-    """A cancellation that the source raises is not mistaken for a fault of the store."""
+async def test_a_cancellation_in_the_source_propagates() -> None:
 
     async def source() -> AsyncIterator[bytes]:
         yield b"x"

@@ -30,8 +30,7 @@ def _install(path: Path, *entry_points: str) -> None:
     )
 
 
-def test_the_drivers_in_the_box() -> None:
-    """These schemes work from a source tree, where the package has no metadata."""
+def test_built_in_drivers_need_no_package_metadata() -> None:
     assert {"az", "file", "gs", "memory", "s3"} <= set(known_schemes())
 
 
@@ -91,16 +90,14 @@ def test_a_plug_in_that_cannot_be_loaded_is_named(plugin_path: Path) -> None:
         open_storage("lost://x")
 
 
-async def test_a_plug_in_does_not_replace_a_driver_in_the_box(plugin_path: Path) -> None:
-    """An entry point for a built-in scheme is not used."""
+async def test_a_plug_in_cannot_override_a_built_in_driver(plugin_path: Path) -> None:
     _install(plugin_path, "memory = no_such_module:open_memory")
     async with open_storage("memory://") as storage:
         assert [info async for info in storage.list()] == []
 
 
 @pytest.mark.parametrize("name", ["a", "sha256/ab/abc", "a.b-c_d/e", "a+b,c=d@e"])
-def test_names(name: str) -> None:
-    """Ordinary names are taken as they are."""
+def test_ordinary_names_are_accepted(name: str) -> None:
     assert check_name(name) == name
 
 
@@ -108,7 +105,6 @@ def test_names(name: str) -> None:
     "name",
     ["", "/a", "a/", "a//b", "..", "a/./b", ".hidden", "a b", "ü", "a#1", "x" * 513],
 )
-def test_names_that_are_none(name: str) -> None:
-    """A name that some store would change, hide or refuse is refused by all."""
+def test_names_that_any_store_would_mishandle_are_refused(name: str) -> None:
     with pytest.raises(ValueError, match="cannot name"):
         check_name(name)
