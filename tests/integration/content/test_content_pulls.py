@@ -31,7 +31,7 @@ from tests.integration.content.documents import (
     index,
     referring,
 )
-from tests.integration.content.ground import REPOSITORY, Ground, ground
+from tests.integration.content.cluster import REPOSITORY, Ground, ground
 from tests.support import http
 from tests.support.layers import random_bytes
 from tests.support.node import eagle_node
