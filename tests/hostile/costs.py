@@ -18,8 +18,8 @@ def cpu_s(node: Node) -> float:
 def memory_mib(node: Node) -> float:
     """Resident memory now."""
     lines = Path(f"/proc/{node.process.pid}/status").read_text().splitlines()
-    resident = next(line for line in lines if line.startswith("VmRSS"))
-    return int(resident.split()[1]) / 1024
+    cached_blob = next(line for line in lines if line.startswith("VmRSS"))
+    return int(cached_blob.split()[1]) / 1024
 
 
 def disk_bytes(node: Node) -> int:

@@ -34,10 +34,10 @@ async def status_of(url: str, headers: dict[str, str] | None = None) -> int:
 
 async def test_trackers_never_learn_an_info_hash(tmp_path: Path) -> None:
     """An info-hash gives access to the bytes, and without a key any host can be a tracker."""
-    told: list[str] = []
+    reported: list[str] = []
 
     async def take(request: web.Request) -> web.Response:
-        told.append(request.raw_path + await request.text())
+        reported.append(request.raw_path + await request.text())
         return web.json_response({"want_full": False})
 
     async with (
@@ -49,12 +49,12 @@ async def test_trackers_never_learn_an_info_hash(tmp_path: Path) -> None:
         await pull_blob(node, digest, headers=CLIENT)
 
         async def is_announced() -> bool:
-            return any(digest in each for each in told)
+            return any(digest in each for each in reported)
 
         await until(is_announced, what="the blob to be announced")
         segment = layout_of(SIZE).segments[0]
-        leaves = leaf_hashes(memoryview(origin.content(digest))[: segment.length])
-        layer = piece_layer(leaves, segment.piece_length)
+        certificates = leaf_hashes(memoryview(origin.content(digest))[: segment.length])
+        layer = piece_layer(certificates, segment.piece_length)
         info_hash = torrent_from_piece_layer(layer, digest, segment).info_hash
         at = f"http://127.0.0.1:{node.port('http')}"
         known = at + segment_path(digest, 0, info_hash)
@@ -62,7 +62,7 @@ async def test_trackers_never_learn_an_info_hash(tmp_path: Path) -> None:
         assert await status_of(known, {"Range": f"bytes={segment.length}-"}) == 416
         assert await status_of(at + segment_path(digest, 0, InfoHash(bytes(20)))) == 404
         spelled = (b64encode(info_hash).decode(), info_hash.hex(), quote(info_hash))
-        assert not [each for each in told if any(text in each for text in spelled)]
+        assert not [each for each in reported if any(text in each for text in spelled)]
 
 
 async def test_with_a_cluster_key_every_route_requires_a_certificate(tmp_path: Path) -> None:

@@ -49,8 +49,8 @@ async def _introduced(node: Node, count: int) -> float:
     writer.write(len(sealed).to_bytes(4) + sealed)
     answer = await reader.readexactly(int.from_bytes(await reader.readexactly(4)))
     writer.close()
-    told = decode(seal.open(answer, b"push-pull answer" + bytes(16)), PushPull)
-    assert len(told.members) == count + 1
+    reported = decode(seal.open(answer, b"push-pull answer" + bytes(16)), PushPull)
+    assert len(reported.members) == count + 1
     return cpu_s(node) - before
 
 

@@ -41,9 +41,9 @@ class Stubs:
 def stubs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stubs]:
     """Generated modules."""
     target = tmp_path_factory.mktemp("stubs")
-    room = str(files("eagle_node.rpc"))
+    space = str(files("eagle_node.rpc"))
     outputs = (f"--python_out={target}", f"--grpc_python_out={target}")
-    assert protoc.main(["protoc", f"-I{room}", *outputs, "metainfo.proto"]) == 0
+    assert protoc.main(["protoc", f"-I{space}", *outputs, "metainfo.proto"]) == 0
     names = ("metainfo_pb2", "metainfo_pb2_grpc")
     messages, services = (load_module(name, target / f"{name}.py") for name in names)
     yield Stubs(messages=messages, services=services)

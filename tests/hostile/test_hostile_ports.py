@@ -41,10 +41,10 @@ KEY = KeyRing(primary=b"k" * 32)
 MIB = 1 << 20
 SILENCE_S = 0.3
 """A response counts as complete after this time without data."""
-AT_A_TIME = 32
-MOST_MIB = 96
-"""Allowed memory growth: the buffers of `AT_A_TIME` requests, and caches."""
-MOST_CPU_S = 0.03
+MAX_PARALLEL = 32
+MAX_MIB = 96
+"""Allowed memory growth: the buffers of `MAX_PARALLEL` requests, and caches."""
+MAX_CPU_S = 0.03
 """Average CPU time per request."""
 VALUES: tuple[object, ...] = (
     "9" * 100_000,
@@ -86,20 +86,20 @@ async def say(port: int, data: bytes, tls: ssl.SSLContext | None = None) -> None
         writer.transport.abort()
 
 
-async def all_at_ease(node: Node, work: list[Any]) -> None:
+async def run_within_limits(node: Node, work: list[Any]) -> None:
     """Do the ``work``, some of it at a time; the node stays ready, and it costs little."""
     cpu_before_s, before_mib = cpu_s(node), memory_mib(node)
-    turns = asyncio.Semaphore(AT_A_TIME)
+    permits = asyncio.Semaphore(MAX_PARALLEL)
 
     async def one(each: Any) -> None:
-        async with turns:
+        async with permits:
             await each
 
     await asyncio.gather(*map(one, work))
     assert await http.answers(f"{node.api_url}/readyz")
     assert "Traceback" not in node.log()
-    assert cpu_s(node) - cpu_before_s < MOST_CPU_S * len(work) + 2
-    assert memory_mib(node) - before_mib < MOST_MIB
+    assert cpu_s(node) - cpu_before_s < MAX_CPU_S * len(work) + 2
+    assert memory_mib(node) - before_mib < MAX_MIB
 
 
 def key_flags(directory: Path) -> tuple[str, str]:
@@ -121,7 +121,7 @@ async def test_a_node_survives_any_bytes_on_any_tcp_or_udp_port(
             for data in noise():
                 datagrams.sendto(data[:60_000], ("127.0.0.1", ports["gossip"]))
         open_ports = [port for port in ports.values() if port]
-        await all_at_ease(node, [say(port, data) for port in open_ports for data in noise()])
+        await run_within_limits(node, [say(port, data) for port in open_ports for data in noise()])
 
 
 def documents() -> list[Any]:
@@ -171,7 +171,7 @@ async def test_a_node_survives_any_gossip_or_raft_message_from_a_member(
         for data in (*leases.SEEDS, *odd_messages(leases.SEEDS)):
             framed = hello + len(data).to_bytes(HEADER) + data
             work.append(say(node.port("raft"), framed, tls))
-        await all_at_ease(node, work)
+        await run_within_limits(node, work)
 
 
 async def test_no_json_value_causes_an_internal_error(tmp_path: Path) -> None:
@@ -198,5 +198,5 @@ async def test_no_json_value_causes_an_internal_error(tmp_path: Path) -> None:
             if route.method == "POST" and await post(route, document) < 400:
                 work += [post(route, each) for each in changed(document)]
         assert len(work) > 500
-        await all_at_ease(node, work)
+        await run_within_limits(node, work)
     assert failed == []

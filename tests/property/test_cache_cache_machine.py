@@ -22,7 +22,7 @@ from tests.unit.cache.builders import MIB, bytes_on_disk, content, make_cache, w
 
 T = TypeVar("T")
 
-MOST = 6 * MIB
+MAX_LIMIT = 6 * MIB
 """The highest limit that there ever is."""
 BLOBS = {
     digest_of(data): data
@@ -51,7 +51,7 @@ class CacheMachine(RuleBasedStateMachine):
         return self.runner.run(work)
 
     def start(self) -> None:
-        self.cache = make_cache(self.root, limit=MOST)
+        self.cache = make_cache(self.root, limit=MAX_LIMIT)
         self.run(self.cache.__aenter__())
 
     def teardown(self) -> None:
@@ -62,9 +62,9 @@ class CacheMachine(RuleBasedStateMachine):
     async def reserve(self, partial_blob: PartialBlob, indices: set[int]) -> None:
         self.cache.reserve(partial_blob, indices)
 
-    def arrival(self, pick: int) -> PartialBlob:
-        arrivals = list(self.cache.partial_blobs().values())
-        return arrivals[pick % len(arrivals)]
+    def partial(self, pick: int) -> PartialBlob:
+        partials = list(self.cache.partial_blobs().values())
+        return partials[pick % len(partials)]
 
     def suspend(self, partial_blob: PartialBlob) -> None:
         """Its readers get the error, even if another download completes the blob."""
@@ -74,7 +74,7 @@ class CacheMachine(RuleBasedStateMachine):
         self.readers = [each for each in self.readers if each[0] != partial_blob.digest]
         self.run(self.cache.suspend(partial_blob))
 
-    def has_arrivals(self) -> bool:
+    def has_partials(self) -> bool:
         return bool(self.cache.partial_blobs())
 
     @rule(digest=digests, wrong=st.booleans())
@@ -87,10 +87,10 @@ class CacheMachine(RuleBasedStateMachine):
         self.bytes_of[digest] = data
         self.run(self.cache.begin(digest, len(data)))
 
-    @precondition(has_arrivals)
+    @precondition(has_partials)
     @rule(pick=picks, indices=st.sets(st.integers(0, 3)), whole=st.booleans())
     def bytes_come(self, pick: int, indices: set[int], whole: bool) -> None:
-        partial_blob = self.arrival(pick)
+        partial_blob = self.partial(pick)
         data = self.bytes_of[partial_blob.digest]
         there = {i for i in indices if i < len(partial_blob.layout.segments)} - partial_blob.have
         try:
@@ -102,10 +102,10 @@ class CacheMachine(RuleBasedStateMachine):
             if whole:
                 self.run(self.cache.segment_done(partial_blob, index))
 
-    @precondition(has_arrivals)
+    @precondition(has_partials)
     @rule(pick=picks)
     def the_whole_comes(self, pick: int) -> None:
-        partial_blob = self.arrival(pick)
+        partial_blob = self.partial(pick)
         count = len(partial_blob.layout.segments)
         self.bytes_come(pick, set(range(count)), whole=True)
         if not partial_blob.complete:
@@ -119,10 +119,10 @@ class CacheMachine(RuleBasedStateMachine):
             self.suspend(partial_blob)
             assert self.cache.resumable(partial_blob.digest) is None
 
-    @precondition(has_arrivals)
+    @precondition(has_partials)
     @rule(pick=picks)
     def the_source_fails(self, pick: int) -> None:
-        partial_blob = self.arrival(pick)
+        partial_blob = self.partial(pick)
         partial_blob.fail(Unavailable("broken off"))
         self.suspend(partial_blob)
 
@@ -147,7 +147,7 @@ class CacheMachine(RuleBasedStateMachine):
     def the_limit_changes(self, mib: int) -> None:
         self.run(_in_loop(partial(self.cache.resize, mib * MIB)))
 
-    @precondition(lambda self: not self.readers and not self.has_arrivals())
+    @precondition(lambda self: not self.readers and not self.has_partials())
     @rule()
     def nobody_reads(self) -> None:
         assert self.cache.used <= self.cache.limit
@@ -169,15 +169,15 @@ class CacheMachine(RuleBasedStateMachine):
 
     @invariant()
     def the_disk_holds_no_more_than_the_limit(self) -> None:
-        assert self.cache.used <= MOST
-        assert bytes_on_disk(self.root) <= MOST
+        assert self.cache.used <= MAX_LIMIT
+        assert bytes_on_disk(self.root) <= MAX_LIMIT
 
     @invariant()
     def what_is_whole_is_right(self) -> None:
-        for digest, resident in self.cache.blobs().items():
-            assert resident.size == len(BLOBS[digest])
+        for digest, cached_blob in self.cache.blobs().items():
+            assert cached_blob.size == len(BLOBS[digest])
             directory = self.cache.directory(digest)
-            paths = map(directory.segment, range(len(layout_of(resident.size).segments)))
+            paths = map(directory.segment, range(len(layout_of(cached_blob.size).segments)))
             assert b"".join(path.read_bytes() for path in paths) == BLOBS[digest]
 
     @invariant()

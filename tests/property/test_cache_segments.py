@@ -12,7 +12,7 @@ from eagle_node.common.values import Digest
 GIB = 1 << 30
 sizes = st.integers(0, 40 << 20) | st.integers(0, 10 * GIB)
 
-residents = st.dictionaries(
+cached_blobs = st.dictionaries(
     st.integers(0, 30).map(lambda n: Digest(f"sha256:{n:064x}")),
     st.builds(CachedBlob, size=st.integers(0, 100), used=st.integers(0, 1000)),
 )
@@ -80,7 +80,7 @@ def test_any_byte_is_found_in_its_segment(size: int, data: st.DataObject) -> Non
     assert list(covering) == (expected if stop > start else [])
 
 
-@given(residents, st.sets(st.integers(0, 30)), st.integers(-10, 2000))
+@given(cached_blobs, st.sets(st.integers(0, 30)), st.integers(-10, 2000))
 def test_evicting_frees_enough_from_the_oldest_on_and_spares_the_pinned(
     blobs: dict[Digest, CachedBlob], pins: set[int], needed: int
 ) -> None:

@@ -261,11 +261,13 @@ def test_a_link_that_stays_at_the_registry_names_it(target: str) -> None:
     """A relative target gets exactly one ``ns``; what leads elsewhere is untouched."""
     base = URL("https://registry.test")
     for location in (target, f"/v2/{target}", f"https://registry.test/v2/{target}"):
-        turned = with_mirror_links({"Location": location}, base=base, registry="r.test")["Location"]
-        if turned != location:
-            assert turned.startswith("/v2/")
-            assert turned.count("ns=r.test") >= 1
-            assert turned.endswith("ns=r.test")
+        rewritten = with_mirror_links({"Location": location}, base=base, registry="r.test")[
+            "Location"
+        ]
+        if rewritten != location:
+            assert rewritten.startswith("/v2/")
+            assert rewritten.count("ns=r.test") >= 1
+            assert rewritten.endswith("ns=r.test")
 
 
 @given(st.lists(st.from_regex(r"[a-z]{1,4}=[a-z%0-9]{0,5}", fullmatch=True)))

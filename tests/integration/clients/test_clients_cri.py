@@ -64,7 +64,7 @@ async def running_site(directory: Path) -> AsyncIterator[Site]:
                 await push(image, plain, "team/app", tag)
         service = await enter(token_service())
         service.passwords[USER.user] = USER.password
-        service.rights[USER.user] = {"team/app": ["pull"]}
+        service.permissions[USER.user] = {"team/app": ["pull"]}
         token_url = await enter(token_registry(directory / "token", service))
         config = directory / "node.toml"
         tables = [

@@ -15,7 +15,13 @@ from tests.support.origin import NAME
 from tests.support.registry import Registry, docker_registry
 
 REPOSITORY = "team/app"
-TOLD = ("Content-Type", "Content-Length", "Docker-Content-Digest", "Content-Encoding", "Link")
+COMPARED_HEADERS = (
+    "Content-Type",
+    "Content-Length",
+    "Docker-Content-Digest",
+    "Content-Encoding",
+    "Link",
+)
 """Headers that clients act on."""
 
 
@@ -29,7 +35,7 @@ class Answer:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Ground:
+class Cluster:
     registry: Registry
     seeder: Node
     peer: Node
@@ -52,7 +58,7 @@ class Ground:
         for node in (self.peer, self.seeder, self.peer):
             found = await self.through(path, node, method=method, **headers)
             assert found.status == expected.status, (path, found)
-            assert _told(found) == _told(expected), path
+            assert _reported(found) == _reported(expected), path
             if expected.status < 300:
                 assert found.body == expected.body, path
             elif found.body != expected.body:
@@ -61,7 +67,7 @@ class Ground:
 
 
 @asynccontextmanager
-async def ground(directory: Path) -> AsyncIterator[Ground]:
+async def cluster(directory: Path) -> AsyncIterator[Cluster]:
     """A registry and two nodes that know it as `NAME`."""
     async with docker_registry(directory / "registry") as registry:
         at = registry.flags
@@ -69,7 +75,7 @@ async def ground(directory: Path) -> AsyncIterator[Ground]:
             eagle_node(directory / "a", *at) as seeder,
             eagle_node(directory / "b", *at, *seeder.pins) as peer,
         ):
-            yield Ground(registry=registry, seeder=seeder, peer=peer)
+            yield Cluster(registry=registry, seeder=seeder, peer=peer)
             assert "Traceback" not in seeder.log() + peer.log()
 
 
@@ -82,9 +88,9 @@ async def _ask(method: str, url: str, headers: Mapping[str, Any]) -> Answer:
         return Answer(status=answer.status, headers=answer.headers.copy(), body=await answer.read())
 
 
-def _told(answer: Answer) -> dict[str, str]:
+def _reported(answer: Answer) -> dict[str, str]:
     """The fields that clients act on. Error texts may differ."""
-    names = TOLD if answer.status < 300 else ("Content-Type",)
-    told = {name: answer.headers[name] for name in names if name in answer.headers}
-    told["Content-Type"] = told.get("Content-Type", "").partition(";")[0]
-    return told
+    names = COMPARED_HEADERS if answer.status < 300 else ("Content-Type",)
+    reported = {name: answer.headers[name] for name in names if name in answer.headers}
+    reported["Content-Type"] = reported.get("Content-Type", "").partition(";")[0]
+    return reported

@@ -17,6 +17,7 @@ import pytest
 import pytest_asyncio
 
 from eagle_node.common.values import digest_of
+from tests.integration.content.cluster import REPOSITORY, Cluster, cluster
 from tests.integration.content.documents import (
     DOCKER_LIST,
     DOCKER_MANIFEST,
@@ -31,7 +32,6 @@ from tests.integration.content.documents import (
     index,
     referring,
 )
-from tests.integration.content.cluster import REPOSITORY, Ground, ground
 from tests.support import http
 from tests.support.layers import random_bytes
 from tests.support.node import eagle_node
@@ -50,13 +50,13 @@ EVERY_TYPE = ", ".join((OCI_INDEX, DOCKER_LIST, OCI_MANIFEST, DOCKER_MANIFEST, "
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def here(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Ground]:
+async def here(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
     """One cluster for all tests of this file."""
-    async with ground(tmp_path_factory.mktemp("content")) as made:
+    async with cluster(tmp_path_factory.mktemp("content")) as made:
         yield made
 
 
-async def pull(here: Ground, document: Document, tag: str) -> None:
+async def pull(here: Cluster, document: Document, tag: str) -> None:
     """By tag, by digest, and every blob of it, each by HEAD and by GET."""
     for reference in (tag, digest_of(document.body)):
         path = f"{REPOSITORY}/manifests/{reference}"
@@ -75,7 +75,7 @@ async def pull(here: Ground, document: Document, tag: str) -> None:
 
 @pytest.mark.parametrize("docker", [False, True], ids=["OCI", "docker"])
 @pytest.mark.parametrize("compression", ["gzip", "zstd"])
-async def test_an_image_is_byte_identical(here: Ground, docker: bool, compression: str) -> None:
+async def test_an_image_is_byte_identical(here: Cluster, docker: bool, compression: str) -> None:
     """Nobody unpacks or encodes a layer, whatever the client accepts."""
     tag = f"image-{docker}-{compression}".lower()
     document = image(tag, docker=docker, compression=compression)
@@ -87,7 +87,7 @@ async def test_an_image_is_byte_identical(here: Ground, docker: bool, compressio
     ("media_type", "docker"), [(OCI_INDEX, False), (DOCKER_LIST, True)], ids=["OCI", "docker"]
 )
 async def test_an_index_is_served_with_all_platforms_and_attestations(
-    here: Ground, media_type: str, docker: bool
+    here: Cluster, media_type: str, docker: bool
 ) -> None:
     name = f"multi-{docker}".lower()
     images = {each: image(f"{name}-{each}", docker=docker) for each in ("amd64", "arm64")}
@@ -116,7 +116,7 @@ async def test_an_index_is_served_with_all_platforms_and_attestations(
 
 
 @pytest.mark.parametrize("config", [EMPTY, b'{"name":"eagle","version":"1.0.0"}'])
-async def test_artifacts_are_content_like_any_other(here: Ground, config: bytes) -> None:
+async def test_artifacts_are_content_like_any_other(here: Cluster, config: bytes) -> None:
     """Helm charts and files that ORAS has pushed: unknown types, tiny configs."""
     chart = artifact(
         "application/vnd.cncf.helm.chart.v1",
@@ -130,7 +130,7 @@ async def test_artifacts_are_content_like_any_other(here: Ground, config: bytes)
     await pull(here, chart, tag)
 
 
-async def test_referrers_are_found_as_the_registry_lists_them(here: Ground) -> None:
+async def test_referrers_are_found_as_the_registry_lists_them(here: Cluster) -> None:
     """By the API where there is one, else (as with this registry) by the fallback tag."""
     subject = image("signed")
     await subject.push(here.registry, REPOSITORY, "signed")
@@ -148,7 +148,7 @@ async def test_referrers_are_found_as_the_registry_lists_them(here: Ground) -> N
 
 @pytest.mark.parametrize("stored", [DOCKER_LIST, DOCKER_MANIFEST, OCI_INDEX, OCI_MANIFEST])
 async def test_content_negotiation_matches_the_registry_in_any_order_of_clients(
-    here: Ground, stored: str
+    here: Cluster, stored: str
 ) -> None:
     docker = stored in (DOCKER_LIST, DOCKER_MANIFEST)
     tag = "for-" + stored.rpartition("/")[2].replace("+", "-")
@@ -203,7 +203,7 @@ async def test_foreign_layers_are_left_to_the_client(
         assert len(origin.gets(digest_of(layer))) == 1
 
 
-async def test_a_sha512_blob_is_forwarded_and_never_cached(here: Ground) -> None:
+async def test_a_sha512_blob_is_forwarded_and_never_cached(here: Cluster) -> None:
     content = b"content of another algorithm" * 1000
     digest = f"sha512:{hashlib.sha512(content).hexdigest()}"
     await upload_blob(here.registry, REPOSITORY, content, digest=digest)
@@ -218,14 +218,14 @@ async def test_a_sha512_blob_is_forwarded_and_never_cached(here: Ground) -> None
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def document(here: Ground) -> Document:
+async def document(here: Cluster) -> Document:
     """An image in the registry."""
     made = image("conformance")
     await made.push(here.registry, REPOSITORY, "conformance")
     return made
 
 
-async def test_the_version_check_succeeds(here: Ground) -> None:
+async def test_the_version_check_succeeds(here: Cluster) -> None:
     """``GET /v2/`` is a 200, with the header that old clients look for."""
     answer = await here.through("")
     assert answer.status == 200
@@ -245,14 +245,14 @@ async def test_the_version_check_succeeds(here: Ground) -> None:
     ],
 )
 async def test_missing_content_is_a_404_with_an_oci_error(
-    here: Ground, document: Document, method: str, path: str
+    here: Cluster, document: Document, method: str, path: str
 ) -> None:
     if method == "HEAD" and path.endswith("list"):
         method = "GET"
     assert (await here.agree(path, method=method, Accept=OCI_MANIFEST)).status == 404
 
 
-async def test_pagination_links_lead_through_the_node(here: Ground, document: Document) -> None:
+async def test_pagination_links_lead_through_the_node(here: Cluster, document: Document) -> None:
     names = [f"pages/{number}" for number in range(3)]
     for name in names:
         await document.push(here.registry, name, "latest")
@@ -283,7 +283,7 @@ async def test_pagination_links_lead_through_the_node(here: Ground, document: Do
 )
 @pytest.mark.parametrize("scale", [1, 1000], ids=["small", "large"])
 async def test_a_range_is_the_same_cold_and_cached_at_peer_and_seeder(
-    here: Ground, wanted: str, first: int, last: int, scale: int
+    here: Cluster, wanted: str, first: int, last: int, scale: int
 ) -> None:
     size = SIZE * scale
     content = random.Random(f"{wanted}{scale}").randbytes(size)
@@ -301,7 +301,7 @@ async def test_a_range_is_the_same_cold_and_cached_at_peer_and_seeder(
 
 
 @pytest.mark.parametrize("wanted", [f"{SIZE}-", f"{SIZE}-{SIZE + 10}", "-0"])
-async def test_an_unsatisfiable_range_is_a_416(here: Ground, wanted: str) -> None:
+async def test_an_unsatisfiable_range_is_a_416(here: Cluster, wanted: str) -> None:
     """Cold and again; with the size that there is."""
     content = random.Random(wanted).randbytes(SIZE)
     digest = await upload_blob(here.registry, REPOSITORY, content)
@@ -311,14 +311,14 @@ async def test_an_unsatisfiable_range_is_a_416(here: Ground, wanted: str) -> Non
         assert answer.headers["Content-Range"] == f"bytes */{SIZE}"
 
 
-async def _blob(here: Ground, seed: str) -> tuple[str, bytes]:
+async def _blob(here: Cluster, seed: str) -> tuple[str, bytes]:
     """Path and content of a new blob."""
     content = random_bytes(LAZY_SIZE, seed)
     digest = await upload_blob(here.registry, REPOSITORY, content)
     return f"{REPOSITORY}/blobs/{digest}", content
 
 
-async def test_stargz_and_soci_begin_with_two_bytes(here: Ground) -> None:
+async def test_stargz_and_soci_begin_with_two_bytes(here: Cluster) -> None:
     """``bytes=0-1``, a HEAD for the size, then the footer at the end; identity all the way."""
     path, content = await _blob(here, "stargz")
     first = await here.through(path, Range="bytes=0-1", Accept_Encoding="identity")
@@ -331,7 +331,7 @@ async def test_stargz_and_soci_begin_with_two_bytes(here: Ground) -> None:
     assert (footer.status, footer.body) == (206, content[-51:])
 
 
-async def test_several_ranges_are_one_multipart_response(here: Ground) -> None:
+async def test_several_ranges_are_one_multipart_response(here: Cluster) -> None:
     path, content = await _blob(here, "several")
     wanted = [(0, 99), (MIB, MIB + 4095), (LAZY_SIZE - 10, LAZY_SIZE - 1)]
     header = "bytes=" + ",".join(f"{first}-{last}" for first, last in wanted)
@@ -352,7 +352,7 @@ async def test_several_ranges_are_one_multipart_response(here: Ground) -> None:
         ]
 
 
-async def test_a_manifest_has_no_ranges(here: Ground) -> None:
+async def test_a_manifest_has_no_ranges(here: Cluster) -> None:
     """containerd 2.1.0 asks for ``bytes=0-`` of everything: all of it comes, as a 200."""
     document = image("ranged")
     await document.push(here.registry, REPOSITORY, "ranged")

@@ -54,8 +54,8 @@ class Site:
                 async with session.put(url, data=io.BytesIO(blob)) as answer:
                     assert answer.status == 201
             url = f"{base}/manifests/{reference or digest_of(document.body)}"
-            told = {"Content-Type": document.media_type}
-            async with session.put(url, data=document.body, headers=told) as answer:
+            reported = {"Content-Type": document.media_type}
+            async with session.put(url, data=document.body, headers=reported) as answer:
                 assert answer.status == 201
                 return answer.headers.get("OCI-Subject")
 

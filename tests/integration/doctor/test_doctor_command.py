@@ -19,7 +19,7 @@ from eagle_node.common.findings import Level, error, warning
 from eagle_node.common.net import Address
 from eagle_node.config.config import Config
 from eagle_node.config.values import RegistryConfig
-from tests.integration.registry.origin import honest, serving
+from tests.integration.registry.origin import serving, well_behaved
 from tests.support.certificates import issue
 from tests.support.node import eagle_node
 from tests.support.process import CommandFailed, run
@@ -39,7 +39,7 @@ async def test_registries(tmp_path: Path, unused_tcp_port: int) -> None:
     tls, other = issue(tmp_path / "tls"), issue(tmp_path / "other")
     async with (
         docker_registry(tmp_path / "registry", tls=tls) as registry,
-        serving(honest) as plain,
+        serving(well_behaved) as plain,
     ):
         findings = await check_registries(
             registries(

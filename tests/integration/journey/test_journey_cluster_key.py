@@ -29,7 +29,7 @@ def _key(path: Path) -> tuple[str, str]:
     return "--cluster-key-file", str(path)
 
 
-async def _is_greeted(node: Node, digest: Digest) -> bool:
+async def _gets_handshake(node: Node, digest: Digest) -> bool:
     """Whether a plain BitTorrent client is answered that asks for a segment of the blob."""
     data = node.directory / "data"
     port = json.loads((data / "ports.json").read_text())["swarm"]
@@ -55,11 +55,11 @@ async def test_only_nodes_with_the_same_key_share_blobs(tmp_path: Path) -> None:
         digest = here.registry.add_random(SIZE)
         first = await here.node("a", *ours)
         second = await here.node("b", *ours, *first.pins)
-        stranger = await here.node("c", *theirs, *first.pins)
+        outsider = await here.node("c", *theirs, *first.pins)
         keyless = await here.node("d", *first.pins)
         await pull_blob(second, digest)
         assert (await traffic(second))["registry_bytes"] == 0
-        for other in (stranger, keyless):
+        for other in (outsider, keyless):
             async with asyncio.timeout(60):
                 await pull_blob(other, digest)
             account = await traffic(other)
@@ -72,5 +72,5 @@ async def test_only_nodes_with_the_same_key_share_blobs(tmp_path: Path) -> None:
             return all([(await node.status())["cache"]["blobs"] for node in (first, keyless)])
 
         await until(are_committed, what="the blob to be committed")
-        assert await _is_greeted(keyless, digest)
-        assert not await _is_greeted(first, digest)
+        assert await _gets_handshake(keyless, digest)
+        assert not await _gets_handshake(first, digest)

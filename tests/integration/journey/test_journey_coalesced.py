@@ -20,7 +20,7 @@ from tests.support.pulls import REPOSITORY, manifest_url, pull_blob, refusal
 from tests.support.registry import ACCESS, Credentials
 
 READER, OTHER, OWNER = "reader", "other", "owner"
-PATIENT = ("--tag-ttl", "120")
+LONG_TTLS = ("--tag-ttl", "120")
 """Long cache times for the seeder, so that a wave on a busy machine still coalesces."""
 KIB = 1 << 10
 SIZES = (300 * KIB, 40 * KIB, 2 * KIB)
@@ -33,7 +33,7 @@ async def cluster(
 ) -> AsyncIterator[list[Node]]:
     """A seeder that is a node like the others, and the others."""
     async with AsyncExitStack() as stack:
-        first = await stack.enter_async_context(eagle_node(directory / "n0", *flags, *PATIENT))
+        first = await stack.enter_async_context(eagle_node(directory / "n0", *flags, *LONG_TTLS))
         others = await asyncio.gather(
             *(
                 stack.enter_async_context(eagle_node(directory / f"n{number}", *flags, *first.pins))
@@ -56,13 +56,13 @@ async def _pull(
     await asyncio.gather(*(pull_blob(node, blob, headers=headers) for blob in blobs))
 
 
-async def _meet(nodes: Sequence[Node], headers: Mapping[str, str]) -> None:
+async def _connect_all(nodes: Sequence[Node], headers: Mapping[str, str]) -> None:
     """Have each node ask once, so that all are connected to the seeder."""
     for node in nodes:
         await refusal(manifest_url(node, "nothing"), status=404, headers=headers)
 
 
-def _stock(origin: Origin, tag: str) -> tuple[str, list[str]]:
+def _add_image(origin: Origin, tag: str) -> tuple[str, list[str]]:
     """An image under a tag: its manifest's digest and its blobs'."""
     seed = sum(map(ord, tag))
     blobs = [origin.add_random(size, seed=seed + n) for n, size in enumerate(SIZES)]
@@ -81,9 +81,9 @@ async def test_a_wave_of_any_size_costs_the_registry_the_same(tmp_path: Path) ->
     """Two nodes or four: the same requests, one of each kind."""
     accounts = []
     async with scripted_origin() as origin, cluster(tmp_path, origin.flags, count=4) as nodes:
-        await _meet(nodes, {})
+        await _connect_all(nodes, {})
         for tag, size in (("two", 2), ("four", 4)):
-            digest, blobs = _stock(origin, tag)
+            digest, blobs = _add_image(origin, tag)
             before = len(origin.requests)
             await asyncio.gather(*(_pull(node, tag, digest, blobs, {}) for node in nodes[-size:]))
             names = {tag: "tag", digest: "digest", **{b: f"blob {n}" for n, b in enumerate(blobs)}}
@@ -110,7 +110,7 @@ async def _guarded(directory: Path) -> AsyncIterator[tuple[TokenService, str]]:
     async with token_service() as service:
         for user in (READER, OTHER, OWNER):
             service.passwords[user] = f"password-of-{user}"
-        service.rights = {
+        service.permissions = {
             READER: {REPOSITORY: ["pull"]},
             OTHER: {"team/other": ["pull"]},
             OWNER: {REPOSITORY: ["pull", "push"]},
@@ -159,7 +159,7 @@ async def test_a_private_wave_costs_the_registry_the_same(tmp_path: Path) -> Non
             await _push(image.layout, url, image.layout.name)
         flags = ("--registry", f"{NAME}={url}", "--cluster-key-file", str(tmp_path / "key"))
         async with cluster(tmp_path, flags, count=3) as nodes:
-            await _meet(nodes, _basic(READER))
+            await _connect_all(nodes, _basic(READER))
             assert len(service.issued) == len(images) + 1
             for image, size in zip(images, (1, 3), strict=True):
                 since, before = (tmp_path / "token.log").stat().st_size, len(service.origin.seen)

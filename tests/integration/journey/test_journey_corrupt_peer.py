@@ -32,16 +32,16 @@ async def test_a_parent_that_sends_corrupt_data_is_replaced(tmp_path: Path) -> N
         async with (
             eagle_node(tmp_path / "seeder", *origin.flags) as seeder,
             eagle_node(tmp_path / "reader", *origin.flags, *seeder.pins) as reader,
-            claiming(lambda _, __, length: bytes(length), pieces=PIECES) as liar,
+            claiming(lambda _, __, length: bytes(length), pieces=PIECES) as corrupt_peer,
             TrackerClient(lambda: [seeder.tracker_url]) as tracker,
         ):
             await pull_blob(seeder, digest)
-            at = liar.address
+            at = corrupt_peer.address
             node = NodeInfo(node_id=NodeId("1" * 32), host=at.host, port=at.port)
             held = HeldBlob(digest=digest, size=SIZE)
             await tracker.announce(Announcement(node=node, full=True, held=(held,)))
             await pull_blob(reader, digest)
-            assert liar.asked
+            assert corrupt_peer.asked
             assert "sent a wrong piece" in reader.log()
         assert origin.sent(digest) == SIZE
 

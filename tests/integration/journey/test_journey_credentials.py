@@ -153,20 +153,23 @@ async def test_a_seeders_own_credentials_are_for_its_own_clients(
         at = (*registry.flags, "--authorization-ttl", "0.01")
         async with (
             eagle_node(tmp_path / "seeder", *at, *own) as seeder,
-            eagle_node(tmp_path / "poor", *at, *seeder.pins) as poor,
-            eagle_node(tmp_path / "rich", *at, *own, *seeder.pins) as rich,
+            eagle_node(tmp_path / "poor", *at, *seeder.pins) as small_node,
+            eagle_node(tmp_path / "rich", *at, *own, *seeder.pins) as large_node,
         ):
             if cached:
                 await pull_image(seeder, image)
-            await refusal(blob_url(poor, digest), status=401)
+            await refusal(blob_url(small_node, digest), status=401)
             part = {"Range": "bytes=100-199"}
-            await refusal(blob_url(poor, digest), status=401, headers=part)
-            await pull_image(rich, image)
+            await refusal(blob_url(small_node, digest), status=401, headers=part)
+            await pull_image(large_node, image)
             assert (await registry.blob_requests())[digest] == 1
-            await refusal(blob_url(poor, digest), status=401)
+            await refusal(blob_url(small_node, digest), status=401)
             await pull_blob(seeder, digest)
             await refusal(blob_url(seeder, digest), status=401, headers=WRONG)
             await stack.aclose()
             await pull_blob(seeder, digest)
-            async with http.client() as session, session.get(blob_url(poor, digest)) as answer:
+            async with (
+                http.client() as session,
+                session.get(blob_url(small_node, digest)) as answer,
+            ):
                 assert answer.status in (401, 503)

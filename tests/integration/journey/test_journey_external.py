@@ -124,7 +124,7 @@ async def test_a_peer_that_sends_corrupt_data_is_replaced(tmp_path: Path) -> Non
     """No client gets its bytes, and the registry is not asked again."""
     asked: list[str] = []
 
-    async def lie(request: web.Request) -> web.Response:
+    async def send_corrupt(request: web.Request) -> web.Response:
         asked.append(request.path)
         wanted = request.http_range
         return web.Response(status=206, body=bytes(wanted.stop - wanted.start))
@@ -132,19 +132,19 @@ async def test_a_peer_that_sends_corrupt_data_is_replaced(tmp_path: Path) -> Non
     async with AsyncExitStack() as stack:
         origin = await stack.enter_async_context(scripted_origin())
         digest = origin.add_random(SIZE)
-        liar = await stack.enter_async_context(serving(answering(lie)))
+        corrupt_peer = await stack.enter_async_context(serving(answering(send_corrupt)))
         seeder = await stack.enter_async_context(eagle_node(tmp_path / "a", *origin.flags))
         reader = await stack.enter_async_context(
             eagle_node(tmp_path / "b", *origin.flags, *seeder.pins, *READER)
         )
         await pull_blob(seeder, digest)
         node = NodeInfo(
-            node_id=liar.node_id,
-            host=liar.host,
+            node_id=corrupt_peer.node_id,
+            host=corrupt_peer.host,
             port=seeder.swarm_port,
-            http_port=liar.http_port,
+            http_port=corrupt_peer.http_port,
         )
-        held = HeldBlob(digest=digest, size=SIZE, port=liar.http_port)
+        held = HeldBlob(digest=digest, size=SIZE, port=corrupt_peer.http_port)
         async with TrackerClient(lambda: [seeder.tracker_url]) as tracker:
             await tracker.announce(Announcement(node=node, full=True, held=(held,)))
         await pull_blob(reader, digest)

@@ -67,12 +67,12 @@ async def here(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Site]:
             assert "Traceback" not in node.log()
 
 
-async def _troubles(node: Node) -> list[dict[str, Any]]:
+async def _failures(node: Node) -> list[dict[str, Any]]:
     document: list[dict[str, Any]] = (await node.status())["registries"]["unavailable"]
     return document
 
 
-async def _is_well_again(here: Site) -> None:
+async def _until_healthy(here: Site) -> None:
     """Wait until every node gets current responses and reports no failure."""
     for node in here.nodes:
 
@@ -82,7 +82,7 @@ async def _is_well_again(here: Site) -> None:
             except http.BadAnswer:
                 return False
 
-        await until(is_fresh, what="the registry's own word", timeout=60, interval=0.5)
+        await until(is_fresh, what="a current response", timeout=60, interval=0.5)
 
 
 BROKEN = {Fault.RESET: "onnection", Fault.DOWN: "cannot connect: Connection refused"}
@@ -95,7 +95,7 @@ async def test_a_cached_image_is_served_while_registry_connections_fail(here: Si
     If the registry hangs, only the first requests wait.
     """
     for fault, reason in BROKEN.items():
-        await _is_outlived(here, fault, reason)
+        await _is_served_stale(here, fault, reason)
     await _is_asked_by_one_at_a_time(here)
 
 
@@ -107,8 +107,8 @@ async def test_pulls_succeed_with_an_unreliable_registry(here: Site) -> None:
 
 async def test_a_cached_image_is_served_stale_while_the_registry_is_down(here: Site) -> None:
     """Uncached content fails at once. Responses are current again when the registry is back."""
-    told = ("serving cached manifest", "answers again")
-    before = [here.new.log().count(each) for each in told]
+    reported = ("serving cached manifest", "answers again")
+    before = [here.new.log().count(each) for each in reported]
     for name in (*here.image.names, "other"):
         here.origin.always(name, Behaviour(status=500))
     for node in here.nodes:
@@ -116,26 +116,29 @@ async def test_a_cached_image_is_served_stale_while_the_registry_is_down(here: S
             assert (warning or "").startswith("110 ")
         registries = (await node.status())["registries"]
         assert registries["stale_responses"]
-        (trouble,) = registries["unavailable"]
-        assert (trouble["registry"], "500" in trouble["reason"]) == (NAME, True)
+        (failure,) = registries["unavailable"]
+        assert (failure["registry"], "500" in failure["reason"]) == (NAME, True)
     assert "answered 500" in await refusal(manifest_url(here.new, "other"), status=502)
     for name in here.image.names:
         here.origin.always(name, Behaviour())
-    await _is_well_again(here)
-    assert [here.new.log().count(each) - n for each, n in zip(told, before, strict=True)] == [1, 1]
+    await _until_healthy(here)
+    assert [here.new.log().count(each) - n for each, n in zip(reported, before, strict=True)] == [
+        1,
+        1,
+    ]
 
 
-async def _is_outlived(here: Site, fault: Fault, reason: str) -> None:
+async def _is_served_stale(here: Site, fault: Fault, reason: str) -> None:
     await here.link.set(fault)
     for node in here.nodes:
         for warning in await here.image.pull(node):
             assert (warning or "").startswith("110 ")
         for url in (manifest_url(node, "missing"), blob_url(node, ABSENT)):
             assert reason in await refusal(url, status=502)
-        [trouble] = await _troubles(node)
-        assert (trouble["registry"], reason in trouble["reason"]) == (NAME, True)
+        [failure] = await _failures(node)
+        assert (failure["registry"], reason in failure["reason"]) == (NAME, True)
     await here.link.set(Fault.NONE)
-    await _is_well_again(here)
+    await _until_healthy(here)
 
 
 async def _is_asked_by_one_at_a_time(here: Site) -> None:
@@ -150,10 +153,10 @@ async def _is_asked_by_one_at_a_time(here: Site) -> None:
             group.create_task(_is_missing(node, manifest_url(node, f"other-{number}")))
             group.create_task(_is_missing(node, blob_url(node, f"sha256:{number:064}")))
     assert here.link.connections - before <= 20, "300 questions were asked"
-    [trouble] = await _troubles(here.seeder)
-    assert "no data for" in trouble["reason"]
+    [failure] = await _failures(here.seeder)
+    assert "no data for" in failure["reason"]
     await here.link.set(Fault.NONE)
-    await _is_well_again(here)
+    await _until_healthy(here)
 
 
 async def _is_missing(node: Node, url: str) -> None:
@@ -182,7 +185,7 @@ async def _flapping(here: Site) -> None:
         flapping.cancel()
     assert all(": 502, not 200" in each for each in reasons), reasons
     await here.link.set(Fault.NONE)
-    await _is_well_again(here)
+    await _until_healthy(here)
 
 
 async def _bursts(here: Site) -> None:
@@ -204,7 +207,7 @@ async def _bursts(here: Site) -> None:
 
     await until(is_pulled, what="the other image", timeout=60, interval=0.2)
     assert all(": 502, not 200" in each and "answered 50" in each for each in reasons), reasons
-    await _is_well_again(here)
+    await _until_healthy(here)
 
 
 async def _slow(here: Site) -> None:
@@ -216,7 +219,7 @@ async def _slow(here: Site) -> None:
     assert await other.pull(here.new) == [None, None]
     await asyncio.gather(*(pull_blob(here.had, blob) for blob in other.blobs))
     for node in here.nodes:
-        assert await _troubles(node) == []
+        assert await _failures(node) == []
     here.link.delay_s = 0.0
 
 
@@ -263,9 +266,12 @@ async def test_retry_after_is_obeyed(tmp_path: Path) -> None:
         asked = len(origin.requests)
         for node in (two.child, two.seeder):
             assert all(await image.pull(node))
-            async with http.client() as session, session.get(manifest_url(node, "other")) as told:
-                assert told.status == 429
-                assert 0 < int(told.headers["Retry-After"]) <= 900
+            async with (
+                http.client() as session,
+                session.get(manifest_url(node, "other")) as reported,
+            ):
+                assert reported.status == 429
+                assert 0 < int(reported.headers["Retry-After"]) <= 900
             await refusal(blob_url(node, ABSENT), status=429)
         assert len(origin.requests) == asked
 

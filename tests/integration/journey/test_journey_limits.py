@@ -15,7 +15,7 @@ from tests.support.site import site
 LIMIT = 2_000_000
 """Bytes/s."""
 SECONDS = 6.0
-LEAST, MOST = 0.85, 1.05
+MIN_RATIO, MAX_RATIO = 0.85, 1.05
 """The allowed average, as a fraction of the limit.
 
 libtorrent counts headers for packets of 1500 bytes, but these links carry packets of 64 KiB.
@@ -60,5 +60,5 @@ async def test_limits_cover_all_that_a_node_receives_and_sends(tmp_path: Path) -
             await asyncio.gather(*pulls)
     received = (after["down"].received - before["down"].received) / elapsed
     sent = (after["up"].sent - before["up"].sent) / elapsed
-    assert LEAST <= received / LIMIT <= MOST
-    assert LEAST <= sent / LIMIT <= MOST
+    assert MIN_RATIO <= received / LIMIT <= MAX_RATIO
+    assert MIN_RATIO <= sent / LIMIT <= MAX_RATIO

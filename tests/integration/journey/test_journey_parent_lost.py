@@ -42,7 +42,7 @@ async def _in_the_middle(nodes: list[Node]) -> tuple[Node, Node]:
     """Parent and child, once they have a third of the blob."""
     fed: list[Node] = []
 
-    async def one_feeds() -> bool:
+    async def has_parent() -> bool:
         accounts = [await traffic(node) for node in nodes]
         fed[:] = [
             node
@@ -51,5 +51,5 @@ async def _in_the_middle(nodes: list[Node]) -> tuple[Node, Node]:
         ]
         return bool(fed)
 
-    await until(one_feeds, what="one node to feed the other", timeout=30, interval=0.1)
+    await until(has_parent, what="one node to feed the other", timeout=30, interval=0.1)
     return fed[0], next(node for node in nodes if node is not fed[0])

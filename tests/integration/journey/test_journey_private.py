@@ -74,8 +74,8 @@ async def test_permissions_survive_a_restart_during_an_outage(tmp_path: Path) ->
         await node.restart()
         await pull_image(node, image, headers=RIGHT)
         accept = {"Accept": MANIFEST_TYPE, **RIGHT}
-        told = await http.download(manifest_url(node, "latest"), headers=accept)
-        assert told.headers["Warning"].startswith("110 ")
+        reported = await http.download(manifest_url(node, "latest"), headers=accept)
+        assert reported.headers["Warning"].startswith("110 ")
         for headers in ({}, WRONG):
             for url in (
                 blob_url(node, image.layers[0].digest),

@@ -129,7 +129,7 @@ async def test_a_push_through_the_forward_proxy_invalidates_cached_tags_and_deni
     def at_registry(path: str) -> str:
         return f"{registry.url}/v2/{path}"
 
-    async def told(path: str) -> set[str]:
+    async def reported(path: str) -> set[str]:
         """The digests that a tag has, asked in both ways."""
         found = set()
         for url, proxy in ((_url(node, path), None), (at_registry(path), node.proxy_url)):
@@ -154,9 +154,9 @@ async def test_a_push_through_the_forward_proxy_invalidates_cached_tags_and_deni
         put = session.put(at_registry(tagged), data=body, headers=headers, proxy=node.proxy_url)
         async with put as answer:
             assert answer.status == 201, await answer.text()
-        assert await told(tagged) == {digest_of(body)}
+        assert await reported(tagged) == {digest_of(body)}
     gone = f"forward/app/manifests/{digest_of(body)}"
-    assert await told(gone) == {digest_of(body)}
+    assert await reported(gone) == {digest_of(body)}
     async with session.delete(at_registry(gone), proxy=node.proxy_url) as answer:
         assert answer.status == 202
     assert await _status(session, "GET", _url(node, gone)) == 404

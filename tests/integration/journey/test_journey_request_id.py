@@ -30,13 +30,13 @@ async def test_the_request_id_reaches_the_registry_through_the_seeder(tmp_path: 
 
         digest = here.origin.add_random(MIB, seed=1)
         here.origin.always(digest, Behaviour(status=404))
-        told = set()
+        reported = set()
         for headers in ({}, {"X-Request-Id": "no id"}, {"X-Request-Id": "mine-1"}):
             url = blob_url(here.seeder, digest)
             async with http.client() as session, session.get(url, headers=headers) as answer:
                 assert answer.status == 404
-                told.add(answer.headers["X-Request-Id"])
-        assert len(told) == 3
-        assert "mine-1" in told
-        assert "no id" not in told
-        assert told <= named(here.seeder)
+                reported.add(answer.headers["X-Request-Id"])
+        assert len(reported) == 3
+        assert "mine-1" in reported
+        assert "no id" not in reported
+        assert reported <= named(here.seeder)

@@ -46,18 +46,18 @@ def helper(tmp_path: Path) -> Iterator[str]:
     os.environ["PATH"] = path
 
 
-async def _told(node: Node) -> list[bytes]:
+async def _reported(node: Node) -> list[bytes]:
     """Everything that the node's API returns."""
-    told = []
+    reported = []
     async with http.client() as session:
         for path in ("metrics", "v1/status", "v1/blobs", "v1/members", "v1/transfers"):
             async with session.get(f"{node.api_url}/{path}") as answer:
                 assert answer.status == 200
-                told.append(await answer.read())
-    return told
+                reported.append(await answer.read())
+    return reported
 
 
-def _kept(node: Node) -> list[bytes]:
+def _written_files(node: Node) -> list[bytes]:
     """All that the node has written, its log among it."""
     paths = [path for path in node.directory.rglob("*") if path.is_file()]
     assert node.process.log_path in paths
@@ -82,7 +82,7 @@ async def test_secrets_are_written_nowhere(tmp_path: Path, helper: str) -> None:
     async with token_service() as service:
         for who in (CLIENT, OWN, OWNER):
             service.passwords[who.user] = who.password
-            service.rights[who.user] = {REPOSITORY: ["pull", "push"]}
+            service.permissions[who.user] = {REPOSITORY: ["pull", "push"]}
         async with token_registry(tmp_path, service) as url:
             await run(
                 [
@@ -110,15 +110,15 @@ async def test_secrets_are_written_nowhere(tmp_path: Path, helper: str) -> None:
                 for where in (manifest_url, blob_url):
                     digest = image.digest if where is manifest_url else image.layers[0].digest
                     await refusal(where(seeder, digest), status=401)
-                told = [*await _told(node), *await _told(seeder)]
+                reported = [*await _reported(node), *await _reported(seeder)]
                 for each in (node, seeder):
                     await each.terminate()
-                    told += _kept(each)
+                    reported += _written_files(each)
         headers = [base64.b64encode(f"{c.user}:{c.password}".encode()) for c in (CLIENT, OWN)]
         passwords = [CLIENT.password, OWN.password]
         assert service.issued
-        _assert_none([*passwords, *(each.decode().rstrip("=") for each in headers)], told)
-        _assert_none([token.rpartition(".")[2] for token in service.issued], told)
+        _assert_none([*passwords, *(each.decode().rstrip("=") for each in headers)], reported)
+        _assert_none([token.rpartition(".")[2] for token in service.issued], reported)
 
 
 class Expiring:

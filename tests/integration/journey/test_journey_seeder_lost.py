@@ -54,11 +54,11 @@ async def test_a_pull_outlives_its_seeders(tmp_path: Path, frozen: bool) -> None
         at = ("--tracker", tracker.tracker_url)
         seeders = [await here.node(name, *at, "--role", "seeder") for name in ("s1", "s2")]
         pins = [flag for seeder in seeders for flag in ("--seeder", seeder.metainfo)]
-        patience = ("--source-timeout", str(STALL_S))
-        child = await here.node("child", *at, *pins, *patience, "--role", "proxy,peer")
+        timeout = ("--source-timeout", str(STALL_S))
+        child = await here.node("child", *at, *pins, *timeout, "--role", "proxy,peer")
 
         by_address = {seeder.metainfo: seeder for seeder in seeders}
-        owner, stand_in = (by_address[each] for each in ranked(digests[0], by_address))
+        owner, fallback = (by_address[each] for each in ranked(digests[0], by_address))
         pull = await _in_the_middle(child, digests[0])
         owner.process.signal(number)
         async with asyncio.timeout(60):
@@ -67,7 +67,7 @@ async def test_a_pull_outlives_its_seeders(tmp_path: Path, frozen: bool) -> None
         assert len(origin.gets(digests[0])) == 2
 
         pull = await _in_the_middle(child, digests[1])
-        stand_in.process.signal(number)
+        fallback.process.signal(number)
         async with asyncio.timeout(60):
             await pull
         assert 0 < (await traffic(child))["registry_bytes"] <= SIZE - 2 * MIB

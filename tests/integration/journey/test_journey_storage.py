@@ -87,9 +87,9 @@ async def test_a_known_client_is_served_while_the_origin_is_down(tmp_path: Path)
             await until(lambda: _are_stored(store, digest), what="the blob to be stored")
             await up.aclose()
             await pull_blob(node, digest, headers=known)
-            stranger = {"Authorization": "Basic c3RyYW5nZXI6eA=="}
-            for headers in (stranger, None):
+            outsider = {"Authorization": "Basic c3RyYW5nZXI6eA=="}
+            for headers in (outsider, None):
                 await refusal(blob_url(node, digest), status=502, headers=headers)
         async with eagle_node(tmp_path / "b", *origin.flags, *flags) as fresh:
-            told = await refusal(blob_url(fresh, digest), status=502, headers=known)
-            assert "cannot connect" in told
+            reported = await refusal(blob_url(fresh, digest), status=502, headers=known)
+            assert "cannot connect" in reported

@@ -35,7 +35,7 @@ EDGES = 2 * BLOCK * len(PLACES)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Ground:
+class Cluster:
     """An origin with one blob, a seeder that has it, and a node that has nothing."""
 
     origin: Origin
@@ -55,7 +55,7 @@ class Ground:
 
 
 @asynccontextmanager
-async def ground(directory: Path, *flags: str) -> AsyncIterator[Ground]:
+async def cluster(directory: Path, *flags: str) -> AsyncIterator[Cluster]:
     async with scripted_origin() as origin:
         digest = origin.add_random(SIZE)
         async with (
@@ -63,7 +63,7 @@ async def ground(directory: Path, *flags: str) -> AsyncIterator[Ground]:
             eagle_node(directory / "reader", *origin.flags, *flags, *seeder.pins) as reader,
         ):
             await pull_blob(seeder, digest)
-            yield Ground(origin=origin, digest=digest, seeder=seeder, reader=reader)
+            yield Cluster(origin=origin, digest=digest, seeder=seeder, reader=reader)
 
 
 async def _uploaded(node: Node) -> int:
@@ -85,7 +85,7 @@ def _key(directory: Path) -> Sequence[str]:
 async def test_ranges_come_from_a_node_that_has_them(tmp_path: Path, sealed: bool) -> None:
     """The seeder sends their hashes, a five-hundredth of the bytes; the registry nothing."""
     flags = _key(tmp_path) if sealed else ()
-    async with ground(tmp_path, *flags) as here:
+    async with cluster(tmp_path, *flags) as here:
         at = (*here.origin.flags, *flags, *here.seeder.pins)
         async with eagle_node(tmp_path / "holder", *at) as holder:
             await pull_blob(holder, here.digest)
@@ -98,7 +98,7 @@ async def test_ranges_come_from_a_node_that_has_them(tmp_path: Path, sealed: boo
             before = [await _uploaded(here.seeder), await _uploaded(holder)]
             sent = here.origin.sent(here.digest)
             async with eagle_node(tmp_path / "second", *at) as second:
-                await Ground(
+                await Cluster(
                     origin=here.origin, digest=here.digest, seeder=here.seeder, reader=second
                 ).read()
                 downloaded = (await traffic(second))["peer_download_bytes"]
@@ -115,19 +115,22 @@ async def test_ranges_come_from_a_node_that_has_them(tmp_path: Path, sealed: boo
 async def test_a_corrupt_range_from_a_peer_is_replaced_by_the_seeders(tmp_path: Path) -> None:
     asked = 0
 
-    async def lie(request: web.Request) -> web.Response:
+    async def send_corrupt(request: web.Request) -> web.Response:
         nonlocal asked
         asked += 1
         start, stop, _ = request.http_range.indices(SIZE)
         return web.Response(status=206, body=bytes(stop - start))
 
     async with (
-        ground(tmp_path) as here,
-        serving(answering(lie)) as liar,
+        cluster(tmp_path) as here,
+        serving(answering(send_corrupt)) as corrupt_peer,
         TrackerClient(lambda: [here.seeder.tracker_url]) as tracker,
     ):
         node = NodeInfo(
-            node_id=liar.node_id, host=liar.host, port=liar.port, http_port=liar.http_port
+            node_id=corrupt_peer.node_id,
+            host=corrupt_peer.host,
+            port=corrupt_peer.port,
+            http_port=corrupt_peer.http_port,
         )
         held = HeldBlob(digest=here.digest, size=SIZE)
         await tracker.announce(Announcement(node=node, full=True, held=(held,)))
@@ -139,14 +142,14 @@ async def test_a_corrupt_range_from_a_peer_is_replaced_by_the_seeders(tmp_path: 
 
 @pytest.mark.slow
 async def test_ranges_survive_the_death_of_their_peer(tmp_path: Path) -> None:
-    async with ground(tmp_path) as here:
+    async with cluster(tmp_path) as here:
         at = (*here.origin.flags, *here.seeder.pins)
         async with eagle_node(tmp_path / "holder", *at) as holder:
             await pull_blob(holder, here.digest)
             await here.read()
             await holder.kill()
             async with eagle_node(tmp_path / "second", *at) as second:
-                await Ground(
+                await Cluster(
                     origin=here.origin, digest=here.digest, seeder=here.seeder, reader=second
                 ).read()
         assert here.origin.sent(here.digest) == SIZE

@@ -30,7 +30,7 @@ pytestmark = pytest.mark.asyncio(loop_scope="module")
 MIB = 1 << 20
 READERS = 4
 
-Ground = tuple[Site[Registry], Node, Node]
+Cluster = tuple[Site[Registry], Node, Node]
 """A registry, a seeder, and a peer of it."""
 
 
@@ -64,7 +64,7 @@ class Blob:
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def here(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Ground]:
+async def here(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
     """A registry, a seeder, and a peer of it; each test has a blob of its own."""
     directory = tmp_path_factory.mktemp("lazy")
     image = random_image(directory / "image", [MIB])
@@ -74,7 +74,7 @@ async def here(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Ground
         assert "Traceback" not in peer.log() + seeder.log()
 
 
-async def blob_of(here: Ground, size: int, seed: str) -> Blob:
+async def blob_of(here: Cluster, size: int, seed: str) -> Blob:
     """A new blob at the registry."""
     made, seeder, peer = here
     content = random_bytes(size, seed)
@@ -88,7 +88,7 @@ async def blob_of(here: Ground, size: int, seed: str) -> Blob:
     [(12 * MIB + 4321, 10), pytest.param(1024 * MIB, 250, marks=pytest.mark.slow)],
     ids=["12 MiB", "1 GiB"],
 )
-async def test_right_bytes_at_every_offset(here: Ground, size: int, reads: int) -> None:
+async def test_right_bytes_at_every_offset(here: Cluster, size: int, reads: int) -> None:
     """Cold, while others pull the whole, and from the cache: at a peer and at its seeder."""
     blob = await blob_of(here, size, "everywhere")
     await blob.read(blob.peer, seed=1, reads=reads)
@@ -106,7 +106,7 @@ async def test_right_bytes_at_every_offset(here: Ground, size: int, reads: int) 
 
 
 async def test_a_range_is_fetched_once_with_at_most_two_extra_blocks(
-    here: Ground,
+    here: Cluster,
 ) -> None:
     """A cached range needs the same permission as the whole blob."""
     blob = await blob_of(here, 24 * MIB, "ranges")
@@ -126,15 +126,15 @@ async def test_a_range_is_fetched_once_with_at_most_two_extra_blocks(
         await refusal(url, status=404, headers={"Range": "bytes=100-199"})
 
 
-async def test_parallel_chunks_make_up_the_layer(here: Ground) -> None:
+async def test_parallel_chunks_make_up_the_layer(here: Cluster) -> None:
     """As containerd fetches with ``concurrent_layer_fetch_buffer``: every byte comes about once."""
     size, chunk = 20 * MIB + 17, 4 * MIB
     blob = await blob_of(here, size, "chunks")
     async with http.client() as session:
-        seekable, turn = blob.seekable(blob.peer, session), asyncio.Semaphore(3)
+        seekable, permit = blob.seekable(blob.peer, session), asyncio.Semaphore(3)
 
         async def fetch(start: int) -> bytes:
-            async with turn:
+            async with permit:
                 return await seekable.chunk(start, min(size, start + chunk))
 
         chunks = await asyncio.gather(*(fetch(start) for start in range(0, size, chunk)))
@@ -143,7 +143,7 @@ async def test_parallel_chunks_make_up_the_layer(here: Ground) -> None:
 
 
 async def test_ranges_fall_back_to_the_registry_when_the_seeder_dies(
-    here: Ground,
+    here: Cluster,
 ) -> None:
     made, *_ = here
     seeder, peer = await made.nodes("c", "d")

@@ -61,7 +61,7 @@ async def test_a_lazy_session_outlives_its_first_token(tmp_path: Path) -> None:
     content = random_bytes(12 * MIB)
     scope = f"repository:{REPOSITORY}:pull"
     async with token_service() as service:
-        service.rights = {
+        service.permissions = {
             READER: {REPOSITORY: ["pull"]},
             OWNER: {REPOSITORY: ["pull", "push"]},
         }

@@ -169,7 +169,7 @@ async def test_invalid_images_nodes_and_platforms_are_reported(tmp_path: Path) -
         async with eagle_node(tmp_path / "n0", *flags) as node:
             await known(node, 1)
             absent = f"{NAME}/{REPOSITORY}:absent"
-            for arguments, told in (
+            for arguments, reported in (
                 ((absent,), r"status 1[\s\S]*job 1: \S+:absent failed[\s\S]*absent"),
                 (
                     (IMAGE, "--nodes", "zone=x"),
@@ -182,7 +182,7 @@ async def test_invalid_images_nodes_and_platforms_are_reported(tmp_path: Path) -
                 ),
                 (("NO:IMAGE:AT/ALL",), r"status 2[\s\S]*is not a re"),
             ):
-                with pytest.raises(CommandFailed, match=told):
+                with pytest.raises(CommandFailed, match=reported):
                     await run(command(node, *arguments))
 
 

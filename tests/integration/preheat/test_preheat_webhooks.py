@@ -50,11 +50,14 @@ async def succeeded(node: Node, *, jobs: int) -> None:
 
 async def post(url: str, document: object, headers: dict[str, str]) -> tuple[int, Any]:
     """Status and document of the answer."""
-    async with http.client() as session, session.post(url, json=document, headers=headers) as told:
-        return told.status, await told.json(content_type=None)
+    async with (
+        http.client() as session,
+        session.post(url, json=document, headers=headers) as reported,
+    ):
+        return reported.status, await reported.json(content_type=None)
 
 
-async def strangers_get_nothing(base: str, node: Node) -> None:
+async def invalid_requests_start_no_job(base: str, node: Node) -> None:
     """A request without the token, or for an unknown registry, starts no job."""
     args = {"type": "image", "url": "http://169.254.169.254/v2/a/b/manifests/c"}
     order = {"type": "preheat", "args": args}
@@ -69,14 +72,14 @@ async def strangers_get_nothing(base: str, node: Node) -> None:
         signed = {"X-Hub-Signature-256": f"sha256={made}"}
         async with (
             http.client() as session,
-            session.post(f"{base}/oapi/v1/jobs", data=body, headers=signed) as told,
+            session.post(f"{base}/oapi/v1/jobs", data=body, headers=signed) as reported,
         ):
-            assert told.status == answer
+            assert reported.status == answer
     async with ApiClient(node.api_url) as api:
         assert (await api.preheat_jobs()).jobs == ()
 
 
-async def a_flood_of_strangers_keeps_nobody_out(base: str) -> None:
+async def a_flood_does_not_block_senders(base: str) -> None:
     """Unauthenticated requests, also with invalid UTF-8, are rate-limited separately."""
     url = f"{base}/oapi/v1/jobs"
     for field in (b"X-Hub-Signature-256: sha256=\xe9", b"Authorization: Bearer \xe9"):
@@ -126,8 +129,8 @@ async def test_harbor_sees_the_true_job_state_and_needs_the_token(tmp_path: Path
         eagle_node(tmp_path / "a", *flags(tmp_path, *ports)) as node,
     ):
         await push(image, registry, REPOSITORY)
-        await strangers_get_nothing(f"http://127.0.0.1:{ports[1]}", node)
-        await a_flood_of_strangers_keeps_nobody_out(f"http://127.0.0.1:{ports[1]}")
+        await invalid_requests_start_no_job(f"http://127.0.0.1:{ports[1]}", node)
+        await a_flood_does_not_block_senders(f"http://127.0.0.1:{ports[1]}")
         base = f"http://127.0.0.1:{ports[1]}/oapi/v1/jobs"
 
         async def ended(tag: str) -> dict[str, Any]:

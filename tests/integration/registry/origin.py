@@ -92,7 +92,7 @@ async def serving(
             origin.closing.set()
 
 
-def upstream(
+def client_for(
     *registries: RegistryConfig,
     metrics: Metrics | None = None,
     timeout_s: float = 5.0,
@@ -118,7 +118,7 @@ def at(origin: Origin) -> RegistryConfig:
     return RegistryConfig(name=NAME, url=origin.url)
 
 
-async def honest(request: web.Request) -> web.StreamResponse:
+async def well_behaved(request: web.Request) -> web.StreamResponse:
     """The blob, with ranges, as RFC 9110 has it."""
     size = len(CONTENT)
     wanted = request.http_range

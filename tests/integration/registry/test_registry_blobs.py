@@ -26,10 +26,10 @@ from tests.integration.registry.origin import (
     NAME,
     USER_AGENT,
     at,
-    honest,
+    client_for,
     read,
     serving,
-    upstream,
+    well_behaved,
 )
 
 
@@ -40,8 +40,8 @@ async def test_a_blob_or_range_takes_one_request_and_reports_the_total_size(
     start: int, stop: int | None
 ) -> None:
     async with (
-        serving(honest) as origin,
-        upstream(at(origin)) as client,
+        serving(well_behaved) as origin,
+        client_for(at(origin)) as client,
         client.open_blob(BLOB, start=start, stop=stop) as stream,
     ):
         body = b"".join([chunk async for chunk in stream.chunks()])
@@ -55,7 +55,7 @@ async def test_a_blob_or_range_takes_one_request_and_reports_the_total_size(
 
 async def test_a_head_returns_the_size_without_a_body() -> None:
     metrics = Metrics()
-    async with serving(honest) as origin, upstream(at(origin), metrics=metrics) as client:
+    async with serving(well_behaved) as origin, client_for(at(origin), metrics=metrics) as client:
         assert await client.check_blob(BLOB, NODE_CREDENTIALS) == BlobPermission(size=len(CONTENT))
     assert [seen.method for seen in origin.seen] == ["HEAD"]
     assert total(metrics.registry_bytes) == 0
@@ -64,7 +64,7 @@ async def test_a_head_returns_the_size_without_a_body() -> None:
 async def test_requests_and_bytes_are_counted() -> None:
     """Each by its method, and what came of the body."""
     metrics = Metrics()
-    async with serving(honest) as origin, upstream(at(origin), metrics=metrics) as client:
+    async with serving(well_behaved) as origin, client_for(at(origin), metrics=metrics) as client:
         await client.check_blob(BLOB, NODE_CREDENTIALS)
         await read(client)
         await read(client, start=1000)
@@ -75,7 +75,7 @@ async def test_requests_and_bytes_are_counted() -> None:
 async def test_the_download_limit_holds() -> None:
     """Bytes are taken from the node's budget before they are handed on, with their headers'."""
     budget = RateLimit(10 * len(CONTENT))
-    async with serving(honest) as origin, upstream(at(origin), download=budget) as client:
+    async with serving(well_behaved) as origin, client_for(at(origin), download=budget) as client:
         await read(client)
     assert len(CONTENT) < budget.taken < 1.05 * len(CONTENT)
 
@@ -85,7 +85,7 @@ async def test_a_stream_reports_that_the_server_ignored_the_range() -> None:
     async def whole(_: web.Request) -> web.Response:
         return web.Response(body=CONTENT)
 
-    async with serving(whole) as origin, upstream(at(origin)) as client:
+    async with serving(whole) as origin, client_for(at(origin)) as client:
         async with client.open_blob(BLOB, start=10, stop=20) as stream:
             assert stream.ignores_range
             assert b"".join([chunk async for chunk in stream.chunks()]) == CONTENT
@@ -107,7 +107,7 @@ async def test_a_wrong_range_is_not_used(headers: dict[str, str], reason: str) -
     async def wrong(_: web.Request) -> web.Response:
         return web.Response(status=206, body=CONTENT[:5], headers=headers)
 
-    async with serving(wrong) as origin, upstream(at(origin)) as client:
+    async with serving(wrong) as origin, client_for(at(origin)) as client:
         with pytest.raises(Unavailable, match=reason):
             await read(client, start=5, stop=10)
 
@@ -118,7 +118,7 @@ async def test_a_login_page_is_neither_a_blob_nor_a_permission() -> None:
     async def portal(_: web.Request) -> web.Response:
         return web.Response(text="<h1>Welcome to the hotel</h1>", content_type="text/html")
 
-    async with serving(portal) as origin, upstream(at(origin)) as client:
+    async with serving(portal) as origin, client_for(at(origin)) as client:
         with pytest.raises(Unavailable, match="web page"):
             await read(client)
         with pytest.raises(Unavailable, match="web page"):
@@ -130,7 +130,7 @@ async def test_an_html_response_with_the_size_from_the_manifest_is_a_blob() -> N
     async def page(_: web.Request) -> web.Response:
         return web.Response(body=CONTENT, content_type="text/html")
 
-    async with serving(page) as origin, upstream(at(origin)) as client:
+    async with serving(page) as origin, client_for(at(origin)) as client:
         client.remember_size(BLOB.digest, len(CONTENT))
         assert await read(client) == CONTENT
         assert (await client.check_blob(BLOB, NODE_CREDENTIALS)).size == len(CONTENT)
@@ -155,7 +155,7 @@ async def test_an_encoded_body_is_decoded(coding: str, body: bytes, size: int | 
     async def encoded(_: web.Request) -> web.Response:
         return web.Response(body=body, headers={"Content-Encoding": coding})
 
-    async with serving(encoded) as origin, upstream(at(origin)) as client:
+    async with serving(encoded) as origin, client_for(at(origin)) as client:
         if size is not None:
             client.remember_size(BLOB.digest, size)
         assert await read(client) == CONTENT
@@ -176,7 +176,7 @@ async def test_an_undecodable_body_is_an_error_that_names_the_coding(
     async def encoded(_: web.Request) -> web.Response:
         return web.Response(body=body, headers={"Content-Encoding": coding})
 
-    async with serving(encoded) as origin, upstream(at(origin)) as client:
+    async with serving(encoded) as origin, client_for(at(origin)) as client:
         with pytest.raises(Unavailable, match=reason):
             await read(client)
 
@@ -191,7 +191,7 @@ async def test_a_denial_has_the_registrys_challenge_and_retry_after(status: int,
         headers = {"Retry-After": "30", "WWW-Authenticate": 'Digest realm="r"'}
         return web.Response(status=status, headers=headers)
 
-    async with serving(refuse) as origin, upstream(at(origin)) as client:
+    async with serving(refuse) as origin, client_for(at(origin)) as client:
         for attempt in (read(client), client.check_blob(BLOB, NODE_CREDENTIALS)):
             with pytest.raises(Denied) as caught:
                 await attempt
@@ -202,12 +202,12 @@ async def test_a_denial_has_the_registrys_challenge_and_retry_after(status: int,
 
 async def test_a_5xx_is_unavailable_with_the_registrys_message() -> None:
 
-    async def trouble(_: web.Request) -> web.Response:
+    async def failure(_: web.Request) -> web.Response:
         return web.json_response(
             {"errors": [{"code": "UNKNOWN", "message": "disk on fire"}]}, status=503
         )
 
-    async with serving(trouble) as origin, upstream(at(origin)) as client:
+    async with serving(failure) as origin, client_for(at(origin)) as client:
         with pytest.raises(Unavailable, match=r"origin\.test answered 503 .*: disk on fire"):
             await read(client)
 
@@ -231,7 +231,7 @@ async def test_a_truncated_body_yields_its_bytes_and_reports_their_number() -> N
 
     async with (
         serving(truncated) as origin,
-        upstream(at(origin)) as client,
+        client_for(at(origin)) as client,
         client.open_blob(BLOB) as stream,
     ):
         with pytest.raises(Unavailable, match=rf"5000 of {len(CONTENT)} bytes"):
@@ -249,7 +249,7 @@ async def test_a_stalled_body_times_out_after_its_last_byte() -> None:
         await request[CLOSING].wait()
         return response
 
-    async with serving(stalling) as origin, upstream(at(origin), timeout_s=0.3) as client:
+    async with serving(stalling) as origin, client_for(at(origin), timeout_s=0.3) as client:
         with pytest.raises(Unavailable, match=r"no data for 0\.3 s; received 5000 of"):
             await read(client)
 
@@ -260,7 +260,7 @@ async def test_a_server_that_sends_no_headers_times_out() -> None:
         await request[CLOSING].wait()
         return web.Response()
 
-    async with serving(silent) as origin, upstream(at(origin), timeout_s=0.3) as client:
+    async with serving(silent) as origin, client_for(at(origin), timeout_s=0.3) as client:
         with pytest.raises(Unavailable, match=r"registry origin\.test: no data for 0\.3 s"):
             await client.check_blob(BLOB, NODE_CREDENTIALS)
 
@@ -273,7 +273,7 @@ async def test_a_server_that_answers_no_ping_times_out_early() -> None:
 
     async with (
         serving(silent) as origin,
-        upstream(at(origin), timeout_s=600, ping_after_s=0.05) as client,
+        client_for(at(origin), timeout_s=600, ping_after_s=0.05) as client,
     ):
         with pytest.raises(NoResponse, match=r"registry origin\.test: no data for 0\.1 s"):
             await client.check_blob(BLOB, NODE_CREDENTIALS)
@@ -290,7 +290,7 @@ async def test_a_slow_server_that_answers_pings_is_waited_for() -> None:
         await pinged.wait()
         return web.Response(body=CONTENT)
 
-    async with serving(slow) as origin, upstream(at(origin), ping_after_s=0.5) as client:
+    async with serving(slow) as origin, client_for(at(origin), ping_after_s=0.5) as client:
         assert (await client.check_blob(BLOB, NODE_CREDENTIALS)).size == len(CONTENT)
 
 
@@ -305,14 +305,14 @@ async def test_the_size_of_a_chunked_body_comes_from_a_head() -> None:
         await response.write(CONTENT[: 5000 if "Cut" in request.headers["Authorization"] else None])
         return response
 
-    async with serving(chunked) as origin, upstream(at(origin)) as client:
+    async with serving(chunked) as origin, client_for(at(origin)) as client:
         assert await read(client, authorization="Whole x") == CONTENT
         with pytest.raises(Unavailable, match=rf"5000 of {len(CONTENT)} bytes"):
             await read(client, authorization="Cut x")
 
 
-@pytest.mark.parametrize(("told", "gets"), [(len(CONTENT), 1), (None, 2), (5000, 3)])
-async def test_a_chunked_blob_has_the_size_of_its_manifest(told: int | None, gets: int) -> None:
+@pytest.mark.parametrize(("reported", "gets"), [(len(CONTENT), 1), (None, 2), (5000, 3)])
+async def test_a_chunked_blob_has_the_size_of_its_manifest(reported: int | None, gets: int) -> None:
     """If the size is unknown or wrong, the body is read twice."""
 
     async def chunked(request: web.Request) -> web.StreamResponse:
@@ -323,10 +323,10 @@ async def test_a_chunked_blob_has_the_size_of_its_manifest(told: int | None, get
             await response.write(CONTENT)
         return response
 
-    async with serving(chunked) as origin, upstream(at(origin)) as client:
-        if told is not None:
-            client.remember_size(BLOB.digest, told)
-        if told == 5000:
+    async with serving(chunked) as origin, client_for(at(origin)) as client:
+        if reported is not None:
+            client.remember_size(BLOB.digest, reported)
+        if reported == 5000:
             with pytest.raises(Unavailable, match="sends more than 5000 bytes"):
                 await read(client)
         assert await read(client) == CONTENT
@@ -340,12 +340,12 @@ async def test_a_url_that_is_signed_for_get_is_checked_with_get(status: int) -> 
     async def get_only(request: web.Request) -> web.StreamResponse:
         if request.method == "HEAD":
             return web.Response(status=status)
-        response = await honest(request)
+        response = await well_behaved(request)
         response.headers["ETag"] = '"1"'
         return response
 
     file = FileRef(NAME, "/models/a.bin?X-Amz-Signature=1")
-    async with serving(get_only) as origin, upstream(at(origin)) as client:
+    async with serving(get_only) as origin, client_for(at(origin)) as client:
         state = await client.file_state(file, ANONYMOUS)
         assert state == FileState(size=len(CONTENT), validator='"1"')
         info = await client.check_blob(file.blob(BLOB.digest), ANONYMOUS)
@@ -362,7 +362,7 @@ async def test_a_signed_url_is_denied_if_head_and_get_are_denied() -> None:
     async def refuse(_: web.Request) -> web.Response:
         return web.Response(status=403)
 
-    async with serving(refuse) as origin, upstream(at(origin)) as client:
+    async with serving(refuse) as origin, client_for(at(origin)) as client:
         with pytest.raises(Denied, match="answered 403"):
             await client.file_state(FileRef(NAME, "/a.bin?X-Amz-Signature=1"), ANONYMOUS)
     assert [seen.method for seen in origin.seen] == ["HEAD", "GET"]
@@ -379,7 +379,7 @@ async def test_a_signed_url_without_a_size_fails_after_three_requests() -> None:
         return response
 
     file = FileRef(NAME, "/a.bin?X-Amz-Signature=1")
-    async with serving(chunked) as origin, upstream(at(origin)) as client, asyncio.timeout(5):
+    async with serving(chunked) as origin, client_for(at(origin)) as client, asyncio.timeout(5):
         with pytest.raises(Unavailable, match="does not report the size"):
             async with client.open_file(file, start=0, credentials=ANONYMOUS):
                 pass
@@ -389,10 +389,10 @@ async def test_a_signed_url_without_a_size_fails_after_three_requests() -> None:
 
 async def test_a_refused_connection_names_registry_and_reason() -> None:
     """So does a name that does not resolve."""
-    async with serving(honest) as origin:
+    async with serving(well_behaved) as origin:
         closed = at(origin)
     nowhere = RegistryConfig(name="nowhere.test", url="http://nowhere.invalid")
-    async with upstream(closed, nowhere) as client:
+    async with client_for(closed, nowhere) as client:
         with pytest.raises(Unavailable, match=r"registry origin\.test: cannot connect: .*refused"):
             await read(client)
         with pytest.raises(Unavailable, match=r"nowhere\.test: host name nowhere\.invalid"):
@@ -417,7 +417,7 @@ async def test_a_dropped_keep_alive_connection_is_retried() -> None:
 
     async with await asyncio.start_server(one_each, "127.0.0.1", 0) as server:
         url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
-        async with upstream(RegistryConfig(name=NAME, url=url)) as client:
+        async with client_for(RegistryConfig(name=NAME, url=url)) as client:
             for _ in range(2):
                 assert await client.check_blob(BLOB, NODE_CREDENTIALS) == BlobPermission(size=3)
     assert connections == 2
@@ -433,7 +433,7 @@ async def test_a_response_that_is_not_http_is_unavailable() -> None:
 
     async with await asyncio.start_server(garbage, "127.0.0.1", 0) as server:
         url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
-        async with upstream(RegistryConfig(name=NAME, url=url)) as client:
+        async with client_for(RegistryConfig(name=NAME, url=url)) as client:
             with pytest.raises(Unavailable, match=r"registry origin\.test"):
                 await client.check_blob(BLOB, NODE_CREDENTIALS)
 
@@ -441,13 +441,13 @@ async def test_a_response_that_is_not_http_is_unavailable() -> None:
 async def test_outages_are_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     """A line when it breaks and a line when it recovers, not one for each request."""
     caplog.set_level("INFO", "eagle_node.registry")
-    async with serving(honest) as origin:
+    async with serving(well_behaved) as origin:
         config, port = at(origin), int(origin.host.rpartition(":")[2])
-    async with upstream(config) as client:
+    async with client_for(config) as client:
         for _ in range(3):
             with pytest.raises(Unavailable):
                 await read(client)
-        async with serving(honest, port=port):
+        async with serving(well_behaved, port=port):
             await read(client)
             await read(client)
     assert caplog.messages == [
@@ -475,7 +475,7 @@ async def test_a_cancelled_read_closes_its_connection() -> None:
                 async for _ in stream.chunks():
                     arrived.set()
 
-        async with upstream(RegistryConfig(name=NAME, url=url)) as client:
+        async with client_for(RegistryConfig(name=NAME, url=url)) as client:
             reader = asyncio.create_task(reading(client))
             await arrived.wait()
             reader.cancel()

@@ -26,7 +26,7 @@ from eagle_node.registry.credentials import (
 from eagle_node.registry.manifests import ManifestQuery
 from eagle_node.registry.names import BlobRef, Repository, Tag, parse_reference
 from tests.integration.registry.content import MANIFEST_TYPE, push_blob, push_manifest
-from tests.integration.registry.origin import upstream
+from tests.integration.registry.origin import client_for
 from tests.support.certificates import issue
 from tests.support.registry import Credentials, Registry, docker_registry
 
@@ -54,7 +54,7 @@ async def fetched(
 
 async def test_an_image_can_be_pushed_and_pulled(tmp_path: Path) -> None:
     """Upload, check, whole and ranged fetch, manifest by tag and digest, lists."""
-    async with docker_registry(tmp_path) as registry, upstream(mapped(registry)) as client:
+    async with docker_registry(tmp_path) as registry, client_for(mapped(registry)) as client:
         assert await push_blob(client, REPOSITORY, CONTENT) == BLOB.digest
         for tag in ("v1", "v2", "v3"):
             manifest = await push_manifest(client, REPOSITORY, tag, BLOB.digest, len(CONTENT))
@@ -90,7 +90,7 @@ async def test_an_image_can_be_pushed_and_pulled(tmp_path: Path) -> None:
 
 
 async def test_missing_content_has_the_registrys_error_codes(tmp_path: Path) -> None:
-    async with docker_registry(tmp_path) as registry, upstream(mapped(registry)) as client:
+    async with docker_registry(tmp_path) as registry, client_for(mapped(registry)) as client:
         for attempt in (client.check_blob(BLOB, NODE_CREDENTIALS), fetched(client)):
             with pytest.raises(Denied) as caught:
                 await attempt
@@ -111,17 +111,17 @@ async def test_the_clients_password_has_priority_over_the_nodes_login(tmp_path: 
     )
     auth.write_text("{}")
     async with docker_registry(tmp_path / "registry", auth=USER) as registry:
-        poor = Config(registry=(mapped(registry),), docker_config=auth)
-        rich = Config(registry=(mapped(registry),), docker_config=own)
-        async with upstream(config=poor) as client, upstream(config=rich) as node:
+        small_node = Config(registry=(mapped(registry),), docker_config=auth)
+        large_node = Config(registry=(mapped(registry),), docker_config=own)
+        async with client_for(config=small_node) as client, client_for(config=large_node) as node:
             await push_blob(client, REPOSITORY, CONTENT, USER.header)
             assert await fetched(client, USER.header) == CONTENT
             assert await fetched(node) == CONTENT
             assert await fetched(node) == CONTENT
             wrong = basic(USER.user, "wrong").authorization
-            for asker, authorization in ((client, None), (client, wrong), (node, wrong)):
+            for caller, authorization in ((client, None), (client, wrong), (node, wrong)):
                 with pytest.raises(Denied) as caught:
-                    await asker.check_blob(BLOB, client_credentials(authorization))
+                    await caller.check_blob(BLOB, client_credentials(authorization))
                 assert caught.value.status == 401
                 assert caught.value.challenge == 'Basic realm="tests"'
             async with node.forward("DELETE", NAME, BLOB.path, {}, None, NODE_CREDENTIALS) as reply:
@@ -135,19 +135,19 @@ async def test_a_cached_permission_is_used_while_the_registry_is_down(tmp_path: 
     memory = AuthorizationMemory(300, 10, 3600, lambda: now)
     async with (
         docker_registry(tmp_path, auth=USER) as registry,
-        upstream(mapped(registry)) as client,
+        client_for(mapped(registry)) as client,
     ):
-        access = AuthorizationCache(client, memory)
+        authorizations = AuthorizationCache(client, memory)
         await push_blob(client, REPOSITORY, CONTENT, USER.header)
-        grant = await access.check(BLOB, ClientCredentials(USER.header))
-        assert (grant.size, grant.stale) == (len(CONTENT), False)
+        permission = await authorizations.check(BLOB, ClientCredentials(USER.header))
+        assert (permission.size, permission.stale) == (len(CONTENT), False)
         with pytest.raises(Denied):
-            await access.check(BLOB, NODE_CREDENTIALS)
+            await authorizations.check(BLOB, NODE_CREDENTIALS)
         await registry.process.terminate()
         now += 301
-        assert (await access.check(BLOB, ClientCredentials(USER.header))).stale
+        assert (await authorizations.check(BLOB, ClientCredentials(USER.header))).stale
         with pytest.raises(Unavailable):
-            await access.check(BLOB, NODE_CREDENTIALS)
+            await authorizations.check(BLOB, NODE_CREDENTIALS)
 
 
 async def test_tls_is_verified_against_the_registrys_own_ca(tmp_path: Path) -> None:
@@ -155,13 +155,13 @@ async def test_tls_is_verified_against_the_registrys_own_ca(tmp_path: Path) -> N
     tls = issue(tmp_path / "tls")
     other = issue(tmp_path / "other")
     async with docker_registry(tmp_path / "registry", tls=tls) as registry:
-        async with upstream(mapped(registry, tls.authority)) as client:
+        async with client_for(mapped(registry, tls.authority)) as client:
             await push_blob(client, REPOSITORY, CONTENT)
             assert await fetched(client) == CONTENT
         for ca_file in (None, other.authority):
-            async with upstream(mapped(registry, ca_file)) as client:
+            async with client_for(mapped(registry, ca_file)) as client:
                 with pytest.raises(Unavailable, match=r"registry\.test: .*certificate is not trus"):
                     await fetched(client)
-        async with upstream(mapped(registry, tmp_path / "missing.pem")) as client:
+        async with client_for(mapped(registry, tmp_path / "missing.pem")) as client:
             with pytest.raises(Unavailable, match=r"missing\.pem.*No such file"):
                 await fetched(client)

@@ -28,10 +28,10 @@ from tests.integration.registry.origin import (
     CONTENT,
     NAME,
     at,
-    honest,
+    client_for,
     read,
     serving,
-    upstream,
+    well_behaved,
 )
 from tests.support.certificates import issue
 
@@ -66,7 +66,7 @@ async def test_a_request_is_forwarded_without_ns_host_and_hop_by_hop_headers() -
     headers = {"Host": "mirror", "Connection": "X-Hop", "X-Hop": "1", "Content-Length": "7"}
     async with (
         serving(accept) as origin,
-        upstream(at(origin)) as client,
+        client_for(at(origin)) as client,
         client.forward(
             "PATCH", NAME, path, headers, body(), ClientCredentials("Bearer own")
         ) as reply,
@@ -90,7 +90,7 @@ async def test_denials_and_redirects_are_forwarded_to_the_client() -> None:
             return web.Response(status=307, headers={"Location": "https://s3.test/x?sig=1"})
         return web.json_response({"errors": []}, status=404)
 
-    async with serving(answer) as origin, upstream(at(origin)) as client:
+    async with serving(answer) as origin, client_for(at(origin)) as client:
         async with client.forward("GET", NAME, "/v2/moved", {}, None, NODE_CREDENTIALS) as reply:
             assert (reply.status, reply.headers["Location"]) == (307, "https://s3.test/x?sig=1")
         async with client.forward("GET", NAME, "/v2/none", {}, None, NODE_CREDENTIALS) as reply:
@@ -98,7 +98,7 @@ async def test_denials_and_redirects_are_forwarded_to_the_client() -> None:
 
 
 async def test_a_path_without_a_leading_slash_is_not_sent() -> None:
-    async with serving(honest) as origin, upstream(at(origin)) as client:
+    async with serving(well_behaved) as origin, client_for(at(origin)) as client:
         with pytest.raises(ValueError, match="absolute path"):
             async with client.forward("GET", NAME, "@evil.test/", {}, None, NODE_CREDENTIALS):
                 pass
@@ -112,7 +112,7 @@ async def test_a_proxy_request_is_forwarded_unchanged() -> None:
         return web.Response(body=b"\x1f\x8b", headers={"Content-Encoding": "gzip"})
 
     headers = {"Authorization": "Basic x", "Proxy-Authorization": "y", "Accept-Encoding": "gzip"}
-    async with serving(gzipped) as server, upstream() as client:
+    async with serving(gzipped) as server, client_for() as client:
         url = URL(f"{server.url}/file?a=%2F", encoded=True)
         with pytest.raises(RefusedAddress):
             async with client.forward_url("GET", url, headers, None):
@@ -130,7 +130,7 @@ async def test_an_anonymous_rate_limit_does_not_block_the_nodes_login(tmp_path: 
 
     async def limited(request: web.Request) -> web.StreamResponse:
         if "Authorization" in request.headers:
-            return await honest(request)
+            return await well_behaved(request)
         if request.path == "/v2/limited":
             return web.Response(status=429, headers={"Retry-After": "60"})
         return web.Response(status=401, headers={"WWW-Authenticate": "Basic"})
@@ -140,7 +140,7 @@ async def test_an_anonymous_rate_limit_does_not_block_the_nodes_login(tmp_path: 
     config.write_text(json.dumps({"auths": {NAME: {"auth": auth}}}))
     async with serving(limited) as origin:
         proxy = Config(registry=(at(origin),), docker_config=config)
-        async with upstream(config=proxy) as client:
+        async with client_for(config=proxy) as client:
             url, here = URL(f"{origin.url}/v2/limited"), NamedBy.THIS_HOST
             async with client.forward_url("GET", url, {}, None, named_by=here) as reply:
                 assert reply.status == 429
@@ -151,7 +151,7 @@ async def test_an_anonymous_rate_limit_does_not_block_the_nodes_login(tmp_path: 
 
 
 async def test_unconfigured_registries_can_be_refused_without_a_connection() -> None:
-    async with upstream(config=Config(only_configured_registries=True)) as client:
+    async with client_for(config=Config(only_configured_registries=True)) as client:
         with pytest.raises(Denied, match=r"origin\.test is not configured"):
             await read(client)
         with pytest.raises(Denied):
@@ -160,12 +160,12 @@ async def test_unconfigured_registries_can_be_refused_without_a_connection() -> 
 
 async def test_a_manifest_is_verified_against_the_requested_or_reported_digest() -> None:
 
-    async def lie(request: web.Request) -> web.Response:
+    async def send_corrupt(request: web.Request) -> web.Response:
         return web.Response(
             body=b"{}", headers={"Docker-Content-Digest": digest_of(request.path.encode())}
         )
 
-    async with serving(lie) as origin, upstream(at(origin)) as client:
+    async with serving(send_corrupt) as origin, client_for(at(origin)) as client:
         for reference in ("v1", digest_of(b"another")):
             with pytest.raises(DigestMismatch):
                 await manifest(client, reference)
@@ -175,7 +175,7 @@ async def test_a_manifest_is_verified_against_the_requested_or_reported_digest()
 async def test_an_oversized_manifest_is_refused_with_or_without_content_length() -> None:
 
     async def endless(request: web.Request) -> web.StreamResponse:
-        if request.path.endswith("told"):
+        if request.path.endswith("sized"):
             return web.Response(body=bytes(MAX_MANIFEST + 1))
         response = web.StreamResponse()
         response.enable_chunked_encoding()
@@ -184,8 +184,8 @@ async def test_an_oversized_manifest_is_refused_with_or_without_content_length()
             await response.write(CONTENT)
         return response
 
-    async with serving(endless) as origin, upstream(at(origin)) as client:
-        for reference in ("told", "untold"):
+    async with serving(endless) as origin, client_for(at(origin)) as client:
+        for reference in ("sized", "chunked"):
             with pytest.raises(Unverifiable, match="4194304"):
                 await manifest(client, reference)
 
@@ -195,7 +195,7 @@ async def test_an_unexpected_304_is_an_error() -> None:
     async def unchanged(_: web.Request) -> web.Response:
         return web.Response(status=304)
 
-    async with serving(unchanged) as origin, upstream(at(origin)) as client:
+    async with serving(unchanged) as origin, client_for(at(origin)) as client:
         with pytest.raises(Unavailable, match="304"):
             await manifest(client)
 
@@ -218,7 +218,7 @@ async def test_a_client_certificate_is_not_sent_to_redirect_targets(tmp_path: Pa
 
     async def store(request: web.Request) -> web.StreamResponse:
         shown["storage"] = peer(request)
-        return await honest(request)
+        return await well_behaved(request)
 
     async with serving(store, tls=wanting) as storage, serving(redirect, tls=wanting) as origin:
         registry = RegistryConfig(
@@ -228,7 +228,7 @@ async def test_a_client_certificate_is_not_sent_to_redirect_targets(tmp_path: Pa
             client_cert_file=tls.certificate,
             client_key_file=tls.key,
         )
-        async with upstream(registry) as client:
+        async with client_for(registry) as client:
             assert await read(client) == CONTENT
     assert shown["registry"]
     assert not shown["storage"]
@@ -241,8 +241,8 @@ async def test_a_changed_ca_file_takes_effect_at_once(tmp_path: Path) -> None:
     trusted = tmp_path / "ca.pem"
     trusted.write_bytes(wrong.authority.read_bytes())
     async with (
-        serving(honest, tls=server) as origin,
-        upstream(RegistryConfig(name=NAME, url=origin.url, ca_file=trusted)) as client,
+        serving(well_behaved, tls=server) as origin,
+        client_for(RegistryConfig(name=NAME, url=origin.url, ca_file=trusted)) as client,
     ):
         with pytest.raises(Unavailable, match="certificate is not trusted"):
             await read(client)
@@ -256,9 +256,9 @@ async def test_a_changed_ca_file_takes_effect_at_once(tmp_path: Path) -> None:
 
 
 async def test_the_error_for_a_plain_http_registry_names_the_option() -> None:
-    async with serving(honest) as origin:
+    async with serving(well_behaved) as origin:
         where = f"https://{origin.host}"
-        async with upstream(RegistryConfig(name=NAME, url=where)) as client:
+        async with client_for(RegistryConfig(name=NAME, url=where)) as client:
             with pytest.raises(Unavailable, match=f"--registry {NAME}=http://{origin.host}$"):
                 await read(client)
 
@@ -275,14 +275,14 @@ async def test_a_downgrade_to_http_is_refused(tmp_path: Path) -> None:
         challenge = f'Bearer realm="{plain.url}/token"'
         return web.Response(status=401, headers={"WWW-Authenticate": challenge})
 
-    async with serving(honest) as plain, serving(downgrade, tls=server) as origin:
+    async with serving(well_behaved) as plain, serving(downgrade, tls=server) as origin:
         registry = RegistryConfig(name=NAME, url=origin.url, ca_file=tls.authority)
-        async with upstream(registry) as client:
+        async with client_for(registry) as client:
             for attempt in (read(client), manifest(client)):
                 with pytest.raises(Unavailable, match="from https to plain http"):
                     await attempt
         assert plain.seen == []
-        async with upstream(replace(registry, plain_http_storage=True)) as client:
+        async with client_for(replace(registry, plain_http_storage=True)) as client:
             assert await read(client, authorization="Basic x") == CONTENT
             with pytest.raises(Unavailable, match="from https to plain http"):
                 await manifest(client)
@@ -295,8 +295,8 @@ async def test_a_certificate_that_is_not_yet_valid_suggests_checking_the_clock(
     tls = issue(tmp_path, early=True)
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     context.load_cert_chain(tls.certificate, tls.key)
-    async with serving(honest, tls=context) as origin:
+    async with serving(well_behaved, tls=context) as origin:
         registry = RegistryConfig(name=NAME, url=origin.url, ca_file=tls.authority)
-        async with upstream(registry) as client:
+        async with client_for(registry) as client:
             with pytest.raises(Unavailable, match=r"not yet valid; this host's clock says \d{4}-"):
                 await read(client)

@@ -14,7 +14,7 @@ from eagle_node.common.dial import RefusedAddress
 from eagle_node.common.errors import Unavailable
 from eagle_node.config.config import Config
 from eagle_node.config.values import RegistryConfig
-from tests.integration.registry.origin import CONTENT, NAME, honest, read, serving, upstream
+from tests.integration.registry.origin import CONTENT, NAME, client_for, read, serving, well_behaved
 from tests.support import http
 from tests.support.certificates import issue
 from tests.support.forward_proxy import forward_proxy
@@ -32,8 +32,8 @@ async def test_http_and_https_registries_are_reached_through_the_proxy(tmp_path:
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     context.load_cert_chain(tls.certificate, tls.key)
     async with (
-        serving(honest) as plain,
-        serving(honest, tls=context) as encrypted,
+        serving(well_behaved) as plain,
+        serving(well_behaved, tls=context) as encrypted,
         forward_proxy(
             {"plain.test": plain.host, "tls.test": encrypted.host}, authorization=AUTH.header
         ) as proxy,
@@ -44,7 +44,7 @@ async def test_http_and_https_registries_are_reached_through_the_proxy(tmp_path:
         )
         for url in ("http://plain.test", "https://tls.test"):
             registry = RegistryConfig(name=NAME, url=url, ca_file=tls.authority)
-            async with upstream(config=replace(config, registry=(registry,))) as client:
+            async with client_for(config=replace(config, registry=(registry,))) as client:
                 assert await read(client) == CONTENT
                 assert await read(client, start=7) == CONTENT[7:]
         assert proxy.asked == ["GET plain.test", "CONNECT tls.test:443"]
@@ -57,7 +57,7 @@ async def test_http_and_https_registries_are_reached_through_the_proxy(tmp_path:
 async def test_proxy_errors_name_its_address_without_the_password(unused_tcp_port: int) -> None:
     async with forward_proxy({"r.test": "127.0.0.1:9"}, authorization=AUTH.header) as proxy:
         gone = f"127.0.0.1:{unused_tcp_port}"
-        for url, user, told in (
+        for url, user, reported in (
             (
                 f"http://wrong:secret-1234@{proxy.address}",
                 "r.test",
@@ -67,8 +67,8 @@ async def test_proxy_errors_name_its_address_without_the_password(unused_tcp_por
             (f"http://{AUTH.user}:{AUTH.password}@{gone}", "r.test", "cannot connect"),
         ):
             registry = RegistryConfig(name=NAME, url=f"https://{user}", proxy=url)
-            async with upstream(registry) as client:
-                with pytest.raises(Unavailable, match=told) as caught:
+            async with client_for(registry) as client:
+                with pytest.raises(Unavailable, match=reported) as caught:
                     await read(client)
             assert f"through proxy http://{url.partition('@')[2]}" in str(caught.value)
             assert "secret-1234" not in str(caught.value)
@@ -81,10 +81,10 @@ async def test_a_registry_behind_a_local_proxy_names_no_restricted_address() -> 
         return web.Response(status=307, headers={"Location": f"{inner.url}/secret"})
 
     async with (
-        serving(honest) as inner,
+        serving(well_behaved) as inner,
         serving(redirect) as origin,
         forward_proxy({"r.test": origin.host}) as proxy,
-        upstream(
+        client_for(
             config=Config(
                 registry=(RegistryConfig(name=NAME, url="http://r.test"),),
                 http_proxy=f"http://{proxy.address}",

@@ -24,9 +24,9 @@ from tests.integration.registry.origin import (
     CONTENT,
     Handler,
     at,
+    client_for,
     read,
     serving,
-    upstream,
 )
 from tests.integration.registry.token_service import TokenService, token_registry, token_service
 
@@ -37,7 +37,7 @@ USER = basic("user", "secret").authorization
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Scene:
+class Setup:
     """A registry with one public and one private repository that hold the same blob."""
 
     service: TokenService
@@ -45,35 +45,35 @@ class Scene:
 
 
 @pytest.fixture
-async def scene(tmp_path: Path) -> AsyncIterator[Scene]:
+async def env(tmp_path: Path) -> AsyncIterator[Setup]:
     """Running, with the blob pushed."""
     async with token_service() as service:
         everything = ["pull", "push"]
         service.passwords["user"] = "secret"
         service.refresh_tokens["refresh"] = "user"
-        service.rights[""] = {"public/app": ["pull"]}
-        service.rights["user"] = {"public/app": everything, "private/app": everything}
+        service.permissions[""] = {"public/app": ["pull"]}
+        service.permissions["user"] = {"public/app": everything, "private/app": everything}
         async with token_registry(tmp_path, service) as url:
             registry = RegistryConfig(name=REAL, url=url)
-            async with upstream(registry) as client:
+            async with client_for(registry) as client:
                 for blob in (PUBLIC, PRIVATE):
                     scope = f"repository:{blob.repository.name}:pull,push"
                     token = service.token("user", [scope])
                     await push_blob(client, blob.repository, CONTENT, f"Bearer {token}")
-            yield Scene(service=service, registry=registry)
+            yield Setup(service=service, registry=registry)
 
 
-async def test_public_content_needs_one_challenge_and_one_anonymous_token(scene: Scene) -> None:
-    async with upstream(scene.registry) as client:
+async def test_public_content_needs_one_challenge_and_one_anonymous_token(env: Setup) -> None:
+    async with client_for(env.registry) as client:
         await asyncio.gather(*(client.check_blob(PUBLIC, NODE_CREDENTIALS) for _ in range(5)))
         await client.check_blob(PUBLIC, NODE_CREDENTIALS)
-    assert len(scene.service.origin.seen) == 1
-    assert scene.service.origin.seen[0].authorization is None
+    assert len(env.service.origin.seen) == 1
+    assert env.service.origin.seen[0].authorization is None
 
 
-async def test_a_password_is_traded_for_a_token(scene: Scene) -> None:
+async def test_a_password_is_traded_for_a_token(env: Setup) -> None:
     """The client's Basic goes to the token service of the registry that it was meant for."""
-    async with upstream(scene.registry) as client:
+    async with client_for(env.registry) as client:
         assert (await client.check_blob(PRIVATE, ClientCredentials(USER))).size == len(CONTENT)
         with pytest.raises(Denied) as caught:
             await client.check_blob(
@@ -84,36 +84,36 @@ async def test_a_password_is_traded_for_a_token(scene: Scene) -> None:
             await client.check_blob(PRIVATE, NODE_CREDENTIALS)
     [challenge] = parse_challenges(caught.value.challenge or "")
     assert challenge == BearerChallenge(
-        realm=scene.service.realm, service="test-registry", scope="repository:private/app:pull"
+        realm=env.service.realm, service="test-registry", scope="repository:private/app:pull"
     )
 
 
-async def test_a_clients_token_is_forwarded_and_never_replaced(scene: Scene) -> None:
-    token = scene.service.token("user", ["repository:private/app:pull"])
-    expired = scene.service.token("user", ["repository:private/app:pull"], age_s=3600)
-    async with upstream(scene.registry) as client:
+async def test_a_clients_token_is_forwarded_and_never_replaced(env: Setup) -> None:
+    token = env.service.token("user", ["repository:private/app:pull"])
+    expired = env.service.token("user", ["repository:private/app:pull"], age_s=3600)
+    async with client_for(env.registry) as client:
         await client.check_blob(PRIVATE, ClientCredentials(f"Bearer {token}"))
         for refused, bearer in ((PUBLIC, token), (PRIVATE, expired), (PUBLIC, "x")):
             with pytest.raises(Denied) as caught:
                 await client.check_blob(refused, ClientCredentials(f"Bearer {bearer}"))
             assert caught.value.status == 401
             assert (caught.value.challenge or "").startswith("Bearer realm=")
-    assert scene.service.origin.seen == []
+    assert env.service.origin.seen == []
 
 
 @pytest.mark.parametrize(
     "entry", [{"username": "user", "password": "secret"}, {"identitytoken": "refresh"}]
 )
 async def test_the_nodes_login_serves_clients_without_credentials(
-    scene: Scene, tmp_path: Path, entry: dict[str, str]
+    env: Setup, tmp_path: Path, entry: dict[str, str]
 ) -> None:
     """User and password by GET, an identity token by POST (OAuth 2)."""
     login = tmp_path / "config.json"
     login.write_text(json.dumps({"auths": {REAL: entry}}))
-    config = Config(registry=(scene.registry,), docker_config=login)
-    async with upstream(config=config) as client:
+    config = Config(registry=(env.registry,), docker_config=login)
+    async with client_for(config=config) as client:
         await client.check_blob(PRIVATE, NODE_CREDENTIALS)
-    methods = [seen.method for seen in scene.service.origin.seen]
+    methods = [seen.method for seen in env.service.origin.seen]
     assert methods == ["POST" if "identitytoken" in entry else "GET"]
 
 
@@ -151,7 +151,7 @@ async def test_an_expired_token_is_renewed_once() -> None:
     async with (
         serving(counting()) as service,
         serving((guard := Guarded(f"{service.url}/t")).handle) as origin,
-        upstream(at(origin)) as client,
+        client_for(at(origin)) as client,
     ):
         assert await read(client) == CONTENT
         guard.valid = {"Bearer 2"}
@@ -178,7 +178,7 @@ async def test_a_token_is_renewed_shortly_before_it_expires() -> None:
     async with (
         serving(counting()) as service,
         serving((guard := Guarded(f"{service.url}/t")).handle) as origin,
-        upstream(at(origin), clock=lambda: now) as client,
+        client_for(at(origin), clock=lambda: now) as client,
     ):
         guard.valid = {"Bearer 1", "Bearer 2"}
         await read(client)
@@ -218,7 +218,7 @@ async def test_a_broken_token_service_is_unavailable_not_denied(
     async with (
         serving(refusing(status, body)) as service,
         serving(Guarded(service.url).handle) as origin,
-        upstream(at(origin)) as client,
+        client_for(at(origin)) as client,
     ):
         with pytest.raises(Unavailable, match=reason):
             await read(client)
@@ -229,7 +229,7 @@ async def test_a_rate_limited_token_service_is_a_429() -> None:
     async with (
         serving(refusing(429)) as service,
         serving(Guarded(service.url).handle) as origin,
-        upstream(at(origin)) as client,
+        client_for(at(origin)) as client,
     ):
         with pytest.raises(Denied) as caught:
             await read(client)
@@ -251,7 +251,7 @@ async def test_a_token_service_that_moved_is_found_again() -> None:
         serving(old_service) as old,
         serving(counting()) as new,
         serving(handle) as origin,
-        upstream(at(origin), clock=lambda: now) as client,
+        client_for(at(origin), clock=lambda: now) as client,
     ):
         await read(client)
         has_moved, now = True, 100.0
@@ -266,29 +266,29 @@ async def test_a_refresh_token_does_not_follow_a_redirect(tmp_path: Path) -> Non
     login.write_text(json.dumps({"auths": {BLOB.repository.registry: {"identitytoken": "secret"}}}))
 
     async def move(_: web.Request) -> web.Response:
-        return web.Response(status=307, headers={"Location": thief.url})
+        return web.Response(status=307, headers={"Location": non_member.url})
 
     async with (
-        serving(counting()) as thief,
+        serving(counting()) as non_member,
         serving(move) as service,
         serving(Guarded(service.url).handle) as origin,
-        upstream(config=Config(registry=(at(origin),), docker_config=login)) as client,
+        client_for(config=Config(registry=(at(origin),), docker_config=login)) as client,
     ):
         with pytest.raises(Unavailable, match="307"):
             await read(client)
     assert service.seen[0].body.count(b"refresh_token=secret") == 1
-    assert thief.seen == []
+    assert non_member.seen == []
 
 
 async def test_a_prefix_before_the_repository_is_in_the_tokens_scope(tmp_path: Path) -> None:
     """As with a project of Harbor that caches another registry; mounts name it as well."""
     real, blob = Repository("harbor.test", "hub/team/app"), BlobRef(PUBLIC.repository, BLOB.digest)
     async with token_service() as service:
-        service.rights[""] = {"hub/team/app": ["pull", "push"], "hub/team/b": ["pull", "push"]}
+        service.permissions[""] = {"hub/team/app": ["pull", "push"], "hub/team/b": ["pull", "push"]}
         async with token_registry(tmp_path, service) as url:
             harbor = RegistryConfig(name=real.registry, url=url)
             hub = RegistryConfig(name=REAL, url=f"{url}/v2/hub")
-            async with upstream(harbor, hub) as client:
+            async with client_for(harbor, hub) as client:
                 token = f"Bearer {service.token('', ['repository:hub/team/app:pull,push'])}"
                 await push_blob(client, real, CONTENT, token)
                 app = BlobRef(Repository(REAL, "team/app"), blob.digest)

@@ -36,13 +36,13 @@ auth:
 
 
 class TokenService:
-    """Issues tokens; who may do what is in ``rights``, by user name (empty: anonymous)."""
+    """Issues tokens; who may do what is in ``permissions``, by user name (empty: anonymous)."""
 
     def __init__(self) -> None:
         self._key = ec.generate_private_key(ec.SECP256R1())
         self._certificate = _self_signed(self._key)
         self.origin = Origin()
-        self.rights: dict[str, dict[str, list[str]]] = {}
+        self.permissions: dict[str, dict[str, list[str]]] = {}
         """By user, by repository: allowed actions."""
         self.passwords: dict[str, str] = {}
         self.refresh_tokens: dict[str, str] = {}
@@ -92,7 +92,9 @@ class TokenService:
             "nbf": issued - 10,
             "iat": issued,
             "jti": str(time.monotonic_ns()),
-            "access": [access for scope in scopes for access in self._access(user, scope)],
+            "access": [
+                authorizations for scope in scopes for authorizations in self._access(user, scope)
+            ],
         }
         signed = ".".join(_base64url(json.dumps(part).encode()) for part in (header, claims))
         r, s = decode_dss_signature(self._key.sign(signed.encode(), ec.ECDSA(hashes.SHA256())))
@@ -111,7 +113,7 @@ class TokenService:
 
     def _access(self, user: str, scope: str) -> list[dict[str, object]]:
         kind, name, actions = scope.split(":")
-        allowed = self.rights.get(user, {}).get(name, [])
+        allowed = self.permissions.get(user, {}).get(name, [])
         granted = [action for action in actions.split(",") if action in allowed]
         return [{"type": kind, "name": name, "actions": granted}] if granted else []
 

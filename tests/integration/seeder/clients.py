@@ -47,6 +47,6 @@ class Checker(RegistryApi):
         return BlobPermission(size=self.size, age_s=self.age_s)
 
 
-def access_by(checker: Checker) -> AuthorizationCache:
+def authorizations_by(checker: Checker) -> AuthorizationCache:
     """An authorization cache with short lifetimes."""
     return AuthorizationCache(checker, AuthorizationMemory(0.0, 0.0, 0.0))

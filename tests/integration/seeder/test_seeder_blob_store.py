@@ -28,7 +28,7 @@ from eagle_node.registry.credentials import ClientCredentials, Credentials
 from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.storage.interface import ObjectInfo
 from eagle_node.storage.obstore import ObstoreStorage
-from tests.integration.registry.origin import NAME, Origin, at, serving, upstream
+from tests.integration.registry.origin import NAME, Origin, at, client_for, serving
 from tests.integration.seeder.clients import RIGHT
 from tests.integration.torrent.rig import Rig, read_whole, rig
 from tests.support.waiting import until
@@ -49,7 +49,7 @@ class Store(ObstoreStorage):
         self.down = False
         self.break_at: int | None = None
         self.uploads = 0
-        self.kept = asyncio.Event()
+        self.upload_done = asyncio.Event()
         self.deleted = asyncio.Event()
 
     async def stat(self, name: str) -> ObjectInfo:
@@ -72,7 +72,7 @@ class Store(ObstoreStorage):
         self.uploads += 1
         await super().upload(name, chunks, size=size)
         if name == OBJECT:
-            self.kept.set()
+            self.upload_done.set()
 
     async def delete(self, name: str) -> None:
         await super().delete(name)
@@ -85,19 +85,19 @@ class Seeder:
 
     node: Rig
     store: Store
-    archive: BlobStore
+    blob_store: BlobStore
     origins: OriginSource
     origin: Origin
-    upstream: RegistryClient
+    client_for: RegistryClient
 
     async def start(self, credentials: Credentials = RIGHT) -> Download:
         """Fetch the blob."""
         source = self.origins.source(BLOB, credentials)
-        transfer = await self.node.transfers.start(
+        download = await self.node.transfers.start(
             BLOB.digest, source, whole=True, origins=(ORIGIN,)
         )
-        assert transfer is not None
-        return transfer
+        assert download is not None
+        return download
 
     def fetched(self) -> list[str]:
         """The ranges of the GETs that the origin has seen."""
@@ -122,18 +122,23 @@ async def seeding(root: Path, store: Store, *, limit: int = 0) -> AsyncIterator[
     """A running seeder."""
     async with AsyncExitStack() as stack:
         origin = await stack.enter_async_context(serving(registry))
-        client = await stack.enter_async_context(upstream(at(origin)))
+        client = await stack.enter_async_context(client_for(at(origin)))
         node = await stack.enter_async_context(rig(root, limit=limit))
-        archive = BlobStore(
+        blob_store = BlobStore(
             store, node.cache, node.metrics, upload=RateLimit(0), download=RateLimit(0)
         )
-        stack.push_async_callback(archive.aclose)
-        node.cache.on_commit.append(archive.upload)
-        access = AuthorizationCache(client, AuthorizationMemory(0.0, 0.0, 0.0))
-        origins = OriginSource(client, access, Config(), archive)
+        stack.push_async_callback(blob_store.aclose)
+        node.cache.on_commit.append(blob_store.upload)
+        authorizations = AuthorizationCache(client, AuthorizationMemory(0.0, 0.0, 0.0))
+        origins = OriginSource(client, authorizations, Config(), blob_store)
         stack.push_async_callback(origins.aclose)
         yield Seeder(
-            node=node, store=store, archive=archive, origins=origins, origin=origin, upstream=client
+            node=node,
+            store=store,
+            blob_store=blob_store,
+            origins=origins,
+            origin=origin,
+            client_for=client,
         )
 
 
@@ -158,13 +163,13 @@ async def put(store: Store, data: bytes, origin: OriginName = ORIGIN) -> None:
     await store.upload(OBJECT, chunks(), size=len(data))
     await store.upload(origin_name(BLOB.digest, origin), nothing(), size=0)
     store.uploads = 0
-    store.kept.clear()
+    store.upload_done.clear()
 
 
 async def test_a_committed_blob_is_uploaded_in_the_background(tmp_path: Path, store: Store) -> None:
     async with seeding(tmp_path, store) as seeder:
         assert await read_whole(seeder.node, await seeder.start()) == DATA
-        await store.kept.wait()
+        await store.upload_done.wait()
         assert await stored(store) == DATA
 
 
@@ -187,15 +192,15 @@ async def test_the_store_does_not_renew_a_stale_permission(tmp_path: Path, store
     now = 1000.0
     async with seeding(tmp_path, store) as seeder:
         memory = AuthorizationMemory(300.0, 0.0, 3600.0, lambda: now)
-        access = AuthorizationCache(seeder.upstream, memory)
-        origins = OriginSource(seeder.upstream, access, Config(), seeder.archive)
-        access.put_allowed(BLOB, RIGHT, age_s=299.0)
-        transfer = await seeder.node.transfers.start(
+        authorizations = AuthorizationCache(seeder.client_for, memory)
+        origins = OriginSource(seeder.client_for, authorizations, Config(), seeder.blob_store)
+        authorizations.put_allowed(BLOB, RIGHT, age_s=299.0)
+        download = await seeder.node.transfers.start(
             BLOB.digest, origins.source(BLOB, RIGHT), whole=True
         )
-        assert transfer is not None
-        await transfer.wait_finished()
-        assert 299 <= transfer.authorization_age_s < 360
+        assert download is not None
+        await download.wait_finished()
+        assert 299 <= download.authorization_age_s < 360
 
 
 async def test_a_stored_blob_is_denied_if_the_registry_denies_it(
@@ -203,9 +208,9 @@ async def test_a_stored_blob_is_denied_if_the_registry_denies_it(
 ) -> None:
     await put(store, DATA)
     async with seeding(tmp_path, store) as seeder:
-        transfer = await seeder.start(ClientCredentials("Basic wrong"))
+        download = await seeder.start(ClientCredentials("Basic wrong"))
         with pytest.raises(Denied):
-            await transfer.wait_opened()
+            await download.wait_opened()
 
 
 async def test_a_corrupt_stored_blob_is_deleted_and_fetched_again(
@@ -216,10 +221,10 @@ async def test_a_corrupt_stored_blob_is_deleted_and_fetched_again(
         with pytest.raises(DigestMismatch):
             await read_whole(seeder.node, await seeder.start())
         await store.deleted.wait()
-        assert await seeder.archive.find(BLOB.digest, [ORIGIN]) is None
+        assert await seeder.blob_store.find(BLOB.digest, [ORIGIN]) is None
         assert await read_whole(seeder.node, await seeder.start()) == DATA
         assert seeder.fetched() == [""]
-        await store.kept.wait()
+        await store.upload_done.wait()
     assert await stored(store) == DATA
 
 
@@ -242,8 +247,8 @@ async def test_the_registry_continues_a_failed_download_from_the_store(
     await put(store, DATA)
     store.break_at = after
     async with seeding(tmp_path, store) as seeder:
-        transfer = await seeder.start()
-        await transfer.wait_finished()
+        download = await seeder.start()
+        await download.wait_finished()
         whole = LAYOUT.at(after).start
         assert seeder.fetched() == [f"bytes={whole}-{len(DATA) - 1}"]
         assert BLOB.digest in seeder.node.cache
@@ -267,9 +272,9 @@ async def test_a_full_cache_causes_no_fallback_to_the_registry(
 ) -> None:
     await put(store, DATA)
     async with seeding(tmp_path, store, limit=MIB) as seeder:
-        transfer = await seeder.start()
+        download = await seeder.start()
         with pytest.raises(NoSpace):
-            await transfer.wait_finished()
+            await download.wait_finished()
         assert seeder.fetched() == []
 
 
@@ -288,7 +293,7 @@ async def test_a_stored_blob_is_used_only_for_registries_that_have_sent_it(
 ) -> None:
     await put(store, DATA, OriginName("other.test"))
     async with seeding(tmp_path, store) as seeder:
-        assert await seeder.archive.find(BLOB.digest, [ORIGIN]) is None
+        assert await seeder.blob_store.find(BLOB.digest, [ORIGIN]) is None
         assert await read_whole(seeder.node, await seeder.start()) == DATA
         assert seeder.fetched() == [""]
 

@@ -18,7 +18,7 @@ from eagle_node.registry.authorization import AuthorizationCache, AuthorizationM
 from eagle_node.registry.credentials import NODE_CREDENTIALS, ClientCredentials
 from eagle_node.registry.files import FileDigest, FileRef, FileStore
 from eagle_node.seeder.gateway import FileResolver, LocalFile
-from tests.integration.registry.origin import NAME, Handler, Origin, at, serving, upstream
+from tests.integration.registry.origin import NAME, Handler, Origin, at, client_for, serving
 from tests.integration.torrent.rig import Rig, rig
 from tests.unit.cache.builders import MIB, content
 
@@ -27,15 +27,15 @@ FILE = FileRef(NAME, "/a.bin?token=secret")
 FOUND = FileDigest(digest=digest_of(DATA), size=len(DATA))
 
 
-async def looking(
+async def resolving(
     stack: AsyncExitStack, directory: Path, handler: Handler
 ) -> tuple[FileResolver, Origin, Rig]:
     """A resolver for a server that responds with ``handler``."""
     enter = stack.enter_async_context
     origin = await enter(serving(handler))
-    client = await enter(upstream(at(origin)))
+    client = await enter(client_for(at(origin)))
     node = await enter(rig(directory))
-    looks = FileResolver(
+    resolver_of = FileResolver(
         registry_client=client,
         cache=node.cache,
         downloads=node.transfers,
@@ -43,7 +43,7 @@ async def looking(
         store=await enter(FileStore(None)),
         config=Config(registry_retries=2),
     )
-    return looks, origin, node
+    return resolver_of, origin, node
 
 
 def gets(origin: Origin) -> list[str | None]:
@@ -57,12 +57,12 @@ async def test_concurrent_callers_share_one_download_until_the_file_changes(tmp_
         return web.Response(body=DATA, headers={"ETag": '"1"'})
 
     async with AsyncExitStack() as stack:
-        looks, origin, node = await looking(stack, tmp_path, serve)
+        resolver_of, origin, node = await resolving(stack, tmp_path, serve)
         assert (
-            await asyncio.gather(*(looks.digest_of(FILE, NODE_CREDENTIALS) for _ in range(5)))
+            await asyncio.gather(*(resolver_of.digest_of(FILE, NODE_CREDENTIALS) for _ in range(5)))
             == [FOUND] * 5
         )
-        assert await looks.digest_of(FILE, NODE_CREDENTIALS) == FOUND
+        assert await resolver_of.digest_of(FILE, NODE_CREDENTIALS) == FOUND
         assert gets(origin) == [None]
         reader = node.cache.open(FOUND.digest)
         assert reader is not None
@@ -86,13 +86,13 @@ async def test_a_caller_with_a_valid_signature_retries_after_anothers_denial(
         return web.Response(body=DATA, headers={"ETag": '"1"'})
 
     async with AsyncExitStack() as stack:
-        looks, _, _ = await looking(stack, tmp_path, serve)
+        resolver_of, _, _ = await resolving(stack, tmp_path, serve)
         first = asyncio.create_task(
-            looks.digest_of(FileRef(NAME, "/a.bin?sig=expiring"), NODE_CREDENTIALS)
+            resolver_of.digest_of(FileRef(NAME, "/a.bin?sig=expiring"), NODE_CREDENTIALS)
         )
         await asked.wait()
         second = asyncio.create_task(
-            looks.digest_of(FileRef(NAME, "/a.bin?sig=good"), NODE_CREDENTIALS)
+            resolver_of.digest_of(FileRef(NAME, "/a.bin?sig=good"), NODE_CREDENTIALS)
         )
         await joining.wait()
         await asyncio.sleep(0.05)
@@ -122,8 +122,8 @@ async def test_a_dropped_download_resumes_at_the_exact_byte(tmp_path: Path) -> N
         return answer
 
     async with AsyncExitStack() as stack:
-        looks, origin, _ = await looking(stack, tmp_path, serve)
-        assert await looks.digest_of(FILE, NODE_CREDENTIALS) == FOUND
+        resolver_of, origin, _ = await resolving(stack, tmp_path, serve)
+        assert await resolver_of.digest_of(FILE, NODE_CREDENTIALS) == FOUND
         assert gets(origin)[0] is None
         assert gets(origin)[1:] == ["bytes=100000-"]
 
@@ -135,7 +135,7 @@ async def test_a_downloaded_file_is_cached_even_if_the_caller_leaves(tmp_path: P
         return web.Response(body=data, headers={"ETag": '"1"'})
 
     async with AsyncExitStack() as stack:
-        looks, _, node = await looking(stack, tmp_path, serve)
+        resolver_of, _, node = await resolving(stack, tmp_path, serve)
         loop, started = asyncio.get_running_loop(), asyncio.Event()
 
         def leave(_: Download) -> None:
@@ -143,13 +143,13 @@ async def test_a_downloaded_file_is_cached_even_if_the_caller_leaves(tmp_path: P
             loop.call_soon(finding.cancel)
 
         node.transfers.on_start.append(leave)
-        finding = asyncio.create_task(looks.digest_of(FILE, NODE_CREDENTIALS))
+        finding = asyncio.create_task(resolver_of.digest_of(FILE, NODE_CREDENTIALS))
         await started.wait()
-        transfer = node.transfers.get(digest_of(data))
-        assert transfer is not None
+        download = node.transfers.get(digest_of(data))
+        assert download is not None
         with pytest.raises(asyncio.CancelledError):
             await finding
-        await transfer.wait_finished()
+        await download.wait_finished()
         assert digest_of(data) in node.cache
 
 
@@ -175,17 +175,17 @@ async def drained(held: LocalFile) -> int:
 
 
 async def test_a_file_that_changes_during_the_download_is_not_recorded(tmp_path: Path) -> None:
-    looked = 0
+    resolved = 0
 
     async def serve(request: web.Request) -> web.Response:
-        nonlocal looked
-        looked += request.method == "HEAD"
-        return web.Response(body=DATA, headers={"ETag": f'"{looked}"'})
+        nonlocal resolved
+        resolved += request.method == "HEAD"
+        return web.Response(body=DATA, headers={"ETag": f'"{resolved}"'})
 
     async with AsyncExitStack() as stack:
-        looks, _, node = await looking(stack, tmp_path, serve)
+        resolver_of, _, node = await resolving(stack, tmp_path, serve)
         with pytest.raises(Unavailable, match="changed while it was read"):
-            await looks.digest_of(FILE, NODE_CREDENTIALS)
+            await resolver_of.digest_of(FILE, NODE_CREDENTIALS)
         assert len(node.cache) == 0
         assert node.cache.used == 0
 
@@ -203,16 +203,16 @@ async def test_authorized_clients_get_the_last_digest_while_the_server_is_down(
         return web.Response(body=DATA, headers={"ETag": '"1"'})
 
     async with AsyncExitStack() as stack:
-        looks, _, _ = await looking(stack, tmp_path, serve)
+        resolver_of, _, _ = await resolving(stack, tmp_path, serve)
         with pytest.raises(Denied):
-            await looks.digest_of(FILE, NODE_CREDENTIALS)
-        assert await looks.digest_of(FILE, ClientCredentials("Bearer me")) == FOUND
+            await resolver_of.digest_of(FILE, NODE_CREDENTIALS)
+        assert await resolver_of.digest_of(FILE, ClientCredentials("Bearer me")) == FOUND
         down = True
-        assert await looks.digest_of(FILE, ClientCredentials("Bearer me")) == FOUND
+        assert await resolver_of.digest_of(FILE, ClientCredentials("Bearer me")) == FOUND
         with pytest.raises(Unavailable):
-            await looks.digest_of(FILE, ClientCredentials("Bearer you"))
+            await resolver_of.digest_of(FILE, ClientCredentials("Bearer you"))
         with pytest.raises(Unavailable):
-            await looks.digest_of(FileRef(NAME, "/b.bin"), ClientCredentials("Bearer me"))
+            await resolver_of.digest_of(FileRef(NAME, "/b.bin"), ClientCredentials("Bearer me"))
 
 
 async def test_an_empty_file_is_resolved(tmp_path: Path) -> None:
@@ -221,7 +221,7 @@ async def test_an_empty_file_is_resolved(tmp_path: Path) -> None:
         return web.Response(body=b"", headers={"ETag": '"1"', "Content-Length": "0"})
 
     async with AsyncExitStack() as stack:
-        looks, _, _ = await looking(stack, tmp_path, serve)
-        assert await looks.digest_of(FILE, NODE_CREDENTIALS) == FileDigest(
+        resolver_of, _, _ = await resolving(stack, tmp_path, serve)
+        assert await resolver_of.digest_of(FILE, NODE_CREDENTIALS) == FileDigest(
             digest=digest_of(b""), size=0
         )

@@ -37,7 +37,7 @@ SIZE = 3 * MIB + 7
 RATE = MIB
 """Bytes/s of the link, as far as the seeder knows it."""
 REPOSITORY = Repository("registry.test", "team/app")
-UNTIL_LOOKED_S = 0.25
+POLL_S = 0.25
 """Real seconds within which a queued download reads the clock again."""
 
 
@@ -76,11 +76,11 @@ class Seeder:
         self.node = node
         self.now = 0.0
         self.registry = Registry()
-        access = AuthorizationCache(Checker(), AuthorizationMemory(60.0, 60.0, 60.0))
-        upstream = cast(RegistryClient, self.registry)
-        self.origins = OriginSource(upstream, access, Config(), None)
-        self.turns = self.origins.scheduler = OriginScheduler(lambda: self.now)
-        self.turns.link_rate = lambda: RATE
+        authorizations = AuthorizationCache(Checker(), AuthorizationMemory(60.0, 60.0, 60.0))
+        client_for = cast(RegistryClient, self.registry)
+        self.origins = OriginSource(client_for, authorizations, Config(), None)
+        self.permits = self.origins.scheduler = OriginScheduler(lambda: self.now)
+        self.permits.link_rate = lambda: RATE
 
     async def ask(self, seed: int, *, size: int = SIZE) -> tuple[Download, MemorySource]:
         """Request a blob."""
@@ -90,27 +90,27 @@ class Seeder:
         source.may_send.clear()
         blob = BlobRef(REPOSITORY, digest_of(data))
         fill = self.origins.source(blob, RIGHT)
-        transfer = await self.node.transfers.start(blob.digest, fill, whole=True)
-        assert transfer is not None
-        return transfer, source
+        download = await self.node.transfers.start(blob.digest, fill, whole=True)
+        assert download is not None
+        return download, source
 
-    async def draw(self, seed: int) -> tuple[Download, MemorySource]:
+    async def start_download(self, seed: int) -> tuple[Download, MemorySource]:
         """Request a blob, and wait for its first MiB."""
-        transfer, source = await self.ask(seed)
+        download, source = await self.ask(seed)
         await source.until(lambda source: source.sent >= MIB)
-        return transfer, source
+        return download, source
 
     async def pass_time(self, seconds: float) -> None:
         """Advance the seeder's clock, and let queued downloads see it."""
         self.now += seconds
-        await asyncio.sleep(UNTIL_LOOKED_S)
+        await asyncio.sleep(POLL_S)
 
     async def pass_with_link_full(self, seconds: float) -> None:
         """Advance the clock while the active download saturates the link."""
         for _ in range(round(seconds)):
             self.now += 1.0
-            self.turns.record_bytes(RATE)
-            await asyncio.sleep(UNTIL_LOOKED_S)
+            self.permits.record_bytes(RATE)
+            await asyncio.sleep(POLL_S)
 
 
 @pytest.fixture
@@ -125,58 +125,58 @@ async def seeder(tmp_path: Path) -> AsyncIterator[Seeder]:
 def listener(seeder: Seeder) -> Iterator[None]:
     """Another node waits for segments."""
     with ExitStack() as stack:
-        stack.enter_context(seeder.turns.has_downloaders())
+        stack.enter_context(seeder.permits.has_downloaders())
         yield
 
 
-def goes(source: MemorySource) -> None:
+def release(source: MemorySource) -> None:
     """Let the source send the rest."""
     source.may_send.set()
 
 
-async def come(sources: Iterable[MemorySource], transfers: Iterable[Download]) -> None:
+async def finish(sources: Iterable[MemorySource], downloads: Iterable[Download]) -> None:
     """Let the sources send the rest, and wait for the downloads."""
     for source in sources:
-        goes(source)
+        release(source)
     async with asyncio.timeout(30):
-        for transfer in transfers:
-            await transfer.wait_finished()
+        for download in downloads:
+            await download.wait_finished()
 
 
 @pytest.mark.usefixtures("listener")
 async def test_a_saturated_link_queues_the_next_blob_with_a_size_and_no_connection(
     seeder: Seeder,
 ) -> None:
-    first, fills = await seeder.draw(1)
+    first, fills = await seeder.start_download(1)
     second, later = await seeder.ask(2)
     partial_blob = await second.wait_opened()
     await seeder.pass_time(1.0)
     assert (partial_blob.layout.size, later.opened) == (SIZE, [])
-    assert seeder.turns.awaits(second)
-    assert not seeder.turns.awaits(first)
-    await come((fills, later), (first, second))
+    assert seeder.permits.awaits(second)
+    assert not seeder.permits.awaits(first)
+    await finish((fills, later), (first, second))
     assert later.opened == [(0, None)]
     assert seeder.registry.asked_size == [second.digest]
 
 
 @pytest.mark.usefixtures("listener")
 async def test_queued_blobs_start_in_request_order(seeder: Seeder) -> None:
-    _, fills = await seeder.draw(1)
+    _, fills = await seeder.start_download(1)
     second, later = await seeder.ask(2)
     third, last = await seeder.ask(3)
     await second.wait_opened()
     await third.wait_opened()
-    goes(fills)
+    release(fills)
     await later.until(lambda source: source.sent >= MIB)
     await seeder.pass_time(0.5)
     assert last.opened == []
-    await come((later, last), (second, third))
+    await finish((later, last), (second, third))
 
 
 @pytest.mark.usefixtures("listener")
 async def test_the_next_blob_starts_if_the_link_is_not_saturated(seeder: Seeder) -> None:
     """A registry may limit each connection. The measurement takes a second."""
-    first, fills = await seeder.draw(1)
+    first, fills = await seeder.start_download(1)
     second, later = await seeder.ask(2)
     await second.wait_opened()
     await seeder.pass_time(0.5)
@@ -184,22 +184,22 @@ async def test_the_next_blob_starts_if_the_link_is_not_saturated(seeder: Seeder)
     await seeder.pass_time(1.5)
     await later.until(lambda source: source.live == 1)
     assert fills.live == 1
-    await come((fills, later), (first, second))
+    await finish((fills, later), (first, second))
 
 
 async def test_without_waiting_peers_layers_download_in_parallel_after_a_second(
     seeder: Seeder,
 ) -> None:
-    first, fills = await seeder.draw(1)
+    first, fills = await seeder.start_download(1)
     second, later = await seeder.ask(2)
     await second.wait_opened()
     await seeder.pass_time(1.0)
     await later.until(lambda source: source.live == 1)
-    await come((fills, later), (first, second))
+    await finish((fills, later), (first, second))
 
 
 def _of_unknown_link(seeder: Seeder) -> int:
-    seeder.turns.link_rate = lambda: 0
+    seeder.permits.link_rate = lambda: 0
     return SIZE
 
 
@@ -208,31 +208,31 @@ def _of_unknown_link(seeder: Seeder) -> int:
 async def test_small_blobs_and_unmeasured_links_are_not_queued(
     seeder: Seeder, size: Callable[[Seeder], int]
 ) -> None:
-    first, fills = await seeder.draw(1)
+    first, fills = await seeder.start_download(1)
     second, now = await seeder.ask(2, size=size(seeder))
     await now.until(lambda source: source.live == 1)
-    await come((fills, now), (first, second))
+    await finish((fills, now), (first, second))
 
 
 @pytest.mark.usefixtures("listener")
 async def test_a_range_request_is_not_queued(seeder: Seeder) -> None:
-    first, fills = await seeder.draw(1)
+    first, fills = await seeder.start_download(1)
     second, now = await seeder.ask(2)
     partial_blob = await second.wait_opened()
     partial_blob.requests[object()] = read_request(ByteRange(2 * MIB, SIZE))
     await now.until(lambda source: source.live > 0)
-    await come((fills, now), (first, second))
+    await finish((fills, now), (first, second))
 
 
 @pytest.mark.usefixtures("listener")
 async def test_a_denial_is_reported_without_queueing(seeder: Seeder) -> None:
-    first, fills = await seeder.draw(1)
+    first, fills = await seeder.start_download(1)
     seeder.registry.refusal = refusal()
     second, later = await seeder.ask(2)
     with pytest.raises(Denied):
         await second.wait_opened()
     assert later.opened == []
-    await come((fills,), (first,))
+    await finish((fills,), (first,))
 
 
 @pytest.mark.usefixtures("listener")
@@ -241,18 +241,18 @@ async def test_a_denial_is_reported_without_queueing(seeder: Seeder) -> None:
 )
 async def test_a_blob_of_unknown_size_is_not_queued(seeder: Seeder, answer: EagleError) -> None:
     """Clients need the size for the response headers."""
-    first, fills = await seeder.draw(1)
+    first, fills = await seeder.start_download(1)
     seeder.registry.refusal = answer
     second, now = await seeder.ask(2)
     await now.until(lambda source: source.live == 1)
-    await come((fills, now), (first, second))
+    await finish((fills, now), (first, second))
 
 
 @pytest.mark.usefixtures("listener")
 async def test_a_queued_blob_gets_an_occasional_segment_to_keep_readers_alive(
     seeder: Seeder,
 ) -> None:
-    first, fills = await seeder.draw(1)
+    first, fills = await seeder.start_download(1)
     second, later = await seeder.ask(2)
     partial_blob = await second.wait_opened()
     await seeder.pass_with_link_full(12.0)
@@ -261,8 +261,8 @@ async def test_a_queued_blob_gets_an_occasional_segment_to_keep_readers_alive(
             await partial_blob.wait_changed()
     segment = partial_blob.layout.segments[0]
     assert later.opened == [(0, segment.stop)]
-    assert seeder.turns.awaits(second)
-    await come((fills, later), (first, second))
+    assert seeder.permits.awaits(second)
+    await finish((fills, later), (first, second))
     assert later.opened == [(0, segment.stop), (segment.stop, SIZE)]
 
 
@@ -271,7 +271,7 @@ async def test_a_queued_blob_gets_an_occasional_segment_to_keep_readers_alive(
 async def test_a_dropped_keep_alive_segment_is_resumed_at_the_exact_byte(
     seeder: Seeder, break_with: EagleError | None
 ) -> None:
-    first, fills = await seeder.draw(1)
+    first, fills = await seeder.start_download(1)
     second, later = await seeder.ask(2)
     later.break_at = lambda number: 100 << 10 if number == 0 else None
     later.break_with = break_with
@@ -284,12 +284,12 @@ async def test_a_dropped_keep_alive_segment_is_resumed_at_the_exact_byte(
     async with asyncio.timeout(30):
         assert await reading == later.data[segment.start : segment.stop]
     assert later.opened == [(0, segment.stop), (100 << 10, segment.stop)]
-    await come((fills, later), (first, second))
+    await finish((fills, later), (first, second))
 
 
 @pytest.mark.usefixtures("listener")
 async def test_a_queued_blob_starts_if_the_registry_has_no_ranges(seeder: Seeder) -> None:
-    first, fills = await seeder.draw(1)
+    first, fills = await seeder.start_download(1)
     second, later = await seeder.ask(2)
     later.refuse = lambda number: (
         RangesNotSupported("only the whole is sent") if number == 0 else None
@@ -297,5 +297,5 @@ async def test_a_queued_blob_starts_if_the_registry_has_no_ranges(seeder: Seeder
     await second.wait_opened()
     await seeder.pass_with_link_full(12.0)
     await later.until(lambda source: source.live == 1)
-    await come((fills, later), (first, second))
+    await finish((fills, later), (first, second))
     assert later.opened[1:] == [(0, None)]

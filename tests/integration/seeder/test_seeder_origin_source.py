@@ -35,9 +35,9 @@ async def node(tmp_path: Path) -> AsyncIterator[Rig]:
 
 async def begin(node: Rig, source: MemorySource, *, whole: bool = True) -> Download:
     fill = OriginFetch(source, CONFIG)
-    transfer = await node.transfers.start(digest_of(source.data), fill, whole=whole)
-    assert transfer is not None
-    return transfer
+    download = await node.transfers.start(digest_of(source.data), fill, whole=whole)
+    assert download is not None
+    return download
 
 
 def sent(count: int) -> Callable[[MemorySource], bool]:
@@ -58,8 +58,8 @@ async def test_a_whole_blob_takes_one_connection(node: Rig) -> None:
 async def test_sizes_around_the_borders_of_segments(node: Rig, size: int) -> None:
     """An empty blob is one connection as well."""
     source = MemorySource(DATA[:size])
-    transfer = await begin(node, source)
-    await transfer.wait_finished()
+    download = await begin(node, source)
+    await download.wait_finished()
     assert await read_back(node.cache, digest_of(source.data)) == source.data
     assert source.opened == [(0, None)]
 
@@ -81,11 +81,11 @@ async def test_a_reader_gets_bytes_while_the_connection_hangs(node: Rig) -> None
     source = MemorySource(SMALL)
     source.hold_at = 256 << 10
     source.may_send.clear()
-    transfer = await begin(node, source)
-    await transfer.wait_opened()
-    assert await read_range(node, transfer.digest, 0, 256 << 10) == SMALL[: 256 << 10]
+    download = await begin(node, source)
+    await download.wait_opened()
+    assert await read_range(node, download.digest, 0, 256 << 10) == SMALL[: 256 << 10]
     source.may_send.set()
-    assert await read_whole(node, transfer) == SMALL
+    assert await read_whole(node, download) == SMALL
 
 
 async def test_a_source_without_progress_fails_after_the_configured_retries(node: Rig) -> None:
@@ -93,27 +93,27 @@ async def test_a_source_without_progress_fails_after_the_configured_retries(node
     source = MemorySource(SMALL)
     source.break_with = BROKEN
     source.break_at = lambda number: 100_000 if number < 4 else 0
-    transfer = await begin(node, source)
+    download = await begin(node, source)
     with pytest.raises(Unavailable, match="the connection broke"):
-        await transfer.wait_finished()
+        await download.wait_finished()
     assert len(source.opened) == 4 + CONFIG.registry_retries
 
 
 async def test_a_source_that_never_responds_fails_sooner(node: Rig) -> None:
     source = MemorySource(SMALL)
     source.refuse = lambda number: BROKEN
-    transfer = await begin(node, source)
+    download = await begin(node, source)
     with pytest.raises(Unavailable, match="the connection broke"):
-        await transfer.wait_opened()
+        await download.wait_opened()
     assert len(source.opened) == 2
 
 
 async def test_a_denial_is_not_retried(node: Rig) -> None:
     source = MemorySource(SMALL)
     source.refuse = lambda number: Denied("no", status=403, code="DENIED")
-    transfer = await begin(node, source)
+    download = await begin(node, source)
     with pytest.raises(Denied):
-        await transfer.wait_opened()
+        await download.wait_opened()
     assert len(source.opened) == 1
 
 
@@ -121,8 +121,8 @@ async def test_a_reader_at_a_far_offset_gets_its_own_connection(node: Rig) -> No
     source = MemorySource(DATA)
     source.hold_at = MIB
     source.may_send.clear()
-    transfer = await begin(node, source)
-    await transfer.wait_opened()
+    download = await begin(node, source)
+    await download.wait_opened()
     start = 15 * MIB
     reader = node.cache.open(DIGEST)
     assert reader is not None
@@ -131,7 +131,7 @@ async def test_a_reader_at_a_far_offset_gets_its_own_connection(node: Rig) -> No
     source.may_send.set()
     assert await reading == DATA[start : start + 100]
     reader.close()
-    assert await read_whole(node, transfer) == DATA
+    assert await read_whole(node, download) == DATA
     assert source.opened[1][0] <= start < source.opened[1][0] + 4 * MIB
     assert source.sent <= SIZE + source.chunk
     assert len(source.opened) <= 4
@@ -139,14 +139,14 @@ async def test_a_reader_at_a_far_offset_gets_its_own_connection(node: Rig) -> No
 
 async def test_many_readers_need_few_connections_and_few_duplicate_bytes(node: Rig) -> None:
     source = MemorySource(DATA)
-    transfer = await begin(node, source)
-    await transfer.wait_opened()
+    download = await begin(node, source)
+    await download.wait_opened()
     places = [n * 7 % 20 * MIB for n in range(12)]
     bodies = await asyncio.gather(
         *(read_range(node, DIGEST, start, start + 1000) for start in places)
     )
     assert bodies == [DATA[start : start + 1000] for start in places]
-    await transfer.wait_finished()
+    await download.wait_finished()
     assert len(source.opened) <= 8
     assert source.sent <= SIZE * 1.1
 
@@ -154,10 +154,10 @@ async def test_many_readers_need_few_connections_and_few_duplicate_bytes(node: R
 async def test_a_range_fetches_only_its_segments(node: Rig) -> None:
     """A one-byte request finds the size first."""
     source = MemorySource(DATA)
-    transfer = await begin(node, source, whole=False)
-    await transfer.wait_opened()
+    download = await begin(node, source, whole=False)
+    await download.wait_opened()
     assert await read_range(node, DIGEST, 10 * MIB, 10 * MIB + 10) == DATA[10 * MIB :][:10]
-    await transfer.wait_finished()
+    await download.wait_finished()
     assert source.opened[0] == (0, 1)
     assert len(source.opened) == 2
     assert source.sent <= 4 * MIB
@@ -166,8 +166,8 @@ async def test_a_range_fetches_only_its_segments(node: Rig) -> None:
 
 async def test_small_ranges_fetch_only_their_missing_blocks_in_parallel(node: Rig) -> None:
     source = MemorySource(DATA)
-    transfer = await begin(node, source, whole=False)
-    await transfer.wait_opened()
+    download = await begin(node, source, whole=False)
+    await download.wait_opened()
     places = [n * 2 * MIB + 77 for n in range(8)]
     for _ in range(2):
         bodies = await asyncio.gather(
@@ -176,15 +176,15 @@ async def test_small_ranges_fetch_only_their_missing_blocks_in_parallel(node: Ri
         assert bodies == [DATA[start : start + 100] for start in places]
     assert source.sent == len(places) * BLOCK
     assert len(source.opened) == 1 + len(places)
-    assert not transfer.seeded
+    assert not download.seeded
 
 
 async def test_a_dropped_range_is_resumed_at_the_exact_byte_with_limited_retries(node: Rig) -> None:
     source = MemorySource(DATA, chunk=5000)
     source.break_with = BROKEN
     source.break_at = lambda number: 10_000 if number == 1 else None
-    transfer = await begin(node, source, whole=False)
-    await transfer.wait_opened()
+    download = await begin(node, source, whole=False)
+    await download.wait_opened()
     start = 10 * MIB
     assert await read_range(node, DIGEST, start, start + 100_000) == DATA[start:][:100_000]
     stop = start + 7 * BLOCK
@@ -197,17 +197,17 @@ async def test_a_dropped_range_is_resumed_at_the_exact_byte_with_limited_retries
 
 async def test_ranges_that_cover_a_segment_are_seeded_and_verified(node: Rig) -> None:
     source = MemorySource(DATA)
-    transfer = await begin(node, source, whole=False)
-    partial_blob = await transfer.wait_opened()
+    download = await begin(node, source, whole=False)
+    partial_blob = await download.wait_opened()
     segment = partial_blob.layout.at(10 * MIB)
     for start in range(segment.start, segment.stop, MIB // 4):
         assert await read_range(node, DIGEST, start, start + MIB // 4)
     while segment.index not in partial_blob.have:
         await partial_blob.wait_changed()
-    assert set(transfer.seeded) == {segment.index}
+    assert set(download.seeded) == {segment.index}
     assert source.sent == segment.length
-    transfer.request_all()
-    assert await read_whole(node, transfer) == DATA
+    download.request_all()
+    assert await read_whole(node, download) == DATA
     assert source.sent == SIZE
 
 
@@ -215,12 +215,12 @@ async def test_a_source_without_ranges_is_read_once(node: Rig) -> None:
     """It answers the one-byte request with the whole blob, which is used."""
     source = MemorySource(DATA)
     source.ranges = False
-    transfer = await begin(node, source, whole=False)
-    await transfer.wait_opened()
+    download = await begin(node, source, whole=False)
+    await download.wait_opened()
     start = 10 * MIB
     assert await read_range(node, DIGEST, start, start + 10) == DATA[start : start + 10]
     assert await read_range(node, DIGEST, 0, 10) == DATA[:10]
-    await transfer.wait_finished()
+    await download.wait_finished()
     assert source.opened == [(0, 1)]
 
 
@@ -229,9 +229,9 @@ async def test_a_resume_skips_known_bytes_if_the_server_ignores_the_range(node: 
     source.ranges = False
     source.break_with = BROKEN
     source.break_at = lambda number: 10 * MIB if number == 0 else None
-    transfer = await begin(node, source)
-    await transfer.wait_opened()
-    assert await read_whole(node, transfer) == DATA
+    download = await begin(node, source)
+    await download.wait_opened()
+    assert await read_whole(node, download) == DATA
     assert len(source.opened) == 2
 
 
@@ -245,13 +245,13 @@ async def test_a_short_rate_limit_in_the_middle_is_waited_for(
     source.break_with = BROKEN
     source.break_at = lambda number: 10 * MIB if number == 0 else None
     source.refuse = lambda number: limited if number == 1 else None
-    transfer = await begin(node, source)
-    await transfer.wait_opened()
+    download = await begin(node, source)
+    await download.wait_opened()
     if waits:
-        assert await read_whole(node, transfer) == DATA
+        assert await read_whole(node, download) == DATA
     else:
         with pytest.raises(Denied, match="slow down"):
-            await transfer.wait_finished()
+            await download.wait_finished()
     assert len(source.opened) == (3 if waits else 2)
 
 
@@ -260,8 +260,8 @@ async def test_an_open_range_that_is_left_early_stops(node: Rig) -> None:
     source = MemorySource(DATA)
     source.hold_at = 12 * MIB
     source.may_send.clear()
-    transfer = await begin(node, source, whole=False)
-    await transfer.wait_opened()
+    download = await begin(node, source, whole=False)
+    await download.wait_opened()
     reader = node.cache.open(DIGEST)
     assert reader is not None
     reading = asyncio.create_task(reader.read(ByteRange(10 * MIB, SIZE)))
@@ -270,7 +270,7 @@ async def test_an_open_range_that_is_left_early_stops(node: Rig) -> None:
     await asyncio.wait([reading])
     reader.close()
     source.may_send.set()
-    await transfer.wait_finished()
+    await download.wait_finished()
     assert source.sent <= 8 * MIB
     assert source.live == 0
 
@@ -278,9 +278,9 @@ async def test_an_open_range_that_is_left_early_stops(node: Rig) -> None:
 async def test_a_full_cache_is_not_retried(tmp_path: Path) -> None:
     async with rig(tmp_path, limit=10 * MIB) as node:
         source = MemorySource(DATA)
-        transfer = await begin(node, source)
+        download = await begin(node, source)
         with pytest.raises(NoSpace, match="--cache-size"):
-            await transfer.wait_opened()
+            await download.wait_opened()
         assert source.opened == [(0, None)]
         assert source.sent == 0
 
@@ -290,55 +290,55 @@ async def leave_the_first_mib(node: Rig) -> None:
     source = MemorySource(SMALL)
     source.break_with = Denied("token expired", status=401, code="UNAUTHORIZED")
     source.break_at = lambda number: MIB + 5
-    transfer = await begin(node, source)
+    download = await begin(node, source)
     with pytest.raises(Denied):
-        await transfer.wait_finished()
+        await download.wait_finished()
 
 
 async def test_a_download_continues_after_its_first_source_is_cancelled(node: Rig) -> None:
     """This holds even while resumed segments are still being hashed."""
     source = MemorySource(SMALL)
 
-    async def impatient(transfer: Download) -> None:
-        beginning = asyncio.create_task(transfer.begin(len(SMALL)))
-        while not transfer.has_begun:
+    async def impatient(download: Download) -> None:
+        beginning = asyncio.create_task(download.begin(len(SMALL)))
+        while not download.has_begun:
             await asyncio.wait([beginning], timeout=0)
         beginning.cancel()
         await asyncio.wait([beginning])
-        await OriginFetch(source, CONFIG)(transfer)
+        await OriginFetch(source, CONFIG)(download)
 
     await leave_the_first_mib(node)
-    transfer = await node.transfers.start(digest_of(SMALL), impatient, whole=True)
-    assert transfer is not None
+    download = await node.transfers.start(digest_of(SMALL), impatient, whole=True)
+    assert download is not None
     async with asyncio.timeout(60):
-        assert await read_whole(node, transfer) == SMALL
+        assert await read_whole(node, download) == SMALL
 
 
 async def test_a_download_that_found_no_space_can_be_started_again(tmp_path: Path) -> None:
     async with rig(tmp_path, limit=2 * MIB) as node:
         source = MemorySource(SMALL)
 
-        async def second_time(transfer: Download) -> None:
+        async def second_time(download: Download) -> None:
             with pytest.raises(NoSpace):
-                await transfer.begin(len(SMALL))
+                await download.begin(len(SMALL))
             node.cache.resize(0)
-            await OriginFetch(source, CONFIG)(transfer)
+            await OriginFetch(source, CONFIG)(download)
 
-        transfer = await node.transfers.start(digest_of(SMALL), second_time, whole=True)
-        assert transfer is not None
+        download = await node.transfers.start(digest_of(SMALL), second_time, whole=True)
+        assert download is not None
         async with asyncio.timeout(60):
-            assert await read_whole(node, transfer) == SMALL
+            assert await read_whole(node, download) == SMALL
 
 
 async def test_corrupt_content_is_neither_completed_nor_cached(node: Rig) -> None:
     source = MemorySource(SMALL)
     fill = OriginFetch(source, CONFIG)
-    transfer = await node.transfers.start(DIGEST, fill, whole=True)
-    assert transfer is not None
+    download = await node.transfers.start(DIGEST, fill, whole=True)
+    assert download is not None
     with pytest.raises(DigestMismatch):
-        await read_whole(node, transfer)
+        await read_whole(node, download)
     with pytest.raises(DigestMismatch):
-        await transfer.wait_finished()
+        await download.wait_finished()
     assert bytes_on_disk(node.root) == 0
 
 

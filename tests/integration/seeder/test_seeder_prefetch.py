@@ -37,9 +37,11 @@ class Seeder:
     def __init__(self, node: Rig, limit: int = LIMIT) -> None:
         self.node = node
         self.now = 0.0
-        self.turns = OriginScheduler()
+        self.permits = OriginScheduler()
         self.checker = Checker()
-        self.access = AuthorizationCache(self.checker, AuthorizationMemory(60.0, 60.0, 60.0))
+        self.authorizations = AuthorizationCache(
+            self.checker, AuthorizationMemory(60.0, 60.0, 60.0)
+        )
         self.data = [content(SIZE, seed) for seed in range(12)]
         self.blobs = [BlobRef(REPOSITORY, digest_of(data)) for data in self.data]
         self.sources = {digest_of(data): MemorySource(data) for data in self.data}
@@ -51,11 +53,11 @@ class Seeder:
             manager=DownloadManager(
                 cache=node.cache,
                 downloads=node.transfers,
-                access=self.access,
+                access=self.authorizations,
                 origin=self.origin,
                 prove=lambda blob, who: showing(b""),
             ),
-            scheduler=self.turns,
+            scheduler=self.permits,
             metrics=node.metrics,
             clock=lambda: self.now,
         )
@@ -64,11 +66,11 @@ class Seeder:
         """As `OriginSource` makes it, with bytes from memory."""
         source = self.sources[blob.digest]
 
-        async def fill(transfer: Download) -> None:
+        async def fill(download: Download) -> None:
             self.fetched_as.append(credentials)
-            with self.turns.active(transfer):
-                in_turn = ScheduledSource(source, self.turns, transfer)
-                await OriginFetch(in_turn, Config())(transfer)
+            with self.permits.active(download):
+                in_order = ScheduledSource(source, self.permits, download)
+                await OriginFetch(in_order, Config())(download)
 
         return fill
 
@@ -86,14 +88,14 @@ class Seeder:
         """Request the n-th blob."""
         blob = self.blobs[number]
         self.prefetcher.requested(blob.digest)
-        transfer = await self.node.transfers.start(
+        download = await self.node.transfers.start(
             blob.digest,
             self.origin(blob, RIGHT),
             whole=True,
-            origins=self.access.origins(blob),
+            origins=self.authorizations.origins(blob),
         )
-        assert transfer is not None
-        return transfer
+        assert download is not None
+        return download
 
     async def until_cached(self, *numbers: int) -> None:
         """Wait for commits."""
@@ -130,7 +132,7 @@ def hold(source: MemorySource, at: int = MIB) -> None:
     source.may_send.clear()
 
 
-async def some_turns() -> None:
+async def settle() -> None:
     """Run the event loop until all tasks wait."""
     for _ in range(50):
         await asyncio.sleep(0.002)
@@ -142,15 +144,15 @@ async def test_a_range_request_stops_the_prefetch_of_its_blob(seeder: Seeder) ->
     seeder.note(0)
     await source.until(sent(MIB))
     blob = seeder.blobs[0]
-    transfer = await seeder.node.transfers.start(
+    download = await seeder.node.transfers.start(
         blob.digest,
         seeder.origin(blob, RIGHT),
         whole=False,
-        origins=seeder.access.origins(blob),
+        origins=seeder.authorizations.origins(blob),
     )
-    assert transfer is not None
+    assert download is not None
     source.may_send.set()
-    await transfer.wait_opened()
+    await download.wait_opened()
     place = SIZE - 100
     body = await read_range(seeder.node, blob.digest, place, SIZE)
     assert body == source.data[place:]
@@ -166,7 +168,7 @@ async def test_a_blob_is_prefetched_once_with_the_clients_credentials(seeder: Se
     assert [seeder.source(number).opened for number in (0, 1)] == [[(0, None)]] * 2
     assert seeder.fetched_as == [RIGHT, RIGHT]
     assert seeder.outcomes() == {"begun": 2}
-    await seeder.access.check(seeder.blobs[0], RIGHT)
+    await seeder.authorizations.check(seeder.blobs[0], RIGHT)
     assert seeder.checker.asked == []
 
 
@@ -177,7 +179,7 @@ async def test_few_blobs_are_prefetched_at_a_time_in_manifest_order(seeder: Seed
     begun = list(range(MAX_PARALLEL))
     for number in begun:
         await seeder.source(number).until(sent(MIB))
-    await some_turns()
+    await settle()
     assert [number for number in range(6) if seeder.source(number).opened] == begun
     seeder.source(begun[-1]).may_send.set()
     await seeder.source(begun[-1] + 1).until(sent(MIB))
@@ -188,38 +190,38 @@ async def test_few_blobs_are_prefetched_at_a_time_in_manifest_order(seeder: Seed
 
 
 async def test_prefetching_pauses_while_a_requested_blob_downloads(seeder: Seeder) -> None:
-    ahead, asked = seeder.source(0), seeder.source(1)
-    hold(ahead)
+    prefetched, asked = seeder.source(0), seeder.source(1)
+    hold(prefetched)
     hold(asked)
     seeder.note(0)
-    await ahead.until(sent(MIB))
-    demanded = await seeder.ask(1)
+    await prefetched.until(sent(MIB))
+    requested = await seeder.ask(1)
     await asked.until(sent(MIB))
-    before = ahead.sent
-    ahead.may_send.set()
+    before = prefetched.sent
+    prefetched.may_send.set()
     seeder.note(2)
-    await some_turns()
-    assert ahead.sent <= before + ahead.chunk
+    await settle()
+    assert prefetched.sent <= before + prefetched.chunk
     assert seeder.source(2).opened == []
     asked.may_send.set()
-    await demanded.wait_finished()
+    await requested.wait_finished()
     await seeder.until_cached(0, 1, 2)
-    assert ahead.opened == [(0, None)]
+    assert prefetched.opened == [(0, None)]
 
 
 async def test_a_paused_prefetch_resumes_on_its_connection_when_requested(seeder: Seeder) -> None:
-    ahead, asked = seeder.source(0), seeder.source(1)
-    hold(ahead)
+    prefetched, asked = seeder.source(0), seeder.source(1)
+    hold(prefetched)
     hold(asked)
     seeder.note(0)
-    await ahead.until(sent(MIB))
+    await prefetched.until(sent(MIB))
     await seeder.ask(1)
     await asked.until(sent(MIB))
-    ahead.may_send.set()
-    await some_turns()
+    prefetched.may_send.set()
+    await settle()
     joined = await seeder.ask(0)
     await joined.wait_finished()
-    assert ahead.opened == [(0, None)]
+    assert prefetched.opened == [(0, None)]
     assert asked.live == 1
     asked.may_send.set()
 
@@ -233,7 +235,7 @@ async def test_a_queued_blob_starts_at_once_when_requested(
     await (await seeder.ask(1)).wait_finished()
     seeder.source(0).may_send.set()
     await seeder.until_cached(0, 1)
-    await some_turns()
+    await settle()
     assert seeder.source(1).opened == [(0, None)]
     assert seeder.outcomes() == {}
 
@@ -241,7 +243,7 @@ async def test_a_queued_blob_starts_at_once_when_requested(
 async def test_a_cached_blob_causes_no_request(seeder: Seeder) -> None:
     await ingest(seeder.node.cache, seeder.data[0])
     seeder.note(0, who=WRONG)
-    await some_turns()
+    await settle()
     assert seeder.source(0).opened == []
     assert seeder.checker.asked == []
 
@@ -250,7 +252,7 @@ async def test_a_denied_prefetch_does_not_block_an_authorized_client(seeder: See
     seeder.source(0).refuse = lambda number: refusal() if number == 0 else None
     seeder.note(0, who=WRONG)
     await seeder.source(0).until(lambda source: len(source.opened) == 1)
-    await some_turns()
+    await settle()
     await (await seeder.ask(0)).wait_finished()
     assert seeder.fetched_as == [WRONG, RIGHT]
 
@@ -260,10 +262,10 @@ async def test_a_denied_anonymous_prefetch_is_not_repeated(seeder: Seeder) -> No
     for _ in range(3):
         seeder.note(0, who=ANONYMOUS)
         await seeder.source(0).until(lambda source: len(source.opened) == 1)
-        await some_turns()
+        await settle()
     seeder.note(0)
     await seeder.source(0).until(lambda source: len(source.opened) == 2)
-    await some_turns()
+    await settle()
     seeder.now += UNREQUESTED_S + 1
     seeder.note(0, who=ANONYMOUS)
     await seeder.source(0).until(lambda source: len(source.opened) == 3)
@@ -274,9 +276,9 @@ async def test_a_denied_prefetch_caches_no_permission(seeder: Seeder) -> None:
     seeder.source(0).refuse = lambda number: refusal()
     seeder.note(0, who=WRONG)
     await seeder.source(0).until(lambda source: len(source.opened) == 1)
-    await some_turns()
+    await settle()
     with pytest.raises(Denied):
-        await seeder.access.check(seeder.blobs[0], ClientCredentials("Basic wrong"))
+        await seeder.authorizations.check(seeder.blobs[0], ClientCredentials("Basic wrong"))
 
 
 async def test_prefetched_bytes_that_no_client_requests_are_limited(tmp_path: Path) -> None:
@@ -308,7 +310,7 @@ async def test_a_limit_of_zero_disables_prefetching(tmp_path: Path) -> None:
     async with rig(tmp_path / "cache") as node:
         seeder = Seeder(node, limit=0)
         seeder.note(0)
-        await some_turns()
+        await settle()
         assert seeder.source(0).opened == []
         await seeder.prefetcher.aclose()
 

@@ -43,7 +43,7 @@ PROBE = 1
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Ground:
+class Cluster:
     """A registry with one blob, a seeder, and a peer's side of the wire."""
 
     registry: Registry
@@ -70,7 +70,7 @@ class Ground:
 
 
 @asynccontextmanager
-async def ground(directory: Path) -> AsyncIterator[Ground]:
+async def cluster(directory: Path) -> AsyncIterator[Cluster]:
     async with docker_registry(directory / "registry") as registry:
         await upload_blob(registry, REPOSITORY, DATA)
         at = registry.flags
@@ -78,10 +78,10 @@ async def ground(directory: Path) -> AsyncIterator[Ground]:
             eagle_node(directory / "a", *at) as node,
             SeederClient() as client,
         ):
-            yield Ground(registry=registry, node=node, client=client)
+            yield Cluster(registry=registry, node=node, client=client)
 
 
-async def _until_told(replies: AsyncIterator[FetchReply], *wanted: int) -> None:
+async def _until_announced(replies: AsyncIterator[FetchReply], *wanted: int) -> None:
     """Read a stream until it has named these segments, and no others."""
     left = set(wanted)
     async with asyncio.timeout(60):
@@ -93,29 +93,29 @@ async def _until_told(replies: AsyncIterator[FetchReply], *wanted: int) -> None:
 
 async def test_the_origin_sends_only_the_segments_that_are_asked_for(tmp_path: Path) -> None:
     """None at first, then a few, then more; those that are here do not come again."""
-    async with ground(tmp_path) as here:
+    async with cluster(tmp_path) as here:
         async with aclosing(here.fetch(only_urgent=True)) as replies:
             layout = await anext(replies)
             assert isinstance(layout, LayoutEvent)
             assert layout.size == SIZE
             assert await here.has_sent(PROBE)
         async with aclosing(here.fetch(only_urgent=True, urgent_segments=(20,))) as replies:
-            await _until_told(replies, 20)
+            await _until_announced(replies, 20)
         expected = PROBE + SEGMENTS[20].length
         assert await here.has_sent(expected)
         wanted = (2, 3, 20, 30)
         async with aclosing(here.fetch(only_urgent=True, urgent_segments=wanted)) as replies:
-            await _until_told(replies, *wanted)
+            await _until_announced(replies, *wanted)
         expected += sum(SEGMENTS[index].length for index in (2, 3, 30))
         assert await here.has_sent(expected)
 
 
 async def test_single_segments_and_then_the_whole_blob_fetch_each_byte_once(tmp_path: Path) -> None:
-    async with ground(tmp_path) as here:
+    async with cluster(tmp_path) as here:
         async with aclosing(here.fetch(only_urgent=True, urgent_segments=(7, 8))) as replies:
-            await _until_told(replies, 7, 8)
-        told = [each async for each in here.fetch()]
-        indices = sorted(each.index for each in told if isinstance(each, SegmentEvent))
+            await _until_announced(replies, 7, 8)
+        reported = [each async for each in here.fetch()]
+        indices = sorted(each.index for each in reported if isinstance(each, SegmentEvent))
         assert indices == list(range(len(SEGMENTS)))
         assert await here.has_sent(PROBE + SIZE)
         await pull_blob(here.node, DIGEST)
@@ -123,11 +123,11 @@ async def test_single_segments_and_then_the_whole_blob_fetch_each_byte_once(tmp_
 
 
 async def test_peers_that_request_the_same_segment_share_one_get(tmp_path: Path) -> None:
-    async with ground(tmp_path) as here:
+    async with cluster(tmp_path) as here:
 
         async def read() -> None:
             async with aclosing(here.fetch(only_urgent=True, urgent_segments=(5,))) as replies:
-                await _until_told(replies, 5)
+                await _until_announced(replies, 5)
 
         await asyncio.gather(*(read() for _ in range(12)))
         assert await here.has_sent(PROBE + SEGMENTS[5].length)
@@ -139,22 +139,22 @@ async def test_peers_that_request_the_same_segment_share_one_get(tmp_path: Path)
 async def test_a_prefetch_call_fetches_the_blob_once_and_gives_no_permission(
     tmp_path: Path,
 ) -> None:
-    async with ground(tmp_path) as here:
-        notice = partial(
+    async with cluster(tmp_path) as here:
+        prefetch_request = partial(
             here.client.prefetch,
             parse_address(here.node.metainfo),
             BLOB.repository,
             [BlobDescriptor(digest=DIGEST, size=SIZE)],
             ANONYMOUS,
         )
-        await asyncio.gather(*(notice() for _ in range(8)))
+        await asyncio.gather(*(prefetch_request() for _ in range(8)))
 
         async def is_cached() -> bool:
             cache: dict[str, int] = (await here.node.status())["cache"]
             return cache["blobs"] == 1
 
         await until(is_cached, what="the blob to be in the cache")
-        await notice()
+        await prefetch_request()
         url = blob_url(here.node, DIGEST, repository="team/other")
         async with http.client() as session, session.get(url) as answer:
             assert answer.status == 404

@@ -33,7 +33,7 @@ from eagle_node.rpc.messages import (
     SegmentEvent,
 )
 from eagle_node.seeder.service import SeederService
-from tests.integration.seeder.clients import RIGHT, Checker, access_by, refusal
+from tests.integration.seeder.clients import RIGHT, Checker, authorizations_by, refusal
 from tests.integration.torrent.rig import Rig, Script, rig, showing
 from tests.unit.cache.builders import MIB, content, ingest, write_segment
 
@@ -61,7 +61,7 @@ class Seeder:
         manager = DownloadManager(
             cache=node.cache,
             downloads=node.transfers,
-            access=access_by(self.checker),
+            access=authorizations_by(self.checker),
             origin=lambda blob, who: self.source(blob, who),
             prove=lambda blob, who: showing(self.shown),
         )
@@ -180,19 +180,19 @@ async def test_replies_have_the_age_of_the_permission(
     seeder: Seeder, size: int, cached: bool
 ) -> None:
     """A blob from another seeder has the age that this seeder reported."""
-    data, told_s = DATA[:size], 299.0
+    data, reported_s = DATA[:size], 299.0
 
-    async def another(transfer: Download) -> None:
-        transfer.set_authorized(told_s)
-        await Script(data)(transfer)
+    async def another(download: Download) -> None:
+        download.set_authorized(reported_s)
+        await Script(data)(download)
 
     seeder.source = lambda blob, who: another
     if cached:
         await ingest(seeder.node.cache, data)
-        seeder.checker.age_s = told_s
+        seeder.checker.age_s = reported_s
     reply = (await seeder.all(blob=blob_of(data)))[0]
     assert isinstance(reply, LayoutEvent | InlineEvent)
-    assert told_s * 1000 <= reply.age_ms < (told_s + 60) * 1000
+    assert reported_s * 1000 <= reply.age_ms < (reported_s + 60) * 1000
 
 
 async def test_heartbeats_continue_while_the_upload_limit_delays_an_inline_blob(
@@ -205,8 +205,8 @@ async def test_heartbeats_continue_while_the_upload_limit_delays_an_inline_blob(
     async with asyncio.timeout(60):
         assert await anext(replies) == HeartbeatEvent(received=len(data))
         seeder.upload.rate = 0
-        told = [each async for each in replies if not isinstance(each, HeartbeatEvent)]
-    assert [type(reply) for reply in told] == [InlineEvent]
+        reported = [each async for each in replies if not isinstance(each, HeartbeatEvent)]
+    assert [type(reply) for reply in reported] == [InlineEvent]
 
 
 async def test_a_blob_above_the_inline_limit_is_a_torrent(seeder: Seeder) -> None:
@@ -224,8 +224,8 @@ async def test_many_peers_share_one_download_and_get_all_segments(seeder: Seeder
         return sources[-1]
 
     seeder.source = origin
-    told = await asyncio.gather(*(seeder.all() for _ in range(20)))
-    assert all(sorted(numbers(replies)) == ALL for replies in told)
+    reported = await asyncio.gather(*(seeder.all() for _ in range(20)))
+    assert all(sorted(numbers(replies)) == ALL for replies in reported)
     assert sum(source.calls for source in sources) == 1
 
 
@@ -233,26 +233,26 @@ async def test_a_slow_peer_misses_no_segment(seeder: Seeder) -> None:
     """Segments that become ready during a reply are sent next."""
     may_go_on = asyncio.Event()
 
-    async def origin(transfer: Download) -> None:
-        partial_blob = await transfer.begin(SIZE)
+    async def origin(download: Download) -> None:
+        partial_blob = await download.begin(SIZE)
         for index in ALL:
-            transfer.reserve(index)
+            download.reserve(index)
             write_segment(partial_blob, DATA, index)
-            await transfer.segment_written(index)
+            await download.segment_written(index)
             if index == 0:
                 await may_go_on.wait()
 
     seeder.source = lambda blob, who: origin
-    told: list[FetchReply] = []
+    reported: list[FetchReply] = []
     async with asyncio.timeout(60):
         async for reply in seeder.fetch():
-            told.append(reply)
-            if numbers(told) == [0] and not may_go_on.is_set():
+            reported.append(reply)
+            if numbers(reported) == [0] and not may_go_on.is_set():
                 may_go_on.set()
-                transfer = seeder.node.transfers.get(DIGEST)
-                assert transfer is not None
-                await transfer.wait_finished()
-    assert sorted(numbers(told)) == ALL
+                download = seeder.node.transfers.get(DIGEST)
+                assert download is not None
+                await download.wait_finished()
+    assert sorted(numbers(reported)) == ALL
 
 
 async def test_metainfo_from_another_seeder_is_forwarded_before_its_bytes_arrive(
@@ -261,43 +261,43 @@ async def test_metainfo_from_another_seeder_is_forwarded_before_its_bytes_arrive
     """The calling peer may be this seeder's parent."""
     may_end = asyncio.Event()
 
-    async def swarm(transfer: Download) -> None:
-        partial_blob = await transfer.begin(SIZE)
-        transfer.reserve(0)
+    async def swarm(download: Download) -> None:
+        partial_blob = await download.begin(SIZE)
+        download.reserve(0)
         write_segment(partial_blob, DATA, 0)
-        await transfer.segment_written(0)
+        await download.segment_written(0)
         other = partial_blob.layout.segments[3]
-        transfer.announced[3] = dataclasses.replace(transfer.seeded[0], segment=other)
-        transfer.publish()
+        download.announced[3] = dataclasses.replace(download.seeded[0], segment=other)
+        download.publish()
         await may_end.wait()
         raise Unavailable("this ends here")
 
     seeder.source = lambda blob, who: swarm
-    told: list[FetchReply] = []
+    reported: list[FetchReply] = []
 
     async def listen() -> None:
         async for reply in seeder.fetch():
-            told.append(reply)
-            if sorted(numbers(told)) == [0, 3]:
+            reported.append(reply)
+            if sorted(numbers(reported)) == [0, 3]:
                 may_end.set()
 
     with pytest.raises(Unavailable):
         await asyncio.wait_for(listen(), 60)
-    assert sorted(numbers(told)) == [0, 3]
+    assert sorted(numbers(reported)) == [0, 3]
 
 
 async def test_a_peer_retries_a_download_that_was_denied_to_another_client(seeder: Seeder) -> None:
     refusing = Script(b"", error=refusal())
     refusing.may_begin.clear()
     seeder.source = lambda blob, who: Script(DATA) if who == RIGHT else refusing
-    stranger = asyncio.create_task(seeder.all(credentials=WRONG))
+    outsider = asyncio.create_task(seeder.all(credentials=WRONG))
     await refusing.called.wait()
     friend = asyncio.create_task(seeder.all())
     await seeder.checker.was_asked.wait()
     await asyncio.sleep(0.05)
     refusing.may_begin.set()
     with pytest.raises(Denied):
-        await stranger
+        await outsider
     assert sorted(numbers(await friend)) == ALL
 
 
@@ -305,7 +305,7 @@ async def test_heartbeats_continue_while_a_peer_is_authorized_again(seeder: Seed
     refusing = Script(b"", error=refusal())
     refusing.may_begin.clear()
     seeder.source = lambda blob, who: refusing
-    stranger = asyncio.create_task(seeder.all(credentials=WRONG))
+    outsider = asyncio.create_task(seeder.all(credentials=WRONG))
     await refusing.called.wait()
     replies = seeder.fetch()
     async with asyncio.timeout(60):
@@ -314,7 +314,7 @@ async def test_heartbeats_continue_while_a_peer_is_authorized_again(seeder: Seed
         seeder.checker.may_answer.clear()
         refusing.may_begin.set()
         with pytest.raises(Denied):
-            await stranger
+            await outsider
         assert isinstance(await anext(replies), HeartbeatEvent)
         assert seeder.checker.asked == [RIGHT, RIGHT]
         seeder.checker.may_answer.set()
@@ -399,24 +399,24 @@ async def test_a_url_that_is_not_a_blob_is_refused(seeder: Seeder, url: str) -> 
         await seeder.service.get_metainfo(url)
 
 
-async def until_told(replies: AsyncIterator[FetchReply], count: int) -> list[FetchReply]:
+async def until_announced(replies: AsyncIterator[FetchReply], count: int) -> list[FetchReply]:
     """The replies up to this number of segments, without heartbeats."""
-    told: list[FetchReply] = []
+    reported: list[FetchReply] = []
     async with asyncio.timeout(60):
-        while len(numbers(told)) < count or not told:
+        while len(numbers(reported)) < count or not reported:
             reply = await anext(replies)
             if not isinstance(reply, HeartbeatEvent):
-                told.append(reply)
-    return told
+                reported.append(reply)
+    return reported
 
 
 async def test_only_urgent_fetches_only_the_listed_segments(seeder: Seeder) -> None:
     source = Script(DATA)
     seeder.source = lambda blob, who: source
     asking = seeder.fetch(only_urgent=True)
-    assert isinstance((await until_told(asking, 0))[0], LayoutEvent)
+    assert isinstance((await until_announced(asking, 0))[0], LayoutEvent)
     reading = seeder.fetch(only_urgent=True, urgent_segments=(3, 1))
-    assert numbers(await until_told(reading, 2)) == [1, 3]
+    assert numbers(await until_announced(reading, 2)) == [1, 3]
     assert sorted(source.brought) == [1, 3]
     for replies in (asking, reading):
         assert isinstance(replies, AsyncGenerator)
@@ -427,17 +427,17 @@ async def test_segments_are_seeded_while_the_peers_call_is_open(tmp_path: Path) 
     async with rig(tmp_path / "cache", linger_s=0.05) as node:
         seeder = Seeder(node)
         replies = seeder.fetch(only_urgent=True, urgent_segments=(2,))
-        await until_told(replies, 1)
-        transfer = node.transfers.get(DIGEST)
-        assert transfer is not None
-        await asyncio.wait([transfer.finished], timeout=0.3)
-        assert not transfer.finished.done()
+        await until_announced(replies, 1)
+        download = node.transfers.get(DIGEST)
+        assert download is not None
+        await asyncio.wait([download.finished], timeout=0.3)
+        assert not download.finished.done()
         assert len(node.swarm) == 1
         assert isinstance(replies, AsyncGenerator)
         await replies.aclose()
         with suppress(Unavailable):
-            await transfer.wait_finished()
-        assert transfer.finished.done()
+            await download.wait_finished()
+        assert download.finished.done()
         await seeder.prefetcher.aclose()
 
 
@@ -445,7 +445,7 @@ async def test_single_segments_are_reused_and_verified_with_the_whole_blob(seede
     source = Script(DATA)
     seeder.source = lambda blob, who: source
     reading = seeder.fetch(only_urgent=True, urgent_segments=(3,))
-    await until_told(reading, 1)
+    await until_announced(reading, 1)
     assert sorted(numbers(await seeder.all())) == ALL
     assert sorted(source.brought) == ALL
     assert [each async for each in reading if not isinstance(each, HeartbeatEvent)] == []
@@ -455,7 +455,7 @@ async def test_single_segments_are_reused_and_verified_with_the_whole_blob(seede
 async def test_a_digest_mismatch_also_ends_streams_of_single_segments(seeder: Seeder) -> None:
     seeder.source = lambda blob, who: Script(content(SIZE, 1))
     reading = seeder.fetch(only_urgent=True, urgent_segments=(0,))
-    await until_told(reading, 1)
+    await until_announced(reading, 1)
     with pytest.raises(DigestMismatch):
         await seeder.all()
     with pytest.raises(DigestMismatch):

@@ -12,7 +12,7 @@ from eagle_node.cache.cache import BlobCache
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.tasks import failed_tasks
 from eagle_node.config.config import Config
-from tests.integration.registry.origin import upstream
+from tests.integration.registry.origin import client_for
 
 
 async def problems(
@@ -23,7 +23,7 @@ async def problems(
     ``failed``: why images could not be pulled.
     """
     config = Config(cache_size=0, cache_reserve=reserve)
-    async with upstream() as client, BlobCache(config, directory / "cache", Metrics()) as cache:
+    async with client_for() as client, BlobCache(config, directory / "cache", Metrics()) as cache:
         found = Problems(
             data_dir=directory,
             host=lambda: "127.0.0.1",

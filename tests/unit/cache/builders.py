@@ -44,7 +44,7 @@ def write_segment(
     partial_blob.directory.segment(index).write_bytes(part)
 
 
-async def bring(
+async def add_segments(
     cache: BlobCache, partial_blob: PartialBlob, data: bytes, indices: Iterable[int] | None = None
 ) -> None:
     """Reserve, write and announce segments; all that are missing by default."""
@@ -61,7 +61,7 @@ async def ingest(cache: BlobCache, data: bytes, origin: Origin = ORIGIN) -> Dige
     digest = digest_of(data)
     partial_blob = await cache.begin(digest, len(data), origin)
     try:
-        await bring(cache, partial_blob, data)
+        await add_segments(cache, partial_blob, data)
     except BaseException:
         await cache.discard(partial_blob)
         raise
@@ -70,7 +70,7 @@ async def ingest(cache: BlobCache, data: bytes, origin: Origin = ORIGIN) -> Dige
     return digest
 
 
-async def read_parts(reader: BlobReader, wanted: ByteRange) -> list[bytes]:
+async def read_slices(reader: BlobReader, wanted: ByteRange) -> list[bytes]:
     """What a client gets, slice by slice."""
     parts = []
     async with aclosing(reader.slices(wanted)) as slices:

@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 from eagle_node.common.values import digest_of
-from tests.unit.cache.builders import MIB, bring, content, make_cache
+from tests.unit.cache.builders import MIB, add_segments, content, make_cache
 
 
 def blob(number: int) -> bytes:
@@ -28,14 +28,14 @@ async def main(root: Path) -> None:
                 continue
             partial_blob = await cache.begin(digest_of(data), len(data))
             if number % 3 == 0:
-                await bring(
+                await add_segments(
                     cache, partial_blob, data, range(len(partial_blob.layout.segments) // 2)
                 )
                 await cache.suspend(partial_blob)
                 if partial_blob.have:
                     print("suspended", flush=True)
                 continue
-            await bring(cache, partial_blob, data)
+            await add_segments(cache, partial_blob, data)
             await partial_blob.verify()
             await cache.commit(partial_blob, b"le")
             print("committed", flush=True)

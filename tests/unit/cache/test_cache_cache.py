@@ -22,7 +22,7 @@ from tests.support.process import run
 from tests.support.waiting import until
 from tests.unit.cache.builders import (
     MIB,
-    bring,
+    add_segments,
     bytes_on_disk,
     content,
     ingest,
@@ -161,7 +161,7 @@ async def test_wrong_content_leaves_nothing_behind(root: Path) -> None:
         dropped: list[Digest] = []
         cache.on_drop.append(dropped.append)
         partial_blob = await cache.begin(digest_of(b"another"), len(DATA))
-        await bring(cache, partial_blob, DATA)
+        await add_segments(cache, partial_blob, DATA)
         await partial_blob.verify()
         assert isinstance(partial_blob.error, DigestMismatch)
         await cache.suspend(partial_blob)
@@ -176,7 +176,7 @@ async def test_a_suspended_blob_resumes_with_its_complete_segments(root: Path) -
     """Incomplete files are deleted, because the quota does not count them."""
     async with make_cache(root) as cache:
         partial_blob = await cache.begin(DIGEST, len(DATA))
-        await bring(cache, partial_blob, DATA, [0, 2])
+        await add_segments(cache, partial_blob, DATA, [0, 2])
         cache.reserve(partial_blob, [1])
         overwrite(partial_blob.directory.segment(1), b"half")
         await cache.suspend(partial_blob)
@@ -184,7 +184,7 @@ async def test_a_suspended_blob_resumes_with_its_complete_segments(root: Path) -
         assert cache.resumable(DIGEST) == len(DATA)
         partial_blob = await cache.begin(DIGEST, len(DATA))
         assert partial_blob.resumed == {0, 2}
-        await bring(cache, partial_blob, DATA)
+        await add_segments(cache, partial_blob, DATA)
         await partial_blob.verify()
         await cache.commit(partial_blob, b"le")
         assert await read_back(cache, DIGEST) == DATA
@@ -194,7 +194,7 @@ async def test_a_restart_in_the_same_boot_resumes(root: Path) -> None:
     """The page cache outlives a process, so verified segments are still good."""
     async with make_cache(root) as cache:
         partial_blob = await cache.begin(DIGEST, len(DATA))
-        await bring(cache, partial_blob, DATA, [1])
+        await add_segments(cache, partial_blob, DATA, [1])
         overwrite(partial_blob.directory.segment(0), b"half")
     async with make_cache(root) as cache:
         assert cache.resumable(DIGEST) == len(DATA)
@@ -205,7 +205,7 @@ async def test_a_restart_in_the_same_boot_resumes(root: Path) -> None:
 async def test_a_restart_after_a_boot_does_not_resume(root: Path) -> None:
     """Unflushed data may be lost, so partial blobs are deleted."""
     async with make_cache(root) as cache:
-        await bring(cache, await cache.begin(DIGEST, len(DATA)), DATA, [0])
+        await add_segments(cache, await cache.begin(DIGEST, len(DATA)), DATA, [0])
     age(root)
     async with make_cache(root) as cache:
         assert cache.resumable(DIGEST) is None
@@ -278,7 +278,7 @@ async def test_segments_that_are_lost_while_suspended_are_fetched_again(root: Pa
     """A resumption does not rely on a file that somebody has deleted or cut."""
     async with make_cache(root) as cache:
         partial_blob = await cache.begin(DIGEST, len(DATA))
-        await bring(cache, partial_blob, DATA)
+        await add_segments(cache, partial_blob, DATA)
         await cache.suspend(partial_blob)
         partial_blob.directory.segment(0).unlink()
         overwrite(partial_blob.directory.segment(1), b"cut")
@@ -292,7 +292,7 @@ async def test_another_size_than_before_starts_afresh(root: Path) -> None:
     """Segments of another layout are of no use."""
     async with make_cache(root) as cache:
         partial_blob = await cache.begin(DIGEST, len(DATA))
-        await bring(cache, partial_blob, DATA)
+        await add_segments(cache, partial_blob, DATA)
         await cache.suspend(partial_blob)
         assert (await cache.begin(DIGEST, len(DATA) + 1)).resumed == set()
         assert segment_files(root, DIGEST) == []
@@ -310,7 +310,7 @@ async def test_a_cancelled_start_can_be_tried_again(root: Path) -> None:
     """No partial state remains, and suspended segments are preserved."""
     async with make_cache(root) as cache:
         partial_blob = await cache.begin(DIGEST, len(DATA))
-        await bring(cache, partial_blob, DATA, [0])
+        await add_segments(cache, partial_blob, DATA, [0])
         await cache.suspend(partial_blob)
         starting = asyncio.create_task(cache.begin(DIGEST, len(DATA)))
         await asyncio.sleep(0)
@@ -327,7 +327,7 @@ async def test_suspended_segments_are_evicted_before_whole_blobs(root: Path) -> 
     async with make_cache(root, limit=4 * MIB) as cache:
         await ingest(cache, blob)
         partial_blob = await cache.begin(DIGEST, len(DATA))
-        await bring(cache, partial_blob, DATA)
+        await add_segments(cache, partial_blob, DATA)
         await cache.suspend(partial_blob)
         assert bytes_on_disk(root) == 4 * MIB
         await ingest(cache, content(MIB, 2))
@@ -369,7 +369,7 @@ async def test_a_disk_error_at_commit_is_no_space(root: Path) -> None:
     """The blob does not become visible, and its segments are kept."""
     async with make_cache(root) as cache:
         partial_blob = await cache.begin(DIGEST, len(DATA))
-        await bring(cache, partial_blob, DATA)
+        await add_segments(cache, partial_blob, DATA)
         await partial_blob.verify()
         assert partial_blob.phase is Phase.VERIFIED
         (partial_blob.directory.path / ".whole.part").mkdir()
@@ -385,7 +385,7 @@ def refuse(root: Path, change: str) -> None:
     connection = sqlite3.connect(root / "index.sqlite")
     connection.execute(
         f"CREATE TRIGGER refusal BEFORE {change} ON committed"
-        " BEGIN SELECT RAISE(ABORT, 'no more room'); END"
+        " BEGIN SELECT RAISE(ABORT, 'disk is full'); END"
     )
     connection.close()
 
@@ -406,7 +406,7 @@ async def test_a_blob_is_committed_by_its_marker_even_if_the_index_fails(
         refuse(root, "INSERT")
         assert await ingest(cache, DATA) == DIGEST
         assert heard == [DIGEST]
-        assert "no more room" in caplog.text
+        assert "disk is full" in caplog.text
         assert await read_back(cache, DIGEST) == DATA
         cache.check()
     permit(root)
@@ -509,7 +509,7 @@ async def test_a_download_that_exceeds_a_lowered_limit_is_evicted_at_commit(root
     async with make_cache(root) as cache:
         data = content(2 * MIB, 1)
         partial_blob = await cache.begin(digest_of(data), len(data))
-        await bring(cache, partial_blob, data)
+        await add_segments(cache, partial_blob, data)
         cache.resize(MIB)
         await partial_blob.verify()
         await cache.commit(partial_blob, b"le")
@@ -578,29 +578,29 @@ async def test_a_pending_pin_can_be_removed(root: Path) -> None:
 
 async def test_a_limit_below_the_pinned_size_is_refused(root: Path) -> None:
     async with make_cache(root, limit=8 * MIB) as cache:
-        kept, other = [await ingest(cache, content(2 * MIB, seed)) for seed in (1, 2)]
-        await cache.pin(kept, pinned=True)
+        pinned, other = [await ingest(cache, content(2 * MIB, seed)) for seed in (1, 2)]
+        await cache.pin(pinned, pinned=True)
         with pytest.raises(NoSpace, match="unpin"):
             cache.resize(MIB)
-        assert (cache.limit, set(cache.blobs())) == (8 * MIB, {kept, other})
+        assert (cache.limit, set(cache.blobs())) == (8 * MIB, {pinned, other})
     async with make_cache(root, limit=MIB) as cache:
-        assert set(cache.blobs()) == {kept}
-        await cache.pin(kept, pinned=False)
+        assert set(cache.blobs()) == {pinned}
+        await cache.pin(pinned, pinned=False)
         assert not cache.blobs()
 
 
 async def test_segments_of_another_origin_are_not_resumed(tmp_path: Path) -> None:
     """Otherwise a client would get bytes that its registry has never sent."""
     one, other = Origin("one.test"), Origin("other.test")
-    for origins, kept in ((one, one), {0}), ((one, other), set()):
+    for origins, resumed in ((one, one), {0}), ((one, other), set()):
         root = tmp_path / str(origins[1])
         async with make_cache(root) as cache:
             partial_blob = await cache.begin(DIGEST, len(DATA), origins[0])
-            await bring(cache, partial_blob, DATA, [0])
+            await add_segments(cache, partial_blob, DATA, [0])
             await cache.suspend(partial_blob)
         async with make_cache(root) as cache:
-            assert (cache.resumable(DIGEST, origins[1]) is not None) == bool(kept)
-            assert (await cache.begin(DIGEST, len(DATA), origins[1])).resumed == kept
+            assert (cache.resumable(DIGEST, origins[1]) is not None) == bool(resumed)
+            assert (await cache.begin(DIGEST, len(DATA), origins[1])).resumed == resumed
 
 
 async def test_origins_survive_eviction_and_a_restart(tmp_path: Path) -> None:

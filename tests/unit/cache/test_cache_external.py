@@ -20,7 +20,7 @@ MIB = 1 << 20
 DATA = content(3 * MIB)
 
 
-def lend(directory: Path, data: bytes = DATA) -> ExternalBlob:
+def external_blob(directory: Path, data: bytes = DATA) -> ExternalBlob:
     """A file as it is now."""
     path = directory / "blob"
     path.write_bytes(data)
@@ -29,7 +29,7 @@ def lend(directory: Path, data: bytes = DATA) -> ExternalBlob:
 
 
 async def test_an_external_blob_is_readable_and_uses_no_cache_space(tmp_path: Path) -> None:
-    external = lend(tmp_path)
+    external = external_blob(tmp_path)
     async with make_cache(tmp_path / "cache", limit=MIB) as cache:
         cache.add_external(external)
         assert external.digest in cache
@@ -49,7 +49,7 @@ async def test_an_external_blob_is_readable_and_uses_no_cache_space(tmp_path: Pa
 
 async def test_a_changed_file_is_removed_from_the_cache_and_reported(tmp_path: Path) -> None:
     for alter in (Path.unlink, lambda path: path.write_bytes(DATA), lambda path: path.chmod(0o600)):
-        external = lend(tmp_path)
+        external = external_blob(tmp_path)
         heard: list[Digest] = []
         async with make_cache(tmp_path / "cache") as cache:
             cache.on_external_removed.append(heard.append)
@@ -61,7 +61,7 @@ async def test_a_changed_file_is_removed_from_the_cache_and_reported(tmp_path: P
 
 
 async def test_an_open_reader_finishes_a_deleted_file(tmp_path: Path) -> None:
-    external = lend(tmp_path)
+    external = external_blob(tmp_path)
     async with make_cache(tmp_path / "cache") as cache:
         cache.add_external(external)
         reader = cache.open(external.digest)
@@ -74,7 +74,7 @@ async def test_an_open_reader_finishes_a_deleted_file(tmp_path: Path) -> None:
 @pytest.mark.parametrize("size", [0, len(DATA) - 1, len(DATA) + 1])
 async def test_a_changed_file_never_ends_a_body_cleanly(tmp_path: Path, size: int) -> None:
     """The file's identity is checked again before the last byte."""
-    external = lend(tmp_path)
+    external = external_blob(tmp_path)
     async with make_cache(tmp_path / "cache") as cache:
         cache.add_external(external)
         reader = cache.open(external.digest)
@@ -90,7 +90,7 @@ async def test_a_changed_file_never_ends_a_body_cleanly(tmp_path: Path, size: in
 
 async def test_an_own_copy_is_preferred_until_it_is_dropped(tmp_path: Path) -> None:
     """Dropping a duplicate is not an eviction."""
-    external, metrics = lend(tmp_path), Metrics()
+    external, metrics = external_blob(tmp_path), Metrics()
     async with BlobCache(Config(cache_reserve=0), tmp_path / "cache", metrics) as cache:
         await ingest(cache, DATA)
         cache.add_external(external)
@@ -109,7 +109,7 @@ async def test_an_own_copy_is_preferred_until_it_is_dropped(tmp_path: Path) -> N
 
 def test_links_and_devices_are_not_followed(tmp_path: Path) -> None:
     """A writer to the store cannot make the node read other files, or block."""
-    external = lend(tmp_path)
+    external = external_blob(tmp_path)
     (tmp_path / "link").symlink_to(external.path)
     os.mkfifo(tmp_path / "pipe")
     for name, why in (("link", "is a link"), ("pipe", "is not a file"), ("none", "is gone")):

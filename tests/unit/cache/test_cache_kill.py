@@ -18,13 +18,13 @@ from tests.unit.cache.builders import MIB, bytes_on_disk, make_cache, read_back
 KILLS = 6
 
 
-def run_and_kill(root: Path, after_s: float, *, told: str, times: int = 1) -> None:
+def run_and_kill(root: Path, after_s: float, *, reported: str, times: int = 1) -> None:
     """Start a process that adds blobs, and SIGKILL it after it has printed an event so often."""
     with subprocess.Popen(
         [sys.executable, "-m", kill_victim.__name__, str(root)], stdout=subprocess.PIPE, text=True
     ) as victim:
         assert victim.stdout is not None
-        facts = (line for line in victim.stdout if line == f"{told}\n")
+        facts = (line for line in victim.stdout if line == f"{reported}\n")
         assert len(list(islice(facts, times))) == times
         time.sleep(after_s)
         victim.kill()
@@ -39,14 +39,14 @@ async def test_a_killed_process_leaves_whole_blobs_or_none(tmp_path: Path) -> No
     root, moments = tmp_path / "cache", random.Random(7)
     for _ in range(KILLS):
         run_and_kill(
-            root, moments.uniform(0.0, 0.02), told="committed", times=moments.randint(1, 9)
+            root, moments.uniform(0.0, 0.02), reported="committed", times=moments.randint(1, 9)
         )
         async with make_cache(root, limit=10 * MIB) as cache:
             cache.check()
-            for digest, resident in cache.blobs().items():
+            for digest, cached_blob in cache.blobs().items():
                 data = await read_back(cache, digest)
                 assert data is not None
-                assert len(data) == resident.size
+                assert len(data) == cached_blob.size
                 assert digest_of(data) == digest
             assert len(cache)
             assert visible_on_disk(root) == set(cache.blobs())
@@ -54,7 +54,7 @@ async def test_a_killed_process_leaves_whole_blobs_or_none(tmp_path: Path) -> No
 
 
 async def test_segments_that_a_killed_process_verified_are_resumed(tmp_path: Path) -> None:
-    run_and_kill(tmp_path, 0.0, told="suspended")
+    run_and_kill(tmp_path, 0.0, reported="suspended")
     async with make_cache(tmp_path, limit=10 * MIB) as cache:
         kept = [each for each in scan(tmp_path) if cache.resumable(each.digest) is not None]
         assert kept

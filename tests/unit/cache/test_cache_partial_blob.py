@@ -17,7 +17,14 @@ from eagle_node.common.errors import DigestMismatch, Unavailable
 from eagle_node.common.layout import layout_of
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.values import digest_of
-from tests.unit.cache.builders import MIB, bring, content, make_cache, read_parts, write_segment
+from tests.unit.cache.builders import (
+    MIB,
+    add_segments,
+    content,
+    make_cache,
+    read_slices,
+    write_segment,
+)
 
 SIZE = 5 * MIB + 123
 DATA = content(SIZE)
@@ -47,7 +54,7 @@ def reader(cache: BlobCache, partial_blob: PartialBlob) -> BlobReader:
 
 def reading(reader: BlobReader, start: int = 0, stop: int = SIZE) -> asyncio.Task[list[bytes]]:
     """A client that reads a range."""
-    return asyncio.create_task(read_parts(reader, ByteRange(start, stop)))
+    return asyncio.create_task(read_slices(reader, ByteRange(start, stop)))
 
 
 async def settle() -> None:
@@ -62,7 +69,7 @@ async def test_bytes_are_read_in_order_while_segments_arrive_in_any_order(
     client = reading(reader)
     verifier = asyncio.create_task(partial_blob.verify())
     for index in random.Random(5).sample(range(LAST + 1), LAST + 1):
-        await bring(cache, partial_blob, DATA, [index])
+        await add_segments(cache, partial_blob, DATA, [index])
     assert b"".join(await client) == DATA
     await verifier
     assert partial_blob.phase is Phase.VERIFIED
@@ -87,7 +94,7 @@ async def test_the_last_byte_is_held_back_until_the_digest_is_right(
     cache: BlobCache, partial_blob: PartialBlob, reader: BlobReader
 ) -> None:
     """A body cannot end before the whole has been verified."""
-    await bring(cache, partial_blob, DATA)
+    await add_segments(cache, partial_blob, DATA)
     async with aclosing(reader.slices(ByteRange(0, SIZE))) as slices:
         count = 0
         while count < SIZE - 1:
@@ -107,7 +114,7 @@ async def test_a_wrong_body_never_ends_cleanly(cache: BlobCache) -> None:
     assert reader is not None
     client, late = reading(reader), reading(reader, SIZE - 10)
     await settle()
-    await bring(cache, partial_blob, DATA)
+    await add_segments(cache, partial_blob, DATA)
     await partial_blob.verify()
     errors = await asyncio.gather(client, late, reading(reader, 0, 10), return_exceptions=True)
     assert {type(error) for error in errors} == {DigestMismatch}
@@ -120,7 +127,7 @@ async def test_a_failure_reaches_readers_after_the_bytes_that_are_here(
     cache: BlobCache, partial_blob: PartialBlob, reader: BlobReader
 ) -> None:
     """What has arrived is still good to resume from."""
-    await bring(cache, partial_blob, DATA, [0])
+    await add_segments(cache, partial_blob, DATA, [0])
     client = reading(reader)
     await settle()
     partial_blob.fail(Unavailable("the origin went away"))
@@ -151,7 +158,7 @@ async def test_a_range_with_the_last_byte_needs_no_verification(
     cache: BlobCache, partial_blob: PartialBlob, reader: BlobReader
 ) -> None:
     """Lazy pullers keep an index at the end of a blob that is never fetched whole."""
-    await bring(cache, partial_blob, DATA, [LAST])
+    await add_segments(cache, partial_blob, DATA, [LAST])
     assert b"".join(await reading(reader, SIZE - 10)) == DATA[-10:]
 
 
@@ -191,7 +198,7 @@ async def test_a_cancelled_reader_removes_its_request(
 async def test_a_reader_that_leaves_its_loop_removes_its_request(
     cache: BlobCache, partial_blob: PartialBlob, reader: BlobReader
 ) -> None:
-    await bring(cache, partial_blob, DATA, [0])
+    await add_segments(cache, partial_blob, DATA, [0])
     async with aclosing(reader.slices(ByteRange(0, SIZE))) as slices:
         await anext(slices)
         assert partial_blob.requests
@@ -203,7 +210,7 @@ async def test_a_request_shrinks_as_its_reader_proceeds(
 ) -> None:
     client = reading(reader)
     await settle()
-    await bring(cache, partial_blob, DATA, [0, 1])
+    await add_segments(cache, partial_blob, DATA, [0, 1])
     await settle()
     assert partial_blob.missing() == list(range(2, LAST + 1))
     client.cancel()
@@ -219,7 +226,7 @@ async def test_a_reader_fails_if_a_half_read_segment_is_rewritten(
     partial_blob.bytes_written(0, 1000)
     await settle()
     partial_blob.write_aborted(0)
-    await bring(cache, partial_blob, DATA)
+    await add_segments(cache, partial_blob, DATA)
     await partial_blob.verify()
     assert partial_blob.phase is Phase.VERIFIED
     with pytest.raises(Unavailable, match="replaced"):
@@ -230,7 +237,7 @@ async def test_a_reader_fails_if_a_half_read_segment_is_rewritten(
 async def test_a_deleted_file_is_unavailable_for_readers_and_verification(
     cache: BlobCache, partial_blob: PartialBlob, reader: BlobReader
 ) -> None:
-    await bring(cache, partial_blob, DATA)
+    await add_segments(cache, partial_blob, DATA)
     partial_blob.directory.segment(2).unlink()
     with pytest.raises(Unavailable, match="cannot be read"):
         await reading(reader)

@@ -24,7 +24,7 @@ from eagle_node.common.errors import NoSpace, Unavailable
 from eagle_node.common.layout import layout_of
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.values import digest_of
-from tests.unit.cache.builders import MIB, bring, content, make_cache, write_segment
+from tests.unit.cache.builders import MIB, add_segments, content, make_cache, write_segment
 
 SIZE = 24 * MIB + 123
 DATA = content(SIZE)
@@ -68,7 +68,7 @@ def reading(cache: BlobCache, start: int, stop: int) -> asyncio.Task[bytes]:
     return asyncio.create_task(read())
 
 
-async def demanded(partial_blob: PartialBlob) -> None:
+async def requested(partial_blob: PartialBlob) -> None:
     """Wait until a reader has made its request."""
     while not partial_blob.requests:
         await partial_blob.wait_changed()
@@ -124,7 +124,7 @@ async def test_a_range_below_half_a_segment_requests_only_its_blocks(
     cache: BlobCache, partial_blob: PartialBlob
 ) -> None:
     small = reading(cache, BIG.start + BLOCK + 5, BIG.start + BLOCK + 6)
-    await demanded(partial_blob)
+    await requested(partial_blob)
     assert partial_blob.missing() == []
     assert partial_blob.missing_ranges() == [ByteRange(BIG.start + BLOCK, BIG.start + 2 * BLOCK)]
     large = reading(cache, BIG.start, BIG.start + BIG.length // 2)
@@ -144,7 +144,7 @@ async def test_a_stored_range_is_readable_without_its_segment(
 ) -> None:
     start, stop = BIG.start - 3 * BLOCK, BIG.start + 2 * BLOCK
     client = reading(cache, start + 1, stop - 1)
-    await demanded(partial_blob)
+    await requested(partial_blob)
     for run in partial_blob.missing_ranges():
         await write(cache, partial_blob, run.start, run.stop)
     assert await client == DATA[start + 1 : stop - 1]
@@ -157,10 +157,10 @@ async def test_a_reader_switches_from_a_range_file_to_the_complete_segment(
 ) -> None:
     """The range file is deleted, and its bytes are counted once."""
     client = reading(cache, BIG.start, BIG.start + 4 * BLOCK)
-    await demanded(partial_blob)
+    await requested(partial_blob)
     await write(cache, partial_blob, BIG.start, BIG.start + BLOCK)
     assert cache.used == BLOCK
-    await bring(cache, partial_blob, DATA, [BIG.index])
+    await add_segments(cache, partial_blob, DATA, [BIG.index])
     assert await client == DATA[BIG.start : BIG.start + 4 * BLOCK]
     assert cache.used == BIG.length
     assert not partial_blob.directory.range_file(BIG.index).exists()
@@ -199,7 +199,7 @@ async def test_ranges_survive_suspension_but_not_a_restart(tmp_path: Path) -> No
     """They are unverified, and the index does not record them."""
     async with make_cache(tmp_path / "cache") as cache:
         partial_blob = await cache.begin(DIGEST, SIZE)
-        await bring(cache, partial_blob, DATA, [0])
+        await add_segments(cache, partial_blob, DATA, [0])
         await write(cache, partial_blob, BIG.start, BIG.start + BLOCK)
         partial_blob.fail(Unavailable("a pause"))
         await cache.suspend(partial_blob)
@@ -222,7 +222,7 @@ async def test_a_suspended_blob_with_only_ranges_stays_until_space_is_needed(
     part = partial_blob.directory.range_file(BIG.index)
     assert part.exists()
     other = content(2 * SIZE, 1)
-    await bring(cache, await cache.begin(digest_of(other), len(other)), other)
+    await add_segments(cache, await cache.begin(digest_of(other), len(other)), other)
     assert not part.exists()
 
 
@@ -242,7 +242,7 @@ async def test_a_range_without_readers_is_abandoned_except_for_its_last_block(
 ) -> None:
     stop = BIG.start + 8 * BLOCK
     client = reading(cache, BIG.start, stop)
-    await demanded(partial_blob)
+    await requested(partial_blob)
     wanted = []
     with RangeWriter(cache, partial_blob, ByteRange(BIG.start, stop)) as writer:
         await writer.write(DATA[BIG.start : BIG.start + BLOCK])
@@ -262,7 +262,7 @@ async def test_no_ranges_are_fetched_for_a_whole_request_or_an_unsupported_sourc
     cache: BlobCache, partial_blob: PartialBlob
 ) -> None:
     client = reading(cache, BIG.start, BIG.start + 1)
-    await demanded(partial_blob)
+    await requested(partial_blob)
     partial_blob.accepts_ranges = False
     assert (partial_blob.missing(), partial_blob.missing_ranges()) == ([BIG.index], [])
     partial_blob.accepts_ranges = True

@@ -22,7 +22,7 @@ from eagle_node.registry.credentials import (
     Credentials,
 )
 from eagle_node.registry.names import BlobRef, Repository
-from tests.integration.seeder.clients import RIGHT, Checker, access_by, refusal
+from tests.integration.seeder.clients import RIGHT, Checker, authorizations_by, refusal
 from tests.integration.torrent.rig import Rig, Script, own_node, rig, showing
 from tests.unit.cache.builders import MIB, content, ingest
 
@@ -42,7 +42,7 @@ class Client:
         self.shown = DATA
         """What the origin sends of a blob that is here from elsewhere."""
         self.source: Callable[[Credentials], Source] = lambda who: self.script
-        self.use(access_by(self.checker))
+        self.use(authorizations_by(self.checker))
 
     def use(self, access: AuthorizationCache) -> None:
         """Rights are remembered otherwise."""

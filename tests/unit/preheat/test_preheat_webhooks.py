@@ -44,14 +44,14 @@ def event(**changes: Any) -> dict[str, Any]:
     return found | {key: value for key, value in changes.items() if "__" not in key}
 
 
-def told(*events: object) -> bytes:
+def notification(*events: object) -> bytes:
     """A notification."""
     return json.dumps({"events": events}).encode()
 
 
 def test_a_manifest_push_has_its_digest_and_both_host_names() -> None:
-    assert parse_distribution(told(event())) == [PUSHED]
-    (found,) = parse_distribution(told(event(request={"host": "other"})))
+    assert parse_distribution(notification(event())) == [PUSHED]
+    (found,) = parse_distribution(notification(event(request={"host": "other"})))
     assert found.hosts == ("other", "r.example:5000")
 
 
@@ -66,7 +66,7 @@ def test_other_and_malformed_events_are_ignored() -> None:
         event(target__repository=5),
         1,
     ]
-    assert parse_distribution(told(*others)) == []
+    assert parse_distribution(notification(*others)) == []
 
 
 def test_kraken_writes_capitals_and_no_media_type() -> None:
@@ -98,7 +98,7 @@ def test_a_malformed_body_is_a_usage_error(parse: Any, body: bytes) -> None:
         parse(body)
 
 
-def order(**changes: Any) -> bytes:
+def dragonfly_request(**changes: Any) -> bytes:
     """What Harbor posts to its Dragonfly provider."""
     args = {
         "type": "image",
@@ -110,11 +110,14 @@ def order(**changes: Any) -> bytes:
 
 
 def test_a_dragonfly_request_has_image_nodes_and_credentials() -> None:
-    found = parse_dragonfly(order())
+    found = parse_dragonfly(dragonfly_request())
     assert (found.host, found.repository, found.reference) == ("r.example:5000", "team/app", "1.2")
     assert (found.nodes, found.authorization) == ("all", "Bearer x")
     assert "Bearer" not in repr(found)
-    assert parse_dragonfly(order(scope="single_seed_peer", headers=None)).nodes == "seeders"
+    assert (
+        parse_dragonfly(dragonfly_request(scope="single_seed_peer", headers=None)).nodes
+        == "seeders"
+    )
 
 
 @pytest.mark.parametrize(
@@ -130,7 +133,7 @@ def test_a_dragonfly_request_has_image_nodes_and_credentials() -> None:
 )
 def test_an_invalid_dragonfly_request_names_the_wrong_field(changes: dict[str, Any]) -> None:
     with pytest.raises(UsageError, match=r"args|only jobs"):
-        parse_dragonfly(order(**changes))
+        parse_dragonfly(dragonfly_request(**changes))
 
 
 @pytest.mark.parametrize(
@@ -158,9 +161,9 @@ def test_job_states_map_to_the_three_states_of_harbor(state: str, shown: str) ->
         size_bytes=1,
         targets=(target,),
     )
-    told = render_dragonfly(job)
-    assert (told["id"], told["state"]) == (7, shown)
-    (task,) = told["result"]["job_states"][0]["results"][0]["success_tasks"]
+    notification = render_dragonfly(job)
+    assert (notification["id"], notification["state"]) == (7, shown)
+    (task,) = notification["result"]["job_states"][0]["results"][0]["success_tasks"]
     assert (task["hostname"], task["ip"]) == ("n1", "192.0.2.1")
 
 
@@ -176,14 +179,14 @@ class Clock:
 
 def test_the_rate_limiter_allows_a_burst_and_then_a_steady_rate() -> None:
     clock = Clock()
-    allowance = RateLimiter(clock)
+    limiter = RateLimiter(clock)
     for _ in range(100):
-        allowance.take()
+        limiter.take()
     with pytest.raises(ApiError) as caught:
-        allowance.take()
+        limiter.take()
     assert caught.value.status == 429
     clock.seconds = 1.0
     for _ in range(10):
-        allowance.take()
+        limiter.take()
     with pytest.raises(ApiError):
-        allowance.take()
+        limiter.take()

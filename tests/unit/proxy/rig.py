@@ -35,11 +35,11 @@ from eagle_node.registry.manifests import ManifestCache, ManifestStore
 from eagle_node.registry.names import BlobRef
 from eagle_node.rpc.messages import ResolveFileReply
 from eagle_node.security.local_ca import LocalCaFile
-from tests.integration.registry.origin import NAME, Handler, Origin, at, serving, upstream
+from tests.integration.registry.origin import NAME, Handler, Origin, at, client_for, serving
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ScriptedPassed:
+class ScriptedUncachedBlob:
     """A blob of ``size`` bytes of which ``data`` comes from elsewhere, then the error if any."""
 
     size: int
@@ -56,13 +56,13 @@ class ScriptedPassed:
 
 
 @dataclass(slots=True, kw_only=True)
-class CacheOpener:
+class ScriptedManager:
     """A `DownloadManager` that knows the blobs of a cache, and fails when it is told to."""
 
     cache: BlobCache
     error: EagleError | None = None
     size_of: int | None = None
-    passed: ScriptedPassed | None = None
+    passed: ScriptedUncachedBlob | None = None
     asked: list[tuple[Credentials, bool]] = field(default_factory=list)
     was_asked: asyncio.Event = field(default_factory=asyncio.Event)
     may_open: asyncio.Event = field(default_factory=asyncio.Event)
@@ -84,7 +84,9 @@ class CacheOpener:
             raise Unavailable(f"{blob} is not here")
         return reader
 
-    async def open_uncached(self, blob: BlobRef, credentials: Credentials) -> ScriptedPassed | None:
+    async def open_uncached(
+        self, blob: BlobRef, credentials: Credentials
+    ) -> ScriptedUncachedBlob | None:
         """What a test has set."""
         return self.passed
 
@@ -95,7 +97,7 @@ class CacheOpener:
         return self.size_of
 
 
-class ScriptedLooker:
+class ScriptedResolver:
     """Yields the scripted replies for every file, and raises scripted errors."""
 
     def __init__(self) -> None:
@@ -116,8 +118,8 @@ class Rig:
 
     address: Address
     cache: BlobCache
-    opener: CacheOpener
-    looker: ScriptedLooker
+    manager: ScriptedManager
+    resolver: ScriptedResolver
     origin: Origin
     metrics: Metrics
     pulled: list[ImagePull]
@@ -149,17 +151,17 @@ async def proxying(
         enter = stack.enter_async_context
         origin = await enter(serving(origin_handler))
         config = config or Config(registry=(at(origin),))
-        client = await enter(upstream(config=config))
+        client = await enter(client_for(config=config))
         metrics, pulled = Metrics(), list[ImagePull]()
         pulls = Pulls(metrics, pulled.append, idle_s=0.2)
         cache = await enter(
             BlobCache(Config(cache_size=0, cache_reserve=0), directory / "cache", metrics)
         )
-        opener = CacheOpener(cache=cache)
-        opener.may_open.set()
+        manager = ScriptedManager(cache=cache)
+        manager.may_open.set()
         memory = AuthorizationMemory(60.0, 10.0, 600.0)
         ca_file = directory / "local-ca.pem"
-        looker = ScriptedLooker()
+        resolver = ScriptedResolver()
         files = await enter(FileStore(None))
         listener = listen_tcp(Address("127.0.0.1", 0), flag="--proxy-listen")
         await enter(
@@ -167,7 +169,7 @@ async def proxying(
                 config,
                 listener,
                 blobs=BlobHandler(
-                    cast(DownloadManager, opener),
+                    cast(DownloadManager, manager),
                     AuthorizationCache(client, memory),
                     metrics,
                     pulls,
@@ -181,7 +183,7 @@ async def proxying(
                 ),
                 reverse_proxy=ReverseProxy(client, metrics),
                 rules=UrlRules(config),
-                resolver=ResolveHandler(looker, files),
+                resolver=ResolveHandler(resolver, files),
                 pulls=pulls,
                 metrics=metrics,
                 ca=LocalCaFile(ca_file),
@@ -190,8 +192,8 @@ async def proxying(
         yield Rig(
             address=bound_address(listener),
             cache=cache,
-            opener=opener,
-            looker=looker,
+            manager=manager,
+            resolver=resolver,
             origin=origin,
             metrics=metrics,
             pulled=pulled,

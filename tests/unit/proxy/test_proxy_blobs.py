@@ -17,8 +17,8 @@ from eagle_node.registry.credentials import NODE_CREDENTIALS
 from eagle_node.registry.names import BadName
 from tests.integration.registry.origin import NAME
 from tests.support.waiting import until
-from tests.unit.cache.builders import MIB, bring, content, ingest, write_segment
-from tests.unit.proxy.rig import Rig, ScriptedPassed, oci_code, proxying, raw
+from tests.unit.cache.builders import MIB, add_segments, content, ingest, write_segment
+from tests.unit.proxy.rig import Rig, ScriptedUncachedBlob, oci_code, proxying, raw
 
 SIZE = 3 * MIB + 1000
 DATA = content(SIZE)
@@ -57,8 +57,8 @@ async def test_a_whole_blob_is_a_200_with_length_digest_etag_and_accept_ranges(c
         assert answer.headers["ETag"] == ETAG
         assert not answer.headers.keys() & {"Content-Encoding", "Transfer-Encoding"}
         assert await answer.read() == DATA
-    assert cached.opener.asked == [(NODE_CREDENTIALS, True)]
-    cached.opener.size_of = SIZE
+    assert cached.manager.asked == [(NODE_CREDENTIALS, True)]
+    cached.manager.size_of = SIZE
     async with cached.client.head(cached.blob(DIGEST)):
         assert by_label(cached.metrics.served_bytes) == {"cache": SIZE}
 
@@ -103,7 +103,7 @@ async def test_only_a_request_for_all_bytes_downloads_the_whole_blob(
     headers = {"Range": header} if header else {}
     async with cached.client.get(cached.blob(DIGEST), headers=headers) as answer:
         await answer.read()
-    assert cached.opener.asked == [(NODE_CREDENTIALS, whole)]
+    assert cached.manager.asked == [(NODE_CREDENTIALS, whole)]
 
 
 async def test_a_range_beyond_the_end_is_a_416(cached: Rig) -> None:
@@ -144,7 +144,7 @@ async def test_a_matching_etag_is_a_304_after_authorization(cached: Rig, conditi
     async with cached.client.get(url, headers=headers) as answer:
         assert (answer.status, await answer.read()) == (304, b"")
         assert answer.headers["ETag"] == ETAG
-    assert cached.opener.asked == []
+    assert cached.manager.asked == []
     headers["Authorization"] = "Basic wrong"
     async with cached.client.get(url, headers=headers) as answer:
         assert answer.status == 401
@@ -157,14 +157,14 @@ async def test_another_etag_gets_the_blob(cached: Rig) -> None:
 
 
 async def test_head_returns_the_size_without_a_download(proxy: Rig) -> None:
-    proxy.opener.size_of = SIZE
+    proxy.manager.size_of = SIZE
     for _ in range(2):
         async with proxy.client.head(proxy.blob(DIGEST)) as answer:
             assert answer.status == 200
             assert answer.headers["Content-Length"] == str(SIZE)
             assert answer.headers["Docker-Content-Digest"] == DIGEST
             assert answer.headers["Accept-Ranges"] == "bytes"
-    assert proxy.opener.asked == []
+    assert proxy.manager.asked == []
 
 
 async def test_the_head_of_a_push_bypasses_the_cache_unless_the_registry_is_down(
@@ -176,7 +176,7 @@ async def test_the_head_of_a_push_bypasses_the_cache_unless_the_registry_is_down
         return web.Response(status=statuses.pop(0))
 
     async with proxying(tmp_path, registry) as proxy:
-        proxy.opener.size_of = SIZE
+        proxy.manager.size_of = SIZE
         url = f"{proxy.url}/v2/{NAME}/team/app/blobs/{DIGEST}"
         async with proxy.client.head(url) as answer:
             assert answer.status == 404
@@ -186,7 +186,7 @@ async def test_the_head_of_a_push_bypasses_the_cache_unless_the_registry_is_down
 
 async def test_head_has_no_ranges(proxy: Rig) -> None:
     """Range is defined for GET alone (RFC 9110 14.2): lazy pullers learn the size by a HEAD."""
-    proxy.opener.size_of = SIZE
+    proxy.manager.size_of = SIZE
     async with proxy.client.head(proxy.blob(DIGEST), headers={"Range": "bytes=0-1"}) as answer:
         assert (answer.status, answer.headers["Content-Length"]) == (200, str(SIZE))
         assert "Content-Range" not in answer.headers
@@ -216,7 +216,7 @@ async def test_bytes_go_out_while_the_blob_arrives(proxy: Rig) -> None:
         write_segment(partial_blob, DATA, 0, count=1000)
         partial_blob.bytes_written(0, 1000)
         assert await answer.content.readexactly(1000) == DATA[:1000]
-        await bring(proxy.cache, partial_blob, DATA)
+        await add_segments(proxy.cache, partial_blob, DATA)
         assert await answer.read() == DATA[1000:]
     await verifier
     await proxy.cache.commit(partial_blob, b"le")
@@ -228,7 +228,7 @@ async def test_an_error_half_way_is_an_incomplete_body(
 ) -> None:
     """The connection closes short of Content-Length: clients resume, or fail, never accept it."""
     partial_blob = await proxy.cache.begin(DIGEST, SIZE)
-    await bring(proxy.cache, partial_blob, DATA, [0])
+    await add_segments(proxy.cache, partial_blob, DATA, [0])
     async with proxy.client.get(proxy.blob(DIGEST)) as answer:
         first = partial_blob.layout.segments[0].stop
         assert await answer.content.readexactly(first) == DATA[:first]
@@ -249,7 +249,7 @@ async def test_a_truncated_file_is_an_incomplete_body(cached: Rig) -> None:
 
 async def test_a_disconnect_releases_a_partial_blob_and_its_request(proxy: Rig) -> None:
     partial_blob = await proxy.cache.begin(DIGEST, SIZE)
-    await bring(proxy.cache, partial_blob, DATA, [0])
+    await add_segments(proxy.cache, partial_blob, DATA, [0])
     answer = await proxy.client.get(proxy.blob(DIGEST))
     assert await answer.content.readexactly(1000) == DATA[:1000]
     assert partial_blob.readers == 1
@@ -268,7 +268,7 @@ async def test_a_disconnect_during_a_blocked_write_releases_the_blob(
     path = cached.blob(digest).removeprefix(cached.url)
     writer.write(f"GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode())
     await reader.readuntil(b"\r\n\r\n")
-    await cached.opener.was_asked.wait()
+    await cached.manager.was_asked.wait()
     assert not await cached.cache.drop(digest)
     writer.transport.abort()
     await until(lambda: cached.cache.drop(digest), what="the pin to go")
@@ -277,12 +277,12 @@ async def test_a_disconnect_during_a_blocked_write_releases_the_blob(
 async def test_a_disconnect_cancels_the_open_and_is_not_a_server_error(
     proxy: Rig,
 ) -> None:
-    proxy.opener.may_open.clear()
+    proxy.manager.may_open.clear()
     asking = asyncio.create_task(proxy.client.get(proxy.blob(DIGEST)))
-    await proxy.opener.was_asked.wait()
+    await proxy.manager.was_asked.wait()
     asking.cancel()
     async with asyncio.timeout(60):
-        await proxy.opener.cancelled.wait()
+        await proxy.manager.cancelled.wait()
     (requests,) = proxy.metrics.requests.collect()
     counted = {(sample.labels["status"], sample.value) for sample in requests.samples}
     assert ("499", 1.0) in counted
@@ -307,7 +307,7 @@ async def test_errors_before_the_first_byte_are_oci_errors(
     proxy: Rig, error: Denied | Unavailable, status: int, code: str
 ) -> None:
     """GET tells the reason, HEAD the same status without a body."""
-    proxy.opener.error = error
+    proxy.manager.error = error
     async with proxy.client.get(proxy.blob(DIGEST)) as answer:
         assert answer.status == status
         assert answer.content_type == "application/json"
@@ -321,7 +321,7 @@ async def test_errors_before_the_first_byte_are_oci_errors(
 
 
 async def test_without_space_the_request_is_forwarded_to_the_registry(proxy: Rig) -> None:
-    proxy.opener.error = NoSpace("the disk is full")
+    proxy.manager.error = NoSpace("the disk is full")
     async with proxy.client.get(proxy.blob(DIGEST)) as answer:
         assert (answer.status, await answer.read()) == (200, DATA)
     assert by_label(proxy.metrics.fallbacks) == {"uncached": 1}
@@ -329,8 +329,8 @@ async def test_without_space_the_request_is_forwarded_to_the_registry(proxy: Rig
 
 
 async def test_without_space_blobs_and_ranges_are_streamed_from_other_nodes(proxy: Rig) -> None:
-    proxy.opener.error = NoSpace("the disk is full")
-    proxy.opener.passed = ScriptedPassed(size=SIZE, data=DATA)
+    proxy.manager.error = NoSpace("the disk is full")
+    proxy.manager.passed = ScriptedUncachedBlob(size=SIZE, data=DATA)
     async with proxy.client.get(proxy.blob(DIGEST)) as answer:
         assert (answer.status, await answer.read()) == (200, DATA)
         assert answer.content_length == SIZE
@@ -344,15 +344,15 @@ async def test_without_space_blobs_and_ranges_are_streamed_from_other_nodes(prox
 @pytest.mark.parametrize(
     "passed",
     [
-        ScriptedPassed(size=SIZE, data=bytes(SIZE)),
-        ScriptedPassed(size=SIZE, data=DATA[:5000], error=Unavailable("they are gone")),
+        ScriptedUncachedBlob(size=SIZE, data=bytes(SIZE)),
+        ScriptedUncachedBlob(size=SIZE, data=DATA[:5000], error=Unavailable("they are gone")),
     ],
 )
 async def test_a_short_or_corrupt_uncached_stream_is_an_incomplete_body(
-    proxy: Rig, passed: ScriptedPassed
+    proxy: Rig, passed: ScriptedUncachedBlob
 ) -> None:
-    proxy.opener.error = NoSpace("the disk is full")
-    proxy.opener.passed = passed
+    proxy.manager.error = NoSpace("the disk is full")
+    proxy.manager.passed = passed
     async with proxy.client.get(proxy.blob(DIGEST)) as answer:
         with pytest.raises(aiohttp.ClientPayloadError):
             await answer.read()
@@ -361,8 +361,8 @@ async def test_a_short_or_corrupt_uncached_stream_is_an_incomplete_body(
 async def test_an_uncached_stream_falls_back_to_the_registry_before_its_first_byte(
     proxy: Rig,
 ) -> None:
-    proxy.opener.error = NoSpace("the disk is full")
-    proxy.opener.passed = ScriptedPassed(size=SIZE, data=b"", error=Unavailable("no seeder"))
+    proxy.manager.error = NoSpace("the disk is full")
+    proxy.manager.passed = ScriptedUncachedBlob(size=SIZE, data=b"", error=Unavailable("no seeder"))
     async with proxy.client.get(proxy.blob(DIGEST)) as answer:
         assert (answer.status, await answer.read()) == (200, DATA)
     assert proxy.origin.seen

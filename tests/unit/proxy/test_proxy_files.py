@@ -71,7 +71,7 @@ async def nothing(_: Any) -> Any:
     raise AssertionError
 
 
-async def look(rig: Rig, **more: str) -> tuple[int, list[Any]]:
+async def resolve_url(rig: Rig, **more: str) -> tuple[int, list[Any]]:
     """Status and lines of an answer."""
     query = {"url": "https://files.example/a", **more}
     url, headers = f"{rig.url}/eagle/v1/resolve", {"X-Eagle-Node": "test"}
@@ -81,41 +81,41 @@ async def look(rig: Rig, **more: str) -> tuple[int, list[Any]]:
 
 async def test_the_first_digest_is_trusted_until_a_new_one_is_accepted(tmp_path: Path) -> None:
     async with proxying(tmp_path, nothing) as rig:
-        rig.looker.says = [HeartbeatEvent(received=2), OLD]
-        told = {"digest": OLD.digest, "size": 3}
-        assert await look(rig) == (200, [{"received": 2}, {**told, "trust": "first"}])
-        assert await look(rig) == (200, [{"received": 2}, {**told, "trust": "recorded"}])
-        rig.looker.says = [NEW]
-        status, (refusal,) = await look(rig)
+        rig.resolver.says = [HeartbeatEvent(received=2), OLD]
+        reported = {"digest": OLD.digest, "size": 3}
+        assert await resolve_url(rig) == (200, [{"received": 2}, {**reported, "trust": "first"}])
+        assert await resolve_url(rig) == (200, [{"received": 2}, {**reported, "trust": "recorded"}])
+        rig.resolver.says = [NEW]
+        status, (refusal,) = await resolve_url(rig)
         assert status == 409
         assert "--trust-new" in refusal["errors"][0]["message"]
-        rig.looker.says = [HeartbeatEvent(received=2), NEW]
-        _, (_, late) = await look(rig)
+        rig.resolver.says = [HeartbeatEvent(received=2), NEW]
+        _, (_, late) = await resolve_url(rig)
         assert late["status"] == 409
-        rig.looker.says = [Unavailable("down")]
-        assert await look(rig) == (200, [{**told, "trust": "recorded"}])
-        assert (await look(rig, accept="new"))[0] == 502
-        rig.looker.says = [NEW]
-        told = {"digest": NEW.digest, "size": 3}
-        assert await look(rig, accept="new") == (200, [{**told, "trust": "new"}])
-        assert await look(rig) == (200, [{**told, "trust": "recorded"}])
+        rig.resolver.says = [Unavailable("down")]
+        assert await resolve_url(rig) == (200, [{**reported, "trust": "recorded"}])
+        assert (await resolve_url(rig, accept="new"))[0] == 502
+        rig.resolver.says = [NEW]
+        reported = {"digest": NEW.digest, "size": 3}
+        assert await resolve_url(rig, accept="new") == (200, [{**reported, "trust": "new"}])
+        assert await resolve_url(rig) == (200, [{**reported, "trust": "recorded"}])
 
 
 async def test_an_outage_is_reported_and_a_denial_overrides_the_recorded_digest(
     tmp_path: Path,
 ) -> None:
     async with proxying(tmp_path, nothing) as rig:
-        rig.looker.says = [Unavailable("down")]
-        assert (await look(rig))[0] == 502
-        rig.looker.says = [OLD]
-        await look(rig)
-        rig.looker.says = [Denied("no", status=403, code="DENIED")]
-        assert (await look(rig))[0] == 403
+        rig.resolver.says = [Unavailable("down")]
+        assert (await resolve_url(rig))[0] == 502
+        rig.resolver.says = [OLD]
+        await resolve_url(rig)
+        rig.resolver.says = [Denied("no", status=403, code="DENIED")]
+        assert (await resolve_url(rig))[0] == 403
 
 
 async def test_resolve_requires_post_and_the_custom_header(tmp_path: Path) -> None:
     async with proxying(tmp_path, nothing) as rig:
-        rig.looker.says = [OLD]
+        rig.resolver.says = [OLD]
         url = f"{rig.url}/eagle/v1/resolve?url=https://files.example/a"
         async with rig.client.post(url) as answer:
             assert answer.status == 403
@@ -128,7 +128,7 @@ def test_a_changed_file_reports_both_digests_and_the_options_without_the_query()
     found = FileDigest(digest=NEW.digest, size=5)
     with pytest.raises(Denied) as raised:
         check_trust(FILE, trusted, found, trust_new=False)
-    told = str(raised.value)
+    reported = str(raised.value)
     for word in (
         OLD.digest,
         NEW.digest,
@@ -137,5 +137,5 @@ def test_a_changed_file_reports_both_digests_and_the_options_without_the_query()
         "--digest",
         "files.example/a",
     ):
-        assert word in told
-    assert "secret" not in told
+        assert word in reported
+    assert "secret" not in reported

@@ -165,32 +165,32 @@ async def test_a_head_by_digest_asks_the_registry(proxy: Rig, registry: Registry
 
 
 async def test_a_sha512_manifest_is_forwarded_and_not_stored(tmp_path: Path) -> None:
-    told = {"Docker-Content-Digest": f"sha512:{'0' * 128}", "Content-Type": TYPE}
+    reported = {"Docker-Content-Digest": f"sha512:{'0' * 128}", "Content-Type": TYPE}
 
     async def registry(request: web.Request) -> web.StreamResponse:
-        return web.Response(body=BODY, headers=told)
+        return web.Response(body=BODY, headers=reported)
 
     async with proxying(tmp_path, registry) as proxy:
         for method, body in (("HEAD", b""), ("GET", BODY)):
             async with proxy.client.request(method, proxy.manifest("latest")) as answer:
                 assert (answer.status, await answer.read()) == (200, body)
-                assert answer.headers.items() >= told.items()
+                assert answer.headers.items() >= reported.items()
                 assert answer.headers["Content-Length"] == str(len(BODY))
 
 
 async def test_only_oci_warnings_are_forwarded(tmp_path: Path) -> None:
-    told = [f'299 - "{text}"' for text in ("moving", "and soon")]
+    reported = [f'299 - "{text}"' for text in ("moving", "and soon")]
 
     async def registry(request: web.Request) -> web.StreamResponse:
         headers = CIMultiDict({"Content-Type": TYPE, "Docker-Content-Digest": DIGEST})
-        for warning in ('110 cache "stale"', *told):
+        for warning in ('110 cache "stale"', *reported):
             headers.add("Warning", warning)
         return web.Response(body=BODY, headers=headers)
 
     async with proxying(tmp_path, registry) as proxy:
         for _ in range(2):  # the second one by a HEAD, with the manifest out of the store
             async with proxy.client.get(proxy.manifest("latest")) as answer:
-                assert answer.headers.getall("Warning") == told
+                assert answer.headers.getall("Warning") == reported
 
 
 async def test_an_unknown_manifest_is_a_404(proxy: Rig) -> None:
@@ -200,10 +200,10 @@ async def test_an_unknown_manifest_is_a_404(proxy: Rig) -> None:
 
 async def test_a_manifest_with_a_wrong_digest_is_a_502_and_not_stored(tmp_path: Path) -> None:
 
-    async def lying(request: web.Request) -> web.StreamResponse:
+    async def corrupt(request: web.Request) -> web.StreamResponse:
         return web.Response(body=b"{}", headers={"Content-Type": TYPE})
 
-    async with proxying(tmp_path, lying) as proxy:
+    async with proxying(tmp_path, corrupt) as proxy:
         status, body = await get(proxy, DIGEST)
         assert (status, oci_code(body)) == (502, "DIGEST_INVALID")
         assert (await get(proxy, DIGEST))[0] == 502
@@ -242,13 +242,13 @@ class Cluster:
     def __init__(self) -> None:
         self.now = 0.0
         self.held: set[Digest] = set()
-        self.told: list[tuple[Address, Sequence[BlobDescriptor], Credentials]] = []
-        self.was_told = asyncio.Event()
+        self.reported: list[tuple[Address, Sequence[BlobDescriptor], Credentials]] = []
+        self.was_reported = asyncio.Event()
         self.error: Unavailable | None = None
         self.seeders = SEEDERS
-        self.ahead = PrefetchNotifier(
+        self.notifier = PrefetchNotifier(
             order=self.order,
-            notify=self.tell,
+            notify=self.record,
             has_blob=self.held.__contains__,
             memory=AuthorizationMemory(60.0, 10.0, 600.0),
             clock=lambda: self.now,
@@ -259,7 +259,7 @@ class Cluster:
         owner = [blob.digest for blob in BLOBS].index(digest) % 2
         return [*self.seeders[owner:], *self.seeders[:owner]]
 
-    async def tell(
+    async def record(
         self,
         seeder: Address,
         repository: Repository,
@@ -267,14 +267,14 @@ class Cluster:
         credentials: Credentials,
     ) -> None:
         assert repository == TEAM_REPOSITORY
-        self.told.append((seeder, blobs, credentials))
-        self.was_told.set()
+        self.reported.append((seeder, blobs, credentials))
+        self.was_reported.set()
         if self.error is not None:
             raise self.error
 
-    async def give(self, who: str | None = None) -> None:
+    async def serve(self, who: str | None = None) -> None:
         """Serve the manifest, and wait until all prefetch requests are sent."""
-        self.ahead.manifest_served(
+        self.notifier.manifest_served(
             TEAM_REPOSITORY, MANIFEST, TEAM_MANIFEST, client_credentials(who)
         )
         for _ in range(3):
@@ -283,7 +283,7 @@ class Cluster:
     def blobs(self) -> dict[Address, list[BlobDescriptor]]:
         """The requested blobs of each seeder."""
         shares: dict[Address, list[BlobDescriptor]] = {}
-        for seeder, blobs, _ in self.told:
+        for seeder, blobs, _ in self.reported:
             shares.setdefault(seeder, []).extend(blobs)
         return shares
 
@@ -292,51 +292,51 @@ class Cluster:
 async def cluster() -> AsyncIterator[Cluster]:
     running = Cluster()
     yield running
-    await running.ahead.aclose()
+    await running.notifier.aclose()
 
 
 async def test_each_blob_is_prefetched_by_the_seeder_that_owns_it(cluster: Cluster) -> None:
     """Once, in the order of the manifest, with the client's own credentials."""
-    await cluster.give("Basic right")
+    await cluster.serve("Basic right")
     assert cluster.blobs() == {SEEDERS[0]: BLOBS[0::2], SEEDERS[1]: BLOBS[1::2]}
-    assert {who for _, _, who in cluster.told} == {client_credentials("Basic right")}
+    assert {who for _, _, who in cluster.reported} == {client_credentials("Basic right")}
 
 
 async def test_cached_blobs_are_not_prefetched(cluster: Cluster) -> None:
     """A warm node that pulls again causes no traffic, whatever the seeders have evicted."""
     cluster.held.update(blob.digest for blob in BLOBS[:-1])
-    await cluster.give()
+    await cluster.serve()
     assert cluster.blobs() == {SEEDERS[1]: BLOBS[-1:]}
     cluster.held.add(BLOBS[-1].digest)
-    await cluster.give("Basic other")
-    assert len(cluster.told) == 1
+    await cluster.serve("Basic other")
+    assert len(cluster.reported) == 1
 
 
 async def test_a_manifest_starts_one_prefetch_per_client_and_minute(cluster: Cluster) -> None:
     """Clients ask by tag, then by digest, and many at a time."""
     for _ in range(5):
-        await cluster.give()
-    assert len(cluster.told) == 2
-    await cluster.give("Basic other")
-    assert len(cluster.told) == 4
+        await cluster.serve()
+    assert len(cluster.reported) == 2
+    await cluster.serve("Basic other")
+    assert len(cluster.reported) == 4
     cluster.now = 61.0
-    await cluster.give()
-    assert len(cluster.told) == 6
+    await cluster.serve()
+    assert len(cluster.reported) == 6
 
 
 async def test_a_failed_prefetch_request_is_ignored(cluster: Cluster) -> None:
     cluster.error = Unavailable("down")
-    await cluster.give()
-    assert len(cluster.told) == 2
+    await cluster.serve()
+    assert len(cluster.reported) == 2
 
 
 async def test_without_seeders_nothing_is_prefetched(cluster: Cluster) -> None:
     cluster.seeders = []
-    await cluster.give()
-    assert cluster.told == []
+    await cluster.serve()
+    assert cluster.reported == []
 
 
 async def test_the_notifier_stores_no_credentials(cluster: Cluster) -> None:
-    await cluster.give("Basic c2VjcmV0")
-    assert "c2VjcmV0" not in repr(vars(cluster.ahead))
-    assert "c2VjcmV0" not in repr(cluster.told)
+    await cluster.serve("Basic c2VjcmV0")
+    assert "c2VjcmV0" not in repr(vars(cluster.notifier))
+    assert "c2VjcmV0" not in repr(cluster.reported)

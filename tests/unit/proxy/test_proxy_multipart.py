@@ -21,7 +21,7 @@ from eagle_node.common.ranges import MAX_RANGES, ByteRange, joined
 from eagle_node.common.values import digest_of
 from eagle_node.proxy.blobs import multipart_body
 from eagle_node.registry.credentials import NODE_CREDENTIALS
-from tests.unit.cache.builders import MIB, bring, content, ingest
+from tests.unit.cache.builders import MIB, add_segments, content, ingest
 from tests.unit.proxy.rig import Rig, oci_code, proxying
 
 SIZE = 3 * MIB + 1000
@@ -78,7 +78,7 @@ async def test_several_ranges_are_one_multipart_response_with_a_content_length(c
         f"bytes {SIZE - 3}-{SIZE - 1}/{SIZE}": DATA[-3:],
     }
     assert by_label(cached.metrics.served_bytes) == {"cache": 2 + 10 + 3}
-    assert cached.opener.asked == [(NODE_CREDENTIALS, False)]
+    assert cached.manager.asked == [(NODE_CREDENTIALS, False)]
 
 
 @pytest.mark.parametrize(
@@ -129,7 +129,7 @@ async def test_all_ranges_of_a_partial_blob_are_requested_at_once(proxy: Rig) ->
             await partial_blob.wait_changed()
         assert partial_blob.missing_ranges() == [ByteRange(0, BLOCK)]
         assert partial_blob.missing() == [last]  # of less than a block
-        await bring(proxy.cache, partial_blob, DATA, [last, 0])
+        await add_segments(proxy.cache, partial_blob, DATA, [last, 0])
         parts = parts_of(answer.headers, await answer.read())
     assert list(parts.values()) == [DATA[:2], DATA[-2:]]
     assert not partial_blob.requests
@@ -137,7 +137,7 @@ async def test_all_ranges_of_a_partial_blob_are_requested_at_once(proxy: Rig) ->
 
 async def test_a_failed_range_ends_the_body_without_the_final_boundary(proxy: Rig) -> None:
     partial_blob = await proxy.cache.begin(DIGEST, SIZE)
-    await bring(proxy.cache, partial_blob, DATA, [0])
+    await add_segments(proxy.cache, partial_blob, DATA, [0])
     header = {"Range": f"bytes=0-1,{SIZE - 2}-{SIZE - 1}"}
     async with proxy.client.get(proxy.blob(DIGEST), headers=header) as answer:
         await answer.content.readuntil(DATA[:2])

@@ -68,13 +68,13 @@ async def ask(proxy: Rig, url: str, *, method: str = "GET", **headers: str) -> i
         return answer.status
 
 
-async def told(proxy: Rig) -> ImagePull:
+async def reported(proxy: Rig) -> ImagePull:
     """The only reported pull."""
 
-    async def is_told() -> bool:
+    async def is_reported() -> bool:
         return bool(proxy.pulled)
 
-    await until(is_told, what="the pull to be told of")
+    await until(is_reported, what="the pull to be reported")
     (pull,) = proxy.pulled
     return pull
 
@@ -90,7 +90,7 @@ async def test_a_pull_is_one_line(proxy: Rig, caplog: pytest.LogCaptureFixture) 
     half = len(LAYER) // 2
     await ask(proxy, proxy.blob(digest_of(LAYER)), Range=f"bytes=0-{half - 1}")
     await ask(proxy, proxy.blob(digest_of(LAYER)), Range=f"bytes={half}-")
-    pull = await told(proxy)
+    pull = await reported(proxy)
     assert (pull.image, pull.error) == (f"{NAME}/team/app:1.2", "")
     assert (pull.client, pull.agent) == ("127.0.0.1", "containerd/v2.1.0")
     assert pull.served_from.cache == len(CONFIG) + len(LAYER)
@@ -104,7 +104,7 @@ async def test_a_pull_is_one_line(proxy: Rig, caplog: pytest.LogCaptureFixture) 
 async def test_a_pull_of_some_layers_ends_when_the_client_is_idle(proxy: Rig) -> None:
     await ask(proxy, proxy.manifest(digest_of(MANIFEST)))
     await ask(proxy, proxy.blob(digest_of(CONFIG)))
-    pull = await told(proxy)
+    pull = await reported(proxy)
     assert pull.image == f"{NAME}/team/app@{digest_of(MANIFEST)}"
     assert (pull.served_from.cache, pull.error) == (len(CONFIG), "")
 
@@ -114,7 +114,7 @@ async def test_a_failed_pull_is_reported_with_its_reason(
 ) -> None:
     caplog.set_level(logging.INFO)
     assert await ask(proxy, proxy.manifest("9.9")) == 404
-    pull = await told(proxy)
+    pull = await reported(proxy)
     assert "9.9" in pull.error
     (line,) = [each for each in caplog.messages if each.startswith("pull failed: ")]
     assert pull.error in line
@@ -127,13 +127,13 @@ async def test_a_successful_retry_clears_the_failure(proxy: Rig) -> None:
     assert await ask(proxy, proxy.blob(digest_of(LAYER))) >= 500
     await ingest(proxy.cache, LAYER)
     await ask(proxy, proxy.blob(digest_of(LAYER)))
-    assert (await told(proxy)).error == ""
+    assert (await reported(proxy)).error == ""
 
 
 async def test_a_pull_that_the_shutdown_aborts_is_reported_as_failed() -> None:
     """This holds even if another range of the same blob succeeds later."""
-    told: list[ImagePull] = []
-    pulls = Pulls(Metrics(), told.append)
+    reported: list[ImagePull] = []
+    pulls = Pulls(Metrics(), reported.append)
     blob = BlobRef(Repository(NAME, "team/app"), digest_of(LAYER))
     is_cut, both = asyncio.Event(), asyncio.Barrier(2)
 
@@ -157,12 +157,12 @@ async def test_a_pull_that_the_shutdown_aborts_is_reported_as_failed() -> None:
 
         await asyncio.gather(get("/cut"), get("/whole"))
     pulls.close()
-    assert [each.error for each in told] == ["this node was stopped"]
+    assert [each.error for each in reported] == ["this node was stopped"]
 
 
 async def test_closing_fails_pulls_with_active_requests() -> None:
-    told: list[ImagePull] = []
-    pulls = Pulls(Metrics(), told.append)
+    reported: list[ImagePull] = []
+    pulls = Pulls(Metrics(), reported.append)
     blob = BlobRef(Repository(NAME, "team/app"), digest_of(LAYER))
 
     async def answer(request: web.Request) -> web.StreamResponse:
@@ -176,11 +176,11 @@ async def test_closing_fails_pulls_with_active_requests() -> None:
         client.get(node.url) as got,
     ):
         assert got.status == 200
-    assert [each.error for each in told] == ["this node was stopped"]
+    assert [each.error for each in reported] == ["this node was stopped"]
 
 
 async def test_lazy_reads_are_not_reported_as_pulls(proxy: Rig) -> None:
     await ask(proxy, proxy.blob(digest_of(LAYER)), Range="bytes=10-20")
     await ask(proxy, proxy.manifest(digest_of(MANIFEST)))
-    await told(proxy)
+    await reported(proxy)
     assert len(proxy.pulled) == 1

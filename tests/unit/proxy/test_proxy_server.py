@@ -117,17 +117,17 @@ async def test_uploads_and_tag_lists_are_forwarded(proxy: Rig) -> None:
 
 
 @pytest.mark.parametrize(
-    ("source", "told"),
+    ("source", "reported"),
     [(f"{NAME}/other", "other"), ("other", "other"), ("else.test/other", "else.test/other")],
 )
 async def test_a_mount_names_the_other_repository_as_the_registry_does(
-    proxy: Rig, source: str, told: str
+    proxy: Rig, source: str, reported: str
 ) -> None:
     """Clients that put the registry into the path put it before both repositories."""
     url = f"{proxy.url}/v2/{NAME}/team/app/blobs/uploads/?mount=x&from={source}"
     async with proxy.client.post(url) as answer:
         path = (await answer.json())["path"]
-    assert path == f"/v2/team/app/blobs/uploads/?mount=x&from={told}"
+    assert path == f"/v2/team/app/blobs/uploads/?mount=x&from={reported}"
 
 
 async def test_an_origin_that_ends_early_is_an_incomplete_body(tmp_path: Path) -> None:

@@ -51,7 +51,7 @@ PLAIN = RegistryConfig(name="two.test:8443", url="http://127.0.0.1:5000")
 ANYWHERE = Address("0.0.0.0", 43002)
 
 
-def intercepts(*patterns: str, **fields: object) -> InterceptPolicy:
+def policy_of(*patterns: str, **fields: object) -> InterceptPolicy:
     """The policy of a node with the two registries."""
     config = Config(
         registry=(HTTPS, PLAIN),
@@ -139,14 +139,14 @@ def test_a_pattern_cannot_match_all_hosts_or_a_top_level_domain(text: str) -> No
 
 
 def test_configured_registries_are_intercepted_by_name_and_https_url() -> None:
-    policy = intercepts()
+    policy = policy_of()
     assert list(map(str, policy.patterns)) == ["one.test", "10.0.0.5:5000", "two.test:8443"]
     assert policy.action(Address("one.test", 443)) is ConnectAction.INTERCEPT
     assert policy.action(Address("ghcr.io", 443)) is ConnectAction.TUNNEL
 
 
 def test_an_intercept_list_replaces_the_default() -> None:
-    policy = intercepts("ghcr.io")
+    policy = policy_of("ghcr.io")
     assert policy.action(Address("ghcr.io", 443)) is ConnectAction.INTERCEPT
     assert policy.action(Address("one.test", 443)) is ConnectAction.TUNNEL
 
@@ -165,7 +165,7 @@ def test_an_intercept_list_replaces_the_default() -> None:
 def test_a_proxy_on_a_public_address_is_not_an_open_proxy_by_default(
     listen: Address, tunnel: TunnelPolicy, way: ConnectAction
 ) -> None:
-    policy = intercepts(proxy_listen=listen, allow_connect=tunnel)
+    policy = policy_of(proxy_listen=listen, allow_connect=tunnel)
     assert policy.action(Address("ghcr.io", 443)) is way
     assert policy.action(Address("one.test", 443)) is ConnectAction.INTERCEPT
     assert policy.may_tunnel_listed is (tunnel is not TunnelPolicy.NONE)
@@ -186,12 +186,12 @@ def test_a_proxy_on_a_public_address_is_not_an_open_proxy_by_default(
 def test_an_intercepted_host_maps_to_its_configured_registry(
     target: tuple[str, int], registry: str | None, base: str
 ) -> None:
-    opened = intercepts().intercepted_host(Address(*target))
+    opened = policy_of().intercepted_host(Address(*target))
     assert (opened.registry, opened.base) == (registry, URL(base))
 
 
 def test_an_unconfigured_intercepted_host_can_be_excluded_from_caching() -> None:
-    opened = intercepts("ghcr.io", only_configured_registries=True).intercepted_host(
+    opened = policy_of("ghcr.io", only_configured_registries=True).intercepted_host(
         Address("ghcr.io", 443)
     )
     assert (opened.registry, opened.base) == (None, URL("https://ghcr.io"))
@@ -210,7 +210,7 @@ def test_an_unconfigured_intercepted_host_can_be_excluded_from_caching() -> None
     ],
 )
 def test_the_host_header_must_match_the_intercepted_host(named: str, agrees: bool) -> None:
-    assert intercepts().intercepted_host(Address("one.test", 443)).is_host(named) is agrees
+    assert policy_of().intercepted_host(Address("one.test", 443)).is_host(named) is agrees
 
 
 @pytest.fixture
@@ -257,7 +257,7 @@ async def test_a_ca_is_used_once_it_is_trusted(proxy: Rig) -> None:
     assert status == 504
     assert f"host name {NAME} cannot be looked up" in text
     mark_trusted(made, proxy.ca_file)
-    async with opening(proxy, made):
+    async with intercepted(proxy, made):
         pass
     save(new_ca(NAME), proxy.ca_file)  # another one, which nobody trusts yet
     assert (await refusal(proxy, connect(f"{NAME}:443")))[0] == 504
@@ -337,7 +337,7 @@ async def test_links_lead_back_to_the_name_that_the_client_knows(tmp_path: Path)
 
 
 @asynccontextmanager
-async def opening(
+async def intercepted(
     rig: Rig, ca: LocalCa, target: str = f"{NAME}:443", *, server_name: str | None = NAME
 ) -> AsyncIterator[Streams]:
     """A raw intercepted connection."""
@@ -360,7 +360,7 @@ async def test_requests_may_be_pipelined(proxy: Rig, ca: LocalCa) -> None:
     await ingest(proxy.cache, BLOB)
     get = f"GET /v2/team/app/blobs/{DIGEST} HTTP/1.1\r\nHost: {NAME}\r\n\r\n".encode()
     ping = f"GET /v2/ HTTP/1.1\r\nHost: {NAME}\r\n\r\n".encode()
-    async with opening(proxy, ca) as (reader, writer):
+    async with intercepted(proxy, ca) as (reader, writer):
         writer.write(get + ping + get)
         assert await answered(reader) == (200, BLOB)
         assert (await answered(reader))[0] == 200
@@ -379,7 +379,7 @@ async def test_requests_may_be_pipelined(proxy: Rig, ca: LocalCa) -> None:
 async def test_a_request_for_another_host_is_refused(
     proxy: Rig, ca: LocalCa, request_text: str, status: int, code: str
 ) -> None:
-    async with opening(proxy, ca) as (reader, writer):
+    async with intercepted(proxy, ca) as (reader, writer):
         writer.write(f"{request_text}\r\n\r\n".encode())
         answer, body = await answered(reader)
         assert (answer, oci_code(body)) == (status, code)
@@ -388,13 +388,13 @@ async def test_a_request_for_another_host_is_refused(
 
 async def test_sni_of_another_host_gets_an_alert(proxy: Rig, ca: LocalCa) -> None:
     with pytest.raises(ssl.SSLError, match=r"(?i)unrecognized.name"):
-        async with opening(proxy, ca, server_name="other.test"):
+        async with intercepted(proxy, ca, server_name="other.test"):
             pass
 
 
 async def test_a_client_need_not_name_the_host_in_its_hello(proxy: Rig, ca: LocalCa) -> None:
     """Without SNI it gets the certificate of the host that it has asked for."""
-    async with opening(proxy, ca, server_name=None) as (reader, writer):
+    async with intercepted(proxy, ca, server_name=None) as (reader, writer):
         tls = writer.get_extra_info("ssl_object")
         assert tls.getpeercert()["subjectAltName"] == (("DNS", NAME),)
         writer.write(f"GET /v2/ HTTP/1.0\r\nHost: {NAME}\r\n\r\n".encode())
@@ -411,7 +411,7 @@ async def test_ip_addresses_can_be_intercepted(tmp_path: Path) -> None:
         async with proxying(tmp_path / "second", origin, config=config) as rig:
             made = new_ca("::1")
             put(made, rig.ca_file)
-            async with opening(
+            async with intercepted(
                 rig, made, f"[0::1]:{host.rpartition(':')[2]}", server_name="::1"
             ) as (_, writer):
                 tls = writer.get_extra_info("ssl_object")
@@ -443,12 +443,12 @@ async def test_a_client_that_does_not_trust_the_ca_is_noticed(
     proxy: Rig, ca: LocalCa, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The log says once how to have it trusted."""
-    stranger = new_ca(NAME)
+    outsider = new_ca(NAME)
     for _ in range(2):
         with pytest.raises(ssl.SSLError):
-            async with opening(proxy, stranger):
+            async with intercepted(proxy, outsider):
                 pass
-    async with opening(proxy, ca):  # its handshake came after the alerts of the others
+    async with intercepted(proxy, ca):  # its handshake came after the alerts of the others
         pass
     said = [each.message for each in caplog.records if "ca trust" in each.message]
     assert len(said) == 1
@@ -474,7 +474,7 @@ async def test_garbage_in_place_of_tls_ends_the_connection(
         except ConnectionResetError:
             rest = b""
         assert rest == b"" or rest[0] == 0x15
-    async with opening(proxy, ca) as (reader, writer):
+    async with intercepted(proxy, ca) as (reader, writer):
         writer.write(f"GET /v2/ HTTP/1.1\r\nHost: {NAME}\r\n\r\n".encode())
         assert (await answered(reader))[0] == 200
 
@@ -497,7 +497,7 @@ async def test_the_proxy_survives_resets_in_handshake_request_and_response(
         made = writer.get_extra_info("socket")
         made.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\1\0\0\0\0\0\0\0")
         writer.transport.abort()
-    async with opening(proxy, ca) as (reader, writer):
+    async with intercepted(proxy, ca) as (reader, writer):
         writer.write(f"GET /v2/ HTTP/1.1\r\nHost: {NAME}\r\n\r\n".encode())
         assert (await answered(reader))[0] == 200
 
@@ -531,24 +531,24 @@ async def test_a_server_that_speaks_first_is_reached(tmp_path: Path) -> None:
     async with listening(serve) as target:
         config = Config(intercept_host=(parse_pattern(target),))
         file = LocalCaFile(tmp_path / "local-ca.pem")
-        connects = ConnectHandler(InterceptPolicy(config), file, Metrics(), hello_s=0.05)
-        fronts = await loop.create_server(
-            lambda: ProtocolDetector(asyncio.Protocol, connects.begin, Connections(8)),
+        connect_handler = ConnectHandler(InterceptPolicy(config), file, Metrics(), hello_s=0.05)
+        detectors = await loop.create_server(
+            lambda: ProtocolDetector(asyncio.Protocol, connect_handler.begin, Connections(8)),
             "127.0.0.1",
             0,
         )
-        reader, writer = await asyncio.open_connection(*fronts.sockets[0].getsockname())
+        reader, writer = await asyncio.open_connection(*detectors.sockets[0].getsockname())
         writer.write(connect(target))
         async with asyncio.timeout(30):
             assert await reader.read() == ESTABLISHED + b"220 hello\r\n"
         writer.close()
-        fronts.close()
-        await connects.aclose()
+        detectors.close()
+        await connect_handler.aclose()
 
 
 async def test_expect_100_continue_is_answered(proxy: Rig, ca: LocalCa) -> None:
     """curl sends it before large uploads."""
-    async with opening(proxy, ca) as (reader, writer):
+    async with intercepted(proxy, ca) as (reader, writer):
         writer.write(
             f"PUT /v2/app/blobs/uploads/1 HTTP/1.1\r\nHost: {NAME}\r\nContent-Length: 4\r\n"
             "Expect: 100-continue\r\n\r\n".encode()
@@ -626,10 +626,10 @@ async def test_an_invalid_tls_record_gets_an_alert(proxy: Rig, ca: LocalCa) -> N
 
 
 async def test_refusing_a_disconnected_client_raises_no_error() -> None:
-    fronts: asyncio.Queue[ProtocolDetector] = asyncio.Queue()
+    detectors: asyncio.Queue[ProtocolDetector] = asyncio.Queue()
     server = await asyncio.get_running_loop().create_server(
         lambda: ProtocolDetector(
-            asyncio.Protocol, lambda front, _: fronts.put_nowait(front), Connections(8)
+            asyncio.Protocol, lambda detector, _: detectors.put_nowait(detector), Connections(8)
         ),
         *("127.0.0.1", 0),
     )
@@ -637,7 +637,7 @@ async def test_refusing_a_disconnected_client_raises_no_error() -> None:
         host, port = server.sockets[0].getsockname()
         client = socket.create_connection((host, port))
         client.sendall(connect("example.com:443"))
-        front = await fronts.get()
+        detector = await detectors.get()
         client.close()
-        front.refuse(504, "Gateway Timeout", "no answer within 15 s")
-        assert front.transport.is_closing()
+        detector.refuse(504, "Gateway Timeout", "no answer within 15 s")
+        assert detector.transport.is_closing()

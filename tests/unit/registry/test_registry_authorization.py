@@ -58,227 +58,231 @@ class Origin(RegistryApi):
         return self.answer
 
 
-class Scene:
+class Setup:
     """A service with its origin, and the time."""
 
     def __init__(self) -> None:
         self.now = 1000.0
         self.origin = Origin()
         self.memory = AuthorizationMemory(300.0, 10.0, 3600.0, lambda: self.now, limit=8)
-        self.access = AuthorizationCache(self.origin, self.memory)
+        self.authorizations = AuthorizationCache(self.origin, self.memory)
 
 
 @pytest.fixture
-def scene() -> Scene:
+def env() -> Setup:
     """The origin allows everything at first."""
-    return Scene()
+    return Setup()
 
 
-def no(status: int) -> Denied:
+def denied(status: int) -> Denied:
     return Denied(f"answered {status}", status=status, code="X", challenge="Basic", retry_after="1")
 
 
-async def test_a_permission_is_cached_for_its_ttl(scene: Scene) -> None:
+async def test_a_permission_is_cached_for_its_ttl(env: Setup) -> None:
     for _ in range(3):
-        assert await scene.access.check(BLOB, NODE_CREDENTIALS) == BlobPermission(size=4)
-    scene.now += 299.9
-    await scene.access.check(BLOB, NODE_CREDENTIALS)
-    assert len(scene.origin.asked) == 1
-    scene.now += 0.1
-    await scene.access.check(BLOB, NODE_CREDENTIALS)
-    assert len(scene.origin.asked) == 2
+        assert await env.authorizations.check(BLOB, NODE_CREDENTIALS) == BlobPermission(size=4)
+    env.now += 299.9
+    await env.authorizations.check(BLOB, NODE_CREDENTIALS)
+    assert len(env.origin.asked) == 1
+    env.now += 0.1
+    await env.authorizations.check(BLOB, NODE_CREDENTIALS)
+    assert len(env.origin.asked) == 2
 
 
-async def test_a_decision_applies_to_one_credential_and_one_repository(scene: Scene) -> None:
-    scene.origin.own = True
+async def test_a_decision_applies_to_one_credential_and_one_repository(env: Setup) -> None:
+    env.origin.own = True
     for blob in (BLOB, SAME_BLOB_ELSEWHERE):
-        for authorization in (None, "", "this node", "anybody", "Bearer b"):
-            await scene.access.check(blob, client_credentials(authorization))
-    assert len(scene.origin.asked) == 10
+        for authorization in (None, "", "this node", "anonymous", "Bearer b"):
+            await env.authorizations.check(blob, client_credentials(authorization))
+    assert len(env.origin.asked) == 10
 
 
-async def test_a_permission_for_a_signed_url_needs_the_same_signature(scene: Scene) -> None:
-    await scene.access.check(SIGNED, ANONYMOUS)
-    scene.origin.answer = no(403)
+async def test_a_permission_for_a_signed_url_needs_the_same_signature(env: Setup) -> None:
+    await env.authorizations.check(SIGNED, ANONYMOUS)
+    env.origin.answer = denied(403)
     for other in (UNSIGNED, SIGNED_ANEW):
         with pytest.raises(Denied):
-            await scene.access.check(other, ANONYMOUS)
-    scene.origin.answer = DOWN
-    scene.now += 301
-    assert (await scene.access.check(SIGNED, ANONYMOUS)).stale
+            await env.authorizations.check(other, ANONYMOUS)
+    env.origin.answer = DOWN
+    env.now += 301
+    assert (await env.authorizations.check(SIGNED, ANONYMOUS)).stale
     for other in (UNSIGNED, SIGNED_ANEW):
         with pytest.raises(Unavailable):
-            await scene.access.check(other, ANONYMOUS)
+            await env.authorizations.check(other, ANONYMOUS)
 
 
-async def test_a_permission_for_a_url_does_not_cover_its_repository(scene: Scene) -> None:
+async def test_a_permission_for_a_url_does_not_cover_its_repository(env: Setup) -> None:
     """Another node can send any repository with the URL, and only the URL was checked."""
-    await scene.access.check(replace(BLOB, url_path="/of/anybody"), ANONYMOUS)
-    scene.origin.answer = no(403)
+    await env.authorizations.check(replace(BLOB, url_path="/of/anybody"), ANONYMOUS)
+    env.origin.answer = denied(403)
     for other in (BLOB, replace(BLOB, url_path="/private")):
         with pytest.raises(Denied):
-            await scene.access.check(other, ANONYMOUS)
+            await env.authorizations.check(other, ANONYMOUS)
 
 
-async def test_a_denial_of_an_unsigned_url_does_not_apply_to_a_signed_one(scene: Scene) -> None:
-    scene.origin.answer = no(403)
+async def test_a_denial_of_an_unsigned_url_does_not_apply_to_a_signed_one(env: Setup) -> None:
+    env.origin.answer = denied(403)
     with pytest.raises(Denied):
-        await scene.access.check(UNSIGNED, ANONYMOUS)
-    scene.origin.answer = BlobPermission(size=4)
-    assert await scene.access.check(SIGNED, ANONYMOUS) == BlobPermission(size=4)
+        await env.authorizations.check(UNSIGNED, ANONYMOUS)
+    env.origin.answer = BlobPermission(size=4)
+    assert await env.authorizations.check(SIGNED, ANONYMOUS) == BlobPermission(size=4)
 
 
 @pytest.mark.parametrize("status", [401, 403, 404])
-async def test_a_denial_is_cached_briefly_with_its_challenge(scene: Scene, status: int) -> None:
-    scene.origin.answer = no(status)
+async def test_a_denial_is_cached_briefly_with_its_challenge(env: Setup, status: int) -> None:
+    env.origin.answer = denied(status)
     for _ in range(3):
         with pytest.raises(Denied) as caught:
-            await scene.access.check(BLOB, NODE_CREDENTIALS)
+            await env.authorizations.check(BLOB, NODE_CREDENTIALS)
         assert (caught.value.status, caught.value.challenge) == (status, "Basic")
-    assert len(scene.origin.asked) == 1
-    scene.now += 10
-    scene.origin.answer = BlobPermission(size=None)
-    assert await scene.access.check(BLOB, NODE_CREDENTIALS) == BlobPermission(size=None)
+    assert len(env.origin.asked) == 1
+    env.now += 10
+    env.origin.answer = BlobPermission(size=None)
+    assert await env.authorizations.check(BLOB, NODE_CREDENTIALS) == BlobPermission(size=None)
 
 
-@pytest.mark.parametrize("trouble", [DOWN, no(429)])
+@pytest.mark.parametrize("failure", [DOWN, denied(429)])
 async def test_a_stale_permission_is_used_during_an_outage_up_to_the_limit(
-    scene: Scene, trouble: EagleError
+    env: Setup, failure: EagleError
 ) -> None:
-    await scene.access.check(BLOB, NODE_CREDENTIALS)
-    scene.origin.answer = trouble
-    scene.now += 301
-    limited = isinstance(trouble, Denied)
-    grant = await scene.access.check(BLOB, NODE_CREDENTIALS)
-    assert grant == BlobPermission(size=4, age_s=301.0, stale=True, rate_limited=limited)
-    scene.now += 3299
-    with pytest.raises(type(trouble)):
-        await scene.access.check(BLOB, NODE_CREDENTIALS)
+    await env.authorizations.check(BLOB, NODE_CREDENTIALS)
+    env.origin.answer = failure
+    env.now += 301
+    limited = isinstance(failure, Denied)
+    permission = await env.authorizations.check(BLOB, NODE_CREDENTIALS)
+    assert permission == BlobPermission(size=4, age_s=301.0, stale=True, rate_limited=limited)
+    env.now += 3299
+    with pytest.raises(type(failure)):
+        await env.authorizations.check(BLOB, NODE_CREDENTIALS)
 
 
-async def test_a_stale_permission_does_not_apply_to_other_credentials(scene: Scene) -> None:
-    await scene.access.check(BLOB, ClientCredentials("Bearer a"))
-    scene.origin.answer = DOWN
+async def test_a_stale_permission_does_not_apply_to_other_credentials(env: Setup) -> None:
+    await env.authorizations.check(BLOB, ClientCredentials("Bearer a"))
+    env.origin.answer = DOWN
     with pytest.raises(Unavailable):
-        await scene.access.check(BLOB, ClientCredentials("Bearer b"))
+        await env.authorizations.check(BLOB, ClientCredentials("Bearer b"))
 
 
 async def test_a_stale_anonymous_permission_applies_to_all_clients(
-    scene: Scene,
+    env: Setup,
 ) -> None:
-    await scene.access.check(BLOB, NODE_CREDENTIALS)
-    scene.origin.answer = DOWN
-    assert (await scene.access.check(BLOB, ClientCredentials("Bearer b"))).stale
+    await env.authorizations.check(BLOB, NODE_CREDENTIALS)
+    env.origin.answer = DOWN
+    assert (await env.authorizations.check(BLOB, ClientCredentials("Bearer b"))).stale
 
 
 async def test_a_stale_permission_of_the_nodes_login_applies_only_to_that_login(
-    scene: Scene,
+    env: Setup,
 ) -> None:
-    scene.origin.own = True
-    await scene.access.check(BLOB, NODE_CREDENTIALS)
-    scene.origin.answer = DOWN
-    scene.now += 301
-    assert (await scene.access.check(BLOB, NODE_CREDENTIALS)).stale
+    env.origin.own = True
+    await env.authorizations.check(BLOB, NODE_CREDENTIALS)
+    env.origin.answer = DOWN
+    env.now += 301
+    assert (await env.authorizations.check(BLOB, NODE_CREDENTIALS)).stale
     for other in (ANONYMOUS, ClientCredentials("Bearer b")):
         with pytest.raises(Unavailable):
-            await scene.access.check(BLOB, other)
+            await env.authorizations.check(BLOB, other)
 
 
-async def test_a_forwarded_permission_retains_its_age(scene: Scene) -> None:
-    scene.origin.answer = BlobPermission(size=4, age_s=299.0)
-    assert (await scene.access.check(BLOB, NODE_CREDENTIALS)).age_s == 299.0
-    scene.now += 2
-    await scene.access.check(BLOB, NODE_CREDENTIALS)
-    assert len(scene.origin.asked) == 2
+async def test_a_forwarded_permission_retains_its_age(env: Setup) -> None:
+    env.origin.answer = BlobPermission(size=4, age_s=299.0)
+    assert (await env.authorizations.check(BLOB, NODE_CREDENTIALS)).age_s == 299.0
+    env.now += 2
+    await env.authorizations.check(BLOB, NODE_CREDENTIALS)
+    assert len(env.origin.asked) == 2
 
 
-async def test_a_download_through_another_node_does_not_renew_the_permission(scene: Scene) -> None:
+async def test_a_download_through_another_node_does_not_renew_the_permission(env: Setup) -> None:
     for age_s, fresh in ((299.0, True), (3000.0, False)):
         reader = ClientCredentials(f"Bearer {age_s}")
-        scene.access.put_allowed(BLOB, reader, age_s=age_s)
-        scene.origin.answer = DOWN
-        grant = await scene.access.check(BLOB, reader)
-        assert (grant.age_s, grant.stale) == (age_s, not fresh)
-        scene.now += 3600 - age_s
+        env.authorizations.put_allowed(BLOB, reader, age_s=age_s)
+        env.origin.answer = DOWN
+        permission = await env.authorizations.check(BLOB, reader)
+        assert (permission.age_s, permission.stale) == (age_s, not fresh)
+        env.now += 3600 - age_s
         with pytest.raises(Unavailable):
-            await scene.access.check(BLOB, reader)
+            await env.authorizations.check(BLOB, reader)
 
 
-async def test_a_revoked_permission_is_not_used_during_an_outage(scene: Scene) -> None:
-    await scene.access.check(BLOB, NODE_CREDENTIALS)
-    scene.now += 301
-    scene.origin.answer = no(403)
+async def test_a_revoked_permission_is_not_used_during_an_outage(env: Setup) -> None:
+    await env.authorizations.check(BLOB, NODE_CREDENTIALS)
+    env.now += 301
+    env.origin.answer = denied(403)
     with pytest.raises(Denied):
-        await scene.access.check(BLOB, NODE_CREDENTIALS)
-    scene.now += 11
-    scene.origin.answer = DOWN
+        await env.authorizations.check(BLOB, NODE_CREDENTIALS)
+    env.now += 11
+    env.origin.answer = DOWN
     with pytest.raises(Unavailable):
-        await scene.access.check(BLOB, NODE_CREDENTIALS)
+        await env.authorizations.check(BLOB, NODE_CREDENTIALS)
 
 
-async def test_outages_and_rate_limits_are_not_cached(scene: Scene) -> None:
-    for trouble in (DOWN, no(429), no(416)):
-        scene.origin.answer = trouble
-        with pytest.raises(type(trouble)):
-            await scene.access.check(BLOB, NODE_CREDENTIALS)
-    scene.origin.answer = BlobPermission(size=4)
-    assert await scene.access.check(BLOB, NODE_CREDENTIALS) == BlobPermission(size=4)
+async def test_outages_and_rate_limits_are_not_cached(env: Setup) -> None:
+    for failure in (DOWN, denied(429), denied(416)):
+        env.origin.answer = failure
+        with pytest.raises(type(failure)):
+            await env.authorizations.check(BLOB, NODE_CREDENTIALS)
+    env.origin.answer = BlobPermission(size=4)
+    assert await env.authorizations.check(BLOB, NODE_CREDENTIALS) == BlobPermission(size=4)
 
 
 async def test_a_successful_download_caches_a_permission_and_preserves_the_size(
-    scene: Scene,
+    env: Setup,
 ) -> None:
-    scene.access.put_allowed(BLOB, ClientCredentials("Bearer a"), size=7)
-    scene.access.put_allowed(BLOB, ClientCredentials("Bearer a"))
-    assert await scene.access.check(BLOB, ClientCredentials("Bearer a")) == BlobPermission(size=7)
-    assert scene.origin.asked == []
+    env.authorizations.put_allowed(BLOB, ClientCredentials("Bearer a"), size=7)
+    env.authorizations.put_allowed(BLOB, ClientCredentials("Bearer a"))
+    assert await env.authorizations.check(BLOB, ClientCredentials("Bearer a")) == BlobPermission(
+        size=7
+    )
+    assert env.origin.asked == []
 
 
-async def test_concurrent_checks_share_one_request(scene: Scene) -> None:
-    scene.origin.open.clear()
+async def test_concurrent_checks_share_one_request(env: Setup) -> None:
+    env.origin.open.clear()
     async with asyncio.TaskGroup() as group:
-        checks = [group.create_task(scene.access.check(BLOB, NODE_CREDENTIALS)) for _ in range(5)]
-        await scene.origin.reached.wait()
-        scene.origin.open.set()
+        checks = [
+            group.create_task(env.authorizations.check(BLOB, NODE_CREDENTIALS)) for _ in range(5)
+        ]
+        await env.origin.reached.wait()
+        env.origin.open.set()
     assert {check.result() for check in checks} == {BlobPermission(size=4)}
-    assert len(scene.origin.asked) == 1
+    assert len(env.origin.asked) == 1
 
 
-async def test_the_least_recently_used_decision_is_evicted(scene: Scene) -> None:
-    await scene.access.check(BLOB, NODE_CREDENTIALS)
+async def test_the_least_recently_used_decision_is_evicted(env: Setup) -> None:
+    await env.authorizations.check(BLOB, NODE_CREDENTIALS)
     for number in range(7):
-        await scene.access.check(BLOB, ClientCredentials(f"Bearer {number}"))
-    await scene.access.check(BLOB, NODE_CREDENTIALS)
-    await scene.access.check(BLOB, ClientCredentials("Bearer new"))
-    assert len(scene.memory) == 8
-    asked = len(scene.origin.asked)
-    await scene.access.check(BLOB, NODE_CREDENTIALS)
-    assert len(scene.origin.asked) == asked
-    await scene.access.check(BLOB, ClientCredentials("Bearer 0"))
-    assert len(scene.origin.asked) == asked + 1
+        await env.authorizations.check(BLOB, ClientCredentials(f"Bearer {number}"))
+    await env.authorizations.check(BLOB, NODE_CREDENTIALS)
+    await env.authorizations.check(BLOB, ClientCredentials("Bearer new"))
+    assert len(env.memory) == 8
+    asked = len(env.origin.asked)
+    await env.authorizations.check(BLOB, NODE_CREDENTIALS)
+    assert len(env.origin.asked) == asked
+    await env.authorizations.check(BLOB, ClientCredentials("Bearer 0"))
+    assert len(env.origin.asked) == asked + 1
 
 
-def test_keys_are_salted(scene: Scene) -> None:
+def test_keys_are_salted(env: Setup) -> None:
     """A memory dump cannot be compared with known tokens."""
     other, reader = AuthorizationMemory(1, 1, 1), ClientCredentials("Bearer a")
-    assert scene.memory.key(BLOB, reader) != other.key(BLOB, reader)
-    assert scene.memory.key(BLOB, reader).find(b"Bearer") == -1
+    assert env.memory.key(BLOB, reader) != other.key(BLOB, reader)
+    assert env.memory.key(BLOB, reader).find(b"Bearer") == -1
 
 
-async def test_a_denied_repository_revokes_all_of_its_permissions(scene: Scene) -> None:
+async def test_a_denied_repository_revokes_all_of_its_permissions(env: Setup) -> None:
     """A 404 applies only to one blob."""
     others = [replace(BLOB, digest=digest_of(bytes([n]))) for n in range(2)]
     for blob in (BLOB, *others):
-        await scene.access.check(blob, ClientCredentials("Basic a"))
+        await env.authorizations.check(blob, ClientCredentials("Basic a"))
     for status, still in ((404, True), (403, False)):
-        scene.now += 301
-        scene.origin.answer = no(status)
+        env.now += 301
+        env.origin.answer = denied(status)
         with pytest.raises(Denied):
-            await scene.access.check(BLOB, ClientCredentials("Basic a"))
-        scene.origin.answer = DOWN
+            await env.authorizations.check(BLOB, ClientCredentials("Basic a"))
+        env.origin.answer = DOWN
         for blob in others:
             if still:
-                assert (await scene.access.check(blob, ClientCredentials("Basic a"))).stale
+                assert (await env.authorizations.check(blob, ClientCredentials("Basic a"))).stale
             else:
                 with pytest.raises(Unavailable):
-                    await scene.access.check(blob, ClientCredentials("Basic a"))
+                    await env.authorizations.check(blob, ClientCredentials("Basic a"))

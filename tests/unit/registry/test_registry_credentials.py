@@ -288,7 +288,7 @@ HERE, THERE = Address("127.0.0.1", 1), Address("192.0.2.1", 1)
 OWN = basic("node", "own")
 
 
-def discretion(own: RegistryLogin | None = None, *, sealed: bool = False) -> CredentialForwarding:
+def forwarding(own: RegistryLogin | None = None, *, sealed: bool = False) -> CredentialForwarding:
     """The forwarding of a node with this login and two configured seeders."""
 
     async def credential(registry: str) -> RegistryLogin | None:
@@ -308,7 +308,7 @@ async def test_credentials_are_forwarded_over_protected_connections(
         (OWN, NODE_CREDENTIALS, ClientCredentials(OWN.authorization)),
         (OWN, ClientCredentials("Bearer x"), ClientCredentials("Bearer x")),
     ):
-        ours = discretion(own, sealed=sealed)
+        ours = forwarding(own, sealed=sealed)
         reader = await ours.forwardable("r.test", shown)
         assert ours.for_node(reader, node) == expected
         assert not ours.would_hide(reader, node)
@@ -318,31 +318,31 @@ async def test_credentials_are_not_forwarded_in_clear_text_and_this_is_logged_on
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level(logging.WARNING)
-    nobody = discretion()
+    nobody = forwarding()
     for nothing in (NODE_CREDENTIALS, ANONYMOUS):
         assert not nobody.would_hide(await nobody.forwardable("r.test", nothing), THERE)
     assert not caplog.records
-    ours = discretion(OWN)
+    ours = forwarding(OWN)
     for shown in (NODE_CREDENTIALS, ClientCredentials("Basic x"), ClientCredentials("Bearer x")):
         reader = await ours.forwardable("r.test", shown)
         assert ours.for_node(reader, THERE) == ANONYMOUS
         assert ours.would_hide(reader, THERE)
-    (told,) = caplog.records
-    assert "--cluster-key-file" in told.getMessage()
+    (reported,) = caplog.records
+    assert "--cluster-key-file" in reported.getMessage()
 
 
 def test_a_signed_url_is_a_credential() -> None:
     """It is not sent to untrusted seeders."""
     signed = "/a?X-Amz-Signature=5f"
-    trust = discretion().trust
+    trust = forwarding().trust
     assert [trust.may_see_url(each, signed) for each in (HERE, THERE)] == [True, False]
     assert trust.may_see_url(THERE, "/a?version=2")
-    assert discretion(sealed=True).trust.may_see_url(THERE, signed)
+    assert forwarding(sealed=True).trust.may_see_url(THERE, signed)
 
 
 async def test_an_identity_token_goes_to_no_other_node() -> None:
     for sealed in (True, False):
-        ours = discretion(RegistryLogin(identity_token="refresh"), sealed=sealed)
+        ours = forwarding(RegistryLogin(identity_token="refresh"), sealed=sealed)
         reader = await ours.forwardable("r.test", NODE_CREDENTIALS)
         assert ours.for_node(reader, HERE) == ANONYMOUS
         assert ours.would_hide(reader, HERE)
@@ -351,9 +351,9 @@ async def test_an_identity_token_goes_to_no_other_node() -> None:
 def test_without_a_key_a_seeder_from_the_gossip_is_untrusted_even_on_loopback() -> None:
     own, gossip = Address("192.0.2.7", 2), Address("127.0.0.1", 2)
     trust = SeederTrust(is_encrypted=False, is_own=own.__eq__, named=(HERE, THERE))
-    told = (own, HERE, THERE, gossip)
-    assert [each for each in told if trust.may_see_credentials(each)] == [own, HERE]
-    assert [each for each in told if trust.may_authorize(each)] == [own, HERE, THERE]
+    reported = (own, HERE, THERE, gossip)
+    assert [each for each in reported if trust.may_see_credentials(each)] == [own, HERE]
+    assert [each for each in reported if trust.may_authorize(each)] == [own, HERE, THERE]
     sealed = SeederTrust(is_encrypted=True)
-    assert all(map(sealed.may_see_credentials, told))
-    assert all(map(sealed.may_authorize, told))
+    assert all(map(sealed.may_see_credentials, reported))
+    assert all(map(sealed.may_authorize, reported))

@@ -58,17 +58,17 @@ def test_host_and_expect_are_not_forwarded() -> None:
 )
 def test_locations_at_the_registry_lead_through_the_mirror(location: str, expected: str) -> None:
     """A client resolves them against this node, which finds the registry by ``ns`` again."""
-    turned = with_mirror_links(
+    rewritten = with_mirror_links(
         {"Location": location}, base=URL("https://up.test"), registry="r.test"
     )
-    assert turned["Location"] == expected
+    assert rewritten["Location"] == expected
 
 
 def test_pages_of_a_list_are_linked_through_the_mirror() -> None:
     """Link (RFC 8288) keeps its relation."""
     link = '</v2/a/tags/list?last=x&n=2>; rel="next"'
-    turned = with_mirror_links({"Link": link}, base=URL("https://up.test"), registry="r.test")
-    assert turned["Link"] == '</v2/a/tags/list?last=x&n=2&ns=r.test>; rel="next"'
+    rewritten = with_mirror_links({"Link": link}, base=URL("https://up.test"), registry="r.test")
+    assert rewritten["Link"] == '</v2/a/tags/list?last=x&n=2&ns=r.test>; rel="next"'
 
 
 @pytest.mark.parametrize(
@@ -85,14 +85,14 @@ def test_a_registry_below_a_path_is_seen_at_the_root(
 ) -> None:
     """The path of the configured URL is not the client's business, by either way."""
     link = {"Location": target, "Link": f'<https://up.test{target}>; rel="next"'}
-    turned = with_mirror_links(link, base=URL(base), registry="r.test")
+    rewritten = with_mirror_links(link, base=URL(base), registry="r.test")
     if path is None:
-        assert turned == link
+        assert rewritten == link
     else:
         asked = f"{path}{'&' if '?' in path else '?'}ns=r.test"
-        assert turned == {"Location": asked, "Link": f'<{asked}>; rel="next"'}
-        turned = with_moved_links(link, base=URL(base), to=URL("https://r.test"))
-        assert turned == {"Location": path, "Link": f'<https://r.test{path}>; rel="next"'}
+        assert rewritten == {"Location": asked, "Link": f'<{asked}>; rel="next"'}
+        rewritten = with_moved_links(link, base=URL(base), to=URL("https://r.test"))
+        assert rewritten == {"Location": path, "Link": f'<https://r.test{path}>; rel="next"'}
 
 
 def test_urls_are_shown_without_secrets() -> None:

@@ -320,8 +320,8 @@ def test_a_host_runs_older_variants(wanted: str, known: list[str], best: str | N
 
 def test_a_missing_platform_lists_the_available_ones() -> None:
     known = ["linux/arm64", "", "unknown/unknown", "linux/amd64"]
-    told = str(no_such_platform("app", "linux/s390x", known))
-    assert told == "app is not made for linux/s390x, but for linux/amd64, linux/arm64"
+    reported = str(no_such_platform("app", "linux/s390x", known))
+    assert reported == "app is not made for linux/s390x, but for linux/amd64, linux/arm64"
     assert "names no platform" in str(no_such_platform("chart", "linux/s390x", [""]))
 
 

@@ -44,7 +44,7 @@ class Registry(RegistryApi):
 
     def __init__(self) -> None:
         self.answer: Manifest | EagleError = ANSWER
-        self.honest = False
+        self.well_behaved = False
         """Whether HEADs have no body, as over HTTP."""
         self.knows_head = True
         self.asked: list[ManifestQuery] = []
@@ -59,12 +59,12 @@ class Registry(RegistryApi):
             raise self.answer
         if asked.method == "HEAD" and not self.knows_head:
             raise Denied("no HEAD here", status=405, code="UNSUPPORTED")
-        if asked.method == "HEAD" and self.honest:
+        if asked.method == "HEAD" and self.well_behaved:
             return replace(self.answer, body=b"")
         return self.answer
 
 
-class Scene:
+class Setup:
     """A manifest cache, its registry and a settable clock."""
 
     def __init__(self, store: ManifestStore, *, tag_ttl_s: float = 5.0) -> None:
@@ -88,54 +88,54 @@ async def store() -> AsyncIterator[ManifestStore]:
 
 
 @pytest.fixture
-def scene(store: ManifestStore) -> Scene:
+def env(store: ManifestStore) -> Setup:
     """A seeder's cache, which has a tag TTL."""
-    return Scene(store)
+    return Setup(store)
 
 
-async def test_a_tag_is_cached_for_its_ttl_and_reports_its_age(scene: Scene) -> None:
-    await scene.get(TAG)
-    scene.now += 4
-    assert (await scene.get(TAG)).age_s == 4
-    assert len(scene.registry.asked) == 1
-    scene.now += 1
-    assert (await scene.get(TAG)).age_s == 0
-    assert len(scene.registry.asked) == 2
+async def test_a_tag_is_cached_for_its_ttl_and_reports_its_age(env: Setup) -> None:
+    await env.get(TAG)
+    env.now += 4
+    assert (await env.get(TAG)).age_s == 4
+    assert len(env.registry.asked) == 1
+    env.now += 1
+    assert (await env.get(TAG)).age_s == 0
+    assert len(env.registry.asked) == 2
 
 
-async def test_tags_are_cached_per_credentials_and_accept(scene: Scene) -> None:
+async def test_tags_are_cached_per_credentials_and_accept(env: Setup) -> None:
     """A cached GET also serves a HEAD."""
-    await scene.get(replace(TAG, accept=("a/b, c/d",)))
-    await scene.get(replace(HEAD, accept=("c/d", "a/b;q=0.5")))
-    assert len(scene.registry.asked) == 1
-    await scene.get(TAG, ClientCredentials("Basic b"))
-    await scene.get(replace(TAG, accept=("c/d",)))
-    await scene.get(replace(TAG, reference=Tag("v2")))
-    assert len(scene.registry.asked) == 4
+    await env.get(replace(TAG, accept=("a/b, c/d",)))
+    await env.get(replace(HEAD, accept=("c/d", "a/b;q=0.5")))
+    assert len(env.registry.asked) == 1
+    await env.get(TAG, ClientCredentials("Basic b"))
+    await env.get(replace(TAG, accept=("c/d",)))
+    await env.get(replace(TAG, reference=Tag("v2")))
+    assert len(env.registry.asked) == 4
 
 
-async def test_a_stored_manifest_is_revalidated_with_head(scene: Scene) -> None:
+async def test_a_stored_manifest_is_revalidated_with_head(env: Setup) -> None:
     """Pull limits count only GETs."""
-    scene.registry.honest = True
+    env.registry.well_behaved = True
     for _ in range(3):
-        await scene.get(HEAD)
-        assert (await scene.get(TAG)).body == BODY
-        scene.now += 301  # after tags and permissions have expired
-        assert (await scene.get(BY_DIGEST)).body == BODY
-    assert [each.method for each in scene.registry.asked].count("GET") == 1
+        await env.get(HEAD)
+        assert (await env.get(TAG)).body == BODY
+        env.now += 301  # after tags and permissions have expired
+        assert (await env.get(BY_DIGEST)).body == BODY
+    assert [each.method for each in env.registry.asked].count("GET") == 1
     newer = b"[]"
-    scene.registry.answer = replace(ANSWER, digest=digest_of(newer), body=newer)
-    scene.now += 5
-    assert (await scene.get(TAG)).body == newer
+    env.registry.answer = replace(ANSWER, digest=digest_of(newer), body=newer)
+    env.now += 5
+    assert (await env.get(TAG)).body == newer
 
 
-async def test_a_denied_head_is_repeated_as_get(scene: Scene) -> None:
+async def test_a_denied_head_is_repeated_as_get(env: Setup) -> None:
     """Some registries do not support HEAD, and only a GET returns the reason."""
-    await scene.get(TAG)
-    scene.now += 5
-    scene.registry.knows_head = False
-    assert (await scene.get(TAG)).body == BODY
-    assert [each.method for each in scene.registry.asked] == ["GET", "HEAD", "GET"]
+    await env.get(TAG)
+    env.now += 5
+    env.registry.knows_head = False
+    assert (await env.get(TAG)).body == BODY
+    assert [each.method for each in env.registry.asked] == ["GET", "HEAD", "GET"]
 
 
 INDEX = replace(ANSWER, digest=digest_of(b"[1]"), media_type=OCI_INDEX, body=b"[1]")
@@ -144,121 +144,121 @@ BOTH = replace(TAG, accept=(f"{OCI_MANIFEST}, {OCI_INDEX}",))
 SINGLE = replace(TAG, accept=(OCI_MANIFEST,))
 
 
-async def test_a_stale_tag_matches_the_clients_accept_header(scene: Scene) -> None:
+async def test_a_stale_tag_matches_the_clients_accept_header(env: Setup) -> None:
     for asked, answer in ((BOTH, INDEX), (SINGLE, IMAGE)):
-        scene.registry.answer = answer
-        await scene.get(asked)
-    scene.registry.answer = Unavailable("down")
-    scene.now += 5
+        env.registry.answer = answer
+        await env.get(asked)
+    env.registry.answer = Unavailable("down")
+    env.now += 5
     for asked, answer in ((BOTH, INDEX), (SINGLE, IMAGE), (replace(TAG, accept=()), INDEX)):
-        assert (await scene.get(asked)).body == answer.body
-        head = await scene.get(replace(asked, method="HEAD"))
+        assert (await env.get(asked)).body == answer.body
+        head = await env.get(replace(asked, method="HEAD"))
         assert (head.digest, head.media_type) == (answer.digest, answer.media_type)
 
 
-async def test_an_outage_is_an_error_if_no_stored_manifest_matches_accept(scene: Scene) -> None:
-    scene.registry.answer = IMAGE
-    await scene.get(SINGLE)
-    scene.registry.answer = Unavailable("down")
-    scene.now += 5
+async def test_an_outage_is_an_error_if_no_stored_manifest_matches_accept(env: Setup) -> None:
+    env.registry.answer = IMAGE
+    await env.get(SINGLE)
+    env.registry.answer = Unavailable("down")
+    env.now += 5
     with pytest.raises(Unavailable, match="down"):
-        await scene.get(BOTH)
+        await env.get(BOTH)
 
 
-async def test_a_permission_does_not_apply_to_another_client(scene: Scene) -> None:
-    await scene.get(TAG, ClientCredentials("Basic a"))
-    scene.registry.answer = Denied("no", status=403, code="DENIED")
+async def test_a_permission_does_not_apply_to_another_client(env: Setup) -> None:
+    await env.get(TAG, ClientCredentials("Basic a"))
+    env.registry.answer = Denied("no", status=403, code="DENIED")
     for asked in (TAG, BY_DIGEST, HEAD):
         with pytest.raises(Denied):
-            await scene.get(asked, ClientCredentials("Basic b"))
+            await env.get(asked, ClientCredentials("Basic b"))
         with pytest.raises(Denied):
-            await scene.get(asked)
-    assert (await scene.get(TAG, ClientCredentials("Basic a"))).body == BODY
+            await env.get(asked)
+    assert (await env.get(TAG, ClientCredentials("Basic a"))).body == BODY
 
 
-async def test_a_manifest_permission_does_not_apply_to_a_blob_with_its_digest(scene: Scene) -> None:
-    await scene.get(BY_DIGEST)
+async def test_a_manifest_permission_does_not_apply_to_a_blob_with_its_digest(env: Setup) -> None:
+    await env.get(BY_DIGEST)
     blob = BlobRef(TAG.repository, DIGEST)
-    assert scene.memory.get(blob, ANONYMOUS) is None
-    assert await scene.memory.get_stale(blob, ANONYMOUS) is None
+    assert env.memory.get(blob, ANONYMOUS) is None
+    assert await env.memory.get_stale(blob, ANONYMOUS) is None
 
 
-async def test_a_denial_is_cached_for_the_tag_ttl_but_a_rate_limit_is_not(scene: Scene) -> None:
-    scene.registry.answer = Denied("unknown", status=404, code="MANIFEST_UNKNOWN")
+async def test_a_denial_is_cached_for_the_tag_ttl_but_a_rate_limit_is_not(env: Setup) -> None:
+    env.registry.answer = Denied("unknown", status=404, code="MANIFEST_UNKNOWN")
     for _ in range(3):
         with pytest.raises(Denied):
-            await scene.get(TAG)
-    assert len(scene.registry.asked) == 1
-    scene.now += 5
-    scene.registry.answer = Denied("wait", status=429, code="TOOMANYREQUESTS")
+            await env.get(TAG)
+    assert len(env.registry.asked) == 1
+    env.now += 5
+    env.registry.answer = Denied("wait", status=429, code="TOOMANYREQUESTS")
     for _ in range(2):
         with pytest.raises(Denied):
-            await scene.get(TAG)
-    assert len(scene.registry.asked) == 3
+            await env.get(TAG)
+    assert len(env.registry.asked) == 3
 
 
-async def test_no_cache_bypasses_and_updates_the_cache(scene: Scene) -> None:
-    await scene.get(BY_DIGEST)
-    await scene.get(replace(TAG, no_cache=True))
-    await scene.get(replace(BY_DIGEST, no_cache=True))
-    assert len(scene.registry.asked) == 3
+async def test_no_cache_bypasses_and_updates_the_cache(env: Setup) -> None:
+    await env.get(BY_DIGEST)
+    await env.get(replace(TAG, no_cache=True))
+    await env.get(replace(BY_DIGEST, no_cache=True))
+    assert len(env.registry.asked) == 3
 
 
-async def test_a_pushed_tag_or_digest_bypasses_the_cache(scene: Scene) -> None:
+async def test_a_pushed_tag_or_digest_bypasses_the_cache(env: Setup) -> None:
     for asked in (TAG, BY_DIGEST, HEAD):
-        await scene.get(asked)
-    scene.manifests.invalidate(TAG.repository, TAG.reference)
-    scene.manifests.invalidate(TAG.repository, DIGEST)
+        await env.get(asked)
+    env.manifests.invalidate(TAG.repository, TAG.reference)
+    env.manifests.invalidate(TAG.repository, DIGEST)
     for asked in (TAG, BY_DIGEST):
-        await scene.get(asked)
-    assert len(scene.registry.asked) == 3
-    assert scene.registry.changed == [TAG.repository] * 2
+        await env.get(asked)
+    assert len(env.registry.asked) == 3
+    assert env.registry.changed == [TAG.repository] * 2
 
 
 async def test_only_seeders_cache_tags(store: ManifestStore) -> None:
     """Otherwise the TTLs of node and seeder would add up."""
-    scene = Scene(store, tag_ttl_s=0.0)
-    await scene.get(TAG)
-    await scene.get(TAG)
-    assert len(scene.registry.asked) == 2
+    env = Setup(store, tag_ttl_s=0.0)
+    await env.get(TAG)
+    await env.get(TAG)
+    assert len(env.registry.asked) == 2
 
 
-async def test_a_forwarded_permission_retains_its_age(scene: Scene) -> None:
-    scene.registry.answer = replace(ANSWER, age_s=298.0)
-    await scene.get(BY_DIGEST)
-    assert (await scene.get(BY_DIGEST)).age_s == 298.0
-    scene.now += 6
-    await scene.get(BY_DIGEST)
-    assert len(scene.registry.asked) == 2
+async def test_a_forwarded_permission_retains_its_age(env: Setup) -> None:
+    env.registry.answer = replace(ANSWER, age_s=298.0)
+    await env.get(BY_DIGEST)
+    assert (await env.get(BY_DIGEST)).age_s == 298.0
+    env.now += 6
+    await env.get(BY_DIGEST)
+    assert len(env.registry.asked) == 2
 
 
-async def test_authorized_clients_get_a_stale_manifest_up_to_the_limit(scene: Scene) -> None:
-    await scene.get(TAG, ClientCredentials("Basic a"))
-    for trouble in (Unavailable("down"), Denied("wait", status=429, code="X")):
-        scene.registry.answer = trouble
-        scene.now += 400
+async def test_authorized_clients_get_a_stale_manifest_up_to_the_limit(env: Setup) -> None:
+    await env.get(TAG, ClientCredentials("Basic a"))
+    for failure in (Unavailable("down"), Denied("wait", status=429, code="X")):
+        env.registry.answer = failure
+        env.now += 400
         for asked in (TAG, BY_DIGEST, HEAD):
-            answer = await scene.get(asked, ClientCredentials("Basic a"))
+            answer = await env.get(asked, ClientCredentials("Basic a"))
             assert (answer.body, answer.stale, answer.source) == (BODY, True, "cache")
-            assert answer.rate_limited == isinstance(trouble, Denied)
-            with pytest.raises(type(trouble)):
-                await scene.get(asked, ClientCredentials("Basic b"))
-    scene.now += 3600
+            assert answer.rate_limited == isinstance(failure, Denied)
+            with pytest.raises(type(failure)):
+                await env.get(asked, ClientCredentials("Basic b"))
+    env.now += 3600
     with pytest.raises(Denied):
-        await scene.get(TAG, ClientCredentials("Basic a"))
+        await env.get(TAG, ClientCredentials("Basic a"))
 
 
-async def test_a_stale_response_from_a_seeder_is_requested_again(scene: Scene) -> None:
-    scene.registry.answer = replace(ANSWER, age_s=3000.0, stale=True)
-    assert (await scene.get(TAG)).stale
-    assert (await scene.get(TAG)).stale
-    assert len(scene.registry.asked) == 2
-    scene.registry.answer = Unavailable("down")
-    scene.now += 500
-    assert (await scene.get(TAG)).age_s == 3500
-    scene.now += 500
+async def test_a_stale_response_from_a_seeder_is_requested_again(env: Setup) -> None:
+    env.registry.answer = replace(ANSWER, age_s=3000.0, stale=True)
+    assert (await env.get(TAG)).stale
+    assert (await env.get(TAG)).stale
+    assert len(env.registry.asked) == 2
+    env.registry.answer = Unavailable("down")
+    env.now += 500
+    assert (await env.get(TAG)).age_s == 3500
+    env.now += 500
     with pytest.raises(Unavailable):
-        await scene.get(TAG)
+        await env.get(TAG)
 
 
 @pytest.mark.parametrize(
@@ -273,58 +273,58 @@ async def test_a_stale_response_from_a_seeder_is_requested_again(scene: Scene) -
     ],
 )  # fmt: skip
 async def test_a_seeders_manifest_is_verified(
-    scene: Scene, asked: ManifestQuery, answer: Manifest, error: type[EagleError]
+    env: Setup, asked: ManifestQuery, answer: Manifest, error: type[EagleError]
 ) -> None:
-    scene.registry.answer = answer
+    env.registry.answer = answer
     with pytest.raises(error):
-        await scene.get(asked)
-    scene.registry.answer = Unavailable("down")
+        await env.get(asked)
+    env.registry.answer = Unavailable("down")
     with pytest.raises(Unavailable):
-        await scene.get(asked)
+        await env.get(asked)
 
 
 async def test_a_registry_authorizes_only_manifests_that_it_has_sent(
-    scene: Scene, store: ManifestStore
+    env: Setup, store: ManifestStore
 ) -> None:
-    await scene.get(TAG, ClientCredentials("Basic a"))
+    await env.get(TAG, ClientCredentials("Basic a"))
     other = Repository("other.test", "any")
-    scene.registry.answer = replace(ANSWER, body=b"")
-    await scene.get(replace(HEAD, repository=other, reference=DIGEST))
+    env.registry.answer = replace(ANSWER, body=b"")
+    await env.get(replace(HEAD, repository=other, reference=DIGEST))
     with pytest.raises(Unavailable, match="empty response"):
-        await scene.get(replace(BY_DIGEST, repository=other))
-    scene.registry.answer = ANSWER
-    assert (await scene.get(replace(BY_DIGEST, repository=other))).body == BODY
-    scene.registry.answer = Unavailable("down")
-    assert (await scene.get(replace(BY_DIGEST, repository=other))).body == BODY
+        await env.get(replace(BY_DIGEST, repository=other))
+    env.registry.answer = ANSWER
+    assert (await env.get(replace(BY_DIGEST, repository=other))).body == BODY
+    env.registry.answer = Unavailable("down")
+    assert (await env.get(replace(BY_DIGEST, repository=other))).body == BODY
 
 
 @pytest.mark.parametrize("status", [401, 403, 404])
 @pytest.mark.parametrize("refused", [TAG, BY_DIGEST])
 async def test_a_denial_revokes_the_clients_permissions_by_tag_and_digest(
-    scene: Scene, refused: ManifestQuery, status: int
+    env: Setup, refused: ManifestQuery, status: int
 ) -> None:
     for reader in ("Basic a", "Basic b"):
-        await scene.get(TAG, ClientCredentials(reader))
-    scene.registry.answer = Denied("no", status=status, code="DENIED")
-    scene.now += 301
+        await env.get(TAG, ClientCredentials(reader))
+    env.registry.answer = Denied("no", status=status, code="DENIED")
+    env.now += 301
     with pytest.raises(Denied):
-        await scene.get(refused, ClientCredentials("Basic a"))
-    scene.registry.answer = Unavailable("down")
-    scene.now += 11
+        await env.get(refused, ClientCredentials("Basic a"))
+    env.registry.answer = Unavailable("down")
+    env.now += 11
     for asked in (TAG, BY_DIGEST):
         with pytest.raises(Unavailable):
-            await scene.get(asked, ClientCredentials("Basic a"))
-        assert (await scene.get(asked, ClientCredentials("Basic b"))).stale
+            await env.get(asked, ClientCredentials("Basic a"))
+        assert (await env.get(asked, ClientCredentials("Basic b"))).stale
 
 
-async def test_an_untrusted_seeder_cannot_authorize_a_stored_manifest(scene: Scene) -> None:
+async def test_an_untrusted_seeder_cannot_authorize_a_stored_manifest(env: Setup) -> None:
     """A node without a cluster key may name a private manifest's digest for any tag."""
-    await scene.get(BY_DIGEST, ClientCredentials("Basic a"))
-    scene.registry.answer = replace(ANSWER, body=b"", authorizes=False)
-    assert (await scene.get(HEAD)).digest == DIGEST
-    scene.registry.answer = Denied("no", status=401, code="UNAUTHORIZED")
+    await env.get(BY_DIGEST, ClientCredentials("Basic a"))
+    env.registry.answer = replace(ANSWER, body=b"", authorizes=False)
+    assert (await env.get(HEAD)).digest == DIGEST
+    env.registry.answer = Denied("no", status=401, code="UNAUTHORIZED")
     with pytest.raises(Denied):
-        await scene.get(BY_DIGEST)
+        await env.get(BY_DIGEST)
 
 
 MIB = 1 << 20

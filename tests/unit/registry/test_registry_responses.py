@@ -103,11 +103,11 @@ DIGEST = digest_of(BODY)
 OTHER = digest_of(b"other")
 
 
-def made(body: bytes | None, reference: str, told: str | None = None) -> Manifest:
-    """The manifest of a response with the digest header ``told``."""
+def made(body: bytes | None, reference: str, reported: str | None = None) -> Manifest:
+    """The manifest of a response with the digest header ``reported``."""
     headers = {"Content-Type": "application/vnd.oci.image.index.v1+json; charset=utf-8"}
-    if told is not None:
-        headers["Docker-Content-Digest"] = told
+    if reported is not None:
+        headers["Docker-Content-Digest"] = reported
     return manifest_response(headers, body, reference=reference, size=9, source="it")
 
 
@@ -119,15 +119,15 @@ def test_a_body_has_its_own_digest_and_size() -> None:
 
 
 @pytest.mark.parametrize(
-    ("body", "reference", "told"),
+    ("body", "reference", "reported"),
     [(BODY, OTHER, None), (BODY, OTHER, OTHER), (BODY, "v1", OTHER), (None, DIGEST, OTHER)],
 )
 def test_a_digest_that_does_not_fit_is_wrong_content(
-    body: bytes | None, reference: str, told: Digest | None
+    body: bytes | None, reference: str, reported: Digest | None
 ) -> None:
     """By reference or by header, by GET or by HEAD."""
     with pytest.raises(DigestMismatch):
-        made(body, reference, told)
+        made(body, reference, reported)
 
 
 def test_a_head_uses_its_digest_header_or_else_the_requested_digest() -> None:

@@ -41,14 +41,14 @@ REPOSITORY = Repository("r.test", "team/app")
 BODY = b"{}"
 BLOB = BlobRef(REPOSITORY, digest_of(BODY))
 SEEDERS = [Address("127.0.0.1", port) for port in (1, 2, 3)]
-YES = BlobPermission(size=1)
+ALLOWED = BlobPermission(size=1)
 OLD = BlobPermission(size=2, age_s=9.0, stale=True)
 OWN = basic("node", "own")
 DOWN = Unavailable("registry r.test: cannot connect")
 SILENT = NoResponse("registry r.test through proxy http://p.test:3128: no data for 4 s")
 
 
-def no(status: int) -> Denied:
+def denied(status: int) -> Denied:
     return Denied("no", status=status, code="X", retry_after="9")
 
 
@@ -59,8 +59,8 @@ class Gateway(RegistryApi):
         self.answer = answer
         self.own: RegistryLogin | None = None
         self.readers: list[Credentials] = []
-        self.doubted: list[str] = []
-        self.vouched: list[tuple[str, float]] = []
+        self.suspects: list[str] = []
+        self.alive: list[tuple[str, float]] = []
 
     async def check_blob(self, _: BlobRef, credentials: Credentials) -> BlobPermission:
         self.readers.append(credentials)
@@ -73,10 +73,10 @@ class Gateway(RegistryApi):
         return Manifest(digest=BLOB.digest, media_type="", size=info.size, stale=info.stale)
 
     def reported_silent(self, registry: str) -> None:
-        self.doubted.append(registry)
+        self.suspects.append(registry)
 
     def reported_alive(self, registry: str, age_s: float) -> None:
-        self.vouched.append((registry, age_s))
+        self.alive.append((registry, age_s))
 
     async def effective_credentials(self, _: str, credentials: Credentials) -> Credentials:
         return credentials
@@ -86,7 +86,7 @@ class Gateway(RegistryApi):
         return self.own
 
 
-class Scene:
+class Setup:
     """A node, the registry, and a gateway at each of three seeders."""
 
     def __init__(
@@ -98,12 +98,12 @@ class Scene:
         own: Sequence[Address] = (),
     ) -> None:
         self.registry = Gateway(BlobPermission(size=0))
-        self.gateways = {seeder: Gateway(YES) for seeder in SEEDERS}
+        self.gateways = {seeder: Gateway(ALLOWED) for seeder in SEEDERS}
         self.first, self.second, self.third = self.gateways.values()
         self.now = 7.0
         self.metrics = Metrics()
         self.keys: list[str] = []
-        self.relay = RegistryViaSeeder(
+        self.via_seeder = RegistryViaSeeder(
             cast(RegistryClient, self.registry),
             order=self._order,
             gateway_at=self.gateways.get,
@@ -119,74 +119,74 @@ class Scene:
 
 
 async def test_only_the_owner_of_the_repository_is_asked() -> None:
-    scene = Scene()
-    assert await scene.relay.check_blob(BLOB, NODE_CREDENTIALS) == YES
-    assert scene.keys == ["r.test/team/app"]
-    assert scene.first.readers == [ANONYMOUS]
-    assert not scene.second.readers + scene.registry.readers
+    env = Setup()
+    assert await env.via_seeder.check_blob(BLOB, NODE_CREDENTIALS) == ALLOWED
+    assert env.keys == ["r.test/team/app"]
+    assert env.first.readers == [ANONYMOUS]
+    assert not env.second.readers + env.registry.readers
 
 
 async def test_the_fallbacks_are_a_second_seeder_and_then_the_registry() -> None:
-    scene = Scene()
-    scene.first.answer = DOWN
-    assert await scene.relay.check_blob(BLOB, NODE_CREDENTIALS) == YES
-    scene.second.answer = DOWN
-    assert await scene.relay.check_blob(BLOB, NODE_CREDENTIALS) == BlobPermission(size=0)
-    assert (len(scene.first.readers), len(scene.second.readers)) == (2, 2)
-    assert scene.third.readers == []
-    assert by_label(scene.metrics.relays) == {"failed": 3, "answered": 1}
+    env = Setup()
+    env.first.answer = DOWN
+    assert await env.via_seeder.check_blob(BLOB, NODE_CREDENTIALS) == ALLOWED
+    env.second.answer = DOWN
+    assert await env.via_seeder.check_blob(BLOB, NODE_CREDENTIALS) == BlobPermission(size=0)
+    assert (len(env.first.readers), len(env.second.readers)) == (2, 2)
+    assert env.third.readers == []
+    assert by_label(env.metrics.relays) == {"failed": 3, "answered": 1}
 
 
 @pytest.mark.parametrize("status", [401, 403, 404, 429])
 async def test_a_trusted_seeders_denial_is_final(status: int) -> None:
-    scene = Scene()
-    scene.first.answer = no(status)
+    env = Setup()
+    env.first.answer = denied(status)
     with pytest.raises(Denied):
-        await scene.relay.check_blob(BLOB, NODE_CREDENTIALS)
-    assert not scene.second.readers + scene.registry.readers
+        await env.via_seeder.check_blob(BLOB, NODE_CREDENTIALS)
+    assert not env.second.readers + env.registry.readers
 
 
 async def test_a_stale_response_is_used_only_if_the_direct_request_fails() -> None:
-    scene = Scene()
-    scene.first.answer = OLD
-    assert await scene.relay.check_blob(BLOB, NODE_CREDENTIALS) == YES
-    scene.second.answer = OLD
-    assert await scene.relay.check_blob(BLOB, NODE_CREDENTIALS) == BlobPermission(size=0)
-    for trouble in (DOWN, no(429)):
-        scene.registry.answer = trouble
-        assert await scene.relay.check_blob(BLOB, NODE_CREDENTIALS) == OLD
-    scene.registry.answer = no(403)
+    env = Setup()
+    env.first.answer = OLD
+    assert await env.via_seeder.check_blob(BLOB, NODE_CREDENTIALS) == ALLOWED
+    env.second.answer = OLD
+    assert await env.via_seeder.check_blob(BLOB, NODE_CREDENTIALS) == BlobPermission(size=0)
+    for failure in (DOWN, denied(429)):
+        env.registry.answer = failure
+        assert await env.via_seeder.check_blob(BLOB, NODE_CREDENTIALS) == OLD
+    env.registry.answer = denied(403)
     with pytest.raises(Denied):
-        await scene.relay.check_blob(BLOB, NODE_CREDENTIALS)
+        await env.via_seeder.check_blob(BLOB, NODE_CREDENTIALS)
 
 
 @pytest.mark.parametrize("answer", [OLD, NoResponse("no data")], ids=["old", "none"])
 async def test_a_timeout_at_the_seeders_shortens_the_direct_timeout(
     answer: BlobPermission | EagleError,
 ) -> None:
-    scene = Scene()
-    scene.first.answer = scene.second.answer = answer
-    assert await scene.relay.check_blob(BLOB, NODE_CREDENTIALS) == BlobPermission(size=0)
-    assert set(scene.registry.doubted) == {"r.test"}
-    scene.first.answer = DOWN
-    scene.registry.doubted.clear()
-    scene.second.answer = YES
-    scene.registry.vouched.clear()
-    await scene.relay.check_blob(BLOB, NODE_CREDENTIALS)
-    assert scene.registry.doubted == []
-    assert scene.registry.vouched == [("r.test", 0.0)]
+    env = Setup()
+    env.first.answer = env.second.answer = answer
+    assert await env.via_seeder.check_blob(BLOB, NODE_CREDENTIALS) == BlobPermission(size=0)
+    assert set(env.registry.suspects) == {"r.test"}
+    env.first.answer = DOWN
+    env.registry.suspects.clear()
+    env.second.answer = ALLOWED
+    env.registry.alive.clear()
+    await env.via_seeder.check_blob(BLOB, NODE_CREDENTIALS)
+    assert env.registry.suspects == []
+    assert env.registry.alive == [("r.test", 0.0)]
 
 
 async def test_a_timeout_at_the_nodes_own_gateway_is_not_retried() -> None:
-    scene = Scene(own=SEEDERS[:1])
-    scene.first.answer = SILENT
+    env = Setup(own=SEEDERS[:1])
+    env.first.answer = SILENT
     with pytest.raises(NoResponse):
-        await scene.relay.check_blob(BLOB, NODE_CREDENTIALS)
-    assert not scene.second.readers + scene.registry.readers
-    scene = Scene(own=SEEDERS[1:2])
-    scene.first.answer, scene.second.answer = OLD, SILENT
-    assert await scene.relay.check_blob(BLOB, NODE_CREDENTIALS) == OLD
-    assert not scene.registry.readers
+        await env.via_seeder.check_blob(BLOB, NODE_CREDENTIALS)
+    assert not env.second.readers + env.registry.readers
+    env = Setup(own=SEEDERS[1:2])
+    env.first.answer, env.second.answer = OLD, SILENT
+    assert await env.via_seeder.check_blob(BLOB, NODE_CREDENTIALS) == OLD
+    assert not env.registry.readers
 
 
 @pytest.mark.parametrize(
@@ -202,30 +202,30 @@ async def test_a_failure_is_logged_once_and_counted_by_its_cause(
     error: EagleError, outcome: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO)
-    scene = Scene()
-    for scene.first.answer in (error, error, YES, YES):
-        await scene.relay.check_blob(BLOB, NODE_CREDENTIALS)
+    env = Setup()
+    for env.first.answer in (error, error, ALLOWED, ALLOWED):
+        await env.via_seeder.check_blob(BLOB, NODE_CREDENTIALS)
     assert caplog.messages == [
         f"registry r.test: request through seeder 127.0.0.1:1 failed: {error}",
         "registry r.test: requests through seeder 127.0.0.1:1 succeed again",
     ]
-    assert by_label(scene.metrics.relays) == {outcome: 2, "answered": 4}
+    assert by_label(env.metrics.relays) == {outcome: 2, "answered": 4}
 
 
 async def test_a_rate_limited_stale_response_is_used_at_once() -> None:
-    scene = Scene()
-    scene.first.answer = BlobPermission(size=2, stale=True, rate_limited=True)
-    assert (await scene.relay.check_blob(BLOB, NODE_CREDENTIALS)).rate_limited
-    assert not scene.second.readers + scene.registry.readers
+    env = Setup()
+    env.first.answer = BlobPermission(size=2, stale=True, rate_limited=True)
+    assert (await env.via_seeder.check_blob(BLOB, NODE_CREDENTIALS)).rate_limited
+    assert not env.second.readers + env.registry.readers
 
 
 @pytest.mark.parametrize("private", [False, True])
 async def test_credentials_leave_the_node_over_tls_only(private: bool) -> None:
     """Without a cluster key the registry is asked by the node itself."""
-    scene = Scene(private=private)
-    await scene.relay.check_blob(BLOB, ClientCredentials("Bearer a"))
-    assert scene.first.readers == ([ClientCredentials("Bearer a")] if private else [])
-    assert scene.registry.readers == ([] if private else [ClientCredentials("Bearer a")])
+    env = Setup(private=private)
+    await env.via_seeder.check_blob(BLOB, ClientCredentials("Bearer a"))
+    assert env.first.readers == ([ClientCredentials("Bearer a")] if private else [])
+    assert env.registry.readers == ([] if private else [ClientCredentials("Bearer a")])
 
 
 @pytest.mark.parametrize(
@@ -239,71 +239,71 @@ async def test_credentials_leave_the_node_over_tls_only(private: bool) -> None:
 async def test_the_nodes_password_is_forwarded_over_tls_but_never_an_identity_token(
     own: RegistryLogin, private: bool, gateway: list[Credentials], registry: list[Credentials]
 ) -> None:
-    scene = Scene(private=private)
-    scene.registry.own = own
-    await scene.relay.check_blob(BLOB, NODE_CREDENTIALS)
-    assert (scene.first.readers, scene.registry.readers) == (gateway, registry)
+    env = Setup(private=private)
+    env.registry.own = own
+    await env.via_seeder.check_blob(BLOB, NODE_CREDENTIALS)
+    assert (env.first.readers, env.registry.readers) == (gateway, registry)
 
 
 async def test_tags_can_bypass_the_seeders_while_digests_use_them() -> None:
-    scene = Scene(tags=False)
+    env = Setup(tags=False)
     asked = ManifestQuery(repository=REPOSITORY, reference=Tag("latest"), method="GET")
-    await scene.relay.manifest(asked)
-    assert (scene.first.readers, scene.registry.readers) == ([], [NODE_CREDENTIALS])
+    await env.via_seeder.manifest(asked)
+    assert (env.first.readers, env.registry.readers) == ([], [NODE_CREDENTIALS])
     by_digest = ManifestQuery(repository=REPOSITORY, reference=BLOB.digest, method="GET")
-    await scene.relay.manifest(by_digest)
-    assert (scene.first.readers, scene.registry.readers) == ([ANONYMOUS], [NODE_CREDENTIALS])
+    await env.via_seeder.manifest(by_digest)
+    assert (env.first.readers, env.registry.readers) == ([ANONYMOUS], [NODE_CREDENTIALS])
 
 
 async def test_a_repository_bypasses_the_seeders_for_a_while_after_a_push() -> None:
-    scene = Scene()
+    env = Setup()
     other = BlobRef(Repository("r.test", "other"), BLOB.digest)
-    scene.relay.repository_changed(REPOSITORY)
-    await scene.relay.check_blob(BLOB, NODE_CREDENTIALS)
-    await scene.relay.check_blob(other, NODE_CREDENTIALS)
-    assert (scene.first.readers, scene.registry.readers) == ([ANONYMOUS], [NODE_CREDENTIALS])
-    scene.now += CHANGED_S
-    await scene.relay.check_blob(BLOB, NODE_CREDENTIALS)
-    assert len(scene.first.readers) == 2
+    env.via_seeder.repository_changed(REPOSITORY)
+    await env.via_seeder.check_blob(BLOB, NODE_CREDENTIALS)
+    await env.via_seeder.check_blob(other, NODE_CREDENTIALS)
+    assert (env.first.readers, env.registry.readers) == ([ANONYMOUS], [NODE_CREDENTIALS])
+    env.now += CHANGED_S
+    await env.via_seeder.check_blob(BLOB, NODE_CREDENTIALS)
+    assert len(env.first.readers) == 2
 
 
 async def test_a_file_url_is_checked_directly() -> None:
-    scene = Scene()
-    await scene.relay.check_blob(BlobRef(REPOSITORY, BLOB.digest, "/files/x"), NODE_CREDENTIALS)
-    assert scene.first.readers == []
+    env = Setup()
+    await env.via_seeder.check_blob(BlobRef(REPOSITORY, BLOB.digest, "/files/x"), NODE_CREDENTIALS)
+    assert env.first.readers == []
 
 
 async def test_an_anonymous_request_never_uses_the_nodes_login() -> None:
-    scene = Scene(private=True)
-    scene.registry.own = OWN
-    await scene.relay.check_blob(BLOB, ANONYMOUS)
-    assert scene.first.readers == [ANONYMOUS]
-    for gateway in scene.gateways.values():
+    env = Setup(private=True)
+    env.registry.own = OWN
+    await env.via_seeder.check_blob(BLOB, ANONYMOUS)
+    assert env.first.readers == [ANONYMOUS]
+    for gateway in env.gateways.values():
         gateway.answer = DOWN
-    await scene.relay.check_blob(BLOB, ANONYMOUS)
-    assert scene.registry.readers == [ANONYMOUS]
+    await env.via_seeder.check_blob(BLOB, ANONYMOUS)
+    assert env.registry.readers == [ANONYMOUS]
 
 
 async def test_an_untrusted_seeder_is_not_asked_for_blob_permissions() -> None:
-    scene = Scene(named=())
-    assert await scene.relay.check_blob(BLOB, NODE_CREDENTIALS) == BlobPermission(size=0)
-    assert scene.first.readers + scene.second.readers == []
-    scene = Scene(named=(), private=True)
-    assert await scene.relay.check_blob(BLOB, NODE_CREDENTIALS) == YES
+    env = Setup(named=())
+    assert await env.via_seeder.check_blob(BLOB, NODE_CREDENTIALS) == BlobPermission(size=0)
+    assert env.first.readers + env.second.readers == []
+    env = Setup(named=(), private=True)
+    assert await env.via_seeder.check_blob(BLOB, NODE_CREDENTIALS) == ALLOWED
 
 
 @pytest.mark.parametrize("status", [401, 403, 404, 429])
 async def test_an_untrusted_seeders_denial_is_final_only_for_a_rate_limit(status: int) -> None:
-    scene = Scene(named=())
-    scene.first.answer = no(status)
+    env = Setup(named=())
+    env.first.answer = denied(status)
     query = ManifestQuery(repository=REPOSITORY, reference=Tag("1"), method="HEAD")
     if status == 429:
         with pytest.raises(Denied):
-            await scene.relay.manifest(query)
+            await env.via_seeder.manifest(query)
     else:
-        assert (await scene.relay.manifest(query)).size == 0
-    assert len(scene.registry.readers) == (status != 429)
-    assert scene.second.readers == []
+        assert (await env.via_seeder.manifest(query)).size == 0
+    assert len(env.registry.readers) == (status != 429)
+    assert env.second.readers == []
 
 
 FILE = FileRef("files.example", "/a.bin")
@@ -333,7 +333,7 @@ class Scripted:
             yield FOUND
 
 
-def looks(
+def resolver_of(
     own: Scripted,
     others: list[Scripted],
     *,
@@ -355,7 +355,7 @@ def looks(
     )
 
 
-async def told(
+async def reported(
     made: FilesViaSeeder, credentials: Credentials = NODE_CREDENTIALS, file: FileRef = FILE
 ) -> ResolveFileReply:
     """The last reply."""
@@ -364,7 +364,7 @@ async def told(
 
 async def test_only_the_owner_resolves_a_file() -> None:
     own, owner, next_one = Scripted(), Scripted(), Scripted()
-    assert await told(looks(own, [owner, next_one])) == FOUND
+    assert await reported(resolver_of(own, [owner, next_one])) == FOUND
     assert (own.asked, owner.asked, next_one.asked) == ([], [NODE_CREDENTIALS], [])
 
 
@@ -380,33 +380,35 @@ async def test_only_the_owner_resolves_a_file() -> None:
 async def test_the_fallbacks_for_a_file_are_a_second_seeder_and_then_this_node(
     broken: Scripted,
 ) -> None:
-    own, stand_in = Scripted(), Scripted()
-    assert await told(looks(own, [broken, stand_in])) == FOUND
+    own, fallback = Scripted(), Scripted()
+    assert await reported(resolver_of(own, [broken, fallback])) == FOUND
     assert own.asked == []
     third = Scripted()
-    assert await told(looks(own, [broken, broken, third])) == FOUND
+    assert await reported(resolver_of(own, [broken, broken, third])) == FOUND
     assert (own.asked, third.asked) == ([NODE_CREDENTIALS], [])
 
 
 async def test_a_denial_of_a_file_is_final() -> None:
     own = Scripted()
     with pytest.raises(Denied):
-        await told(looks(own, [Scripted(Denied("no", status=403, code="DENIED"))]))
+        await reported(resolver_of(own, [Scripted(Denied("no", status=403, code="DENIED"))]))
     assert own.asked == []
 
 
 async def test_this_nodes_error_is_raised_if_all_resolvers_fail() -> None:
     with pytest.raises(Unavailable, match="no route"):
-        await told(looks(Scripted(Unavailable("no route")), [Scripted(Unavailable("down"))]))
+        await reported(
+            resolver_of(Scripted(Unavailable("no route")), [Scripted(Unavailable("down"))])
+        )
 
 
 async def test_only_client_credentials_are_forwarded_and_only_with_a_cluster_key() -> None:
     own, owner = Scripted(), Scripted()
-    await told(looks(own, [owner]), ME)
+    await reported(resolver_of(own, [owner]), ME)
     assert (own.asked, owner.asked) == ([ME], [])
-    await told(looks(own, [owner], private=True), ME)
+    await reported(resolver_of(own, [owner], private=True), ME)
     assert owner.asked == [ME]
-    await told(looks(own, [owner], private=True, login=basic("u", "p")))
+    await reported(resolver_of(own, [owner], private=True, login=basic("u", "p")))
     assert own.asked == [ME, NODE_CREDENTIALS]
     assert owner.asked == [ME]
 
@@ -414,13 +416,13 @@ async def test_only_client_credentials_are_forwarded_and_only_with_a_cluster_key
 async def test_signed_urls_are_forwarded_like_credentials() -> None:
     signed = FileRef("files.example", "/a.bin?X-Amz-Signature=5f")
     own, owner = Scripted(), Scripted()
-    await told(looks(own, [owner]), file=signed)
+    await reported(resolver_of(own, [owner]), file=signed)
     assert (own.asked, owner.asked) == ([NODE_CREDENTIALS], [])
-    await told(looks(own, [owner], private=True), file=signed)
+    await reported(resolver_of(own, [owner], private=True), file=signed)
     assert owner.asked == [NODE_CREDENTIALS]
 
 
 async def test_a_seeder_skips_the_seeders_that_rank_after_it() -> None:
     own = Scripted()
-    assert await told(looks(own, [own, Scripted(Unavailable("down"))])) == FOUND
+    assert await reported(resolver_of(own, [own, Scripted(Unavailable("down"))])) == FOUND
     assert own.asked == [NODE_CREDENTIALS]

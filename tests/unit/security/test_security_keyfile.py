@@ -33,15 +33,15 @@ def _spoil(path: Path) -> None:
 
 async def test_a_changed_file_calls_each_callback_once(path: Path) -> None:
     file = ClusterKeyFile(path)
-    told: list[KeyRing] = []
-    file.on_change.append(told.append)
+    reported: list[KeyRing] = []
+    file.on_change.append(reported.append)
     await file.reload()
-    assert told == []
+    assert reported == []
     ring = KeyRing(primary=new_key().primary, others=(file.keys.primary,))
     replace_key_file(path, ring)
     await file.reload()
     await file.reload()
-    assert told == [ring]
+    assert reported == [ring]
     assert file.keys == ring
 
 

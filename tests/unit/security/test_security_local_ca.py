@@ -31,12 +31,12 @@ NOW = datetime.datetime.now(datetime.UTC).replace(microsecond=0)
 
 
 def shake_hands(
-    leaves: HostCertificates, host: str, *, ca: LocalCa, named: str | None = None
+    certificates: HostCertificates, host: str, *, ca: LocalCa, named: str | None = None
 ) -> str:
     """The serial number that a client of ``host`` sees once it has verified; or `ssl.SSLError`."""
     client_context = ssl.create_default_context(cadata=ca.pem.decode())
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
-    server = leaves.context(host).wrap_bio(to_server, to_client, server_side=True)
+    server = certificates.context(host).wrap_bio(to_server, to_client, server_side=True)
     client = client_context.wrap_bio(to_client, to_server, server_hostname=named or host)
     done: set[ssl.SSLObject] = set()
     while len(done) < 2:
@@ -118,21 +118,21 @@ def test_a_hello_that_names_another_host_is_refused() -> None:
 def test_certificates_are_cached_and_renewed_before_they_expire() -> None:
     now = NOW - HOST_VALID_FOR / 2
     ca = create(["ghcr.io"], now=now)
-    leaves = HostCertificates(ca, clock=lambda: now)
-    first = shake_hands(leaves, "ghcr.io", ca=ca)
-    assert shake_hands(leaves, "ghcr.io", ca=ca) == first
+    certificates = HostCertificates(ca, clock=lambda: now)
+    first = shake_hands(certificates, "ghcr.io", ca=ca)
+    assert shake_hands(certificates, "ghcr.io", ca=ca) == first
     now += HOST_VALID_FOR / 2
-    assert shake_hands(leaves, "ghcr.io", ca=ca) != first
+    assert shake_hands(certificates, "ghcr.io", ca=ca) != first
 
 
 def test_the_certificate_cache_is_bounded() -> None:
     """A wildcard matches an unlimited number of names."""
     ca = create(["example.com"], now=NOW)
-    leaves = HostCertificates(ca)
-    first = leaves.context("a.example.com")
+    certificates = HostCertificates(ca)
+    first = certificates.context("a.example.com")
     for number in range(256):
-        leaves.context(f"n{number}.example.com")
-    assert leaves.context("a.example.com") is not first
+        certificates.context(f"n{number}.example.com")
+    assert certificates.context("a.example.com") is not first
 
 
 def test_the_file_is_private_and_reads_back(tmp_path: Path) -> None:
@@ -173,7 +173,7 @@ def test_a_malformed_file_is_named_without_its_content(tmp_path: Path) -> None:
     assert "secret" not in str(caught.value)
 
 
-async def lack(file: LocalCaFile, host: str = "ghcr.io") -> str:
+async def why_unusable(file: LocalCaFile, host: str = "ghcr.io") -> str:
     """Why a host cannot be intercepted; empty if it can."""
     try:
         await file.certificates(host)
@@ -186,27 +186,27 @@ async def test_a_running_node_reloads_the_file(tmp_path: Path) -> None:
     """The CA is created, trusted, damaged, replaced and removed. Each error names the remedy."""
     path = tmp_path / "local-ca.pem"
     file = LocalCaFile(path)
-    assert f"ca init --data-dir {tmp_path}" in await lack(file)
+    assert f"ca init --data-dir {tmp_path}" in await why_unusable(file)
     one = create(["ghcr.io"], now=NOW)
     save(one, path)
-    assert f"ca trust --data-dir {tmp_path}" in await lack(file)
+    assert f"ca trust --data-dir {tmp_path}" in await why_unusable(file)
     mark_trusted(one, path)
     first = await file.certificates("ghcr.io")
     assert await file.certificates("ghcr.io") is first
-    assert "--replace" in await lack(file, "quay.io")
+    assert "--replace" in await why_unusable(file, "quay.io")
     path.chmod(0o644)
-    assert "chmod 600" in await lack(file)
+    assert "chmod 600" in await why_unusable(file)
     other = create(["ghcr.io"], now=NOW)
     save(other, path)
-    assert "ca trust" in await lack(file)
+    assert "ca trust" in await why_unusable(file)
     mark_trusted(other, path)
     both = await asyncio.gather(file.certificates("ghcr.io"), file.certificates("ghcr.io"))
     assert both[0] is both[1]
     assert both[0].ca.pem == other.pem
     unmark_trusted(path)
-    assert "ca trust" in await lack(file)
+    assert "ca trust" in await why_unusable(file)
     path.unlink()
-    assert "--replace" not in await lack(file)
+    assert "--replace" not in await why_unusable(file)
 
 
 async def test_an_expired_ca_is_not_used_and_the_log_warns_in_advance(
@@ -217,10 +217,10 @@ async def test_an_expired_ca_is_not_used_and_the_log_warns_in_advance(
     made = create(["ghcr.io"], now=NOW)
     save(made, path)
     mark_trusted(made, path)
-    assert await lack(LocalCaFile(path, clock=lambda: now)) == ""
+    assert await why_unusable(LocalCaFile(path, clock=lambda: now)) == ""
     assert "expires on" not in caplog.text
     now = made.expires - datetime.timedelta(days=30)
-    assert await lack(LocalCaFile(path, clock=lambda: now)) == ""
+    assert await why_unusable(LocalCaFile(path, clock=lambda: now)) == ""
     assert f"expires on {made.expires:%Y-%m-%d}" in caplog.text
     now = made.expires
-    assert "has expired" in await lack(LocalCaFile(path, clock=lambda: now))
+    assert "has expired" in await why_unusable(LocalCaFile(path, clock=lambda: now))

@@ -109,23 +109,23 @@ def test_nodes_of_a_cluster_exchange_a_torrent(torrent: bytes, tmp_path: Path) -
         assert (tmp_path / "leech" / NAME).read_bytes() == CONTENT
 
 
-@pytest.mark.parametrize("dialling", [True, False], ids=["it dials", "it is dialled"])
+@pytest.mark.parametrize("connecting", [True, False], ids=["outgoing", "incoming"])
 def test_a_node_of_another_cluster_gets_nothing(
-    torrent: bytes, tmp_path: Path, dialling: bool
+    torrent: bytes, tmp_path: Path, connecting: bool
 ) -> None:
     """A node that has the metainfo, but a certificate of another CA, fails the handshake."""
-    with _Node() as seeder, _Node() as thief:
+    with _Node() as seeder, _Node() as non_member:
         files = node_identity(KEY).torrent_identity()
         seeding = seeder.add(torrent, tmp_path / "seed", files, seed=True)
-        stealing = thief.add(
+        non_member_torrent = non_member.add(
             torrent, tmp_path / "thief", node_identity(FOREIGN).torrent_identity(), seed=False
         )
-        if dialling:
-            stealing.connect_peer(("127.0.0.1", seeder.port))
+        if connecting:
+            non_member_torrent.connect_peer(("127.0.0.1", seeder.port))
         else:
-            seeding.connect_peer(("127.0.0.1", thief.port))
-        (thief if dialling else seeder).wait(_is_ssl_failure)
-        assert stealing.status().total_payload_download == 0
+            seeding.connect_peer(("127.0.0.1", non_member.port))
+        (non_member if connecting else seeder).wait(_is_ssl_failure)
+        assert non_member_torrent.status().total_payload_download == 0
         assert seeding.status().total_payload_upload == 0
 
 
