@@ -412,6 +412,9 @@ class PreheatService:
     async def _save(self, job: PreheatJob) -> None:
         job = replace(job, updated_at=wall_clock())
         self._jobs[job.id] = job
+        for number in self._jobs.keys() - self._running.keys():
+            if number <= job.id - MAX_HISTORY:
+                del self._jobs[number]
         await self._store.save(job)
         self._on_change(job)
 

@@ -141,15 +141,16 @@ def _decoded(body: bytes) -> dict[str, Any]:
     return document
 
 
-def _lowered(value: Any) -> Any:
+def _lowered(value: Any, depth: int = 4) -> Any:
     """Lower the first letter of the keys, as distribution writes them, down to ``depth``."""
     match value:
-        case dict():
+        case dict() if depth:
             return {
-                str(key)[:1].lower() + str(key)[1:]: _lowered(each) for key, each in value.items()
+                str(key)[:1].lower() + str(key)[1:]: _lowered(each, depth - 1)
+                for key, each in value.items()
             }
-        case list():
-            return [_lowered(each) for each in value]
+        case list() if depth:
+            return [_lowered(each, depth - 1) for each in value]
     return value
 
 
@@ -204,7 +205,7 @@ def _dragonfly_request(url: str, others: Mapping[Any, Any]) -> DragonflyRequest:
     if not isinstance(route, ManifestRoute) or not parsed.host:
         raise UsageError(f"args.url: {url[:200]!r} is not a manifest URL")
     scope, headers = others.get("scope", ""), others.get("headers")
-    if scope not in _SCOPES:
+    if not isinstance(scope, str) or scope not in _SCOPES:
         raise UsageError(f"args.scope: {str(scope)[:40]!r} is none of {', '.join(_SCOPES)[2:]}")
     found = headers if isinstance(headers, dict) else {}
     presented = next((v for k, v in found.items() if str(k).lower() == "authorization"), None)

@@ -14,6 +14,7 @@ import pytest
 
 from eagle_node.api.client import ApiClient, ApiRefused
 from eagle_node.api.schema import PreheatJob, decode
+from eagle_node.preheat.jobs import MAX_HISTORY
 from tests.support import http
 from tests.support.images import many_layers_image, push
 from tests.support.node import Node, eagle_node
@@ -184,6 +185,16 @@ async def test_invalid_images_nodes_and_platforms_are_reported(tmp_path: Path) -
             ):
                 with pytest.raises(CommandFailed, match=reported):
                     await run(command(node, *arguments))
+
+
+async def test_a_running_node_forgets_its_oldest_jobs(tmp_path: Path) -> None:
+    async with (
+        eagle_node(tmp_path, "--only-configured-registries") as node,
+        ApiClient(node.api_url) as api,
+    ):
+        for number in range(MAX_HISTORY + 5):
+            await api.preheat(f"{NAME}/app:{number}")
+        assert len((await api.preheat_jobs()).jobs) == MAX_HISTORY
 
 
 async def _moving(node: Node) -> bool:

@@ -190,3 +190,12 @@ def test_the_rate_limiter_allows_a_burst_and_then_a_steady_rate() -> None:
         limiter.take()
     with pytest.raises(ApiError):
         limiter.take()
+
+
+def test_a_scope_that_is_not_a_string_is_a_usage_error() -> None:
+    with pytest.raises(UsageError, match=r"args\.scope"):
+        parse_dragonfly(dragonfly_request(scope=[]))
+
+
+def test_deeply_nested_kraken_events_are_ignored() -> None:
+    assert parse_kraken(b'{"Events": ' + b"[" * 700 + b"]" * 700 + b"}") == []
