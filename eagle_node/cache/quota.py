@@ -124,6 +124,8 @@ class CachedBlobs:
 
     def blobs_to_evict(self, needed: int) -> list[Digest]:
         """The blobs to evict for ``needed`` bytes, oldest first. They may not be enough."""
+        if needed <= 0:  # the usual case, which must not sort the whole cache
+            return []
         chosen: list[Digest] = []
         for digest, blob in self.by_use().items():
             if needed <= 0:
