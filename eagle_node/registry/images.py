@@ -34,7 +34,7 @@ from eagle_node.registry.names import (
     parse_registry,
     parse_repository_name,
 )
-from eagle_node.registry.responses import INDEXES, MANIFESTS, Manifest
+from eagle_node.registry.responses import DOCKER_LIST, MANIFESTS, OCI_INDEX, Manifest
 
 
 class ImageReference(Struct, frozen=True):
@@ -311,7 +311,7 @@ def _entry(descriptor: Any) -> IndexEntry:
                 return IndexEntry(
                     digest=parse_digest(text),
                     platform=_platform(others.get("platform")),
-                    is_index=others.get("mediaType") in INDEXES,
+                    is_index=others.get("mediaType") in (OCI_INDEX, DOCKER_LIST),
                 )
             except BadDigest as error:
                 raise Unavailable(f"the registry sent a broken index: {error}") from error
@@ -496,6 +496,10 @@ async def _config(
         return b""
     blob = BlobRef(image.repository, named.digest)
     async with registry_client.open_blob(blob, credentials=credentials) as stream:
+        if stream.size > named.size:
+            raise Unavailable(
+                f"{blob} has {stream.size} bytes, but its descriptor says {named.size}"
+            )
         content = b"".join([chunk async for chunk in stream.chunks()])
     if digest_of(content) != named.digest:
         raise DigestMismatch(f"{image.repository.registry} sent other bytes than {blob}")

@@ -18,6 +18,7 @@ from eagle_node.registry.authorization import BlobPermission
 from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.credentials import ANONYMOUS, NODE_CREDENTIALS
 from eagle_node.registry.files import FileRef, FileState
+from eagle_node.registry.images import parse_image, resolve_image
 from eagle_node.registry.responses import BlobStream
 from tests.integration.registry.origin import (
     BLOB,
@@ -482,3 +483,19 @@ async def test_a_cancelled_read_closes_its_connection() -> None:
             await left.wait()
             await asyncio.wait([reader])
     assert reader.cancelled()
+
+
+async def test_a_config_that_is_larger_than_its_descriptor_is_not_read() -> None:
+    async def registry(request: web.Request) -> web.StreamResponse:
+        if "/blobs/" in request.path:
+            return web.Response(body=CONTENT)
+        config = {"mediaType": "config", "digest": BLOB.digest, "size": 2}
+        return web.json_response({"config": config, "layers": []})
+
+    image, metrics = parse_image("team/app", default_registry=NAME), Metrics()
+    async with serving(registry) as origin, client_for(at(origin), metrics=metrics) as client:
+        with pytest.raises(Unavailable, match="its descriptor says 2"):
+            await resolve_image(
+                client, image, platform="linux/amd64", credentials=ANONYMOUS, strict=True
+            )
+    assert total(metrics.registry_bytes) < 1000

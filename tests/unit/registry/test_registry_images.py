@@ -354,3 +354,8 @@ def test_a_config_may_name_no_platform(body: bytes) -> None:
     assert not config_platform(body)
     config = {"os": "linux", "architecture": "arm", "variant": "v7"}
     assert config_platform(json.dumps(config).encode()) == "linux/arm/v7"
+
+
+def test_an_entry_whose_media_type_is_not_a_string_is_not_an_index() -> None:
+    body = json.dumps({"manifests": [{"digest": DIGEST, "mediaType": []}]}).encode()
+    assert [entry.is_index for entry in index_entries(body) or ()] == [False]
