@@ -18,6 +18,7 @@ import os
 import shutil
 import tempfile
 from collections.abc import Iterable, Iterator, Mapping
+from functools import lru_cache
 from pathlib import Path
 from typing import BinaryIO, cast
 
@@ -135,6 +136,7 @@ def segment_name(digest: Digest, index: int) -> str:
     return f"{digest_hex(digest)}.{index:04d}"
 
 
+@lru_cache(maxsize=256)  # every cache hit needs it, and pathlib is slow
 def blob_directory(root: Path, digest: Digest) -> BlobDirectory:
     """The directory of ``digest`` under the cache's ``root``."""
     name = digest_hex(digest)

@@ -296,7 +296,7 @@ class Proxy:
                 kind = type(route).__name__.removesuffix("Route").lower()
                 response = self._check.handle(request, route)
                 if response is None:
-                    response = await self._mirror_or_refuse(request, route)
+                    response = await self._mirror(request, route)
             status = response.status
             return response
         except EagleError as error:
@@ -338,25 +338,22 @@ class Proxy:
         )
         return await self._resolver.handle(request, file)
 
-    async def _mirror_or_refuse(self, request: web.BaseRequest, route: Route) -> web.StreamResponse:
-        try:
-            return await self._mirror(request, route)
-        except Denied as error:
-            raise with_login_hint(error, request, route, _registry(route)) from error
-
     async def _mirror(self, request: web.BaseRequest, route: Route) -> web.StreamResponse:
         async def forward(request: web.BaseRequest) -> web.StreamResponse:
             return await self._reverse_proxy.mirror(request, _registry(route), route)
 
-        match route:
-            case BlobRoute(blob) if request.method == hdrs.METH_HEAD:
-                fetch_size = self._reverse_proxy.size if may_push(request) else None
-                return await self._blobs.head(request, blob, fetch_size)
-            case BlobRoute(blob) if request.method == hdrs.METH_GET:
-                return await self._blobs.get(request, blob, forward)
-            case ManifestRoute() if request.method in READ_METHODS:
-                return await self._manifests.handle(request, route, forward)
-        response = await forward(request)
+        try:
+            match route:
+                case BlobRoute(blob) if request.method == hdrs.METH_HEAD:
+                    fetch_size = self._reverse_proxy.size if may_push(request) else None
+                    return await self._blobs.head(request, blob, fetch_size)
+                case BlobRoute(blob) if request.method == hdrs.METH_GET:
+                    return await self._blobs.get(request, blob, forward)
+                case ManifestRoute() if request.method in READ_METHODS:
+                    return await self._manifests.handle(request, route, forward)
+            response = await forward(request)
+        except Denied as error:
+            raise with_login_hint(error, request, route, _registry(route)) from error
         self._write_observer.forget_after_write(request, route, request.query, response.status)
         return response
 

@@ -10,7 +10,7 @@ import hashlib
 import json
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass, field, replace
 from typing import Any
 from urllib.parse import urlencode
@@ -353,22 +353,17 @@ class Authenticator:
             _MAX_REMEMBERED_CHALLENGES
         )
 
-    @asynccontextmanager
-    async def send(
+    def send(
         self, request: RegistryRequest, *, protection_space: str, credentials: Credentials
-    ) -> AsyncIterator[Reply]:
+    ) -> AbstractAsyncContextManager[Reply]:
         """The registry's response. It is a 401 only if the challenge could not be met.
 
         Challenges are cached by ``protection_space``, a repository name or a path. Rate-limited
         credentials are refused without a request.
         """
-
-        async def send(admitted: RegistryRequest) -> Reply:
-            return await self._open(admitted, protection_space, credentials)
-
-        effective = await self.effective_credentials(request.endpoint.name, credentials)
-        async with self._send_if_healthy(request, effective, send) as reply:
-            yield reply
+        return self._send_if_healthy(
+            request, credentials, lambda each: self._open(each, protection_space, credentials)
+        )
 
     async def effective_credentials(self, registry: str, credentials: Credentials) -> Credentials:
         """The credentials that the registry will see: a node without a login is anonymous."""
@@ -380,13 +375,11 @@ class Authenticator:
             return credentials  # the error is raised when the login is used
         return ANONYMOUS if own is None else credentials
 
-    @asynccontextmanager
-    async def send_as_is(
+    def send_as_is(
         self, request: RegistryRequest, *, credentials: Credentials
-    ) -> AsyncIterator[Reply]:
+    ) -> AbstractAsyncContextManager[Reply]:
         """Send a request whose headers already contain ``credentials``."""
-        async with self._send_if_healthy(request, credentials, self._transport.open) as reply:
-            yield reply
+        return self._send_if_healthy(request, credentials, self._transport.open)
 
     @asynccontextmanager
     async def _send_if_healthy(
@@ -397,6 +390,7 @@ class Authenticator:
     ) -> AsyncIterator[Reply]:
         """Send the request if `RegistryHealth` admits it, and record the result there."""
         registry = request.endpoint.name
+        credentials = await self.effective_credentials(registry, credentials)
         if request.method in READ_METHODS:
             permit = self._health.admit(registry, credentials)
         else:

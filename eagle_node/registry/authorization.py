@@ -350,10 +350,11 @@ class AuthorizationMemory:
         A signed URL is a credential too, so its query is included.
         """
         # Each file URL has its own permissions.
-        scope = blob.permission_key if blob.url_path else blob.permission_key[:2]
+        names = blob.permission_key
+        scope = names if blob.url_path else names[:2]
         hashed = self._hashed(*scope, credentials=credentials)
         group = hashed.digest()[:_GROUP_SIZE]
-        hashed.update(blob.permission_key[2].encode())
+        hashed.update(names[2].encode())
         return AuthorizationKey(group + hashed.digest())
 
     def fingerprint(self, *parts: str, credentials: Credentials) -> AuthorizationKey:
@@ -494,7 +495,7 @@ class AuthorizationCache:
         self._aliases = aliases
         self._metrics = metrics
         self._memory = memory
-        self._in_flight: SingleFlight[AuthorizationKey, BlobPermission] = SingleFlight(
+        self._in_flight: SingleFlight[tuple[BlobRef, Credentials], BlobPermission] = SingleFlight(
             "authorization check"
         )
         self.get = memory.get
@@ -523,7 +524,7 @@ class AuthorizationCache:
             credentials = await self.effective_credentials(blob, credentials)
             if (known := self._memory.get(blob, credentials)) is not None:
                 return known
-            key = self._memory.key(blob, credentials)
+            key = (blob, credentials)
             return await self._in_flight.run(
                 key, lambda: self._check_at_registry(blob, credentials)
             )

@@ -201,7 +201,7 @@ REDIRECTS = frozenset({301, 302, 303, 307, 308})
 
 def same_origin(one: URL, other: URL) -> bool:
     """Whether scheme, host and port are equal, so that both may get the same credentials."""
-    return _origin(one) == _origin(other)
+    return one is other or _origin(one) == _origin(other)
 
 
 def next_url(seen: Sequence[URL], location: str, *, may_leave_tls: bool = False) -> URL:

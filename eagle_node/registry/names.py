@@ -10,6 +10,7 @@ import json
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import ClassVar, NewType
 
 from msgspec import Struct
@@ -107,6 +108,7 @@ class BlobRef:
         return f"{self.repository}@{self.digest}"
 
 
+@lru_cache(maxsize=256)
 def parse_registry(text: str) -> str:
     """The registry that ``host[:port]`` names, in lower case, Docker Hub's aliases resolved.
 

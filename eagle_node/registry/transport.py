@@ -14,6 +14,7 @@ import ssl
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import Self
 
@@ -407,13 +408,13 @@ class Transport:
         assert self._sessions, "used outside of its `async with`"
         proxy, named_by = self._route(request)
         name = request.name if proxy is None else f"{request.name} through proxy {proxy}"
+        own = same_origin(request.url, request.endpoint.base)
         context = None
         if request.url.scheme == "https":
-            own = same_origin(request.url, request.endpoint.base)
             context = await self._tls.context(request.endpoint, own=own)
         headers = CIMultiDict(request.headers)
         headers.setdefault("User-Agent", self._user_agent)
-        if (identifier := request_id.get()) and same_origin(request.url, request.endpoint.base):
+        if (identifier := request_id.get()) and own:
             headers[REQUEST_ID_HEADER] = valid_request_id(identifier)
         if proxy is not None and context is None:  # for HTTPS they go in the CONNECT only
             headers.update(proxy.headers)
@@ -429,7 +430,7 @@ class Transport:
                 span("registry request", "client", attributes),
                 translated(name, timeout_s, registry=request.endpoint.name),
             ):
-                _trace(request, headers)
+                _trace(headers, own=own)
                 response = await self._sessions[named_by].request(
                     request.method,
                     request.url,
@@ -456,7 +457,7 @@ class Transport:
             self._log_unreachable(request.url.authority, error)
             raise error from error.__cause__
         self._log_reachable(request.url.authority)
-        if sum(len(name) + len(value) for name, value in response.raw_headers) > _MAX_HEADERS_SIZE:
+        if sum(map(len, chain(*response.raw_headers))) > _MAX_HEADERS_SIZE:
             response.close()
             raise Unavailable(f"{request.name} sent more than {_MAX_HEADERS_SIZE} bytes of headers")
         assert isinstance(response, _RegistryResponse)
@@ -496,9 +497,9 @@ def translated(name: str, timeout_s: float, *, registry: str = "NAME") -> Iterat
         raise Unavailable(f"{name}: {_reason(error, registry)}") from error
 
 
-def _trace(request: RegistryRequest, headers: CIMultiDict[str]) -> None:
+def _trace(headers: CIMultiDict[str], *, own: bool) -> None:
     """Send trace headers to the registry, but not to redirect targets."""
-    if not same_origin(request.url, request.endpoint.base):
+    if not own:
         for name in TRACE_HEADERS:
             headers.popall(name, None)
     elif trace := trace_headers():

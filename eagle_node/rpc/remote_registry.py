@@ -133,10 +133,12 @@ class RegistryViaSeeder(RegistryApi):
     ) -> T:
         registry = repository.registry
         forwarded = await self._forwardable(registry, credentials)
+        if forwarded is None:
+            return await request(self._registry_client, credentials)
         stale: T | None = None
         for seeder in self._order(str(repository))[:MAX_SEEDERS]:
             gateway = self._gateway_at(seeder) if may_use(seeder) else None
-            if gateway is None or forwarded is None:
+            if gateway is None:
                 continue
             try:
                 response = await request(gateway, forwarded)
