@@ -44,7 +44,7 @@ class BlobDirectory(Struct, frozen=True):
 
     def segment(self, index: int) -> Path:
         """The file of segment ``index``."""
-        return self.path / segment_name(self.digest, index)
+        return _joined(self.path, segment_name(self.digest, index))
 
     def range_file(self, index: int) -> Path:
         """The sparse file with the downloaded ranges of segment ``index``."""
@@ -136,11 +136,16 @@ def segment_name(digest: Digest, index: int) -> str:
     return f"{digest_hex(digest)}.{index:04d}"
 
 
-@lru_cache(maxsize=256)  # every cache hit needs it, and pathlib is slow
+@lru_cache(maxsize=256)
+def _joined(directory: Path, name: str) -> Path:
+    """Cached, because pathlib is slow and every cache hit joins paths."""
+    return directory / name
+
+
 def blob_directory(root: Path, digest: Digest) -> BlobDirectory:
     """The directory of ``digest`` under the cache's ``root``."""
     name = digest_hex(digest)
-    return BlobDirectory(root / f"{name[:2]}/{name}", digest)
+    return BlobDirectory(_joined(root, f"{name[:2]}/{name}"), digest)
 
 
 def scan(root: Path) -> Iterator[BlobDirectory]:

@@ -223,14 +223,11 @@ class _RangePrefetch:
         del self._partial_blob.requests[self, byte_range]
 
 
-@contextmanager
-def _open(path: Path) -> Iterator[BinaryIO]:
+def _open(path: Path) -> BinaryIO:
     try:
-        file = path.open("rb")
+        return path.open("rb", buffering=0)
     except OSError as error:
         raise Unavailable(f"cached segment {path.name} cannot be read: {error}") from error
-    with file:
-        yield file
 
 
 _CHECK_INTERVAL = 16 << 20

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 from urllib.parse import urlencode
 
-from msgspec import Struct
+from msgspec import Struct, structs
 from multidict import CIMultiDict
 from yarl import URL
 
@@ -399,7 +399,7 @@ class Authenticator:
             if request.method in READ_METHODS and permit.timeout_s is None:
                 reply = await self._send_with_ping(request, send)
             else:
-                reply = await send(replace(request, timeout_s=permit.timeout_s))
+                reply = await send(structs.replace(request, timeout_s=permit.timeout_s))
         except EagleError as error:
             self._health.failed(registry, credentials, error, permit)
             raise
@@ -454,7 +454,7 @@ class Authenticator:
 
     async def _ping(self, request: RegistryRequest) -> None:
         """Send ``GET /v2/`` to the request's registry. Any response is a success."""
-        ping = replace(
+        ping = structs.replace(
             request,
             method="GET",
             url=request.endpoint.url("/v2/"),

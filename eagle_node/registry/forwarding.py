@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import lru_cache
 from typing import Any
 from urllib.parse import quote, unquote
 
@@ -64,6 +65,7 @@ def registries_by_origin(registries: Iterable[RegistryConfig]) -> dict[URL, str]
     return {url.origin(): name for url, name in urls if not url.raw_path.strip("/")}
 
 
+@lru_cache(maxsize=256)
 def _split_base(base: URL) -> tuple[str, str]:
     """The path before ``/v2``, and the prefix of repository names."""
     root, _, prefix = f"{base.raw_path.rstrip('/')}/".partition("/v2/")

@@ -12,7 +12,6 @@ import os
 import socket
 import ssl
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterator, Mapping
-from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import chain
 from pathlib import Path
@@ -21,6 +20,8 @@ from typing import Self
 import aiohttp
 from aiohttp.abc import AbstractResolver, ResolveResult
 from aiohttp.connector import Connection
+from msgspec import Struct
+from msgspec.structs import replace
 from multidict import CIMultiDict, CIMultiDictProxy
 from yarl import URL
 
@@ -176,21 +177,24 @@ _AUTO_HEADERS = ("Accept", "Accept-Encoding", "Content-Type", "User-Agent")
 """Headers that aiohttp must not add on its own."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RegistryRequest:
+class RegistryRequest(Struct, frozen=True, kw_only=True):
     """A request to the registry ``endpoint``, or to its token service."""
 
     endpoint: RegistryEndpoint
     method: str
     url: URL
-    headers: CIMultiDict[str] | Mapping[str, str] = field(default_factory=dict, repr=False)
-    body: bytes | AsyncIterable[bytes] | None = field(default=None, repr=False)
+    headers: CIMultiDict[str] | Mapping[str, str] = {}
+    body: bytes | AsyncIterable[bytes] | None = None
     follow: bool = True
     """Whether redirects of a GET or HEAD are followed. Other methods never follow them."""
     timeout_s: float | None = None
     """A timeout that is shorter than the default."""
     named_by: NamedBy = NamedBy.ANOTHER_HOST
     """Where `url` came from. It limits the addresses of unconfigured servers."""
+
+    def __repr__(self) -> str:
+        """Omits headers, body and query, which may contain secrets."""
+        return f"<{self.method} to {self.name}>"
 
     @property
     def effective_named_by(self) -> NamedBy:
