@@ -81,7 +81,7 @@ class Metrics:
     )
     connects: Counter = _counter(
         "eagle_proxy_connect_requests",
-        "HTTPS connections through the proxy: opened, tunnelled, refused or failed",
+        "HTTPS connections through the proxy: intercepted, tunnelled, refused or failed",
         "outcome",
     )
     tunnel_bytes: Counter = _counter(

@@ -79,8 +79,8 @@ class Seeder:
         authorizations = AuthorizationCache(Checker(), AuthorizationMemory(60.0, 60.0, 60.0))
         client_for = cast(RegistryClient, self.registry)
         self.origins = OriginSource(client_for, authorizations, Config(), None)
-        self.permits = self.origins.scheduler = OriginScheduler(lambda: self.now)
-        self.permits.link_rate = lambda: RATE
+        self.scheduler = self.origins.scheduler = OriginScheduler(lambda: self.now)
+        self.scheduler.link_rate = lambda: RATE
 
     async def ask(self, seed: int, *, size: int = SIZE) -> tuple[Download, MemorySource]:
         """Request a blob."""
@@ -109,7 +109,7 @@ class Seeder:
         """Advance the clock while the active download saturates the link."""
         for _ in range(round(seconds)):
             self.now += 1.0
-            self.permits.record_bytes(RATE)
+            self.scheduler.record_bytes(RATE)
             await asyncio.sleep(POLL_S)
 
 
@@ -125,7 +125,7 @@ async def seeder(tmp_path: Path) -> AsyncIterator[Seeder]:
 def listener(seeder: Seeder) -> Iterator[None]:
     """Another node waits for segments."""
     with ExitStack() as stack:
-        stack.enter_context(seeder.permits.has_downloaders())
+        stack.enter_context(seeder.scheduler.has_downloaders())
         yield
 
 
@@ -152,8 +152,8 @@ async def test_a_saturated_link_queues_the_next_blob_with_a_size_and_no_connecti
     partial_blob = await second.wait_opened()
     await seeder.pass_time(1.0)
     assert (partial_blob.layout.size, later.opened) == (SIZE, [])
-    assert seeder.permits.awaits(second)
-    assert not seeder.permits.awaits(first)
+    assert seeder.scheduler.awaits(second)
+    assert not seeder.scheduler.awaits(first)
     await finish((fills, later), (first, second))
     assert later.opened == [(0, None)]
     assert seeder.registry.asked_size == [second.digest]
@@ -199,7 +199,7 @@ async def test_without_waiting_peers_layers_download_in_parallel_after_a_second(
 
 
 def _of_unknown_link(seeder: Seeder) -> int:
-    seeder.permits.link_rate = lambda: 0
+    seeder.scheduler.link_rate = lambda: 0
     return SIZE
 
 
@@ -261,7 +261,7 @@ async def test_a_queued_blob_gets_an_occasional_segment_to_keep_readers_alive(
             await partial_blob.wait_changed()
     segment = partial_blob.layout.segments[0]
     assert later.opened == [(0, segment.stop)]
-    assert seeder.permits.awaits(second)
+    assert seeder.scheduler.awaits(second)
     await finish((fills, later), (first, second))
     assert later.opened == [(0, segment.stop), (segment.stop, SIZE)]
 
