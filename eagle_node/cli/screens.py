@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections import Counter
 
-from eagle_tui.text import Line, Tone, join, percent, served_bar, served_legend, span
+from eagle_tui.text import Line, Style, join, percent, served_bar, served_legend, span
 from rich.console import Group, RenderableType
 from rich.markup import escape
 from rich.table import Table
@@ -26,7 +26,7 @@ from eagle_node.api.schema import (
 )
 from eagle_node.common.text import format_size
 
-_COLOURS = {Tone.CACHE: "#009e73", Tone.PEERS: "#56b4e9", Tone.REGISTRY: "#e69f00"}
+_COLOURS = {Style.CACHE: "#009e73", Style.PEERS: "#56b4e9", Style.REGISTRY: "#e69f00"}
 """Okabe and Ito's colour-blind safe palette."""
 _SIGNS = {"error": ("✖", "red"), "warning": ("▲", "yellow")}
 _LEGEND = "◆ this node  ★ leader"
@@ -106,7 +106,7 @@ def _traffic(status: Status) -> Totals | TrafficStatus:
 
 
 def _coloured(line: Line) -> Text:
-    return Text.assemble(*((text, _COLOURS.get(tone, "")) for text, tone in line))
+    return Text.assemble(*((text, _COLOURS.get(style, "")) for text, style in line))
 
 
 def _detail_rows(status: Status, readiness: Readiness) -> list[tuple[str, str]]:

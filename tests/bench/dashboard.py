@@ -98,15 +98,15 @@ async def _frame(ready: Stage, n: int) -> float:
 
 
 def _stir(ready: Stage, n: int) -> None:
-    world = ready.app.world
-    assert world.status is not None
+    model = ready.app.model
+    assert model.status is not None
     members = tuple(
-        replace(member, unchanged_for_s=float(n)) for member in world.status.cluster.members
+        replace(member, unchanged_for_s=float(n)) for member in model.status.cluster.members
     )
-    cluster = replace(world.status.cluster, members=members)
-    world.status = replace(world.status, cluster=cluster)
-    world.transfers = tuple(
-        replace(row, download_rate=row.download_rate + n) for row in world.transfers
+    cluster = replace(model.status.cluster, members=members)
+    model.status = replace(model.status, cluster=cluster)
+    model.transfers = tuple(
+        replace(row, download_rate=row.download_rate + n) for row in model.transfers
     )
 
 

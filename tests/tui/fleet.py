@@ -297,8 +297,10 @@ class Fleet:
     def _digest(self) -> str:
         return f"sha256:{self._random.getrandbits(256):064x}"
 
-    def _peers(self, most: int) -> tuple[PeerRate, ...]:
-        chosen = [self._random.choice(self.members) for _ in range(self._random.randint(1, most))]
+    def _peers(self, max_cells: int) -> tuple[PeerRate, ...]:
+        chosen = [
+            self._random.choice(self.members) for _ in range(self._random.randint(1, max_cells))
+        ]
         return tuple(
             PeerRate(
                 address=f"{member.address}:61007",

@@ -102,9 +102,9 @@ class Stage:
     async def asked(self) -> None:
         """Wait until the node has been asked anew for what is in sight, twice."""
         for _ in range(2):
-            before = self.app.feed.turns
-            self.app.feed.hurry()
-            await self.until(lambda before=before: self.app.feed.turns > before)  # type: ignore[misc]
+            before = self.app.poller.polls
+            self.app.poller.poll_now()
+            await self.until(lambda before=before: self.app.poller.polls > before)  # type: ignore[misc]
 
     async def press(self, *keys: str) -> None:
         """Press keys and let the screen follow."""
@@ -147,9 +147,9 @@ async def stage(
             )
             async with app.run_test(size=size, notifications=True) as pilot:
                 ready = Stage(app=app, pilot=pilot, server=server, clock=clock)
-                await ready.until(lambda: bool(app.world.events) and app.feed.turns > 0)
+                await ready.until(lambda: bool(app.model.events) and app.poller.polls > 0)
                 await ready.asked()
-                assert app.world.link(clock()) is ConnectionState.LIVE
+                assert app.model.connection_state(clock()) is ConnectionState.LIVE
                 yield ready
     finally:
         await server.stop()

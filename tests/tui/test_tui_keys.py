@@ -17,7 +17,7 @@ from tests.tui.fleet import Fleet
 from tests.tui.stage import Clock, Server, Stage, stage
 
 
-def grid(ready: Stage) -> VirtualTable[object]:
+def table(ready: Stage) -> VirtualTable[object]:
     """That of the page in sight."""
     return ready.app.page.query_one(VirtualTable)
 
@@ -47,10 +47,10 @@ async def test_a_search_narrows_members_and_escape_ends_it() -> None:
     async with stage() as ready:
         await ready.page("2")
         await ready.press("slash", *"suspect")
-        assert len(grid(ready).rows) == 1
+        assert len(table(ready).rows) == 1
         assert "1 of 12 members" in ready.text()
         await ready.press("escape")
-        assert len(grid(ready).rows) == 12
+        assert len(table(ready).rows) == 12
 
 
 async def test_the_cursor_stays_on_its_row() -> None:
@@ -58,11 +58,11 @@ async def test_the_cursor_stays_on_its_row() -> None:
     async with stage() as ready:
         await ready.page("2")
         await ready.press("down", "down", "down")
-        before = grid(ready).current
+        before = table(ready).current
         ready.fleet.members[5:6] = []
-        ready.app.feed.hurry()
-        await ready.until(lambda: len(grid(ready).rows) == 11)
-        assert grid(ready).current == before
+        ready.app.poller.poll_now()
+        await ready.until(lambda: len(table(ready).rows) == 11)
+        assert table(ready).current == before
 
 
 async def test_headings_sort() -> None:
@@ -71,11 +71,11 @@ async def test_headings_sort() -> None:
         await ready.page("2")
         await ready.pilot.click("#members", offset=(13, 1))
         await ready.shown()
-        names = [getattr(row, "name", "") for row in grid(ready).rows]
+        names = [getattr(row, "name", "") for row in table(ready).rows]
         assert names == sorted(names)
         await ready.pilot.click("#members", offset=(13, 1))
         await ready.shown()
-        assert [getattr(row, "name", "") for row in grid(ready).rows] == names[::-1]
+        assert [getattr(row, "name", "") for row in table(ready).rows] == names[::-1]
 
 
 async def test_an_image_leads_to_its_blobs_and_back() -> None:
@@ -83,11 +83,11 @@ async def test_an_image_leads_to_its_blobs_and_back() -> None:
     async with stage() as ready:
         await ready.page("4")
         await ready.press("enter")
-        await ready.until(lambda: page(ready) == "blobs" and ready.app.world.blobs.total == 7)
+        await ready.until(lambda: page(ready) == "blobs" and ready.app.model.blobs.total == 7)
         await ready.press("escape")
         assert page(ready) == "images"
         await ready.press("5")
-        await ready.until(lambda: ready.app.world.blobs.total == 40)
+        await ready.until(lambda: ready.app.model.blobs.total == 40)
 
 
 async def test_a_whole_image_is_pinned_evicted_and_preheated() -> None:
@@ -100,7 +100,7 @@ async def test_a_whole_image_is_pinned_evicted_and_preheated() -> None:
         await ready.press("n", "ctrl+u", *"node=us-1-web-0005", "enter")
         await ready.until(lambda: len(ready.fleet.asked) == 2)
         await ready.press("e", "y")
-        await ready.until(lambda: len(grid(ready).rows) == 5)
+        await ready.until(lambda: len(table(ready).rows) == 5)
         assert ready.fleet.asked == [
             (name, "pin"),
             PreheatRequest(image=name, nodes=f"node={ready.fleet.members[5].id}", platform=""),
@@ -133,7 +133,7 @@ async def test_a_blob_is_evicted_once_that_is_confirmed() -> None:
         await ready.press("enter")
         assert ready.fleet.asked == []
         await ready.press("e", "y")
-        await ready.until(lambda: len(grid(ready).rows) == 39)
+        await ready.until(lambda: len(table(ready).rows) == 39)
         assert [str(each).count("evict") for each in ready.fleet.asked] == [1]
 
 
@@ -193,20 +193,20 @@ async def test_a_member_opens_its_own_pages_and_escape_leads_back() -> None:
             other = OneOther(session, there.url)
             async with stage(size=(120, 40), ask_node=other.ask) as ready:
                 await ready.page("2")
-                grid(ready).go_to(ready.fleet.members[5].id)
+                table(ready).go_to(ready.fleet.members[5].id)
                 await ready.press("enter")
-                await ready.until(lambda: page(ready) == "node" and bool(ready.app.world.status))
+                await ready.until(lambda: page(ready) == "node" and bool(ready.app.model.status))
                 assert other.asked == {ready.fleet.members[5].id}
                 assert "us-1-web-0005" in ready.text().splitlines()[0]
                 assert "through us-1-web-0002, esc: back" in ready.text()
                 await ready.page("5")
-                assert len(grid(ready).rows) == 3
+                assert len(table(ready).rows) == 3
                 await ready.press("escape")
                 await ready.asked()
                 assert page(ready) == "cluster"
                 assert "through" not in ready.text()
                 await ready.page("5")
-                assert len(grid(ready).rows) == 40
+                assert len(table(ready).rows) == 40
     finally:
         await there.stop()
 
@@ -239,7 +239,7 @@ async def test_without_a_cluster_key_the_page_says_so() -> None:
         await ready.page("2")
         assert "only with a cluster key" in ready.text()
         assert "cache" not in ready.text()
-        assert len(grid(ready).rows) == 12
+        assert len(table(ready).rows) == 12
 
 
 async def test_details_of_a_hostile_line_move_no_cursor() -> None:
@@ -270,7 +270,7 @@ async def test_the_node_searches_blobs() -> None:
         await ready.page("5")
         assert "first 500 shown" in ready.text()
         await ready.press("slash", *"postgres")
-        await ready.until(lambda: ready.app.world.blobs.total == 150)
+        await ready.until(lambda: ready.app.model.blobs.total == 150)
         assert "150 blobs with 'postgres'" in ready.text()
 
 
@@ -290,7 +290,7 @@ async def test_a_preheat_job_is_started_and_cancelled() -> None:
     async with stage() as ready:
         await ready.page("6")
         await ready.press("n", *"nginx", "enter", "enter", "enter")
-        await ready.until(lambda: len(grid(ready).rows) == 3)
+        await ready.until(lambda: len(table(ready).rows) == 3)
         assert ready.fleet.asked == [PreheatRequest(image="nginx", nodes="all", platform="")]
         await ready.press("home", "x", "y")
         await ready.until(lambda: "cancelled" in row_text(ready))
@@ -306,7 +306,7 @@ async def test_events_follow_until_somebody_looks_up() -> None:
         await ready.press("up")
         assert "f: follow" in ready.text()
         ready.server.log.publish(Event(kind="blob-added", subject="x", text="the newest"))
-        await ready.until(lambda: ready.app.world.events[-1].text == "the newest")
+        await ready.until(lambda: ready.app.model.events[-1].text == "the newest")
         assert "the newest" not in ready.text()
         await ready.press("f")
         assert "the newest" in ready.text()
@@ -316,11 +316,11 @@ async def test_levels_hide_what_is_less_severe() -> None:
     """From info to warnings to errors to everything."""
     async with stage() as ready:
         await ready.page("7")
-        assert len(grid(ready).rows) == 10
+        assert len(table(ready).rows) == 10
         await ready.press("l")
-        assert len(grid(ready).rows) == 3
+        assert len(table(ready).rows) == 3
         await ready.press("l", "l")
-        assert len(grid(ready).rows) == 11
+        assert len(table(ready).rows) == 11
 
 
 async def test_the_palette_finds_a_member() -> None:
@@ -384,16 +384,16 @@ async def test_a_lost_node_is_told_and_found_again() -> None:
     """The last picture stays, with its age; when the node is back, so is everything."""
     async with stage() as ready:
         await ready.server.stop()
-        ready.app.feed.hurry()
-        await ready.until(lambda: bool(ready.app.world.lost_since))
+        ready.app.poller.poll_now()
+        await ready.until(lambda: bool(ready.app.model.lost_since))
         ready.clock.seconds += 75
         await ready.shown()
         assert "not reachable since 09:30:00: what you see is 1 min 15 s old" in ready.text()
         assert "93 %" in ready.text()
         assert "● ready" not in ready.text(), "nobody knows"
         await ready.server.start()
-        ready.app.feed.hurry()
-        await ready.until(lambda: not ready.app.world.lost_since)
+        ready.app.poller.poll_now()
+        await ready.until(lambda: not ready.app.model.lost_since)
         assert "● connected" in ready.text()
         assert "● ready" in ready.text()
         assert "not reachable" not in ready.text()
@@ -457,7 +457,14 @@ async def test_a_node_that_answered_too_late_is_asked_again_soon() -> None:
     fleet = Overloaded()
     async with stage(fleet) as ready:
         fleet.late = ready.clock
-        await ready.until(lambda: bool(ready.app.world.lost_since))
+        await ready.until(lambda: bool(ready.app.model.lost_since))
         fleet.late = None
-        await ready.until(lambda: not ready.app.world.lost_since)
+        await ready.until(lambda: not ready.app.model.lost_since)
         assert "● connected" in ready.text()
+
+
+async def test_brackets_in_a_search_are_not_markup() -> None:
+    async with stage() as ready:
+        await ready.page("5")
+        await ready.press("slash", *"[/x]")
+        await ready.until(lambda: "0 blobs with '[/x]'" in ready.text())

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from eagle_tui import frame
 from eagle_tui.node_state import STALE_S, ConnectionState, NodeState
-from eagle_tui.pages import node, transfers
+from eagle_tui.pages import events, node, transfers
 from eagle_tui.text import image_name, plain
 from msgspec.structs import replace
 
@@ -16,7 +16,7 @@ READY = Readiness(ready=True, reasons=())
 
 
 @pytest.fixture
-async def world() -> NodeState:
+async def model() -> NodeState:
     """What one answer at second 100 has told."""
     made, fleet = NodeState(url="http://127.0.0.1:43003"), Fleet()
     made.reached(await fleet.status(), READY, 100.0)
@@ -33,90 +33,90 @@ def event(kind: str, **parts: object) -> Event:
     return replace(blank, **parts)
 
 
-async def test_an_answer_grows_old(world: NodeState) -> None:
+async def test_an_answer_grows_old(model: NodeState) -> None:
     """Without further answers a picture is live, then slow; a failure makes it lost."""
-    assert world.link(100.0) is ConnectionState.LIVE
-    assert world.link(100.0 + STALE_S) is ConnectionState.SLOW
-    world.lost("connection refused", "09:30:00")
-    world.lost("no answer in time", "09:31:00")
-    assert world.link(100.0) is ConnectionState.LOST
-    assert world.lost_since == "09:30:00"
-    status = world.status
+    assert model.connection_state(100.0) is ConnectionState.LIVE
+    assert model.connection_state(100.0 + STALE_S) is ConnectionState.SLOW
+    model.lost("connection refused", "09:30:00")
+    model.lost("no answer in time", "09:31:00")
+    assert model.connection_state(100.0) is ConnectionState.LOST
+    assert model.lost_since == "09:30:00"
+    status = model.status
     assert status is not None
-    world.reached(status, READY, 200.0)
-    assert world.link(200.0) is ConnectionState.LIVE
-    assert not world.lost_since
+    model.reached(status, READY, 200.0)
+    assert model.connection_state(200.0) is ConnectionState.LIVE
+    assert not model.lost_since
 
 
-async def test_a_lost_node_is_told_with_the_age_of_the_picture(world: NodeState) -> None:
+async def test_a_lost_node_is_told_with_the_age_of_the_picture(model: NodeState) -> None:
     """The banner says since when, how old the picture is, and why."""
-    assert not frame.banner(world, 100.0)
-    world.lost("connection refused", "09:30:00")
-    told = plain(frame.banner(world, 142.0))
+    assert not frame.banner(model, 100.0)
+    model.lost("connection refused", "09:30:00")
+    told = plain(frame.banner(model, 142.0))
     assert "not reachable since 09:30:00" in told
     assert "42 s old" in told
     assert "connection refused" in told
-    assert "not reachable" in plain([frame.top_bar(world, 142.0, 80)])
+    assert "not reachable" in plain([frame.top_bar(model, 142.0, 80)])
 
 
-async def test_old_rates_are_not_shown(world: NodeState) -> None:
+async def test_old_rates_are_not_shown(model: NodeState) -> None:
     """A rate is of this moment or a dash."""
-    assert node.title_in(world, 100.0).endswith("/s")
-    assert node.title_in(world, 100.0 + STALE_S) == "–"
-    row = world.transfers[0]
-    assert "MiB/s" in plain([transfers.brief(row, 80, fresh=True)])
-    assert "MiB/s" not in plain([transfers.brief(row, 80, fresh=False)])
+    assert node.title_in(model, 100.0).endswith("/s")
+    assert node.title_in(model, 100.0 + STALE_S) == "–"
+    row = model.transfers[0]
+    assert "MiB/s" in plain([transfers.summary_line(row, 80, fresh=True)])
+    assert "MiB/s" not in plain([transfers.summary_line(row, 80, fresh=False)])
 
 
-async def test_events_change_what_is_known(world: NodeState) -> None:
+async def test_events_change_what_is_known(model: NodeState) -> None:
     """Members, leases, transfers, blobs, jobs and settings follow their events."""
-    assert world.status is not None
-    member = replace(world.status.cluster.members[3], state="dead")
-    world.heard(event("member-dead", member=member))
-    assert world.status.cluster.members[3].state == "dead"
-    lease = replace(world.status.cluster.leases[3], holder="n9", epoch=6)
-    world.heard(event("lease-changed", lease=lease))
-    assert world.status.cluster.leases[3].holder == "n9"
-    row = replace(world.transfers[0], have_bytes=1)
-    world.heard(event("download-progress", transfer=row, id=""))
-    assert world.transfers[0].have_bytes == 1
-    world.heard(event("download-failed", transfer=replace(row, receivers=())))
-    assert row.digest not in {each.digest for each in world.transfers}
-    blob = world.blobs.blobs[0]
-    world.heard(event("blob-evicted", blob=blob))
-    assert blob not in world.blobs.blobs
-    assert world.blobs.total == 39
-    world.heard(event("preheat-changed", job=replace(world.jobs[0], id=9)))
-    assert [job.id for job in world.jobs] == [9, 8, 7]
-    world.heard(event("preheat-changed", job=world.jobs[0], id=""))
-    told = [each.kind for each in world.events]
+    assert model.status is not None
+    member = replace(model.status.cluster.members[3], state="dead")
+    model.apply_event(event("member-dead", member=member))
+    assert model.status.cluster.members[3].state == "dead"
+    lease = replace(model.status.cluster.leases[3], holder="n9", epoch=6)
+    model.apply_event(event("lease-changed", lease=lease))
+    assert model.status.cluster.leases[3].holder == "n9"
+    row = replace(model.transfers[0], have_bytes=1)
+    model.apply_event(event("download-progress", transfer=row, id=""))
+    assert model.transfers[0].have_bytes == 1
+    model.apply_event(event("download-failed", transfer=replace(row, receivers=())))
+    assert row.digest not in {each.digest for each in model.transfers}
+    blob = model.blobs.blobs[0]
+    model.apply_event(event("blob-evicted", blob=blob))
+    assert blob not in model.blobs.blobs
+    assert model.blobs.total == 39
+    model.apply_event(event("preheat-changed", job=replace(model.jobs[0], id=9)))
+    assert [job.id for job in model.jobs] == [9, 8, 7]
+    model.apply_event(event("preheat-changed", job=model.jobs[0], id=""))
+    told = [each.kind for each in model.events]
     assert (told.count("download-progress"), told.count("preheat-changed")) == (0, 1)
 
 
-async def test_a_member_that_has_left_is_forgotten(world: NodeState) -> None:
+async def test_a_member_that_has_left_is_forgotten(model: NodeState) -> None:
     """One that is dead stays to be seen."""
-    assert world.status is not None
-    left = replace(world.status.cluster.members[4], state="left")
-    world.heard(event("member-left", member=left))
-    assert left.id not in {member.id for member in world.status.cluster.members}
+    assert model.status is not None
+    left = replace(model.status.cluster.members[4], state="left")
+    model.apply_event(event("member-left", member=left))
+    assert left.id not in {member.id for member in model.status.cluster.members}
 
 
-async def test_who_feeds_whom_is_a_tree(world: NodeState) -> None:
+async def test_who_feeds_whom_is_a_tree(model: NodeState) -> None:
     """Sources on the left, this node in the middle, those that it feeds on the right."""
-    row = next(each for each in world.transfers if each.source == "peers" and each.receivers)
-    told = plain(transfers.tree(row, world, 100.0, 120, 12)).splitlines()
+    row = next(each for each in model.transfers if each.source == "peers" and each.receivers)
+    told = plain(transfers.tree(row, model, 100.0, 120, 12)).splitlines()
     assert "─▶ us-1-web-0002" in told[0]
     for peer in row.sources:
-        assert any(line.lstrip().startswith(world.name_of(peer.node)) for line in told)
+        assert any(line.lstrip().startswith(model.name_of(peer.node)) for line in told)
     for peer in row.receivers:
-        assert any(f"▶ {world.name_of(peer.node)} ↑" in line for line in told)
+        assert any(f"▶ {model.name_of(peer.node)} ↑" in line for line in told)
 
 
-async def test_a_tree_that_is_too_large_says_what_it_leaves_out(world: NodeState) -> None:
+async def test_a_tree_that_is_too_large_says_what_it_leaves_out(model: NodeState) -> None:
     """A node that feeds forty others still has a tree of few lines."""
-    row = world.transfers[0]
+    row = model.transfers[0]
     crowded = replace(row, receivers=row.receivers * 30)
-    told = transfers.tree(crowded, world, 100.0, 80, 6)
+    told = transfers.tree(crowded, model, 100.0, 80, 6)
     assert len(told) == 6
     assert f"and {len(crowded.receivers) - 5} more" in plain(told)
 
@@ -134,3 +134,8 @@ async def test_a_tree_that_is_too_large_says_what_it_leaves_out(world: NodeState
 def test_of_a_long_name_the_registry_goes_first(image: str, cells: int, told: str) -> None:
     """What tells images of one registry apart, the last part and the tag, is cut last."""
     assert image_name(image, cells) == told
+
+
+def test_a_failed_pull_is_shown_at_level_error() -> None:
+    assert events.matches(event("image-failed"), "", "error")
+    assert not events.matches(event("image-pulled"), "", "error")

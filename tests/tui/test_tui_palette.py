@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 from eagle_tui.palette import PALETTES, Palette
-from eagle_tui.text import Tone
+from eagle_tui.text import Style
 
-READ = [tone for tone in Tone if tone is not Tone.FAINT]
+READ = [style for style in Style if style is not Style.FAINT]
 
 
 def luminance(colour: str) -> float:
@@ -23,14 +23,14 @@ def contrast(one: str, other: str) -> float:
 
 
 @pytest.mark.parametrize("palette", PALETTES.values(), ids=PALETTES)
-@pytest.mark.parametrize("tone", READ, ids=lambda tone: tone.name)
-def test_text_has_enough_contrast(palette: Palette, tone: Tone) -> None:
+@pytest.mark.parametrize("style", READ, ids=lambda style: style.name)
+def test_text_has_enough_contrast(palette: Palette, style: Style) -> None:
     """Each tone that is read has 4.5 to 1 (WCAG AA) on each ground that it stands on."""
     for ground in (palette.background, palette.surface, palette.panel, palette.cursor):
-        assert contrast(palette.tones[tone], ground) >= 4.5, ground
+        assert contrast(palette.styles[style], ground) >= 4.5, ground
 
 
 @pytest.mark.parametrize("palette", PALETTES.values(), ids=PALETTES)
 def test_a_palette_has_every_tone(palette: Palette) -> None:
     """No tone is without a colour."""
-    assert set(palette.tones) == set(Tone)
+    assert set(palette.styles) == set(Style)

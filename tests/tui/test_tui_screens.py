@@ -51,7 +51,7 @@ async def test_a_page_has_the_colours_of_its_palette_only(light: bool) -> None:
     svg = await drawn(Picture(page="2", light=light), svg=True)
     palette = PALETTES["eagle-light" if light else "eagle-dark"]
     ours = {palette.background, palette.surface, palette.panel, palette.cursor}
-    ours |= set(palette.tones.values())
+    ours |= set(palette.styles.values())
     used = set(re.findall(r"fill(?:=\"|: )(#[0-9a-f]{6})", svg))
     assert used & ours
     assert used - ours - _CHROME == set()

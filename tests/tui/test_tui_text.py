@@ -8,7 +8,7 @@ from eagle_tui.node_state import NodeState
 from eagle_tui.pages.node import saved
 from eagle_tui.text import (
     Line,
-    Tone,
+    Style,
     area,
     bar,
     fit,
@@ -43,14 +43,14 @@ def test_no_control_character_reaches_the_terminal(text: str) -> None:
 @given(st.floats(min_value=-1, max_value=2), st.integers(min_value=1, max_value=60))
 def test_a_bar_has_its_width(fraction: float, cells: int) -> None:
     """Whatever the fraction, beyond its bounds too."""
-    assert width(bar(fraction, cells, Tone.CACHE)) == cells
-    assert width(progress(fraction, cells, Tone.CACHE)) == cells
+    assert width(bar(fraction, cells, Style.CACHE)) == cells
+    assert width(progress(fraction, cells, Style.CACHE)) == cells
 
 
 @given(st.lists(st.integers(min_value=0, max_value=1 << 50), min_size=3, max_size=3), CELLS)
 def test_a_stacked_bar_shows_every_part(amounts: list[int], cells: int) -> None:
     """It fills its cells, and a part above zero has at least one, where there are enough."""
-    parts = [(amount, Tone.TEXT, glyph) for amount, glyph in zip(amounts, "abc", strict=True)]
+    parts = [(amount, Style.TEXT, glyph) for amount, glyph in zip(amounts, "abc", strict=True)]
     made = stacked(parts, cells)
     if cells >= 3:
         assert width(made) == cells
@@ -83,15 +83,15 @@ def test_a_limit_is_told_as_a_rate() -> None:
 
 def test_a_chart_is_filled_from_its_bottom() -> None:
     """Two values share a cell, four steps a row; what is above the top is cut."""
-    tones = [Tone.PEERS] * 4
-    drawn = area([0, 1, 4, 100], tones, cells=2, rows=1, top=4)
+    styles = [Style.PEERS] * 4
+    drawn = area([0, 1, 4, 100], styles, cells=2, rows=1, top=4)
     assert plain(drawn) == "⢀⣿"
-    assert plain(area([8, 8], tones[:2], cells=2, rows=2, top=8)) == "⠀⣿\n⠀⣿"
+    assert plain(area([8, 8], styles[:2], cells=2, rows=2, top=8)) == "⠀⣿\n⠀⣿"
 
 
 def test_a_chart_keeps_the_newest_values() -> None:
     """There may be more values than room; a trickle is still seen."""
-    assert plain(area([9, 9, 0.001, 0], [Tone.PEERS] * 4, cells=1, rows=1, top=8)) == "⡀"
+    assert plain(area([9, 9, 0.001, 0], [Style.PEERS] * 4, cells=1, rows=1, top=8)) == "⡀"
 
 
 @given(st.lists(st.integers(min_value=0, max_value=1 << 50), max_size=30))
@@ -113,7 +113,7 @@ def test_columns_fill_the_width_they_have(cells: int) -> None:
     """Columns are dropped in their order, and those that grow take what is left."""
     columns: list[Column[str]] = [
         Column("a", 8, cell),
-        Column("b", 10, cell, grows=2, most=30),
+        Column("b", 10, cell, grows=2, max_cells=30),
         Column("c", 10, cell, grows=1, drop=1),
         Column("d", 10, cell, drop=2),
     ]

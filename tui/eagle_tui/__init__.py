@@ -1,16 +1,14 @@
-"""The dashboard: a node and its cluster, live, in a terminal or a browser.
+"""The dashboard of a node and its cluster, in a terminal or a browser.
 
-It knows the control API's client and schema, and nothing else of the node.
+It uses only the control API.
 
-``app``         keys, command palette, what all pages share; ``frame`` is what stands around them
-``node_state``  what is known of the node, how old it is, how it is asked
-``pages``       one file for each page: functions that turn documents into lines, and what the keys
-do
+``app``         keys, command palette, what all pages share; ``frame`` has the bars
+``node_state``  the node's latest documents, and their poller
+``pages``       one file per page: functions that turn documents into lines, and key bindings
 ``widgets``     a table that draws visible rows only, and a widget for lines
 ``text``        coloured text, bars, charts, numbers; ``palette`` has the colours
-``dialogs``     windows that ask before anything is changed
+``dialogs``     confirmation, input, details, help
 ``web``         the dashboard in browsers; ``page_driver`` is the dashboard's end of that
 
-Functions that make lines need no terminal, so tests call them directly. The pages are drawn again
-at most a few times a second, however many events there are.
+The functions that build lines need no terminal, so tests call them directly.
 """

@@ -1,4 +1,4 @@
-"""The dashboard: what all pages share, keys, and when what is known is shown again."""
+"""The Textual app, the base classes of pages, and global key bindings."""
 
 from __future__ import annotations
 
@@ -33,55 +33,51 @@ R = TypeVar("R")
 
 
 class Page(Vertical):
-    """One of the pages; `show` is called while it is in sight, whenever something has changed."""
+    """A page. While it is visible, `show` is called after every change."""
 
     TITLE: ClassVar[str]
-    """In the line of pages."""
     DOCUMENTS: ClassVar[tuple[str, ...]] = ()
-    """What the feed shall ask for while it is in sight."""
+    """The documents to poll while the page is visible."""
 
     CHANGES: ClassVar[tuple[str, ...]] = ()
-    """Actions that change something at nodes: a dashboard that is read-only has none of them."""
+    """Actions that ``--read-only`` disables."""
 
     def check_action(self, action: str, _: tuple[object, ...]) -> bool:
-        """Whether a key does something."""
         return not (self.dashboard.read_only and action in self.CHANGES)
 
     @property
     def dashboard(self) -> Dashboard:
-        """The app, as what it is."""
         return cast("Dashboard", self.app)
 
-    def show(self, world: NodeState, now: float) -> None:
-        """Show what is known."""
+    def show(self, model: NodeState, now: float) -> None:
+        """Update the widgets from ``model``."""
         raise NotImplementedError
 
     @property
-    def grid(self) -> VirtualTable[Any]:
+    def table(self) -> VirtualTable[Any]:
         """The table, whose rows keys act on."""
         return self.query_one(VirtualTable)
 
     def enter(self) -> None:
-        """It has come in sight: give the focus to what keys act on."""
-        self.grid.focus()
+        """Set the focus when the page becomes visible."""
+        self.table.focus()
 
     def action_copy(self) -> None:
-        """The name of the row under the cursor, to the clipboard of the terminal."""
-        if (row := self.grid.current) is not None:
-            self.dashboard.copy(self.grid.key(row))
+        """Copy the key of the current row to the clipboard."""
+        if (row := self.table.current) is not None:
+            self.dashboard.copy(self.table.key(row))
 
-    def again(self) -> None:
-        """Show the same again, in another order or with another filter."""
-        self.show(self.dashboard.world, self.dashboard.now())
+    def redraw(self) -> None:
+        """Redraw after a change of order or filter."""
+        self.show(self.dashboard.model, self.dashboard.now())
 
-    def tell(self, title: str, facts: Sequence[tuple[str, str]]) -> None:
-        """Show all of a row."""
+    def show_details(self, title: str, facts: Sequence[tuple[str, str]]) -> None:
         self.app.push_screen(Details(title, facts))
 
     def ask(
         self, screen: ModalScreen[R], then: Callable[[R], Coroutine[Any, Any, None]], name: str
     ) -> None:
-        """Show ``screen``, and work on its answer, as the worker ``name``, if there is one."""
+        """Show a dialog. Unless it is cancelled, run ``then`` with its result in a worker."""
 
         def answered(answer: R | None) -> None:
             if answer:
@@ -91,7 +87,7 @@ class Page(Vertical):
 
 
 class SearchPage(Page):
-    """A page with a line to search in, which ``/`` opens and Escape clears."""
+    """A page with a search field, which ``/`` opens and Escape clears."""
 
     BINDINGS: ClassVar[list[BindingType]] = [
         Binding("slash", "search", "Search", key_display="/"),
@@ -99,11 +95,11 @@ class SearchPage(Page):
     ]
     PLACEHOLDER: ClassVar[str] = "search"
     _back = ""
-    """The page that has begun the search; empty: somebody has typed it."""
+    """The page that started the search; empty if the user typed it."""
 
     @property
     def text(self) -> str:
-        """What is searched for."""
+        """The search text."""
         return self.query_one(".search", Input).value.strip()
 
     def search_for(self, text: str, *, back: str) -> None:
@@ -117,13 +113,12 @@ class SearchPage(Page):
         return Input(placeholder=self.PLACEHOLDER, classes="search", compact=True)
 
     def action_search(self) -> None:
-        """Open the line."""
         field = self.query_one(".search", Input)
         field.display = True
         field.focus()
 
     def action_search_end(self) -> None:
-        """Close it, and show everything."""
+        """Clear the search; without one, return to the first node."""
         field = self.query_one(".search", Input)
         if not field.display:
             self.dashboard.action_leave_node()
@@ -142,62 +137,58 @@ class SearchPage(Page):
         self.enter()
 
     def on_input_changed(self, _: Input.Changed) -> None:
-        """Search as one types."""
         self.searched()
 
     def searched(self) -> None:
-        """The text is another one."""
-        self.again()
+        """Called when the search text changes."""
+        self.redraw()
 
 
-_MOST = 20
-"""Hits of each kind."""
+_MAX_HITS = 40
 
 
 class Commands(Provider):
     """Pages and actions first; a search finds members and transfers too."""
 
     async def discover(self) -> Hits:
-        """What is offered before anything is typed."""
         for title, help_text, run in self._dashboard.commands():
             yield DiscoveryHit(title, run, help=help_text)
 
     async def search(self, query: str) -> Hits:
-        """Whatever has the letters of ``query`` in their order."""
         matcher = self.matcher(query)
         found = 0
-        for title, help_text, run in (*self._dashboard.commands(), *self._places()):
+        for title, help_text, run in (*self._dashboard.commands(), *self._rows()):
             if (score := matcher.match(title)) > 0:
                 yield Hit(score, matcher.highlight(title), run, help=help_text)
                 found += 1
-                if found == 2 * _MOST:
+                if found == _MAX_HITS:
                     return
 
     @property
     def _dashboard(self) -> Dashboard:
         return cast("Dashboard", self.app)
 
-    def _places(self) -> Iterator[tuple[str, str, Callable[[], None]]]:
+    def _rows(self) -> Iterator[tuple[str, str, Callable[[], None]]]:
         dashboard = self._dashboard
-        world = dashboard.world
-        for row in world.transfers:
+        model = dashboard.model
+        for row in model.transfers:
             name = f"transfer {row.image} {short_digest(row.digest)}"
             yield name, "peers", partial(dashboard.go_to, "transfers", row.digest)
-        if world.status is not None:
-            for member in world.status.cluster.members:
+        if model.status is not None:
+            for member in model.status.cluster.members:
                 yield (
-                    f"member {world.name_of(member.id)}",
+                    f"member {model.name_of(member.id)}",
                     f"{member.address}, {member.state}, {member.id}",
                     partial(dashboard.go_to, "cluster", member.id),
                 )
 
 
 FRAME_S = 0.25
-"""Between looks at whether something has changed: a burst of events is one frame."""
+"""Minimum time between redraws."""
 AGES_S = 1.0
-"""After which ages are shown anew even when nothing has changed."""
-_FEED = "feed"
-"""Workers that ask the node in sight."""
+"""Redraw interval without changes, to update ages."""
+_POLLER = "poller"
+"""The worker group of `NodePoller`."""
 
 
 class Dashboard(App[None]):
@@ -222,7 +213,7 @@ class Dashboard(App[None]):
         Binding("ctrl+c", "interrupt", "Quit", show=False, priority=True),
         Binding("escape", "leave_node", "Back", show=False),
         Binding("tab,right_square_bracket", "step(1)", "Next page", show=False, priority=False),
-        Binding("shift+tab,left_square_bracket", "step(-1)", "Page before", show=False),
+        Binding("shift+tab,left_square_bracket", "step(-1)", "Previous page", show=False),
         *(Binding(str(n), f"page_at({n})", show=False) for n in range(1, 10)),
     ]
 
@@ -240,29 +231,26 @@ class Dashboard(App[None]):
         super().__init__(driver_class=driver)
         self.api = api
         self._pages = pages
-        self.world = NodeState(url=api.url)
+        self.model = NodeState(url=api.url)
         self.now = clock
         self._time_of_day = time_of_day
-        self._in_sight = "node"
-        """Of the page in sight."""
-        self.feed = self._new_feed()
-        self._own: tuple[ApiClient, NodeState] | None = None
-        """The node that was shown first, while another one is."""
+        self._page_name = "node"
+        self.poller = self._new_poller()
+        self._first: tuple[ApiClient, NodeState] | None = None
+        """Client and state of the first node, while another one is shown."""
         self._changed = True
         self._shown_at = 0.0
         self.read_only = read_only
-        """Whether nothing can be changed from here."""
         for each in palette.palettes().values():
             self.register_theme(each.theme())
         self.theme = theme
 
     @property
     def page(self) -> Page:
-        """The one in sight."""
-        return self.screen_stack[0].query_one(f"#{self._in_sight}", Page)
+        """The visible page."""
+        return self.screen_stack[0].query_one(f"#{self._page_name}", Page)
 
     def compose(self) -> ComposeResult:
-        """Two lines above the page, one below it."""
         yield Canvas(self._top, id="top")
         yield PagesLine([kind.TITLE for kind in self._pages.values()], id="pages-line")
         yield Canvas(self._banner, id="banner")
@@ -272,89 +260,88 @@ class Dashboard(App[None]):
         yield Footer(compact=True, show_command_palette=True)
 
     def on_mount(self) -> None:
-        """Begin to ask and to listen."""
         self.page.enter()
-        self._start_feed()
+        self._start_poller()
         self.set_interval(FRAME_S, self._show_if_changed, name="frames")
 
     @property
     def first_api(self) -> ApiClient:
-        """That of the node that was shown first, through which others are asked."""
-        return self._own[0] if self._own is not None else self.api
+        """The client of the first node, which forwards requests to the others."""
+        return self._first[0] if self._first is not None else self.api
 
     async def open_node(self, node_id: str) -> None:
-        """Show another node of the cluster, asked through the first one; its `EagleError`s."""
-        api, world = self._own or (self.api, self.world)
-        assert world.status is not None, "members are known from it"
-        if node_id == world.status.node.id:
+        """Show another node of the cluster. Raises `EagleError` if it cannot be reached."""
+        api, model = self._first or (self.api, self.model)
+        assert model.status is not None, "members are known from it"
+        if node_id == model.status.node.id:
             self.action_leave_node()
             self.action_page("node")
             return
         other = api.of_node(node_id)
         await other.status()
-        via = world.name_of(world.status.node.id)
-        self._own = api, world
-        self._turn_to(other, NodeState(url=api.url, via=via))
+        via = model.name_of(model.status.node.id)
+        self._first = api, model
+        self._switch_node(other, NodeState(url=api.url, via=via))
         self.action_page("node")
 
     def action_leave_node(self) -> None:
-        """From another node's pages to the cluster's page of the first one."""
-        if self._own is not None:
-            self._turn_to(*self._own)
-            self._own = None
+        """Return to the cluster page of the first node."""
+        if self._first is not None:
+            self._switch_node(*self._first)
+            self._first = None
             self.action_page("cluster")
 
-    def _turn_to(self, api: ApiClient, world: NodeState) -> None:
-        text, sort = self.feed.blob_text, self.feed.blob_sort
-        self.workers.cancel_group(self, _FEED)
-        self.api, self.world = api, world
-        self.feed = self._new_feed()
-        self.feed.blob_text, self.feed.blob_sort = text, sort
-        self._start_feed()
+    def _switch_node(self, api: ApiClient, model: NodeState) -> None:
+        text, sort = self.poller.blob_text, self.poller.blob_sort
+        self.workers.cancel_group(self, _POLLER)
+        self.api, self.model = api, model
+        self.poller = self._new_poller()
+        self.poller.blob_text, self.poller.blob_sort = text, sort
+        self._start_poller()
 
-    def _new_feed(self) -> NodePoller:
+    def _new_poller(self) -> NodePoller:
         return NodePoller(
             self.api,
-            self.world,
+            self.model,
             changed=self._mark_changed,
-            wanted=lambda: self._pages[self._in_sight].DOCUMENTS,
+            wanted=lambda: self._pages[self._page_name].DOCUMENTS,
             clock=self.now,
             time_of_day=self._time_of_day,
         )
 
-    def _start_feed(self) -> None:
-        for name, work in (("poll", self.feed.poll()), ("follow", self.feed.follow())):
-            self.run_worker(work, name=name, group=_FEED, exit_on_error=True)
+    def _start_poller(self) -> None:
+        for name, work in (("poll", self.poller.poll()), ("follow", self.poller.follow())):
+            self.run_worker(work, name=name, group=_POLLER, exit_on_error=True)
 
     def show(self) -> None:
-        """Show what is known, in all of the frame and the page in sight."""
+        """Update the bars and the visible page."""
         if not self.screen_stack:  # the dashboard ends
             return
         try:
             base = self.screen_stack[0]
-            base.query_one("#top", Canvas).show_again()
+            base.query_one("#top", Canvas).redraw()
             shown = base.query_one("#banner", Canvas)
-            shown.set_class(bool(banner(self.world, self.now())), "-shown")
-            shown.show_again()
-            self.page.show(self.world, self.now())
-        except NoMatches:  # widgets are being made or taken away
+            shown.set_class(bool(banner(self.model, self.now())), "-shown")
+            shown.redraw()
+            self.page.show(self.model, self.now())
+        except NoMatches:  # widgets are being mounted or removed
             return
         self._changed, self._shown_at = False, self.now()
 
     def work(self, task: Coroutine[Any, Any, None], name: str) -> None:
-        """Do ``task``, and tell people of its error."""
+        """Run ``task`` in a worker, and show its error as a notification."""
 
-        async def told() -> None:
+        async def run() -> None:
             try:
                 await task
             except EagleError as error:
                 detail = getattr(error, "detail", "") or str(error)
                 self.notify(detail, title=f"{name} failed", severity="error", markup=False)
 
-        self.run_worker(told(), name=name)
+        self.run_worker(run(), name=name)
 
     def copy(self, text: str) -> None:
-        """To the clipboard of the terminal, where it lets us (OSC 52)."""
+        """Copy to the terminal's clipboard (OSC 52)."""
         self.copy_to_clipboard(text)
         self.notify(f"copied {text[:40]}{'…' if len(text) > 40 else ''}", markup=False)
 
@@ -366,12 +353,12 @@ class Dashboard(App[None]):
 
     def search_in(self, page: str, text: str) -> None:
         """Show a page with what a search finds; Escape there leads back here."""
-        back = self._in_sight
+        back = self._page_name
         self.action_page(page)
         self.query_one(f"#{page}", SearchPage).search_for(text, back=back)
 
     def commands(self) -> list[tuple[str, str, Callable[[], Any]]]:
-        """Of the palette: title, help, what to do."""
+        """The entries of the command palette: title, help, callback."""
         found: list[tuple[str, str, Callable[[], Any]]] = [
             (f"Page: {kind.TITLE}", f"key {n}", lambda name=name: self.action_page(name))  # type: ignore[misc]
             for n, (name, kind) in enumerate(self._pages.items(), start=1)
@@ -398,15 +385,14 @@ class Dashboard(App[None]):
         ]
 
     def get_system_commands(self, screen: Screen[Any]) -> Iterable[SystemCommand]:
-        """None of the library's: `commands` has them."""
+        """Hide Textual's built-in commands."""
         return ()
 
     def action_page(self, name: str) -> None:
-        """Show a page."""
-        self._in_sight = name
+        self._page_name = name
         self.query_one(ContentSwitcher).current = name
         self.query_one(PagesLine).point_at(list(self._pages).index(name))
-        self.feed.hurry()
+        self.poller.poll_now()
         self.page.enter()
         self.show()
 
@@ -428,7 +414,7 @@ class Dashboard(App[None]):
                 f"{each.level}: {each.subject}".rstrip(": "),
                 f"{each.text.removeprefix(f'{each.subject}: ')}\n→ {each.remedy}\n",
             )
-            for each in self.world.problems
+            for each in self.model.problems
         ]
         self.push_screen(Details("problems", facts or [("", "none")]))
 
@@ -440,7 +426,6 @@ class Dashboard(App[None]):
         self.exit()
 
     def action_toggle_theme(self) -> None:
-        """From dark to light and back."""
         self.theme = palette.LIGHT if self.current_theme.dark else palette.DARK
 
     def action_palette(self) -> None:
@@ -448,20 +433,18 @@ class Dashboard(App[None]):
         self.action_command_palette()
 
     def action_help(self) -> None:
-        """Show the keys."""
-        grids = self.page.query(VirtualTable)
+        tables = self.page.query(VirtualTable)
         self.push_screen(
             Help(
                 [
                     (self.page.TITLE, _keys(self.page)),
-                    ("rows", _keys(grids.first()) if grids else ()),
+                    ("rows", _keys(tables.first()) if tables else ()),
                     ("everywhere", [*_keys(self), (f"1 … {len(self._pages)}", "Page")]),
                 ]
             )
         )
 
     def on_pages_line_picked(self, event: PagesLine.Picked) -> None:
-        """A click on a page's name."""
         self.action_page(list(self._pages)[event.index])
 
     def _mark_changed(self) -> None:
@@ -472,14 +455,14 @@ class Dashboard(App[None]):
             self.show()
 
     def _top(self, cells: int, _: int) -> list[Line]:
-        return [top_bar(self.world, self.now(), cells)]
+        return [top_bar(self.model, self.now(), cells)]
 
     def _banner(self, cells: int, _: int) -> list[Line]:
-        return list(banner(self.world, self.now(), cells))
+        return list(banner(self.model, self.now(), cells))
 
 
 def _keys(owner: Page | VirtualTable[Any] | App[Any]) -> list[tuple[str, str]]:
-    """Keys with what they do, of the classes that are ours."""
+    """The keys and descriptions of our own bindings, without Textual's."""
     found: dict[str, str] = {}
     for kind in type(owner).__mro__:
         if kind.__module__.startswith("eagle_tui"):

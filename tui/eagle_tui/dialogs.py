@@ -1,4 +1,4 @@
-"""Windows that ask before anything is changed, and the one that explains the keys."""
+"""Dialogs: confirmation, input, details and help."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from textual.containers import Horizontal, Vertical, VerticalScroll
 from textual.screen import ModalScreen
 from textual.widgets import Button, Input, Label, Static
 
-from eagle_tui.text import EMPTY, Line, Tone, fit, line, plain
+from eagle_tui.text import EMPTY, Line, Style, fit, line, plain
 from eagle_tui.widgets import Canvas
 
 
@@ -34,7 +34,6 @@ class Confirm(ModalScreen[bool]):
         self._yes = yes
 
     def compose(self) -> ComposeResult:
-        """The question above two buttons, no first: Enter alone changes nothing."""
         with Vertical(classes="dialog") as dialog:
             dialog.border_title = self._question
             yield Label(self._consequence, markup=False)
@@ -43,31 +42,28 @@ class Confirm(ModalScreen[bool]):
                 yield Button(f"{self._yes} (y)", id="yes", variant="error")
 
     def on_mount(self) -> None:
-        """Start at no."""
+        """Focus "No", so that Enter alone changes nothing."""
         self.query_one("#no").focus()
 
     def on_button_pressed(self, event: Button.Pressed) -> None:
-        """Mouse, or Enter."""
         self.dismiss(event.button.id == "yes")
 
     def action_answer(self, yes: bool) -> None:
-        """A key."""
         self.dismiss(yes)
 
     def action_other(self) -> None:
-        """The other button."""
         self.focus_next()
 
 
-class Ask(ModalScreen[tuple[str, ...]]):
-    """Asks for some lines of text; an empty answer when it is left."""
+class InputDialog(ModalScreen[tuple[str, ...]]):
+    """Asks for text fields. The result is empty if the user cancels."""
 
     BINDINGS: ClassVar[list[BindingType]] = [Binding("escape", "leave", "Leave")]
 
     def __init__(
         self, title: str, fields: Sequence[tuple[str, str, str]], *, note: str, yes: str
     ) -> None:
-        """``fields``: of each its label, its text, and an example shown while it is empty."""
+        """Each field is a label, an initial text and a placeholder."""
         super().__init__()
         self._title = title
         self._fields = fields
@@ -75,7 +71,6 @@ class Ask(ModalScreen[tuple[str, ...]]):
         self._yes = yes
 
     def compose(self) -> ComposeResult:
-        """Labels with inputs, the note, the buttons."""
         with Vertical(classes="dialog") as dialog:
             dialog.border_title = self._title
             for label, text, example in self._fields:
@@ -96,14 +91,12 @@ class Ask(ModalScreen[tuple[str, ...]]):
             self._end()
 
     def on_button_pressed(self, event: Button.Pressed) -> None:
-        """Mouse."""
         if event.button.id == "yes":
             self._end()
         else:
             self.dismiss(())
 
     def action_leave(self) -> None:
-        """Change nothing."""
         self.dismiss(())
 
     def _end(self) -> None:
@@ -111,22 +104,20 @@ class Ask(ModalScreen[tuple[str, ...]]):
 
 
 class Details(ModalScreen[None]):
-    """All that is known of a row; long values take several lines."""
+    """The details of a row, as labels and values."""
 
     BINDINGS: ClassVar[list[BindingType]] = [Binding("escape,enter,q", "dismiss", "Close")]
 
     def __init__(self, title: str, facts: Sequence[tuple[str, str]]) -> None:
-        """``told``: labels with what they stand before."""
         super().__init__()
         self._title = title
-        self._told = facts
+        self._facts = facts
 
     def compose(self) -> ComposeResult:
-        """Two columns, which scroll when they are long."""
         table = Table.grid(padding=(0, 2))
         table.add_column(style="dim", no_wrap=True)
         table.add_column(overflow="fold")
-        for label, text in self._told:
+        for label, text in self._facts:
             table.add_row(Text(_printable(label)), Text(_printable(text)))
         with VerticalScroll(classes="dialog details") as dialog:
             dialog.border_title = self._title
@@ -134,7 +125,6 @@ class Details(ModalScreen[None]):
             yield Static(table)
 
     def on_mount(self) -> None:
-        """Arrows scroll."""
         self.query_one(VerticalScroll).focus()
 
     def on_click(self) -> None:
@@ -143,19 +133,18 @@ class Details(ModalScreen[None]):
 
 
 class Help(ModalScreen[None]):
-    """Keys, by what they belong to."""
+    """The key bindings, in groups."""
 
     BINDINGS: ClassVar[list[BindingType]] = [
         Binding("escape,question_mark,q,enter", "dismiss", "Close")
     ]
 
     def __init__(self, groups: Sequence[tuple[str, Sequence[tuple[str, str]]]]) -> None:
-        """``groups``: of each its heading, and keys with what they do."""
+        """Each group is a heading and its keys with their descriptions."""
         super().__init__()
         self._groups = groups
 
     def compose(self) -> ComposeResult:
-        """Groups in two columns where there is room."""
         with Vertical(classes="dialog help") as dialog:
             dialog.border_title = "keys"
             dialog.border_subtitle = "esc closes"
@@ -166,7 +155,7 @@ class Help(ModalScreen[None]):
         self.dismiss()
 
     def on_key(self, event: events.Key) -> None:
-        """Any other key closes it as well, and does what it does without it."""
+        """Close the dialog and pass any other key on to the app."""
         if event.key not in self._bindings.key_to_bindings:
             event.stop()
             self.dismiss()
@@ -194,5 +183,5 @@ def _printable(text: str) -> str:
 
 
 def _block(heading: str, keys: Sequence[tuple[str, str]]) -> list[Line]:
-    rows = [line((f"{key:>11}  ", Tone.ACCENT), text) for key, text in keys]
-    return [line((heading, Tone.STRONG)), *rows]
+    rows = [line((f"{key:>11}  ", Style.ACCENT), text) for key, text in keys]
+    return [line((heading, Style.STRONG)), *rows]

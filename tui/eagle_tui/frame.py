@@ -1,4 +1,4 @@
-"""What stands around every page: style sheet, top bar, names of the pages, problems."""
+"""The style sheet, top bar, page tabs and problem banner."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from textwrap import wrap
 from typing import assert_never
 
 from rich.segment import Segment
-from rich.style import Style
+from rich.style import Style as RichStyle
 from textual import events
 from textual.message import Message
 from textual.strip import Strip
@@ -18,7 +18,7 @@ from eagle_tui.node_state import ConnectionState, NodeState
 from eagle_tui.text import (
     EMPTY,
     Line,
-    Tone,
+    Style,
     ago,
     count,
     join,
@@ -27,7 +27,7 @@ from eagle_tui.text import (
     span,
     spread,
 )
-from eagle_tui.widgets import brush_of
+from eagle_tui.widgets import theme_styles_of
 
 CSS = """
 Screen { background: $background; color: $foreground; }
@@ -121,21 +121,19 @@ class PagesLine(Widget):
         self.refresh()
 
     def render_line(self, y: int) -> Strip:
-        """The only line."""
-        brush, base = brush_of(self), self.rich_style
-        palette = brush.palette
-        here = Style(color=palette.background, bgcolor=palette.tones[Tone.ACCENT], bold=True)
+        theme_styles, base = theme_styles_of(self), self.rich_style
+        palette = theme_styles.palette
+        here = RichStyle(color=palette.background, bgcolor=palette.styles[Style.ACCENT], bold=True)
         segments = []
         for index, (key, title) in enumerate(self._labels()):
             if index == self._current:
                 segments.append(Segment(key + title, base + here))
             else:
-                segments.append(Segment(key, base + brush.styles[Tone.ACCENT]))
-                segments.append(Segment(title, base + brush.styles[Tone.TEXT]))
+                segments.append(Segment(key, base + theme_styles.styles[Style.ACCENT]))
+                segments.append(Segment(title, base + theme_styles.styles[Style.TEXT]))
         return Strip(segments).adjust_cell_length(self.size.width, base)
 
     def on_click(self, event: events.Click) -> None:
-        """Find the name that was hit."""
         at = 0
         for index, (key, title) in enumerate(self._labels()):
             end = at + len(key) + len(title)
@@ -144,7 +142,7 @@ class PagesLine(Widget):
             at = end
 
     def _labels(self) -> list[tuple[str, str]]:
-        """Keys and names, closer where room is short; on a phone the keys, and one name."""
+        """The tab labels that fit; on a narrow screen only the current page has its name."""
         for gap in (" ", ""):
             labels = [(f" {n} ", title + gap) for n, title in enumerate(self._titles, start=1)]
             if sum(len(key) + len(title) for key, title in labels) <= self.size.width:
@@ -155,52 +153,52 @@ class PagesLine(Widget):
         ]
 
 
-def top_bar(world: NodeState, now: float, cells: int) -> Line:
-    """The program, the cluster and the node on the left; the link on the right."""
-    left = line((" ◆ ", Tone.ACCENT), ("eagle-node", Tone.STRONG))
-    if (status := world.status) is not None:
-        name = node_name(world.name_of(status.node.id), 30 if cells >= 100 else 14)
+def top_bar(model: NodeState, now: float, cells: int) -> Line:
+    """Cluster and node on the left, the connection state on the right."""
+    left = line((" ◆ ", Style.ACCENT), ("eagle-node", Style.STRONG))
+    if (status := model.status) is not None:
+        name = node_name(model.name_of(status.node.id), 30 if cells >= 100 else 14)
         left = join(
             (
                 left,
-                line((status.cluster.name, Tone.TEXT), (" / ", Tone.FAINT), (name, Tone.STRONG)),
-                line((status.node.address, Tone.MUTED)) if cells >= 76 else EMPTY,
+                line((status.cluster.name, Style.TEXT), (" / ", Style.FAINT), (name, Style.STRONG)),
+                line((status.node.address, Style.MUTED)) if cells >= 76 else EMPTY,
             )
         )
-    if world.via:
-        left = join((left, line((f"through {world.via}, esc: back", Tone.ACCENT))))
-    return spread(left, _link(world, now, cells), cells)
+    if model.via:
+        left = join((left, line((f"through {model.via}, esc: back", Style.ACCENT))))
+    return spread(left, _connection_label(model, now, cells), cells)
 
 
-def banner(world: NodeState, now: float, cells: int = 80) -> Sequence[Line]:
-    """What stands above every page while something is wrong, in one to three lines."""
-    match world.link(now):
-        case ConnectionState.LOST if world.reached_at is None:
-            return (line((" ✖ ", Tone.BAD), (world.reason, Tone.TEXT)),)
+def banner(model: NodeState, now: float, cells: int = 80) -> Sequence[Line]:
+    """Up to three lines about a connection failure or a problem of the node."""
+    match model.connection_state(now):
+        case ConnectionState.LOST if model.reached_at is None:
+            return (line((" ✖ ", Style.BAD), (model.reason, Style.TEXT)),)
         case ConnectionState.LOST:
             text = line(
-                (" ✖ not reachable since ", Tone.BAD),
-                (world.lost_since, Tone.STRONG),
-                (f": what you see is {span(world.age(now))} old. ", Tone.TEXT),
-                (world.reason, Tone.MUTED),
+                (" ✖ not reachable since ", Style.BAD),
+                (model.lost_since, Style.STRONG),
+                (f": what you see is {span(model.age(now))} old. ", Style.TEXT),
+                (model.reason, Style.MUTED),
             )
             return (text,)
         case ConnectionState.SLOW:
             text = line(
-                (" ▲ slow answers", Tone.WARN),
-                (f": what you see is {span(world.age(now))} old", Tone.TEXT),
+                (" ▲ slow answers", Style.WARN),
+                (f": what you see is {span(model.age(now))} old", Style.TEXT),
             )
             return (text,)
         case ConnectionState.CONNECTING:
             return ()
         case ConnectionState.LIVE:
-            return _problem(world.problems, cells)
+            return _problem(model.problems, cells)
         case unknown:
             assert_never(unknown)
 
 
 def _nodes(members: Sequence[MemberStatus]) -> str:
-    """``3 nodes`` that are alive, or ``3/4 nodes``; those that have left are none."""
+    """``3 nodes``, or ``3/4 nodes`` if some are not alive. Nodes that have left do not count."""
     alive = sum(member.state == "alive" for member in members)
     known = sum(member.state != "left" for member in members)
     return count(alive, "node") if alive == known else f"{alive:,}/{count(known, 'node')}"
@@ -212,30 +210,30 @@ def _problem(problems: Sequence[NodeProblem], cells: int) -> Sequence[Line]:
         return ()
     first = problems[0]
     more = f"  (!: all {len(problems)} problems)" if len(problems) > 1 else ""
-    mark = (" ✖ ", Tone.BAD) if first.level == "error" else (" ▲ ", Tone.WARN)
-    lines = [line(mark, (first.text, Tone.STRONG), (more, Tone.MUTED))]
+    mark = (" ✖ ", Style.BAD) if first.level == "error" else (" ▲ ", Style.WARN)
+    lines = [line(mark, (first.text, Style.STRONG), (more, Style.MUTED))]
     for n, part in enumerate(wrap(first.remedy, max(20, cells - 6))[:2]):
-        lines.append(line(("     " if n else "   → ", Tone.ACCENT), part))
+        lines.append(line(("     " if n else "   → ", Style.ACCENT), part))
     return lines
 
 
-def _link(world: NodeState, now: float, cells: int) -> Line:
-    age = world.age(now)
-    match world.link(now):
+def _connection_label(model: NodeState, now: float, cells: int) -> Line:
+    age = model.age(now)
+    match model.connection_state(now):
         case ConnectionState.CONNECTING:
-            return line(("◌ ", Tone.WARN), (f"connecting to {world.url} ", Tone.MUTED))
+            return line(("◌ ", Style.WARN), (f"connecting to {model.url} ", Style.MUTED))
         case ConnectionState.LOST:
-            return line(("✖ not reachable ", Tone.BAD))
+            return line(("✖ not reachable ", Style.BAD))
         case ConnectionState.SLOW:
-            return line(("▲ ", Tone.WARN), (f"data from {ago(age)} ", Tone.TEXT))
+            return line(("▲ ", Style.WARN), (f"data from {ago(age)} ", Style.TEXT))
         case ConnectionState.LIVE:
-            assert world.status is not None
-            ready = world.readiness is None or world.readiness.ready
-            state = line(("● connected ", Tone.GOOD))
+            assert model.status is not None
+            ready = model.readiness is None or model.readiness.ready
+            state = line(("● connected ", Style.GOOD))
             if not ready:
-                state = line(("✖ not ready ", Tone.BAD))
-            elif world.problems:
-                state = line((f"▲ {count(len(world.problems), 'warning')} ", Tone.WARN))
+                state = line(("✖ not ready ", Style.BAD))
+            elif model.problems:
+                state = line((f"▲ {count(len(model.problems), 'warning')} ", Style.WARN))
             if cells < 60:
                 return state
-            return (*line((_nodes(world.status.cluster.members) + "  ", Tone.MUTED)), *state)
+            return (*line((_nodes(model.status.cluster.members) + "  ", Style.MUTED)), *state)

@@ -1,6 +1,6 @@
-"""Coloured text, bars, area charts out of braille dots, and numbers as people read them.
+"""Styled text, bars, braille charts and number formats.
 
-No colour stands alone: states have a glyph, parts of bars their own pattern.
+Colour is never the only signal: states have a glyph, and parts of bars a pattern.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from eagle_node.api.schema import ServedFrom
 from eagle_node.common.text import format_size
 
 
-class Tone(enum.Enum):
+class Style(enum.Enum):
     """What a piece of text means; a palette gives each its colour."""
 
     TEXT = enum.auto()
@@ -39,7 +39,7 @@ class Tone(enum.Enum):
     """Bytes from registries."""
 
 
-Span: TypeAlias = tuple[str, Tone]
+Span: TypeAlias = tuple[str, Style]
 Line: TypeAlias = tuple[Span, ...]
 """One row of cells; no newlines, tabs or control characters."""
 EMPTY: Line = ()
@@ -48,9 +48,9 @@ _EIGHTHS = " ▏▎▍▌▋▊▉█"
 
 
 def line(*parts: Span | str) -> Line:
-    """A line of spans; a bare string has the tone of text. Control characters become ``·``."""
-    spans = ((part, Tone.TEXT) if isinstance(part, str) else part for part in parts)
-    return tuple((_clean(text), tone) for text, tone in spans if text)
+    """A line of spans; a bare string has the style of text. Control characters become ``·``."""
+    spans = ((part, Style.TEXT) if isinstance(part, str) else part for part in parts)
+    return tuple((_clean(text), style) for text, style in spans if text)
 
 
 def join(lines: Iterable[Line], gap: str = "  ") -> Line:
@@ -58,13 +58,13 @@ def join(lines: Iterable[Line], gap: str = "  ") -> Line:
     joined: list[Span] = []
     for each in lines:
         if each and joined:
-            joined.append((gap, Tone.TEXT))
+            joined.append((gap, Style.TEXT))
         joined.extend(each)
     return tuple(joined)
 
 
 def width(of: Line) -> int:
-    """Cells that it takes."""
+    """The width in terminal cells."""
     return sum(cell_len(text) for text, _ in of)
 
 
@@ -72,17 +72,17 @@ def fit(of: Line, cells: int, *, right: bool = False) -> Line:
     """Exactly ``cells`` cells: padded (on the left if ``right``), or cut with an ellipsis."""
     used = width(of)
     if used <= cells:
-        pad: Span = (" " * (cells - used), Tone.TEXT)
+        pad: Span = (" " * (cells - used), Style.TEXT)
         return (pad, *of) if right else (*of, pad)
     kept: list[Span] = []
     room = cells - 1
-    for text, tone in of:
+    for text, style in of:
         size = cell_len(text)
         if size > room:
-            kept.append((set_cell_size(text, room) if room > 0 else "", tone))
-            kept.append((ELLIPSIS, Tone.MUTED))
+            kept.append((set_cell_size(text, room) if room > 0 else "", style))
+            kept.append((ELLIPSIS, Style.MUTED))
             break
-        kept.append((text, tone))
+        kept.append((text, style))
         room -= size
     return tuple(kept) if cells > 0 else EMPTY
 
@@ -94,11 +94,11 @@ def spread(left: Line, right: Line, cells: int) -> Line:
     room = cells - width(right) - 1
     if room <= 0:
         return fit(right, cells)
-    return (*fit(left, room), (" ", Tone.TEXT), *right)
+    return (*fit(left, room), (" ", Style.TEXT), *right)
 
 
 def middle(text: str, cells: int) -> str:
-    """``text`` in at most ``cells`` cells, its middle left out: both ends tell names apart."""
+    """Shorten ``text`` to ``cells`` cells with an ellipsis in the middle."""
     if cell_len(text) <= cells:
         return text
     if cells < 5:
@@ -108,37 +108,37 @@ def middle(text: str, cells: int) -> str:
     return text[:head] + ELLIPSIS + text[-tail:]
 
 
-def bar(fraction: float, cells: int, tone: Tone) -> Line:
+def bar(fraction: float, cells: int, style: Style) -> Line:
     """A horizontal bar filled to ``fraction``, in eighths of a cell."""
     eighths = round(min(max(fraction, 0.0), 1.0) * cells * 8)
     if fraction > 0:
         eighths = max(eighths, 1)
     full, rest = divmod(eighths, 8)
     filled = "█" * full + (_EIGHTHS[rest] if rest else "")
-    return line((filled, tone), ("·" * (cells - len(filled)), Tone.FAINT))
+    return line((filled, style), ("·" * (cells - len(filled)), Style.FAINT))
 
 
-def progress(fraction: float, cells: int, tone: Tone) -> Line:
+def progress(fraction: float, cells: int, style: Style) -> Line:
     """A slim bar for rows of a table, in halves of a cell."""
     halves = round(min(max(fraction, 0.0), 1.0) * cells * 2)
     filled = "━" * (halves // 2) + ("╸" if halves % 2 else "")
-    return line((filled, tone), ("─" * (cells - len(filled)), Tone.FAINT))
+    return line((filled, style), ("─" * (cells - len(filled)), Style.FAINT))
 
 
-def stacked(parts: Sequence[tuple[int, Tone, str]], cells: int) -> Line:
-    """A bar of ``(amount, tone, glyph)`` side by side; each amount above zero has a cell.
+def stacked(parts: Sequence[tuple[int, Style, str]], cells: int) -> Line:
+    """A bar of ``(amount, style, glyph)`` side by side; each amount above zero has a cell.
 
     The glyph tells the parts apart where colours do not.
     """
     total = sum(amount for amount, _, _ in parts)
     if total <= 0 or cells <= 0:
-        return line(("·" * max(cells, 0), Tone.FAINT))
+        return line(("·" * max(cells, 0), Style.FAINT))
     shares = [max(1, round(amount / total * cells)) if amount else 0 for amount, _, _ in parts]
     while sum(shares) > cells and max(shares) > 1:
         shares[shares.index(max(shares))] -= 1
     if sum(shares) < cells:
         shares[shares.index(max(shares))] += cells - sum(shares)
-    return line(*((glyph * n, tone) for (_, tone, glyph), n in zip(parts, shares, strict=True)))
+    return line(*((glyph * n, style) for (_, style, glyph), n in zip(parts, shares, strict=True)))
 
 
 def served_bar(served: ServedFrom, cells: int) -> Line:
@@ -147,24 +147,24 @@ def served_bar(served: ServedFrom, cells: int) -> Line:
 
 
 def served_legend(served: ServedFrom, *, shares: bool = False) -> list[Line]:
-    """What the parts of `served_bar` are; ``shares``, which are shorter, instead of bytes."""
+    """The legend of `served_bar`, in bytes or, with ``shares``, in percent."""
     return [
         line(
-            (glyph + " ", tone),
-            (percent(amount / served.total) if shares else size(amount), Tone.TEXT),
-            (" " + name, Tone.MUTED),
+            (glyph + " ", style),
+            (percent(amount / served.total) if shares else size(amount), Style.TEXT),
+            (" " + name, Style.MUTED),
         )
-        for (amount, tone, glyph), name in zip(
+        for (amount, style, glyph), name in zip(
             _served_parts(served), ("cache", "peers", "registry"), strict=True
         )
     ]
 
 
-def _served_parts(served: ServedFrom) -> list[tuple[int, Tone, str]]:
+def _served_parts(served: ServedFrom) -> list[tuple[int, Style, str]]:
     return [
-        (served.cache, Tone.CACHE, "█"),
-        (served.peers, Tone.PEERS, "▓"),
-        (served.registry, Tone.REGISTRY, "▒"),
+        (served.cache, Style.CACHE, "█"),
+        (served.peers, Style.PEERS, "▓"),
+        (served.registry, Style.REGISTRY, "▒"),
     ]
 
 
@@ -180,8 +180,7 @@ def _clean(text: str) -> str:
 
 
 DASH = "–"
-_MADE_ID = re.compile(r"[0-9a-f]{32}\Z")
-"""Of a node whose name nobody has chosen."""
+_NODE_ID = re.compile(r"[0-9a-f]{32}\Z")
 _ANY_ID = re.compile(r"(?<![0-9a-f:])([0-9a-f]{8})[0-9a-f]{24}(?![0-9a-f])")
 _PINNED = re.compile(r"@sha256:([0-9a-f]{12})[0-9a-f]{52}\Z")
 _DIGEST = re.compile(r"\bsha256:([0-9a-f]{12})[0-9a-f]{52}\b")
@@ -198,7 +197,7 @@ def rate(per_second: float | None) -> str:
 
 
 def percent(fraction: float | None) -> str:
-    """``67 %``; 100 % and 0 % are told of the very ends only."""
+    """``67 %``; never rounds to 0 % or 100 %."""
     if fraction is None:
         return DASH
     if 0 < fraction < 1:
@@ -220,7 +219,7 @@ def span(seconds: float | None) -> str:
 
 
 def roughly(seconds: float | None) -> str:
-    """What a guess is worth, in one unit: ``42 s``, ``8 min``, ``3 h``, ``5 d``."""
+    """A duration in one unit: ``42 s``, ``8 min``, ``3 h``, ``5 d``."""
     if seconds is None:
         return DASH
     for size, unit in ((86400, "d"), (3600, "h"), (60, "min")):
@@ -247,14 +246,14 @@ def short_digest(digest: str) -> str:
 
 
 def node_name(name: str, cells: int) -> str:
-    """A node in at most ``cells`` cells; a made id is known by its beginning, as commits are."""
-    if _MADE_ID.match(name) and cells < len(name):
+    """Shorten a node name to ``cells`` cells; an id is cut to its prefix."""
+    if _NODE_ID.match(name) and cells < len(name):
         return name[: min(8, cells)]
     return middle(name, cells)
 
 
 def image_name(image: str, cells: int) -> str:
-    """An image in at most ``cells`` cells; what goes first is said first: registry, then paths."""
+    """Shorten an image name to ``cells`` cells: first drop the registry, then path components."""
     image = _PINNED.sub(rf"@\1{ELLIPSIS}", image)
     if len(image) <= cells:
         return image
@@ -267,12 +266,12 @@ def image_name(image: str, cells: int) -> str:
 
 
 def with_short_names(text: str) -> str:
-    """``text`` with the beginning of each digest and made id: there is more to be read."""
+    """Abbreviate the digests and node ids in ``text``."""
     return _ANY_ID.sub(r"\1", _DIGEST.sub(rf"\1{ELLIPSIS}", text))
 
 
 def limit(value: str) -> str:
-    """A rate limit as a setting has it, ``50MB`` or bytes, as a rate."""
+    """Format the value of a rate limit setting."""
     return f"{format_size(int(value)) if value.isdecimal() else value}/s"
 
 
@@ -283,28 +282,28 @@ _BLANK = 0x2800
 
 
 def area(
-    values: Sequence[float], tones: Sequence[Tone], *, cells: int, rows: int, top: float
+    values: Sequence[float], styles: Sequence[Style], *, cells: int, rows: int, top: float
 ) -> list[Line]:
     """``rows`` lines of ``cells`` cells, top first: the newest values at the right end.
 
-    ``tones`` are those of the values; a cell has that of its second. ``top`` is the value that
+    ``styles`` are those of the values; a cell has that of its second. ``top`` is the value that
     fills the height. A value above zero shows at least one dot.
     """
-    recent, colours = list(values[-cells * 2 :]), list(tones[-cells * 2 :])
+    recent, colours = list(values[-cells * 2 :]), list(styles[-cells * 2 :])
     missing = cells * 2 - len(recent)
     heights = [0] * missing + [_height(value, top, rows * 4) for value in recent]
-    colours = [Tone.FAINT] * missing + colours
+    colours = [Style.FAINT] * missing + colours
     return [_coloured(_row(heights, rows - 1 - row), colours[1::2]) for row in range(rows)]
 
 
-def nice_top(values: Sequence[float], *, least: float = 1024.0) -> float:
-    """The scale's end for ``values``: ``least``, or the next 1, 2 or 5 times a power of 1024.
+def nice_top(values: Sequence[float], *, minimum: float = 1024.0) -> float:
+    """The scale's end for ``values``: ``minimum``, or the next 1, 2 or 5 times a power of 1024.
 
-    It moves in steps, so that a chart does not breathe with each value.
+    The steps keep the scale from changing with every value.
     """
     highest = max(values, default=0.0)
-    if highest <= least:
-        return least
+    if highest <= minimum:
+        return minimum
     unit = 1024.0
     while unit * 1000 < highest:
         unit *= 1024
@@ -314,10 +313,10 @@ def nice_top(values: Sequence[float], *, least: float = 1024.0) -> float:
     return unit * 1024
 
 
-def _coloured(cells: str, tones: Sequence[Tone]) -> Line:
-    """A span for each run of one tone."""
-    runs = groupby(zip(cells, tones, strict=True), key=itemgetter(1))
-    return line(*(("".join(cell for cell, _ in run), tone) for tone, run in runs))
+def _coloured(cells: str, styles: Sequence[Style]) -> Line:
+    """A span for each run of one style."""
+    runs = groupby(zip(cells, styles, strict=True), key=itemgetter(1))
+    return line(*(("".join(cell for cell, _ in run), style) for style, run in runs))
 
 
 def _height(value: float, top: float, dots: int) -> int:

@@ -1,8 +1,7 @@
 """The dashboard in browsers: each page is a process of its own behind a WebSocket.
 
-Whoever opens the page can do what the dashboard can. So it asks for the token in the address that
-is printed, once, and keeps it in a cookie. Requests for other host names are refused (DNS
-rebinding), and WebSockets from pages of other sites (cross-site WebSocket hijacking).
+The printed URL contains a token, which the browser keeps in a cookie. Requests for other host names
+(DNS rebinding) and cross-site WebSockets are refused.
 
 The page is a terminal (textual-serve's xterm.js). It says when the connection is lost, and loads
 itself again as soon as the server answers.
@@ -32,7 +31,7 @@ from eagle_node.api.client import ApiClient
 from eagle_node.common.errors import EagleError
 from eagle_node.common.http_server import csrf_error
 from eagle_tui.palette import palettes
-from eagle_tui.text import Tone
+from eagle_tui.text import Style
 
 log = logging.getLogger(__name__)
 
@@ -44,9 +43,9 @@ def page(*, title: str, socket_url: str, theme: str) -> str:
         title=escape(title),
         socket_url=escape(socket_url),
         background=palette.background,
-        text=palette.tones[Tone.TEXT],
-        muted=palette.tones[Tone.MUTED],
-        accent=palette.tones[Tone.ACCENT],
+        text=palette.styles[Style.TEXT],
+        muted=palette.styles[Style.MUTED],
+        accent=palette.styles[Style.ACCENT],
     )
 
 
@@ -110,8 +109,8 @@ _PAGE = Template("""\
     }
   }
 
-  // The terminal's script opens the socket; this one watches it. A page that hears nothing for two
-  // beats has lost its server without a word, as after a change of networks.
+  // The terminal's script opens the socket; this one watches it. An unanswered ping means that
+  // the connection is lost, for example after a change of networks.
   window.WebSocket = class extends WebSocket {
     constructor(...parameters) {
       super(...parameters);
@@ -133,7 +132,7 @@ _PAGE = Template("""\
       }, 10000);
       this.addEventListener("message", (event) => {
         silent = false;
-        if (event.data.byteLength > 500) notice.hidden = !ended;  // a picture, no mere set-up
+        if (event.data.byteLength > 500) notice.hidden = !ended;  // the first frame
       });
       this.addEventListener("close", (event) => end(event.code));
     }
@@ -153,10 +152,10 @@ _PAGE = Template("""\
 """)
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 _TOKEN_BYTES = 24
-_NAME_S = 2.0
-"""For the node to tell its name before a page is sent without it."""
+_NAME_TIMEOUT_S = 2.0
+"""Timeout for the node's name in the page title."""
 _HEARTBEAT_S = 15.0
-"""Between signs of life of a page's socket; a browser that is gone ends its process."""
+"""WebSocket ping interval; the process of a browser that does not answer is stopped."""
 
 
 async def serve(
@@ -212,9 +211,9 @@ def build_app(
 
 
 async def _node_name(api: ApiClient) -> str:
-    """What people call the node; its API's address while it does not answer."""
+    """The node's name, or its API address if it does not answer."""
     try:
-        async with asyncio.timeout(_NAME_S):
+        async with asyncio.timeout(_NAME_TIMEOUT_S):
             node = (await api.status()).node
             return node.name or node.address
     except (EagleError, TimeoutError):
@@ -259,10 +258,9 @@ class _PageProcess(AppService):
 
     argv: Sequence[str] = ()
     ended: Callable[[], Awaitable[None]]
-    """Called after its end, whether it has closed the page or died."""
+    """Called when the process has ended."""
 
     async def run(self) -> None:
-        """Pass on what it draws, until it ends."""
         await super().run()
         await self.ended()
 
@@ -284,7 +282,7 @@ async def _close(page: web.WebSocketResponse, code: int) -> None:
 
 
 def _size(request: web.Request) -> tuple[int, int]:
-    """Columns and rows that the page has room for; 80x24 where it tells no number."""
+    """The page's columns and rows, by default 80x24."""
     wanted = (request.query.get("width", ""), request.query.get("height", ""))
     columns, rows = (int(each) if each.isdecimal() else 0 for each in wanted)
     return columns or 80, rows or 24
@@ -300,9 +298,9 @@ def _guard(name: str, token: str) -> Middleware:
             raise web.HTTPForbidden(text=f"this is {name}, not {request.host}\n")
         if why := csrf_error(request.method, request.headers, names=None, has_pages=True):
             raise web.HTTPForbidden(text=f"{why}\n")
-        if _is(request.cookies.get(cookie, ""), token):
+        if _is_token(request.cookies.get(cookie, ""), token):
             return await handler(request)
-        if request.path == "/" and _is(request.query.get("token", ""), token):
+        if request.path == "/" and _is_token(request.query.get("token", ""), token):
             answer = web.HTTPSeeOther("/")
             answer.set_cookie(cookie, token, httponly=True, samesite="Strict", path="/")
             raise answer
@@ -311,5 +309,5 @@ def _guard(name: str, token: str) -> Middleware:
     return check
 
 
-def _is(shown: str, token: str) -> bool:
+def _is_token(shown: str, token: str) -> bool:
     return hmac.compare_digest(shown.encode(), token.encode())

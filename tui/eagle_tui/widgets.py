@@ -1,4 +1,4 @@
-"""A widget that shows lines, and a table that draws the rows in sight, however many there are."""
+"""A widget that shows lines, and a table that draws only its visible rows."""
 
 from __future__ import annotations
 
@@ -8,27 +8,25 @@ from typing import Any, ClassVar, Generic, TypeVar
 from weakref import WeakKeyDictionary
 
 from rich.segment import Segment
-from rich.style import Style
+from rich.style import Style as RichStyle
 from textual import events
 from textual.binding import Binding, BindingType
+from textual.content import Content
 from textual.geometry import Region, Size
 from textual.message import Message
 from textual.scroll_view import ScrollView
 from textual.strip import Strip
 from textual.widget import Widget
 
-from eagle_tui.palette import Brush, palettes
-from eagle_tui.text import EMPTY, Line, Tone, fit, line
+from eagle_tui.palette import ThemeStyles, palettes
+from eagle_tui.text import EMPTY, Line, Style, fit, line
 
 View = Callable[[int, int], Sequence[Line]]
 """``(cells, rows)`` to lines; it may return fewer or more lines than rows."""
 
 
 class Canvas(Widget):
-    """Shows what its view returns for its size; `show_again` once the view's matter has changed.
-
-    Only rows that have changed are drawn.
-    """
+    """Shows the lines that ``view`` returns for its size. Call `redraw` after a change."""
 
     def __init__(
         self, view: View, *, title: str = "", id: str | None = None, classes: str | None = None
@@ -38,7 +36,7 @@ class Canvas(Widget):
         self._lines: Sequence[Line] = ()
         self.border_title = title or None
 
-    def show_again(self) -> None:
+    def redraw(self) -> None:
         """Ask the view, and draw the rows that differ."""
         if not self.display or not self.size.width:
             return
@@ -55,44 +53,46 @@ class Canvas(Widget):
         return len(self._view(width, viewport.height))
 
     def on_resize(self, _: events.Resize) -> None:
-        """Another size is another view."""
         self._lines = self._view(self.size.width, self.size.height)
         self.refresh()
 
     def render_line(self, y: int) -> Strip:
-        """The row ``y``."""
-        return strip(fit(_at(self._lines, y), self.size.width), brush_of(self), self.rich_style)
+        return strip(
+            fit(_at(self._lines, y), self.size.width), theme_styles_of(self), self.rich_style
+        )
 
 
-def entitle(widget: Widget, *, title: str | None = None, subtitle: str | None = None) -> None:
-    """Write on the frame of ``widget``, if it does not say that yet.
+def set_titles(
+    widget: Widget, *, title: str | None = None, subtitle: str | Content | None = None
+) -> None:
+    """Set the border titles of ``widget``. Strings are plain text, not markup.
 
-    The library draws all of a widget anew for each title that it is given, the same or not.
+    Unchanged titles are skipped, because Textual redraws the whole widget for each.
     """
     written = _TITLES.setdefault(widget, {})
     for name, text in (("border_title", title), ("border_subtitle", subtitle)):
         if text is not None and written.get(name) != text:
             written[name] = text
-            setattr(widget, name, text)
+            setattr(widget, name, Content(text) if isinstance(text, str) else text)
 
 
-def strip(of: Line, brush: Brush, base: Style) -> Strip:
-    """``of`` in the colours of ``brush``, on ``base``."""
-    return Strip([Segment(text, base + style) for text, style in brush.styled(of)])
+def strip(of: Line, theme_styles: ThemeStyles, base: RichStyle) -> Strip:
+    """``of`` in the colours of ``theme_styles``, on ``base``."""
+    return Strip([Segment(text, base + rich) for text, rich in theme_styles.styled(of)])
 
 
-def brush_of(widget: Widget) -> Brush:
-    """The brush of the theme that is on."""
+def theme_styles_of(widget: Widget) -> ThemeStyles:
+    """The styles of the current theme."""
     theme = widget.app.current_theme
-    if theme.name not in _BRUSHES:
-        _BRUSHES[theme.name] = Brush(palettes()[theme.name])
-    return _BRUSHES[theme.name]
+    if theme.name not in _THEME_STYLES:
+        _THEME_STYLES[theme.name] = ThemeStyles(palettes()[theme.name])
+    return _THEME_STYLES[theme.name]
 
 
-_TITLES: WeakKeyDictionary[Widget, dict[str, str]] = WeakKeyDictionary()
-"""What `entitle` has written."""
-_BRUSHES: dict[str, Brush] = {}
-"""By theme name; a brush never changes."""
+_TITLES: WeakKeyDictionary[Widget, dict[str, str | Content]] = WeakKeyDictionary()
+"""What `set_titles` has written."""
+_THEME_STYLES: dict[str, ThemeStyles] = {}
+"""By theme name."""
 
 
 def _at(lines: Sequence[Line], y: int) -> Line:
@@ -104,44 +104,45 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Column(Generic[T]):
-    """One column."""
+    """A column of a `VirtualTable`."""
 
     name: str
     cells: int
-    """Width, or the least of it when it grows."""
+    """The width, or the minimum width if it grows."""
     cell: Callable[[T, int], Line]
-    """A row's line for so many cells."""
+    """Renders a row's cell for a width."""
     _: KW_ONLY
     title: str | None = None
     """Its heading; None: its name."""
     sort: Callable[[T], Any] | None = None
-    """What rows are sorted by; None: they are not."""
+    """The sort key; None if the column is not sortable."""
     grows: int = 0
-    """Its share of the room that is left."""
-    most: int = 1000
-    """It grows no wider."""
+    """Its weight when spare width is distributed."""
+    max_cells: int = 1000
     right: bool = False
-    """Numbers stand right; a first click sorts the largest up."""
+    """Right-aligned, and sorted in descending order first."""
     drop: int = 0
-    """Columns with the largest are left out first when there is no room; 0: never."""
+    """On a narrow screen, the column with the highest value is hidden first; 0: never."""
 
 
 def arrange(columns: Sequence[Column[T]], cells: int) -> list[tuple[Column[T], int]]:
     """The columns that ``cells`` have room for, with their widths; one cell before, one between."""
     shown = list(columns)
     room = cells - 1
-    while _needs(shown) > room and any(column.drop for column in shown):
+    while _min_width(shown) > room and any(column.drop for column in shown):
         shown.remove(max(shown, key=lambda column: column.drop))
     widths = [column.cells for column in shown]
-    left = room - _needs(shown)
+    left = room - _min_width(shown)
     while left > 0:
-        growing = [n for n, column in enumerate(shown) if column.grows and widths[n] < column.most]
+        growing = [
+            n for n, column in enumerate(shown) if column.grows and widths[n] < column.max_cells
+        ]
         if not growing:
             break
         shares = sum(shown[n].grows for n in growing)
         for n in growing:
             extra = max(1, left * shown[n].grows // shares)
-            extra = min(extra, shown[n].most - widths[n], left)
+            extra = min(extra, shown[n].max_cells - widths[n], left)
             widths[n] += extra
             left -= extra
             if not left:
@@ -149,7 +150,7 @@ def arrange(columns: Sequence[Column[T]], cells: int) -> list[tuple[Column[T], i
     return list(zip(shown, widths, strict=True))
 
 
-def _needs(columns: Sequence[Column[T]]) -> int:
+def _min_width(columns: Sequence[Column[T]]) -> int:
     return sum(column.cells + 1 for column in columns)
 
 
@@ -158,7 +159,7 @@ class Order:
     """What rows are sorted by."""
 
     column: str
-    """Name of a column; empty: as they came."""
+    """A column name; empty for the original order."""
     down: bool = False
 
 
@@ -184,20 +185,20 @@ class VirtualTable(ScrollView, Generic[T], can_focus=True):
     class Moved(Message):
         """The cursor is on another row."""
 
-        def __init__(self, grid: VirtualTable[Any]) -> None:
+        def __init__(self, table: VirtualTable[Any]) -> None:
             super().__init__()
-            self.grid = grid
+            self.table = table
 
         @property
         def control(self) -> VirtualTable[Any]:
-            """The grid, for selectors."""
-            return self.grid
+            """The table, for selectors."""
+            return self.table
 
     class Chosen(Moved):
         """Enter, or a double click, on a row."""
 
     class Ordered(Moved):
-        """The rows shall be in another order."""
+        """The sort order has changed."""
 
     def __init__(
         self,
@@ -205,7 +206,7 @@ class VirtualTable(ScrollView, Generic[T], can_focus=True):
         *,
         key: Callable[[T], str],
         order: Order | None = None,
-        nothing: str = "nothing here",
+        empty_text: str = "nothing here",
         sorts: bool = True,
         title: str = "",
         id: str | None = None,
@@ -213,13 +214,12 @@ class VirtualTable(ScrollView, Generic[T], can_focus=True):
         super().__init__(id=id)
         self.columns = columns
         self.order = order or Order(column="")
-        self.nothing = nothing
-        """What an empty grid says."""
+        self.empty_text = empty_text
         self.follow = False
         """Whether the cursor stays on the last row as rows come."""
         self.border_title = title or None
         self.key = key
-        """What a row is known by."""
+        """Identifies a row."""
         self._sorts = sorts
         self._rows: Sequence[T] = ()
         self._cursor = 0
@@ -228,7 +228,7 @@ class VirtualTable(ScrollView, Generic[T], can_focus=True):
 
     @property
     def rows(self) -> Sequence[T]:
-        """In the order that they are shown in."""
+        """The rows in display order."""
         return self._rows
 
     @property
@@ -247,18 +247,18 @@ class VirtualTable(ScrollView, Generic[T], can_focus=True):
         self._widths = arrange(columns, self.size.width)
 
     def show_rows(self, rows: Sequence[T]) -> None:
-        """Show ``rows`` instead; the cursor stays on its row's key, in sight if it was."""
-        before, was_in_sight = self.current, self._is_in_sight()
+        """Replace the rows. The cursor stays on the same key, and visible if it was."""
+        before, was_visible = self.current, self._is_cursor_visible()
         old = None if before is None else self.key(before)
         self._rows = self._ordered(rows)
-        self._cursor = self._place_of(old)
+        self._cursor = self._index_of(old)
         height = len(self._rows) + 1
         if self.virtual_size != Size(self.size.width, height):
             self.virtual_size = Size(self.size.width, height)
         if self.follow:
             self.scroll_end(animate=False, immediate=True)
-        elif was_in_sight:
-            self._keep_in_sight()
+        elif was_visible:
+            self._scroll_to_cursor()
         self._redraw_changed()
         now = None if self.current is None else self.key(self.current)
         if now != old:
@@ -273,19 +273,15 @@ class VirtualTable(ScrollView, Generic[T], can_focus=True):
         return False
 
     def action_move(self, rows: int) -> None:
-        """Up or down."""
         self._set_cursor(self._cursor + rows)
 
     def action_move_pages(self, pages: int) -> None:
-        """Up or down by what is in sight."""
         self._set_cursor(self._cursor + pages * max(1, self.size.height - 2))
 
     def action_move_to_end(self, last: bool) -> None:
-        """To the first or the last row."""
         self._set_cursor(len(self._rows) - 1 if last else 0)
 
     def action_choose(self) -> None:
-        """Open the row."""
         if self.current is not None:
             self.post_message(self.Chosen(self))
 
@@ -298,7 +294,7 @@ class VirtualTable(ScrollView, Generic[T], can_focus=True):
         self._order(names[at % len(names)])
 
     def action_order_back(self) -> None:
-        """Turn the order round."""
+        """Reverse the order."""
         if self.order.column:
             self._order(self.order.column)
 
@@ -317,10 +313,9 @@ class VirtualTable(ScrollView, Generic[T], can_focus=True):
                 self.action_choose()
 
     def on_resize(self, _: events.Resize) -> None:
-        """Arrange the columns anew."""
         self._widths = arrange(self.columns, self.size.width)
         self.virtual_size = Size(self.size.width, len(self._rows) + 1)
-        self._keep_in_sight()
+        self._scroll_to_cursor()
         self._drawn.clear()
         self.refresh()
 
@@ -332,12 +327,12 @@ class VirtualTable(ScrollView, Generic[T], can_focus=True):
     on_blur = on_focus
 
     def render_line(self, y: int) -> Strip:
-        """The row ``y`` of what is in sight; the headings stay on top."""
-        brush, base = brush_of(self), self.rich_style
+        """Render a visible line; line 0 has the headings."""
+        theme_styles, base = theme_styles_of(self), self.rich_style
         made = self._drawn[y] = self._line(y)
         if y and y - 1 + self.scroll_offset.y == self._cursor and self._rows:
-            base += brush.cursor
-        return Strip([Segment(text, base + style) for text, style in brush.styled(made)])
+            base += theme_styles.cursor
+        return strip(made, theme_styles, base)
 
     def _redraw_changed(self) -> None:
         if not self._widths:
@@ -354,27 +349,27 @@ class VirtualTable(ScrollView, Generic[T], can_focus=True):
         if row < len(self._rows):
             return fit(self._row(row), cells)
         if y == 2 and not self._rows:
-            return fit(line(("  " + self.nothing, Tone.MUTED)), cells)
+            return fit(line(("  " + self.empty_text, Style.MUTED)), cells)
         return fit(EMPTY, cells)
 
     def _row(self, index: int) -> Line:
         row = self._rows[index]
         mark = ("▌" if self.has_focus else "▏") if index == self._cursor else " "
-        parts = [(mark, Tone.ACCENT)]
+        parts = [(mark, Style.ACCENT)]
         for column, cells in self._widths:
             parts.extend(fit(column.cell(row, cells), cells, right=column.right))
-            parts.append((" ", Tone.TEXT))
+            parts.append((" ", Style.TEXT))
         return tuple(parts)
 
     def _headings(self) -> Line:
-        parts = [(" ", Tone.TEXT)]
+        parts = [(" ", Style.TEXT)]
         for column, cells in self._widths:
             heading = column.name if column.title is None else column.title
-            title = line((heading, Tone.MUTED))
+            title = line((heading, Style.MUTED))
             if self._sorts and column.name == self.order.column:
-                title = line((heading + ("▼" if self.order.down else "▲"), Tone.ACCENT))
+                title = line((heading + ("▼" if self.order.down else "▲"), Style.ACCENT))
             parts.extend(fit(title, cells, right=column.right))
-            parts.append((" ", Tone.TEXT))
+            parts.append((" ", Style.TEXT))
         return tuple(parts)
 
     def _click_heading(self, x: int) -> None:
@@ -399,7 +394,7 @@ class VirtualTable(ScrollView, Generic[T], can_focus=True):
                 return sorted(rows, key=column.sort, reverse=self.order.down)
         return rows
 
-    def _place_of(self, key: str | None) -> int:
+    def _index_of(self, key: str | None) -> int:
         last = max(0, len(self._rows) - 1)
         if self.follow or key is None:
             return last if self.follow else 0
@@ -415,16 +410,16 @@ class VirtualTable(ScrollView, Generic[T], can_focus=True):
         if index == self._cursor:
             return
         old, self._cursor = self._cursor, index
-        self._keep_in_sight()
+        self._scroll_to_cursor()
         for row in (old, index):
             y = row + 1 - self.scroll_offset.y
             self.refresh(Region(0, y, self.size.width, 1))
         self.post_message(self.Moved(self))
 
-    def _is_in_sight(self) -> bool:
+    def _is_cursor_visible(self) -> bool:
         return 0 <= self._cursor - self.scroll_offset.y < self.size.height - 1
 
-    def _keep_in_sight(self) -> None:
+    def _scroll_to_cursor(self) -> None:
         """Scroll as little as the cursor's row needs."""
         top, room = self.scroll_offset.y, self.size.height - 1
         if room < 1:

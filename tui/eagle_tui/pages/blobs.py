@@ -1,4 +1,4 @@
-"""The cache's blobs, and what can be done to them."""
+"""The blobs in the cache: pin, evict, verify."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from eagle_tui.node_state import NodeState
 from eagle_tui.text import (
     DASH,
     Line,
-    Tone,
+    Style,
     count,
     fit,
     image_name,
@@ -24,14 +24,11 @@ from eagle_tui.text import (
     short_digest,
     size,
 )
-from eagle_tui.widgets import Column, VirtualTable, entitle
+from eagle_tui.widgets import Column, VirtualTable, set_titles
 
 
 def columns(text: str = "") -> list[Column[BlobStatus]]:
-    """Of the table; the node sorts it, as it knows all rows and the page some.
-
-    Of a blob's images, the one that a search for ``text`` has found is shown first.
-    """
+    """The table's columns. A blob is shown with the image that matches ``text``."""
     return [
         Column(
             "image",
@@ -40,17 +37,16 @@ def columns(text: str = "") -> list[Column[BlobStatus]]:
             sort=lambda row: row.image,
             grows=3,
         ),
-        Column("digest", 12, _digest, sort=lambda row: row.digest, grows=1, most=71),
+        Column("digest", 12, _digest, sort=lambda row: row.digest, grows=1, max_cells=71),
         Column(
             "size", 10, lambda row, _: line(size(row.size)), sort=lambda row: row.size, right=True
         ),
-        Column("state", 12, _here, grows=1, most=24, drop=2),
+        Column("state", 12, _state, grows=1, max_cells=24, drop=2),
         Column("pinned", 8, _pinned),
     ]
 
 
 def details(row: BlobStatus) -> list[tuple[str, str]]:
-    """All that is known of one."""
     state = "complete" if row.complete else f"{size(row.have_bytes)} of {size(row.size)}"
     return [
         ("image", "\n".join(images(row)) or "not known"),
@@ -61,16 +57,16 @@ def details(row: BlobStatus) -> list[tuple[str, str]]:
     ]
 
 
-def subtitle(world: NodeState, text: str) -> str:
-    """How many there are, for the table's frame."""
-    if (refusal := world.refused.get("blobs")) is not None:
+def subtitle(model: NodeState, text: str) -> str:
+    """The number and size of the blobs."""
+    if (refusal := model.refused.get("blobs")) is not None:
         return refusal
-    blobs = world.blobs
+    blobs = model.blobs
     found = f" with {text!r}" if text else ""
-    all_of_them = f"{count(blobs.total, 'blob')}{found}, {size(blobs.total_bytes)}"
+    total = f"{count(blobs.total, 'blob')}{found}, {size(blobs.total_bytes)}"
     if len(blobs.blobs) < blobs.total:
-        return f"{all_of_them}: first {len(blobs.blobs):,} shown, search for others"
-    return all_of_them
+        return f"{total}: first {len(blobs.blobs):,} shown, search for others"
+    return total
 
 
 def images(row: BlobStatus) -> tuple[str, ...]:
@@ -82,37 +78,33 @@ def _image(row: BlobStatus, text: str, cells: int) -> Line:
     """One image, and how many others there are: ``app:1.2 +1``."""
     known = images(row)
     if not known:
-        return line((DASH, Tone.MUTED))
+        return line((DASH, Style.MUTED))
     found = next((each for each in known if text in each), known[0])
     more = f" +{len(known) - 1}" if len(known) > 1 else ""
-    return line(image_name(found, cells - len(more)), (more, Tone.MUTED))
+    return line(image_name(found, cells - len(more)), (more, Style.MUTED))
 
 
 def _digest(row: BlobStatus, cells: int) -> Line:
     digest = row.digest if cells >= len(row.digest) else short_digest(row.digest)
-    return line((digest, Tone.MUTED))
+    return line((digest, Style.MUTED))
 
 
-def _here(row: BlobStatus, cells: int) -> Line:
+def _state(row: BlobStatus, cells: int) -> Line:
     if row.complete:
-        return line(("● ", Tone.GOOD), ("complete", Tone.MUTED))
+        return line(("● ", Style.GOOD), ("complete", Style.MUTED))
     share = row.have_bytes / row.size if row.size else 0.0
     return (
-        *progress(share, max(1, cells - 6), Tone.PEERS),
+        *progress(share, max(1, cells - 6), Style.PEERS),
         *fit(line(percent(share)), 6, right=True),
     )
 
 
 def _pinned(row: BlobStatus, _: int) -> Line:
-    return line(("⚑ pinned", Tone.ACCENT)) if row.pinned else line((DASH, Tone.FAINT))
-
-
-SORTS = {"image": "image", "digest": "digest", "size": "size"}
-"""The node's name of a column's order; the others are by recency."""
+    return line(("⚑ pinned", Style.ACCENT)) if row.pinned else line((DASH, Style.FAINT))
 
 
 class BlobsPage(SearchPage):
-    """The node searches and sorts, as it knows all blobs."""
+    """The node filters and sorts, because the dashboard has only one page of the blobs."""
 
     TITLE: ClassVar[str] = "Blobs"
     DOCUMENTS: ClassVar[tuple[str, ...]] = ("blobs",)
@@ -126,57 +118,52 @@ class BlobsPage(SearchPage):
     ]
 
     def compose(self) -> ComposeResult:
-        """One table."""
         yield self.search_line()
         yield VirtualTable[BlobStatus](
             columns(),
             key=lambda row: row.digest,
-            nothing="the cache is empty",
+            empty_text="the cache is empty",
             sorts=False,
             title="blobs",
-            id="blobs-grid",
+            id="blobs-table",
         )
 
-    def show(self, world: NodeState, now: float) -> None:
-        """Show what is known."""
-        grid = self.grid
-        grid.nothing = "no blob found" if self.text else "the cache is empty"
-        grid.use_columns(columns(self.text))
-        grid.show_rows(world.blobs.blobs)
-        entitle(grid, subtitle=subtitle(world, self.text))
+    def show(self, model: NodeState, now: float) -> None:
+        table = self.table
+        table.empty_text = "no blob found" if self.text else "the cache is empty"
+        table.use_columns(columns(self.text))
+        table.show_rows(model.blobs.blobs)
+        set_titles(table, subtitle=subtitle(model, self.text))
 
     def searched(self) -> None:
         """The node searches."""
-        self.dashboard.feed.blob_text = self.text
-        self.dashboard.feed.hurry()
+        self.dashboard.poller.blob_text = self.text
+        self.dashboard.poller.poll_now()
 
     def on_virtual_table_ordered(self, event: VirtualTable.Ordered) -> None:
         """The node sorts."""
-        order = event.grid.order
-        sort = SORTS.get(order.column, "recency")
-        self.dashboard.feed.blob_sort = f"-{sort}" if order.down else sort
-        self.dashboard.feed.hurry()
+        order = event.table.order
+        sort = order.column or "recency"
+        self.dashboard.poller.blob_sort = f"-{sort}" if order.down else sort
+        self.dashboard.poller.poll_now()
 
     def on_virtual_table_chosen(self, _: VirtualTable.Chosen) -> None:
-        """Enter, or a double click."""
-        if (row := self.grid.current) is not None:
-            self.tell("blob", details(row))
+        if (row := self.table.current) is not None:
+            self.show_details("blob", details(row))
 
     def action_pin(self) -> None:
-        """Keep it whatever comes, or no longer."""
-        if (row := self.grid.current) is not None:
+        """Toggle the pin."""
+        if (row := self.table.current) is not None:
             action = "unpin" if row.pinned else "pin"
             self.dashboard.work(self._act(row.digest, action), f"{action} blob")
 
     def action_verify(self) -> None:
-        """Read it and compare its digest."""
-        if (row := self.grid.current) is not None:
+        if (row := self.table.current) is not None:
             self.app.notify(f"reading {size(row.size)} of {short_digest(row.digest)}")
             self.dashboard.work(self._act(row.digest, "verify"), "verify blob")
 
     def action_evict(self) -> None:
-        """Remove it, once that is confirmed."""
-        if (row := self.grid.current) is None:
+        if (row := self.table.current) is None:
             return
         name = "\n".join(images(row))
         question = Confirm(
@@ -193,5 +180,5 @@ class BlobsPage(SearchPage):
 
     async def _act(self, digest: str, action: str) -> None:
         done = await self.dashboard.api.act(digest, action)
-        self.app.notify(done.text or f"{action}: done")
-        self.dashboard.feed.hurry()
+        self.app.notify(done.text or f"{action}: done", markup=False)
+        self.dashboard.poller.poll_now()

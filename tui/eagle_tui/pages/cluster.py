@@ -16,7 +16,7 @@ from eagle_tui.text import (
     DASH,
     EMPTY,
     Line,
-    Tone,
+    Style,
     count,
     fit,
     image_name,
@@ -31,160 +31,149 @@ from eagle_tui.text import (
     spread,
     stacked,
 )
-from eagle_tui.widgets import Canvas, Column, Order, VirtualTable, entitle
+from eagle_tui.widgets import Canvas, Column, Order, VirtualTable, set_titles
 
 STATES = {
-    "alive": ("●", Tone.GOOD),
-    "suspect": ("◐", Tone.WARN),
-    "dead": ("✖", Tone.BAD),
-    "left": ("○", Tone.MUTED),
+    "alive": ("●", Style.GOOD),
+    "suspect": ("◐", Style.WARN),
+    "dead": ("✖", Style.BAD),
+    "left": ("○", Style.MUTED),
 }
-"""Glyph and tone of a member's state."""
+"""Glyph and style of a member's state."""
 _ORDER = tuple(STATES)
-_TROUBLE = {"dead": 0, "suspect": 1, "alive": 2, "left": 3}
-"""What a person wants to see first, by state."""
+_SEVERITY = {"dead": 0, "suspect": 1, "alive": 2, "left": 3}
+"""Sort order: unhealthy members first."""
 _LEASED = ("seeder", "tracker")
-"""Roles that are given to some nodes."""
+"""Elected roles."""
 
 
-def summary(world: NodeState, cells: int) -> Sequence[Line]:
+def summary(model: NodeState, cells: int) -> Sequence[Line]:
     """Health, leadership, zones and versions in four lines."""
-    if world.status is None:
-        return (line(("waiting for the node", Tone.MUTED)),)
-    cluster = world.status.cluster
+    if model.status is None:
+        return (line(("waiting for the node", Style.MUTED)),)
+    cluster = model.status.cluster
     states = Counter(member.state for member in cluster.members)
     shown = sorted(states, key=lambda state: _ORDER.index(state) if state in STATES else 9)
     health = join(
-        line((f"{_glyph(state)} ", _tone(state)), f"{states[state]:,} ", (state, Tone.MUTED))
+        line((f"{_glyph(state)} ", _style(state)), f"{states[state]:,} ", (state, Style.MUTED))
         for state in shown
     )
-    parts = [(states[state], _tone(state), "━" if state == "alive" else "╍") for state in shown]
+    parts = [(states[state], _style(state), "━" if state == "alive" else "╍") for state in shown]
     room = max(10, min(40, cells // 4))
     return (
         spread(health, stacked(parts, room), cells),
-        leadership(world, cluster, cells),
-        *traffic(world, cells),
+        leadership(model, cluster, cells),
+        *traffic(model, cells),
         labelled("zones", _counted(member.zone or "none" for member in cluster.members), cells),
         labelled("versions", _versions(cluster.members), cells),
     )
 
 
-def tells_traffic(world: NodeState) -> bool:
-    """Whether other nodes tell of their traffic: they need a cluster key for that."""
-    return len(world.cluster.nodes) > 1
+def has_traffic(model: NodeState) -> bool:
+    """Whether other nodes report their traffic, which needs a cluster key."""
+    return len(model.cluster.nodes) > 1
 
 
-def traffic(world: NodeState, cells: int) -> Sequence[Line]:
-    """What all nodes have saved, move now and hold; and what most of them have trouble with.
-
-    Where nodes tell nothing of that: why.
-    """
-    nodes, trouble = world.cluster.nodes, world.cluster.error
-    if not tells_traffic(world):
-        alone = world.status is None or len(world.status.cluster.members) < 2
-        why = line((trouble, Tone.MUTED))
-        return () if alone or not trouble else (labelled("saved", why, cells),)
-    saved, total = world.cluster.saved, world.cluster.served
-    used, most = sum(n.cache_used_bytes for n in nodes), sum(n.cache_limit_bytes for n in nodes)
+def traffic(model: NodeState, cells: int) -> Sequence[Line]:
+    """The cluster's savings, rates, cache use and problems, or why they are not known."""
+    nodes, error = model.cluster.nodes, model.cluster.error
+    if not has_traffic(model):
+        alone = model.status is None or len(model.status.cluster.members) < 2
+        why = line((error, Style.MUTED))
+        return () if alone or not error else (labelled("saved", why, cells),)
+    saved, total = model.cluster.saved, model.cluster.served
+    used, limit = sum(n.cache_used_bytes for n in nodes), sum(n.cache_limit_bytes for n in nodes)
     share = f", {percent(saved / total)}" if total else ""
     figures = join(
         (
-            line((size(saved), Tone.STRONG), share),
-            line(("in ", Tone.MUTED), rate(sum(n.in_rate for n in nodes))),
-            line(("out ", Tone.MUTED), rate(sum(n.out_rate for n in nodes))),
-            line(("cache ", Tone.MUTED), percent(used / most) if most else size(used)),
+            line((size(saved), Style.STRONG), share),
+            line(("in ", Style.MUTED), rate(sum(n.in_rate for n in nodes))),
+            line(("out ", Style.MUTED), rate(sum(n.out_rate for n in nodes))),
+            line(("cache ", Style.MUTED), percent(used / limit) if limit else size(used)),
         ),
         gap="   ",
     )
     lines = [labelled("saved", figures, cells)]
-    if troubled := [each for each in nodes if each.subject or each.problem]:
-        lines.append(labelled("problems", _troubles(world, troubled), cells))
+    if unhealthy := [each for each in nodes if each.subject or each.problem]:
+        lines.append(labelled("problems", _common_problems(model, unhealthy), cells))
     return lines
 
 
-def _saved(node: NodeSummary) -> tuple[int, int]:
-    """Bytes that clients got without the registry, and all that they got."""
-    served = node.served_from
-    saved = served.cache + served.peers
-    return saved, saved + served.registry
-
-
-def _troubles(world: NodeState, nodes: Sequence[NodeSummary]) -> Line:
-    """The commonest subjects, with the number of nodes, and their zone if it is one."""
-    members = world.status.cluster.members if world.status is not None else ()
+def _common_problems(model: NodeState, nodes: Sequence[NodeSummary]) -> Line:
+    """The most common problems, with the number of nodes and their zone if they share one."""
+    members = model.status.cluster.members if model.status is not None else ()
     zones = {member.id: member.zone for member in members}
     subjects = Counter((each.subject, each.errors > 0) for each in nodes)
     found = []
     for (subject, is_error), many in subjects.most_common(3):
         where = {zones.get(each.id, "") for each in nodes if each.subject == subject}
         zone = f" in {where.pop()}" if len(where) == 1 and "" not in where else ""
-        mark = ("✖ ", Tone.BAD) if is_error else ("▲ ", Tone.WARN)
-        found.append(line(mark, subject, (f" {count(many, 'node')}{zone}", Tone.MUTED)))
+        mark = ("✖ ", Style.BAD) if is_error else ("▲ ", Style.WARN)
+        found.append(line(mark, subject, (f" {count(many, 'node')}{zone}", Style.MUTED)))
     return join(found)
 
 
-def leadership(world: NodeState, cluster: ClusterStatus, cells: int) -> Line:
-    """Leader, term, voters and the virtual address."""
+def leadership(model: NodeState, cluster: ClusterStatus, cells: int) -> Line:
+    """Leader, term, voters and the virtual IP."""
     if cluster.leader is None and not cluster.term:
         left = line(
-            ("★ ", Tone.MUTED), "roles elected by etcd" if cluster.leases else "static roles"
+            ("★ ", Style.MUTED), "roles elected by etcd" if cluster.leases else "static roles"
         )
     elif cluster.leader is None:
-        left = line(("★ ", Tone.WARN), "no leader", (f", term {cluster.term}", Tone.MUTED))
+        left = line(("★ ", Style.WARN), "no leader", (f", term {cluster.term}", Style.MUTED))
     else:
         left = line(
-            ("★ ", Tone.ACCENT),
-            (node_name(world.name_of(cluster.leader), 30), Tone.STRONG),
-            (f", term {cluster.term}", Tone.MUTED),
+            ("★ ", Style.ACCENT),
+            (node_name(model.name_of(cluster.leader), 30), Style.STRONG),
+            (f", term {cluster.term}", Style.MUTED),
         )
-    voters = line((count(len(cluster.voters), "voter"), Tone.MUTED)) if cluster.voters else EMPTY
-    return spread(join((left, voters), gap="   "), vip(world, cluster), cells)
+    voters = line((count(len(cluster.voters), "voter"), Style.MUTED)) if cluster.voters else EMPTY
+    return spread(join((left, voters), gap="   "), vip(model, cluster), cells)
 
 
-def vip(world: NodeState, cluster: ClusterStatus) -> Line:
-    """The virtual address and who has it."""
+def vip(model: NodeState, cluster: ClusterStatus) -> Line:
+    """The virtual IP and its holder."""
     if cluster.vip is None:
         return EMPTY
     holder = cluster.vip.holder
     return line(
-        ("VIP ", Tone.MUTED),
-        (cluster.vip.address, Tone.STRONG),
-        (" at ", Tone.MUTED),
-        (node_name(world.name_of(holder), 20), Tone.TEXT) if holder else ("nobody", Tone.BAD),
+        ("VIP ", Style.MUTED),
+        (cluster.vip.address, Style.STRONG),
+        (" at ", Style.MUTED),
+        (node_name(model.name_of(holder), 20), Style.TEXT) if holder else ("nobody", Style.BAD),
     )
 
 
-def leases_line(world: NodeState, cells: int) -> Line:
+def leases_line(model: NodeState, cells: int) -> Line:
     """Who holds which role, in one line."""
-    held = world.status.cluster.leases if world.status is not None else ()
+    held = model.status.cluster.leases if model.status is not None else ()
     held_by = join(
         line(
-            (f"{lease.name} ", Tone.ACCENT), node_name(world.name_of(lease.holder or "nobody"), 16)
+            (f"{lease.name} ", Style.ACCENT), node_name(model.name_of(lease.holder or "nobody"), 16)
         )
         for lease in held
     )
-    return labelled("leases", held_by or line(("none", Tone.MUTED)), cells)
+    return labelled("leases", held_by or line(("none", Style.MUTED)), cells)
 
 
-def columns(world: NodeState, now: float) -> list[Column[MemberStatus]]:
-    """Of the members' table; with traffic where nodes tell of it."""
-    figures = _traffic_columns(world) if tells_traffic(world) else []
-    return [*_node_columns(world), *figures, *_part_columns(world.age(now) or 0.0)]
+def columns(model: NodeState, now: float) -> list[Column[MemberStatus]]:
+    """The columns of the member table."""
+    figures = _traffic_columns(model) if has_traffic(model) else []
+    return [*_node_columns(model), *figures, *_role_columns(model.age(now) or 0.0)]
 
 
-def _traffic_columns(world: NodeState) -> list[Column[MemberStatus]]:
-    """What it saves, moves and holds, and its first problem."""
+def _traffic_columns(model: NodeState) -> list[Column[MemberStatus]]:
 
-    def of(tell: Callable[[NodeSummary], Line]) -> Callable[[MemberStatus, int], Line]:
+    def of(render: Callable[[NodeSummary], Line]) -> Callable[[MemberStatus, int], Line]:
         def cell(member: MemberStatus, _: int) -> Line:
-            found = world.summary_of(member.id)
-            return tell(found) if found is not None else line((DASH, Tone.FAINT))
+            found = model.summary_of(member.id)
+            return render(found) if found is not None else line((DASH, Style.FAINT))
 
         return cell
 
     def by(value: Callable[[NodeSummary], float]) -> Callable[[MemberStatus], float]:
         def key(member: MemberStatus) -> float:
-            found = world.summary_of(member.id)
+            found = model.summary_of(member.id)
             return value(found) if found is not None else -1.0
 
         return key
@@ -193,8 +182,8 @@ def _traffic_columns(world: NodeState) -> list[Column[MemberStatus]]:
         Column(
             "saved",
             9,
-            of(lambda node: line(size(_saved(node)[0]))),
-            sort=by(lambda node: _saved(node)[0]),
+            of(lambda node: line(size(node.served_from.saved))),
+            sort=by(lambda node: node.served_from.saved),
             right=True,
         ),
         Column(
@@ -214,15 +203,15 @@ def _traffic_columns(world: NodeState) -> list[Column[MemberStatus]]:
         Column(
             "cache",
             6,
-            of(lambda node: line(percent(_full(node)))),
-            sort=by(lambda node: _full(node) or 0.0),
+            of(lambda node: line(percent(_cache_use(node)))),
+            sort=by(lambda node: _cache_use(node) or 0.0),
             right=True,
             drop=1,
         ),
         Column(
             "problem",
             14,
-            lambda member, cells: _problem(world.summary_of(member.id), cells),
+            lambda member, cells: _problem(model.summary_of(member.id), cells),
             sort=by(_problems),
             grows=6,
             drop=2,
@@ -230,36 +219,35 @@ def _traffic_columns(world: NodeState) -> list[Column[MemberStatus]]:
     ]
 
 
-def _full(node: NodeSummary) -> float | None:
+def _cache_use(node: NodeSummary) -> float | None:
     return node.cache_used_bytes / node.cache_limit_bytes if node.cache_limit_bytes else None
 
 
 def _problems(node: NodeSummary | None) -> float:
-    """How bad things are with a node: one error is worse than all warnings."""
+    """A sort key: one error outweighs all warnings."""
     return node.errors + node.warnings / 1000 if node is not None else 0.0
 
 
 def _problem(node: NodeSummary | None, cells: int) -> Line:
-    """What it is about: details have the whole sentence."""
+    """The subject of a node's first problem."""
     if node is None or not node.subject:
-        return line((DASH, Tone.FAINT))
+        return line((DASH, Style.FAINT))
     kind, _, name = node.subject.partition(" ")
-    mark = ("✖ ", Tone.BAD) if node.errors else ("▲ ", Tone.WARN)
+    mark = ("✖ ", Style.BAD) if node.errors else ("▲ ", Style.WARN)
     return line(mark, image_name(name or kind, cells - 2))
 
 
-def _node_columns(world: NodeState) -> list[Column[MemberStatus]]:
-    """Which node it is, and how it is."""
-    cluster = world.status.cluster if world.status is not None else None
+def _node_columns(model: NodeState) -> list[Column[MemberStatus]]:
+    cluster = model.status.cluster if model.status is not None else None
     leader = cluster.leader if cluster is not None else None
     return [
         Column(
             "state",
             9,
-            lambda member, _: _state(member, world.summary_of(member.id)),
+            lambda member, _: _state(member, model.summary_of(member.id)),
             sort=lambda m: (
-                _TROUBLE.get(m.state, 0),
-                -_problems(world.summary_of(m.id)),
+                _SEVERITY.get(m.state, 0),
+                -_problems(model.summary_of(m.id)),
                 m.name,
                 m.id,
             ),
@@ -267,29 +255,29 @@ def _node_columns(world: NodeState) -> list[Column[MemberStatus]]:
         Column(
             "node",
             18,
-            lambda member, cells: _name(member, world, cells, leader),
+            lambda member, cells: _name(member, model, cells, leader),
             sort=lambda member: (member.name, member.id),
             grows=3,
-            most=44,
+            max_cells=44,
         ),
         Column(
             "address",
             15,
-            lambda member, cells: line((middle(member.address, cells), Tone.MUTED)),
+            lambda member, cells: line((middle(member.address, cells), Style.MUTED)),
             sort=lambda member: _by_number(member.address),
             grows=1,
-            most=39,
+            max_cells=39,
             drop=3,
         ),
     ]
 
 
-def _part_columns(age: float) -> list[Column[MemberStatus]]:
-    """What it does, where, and since when; ``age``: of what is known, seconds."""
+def _role_columns(age: float) -> list[Column[MemberStatus]]:
+    """Roles, zone, version and time since the last change; the data is ``age`` seconds old."""
 
     def changed(member: MemberStatus, _: int) -> Line:
         since = None if member.unchanged_for_s is None else member.unchanged_for_s + age
-        return line((span(since), Tone.MUTED))
+        return line((span(since), Style.MUTED))
 
     return [
         Column(
@@ -298,16 +286,16 @@ def _part_columns(age: float) -> list[Column[MemberStatus]]:
             _roles,
             sort=lambda member: (-len(member.roles), member.roles),
             grows=2,
-            most=26,
+            max_cells=26,
             drop=1,
         ),
         Column(
-            "zone", 11, _place, sort=lambda member: (member.zone, member.rack), grows=1, most=20
+            "zone", 11, _zone, sort=lambda member: (member.zone, member.rack), grows=1, max_cells=20
         ),
         Column(
             "version",
             9,
-            lambda member, cells: line((middle(member.version or DASH, cells), Tone.MUTED)),
+            lambda member, cells: line((middle(member.version or DASH, cells), Style.MUTED)),
             sort=lambda member: member.version,
             drop=4,
         ),
@@ -325,7 +313,7 @@ def _part_columns(age: float) -> list[Column[MemberStatus]]:
 
 
 def matches(member: MemberStatus, text: str) -> bool:
-    """Whether a search for ``text`` finds it; blanks separate words that all must be there."""
+    """Whether the member's fields contain all words of ``text``."""
     words = text.lower().split()
     known = " ".join(
         (
@@ -342,14 +330,13 @@ def matches(member: MemberStatus, text: str) -> bool:
     return all(word in known for word in words)
 
 
-def details(member: MemberStatus, world: NodeState, now: float) -> list[tuple[str, str]]:
-    """All that is known of one."""
-    cluster = world.status.cluster if world.status is not None else None
+def details(member: MemberStatus, model: NodeState, now: float) -> list[tuple[str, str]]:
+    cluster = model.status.cluster if model.status is not None else None
     held = [lease.name for lease in cluster.leases if lease.holder == member.id] if cluster else []
     part = ["leader"] if cluster is not None and cluster.leader == member.id else []
     part += ["voter"] if member.voter else []
     since = (
-        None if member.unchanged_for_s is None else member.unchanged_for_s + (world.age(now) or 0.0)
+        None if member.unchanged_for_s is None else member.unchanged_for_s + (model.age(now) or 0.0)
     )
     return [
         ("name", member.name or DASH),
@@ -361,32 +348,32 @@ def details(member: MemberStatus, world: NodeState, now: float) -> list[tuple[st
         ("cluster", ", ".join(part) or "neither leader nor voter"),
         ("zone, rack", f"{member.zone or DASH}, {member.rack or DASH}"),
         ("version", member.version or DASH),
-        *_told(world.summary_of(member.id)),
+        *_summary_details(model.summary_of(member.id)),
         ("dashboard", f"ssh -t {member.address} eagle-node tui"),
     ]
 
 
-def _told(node: NodeSummary | None) -> list[tuple[str, str]]:
+def _summary_details(node: NodeSummary | None) -> list[tuple[str, str]]:
     if node is None:
         return []
-    saved, total = _saved(node)
+    saved, total = node.served_from.saved, node.served_from.total
     return [
         ("saved", f"{size(saved)} of {size(total)}"),
         ("rates", f"in {rate(node.in_rate)}, out {rate(node.out_rate)}"),
-        ("cache", f"{size(node.cache_used_bytes)}, {percent(_full(node))} full"),
+        ("cache", f"{size(node.cache_used_bytes)}, {percent(_cache_use(node))} full"),
         ("problem", node.problem or "none"),
     ]
 
 
 def labelled(name: str, values: Line, cells: int) -> Line:
     """``name`` in a column of its own."""
-    return fit((*fit(line((name, Tone.MUTED)), 10), *values), cells)
+    return fit((*fit(line((name, Style.MUTED)), 10), *values), cells)
 
 
 def _counted(values: Iterable[str]) -> Line:
     found = Counter(values)
     return join(
-        line((f"{value} ", Tone.TEXT), (f"{many:,}", Tone.MUTED))
+        line((f"{value} ", Style.TEXT), (f"{many:,}", Style.MUTED))
         for value, many in found.most_common()
     )
 
@@ -394,34 +381,34 @@ def _counted(values: Iterable[str]) -> Line:
 def _versions(members: Sequence[MemberStatus]) -> Line:
     found = Counter(member.version for member in members if member.version)
     if not found:
-        return line((DASH, Tone.MUTED))
+        return line((DASH, Style.MUTED))
     versions = _counted(member.version for member in members if member.version)
-    return versions if len(found) == 1 else (*line(("▲ mixed  ", Tone.WARN)), *versions)
+    return versions if len(found) == 1 else (*line(("▲ mixed  ", Style.WARN)), *versions)
 
 
 def _glyph(state: str) -> str:
-    return STATES.get(state, ("?", Tone.WARN))[0]
+    return STATES.get(state, ("?", Style.WARN))[0]
 
 
-def _tone(state: str) -> Tone:
-    return STATES.get(state, ("?", Tone.WARN))[1]
+def _style(state: str) -> Style:
+    return STATES.get(state, ("?", Style.WARN))[1]
 
 
 def _state(member: MemberStatus, node: NodeSummary | None) -> Line:
     if member.state == "alive" and node is not None and node.errors + node.warnings:
-        return line(("✖ " if node.errors else "▲ ", Tone.WARN), member.state)
-    tone = _tone(member.state)
-    return line((f"{_glyph(member.state)} ", tone), (member.state, Tone.TEXT))
+        return line(("✖ " if node.errors else "▲ ", Style.WARN), member.state)
+    style = _style(member.state)
+    return line((f"{_glyph(member.state)} ", style), (member.state, Style.TEXT))
 
 
-def _name(member: MemberStatus, world: NodeState, cells: int, leader: str | None) -> Line:
-    here = world.status.node.id if world.status is not None else ""
+def _name(member: MemberStatus, model: NodeState, cells: int, leader: str | None) -> Line:
+    here = model.status.node.id if model.status is not None else ""
     mark = " ★" if member.id == leader else " ☆" if member.voter else ""
-    name = node_name(world.name_of(member.id), cells - len(mark) - (2 if member.id == here else 0))
+    name = node_name(model.name_of(member.id), cells - len(mark) - (2 if member.id == here else 0))
     return line(
-        ("◆ " if member.id == here else "", Tone.ACCENT),
-        (name, Tone.STRONG if member.id == here else Tone.TEXT),
-        (mark, Tone.ACCENT),
+        ("◆ " if member.id == here else "", Style.ACCENT),
+        (name, Style.STRONG if member.id == here else Style.TEXT),
+        (mark, Style.ACCENT),
     )
 
 
@@ -430,8 +417,8 @@ def _roles(member: MemberStatus, cells: int) -> Line:
     names: Sequence[str] = member.roles
     if len(" ".join(names)) > cells:
         names = [_INITIALS.get(role, role[:1]) for role in names]
-    tones = [Tone.ACCENT if role in _LEASED else Tone.MUTED for role in member.roles]
-    return join((line(pair) for pair in zip(names, tones, strict=True)), gap=" ")
+    styles = [Style.ACCENT if role in _LEASED else Style.MUTED for role in member.roles]
+    return join((line(pair) for pair in zip(names, styles, strict=True)), gap=" ")
 
 
 _INITIALS = {"proxy": "x", "peer": "p", "seeder": "S", "tracker": "T"}
@@ -439,9 +426,9 @@ LEGEND = "◆ this node ★ leader ☆ voter · p peer x proxy S seeder T tracke
 """What marks and initials mean."""
 
 
-def _place(member: MemberStatus, cells: int) -> Line:
+def _zone(member: MemberStatus, cells: int) -> Line:
     if member.rack and len(member.zone) + len(member.rack) < cells:
-        return line(member.zone, ("/" + member.rack, Tone.MUTED))
+        return line(member.zone, ("/" + member.rack, Style.MUTED))
     return line(member.zone or DASH)
 
 
@@ -462,44 +449,41 @@ class ClusterPage(SearchPage):
     PLACEHOLDER: ClassVar[str] = "search: name, address, state, role, zone or version"
 
     def compose(self) -> ComposeResult:
-        """The whole first, then one by one."""
         yield Canvas(self._summary, title="cluster", id="summary", classes="panel")
         yield self.search_line()
         yield VirtualTable[MemberStatus](
             (),
             key=lambda member: member.id,
             order=Order(column="state"),
-            nothing="no member found",
+            empty_text="no member found",
             title="members",
             id="members",
         )
 
-    def show(self, world: NodeState, now: float) -> None:
-        """Show what is known."""
-        members = world.status.cluster.members if world.status is not None else ()
+    def show(self, model: NodeState, now: float) -> None:
+        members = model.status.cluster.members if model.status is not None else ()
         text = self.text
         found = [member for member in members if matches(member, text)] if text else members
-        grid = self.grid
-        grid.use_columns(columns(world, now))
-        grid.show_rows(found)
+        table = self.table
+        table.use_columns(columns(model, now))
+        table.show_rows(found)
         subtitle = f"{len(found):,} of {count(len(members), 'member')}"
-        entitle(grid, subtitle=subtitle if text else LEGEND)
+        set_titles(table, subtitle=subtitle if text else LEGEND)
         for canvas in self.query(Canvas):
-            canvas.show_again()
+            canvas.redraw()
 
     def on_virtual_table_chosen(self, _: VirtualTable.Chosen) -> None:
-        """Enter, or a double click: that node's own pages, if it may be asked from here."""
-        if (row := self.grid.current) is not None:
+        """Open the pages of the chosen node."""
+        if (row := self.table.current) is not None:
             self.dashboard.work(self.dashboard.open_node(row.id), f"open {row.name or row.id}")
 
     def action_describe(self) -> None:
-        """All that is known of a member."""
-        if (row := self.grid.current) is not None:
-            self.tell("member", details(row, self.dashboard.world, self.dashboard.now()))
+        if (row := self.table.current) is not None:
+            self.show_details("member", details(row, self.dashboard.model, self.dashboard.now()))
 
     def _summary(self, cells: int, rows: int) -> list[Line]:
-        world = self.dashboard.world
-        lines = list(summary(world, cells))
-        if world.status is not None:
-            lines.append(leases_line(world, cells))
+        model = self.dashboard.model
+        lines = list(summary(model, cells))
+        if model.status is not None:
+            lines.append(leases_line(model, cells))
         return lines

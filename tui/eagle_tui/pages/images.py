@@ -1,4 +1,4 @@
-"""The images in the cache, and what can be done to all blobs of one."""
+"""The images in the cache: pin, evict, preheat."""
 
 from __future__ import annotations
 
@@ -9,14 +9,13 @@ from textual.binding import Binding, BindingType
 
 from eagle_node.api.schema import ImageStatus
 from eagle_tui.app import SearchPage
-from eagle_tui.dialogs import Ask, Confirm
+from eagle_tui.dialogs import Confirm, InputDialog
 from eagle_tui.node_state import NodeState
-from eagle_tui.text import DASH, Line, Tone, count, image_name, line, roughly, size
-from eagle_tui.widgets import Column, VirtualTable, entitle
+from eagle_tui.text import DASH, Line, Style, count, image_name, line, roughly, size
+from eagle_tui.widgets import Column, VirtualTable, set_titles
 
 
 def columns() -> list[Column[ImageStatus]]:
-    """Of the table."""
     return [
         Column(
             "image",
@@ -41,7 +40,7 @@ def columns() -> list[Column[ImageStatus]]:
         Column(
             "pulled",
             13,
-            lambda row, _: line((_pulled(row), Tone.MUTED)),
+            lambda row, _: line((_pulled(row), Style.MUTED)),
             title="last pull",
             sort=lambda row: -(row.last_pulled_s if row.last_pulled_s is not None else 1e12),
             right=True,
@@ -50,23 +49,23 @@ def columns() -> list[Column[ImageStatus]]:
         Column(
             "pinned",
             8,
-            lambda row, _: line(("⚑ pinned", Tone.ACCENT) if row.pinned else (DASH, Tone.FAINT)),
+            lambda row, _: line(("⚑ pinned", Style.ACCENT) if row.pinned else (DASH, Style.FAINT)),
             sort=lambda row: not row.pinned,
         ),
     ]
 
 
-def subtitle(world: NodeState, found: int, text: str) -> str:
-    """How many there are, for the table's frame."""
-    if (refusal := world.refused.get("images")) is not None:
+def subtitle(model: NodeState, found: int, text: str) -> str:
+    """The number of images."""
+    if (refusal := model.refused.get("images")) is not None:
         return refusal
-    known = count(len(world.images), "image")
+    known = count(len(model.images), "image")
     return f"{found:,} of {known}" if text else known
 
 
 def _layers(row: ImageStatus, _: int) -> Line:
-    tone = Tone.TEXT if row.have_layers == row.layers else Tone.WARN
-    return line((f"{row.have_layers}/{row.layers}", tone))
+    style = Style.TEXT if row.have_layers == row.layers else Style.WARN
+    return line((f"{row.have_layers}/{row.layers}", style))
 
 
 def _pulled(row: ImageStatus) -> str:
@@ -91,31 +90,29 @@ class ImagesPage(SearchPage):
     ]
 
     def compose(self) -> ComposeResult:
-        """One table."""
         yield self.search_line()
         yield VirtualTable[ImageStatus](
             columns(),
             key=lambda row: row.image,
-            nothing="no images in the cache",
+            empty_text="no images in the cache",
             title="images",
-            id="images-grid",
+            id="images-table",
         )
 
-    def show(self, world: NodeState, now: float) -> None:
-        """Show what is known."""
-        text, grid = self.text, self.grid
-        found = [row for row in world.images if text.lower() in row.image.lower()]
-        grid.show_rows(found)
-        entitle(grid, subtitle=subtitle(world, len(found), text))
+    def show(self, model: NodeState, now: float) -> None:
+        text, table = self.text, self.table
+        found = [row for row in model.images if text.lower() in row.image.lower()]
+        table.show_rows(found)
+        set_titles(table, subtitle=subtitle(model, len(found), text))
 
     def on_virtual_table_chosen(self, _: VirtualTable.Chosen) -> None:
         """Enter, or a double click: its blobs."""
-        if (row := self.grid.current) is not None:
+        if (row := self.table.current) is not None:
             self.dashboard.search_in("blobs", row.image)
 
     def action_describe(self) -> None:
         """Which nodes have it, and how much of it."""
-        if (row := self.grid.current) is not None:
+        if (row := self.table.current) is not None:
             self.dashboard.work(self._describe(row.image), "ask all nodes")
 
     async def _describe(self, image: str) -> None:
@@ -127,17 +124,16 @@ class ImagesPage(SearchPage):
             if row.image == image
         ]
         if self.dashboard.page is self:  # the slowest node may have taken a while
-            self.tell(image, [*holders, *([("no answer", missing)] if missing else [])])
+            self.show_details(image, [*holders, *([("no answer", missing)] if missing else [])])
 
     def action_pin(self, everywhere: bool = False) -> None:
-        """Keep all that is here whatever comes, or no longer."""
-        if (row := self.grid.current) is not None:
+        """Toggle the pin."""
+        if (row := self.table.current) is not None:
             action = "unpin" if row.pinned else "pin"
             self.dashboard.work(self._act(row.image, action, everywhere), f"{action} image")
 
     def action_evict(self, everywhere: bool = False) -> None:
-        """Remove it, once that is confirmed."""
-        if (row := self.grid.current) is None:
+        if (row := self.table.current) is None:
             return
         question = Confirm(
             "Evict this image on all nodes?" if everywhere else "Evict this image?",
@@ -152,16 +148,17 @@ class ImagesPage(SearchPage):
         self.ask(question, evict, "evict image")
 
     def action_preheat(self) -> None:
-        """Ask to which nodes."""
-        if (row := self.grid.current) is None:
+        if (row := self.table.current) is None:
             return
         fields = (("nodes", "all", "all, seeders, node=host-b, zone=eu-1 or 20%"),)
-        screen = Ask(f"Preheat {row.image}", fields, note="They download the image.", yes="Start")
+        screen = InputDialog(
+            f"Preheat {row.image}", fields, note="They download the image.", yes="Start"
+        )
 
         async def start(answers: tuple[str, ...]) -> None:
-            nodes = self.dashboard.world.selected(answers[0] or "all")
+            nodes = self.dashboard.model.selected(answers[0] or "all")
             job = await self.dashboard.api.preheat(row.image, nodes=nodes)
-            self.app.notify(f"job {job.id}: {job.image} to {job.nodes}")
+            self.app.notify(f"job {job.id}: {job.image} to {job.nodes}", markup=False)
 
         self.ask(screen, start, "start preheat job")
 
@@ -170,5 +167,5 @@ class ImagesPage(SearchPage):
             done = await self.dashboard.first_api.act_on_image_everywhere(image, action)
         else:
             done = await self.dashboard.api.act_on_image(image, action)
-        self.app.notify(done.text)
-        self.dashboard.feed.hurry()
+        self.app.notify(done.text, markup=False)
+        self.dashboard.poller.poll_now()

@@ -7,17 +7,18 @@ from typing import ClassVar
 
 from textual.app import ComposeResult
 from textual.containers import Horizontal
+from textual.content import Content
 
-from eagle_node.api.schema import ServedFrom, Status
+from eagle_node.api.schema import Status
 from eagle_tui.app import Page
 from eagle_tui.node_state import NodeState
-from eagle_tui.pages.events import brief as brief_event
-from eagle_tui.pages.transfers import brief
+from eagle_tui.pages.events import summary_line as event_line
+from eagle_tui.pages.transfers import summary_line
 from eagle_tui.text import (
     DASH,
     EMPTY,
     Line,
-    Tone,
+    Style,
     ago,
     area,
     bar,
@@ -35,33 +36,32 @@ from eagle_tui.text import (
     span,
     spread,
 )
-from eagle_tui.widgets import Canvas, entitle
+from eagle_tui.widgets import Canvas, set_titles
 
-_SCALE = 10 << 20
-"""Bytes/s that a chart has room for at least: a tenth of a gigabit link. A measurement of an idle
-node's link moves 2 MiB."""
+_MIN_SCALE = 10 << 20
+"""Minimum chart scale in bytes/s, so that bandwidth measurements (2 MiB) look small."""
 
 
-def saved(world: NodeState, now: float, cells: int) -> Sequence[Line]:
+def saved(model: NodeState, now: float, cells: int) -> Sequence[Line]:
     """Three lines: the share that the registry did not send, its parts, their sizes."""
-    if world.status is None:
-        return (EMPTY, line(("  waiting for the node", Tone.MUTED)))
-    traffic = world.status.traffic
-    served = _served(world.status)
-    total = served.cache + served.peers + served.registry
+    if model.status is None:
+        return (EMPTY, line(("  waiting for the node", Style.MUTED)))
+    traffic = model.status.traffic
+    served = (model.status.totals or traffic).served_from
+    total = served.total
     if not total:
         return (
-            line(("No client has pulled through this node yet.", Tone.TEXT)),
-            line(("Set up container runtimes:  ", Tone.MUTED), "eagle-node mirror install"),
-            line(("Download an image yourself: ", Tone.MUTED), "eagle-node get nginx -o nginx"),
+            line(("No client has pulled through this node yet.", Style.TEXT)),
+            line(("Set up container runtimes:  ", Style.MUTED), "eagle-node mirror install"),
+            line(("Download an image yourself: ", Style.MUTED), "eagle-node get nginx -o nginx"),
         )
-    share = served.cache + served.peers
+    share = served.saved
     head = line(
-        (percent(share / total), Tone.STRONG),
+        (percent(share / total), Style.STRONG),
         " without the registry",
         f": {size(share)} of {size(total)}" if cells >= 70 else "",
     )
-    last = line(("last pull ", Tone.MUTED), ago(_aged(traffic.last_served_s, world, now)))
+    last = line(("last pull ", Style.MUTED), ago(_aged(traffic.last_served_s, model, now)))
     return (
         spread(head, last if traffic.last_served_s is not None else EMPTY, cells),
         served_bar(served, cells),
@@ -69,123 +69,118 @@ def saved(world: NodeState, now: float, cells: int) -> Sequence[Line]:
     )
 
 
-def saved_title(world: NodeState) -> str:
+def saved_title(model: NodeState) -> str:
     """``saved since 2026-11-21``: the first start, or ``saved since the start`` without totals."""
-    totals = world.status.totals if world.status is not None else None
+    totals = model.status.totals if model.status is not None else None
     return f"saved since {totals.since[:10]}" if totals is not None else "saved since the start"
 
 
-def _served(status: Status) -> ServedFrom:
-    """What clients got since the first start, or since this one if that is not known."""
-    return (status.totals or status.traffic).served_from
-
-
-def chart_in(world: NodeState, cells: int, rows: int) -> Sequence[Line]:
-    """What arrives, in the colour of the source that sends more."""
-    if (history := world.history) is None:
+def chart_in(model: NodeState, cells: int, rows: int) -> Sequence[Line]:
+    """The download rate, in the colour of the larger source."""
+    if (history := model.history) is None:
         return ()
     pairs = list(zip(history.from_registries, history.from_peers, strict=True))
     values = [origin + peers for origin, peers in pairs]
-    tones = [Tone.REGISTRY if origin > peers else Tone.PEERS for origin, peers in pairs]
-    return _chart(values, tones, cells, rows)
+    styles = [Style.REGISTRY if origin > peers else Style.PEERS for origin, peers in pairs]
+    return _chart(values, styles, cells, rows)
 
 
-def chart_out(world: NodeState, cells: int, rows: int) -> Sequence[Line]:
-    """What leaves, to clients and to other nodes."""
-    if (history := world.history) is None:
+def chart_out(model: NodeState, cells: int, rows: int) -> Sequence[Line]:
+    """The upload rate to clients and peers."""
+    if (history := model.history) is None:
         return ()
     pairs = list(zip(history.served, history.to_peers, strict=True))
     values = [clients + peers for clients, peers in pairs]
-    tones = [Tone.CACHE if clients > peers else Tone.PEERS for clients, peers in pairs]
-    return _chart(values, tones, cells, rows)
+    styles = [Style.CACHE if clients > peers else Style.PEERS for clients, peers in pairs]
+    return _chart(values, styles, cells, rows)
 
 
-def title_in(world: NodeState, now: float) -> str:
-    """What arrives now, and its limit: ``12.3 MiB/s, limit 50MB/s``; old is a dash."""
-    if (history := world.history) is None:
+def title_in(model: NodeState, now: float) -> str:
+    """The download rate and its limit: ``12.3 MiB/s, limit 50MB/s``; a dash if stale."""
+    if (history := model.history) is None:
         return DASH
     rates = _sums(history.from_registries, history.from_peers)
-    return _limited(_current(rates, world.is_fresh(now)), "download-limit", world)
+    return _limited(_current(rates, model.is_fresh(now)), "download-limit", model)
 
 
-def title_out(world: NodeState, now: float) -> str:
-    """The same of what leaves."""
-    if (history := world.history) is None:
+def title_out(model: NodeState, now: float) -> str:
+    """The upload rate and its limit."""
+    if (history := model.history) is None:
         return DASH
     rates = _sums(history.served, history.to_peers)
-    return _limited(_current(rates, world.is_fresh(now)), "upload-limit", world)
+    return _limited(_current(rates, model.is_fresh(now)), "upload-limit", model)
 
 
-def axis_in(world: NodeState, cells: int) -> tuple[str, str, str]:
-    """Below a chart of ``cells``: when it begins, its highest value, and now."""
-    if (history := world.history) is None:
+def axis_in(model: NodeState, cells: int) -> tuple[str, str, str]:
+    """The labels below the download chart: start, peak, now."""
+    if (history := model.history) is None:
         return "", "", ""
     return _axis(_sums(history.from_registries, history.from_peers), history.interval_s, cells)
 
 
-def axis_out(world: NodeState, cells: int) -> tuple[str, str, str]:
-    """The same of what leaves."""
-    if (history := world.history) is None:
+def axis_out(model: NodeState, cells: int) -> tuple[str, str, str]:
+    """The labels below the upload chart."""
+    if (history := model.history) is None:
         return "", "", ""
     return _axis(_sums(history.served, history.to_peers), history.interval_s, cells)
 
 
-def cache(world: NodeState, cells: int) -> Sequence[Line]:
-    """How full it is."""
-    if (status := world.status) is None:
+def cache(model: NodeState, cells: int) -> Sequence[Line]:
+    """The cache usage."""
+    if (status := model.status) is None:
         return ()
-    used, most, blobs = status.cache.used_bytes, status.cache.limit_bytes, status.cache.blobs
-    if not most:
-        return (line((size(used), Tone.STRONG), ", no limit"), line(count(blobs, "blob")))
-    share = used / most
-    tone = Tone.CACHE if share < 0.95 else Tone.WARN
-    head = line((percent(share), Tone.STRONG), (" full", Tone.MUTED))
+    used, capacity, blobs = status.cache.used_bytes, status.cache.limit_bytes, status.cache.blobs
+    if not capacity:
+        return (line((size(used), Style.STRONG), ", no limit"), line(count(blobs, "blob")))
+    share = used / capacity
+    style = Style.CACHE if share < 0.95 else Style.WARN
+    head = line((percent(share), Style.STRONG), (" full", Style.MUTED))
     return (
-        spread(head, line((count(blobs, "blob"), Tone.MUTED)), cells),
-        bar(share, cells, tone),
-        line((size(used), Tone.TEXT), (f" of {size(most)}", Tone.MUTED)),
+        spread(head, line((count(blobs, "blob"), Style.MUTED)), cells),
+        bar(share, cells, style),
+        line((size(used), Style.TEXT), (f" of {size(capacity)}", Style.MUTED)),
     )
 
 
-def facts(world: NodeState, now: float, cells: int) -> Sequence[Line]:
-    """State, roles, place, limits, totals."""
-    if (status := world.status) is None:
+def facts(model: NodeState, now: float, cells: int) -> Sequence[Line]:
+    """State, roles, zone and totals."""
+    if (status := model.status) is None:
         return ()
     node = status.node
     place = "/".join(part for part in (node.zone, node.rack) if part) or "no zone"
-    up = span(node.uptime_s + (world.age(now) or 0.0))
+    up = span(node.uptime_s + (model.age(now) or 0.0))
     return [
-        spread(_state(world, now), line(("up ", Tone.MUTED), up), cells),
+        spread(_state(model, now), line(("up ", Style.MUTED), up), cells),
         spread(
-            line((" ".join(node.roles), Tone.TEXT)),
-            line((f"{place}  {node.version}", Tone.MUTED)),
+            line((" ".join(node.roles), Style.TEXT)),
+            line((f"{place}  {node.version}", Style.MUTED)),
             cells,
         ),
         _totals(status, short=cells < 62),
     ]
 
 
-def moving(world: NodeState, now: float, cells: int, rows: int) -> Sequence[Line]:
-    """The transfers that move most, one line each."""
-    busiest = sorted(world.transfers, key=lambda row: -(row.download_rate + row.upload_rate))
-    if not busiest and world.status is None:
+def top_transfers(model: NodeState, now: float, cells: int, rows: int) -> Sequence[Line]:
+    """The fastest transfers, one line each."""
+    busiest = sorted(model.transfers, key=lambda row: -(row.download_rate + row.upload_rate))
+    if not busiest and model.status is None:
         return ()
     if not busiest:
-        return (line(("No active transfers.", Tone.MUTED)),)
-    fresh = world.is_fresh(now)
-    lines = [brief(row, cells, fresh=fresh) for row in busiest[:rows]]
+        return (line(("No active transfers.", Style.MUTED)),)
+    fresh = model.is_fresh(now)
+    lines = [summary_line(row, cells, fresh=fresh) for row in busiest[:rows]]
     if len(busiest) > rows > 1:
-        lines[-1] = line((f"and {len(busiest) - rows + 1} more: press 3", Tone.MUTED))
+        lines[-1] = line((f"and {len(busiest) - rows + 1} more: press 3", Style.MUTED))
     return lines
 
 
-def _aged(seconds: float | None, world: NodeState, now: float) -> float | None:
-    return None if seconds is None else seconds + (world.age(now) or 0.0)
+def _aged(seconds: float | None, model: NodeState, now: float) -> float | None:
+    return None if seconds is None else seconds + (model.age(now) or 0.0)
 
 
-def _chart(values: list[int], tones: list[Tone], cells: int, rows: int) -> Sequence[Line]:
+def _chart(values: list[int], styles: list[Style], cells: int, rows: int) -> Sequence[Line]:
     shown = values[-cells * 2 :]
-    return area(values, tones, cells=cells, rows=rows, top=nice_top(shown, least=_SCALE))
+    return area(values, styles, cells=cells, rows=rows, top=nice_top(shown, minimum=_MIN_SCALE))
 
 
 def _sums(one: Sequence[int], other: Sequence[int]) -> list[int]:
@@ -203,37 +198,37 @@ def _axis(values: list[int], interval_s: float, cells: int) -> tuple[str, str, s
     return begins, f"peak {rate(peak)}" if peak else "", "now"
 
 
-def _state(world: NodeState, now: float) -> Line:
-    if world.readiness is None:
+def _state(model: NodeState, now: float) -> Line:
+    if model.readiness is None:
         return EMPTY
-    if not world.is_fresh(now):
-        return line(("○ state unknown", Tone.MUTED))
-    if world.readiness.ready:
-        return line(("● ready", Tone.GOOD))
-    return line(("▲ not ready", Tone.WARN))
+    if not model.is_fresh(now):
+        return line(("○ state unknown", Style.MUTED))
+    if model.readiness.ready:
+        return line(("● ready", Style.GOOD))
+    return line(("▲ not ready", Style.WARN))
 
 
 def _totals(status: Status, *, short: bool) -> Line:
     traffic = status.totals or status.traffic
     nodes = line(
-        ("from peers ", Tone.MUTED),
+        ("from peers ", Style.MUTED),
         size(traffic.peer_download_bytes),
-        ("  to peers ", Tone.MUTED),
+        ("  to peers ", Style.MUTED),
         size(traffic.peer_upload_bytes),
     )
-    origin = line(("from registry ", Tone.MUTED), size(traffic.registry_bytes))
+    origin = line(("from registry ", Style.MUTED), size(traffic.registry_bytes))
     return nodes if short else join((nodes, origin))
 
 
-def _limited(rate_text: str, setting: str, world: NodeState) -> str:
+def _limited(rate_text: str, setting: str, model: NodeState) -> str:
     """A rate with its limit, if there is one."""
-    values = {each.key: each.value for each in world.settings}
+    values = {each.key: each.value for each in model.settings}
     value = values.get(setting)
     return f"{rate_text}, limit {limit(value)}" if value not in (None, "", "0") else rate_text
 
 
 def _ruler(marks: Sequence[str], cells: int) -> str:
-    """Marks along a frame's lower line, in its markup; without those between where it is short."""
+    """Markup that spreads ``marks`` along a border; the middle ones go if they do not fit."""
     marks = [mark for mark in marks if mark]
     gaps = len(marks) - 1
     room = cells - sum(map(len, marks)) - 2 * gaps - 4
@@ -247,13 +242,12 @@ def _ruler(marks: Sequence[str], cells: int) -> str:
 
 
 class NodePage(Page, can_focus=True):
-    """Savings, throughput, cache, facts, and what moves."""
+    """Savings, throughput, cache, transfers and events."""
 
     TITLE: ClassVar[str] = "Node"
     DOCUMENTS: ClassVar[tuple[str, ...]] = ("history", "transfers", "settings")
 
     def compose(self) -> ComposeResult:
-        """From the answer to the details."""
         yield Canvas(self._saved, title="saved", id="saved", classes="panel")
         with Horizontal(id="charts"):
             yield Canvas(self._chart_in, title="in", id="in", classes="panel")
@@ -262,45 +256,44 @@ class NodePage(Page, can_focus=True):
             yield Canvas(self._cache, title="cache", id="cache", classes="panel")
             yield Canvas(self._facts, title="this node", id="facts", classes="panel")
         with Horizontal(id="lists"):
-            yield Canvas(self._moving, title="transfers", id="moving", classes="panel")
-            yield Canvas(self._lately, title="events", id="lately", classes="panel")
+            yield Canvas(self._transfers, title="transfers", id="moving", classes="panel")
+            yield Canvas(self._events, title="events", id="lately", classes="panel")
 
     def enter(self) -> None:
-        """There is nothing to choose from."""
         self.focus()
 
-    def show(self, world: NodeState, now: float) -> None:
-        """Show what is known."""
-        entitle(self.query_one("#saved"), title=saved_title(world))
+    def show(self, model: NodeState, now: float) -> None:
+        set_titles(self.query_one("#saved"), title=saved_title(model))
         for name, title, axis in (
             ("in", title_in, axis_in),
             ("out", title_out, axis_out),
         ):
             chart = self.query_one(f"#{name}")
-            entitle(chart, title=f"{name}  {title(world, now)}")
-            entitle(chart, subtitle=_ruler(axis(world, chart.size.width), chart.size.width))
+            set_titles(chart, title=f"{name}  {title(model, now)}")
+            ruler = _ruler(axis(model, chart.size.width), chart.size.width)
+            set_titles(chart, subtitle=Content.from_markup(ruler))
         for canvas in self.query(Canvas):
-            canvas.show_again()
+            canvas.redraw()
 
     def _saved(self, cells: int, _: int) -> list[Line]:
-        return list(saved(self.dashboard.world, self.dashboard.now(), cells))
+        return list(saved(self.dashboard.model, self.dashboard.now(), cells))
 
     def _chart_in(self, cells: int, rows: int) -> list[Line]:
-        return list(chart_in(self.dashboard.world, cells, rows))
+        return list(chart_in(self.dashboard.model, cells, rows))
 
     def _chart_out(self, cells: int, rows: int) -> list[Line]:
-        return list(chart_out(self.dashboard.world, cells, rows))
+        return list(chart_out(self.dashboard.model, cells, rows))
 
     def _cache(self, cells: int, _: int) -> list[Line]:
-        return list(cache(self.dashboard.world, cells))
+        return list(cache(self.dashboard.model, cells))
 
     def _facts(self, cells: int, _: int) -> list[Line]:
-        return list(facts(self.dashboard.world, self.dashboard.now(), cells))
+        return list(facts(self.dashboard.model, self.dashboard.now(), cells))
 
-    def _moving(self, cells: int, rows: int) -> list[Line]:
-        return list(moving(self.dashboard.world, self.dashboard.now(), cells, rows))
+    def _transfers(self, cells: int, rows: int) -> list[Line]:
+        return list(top_transfers(self.dashboard.model, self.dashboard.now(), cells, rows))
 
-    def _lately(self, _: int, rows: int) -> list[Line]:
-        events = self.dashboard.world.events
+    def _events(self, _: int, rows: int) -> list[Line]:
+        events = self.dashboard.model.events
         newest = [events[-n] for n in range(1, min(rows, len(events)) + 1)]
-        return [brief_event(event) for event in reversed(newest)]
+        return [event_line(event) for event in reversed(newest)]

@@ -1,4 +1,4 @@
-"""Jobs that bring images to nodes before anybody pulls them."""
+"""Preheat jobs: list, start, cancel."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from textual.binding import Binding, BindingType
 
 from eagle_node.api.schema import PreheatJob, PreheatTarget
 from eagle_tui.app import Page
-from eagle_tui.dialogs import Ask, Confirm
+from eagle_tui.dialogs import Confirm, InputDialog
 from eagle_tui.node_state import NodeState
 from eagle_tui.text import (
     DASH,
     EMPTY,
     Line,
-    Tone,
+    Style,
     count,
     fit,
     image_name,
@@ -30,17 +30,16 @@ from eagle_tui.text import (
     spread,
     width,
 )
-from eagle_tui.widgets import Canvas, Column, VirtualTable, entitle
+from eagle_tui.widgets import Canvas, Column, VirtualTable, set_titles
 
 STATES = {
-    "pending": ("◌", Tone.WARN),
-    "running": ("▶", Tone.PEERS),
-    "succeeded": ("✔", Tone.GOOD),
-    "failed": ("✖", Tone.BAD),
-    "cancelled": ("○", Tone.MUTED),
+    "pending": ("◌", Style.WARN),
+    "running": ("▶", Style.PEERS),
+    "succeeded": ("✔", Style.GOOD),
+    "failed": ("✖", Style.BAD),
+    "cancelled": ("○", Style.MUTED),
 }
 ENDED = ("succeeded", "failed", "cancelled")
-"""States that a job stays in."""
 
 
 def share(job: PreheatJob) -> float | None:
@@ -54,12 +53,11 @@ def share(job: PreheatJob) -> float | None:
 
 
 def columns() -> list[Column[PreheatJob]]:
-    """Of the table."""
     return [
         Column(
             "id",
             5,
-            lambda job, _: line((str(job.id), Tone.MUTED)),
+            lambda job, _: line((str(job.id), Style.MUTED)),
             title="job",
             sort=lambda job: job.id,
             right=True,
@@ -72,12 +70,12 @@ def columns() -> list[Column[PreheatJob]]:
             sort=lambda job: job.image,
             grows=3,
         ),
-        Column("nodes", 10, _nodes, sort=lambda job: len(job.targets), grows=1, most=24),
-        Column("progress", 16, _progress, grows=2, most=44),
+        Column("nodes", 10, _nodes, sort=lambda job: len(job.targets), grows=1, max_cells=24),
+        Column("progress", 16, _progress, grows=2, max_cells=44),
         Column(
             "size",
             10,
-            lambda job, _: line((size(job.size_bytes) if job.size_bytes else DASH, Tone.MUTED)),
+            lambda job, _: line((size(job.size_bytes) if job.size_bytes else DASH, Style.MUTED)),
             sort=lambda job: job.size_bytes,
             right=True,
             drop=2,
@@ -85,7 +83,7 @@ def columns() -> list[Column[PreheatJob]]:
         Column(
             "created",
             16,
-            lambda job, _: line((job.created_at[:16].replace("T", " "), Tone.MUTED)),
+            lambda job, _: line((job.created_at[:16].replace("T", " "), Style.MUTED)),
             title="started (UTC)",
             sort=lambda job: job.created_at,
             drop=1,
@@ -93,27 +91,26 @@ def columns() -> list[Column[PreheatJob]]:
     ]
 
 
-def detail(job: PreheatJob | None, world: NodeState, cells: int, rows: int) -> Sequence[Line]:
-    """What came of it node by node, failures first."""
+def detail(job: PreheatJob | None, model: NodeState, cells: int, rows: int) -> Sequence[Line]:
+    """The job's progress per node, failures first."""
     if job is None:
-        return (line(("No jobs. Press n to send an image to nodes.", Tone.MUTED)),)
+        return (line(("No jobs. Press n to send an image to nodes.", Style.MUTED)),)
     states = Counter(target.state for target in job.targets)
     counted = join(
-        line((f"{STATES.get(state, ('?', Tone.WARN))[0]} ", _tone(state)), f"{many:,} {state}")
+        line((f"{STATES.get(state, ('?', Style.WARN))[0]} ", _style(state)), f"{many:,} {state}")
         for state, many in states.most_common()
     )
     what = f"{count(job.blobs, 'blob')} each, {job.platform or 'default platform'}"
-    lines = [spread(counted, line((what, Tone.MUTED)), cells)]
+    lines = [spread(counted, line((what, Style.MUTED)), cells)]
     if job.error:
-        lines.append(line(("✖ ", Tone.BAD), job.error))
+        lines.append(line(("✖ ", Style.BAD), job.error))
     room = max(0, rows - len(lines))
-    worst = by_trouble(job, world)
-    lines.extend(_target(target, world, job, cells) for target in worst[:room])
+    worst = sorted_targets(job, model)
+    lines.extend(_target(target, model, job, cells) for target in worst[:room])
     return lines
 
 
-def details(job: PreheatJob, world: NodeState) -> list[tuple[str, str]]:
-    """All that is known of one."""
+def details(job: PreheatJob, model: NodeState) -> list[tuple[str, str]]:
     facts = [
         ("job", f"{job.id}, {job.state}"),
         ("image", job.image),
@@ -125,56 +122,56 @@ def details(job: PreheatJob, world: NodeState) -> list[tuple[str, str]]:
         ("changed (UTC)", job.updated_at[:19].replace("T", " ")),
     ]
     facts += [("error", job.error)] if job.error else []
-    for target in by_trouble(job, world):
+    for target in sorted_targets(job, model):
         held = f"{target.state}, {target.blobs}/{job.blobs} blobs, {size(target.have_bytes)}"
-        facts.append((world.name_of(target.node), f"{target.address}: {target.error or held}"))
+        facts.append((model.name_of(target.node), f"{target.address}: {target.error or held}"))
     return facts
 
 
-def by_trouble(job: PreheatJob, world: NodeState) -> list[PreheatTarget]:
+def sorted_targets(job: PreheatJob, model: NodeState) -> list[PreheatTarget]:
     """Its nodes, failures first."""
     return sorted(
-        job.targets, key=lambda each: (_WORST.get(each.state, 0), world.name_of(each.node))
+        job.targets, key=lambda each: (_WORST.get(each.state, 0), model.name_of(each.node))
     )
 
 
 _WORST = {"failed": 0, "running": 1, "pending": 2, "succeeded": 3}
 
 
-def _tone(state: str) -> Tone:
-    return STATES.get(state, ("?", Tone.WARN))[1]
+def _style(state: str) -> Style:
+    return STATES.get(state, ("?", Style.WARN))[1]
 
 
 def _state(job: PreheatJob, _: int) -> Line:
-    mark, tone = STATES.get(job.state, ("?", Tone.WARN))
-    return line((f"{mark} ", tone), job.state)
+    mark, style = STATES.get(job.state, ("?", Style.WARN))
+    return line((f"{mark} ", style), job.state)
 
 
 def _nodes(job: PreheatJob, _: int) -> Line:
     done = sum(target.state == "succeeded" for target in job.targets)
     return line(
-        f"{done:,}/{len(job.targets):,}" if job.targets else DASH, (f" {job.nodes}", Tone.MUTED)
+        f"{done:,}/{len(job.targets):,}" if job.targets else DASH, (f" {job.nodes}", Style.MUTED)
     )
 
 
 def _progress(job: PreheatJob, cells: int) -> Line:
     done = share(job)
     if done is None:
-        return line((DASH, Tone.MUTED))
+        return line((DASH, Style.MUTED))
     percentage = fit(line(percent(done)), 6, right=True)
-    return (*progress(done, max(1, cells - 6), _tone(job.state)), *percentage)
+    return (*progress(done, max(1, cells - 6), _style(job.state)), *percentage)
 
 
-def _target(target: PreheatTarget, world: NodeState, job: PreheatJob, cells: int) -> Line:
-    mark, tone = STATES.get(target.state, ("?", Tone.WARN))
+def _target(target: PreheatTarget, model: NodeState, job: PreheatJob, cells: int) -> Line:
+    mark, style = STATES.get(target.state, ("?", Style.WARN))
     done = min(1.0, target.have_bytes / job.size_bytes) if job.size_bytes else 0.0
-    head = line((f"{mark} ", tone), (node_name(world.name_of(target.node), 30), Tone.TEXT))
+    head = line((f"{mark} ", style), (node_name(model.name_of(target.node), 30), Style.TEXT))
     if target.error:
-        return join((head, line((target.error, Tone.BAD))))
+        return join((head, line((target.error, Style.BAD))))
     tail = join(
         (
-            line((f"{target.blobs}/{job.blobs} blobs", Tone.MUTED)),
-            progress(done, 16, tone) if cells >= 70 else EMPTY,
+            line((f"{target.blobs}/{job.blobs} blobs", Style.MUTED)),
+            progress(done, 16, style) if cells >= 70 else EMPTY,
             fit(line(percent(done)), 5, right=True),
         )
     )
@@ -193,46 +190,40 @@ class PreheatPage(Page):
     ]
 
     def compose(self) -> ComposeResult:
-        """All of them, then one."""
         yield VirtualTable[PreheatJob](
             columns(),
             key=lambda job: str(job.id),
-            nothing="no jobs yet: press n",
+            empty_text="no jobs yet: press n",
             title="preheat jobs",
             id="jobs",
         )
         yield Canvas(self._detail, title="nodes", id="job", classes="panel")
 
-    def show(self, world: NodeState, now: float) -> None:
-        """Show what is known."""
-        grid = self.grid
-        grid.show_rows(world.jobs)
-        entitle(grid, subtitle=world.refused.get("jobs") or count(len(world.jobs), "job"))
-        self.query_one("#job", Canvas).show_again()
+    def show(self, model: NodeState, now: float) -> None:
+        table = self.table
+        table.show_rows(model.jobs)
+        set_titles(table, subtitle=model.refused.get("jobs") or count(len(model.jobs), "job"))
+        self.query_one("#job", Canvas).redraw()
 
     def on_virtual_table_moved(self, _: VirtualTable.Moved) -> None:
-        """The nodes are those of the row."""
-        self.query_one("#job", Canvas).show_again()
+        self.query_one("#job", Canvas).redraw()
 
     def on_virtual_table_chosen(self, _: VirtualTable.Chosen) -> None:
-        """Enter, or a double click."""
-        if (row := self.grid.current) is not None:
-            self.tell("preheat job", details(row, self.dashboard.world))
+        if (row := self.table.current) is not None:
+            self.show_details("preheat job", details(row, self.dashboard.model))
 
     def action_new(self) -> None:
-        """Ask what to bring where."""
         fields = (
             ("image", "", "docker.io/library/nginx:latest"),
             ("nodes", "all", "all, seeders, node=host-b, zone=eu-1 or 20%"),
             ("platform", "", "linux/amd64, or all; empty: that of this node"),
         )
         note = "The nodes download the image into their caches."
-        screen = Ask("New preheat job", fields, note=note, yes="Start")
+        screen = InputDialog("New preheat job", fields, note=note, yes="Start")
         self.ask(screen, self._start, "start preheat job")
 
     def action_cancel(self) -> None:
-        """Go on with it no longer, once that is confirmed."""
-        job = self.grid.current
+        job = self.table.current
         if job is None or job.state in ENDED:
             return
         number = job.id
@@ -244,19 +235,19 @@ class PreheatPage(Page):
 
         async def cancel(_: bool) -> None:
             await self.dashboard.api.cancel_preheat(number)
-            self.dashboard.feed.hurry()
+            self.dashboard.poller.poll_now()
 
         self.ask(question, cancel, "cancel preheat job")
 
     def _detail(self, cells: int, rows: int) -> list[Line]:
-        return list(detail(self.grid.current, self.dashboard.world, cells, rows))
+        return list(detail(self.table.current, self.dashboard.model, cells, rows))
 
     async def _start(self, answers: tuple[str, ...]) -> None:
         image, nodes, platform = answers
         if not image:
             self.app.notify("an image is needed, such as nginx:latest", severity="warning")
             return
-        nodes = self.dashboard.world.selected(nodes or "all")
+        nodes = self.dashboard.model.selected(nodes or "all")
         job = await self.dashboard.api.preheat(image, nodes=nodes, platform=platform)
-        self.app.notify(f"job {job.id}: {job.image} to {job.nodes}")
-        self.dashboard.feed.hurry()
+        self.app.notify(f"job {job.id}: {job.image} to {job.nodes}", markup=False)
+        self.dashboard.poller.poll_now()

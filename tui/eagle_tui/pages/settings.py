@@ -9,14 +9,13 @@ from textual.binding import Binding, BindingType
 
 from eagle_node.api.schema import Setting
 from eagle_tui.app import Page
-from eagle_tui.dialogs import Ask
+from eagle_tui.dialogs import InputDialog
 from eagle_tui.node_state import NodeState
-from eagle_tui.text import Line, Tone, count, line
-from eagle_tui.widgets import Column, VirtualTable, entitle
+from eagle_tui.text import Line, Style, count, line
+from eagle_tui.widgets import Column, VirtualTable, set_titles
 
 
 def columns() -> list[Column[Setting]]:
-    """Of the table."""
     return [
         Column(
             "key",
@@ -25,34 +24,34 @@ def columns() -> list[Column[Setting]]:
             title="setting",
             sort=lambda row: row.key,
             grows=1,
-            most=26,
+            max_cells=26,
         ),
-        Column("value", 10, _value, grows=1, most=24),
+        Column("value", 10, _value, grows=1, max_cells=24),
         Column(
-            "scope", 7, lambda row, _: line((row.scope, Tone.MUTED)), sort=lambda row: row.scope
+            "scope", 7, lambda row, _: line((row.scope, Style.MUTED)), sort=lambda row: row.scope
         ),
         Column(
-            "help", 38, lambda row, _: line((row.help, Tone.MUTED)), title="description", grows=4
+            "help", 38, lambda row, _: line((row.help, Style.MUTED)), title="description", grows=4
         ),
     ]
 
 
 def consequence(setting: Setting) -> str:
-    """How far a change reaches."""
+    """Explains the scope of a change."""
     if setting.scope == "cluster":
         return "This changes all nodes of the cluster, permanently."
     return "This changes this node until it restarts."
 
 
 def _value(row: Setting, _: int) -> Line:
-    tone = Tone.STRONG if row.changeable else Tone.MUTED
+    style = Style.STRONG if row.changeable else Style.MUTED
     if row.value == "0" and row.scope == "node":
-        return line(("unlimited", tone))
+        return line(("unlimited", style))
     if not row.changeable:
-        return line((row.value or "static roles", tone))
+        return line((row.value or "static roles", style))
     if row.value:
-        return line((row.value, tone))
-    return line((row.default, tone), (" (default)", Tone.MUTED))
+        return line((row.value, style))
+    return line((row.default, style), (" (default)", Style.MUTED))
 
 
 class SettingsPage(Page):
@@ -64,30 +63,27 @@ class SettingsPage(Page):
     BINDINGS: ClassVar[list[BindingType]] = [Binding("c", "change", "Change")]
 
     def compose(self) -> ComposeResult:
-        """One table."""
         yield VirtualTable[Setting](
             columns(),
             key=lambda setting: setting.key,
-            nothing="no settings",
+            empty_text="no settings",
             title="settings",
-            id="settings-grid",
+            id="settings-table",
         )
 
-    def show(self, world: NodeState, now: float) -> None:
-        """Show what is known."""
-        grid = self.grid
-        grid.show_rows(world.settings)
-        subtitle = count(len(world.settings), "setting")
-        entitle(grid, subtitle=world.refused.get("settings") or subtitle)
+    def show(self, model: NodeState, now: float) -> None:
+        table = self.table
+        table.show_rows(model.settings)
+        subtitle = count(len(model.settings), "setting")
+        set_titles(table, subtitle=model.refused.get("settings") or subtitle)
 
     def on_virtual_table_chosen(self, _: VirtualTable.Chosen) -> None:
-        """Enter, or a double click."""
         if self.check_action("change", ()):
             self.action_change()
 
     def action_change(self) -> None:
         """Ask for the new value."""
-        setting = self.grid.current
+        setting = self.table.current
         if setting is None:
             return
         if not setting.changeable:
@@ -95,13 +91,13 @@ class SettingsPage(Page):
             return
         key = setting.key
         fields = ((setting.help, setting.value, "empty: the default"),)
-        screen = Ask(f"Change {key}", fields, note=consequence(setting), yes="Change")
+        screen = InputDialog(f"Change {key}", fields, note=consequence(setting), yes="Change")
 
         async def change(answers: tuple[str, ...]) -> None:
             changed = await self.dashboard.api.change(key, answers[0])
-            self.dashboard.world.settings = changed.settings
+            self.dashboard.model.settings = changed.settings
             value = next((each.value for each in changed.settings if each.key == key), "")
             self.app.notify(f"{key} is {value or 'the default'}")
-            self.again()
+            self.redraw()
 
         self.ask(screen, change, f"change {key}")

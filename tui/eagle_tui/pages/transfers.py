@@ -15,7 +15,7 @@ from eagle_tui.text import (
     DASH,
     EMPTY,
     Line,
-    Tone,
+    Style,
     count,
     fit,
     image_name,
@@ -31,13 +31,13 @@ from eagle_tui.text import (
     span,
     width,
 )
-from eagle_tui.widgets import Canvas, Column, VirtualTable, entitle
+from eagle_tui.widgets import Canvas, Column, VirtualTable, set_titles
 
 _STATES = {
-    "waiting": ("◌", Tone.WARN),
-    "fetching": ("↓", Tone.PEERS),
-    "verifying": ("≈", Tone.ACCENT),
-    "sending": ("↑", Tone.GOOD),
+    "waiting": ("◌", Style.WARN),
+    "fetching": ("↓", Style.PEERS),
+    "verifying": ("≈", Style.ACCENT),
+    "sending": ("↑", Style.GOOD),
 }
 
 LEGEND = "↓ download ↑ upload ≈ verify ◌ wait"
@@ -45,41 +45,44 @@ LEGEND = "↓ download ↑ upload ≈ verify ◌ wait"
 
 
 def share(row: TransferStatus) -> float | None:
-    """How much of it is here; None: its size is not known."""
+    """The downloaded fraction; None if the size is not known."""
     if row.size is None:
         return None
     return 1.0 if not row.size else min(1.0, row.have_bytes / row.size)
 
 
-def tone_of(row: TransferStatus) -> Tone:
-    """The colour of where it comes from."""
+def style_of(row: TransferStatus) -> Style:
+    """The style of the transfer's source."""
     if row.state == "sending":
-        return Tone.CACHE
-    return Tone.REGISTRY if row.source == "registry" else Tone.PEERS
+        return Style.CACHE
+    return Style.REGISTRY if row.source == "registry" else Style.PEERS
 
 
 def columns(fresh: bool) -> list[Column[TransferStatus]]:
-    """Of the table; rates are dashes unless ``fresh``."""
+    """The table's columns; rates are dashes unless ``fresh``."""
     return [*_blob_columns(), *_flow_columns(fresh)]
 
 
 def _blob_columns() -> list[Column[TransferStatus]]:
-    """What it is, and how much of it is here."""
     return [
         Column("state", 1, _state, title="", sort=lambda row: row.state),
-        Column("image", 20, _image, sort=lambda row: (row.image, row.digest), grows=3, most=70),
+        Column(
+            "image", 20, _image, sort=lambda row: (row.image, row.digest), grows=3, max_cells=70
+        ),
         Column(
             "digest",
             12,
-            lambda row, _: line((short_digest(row.digest), Tone.MUTED)),
+            lambda row, _: line((short_digest(row.digest), Style.MUTED)),
             sort=lambda row: row.digest,
             drop=6,
         ),
-        Column("progress", 14, _progress, sort=lambda row: share(row) or 0.0, grows=2, most=44),
+        Column(
+            "progress", 14, _progress, sort=lambda row: share(row) or 0.0, grows=2, max_cells=44
+        ),
         Column(
             "size",
             10,
-            lambda row, _: line((size(row.size), Tone.MUTED)),
+            lambda row, _: line((size(row.size), Style.MUTED)),
             sort=lambda row: row.size or 0,
             right=True,
             drop=4,
@@ -88,7 +91,6 @@ def _blob_columns() -> list[Column[TransferStatus]]:
 
 
 def _flow_columns(fresh: bool) -> list[Column[TransferStatus]]:
-    """How fast it moves, and between whom."""
 
     def speed(value: int) -> str:
         return rate(value) if fresh else DASH
@@ -97,14 +99,14 @@ def _flow_columns(fresh: bool) -> list[Column[TransferStatus]]:
         Column(
             "in",
             12,
-            lambda row, _: line((speed(row.download_rate), Tone.TEXT)),
+            lambda row, _: line((speed(row.download_rate), Style.TEXT)),
             sort=lambda row: row.download_rate,
             right=True,
         ),
         Column(
             "out",
             12,
-            lambda row, _: line((speed(row.upload_rate), Tone.TEXT)),
+            lambda row, _: line((speed(row.upload_rate), Style.TEXT)),
             sort=lambda row: row.upload_rate,
             right=True,
             drop=2,
@@ -113,7 +115,7 @@ def _flow_columns(fresh: bool) -> list[Column[TransferStatus]]:
         Column(
             "to",
             9,
-            lambda row, _: line((_nodes(row.receivers), Tone.PEERS)),
+            lambda row, _: line((_nodes(row.receivers), Style.PEERS)),
             sort=lambda row: len(row.receivers),
             drop=5,
         ),
@@ -129,8 +131,8 @@ def _flow_columns(fresh: bool) -> list[Column[TransferStatus]]:
     ]
 
 
-def brief(row: TransferStatus, cells: int, *, fresh: bool) -> Line:
-    """One line of it for the first page."""
+def summary_line(row: TransferStatus, cells: int, *, fresh: bool) -> Line:
+    """One line for the node page."""
     rates = (
         rate(row.upload_rate if row.state == "sending" else row.download_rate) if fresh else DASH
     )
@@ -149,23 +151,23 @@ def brief(row: TransferStatus, cells: int, *, fresh: bool) -> Line:
 
 
 def tree(
-    row: TransferStatus | None, world: NodeState, now: float, cells: int, rows: int
+    row: TransferStatus | None, model: NodeState, now: float, cells: int, rows: int
 ) -> list[Line]:
     """Sources on the left, this node in the middle, those that download from it on the right."""
     if row is None:
-        return [line(("No active transfers.", Tone.MUTED))]
-    fresh = world.is_fresh(now)
+        return [line(("No active transfers.", Style.MUTED))]
+    fresh = model.is_fresh(now)
     side = max(18, min(44, (cells - 24) // 2))
-    left = _sources(row, world, side, fresh)
-    right = [_peer(each, world, side, fresh, arrow="↑") for each in row.receivers]
-    right = right or [line(("no other node", Tone.MUTED))]
+    left = _sources(row, model, side, fresh)
+    right = [_peer(each, model, side, fresh, arrow="↑") for each in row.receivers]
+    right = right or [line(("no other node", Style.MUTED))]
     left, right = _cut(left, rows, side), _cut(right, rows, side)
     room = max(15, cells - 2 * side - 9)
-    name = world.name_of(world.status.node.id) if world.status is not None else ""
+    name = model.name_of(model.status.node.id) if model.status is not None else ""
     name = name if 0 < len(name) <= room - 6 else "this node"
     here = line(
-        (name, Tone.STRONG),
-        (f" {percent(share(row))} ", tone_of(row)),
+        (name, Style.STRONG),
+        (f" {percent(share(row))} ", style_of(row)),
     )
     return [
         _tree_row(left, right, y, here if y == 0 else fit(EMPTY, width(here)), side)
@@ -174,7 +176,6 @@ def tree(
 
 
 def tree_title(row: TransferStatus | None, cells: int) -> str:
-    """What the tree is of."""
     if row is None:
         return "peers"
     digest = short_digest(row.digest)
@@ -182,14 +183,13 @@ def tree_title(row: TransferStatus | None, cells: int) -> str:
     return f"{image} {digest}" if image else digest
 
 
-def details(row: TransferStatus, world: NodeState, now: float) -> list[tuple[str, str]]:
-    """All that is known of one."""
-    fresh = world.is_fresh(now)
+def details(row: TransferStatus, model: NodeState, now: float) -> list[tuple[str, str]]:
+    fresh = model.is_fresh(now)
 
     def named(peers: Sequence[PeerRate], nobody: str) -> str:
         return (
             "\n".join(
-                f"{world.name_of(each.node) if each.node else each.address}"
+                f"{model.name_of(each.node) if each.node else each.address}"
                 + (f", {rate(each.rate)}" if fresh else "")
                 for each in peers
             )
@@ -217,81 +217,81 @@ def matches(row: TransferStatus, text: str) -> bool:
 
 
 def _state(row: TransferStatus, _: int) -> Line:
-    glyph, tone = _STATES.get(row.state, ("?", Tone.WARN))
-    return line((glyph, tone_of(row) if row.state == "fetching" else tone))
+    glyph, style = _STATES.get(row.state, ("?", Style.WARN))
+    return line((glyph, style_of(row) if row.state == "fetching" else style))
 
 
 def _image(row: TransferStatus, cells: int) -> Line:
     if row.image:
-        return line((image_name(row.image, cells), Tone.TEXT))
-    return line((short_digest(row.digest), Tone.MUTED))
+        return line((image_name(row.image, cells), Style.TEXT))
+    return line((short_digest(row.digest), Style.MUTED))
 
 
 def _progress(row: TransferStatus, cells: int) -> Line:
     done = share(row)
     if done is None:
-        return line((row.state, Tone.MUTED))
-    percentage = fit(line((percent(done), Tone.TEXT)), 6, right=True)
-    return (*progress(done, max(1, cells - 6), tone_of(row)), *percentage)
+        return line((row.state, Style.MUTED))
+    percentage = fit(line((percent(done), Style.TEXT)), 6, right=True)
+    return (*progress(done, max(1, cells - 6), style_of(row)), *percentage)
 
 
 def _from(row: TransferStatus) -> Line:
     if row.state == "sending":
-        return line(("cache", Tone.CACHE))
+        return line(("cache", Style.CACHE))
     if row.source == "registry":
-        return line(("registry", Tone.REGISTRY))
+        return line(("registry", Style.REGISTRY))
     if row.sources:
-        return line((_nodes(row.sources), Tone.PEERS))
-    return line((DASH, Tone.MUTED))
+        return line((_nodes(row.sources), Style.PEERS))
+    return line((DASH, Style.MUTED))
 
 
 def _nodes(peers: Sequence[PeerRate]) -> str:
     return count(len(peers), "node") if peers else DASH
 
 
-def _sources(row: TransferStatus, world: NodeState, cells: int, fresh: bool) -> list[Line]:
+def _sources(row: TransferStatus, model: NodeState, cells: int, fresh: bool) -> list[Line]:
     if row.state == "sending":
-        return [line(("this node's cache", Tone.CACHE))]
-    lines = [_peer(each, world, cells, fresh, arrow="↓") for each in row.sources]
+        return [line(("this node's cache", Style.CACHE))]
+    lines = [_peer(each, model, cells, fresh, arrow="↓") for each in row.sources]
     if row.source == "registry":
-        lines.insert(0, line(("the registry", Tone.REGISTRY)))
-    return lines or [line(("no source now", Tone.WARN))]
+        lines.insert(0, line(("the registry", Style.REGISTRY)))
+    return lines or [line(("no source now", Style.WARN))]
 
 
-def _peer(peer: PeerRate, world: NodeState, cells: int, fresh: bool, *, arrow: str) -> Line:
-    speed = line((f" {arrow} ", Tone.PEERS), (rate(peer.rate) if fresh else DASH, Tone.MUTED))
-    known = world.name_of(peer.node) if peer.node else peer.address
+def _peer(peer: PeerRate, model: NodeState, cells: int, fresh: bool, *, arrow: str) -> Line:
+    speed = line((f" {arrow} ", Style.PEERS), (rate(peer.rate) if fresh else DASH, Style.MUTED))
+    known = model.name_of(peer.node) if peer.node else peer.address
     name = node_name(known, max(8, cells - width(speed) - 1))
-    return (*line((name, Tone.TEXT)), *speed)
+    return (*line((name, Style.TEXT)), *speed)
 
 
 def _cut(lines: list[Line], rows: int, cells: int) -> list[Line]:
     if len(lines) <= max(1, rows):
         return lines
-    more = line((f"and {len(lines) - rows + 1} more", Tone.MUTED))
+    more = line((f"and {len(lines) - rows + 1} more", Style.MUTED))
     return [*lines[: max(0, rows - 1)], fit(more, min(cells, width(more)))]
 
 
 def _tree_row(left: Sequence[Line], right: Sequence[Line], y: int, here: Line, side: int) -> Line:
-    """Row ``y`` of two combs, whose handles meet in row 0."""
-    into, out = _comb(y, len(left), "┬┤┘"), _comb(y, len(right), "┬├└")
+    """Row ``y`` of the source and receiver trees, which meet in row 0."""
+    into, out = _branch(y, len(left), "┬┤┘"), _branch(y, len(right), "┬├└")
     return (
         *fit(left[y] if y < len(left) else EMPTY, side, right=True),
-        *line((" " + into + ("─▶ " if y == 0 else "   "), Tone.MUTED)),
+        *line((" " + into + ("─▶ " if y == 0 else "   "), Style.MUTED)),
         *here,
-        *line((("─" if y == 0 else " ") + out, Tone.MUTED)),
-        *line(("▶ " if y < len(right) else "  ", Tone.MUTED)),
+        *line((("─" if y == 0 else " ") + out, Style.MUTED)),
+        *line(("▶ " if y < len(right) else "  ", Style.MUTED)),
         *(right[y] if y < len(right) else EMPTY),
     )
 
 
-def _comb(y: int, teeth: int, first_middle_last: str) -> str:
-    """The character where row ``y``'s tooth meets the spine."""
-    if y >= teeth:
+def _branch(y: int, branches: int, first_middle_last: str) -> str:
+    """The box-drawing character of branch ``y``."""
+    if y >= branches:
         return " "
-    if teeth == 1:
+    if branches == 1:
         return "─"
-    return first_middle_last[0 if y == 0 else 2 if y == teeth - 1 else 1]
+    return first_middle_last[0 if y == 0 else 2 if y == branches - 1 else 1]
 
 
 class TransfersPage(SearchPage):
@@ -303,42 +303,40 @@ class TransfersPage(SearchPage):
     BINDINGS: ClassVar[list[BindingType]] = [Binding("y", "copy", "Copy digest")]
 
     def compose(self) -> ComposeResult:
-        """All of them, then one."""
         yield self.search_line()
         yield VirtualTable[TransferStatus](
             columns(fresh=True),
             key=lambda row: row.digest,
-            nothing="no active transfers",
+            empty_text="no active transfers",
             title="transfers",
-            id="transfers-grid",
+            id="transfers-table",
         )
         yield Canvas(self._tree, id="tree", classes="panel")
 
-    def show(self, world: NodeState, now: float) -> None:
-        """Show what is known."""
-        rows, text = world.transfers, self.text
+    def show(self, model: NodeState, now: float) -> None:
+        rows, text = model.transfers, self.text
         found = [row for row in rows if matches(row, text)] if text else rows
-        grid = self.grid
-        grid.use_columns(columns(world.is_fresh(now)))
-        grid.show_rows(found)
-        total = world.refused.get("transfers") or count(len(rows), "transfer")
-        entitle(grid, subtitle=(f"{len(found):,} of {total}" if text else f"{LEGEND} · {total}"))
+        table = self.table
+        table.use_columns(columns(model.is_fresh(now)))
+        table.show_rows(found)
+        total = model.refused.get("transfers") or count(len(rows), "transfer")
+        set_titles(
+            table, subtitle=(f"{len(found):,} of {total}" if text else f"{LEGEND} · {total}")
+        )
         self._show_tree()
 
     def on_virtual_table_moved(self, _: VirtualTable.Moved) -> None:
-        """The tree is that of the row."""
         self._show_tree()
 
     def on_virtual_table_chosen(self, _: VirtualTable.Chosen) -> None:
-        """Enter, or a double click."""
-        if (row := self.grid.current) is not None:
-            self.tell("transfer", details(row, self.dashboard.world, self.dashboard.now()))
+        if (row := self.table.current) is not None:
+            self.show_details("transfer", details(row, self.dashboard.model, self.dashboard.now()))
 
     def _show_tree(self) -> None:
         tree = self.query_one("#tree", Canvas)
-        entitle(tree, title=tree_title(self.grid.current, tree.size.width))
-        tree.show_again()
+        set_titles(tree, title=tree_title(self.table.current, tree.size.width))
+        tree.redraw()
 
     def _tree(self, cells: int, rows: int) -> list[Line]:
-        world, now = self.dashboard.world, self.dashboard.now()
-        return tree(self.grid.current, world, now, cells, rows)
+        model, now = self.dashboard.model, self.dashboard.now()
+        return tree(self.table.current, model, now, cells, rows)
