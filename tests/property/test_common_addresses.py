@@ -1,4 +1,4 @@
-"""Laws of addresses."""
+"""Properties of addresses."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Sets of bytes against sets of numbers."""
+"""`IntervalSet` compared with a set of integers."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ RUNS = st.tuples(st.integers(0, 40), st.integers(0, 12)).map(
 
 
 @given(st.lists(st.tuples(st.booleans(), RUNS), max_size=20), RUNS)
-def test_it_holds_what_a_set_of_numbers_holds(
+def test_an_interval_set_equals_a_set_of_integers(
     changes: list[tuple[bool, ByteRange]], asked: ByteRange
 ) -> None:
     """Whatever is added and discarded, in whatever order; runs never touch."""
@@ -43,7 +43,7 @@ def test_it_holds_what_a_set_of_numbers_holds(
 
 
 @given(st.lists(RUNS, max_size=20))
-def test_a_copy_holds_the_same(runs: list[ByteRange]) -> None:
+def test_a_copy_is_equal(runs: list[ByteRange]) -> None:
     """However it was made."""
     held = IntervalSet(runs)
     assert list(IntervalSet(held)) == list(held)

@@ -1,4 +1,4 @@
-"""Laws of the values that every floor shares."""
+"""Properties of ranges, digests and sizes."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def test_digests_survive_parsing(content: bytes) -> None:
 
 
 @given(st.text(max_size=90) | st.from_regex(r"sha256:[0-9a-fA-F]{60,68}"))
-def test_what_parses_is_a_digest_to_the_letter(text: str) -> None:
+def test_a_parsed_digest_equals_its_input(text: str) -> None:
     """A parsed digest is safe as a file name and equal to what was parsed."""
     with suppress(BadDigest):
         parsed = parse_digest(text)

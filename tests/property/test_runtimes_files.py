@@ -130,7 +130,7 @@ def written(
 
 
 @given(systems, mirrors, mirrors, st.booleans())
-def test_uninstall_is_the_way_back(
+def test_uninstall_restores_every_byte(
     texts: Mapping[str, str], mirror: Mirror, other: Mirror, changes_mind: bool
 ) -> None:
     """Every byte is as before, whatever was there, also after a change of mind."""
@@ -150,7 +150,7 @@ def test_uninstall_is_the_way_back(
 
 
 @given(systems, mirrors, st.sampled_from(["# later\n", "\n\n"]))
-def test_uninstall_after_others_leaves_what_they_mean(
+def test_uninstall_keeps_later_changes_by_others(
     texts: Mapping[str, str], mirror: Mirror, added: str
 ) -> None:
     """When every file has been written to since, just our part goes."""

@@ -38,7 +38,7 @@ def web(node: Server, listen: str = "127.0.0.1:0") -> list[str]:
     return [sys.executable, "-m", "eagle_node", "tui", "--web", listen, "--api", node.url]
 
 
-async def test_the_page_is_a_dashboard_that_keys_work_in(node: Server, tmp_path: Path) -> None:
+async def test_the_page_shows_the_dashboard_and_takes_keys(node: Server, tmp_path: Path) -> None:
     """It is titled, drawn and focused; ``q`` closes it, and a click opens it again."""
     async with (
         served(web(node), log=tmp_path / "web.log") as (url, token),
@@ -65,7 +65,7 @@ async def test_a_phone_shows_all_columns(node: Server, tmp_path: Path) -> None:
         assert await page.value("document.activeElement === document.body")
 
 
-async def test_a_page_outlives_its_server(node: Server, tmp_path: Path) -> None:
+async def test_the_page_reports_a_lost_server(node: Server, tmp_path: Path) -> None:
     """It says that the connection is lost, tries again, and what to do after a restart."""
     async with AsyncExitStack() as browser:
         async with served(web(node), log=tmp_path / "first.log") as (url, token):

@@ -108,7 +108,7 @@ async def test_a_whole_image_is_pinned_evicted_and_preheated() -> None:
         ]
 
 
-async def test_an_image_tells_which_nodes_have_it() -> None:
+async def test_an_image_shows_which_nodes_have_it() -> None:
     """All nodes are asked, each for its layers."""
     there = Server(Fleet(members=3))
     await there.start()
@@ -124,7 +124,7 @@ async def test_an_image_tells_which_nodes_have_it() -> None:
         await there.stop()
 
 
-async def test_a_blob_is_evicted_once_that_is_confirmed() -> None:
+async def test_evicting_a_blob_needs_confirmation() -> None:
     """No answers no; yes removes the blob at the node, and from the table."""
     async with stage() as ready:
         await ready.page("5")
@@ -137,7 +137,7 @@ async def test_a_blob_is_evicted_once_that_is_confirmed() -> None:
         assert [str(each).count("evict") for each in ready.fleet.asked] == [1]
 
 
-async def test_pinning_shows_at_once_and_a_refusal_is_told() -> None:
+async def test_a_pinned_blob_is_marked_and_cannot_be_evicted() -> None:
     """A pinned blob cannot be evicted: the node's words reach the screen."""
     async with stage() as ready:
         await ready.page("5")
@@ -152,7 +152,7 @@ def row_text(ready: Stage) -> str:
     return next((line for line in ready.text().splitlines() if "│▌" in line), "")
 
 
-async def test_enter_tells_all_of_a_row() -> None:
+async def test_enter_shows_the_details_of_a_row() -> None:
     """What a column cuts off is told whole: a digest, an id, a long line; escape closes it."""
     async with stage() as ready:
         for key, told in (
@@ -211,7 +211,7 @@ async def test_a_member_opens_its_own_pages_and_escape_leads_back() -> None:
         await there.stop()
 
 
-async def test_a_member_that_does_not_answer_from_here_is_described() -> None:
+async def test_an_unreachable_member_shows_the_reason_and_its_details() -> None:
     """Without a cluster key the reason is shown; d tells what is known of the member."""
     async with stage() as ready:
         await ready.page("2")
@@ -222,7 +222,7 @@ async def test_a_member_that_does_not_answer_from_here_is_described() -> None:
         assert ready.fleet.members[9].id in ready.text()
 
 
-async def test_nodes_in_trouble_come_first() -> None:
+async def test_unhealthy_nodes_come_first() -> None:
     """Also those that are alive; what most have trouble with is above them, with its zone."""
     async with stage(Fleet(members=60), size=(160, 45)) as ready:
         await ready.page("2")
@@ -242,7 +242,7 @@ async def test_without_a_cluster_key_the_page_says_so() -> None:
         assert len(table(ready).rows) == 12
 
 
-async def test_details_of_a_hostile_line_move_no_cursor() -> None:
+async def test_details_replace_control_characters() -> None:
     """Log lines hold what strangers sent: none of it reaches the terminal but as text."""
     async with stage() as ready:
         await ready.page("7")
@@ -254,7 +254,7 @@ async def test_details_of_a_hostile_line_move_no_cursor() -> None:
         assert not {"\x1b", "\x07"} & set(ready.text())
 
 
-async def test_nodes_of_one_name_are_told_apart() -> None:
+async def test_duplicate_node_names_get_an_id_suffix() -> None:
     """The beginning of the id follows a name that several nodes have."""
     fleet = Fleet()
     fleet.members[5] = replace(fleet.members[5], name=fleet.members[4].name)
@@ -296,7 +296,7 @@ async def test_a_preheat_job_is_started_and_cancelled() -> None:
         await ready.until(lambda: "cancelled" in row_text(ready))
 
 
-async def test_events_follow_until_somebody_looks_up() -> None:
+async def test_events_follow_until_the_cursor_moves_up() -> None:
     """New lines push the table up, but not under the eyes of a reader."""
     async with stage() as ready:
         await ready.page("7")
@@ -312,7 +312,7 @@ async def test_events_follow_until_somebody_looks_up() -> None:
         assert "the newest" in ready.text()
 
 
-async def test_levels_hide_what_is_less_severe() -> None:
+async def test_the_level_filter_hides_less_severe_events() -> None:
     """From info to warnings to errors to everything."""
     async with stage() as ready:
         await ready.page("7")
@@ -332,7 +332,7 @@ async def test_the_palette_finds_a_member() -> None:
         await ready.until(lambda: page(ready) == "cluster" and "eu-1-web-0123" in row_text(ready))
 
 
-async def test_the_row_under_the_cursor_stays_in_sight() -> None:
+async def test_the_current_row_stays_visible_after_sorting() -> None:
     """Whatever the rows are sorted by."""
     async with stage(Fleet(members=200)) as ready:
         await ready.press("2", "end")
@@ -342,7 +342,7 @@ async def test_the_row_under_the_cursor_stays_in_sight() -> None:
             assert name in row_text(ready)
 
 
-async def test_light_and_dark() -> None:
+async def test_t_toggles_the_theme() -> None:
     """t changes the palette, and back."""
     async with stage() as ready:
         await ready.press("t")
@@ -380,7 +380,7 @@ async def test_a_read_only_dashboard_changes_nothing() -> None:
             await ready.app.api.act("sha256:" + "0" * 64, "evict")
 
 
-async def test_a_lost_node_is_told_and_found_again() -> None:
+async def test_a_lost_connection_is_shown_and_recovers() -> None:
     """The last picture stays, with its age; when the node is back, so is everything."""
     async with stage() as ready:
         await ready.server.stop()
@@ -452,7 +452,7 @@ class Overloaded(Fleet):
         return await super().status()
 
 
-async def test_a_node_that_answered_too_late_is_asked_again_soon() -> None:
+async def test_polling_recovers_soon_after_a_slow_answer() -> None:
     """However long a question took: once the node is well again, the screen is live in seconds."""
     fleet = Overloaded()
     async with stage(fleet) as ready:

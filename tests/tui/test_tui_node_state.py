@@ -1,4 +1,4 @@
-"""What is known, and how old it is."""
+"""The dashboard's copy of the node's state."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def event(kind: str, **parts: object) -> Event:
     return replace(blank, **parts)
 
 
-async def test_an_answer_grows_old(model: NodeState) -> None:
+async def test_the_connection_goes_from_live_to_slow_to_lost(model: NodeState) -> None:
     """Without further answers a picture is live, then slow; a failure makes it lost."""
     assert model.connection_state(100.0) is ConnectionState.LIVE
     assert model.connection_state(100.0 + STALE_S) is ConnectionState.SLOW
@@ -48,7 +48,7 @@ async def test_an_answer_grows_old(model: NodeState) -> None:
     assert not model.lost_since
 
 
-async def test_a_lost_node_is_told_with_the_age_of_the_picture(model: NodeState) -> None:
+async def test_the_banner_shows_age_and_reason_of_a_lost_connection(model: NodeState) -> None:
     """The banner says since when, how old the picture is, and why."""
     assert not frame.banner(model, 100.0)
     model.lost("connection refused", "09:30:00")
@@ -68,7 +68,7 @@ async def test_old_rates_are_not_shown(model: NodeState) -> None:
     assert "MiB/s" not in plain([transfers.summary_line(row, 80, fresh=False)])
 
 
-async def test_events_change_what_is_known(model: NodeState) -> None:
+async def test_events_update_the_state(model: NodeState) -> None:
     """Members, leases, transfers, blobs, jobs and settings follow their events."""
     assert model.status is not None
     member = replace(model.status.cluster.members[3], state="dead")
@@ -101,7 +101,7 @@ async def test_a_member_that_has_left_is_forgotten(model: NodeState) -> None:
     assert left.id not in {member.id for member in model.status.cluster.members}
 
 
-async def test_who_feeds_whom_is_a_tree(model: NodeState) -> None:
+async def test_the_tree_shows_sources_and_receivers(model: NodeState) -> None:
     """Sources on the left, this node in the middle, those that it feeds on the right."""
     row = next(each for each in model.transfers if each.source == "peers" and each.receivers)
     told = plain(transfers.tree(row, model, 100.0, 120, 12)).splitlines()
@@ -112,7 +112,7 @@ async def test_who_feeds_whom_is_a_tree(model: NodeState) -> None:
         assert any(f"▶ {model.name_of(peer.node)} ↑" in line for line in told)
 
 
-async def test_a_tree_that_is_too_large_says_what_it_leaves_out(model: NodeState) -> None:
+async def test_a_large_tree_is_truncated(model: NodeState) -> None:
     """A node that feeds forty others still has a tree of few lines."""
     row = model.transfers[0]
     crowded = replace(row, receivers=row.receivers * 30)
@@ -131,7 +131,7 @@ async def test_a_tree_that_is_too_large_says_what_it_leaves_out(model: NodeState
         (f"quay.io/a/b@sha256:{'4' * 64}", 30, "quay.io/a/b@444444444444…"),
     ],
 )
-def test_of_a_long_name_the_registry_goes_first(image: str, cells: int, told: str) -> None:
+def test_a_long_image_name_drops_the_registry_first(image: str, cells: int, told: str) -> None:
     """What tells images of one registry apart, the last part and the tag, is cut last."""
     assert image_name(image, cells) == told
 

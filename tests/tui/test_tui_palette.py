@@ -31,6 +31,6 @@ def test_text_has_enough_contrast(palette: Palette, style: Style) -> None:
 
 
 @pytest.mark.parametrize("palette", PALETTES.values(), ids=PALETTES)
-def test_a_palette_has_every_tone(palette: Palette) -> None:
+def test_a_palette_has_a_colour_for_every_style(palette: Palette) -> None:
     """No tone is without a colour."""
     assert set(palette.styles) == set(Style)

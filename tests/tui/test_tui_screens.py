@@ -1,4 +1,4 @@
-"""Whole screens, against what they are meant to look like."""
+"""Whole screens compared with golden files."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ PAGES = {name: each for name, each in PICTURES.items() if each == Picture(page=e
 """Those of one dashboard."""
 
 
-async def test_every_page_looks_as_drawn() -> None:
+async def test_every_page_matches_its_golden() -> None:
     """It is the text in ``screens``; `pictures` says how to renew it."""
     async with stage() as ready:
         for name, picture in PAGES.items():
@@ -27,12 +27,12 @@ async def test_every_page_looks_as_drawn() -> None:
 
 
 @pytest.mark.parametrize("name", sorted(PICTURES.keys() - PAGES.keys()))
-async def test_a_screen_looks_as_drawn(name: str) -> None:
+async def test_dialogs_and_other_sizes_match_their_goldens(name: str) -> None:
     """Dialogs, other widths and other fleets likewise."""
     assert await drawn(PICTURES[name]) == (GOLDENS / f"{name}.txt").read_text()
 
 
-async def test_the_readme_shows_the_dashboard_as_it_is() -> None:
+async def test_the_readme_picture_is_up_to_date() -> None:
     """Its picture is the first page, small enough for everybody who opens the README."""
     picture = await readme_picture()
     assert picture == README.read_text()
@@ -40,7 +40,7 @@ async def test_the_readme_shows_the_dashboard_as_it_is() -> None:
     assert "url(http" not in picture
 
 
-def test_no_golden_is_left_behind() -> None:
+def test_no_golden_is_unused() -> None:
     """Each golden is of a picture."""
     assert sorted(path.stem for path in GOLDENS.iterdir()) == sorted(PICTURES)
 

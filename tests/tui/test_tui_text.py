@@ -65,7 +65,7 @@ def test_a_name_keeps_both_its_ends() -> None:
     assert [width(line(middle("abcdefgh", cells))) for cells in range(8)] == list(range(8))
 
 
-def test_made_ids_and_digests_are_known_by_their_beginnings() -> None:
+def test_ids_and_digests_are_cut_to_their_prefix() -> None:
     """Names that people chose keep both ends; those that nobody chose are cut as commits are."""
     made = "a26ac11d3f017b1580eb49d5d32551ba"
     assert formats.node_name(made, 40) == made
@@ -75,7 +75,7 @@ def test_made_ids_and_digests_are_known_by_their_beginnings() -> None:
     assert formats.with_short_names(told) == "fetching abababababab… of app"
 
 
-def test_a_limit_is_told_as_a_rate() -> None:
+def test_a_limit_is_shown_as_a_rate() -> None:
     """A node tells bytes; people read sizes."""
     assert formats.limit("3145728") == "3.0 MiB/s"
     assert formats.limit("50MB") == "50MB/s"
@@ -132,7 +132,7 @@ def test_a_view_before_the_first_answer_says_so(cells: int) -> None:
     assert "waiting" in plain(saved(NodeState(url="http://127.0.0.1:1"), 0.0, cells))
 
 
-def test_made_names_are_known_by_their_beginnings() -> None:
+def test_ids_and_digests_in_text_are_abbreviated() -> None:
     """Of digests 12 digits, of nodes' ids 8, as elsewhere; other words stay."""
     made, digest = "0123456789abcdef" * 2, "ab" * 32
     told = formats.with_short_names(

@@ -54,7 +54,7 @@ async def test_a_browser_gets_the_dashboard_with_the_token_only(tmp_path: Path) 
             await page_shows(browser, url, "us-1-web-0002")
 
 
-async def test_a_page_without_a_server_ends() -> None:
+async def test_the_page_process_exits_when_its_server_is_killed() -> None:
     """A server that was killed says no farewell: the end of the input is what the page hears."""
     server = Server(Fleet())
     await server.start()
@@ -99,7 +99,7 @@ async def _refused_elsewhere(browser: aiohttp.ClientSession, url: str) -> None:
         ([], "needs a terminal"),
     ],
 )
-async def test_what_cannot_be_shown_is_refused_with_the_way_out(
+async def test_bad_addresses_and_pipes_are_refused_with_a_remedy(
     arguments: list[str], told: str
 ) -> None:
     """Wrong addresses and pipes are told in one line, before anything starts."""

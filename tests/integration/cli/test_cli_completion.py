@@ -72,7 +72,7 @@ async def in_fish(path: Path, *lines: str) -> list[list[str]]:
 
 
 @pytest.mark.parametrize("script", ["bash"], indirect=True)
-async def test_bash_offers_what_fits(script: Path) -> None:
+async def test_bash_completes(script: Path) -> None:
     """Commands, actions, options, values where there are few, and files."""
     assert await in_bash(script, *LINES) == list(LINES.values())
     (script.parent / "node.toml").write_text("")
@@ -81,7 +81,7 @@ async def test_bash_offers_what_fits(script: Path) -> None:
 
 
 @pytest.mark.parametrize("script", ["fish"], indirect=True)
-async def test_fish_offers_what_fits(script: Path) -> None:
+async def test_fish_completes(script: Path) -> None:
     """The same."""
     assert await in_fish(script, *LINES) == list(LINES.values())
 

@@ -21,7 +21,7 @@ from tests.tui.stage import Server
 COMMAND = [sys.executable, "-m", "eagle_node"]
 
 
-async def test_a_node_as_its_users_see_it(tmp_path: Path) -> None:
+async def test_status_signals_and_json_log_of_a_real_node(tmp_path: Path) -> None:
     """``status`` finds the node by flag or variable, as a screen and as its document.
 
     Ctrl-C stops it, with the shell's status for it. So does a service manager's stop, which is
@@ -68,7 +68,7 @@ async def test_a_node_that_cannot_start_says_why_in_one_line(tmp_path: Path) -> 
         ]
 
 
-async def test_the_demo_passes_its_own_verdict() -> None:
+async def test_the_demo_succeeds() -> None:
     """Three nodes pull an image at once, and the registry sends each blob once."""
     done = await run([*COMMAND, "demo", "--size", "8M"])
     assert "all digests match" in done.stdout
@@ -117,7 +117,7 @@ async def test_a_full_disk_behind_standard_output_is_one_line(
     assert "Traceback" not in str(caught.value)
 
 
-async def test_a_watch_for_scripts_is_a_line_each_time(tmp_path: Path) -> None:
+async def test_watch_with_json_prints_one_line_per_interval(tmp_path: Path) -> None:
     """Each line is a document: the status, or why there is none just then."""
     server = Server(Fleet())
     await server.start()

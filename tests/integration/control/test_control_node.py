@@ -1,4 +1,4 @@
-"""Steering a real node over its control API, and hearing what happens."""
+"""Actions and events of a real node's control API."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ async def told(api: ApiClient, *kinds: str, count: int) -> list[Event]:
         return [await anext(events) for _ in range(count)]
 
 
-async def test_a_cache_in_the_hands_of_people(tmp_path: Path) -> None:
+async def test_blobs_can_be_found_pinned_evicted_and_verified(tmp_path: Path) -> None:
     """Blobs are found by their image, pinned, evicted, verified; each change is an event."""
     image = many_layers_image(tmp_path / "image", count=3, size=3 * MIB)
     async with docker_registry(tmp_path / "registry") as registry:
@@ -114,7 +114,7 @@ async def test_settings_change_at_once(tmp_path: Path) -> None:
         assert [event.subject for event in changes] == ["upload-limit", "log-level"]
 
 
-async def test_the_api_is_not_open_to_the_network(tmp_path: Path) -> None:
+async def test_a_non_loopback_api_needs_a_token(tmp_path: Path) -> None:
     """Off loopback the node does not start without a token, and says how it would."""
     with pytest.raises(CommandFailed, match="--api-token-file"):
         async with eagle_node(tmp_path / "a", "--api-listen", "0.0.0.0:0"):

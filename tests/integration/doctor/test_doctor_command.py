@@ -34,7 +34,7 @@ def registries(*given: RegistryConfig) -> Config:
     return Config(registry=given, only_configured_registries=True)
 
 
-async def test_registries(tmp_path: Path, unused_tcp_port: int) -> None:
+async def test_registries_are_checked(tmp_path: Path, unused_tcp_port: int) -> None:
     """One that answers is well, also when it asks for credentials; the others say why not."""
     tls, other = issue(tmp_path / "tls"), issue(tmp_path / "other")
     async with (
@@ -69,7 +69,7 @@ async def test_registries(tmp_path: Path, unused_tcp_port: int) -> None:
     assert "no-pem" not in found, "what is wrong with its files is told of the files"
 
 
-async def test_a_clock_that_is_off_is_seen_at_the_registry() -> None:
+async def test_clock_skew_is_detected_from_the_registry() -> None:
     """Tokens and certificates fail for a reason that nobody looks for."""
 
     async def in_1999(request: web.Request) -> web.Response:
@@ -81,7 +81,7 @@ async def test_a_clock_that_is_off_is_seen_at_the_registry() -> None:
     assert "ahead of that of registry old" in findings[1].text
 
 
-async def test_pinned_nodes(unused_tcp_port: int) -> None:
+async def test_static_seeders_and_trackers_are_checked(unused_tcp_port: int) -> None:
     """Seeders and trackers that accept connections are told from those that do not."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         there = Address(*listener.getsockname())
@@ -94,7 +94,7 @@ async def test_pinned_nodes(unused_tcp_port: int) -> None:
     assert findings[1].remedy.endswith("--seeder")
 
 
-async def test_what_the_node_says_is_wrong_comes_with_its_remedy() -> None:
+async def test_the_nodes_problems_are_shown_with_their_remedies() -> None:
     """Errors and warnings alike; a node that is ready all the same is no error."""
     full = NodeProblem(level="error", subject="disk", text="it is full", remedy="make room")
     alone = NodeProblem(level="warning", subject="cluster", text="alone", remedy="correct --join")
@@ -148,7 +148,7 @@ async def test_a_healthy_node_is_status_0(tmp_path: Path) -> None:
     assert {"level", "subject", "text", "remedy"} == set(document["findings"][0])
 
 
-async def test_what_does_not_work_is_status_1(tmp_path: Path, unused_tcp_port: int) -> None:
+async def test_an_error_finding_is_status_1(tmp_path: Path, unused_tcp_port: int) -> None:
     """An error among the findings is a failure, and comes with its remedy."""
     url = f"http://127.0.0.1:{unused_tcp_port}"
     flags = ["--registry", f"r.example={url}", "--only-configured-registries", "true"]

@@ -88,7 +88,7 @@ async def test_an_image_in_each_form(tmp_path: Path) -> None:
         assert hidden(tmp_path / "app") == []
 
 
-async def test_a_blob_and_what_is_left_of_it(tmp_path: Path) -> None:
+async def test_a_partial_blob_is_resumed_and_verified(tmp_path: Path) -> None:
     """Of one that was broken off the half that is there is not fetched again; a wrong half is found
     out; standard output gets the bytes and nothing else."""
     async with ground(tmp_path) as here:
@@ -120,7 +120,7 @@ async def test_a_blob_and_what_is_left_of_it(tmp_path: Path) -> None:
         assert blob.digest.encode() in err
 
 
-async def test_a_file_of_a_web_server(tmp_path: Path) -> None:
+async def test_a_file_is_downloaded_once_and_verified(tmp_path: Path) -> None:
     """Its digest names it; its server sends it once; a wrong digest is no file."""
     content = os.urandom(2 * MIB)
     asked: list[str] = []
@@ -192,7 +192,7 @@ async def test_ctrl_c_leaves_no_file_under_its_name(tmp_path: Path) -> None:
         (["a/b", "--platform", "x"], "is not like linux/amd64"),
     ],
 )
-def test_wrong_arguments_are_told(
+def test_wrong_arguments_are_status_2(
     arguments: list[str], told: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Before the node is asked; status 2."""
@@ -200,7 +200,7 @@ def test_wrong_arguments_are_told(
     assert told in capsys.readouterr().err
 
 
-def test_no_node_is_told(
+def test_an_unreachable_node_is_reported_with_a_remedy(
     tmp_path: Path, unused_tcp_port: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """With the way out."""

@@ -1,4 +1,4 @@
-"""Files without a digest: trusted at their first fetch, held to that afterwards."""
+"""Files without a digest: trust on first use."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def recorded(directory: Path) -> bytes:
     return b"".join(path.read_bytes() for path in directory.glob("?/data/files.sqlite*"))
 
 
-async def test_the_first_fetch_is_trusted_and_the_next_ones_held_to_it(tmp_path: Path) -> None:
+async def test_later_downloads_must_match_the_first(tmp_path: Path) -> None:
     """The server sends the file once for both nodes. Once it has changed, a node that knew it
     refuses, with both digests and the ways out: the old bytes by digest, the new ones by word."""
     content = os.urandom(2 * MIB)
@@ -100,7 +100,7 @@ async def test_the_first_fetch_is_trusted_and_the_next_ones_held_to_it(tmp_path:
         assert b"Signature" not in kept
 
 
-async def test_a_private_file_is_looked_at_by_who_may_read_it(tmp_path: Path) -> None:
+async def test_a_private_file_needs_credentials(tmp_path: Path) -> None:
     """Without a cluster key credentials stay on the node; who shows none hears the server's no; a
     file that finds no room in the cache is had all the same, and a restart forgets nothing."""
     async with file_server(os.urandom(2 * MIB)) as server:
@@ -122,7 +122,7 @@ async def test_a_private_file_is_looked_at_by_who_may_read_it(tmp_path: Path) ->
             assert (await get(second, url, tmp_path / "y", *mine))["trust"] == "recorded"
 
 
-async def test_a_look_says_how_far_it_is(tmp_path: Path) -> None:
+async def test_resolving_a_file_reports_progress_every_second(tmp_path: Path) -> None:
     """A line each second, so that nobody takes a long first fetch for a dead node."""
     go_on = asyncio.Event()
 

@@ -186,7 +186,7 @@ async def test_a_flipped_byte_is_never_served(tmp_path: Path) -> None:
         assert "does not match its digest" in node.log()
 
 
-async def test_rights_are_the_registrys_also_for_what_containerd_has(tmp_path: Path) -> None:
+async def test_blobs_in_the_store_still_need_authorization(tmp_path: Path) -> None:
     """A reader without credentials gets the registry's 401; one with them, the bytes from there."""
     auth = Credentials(user="alice", password="secret")
     async with host(tmp_path, auth=auth) as ground:

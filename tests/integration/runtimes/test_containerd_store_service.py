@@ -1,4 +1,4 @@
-"""A content store that comes, changes and goes, beside a real cache and a real session."""
+"""A changing content store, with a real cache and BitTorrent session."""
 
 from __future__ import annotations
 
@@ -100,7 +100,9 @@ async def containerd_store(
             await asyncio.gather(running, return_exceptions=True)
 
 
-async def test_a_store_may_come_and_go(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_missing_store_is_reported_once_and_recovers(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     """What is wrong is told once, with the way out; it recovers by itself, and reads nothing anew.
 
     Also when all of containerd's root is taken away.
@@ -155,7 +157,7 @@ async def test_a_restart_reads_nothing_again(tmp_path: Path) -> None:
         assert ground.containerd_store.offered() == torrents
 
 
-async def test_what_a_client_waits_for_is_verified_at_once(tmp_path: Path) -> None:
+async def test_a_requested_blob_is_verified_without_rate_limit(tmp_path: Path) -> None:
     """However slowly the rest is read; wrong bytes are found and left alone."""
     store = Store(tmp_path / "root")
     right = store.put(DATA[0])
@@ -174,7 +176,7 @@ async def test_what_a_client_waits_for_is_verified_at_once(tmp_path: Path) -> No
         assert total(ground.parts.metrics.digest_mismatches) == 1
 
 
-async def test_a_file_that_is_replaced_is_never_taken_for_the_old_one(tmp_path: Path) -> None:
+async def test_a_replaced_file_is_detected_on_each_use(tmp_path: Path) -> None:
     """Not even within the same look: each use looks at the file."""
     store = Store(tmp_path / "root")
     digest = store.put(DATA[0])
@@ -194,7 +196,7 @@ async def test_a_file_that_is_replaced_is_never_taken_for_the_old_one(tmp_path: 
         await ground.offers(digest)
 
 
-async def test_a_copy_is_dropped_once_nobody_uses_it(tmp_path: Path) -> None:
+async def test_an_idle_copy_is_dropped_unless_pinned(tmp_path: Path) -> None:
     """Readers finish first; what is pinned stays."""
     store = Store(tmp_path / "root")
     async with containerd_store(tmp_path, store.root, dedupe=True) as ground:
@@ -230,7 +232,7 @@ async def test_a_copy_is_dropped_once_nobody_uses_it(tmp_path: Path) -> None:
         reader.close()
 
 
-async def test_no_more_is_offered_than_torrents_may_be(tmp_path: Path) -> None:
+async def test_offers_are_limited_by_max_torrents(tmp_path: Path) -> None:
     """The others are served all the same, and take the place of those not used for long."""
     store = Store(tmp_path / "root")
     digests = [store.put(data) for data in DATA]

@@ -1,4 +1,4 @@
-"""containerd 1.7 and 2.x, built from Go modules: nothing of the user's is switched off."""
+"""containerd 1.7 and 2.x, built from Go modules: the user's settings keep working."""
 
 from __future__ import annotations
 
@@ -36,7 +36,9 @@ LAYOUTS: dict[str, tuple[str, list[str]]] = {
 @pytest.mark.slow
 @pytest.mark.parametrize("layout", LAYOUTS)
 @pytest.mark.parametrize("version", CONTAINERDS)
-async def test_a_private_registry(tmp_path: Path, version: str, layout: str) -> None:
+async def test_a_registry_with_a_private_ca_works_with_and_without_the_node(
+    tmp_path: Path, version: str, layout: str
+) -> None:
     """Its CA stands in the user's files only; pulls pass the node, and then go on without it."""
     program = containerd(version)
     images = [files_image(tmp_path / seed, [1 << 20], seed=seed) for seed in "ab"]

@@ -1,4 +1,4 @@
-"""Real runtimes: through the node after install, past a dead one, as before after uninstall."""
+"""Real runtimes after install, with a stopped node, and after uninstall."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ async def docker_passes(machine: Host, *flags: str) -> bool:
     return "images of docker.io are pulled through the node (dockerd)" in " ".join(told.split())
 
 
-async def test_containerd(tmp_path: Path) -> None:
+async def test_containerd_uses_the_node_and_falls_back(tmp_path: Path) -> None:
     """Kubelets' pulls pass the node, without it go to the origin, and then as ever."""
     images = [files_image(tmp_path / seed, [1 << 20], seed=seed) for seed in "abc"]
     async with AsyncExitStack() as stack:
@@ -77,7 +77,7 @@ async def test_containerd(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_all_registries_of_containerd(tmp_path: Path) -> None:
+async def test_containerd_mirrors_all_registries_by_default(tmp_path: Path) -> None:
     """Without --registry, _default has every name ask the node; a bare host gets a config_path."""
     image = files_image(tmp_path / "image", [1 << 20])
     async with AsyncExitStack() as stack:
@@ -96,7 +96,7 @@ async def test_all_registries_of_containerd(tmp_path: Path) -> None:
         assert await served_bytes(node) >= image.size
 
 
-async def test_podman_and_skopeo(tmp_path: Path) -> None:
+async def test_podman_and_skopeo_use_the_node_and_fall_back(tmp_path: Path) -> None:
     """The files that CRI-O reads as well: through the node, past it when dead, and as ever."""
     images = [files_image(tmp_path / seed, [1 << 20], seed=seed) for seed in "ab"]
     async with AsyncExitStack() as stack:
@@ -143,7 +143,7 @@ async def test_a_drop_in_of_ours_is_read_by_the_library(tmp_path: Path) -> None:
         assert await served_bytes(node) > 0
 
 
-async def test_docker(tmp_path: Path) -> None:
+async def test_docker_uses_the_node_and_falls_back(tmp_path: Path) -> None:
     """Docker Hub's images pass the node after a reload, and without it come from Docker Hub.
 
     The Hub here is a registry on port 443 of a network namespace, under its own name.

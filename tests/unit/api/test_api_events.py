@@ -1,4 +1,4 @@
-"""The ring of events."""
+"""The event log and the event stream."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ async def subjects(events: EventLog, *, after: str = "", replay: bool = False) -
         return [told.subject or told.kind for told in await waiting(subscription)]
 
 
-async def test_a_new_listener_hears_what_follows() -> None:
+async def test_a_new_subscriber_gets_old_events_only_with_replay() -> None:
     """What was before is told only to those who ask for it."""
     events = filled(2)
     assert await subjects(events) == []
@@ -58,7 +58,7 @@ async def test_a_new_listener_hears_what_follows() -> None:
     assert (told.subject, told.time) == ("3", "2026-01-02T03:04:05.678Z")
 
 
-async def test_who_comes_back_gets_what_was_missed() -> None:
+async def test_a_subscriber_resumes_after_its_last_event() -> None:
     """Exactly the events after the last one that came, whichever that was."""
     events = filled(4)
     with events.subscribed(replay=True) as subscription:
@@ -68,7 +68,7 @@ async def test_who_comes_back_gets_what_was_missed() -> None:
         assert await subjects(events, after=last) == ["2", "3", "4"][position:]
 
 
-async def test_a_gap_is_told() -> None:
+async def test_an_unknown_or_expired_id_gives_events_missed() -> None:
     """An id of another process, of an event that is no longer kept, or of none at all."""
     events = filled(1)
     with events.subscribed(replay=True) as subscription:
@@ -90,7 +90,7 @@ async def test_a_gap_is_told() -> None:
         assert await subjects(events, after=unknown) == ["events-missed"]
 
 
-async def test_a_gap_can_be_resumed_from() -> None:
+async def test_a_subscriber_can_resume_after_events_missed() -> None:
     """Its id is that of the newest event, so nothing is told twice."""
     events = filled(3)
     with events.subscribed(after="0-1") as subscription:
@@ -98,7 +98,7 @@ async def test_a_gap_can_be_resumed_from() -> None:
     assert await subjects(events, after=gap.id) == []
 
 
-async def test_a_slow_listener_gets_a_gap() -> None:
+async def test_a_slow_subscriber_gets_events_missed() -> None:
     """It does not make the node keep more and more for it."""
     events = EventLog()
     with events.subscribed() as slow, events.subscribed() as quick:
@@ -108,7 +108,7 @@ async def test_a_slow_listener_gets_a_gap() -> None:
         assert [told.kind for told in await waiting(slow)] == ["events-missed"]
 
 
-async def test_progress_is_not_kept() -> None:
+async def test_progress_events_are_not_replayed() -> None:
     """It has no id, and who comes later is not told of it."""
     events = filled(1)
     with events.subscribed() as subscription:
@@ -118,7 +118,7 @@ async def test_progress_is_not_kept() -> None:
     assert await subjects(events, replay=True) == ["1"]
 
 
-async def test_listeners_are_let_go_when_the_node_stops() -> None:
+async def test_closing_the_log_ends_all_subscriptions() -> None:
     """Also those that wait, and those that come later."""
     events = EventLog()
     with events.subscribed() as subscription:
@@ -163,7 +163,7 @@ async def node(events: EventLog, port: int = 0) -> AsyncIterator[int]:
         await runner.cleanup()
 
 
-async def test_events_arrive_whole_and_in_order() -> None:
+async def test_events_arrive_unchanged_and_in_order() -> None:
     """With everything that they hold; newlines and other alphabets included."""
     events = EventLog()
     for text in ("first\nline", "zweite Zeile: ü", ""):
@@ -178,7 +178,7 @@ async def test_events_arrive_whole_and_in_order() -> None:
     assert found[0].log == LogLine(level="info", logger="tests", request="r1")
 
 
-async def test_kinds_are_chosen() -> None:
+async def test_events_are_filtered_by_kind() -> None:
     """A listener hears of the kinds that it named; an unknown one is refused."""
     events = EventLog()
     for kind in ("log", "lease-changed", "log", "blob-added"):
@@ -193,7 +193,7 @@ async def test_kinds_are_chosen() -> None:
     assert caught.value.status == 400
 
 
-async def test_a_broken_stream_is_taken_up_where_it_broke() -> None:
+async def test_the_client_resumes_a_broken_stream() -> None:
     """What happened meanwhile comes first, once; the client tells when it lost the node."""
     events = EventLog()
     states: list[bool] = []
@@ -218,7 +218,7 @@ async def test_a_broken_stream_is_taken_up_where_it_broke() -> None:
     assert states[-1]
 
 
-async def test_another_process_at_the_same_address_is_a_gap() -> None:
+async def test_a_restart_of_the_node_gives_events_missed() -> None:
     """The node was restarted: what the client knows of it may be wrong."""
     async with node(first := EventLog()) as port:
         first.publish(line("1"))

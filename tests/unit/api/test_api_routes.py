@@ -53,7 +53,7 @@ def path_of(route: Route) -> str:
     )
 
 
-def test_the_document_is_openapi() -> None:
+def test_the_document_is_valid_openapi() -> None:
     """A reader of OpenAPI 3.1 takes it."""
     from openapi_spec_validator import validate
 
@@ -97,7 +97,7 @@ async def test_every_answer_is_as_described(route: Route) -> None:
 
 
 @pytest.mark.parametrize("route", ROUTES, ids=lambda route: route.name)
-async def test_every_refusal_is_a_problem_as_described(route: Route) -> None:
+async def test_every_route_refuses_cross_site_requests_as_documented(route: Route) -> None:
     """A page elsewhere gets a 403 of every route, and it is a problem document."""
     document = openapi_document()
     responses = document["paths"][route.template][route.method.lower()]["responses"]
@@ -112,7 +112,7 @@ async def test_every_refusal_is_a_problem_as_described(route: Route) -> None:
     validator(document, schema).validate(told)
 
 
-def test_an_event_is_described() -> None:
+def test_the_event_schema_is_included() -> None:
     """What listeners parse is among the components, and so is each of its parts."""
     document = openapi_document()
     event = Event(kind="log", subject="", text="", job=JOB)
@@ -129,7 +129,7 @@ def test_the_schema_is_as_strict_as_the_node(wrong: dict[str, object]) -> None:
     assert not validator(document, {"$ref": "#/components/schemas/SettingChange"}).is_valid(wrong)
 
 
-def test_fields_are_explained() -> None:
+def test_fields_have_descriptions() -> None:
     """In the document as in the code."""
     schemas = openapi_document()["components"]["schemas"]
     assert schemas["CacheStatus"]["properties"]["limit_bytes"]["description"] == "0: no limit."

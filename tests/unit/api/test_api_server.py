@@ -45,7 +45,7 @@ async def api(reasons: Sequence[str] = ()) -> AsyncIterator[str]:
         yield url
 
 
-async def test_the_client_reads_what_the_node_tells() -> None:
+async def test_the_client_reads_status_and_blobs() -> None:
     """Status and blobs arrive as the source made them."""
     async with api() as url, ApiClient(url + "/") as client:
         assert await client.status() == STATUS
@@ -78,7 +78,7 @@ async def test_metrics_are_prometheus_text() -> None:
         assert 'eagle_served_bytes_total{source="peers"} 7.0' in await answer.text()
 
 
-async def test_metrics_are_openmetrics_for_those_who_ask() -> None:
+async def test_metrics_honour_accept_and_accept_encoding() -> None:
     """The header says which format came; with gzip asked for, it comes compressed."""
     wanted = {"Accept": "application/openmetrics-text;version=1.0.0,text/plain;q=0.5"}
     async with api() as url, aiohttp.ClientSession(auto_decompress=False) as http:
@@ -105,7 +105,7 @@ async def test_metrics_are_openmetrics_for_those_who_ask() -> None:
         ("POST", "/v1/status", 405, "Method Not Allowed"),
     ],
 )
-async def test_refusals_are_problem_documents(
+async def test_router_errors_are_problem_documents(
     method: str, path: str, status: int, title: str
 ) -> None:
     """The router's errors are RFC 9457 documents, too."""
@@ -123,7 +123,7 @@ async def test_refusals_are_problem_documents(
         assert answer.headers.get("Allow", "GET, HEAD") == "GET, HEAD"
 
 
-async def test_a_source_that_fails_is_a_problem_document() -> None:
+async def test_errors_of_the_node_are_problem_documents() -> None:
     """An error of the node's parts reaches the client as text, not as a broken connection."""
 
     class Failing(FixedNode):
@@ -135,7 +135,7 @@ async def test_a_source_that_fails_is_a_problem_document() -> None:
             await client.status()
 
 
-async def test_no_node_is_told_apart_from_another_server(unused_tcp_port: int) -> None:
+async def test_the_client_distinguishes_no_server_from_a_foreign_one(unused_tcp_port: int) -> None:
     """A refused connection, HTML and foreign JSON each have an error that says so."""
     app = web.Application()
 
@@ -156,7 +156,7 @@ async def test_no_node_is_told_apart_from_another_server(unused_tcp_port: int) -
             await client.ready()
 
 
-async def test_a_mistyped_member_of_a_request_is_not_ignored() -> None:
+async def test_an_unknown_request_field_is_refused() -> None:
     """``node`` for ``nodes`` would bring an image to all of them."""
     body = {"image": "nginx", "node": "seeders"}
     async with (
@@ -193,7 +193,7 @@ async def ask(
         return answer.status, json.loads(await answer.read())
 
 
-async def test_with_a_token_it_must_be_shown() -> None:
+async def test_the_token_is_required_except_for_health_and_readiness() -> None:
     """Everything but health and readiness; the problem says how."""
     async with guarded_api("s3cret") as (url, source):
         async with ApiClient(url) as stranger:
@@ -213,7 +213,7 @@ async def test_with_a_token_it_must_be_shown() -> None:
 @pytest.mark.parametrize(
     "shown", ["", "s3cret", "Bearer", "Bearer s3cre", "Bearer s3cret2", "Basic s3cret", "Bearer ä"]
 )
-async def test_a_wrong_token_is_none(shown: str) -> None:
+async def test_a_wrong_token_is_refused(shown: str) -> None:
     """Part of it, more than it, by another scheme, in other letters."""
     async with guarded_api("s3cret") as (url, _):
         status, problem = await ask(f"{url}/v1/status", headers={"Authorization": shown})
@@ -224,7 +224,7 @@ async def test_a_wrong_token_is_none(shown: str) -> None:
     "host",
     ["evil.example", "evil.example:43003", "127.0.0.1.evil.example", "10.0.0.1", "", "[::2]:1"],
 )
-async def test_without_a_token_the_api_has_loopback_names_only(host: str) -> None:
+async def test_without_a_token_only_loopback_names_are_accepted(host: str) -> None:
     """A page's own name that was made to resolve to loopback gets nothing (DNS rebinding)."""
     async with guarded_api() as (url, _):
         status, problem = await ask(f"{url}/v1/status", headers={"Host": host})
@@ -239,7 +239,7 @@ async def test_loopback_has_many_names(host: str) -> None:
         assert (await ask(f"{url}/v1/status", headers={"Host": host}))[0] == 200
 
 
-async def test_pages_of_others_are_refused() -> None:
+async def test_cross_origin_requests_are_refused() -> None:
     """Their browser says where they are from; the API's own origin may ask."""
     async with guarded_api() as (url, source):
         own = {"Origin": url, "Content-Type": "application/json"}
@@ -253,7 +253,7 @@ async def test_pages_of_others_are_refused() -> None:
 @pytest.mark.parametrize(
     "content_type", ["text/plain", "application/x-www-form-urlencoded", "multipart/form-data", ""]
 )
-async def test_what_a_form_can_send_changes_nothing(content_type: str) -> None:
+async def test_form_content_types_are_refused(content_type: str) -> None:
     """A browser sends these types for any page without asking (CSRF)."""
     async with guarded_api() as (url, source):
         headers = {"Content-Type": content_type}
@@ -264,7 +264,7 @@ async def test_what_a_form_can_send_changes_nothing(content_type: str) -> None:
 
 
 @pytest.mark.parametrize("content", [None, b"", b"\n", b"two words\n", b"\xff\n", b"two\nlines"])
-def test_a_token_file_without_a_token_is_told(tmp_path: Path, content: bytes | None) -> None:
+def test_an_empty_token_file_is_an_error(tmp_path: Path, content: bytes | None) -> None:
     """The error names the file."""
     path = tmp_path / "token"
     if content is not None:
@@ -307,7 +307,9 @@ class Naming(FixedNode):
         ("POST", "/v1/settings", 415),
     ],
 )
-async def test_every_answer_bears_the_callers_name(method: str, path: str, status: int) -> None:
+async def test_every_response_has_the_callers_request_id(
+    method: str, path: str, status: int
+) -> None:
     """Of whatever route and outcome, event streams too."""
     app = build_api(FixedNode(), Metrics())
     async with (
@@ -318,7 +320,7 @@ async def test_every_answer_bears_the_callers_name(method: str, path: str, statu
         assert (answer.status, answer.headers[HEADER]) == (status, "look-31")
 
 
-async def test_a_problem_and_the_work_have_the_same_name() -> None:
+async def test_problem_header_and_context_share_the_request_id() -> None:
     """The document, the header, and what parts find while they work for the request."""
     source = Naming()
     async with (
@@ -335,7 +337,7 @@ async def test_a_problem_and_the_work_have_the_same_name() -> None:
     assert "no id" not in source.names[2]
 
 
-async def test_a_refused_caller_learns_the_name() -> None:
+async def test_an_unauthorized_response_has_a_request_id() -> None:
     """Without the token, too."""
     app = build_api(FixedNode(), Metrics(), token="secret")
     async with (
@@ -385,7 +387,7 @@ async def through(app: web.Application) -> AsyncIterator[ApiClient]:
         yield client.of_node("host-b")
 
 
-async def test_another_node_answers_as_if_it_was_asked_itself() -> None:
+async def test_requests_are_forwarded_to_another_node_unchanged() -> None:
     """Documents, queries, bodies, refusals and metrics pass both ways."""
     source = FixedNode()
     async with through(build_api(source, Metrics())) as client:
@@ -421,7 +423,7 @@ class OneAgrees(OneOther):
         return await super().ask(node, path, request)
 
 
-async def test_all_nodes_are_asked_for_an_image() -> None:
+async def test_an_image_action_runs_on_all_nodes() -> None:
     """Those that lack it do not count; a reason that several give is told once."""
     app = build_api(FixedNode(), Metrics())
     async with before(app, kind=OneAgrees, node=SixMembers()) as client:
@@ -433,7 +435,7 @@ async def test_all_nodes_are_asked_for_an_image() -> None:
     assert done.text == f"evicted on 1 node, failed on 3: {why}"
 
 
-async def test_events_come_as_they_happen() -> None:
+async def test_forwarded_events_are_not_buffered() -> None:
     """A stream is not held back until it ends, which it does not."""
     events = EventLog()
     async with (
@@ -446,7 +448,7 @@ async def test_events_come_as_they_happen() -> None:
 NEWS = Event(kind="log", subject="", text="it rains")
 
 
-async def test_the_token_is_that_of_the_other_node() -> None:
+async def test_a_forwarded_request_needs_the_token_of_its_target() -> None:
     """Who may not ask it there may not do so from here."""
     async with through(build_api(FixedNode(), Metrics(), token="secret")) as client:
         with pytest.raises(ApiRefused, match="needs its token") as caught:
@@ -454,7 +456,7 @@ async def test_the_token_is_that_of_the_other_node() -> None:
         assert caught.value.status == 401
 
 
-async def test_an_answer_without_end_is_cut(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_oversized_forwarded_response_is_aborted(monkeypatch: pytest.MonkeyPatch) -> None:
     """The client hears of it, and the node keeps nothing of it."""
     monkeypatch.setattr(forward, "MAX_RESPONSE_BYTES", 100_000)
 
@@ -471,7 +473,7 @@ async def test_an_answer_without_end_is_cut(monkeypatch: pytest.MonkeyPatch) -> 
             await client.status()
 
 
-async def test_a_node_that_is_gone_is_named(unused_tcp_port: int) -> None:
+async def test_an_unreachable_node_is_named_in_the_error(unused_tcp_port: int) -> None:
     """By the name that it was asked by."""
     gone = URL(f"http://127.0.0.1:{unused_tcp_port}")
     async with aiohttp.ClientSession() as session:

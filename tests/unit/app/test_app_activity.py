@@ -1,4 +1,4 @@
-"""Who gives and takes how much of a blob."""
+"""Smoothed peer rates and reports of failed pulls."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from eagle_node.proxy.pulls import CLIENT_GONE
 BLOB = Digest("sha256:" + "a" * 64)
 
 
-def test_who_pauses_for_a_moment_stays() -> None:
+def test_a_peer_stays_listed_during_a_short_pause() -> None:
     """A source that is between two segments is a source, at a rate that falls."""
     shares = PeerRates()
     assert shares.smooth(BLOB, {"10.0.0.1": 1000}, 0.0) == [("10.0.0.1", 1000)]
@@ -22,7 +22,7 @@ def test_who_pauses_for_a_moment_stays() -> None:
     assert 500 < rate < 1000
 
 
-def test_who_gives_nothing_any_more_goes() -> None:
+def test_an_idle_peer_is_removed() -> None:
     """After some seconds without a byte it is no source."""
     shares = PeerRates()
     shares.smooth(BLOB, {"10.0.0.1": 1000, "10.0.0.2": 10}, 0.0)
@@ -31,7 +31,7 @@ def test_who_gives_nothing_any_more_goes() -> None:
     assert shares.smooth(BLOB, {}, 3 * PEER_TTL_S) == []
 
 
-def test_rates_follow_what_moves_whoever_looks() -> None:
+def test_rates_do_not_depend_on_the_number_of_samples() -> None:
     """Two looks in the same moment do not count twice, and the fastest is first."""
     shares = PeerRates()
     shares.smooth(BLOB, {"10.0.0.1": 1000, "10.0.0.2": 10}, 0.0)
@@ -40,7 +40,7 @@ def test_rates_follow_what_moves_whoever_looks() -> None:
     assert [host for host, _ in once] == ["10.0.0.2", "10.0.0.1"]
 
 
-def test_a_blob_that_nobody_looks_at_is_forgotten() -> None:
+def test_an_idle_blob_is_forgotten() -> None:
     """A rate of long ago is not evened out with that of a new transfer."""
     shares = PeerRates()
     shares.smooth(BLOB, {"10.0.0.1": 1000}, 0.0)
@@ -56,7 +56,7 @@ def pull(image: str, error: str = "") -> ImagePull:
     )
 
 
-def test_an_image_fails_until_somebody_gets_it() -> None:
+def test_a_failed_pull_is_reported_until_it_succeeds_or_expires() -> None:
     """Or for ten minutes; the latest failure comes first."""
     now = [0.0]
     reports = PullReports(EventLog(), clock=lambda: now[0])
@@ -75,7 +75,7 @@ def test_an_image_fails_until_somebody_gets_it() -> None:
     [("r/a:1", CLIENT_GONE), (f"r/a:sha256-{'a' * 64}.sig", "404")],
     ids=["client-gone", "signature"],
 )
-def test_what_is_no_fault_of_an_image_is_not_told(image: str, error: str) -> None:
+def test_disconnects_and_missing_signatures_are_not_reported(image: str, error: str) -> None:
     """Clients hang up, and look for signatures that most images do not have."""
     reports = PullReports(EventLog())
     reports.publish(pull(image, error))

@@ -1,4 +1,4 @@
-"""What a node says is wrong with it, and whether it is ready all the same."""
+"""A node's problems and readiness."""
 
 from __future__ import annotations
 
@@ -36,12 +36,12 @@ async def problems(
         return list(found.now())
 
 
-async def test_a_healthy_node_has_none(tmp_path: Path) -> None:
+async def test_a_healthy_node_has_no_problems(tmp_path: Path) -> None:
     """Nothing to tell is an empty list."""
     assert await problems(tmp_path) == []
 
 
-async def test_a_part_that_has_stopped_is_an_error(tmp_path: Path) -> None:
+async def test_a_failed_essential_task_is_an_error(tmp_path: Path) -> None:
     """Whatever else works: the node is not ready, and a restart is the way out."""
     token = failed_tasks.set({"consensus": "ValueError: broken"})
     (problem,) = await problems(tmp_path)

@@ -1,4 +1,4 @@
-"""The address that a node tells others, and whether it reaches those of others."""
+"""The node id and the advertised address."""
 
 from __future__ import annotations
 
@@ -18,9 +18,7 @@ from eagle_node.config.load import load
         ({"bind": ["192.0.2.7"], "advertise": ["198.51.100.1"]}, "198.51.100.1"),
     ],
 )
-def test_a_node_that_listens_at_one_address_tells_that(
-    flags: dict[str, list[str]], host: str
-) -> None:
+def test_the_bind_address_is_advertised_by_default(flags: dict[str, list[str]], host: str) -> None:
     """Nobody reaches it at the others of its host; behind NAT it is told what to tell."""
     assert advertised_host(load(flags, file=None, environment={})) == host
 
@@ -35,9 +33,7 @@ def test_a_node_that_listens_at_one_address_tells_that(
         ("192.0.2.7", "", ""),
     ],
 )
-def test_a_host_needs_the_kinds_of_addresses_that_others_are_at(
-    own: str, others: str, missing: str
-) -> None:
+def test_a_missing_address_family_is_detected(own: str, others: str, missing: str) -> None:
     """Loopback is where a host without an address says that it is: it tells nothing."""
     assert missing_family(own.split(), others.split()) == missing
 

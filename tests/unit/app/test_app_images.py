@@ -1,4 +1,4 @@
-"""Names of images, and totals, as they are told of blobs and of a node: over restarts too."""
+"""Image names, byte totals, pinning and eviction."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ INDEX, MANIFEST, LAYER = (digest_of(each) for each in (b"index", b"manifest", b"
 LAYERS = ManifestContent(blobs=[BlobDescriptor(digest=LAYER, size=5)])
 
 
-def test_a_blob_bears_every_name_that_it_is_known_by() -> None:
+def test_a_shared_blob_has_all_image_names_latest_first() -> None:
     """Two images share a layer: neither hides the other; the latest is first."""
     images = KnownImages()
     images.record_pull(APP, "1.2", MANIFEST, LAYERS)
@@ -34,7 +34,7 @@ def test_a_blob_bears_every_name_that_it_is_known_by() -> None:
     assert images.name(LAYER) == "r.example/team/app:1.2"
 
 
-def test_a_tag_leads_to_what_is_asked_for_by_digest() -> None:
+def test_requests_by_digest_inherit_the_tag() -> None:
     """containerd asks for the tag's digest, for the index, for its platform's manifest."""
     images = KnownImages()
     images.record_blob(BlobRef(APP, LAYER))
@@ -54,7 +54,7 @@ def test_names_are_bounded() -> None:
     assert images.name(LAYER).endswith(":1.49")
 
 
-async def test_names_and_totals_outlast_a_restart(tmp_path: Path) -> None:
+async def test_names_and_totals_survive_a_restart(tmp_path: Path) -> None:
     """Two processes, one after the other: names are there, bytes add up, the start stays."""
     images, metrics = KnownImages(), Metrics()
     async with SavedState(tmp_path / "saved.sqlite", images, metrics) as saved:
@@ -131,7 +131,7 @@ async def rig(root: Path) -> AsyncIterator[Rig]:
         yield Rig(cache)
 
 
-async def test_an_image_tells_how_much_of_it_is_here(tmp_path: Path) -> None:
+async def test_an_image_shows_its_cached_layers(tmp_path: Path) -> None:
     """Layers are counted without the config; an image of which nothing is here is none."""
     async with rig(tmp_path) as node:
         node.images.record_pull(IMAGE, "1.2", digest_of(b"m"), named(BASE, TOP))
@@ -154,7 +154,7 @@ async def test_an_image_tells_how_much_of_it_is_here(tmp_path: Path) -> None:
         assert not await node.rows("nginx")
 
 
-async def test_holders_are_counted_now_and_then(tmp_path: Path) -> None:
+async def test_node_counts_are_cached_and_optional(tmp_path: Path) -> None:
     """Old numbers are asked for again; without trackers there are none, and the list comes."""
     async with rig(tmp_path) as node:
         node.images.record_pull(HUB, "1.27", digest_of(b"m"), named(TOP))
@@ -169,7 +169,7 @@ async def test_holders_are_counted_now_and_then(tmp_path: Path) -> None:
         assert [row.nodes for row in (await node.rows()).values()] == [8]
 
 
-async def test_a_pinned_image_stays_whole(tmp_path: Path) -> None:
+async def test_a_pinned_image_cannot_be_evicted(tmp_path: Path) -> None:
     """Its short name does; until it is unpinned, nothing of it is evicted."""
     async with rig(tmp_path) as node:
         node.images.record_pull(HUB, "1.27", digest_of(b"m"), named(BASE, TOP))
@@ -185,7 +185,7 @@ async def test_a_pinned_image_stays_whole(tmp_path: Path) -> None:
         assert not any(map(node.has, (CONFIG, BASE, TOP)))
 
 
-async def test_what_other_images_need_stays(tmp_path: Path) -> None:
+async def test_shared_layers_survive_unpin_and_evict(tmp_path: Path) -> None:
     """Evicting and unpinning an image leave the layers that it shares."""
     async with rig(tmp_path) as node:
         node.images.record_pull(IMAGE, "1", digest_of(b"1"), named(BASE, TOP))
@@ -204,7 +204,7 @@ async def test_what_other_images_need_stays(tmp_path: Path) -> None:
         assert list(await node.rows()) == ["r.example/team/app:2"]
 
 
-async def test_a_tag_that_has_moved_is_another_image(tmp_path: Path) -> None:
+async def test_a_tag_with_a_new_digest_replaces_its_image(tmp_path: Path) -> None:
     """The layers of the old one do not count; two platforms of one index do together."""
     async with rig(tmp_path) as node:
         node.images.record_pull(IMAGE, "main", digest_of(b"old"), named(BASE, TOP))
@@ -218,7 +218,7 @@ async def test_a_tag_that_has_moved_is_another_image(tmp_path: Path) -> None:
         assert (row.digest, row.layers, row.have_layers) == (index, 2, 1)
 
 
-async def test_an_image_by_digest_is_called_by_it(tmp_path: Path) -> None:
+async def test_an_image_pulled_by_digest_is_named_by_it(tmp_path: Path) -> None:
     """As Kubernetes pulls it where a digest is pinned."""
     async with rig(tmp_path) as node:
         digest = digest_of(b"m")
@@ -227,7 +227,7 @@ async def test_an_image_by_digest_is_called_by_it(tmp_path: Path) -> None:
         assert list(await node.rows()) == [f"r.example/team/app@{digest}"]
 
 
-async def test_what_is_no_image_here_is_refused(tmp_path: Path) -> None:
+async def test_an_unknown_image_is_refused_by_its_full_name(tmp_path: Path) -> None:
     """By its full name, so that a wrong registry is seen."""
     async with rig(tmp_path) as node:
         with pytest.raises(ApiError, match=r"docker.io/library/redis:7 is not in the cache"):

@@ -50,7 +50,7 @@ def test_init_takes_the_registries_of_the_configuration(
     assert made.hosts == ["a.test", "b.test"]
 
 
-def test_init_replaces_nothing_unasked(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_init_keeps_an_existing_ca(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     """Programs trust the one that is there."""
     outcome(capsys, tmp_path, "init", "--intercept-host", "ghcr.io")
     before = (tmp_path / FILE_NAME).read_bytes()
@@ -73,7 +73,7 @@ def test_init_replaces_nothing_unasked(capsys: pytest.CaptureFixture[str], tmp_p
         (("trust", "--intercept-host", "ghcr.io"), "eagle-node ca init"),
     ],
 )
-def test_what_is_missing_is_said(
+def test_missing_hosts_or_a_missing_ca_are_reported_with_a_remedy(
     capsys: pytest.CaptureFixture[str], tmp_path: Path, argv: tuple[str, ...], said: str
 ) -> None:
     """With the way out, and nothing is made."""
@@ -83,7 +83,7 @@ def test_what_is_missing_is_said(
     assert list(tmp_path.iterdir()) == []
 
 
-def test_an_unconstrained_ca_must_be_asked_for(
+def test_an_unconstrained_ca_needs_its_flag(
     capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     """And says so when it is shown."""
@@ -106,7 +106,9 @@ def test_show_prints_a_certificate_and_no_key(
     assert "PRIVATE" not in out
 
 
-def test_trust_by_hand_installs_nothing(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_trust_by_hand_only_marks_the_ca_as_trusted(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
     """The node is told that others have done it; removing tells it the opposite."""
     outcome(capsys, tmp_path, "init", "--intercept-host", "ghcr.io")
     made = load(tmp_path / FILE_NAME)
@@ -120,7 +122,7 @@ def test_trust_by_hand_installs_nothing(capsys: pytest.CaptureFixture[str], tmp_
     assert not is_trusted(made, tmp_path / FILE_NAME)
 
 
-def test_removing_what_was_never_installed(
+def test_removing_an_uninstalled_ca_changes_nothing(
     capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     """Changes nothing, and says so."""

@@ -1,4 +1,4 @@
-"""When a demo counts as right."""
+"""The checks and the report of the demo."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ RIGHT = Outcome(
 )
 
 
-def test_right_is_everything_once() -> None:
+def test_a_correct_run_has_no_faults() -> None:
     """Each node got each blob, and the registry sent each once."""
     assert faults(IMAGE, [RIGHT, RIGHT], SIZES) == []
 

@@ -1,4 +1,4 @@
-"""Ports, disk, limits and secrets, on this machine's own."""
+"""The checks of ports, disk, limits and secret files."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def test_free_ports_are_one_finding(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("kind", [socket.SOCK_STREAM, socket.SOCK_DGRAM])
-def test_a_port_in_use_names_who_and_the_flag(tmp_path: Path, kind: int) -> None:
+def test_a_port_in_use_names_the_process_and_the_flag(tmp_path: Path, kind: int) -> None:
     """Whoever holds a TCP port is named; gossip wants its port for datagrams too."""
     with socket.socket(type=kind) as taken:
         taken.bind(("127.0.0.1", 0))
@@ -81,7 +81,7 @@ def test_a_port_in_use_names_who_and_the_flag(tmp_path: Path, kind: int) -> None
     assert (f"(process {os.getpid()})" in wrong.text) == (kind == socket.SOCK_STREAM)
 
 
-def test_roles_decide_which_ports_there_are(tmp_path: Path) -> None:
+def test_the_configuration_decides_which_ports_are_checked(tmp_path: Path) -> None:
     """A node that is proxy and peer opens no seeder's or tracker's port, unless it may be given."""
     base = config(tmp_path)
     lean = replace(base, roles=frozenset({Role.PROXY, Role.PEER}))
@@ -93,7 +93,7 @@ def test_roles_decide_which_ports_there_are(tmp_path: Path) -> None:
     assert "webhook" in {each.name for each in listeners(with_webhooks)}
 
 
-def test_a_running_node_owns_its_ports(tmp_path: Path) -> None:
+def test_the_ports_of_a_running_node_are_compared_with_the_configuration(tmp_path: Path) -> None:
     """Its ports are its own; where it listens elsewhere than asked about, that is told."""
     with lock_data_dir(tmp_path):
         (tmp_path / "ports.json").write_text('{"proxy": 4711, "api": 4712, "swarm": 0}')
@@ -109,7 +109,7 @@ def test_a_running_node_owns_its_ports(tmp_path: Path) -> None:
     assert running_node(tmp_path / "nowhere") is None
 
 
-def test_the_data_directory(tmp_path: Path) -> None:
+def test_the_data_directory_must_be_a_private_directory(tmp_path: Path) -> None:
     """There or to be made is well; a file in its place, or one that all may write in, is not."""
     assert levels(check_data_dir(config(tmp_path)), "data") == [Level.OK]
     assert levels(check_data_dir(config(tmp_path / "a" / "b")), "data") == [Level.OK]
@@ -120,7 +120,7 @@ def test_the_data_directory(tmp_path: Path) -> None:
     assert levels(check_data_dir(config(tmp_path / "open")), "data") == [Level.ERROR]
 
 
-def test_room(tmp_path: Path) -> None:
+def test_free_space_is_compared_with_reserve_and_cache_size(tmp_path: Path) -> None:
     """A reserve larger than the disk leaves nothing; a cache larger than it will be smaller."""
     base = config(tmp_path)
     assert levels(check_data_dir(base), "disk")[-1] is Level.OK
@@ -130,12 +130,12 @@ def test_room(tmp_path: Path) -> None:
     assert Level.WARNING in levels(check_data_dir(large), "disk")
 
 
-def test_file_systems_have_names() -> None:
+def test_the_file_system_type_is_detected() -> None:
     """The type is the kernel's word for the mount that a path is on."""
     assert file_system_of(Path("/proc/self")) == "proc"
 
 
-def test_limits_and_clock_are_told() -> None:
+def test_file_limit_and_clock_give_one_finding_each() -> None:
     """Whatever this machine's are, there is one finding each, with a remedy unless it is well."""
     for finding in (
         check_file_limit(None),
@@ -145,7 +145,7 @@ def test_limits_and_clock_are_told() -> None:
         assert (finding.level is Level.OK) == (not finding.remedy)
 
 
-def test_the_cluster_key(tmp_path: Path) -> None:
+def test_a_missing_or_world_readable_cluster_key_is_an_error(tmp_path: Path) -> None:
     """A private one is shown by its id; an open one, or none at all, is an error."""
     path = tmp_path / "key"
     key = create_key_file(path)
@@ -175,7 +175,7 @@ def test_certificates_expire(tmp_path: Path, days: int, level: Level) -> None:
     assert levels(check_secrets(base, now=now), "registry r.example") == [level]
 
 
-def test_files_that_are_wrong(tmp_path: Path) -> None:
+def test_bad_certificate_and_secret_files_are_reported_by_path(tmp_path: Path) -> None:
     """No PEM, not there, or open to everybody: each is told with its path."""
     (tmp_path / "ca.pem").write_text("no PEM")
     (tmp_path / "auth.json").write_text("{}")
@@ -202,7 +202,7 @@ def test_files_that_are_wrong(tmp_path: Path) -> None:
         ("2001:db8::77", [Level.WARNING]),
     ],
 )
-def test_an_advertised_address_of_another_host_is_told(
+def test_a_foreign_advertised_address_is_a_warning(
     tmp_path: Path, address: str, level: list[Level]
 ) -> None:
     """A typing error there keeps the others from ever reaching this node (RFC 5737, RFC 3849)."""
@@ -215,7 +215,7 @@ def config_for(root: Path) -> Config:
     return Config(containerd_store=ContainerdStoreOption(path=root))
 
 
-def test_a_store_that_can_be_read_is_counted(tmp_path: Path) -> None:
+def test_the_blobs_of_a_readable_store_are_counted(tmp_path: Path) -> None:
     """By what lies in it, not by what was verified: the node is not running."""
     blobs = tmp_path / STORE / "blobs" / "sha256"
     blobs.mkdir(parents=True)
@@ -226,7 +226,7 @@ def test_a_store_that_can_be_read_is_counted(tmp_path: Path) -> None:
     assert "1 blobs, 1.0 MiB" in finding.text
 
 
-def test_a_store_that_is_not_there_comes_with_the_way_out(tmp_path: Path) -> None:
+def test_a_missing_store_is_reported_with_a_remedy(tmp_path: Path) -> None:
     """Nothing is said where nobody wants blobs from there."""
     config = config_for(tmp_path / "none")
     (finding,) = check_content(config, None)

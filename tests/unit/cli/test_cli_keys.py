@@ -34,7 +34,7 @@ def test_generate_makes_a_private_file(capsys: pytest.CaptureFixture[str], path:
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
 
 
-def test_generate_replaces_nothing(capsys: pytest.CaptureFixture[str], path: Path) -> None:
+def test_generate_keeps_an_existing_file(capsys: pytest.CaptureFixture[str], path: Path) -> None:
     """Nodes out there may use the key that is there."""
     key = create_key_file(path)
     code, _, err = outcome(capsys, "generate", path)
@@ -53,7 +53,9 @@ def test_list_shows_ids_and_uses(capsys: pytest.CaptureFixture[str], path: Path)
     assert out == f"{one.key_id()}  in use\n{two.key_id()}  accepted\n"
 
 
-def test_a_rotation(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_a_rotation_leaves_only_the_new_key(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
     """Add, use, remove: in the end two nodes' files hold the new key and nothing else."""
     paths = tmp_path / "one", tmp_path / "two"
     old = create_key_file(paths[0])
@@ -84,7 +86,7 @@ def test_the_key_in_use_is_not_removed(capsys: pytest.CaptureFixture[str], path:
 
 
 @pytest.mark.parametrize("action", ["use", "remove"])
-def test_an_unknown_key_is_told(
+def test_an_unknown_key_is_an_error(
     capsys: pytest.CaptureFixture[str], path: Path, action: str
 ) -> None:
     """The error says how to see the keys."""
@@ -94,7 +96,7 @@ def test_an_unknown_key_is_told(
     assert f"has no key 'nothex'; see them with: eagle-node keys list {path}" in err
 
 
-def test_nothing_to_add_is_told(capsys: pytest.CaptureFixture[str], path: Path) -> None:
+def test_adding_only_known_keys_is_an_error(capsys: pytest.CaptureFixture[str], path: Path) -> None:
     """A file whose keys are all there adds nothing."""
     create_key_file(path)
     code, _, err = outcome(capsys, "add", path, "--from", path)
@@ -103,7 +105,7 @@ def test_nothing_to_add_is_told(capsys: pytest.CaptureFixture[str], path: Path) 
 
 
 @pytest.mark.parametrize("action", ["list", "add"])
-def test_a_missing_file_is_told(
+def test_a_missing_file_is_an_error(
     capsys: pytest.CaptureFixture[str], path: Path, action: str
 ) -> None:
     """The error names the file."""
@@ -112,14 +114,14 @@ def test_a_missing_file_is_told(
     assert f"cannot read {path}" in err
 
 
-def test_the_help_tells_how_to_rotate(capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_help_explains_rotation(capsys: pytest.CaptureFixture[str]) -> None:
     """The steps are where an operator looks."""
     code, out, _ = outcome(capsys, "--help")
     assert code == 0
     assert "Rotate the key without an outage" in out
 
 
-def test_every_action_tells_the_ring_to_scripts(
+def test_every_action_prints_key_ids_as_json(
     capsys: pytest.CaptureFixture[str], path: Path
 ) -> None:
     """With --json the outcome is the file's keys by id, never a key."""

@@ -45,7 +45,7 @@ def outcome(capsys: pytest.CaptureFixture[str], *argv: str) -> tuple[int, str, s
 
 
 @pytest.mark.parametrize("form", ["version", "--version", "-V"])
-def test_version(capsys: pytest.CaptureFixture[str], form: str) -> None:
+def test_the_version_is_one_line(capsys: pytest.CaptureFixture[str], form: str) -> None:
     """The version is one line for people and scripts, however it is asked for."""
     assert outcome(capsys, form) == (0, f"eagle-node {__version__}\n", "")
 
@@ -75,7 +75,7 @@ def test_help_fits_a_terminal(
 
 
 @pytest.mark.parametrize("example", EXAMPLES)
-def test_examples_are_accepted(example: str) -> None:
+def test_the_examples_in_the_help_are_valid(example: str) -> None:
     """What the help texts show can be typed."""
     parse_arguments(shlex.split(example)[1:])
 
@@ -126,7 +126,7 @@ def test_a_wrong_file_is_status_2(capsys: pytest.CaptureFixture[str], tmp_path: 
     assert err == f"eagle-node: {file}:2: zoone: unknown key; did you mean zone?\n"
 
 
-def test_no_node_to_ask_is_status_1(
+def test_an_unreachable_node_is_status_1(
     capsys: pytest.CaptureFixture[str], unused_tcp_port: int
 ) -> None:
     """``status`` of a host without a node fails and names the address."""

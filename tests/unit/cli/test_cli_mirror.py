@@ -1,4 +1,4 @@
-"""``eagle-node mirror`` as its users type it, below a root of its own."""
+"""``eagle-node mirror`` with ``--root`` in a temporary directory."""
 
 from __future__ import annotations
 
@@ -19,7 +19,9 @@ def outcome(capsys: pytest.CaptureFixture[str], *argv: str) -> tuple[int, str, s
     return code, captured.out, captured.err
 
 
-def test_a_dry_run_is_a_diff(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_a_dry_run_prints_a_diff_and_changes_nothing(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
     """What would change is shown, and nothing does."""
     argv = ("install", "--dry-run", "--root", str(tmp_path), "--runtime", "docker")
     code, out, _ = outcome(capsys, *argv)
@@ -41,7 +43,9 @@ def test_a_diff_shows_no_password(capsys: pytest.CaptureFixture[str], tmp_path: 
     assert "sesame" not in out
 
 
-def test_a_part_of_a_registry(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_only_podman_accepts_a_registry_with_a_path(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
     """podman has tables for one; the other runtimes do not."""
     argv = ("install", "--root", str(tmp_path), "--registry", "docker.io/team", "--runtime")
     assert outcome(capsys, *argv, "podman")[0] == 0
@@ -50,7 +54,7 @@ def test_a_part_of_a_registry(capsys: pytest.CaptureFixture[str], tmp_path: Path
     assert "'docker.io/team' is not a registry name" in err
 
 
-def test_a_file_that_install_cannot_change(
+def test_an_uneditable_file_fails_with_the_lines_to_add(
     capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     """Install fails, and check fails, with the lines that somebody has to write."""
@@ -65,7 +69,9 @@ def test_a_file_that_install_cannot_change(
     assert (code, "run this again" in out) == (1, True)
 
 
-def test_the_nodes_address_is_said_once(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_later_commands_reuse_the_installed_proxy_url(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
     """The next commands have it from install, unless runtimes use several nodes."""
     root = ("--root", str(tmp_path))
     for runtime, port in (("docker", 5001), ("podman", 5002)):
@@ -115,7 +121,9 @@ def test_install_show_uninstall(capsys: pytest.CaptureFixture[str], tmp_path: Pa
     assert "not configured" in out
 
 
-def test_documents(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_each_action_prints_one_json_document(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
     """With --json each action prints one document."""
     root = ("--json", "--root", str(tmp_path), "--runtime", "podman")
     installed = json.loads(outcome(capsys, "install", "--registry", "ghcr.io", *root)[1])
@@ -138,7 +146,7 @@ def test_documents(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
         (["show", "--runtime", "docker", "--root", "/nonexistent"], 2, "is not a directory"),
     ],
 )
-def test_what_is_wrong_is_one_line(
+def test_an_error_is_one_line_with_a_remedy(
     capsys: pytest.CaptureFixture[str], tmp_path: Path, argv: list[str], code: int, told: str
 ) -> None:
     """Errors name the culprit and the way out."""
@@ -148,7 +156,9 @@ def test_what_is_wrong_is_one_line(
     assert told in err
 
 
-def test_a_file_that_is_wrong_stays(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_a_malformed_file_is_reported_and_unchanged(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
     """A malformed file is status 1, names itself, and is not touched."""
     (tmp_path / "etc/docker").mkdir(parents=True)
     (tmp_path / DAEMON).write_text("{oops")

@@ -1,4 +1,4 @@
-"""Log lines."""
+"""Log formats and signal handling."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def test_json_is_one_object() -> None:
     }
 
 
-def test_the_request_id_comes_along() -> None:
+def test_log_lines_have_the_request_id() -> None:
     """Lines written while a client is served carry its request's id."""
     token = request_id.set("ab12")
     try:
@@ -97,7 +97,7 @@ async def says(process: Process, word: str) -> None:
 
 @pytest.mark.parametrize(("number", "status"), [(signal.SIGTERM, 0), (signal.SIGINT, 130)])
 @pytest.mark.parametrize("stop_s", ["0", "0.2"])
-async def test_a_signal_that_comes_twice_at_once_is_one(
+async def test_a_duplicated_signal_counts_once(
     number: signal.Signals, status: int, stop_s: str, tmp_path: Path
 ) -> None:
     """The single executable's loader passes on what its whole group has got: work ends in order."""
@@ -110,7 +110,7 @@ async def test_a_signal_that_comes_twice_at_once_is_one(
         assert "stopped" in process.log()
 
 
-async def test_a_later_signal_ends_work_that_does_not_stop(tmp_path: Path) -> None:
+async def test_a_later_signal_kills_a_hanging_process(tmp_path: Path) -> None:
     """Whoever asks again is not left with a process that hangs."""
     argv = [sys.executable, "-c", PROGRAM, FOR_EVER]
     async with running(argv, log=tmp_path / "log") as process:

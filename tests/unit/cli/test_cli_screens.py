@@ -35,7 +35,7 @@ def printed(status: Status, readiness: Readiness = READY, *, members: int = 20) 
     return captured.get()
 
 
-async def test_it_answers_whether_it_works_and_what_it_saved() -> None:
+async def test_the_screen_shows_readiness_and_savings() -> None:
     """State, part saved, both amounts, the last pull and the cluster stand on one screen."""
     told = printed(replace(await Fleet().status(), totals=None))
     for text in (
@@ -50,7 +50,7 @@ async def test_it_answers_whether_it_works_and_what_it_saved() -> None:
     assert len(told.splitlines()) <= 30
 
 
-async def test_a_node_that_nobody_used_claims_no_saving() -> None:
+async def test_an_unused_node_shows_no_savings() -> None:
     """Nothing served is no part of anything."""
     fleet = Fleet()
     fleet.pulled = False
@@ -59,7 +59,7 @@ async def test_a_node_that_nobody_used_claims_no_saving() -> None:
     assert "%" not in told
 
 
-async def test_problems_are_told_first_and_with_their_remedy() -> None:
+async def test_problems_come_first_with_their_remedy() -> None:
     """A node may be ready all the same; dead members come first among the members."""
     full = NodeProblem(level="error", subject="disk", text="the disk is full", remedy="make room")
     alone = NodeProblem(level="warning", subject="cluster", text="alone", remedy="correct --join")
@@ -74,7 +74,7 @@ async def test_problems_are_told_first_and_with_their_remedy() -> None:
     assert [row.split()[2] for row in rows] == ["dead", "suspect"]
 
 
-async def test_what_lies_in_containerds_store_is_told_beside_the_cache() -> None:
+async def test_the_containerd_store_has_its_own_row() -> None:
     """With what is still to be read."""
     store = ContainerdStatus(
         path="/var/lib/containerd", error="", blobs=12, bytes=3 << 30, unverified=2, corrupt=1
@@ -83,7 +83,7 @@ async def test_what_lies_in_containerds_store_is_told_beside_the_cache() -> None
     assert "3.0 GiB in its store, 12 blobs; 2 to be verified; 1 damaged" in printed(status)
 
 
-async def test_made_ids_leave_room_for_what_is_said_of_members() -> None:
+async def test_ids_are_abbreviated_to_fit_80_columns() -> None:
     """Their beginnings tell them apart; no column is cut at 80."""
     status = await Fleet().status()
     leader, other = (each * 32 for each in "ab")
@@ -99,14 +99,14 @@ async def test_made_ids_leave_room_for_what_is_said_of_members() -> None:
     assert "…" not in rows
 
 
-async def test_a_large_cluster_keeps_to_the_screen() -> None:
+async def test_a_long_member_list_is_truncated() -> None:
     """Members beyond it are counted."""
     told = printed(await Fleet(members=1000).status(), members=8)
     assert "and 993 more" in told
     assert len(told.splitlines()) <= 24
 
 
-async def test_an_old_screen_says_that_it_is_old() -> None:
+async def test_a_stale_screen_shows_its_age() -> None:
     """While the node does not answer, the last screen stays, with its age above it."""
     console = Console(width=80, color_system=None)
     with console.capture() as captured:
@@ -120,7 +120,7 @@ async def test_an_old_screen_says_that_it_is_old() -> None:
     ("cache", "peers", "registry", "rate"),
     [(0, 0, 0, None), (1, 1, 2, 0.5), (0, 0, 5, 0.0), (3, 0, 0, 1.0)],
 )
-def test_what_no_registry_sent_is_saved(
+def test_bytes_from_cache_and_peers_count_as_saved(
     cache: int, peers: int, registry: int, rate: float | None
 ) -> None:
     """Bytes from the cache and from peers, of all that clients got."""
@@ -128,7 +128,7 @@ def test_what_no_registry_sent_is_saved(
 
 
 @pytest.mark.parametrize(("registry", "told"), [(1, "99 % without"), (10**9, "1 % without")])
-async def test_what_was_saved_is_all_or_nothing_only_when_it_is(registry: int, told: str) -> None:
+async def test_savings_are_never_rounded_to_0_or_100_percent(registry: int, told: str) -> None:
     """One byte of a registry's is no 100 %, one byte saved no 0 %, and neither is rounded away."""
     status = await Fleet().status()
     served = ServedFrom(cache=1_000_000 if registry == 1 else 1, peers=0, registry=registry)
@@ -136,7 +136,7 @@ async def test_what_was_saved_is_all_or_nothing_only_when_it_is(registry: int, t
     assert told in printed(replace(status, traffic=traffic, totals=None))
 
 
-async def test_a_long_name_of_a_registry_leaves_the_bar_whole() -> None:
+async def test_a_long_registry_name_wraps_and_keeps_the_bar() -> None:
     """What is wrong with it wraps; no line is cut off at 80 columns."""
     name = "registry.of-a-long-name.in-a-long-domain.example:5000"
     reason = f"registry {name}: cannot connect: No route to host"
@@ -170,9 +170,7 @@ async def test_the_leader_is_marked_on_its_own_line() -> None:
         (Readiness(ready=False, reasons=("looking for the cluster",)), "no leader"),
     ],
 )
-async def test_a_node_that_seeks_its_cluster_claims_no_pinned_roles(
-    readiness: Readiness, told: str
-) -> None:
+async def test_a_joining_node_does_not_show_static_roles(readiness: Readiness, told: str) -> None:
     """Neither of them has a leader or a term; only the one without elections is ready."""
     status = await Fleet().status()
     cluster = replace(status.cluster, leader=None, term=0, leases=())
@@ -235,7 +233,7 @@ def test_images_are_listed_as_runtimes_list_them() -> None:
     ]
 
 
-def test_a_cluster_is_summed_up_with_its_troubles_first() -> None:
+def test_the_cluster_screen_lists_unhealthy_nodes_first() -> None:
     """Nodes that are dead, then those with problems, then those that move most."""
     members = [
         MemberStatus(

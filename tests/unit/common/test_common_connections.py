@@ -1,4 +1,4 @@
-"""Connections on which nothing is asked end, and keep nobody else out."""
+"""Limits and timeouts for idle HTTP connections."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ async def is_answered(stream: Stream) -> bool:
     return False
 
 
-async def test_silent_connections_make_room() -> None:
+async def test_idle_connections_are_closed_to_admit_requests() -> None:
     """However many say nothing, who asks is answered, and a long answer is not cut off."""
     async with serving(most=8) as server:
         slow = await server.dial(GET % b"slow")
@@ -79,7 +79,7 @@ async def test_silent_connections_make_room() -> None:
         assert await is_answered(slow)
 
 
-async def test_a_request_must_be_whole_in_time() -> None:
+async def test_incomplete_requests_and_idle_connections_time_out() -> None:
     """Nothing, half a head, and half a body end; so does a connection that is not used again."""
     half = b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 9\r\n\r\nabc"
     async with serving(wait_s=0.3) as server:

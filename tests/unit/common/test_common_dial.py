@@ -1,4 +1,4 @@
-"""Which addresses other hosts may have a node connect to."""
+"""The addresses to which a node connects on behalf of other hosts."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def test_restricted_addresses_are_known_in_every_form() -> None:
     assert [each for each in OTHERS if is_restricted(each)] == []
 
 
-def test_ranges_hold_the_same_addresses() -> None:
+def test_the_ip_filter_ranges_match_the_restricted_addresses() -> None:
     """libtorrent is given them; none overlaps the next."""
     ranges = [tuple(map(ipaddress.ip_address, each)) for each in restricted_ranges()]
     for one, other in pairwise(ranges):
@@ -49,7 +49,7 @@ def test_ranges_hold_the_same_addresses() -> None:
         assert any(a.version == ip.version and int(a) <= int(ip) <= int(b) for a, b in ranges), text
 
 
-def test_peers_are_on_loopback_only_if_this_node_is() -> None:
+def test_loopback_peers_are_allowed_only_for_a_loopback_node() -> None:
     """Whoever tells others that he is on loopback means their loopback."""
     for host in ("127.0.0.1", "::1", "0.0.0.0", "169.254.169.254"):
         assert not is_peer(host, "10.0.0.5")
@@ -58,7 +58,7 @@ def test_peers_are_on_loopback_only_if_this_node_is() -> None:
     assert not is_peer("no.address", "10.0.0.5")
 
 
-def test_this_host_is_known_by_its_loopback() -> None:
+def test_only_loopback_clients_count_as_this_host() -> None:
     """Whatever the family of the listener; who has gone may have been anybody."""
     for near in (("127.0.0.1", 1), ("::1", 1, 0, 0), ("::ffff:127.0.0.1", 1, 0, 0)):
         assert NamedBy.peer(near) is NamedBy.THIS_HOST
@@ -66,7 +66,7 @@ def test_this_host_is_known_by_its_loopback() -> None:
         assert NamedBy.peer(far) is NamedBy.ANOTHER_HOST
 
 
-def test_a_nodes_own_listeners_are_not_reached_through_it() -> None:
+def test_other_hosts_cannot_reach_the_nodes_own_ports_through_it() -> None:
     """By any address of its host, for other hosts; another service there is."""
     targets = DialPolicy(lambda: (43003,))
     targets.check(("127.0.0.1", 43003), NamedBy.THIS_HOST)
@@ -75,7 +75,7 @@ def test_a_nodes_own_listeners_are_not_reached_through_it() -> None:
         targets.check(("127.0.0.1", 5000), NamedBy.ANOTHER_HOST)
 
 
-async def test_names_are_judged_by_what_they_stand_for() -> None:
+async def test_the_resolved_address_is_checked_in_every_notation() -> None:
     """Every spelling that the system understands, as other hosts may send it."""
     served: list[asyncio.StreamWriter] = []
 

@@ -29,7 +29,7 @@ PROMETHEUS_3 = (
         (";;=,,", Format.TEXT),
     ],
 )
-def test_openmetrics_is_for_who_prefers_it(accept: str, chosen: Format) -> None:
+def test_openmetrics_is_sent_only_if_preferred(accept: str, chosen: Format) -> None:
     """Browsers, curl, old scrapers, and those whose header is nonsense, get text."""
     assert choose_format(accept) is chosen
 
@@ -38,12 +38,12 @@ def test_openmetrics_is_for_who_prefers_it(accept: str, chosen: Format) -> None:
     ("header", "accepted"),
     [("", False), ("deflate, GZIP;q=0.5", True), ("gzip;q=0, *", False), ("*", True)],
 )
-def test_gzip_is_for_those_who_take_it(header: str, *, accepted: bool) -> None:
+def test_gzip_is_used_only_if_accepted(header: str, *, accepted: bool) -> None:
     """A weight of 0 is a no."""
     assert accepts_gzip(header) is accepted
 
 
-def test_both_expositions_tell_the_same() -> None:
+def test_both_formats_have_the_same_samples() -> None:
     """Every sample of the text stands in OpenMetrics, with its labels and value."""
     metrics = Metrics()
     metrics.served("peers", 7)

@@ -1,4 +1,4 @@
-"""Rules of `OptionalStore`: a file that nobody fails for."""
+"""`OptionalStore` ignores failures of its file."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ async def _works() -> int:
     return 7
 
 
-async def test_trouble_is_told_when_it_begins_and_when_it_ends(
+async def test_failure_and_recovery_are_logged_once(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     """Not with each use; what cannot be read is not found."""

@@ -34,7 +34,7 @@ def rig() -> tuple[OtelTracer, InMemorySpanExporter]:
         {"traceparent": f"00-{TRACE.upper()}-{CALLER}-01-more"},
     ],
 )
-def test_who_names_no_trace_begins_one(headers: Mapping[str, str]) -> None:
+def test_a_request_without_traceparent_starts_a_trace(headers: Mapping[str, str]) -> None:
     """A malformed header counts as none (W3C Trace Context, section 3.2.2)."""
     tracer, kept = rig()
     tracer.serve("request", headers, {}).end()
@@ -42,7 +42,7 @@ def test_who_names_no_trace_begins_one(headers: Mapping[str, str]) -> None:
     assert recorded.parent is None
 
 
-def test_a_trace_goes_on() -> None:
+def test_the_trace_context_is_propagated() -> None:
     """The next process gets this span as the parent, and the sender's state."""
     tracer, kept = rig()
     headers = {"traceparent": f"00-{TRACE}-{CALLER}-01", "tracestate": "rojo=1"}
@@ -61,7 +61,7 @@ def test_a_trace_goes_on() -> None:
     assert above.parent.span_id == int(CALLER, 16)
 
 
-def test_what_the_sender_does_not_sample_is_not_recorded() -> None:
+def test_an_unsampled_trace_is_propagated_but_not_recorded() -> None:
     """And the next process hears so."""
     tracer, kept = rig()
     request = tracer.serve("request", {"traceparent": f"00-{TRACE}-{CALLER}-00"}, {})
@@ -78,7 +78,7 @@ def test_what_the_sender_does_not_sample_is_not_recorded() -> None:
         (asyncio.CancelledError(), StatusCode.UNSET, None, None),
     ],
 )
-def test_failures(
+def test_only_expected_errors_are_recorded_with_their_message(
     error: BaseException, status: StatusCode, text: str | None, told: str | None
 ) -> None:
     """Errors that are fit to be shown are; of others the kind; being cancelled is no failure."""

@@ -74,7 +74,7 @@ def test_a_range_without_a_byte_is_unsatisfiable(header: str) -> None:
         "bytes=0x1-0x2",
     ],
 )
-def test_what_is_malformed_is_ignored(header: str | None) -> None:
+def test_a_malformed_header_is_ignored(header: str | None) -> None:
     """RFC 9110 14.2: then the answer is the whole, as a 200."""
     assert resolve_range(header, 3000) is None
     assert resolve_ranges(header, 3000) is None
@@ -94,14 +94,14 @@ def test_what_is_malformed_is_ignored(header: str | None) -> None:
         ("bytes=7-7,7-7,7-7", [(7, 8)]),
     ],
 )
-def test_each_range_of_a_list_is_a_part_of_its_own(
+def test_ranges_keep_their_order_and_only_overlaps_are_merged(
     header: str, expected: list[tuple[int, int]]
 ) -> None:
     """In the order asked; only what overlaps is joined, what lies beyond the end is passed over."""
     assert resolve_ranges(header, 3000) == tuple(ByteRange(*each) for each in expected)
 
 
-def test_a_list_is_bounded() -> None:
+def test_the_number_of_ranges_is_bounded() -> None:
     """A server that takes lists of any length can be made to work without end."""
     many = [f"{2 * n}-{2 * n}" for n in range(MAX_RANGES + 1)]
     assert len(resolve_ranges("bytes=" + ",".join(many[1:]), 3000) or ()) == MAX_RANGES
@@ -110,12 +110,12 @@ def test_a_list_is_bounded() -> None:
 
 
 @pytest.mark.parametrize("header", ["bytes=0-1,3-4", "bytes=" + "0-0,9-9," * MAX_RANGES])
-def test_who_does_single_ranges_only_ignores_a_list(header: str) -> None:
+def test_a_single_range_server_ignores_a_list(header: str) -> None:
     """The whole is a correct answer to it."""
     assert resolve_range(header, 3000) is None
 
 
 @pytest.mark.parametrize("header", ["bytes=0-", "bytes=5-9", "bytes=-1"])
-def test_of_an_empty_blob_there_is_only_the_whole(header: str) -> None:
+def test_ranges_of_an_empty_blob_are_ignored(header: str) -> None:
     """containerd 2.1 puts ``bytes=0-`` on every GET; an empty blob is no reason to refuse it."""
     assert resolve_range(header, 0) is None

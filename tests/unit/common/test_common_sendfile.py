@@ -1,4 +1,4 @@
-"""Files to real sockets."""
+"""sendfile(2) over real sockets."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def file(tmp_path: Path, content: bytes) -> BinaryIO:
     return path.open("rb")
 
 
-async def test_a_run_of_a_file_arrives_after_what_was_written(
+async def test_a_file_range_keeps_its_order_with_buffered_writes(
     file: BinaryIO, content: bytes
 ) -> None:
     """Bytes that wait in the transport come first, however many; so do those written afterwards."""
@@ -80,7 +80,7 @@ async def test_a_run_of_a_file_arrives_after_what_was_written(
     assert received == before + content[5:105] + content[1000 : 1000 + (8 << 20)] + b"after"
 
 
-async def test_a_file_that_is_shorter_gives_what_it_has(file: BinaryIO, content: bytes) -> None:
+async def test_a_short_file_returns_a_short_count(file: BinaryIO, content: bytes) -> None:
     """The caller sees it in the count; nothing is made up."""
 
     async def answer(transport: asyncio.Transport) -> None:
@@ -92,7 +92,7 @@ async def test_a_file_that_is_shorter_gives_what_it_has(file: BinaryIO, content:
     file.close()
 
 
-async def test_small_runs_arrive_whole_through_a_full_socket(
+async def test_small_ranges_arrive_completely_through_a_full_socket(
     file: BinaryIO, content: bytes
 ) -> None:
     """Each is sent at once as far as there is room, and the rest when there is."""
@@ -107,7 +107,7 @@ async def test_small_runs_arrive_whole_through_a_full_socket(
     file.close()
 
 
-async def test_a_client_that_leaves_ends_it(file: BinaryIO, content: bytes) -> None:
+async def test_a_disconnect_ends_a_blocked_transfer(file: BinaryIO, content: bytes) -> None:
     """While its buffers were full."""
     ended: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
 

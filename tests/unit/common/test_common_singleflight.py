@@ -33,7 +33,7 @@ class Work:
         return self.runs
 
 
-async def test_all_who_ask_at_the_same_time_get_one_result() -> None:
+async def test_concurrent_callers_share_one_result() -> None:
     """Work under way is joined; once it has ended, it is done anew."""
     flights: SingleFlight[str, int] = SingleFlight("test")
     work = Work()
@@ -45,7 +45,7 @@ async def test_all_who_ask_at_the_same_time_get_one_result() -> None:
     assert await flights.run("key", work) == 2
 
 
-async def test_other_keys_are_other_work() -> None:
+async def test_different_keys_run_separately() -> None:
     """Nothing is shared between keys."""
     flights: SingleFlight[str, int] = SingleFlight("test")
     work = Work()
@@ -67,7 +67,7 @@ async def test_an_error_reaches_every_caller() -> None:
     assert work.runs == 2
 
 
-async def test_a_cancelled_caller_leaves_the_others_their_result() -> None:
+async def test_cancelling_one_caller_does_not_affect_the_others() -> None:
     """Work lives as long as somebody waits for it."""
     flights: SingleFlight[str, int] = SingleFlight("test")
     work = Work()
@@ -80,7 +80,7 @@ async def test_a_cancelled_caller_leaves_the_others_their_result() -> None:
     assert await second == 1
 
 
-async def test_the_last_caller_takes_the_work_with_it() -> None:
+async def test_cancelling_the_last_caller_cancels_the_work() -> None:
     """Work that nobody waits for is cancelled, and a later caller starts anew."""
     flights: SingleFlight[str, int] = SingleFlight("test")
     work = Work()

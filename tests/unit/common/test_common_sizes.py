@@ -55,7 +55,7 @@ def test_units_count_by_1024_unless_written_with_a_plain_b(text: str, count: int
         "9" * 5000,
     ],
 )
-def test_anything_else_is_refused_with_the_accepted_forms(text: str) -> None:
+def test_an_invalid_size_is_refused_with_the_accepted_forms(text: str) -> None:
     """Garbage and absurd numbers are a `ValueError` that shows how to write it."""
     with pytest.raises(ValueError, match="50MiB"):
         parse_size(text)
@@ -71,7 +71,7 @@ def test_anything_else_is_refused_with_the_accepted_forms(text: str) -> None:
         (2 << 50, "2048.0 TiB"),
     ],
 )
-def test_sizes_are_shown_by_1024(count: int, text: str) -> None:
+def test_sizes_are_shown_in_binary_units(count: int, text: str) -> None:
     """People read one decimal and a binary unit."""
     assert format_size(count) == text
 
@@ -89,7 +89,7 @@ def test_sizes_are_shown_by_1024(count: int, text: str) -> None:
         (3 << 40, "3TiB"),
     ],
 )
-def test_sizes_are_spelt_as_options_take_them(count: int, text: str) -> None:
+def test_exact_sizes_round_trip(count: int, text: str) -> None:
     """Exactly: what is shown can be given back."""
     assert format_exact_size(count) == text
     assert parse_size(text) == count

@@ -9,7 +9,7 @@ import pytest
 from eagle_node.common.tasks import TaskSet, background, failed_tasks, first_error, run_to_end
 
 
-async def test_leaving_cancels_what_still_runs_and_waits_for_it() -> None:
+async def test_leaving_the_block_cancels_and_awaits_all_tasks() -> None:
     """No task of the set outlives its block."""
     ended: list[str] = []
 
@@ -27,7 +27,7 @@ async def test_leaving_cancels_what_still_runs_and_waits_for_it() -> None:
     assert sorted(ended) == ["one", "two"]
 
 
-async def test_a_task_that_is_spawned_while_all_are_cancelled_is_cancelled_too() -> None:
+async def test_a_task_spawned_during_cancellation_is_cancelled_too() -> None:
     """What a dying task starts dies as well."""
     tasks = TaskSet()
     late: list[asyncio.Task[object]] = []
@@ -44,7 +44,7 @@ async def test_a_task_that_is_spawned_while_all_are_cancelled_is_cancelled_too()
     assert late[0].cancelled()
 
 
-async def test_a_failure_is_logged_with_its_name_and_harms_nobody(
+async def test_a_failure_is_logged_and_other_tasks_continue(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     """The other tasks of the set go on."""
@@ -61,7 +61,7 @@ async def test_a_failure_is_logged_with_its_name_and_harms_nobody(
     assert "broken" in caplog.text
 
 
-async def test_what_is_to_finish_does_so_for_a_caller_that_is_cancelled() -> None:
+async def test_run_to_end_finishes_despite_cancellation() -> None:
     """However often: he goes when it has ended."""
     may_end = asyncio.Event()
     ended = False
@@ -82,7 +82,9 @@ async def test_what_is_to_finish_does_so_for_a_caller_that_is_cancelled() -> Non
     assert ended
 
 
-async def test_work_under_way_ends_with_its_block(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_background_task_is_cancelled_with_its_block(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     """Its result or its error is for who awaits it; nothing is logged."""
 
     async def fail() -> None:
@@ -106,7 +108,7 @@ def test_the_first_leaf_of_nested_groups_is_found() -> None:
     assert first_error(nested) is cause
 
 
-async def test_the_failure_of_an_essential_task_is_known() -> None:
+async def test_only_failures_of_essential_tasks_are_recorded() -> None:
     """Of others it is not: they do one job of many; nor is the end of a task that has done its."""
 
     async def fail() -> None:

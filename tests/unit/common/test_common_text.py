@@ -1,4 +1,4 @@
-"""Texts for people hold no secrets, and nothing that a terminal obeys."""
+"""Masking of secrets and control characters."""
 
 from __future__ import annotations
 
@@ -55,12 +55,12 @@ def test_secrets_are_masked(text: str) -> None:
         "somebody@example.org",
     ],
 )
-def test_what_is_no_secret_stays(text: str) -> None:
+def test_text_without_secrets_is_unchanged(text: str) -> None:
     """Or logs would tell nothing."""
     assert without_secrets(text) == text
 
 
-def test_a_secret_that_is_known_is_masked_wherever_it_stands() -> None:
+def test_a_registered_secret_is_masked_everywhere() -> None:
     """Such as the token that senders of webhooks put into the path."""
     register_secret("known-token-of-a-test")
     assert without_secrets("there is no /t/known-token-of-a-test/v1") == "there is no /t/***/v1"
@@ -84,7 +84,7 @@ def test_masking_is_linear(piece: str) -> None:
     assert time.process_time() - before < 1
 
 
-def test_a_terminal_obeys_no_text() -> None:
+def test_control_characters_are_replaced() -> None:
     """Neither control characters (C0, C1) nor ones that turn the direction or end a line."""
     name = "a\x1b]0;b\x07\x9bc\u202ed\u2028e\nf"
     assert printable(name) == "a\ufffd]0;b\ufffd\ufffdc\ufffdd e f"

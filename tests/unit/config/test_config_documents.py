@@ -32,7 +32,7 @@ def test_the_documents_are_up_to_date() -> None:
     assert (EXAMPLES / "config" / "reference.toml").read_text() == reference_file()
 
 
-def test_the_reference_file_is_the_defaults() -> None:
+def test_the_reference_file_has_the_defaults() -> None:
     """Whoever starts from it changes nothing by it."""
     assert loaded("reference.toml") == Config()
 
@@ -44,14 +44,14 @@ def test_names_are_the_same_in_all_sources(option: Option) -> None:
     assert option.variable == "EAGLE_NODE_" + option.flag[2:].replace("-", "_").upper()
 
 
-def test_what_the_reference_file_comments_out_is_right() -> None:
+def test_the_commented_examples_of_the_reference_file_are_valid() -> None:
     """The examples in comments are read once the sign is taken away."""
     text = (EXAMPLES / "config" / "reference.toml").read_text()
     for line in re.findall(r"^# ([a-z-]+ = .*)$", text, re.MULTILINE):
         assert set(tomllib.loads(line)) <= {*OPTIONS, *REGISTRY_KEYS}
 
 
-def test_the_example_nodes_are_a_fleet() -> None:
+def test_the_example_nodes_form_a_cluster() -> None:
     """The first node holds every role; the other one finds its seeder and tracker there."""
     first, other = loaded("first-node.toml"), loaded("other-node.toml")
     assert first.roles == frozenset(Role)

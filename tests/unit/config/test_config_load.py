@@ -1,4 +1,4 @@
-"""Where settings come from, and what several of them tell together."""
+"""The precedence of configuration sources, and checks across options."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def from_flags_only(flags: Mapping[str, Sequence[str]]) -> Config:
     return assemble(from_flags(flags), default_data_dir=DATA)
 
 
-def test_nothing_said_is_the_default_tree() -> None:
+def test_no_options_give_the_defaults_with_all_four_roles() -> None:
     """The defaults of the product are those of the tree, all four roles included."""
     assert from_flags_only({}) == Config()
 
@@ -50,7 +50,7 @@ def test_flag_wins_over_environment_over_file_over_default(tmp_path: Path) -> No
     assert config.download_limit == 0
 
 
-def test_opentelemetrys_own_variable_counts_least(tmp_path: Path) -> None:
+def test_the_opentelemetry_variable_has_the_lowest_precedence(tmp_path: Path) -> None:
     """It is there for all programs of a host; what is said to this one comes first."""
     file = tmp_path / "node.toml"
     file.write_text('otlp-endpoint = "http://file:4318"\n')
@@ -60,7 +60,7 @@ def test_opentelemetrys_own_variable_counts_least(tmp_path: Path) -> None:
     assert load({}, file=str(file), environment=shared).otlp_endpoint == "http://file:4318"
 
 
-def test_the_hosts_proxy_variables_count_least(tmp_path: Path) -> None:
+def test_proxy_variables_have_the_lowest_precedence(tmp_path: Path) -> None:
     """As curl reads them: lower case first; the file can set another proxy, or none."""
     shared = {"HTTPS_PROXY": "proxy:3128", "https_proxy": "http://lower:3128/", "NO_PROXY": "a,b"}
     config = load({}, file=None, environment=shared)
@@ -73,7 +73,7 @@ def test_the_hosts_proxy_variables_count_least(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("url", ["socks5://u:secret@p:1080", "https://u:secret@p", "http://u:se:p"])
-def test_a_proxy_that_cannot_be_used_is_named_without_its_password(url: str) -> None:
+def test_an_invalid_proxy_is_reported_without_its_password(url: str) -> None:
     """By the variable that holds it, with the right form."""
     with pytest.raises(UsageError, match=r"HTTPS_PROXY: .*write http://") as caught:
         load({}, file=None, environment={"HTTPS_PROXY": url})
@@ -89,7 +89,7 @@ def test_a_proxy_that_cannot_be_used_is_named_without_its_password(url: str) -> 
         ("http://10.0.0.9:4318/v1/traces", "http://10.0.0.9:4318"),
     ],
 )
-def test_a_collector_by_its_base_or_its_traces(text: str, endpoint: str) -> None:
+def test_the_collector_url_may_end_with_the_traces_path(text: str, endpoint: str) -> None:
     """Both are what collectors' pages tell to configure."""
     assert from_flags_only({"otlp-endpoint": [text]}).otlp_endpoint == endpoint
 
@@ -97,7 +97,7 @@ def test_a_collector_by_its_base_or_its_traces(text: str, endpoint: str) -> None
 @pytest.mark.parametrize(
     "text", ["10.0.0.9:4318", "grpc://10.0.0.9:4317", "http://user:word@host:4318", "http://h?k=v"]
 )
-def test_what_is_no_collector_is_named(text: str) -> None:
+def test_an_invalid_collector_url_is_refused(text: str) -> None:
     """With the form that is right; credentials go into OpenTelemetry's own variable."""
     with pytest.raises(UsageError, match=r"OTEL_EXPORTER_OTLP_ENDPOINT.*http://host:4318"):
         load({}, file=None, environment={"OTEL_EXPORTER_OTLP_ENDPOINT": text})
@@ -112,7 +112,7 @@ def test_the_environment_can_name_the_file(tmp_path: Path) -> None:
     assert load({}, file=str(tmp_path / "b.toml"), environment=environment).rack == "b"
 
 
-def test_commands_about_the_host_find_the_services_file(tmp_path: Path) -> None:
+def test_client_commands_default_to_the_file_of_the_service(tmp_path: Path) -> None:
     """Only when none is named, by flag or environment, and only if it is there."""
     installed = tmp_path / "config.toml"
     assert service_file(None, {}, installed=installed) is None
@@ -134,13 +134,13 @@ def test_lists_are_replaced_not_joined() -> None:
     assert config.p2p_url_pattern == ("a,b", r"\d{2,3}")
 
 
-def test_other_variables_are_left_alone() -> None:
+def test_unknown_and_empty_variables_are_ignored() -> None:
     """What Kubernetes injects for a service called eagle-node, and empty values, say nothing."""
     environment = {"EAGLE_NODE_SERVICE_HOST": "10.96.0.1", "EAGLE_NODE_ROLE": ""}
     assert from_environment(environment) == {}
 
 
-def test_one_host_for_all_listeners_of_the_cluster() -> None:
+def test_bind_applies_to_all_ports_for_other_nodes() -> None:
     """``--bind`` moves swarm, metainfo and tracker, and keeps their ports."""
     config = from_flags_only({"bind": ["127.0.0.1"], "seeder-port": ["0"]})
     assert config.bind == "127.0.0.1"
@@ -160,7 +160,9 @@ def test_one_host_for_all_listeners_of_the_cluster() -> None:
         ({"role": ["tracker"]}, {Role.TRACKER}),
     ],
 )
-def test_roles(flags: Mapping[str, Sequence[str]], roles: set[Role]) -> None:
+def test_static_roles_follow_from_seeder_and_tracker(
+    flags: Mapping[str, Sequence[str]], roles: set[Role]
+) -> None:
     """With seeder and tracker elsewhere a node is proxy and peer; alone it is everything."""
     config = from_flags_only(flags)
     assert config.roles == roles
@@ -185,7 +187,7 @@ ELECTED = {Role.SEEDER, Role.TRACKER}
         ({**PINS, "join": ["10.0.0.1"]}, BOTH, ELECTED),
     ],
 )
-def test_elected_roles(
+def test_only_auto_adds_elected_roles(
     flags: Mapping[str, Sequence[str]], roles: set[Role], elected: set[Role]
 ) -> None:
     """In a cluster a list of roles is all that a node gets; auto leaves the rest to leases."""
@@ -204,7 +206,9 @@ def test_elected_roles(
         ({"vip": ["10.0.0.9/24"], "join": ["10.0.0.9"]}, ["10.0.0.9:7946"]),
     ],
 )
-def test_places_to_look_at(flags: Mapping[str, Sequence[str]], places: list[str]) -> None:
+def test_join_targets_default_to_mdns_and_include_the_virtual_ip(
+    flags: Mapping[str, Sequence[str]], places: list[str]
+) -> None:
     """The local network unless places are named; and whoever carries the virtual address."""
     assert list(map(str, from_flags_only(flags).join)) == places
 
@@ -230,7 +234,9 @@ def test_places_to_look_at(flags: Mapping[str, Sequence[str]], places: list[str]
         ),
     ],
 )
-def test_what_is_wrong_is_named(flags: Mapping[str, Sequence[str]], told: str) -> None:
+def test_conflicting_options_are_named_in_the_error(
+    flags: Mapping[str, Sequence[str]], told: str
+) -> None:
     """Errors name the option, or the roles, and the way out."""
     with pytest.raises(UsageError) as caught:
         from_flags_only(flags)
@@ -243,7 +249,7 @@ def test_a_wrong_variable_is_named() -> None:
         from_environment({"EAGLE_NODE_TORRENT_PORT": "tcp://1"})
 
 
-def test_dedupe_needs_to_know_where_containerd_keeps_blobs() -> None:
+def test_dedupe_needs_the_containerd_store() -> None:
     """Copies are dropped only where somebody else has been said to have them."""
     with pytest.raises(UsageError, match=r"--containerd-store auto"):
         load({"containerd-dedupe": ["true"]}, file=None, environment={})

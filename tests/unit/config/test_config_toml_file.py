@@ -113,7 +113,7 @@ def test_registries_are_tables() -> None:
         ("rack = ", f"{PATH}: not TOML"),
     ],
 )
-def test_what_is_wrong_is_named_with_its_line(text: str, told: str) -> None:
+def test_an_error_names_file_line_and_key(text: str, told: str) -> None:
     """An error names the file, the line, the key and what would be right."""
     with pytest.raises(UsageError) as caught:
         parsed(text)

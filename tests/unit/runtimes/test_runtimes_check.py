@@ -46,7 +46,7 @@ async def test_the_missing_setting_is_named(tmp_path: Path) -> None:
     assert 'url = "http://r.example", ca-file = "/tls/ca.pem"; then' in told.remedy
 
 
-async def test_a_registry_that_fails_lacks_no_setting(tmp_path: Path) -> None:
+async def test_a_failing_registry_is_not_blamed_on_a_setting(tmp_path: Path) -> None:
     """One that limits the rate or is down is not reached by another table."""
     for status, told in ((429, "docker-config"), (500, "curl -v")):
 
@@ -69,12 +69,12 @@ async def test_a_registry_that_fails_lacks_no_setting(tmp_path: Path) -> None:
         ("localhost/a:b", ("localhost", "a:b")),
     ],
 )
-def test_the_registry_of_an_image(name: str, parts: tuple[str, str]) -> None:
+def test_short_image_names_belong_to_docker_hub(name: str, parts: tuple[str, str]) -> None:
     """Docker's short names are names at docker.io."""
     assert split_image(name) == parts
 
 
-def test_an_image_of_this_host_is_asked_for() -> None:
+def test_one_tagged_image_per_registry_is_tested() -> None:
     """One of each registry; images without a tag have nothing to ask for."""
     images = ["r.example/a:<none>", "r.example/b:1", "r.example/c:2", "other.example/d:3"]
     found = image_per_registry(images, ["r.example", "new.example"])
@@ -92,7 +92,7 @@ while True:
 """
 
 
-async def test_a_listener_has_a_start(tmp_path: Path) -> None:
+async def test_the_start_time_of_a_listener_is_found(tmp_path: Path) -> None:
     """It lies between the moments before and after, to the kernel's tick."""
     with short_directory() as directory:
         path = directory / "a b.sock"
@@ -110,7 +110,7 @@ async def test_a_listener_has_a_start(tmp_path: Path) -> None:
     assert before - 0.05 <= started <= after
 
 
-def test_nobody_has_none(tmp_path: Path) -> None:
+def test_a_socket_without_listener_has_no_start_time(tmp_path: Path) -> None:
     """No socket, and a socket that nobody serves, tell nothing."""
     assert listener_started(tmp_path / "none") is None
     with short_directory() as directory:

@@ -1,4 +1,4 @@
-"""containerd's files: what install makes of them."""
+"""The edits of containerd's configuration."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def test_the_table_follows_the_version_of_the_file(version: str, plugin: str) ->
     assert parsed(plan, CONFIG)["plugins"] == {plugin: {"registry": {"config_path": CERTS}}}
 
 
-def test_an_empty_config_path_is_replaced_where_it_stands() -> None:
+def test_an_empty_config_path_is_replaced_in_place() -> None:
     """`containerd config default` writes an empty one, with empty old tables beside it."""
     text = (
         f'version = 2\n[plugins]\n  [plugins."{V2}".registry]\n    config_path = ""  # none\n'
@@ -77,7 +77,7 @@ def test_an_empty_config_path_is_replaced_where_it_stands() -> None:
     assert parsed(plan, CONFIG)["plugins"][V2]["registry"] == {"config_path": CERTS, "mirrors": {}}
 
 
-def test_a_config_path_of_theirs_is_used() -> None:
+def test_an_existing_config_path_is_used() -> None:
     """hosts.toml goes where containerd already looks, and its configuration stays as it is."""
     text = f'version = 3\n[plugins."{V3}".registry]\nconfig_path = "/srv/certs"\n'
     plan = planned({CONFIG: text})
@@ -112,7 +112,7 @@ def test_one_directory_holds_everything(version: int, plugin: str, line: str) ->
     assert list(copied["host"]) == [DEFAULT_PROXY, "https://cache.example"]
 
 
-def test_what_a_default_of_theirs_stands_for_stays_so() -> None:
+def test_an_existing_default_directory_hides_later_roots() -> None:
     """containerd looks at no later directory once one has _default."""
     text = f'version = 2\n[plugins."{V2}".registry]\nconfig_path = "/a:/b"\n'
     plan = planned({CONFIG: text, "/a/_default/hosts.toml": "", "/b/ghcr.io/hosts.toml": ""})
@@ -159,7 +159,7 @@ def test_each_file_is_read_by_its_own_version() -> None:
     assert [change.path for change in plan.needed] == ["/site/_default/hosts.toml"]
 
 
-def test_1x_puts_imported_tables_in_the_place_of_earlier_ones() -> None:
+def test_1x_replaces_tables_with_imported_ones() -> None:
     """So config_path goes where the last one stands, and names the directory that the user has."""
     contents = {
         CONFIG: f'version = 2\nimports = ["conf.d/*.toml"]\n[plugins."{V2}".registry]\n'
@@ -172,14 +172,14 @@ def test_1x_puts_imported_tables_in_the_place_of_earlier_ones() -> None:
     assert CONFIG not in [change.path for change in plan.needed]
 
 
-def test_cri_that_is_off_needs_no_config_path() -> None:
+def test_disabled_cri_needs_no_config_path() -> None:
     """Docker's package switches CRI off: only hosts.toml is written, and a note says for whom."""
     plan = planned({CONFIG: 'disabled_plugins = ["cri"]\n'})
     assert [change.path for change in plan.needed] == [DEFAULT]
     assert "ctr images pull --hosts-dir" in plan.notes[0]
 
 
-def test_our_host_is_first_and_theirs_stay() -> None:
+def test_the_mirror_goes_before_existing_hosts() -> None:
     """Hosts are tried in the order of the file; comments stay with what they are about."""
     text = (
         'server = "https://ghcr.io"\n\n# the old mirror\n[host."https://old.example"]\n'
@@ -195,14 +195,14 @@ def test_our_host_is_first_and_theirs_stay() -> None:
     )
 
 
-def test_a_text_that_looks_like_a_table_is_none() -> None:
+def test_a_header_inside_a_multiline_string_is_ignored() -> None:
     """Lines within a string of many lines are no place for a table."""
     text = 'server = """\n[host."x"]\n"""\n[host."https://old.example"]\n'
     plan = planned({DEFAULT: text})
     assert parsed(plan, DEFAULT)["server"] == '[host."x"]\n'
 
 
-def test_a_host_that_is_there_by_hand_stays_by_hand() -> None:
+def test_a_manually_added_mirror_is_unchanged() -> None:
     """Nothing is put in twice, so nothing of theirs is taken out later."""
     text = f'[host."{DEFAULT_PROXY}/"]\n  capabilities = ["pull", "resolve"]\n'
     assert (
@@ -268,7 +268,7 @@ def test_registries_with_a_directory_of_their_own_use_the_node_as_well() -> None
         ({DEFAULT: b"\xff".decode("latin-1") + "= 1"}, f"{DEFAULT} is not TOML"),
     ],
 )
-def test_what_cannot_be_merged_is_refused(contents: dict[str, str], told: str) -> None:
+def test_an_unmergeable_file_is_refused_with_a_remedy(contents: dict[str, str], told: str) -> None:
     """Nothing is guessed: the error names the file and the way out."""
     with pytest.raises(MirrorError) as caught:
         planned(contents)
@@ -312,7 +312,7 @@ def test_config_path_is_set_where_it_is_missing(version: str, changed: list[str]
     assert paths == [*changed, "/srv/certs/_default/hosts.toml"]
 
 
-def test_what_containerd_does_not_read_is_an_error() -> None:
+def test_a_config_path_that_containerd_ignores_is_an_error() -> None:
     """So that install undoes what would have no effect."""
     containerd.confirm(recorded("2.4.2"))
     with pytest.raises(MirrorError, match=r"config dump` shows none; change that to /srv/certs"):

@@ -1,4 +1,4 @@
-"""Where containerd's content store is, and what lies in it."""
+"""Finding and listing containerd's content store."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def test_root_and_store_lead_to_the_same_blobs(root: Path) -> None:
     assert blobs_directory(root) == blobs_directory(root / STORE)
 
 
-def test_what_is_no_store_is_named_with_the_way_out(tmp_path: Path) -> None:
+def test_a_missing_store_is_reported_with_a_remedy(tmp_path: Path) -> None:
     """Missing, empty, or no directory at all."""
     (tmp_path / "file").touch()
     for name, text in (("missing", "does not exist"), ("file", "is not a directory")):
@@ -49,7 +49,7 @@ def test_what_is_no_store_is_named_with_the_way_out(tmp_path: Path) -> None:
         blobs_directory(tmp_path)
 
 
-def test_only_blobs_count(root: Path) -> None:
+def test_only_regular_files_with_digest_names_are_listed(root: Path) -> None:
     """No links, no directories, no names that are no digest, nothing that is still arriving."""
     digest, directory = put(root, b"blob"), blobs_directory(root)
     (directory / "README").write_text("no blob")
@@ -73,7 +73,7 @@ def test_a_directory_that_has_not_changed_is_not_listed_again(root: Path) -> Non
     assert len(third.files) == 2
 
 
-def test_known_files_are_looked_at_again_only_by_a_thorough_look(root: Path) -> None:
+def test_only_a_full_scan_stats_known_files(root: Path) -> None:
     """One that was replaced is another inode, and found at once."""
     digest = put(root, b"one")
     first = list_store(root, None, full_scan=False)
@@ -87,7 +87,7 @@ def test_known_files_are_looked_at_again_only_by_a_thorough_look(root: Path) -> 
     assert list_store(root, full_scan, full_scan=False).files[digest].size == 7
 
 
-def test_the_root_is_what_containerds_configuration_says(tmp_path: Path) -> None:
+def test_the_root_comes_from_the_containerd_configuration(tmp_path: Path) -> None:
     """Its own default where that says nothing, or nothing that can be read."""
     files = HostFiles(tmp_path)
     assert configured_root(files) == ROOT

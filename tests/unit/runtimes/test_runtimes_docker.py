@@ -1,4 +1,4 @@
-"""daemon.json: what install and uninstall make of it."""
+"""The edits of Docker's daemon.json."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def test_the_mirror_goes_first_and_the_rest_stays(text: str | None) -> None:
         assert list(json.loads(change.after or b"").items()) == list(expected.items())
 
 
-def test_a_mirror_by_hand_is_enough() -> None:
+def test_a_manually_added_mirror_is_unchanged() -> None:
     """With or without a slash at its end, it is the same mirror."""
     assert planned(json.dumps({docker.KEY: [OTHER, f"{DEFAULT_PROXY}/"]})).needed == ()
 
@@ -61,7 +61,7 @@ def test_docker_mirrors_docker_hub_only() -> None:
         ('{"debug": true, "debug": false}', "'debug' appears twice"),
     ],
 )
-def test_what_dockerd_could_not_read_is_refused(text: str, told: str) -> None:
+def test_an_invalid_file_is_refused(text: str, told: str) -> None:
     """A file that is wrong is never touched."""
     with pytest.raises(MirrorError, match=told):
         planned(text)
@@ -94,7 +94,7 @@ def test_a_flag_and_the_file_together_would_stop_dockerd() -> None:
         (None, '{"debug": true}', '{"debug": true}'),
     ],
 )
-def test_only_our_part_goes_when_others_have_written(
+def test_uninstall_keeps_later_changes_by_others(
     before: str | None, now: str, left: str | None
 ) -> None:
     """After somebody else has changed the file, uninstall takes out one string."""

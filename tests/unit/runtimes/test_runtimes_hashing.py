@@ -1,4 +1,4 @@
-"""One reading gives the digest and the hashes that libtorrent finds in segment files."""
+"""One pass over a file gives its digest and its piece hashes."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def test_a_file_that_ends_early_is_an_error() -> None:
         sum(BlobHasher(io.BytesIO(bytes(200_000)), 300_000))
 
 
-def test_layers_of_another_size_are_refused() -> None:
+def test_piece_layers_of_another_size_are_refused() -> None:
     """What an older node may have kept is made again."""
     pieces = sum(pieces_of(segment) for segment in layout_of(3 * MIB).segments)
     assert len(split_layers(bytes(32 * pieces), 3 * MIB)) == len(layout_of(3 * MIB).segments)

@@ -1,4 +1,4 @@
-"""Plans on a real file system: all or nothing, and back again."""
+"""Install and uninstall on a real file system."""
 
 from __future__ import annotations
 
@@ -119,7 +119,7 @@ def test_another_registry_is_added(tmp_path: Path) -> None:
     }
 
 
-def test_what_others_write_meanwhile_stays(tmp_path: Path) -> None:
+def test_uninstall_keeps_later_changes_by_others(tmp_path: Path) -> None:
     """Uninstall takes just our part out of files that have changed since."""
     conf = write(
         tmp_path, "etc/containers/registries.conf", '[[registry]]\nlocation = "docker.io"\n'
@@ -148,7 +148,7 @@ def test_one_bad_file_and_nothing_is_written(tmp_path: Path) -> None:
     assert tree(tmp_path) == before
 
 
-def test_a_write_that_fails_undoes_the_others(tmp_path: Path) -> None:
+def test_a_failed_write_rolls_back_the_others(tmp_path: Path) -> None:
     """When the last of the files cannot be written, those before it are as they were."""
     write(tmp_path, "etc/containerd/config.toml", "version = 2\n")
     (tmp_path / "etc/containers").mkdir(parents=True)
@@ -159,7 +159,7 @@ def test_a_write_that_fails_undoes_the_others(tmp_path: Path) -> None:
     assert tree(tmp_path) == before
 
 
-def test_others_hosts_are_not_forgotten(tmp_path: Path) -> None:
+def test_uninstall_warns_about_hosts_files_that_need_our_config_path(tmp_path: Path) -> None:
     """Who has come to rely on our config_path is told that it goes."""
     installed(tmp_path)
     write(tmp_path, "etc/containerd/certs.d/r.example/hosts.toml", 'server = "https://x"\n')
@@ -177,7 +177,7 @@ def test_an_empty_directory_hides_the_default(tmp_path: Path) -> None:
     assert "/etc/containerd/certs.d/r.example_5000_/hosts.toml" in paths
 
 
-def test_who_is_not_root_is_told_to_be() -> None:
+def test_a_permission_error_suggests_root() -> None:
     """Nothing is written half, and the way out is named."""
     with short_directory() as root:
         root.chmod(0o755)
@@ -192,7 +192,7 @@ def test_who_is_not_root_is_told_to_be() -> None:
         assert tree(root) == before
 
 
-def test_a_file_that_moves_under_the_plan_is_not_overwritten(tmp_path: Path) -> None:
+def test_a_file_changed_after_planning_is_not_overwritten(tmp_path: Path) -> None:
     """Between planning and writing somebody else may have been there."""
     write(tmp_path, DAEMON, "{}")
     files = HostFiles(tmp_path)
@@ -203,7 +203,7 @@ def test_a_file_that_moves_under_the_plan_is_not_overwritten(tmp_path: Path) -> 
     assert (tmp_path / DAEMON).read_text() == '{"debug": true}'
 
 
-def test_a_removed_file_is_not_brought_back(tmp_path: Path) -> None:
+def test_a_deleted_file_is_not_restored(tmp_path: Path) -> None:
     """Who deletes a file means it; uninstall says so and forgets it."""
     write(tmp_path, DAEMON, "{}")
     installed(tmp_path)

@@ -1,4 +1,4 @@
-"""What runtimes know of registries, taken over into the node's configuration."""
+"""Copying the runtimes' registry settings into the node's configuration."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def test_the_node_reaches_a_registry_as_containerd_does(hosts: str, table: dict[
 
 
 @pytest.mark.parametrize("server", ["https://registry-1.docker.io", "https://docker.io"])
-def test_the_node_knows_docker_hub(server: str) -> None:
+def test_docker_hub_aliases_need_no_table(server: str) -> None:
     """Its names lead to one registry."""
     assert node_table(f'server = "{server}"\n', "docker.io") == {}
 
@@ -74,7 +74,7 @@ def test_the_node_knows_docker_hub(server: str) -> None:
         ('server = "https://r.example/api"\noverride_path = true\n', "uses a path"),
     ],
 )
-def test_what_the_node_cannot_do_is_said(hosts: str, obstacle: str) -> None:
+def test_unsupported_settings_are_reported(hosts: str, obstacle: str) -> None:
     """So that nobody looks for the reason in the node."""
     upstream = upstream_of("r.example", tomllib.loads(hosts), SOURCE, node=DEFAULT_PROXY)
     assert obstacle in upstream.unsupported[0]
@@ -87,7 +87,7 @@ def test_plain_http_has_no_certificate_to_verify() -> None:
     assert (upstream.url, upstream.unsupported) == ("http://r.example:5000", [])
 
 
-def test_the_nodes_file_gets_what_it_lacks(tmp_path: Path) -> None:
+def test_missing_tables_are_added_to_the_nodes_file(tmp_path: Path) -> None:
     """Tables of theirs count; the node reads the result, and uninstall restores the file."""
     write(tmp_path, CONFIG[1:], THEIRS)
     for name in ("old.example", "new.example_5000_"):
@@ -124,7 +124,7 @@ def test_several_cas_become_one_file(tmp_path: Path) -> None:
     assert tree(tmp_path) == before
 
 
-def test_the_nodes_file_keeps_what_another_runtime_needs(tmp_path: Path) -> None:
+def test_tables_stay_until_the_last_runtime_is_uninstalled(tmp_path: Path) -> None:
     """Only with the last runtime goes what was taken over."""
     write(tmp_path, CONFIG[1:], THEIRS)
     write(tmp_path, "etc/docker/certs.d/r.example/ca.crt", "pem")
@@ -138,7 +138,7 @@ def test_the_nodes_file_keeps_what_another_runtime_needs(tmp_path: Path) -> None
     ]
 
 
-def test_without_a_service_its_tables_are_told(tmp_path: Path) -> None:
+def test_without_a_service_file_the_tables_are_printed(tmp_path: Path) -> None:
     """A node that was started by hand, or in a container, has its configuration elsewhere."""
     write(tmp_path, "etc/docker/certs.d/r.example/ca.crt", "pem")
     (note,) = install(HostFiles(tmp_path), [Runtime.CONTAINERD], Mirror(), {}).notes

@@ -1,4 +1,4 @@
-"""k3s and RKE2: what install makes of registries.yaml."""
+"""The edits of registries.yaml for k3s and RKE2."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def test_another_registry_is_added() -> None:
     assert mirrors(after({CONFIG: after({})}, "ghcr.io")) == {"ghcr.io": NODE, "*": NODE}
 
 
-def test_settings_of_theirs_stay() -> None:
+def test_existing_settings_are_kept() -> None:
     """The block goes behind them, and uninstall takes it away."""
     theirs = 'configs:\n  "priv.example:5443":\n    tls:\n      ca_file: /tls/ca.pem'
     text = after({CONFIG: theirs})
@@ -83,7 +83,7 @@ configs: {}
 """
 
 
-def test_the_node_goes_before_their_endpoints() -> None:
+def test_the_node_goes_before_existing_endpoints() -> None:
     """Whatever else is there stays, a registry of this host alone; uninstall gives all back."""
     text = after({CONFIG: THEIRS})
     expected = yaml.safe_load(THEIRS)
@@ -103,7 +103,7 @@ def test_the_node_goes_before_their_endpoints() -> None:
     assert (change.after or b"").decode() == THEIRS
 
 
-def test_a_registry_that_is_named_is_the_only_one_to_change() -> None:
+def test_only_the_named_registry_changes() -> None:
     """As everywhere; one more is added to it by the next install."""
     text = after({CONFIG: THEIRS}, "quay.io")
     theirs = yaml.safe_load(THEIRS)["mirrors"]
@@ -125,14 +125,14 @@ def test_mirrors_may_be_empty(text: str) -> None:
     "text",
     ["{mirrors: {}}\n", 'mirrors: {"*": {}}\n', "mirrors:\n  a.test: {endpoint: []}\n", "- a\n"],
 )
-def test_what_cannot_be_changed_is_an_error_that_tells_the_lines(text: str) -> None:
+def test_an_uneditable_file_fails_with_the_lines_to_add(text: str) -> None:
     """Install would seem to have done its work otherwise."""
     with pytest.raises(MirrorError, match=r"write them like this") as caught:
         after({CONFIG: text})
     assert mirrors(str(caught.value).partition("\n")[2])["*"] == NODE
 
 
-def test_show_reads_what_k3s_has_made() -> None:
+def test_show_reads_the_generated_hosts_files() -> None:
     """Its hosts.toml files name the node with the path of the API."""
     made = f'[host."{DEFAULT_PROXY}/v2"]\n  capabilities = ["pull", "resolve"]\n'
     files = MemoryFiles({GENERATED: made.encode(), CONFIG: after({}).encode()})
@@ -142,7 +142,7 @@ def test_show_reads_what_k3s_has_made() -> None:
     }
 
 
-def test_an_agent_is_known_by_its_files(tmp_path: Path) -> None:
+def test_an_agent_is_detected_by_its_files(tmp_path: Path) -> None:
     """Its program may be anywhere."""
     (tmp_path / "var/lib/rancher/rke2/agent/etc/containerd").mkdir(parents=True)
     assert installed_runtimes(HostFiles(tmp_path)) == [Runtime.RKE2]

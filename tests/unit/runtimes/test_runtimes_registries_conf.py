@@ -1,4 +1,4 @@
-"""registries.conf and its drop-ins: what install makes of them."""
+"""The edits of registries.conf and its drop-ins."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def parsed(plan: InstallPlan, path: str) -> dict[str, Any]:
     return tomllib.loads(content.decode())
 
 
-def test_unconfigured_registries_get_a_file_of_ours() -> None:
+def test_unconfigured_registries_get_a_drop_in() -> None:
     """Each keeps its own location behind the mirror: the fallback."""
     plan = planned(
         {MAIN: 'unqualified-search-registries = ["docker.io"]\n'}, "ghcr.io", "r.example:5000"
@@ -88,7 +88,7 @@ def test_the_last_file_counts() -> None:
     assert [change.path for change in plan.needed] == [late]
 
 
-def test_the_example_by_hand_is_enough() -> None:
+def test_a_copy_of_the_example_file_is_unchanged() -> None:
     """Who has copied the example file gets no second mirror."""
     text = (
         '[[registry]]\nprefix = "ghcr.io"\nlocation = "ghcr.io"\n'
@@ -97,7 +97,7 @@ def test_the_example_by_hand_is_enough() -> None:
     assert planned({registries_conf.OURS: text}, "ghcr.io").needed == ()
 
 
-def test_parts_with_tables_of_their_own_are_told_of() -> None:
+def test_tables_with_a_longer_prefix_are_reported() -> None:
     """The longest prefix counts, so such images would silently go another way."""
     text = '[[registry]]\nprefix = "docker.io/team"\nlocation = "r.example/team"\n'
     (note,) = planned({MAIN: text}).notes
@@ -129,7 +129,7 @@ def test_an_ipv6_registry_is_refused() -> None:
         ),
     ],
 )
-def test_what_cannot_be_merged_is_refused(path: str, text: str, told: str) -> None:
+def test_an_unmergeable_file_is_refused_with_a_remedy(path: str, text: str, told: str) -> None:
     """Nothing is guessed: the error names the file and the way out."""
     with pytest.raises(MirrorError) as caught:
         planned({path: text}, "docker.io")

@@ -1,4 +1,4 @@
-"""What is verified, offered and withdrawn, and when."""
+"""The order in which files are verified, offered and withdrawn."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def filled(
     return queue
 
 
-def test_a_file_is_offered_only_once_it_was_read() -> None:
+def test_a_file_is_offered_only_after_verification() -> None:
     """A name alone is never trusted."""
     queue = VerificationQueue({})
     assert queue.listed({A: file(1)}) == (set(), {})
@@ -49,7 +49,7 @@ def test_a_file_is_offered_only_once_it_was_read() -> None:
     assert queue.state(A) is VerificationState.OFFERED
 
 
-def test_wrong_bytes_are_never_offered_nor_read_again() -> None:
+def test_a_corrupt_file_is_ignored_until_it_changes() -> None:
     """Until the file is another one."""
     queue = filled({A: file(1)})
     assert not queue.verified(A, is_valid=False)
@@ -60,7 +60,7 @@ def test_wrong_bytes_are_never_offered_nor_read_again() -> None:
     assert next_of(queue) == [A]
 
 
-def test_what_is_removed_is_withdrawn() -> None:
+def test_a_removed_file_is_withdrawn() -> None:
     """By a look that does not find it, or by whoever could not use it."""
     queue = filled({A: file(1), B: file(2)}, verified=(A, B))
     assert queue.listed({B: file(2)}) == ({A}, {})
@@ -68,14 +68,14 @@ def test_what_is_removed_is_withdrawn() -> None:
     assert queue.state(A) is queue.state(B) is None
 
 
-def test_a_file_that_changed_is_withdrawn_and_read_anew() -> None:
+def test_a_changed_file_is_withdrawn_and_verified_again() -> None:
     """Also when only the time of its last change tells."""
     queue = filled({A: file(1, changed=5)}, verified=(A,))
     assert queue.listed({A: file(1, changed=6)}) == ({A}, {})
     assert next_of(queue) == [A]
 
 
-def test_what_was_read_of_a_file_that_was_replaced_meanwhile_is_void() -> None:
+def test_a_file_replaced_during_verification_is_verified_again() -> None:
     """The new file is read from its start, once the reading of the old one has ended."""
     queue = filled({A: file(1)})
     queue.listed({A: file(2)})
@@ -84,7 +84,7 @@ def test_what_was_read_of_a_file_that_was_replaced_meanwhile_is_void() -> None:
     assert next_of(queue) == [A]
 
 
-def test_one_file_is_read_at_a_time_copies_first_then_the_newest() -> None:
+def test_cached_blobs_are_verified_first_then_the_newest() -> None:
     """What the cache could drop saves room at once."""
     queue = VerificationQueue({})
     queue.cached(A)
@@ -94,7 +94,7 @@ def test_one_file_is_read_at_a_time_copies_first_then_the_newest() -> None:
         queue.verified(digest, is_valid=True)
 
 
-def test_what_somebody_waits_for_is_read_beside_the_others() -> None:
+def test_requested_files_are_verified_first_and_in_parallel() -> None:
     """A few at a time; the rest of those that are waited for, before all others."""
     queue = filled({A: file(1, modified=9), B: file(2, modified=2), C: file(3, modified=3)})
     assert queue.state(A) is VerificationState.VERIFYING
@@ -109,7 +109,7 @@ def test_what_somebody_waits_for_is_read_beside_the_others() -> None:
     assert not queue.is_urgent(B)
 
 
-def test_a_file_that_is_being_read_in_peace_is_hurried_when_asked_for() -> None:
+def test_a_request_makes_a_running_verification_urgent() -> None:
     """It is not read twice."""
     queue = filled({A: file(1)})
     queue.request(A, NOW)
@@ -119,7 +119,7 @@ def test_a_file_that_is_being_read_in_peace_is_hurried_when_asked_for() -> None:
     assert not queue.is_urgent(A)
 
 
-def test_nobody_waits_for_what_cannot_be_read() -> None:
+def test_an_unreadable_file_releases_clients_and_is_retried() -> None:
     """It is tried again after a while, or when somebody asks."""
     queue = filled({A: file(1)})
     queue.request(A, NOW)
@@ -132,7 +132,7 @@ def test_nobody_waits_for_what_cannot_be_read() -> None:
     assert next_of(queue, NOW + RETRY_S) == [A]
 
 
-def test_a_file_that_changed_while_it_was_read_is_found_anew() -> None:
+def test_a_file_changed_during_verification_is_listed_again() -> None:
     """containerd sets rights and times of a file just after it has named it."""
     queue = filled({A: file(1, changed=1)})
     queue.failed(A, NOW, changed=True)
@@ -141,14 +141,14 @@ def test_a_file_that_changed_while_it_was_read_is_found_anew() -> None:
     assert next_of(queue) == [A]
 
 
-def test_what_a_former_run_verified_is_not_read_again() -> None:
+def test_files_verified_by_an_earlier_process_are_not_read_again() -> None:
     """If it is the same file still."""
     queue = VerificationQueue({A: file(1), B: file(2)})
     assert queue.listed({A: file(1), B: file(3)}) == (set(), {A: file(1)})
     assert next_of(queue) == [B]
 
 
-def test_a_store_that_is_lost_and_found_is_not_read_again() -> None:
+def test_a_store_that_comes_back_is_not_read_again() -> None:
     """Nothing of it is offered meanwhile."""
     queue = filled({A: file(1)}, verified=(A,))
     assert queue.clear() == {A}
@@ -156,7 +156,7 @@ def test_a_store_that_is_lost_and_found_is_not_read_again() -> None:
     assert queue.listed({A: file(1)}) == (set(), {A: file(1)})
 
 
-def test_counts_tell_how_far_it_is() -> None:
+def test_files_are_counted_by_state() -> None:
     """By state, none left out."""
     assert filled({A: file(1), B: file(2)}).counts() == {
         VerificationState.FOUND: 1,

@@ -1,4 +1,4 @@
-"""How the places of a cluster are written."""
+"""The syntax of join targets, DNS servers and virtual IPs."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ TARGETS = (HostTarget(address=Address("10.0.0.1", 7)), MdnsTarget())
         ),
     ],
 )
-def test_right_values(kind: ValueType, text: str, value: object) -> None:
+def test_valid_values_are_parsed(kind: ValueType, text: str, value: object) -> None:
     """Each kind reads the forms that its help promises."""
     assert kind.parse(text) == value
 
@@ -78,7 +78,9 @@ def test_right_values(kind: ValueType, text: str, value: object) -> None:
         (VIP, "10.0.0.9/24@a-device-with-a-name", "names no interface after the @"),
     ],
 )
-def test_wrong_values_tell_the_right_forms(kind: ValueType, text: str, told: str) -> None:
+def test_invalid_values_are_refused_with_the_accepted_forms(
+    kind: ValueType, text: str, told: str
+) -> None:
     """A value that is refused is quoted, with what to write instead."""
     with pytest.raises(ValueError) as caught:
         kind.parse(text)

@@ -1,4 +1,4 @@
-"""What systemd is told of a process, and when it is told nothing."""
+"""Notifications to systemd."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ async def next_told(systemd: socket.socket) -> str:
     return (await asyncio.get_running_loop().sock_recv(systemd, 4096)).decode()
 
 
-async def test_signs_of_life_end_with_a_blocked_event_loop(systemd: socket.socket) -> None:
+async def test_watchdog_pings_stop_while_the_event_loop_is_blocked(systemd: socket.socket) -> None:
     """They begin once the service is ready, and no thread sends them for a loop that is stuck."""
     own = {"NOTIFY_SOCKET": systemd.getsockname(), "WATCHDOG_USEC": USEC}
     manager = ServiceManager({**own, "WATCHDOG_PID": str(os.getpid())})
@@ -61,7 +61,9 @@ async def test_signs_of_life_end_with_a_blocked_event_loop(systemd: socket.socke
     assert told(systemd) == ["STOPPING=1"]
 
 
-async def test_nobody_who_does_not_ask_is_told(systemd: socket.socket) -> None:
+async def test_no_pings_are_sent_without_a_watchdog_for_this_process(
+    systemd: socket.socket,
+) -> None:
     """Without a watchdog, or with another process's, only the start is told; else nothing."""
     for watchdog in ({}, {"WATCHDOG_USEC": USEC, "WATCHDOG_PID": "0"}):
         ServiceManager({"NOTIFY_SOCKET": systemd.getsockname(), **watchdog}).ready()

@@ -1,4 +1,4 @@
-"""Host names: who is asked, how long, and what is told when nobody answers."""
+"""DNS lookups: sharing, timeouts and errors."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def server() -> Iterator[Server]:
     made.go.set()
 
 
-async def test_a_name_is_looked_up_once_for_all_who_ask(server: Server) -> None:
+async def test_concurrent_callers_share_one_lookup(server: Server) -> None:
     """And anew for those who ask later."""
     resolver = Resolver(ask=server.ask)
     asking = [asyncio.create_task(resolver.addresses("r.test")) for _ in range(3)]
@@ -61,14 +61,14 @@ async def test_a_name_is_looked_up_once_for_all_who_ask(server: Server) -> None:
 
 
 @pytest.mark.parametrize("literal", ["192.0.2.7", "2001:db8::7", "::1"])
-async def test_an_address_needs_nobody(server: Server, literal: str) -> None:
+async def test_an_ip_literal_needs_no_lookup(server: Server, literal: str) -> None:
     """It is its own."""
     [(_, where)] = await Resolver(ask=server.ask).addresses(literal)
     assert where[0] == literal
     assert server.asked == []
 
 
-async def test_who_asks_is_not_kept_waiting(server: Server) -> None:
+async def test_a_slow_lookup_times_out_and_serves_the_next_caller(server: Server) -> None:
     """The error names the host and who does not answer; a late answer serves the next."""
     resolver = Resolver(timeout_s=SHORT_S, ask=server.ask)
     for _ in range(2):
@@ -88,7 +88,7 @@ async def test_who_asks_is_not_kept_waiting(server: Server) -> None:
     assert server.asked == ["r.test"]
 
 
-async def test_a_late_answer_is_not_kept_for_ever(server: Server) -> None:
+async def test_a_late_result_expires(server: Server) -> None:
     """Addresses change."""
     now = 10.0
     resolver = Resolver(timeout_s=SHORT_S, ask=server.ask, clock=lambda: now)
@@ -101,7 +101,7 @@ async def test_a_late_answer_is_not_kept_for_ever(server: Server) -> None:
         assert await resolver.addresses("r.test") == [HERE]
 
 
-async def test_look_ups_are_bounded(server: Server) -> None:
+async def test_the_number_of_lookups_is_bounded(server: Server) -> None:
     """Each is a thread that cannot be stopped."""
     resolver = Resolver(timeout_s=SHORT_S, ask=server.ask)
     async with asyncio.TaskGroup() as group:
@@ -122,7 +122,7 @@ async def test_look_ups_are_bounded(server: Server) -> None:
     ],
     ids=["absent", "unanswered"],
 )
-async def test_absence_is_told_from_silence(
+async def test_an_unknown_name_and_a_timeout_are_different_errors(
     server: Server, number: int, kind: type[DnsError], said: str
 ) -> None:
     """One is certain, after the other it is worth asking again."""
@@ -133,7 +133,7 @@ async def test_absence_is_told_from_silence(
     assert said in str(error).replace("any DNS server", "DNS server")
 
 
-async def test_what_is_no_name_is_not_found() -> None:
+async def test_an_invalid_name_does_not_resolve() -> None:
     """A label of 64 characters cannot be asked for."""
     error = await _error(Resolver(), f"{'a' * 64}.test")
     assert type(error) is DnsError

@@ -1,4 +1,4 @@
-"""What a place is written as reads back as the same place."""
+"""Round trips of join targets and virtual IPs."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def test_join_targets_round_trip(target: JoinTarget) -> None:
 
 
 @given(st.text(alphabet="0123456789abcdef:./@eth", max_size=30))
-def test_virtual_addresses_round_trip(text: str) -> None:
+def test_virtual_ips_round_trip(text: str) -> None:
     """What is read as a virtual address is written as one that reads back the same."""
     try:
         parsed = VIP.parse(text)
@@ -54,7 +54,7 @@ def test_virtual_addresses_round_trip(text: str) -> None:
 
 
 @given(unicast, st.integers(1, 128), st.sampled_from([None, "eth0", "bond0.7"]))
-def test_written_virtual_addresses_read_back(
+def test_a_virtual_ip_is_parsed_into_its_parts(
     ip: object, length: int, interface: str | None
 ) -> None:
     """Unless the address is special, ``ADDR/LEN@IFACE`` is read part by part."""

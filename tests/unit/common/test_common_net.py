@@ -65,7 +65,7 @@ def test_an_address_is_a_host_and_a_port(text: str, host: str, port: int) -> Non
         "-host:80",
     ],
 )
-def test_anything_else_is_no_address(text: str) -> None:
+def test_invalid_addresses_are_refused(text: str) -> None:
     """A URL, a path or a typing error is refused before anybody dials it."""
     with pytest.raises(ValueError):
         parse_address(text, default_port=None)
@@ -105,7 +105,7 @@ def test_port_zero_takes_a_free_port() -> None:
         socket.create_connection((address.host, address.port)).close()
 
 
-def test_the_any_address_of_ipv6_takes_ipv4_as_well() -> None:
+def test_the_ipv6_wildcard_accepts_ipv4_too() -> None:
     """``[::]`` is every interface of both families; callers have the addresses that they know."""
     with (
         listen_tcp(Address("::", 0), flag="--x") as listener,
@@ -117,7 +117,7 @@ def test_the_any_address_of_ipv6_takes_ipv4_as_well() -> None:
         assert peer_address(where) == Address(*caller.getsockname())
 
 
-def test_loopback_is_known_by_address_and_by_name() -> None:
+def test_loopback_is_recognized_by_address_and_by_name() -> None:
     """Only these may be listened on without being told to."""
     assert all(map(is_loopback, ["127.0.0.1", "127.1.2.3", "::1", "localhost"]))
     assert is_loopback("::ffff:127.0.0.1")
@@ -131,13 +131,13 @@ def test_loopback_is_known_by_address_and_by_name() -> None:
         *["127.0.0.1:5000", "127.9.9.9", "0.0.0.0:5000", "[::1]:5000", "[::ffff:127.0.0.1]"],
     ],
 )
-def test_these_names_are_another_machine_on_each_host(name: str) -> None:
+def test_loopback_names_are_host_local(name: str) -> None:
     """What a host calls so is itself."""
     assert is_host_local(name)
 
 
 @pytest.mark.parametrize("name", ["localhost.example", "docker.io", "10.0.0.1:5000", "[fd::1]"])
-def test_these_names_are_the_same_machine_everywhere(name: str) -> None:
+def test_other_names_are_not_host_local(name: str) -> None:
     """Also where one of the hosts is that machine."""
     assert not is_host_local(name)
 
@@ -147,7 +147,7 @@ def test_the_route_to_loopback_starts_at_loopback() -> None:
     assert route_source(Address("127.0.0.1", 9)) == "127.0.0.1"
 
 
-def test_an_address_of_another_host_is_no_port_in_use() -> None:
+def test_a_foreign_bind_address_is_not_reported_as_port_in_use() -> None:
     """The error says what is wrong instead of having somebody stopped (RFC 5737: TEST-NET-1)."""
     with pytest.raises(StartError, match=r"no address 192\.0\.2\.77; .*--proxy-listen"):
         listen_tcp(Address("192.0.2.77", 0), flag="--proxy-listen")
@@ -165,6 +165,6 @@ def test_an_address_of_another_host_is_no_port_in_use() -> None:
         (ValueError("a\x1b[2Jb" + "x" * 1000), "a�[2Jb" + "x" * 294 + "…"),
     ],
 )
-def test_a_failed_connection_is_told_in_the_systems_words(error: Exception, words: str) -> None:
+def test_a_connection_error_has_the_system_message(error: Exception, words: str) -> None:
     """Not in those of a library, which name its own parameters."""
     assert error_text(error) == words

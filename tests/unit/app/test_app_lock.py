@@ -40,7 +40,7 @@ def holder(directory: Path) -> Iterator[subprocess.Popen[str]]:
         process.kill()
 
 
-def test_a_second_holder_is_told_who_the_first_is(tmp_path: Path) -> None:
+def test_the_error_names_the_process_that_holds_the_lock(tmp_path: Path) -> None:
     """The error names the directory, the process and the flag."""
     with holder(tmp_path) as process, pytest.raises(StartError) as caught, lock_data_dir(tmp_path):
         pass
@@ -92,7 +92,7 @@ def test_other_users_cannot_read_the_directory(tmp_path: Path, umask: int) -> No
         os.umask(before)
 
 
-def test_a_directory_that_was_open_is_closed(
+def test_a_world_readable_directory_is_restricted_with_a_warning(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """With a word in the log; what an administrator has given to its group stays given."""

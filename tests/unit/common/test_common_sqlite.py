@@ -69,7 +69,7 @@ async def test_a_failed_migration_leaves_the_file_at_its_version(path: Path) -> 
         assert await database.read(names) == ["first", "second"]
 
 
-async def test_a_newer_file_is_refused_untouched(path: Path) -> None:
+async def test_a_newer_file_is_refused_and_unchanged(path: Path) -> None:
     """An older program says so and changes not a byte."""
     connection = sqlite3.connect(path)
     connection.execute("PRAGMA user_version = 7")
@@ -81,20 +81,20 @@ async def test_a_newer_file_is_refused_untouched(path: Path) -> None:
 
 
 @pytest.mark.parametrize("content", [b"no database at all, however long " * 100, b"x" * 8192])
-def test_a_file_that_is_no_database_is_a_clear_start_error(path: Path, content: bytes) -> None:
+def test_a_file_that_is_not_a_database_is_a_start_error(path: Path, content: bytes) -> None:
     """The error names the file and the way out."""
     path.write_bytes(content)
     with pytest.raises(StartError, match=r"test\.sqlite.*remove it"):
         asyncio.run(Database(path, (MAKE_FIRST,)).__aenter__())
 
 
-async def test_a_directory_that_is_not_there_is_a_start_error(path: Path) -> None:
+async def test_a_missing_directory_is_a_start_error(path: Path) -> None:
     """SQLite cannot make directories."""
     with pytest.raises(StartError, match=r"test\.sqlite"):
         await Database(path / "missing" / "file", (MAKE_FIRST,)).__aenter__()
 
 
-async def test_pages_that_are_damaged_later_on_are_an_error_of_ours(path: Path) -> None:
+async def test_corrupt_pages_raise_unavailable(path: Path) -> None:
     """A header that is right does not make the rest so; users of the file get `Unavailable`."""
     async with Database(path, (MAKE_FIRST,)) as database:
         await database.write(insert(*range(5000)))
@@ -128,7 +128,7 @@ async def test_a_violated_constraint_leaves_nothing(path: Path) -> None:
         assert await database.read(values) == []
 
 
-async def test_a_full_disk_is_no_space(path: Path) -> None:
+async def test_a_full_disk_raises_no_space(path: Path) -> None:
     """SQLite rolls back by itself then; the error says what is full, and reading goes on."""
 
     def fill(connection: sqlite3.Connection) -> None:
@@ -142,7 +142,7 @@ async def test_a_full_disk_is_no_space(path: Path) -> None:
         await database.write(insert(3))
 
 
-async def test_writers_take_turns(path: Path) -> None:
+async def test_writes_are_serialized(path: Path) -> None:
     """Concurrent read-modify-write transactions lose no update."""
 
     def increment(connection: sqlite3.Connection) -> None:
@@ -164,7 +164,7 @@ async def test_a_cancelled_writer_wrote_all_or_nothing(path: Path) -> None:
         assert len(await database.read(values)) in (0, 20_000)
 
 
-async def test_without_a_path_it_lives_in_memory() -> None:
+async def test_without_a_path_the_database_is_in_memory() -> None:
     """For tests, and for what needs not outlive the process."""
     async with Database(None, (MAKE_FIRST,)) as database:
         await database.write(insert(1))

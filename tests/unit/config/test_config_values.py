@@ -63,7 +63,7 @@ from eagle_node.config.values import EtcdOption, RegistryConfig, Role, RoleOptio
         (values.PATH, "/etc/eagle-node/key", Path("/etc/eagle-node/key")),
     ],
 )
-def test_right_values(kind: ValueType, text: str, value: object) -> None:
+def test_valid_values_are_parsed(kind: ValueType, text: str, value: object) -> None:
     """Each kind reads the forms that its help promises."""
     assert kind.parse(text) == value
 
@@ -113,7 +113,9 @@ def test_right_values(kind: ValueType, text: str, value: object) -> None:
         (values.PATH, "", "not a file name"),
     ],
 )
-def test_wrong_values_tell_the_right_forms(kind: ValueType, text: str, told: str) -> None:
+def test_invalid_values_are_refused_with_the_accepted_forms(
+    kind: ValueType, text: str, told: str
+) -> None:
     """A value that is refused comes with what to write instead."""
     with pytest.raises(ValueError) as caught:
         kind.parse(text)

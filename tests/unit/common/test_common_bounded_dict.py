@@ -5,7 +5,7 @@ from __future__ import annotations
 from eagle_node.common.values import BoundedDict
 
 
-def test_what_was_set_longest_ago_goes_first() -> None:
+def test_the_oldest_entry_is_evicted_first() -> None:
     """To be set again, or moved to the end, is as good as to be new."""
     memory: BoundedDict[str, int] = BoundedDict(3)
     for number, name in enumerate("abc"):

@@ -78,7 +78,7 @@ async def test_a_pull_is_one_trace_over_two_nodes_and_the_registry(tmp_path: Pat
         assert "tracestate" not in at_storage.headers
 
 
-async def test_a_hit_is_a_request_and_a_check(tmp_path: Path) -> None:
+async def test_a_cache_hit_has_only_request_and_authorization_spans(tmp_path: Path) -> None:
     """Of a cached blob the client's right is looked up, and nothing is fetched; each client that
     sends no trace begins its own."""
     async with (
@@ -124,7 +124,7 @@ async def test_no_credentials_reach_the_collector(tmp_path: Path) -> None:
             assert word.encode() not in everything
 
 
-async def test_a_failed_request_is_told_as_one(tmp_path: Path) -> None:
+async def test_a_5xx_is_an_error_span_and_a_404_is_not(tmp_path: Path) -> None:
     """A client's 5xx is an error, with its cause in words; a 404 is an answer."""
     async with (
         collector() as traces,

@@ -30,7 +30,7 @@ def refused(
         *("[::1]", "[::1]:43002", "mirror.corp:43002"),
     ],
 )
-def test_loopback_has_many_names(host: str) -> None:
+def test_loopback_accepts_its_names_on_any_port(host: str) -> None:
     """On any port, and by the name that it was given."""
     assert not refused(("mirror.corp",), host=host)
 
@@ -42,14 +42,14 @@ def test_loopback_has_many_names(host: str) -> None:
         *("10.0.0.1", "[2001:db8::1]:1", "", "xlocalhost", "0x7f000001"),
     ],
 )
-def test_other_names_are_for_other_listeners(host: str) -> None:
+def test_loopback_refuses_other_host_names(host: str) -> None:
     """A page's name can be made to resolve to loopback; elsewhere every name may be right."""
     assert refused(host=host)
     assert not refused(None, host=host)
 
 
 @pytest.mark.parametrize("host", ["pages.example:43002", "mirror.corp", "10.0.0.1.pages.example"])
-def test_a_page_whose_name_resolves_to_a_node_gets_nothing(host: str) -> None:
+def test_browsers_cannot_use_a_node_by_host_name(host: str) -> None:
     """Its browser says no more than that it is one; registry clients may use every name."""
     assert refused(None, host=host, accept_language="en")
     assert refused(None, host=host, accept_language="")
@@ -65,7 +65,7 @@ def test_programs_are_served() -> None:
 
 
 @pytest.mark.parametrize("names", [(), None])
-def test_pages_of_others_are_not(names: tuple[str, ...] | None) -> None:
+def test_cross_site_requests_are_refused(names: tuple[str, ...] | None) -> None:
     """Whichever way their browser tells; another port of the same host is another site."""
     for site in ("cross-site", "same-site"):
         assert refused(names, host=OWN, sec_fetch_site=site)
@@ -75,7 +75,7 @@ def test_pages_of_others_are_not(names: tuple[str, ...] | None) -> None:
         assert refused(names, "POST", host=OWN, origin=origin, has_pages=True)
 
 
-def test_a_server_with_pages_serves_them() -> None:
+def test_a_server_with_pages_allows_its_own_origin_and_links() -> None:
     """And who follows a link of another site; that is no way to send anything."""
     own = {"Host": OWN, "Origin": f"http://{OWN}", "Sec-Fetch-Site": "same-origin"}
     assert csrf_error("POST", own, names=())
@@ -86,7 +86,7 @@ def test_a_server_with_pages_serves_them() -> None:
     assert csrf_error("GET", link, names=())
 
 
-def test_json_has_several_types() -> None:
+def test_json_media_types_exclude_those_of_forms() -> None:
     """Those that a form can send are none."""
     for kind in ("application/json", "Application/JSON; charset=utf-8"):
         assert is_json(kind)

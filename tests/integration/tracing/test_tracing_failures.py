@@ -1,4 +1,4 @@
-"""Pulls while the collector is in trouble, and nodes that cannot trace."""
+"""Tracing with a failing collector, or without OpenTelemetry."""
 
 from __future__ import annotations
 
@@ -33,7 +33,9 @@ async def logged(node: Node, text: str) -> None:
     await until(found, what=f"{text!r} in the log", timeout=60.0)
 
 
-async def test_a_dead_collector_costs_one_line(tmp_path: Path, unused_tcp_port: int) -> None:
+async def test_collector_failure_and_recovery_are_logged_once(
+    tmp_path: Path, unused_tcp_port: int
+) -> None:
     """Pulls go on, the log says once what is wrong, and once that it is over."""
     endpoint = f"http://127.0.0.1:{unused_tcp_port}"
     async with (
@@ -55,7 +57,7 @@ async def test_a_dead_collector_costs_one_line(tmp_path: Path, unused_tcp_port: 
         assert await node.terminate() == 0
 
 
-async def test_a_silent_collector_holds_up_nobody(tmp_path: Path) -> None:
+async def test_a_hanging_collector_blocks_neither_pulls_nor_shutdown(tmp_path: Path) -> None:
     """One that accepts connections and never answers: pulls go on, and the node stops."""
 
     async def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -96,7 +98,7 @@ def test_a_node_without_the_extra_says_what_to_install(tmp_path: Path) -> None:
         assert "--otlp-endpoint (OTEL_EXPORTER_OTLP_ENDPOINT)" in done.stderr
 
 
-async def test_who_asks_for_no_traces_needs_nothing(tmp_path: Path) -> None:
+async def test_a_node_without_tracing_needs_no_opentelemetry(tmp_path: Path) -> None:
     """A node without OpenTelemetry starts and serves."""
     program = (sys.executable, "-c", f"{BARE} sys.exit(main(sys.argv[1:]))")
     async with (

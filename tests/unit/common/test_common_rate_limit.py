@@ -28,7 +28,7 @@ def play(scenario: Scenario, *, rate: int = RATE) -> None:
 
 
 @pytest.mark.parametrize("takers", [1, 7])
-def test_the_rate_is_held_however_many_take(takers: int) -> None:
+def test_the_rate_holds_for_any_number_of_callers(takers: int) -> None:
     """Over ten seconds the bytes taken are within 5 % of the rate."""
 
     async def scenario(budget: RateLimit, clock: Callable[[], float]) -> None:
@@ -42,7 +42,7 @@ def test_the_rate_is_held_however_many_take(takers: int) -> None:
     play(scenario)
 
 
-def test_takers_are_served_in_the_order_in_which_they_came() -> None:
+def test_callers_are_served_in_fifo_order() -> None:
     """Nobody overtakes, and a large taker does not starve small ones."""
 
     async def scenario(budget: RateLimit, _: Callable[[], float]) -> None:
@@ -58,7 +58,7 @@ def test_takers_are_served_in_the_order_in_which_they_came() -> None:
     play(scenario)
 
 
-def test_each_of_many_greedy_takers_gets_its_share() -> None:
+def test_busy_callers_get_equal_rates() -> None:
     """First come, first served makes equal chunks equal rates."""
 
     async def scenario(budget: RateLimit, clock: Callable[[], float]) -> None:
@@ -75,7 +75,7 @@ def test_each_of_many_greedy_takers_gets_its_share() -> None:
     play(scenario)
 
 
-def test_bytes_charged_are_waited_off() -> None:
+def test_charged_bytes_delay_the_next_caller() -> None:
     """What moved elsewhere is a debt: the next taker waits until it is paid."""
 
     async def scenario(budget: RateLimit, clock: Callable[[], float]) -> None:
@@ -86,7 +86,7 @@ def test_bytes_charged_are_waited_off() -> None:
     play(scenario)
 
 
-def test_a_debt_does_not_grow_without_bound() -> None:
+def test_the_deficit_from_charges_is_bounded() -> None:
     """Traffic that is a little over the rate for an hour delays a taker by seconds only."""
 
     async def scenario(budget: RateLimit, clock: Callable[[], float]) -> None:
@@ -125,7 +125,7 @@ def test_a_rate_of_zero_is_no_limit() -> None:
     play(scenario, rate=0)
 
 
-def test_lifting_the_limit_frees_who_waits() -> None:
+def test_removing_the_limit_wakes_waiting_callers() -> None:
     """A new rate counts for takers that wait already, within a second."""
 
     async def scenario(budget: RateLimit, clock: Callable[[], float]) -> None:
@@ -140,7 +140,7 @@ def test_lifting_the_limit_frees_who_waits() -> None:
     play(scenario)
 
 
-def test_a_cancelled_taker_lets_the_next_one_go_on() -> None:
+def test_a_cancelled_caller_does_not_block_the_next() -> None:
     """The turn is handed on, and nobody is counted as waiting."""
 
     async def scenario(budget: RateLimit, _: Callable[[], float]) -> None:
