@@ -86,12 +86,12 @@ class Problems:
         if self._cluster is not None:
             yield from self._cluster.problems()
             yield from self._check_address(self._cluster)
-        for trouble in self._upstream.failures():
+        for failure in self._upstream.failures():
             remedy = (
                 "correct the configuration, or see whether this host reaches it (curl -v); cached "
                 "images are served meanwhile"
             )
-            yield warning(f"registry {trouble.registry}", trouble.reason, remedy)
+            yield warning(f"registry {failure.registry}", failure.reason, remedy)
         for quota in self._upstream.quotas():
             if quota.is_low:
                 yield warning(

@@ -69,7 +69,7 @@ class Connections:
     """
 
     def __init__(self, maximum: int, *, wait_s: float = IDLE_TIMEOUT_S) -> None:
-        self._most = maximum
+        self._maximum = maximum
         self._wait_s = wait_s
         self._all: dict[Hashable, _Connection] = {}
         self._idle: dict[Hashable, _Connection] = {}
@@ -87,7 +87,7 @@ class Connections:
         self._all[key] = _Connection(host, close)
         self._hosts[host] += 1
         self.mark_idle(key, close)
-        if len(self._all) > self._most:
+        if len(self._all) > self._maximum:
             self._close(self._to_close(host))
 
     def closed(self, key: Hashable) -> None:
@@ -139,7 +139,7 @@ class Connections:
             self._timer.cancel()
 
     def _to_close(self, host: str) -> Hashable:
-        if self._hosts[host] * _HOST_SHARE > self._most:
+        if self._hosts[host] * _HOST_SHARE > self._maximum:
             return next(key for key, each in self._idle.items() if each.host == host)
         return next(iter(self._idle))
 

@@ -239,7 +239,7 @@ class VerifiedFiles(TableStore):
 
 
 IDLE_S = 3.0
-"""A cached copy is dropped after this idle time, which outlasts the pauses within a pull."""
+"""A cached copy is dropped after this idle time, longer than the pauses within a pull."""
 _DEDUPE_INTERVAL_S = 0.5
 
 

@@ -18,7 +18,6 @@ RUNS = st.tuples(st.integers(0, 40), st.integers(0, 12)).map(
 def test_an_interval_set_equals_a_set_of_integers(
     changes: list[tuple[bool, ByteRange]], asked: ByteRange
 ) -> None:
-    """Whatever is added and discarded, in whatever order; runs never touch."""
     held, model = IntervalSet(), set[int]()
     for adding, run in changes:
         numbers = range(run.start, run.stop)
@@ -44,6 +43,5 @@ def test_an_interval_set_equals_a_set_of_integers(
 
 @given(st.lists(RUNS, max_size=20))
 def test_a_copy_is_equal(runs: list[ByteRange]) -> None:
-    """However it was made."""
     held = IntervalSet(runs)
     assert list(IntervalSet(held)) == list(held)

@@ -46,7 +46,6 @@ def test_digests_survive_parsing(content: bytes) -> None:
 
 @given(st.text(max_size=90) | st.from_regex(r"sha256:[0-9a-fA-F]{60,68}"))
 def test_a_parsed_digest_equals_its_input(text: str) -> None:
-    """A parsed digest is safe as a file name and equal to what was parsed."""
     with suppress(BadDigest):
         parsed = parse_digest(text)
         assert parsed == text

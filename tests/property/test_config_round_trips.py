@@ -36,7 +36,6 @@ unicast = st.ip_addresses().filter(lambda ip: not (ip.is_unspecified or ip.is_mu
     )
 )
 def test_join_targets_round_trip(target: JoinTarget) -> None:
-    """`JOIN` reads the text of every target as that target."""
     assume(str(target).split(":")[0] != "mdns" or isinstance(target, MdnsTarget))
     assume(not isinstance(target, HostTarget) or target.address.host not in ("dns", "mdns"))
     assert JOIN.parse(str(target)) == target
@@ -44,7 +43,6 @@ def test_join_targets_round_trip(target: JoinTarget) -> None:
 
 @given(st.text(alphabet="0123456789abcdef:./@eth", max_size=30))
 def test_virtual_ips_round_trip(text: str) -> None:
-    """What is read as a virtual address is written as one that reads back the same."""
     try:
         parsed = VIP.parse(text)
     except ValueError:
@@ -57,7 +55,6 @@ def test_virtual_ips_round_trip(text: str) -> None:
 def test_a_virtual_ip_is_parsed_into_its_parts(
     ip: object, length: int, interface: str | None
 ) -> None:
-    """Unless the address is special, ``ADDR/LEN@IFACE`` is read part by part."""
     text = f"{ip}/{length}" + (f"@{interface}" if interface else "")
     try:
         parsed = VIP.parse(text)

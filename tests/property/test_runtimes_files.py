@@ -133,7 +133,6 @@ def written(
 def test_uninstall_restores_every_byte(
     texts: Mapping[str, str], mirror: Mirror, other: Mirror, changes_mind: bool
 ) -> None:
-    """Every byte is as before, whatever was there, also after a change of mind."""
     system = {path: text.encode() for path, text in texts.items()}
     try:
         plan = install(MemoryFiles(system), Runtime, mirror, {})
@@ -153,7 +152,6 @@ def test_uninstall_restores_every_byte(
 def test_uninstall_keeps_later_changes_by_others(
     texts: Mapping[str, str], mirror: Mirror, added: str
 ) -> None:
-    """When every file has been written to since, just our part goes."""
     system = {path: text.encode() for path, text in texts.items()}
     try:
         before = {path: meaning(path, content) for path, content in system.items()}

@@ -121,7 +121,7 @@ class Fleet:
         )
 
     async def problems(self) -> Sequence[NodeProblem]:
-        """As told: each reason is an error."""
+        """Each reason is an error."""
         errors = [
             NodeProblem(level="error", subject="node", text=each, remedy="restart it")
             for each in self.reasons
@@ -140,11 +140,11 @@ class Fleet:
         return Transfers(transfers=tuple(self.transfers_now))
 
     async def history(self) -> History:
-        """A wave that has begun a minute ago."""
+        """A burst of pulls that began a minute ago."""
         random = Random(7)
-        wave = [0] * 60 + [min(n * 5, 90) for n in range(1, 61)] + [88] * 60
-        noise = [random.uniform(0.75, 1.0) for _ in wave]
-        peers = [int(v * MIB * f) for v, f in zip(wave, noise, strict=True)]
+        burst = [0] * 60 + [min(n * 5, 90) for n in range(1, 61)] + [88] * 60
+        noise = [random.uniform(0.75, 1.0) for _ in burst]
+        peers = [int(v * MIB * f) for v, f in zip(burst, noise, strict=True)]
         origin = [int(9 * MIB * f) if 50 < n < 70 else 0 for n, f in enumerate(noise)]
         return History(
             interval_s=1.0,
@@ -453,7 +453,7 @@ JOBS = (
 
 
 def _summary(member: MemberStatus, n: int) -> NodeSummary:
-    troubled = member.zone == "eu-2" and n % 9 == 5
+    unhealthy = member.zone == "eu-2" and n % 9 == 5
     return NodeSummary(
         id=member.id,
         served_from=ServedFrom(
@@ -464,14 +464,14 @@ def _summary(member: MemberStatus, n: int) -> NodeSummary:
         out_rate=n % 5 * 11 * MIB,
         cache_used_bytes=(3 + n % 17) * 1024 * MIB,
         cache_limit_bytes=20 * 1024 * MIB,
-        warnings=int(troubled),
-        subject="registry ghcr.io" if troubled else "",
-        problem="registry ghcr.io does not answer" if troubled else "",
+        warnings=int(unhealthy),
+        subject="registry ghcr.io" if unhealthy else "",
+        problem="registry ghcr.io does not answer" if unhealthy else "",
     )
 
 
 def events(fleet: Fleet) -> list[Event]:
-    """What has happened of late; the log fills in ids, and times unless it is told them."""
+    """Recent events; the event log sets their ids and times."""
     row = fleet.transfers_now[0] if fleet.transfers_now else None
     digest = row.digest if row is not None else ""
     return [

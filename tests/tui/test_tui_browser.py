@@ -66,7 +66,6 @@ async def test_a_phone_shows_all_columns(node: Server, tmp_path: Path) -> None:
 
 
 async def test_the_page_reports_a_lost_server(node: Server, tmp_path: Path) -> None:
-    """It says that the connection is lost, tries again, and what to do after a restart."""
     async with AsyncExitStack() as browser:
         async with served(web(node), log=tmp_path / "first.log") as (url, token):
             page = await browser.enter_async_context(

@@ -43,7 +43,6 @@ async def test_digits_brackets_and_clicks_change_the_page() -> None:
 
 
 async def test_a_search_narrows_members_and_escape_ends_it() -> None:
-    """Words must all be there; the count says how many of how many."""
     async with stage() as ready:
         await ready.page("2")
         await ready.press("slash", *"suspect")
@@ -66,7 +65,7 @@ async def test_the_cursor_stays_on_its_row() -> None:
 
 
 async def test_headings_sort() -> None:
-    """A click on a heading sorts by it, a second one turns it round."""
+    """A second click reverses the order."""
     async with stage() as ready:
         await ready.page("2")
         await ready.pilot.click("#members", offset=(13, 1))
@@ -109,7 +108,6 @@ async def test_a_whole_image_is_pinned_evicted_and_preheated() -> None:
 
 
 async def test_an_image_shows_which_nodes_have_it() -> None:
-    """All nodes are asked, each for its layers."""
     there = Server(Fleet(members=3))
     await there.start()
     try:
@@ -125,7 +123,6 @@ async def test_an_image_shows_which_nodes_have_it() -> None:
 
 
 async def test_evicting_a_blob_needs_confirmation() -> None:
-    """No answers no; yes removes the blob at the node, and from the table."""
     async with stage() as ready:
         await ready.page("5")
         await ready.press("down", "e")
@@ -138,7 +135,6 @@ async def test_evicting_a_blob_needs_confirmation() -> None:
 
 
 async def test_a_pinned_blob_is_marked_and_cannot_be_evicted() -> None:
-    """A pinned blob cannot be evicted: the node's words reach the screen."""
     async with stage() as ready:
         await ready.page("5")
         await ready.press("down", "p")
@@ -153,9 +149,8 @@ def row_text(ready: Stage) -> str:
 
 
 async def test_enter_shows_the_details_of_a_row() -> None:
-    """What a column cuts off is told whole: a digest, an id, a long line; escape closes it."""
     async with stage() as ready:
-        for key, told in (
+        for key, reported in (
             ("3", ready.fleet.transfers_now[0].digest[:40]),
             ("5", ready.fleet.blobs_now[-1].digest[:40]),
             ("6", "no space left: 120 MiB free, 240"),
@@ -164,7 +159,7 @@ async def test_enter_shows_the_details_of_a_row() -> None:
             await ready.page(key)
             await ready.press("enter")
             assert ready.app.screen.is_modal
-            assert told in ready.text(), key
+            assert reported in ready.text(), key
             await ready.press("escape")
             assert not ready.app.screen.is_modal
 
@@ -212,7 +207,6 @@ async def test_a_member_opens_its_own_pages_and_escape_leads_back() -> None:
 
 
 async def test_an_unreachable_member_shows_the_reason_and_its_details() -> None:
-    """Without a cluster key the reason is shown; d tells what is known of the member."""
     async with stage() as ready:
         await ready.page("2")
         await ready.press("enter")
@@ -223,7 +217,6 @@ async def test_an_unreachable_member_shows_the_reason_and_its_details() -> None:
 
 
 async def test_unhealthy_nodes_come_first() -> None:
-    """Also those that are alive; what most have trouble with is above them, with its zone."""
     async with stage(Fleet(members=60), size=(160, 45)) as ready:
         await ready.page("2")
         assert "▲ registry ghcr.io 5 nodes in eu-2" in ready.text()
@@ -243,7 +236,6 @@ async def test_without_a_cluster_key_the_page_says_so() -> None:
 
 
 async def test_details_replace_control_characters() -> None:
-    """Log lines hold what strangers sent: none of it reaches the terminal but as text."""
     async with stage() as ready:
         await ready.page("7")
         text = "GET /\x1b[2J\x1b]0;title\x07 200"
@@ -255,7 +247,6 @@ async def test_details_replace_control_characters() -> None:
 
 
 async def test_duplicate_node_names_get_an_id_suffix() -> None:
-    """The beginning of the id follows a name that several nodes have."""
     fleet = Fleet()
     fleet.members[5] = replace(fleet.members[5], name=fleet.members[4].name)
     async with stage(fleet, size=(120, 40)) as ready:
@@ -265,7 +256,6 @@ async def test_duplicate_node_names_get_an_id_suffix() -> None:
 
 
 async def test_the_node_searches_blobs() -> None:
-    """It knows them all, and the dashboard a page of them."""
     async with stage(Fleet(blobs=900)) as ready:
         await ready.page("5")
         assert "first 500 shown" in ready.text()
@@ -297,7 +287,6 @@ async def test_a_preheat_job_is_started_and_cancelled() -> None:
 
 
 async def test_events_follow_until_the_cursor_moves_up() -> None:
-    """New lines push the table up, but not under the eyes of a reader."""
     async with stage() as ready:
         await ready.page("7")
         for n in range(30):
@@ -313,7 +302,6 @@ async def test_events_follow_until_the_cursor_moves_up() -> None:
 
 
 async def test_the_level_filter_hides_less_severe_events() -> None:
-    """From info to warnings to errors to everything."""
     async with stage() as ready:
         await ready.page("7")
         assert len(table(ready).rows) == 10
@@ -333,7 +321,6 @@ async def test_the_palette_finds_a_member() -> None:
 
 
 async def test_the_current_row_stays_visible_after_sorting() -> None:
-    """Whatever the rows are sorted by."""
     async with stage(Fleet(members=200)) as ready:
         await ready.press("2", "end")
         name = row_text(ready).partition("▌")[2].split()[0]
@@ -343,7 +330,6 @@ async def test_the_current_row_stays_visible_after_sorting() -> None:
 
 
 async def test_t_toggles_the_theme() -> None:
-    """t changes the palette, and back."""
     async with stage() as ready:
         await ready.press("t")
         assert ready.app.theme == "eagle-light"
@@ -363,7 +349,7 @@ async def test_every_theme_colours_the_pages() -> None:
 
 
 async def test_a_read_only_dashboard_changes_nothing() -> None:
-    """Keys that would are neither shown nor heard, and the client refuses as well."""
+    """Its action keys are hidden and ignored, and the client refuses too."""
     async with stage(read_only=True) as ready:
         for key, keys, name in (
             ("4", ("p", "e", "n", "P", "E"), "Evict"),
@@ -381,7 +367,6 @@ async def test_a_read_only_dashboard_changes_nothing() -> None:
 
 
 async def test_a_lost_connection_is_shown_and_recovers() -> None:
-    """The last picture stays, with its age; when the node is back, so is everything."""
     async with stage() as ready:
         await ready.server.stop()
         ready.app.poller.poll_now()
@@ -400,7 +385,6 @@ async def test_a_lost_connection_is_shown_and_recovers() -> None:
 
 
 async def test_a_problem_is_on_every_page_with_its_remedy() -> None:
-    """A node that is alone though it was told whom to join does not look healthy."""
     fleet = Fleet()
     alone = "this node is alone: no other answers at 10.0.0.9:7946 (no answer)"
     fleet.warnings = [
@@ -420,7 +404,6 @@ async def test_a_problem_is_on_every_page_with_its_remedy() -> None:
 
 
 async def test_keys_work_while_the_help_shows_them() -> None:
-    """They close it, and do what it says of them."""
     async with stage() as ready:
         await ready.press("f1")
         assert "everywhere" in ready.text()
@@ -430,7 +413,6 @@ async def test_keys_work_while_the_help_shows_them() -> None:
 
 
 async def test_a_node_without_clients_says_what_to_do() -> None:
-    """No saving is told before anything was pulled, and a node that is not ready says why."""
     fleet = Fleet()
     fleet.pulled, fleet.reasons = False, ("the disk is full",)
     async with stage(fleet) as ready:
@@ -440,7 +422,7 @@ async def test_a_node_without_clients_says_what_to_do() -> None:
 
 
 class Overloaded(Fleet):
-    """A node that answers too late while it is told to."""
+    """A node that answers too late on demand."""
 
     late: Clock | None = None
 
@@ -453,7 +435,6 @@ class Overloaded(Fleet):
 
 
 async def test_polling_recovers_soon_after_a_slow_answer() -> None:
-    """However long a question took: once the node is well again, the screen is live in seconds."""
     fleet = Overloaded()
     async with stage(fleet) as ready:
         fleet.late = ready.clock

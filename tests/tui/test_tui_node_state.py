@@ -17,7 +17,7 @@ READY = Readiness(ready=True, reasons=())
 
 @pytest.fixture
 async def model() -> NodeState:
-    """What one answer at second 100 has told."""
+    """The state after one poll at second 100."""
     made, fleet = NodeState(url="http://127.0.0.1:43003"), Fleet()
     made.reached(await fleet.status(), READY, 100.0)
     made.transfers = (await fleet.transfers()).transfers
@@ -34,7 +34,6 @@ def event(kind: str, **parts: object) -> Event:
 
 
 async def test_the_connection_goes_from_live_to_slow_to_lost(model: NodeState) -> None:
-    """Without further answers a picture is live, then slow; a failure makes it lost."""
     assert model.connection_state(100.0) is ConnectionState.LIVE
     assert model.connection_state(100.0 + STALE_S) is ConnectionState.SLOW
     model.lost("connection refused", "09:30:00")
@@ -49,18 +48,16 @@ async def test_the_connection_goes_from_live_to_slow_to_lost(model: NodeState) -
 
 
 async def test_the_banner_shows_age_and_reason_of_a_lost_connection(model: NodeState) -> None:
-    """The banner says since when, how old the picture is, and why."""
     assert not frame.banner(model, 100.0)
     model.lost("connection refused", "09:30:00")
-    told = plain(frame.banner(model, 142.0))
-    assert "not reachable since 09:30:00" in told
-    assert "42 s old" in told
-    assert "connection refused" in told
+    output = plain(frame.banner(model, 142.0))
+    assert "not reachable since 09:30:00" in output
+    assert "42 s old" in output
+    assert "connection refused" in output
     assert "not reachable" in plain([frame.top_bar(model, 142.0, 80)])
 
 
 async def test_old_rates_are_not_shown(model: NodeState) -> None:
-    """A rate is of this moment or a dash."""
     assert node.title_in(model, 100.0).endswith("/s")
     assert node.title_in(model, 100.0 + STALE_S) == "–"
     row = model.transfers[0]
@@ -89,12 +86,12 @@ async def test_events_update_the_state(model: NodeState) -> None:
     model.apply_event(event("preheat-changed", job=replace(model.jobs[0], id=9)))
     assert [job.id for job in model.jobs] == [9, 8, 7]
     model.apply_event(event("preheat-changed", job=model.jobs[0], id=""))
-    told = [each.kind for each in model.events]
-    assert (told.count("download-progress"), told.count("preheat-changed")) == (0, 1)
+    output = [each.kind for each in model.events]
+    assert (output.count("download-progress"), output.count("preheat-changed")) == (0, 1)
 
 
 async def test_a_member_that_has_left_is_forgotten(model: NodeState) -> None:
-    """One that is dead stays to be seen."""
+    """A dead member stays listed."""
     assert model.status is not None
     left = replace(model.status.cluster.members[4], state="left")
     model.apply_event(event("member-left", member=left))
@@ -102,27 +99,25 @@ async def test_a_member_that_has_left_is_forgotten(model: NodeState) -> None:
 
 
 async def test_the_tree_shows_sources_and_receivers(model: NodeState) -> None:
-    """Sources on the left, this node in the middle, those that it feeds on the right."""
     row = next(each for each in model.transfers if each.source == "peers" and each.receivers)
-    told = plain(transfers.tree(row, model, 100.0, 120, 12)).splitlines()
-    assert "─▶ us-1-web-0002" in told[0]
+    output = plain(transfers.tree(row, model, 100.0, 120, 12)).splitlines()
+    assert "─▶ us-1-web-0002" in output[0]
     for peer in row.sources:
-        assert any(line.lstrip().startswith(model.name_of(peer.node)) for line in told)
+        assert any(line.lstrip().startswith(model.name_of(peer.node)) for line in output)
     for peer in row.receivers:
-        assert any(f"▶ {model.name_of(peer.node)} ↑" in line for line in told)
+        assert any(f"▶ {model.name_of(peer.node)} ↑" in line for line in output)
 
 
 async def test_a_large_tree_is_truncated(model: NodeState) -> None:
-    """A node that feeds forty others still has a tree of few lines."""
     row = model.transfers[0]
     crowded = replace(row, receivers=row.receivers * 30)
-    told = transfers.tree(crowded, model, 100.0, 80, 6)
-    assert len(told) == 6
-    assert f"and {len(crowded.receivers) - 5} more" in plain(told)
+    output = transfers.tree(crowded, model, 100.0, 80, 6)
+    assert len(output) == 6
+    assert f"and {len(crowded.receivers) - 5} more" in plain(output)
 
 
 @pytest.mark.parametrize(
-    ("image", "cells", "told"),
+    ("image", "cells", "expected"),
     [
         ("ghcr.io/acme/checkout:1.2", 25, "ghcr.io/acme/checkout:1.2"),
         ("ghcr.io/acme/checkout:1.2", 24, "…/acme/checkout:1.2"),
@@ -131,9 +126,8 @@ async def test_a_large_tree_is_truncated(model: NodeState) -> None:
         (f"quay.io/a/b@sha256:{'4' * 64}", 30, "quay.io/a/b@444444444444…"),
     ],
 )
-def test_a_long_image_name_drops_the_registry_first(image: str, cells: int, told: str) -> None:
-    """What tells images of one registry apart, the last part and the tag, is cut last."""
-    assert image_name(image, cells) == told
+def test_a_long_image_name_drops_the_registry_first(image: str, cells: int, expected: str) -> None:
+    assert image_name(image, cells) == expected
 
 
 def test_a_failed_pull_is_shown_at_level_error() -> None:

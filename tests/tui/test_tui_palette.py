@@ -25,12 +25,11 @@ def contrast(one: str, other: str) -> float:
 @pytest.mark.parametrize("palette", PALETTES.values(), ids=PALETTES)
 @pytest.mark.parametrize("style", READ, ids=lambda style: style.name)
 def test_text_has_enough_contrast(palette: Palette, style: Style) -> None:
-    """Each tone that is read has 4.5 to 1 (WCAG AA) on each ground that it stands on."""
+    """4.5 to 1 (WCAG AA) for each text style on each background."""
     for ground in (palette.background, palette.surface, palette.panel, palette.cursor):
         assert contrast(palette.styles[style], ground) >= 4.5, ground
 
 
 @pytest.mark.parametrize("palette", PALETTES.values(), ids=PALETTES)
 def test_a_palette_has_a_colour_for_every_style(palette: Palette) -> None:
-    """No tone is without a colour."""
     assert set(palette.styles) == set(Style)

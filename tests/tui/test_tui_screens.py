@@ -28,12 +28,10 @@ async def test_every_page_matches_its_golden() -> None:
 
 @pytest.mark.parametrize("name", sorted(PICTURES.keys() - PAGES.keys()))
 async def test_dialogs_and_other_sizes_match_their_goldens(name: str) -> None:
-    """Dialogs, other widths and other fleets likewise."""
     assert await drawn(PICTURES[name]) == (GOLDENS / f"{name}.txt").read_text()
 
 
 async def test_the_readme_picture_is_up_to_date() -> None:
-    """Its picture is the first page, small enough for everybody who opens the README."""
     picture = await readme_picture()
     assert picture == README.read_text()
     assert len(picture) < 150_000
@@ -41,13 +39,12 @@ async def test_the_readme_picture_is_up_to_date() -> None:
 
 
 def test_no_golden_is_unused() -> None:
-    """Each golden is of a picture."""
     assert sorted(path.stem for path in GOLDENS.iterdir()) == sorted(PICTURES)
 
 
 @pytest.mark.parametrize("light", [False, True])
 async def test_a_page_has_the_colours_of_its_palette_only(light: bool) -> None:
-    """What the colour-blind can tell apart stays so: no other colour gets in."""
+    """This keeps it colour-blind safe."""
     svg = await drawn(Picture(page="2", light=light), svg=True)
     palette = PALETTES["eagle-light" if light else "eagle-dark"]
     ours = {palette.background, palette.surface, palette.panel, palette.cursor}

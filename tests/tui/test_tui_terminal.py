@@ -18,7 +18,7 @@ PROGRAM = (sys.executable, "-m", "eagle_node")
 
 
 async def test_a_real_node_is_watched_in_a_real_terminal(tmp_path: Path) -> None:
-    """Pages follow keys at 80x24; a node that goes and comes back is told; Ctrl-C quits."""
+    """Keys work at 80x24, a restart of the node is shown, and Ctrl-C quits."""
     async with (
         eagle_node(tmp_path, "--zone", "eu-1", "--name", "web-1") as node,
         terminal(tmp_path, [*PROGRAM, "tui", "--api", node.api_url]) as screen,
@@ -46,7 +46,7 @@ async def test_a_real_node_is_watched_in_a_real_terminal(tmp_path: Path) -> None
     ids=["text", "json", "cluster"],
 )
 async def test_status_is_watched_through_a_pipe(arguments: str, line: str) -> None:
-    """What it shows is written at once, and it ends when nobody reads any more."""
+    """Output is flushed, and a closed pipe ends the command."""
     server = Server(Fleet())
     await server.start()
     watch = f"{shlex.join(PROGRAM)} status --watch 0.1 {arguments} --api {server.url}"

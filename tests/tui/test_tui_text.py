@@ -36,7 +36,6 @@ def test_a_fitted_line_has_its_width(texts: list[str], cells: int, right: bool) 
 
 @given(TEXTS)
 def test_no_control_character_reaches_the_terminal(text: str) -> None:
-    """What others send cannot move the cursor or change colours."""
     assert plain([line(text)]).isprintable()
 
 
@@ -66,17 +65,15 @@ def test_a_name_keeps_both_its_ends() -> None:
 
 
 def test_ids_and_digests_are_cut_to_their_prefix() -> None:
-    """Names that people chose keep both ends; those that nobody chose are cut as commits are."""
     made = "a26ac11d3f017b1580eb49d5d32551ba"
     assert formats.node_name(made, 40) == made
     assert formats.node_name(made, 20) == "a26ac11d"
     assert formats.node_name("eu-1-web-0001-long", 11) == "eu-1-…-long"
-    told = f"fetching sha256:{'ab' * 32} of app"
-    assert formats.with_short_names(told) == "fetching abababababab… of app"
+    reported = f"fetching sha256:{'ab' * 32} of app"
+    assert formats.with_short_names(reported) == "fetching abababababab… of app"
 
 
 def test_a_limit_is_shown_as_a_rate() -> None:
-    """A node tells bytes; people read sizes."""
     assert formats.limit("3145728") == "3.0 MiB/s"
     assert formats.limit("50MB") == "50MB/s"
 
@@ -133,9 +130,8 @@ def test_a_view_before_the_first_answer_says_so(cells: int) -> None:
 
 
 def test_ids_and_digests_in_text_are_abbreviated() -> None:
-    """Of digests 12 digits, of nodes' ids 8, as elsewhere; other words stay."""
     made, digest = "0123456789abcdef" * 2, "ab" * 32
-    told = formats.with_short_names(
+    reported = formats.with_short_names(
         f"seeder-0 is held by {made}, sha256:{digest} by {made[:16]} and web-1"
     )
-    assert told == f"seeder-0 is held by 01234567, {'ab' * 6}… by {made[:16]} and web-1"
+    assert reported == f"seeder-0 is held by 01234567, {'ab' * 6}… by {made[:16]} and web-1"

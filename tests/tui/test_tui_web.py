@@ -36,9 +36,9 @@ async def dashboard(directory: Path) -> AsyncIterator[tuple[str, str]]:
 
 async def test_a_browser_gets_the_dashboard_with_the_token_only(tmp_path: Path) -> None:
     """The printed address opens it, and its socket shows the node; nothing opens without it."""
-    async with dashboard(tmp_path) as (url, token), aiohttp.ClientSession() as stranger:
+    async with dashboard(tmp_path) as (url, token), aiohttp.ClientSession() as anonymous:
         for path in ("/", "/?token=x", "/static/js/textual.js", "/ws"):
-            async with stranger.get(url + path) as answer:
+            async with anonymous.get(url + path) as answer:
                 assert answer.status == 403, path
         async with admitted(url, token) as (browser, page):
             assert "<title>eagle-node on us-1-web-0002</title>" in page
@@ -55,7 +55,6 @@ async def test_a_browser_gets_the_dashboard_with_the_token_only(tmp_path: Path) 
 
 
 async def test_the_page_process_exits_when_its_server_is_killed() -> None:
-    """A server that was killed says no farewell: the end of the input is what the page hears."""
     server = Server(Fleet())
     await server.start()
     driver = {"TEXTUAL_DRIVER": "textual.drivers.web_driver:WebDriver"}
@@ -91,7 +90,7 @@ async def _refused_elsewhere(browser: aiohttp.ClientSession, url: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("arguments", "told"),
+    ("arguments", "expected"),
     [
         (["--web", "0.0.0.0:0"], "browsers cannot connect to 0.0.0.0"),
         (["--web", "nowhere"], "has no port"),
@@ -100,8 +99,7 @@ async def _refused_elsewhere(browser: aiohttp.ClientSession, url: str) -> None:
     ],
 )
 async def test_bad_addresses_and_pipes_are_refused_with_a_remedy(
-    arguments: list[str], told: str
+    arguments: list[str], expected: str
 ) -> None:
-    """Wrong addresses and pipes are told in one line, before anything starts."""
-    with pytest.raises(CommandFailed, match=rf"status 2(.|\n)*{told}"):
+    with pytest.raises(CommandFailed, match=rf"status 2(.|\n)*{expected}"):
         await run([*COMMAND, *arguments])

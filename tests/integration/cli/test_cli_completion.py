@@ -82,13 +82,11 @@ async def test_bash_completes(script: Path) -> None:
 
 @pytest.mark.parametrize("script", ["fish"], indirect=True)
 async def test_fish_completes(script: Path) -> None:
-    """The same."""
     assert await in_fish(script, *LINES) == list(LINES.values())
 
 
 @pytest.mark.parametrize("script", ["zsh"], indirect=True)
 async def test_zsh_completes_on_a_terminal(script: Path, tmp_path: Path) -> None:
-    """What is typed and then tabbed is what the line becomes."""
     (tmp_path / ".zshrc").write_text(
         f"PS1='ready> '; fpath=({script.parent} $fpath); autoload -Uz compinit; compinit -u -D\n"
     )

@@ -22,11 +22,7 @@ COMMAND = [sys.executable, "-m", "eagle_node"]
 
 
 async def test_status_signals_and_json_log_of_a_real_node(tmp_path: Path) -> None:
-    """``status`` finds the node by flag or variable, as a screen and as its document.
-
-    Ctrl-C stops it, with the shell's status for it. So does a service manager's stop, which is
-    status 0; no word is left of where the node listened. Every line of its log is an object.
-    """
+    """SIGINT exits with 130, SIGTERM with 0, and ports.json is removed."""
     flags = ("--zone", "eu-1", "--name", "web-1", "--log-format", "json")
     async with eagle_node(tmp_path, *flags) as node:
         shown = await run([*COMMAND, "status", "--api", node.api_url])
@@ -62,9 +58,11 @@ async def test_a_node_that_cannot_start_says_why_in_one_line(tmp_path: Path) -> 
         again = [*COMMAND, "run", "--data-dir", str(data)]
         with pytest.raises(CommandFailed) as caught:
             await run(again)
-        told = f"in use by process {node.process.pid}; stop it or choose another with --data-dir"
+        reported = (
+            f"in use by process {node.process.pid}; stop it or choose another with --data-dir"
+        )
         assert str(caught.value).splitlines()[1:] == [
-            f"eagle-node: data directory {data} is {told}"
+            f"eagle-node: data directory {data} is {reported}"
         ]
 
 
@@ -118,7 +116,6 @@ async def test_a_full_disk_behind_standard_output_is_one_line(
 
 
 async def test_watch_with_json_prints_one_line_per_interval(tmp_path: Path) -> None:
-    """Each line is a document: the status, or why there is none just then."""
     server = Server(Fleet())
     await server.start()
     log = tmp_path / "watch.log"

@@ -27,14 +27,13 @@ async def refused(api: ApiClient, digest: str, action: str) -> ApiRefused:
     return caught.value
 
 
-async def told(api: ApiClient, *kinds: str, count: int) -> list[Event]:
+async def received(api: ApiClient, *kinds: str, count: int) -> list[Event]:
     """The first events of these kinds."""
     async with aclosing(api.events(kinds=kinds, replay=True)) as events:
         return [await anext(events) for _ in range(count)]
 
 
 async def test_blobs_can_be_found_pinned_evicted_and_verified(tmp_path: Path) -> None:
-    """Blobs are found by their image, pinned, evicted, verified; each change is an event."""
     image = many_layers_image(tmp_path / "image", count=3, size=3 * MIB)
     async with docker_registry(tmp_path / "registry") as registry:
         await push(image, registry, REPOSITORY)
@@ -44,14 +43,14 @@ async def test_blobs_can_be_found_pinned_evicted_and_verified(tmp_path: Path) ->
             api = await enter(ApiClient(node.api_url))
             await pull_image(node, image)
             count = len(image.blobs)
-            added = await told(api, "blob-added", count=count)
+            added = await received(api, "blob-added", count=count)
             assert {event.subject for event in added} == {blob.digest for blob in image.blobs}
-            finished = await told(api, "download-finished", count=count)
+            finished = await received(api, "download-finished", count=count)
             assert {event.transfer.image for event in finished if event.transfer} <= {
                 f"{NAME}/{REPOSITORY}",
                 f"{NAME}/{REPOSITORY}:latest",
             }
-            (pulled,) = await told(api, "image-pulled", count=1)
+            (pulled,) = await received(api, "image-pulled", count=1)
             assert pulled.pull is not None
             assert pulled.pull.image == f"{NAME}/{REPOSITORY}:latest"
             found = await api.blobs(text="TEAM/app:latest", sort="-size", limit=2)
@@ -76,11 +75,11 @@ async def test_blobs_can_be_found_pinned_evicted_and_verified(tmp_path: Path) ->
             await _break(node, kept)
             assert (await refused(api, kept, "verify")).status == 409
             assert (await api.blobs()).total == 0
-            evicted = await told(api, "blob-evicted", count=count)
+            evicted = await received(api, "blob-evicted", count=count)
             assert {event.subject for event in evicted} == {blob.digest for blob in image.blobs}
             await api.change("cache-size", "1GiB")
             await pull_image(node, image)
-            await told(api, "blob-added", count=2 * count)
+            await received(api, "blob-added", count=2 * count)
             await api.act(kept, "pin")
             await node.restart()
             api = await enter(ApiClient(node.api_url))
@@ -93,7 +92,7 @@ async def test_blobs_can_be_found_pinned_evicted_and_verified(tmp_path: Path) ->
 
 
 async def test_settings_change_at_once(tmp_path: Path) -> None:
-    """Limits and the log level; what makes no sense or cannot be is refused and changes nothing."""
+    """Invalid values are refused and change nothing."""
     async with eagle_node(tmp_path / "a") as node, ApiClient(node.api_url) as api:
         await api.change("upload-limit", "50MB")
         values = {
@@ -110,12 +109,11 @@ async def test_settings_change_at_once(tmp_path: Path) -> None:
                 await api.change(key, value)
             assert caught.value.status == status
         assert {each.key: each.value for each in (await api.settings()).settings} == values
-        changes = await told(api, "setting-changed", count=2)
+        changes = await received(api, "setting-changed", count=2)
         assert [event.subject for event in changes] == ["upload-limit", "log-level"]
 
 
 async def test_a_non_loopback_api_needs_a_token(tmp_path: Path) -> None:
-    """Off loopback the node does not start without a token, and says how it would."""
     with pytest.raises(CommandFailed, match="--api-token-file"):
         async with eagle_node(tmp_path / "a", "--api-listen", "0.0.0.0:0"):
             pass

@@ -35,7 +35,7 @@ def registries(*given: RegistryConfig) -> Config:
 
 
 async def test_registries_are_checked(tmp_path: Path, unused_tcp_port: int) -> None:
-    """One that answers is well, also when it asks for credentials; the others say why not."""
+    """A registry that asks for credentials counts as reachable."""
     tls, other = issue(tmp_path / "tls"), issue(tmp_path / "other")
     async with (
         docker_registry(tmp_path / "registry", tls=tls) as registry,
@@ -66,11 +66,10 @@ async def test_registries_are_checked(tmp_path: Path, unused_tcp_port: int) -> N
     assert found["plain"].remedy.endswith(f"--registry plain=http://{plain.host}")
     assert found["other"].remedy.startswith(f"{other.authority} does not contain the CA")
     assert "client-key-file" in found["unlike"].remedy
-    assert "no-pem" not in found, "what is wrong with its files is told of the files"
+    assert "no-pem" not in found, "the file checks report this"
 
 
 async def test_clock_skew_is_detected_from_the_registry() -> None:
-    """Tokens and certificates fail for a reason that nobody looks for."""
 
     async def in_1999(request: web.Request) -> web.Response:
         return web.Response(headers={"Date": "Fri, 31 Dec 1999 23:59:59 GMT"})
@@ -82,7 +81,6 @@ async def test_clock_skew_is_detected_from_the_registry() -> None:
 
 
 async def test_static_seeders_and_trackers_are_checked(unused_tcp_port: int) -> None:
-    """Seeders and trackers that accept connections are told from those that do not."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         there = Address(*listener.getsockname())
         findings = await check_nodes(
@@ -95,20 +93,21 @@ async def test_static_seeders_and_trackers_are_checked(unused_tcp_port: int) -> 
 
 
 async def test_the_nodes_problems_are_shown_with_their_remedies() -> None:
-    """Errors and warnings alike; a node that is ready all the same is no error."""
     full = NodeProblem(level="error", subject="disk", text="it is full", remedy="make room")
     alone = NodeProblem(level="warning", subject="cluster", text="alone", remedy="correct --join")
-    told = Readiness(ready=False, reasons=("it is full",), problems=(full, alone))
+    reported = Readiness(ready=False, reasons=("it is full",), problems=(full, alone))
 
     async def answer(request: web.Request) -> web.Response:
         if request.path == "/v1/status":
             return web.json_response(msgspec.to_builtins(await Fleet().status()))
-        return web.json_response(msgspec.to_builtins(told), status=200 if told.ready else 503)
+        return web.json_response(
+            msgspec.to_builtins(reported), status=200 if reported.ready else 503
+        )
 
     async with serving(answer) as node:
         running = RunningNode(pid=1, ports={"api": int(node.host.partition(":")[2])})
         first, *rest = await check_status(Config(), running)
-        told = Readiness(ready=True, reasons=(), problems=(alone,))
+        reported = Readiness(ready=True, reasons=(), problems=(alone,))
         ready, *_ = await check_status(Config(), running)
     assert first == error("disk", "the node is not ready: it is full", "make room")
     assert warning("cluster", "alone", "correct --join") in rest
@@ -116,7 +115,6 @@ async def test_the_nodes_problems_are_shown_with_their_remedies() -> None:
 
 
 async def test_a_healthy_node_is_status_0(tmp_path: Path) -> None:
-    """A node that runs is asked for its ports; everything is told, and the document as well."""
     async with docker_registry(tmp_path / "registry") as registry:
         flags = [
             *["--registry", f"r.example={registry.url}"],
@@ -138,9 +136,9 @@ async def test_a_healthy_node_is_status_0(tmp_path: Path) -> None:
             beside += ["--api-listen", node.api_url.removeprefix("http://")]
             with pytest.raises(CommandFailed, match="status 1") as caught:
                 await run([*COMMAND, *beside])
-    told = " ".join(str(caught.value).split())
-    assert f"another node (process {pid}) has" in told
-    assert f"eagle-node doctor --data-dir {tmp_path / 'node' / 'data'};" in told
+    reported = " ".join(str(caught.value).split())
+    assert f"another node (process {pid}) has" in reported
+    assert f"eagle-node doctor --data-dir {tmp_path / 'node' / 'data'};" in reported
     assert f"the node (process {pid}) listens on" in shown
     assert "is ready; roles: peer, proxy, seeder, tracker" in shown
     assert f"{registry.url} answers" in shown
@@ -149,12 +147,11 @@ async def test_a_healthy_node_is_status_0(tmp_path: Path) -> None:
 
 
 async def test_an_error_finding_is_status_1(tmp_path: Path, unused_tcp_port: int) -> None:
-    """An error among the findings is a failure, and comes with its remedy."""
     url = f"http://127.0.0.1:{unused_tcp_port}"
     flags = ["--registry", f"r.example={url}", "--only-configured-registries", "true"]
     with pytest.raises(CommandFailed, match="status 1") as caught:
         await run([*COMMAND, "--data-dir", str(tmp_path), *flags])
-    told = str(caught.value)
-    assert f"no node runs on {tmp_path}" in told
-    assert "✗ registry r.example" in told
-    assert "→ check DNS, routes and firewalls" in told
+    reported = str(caught.value)
+    assert f"no node runs on {tmp_path}" in reported
+    assert "✗ registry r.example" in reported
+    assert "→ check DNS, routes and firewalls" in reported

@@ -66,8 +66,8 @@ async def test_an_image_in_each_form(tmp_path: Path) -> None:
     registry sends each blob once for all three."""
     async with ground(tmp_path) as here:
         layout, archive = tmp_path / "app", tmp_path / "app.tar"
-        told = await run(here.command(IMAGE, "-o", str(layout), "--json"))
-        document = json.loads(told.stdout)
+        output = await run(here.command(IMAGE, "-o", str(layout), "--json"))
+        document = json.loads(output.stdout)
         assert (document["digest"], document["size"]) == (here.image.digest, here.image.size)
         assert sum(document["from"].values()) >= here.image.size
         raw = await run(["skopeo", "inspect", "--raw", f"oci:{layout}:latest"])
@@ -89,8 +89,6 @@ async def test_an_image_in_each_form(tmp_path: Path) -> None:
 
 
 async def test_a_partial_blob_is_resumed_and_verified(tmp_path: Path) -> None:
-    """Of one that was broken off the half that is there is not fetched again; a wrong half is found
-    out; standard output gets the bytes and nothing else."""
     async with ground(tmp_path) as here:
         blob = max(here.image.blobs, key=lambda each: each.size)
         content = here.image.content(blob).read_bytes()
@@ -99,8 +97,8 @@ async def test_a_partial_blob_is_resumed_and_verified(tmp_path: Path) -> None:
         command += ["-o", str(tmp_path / "layer")]
         half = len(content) // 2
         part.write_bytes(content[:half])
-        told = json.loads((await run(command)).stdout)
-        assert sum(told["from"].values()) == len(content) - half
+        output = json.loads((await run(command)).stdout)
+        assert sum(output["from"].values()) == len(content) - half
         assert (tmp_path / "layer").read_bytes() == content
         (tmp_path / "layer").unlink()
         part.write_bytes(bytes(half))
@@ -121,7 +119,6 @@ async def test_a_partial_blob_is_resumed_and_verified(tmp_path: Path) -> None:
 
 
 async def test_a_file_is_downloaded_once_and_verified(tmp_path: Path) -> None:
-    """Its digest names it; its server sends it once; a wrong digest is no file."""
     content = os.urandom(2 * MIB)
     asked: list[str] = []
 
@@ -153,7 +150,7 @@ async def test_a_file_is_downloaded_once_and_verified(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 async def test_ctrl_c_leaves_no_file_under_its_name(tmp_path: Path) -> None:
-    """The exit status is 130, and the same command goes on with what has come."""
+    """The exit status is 130, and the same command resumes."""
     async with ground(tmp_path, size=16 * MIB) as here:
         blob = max(here.image.blobs, key=lambda each: each.size)
         name, out = f"{NAME}/{REPOSITORY}@{blob.digest}", tmp_path / "layer"
@@ -175,7 +172,7 @@ async def test_ctrl_c_leaves_no_file_under_its_name(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("arguments", "told"),
+    ("arguments", "expected"),
     [
         (["https://example.com/"], "has no file name"),
         (
@@ -193,22 +190,20 @@ async def test_ctrl_c_leaves_no_file_under_its_name(tmp_path: Path) -> None:
     ],
 )
 def test_wrong_arguments_are_status_2(
-    arguments: list[str], told: str, capsys: pytest.CaptureFixture[str]
+    arguments: list[str], expected: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Before the node is asked; status 2."""
     assert main(["get", *arguments]) == 2
-    assert told in capsys.readouterr().err
+    assert expected in capsys.readouterr().err
 
 
 def test_an_unreachable_node_is_reported_with_a_remedy(
     tmp_path: Path, unused_tcp_port: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """With the way out."""
     proxy = f"http://127.0.0.1:{unused_tcp_port}"
     assert main(["get", "a/b", "--proxy", proxy, "-o", str(tmp_path / "x")]) == 1
-    told = capsys.readouterr().err
-    assert f"no node answers at {proxy}" in told
-    assert "eagle-node run" in told
+    output = capsys.readouterr().err
+    assert f"no node answers at {proxy}" in output
+    assert "eagle-node run" in output
 
 
 async def slow(node: Node, rate: str = "1MB") -> None:

@@ -52,8 +52,8 @@ async def file_server(content: bytes) -> AsyncIterator[FileServer]:
 async def get(node: Node, url: str, out: Path, *more: str) -> dict[str, Any]:
     """What ``eagle-node get`` tells of it as JSON."""
     command = [sys.executable, "-m", "eagle_node", "get", url, "-o", str(out), "--json", *more]
-    told = await run([*command, "--proxy", node.proxy_url, "--api", node.api_url])
-    document: dict[str, Any] = json.loads(told.stdout)
+    reported = await run([*command, "--proxy", node.proxy_url, "--api", node.api_url])
+    document: dict[str, Any] = json.loads(reported.stdout)
     return document
 
 
@@ -63,8 +63,7 @@ def recorded(directory: Path) -> bytes:
 
 
 async def test_later_downloads_must_match_the_first(tmp_path: Path) -> None:
-    """The server sends the file once for both nodes. Once it has changed, a node that knew it
-    refuses, with both digests and the ways out: the old bytes by digest, the new ones by word."""
+    """After a change, ``--digest`` gets the old content and ``--trust-new`` the new one."""
     content = os.urandom(2 * MIB)
     async with file_server(content) as server:
         flags = ("--registry", f"{server.host}=http://{server.host}")
@@ -74,8 +73,8 @@ async def test_later_downloads_must_match_the_first(tmp_path: Path) -> None:
             eagle_node(tmp_path / "b", *flags, *first.pins) as second,
         ):
             old = "sha256:" + hashlib.sha256(content).hexdigest()
-            told = await get(second, url + "1", tmp_path / "x")
-            assert (told["trust"], told["digest"]) == ("first", old)
+            reported = await get(second, url + "1", tmp_path / "x")
+            assert (reported["trust"], reported["digest"]) == ("first", old)
             assert (tmp_path / "x").read_bytes() == content
             assert (await get(second, url + "2", tmp_path / "y"))["trust"] == "recorded"
             assert (await get(first, url + "3", tmp_path / "z"))["trust"] == "first"
@@ -91,8 +90,8 @@ async def test_later_downloads_must_match_the_first(tmp_path: Path) -> None:
             assert "Signature" not in str(refused.value).partition("eagle-node: ")[2]
             assert not (tmp_path / "w").exists()
             assert (await get(second, url, tmp_path / "w", "--digest", old))["digest"] == old
-            told = await get(second, url + "5", tmp_path / "w", "--trust-new")
-            assert (told["trust"], told["digest"]) == ("new", new)
+            reported = await get(second, url + "5", tmp_path / "w", "--trust-new")
+            assert (reported["trust"], reported["digest"]) == ("new", new)
             assert (tmp_path / "w").read_bytes() == server.content
             assert server.sent == 2
         kept = recorded(tmp_path)
@@ -101,8 +100,9 @@ async def test_later_downloads_must_match_the_first(tmp_path: Path) -> None:
 
 
 async def test_a_private_file_needs_credentials(tmp_path: Path) -> None:
-    """Without a cluster key credentials stay on the node; who shows none hears the server's no; a
-    file that finds no room in the cache is had all the same, and a restart forgets nothing."""
+    """Without a cluster key they stay on the node. A file that does not fit into the cache is still
+    served, and digests survive a restart.
+    """
     async with file_server(os.urandom(2 * MIB)) as server:
         server.secret = "Bearer me"
         flags = ("--registry", f"{server.host}=http://{server.host}")
@@ -123,7 +123,6 @@ async def test_a_private_file_needs_credentials(tmp_path: Path) -> None:
 
 
 async def test_resolving_a_file_reports_progress_every_second(tmp_path: Path) -> None:
-    """A line each second, so that nobody takes a long first fetch for a dead node."""
     go_on = asyncio.Event()
 
     async def slow(request: web.Request) -> web.StreamResponse:

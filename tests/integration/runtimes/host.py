@@ -83,8 +83,8 @@ class Host:
 
     async def mirror(self, *arguments: str) -> str:
         """What ``eagle-node mirror`` says on this host; fails as `CommandFailed`."""
-        told = await self.run(sys.executable, "-m", "eagle_node", "mirror", *arguments)
-        return " ".join(told.split())
+        reported = await self.run(sys.executable, "-m", "eagle_node", "mirror", *arguments)
+        return " ".join(reported.split())
 
     async def failing(self, *arguments: str) -> str:
         """What ``eagle-node mirror`` says when it ends with status 1."""

@@ -94,10 +94,7 @@ async def host(
 
 
 async def test_a_layer_is_on_the_disk_once(tmp_path: Path) -> None:
-    """What containerd has pulled leaves the cache, and the next node gets it from there.
-
-    The registry sends nothing more; ranges come out of containerd's file as well.
-    """
+    """The cached copy is dropped. Peers and range requests are served from containerd's file."""
     async with host(tmp_path, "--containerd-dedupe") as ground:
         node, digests = ground.node, [blob.digest for blob in ground.image.blobs]
         layer = ground.image.layers[0]
@@ -129,7 +126,7 @@ async def test_a_layer_is_on_the_disk_once(tmp_path: Path) -> None:
 
 
 async def test_containerd_decides_how_long_blobs_stay(tmp_path: Path) -> None:
-    """Its restart changes nothing; what it removes is neither served from there nor advertised."""
+    """Blobs survive its restart. Removed ones are neither served nor announced."""
     async with host(tmp_path, "--containerd-dedupe") as ground:
         layer = ground.image.layers[0].digest
         await ground.runtime.fetch(REFERENCE)

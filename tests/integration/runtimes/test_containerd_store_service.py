@@ -103,18 +103,14 @@ async def containerd_store(
 async def test_a_missing_store_is_reported_once_and_recovers(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """What is wrong is told once, with the way out; it recovers by itself, and reads nothing anew.
-
-    Also when all of containerd's root is taken away.
-    """
     caplog.set_level("INFO")
     store = Store(tmp_path / "root")
     async with containerd_store(tmp_path, store.root) as ground:
 
-        async def is_troubled() -> bool:
+        async def has_error() -> bool:
             return bool(ground.containerd_store.state.error)
 
-        await until(is_troubled, what="the store to be missed")
+        await until(has_error, what="the store to be missed")
         assert (
             "does not exist: start containerd, or give its root"
             in ground.containerd_store.state.error
@@ -133,8 +129,8 @@ async def test_a_missing_store_is_reported_once_and_recovers(
         await ground.offers(*digests)
         shutil.rmtree(store.root.rename(tmp_path / "gone"))  # a look finds all of it or nothing
         await ground.offers()
-    told = [record.message for record in caplog.records if "content" in record.message]
-    assert [("does not exist" in line, "can be read" in line) for line in told] == [
+    reported = [record.message for record in caplog.records if "content" in record.message]
+    assert [("does not exist" in line, "can be read" in line) for line in reported] == [
         *[(True, False), (False, True)] * 2,
         (True, False),
     ]
@@ -142,7 +138,6 @@ async def test_a_missing_store_is_reported_once_and_recovers(
 
 
 async def test_a_restart_reads_nothing_again(tmp_path: Path) -> None:
-    """What was verified is known by its identity, with all that peers need; others are read."""
     store = Store(tmp_path / "root")
     digests = [store.put(data) for data in DATA]
     async with containerd_store(tmp_path, store.root) as ground:
@@ -150,7 +145,7 @@ async def test_a_restart_reads_nothing_again(tmp_path: Path) -> None:
         torrents = dict(ground.containerd_store.offered())
     store.put(DATA[0])
     async with containerd_store(tmp_path, store.root, verify_rate=1) as ground:
-        # Nothing is read at this rate but in a hurry.
+        # At this rate only requested files are verified.
         await ground.offers(*digests[1:])
         await ground.containerd_store.ready(digests[0])
         await ground.offers(*digests)
@@ -158,7 +153,6 @@ async def test_a_restart_reads_nothing_again(tmp_path: Path) -> None:
 
 
 async def test_a_requested_blob_is_verified_without_rate_limit(tmp_path: Path) -> None:
-    """However slowly the rest is read; wrong bytes are found and left alone."""
     store = Store(tmp_path / "root")
     right = store.put(DATA[0])
     wrong = store.put(DATA[1], name=digest_of(DATA[2]))
@@ -177,7 +171,6 @@ async def test_a_requested_blob_is_verified_without_rate_limit(tmp_path: Path) -
 
 
 async def test_a_replaced_file_is_detected_on_each_use(tmp_path: Path) -> None:
-    """Not even within the same look: each use looks at the file."""
     store = Store(tmp_path / "root")
     digest = store.put(DATA[0])
     async with containerd_store(tmp_path, store.root) as ground:
@@ -197,7 +190,6 @@ async def test_a_replaced_file_is_detected_on_each_use(tmp_path: Path) -> None:
 
 
 async def test_an_idle_copy_is_dropped_unless_pinned(tmp_path: Path) -> None:
-    """Readers finish first; what is pinned stays."""
     store = Store(tmp_path / "root")
     async with containerd_store(tmp_path, store.root, dedupe=True) as ground:
         cache = ground.parts.cache
@@ -233,7 +225,7 @@ async def test_an_idle_copy_is_dropped_unless_pinned(tmp_path: Path) -> None:
 
 
 async def test_offers_are_limited_by_max_torrents(tmp_path: Path) -> None:
-    """The others are served all the same, and take the place of those not used for long."""
+    """The least recently used blob is replaced."""
     store = Store(tmp_path / "root")
     digests = [store.put(data) for data in DATA]
     async with containerd_store(tmp_path, store.root, most_torrents=15) as ground:

@@ -39,7 +39,6 @@ LAYOUTS: dict[str, tuple[str, list[str]]] = {
 async def test_a_registry_with_a_private_ca_works_with_and_without_the_node(
     tmp_path: Path, version: str, layout: str
 ) -> None:
-    """Its CA stands in the user's files only; pulls pass the node, and then go on without it."""
     program = containerd(version)
     images = [files_image(tmp_path / seed, [1 << 20], seed=seed) for seed in "ab"]
     certs, imports = LAYOUTS[layout]
@@ -67,9 +66,9 @@ async def test_a_registry_with_a_private_ca_works_with_and_without_the_node(
         await node.restart()
         await machine.mirror("install", *flags, node.proxy_url)
         async with machine.containerd():
-            told = await machine.mirror("check", *flags, node.proxy_url)
-            assert f"images of {PRIVATE} are pulled through the node (CRI)" in told
-            assert f"the node reaches {PRIVATE}" in told
+            reported = await machine.mirror("check", *flags, node.proxy_url)
+            assert f"images of {PRIVATE} are pulled through the node (CRI)" in reported
+            assert f"the node reaches {PRIVATE}" in reported
             await machine.kubelet_pull(f"{PRIVATE}/team/app:0")
             assert int((await node.status())["traffic"]["served_bytes"]) >= images[0].size
             await node.kill()

@@ -31,14 +31,13 @@ async def served_bytes(node: Node) -> int:
 async def docker_passes(machine: Host, *flags: str) -> bool:
     """Whether ``check`` says that Docker Hub's images come through the node."""
     try:
-        told = await machine.mirror("check", *flags)
+        reported = await machine.mirror("check", *flags)
     except CommandFailed:
         return False
-    return "images of docker.io are pulled through the node (dockerd)" in " ".join(told.split())
+    return "images of docker.io are pulled through the node (dockerd)" in " ".join(reported.split())
 
 
 async def test_containerd_uses_the_node_and_falls_back(tmp_path: Path) -> None:
-    """Kubelets' pulls pass the node, without it go to the origin, and then as ever."""
     images = [files_image(tmp_path / seed, [1 << 20], seed=seed) for seed in "abc"]
     async with AsyncExitStack() as stack:
         enter = stack.enter_async_context
@@ -55,16 +54,16 @@ async def test_containerd_uses_the_node_and_falls_back(tmp_path: Path) -> None:
         asked = ("--registry", ONE, *flags)
 
         async with machine.containerd() as process:
-            told = await machine.mirror("install", *asked)
-            assert "systemctl restart containerd" in told
-            told = await machine.failing("check", *asked)
-            assert "started before /etc/containerd/config.toml was last changed" in told
-            assert f"images of {ONE} are pulled from the registry itself" in told
+            reported = await machine.mirror("install", *asked)
+            assert "systemctl restart containerd" in reported
+            reported = await machine.failing("check", *asked)
+            assert "started before /etc/containerd/config.toml was last changed" in reported
+            assert f"images of {ONE} are pulled from the registry itself" in reported
             await process.terminate()
         async with machine.containerd():
-            told = await machine.mirror("check", *asked)
-            assert f"images of {ONE} are pulled through the node (CRI)" in told
-            assert f"the node reaches {ONE}" in told
+            reported = await machine.mirror("check", *asked)
+            assert f"images of {ONE} are pulled through the node (CRI)" in reported
+            assert f"the node reaches {ONE}" in reported
             await machine.kubelet_pull(references[0])
             assert await served_bytes(node) >= images[0].size
             assert await registry.blob_requests() == {blob.digest: 1 for blob in images[0].blobs}
@@ -78,7 +77,6 @@ async def test_containerd_uses_the_node_and_falls_back(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 async def test_containerd_mirrors_all_registries_by_default(tmp_path: Path) -> None:
-    """Without --registry, _default has every name ask the node; a bare host gets a config_path."""
     image = files_image(tmp_path / "image", [1 << 20])
     async with AsyncExitStack() as stack:
         enter = stack.enter_async_context
@@ -90,14 +88,13 @@ async def test_containerd_mirrors_all_registries_by_default(tmp_path: Path) -> N
         flags = ("--runtime", "containerd", "--proxy", node.proxy_url)
         await machine.mirror("install", *flags)
         async with machine.containerd():
-            told = await machine.mirror("check", *flags)
-            assert "images of any registry are pulled through the node (CRI)" in told
+            reported = await machine.mirror("check", *flags)
+            assert "images of any registry are pulled through the node (CRI)" in reported
             await machine.kubelet_pull(f"{ONE}/team/app:latest")
         assert await served_bytes(node) >= image.size
 
 
 async def test_podman_and_skopeo_use_the_node_and_fall_back(tmp_path: Path) -> None:
-    """The files that CRI-O reads as well: through the node, past it when dead, and as ever."""
     images = [files_image(tmp_path / seed, [1 << 20], seed=seed) for seed in "ab"]
     async with AsyncExitStack() as stack:
         enter = stack.enter_async_context
@@ -115,8 +112,8 @@ async def test_podman_and_skopeo_use_the_node_and_fall_back(tmp_path: Path) -> N
         flags = ("--runtime", "podman", "--registry", ONE, "--proxy", node.proxy_url)
         assert "does not pull through the node" in await machine.failing("check", *flags)
         await machine.mirror("install", *flags)
-        told = await machine.mirror("check", *flags)
-        assert f"images of {ONE} are pulled through the node (podman)" in told
+        reported = await machine.mirror("check", *flags)
+        assert f"images of {ONE} are pulled through the node (podman)" in reported
         await machine.podman_pull(f"{ONE}/team/app:0")
         assert await served_bytes(node) >= images[0].size
         assert await registry.blob_requests() == {blob.digest: 1 for blob in images[0].blobs}
@@ -144,10 +141,7 @@ async def test_a_drop_in_of_ours_is_read_by_the_library(tmp_path: Path) -> None:
 
 
 async def test_docker_uses_the_node_and_falls_back(tmp_path: Path) -> None:
-    """Docker Hub's images pass the node after a reload, and without it come from Docker Hub.
-
-    The Hub here is a registry on port 443 of a network namespace, under its own name.
-    """
+    """Docker Hub is a local registry on port 443 in a network namespace."""
     images = [files_image(tmp_path / seed, [1 << 20], seed=seed) for seed in "abc"]
     async with AsyncExitStack() as stack:
         enter = stack.enter_async_context
@@ -173,8 +167,8 @@ async def test_docker_uses_the_node_and_falls_back(tmp_path: Path) -> None:
 
         assert "does not pull through the node" in await machine.failing("check", *flags)
         assert "systemctl reload docker" in await machine.mirror("install", *flags)
-        told = await machine.failing("check", *flags)
-        assert "dockerd has not read /etc/docker/daemon.json since it was changed" in told
+        reported = await machine.failing("check", *flags)
+        assert "dockerd has not read /etc/docker/daemon.json since it was changed" in reported
         os.kill(process.pid, signal.SIGHUP)
         await until(partial(docker_passes, machine, *flags), what="dockerd to reload", timeout=60)
         assert await docker.pull("library/app:0") == images[0].digest
@@ -201,8 +195,8 @@ async def test_containerd_without_cri(tmp_path: Path) -> None:
         flags = ("--runtime", "containerd", "--proxy", node.proxy_url)
         assert "switches CRI off" in await machine.mirror("install", *flags)
         async with machine.containerd():
-            told = await machine.mirror("check", *flags)
-        assert "images of any registry are pulled through the node (ctr --hosts-dir" in told
+            reported = await machine.mirror("check", *flags)
+        assert "images of any registry are pulled through the node (ctr --hosts-dir" in reported
 
 
 async def test_a_read_only_etc_is_left_alone(tmp_path: Path) -> None:

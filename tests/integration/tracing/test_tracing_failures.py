@@ -36,7 +36,6 @@ async def logged(node: Node, text: str) -> None:
 async def test_collector_failure_and_recovery_are_logged_once(
     tmp_path: Path, unused_tcp_port: int
 ) -> None:
-    """Pulls go on, the log says once what is wrong, and once that it is over."""
     endpoint = f"http://127.0.0.1:{unused_tcp_port}"
     async with (
         scripted_origin() as origin,
@@ -58,7 +57,6 @@ async def test_collector_failure_and_recovery_are_logged_once(
 
 
 async def test_a_hanging_collector_blocks_neither_pulls_nor_shutdown(tmp_path: Path) -> None:
-    """One that accepts connections and never answers: pulls go on, and the node stops."""
 
     async def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read()
@@ -99,7 +97,6 @@ def test_a_node_without_the_extra_says_what_to_install(tmp_path: Path) -> None:
 
 
 async def test_a_node_without_tracing_needs_no_opentelemetry(tmp_path: Path) -> None:
-    """A node without OpenTelemetry starts and serves."""
     program = (sys.executable, "-c", f"{BARE} sys.exit(main(sys.argv[1:]))")
     async with (
         scripted_origin() as origin,

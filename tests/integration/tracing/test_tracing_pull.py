@@ -32,10 +32,7 @@ def below(child: Told, parent: Told) -> bool:
 
 
 async def test_a_pull_is_one_trace_over_two_nodes_and_the_registry(tmp_path: Path) -> None:
-    """From the client's own span, by way of another node's seeder, to the registry's request.
-
-    Where the registry redirects to learns nothing of it.
-    """
+    """The trace context is not sent to the target of a redirect."""
     async with (
         collector() as traces,
         scripted_origin() as storage,
@@ -79,8 +76,6 @@ async def test_a_pull_is_one_trace_over_two_nodes_and_the_registry(tmp_path: Pat
 
 
 async def test_a_cache_hit_has_only_request_and_authorization_spans(tmp_path: Path) -> None:
-    """Of a cached blob the client's right is looked up, and nothing is fetched; each client that
-    sends no trace begins its own."""
     async with (
         collector() as traces,
         scripted_origin() as origin,
@@ -101,7 +96,6 @@ async def test_a_cache_hit_has_only_request_and_authorization_spans(tmp_path: Pa
 
 
 async def test_no_credentials_reach_the_collector(tmp_path: Path) -> None:
-    """Neither what a client shows nor what stands in a query, of right and of refused requests."""
     secret, signature = "s3cr3t-of-a-client", "s1gnature-in-a-query"
     shown = base64.b64encode(f"user:{secret}".encode()).decode()
     async with (
@@ -117,15 +111,14 @@ async def test_no_credentials_reach_the_collector(tmp_path: Path) -> None:
             url = f"{blob_url(node, digest)}&sig={signature}"
             async with session.get(url, headers=headers) as answer:
                 await answer.read()
-        told = await traces.wait("client request", trace=TRACE, count=2)
-        assert {each.attributes["http.response.status_code"] for each in told} == {"200", "403"}
+        reported = await traces.wait("client request", trace=TRACE, count=2)
+        assert {each.attributes["http.response.status_code"] for each in reported} == {"200", "403"}
         everything = b"".join(traces.raw)
         for word in (secret, signature, shown):
             assert word.encode() not in everything
 
 
 async def test_a_5xx_is_an_error_span_and_a_404_is_not(tmp_path: Path) -> None:
-    """A client's 5xx is an error, with its cause in words; a 404 is an answer."""
     async with (
         collector() as traces,
         scripted_origin() as origin,
@@ -138,8 +131,8 @@ async def test_a_5xx_is_an_error_span_and_a_404_is_not(tmp_path: Path) -> None:
         for digest in (broken, missing):
             async with session.get(blob_url(node, digest)) as answer:
                 await answer.read()
-        told = await traces.wait("client request", count=2)
-        assert {each.attributes["oci.digest"]: each.failed for each in told} == {
+        reported = await traces.wait("client request", count=2)
+        assert {each.attributes["oci.digest"]: each.failed for each in reported} == {
             broken: True,
             missing: False,
         }

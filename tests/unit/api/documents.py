@@ -164,7 +164,7 @@ class FixedNode:
         return STATUS
 
     async def problems(self) -> Sequence[NodeProblem]:
-        """As told."""
+        """The configured problems."""
         return [*map(error, self._reasons), *self.warnings]
 
     async def cluster(self) -> ClusterSummary:

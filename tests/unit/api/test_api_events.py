@@ -35,41 +35,38 @@ def filled(count: int) -> EventLog:
 async def waiting(subscription: Subscription) -> list[Event]:
     """What a listener has not taken yet."""
     found = []
-    while (told := await subscription.next(0.0)) is not None:
-        found.append(told)
+    while (received := await subscription.next(0.0)) is not None:
+        found.append(received)
     return found
 
 
 async def subjects(events: EventLog, *, after: str = "", replay: bool = False) -> list[str]:
-    """What a listener that comes now is told of at once."""
+    """The subjects that a new subscriber gets at once."""
     with events.subscribed(after=after, replay=replay) as subscription:
-        return [told.subject or told.kind for told in await waiting(subscription)]
+        return [received.subject or received.kind for received in await waiting(subscription)]
 
 
 async def test_a_new_subscriber_gets_old_events_only_with_replay() -> None:
-    """What was before is told only to those who ask for it."""
     events = filled(2)
     assert await subjects(events) == []
     assert await subjects(events, replay=True) == ["1", "2"]
     with events.subscribed() as subscription:
         events.publish(event(3))
-        told = await subscription.next(30.0)
-    assert told is not None
-    assert (told.subject, told.time) == ("3", "2026-01-02T03:04:05.678Z")
+        received = await subscription.next(30.0)
+    assert received is not None
+    assert (received.subject, received.time) == ("3", "2026-01-02T03:04:05.678Z")
 
 
 async def test_a_subscriber_resumes_after_its_last_event() -> None:
-    """Exactly the events after the last one that came, whichever that was."""
     events = filled(4)
     with events.subscribed(replay=True) as subscription:
-        ids = [told.id for told in await waiting(subscription)]
+        ids = [received.id for received in await waiting(subscription)]
     assert len(set(ids)) == 4
     for position, last in enumerate(ids):
         assert await subjects(events, after=last) == ["2", "3", "4"][position:]
 
 
 async def test_an_unknown_or_expired_id_gives_events_missed() -> None:
-    """An id of another process, of an event that is no longer kept, or of none at all."""
     events = filled(1)
     with events.subscribed(replay=True) as subscription:
         (first,) = await waiting(subscription)
@@ -91,7 +88,6 @@ async def test_an_unknown_or_expired_id_gives_events_missed() -> None:
 
 
 async def test_a_subscriber_can_resume_after_events_missed() -> None:
-    """Its id is that of the newest event, so nothing is told twice."""
     events = filled(3)
     with events.subscribed(after="0-1") as subscription:
         (gap,) = await waiting(subscription)
@@ -99,27 +95,24 @@ async def test_a_subscriber_can_resume_after_events_missed() -> None:
 
 
 async def test_a_slow_subscriber_gets_events_missed() -> None:
-    """It does not make the node keep more and more for it."""
     events = EventLog()
     with events.subscribed() as slow, events.subscribed() as quick:
         for number in range(MAX_BACKLOG + 1):
             events.publish(event(number))
             await quick.next(30.0)
-        assert [told.kind for told in await waiting(slow)] == ["events-missed"]
+        assert [received.kind for received in await waiting(slow)] == ["events-missed"]
 
 
 async def test_progress_events_are_not_replayed() -> None:
-    """It has no id, and who comes later is not told of it."""
     events = filled(1)
     with events.subscribed() as subscription:
         events.publish(event(9), keep=False)
-        (told,) = await waiting(subscription)
-    assert told.id == ""
+        (received,) = await waiting(subscription)
+    assert received.id == ""
     assert await subjects(events, replay=True) == ["1"]
 
 
 async def test_closing_the_log_ends_all_subscriptions() -> None:
-    """Also those that wait, and those that come later."""
     events = EventLog()
     with events.subscribed() as subscription:
         waits = asyncio.ensure_future(subscription.next(30.0))
@@ -132,16 +125,19 @@ async def test_closing_the_log_ends_all_subscriptions() -> None:
 
 
 async def test_a_log_line_is_an_event_unless_it_has_one() -> None:
-    """Who follows the events reads nothing twice."""
     events = filled(0)
     log = logging.getLogger("eagle_node.cluster.swim.service")
     log.setLevel(logging.INFO)
     with events.subscribed() as subscription, log_events(events):
         log.info("web-1 joined", extra={"has_event": True})
         log.info("alone")
-        told = await subscription.next(30.0)
-        assert told is not None
-        assert (told.kind, told.subject, told.text) == ("log", "cluster.swim.service", "alone")
+        received = await subscription.next(30.0)
+        assert received is not None
+        assert (received.kind, received.subject, received.text) == (
+            "log",
+            "cluster.swim.service",
+            "alone",
+        )
 
 
 def line(text: str, kind: str = "log") -> Event:
@@ -164,54 +160,51 @@ async def node(events: EventLog, port: int = 0) -> AsyncIterator[int]:
 
 
 async def test_events_arrive_unchanged_and_in_order() -> None:
-    """With everything that they hold; newlines and other alphabets included."""
     events = EventLog()
     for text in ("first\nline", "zweite Zeile: ü", ""):
         events.publish(line(text))
     async with (
         node(events) as port,
         ApiClient(f"http://127.0.0.1:{port}") as client,
-        aclosing(client.events(replay=True)) as told,
+        aclosing(client.events(replay=True)) as received,
     ):
-        found = [await anext(told) for _ in range(3)]
+        found = [await anext(received) for _ in range(3)]
     assert [event.text for event in found] == ["first\nline", "zweite Zeile: ü", ""]
     assert found[0].log == LogLine(level="info", logger="tests", request="r1")
 
 
 async def test_events_are_filtered_by_kind() -> None:
-    """A listener hears of the kinds that it named; an unknown one is refused."""
     events = EventLog()
     for kind in ("log", "lease-changed", "log", "blob-added"):
         events.publish(line("", kind))
     async with node(events) as port, ApiClient(f"http://127.0.0.1:{port}") as client:
         kinds = ("blob-added", "lease-changed")
-        async with aclosing(client.events(kinds=kinds, replay=True)) as told:
-            assert [(await anext(told)).kind for _ in kinds] == ["lease-changed", "blob-added"]
-        async with aclosing(client.events(kinds=("nonsense",))) as told:
+        async with aclosing(client.events(kinds=kinds, replay=True)) as received:
+            assert [(await anext(received)).kind for _ in kinds] == ["lease-changed", "blob-added"]
+        async with aclosing(client.events(kinds=("nonsense",))) as received:
             with pytest.raises(ApiRefused, match="'nonsense' is not one of") as caught:
-                await anext(told)
+                await anext(received)
     assert caught.value.status == 400
 
 
 async def test_the_client_resumes_a_broken_stream() -> None:
-    """What happened meanwhile comes first, once; the client tells when it lost the node."""
     events = EventLog()
     states: list[bool] = []
     client = None
     async with node(events) as port:
         client = ApiClient(f"http://127.0.0.1:{port}")
         await client.__aenter__()
-        told = client.events(replay=True, state=lambda lost: states.append(lost is None))
+        received = client.events(replay=True, state=lambda lost: states.append(lost is None))
         events.publish(line("1"))
-        assert (await anext(told)).text == "1"
+        assert (await anext(received)).text == "1"
     events.publish(line("2"))
     again = EventLog()
     again.__dict__.update(events.__dict__, _closed=False)
     async with node(again, port):
-        assert (await anext(told)).text == "2"
+        assert (await anext(received)).text == "2"
         again.publish(line("3"))
-        assert (await anext(told)).text == "3"
-        await told.aclose()
+        assert (await anext(received)).text == "3"
+        await received.aclose()
     await client.__aexit__(None, None, None)
     assert states[0]
     assert False in states
@@ -219,14 +212,13 @@ async def test_the_client_resumes_a_broken_stream() -> None:
 
 
 async def test_a_restart_of_the_node_gives_events_missed() -> None:
-    """The node was restarted: what the client knows of it may be wrong."""
     async with node(first := EventLog()) as port:
         first.publish(line("1"))
         client = ApiClient(f"http://127.0.0.1:{port}")
         await client.__aenter__()
-        told = client.events(replay=True)
-        assert (await anext(told)).text == "1"
+        received = client.events(replay=True)
+        assert (await anext(received)).text == "1"
     async with node(EventLog(), port):
-        assert (await anext(told)).kind == "events-missed"
-        await told.aclose()
+        assert (await anext(received)).kind == "events-missed"
+        await received.aclose()
     await client.__aexit__(None, None, None)

@@ -54,14 +54,12 @@ def path_of(route: Route) -> str:
 
 
 def test_the_document_is_valid_openapi() -> None:
-    """A reader of OpenAPI 3.1 takes it."""
     from openapi_spec_validator import validate
 
     validate(openapi_document())
 
 
 async def test_the_document_is_served() -> None:
-    """As it is made."""
     async with api() as client, client.get("/v1/openapi.json") as answer:
         assert await answer.json() == openapi_document()
 
@@ -91,14 +89,13 @@ async def test_every_answer_is_as_described(route: Route) -> None:
     body = BODIES.get(route.name, {}) if route.method == "POST" else None
     async with api() as client, client.request(route.method, path_of(route), json=body) as answer:
         assert answer.status == route.status
-        told = await answer.json()
+        reported = await answer.json()
     schema = responses[str(route.status)]["content"]["application/json"]["schema"]
-    validator(document, schema).validate(told)
+    validator(document, schema).validate(reported)
 
 
 @pytest.mark.parametrize("route", ROUTES, ids=lambda route: route.name)
 async def test_every_route_refuses_cross_site_requests_as_documented(route: Route) -> None:
-    """A page elsewhere gets a 403 of every route, and it is a problem document."""
     document = openapi_document()
     responses = document["paths"][route.template][route.method.lower()]["responses"]
     headers = {"Origin": "https://elsewhere.example"}
@@ -107,30 +104,27 @@ async def test_every_route_refuses_cross_site_requests_as_documented(route: Rout
         client.request(route.method, path_of(route), json={}, headers=headers) as answer,
     ):
         assert answer.status == 403
-        told = json.loads(await answer.read())
+        reported = json.loads(await answer.read())
     schema = responses["403"]["content"]["application/problem+json"]["schema"]
-    validator(document, schema).validate(told)
+    validator(document, schema).validate(reported)
 
 
 def test_the_event_schema_is_included() -> None:
-    """What listeners parse is among the components, and so is each of its parts."""
     document = openapi_document()
     event = Event(kind="log", subject="", text="", job=JOB)
-    told = json.loads(msgspec.json.encode(event))
-    validator(document, {"$ref": "#/components/schemas/Event"}).validate(told)
+    reported = json.loads(msgspec.json.encode(event))
+    validator(document, {"$ref": "#/components/schemas/Event"}).validate(reported)
 
 
 @pytest.mark.parametrize(
     "wrong", [{}, {"key": 1, "value": "x"}, {"key": "x"}, {"key": "x", "value": None}]
 )
 def test_the_schema_is_as_strict_as_the_node(wrong: dict[str, object]) -> None:
-    """A body that the node refuses is no body by the document either."""
     document = openapi_document()
     assert not validator(document, {"$ref": "#/components/schemas/SettingChange"}).is_valid(wrong)
 
 
 def test_fields_have_descriptions() -> None:
-    """In the document as in the code."""
     schemas = openapi_document()["components"]["schemas"]
     assert schemas["CacheStatus"]["properties"]["limit_bytes"]["description"] == "0: no limit."
     assert schemas["Lease"]["description"] == "A role that one node holds for a time."

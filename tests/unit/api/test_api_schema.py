@@ -36,14 +36,12 @@ def test_the_status_has_the_promised_keys() -> None:
 
 
 def test_fields_that_an_older_node_omits_have_defaults() -> None:
-    """A newer client reads an older node: fields that came later may be missing."""
     member = b'{"id": "n1", "address": "192.0.2.1", "state": "alive", "roles": [], "zone": ""}'
     assert decode(member, MemberStatus).name == ""
 
 
 @pytest.mark.parametrize("leader", [None, "n1"])
 def test_documents_round_trip(leader: str | None) -> None:
-    """What a client reads is what the node said."""
     status = replace(STATUS, cluster=replace(STATUS.cluster, leader=leader))
     assert decode(msgspec.json.encode(status), Status) == status
 
@@ -56,9 +54,8 @@ def test_keys_of_newer_nodes_are_ignored() -> None:
 
 @pytest.mark.parametrize("sign", ["\x1b", "\u202e", "\x7f", "\u2028"])
 def test_control_characters_are_replaced(sign: str) -> None:
-    """Neither escaped nor as it is; lines and other alphabets stay."""
-    told = {"id": "1", "kind": "log", "subject": "", "text": f"a\n{sign}ü"}
-    for body in (json.dumps(told), json.dumps(told, ensure_ascii=False)):
+    document = {"id": "1", "kind": "log", "subject": "", "text": f"a\n{sign}ü"}
+    for body in (json.dumps(document), json.dumps(document, ensure_ascii=False)):
         text = decode(body, Event).text
         assert text.startswith("a\n")
         assert text.endswith("ü")
@@ -66,7 +63,7 @@ def test_control_characters_are_replaced(sign: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("document", "told"),
+    ("document", "expected"),
     [
         ("", "truncated"),
         ("<html>", "malformed"),
@@ -76,7 +73,6 @@ def test_control_characters_are_replaced(sign: str) -> None:
         ('{"blobs": [{"digest": 1}]}', r"Expected `str`, got `int` - at `\$.blobs\[0\].digest`"),
     ],
 )
-def test_an_invalid_document_is_refused_with_the_field_path(document: str, told: str) -> None:
-    """What is no document of ours is refused with the path of the first wrong field."""
-    with pytest.raises(ValueError, match=f"(?i)Blobs: .*{told}"):
+def test_an_invalid_document_is_refused_with_the_field_path(document: str, expected: str) -> None:
+    with pytest.raises(ValueError, match=f"(?i)Blobs: .*{expected}"):
         decode(document, Blobs)

@@ -46,7 +46,6 @@ async def api(reasons: Sequence[str] = ()) -> AsyncIterator[str]:
 
 
 async def test_the_client_reads_status_and_blobs() -> None:
-    """Status and blobs arrive as the source made them."""
     async with api() as url, ApiClient(url + "/") as client:
         assert await client.status() == STATUS
         assert await client.blobs() == BLOBS
@@ -72,14 +71,12 @@ async def test_a_node_that_is_not_ready_says_why() -> None:
 
 
 async def test_metrics_are_prometheus_text() -> None:
-    """A scraper gets the instruments of this node, in the format that the header names."""
     async with api() as url, aiohttp.ClientSession() as http, http.get(url + "/metrics") as answer:
         assert answer.headers["Content-Type"].startswith("text/plain; version=")
         assert 'eagle_served_bytes_total{source="peers"} 7.0' in await answer.text()
 
 
 async def test_metrics_honour_accept_and_accept_encoding() -> None:
-    """The header says which format came; with gzip asked for, it comes compressed."""
     wanted = {"Accept": "application/openmetrics-text;version=1.0.0,text/plain;q=0.5"}
     async with api() as url, aiohttp.ClientSession(auto_decompress=False) as http:
         headers = {**wanted, "Accept-Encoding": "gzip"}
@@ -89,9 +86,9 @@ async def test_metrics_honour_accept_and_accept_encoding() -> None:
             )
             assert answer.headers["Content-Encoding"] == "gzip"
             assert answer.headers["Vary"] == "Accept, Accept-Encoding"
-            told = gzip.decompress(await answer.read()).decode()
-        assert 'eagle_served_bytes_total{source="peers"} 7.0' in told
-        assert told.endswith("# EOF\n")
+            reported = gzip.decompress(await answer.read()).decode()
+        assert 'eagle_served_bytes_total{source="peers"} 7.0' in reported
+        assert reported.endswith("# EOF\n")
         headers = {**wanted, "Accept-Encoding": "identity"}
         async with http.get(url + "/metrics", headers=headers) as answer:
             assert "Content-Encoding" not in answer.headers
@@ -108,7 +105,6 @@ async def test_metrics_honour_accept_and_accept_encoding() -> None:
 async def test_router_errors_are_problem_documents(
     method: str, path: str, status: int, title: str
 ) -> None:
-    """The router's errors are RFC 9457 documents, too."""
     async with (
         api() as url,
         aiohttp.ClientSession() as http,
@@ -124,7 +120,6 @@ async def test_router_errors_are_problem_documents(
 
 
 async def test_errors_of_the_node_are_problem_documents() -> None:
-    """An error of the node's parts reaches the client as text, not as a broken connection."""
 
     class Failing(FixedNode):
         async def status(self) -> Status:
@@ -136,7 +131,6 @@ async def test_errors_of_the_node_are_problem_documents() -> None:
 
 
 async def test_the_client_distinguishes_no_server_from_a_foreign_one(unused_tcp_port: int) -> None:
-    """A refused connection, HTML and foreign JSON each have an error that says so."""
     app = web.Application()
 
     async def page(_: web.Request) -> web.Response:
@@ -157,7 +151,7 @@ async def test_the_client_distinguishes_no_server_from_a_foreign_one(unused_tcp_
 
 
 async def test_an_unknown_request_field_is_refused() -> None:
-    """``node`` for ``nodes`` would bring an image to all of them."""
+    """``node`` instead of ``nodes`` would preheat on all nodes."""
     body = {"image": "nginx", "node": "seeders"}
     async with (
         api() as url,
@@ -194,15 +188,14 @@ async def ask(
 
 
 async def test_the_token_is_required_except_for_health_and_readiness() -> None:
-    """Everything but health and readiness; the problem says how."""
     async with guarded_api("s3cret") as (url, source):
-        async with ApiClient(url) as stranger:
+        async with ApiClient(url) as anonymous:
             with pytest.raises(
                 ApiRefused, match="answered 401: this API needs its token"
             ) as caught:
-                await stranger.status()
+                await anonymous.status()
             assert caught.value.status == 401
-            assert await stranger.ready() == Readiness(ready=True, reasons=())
+            assert await anonymous.ready() == Readiness(ready=True, reasons=())
         async with ApiClient(url, token="s3cret") as client:
             assert await client.status() == STATUS
             assert (await client.ready()).problems == tuple(source.warnings)
@@ -214,7 +207,6 @@ async def test_the_token_is_required_except_for_health_and_readiness() -> None:
     "shown", ["", "s3cret", "Bearer", "Bearer s3cre", "Bearer s3cret2", "Basic s3cret", "Bearer ä"]
 )
 async def test_a_wrong_token_is_refused(shown: str) -> None:
-    """Part of it, more than it, by another scheme, in other letters."""
     async with guarded_api("s3cret") as (url, _):
         status, problem = await ask(f"{url}/v1/status", headers={"Authorization": shown})
         assert (status, problem["title"]) == (401, "Unauthorized")
@@ -225,7 +217,7 @@ async def test_a_wrong_token_is_refused(shown: str) -> None:
     ["evil.example", "evil.example:43003", "127.0.0.1.evil.example", "10.0.0.1", "", "[::2]:1"],
 )
 async def test_without_a_token_only_loopback_names_are_accepted(host: str) -> None:
-    """A page's own name that was made to resolve to loopback gets nothing (DNS rebinding)."""
+    """This prevents DNS rebinding."""
     async with guarded_api() as (url, _):
         status, problem = await ask(f"{url}/v1/status", headers={"Host": host})
         assert status == 403
@@ -240,7 +232,6 @@ async def test_loopback_has_many_names(host: str) -> None:
 
 
 async def test_cross_origin_requests_are_refused() -> None:
-    """Their browser says where they are from; the API's own origin may ask."""
     async with guarded_api() as (url, source):
         own = {"Origin": url, "Content-Type": "application/json"}
         for origin in ("https://evil.example", "null", url.replace("127.0.0.1", "localhost")):
@@ -265,7 +256,6 @@ async def test_form_content_types_are_refused(content_type: str) -> None:
 
 @pytest.mark.parametrize("content", [None, b"", b"\n", b"two words\n", b"\xff\n", b"two\nlines"])
 def test_an_empty_token_file_is_an_error(tmp_path: Path, content: bytes | None) -> None:
-    """The error names the file."""
     path = tmp_path / "token"
     if content is not None:
         path.write_bytes(content)
@@ -274,7 +264,7 @@ def test_an_empty_token_file_is_an_error(tmp_path: Path, content: bytes | None) 
 
 
 def test_a_token_file_is_one_line(tmp_path: Path) -> None:
-    """With or without an end."""
+    """The final newline is optional."""
     path = tmp_path / "token"
     path.write_text("s3cret\n")
     assert read_token(path) == "s3cret"
@@ -310,7 +300,6 @@ class Naming(FixedNode):
 async def test_every_response_has_the_callers_request_id(
     method: str, path: str, status: int
 ) -> None:
-    """Of whatever route and outcome, event streams too."""
     app = build_api(FixedNode(), Metrics())
     async with (
         TestServer(app) as server,
@@ -321,7 +310,6 @@ async def test_every_response_has_the_callers_request_id(
 
 
 async def test_problem_header_and_context_share_the_request_id() -> None:
-    """The document, the header, and what parts find while they work for the request."""
     source = Naming()
     async with (
         TestServer(build_api(source, Metrics())) as server,
@@ -338,7 +326,6 @@ async def test_problem_header_and_context_share_the_request_id() -> None:
 
 
 async def test_an_unauthorized_response_has_a_request_id() -> None:
-    """Without the token, too."""
     app = build_api(FixedNode(), Metrics(), token="secret")
     async with (
         TestServer(app) as server,
@@ -388,7 +375,6 @@ async def through(app: web.Application) -> AsyncIterator[ApiClient]:
 
 
 async def test_requests_are_forwarded_to_another_node_unchanged() -> None:
-    """Documents, queries, bodies, refusals and metrics pass both ways."""
     source = FixedNode()
     async with through(build_api(source, Metrics())) as client:
         assert await client.status() == STATUS
@@ -424,7 +410,7 @@ class OneAgrees(OneOther):
 
 
 async def test_an_image_action_runs_on_all_nodes() -> None:
-    """Those that lack it do not count; a reason that several give is told once."""
+    """Nodes without the image are skipped. Equal errors are listed once."""
     app = build_api(FixedNode(), Metrics())
     async with before(app, kind=OneAgrees, node=SixMembers()) as client:
         found, missing = await client.images_everywhere("a/b")
@@ -436,7 +422,6 @@ async def test_an_image_action_runs_on_all_nodes() -> None:
 
 
 async def test_forwarded_events_are_not_buffered() -> None:
-    """A stream is not held back until it ends, which it does not."""
     events = EventLog()
     async with (
         through(build_api(FixedNode(), Metrics(), events=events)) as client,
@@ -449,7 +434,6 @@ NEWS = Event(kind="log", subject="", text="it rains")
 
 
 async def test_a_forwarded_request_needs_the_token_of_its_target() -> None:
-    """Who may not ask it there may not do so from here."""
     async with through(build_api(FixedNode(), Metrics(), token="secret")) as client:
         with pytest.raises(ApiRefused, match="needs its token") as caught:
             await client.status()
@@ -457,7 +441,6 @@ async def test_a_forwarded_request_needs_the_token_of_its_target() -> None:
 
 
 async def test_an_oversized_forwarded_response_is_aborted(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The client hears of it, and the node keeps nothing of it."""
     monkeypatch.setattr(forward, "MAX_RESPONSE_BYTES", 100_000)
 
     async def endless(request: web.Request) -> web.StreamResponse:
@@ -474,7 +457,6 @@ async def test_an_oversized_forwarded_response_is_aborted(monkeypatch: pytest.Mo
 
 
 async def test_an_unreachable_node_is_named_in_the_error(unused_tcp_port: int) -> None:
-    """By the name that it was asked by."""
     gone = URL(f"http://127.0.0.1:{unused_tcp_port}")
     async with aiohttp.ClientSession() as session:
         app = build_api(FixedNode(), Metrics(), ask_node=OneOther(session, gone).ask)

@@ -14,7 +14,6 @@ BLOB = Digest("sha256:" + "a" * 64)
 
 
 def test_a_peer_stays_listed_during_a_short_pause() -> None:
-    """A source that is between two segments is a source, at a rate that falls."""
     shares = PeerRates()
     assert shares.smooth(BLOB, {"10.0.0.1": 1000}, 0.0) == [("10.0.0.1", 1000)]
     ((host, rate),) = shares.smooth(BLOB, {}, 1.0)
@@ -23,7 +22,6 @@ def test_a_peer_stays_listed_during_a_short_pause() -> None:
 
 
 def test_an_idle_peer_is_removed() -> None:
-    """After some seconds without a byte it is no source."""
     shares = PeerRates()
     shares.smooth(BLOB, {"10.0.0.1": 1000, "10.0.0.2": 10}, 0.0)
     shares.smooth(BLOB, {"10.0.0.2": 10}, PEER_TTL_S)
@@ -32,7 +30,6 @@ def test_an_idle_peer_is_removed() -> None:
 
 
 def test_rates_do_not_depend_on_the_number_of_samples() -> None:
-    """Two looks in the same moment do not count twice, and the fastest is first."""
     shares = PeerRates()
     shares.smooth(BLOB, {"10.0.0.1": 1000, "10.0.0.2": 10}, 0.0)
     once = shares.smooth(BLOB, {"10.0.0.1": 0, "10.0.0.2": 4000}, 2.0)
@@ -41,7 +38,6 @@ def test_rates_do_not_depend_on_the_number_of_samples() -> None:
 
 
 def test_an_idle_blob_is_forgotten() -> None:
-    """A rate of long ago is not evened out with that of a new transfer."""
     shares = PeerRates()
     shares.smooth(BLOB, {"10.0.0.1": 1000}, 0.0)
     shares.forget_old(PEER_TTL_S + 1)
@@ -57,7 +53,6 @@ def pull(image: str, error: str = "") -> ImagePull:
 
 
 def test_a_failed_pull_is_reported_until_it_succeeds_or_expires() -> None:
-    """Or for ten minutes; the latest failure comes first."""
     now = [0.0]
     reports = PullReports(EventLog(), clock=lambda: now[0])
     reports.publish(pull("r/a:1", "404"))
@@ -76,7 +71,6 @@ def test_a_failed_pull_is_reported_until_it_succeeds_or_expires() -> None:
     ids=["client-gone", "signature"],
 )
 def test_disconnects_and_missing_signatures_are_not_reported(image: str, error: str) -> None:
-    """Clients hang up, and look for signatures that most images do not have."""
     reports = PullReports(EventLog())
     reports.publish(pull(image, error))
     assert reports.failed() == {}

@@ -37,12 +37,10 @@ async def problems(
 
 
 async def test_a_healthy_node_has_no_problems(tmp_path: Path) -> None:
-    """Nothing to tell is an empty list."""
     assert await problems(tmp_path) == []
 
 
 async def test_a_failed_essential_task_is_an_error(tmp_path: Path) -> None:
-    """Whatever else works: the node is not ready, and a restart is the way out."""
     token = failed_tasks.set({"consensus": "ValueError: broken"})
     (problem,) = await problems(tmp_path)
     failed_tasks.reset(token)
@@ -52,7 +50,6 @@ async def test_a_failed_essential_task_is_an_error(tmp_path: Path) -> None:
 
 
 async def test_a_full_disk_is_an_error(tmp_path: Path) -> None:
-    """With the directory, and the option that says what is full."""
     (problem,) = await problems(tmp_path, reserve=1 << 60)
     assert (problem.level, problem.subject) == ("error", "disk")
     assert str(tmp_path) in problem.remedy

@@ -19,7 +19,6 @@ from eagle_node.config.load import load
     ],
 )
 def test_the_bind_address_is_advertised_by_default(flags: dict[str, list[str]], host: str) -> None:
-    """Nobody reaches it at the others of its host; behind NAT it is told what to tell."""
     assert advertised_host(load(flags, file=None, environment={})) == host
 
 
@@ -34,7 +33,6 @@ def test_the_bind_address_is_advertised_by_default(flags: dict[str, list[str]], 
     ],
 )
 def test_a_missing_address_family_is_detected(own: str, others: str, missing: str) -> None:
-    """Loopback is where a host without an address says that it is: it tells nothing."""
     assert missing_family(own.split(), others.split()) == missing
 
 

@@ -25,7 +25,6 @@ LAYERS = ManifestContent(blobs=[BlobDescriptor(digest=LAYER, size=5)])
 
 
 def test_a_shared_blob_has_all_image_names_latest_first() -> None:
-    """Two images share a layer: neither hides the other; the latest is first."""
     images = KnownImages()
     images.record_pull(APP, "1.2", MANIFEST, LAYERS)
     images.record_pull(CHECKOUT, "7", MANIFEST, LAYERS)
@@ -46,7 +45,6 @@ def test_requests_by_digest_inherit_the_tag() -> None:
 
 
 def test_names_are_bounded() -> None:
-    """A base layer belongs to more images than anybody reads."""
     images = KnownImages()
     for number in range(50):
         images.record_pull(APP, f"1.{number}", MANIFEST, LAYERS)
@@ -55,7 +53,6 @@ def test_names_are_bounded() -> None:
 
 
 async def test_names_and_totals_survive_a_restart(tmp_path: Path) -> None:
-    """Two processes, one after the other: names are there, bytes add up, the start stays."""
     images, metrics = KnownImages(), Metrics()
     async with SavedState(tmp_path / "saved.sqlite", images, metrics) as saved:
         images.record_pull(APP, "1.2", MANIFEST, LAYERS)
@@ -132,7 +129,7 @@ async def rig(root: Path) -> AsyncIterator[Rig]:
 
 
 async def test_an_image_shows_its_cached_layers(tmp_path: Path) -> None:
-    """Layers are counted without the config; an image of which nothing is here is none."""
+    """The config is not a layer. An image without cached blobs is not listed."""
     async with rig(tmp_path) as node:
         node.images.record_pull(IMAGE, "1.2", digest_of(b"m"), named(BASE, TOP))
         assert await node.rows() == {}
@@ -155,7 +152,6 @@ async def test_an_image_shows_its_cached_layers(tmp_path: Path) -> None:
 
 
 async def test_node_counts_are_cached_and_optional(tmp_path: Path) -> None:
-    """Old numbers are asked for again; without trackers there are none, and the list comes."""
     async with rig(tmp_path) as node:
         node.images.record_pull(HUB, "1.27", digest_of(b"m"), named(TOP))
         await node.holds(CONFIG)
@@ -170,7 +166,6 @@ async def test_node_counts_are_cached_and_optional(tmp_path: Path) -> None:
 
 
 async def test_a_pinned_image_cannot_be_evicted(tmp_path: Path) -> None:
-    """Its short name does; until it is unpinned, nothing of it is evicted."""
     async with rig(tmp_path) as node:
         node.images.record_pull(HUB, "1.27", digest_of(b"m"), named(BASE, TOP))
         await node.holds(CONFIG, BASE, TOP)
@@ -186,7 +181,6 @@ async def test_a_pinned_image_cannot_be_evicted(tmp_path: Path) -> None:
 
 
 async def test_shared_layers_survive_unpin_and_evict(tmp_path: Path) -> None:
-    """Evicting and unpinning an image leave the layers that it shares."""
     async with rig(tmp_path) as node:
         node.images.record_pull(IMAGE, "1", digest_of(b"1"), named(BASE, TOP))
         node.images.record_pull(IMAGE, "2", digest_of(b"2"), named(BASE, OTHER, config=b"another"))
@@ -205,7 +199,7 @@ async def test_shared_layers_survive_unpin_and_evict(tmp_path: Path) -> None:
 
 
 async def test_a_tag_with_a_new_digest_replaces_its_image(tmp_path: Path) -> None:
-    """The layers of the old one do not count; two platforms of one index do together."""
+    """Platforms of one index add up."""
     async with rig(tmp_path) as node:
         node.images.record_pull(IMAGE, "main", digest_of(b"old"), named(BASE, TOP))
         index, amd, arm = (digest_of(each) for each in (b"index", b"amd", b"arm"))
@@ -219,7 +213,6 @@ async def test_a_tag_with_a_new_digest_replaces_its_image(tmp_path: Path) -> Non
 
 
 async def test_an_image_pulled_by_digest_is_named_by_it(tmp_path: Path) -> None:
-    """As Kubernetes pulls it where a digest is pinned."""
     async with rig(tmp_path) as node:
         digest = digest_of(b"m")
         node.images.record_pull(IMAGE, digest, digest, named(BASE))
@@ -228,7 +221,6 @@ async def test_an_image_pulled_by_digest_is_named_by_it(tmp_path: Path) -> None:
 
 
 async def test_an_unknown_image_is_refused_by_its_full_name(tmp_path: Path) -> None:
-    """By its full name, so that a wrong registry is seen."""
     async with rig(tmp_path) as node:
         with pytest.raises(ApiError, match=r"docker.io/library/redis:7 is not in the cache"):
             await node.cached.act("redis:7", "pin")

@@ -41,7 +41,6 @@ def holder(directory: Path) -> Iterator[subprocess.Popen[str]]:
 
 
 def test_the_error_names_the_process_that_holds_the_lock(tmp_path: Path) -> None:
-    """The error names the directory, the process and the flag."""
     with holder(tmp_path) as process, pytest.raises(StartError) as caught, lock_data_dir(tmp_path):
         pass
     message = str(caught.value)
@@ -51,7 +50,6 @@ def test_the_error_names_the_process_that_holds_the_lock(tmp_path: Path) -> None
 
 
 def test_a_killed_holder_leaves_no_lock(tmp_path: Path) -> None:
-    """The kernel lets go of the lock with the process."""
     with holder(tmp_path) as process:
         process.kill()
         process.wait()
@@ -77,7 +75,7 @@ def test_a_directory_that_cannot_be_used_names_the_flag(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("umask", [0o000, 0o022])
 def test_other_users_cannot_read_the_directory(tmp_path: Path, umask: int) -> None:
-    """Whatever the umask; nor what this process writes while it holds it."""
+    """This holds for any umask, and for new files."""
     directory, before = tmp_path / "data", os.umask(umask)
     try:
         with lock_data_dir(directory):
@@ -95,7 +93,7 @@ def test_other_users_cannot_read_the_directory(tmp_path: Path, umask: int) -> No
 def test_a_world_readable_directory_is_restricted_with_a_warning(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """With a word in the log; what an administrator has given to its group stays given."""
+    """Group permissions alone are kept."""
     tmp_path.chmod(0o755)
     with lock_data_dir(tmp_path):
         assert stat.S_IMODE(tmp_path.stat().st_mode) == 0o700

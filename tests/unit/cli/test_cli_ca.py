@@ -23,7 +23,6 @@ def outcome(
 def test_init_makes_a_ca_for_the_intercept_list(
     capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
-    """Each name and address on it, and says what comes next."""
     code, out, _ = outcome(
         capsys,
         tmp_path,
@@ -51,7 +50,6 @@ def test_init_takes_the_registries_of_the_configuration(
 
 
 def test_init_keeps_an_existing_ca(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
-    """Programs trust the one that is there."""
     outcome(capsys, tmp_path, "init", "--intercept-host", "ghcr.io")
     before = (tmp_path / FILE_NAME).read_bytes()
     code, _, err = outcome(capsys, tmp_path, "init", "--intercept-host", "quay.io")
@@ -76,7 +74,6 @@ def test_init_keeps_an_existing_ca(capsys: pytest.CaptureFixture[str], tmp_path:
 def test_missing_hosts_or_a_missing_ca_are_reported_with_a_remedy(
     capsys: pytest.CaptureFixture[str], tmp_path: Path, argv: tuple[str, ...], said: str
 ) -> None:
-    """With the way out, and nothing is made."""
     code, _, err = outcome(capsys, tmp_path, *argv)
     assert code == 2
     assert said in err
@@ -86,7 +83,6 @@ def test_missing_hosts_or_a_missing_ca_are_reported_with_a_remedy(
 def test_an_unconstrained_ca_needs_its_flag(
     capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
-    """And says so when it is shown."""
     outcome(capsys, tmp_path, "init", "--unconstrained")
     _, out, _ = outcome(capsys, tmp_path, "show")
     assert "any host" in out
@@ -109,7 +105,6 @@ def test_show_prints_a_certificate_and_no_key(
 def test_trust_by_hand_only_marks_the_ca_as_trusted(
     capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
-    """The node is told that others have done it; removing tells it the opposite."""
     outcome(capsys, tmp_path, "init", "--intercept-host", "ghcr.io")
     made = load(tmp_path / FILE_NAME)
     assert made is not None
@@ -125,6 +120,5 @@ def test_trust_by_hand_only_marks_the_ca_as_trusted(
 def test_removing_an_uninstalled_ca_changes_nothing(
     capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
-    """Changes nothing, and says so."""
     code, out, _ = outcome(capsys, tmp_path, "trust", "--remove")
     assert (code, out) == (0, "nothing was installed\n")

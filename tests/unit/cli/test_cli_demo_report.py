@@ -36,14 +36,12 @@ def test_a_correct_run_has_no_faults() -> None:
 
 
 def test_a_second_copy_from_the_registry_is_a_fault() -> None:
-    """The point of the program is that there is none."""
     assert faults(IMAGE, [RIGHT], {**SIZES, LAYER.digest: 3072}) == [
         f"the registry sent 1.50 copies of blob {LAYER.digest[7:19]}"
     ]
 
 
 def test_a_blob_that_the_registry_never_sent_is_a_fault() -> None:
-    """Bytes cannot have come from nowhere."""
     (fault,) = faults(IMAGE, [RIGHT], {LAYER.digest: 2048})
     assert "sent 0.00 copies" in fault
 
@@ -59,7 +57,6 @@ def test_missing_and_foreign_content_is_a_fault() -> None:
 
 
 def test_the_table_shows_each_node_and_the_total() -> None:
-    """People see where the bytes came from."""
     console = Console(file=io.StringIO(), width=100)
     other = replace(RIGHT, name="node 2", pulled=replace(RIGHT.pulled, seconds=2.5))
     with console.capture() as captured:

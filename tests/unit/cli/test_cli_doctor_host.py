@@ -56,7 +56,6 @@ def levels(findings: list[Finding], subject: str) -> list[Level]:
 
 
 def test_free_ports_are_one_finding(tmp_path: Path) -> None:
-    """All that is well takes one line."""
     (finding,) = check_ports(config(tmp_path), None)
     assert finding.level is Level.OK
     assert "(proxy)" in finding.text
@@ -65,7 +64,7 @@ def test_free_ports_are_one_finding(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("kind", [socket.SOCK_STREAM, socket.SOCK_DGRAM])
 def test_a_port_in_use_names_the_process_and_the_flag(tmp_path: Path, kind: int) -> None:
-    """Whoever holds a TCP port is named; gossip wants its port for datagrams too."""
+    """Gossip needs its port for UDP as well."""
     with socket.socket(type=kind) as taken:
         taken.bind(("127.0.0.1", 0))
         if kind == socket.SOCK_STREAM:
@@ -82,7 +81,6 @@ def test_a_port_in_use_names_the_process_and_the_flag(tmp_path: Path, kind: int)
 
 
 def test_the_configuration_decides_which_ports_are_checked(tmp_path: Path) -> None:
-    """A node that is proxy and peer opens no seeder's or tracker's port, unless it may be given."""
     base = config(tmp_path)
     lean = replace(base, roles=frozenset({Role.PROXY, Role.PEER}))
     assert {each.name for each in listeners(lean)} == {"proxy", "api", "swarm"}
@@ -94,7 +92,6 @@ def test_the_configuration_decides_which_ports_are_checked(tmp_path: Path) -> No
 
 
 def test_the_ports_of_a_running_node_are_compared_with_the_configuration(tmp_path: Path) -> None:
-    """Its ports are its own; where it listens elsewhere than asked about, that is told."""
     with lock_data_dir(tmp_path):
         (tmp_path / "ports.json").write_text('{"proxy": 4711, "api": 4712, "swarm": 0}')
         running = running_node(tmp_path)
@@ -110,7 +107,6 @@ def test_the_ports_of_a_running_node_are_compared_with_the_configuration(tmp_pat
 
 
 def test_the_data_directory_must_be_a_private_directory(tmp_path: Path) -> None:
-    """There or to be made is well; a file in its place, or one that all may write in, is not."""
     assert levels(check_data_dir(config(tmp_path)), "data") == [Level.OK]
     assert levels(check_data_dir(config(tmp_path / "a" / "b")), "data") == [Level.OK]
     (tmp_path / "file").write_text("")
@@ -121,7 +117,6 @@ def test_the_data_directory_must_be_a_private_directory(tmp_path: Path) -> None:
 
 
 def test_free_space_is_compared_with_reserve_and_cache_size(tmp_path: Path) -> None:
-    """A reserve larger than the disk leaves nothing; a cache larger than it will be smaller."""
     base = config(tmp_path)
     assert levels(check_data_dir(base), "disk")[-1] is Level.OK
     full = replace(base, cache_size=1 << 20, cache_reserve=1 << 60)
@@ -131,12 +126,10 @@ def test_free_space_is_compared_with_reserve_and_cache_size(tmp_path: Path) -> N
 
 
 def test_the_file_system_type_is_detected() -> None:
-    """The type is the kernel's word for the mount that a path is on."""
     assert file_system_of(Path("/proc/self")) == "proc"
 
 
 def test_file_limit_and_clock_give_one_finding_each() -> None:
-    """Whatever this machine's are, there is one finding each, with a remedy unless it is well."""
     for finding in (
         check_file_limit(None),
         check_file_limit(RunningNode(pid=1, ports={})),
@@ -146,7 +139,6 @@ def test_file_limit_and_clock_give_one_finding_each() -> None:
 
 
 def test_a_missing_or_world_readable_cluster_key_is_an_error(tmp_path: Path) -> None:
-    """A private one is shown by its id; an open one, or none at all, is an error."""
     path = tmp_path / "key"
     key = create_key_file(path)
     base = config(tmp_path)
@@ -176,7 +168,6 @@ def test_certificates_expire(tmp_path: Path, days: int, level: Level) -> None:
 
 
 def test_bad_certificate_and_secret_files_are_reported_by_path(tmp_path: Path) -> None:
-    """No PEM, not there, or open to everybody: each is told with its path."""
     (tmp_path / "ca.pem").write_text("no PEM")
     (tmp_path / "auth.json").write_text("{}")
     (tmp_path / "auth.json").chmod(0o644)
@@ -205,7 +196,6 @@ def test_bad_certificate_and_secret_files_are_reported_by_path(tmp_path: Path) -
 def test_a_foreign_advertised_address_is_a_warning(
     tmp_path: Path, address: str, level: list[Level]
 ) -> None:
-    """A typing error there keeps the others from ever reaching this node (RFC 5737, RFC 3849)."""
     given = replace(config(tmp_path), advertise=address)
     assert levels(check_advertised(given), "advertise") == level
 
@@ -216,7 +206,6 @@ def config_for(root: Path) -> Config:
 
 
 def test_the_blobs_of_a_readable_store_are_counted(tmp_path: Path) -> None:
-    """By what lies in it, not by what was verified: the node is not running."""
     blobs = tmp_path / STORE / "blobs" / "sha256"
     blobs.mkdir(parents=True)
     (blobs / ("0" * 64)).write_bytes(bytes(1 << 20))
@@ -227,7 +216,6 @@ def test_the_blobs_of_a_readable_store_are_counted(tmp_path: Path) -> None:
 
 
 def test_a_missing_store_is_reported_with_a_remedy(tmp_path: Path) -> None:
-    """Nothing is said where nobody wants blobs from there."""
     config = config_for(tmp_path / "none")
     (finding,) = check_content(config, None)
     assert finding.level is Level.WARNING

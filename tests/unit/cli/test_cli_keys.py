@@ -26,7 +26,7 @@ def outcome(capsys: pytest.CaptureFixture[str], *argv: object) -> tuple[int, str
 
 
 def test_generate_makes_a_private_file(capsys: pytest.CaptureFixture[str], path: Path) -> None:
-    """The new file loads, and only its owner can read it; its key's id is told, not the key."""
+    """It prints the key's id, never the key."""
     code, out, _ = outcome(capsys, "generate", path)
     key = load_key_file(path)
     assert code == 0
@@ -35,7 +35,6 @@ def test_generate_makes_a_private_file(capsys: pytest.CaptureFixture[str], path:
 
 
 def test_generate_keeps_an_existing_file(capsys: pytest.CaptureFixture[str], path: Path) -> None:
-    """Nodes out there may use the key that is there."""
     key = create_key_file(path)
     code, _, err = outcome(capsys, "generate", path)
     assert code == 2
@@ -56,7 +55,6 @@ def test_list_shows_ids_and_uses(capsys: pytest.CaptureFixture[str], path: Path)
 def test_a_rotation_leaves_only_the_new_key(
     capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
-    """Add, use, remove: in the end two nodes' files hold the new key and nothing else."""
     paths = tmp_path / "one", tmp_path / "two"
     old = create_key_file(paths[0])
     paths[1].write_text(paths[0].read_text())
@@ -77,7 +75,6 @@ def test_a_rotation_leaves_only_the_new_key(
 
 
 def test_the_key_in_use_is_not_removed(capsys: pytest.CaptureFixture[str], path: Path) -> None:
-    """The error says what to do before."""
     key = create_key_file(path)
     code, _, err = outcome(capsys, "remove", path, key.key_id())
     assert code == 2
@@ -97,7 +94,6 @@ def test_an_unknown_key_is_an_error(
 
 
 def test_adding_only_known_keys_is_an_error(capsys: pytest.CaptureFixture[str], path: Path) -> None:
-    """A file whose keys are all there adds nothing."""
     create_key_file(path)
     code, _, err = outcome(capsys, "add", path, "--from", path)
     assert code == 2
@@ -108,14 +104,12 @@ def test_adding_only_known_keys_is_an_error(capsys: pytest.CaptureFixture[str], 
 def test_a_missing_file_is_an_error(
     capsys: pytest.CaptureFixture[str], path: Path, action: str
 ) -> None:
-    """The error names the file."""
     code, _, err = outcome(capsys, action, path)
     assert code == 2
     assert f"cannot read {path}" in err
 
 
 def test_the_help_explains_rotation(capsys: pytest.CaptureFixture[str]) -> None:
-    """The steps are where an operator looks."""
     code, out, _ = outcome(capsys, "--help")
     assert code == 0
     assert "Rotate the key without an outage" in out
@@ -124,7 +118,6 @@ def test_the_help_explains_rotation(capsys: pytest.CaptureFixture[str]) -> None:
 def test_every_action_prints_key_ids_as_json(
     capsys: pytest.CaptureFixture[str], path: Path
 ) -> None:
-    """With --json the outcome is the file's keys by id, never a key."""
     assert outcome(capsys, "generate", path, "--json")[0] == 0
     code, out, _ = outcome(capsys, "add", path, "--json")
     ring = load_key_file(path).ring()

@@ -46,7 +46,6 @@ def outcome(capsys: pytest.CaptureFixture[str], *argv: str) -> tuple[int, str, s
 
 @pytest.mark.parametrize("form", ["version", "--version", "-V"])
 def test_the_version_is_one_line(capsys: pytest.CaptureFixture[str], form: str) -> None:
-    """The version is one line for people and scripts, however it is asked for."""
     assert outcome(capsys, form) == (0, f"eagle-node {__version__}\n", "")
 
 
@@ -76,19 +75,17 @@ def test_help_fits_a_terminal(
 
 @pytest.mark.parametrize("example", EXAMPLES)
 def test_the_examples_in_the_help_are_valid(example: str) -> None:
-    """What the help texts show can be typed."""
     parse_arguments(shlex.split(example)[1:])
 
 
 def test_help_of_run_names_every_option(capsys: pytest.CaptureFixture[str]) -> None:
-    """What can be configured can be read about."""
     _, out, _ = outcome(capsys, "run", "--help")
     assert [option.flag for option in OPTIONS.values() if f"  {option.flag} " not in out] == []
     assert "EAGLE_NODE_UPLOAD_LIMIT=50MB" in out
 
 
 @pytest.mark.parametrize(
-    ("argv", "told"),
+    ("argv", "expected"),
     [
         (["--foo"], "unknown argument --foo; see eagle-node --help"),
         (["help", "rn"], "'rn' is unknown; did you mean run?"),
@@ -107,14 +104,13 @@ def test_help_of_run_names_every_option(capsys: pytest.CaptureFixture[str]) -> N
     ],
 )
 def test_wrong_arguments_are_one_line_and_status_2(
-    capsys: pytest.CaptureFixture[str], argv: list[str], told: str
+    capsys: pytest.CaptureFixture[str], argv: list[str], expected: str
 ) -> None:
-    """A usage error is told in one line on standard error, with the way out."""
     code, out, err = outcome(capsys, *argv)
     assert (code, out) == (2, "")
     assert err.startswith("eagle-node: ")
     assert err.count("\n") == 1
-    assert told in err
+    assert expected in err
 
 
 def test_a_wrong_file_is_status_2(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:

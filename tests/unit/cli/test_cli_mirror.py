@@ -22,7 +22,6 @@ def outcome(capsys: pytest.CaptureFixture[str], *argv: str) -> tuple[int, str, s
 def test_a_dry_run_prints_a_diff_and_changes_nothing(
     capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
-    """What would change is shown, and nothing does."""
     argv = ("install", "--dry-run", "--root", str(tmp_path), "--runtime", "docker")
     code, out, _ = outcome(capsys, *argv)
     assert code == 0
@@ -46,7 +45,6 @@ def test_a_diff_shows_no_password(capsys: pytest.CaptureFixture[str], tmp_path: 
 def test_only_podman_accepts_a_registry_with_a_path(
     capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
-    """podman has tables for one; the other runtimes do not."""
     argv = ("install", "--root", str(tmp_path), "--registry", "docker.io/team", "--runtime")
     assert outcome(capsys, *argv, "podman")[0] == 0
     code, _, err = outcome(capsys, *argv, "podman", "--runtime", "containerd")
@@ -57,7 +55,6 @@ def test_only_podman_accepts_a_registry_with_a_path(
 def test_an_uneditable_file_fails_with_the_lines_to_add(
     capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
-    """Install fails, and check fails, with the lines that somebody has to write."""
     path = tmp_path / "etc/rancher/k3s/registries.yaml"
     path.parent.mkdir(parents=True)
     path.write_text("mirrors: {docker.io: {}}\n")
@@ -72,7 +69,6 @@ def test_an_uneditable_file_fails_with_the_lines_to_add(
 def test_later_commands_reuse_the_installed_proxy_url(
     capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
-    """The next commands have it from install, unless runtimes use several nodes."""
     root = ("--root", str(tmp_path))
     for runtime, port in (("docker", 5001), ("podman", 5002)):
         at = ("--proxy", f"http://127.0.0.1:{port}")
@@ -86,7 +82,7 @@ def test_later_commands_reuse_the_installed_proxy_url(
 
 
 def test_install_show_uninstall(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
-    """Each step tells what it did and what the runtimes still want."""
+    """Each prints its changes and the restarts that are needed."""
     (tmp_path / "etc/docker").mkdir(parents=True)
     (tmp_path / DAEMON).write_text("{}")
     root = (
@@ -124,7 +120,6 @@ def test_install_show_uninstall(capsys: pytest.CaptureFixture[str], tmp_path: Pa
 def test_each_action_prints_one_json_document(
     capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
-    """With --json each action prints one document."""
     root = ("--json", "--root", str(tmp_path), "--runtime", "podman")
     installed = json.loads(outcome(capsys, "install", "--registry", "ghcr.io", *root)[1])
     path = "/etc/containers/registries.conf.d/eagle-node.conf"
@@ -136,7 +131,7 @@ def test_each_action_prints_one_json_document(
 
 
 @pytest.mark.parametrize(
-    ("argv", "code", "told"),
+    ("argv", "code", "expected"),
     [
         (["install", "--runtime", "conatinerd"], 2, "did you mean containerd?"),
         (["install", "--runtime", "docker", "--registry", "a b"], 2, "--registry: 'a b' is not"),
@@ -147,19 +142,17 @@ def test_each_action_prints_one_json_document(
     ],
 )
 def test_an_error_is_one_line_with_a_remedy(
-    capsys: pytest.CaptureFixture[str], tmp_path: Path, argv: list[str], code: int, told: str
+    capsys: pytest.CaptureFixture[str], tmp_path: Path, argv: list[str], code: int, expected: str
 ) -> None:
-    """Errors name the culprit and the way out."""
     root = [] if "--root" in argv else ["--root", str(tmp_path)]
     found, out, err = outcome(capsys, *argv, *root)
     assert (found, out, err.count("\n")) == (code, "", 1)
-    assert told in err
+    assert expected in err
 
 
 def test_a_malformed_file_is_reported_and_unchanged(
     capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
-    """A malformed file is status 1, names itself, and is not touched."""
     (tmp_path / "etc/docker").mkdir(parents=True)
     (tmp_path / DAEMON).write_text("{oops")
     argv = ("install", "--root", str(tmp_path), "--runtime", "docker")

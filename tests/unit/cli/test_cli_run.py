@@ -49,7 +49,6 @@ def test_json_is_one_object() -> None:
 
 
 def test_log_lines_have_the_request_id() -> None:
-    """Lines written while a client is served carry its request's id."""
     token = request_id.set("ab12")
     try:
         assert " proxy.server [ab12] sent" in TextLines().format(record("sent"))
@@ -100,7 +99,7 @@ async def says(process: Process, word: str) -> None:
 async def test_a_duplicated_signal_counts_once(
     number: signal.Signals, status: int, stop_s: str, tmp_path: Path
 ) -> None:
-    """The single executable's loader passes on what its whole group has got: work ends in order."""
+    """The single executable's loader forwards the signal of its process group."""
     argv = [sys.executable, "-c", PROGRAM, stop_s]
     async with running(argv, log=tmp_path / "log") as process:
         await says(process, "working")
@@ -111,7 +110,6 @@ async def test_a_duplicated_signal_counts_once(
 
 
 async def test_a_later_signal_kills_a_hanging_process(tmp_path: Path) -> None:
-    """Whoever asks again is not left with a process that hangs."""
     argv = [sys.executable, "-c", PROGRAM, FOR_EVER]
     async with running(argv, log=tmp_path / "log") as process:
         await says(process, "working")

@@ -36,8 +36,7 @@ def printed(status: Status, readiness: Readiness = READY, *, members: int = 20) 
 
 
 async def test_the_screen_shows_readiness_and_savings() -> None:
-    """State, part saved, both amounts, the last pull and the cluster stand on one screen."""
-    told = printed(replace(await Fleet().status(), totals=None))
+    output = printed(replace(await Fleet().status(), totals=None))
     for text in (
         "● ready, up for 1 d 2 h",
         "92 % without the registry: 358.0 MiB of 389.0 MiB",
@@ -46,36 +45,33 @@ async def test_the_screen_shows_readiness_and_savings() -> None:
         "31.0 MiB from registries, 310.0 MiB from peers",
         "eu-1-web-0000 leads",
     ):
-        assert text in told
-    assert len(told.splitlines()) <= 30
+        assert text in output
+    assert len(output.splitlines()) <= 30
 
 
 async def test_an_unused_node_shows_no_savings() -> None:
-    """Nothing served is no part of anything."""
     fleet = Fleet()
     fleet.pulled = False
-    told = printed(await fleet.status())
-    assert "no client has pulled through this node" in told
-    assert "%" not in told
+    output = printed(await fleet.status())
+    assert "no client has pulled through this node" in output
+    assert "%" not in output
 
 
 async def test_problems_come_first_with_their_remedy() -> None:
-    """A node may be ready all the same; dead members come first among the members."""
     full = NodeProblem(level="error", subject="disk", text="the disk is full", remedy="make room")
     alone = NodeProblem(level="warning", subject="cluster", text="alone", remedy="correct --join")
     status = await Fleet().status()
-    told = printed(status, Readiness(ready=False, reasons=("…",), problems=(full, alone)))
-    assert "✖ not ready, up for" in told
+    output = printed(status, Readiness(ready=False, reasons=("…",), problems=(full, alone)))
+    assert "✖ not ready, up for" in output
     for text in ("✖ the disk is full", "→ make room", "▲ alone", "→ correct --join"):
-        assert text in told
-    told = printed(status, Readiness(ready=True, reasons=(), problems=(alone,)))
-    assert "▲ ready, with" in told
-    rows = told[told.index("member ") :].splitlines()[1:3]
+        assert text in output
+    output = printed(status, Readiness(ready=True, reasons=(), problems=(alone,)))
+    assert "▲ ready, with" in output
+    rows = output[output.index("member ") :].splitlines()[1:3]
     assert [row.split()[2] for row in rows] == ["dead", "suspect"]
 
 
 async def test_the_containerd_store_has_its_own_row() -> None:
-    """With what is still to be read."""
     store = ContainerdStatus(
         path="/var/lib/containerd", error="", blobs=12, bytes=3 << 30, unverified=2, corrupt=1
     )
@@ -84,7 +80,6 @@ async def test_the_containerd_store_has_its_own_row() -> None:
 
 
 async def test_ids_are_abbreviated_to_fit_80_columns() -> None:
-    """Their beginnings tell them apart; no column is cut at 80."""
     status = await Fleet().status()
     leader, other = (each * 32 for each in "ab")
     members = tuple(
@@ -92,22 +87,20 @@ async def test_ids_are_abbreviated_to_fit_80_columns() -> None:
         for each, made in zip(status.cluster.members, (leader, other), strict=False)
     )
     cluster = replace(status.cluster, members=members, leader=leader)
-    told = printed(replace(status, cluster=cluster))
-    assert "aaaaaaaaaaaa leads in term" in " ".join(told.split())
-    rows = told[told.index("member ") :]
+    output = printed(replace(status, cluster=cluster))
+    assert "aaaaaaaaaaaa leads in term" in " ".join(output.split())
+    rows = output[output.index("member ") :]
     assert rows.count("europe-west-1") == 2
     assert "…" not in rows
 
 
 async def test_a_long_member_list_is_truncated() -> None:
-    """Members beyond it are counted."""
-    told = printed(await Fleet(members=1000).status(), members=8)
-    assert "and 993 more" in told
-    assert len(told.splitlines()) <= 24
+    output = printed(await Fleet(members=1000).status(), members=8)
+    assert "and 993 more" in output
+    assert len(output.splitlines()) <= 24
 
 
 async def test_a_stale_screen_shows_its_age() -> None:
-    """While the node does not answer, the last screen stays, with its age above it."""
     console = Console(width=80, color_system=None)
     with console.capture() as captured:
         shown = screen(await Fleet().status(), READY, width=80, members=0)
@@ -123,32 +116,28 @@ async def test_a_stale_screen_shows_its_age() -> None:
 def test_bytes_from_cache_and_peers_count_as_saved(
     cache: int, peers: int, registry: int, rate: float | None
 ) -> None:
-    """Bytes from the cache and from peers, of all that clients got."""
     assert without_registry(ServedFrom(cache=cache, peers=peers, registry=registry)) == rate
 
 
-@pytest.mark.parametrize(("registry", "told"), [(1, "99 % without"), (10**9, "1 % without")])
-async def test_savings_are_never_rounded_to_0_or_100_percent(registry: int, told: str) -> None:
-    """One byte of a registry's is no 100 %, one byte saved no 0 %, and neither is rounded away."""
+@pytest.mark.parametrize(("registry", "expected"), [(1, "99 % without"), (10**9, "1 % without")])
+async def test_savings_are_never_rounded_to_0_or_100_percent(registry: int, expected: str) -> None:
     status = await Fleet().status()
     served = ServedFrom(cache=1_000_000 if registry == 1 else 1, peers=0, registry=registry)
     traffic = replace(status.traffic, served_from=served)
-    assert told in printed(replace(status, traffic=traffic, totals=None))
+    assert expected in printed(replace(status, traffic=traffic, totals=None))
 
 
 async def test_a_long_registry_name_wraps_and_keeps_the_bar() -> None:
-    """What is wrong with it wraps; no line is cut off at 80 columns."""
     name = "registry.of-a-long-name.in-a-long-domain.example:5000"
     reason = f"registry {name}: cannot connect: No route to host"
-    trouble = NodeProblem(level="warning", subject=name, text=reason, remedy="eagle-node doctor")
-    told = Readiness(ready=True, reasons=(), problems=(trouble,))
-    above = printed(await Fleet().status(), told, members=0)
+    problem = NodeProblem(level="warning", subject=name, text=reason, remedy="eagle-node doctor")
+    readiness = Readiness(ready=True, reasons=(), problems=(problem,))
+    above = printed(await Fleet().status(), readiness, members=0)
     assert "…" not in above
     assert above.count("registry.of-a-long-name") == 1
 
 
 async def test_the_leader_is_marked_on_its_own_line() -> None:
-    """By its name; a node that tells none, an older one, by the beginning of its id."""
     status = await Fleet().status()
     for name in ("web-1", ""):
         members = tuple(
@@ -156,29 +145,31 @@ async def test_the_leader_is_marked_on_its_own_line() -> None:
             for each in status.cluster.members
         )
         cluster = replace(status.cluster, members=members)
-        told = printed(replace(status, cluster=cluster))
-        marked = [line for line in told.splitlines() if line.startswith("★")]
+        output = printed(replace(status, cluster=cluster))
+        marked = [line for line in output.splitlines() if line.startswith("★")]
         assert len(marked) == 1
         assert (name or str(status.cluster.leader)[:8]) in marked[0]
-        assert f"{name or str(status.cluster.leader)[:12]} leads in term" in " ".join(told.split())
+        assert f"{name or str(status.cluster.leader)[:12]} leads in term" in " ".join(
+            output.split()
+        )
 
 
 @pytest.mark.parametrize(
-    ("readiness", "told"),
+    ("readiness", "expected"),
     [
         (READY, "roles are static"),
         (Readiness(ready=False, reasons=("looking for the cluster",)), "no leader"),
     ],
 )
-async def test_a_joining_node_does_not_show_static_roles(readiness: Readiness, told: str) -> None:
-    """Neither of them has a leader or a term; only the one without elections is ready."""
+async def test_a_joining_node_does_not_show_static_roles(
+    readiness: Readiness, expected: str
+) -> None:
     status = await Fleet().status()
     cluster = replace(status.cluster, leader=None, term=0, leases=())
-    assert told in printed(replace(status, cluster=cluster), readiness)
+    assert expected in printed(replace(status, cluster=cluster), readiness)
 
 
 async def test_saved_is_counted_from_the_first_start() -> None:
-    """A restart takes nothing away. Nodes that have left do not count; signs are explained."""
     status = await Fleet(members=3).status()
     moved = ServedFrom(cache=3 << 30, peers=0, registry=1 << 30)
     totals = Totals(
@@ -194,11 +185,11 @@ async def test_saved_is_counted_from_the_first_start() -> None:
         for each, state in zip(status.cluster.members, states, strict=True)
     )
     cluster = replace(status.cluster, members=members)
-    told = printed(replace(status, totals=totals, cluster=cluster))
-    assert "75 % without the registry: 3.0 GiB of 4.0 GiB, since 2026-01-02" in told
-    assert "5.0 GiB to peers" in told
-    assert ": 2 nodes;" in told
-    assert "◆ this node  ★ leader" in told
+    output = printed(replace(status, totals=totals, cluster=cluster))
+    assert "75 % without the registry: 3.0 GiB of 4.0 GiB, since 2026-01-02" in output
+    assert "5.0 GiB to peers" in output
+    assert ": 2 nodes;" in output
+    assert "◆ this node  ★ leader" in output
 
 
 GIB = 1 << 30
@@ -212,10 +203,7 @@ def text(shown: RenderableType, width: int = 120) -> str:
 
 
 def test_images_are_listed_as_runtimes_list_them() -> None:
-    """Name and tag apart; a digest is short; what is not known is a dash.
-
-    Of all nodes, each has a line.
-    """
+    """Name and tag are separate, digests are short, unknown values are dashes."""
     (tagged,) = IMAGES.images
     digest = "sha256:" + "ab" * 32
     rows = [
@@ -234,7 +222,6 @@ def test_images_are_listed_as_runtimes_list_them() -> None:
 
 
 def test_the_cluster_screen_lists_unhealthy_nodes_first() -> None:
-    """Nodes that are dead, then those with problems, then those that move most."""
     members = [
         MemberStatus(
             id=f"{n}", name=f"host-{n}", address=f"10.0.0.{n}", state=state, roles=(), zone="z"
@@ -250,8 +237,8 @@ def test_the_cluster_screen_lists_unhealthy_nodes_first() -> None:
         cache_used_bytes=GIB,
         cache_limit_bytes=4 * GIB,
     )
-    troubled = replace(quiet, id="1", errors=1, subject="disk", problem="the disk is full")
-    nodes = (quiet, troubled, replace(quiet, id="2", in_rate=5 << 20))
+    unhealthy = replace(quiet, id="1", errors=1, subject="disk", problem="the disk is full")
+    nodes = (quiet, unhealthy, replace(quiet, id="2", in_rate=5 << 20))
     cluster = replace(STATUS.cluster, members=tuple(members))
     shown = text(cluster_screen(cluster, ClusterSummary(nodes=nodes, error="why"), rows=3))
     assert "3 alive, 1 dead" in shown

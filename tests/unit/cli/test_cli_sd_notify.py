@@ -26,7 +26,7 @@ def systemd(tmp_path: Path) -> Iterator[socket.socket]:
         yield made
 
 
-def told(systemd: socket.socket) -> list[str]:
+def received(systemd: socket.socket) -> list[str]:
     """What has arrived since the last call."""
     found = []
     while True:
@@ -41,32 +41,30 @@ def stand_still() -> None:
     time.sleep(2 * PATIENCE_S)
 
 
-async def next_told(systemd: socket.socket) -> str:
+async def next_message(systemd: socket.socket) -> str:
     """Wait for the next notification."""
     return (await asyncio.get_running_loop().sock_recv(systemd, 4096)).decode()
 
 
 async def test_watchdog_pings_stop_while_the_event_loop_is_blocked(systemd: socket.socket) -> None:
-    """They begin once the service is ready, and no thread sends them for a loop that is stuck."""
     own = {"NOTIFY_SOCKET": systemd.getsockname(), "WATCHDOG_USEC": USEC}
     manager = ServiceManager({**own, "WATCHDOG_PID": str(os.getpid())})
     manager.ready()
-    assert told(systemd) == ["READY=1", "WATCHDOG=1"]
+    assert received(systemd) == ["READY=1", "WATCHDOG=1"]
     async with asyncio.timeout(30):
-        assert [await next_told(systemd) for _ in range(2)] == ["WATCHDOG=1"] * 2
-    told(systemd)  # on a busy machine there may be one more by now
+        assert [await next_message(systemd) for _ in range(2)] == ["WATCHDOG=1"] * 2
+    received(systemd)  # on a busy machine there may be one more by now
     stand_still()
-    assert told(systemd) == []
+    assert received(systemd) == []
     manager.stopping()
-    assert told(systemd) == ["STOPPING=1"]
+    assert received(systemd) == ["STOPPING=1"]
 
 
 async def test_no_pings_are_sent_without_a_watchdog_for_this_process(
     systemd: socket.socket,
 ) -> None:
-    """Without a watchdog, or with another process's, only the start is told; else nothing."""
     for watchdog in ({}, {"WATCHDOG_USEC": USEC, "WATCHDOG_PID": "0"}):
         ServiceManager({"NOTIFY_SOCKET": systemd.getsockname(), **watchdog}).ready()
-        assert told(systemd) == ["READY=1"]
+        assert received(systemd) == ["READY=1"]
     ServiceManager({"WATCHDOG_USEC": USEC}).ready()
-    assert told(systemd) == []
+    assert received(systemd) == []

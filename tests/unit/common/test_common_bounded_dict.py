@@ -6,7 +6,7 @@ from eagle_node.common.values import BoundedDict
 
 
 def test_the_oldest_entry_is_evicted_first() -> None:
-    """To be set again, or moved to the end, is as good as to be new."""
+    """Setting a key again or moving it to the end renews it."""
     memory: BoundedDict[str, int] = BoundedDict(3)
     for number, name in enumerate("abc"):
         memory[name] = number

@@ -40,10 +40,10 @@ class Server:
 
 
 @asynccontextmanager
-async def serving(*, most: int = 100, wait_s: float = 60.0) -> AsyncIterator[Server]:
+async def serving(*, maximum: int = 100, wait_s: float = 60.0) -> AsyncIterator[Server]:
     """A server with these bounds."""
     listener = listen_tcp(Address("127.0.0.1", 0), flag="--test")
-    made, connections = Server(bound_address(listener).port), Connections(most, wait_s=wait_s)
+    made, connections = Server(bound_address(listener).port), Connections(maximum, wait_s=wait_s)
     server = HttpServer(made.answer, connections, streamed=False)
     async with TaskSet() as tasks:
         tasks.spawn(accept(listener, server, connections, None), name="listener")
@@ -66,8 +66,8 @@ async def is_answered(stream: Stream) -> bool:
 
 
 async def test_idle_connections_are_closed_to_admit_requests() -> None:
-    """However many say nothing, who asks is answered, and a long answer is not cut off."""
-    async with serving(most=8) as server:
+    """A long response is not interrupted."""
+    async with serving(maximum=8) as server:
         slow = await server.dial(GET % b"slow")
         await server.asked.wait()
         silent = [await server.dial(b"GET / HT") for _ in range(40)]
@@ -80,7 +80,6 @@ async def test_idle_connections_are_closed_to_admit_requests() -> None:
 
 
 async def test_incomplete_requests_and_idle_connections_time_out() -> None:
-    """Nothing, half a head, and half a body end; so does a connection that is not used again."""
     half = b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 9\r\n\r\nabc"
     async with serving(wait_s=0.3) as server:
         slow = await server.dial(GET % b"slow")
@@ -95,7 +94,7 @@ async def test_incomplete_requests_and_idle_connections_time_out() -> None:
 
 
 async def test_a_host_with_many_connections_closes_its_own() -> None:
-    """Others that wait between two requests keep theirs."""
+    """Idle connections of other hosts stay open."""
     connections, ended = Connections(8), list[str]()
     for number in range(4):
         connections.opened(f"other-{number}", "192.0.2.1", lambda: ended.append("other"))

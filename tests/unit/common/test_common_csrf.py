@@ -31,7 +31,6 @@ def refused(
     ],
 )
 def test_loopback_accepts_its_names_on_any_port(host: str) -> None:
-    """On any port, and by the name that it was given."""
     assert not refused(("mirror.corp",), host=host)
 
 
@@ -43,14 +42,14 @@ def test_loopback_accepts_its_names_on_any_port(host: str) -> None:
     ],
 )
 def test_loopback_refuses_other_host_names(host: str) -> None:
-    """A page's name can be made to resolve to loopback; elsewhere every name may be right."""
+    """This prevents DNS rebinding. Other listeners accept any name."""
     assert refused(host=host)
     assert not refused(None, host=host)
 
 
 @pytest.mark.parametrize("host", ["pages.example:43002", "mirror.corp", "10.0.0.1.pages.example"])
 def test_browsers_cannot_use_a_node_by_host_name(host: str) -> None:
-    """Its browser says no more than that it is one; registry clients may use every name."""
+    """Registry clients can."""
     assert refused(None, host=host, accept_language="en")
     assert refused(None, host=host, accept_language="")
     assert not refused(None, host=host)
@@ -66,7 +65,7 @@ def test_programs_are_served() -> None:
 
 @pytest.mark.parametrize("names", [(), None])
 def test_cross_site_requests_are_refused(names: tuple[str, ...] | None) -> None:
-    """Whichever way their browser tells; another port of the same host is another site."""
+    """Another port of the same host counts as another site."""
     for site in ("cross-site", "same-site"):
         assert refused(names, host=OWN, sec_fetch_site=site)
         assert refused(names, host=OWN, sec_fetch_site=site, has_pages=True)
@@ -76,7 +75,6 @@ def test_cross_site_requests_are_refused(names: tuple[str, ...] | None) -> None:
 
 
 def test_a_server_with_pages_allows_its_own_origin_and_links() -> None:
-    """And who follows a link of another site; that is no way to send anything."""
     own = {"Host": OWN, "Origin": f"http://{OWN}", "Sec-Fetch-Site": "same-origin"}
     assert csrf_error("POST", own, names=())
     assert not csrf_error("POST", own, names=(), has_pages=True)
@@ -87,7 +85,6 @@ def test_a_server_with_pages_allows_its_own_origin_and_links() -> None:
 
 
 def test_json_media_types_exclude_those_of_forms() -> None:
-    """Those that a form can send are none."""
     for kind in ("application/json", "Application/JSON; charset=utf-8"):
         assert is_json(kind)
     assert is_json("application/vnd.docker.distribution.events.v2+json")

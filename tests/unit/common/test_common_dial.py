@@ -40,7 +40,6 @@ def test_restricted_addresses_are_known_in_every_form() -> None:
 
 
 def test_the_ip_filter_ranges_match_the_restricted_addresses() -> None:
-    """libtorrent is given them; none overlaps the next."""
     ranges = [tuple(map(ipaddress.ip_address, each)) for each in restricted_ranges()]
     for one, other in pairwise(ranges):
         assert one[0].version != other[0].version or int(one[1]) < int(other[0])
@@ -50,7 +49,6 @@ def test_the_ip_filter_ranges_match_the_restricted_addresses() -> None:
 
 
 def test_loopback_peers_are_allowed_only_for_a_loopback_node() -> None:
-    """Whoever tells others that he is on loopback means their loopback."""
     for host in ("127.0.0.1", "::1", "0.0.0.0", "169.254.169.254"):
         assert not is_peer(host, "10.0.0.5")
     assert is_peer("127.0.0.1", "127.0.0.1")
@@ -59,7 +57,7 @@ def test_loopback_peers_are_allowed_only_for_a_loopback_node() -> None:
 
 
 def test_only_loopback_clients_count_as_this_host() -> None:
-    """Whatever the family of the listener; who has gone may have been anybody."""
+    """A closed connection counts as another host."""
     for near in (("127.0.0.1", 1), ("::1", 1, 0, 0), ("::ffff:127.0.0.1", 1, 0, 0)):
         assert NamedBy.peer(near) is NamedBy.THIS_HOST
     for far in (("10.0.0.5", 1), ("fe80::1%eth0", 1, 0, 2), ("", 0), None):
@@ -67,7 +65,6 @@ def test_only_loopback_clients_count_as_this_host() -> None:
 
 
 def test_other_hosts_cannot_reach_the_nodes_own_ports_through_it() -> None:
-    """By any address of its host, for other hosts; another service there is."""
     targets = DialPolicy(lambda: (43003,))
     targets.check(("127.0.0.1", 43003), NamedBy.THIS_HOST)
     targets.check(("192.0.2.1", 43003), NamedBy.ANOTHER_HOST)  # not this host's
@@ -76,7 +73,6 @@ def test_other_hosts_cannot_reach_the_nodes_own_ports_through_it() -> None:
 
 
 async def test_the_resolved_address_is_checked_in_every_notation() -> None:
-    """Every spelling that the system understands, as other hosts may send it."""
     served: list[asyncio.StreamWriter] = []
 
     async def serve(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

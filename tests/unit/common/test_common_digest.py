@@ -37,25 +37,21 @@ def test_a_digest_is_the_algorithm_and_the_hash_of_the_content() -> None:
     ],
 )
 def test_invalid_digests_are_refused(text: str) -> None:
-    """Nothing that could become another file name, or another key, gets through."""
     with pytest.raises(BadDigest, match="is not a digest"):
         parse_digest(text)
 
 
 def test_the_error_names_an_unsupported_algorithm() -> None:
-    """A well-formed digest of another algorithm is refused for what it is."""
     with pytest.raises(BadDigest, match="not supported"):
         parse_digest("sha512:" + "0" * 128)
 
 
 def test_the_error_truncates_a_long_string() -> None:
-    """Error texts stay short whatever a client sends."""
     with pytest.raises(BadDigest) as caught:
         parse_digest("x" * 100_000)
     assert len(str(caught.value)) < 200
 
 
 def test_a_colon_distinguishes_digests_from_tags() -> None:
-    """The colon tells digests from tags."""
     assert looks_like_digest("sha512:abc")
     assert not looks_like_digest("v1.2-rc_3")

@@ -24,7 +24,7 @@ SHORT_S = 0.05
 
 
 class Server:
-    """Answers when it is told to, and counts the questions."""
+    """Answers on demand, and counts the lookups."""
 
     def __init__(self) -> None:
         self.go = threading.Event()
@@ -49,7 +49,6 @@ def server() -> Iterator[Server]:
 
 
 async def test_concurrent_callers_share_one_lookup(server: Server) -> None:
-    """And anew for those who ask later."""
     resolver = Resolver(ask=server.ask)
     asking = [asyncio.create_task(resolver.addresses("r.test")) for _ in range(3)]
     await asyncio.sleep(0)
@@ -62,21 +61,19 @@ async def test_concurrent_callers_share_one_lookup(server: Server) -> None:
 
 @pytest.mark.parametrize("literal", ["192.0.2.7", "2001:db8::7", "::1"])
 async def test_an_ip_literal_needs_no_lookup(server: Server, literal: str) -> None:
-    """It is its own."""
     [(_, where)] = await Resolver(ask=server.ask).addresses(literal)
     assert where[0] == literal
     assert server.asked == []
 
 
 async def test_a_slow_lookup_times_out_and_serves_the_next_caller(server: Server) -> None:
-    """The error names the host and who does not answer; a late answer serves the next."""
     resolver = Resolver(timeout_s=SHORT_S, ask=server.ask)
     for _ in range(2):
         with pytest.raises(DnsTimeout) as caught:
             await resolver.addresses("r.test")
-    told = str(caught.value)
-    assert told == f"host name r.test cannot be looked up: no answer from {dns_servers()}"
-    assert "/etc/resolv.conf" in told
+    reported = str(caught.value)
+    assert reported == f"host name r.test cannot be looked up: no answer from {dns_servers()}"
+    assert "/etc/resolv.conf" in reported
     server.go.set()
 
     async def has_ended() -> bool:
@@ -89,7 +86,6 @@ async def test_a_slow_lookup_times_out_and_serves_the_next_caller(server: Server
 
 
 async def test_a_late_result_expires(server: Server) -> None:
-    """Addresses change."""
     now = 10.0
     resolver = Resolver(timeout_s=SHORT_S, ask=server.ask, clock=lambda: now)
     with pytest.raises(DnsTimeout):
@@ -125,7 +121,6 @@ async def test_the_number_of_lookups_is_bounded(server: Server) -> None:
 async def test_an_unknown_name_and_a_timeout_are_different_errors(
     server: Server, number: int, kind: type[DnsError], said: str
 ) -> None:
-    """One is certain, after the other it is worth asking again."""
     server.error = socket.gaierror(number, "why")
     server.go.set()
     error = await _error(Resolver(ask=server.ask), "r.test")
@@ -134,7 +129,7 @@ async def test_an_unknown_name_and_a_timeout_are_different_errors(
 
 
 async def test_an_invalid_name_does_not_resolve() -> None:
-    """A label of 64 characters cannot be asked for."""
+    """A label has at most 63 characters."""
     error = await _error(Resolver(), f"{'a' * 64}.test")
     assert type(error) is DnsError
 

@@ -58,12 +58,12 @@ def test_examples_name_labels_that_exist() -> None:
 
 def test_every_metric_is_documented() -> None:
     """The table of the documentation is that of the program."""
-    told = (MONITORING / "README.md").read_text()
-    assert re.findall(r"^\| `eagle_.*$", told, re.MULTILINE) == list(rows())
+    reported = (MONITORING / "README.md").read_text()
+    assert re.findall(r"^\| `eagle_.*$", reported, re.MULTILINE) == list(rows())
 
 
 def test_alerts_say_what_to_do() -> None:
-    """Each has a severity, a summary and a way on."""
+    """Each has a severity, a summary and a remedy."""
     alerts = yaml.safe_load((MONITORING / "alerts.yml").read_text())
     for group in alerts["groups"]:
         for rule in group["rules"]:
@@ -88,5 +88,5 @@ def test_panels_do_not_overlap() -> None:
 
 
 def test_a_scrape_has_no_creation_times() -> None:
-    """A gauge beside each counter and histogram would double what is stored, and tells nothing."""
+    """They would double the number of series."""
     assert not [name for name in exposed() if name.endswith("_created")]

@@ -30,7 +30,6 @@ PROMETHEUS_3 = (
     ],
 )
 def test_openmetrics_is_sent_only_if_preferred(accept: str, chosen: Format) -> None:
-    """Browsers, curl, old scrapers, and those whose header is nonsense, get text."""
     assert choose_format(accept) is chosen
 
 
@@ -39,19 +38,17 @@ def test_openmetrics_is_sent_only_if_preferred(accept: str, chosen: Format) -> N
     [("", False), ("deflate, GZIP;q=0.5", True), ("gzip;q=0, *", False), ("*", True)],
 )
 def test_gzip_is_used_only_if_accepted(header: str, *, accepted: bool) -> None:
-    """A weight of 0 is a no."""
     assert accepts_gzip(header) is accepted
 
 
 def test_both_formats_have_the_same_samples() -> None:
-    """Every sample of the text stands in OpenMetrics, with its labels and value."""
     metrics = Metrics()
     metrics.served("peers", 7)
     metrics.first_byte_seconds.observe(0.2)
     openmetrics = metrics.exposition(Format.OPENMETRICS).decode()
     assert openmetrics.endswith("# EOF\n")
 
-    def told(families: object) -> dict[tuple[str, str], float]:
+    def reported(families: object) -> dict[tuple[str, str], float]:
         return {
             (sample.name, str(sorted(sample.labels.items()))): sample.value
             for family in families  # type: ignore[attr-defined]
@@ -59,4 +56,4 @@ def test_both_formats_have_the_same_samples() -> None:
         }
 
     families = text_string_to_metric_families(openmetrics)  # type: ignore[no-untyped-call]
-    assert told(text_families(metrics.exposition(Format.TEXT).decode())) == told(families)
+    assert reported(text_families(metrics.exposition(Format.TEXT).decode())) == reported(families)

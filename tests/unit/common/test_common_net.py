@@ -66,7 +66,6 @@ def test_an_address_is_a_host_and_a_port(text: str, host: str, port: int) -> Non
     ],
 )
 def test_invalid_addresses_are_refused(text: str) -> None:
-    """A URL, a path or a typing error is refused before anybody dials it."""
     with pytest.raises(ValueError):
         parse_address(text, default_port=None)
 
@@ -85,14 +84,12 @@ def taken() -> Iterator[Address]:
 
 
 def test_a_port_in_use_names_the_address_and_the_flag(taken: Address) -> None:
-    """The error says what is in the way and which flag leads out."""
     with pytest.raises(StartError, match=rf"{taken}.*--proxy-listen"):
         listen_tcp(taken, flag="--proxy-listen")
 
 
 @pytest.mark.parametrize("host", ["no-such-host.invalid", "a..b", "x" * 70])
 def test_a_host_that_does_not_resolve_names_the_flag(host: str) -> None:
-    """Names that no resolver takes are a start error like any other."""
     with pytest.raises(StartError, match="--api-listen"):
         listen_tcp(Address(host, 0), flag="--api-listen")
 
@@ -106,7 +103,6 @@ def test_port_zero_takes_a_free_port() -> None:
 
 
 def test_the_ipv6_wildcard_accepts_ipv4_too() -> None:
-    """``[::]`` is every interface of both families; callers have the addresses that they know."""
     with (
         listen_tcp(Address("::", 0), flag="--x") as listener,
         socket.create_connection(("127.0.0.1", bound_address(listener).port)) as caller,
@@ -118,7 +114,6 @@ def test_the_ipv6_wildcard_accepts_ipv4_too() -> None:
 
 
 def test_loopback_is_recognized_by_address_and_by_name() -> None:
-    """Only these may be listened on without being told to."""
     assert all(map(is_loopback, ["127.0.0.1", "127.1.2.3", "::1", "localhost"]))
     assert is_loopback("::ffff:127.0.0.1")
     assert not any(map(is_loopback, ["0.0.0.0", "::", "192.0.2.1", "localhost.example"]))
@@ -132,13 +127,11 @@ def test_loopback_is_recognized_by_address_and_by_name() -> None:
     ],
 )
 def test_loopback_names_are_host_local(name: str) -> None:
-    """What a host calls so is itself."""
     assert is_host_local(name)
 
 
 @pytest.mark.parametrize("name", ["localhost.example", "docker.io", "10.0.0.1:5000", "[fd::1]"])
 def test_other_names_are_not_host_local(name: str) -> None:
-    """Also where one of the hosts is that machine."""
     assert not is_host_local(name)
 
 
@@ -148,7 +141,6 @@ def test_the_route_to_loopback_starts_at_loopback() -> None:
 
 
 def test_a_foreign_bind_address_is_not_reported_as_port_in_use() -> None:
-    """The error says what is wrong instead of having somebody stopped (RFC 5737: TEST-NET-1)."""
     with pytest.raises(StartError, match=r"no address 192\.0\.2\.77; .*--proxy-listen"):
         listen_tcp(Address("192.0.2.77", 0), flag="--proxy-listen")
 
@@ -166,5 +158,4 @@ def test_a_foreign_bind_address_is_not_reported_as_port_in_use() -> None:
     ],
 )
 def test_a_connection_error_has_the_system_message(error: Exception, words: str) -> None:
-    """Not in those of a library, which name its own parameters."""
     assert error_text(error) == words

@@ -21,7 +21,6 @@ async def _works() -> int:
 async def test_failure_and_recovery_are_logged_once(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """Not with each use; what cannot be read is not found."""
     memory = OptionalStore("manifests")
     with caplog.at_level(logging.INFO, "eagle_node.common"):
         found = [await memory.attempt(use()) for use in (_works, _fails, _fails, _works, _works)]

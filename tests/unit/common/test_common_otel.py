@@ -48,12 +48,12 @@ def test_the_trace_context_is_propagated() -> None:
     headers = {"traceparent": f"00-{TRACE}-{CALLER}-01", "tracestate": "rojo=1"}
     request = tracer.serve("request", headers, {})
     child = request.child("ask", "client", {})
-    told = child.headers()
+    output = child.headers()
     child.end()
     request.end()
     below, above = kept.get_finished_spans()
     assert below.context is not None
-    assert told == {
+    assert output == {
         "traceparent": f"00-{TRACE}-{below.context.span_id:016x}-01",
         "tracestate": "rojo=1",
     }
@@ -62,7 +62,6 @@ def test_the_trace_context_is_propagated() -> None:
 
 
 def test_an_unsampled_trace_is_propagated_but_not_recorded() -> None:
-    """And the next process hears so."""
     tracer, kept = rig()
     request = tracer.serve("request", {"traceparent": f"00-{TRACE}-{CALLER}-00"}, {})
     assert request.headers()["traceparent"].endswith("-00")
@@ -71,7 +70,7 @@ def test_an_unsampled_trace_is_propagated_but_not_recorded() -> None:
 
 
 @pytest.mark.parametrize(
-    ("error", "status", "text", "told"),
+    ("error", "status", "text", "expected"),
     [
         (Unavailable("registry a: silent"), StatusCode.ERROR, "registry a: silent", "Unavailable"),
         (OSError("/secret/place"), StatusCode.ERROR, None, "OSError"),
@@ -79,9 +78,9 @@ def test_an_unsampled_trace_is_propagated_but_not_recorded() -> None:
     ],
 )
 def test_only_expected_errors_are_recorded_with_their_message(
-    error: BaseException, status: StatusCode, text: str | None, told: str | None
+    error: BaseException, status: StatusCode, text: str | None, expected: str | None
 ) -> None:
-    """Errors that are fit to be shown are; of others the kind; being cancelled is no failure."""
+    """Cancellation is not an error."""
     tracer, kept = rig()
     request = tracer.serve("request", {}, {})
     request.fail(error)
@@ -89,5 +88,5 @@ def test_only_expected_errors_are_recorded_with_their_message(
     (recorded,) = kept.get_finished_spans()
     assert recorded.attributes is not None
     assert (recorded.status.status_code, recorded.status.description) == (status, text)
-    assert recorded.attributes.get("error.type") == told
-    assert ("eagle.cancelled" in recorded.attributes) == (told is None)
+    assert recorded.attributes.get("error.type") == expected
+    assert ("eagle.cancelled" in recorded.attributes) == (expected is None)

@@ -97,12 +97,10 @@ def test_a_malformed_header_is_ignored(header: str | None) -> None:
 def test_ranges_keep_their_order_and_only_overlaps_are_merged(
     header: str, expected: list[tuple[int, int]]
 ) -> None:
-    """In the order asked; only what overlaps is joined, what lies beyond the end is passed over."""
     assert resolve_ranges(header, 3000) == tuple(ByteRange(*each) for each in expected)
 
 
 def test_the_number_of_ranges_is_bounded() -> None:
-    """A server that takes lists of any length can be made to work without end."""
     many = [f"{2 * n}-{2 * n}" for n in range(MAX_RANGES + 1)]
     assert len(resolve_ranges("bytes=" + ",".join(many[1:]), 3000) or ()) == MAX_RANGES
     with pytest.raises(TooManyRanges):
@@ -111,7 +109,6 @@ def test_the_number_of_ranges_is_bounded() -> None:
 
 @pytest.mark.parametrize("header", ["bytes=0-1,3-4", "bytes=" + "0-0,9-9," * MAX_RANGES])
 def test_a_single_range_server_ignores_a_list(header: str) -> None:
-    """The whole is a correct answer to it."""
     assert resolve_range(header, 3000) is None
 
 

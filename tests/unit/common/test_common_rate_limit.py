@@ -43,7 +43,6 @@ def test_the_rate_holds_for_any_number_of_callers(takers: int) -> None:
 
 
 def test_callers_are_served_in_fifo_order() -> None:
-    """Nobody overtakes, and a large taker does not starve small ones."""
 
     async def scenario(budget: RateLimit, _: Callable[[], float]) -> None:
         served: list[str] = []
@@ -59,7 +58,6 @@ def test_callers_are_served_in_fifo_order() -> None:
 
 
 def test_busy_callers_get_equal_rates() -> None:
-    """First come, first served makes equal chunks equal rates."""
 
     async def scenario(budget: RateLimit, clock: Callable[[], float]) -> None:
         counts = [0] * 4
@@ -76,7 +74,6 @@ def test_busy_callers_get_equal_rates() -> None:
 
 
 def test_charged_bytes_delay_the_next_caller() -> None:
-    """What moved elsewhere is a debt: the next taker waits until it is paid."""
 
     async def scenario(budget: RateLimit, clock: Callable[[], float]) -> None:
         budget.charge(RATE)
@@ -87,7 +84,7 @@ def test_charged_bytes_delay_the_next_caller() -> None:
 
 
 def test_the_deficit_from_charges_is_bounded() -> None:
-    """Traffic that is a little over the rate for an hour delays a taker by seconds only."""
+    """An hour slightly above the rate delays a caller by seconds only."""
 
     async def scenario(budget: RateLimit, clock: Callable[[], float]) -> None:
         for _ in range(4 * 3600):
@@ -126,7 +123,6 @@ def test_a_rate_of_zero_is_no_limit() -> None:
 
 
 def test_removing_the_limit_wakes_waiting_callers() -> None:
-    """A new rate counts for takers that wait already, within a second."""
 
     async def scenario(budget: RateLimit, clock: Callable[[], float]) -> None:
         waiting = asyncio.create_task(budget.take(1000 * RATE))
@@ -141,7 +137,6 @@ def test_removing_the_limit_wakes_waiting_callers() -> None:
 
 
 def test_a_cancelled_caller_does_not_block_the_next() -> None:
-    """The turn is handed on, and nobody is counted as waiting."""
 
     async def scenario(budget: RateLimit, _: Callable[[], float]) -> None:
         first = asyncio.create_task(budget.take(2 * RATE))

@@ -65,7 +65,6 @@ def file(tmp_path: Path, content: bytes) -> BinaryIO:
 async def test_a_file_range_keeps_its_order_with_buffered_writes(
     file: BinaryIO, content: bytes
 ) -> None:
-    """Bytes that wait in the transport come first, however many; so do those written afterwards."""
     before = bytes(7 << 20)
 
     async def answer(transport: asyncio.Transport) -> None:
@@ -81,7 +80,6 @@ async def test_a_file_range_keeps_its_order_with_buffered_writes(
 
 
 async def test_a_short_file_returns_a_short_count(file: BinaryIO, content: bytes) -> None:
-    """The caller sees it in the count; nothing is made up."""
 
     async def answer(transport: asyncio.Transport) -> None:
         assert await send_file(transport, file, len(content) - 10, 1 << 20) == 10
@@ -95,7 +93,6 @@ async def test_a_short_file_returns_a_short_count(file: BinaryIO, content: bytes
 async def test_small_ranges_arrive_completely_through_a_full_socket(
     file: BinaryIO, content: bytes
 ) -> None:
-    """Each is sent at once as far as there is room, and the rest when there is."""
 
     async def answer(transport: asyncio.Transport) -> None:
         for start in range(0, len(content), 60_000):
@@ -108,7 +105,6 @@ async def test_small_ranges_arrive_completely_through_a_full_socket(
 
 
 async def test_a_disconnect_ends_a_blocked_transfer(file: BinaryIO, content: bytes) -> None:
-    """While its buffers were full."""
     ended: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
 
     async def answer(transport: asyncio.Transport) -> None:

@@ -34,7 +34,6 @@ class Work:
 
 
 async def test_concurrent_callers_share_one_result() -> None:
-    """Work under way is joined; once it has ended, it is done anew."""
     flights: SingleFlight[str, int] = SingleFlight("test")
     work = Work()
     async with asyncio.TaskGroup() as group:
@@ -46,7 +45,6 @@ async def test_concurrent_callers_share_one_result() -> None:
 
 
 async def test_different_keys_run_separately() -> None:
-    """Nothing is shared between keys."""
     flights: SingleFlight[str, int] = SingleFlight("test")
     work = Work()
     work.release.set()
@@ -68,7 +66,6 @@ async def test_an_error_reaches_every_caller() -> None:
 
 
 async def test_cancelling_one_caller_does_not_affect_the_others() -> None:
-    """Work lives as long as somebody waits for it."""
     flights: SingleFlight[str, int] = SingleFlight("test")
     work = Work()
     first = asyncio.create_task(flights.run("key", work))
@@ -81,7 +78,6 @@ async def test_cancelling_one_caller_does_not_affect_the_others() -> None:
 
 
 async def test_cancelling_the_last_caller_cancels_the_work() -> None:
-    """Work that nobody waits for is cancelled, and a later caller starts anew."""
     flights: SingleFlight[str, int] = SingleFlight("test")
     work = Work()
     only = asyncio.create_task(flights.run("key", work))

@@ -56,7 +56,6 @@ def test_units_count_by_1024_unless_written_with_a_plain_b(text: str, count: int
     ],
 )
 def test_an_invalid_size_is_refused_with_the_accepted_forms(text: str) -> None:
-    """Garbage and absurd numbers are a `ValueError` that shows how to write it."""
     with pytest.raises(ValueError, match="50MiB"):
         parse_size(text)
 
@@ -72,7 +71,6 @@ def test_an_invalid_size_is_refused_with_the_accepted_forms(text: str) -> None:
     ],
 )
 def test_sizes_are_shown_in_binary_units(count: int, text: str) -> None:
-    """People read one decimal and a binary unit."""
     assert format_size(count) == text
 
 
@@ -90,6 +88,5 @@ def test_sizes_are_shown_in_binary_units(count: int, text: str) -> None:
     ],
 )
 def test_exact_sizes_round_trip(count: int, text: str) -> None:
-    """Exactly: what is shown can be given back."""
     assert format_exact_size(count) == text
     assert parse_size(text) == count

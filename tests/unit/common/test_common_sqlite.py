@@ -70,7 +70,6 @@ async def test_a_failed_migration_leaves_the_file_at_its_version(path: Path) -> 
 
 
 async def test_a_newer_file_is_refused_and_unchanged(path: Path) -> None:
-    """An older program says so and changes not a byte."""
     connection = sqlite3.connect(path)
     connection.execute("PRAGMA user_version = 7")
     connection.close()
@@ -82,20 +81,17 @@ async def test_a_newer_file_is_refused_and_unchanged(path: Path) -> None:
 
 @pytest.mark.parametrize("content", [b"no database at all, however long " * 100, b"x" * 8192])
 def test_a_file_that_is_not_a_database_is_a_start_error(path: Path, content: bytes) -> None:
-    """The error names the file and the way out."""
     path.write_bytes(content)
     with pytest.raises(StartError, match=r"test\.sqlite.*remove it"):
         asyncio.run(Database(path, (MAKE_FIRST,)).__aenter__())
 
 
 async def test_a_missing_directory_is_a_start_error(path: Path) -> None:
-    """SQLite cannot make directories."""
     with pytest.raises(StartError, match=r"test\.sqlite"):
         await Database(path / "missing" / "file", (MAKE_FIRST,)).__aenter__()
 
 
 async def test_corrupt_pages_raise_unavailable(path: Path) -> None:
-    """A header that is right does not make the rest so; users of the file get `Unavailable`."""
     async with Database(path, (MAKE_FIRST,)) as database:
         await database.write(insert(*range(5000)))
     with path.open("r+b") as file:
@@ -129,7 +125,6 @@ async def test_a_violated_constraint_leaves_nothing(path: Path) -> None:
 
 
 async def test_a_full_disk_raises_no_space(path: Path) -> None:
-    """SQLite rolls back by itself then; the error says what is full, and reading goes on."""
 
     def fill(connection: sqlite3.Connection) -> None:
         connection.execute("PRAGMA max_page_count = 8")
@@ -165,7 +160,6 @@ async def test_a_cancelled_writer_wrote_all_or_nothing(path: Path) -> None:
 
 
 async def test_without_a_path_the_database_is_in_memory() -> None:
-    """For tests, and for what needs not outlive the process."""
     async with Database(None, (MAKE_FIRST,)) as database:
         await database.write(insert(1))
         assert await database.read(values) == [1]

@@ -10,7 +10,6 @@ from eagle_node.common.tasks import TaskSet, background, failed_tasks, first_err
 
 
 async def test_leaving_the_block_cancels_and_awaits_all_tasks() -> None:
-    """No task of the set outlives its block."""
     ended: list[str] = []
 
     async def work(name: str) -> None:
@@ -28,7 +27,6 @@ async def test_leaving_the_block_cancels_and_awaits_all_tasks() -> None:
 
 
 async def test_a_task_spawned_during_cancellation_is_cancelled_too() -> None:
-    """What a dying task starts dies as well."""
     tasks = TaskSet()
     late: list[asyncio.Task[object]] = []
 
@@ -47,7 +45,6 @@ async def test_a_task_spawned_during_cancellation_is_cancelled_too() -> None:
 async def test_a_failure_is_logged_and_other_tasks_continue(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """The other tasks of the set go on."""
 
     async def fail() -> None:
         raise ValueError("broken")
@@ -62,7 +59,6 @@ async def test_a_failure_is_logged_and_other_tasks_continue(
 
 
 async def test_run_to_end_finishes_despite_cancellation() -> None:
-    """However often: he goes when it has ended."""
     may_end = asyncio.Event()
     ended = False
 
@@ -85,7 +81,6 @@ async def test_run_to_end_finishes_despite_cancellation() -> None:
 async def test_a_background_task_is_cancelled_with_its_block(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """Its result or its error is for who awaits it; nothing is logged."""
 
     async def fail() -> None:
         raise ValueError("broken")
@@ -102,14 +97,12 @@ async def test_a_background_task_is_cancelled_with_its_block(
 
 
 def test_the_first_leaf_of_nested_groups_is_found() -> None:
-    """Groups of groups hide one cause."""
     cause = ValueError("cause")
     nested = ExceptionGroup("outer", [ExceptionGroup("inner", [cause, TypeError()]), OSError()])
     assert first_error(nested) is cause
 
 
 async def test_only_failures_of_essential_tasks_are_recorded() -> None:
-    """Of others it is not: they do one job of many; nor is the end of a task that has done its."""
 
     async def fail() -> None:
         raise ValueError("broken")

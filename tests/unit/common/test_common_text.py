@@ -36,7 +36,7 @@ SECRET = "marked-s3cret"
     ],
 )
 def test_secrets_are_masked(text: str) -> None:
-    """In whole URLs, in parts of them, and in ones that are none."""
+    """In complete, partial and malformed URLs."""
     shown = without_secrets(text.format(SECRET))
     assert SECRET not in shown
     assert "***" in shown
@@ -56,7 +56,6 @@ def test_secrets_are_masked(text: str) -> None:
     ],
 )
 def test_text_without_secrets_is_unchanged(text: str) -> None:
-    """Or logs would tell nothing."""
     assert without_secrets(text) == text
 
 
@@ -67,7 +66,6 @@ def test_a_registered_secret_is_masked_everywhere() -> None:
 
 
 def test_errors_quote_no_secrets() -> None:
-    """Whoever raises them, and wherever their text ends."""
     text = f"cannot reach http://user:{SECRET}@host"
     for error in (UsageError(text), Denied(text, status=400, code="X")):
         assert str(error) == "cannot reach http://***@host"
@@ -77,7 +75,7 @@ def test_errors_quote_no_secrets() -> None:
     "piece", ["a:", "://", "?a=", "@", "://a:b", "%40", "%3a%2f%2fa:", "basic "]
 )
 def test_masking_is_linear(piece: str) -> None:
-    """In texts that somebody else makes: a second of CPU would stop a node for as long."""
+    """The input is untrusted, and masking runs on the event loop."""
     text = (piece * 20_000)[:20_000] + "@=Basic"
     before = time.process_time()
     without_secrets(text)
@@ -85,7 +83,7 @@ def test_masking_is_linear(piece: str) -> None:
 
 
 def test_control_characters_are_replaced() -> None:
-    """Neither control characters (C0, C1) nor ones that turn the direction or end a line."""
+    """C0, C1, bidirectional marks and line separators."""
     name = "a\x1b]0;b\x07\x9bc\u202ed\u2028e\nf"
     assert printable(name) == "a\ufffd]0;b\ufffd\ufffdc\ufffdd e f"
     assert escaped(name) == r"a\x1b]0;b\x07\x9bc\u202ed\u2028e\nf"

@@ -46,12 +46,11 @@ TARGETS = (HostTarget(address=Address("10.0.0.1", 7)), MdnsTarget())
     ],
 )
 def test_valid_values_are_parsed(kind: ValueType, text: str, value: object) -> None:
-    """Each kind reads the forms that its help promises."""
     assert kind.parse(text) == value
 
 
 @pytest.mark.parametrize(
-    ("kind", "text", "told"),
+    ("kind", "text", "expected"),
     [
         (JOIN, "", "dns:NAME[:PORT] or mdns"),
         (JOIN, "10.0.0.1:0", "invalid port 0"),
@@ -79,17 +78,15 @@ def test_valid_values_are_parsed(kind: ValueType, text: str, value: object) -> N
     ],
 )
 def test_invalid_values_are_refused_with_the_accepted_forms(
-    kind: ValueType, text: str, told: str
+    kind: ValueType, text: str, expected: str
 ) -> None:
-    """A value that is refused is quoted, with what to write instead."""
     with pytest.raises(ValueError) as caught:
         kind.parse(text)
-    assert told in str(caught.value)
+    assert expected in str(caught.value)
     assert repr(text) in str(caught.value)
 
 
 def test_all_sources_take_several_targets() -> None:
-    """Flags repeat, the variable holds blanks, the file a list; all say the same."""
     flags = from_flags({"join": ["10.0.0.1:7", "mdns"]})
     environment = from_environment({"EAGLE_NODE_JOIN": "10.0.0.1:7 mdns"})
     file = parse_toml('join = ["10.0.0.1:7", "mdns"]', Path("node.toml"))

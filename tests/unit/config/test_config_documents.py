@@ -27,25 +27,22 @@ def loaded(name: str) -> Config:
 
 
 def test_the_documents_are_up_to_date() -> None:
-    """``make docs`` writes what they say already."""
+    """Run ``make docs`` if this fails."""
     assert (ROOT / "docs" / "options.md").read_text() == options_page()
     assert (EXAMPLES / "config" / "reference.toml").read_text() == reference_file()
 
 
 def test_the_reference_file_has_the_defaults() -> None:
-    """Whoever starts from it changes nothing by it."""
     assert loaded("reference.toml") == Config()
 
 
 @pytest.mark.parametrize("option", OPTIONS.values(), ids=lambda option: option.name)
 def test_names_are_the_same_in_all_sources(option: Option) -> None:
-    """The variable is the flag in capitals, so nobody needs to look it up."""
     assert option.flag == f"--{option.name}"
     assert option.variable == "EAGLE_NODE_" + option.flag[2:].replace("-", "_").upper()
 
 
 def test_the_commented_examples_of_the_reference_file_are_valid() -> None:
-    """The examples in comments are read once the sign is taken away."""
     text = (EXAMPLES / "config" / "reference.toml").read_text()
     for line in re.findall(r"^# ([a-z-]+ = .*)$", text, re.MULTILINE):
         assert set(tomllib.loads(line)) <= {*OPTIONS, *REGISTRY_KEYS}
@@ -64,7 +61,6 @@ def test_the_example_nodes_form_a_cluster() -> None:
 
 @pytest.mark.parametrize("path", sorted((EXAMPLES / "config").glob("*.toml")), ids=lambda p: p.name)
 def test_every_example_loads(path: Path) -> None:
-    """No example is wrong."""
     loaded(path.name)
 
 

@@ -31,12 +31,10 @@ def from_flags_only(flags: Mapping[str, Sequence[str]]) -> Config:
 
 
 def test_no_options_give_the_defaults_with_all_four_roles() -> None:
-    """The defaults of the product are those of the tree, all four roles included."""
     assert from_flags_only({}) == Config()
 
 
 def test_flag_wins_over_environment_over_file_over_default(tmp_path: Path) -> None:
-    """Each source yields to the one nearer to the user."""
     file = tmp_path / "node.toml"
     file.write_text('cache-size = "1MB"\nupload-limit = "1MB"\nrack = "file"\n')
     config = load(
@@ -51,7 +49,6 @@ def test_flag_wins_over_environment_over_file_over_default(tmp_path: Path) -> No
 
 
 def test_the_opentelemetry_variable_has_the_lowest_precedence(tmp_path: Path) -> None:
-    """It is there for all programs of a host; what is said to this one comes first."""
     file = tmp_path / "node.toml"
     file.write_text('otlp-endpoint = "http://file:4318"\n')
     shared = {"OTEL_EXPORTER_OTLP_ENDPOINT": "http://shared:4318/"}
@@ -74,7 +71,6 @@ def test_proxy_variables_have_the_lowest_precedence(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("url", ["socks5://u:secret@p:1080", "https://u:secret@p", "http://u:se:p"])
 def test_an_invalid_proxy_is_reported_without_its_password(url: str) -> None:
-    """By the variable that holds it, with the right form."""
     with pytest.raises(UsageError, match=r"HTTPS_PROXY: .*write http://") as caught:
         load({}, file=None, environment={"HTTPS_PROXY": url})
     assert "se" not in str(caught.value).replace("user", "")
@@ -90,7 +86,6 @@ def test_an_invalid_proxy_is_reported_without_its_password(url: str) -> None:
     ],
 )
 def test_the_collector_url_may_end_with_the_traces_path(text: str, endpoint: str) -> None:
-    """Both are what collectors' pages tell to configure."""
     assert from_flags_only({"otlp-endpoint": [text]}).otlp_endpoint == endpoint
 
 
@@ -98,7 +93,6 @@ def test_the_collector_url_may_end_with_the_traces_path(text: str, endpoint: str
     "text", ["10.0.0.9:4318", "grpc://10.0.0.9:4317", "http://user:word@host:4318", "http://h?k=v"]
 )
 def test_an_invalid_collector_url_is_refused(text: str) -> None:
-    """With the form that is right; credentials go into OpenTelemetry's own variable."""
     with pytest.raises(UsageError, match=r"OTEL_EXPORTER_OTLP_ENDPOINT.*http://host:4318"):
         load({}, file=None, environment={"OTEL_EXPORTER_OTLP_ENDPOINT": text})
 
@@ -113,13 +107,12 @@ def test_the_environment_can_name_the_file(tmp_path: Path) -> None:
 
 
 def test_client_commands_default_to_the_file_of_the_service(tmp_path: Path) -> None:
-    """Only when none is named, by flag or environment, and only if it is there."""
     installed = tmp_path / "config.toml"
     assert service_file(None, {}, installed=installed) is None
     installed.touch()
     assert service_file(None, {}, installed=installed) == str(installed)
     assert service_file(None, {FILE_VARIABLE: "mine"}, installed=installed) == "mine"
-    assert service_file("told", {FILE_VARIABLE: "mine"}, installed=installed) == "told"
+    assert service_file("given", {FILE_VARIABLE: "mine"}, installed=installed) == "given"
 
 
 def test_lists_are_replaced_not_joined() -> None:
@@ -135,13 +128,12 @@ def test_lists_are_replaced_not_joined() -> None:
 
 
 def test_unknown_and_empty_variables_are_ignored() -> None:
-    """What Kubernetes injects for a service called eagle-node, and empty values, say nothing."""
+    """Kubernetes injects some for a service called eagle-node."""
     environment = {"EAGLE_NODE_SERVICE_HOST": "10.96.0.1", "EAGLE_NODE_ROLE": ""}
     assert from_environment(environment) == {}
 
 
 def test_bind_applies_to_all_ports_for_other_nodes() -> None:
-    """``--bind`` moves swarm, metainfo and tracker, and keeps their ports."""
     config = from_flags_only({"bind": ["127.0.0.1"], "seeder-port": ["0"]})
     assert config.bind == "127.0.0.1"
     assert config.listen_address(config.seeder_port) == Address("127.0.0.1", 0)
@@ -163,7 +155,6 @@ def test_bind_applies_to_all_ports_for_other_nodes() -> None:
 def test_static_roles_follow_from_seeder_and_tracker(
     flags: Mapping[str, Sequence[str]], roles: set[Role]
 ) -> None:
-    """With seeder and tracker elsewhere a node is proxy and peer; alone it is everything."""
     config = from_flags_only(flags)
     assert config.roles == roles
     assert not config.in_cluster
@@ -190,7 +181,6 @@ ELECTED = {Role.SEEDER, Role.TRACKER}
 def test_only_auto_adds_elected_roles(
     flags: Mapping[str, Sequence[str]], roles: set[Role], elected: set[Role]
 ) -> None:
-    """In a cluster a list of roles is all that a node gets; auto leaves the rest to leases."""
     config = from_flags_only(flags)
     assert config.in_cluster
     assert config.roles == roles
@@ -209,12 +199,11 @@ def test_only_auto_adds_elected_roles(
 def test_join_targets_default_to_mdns_and_include_the_virtual_ip(
     flags: Mapping[str, Sequence[str]], places: list[str]
 ) -> None:
-    """The local network unless places are named; and whoever carries the virtual address."""
     assert list(map(str, from_flags_only(flags).join)) == places
 
 
 @pytest.mark.parametrize(
-    ("flags", "told"),
+    ("flags", "expected"),
     [
         ({"role": ["proxy,peer"]}, "needs a seeder: name one with --seeder"),
         ({"role": ["proxy,peer"], "seeder": ["10.0.0.1"]}, "needs a tracker: name one"),
@@ -235,12 +224,11 @@ def test_join_targets_default_to_mdns_and_include_the_virtual_ip(
     ],
 )
 def test_conflicting_options_are_named_in_the_error(
-    flags: Mapping[str, Sequence[str]], told: str
+    flags: Mapping[str, Sequence[str]], expected: str
 ) -> None:
-    """Errors name the option, or the roles, and the way out."""
     with pytest.raises(UsageError) as caught:
         from_flags_only(flags)
-    assert told in str(caught.value)
+    assert expected in str(caught.value)
 
 
 def test_a_wrong_variable_is_named() -> None:
@@ -250,7 +238,6 @@ def test_a_wrong_variable_is_named() -> None:
 
 
 def test_dedupe_needs_the_containerd_store() -> None:
-    """Copies are dropped only where somebody else has been said to have them."""
     with pytest.raises(UsageError, match=r"--containerd-store auto"):
         load({"containerd-dedupe": ["true"]}, file=None, environment={})
     config = load(

@@ -44,7 +44,7 @@ def test_keys_are_the_flags_names() -> None:
 
 
 def test_registries_are_tables() -> None:
-    """A registry brings its own trust; relative names count from the file's directory."""
+    """Relative paths start at the file's directory."""
     config = parsed(
         """
         [[registry]]
@@ -76,7 +76,7 @@ def test_registries_are_tables() -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "told"),
+    ("text", "expected"),
     [
         ("\nupload-limt = 5", f"{PATH}:2: upload-limt: unknown key; did you mean upload-limit?"),
         ("upload_limit = 5", "did you mean upload-limit?"),
@@ -113,21 +113,20 @@ def test_registries_are_tables() -> None:
         ("rack = ", f"{PATH}: not TOML"),
     ],
 )
-def test_an_error_names_file_line_and_key(text: str, told: str) -> None:
-    """An error names the file, the line, the key and what would be right."""
+def test_an_error_names_file_line_and_key(text: str, expected: str) -> None:
     with pytest.raises(UsageError) as caught:
         parsed(text)
-    assert told in str(caught.value)
+    assert expected in str(caught.value)
 
 
 def test_a_file_that_cannot_be_read_is_named(tmp_path: Path) -> None:
     """A missing file, a directory and foreign bytes are usage errors, not tracebacks."""
     (tmp_path / "latin.toml").write_bytes(b'rack = "\xe9"')
-    for name, told in [
+    for name, expected in [
         ("none.toml", "No such file"),
         (".", "Is a directory"),
         ("latin.toml", "UTF-8"),
     ]:
-        with pytest.raises(UsageError, match=told) as caught:
+        with pytest.raises(UsageError, match=expected) as caught:
             read_file(tmp_path / name)
         assert str(tmp_path) in str(caught.value)

@@ -64,12 +64,11 @@ from eagle_node.config.values import EtcdOption, RegistryConfig, Role, RoleOptio
     ],
 )
 def test_valid_values_are_parsed(kind: ValueType, text: str, value: object) -> None:
-    """Each kind reads the forms that its help promises."""
     assert kind.parse(text) == value
 
 
 @pytest.mark.parametrize(
-    ("kind", "text", "told"),
+    ("kind", "text", "expected"),
     [
         (values.SIZE, "50X", "50MB"),
         (values.SIZE, "9" * 400, "is not a size"),
@@ -114,9 +113,8 @@ def test_valid_values_are_parsed(kind: ValueType, text: str, value: object) -> N
     ],
 )
 def test_invalid_values_are_refused_with_the_accepted_forms(
-    kind: ValueType, text: str, told: str
+    kind: ValueType, text: str, expected: str
 ) -> None:
-    """A value that is refused comes with what to write instead."""
     with pytest.raises(ValueError) as caught:
         kind.parse(text)
-    assert told in str(caught.value)
+    assert expected in str(caught.value)

@@ -32,30 +32,29 @@ async def nothing(request: web.Request) -> web.StreamResponse:
 
 
 async def test_the_missing_setting_is_named(tmp_path: Path) -> None:
-    """By what the runtime's files say of the registry, or else by how the node fails."""
+    """It comes from the runtime's files, or else from the node's error."""
     async with proxying(tmp_path, nothing) as rig:
-        # By its name: at loopback addresses registries are expected to speak plain HTTP.
+        # By its name: at loopback addresses registries are output to speak plain HTTP.
         image, plain = "team/app:v1", f"{gethostname()}:{URL(rig.origin.url).port}"
         reached = await check_upstream(Runtime.CONTAINERD, rig.url, NAME, image, [])
         guessed = await check_upstream(Runtime.CONTAINERD, rig.url, plain, image, [])
         theirs = RuntimeRegistry(name=plain, url="http://r.example", ca_files=["/tls/ca.pem"])
-        told = await check_upstream(Runtime.CONTAINERD, rig.url, plain, image, [theirs])
+        reported = await check_upstream(Runtime.CONTAINERD, rig.url, plain, image, [theirs])
     assert (reached.level, reached.text) == (Level.OK, f"the node reaches {NAME}")
     assert guessed.level is Level.ERROR
     assert f'with name = "{plain}", url = "http://{plain}"; then' in guessed.remedy
-    assert 'url = "http://r.example", ca-file = "/tls/ca.pem"; then' in told.remedy
+    assert 'url = "http://r.example", ca-file = "/tls/ca.pem"; then' in reported.remedy
 
 
 async def test_a_failing_registry_is_not_blamed_on_a_setting(tmp_path: Path) -> None:
-    """One that limits the rate or is down is not reached by another table."""
-    for status, told in ((429, "docker-config"), (500, "curl -v")):
+    for status, reported in ((429, "docker-config"), (500, "curl -v")):
 
         async def failing(_: web.Request, status: int = status) -> web.StreamResponse:
             return web.Response(status=status)
 
         async with proxying(tmp_path / str(status), failing) as rig:
             found = await check_upstream(Runtime.CONTAINERD, rig.url, NAME, "team/app:v1", [])
-        assert told in found.remedy
+        assert reported in found.remedy
         assert "[[registry]]" not in found.remedy
 
 
@@ -70,12 +69,10 @@ async def test_a_failing_registry_is_not_blamed_on_a_setting(tmp_path: Path) -> 
     ],
 )
 def test_short_image_names_belong_to_docker_hub(name: str, parts: tuple[str, str]) -> None:
-    """Docker's short names are names at docker.io."""
     assert split_image(name) == parts
 
 
 def test_one_tagged_image_per_registry_is_tested() -> None:
-    """One of each registry; images without a tag have nothing to ask for."""
     images = ["r.example/a:<none>", "r.example/b:1", "r.example/c:2", "other.example/d:3"]
     found = image_per_registry(images, ["r.example", "new.example"])
     assert found["r.example"] == "b:1"
@@ -93,7 +90,6 @@ while True:
 
 
 async def test_the_start_time_of_a_listener_is_found(tmp_path: Path) -> None:
-    """It lies between the moments before and after, to the kernel's tick."""
     with short_directory() as directory:
         path = directory / "a b.sock"
 
@@ -111,7 +107,6 @@ async def test_the_start_time_of_a_listener_is_found(tmp_path: Path) -> None:
 
 
 def test_a_socket_without_listener_has_no_start_time(tmp_path: Path) -> None:
-    """No socket, and a socket that nobody serves, tell nothing."""
     assert listener_started(tmp_path / "none") is None
     with short_directory() as directory:
         path = directory / "dead.sock"

@@ -160,7 +160,7 @@ def test_each_file_is_read_by_its_own_version() -> None:
 
 
 def test_1x_replaces_tables_with_imported_ones() -> None:
-    """So config_path goes where the last one stands, and names the directory that the user has."""
+    """So config_path goes into the last file that has the table."""
     contents = {
         CONFIG: f'version = 2\nimports = ["conf.d/*.toml"]\n[plugins."{V2}".registry]\n'
         'config_path = "/srv/certs"\n',
@@ -173,14 +173,13 @@ def test_1x_replaces_tables_with_imported_ones() -> None:
 
 
 def test_disabled_cri_needs_no_config_path() -> None:
-    """Docker's package switches CRI off: only hosts.toml is written, and a note says for whom."""
+    """Docker's package disables CRI."""
     plan = planned({CONFIG: 'disabled_plugins = ["cri"]\n'})
     assert [change.path for change in plan.needed] == [DEFAULT]
     assert "ctr images pull --hosts-dir" in plan.notes[0]
 
 
 def test_the_mirror_goes_before_existing_hosts() -> None:
-    """Hosts are tried in the order of the file; comments stay with what they are about."""
     text = (
         'server = "https://ghcr.io"\n\n# the old mirror\n[host."https://old.example"]\n'
         '  capabilities = ["pull"]\n  [host."https://old.example".header]\n    x = "secret"\n'
@@ -196,14 +195,12 @@ def test_the_mirror_goes_before_existing_hosts() -> None:
 
 
 def test_a_header_inside_a_multiline_string_is_ignored() -> None:
-    """Lines within a string of many lines are no place for a table."""
     text = 'server = """\n[host."x"]\n"""\n[host."https://old.example"]\n'
     plan = planned({DEFAULT: text})
     assert parsed(plan, DEFAULT)["server"] == '[host."x"]\n'
 
 
 def test_a_manually_added_mirror_is_unchanged() -> None:
-    """Nothing is put in twice, so nothing of theirs is taken out later."""
     text = f'[host."{DEFAULT_PROXY}/"]\n  capabilities = ["pull", "resolve"]\n'
     assert (
         planned({DEFAULT: text, CONFIG: f'[plugins.cri.registry]\nconfig_path="{CERTS}"\n'}).needed
@@ -247,7 +244,7 @@ def test_registries_with_a_directory_of_their_own_use_the_node_as_well() -> None
 
 
 @pytest.mark.parametrize(
-    ("contents", "told"),
+    ("contents", "expected"),
     [
         (
             {CONFIG: f'version = 2\n[plugins."{V2}".registry.mirrors."docker.io"]\n'},
@@ -268,11 +265,12 @@ def test_registries_with_a_directory_of_their_own_use_the_node_as_well() -> None
         ({DEFAULT: b"\xff".decode("latin-1") + "= 1"}, f"{DEFAULT} is not TOML"),
     ],
 )
-def test_an_unmergeable_file_is_refused_with_a_remedy(contents: dict[str, str], told: str) -> None:
-    """Nothing is guessed: the error names the file and the way out."""
+def test_an_unmergeable_file_is_refused_with_a_remedy(
+    contents: dict[str, str], expected: str
+) -> None:
     with pytest.raises(MirrorError) as caught:
         planned(contents)
-    assert told in str(caught.value)
+    assert expected in str(caught.value)
 
 
 def test_credentials_in_the_old_tables_stay() -> None:
@@ -313,7 +311,6 @@ def test_config_path_is_set_where_it_is_missing(version: str, changed: list[str]
 
 
 def test_a_config_path_that_containerd_ignores_is_an_error() -> None:
-    """So that install undoes what would have no effect."""
     containerd.confirm(recorded("2.4.2"))
     with pytest.raises(MirrorError, match=r"config dump` shows none; change that to /srv/certs"):
         containerd.confirm(recorded("1.6.20"))

@@ -35,12 +35,10 @@ def put(root: Path, data: bytes) -> Digest:
 
 
 def test_root_and_store_lead_to_the_same_blobs(root: Path) -> None:
-    """People give the one or the other."""
     assert blobs_directory(root) == blobs_directory(root / STORE)
 
 
 def test_a_missing_store_is_reported_with_a_remedy(tmp_path: Path) -> None:
-    """Missing, empty, or no directory at all."""
     (tmp_path / "file").touch()
     for name, text in (("missing", "does not exist"), ("file", "is not a directory")):
         with pytest.raises(StoreUnreadable, match=f"{name} {text}.*--containerd-store"):
@@ -50,7 +48,6 @@ def test_a_missing_store_is_reported_with_a_remedy(tmp_path: Path) -> None:
 
 
 def test_only_regular_files_with_digest_names_are_listed(root: Path) -> None:
-    """No links, no directories, no names that are no digest, nothing that is still arriving."""
     digest, directory = put(root, b"blob"), blobs_directory(root)
     (directory / "README").write_text("no blob")
     (directory / ("0" * 64)).symlink_to(directory / digest.removeprefix("sha256:"))
@@ -62,7 +59,7 @@ def test_only_regular_files_with_digest_names_are_listed(root: Path) -> None:
 
 
 def test_a_directory_that_has_not_changed_is_not_listed_again(root: Path) -> None:
-    """But for once: another change may have come within the same tick of the clock."""
+    """It is listed twice first: a second change may have the same timestamp."""
     put(root, b"one")
     first = list_store(root, None, full_scan=False)
     second = list_store(root, first, full_scan=False)
@@ -74,7 +71,7 @@ def test_a_directory_that_has_not_changed_is_not_listed_again(root: Path) -> Non
 
 
 def test_only_a_full_scan_stats_known_files(root: Path) -> None:
-    """One that was replaced is another inode, and found at once."""
+    """A replaced file has a new inode and is found at once."""
     digest = put(root, b"one")
     first = list_store(root, None, full_scan=False)
     path = first.directory / digest.removeprefix("sha256:")
@@ -88,7 +85,6 @@ def test_only_a_full_scan_stats_known_files(root: Path) -> None:
 
 
 def test_the_root_comes_from_the_containerd_configuration(tmp_path: Path) -> None:
-    """Its own default where that says nothing, or nothing that can be read."""
     files = HostFiles(tmp_path)
     assert configured_root(files) == ROOT
     config = tmp_path / "etc/containerd/config.toml"

@@ -30,7 +30,6 @@ def planned(text: str | None, *registries: str, **others: str) -> InstallPlan:
 
 @pytest.mark.parametrize("text", [None, "", "{}", '{"debug": true}', '{"registry-mirrors": []}'])
 def test_the_mirror_goes_first_and_the_rest_stays(text: str | None) -> None:
-    """In the order in which it was."""
     theirs = {"debug": True, docker.KEY: [OTHER], "labels": ["ü"]}
     for before in (text, json.dumps(theirs)):
         (change,) = planned(before).needed
@@ -53,7 +52,7 @@ def test_docker_mirrors_docker_hub_only() -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "told"),
+    ("text", "expected"),
     [
         ("{", "is not JSON"),
         ("[]", "is not a JSON object"),
@@ -61,9 +60,8 @@ def test_docker_mirrors_docker_hub_only() -> None:
         ('{"debug": true, "debug": false}', "'debug' appears twice"),
     ],
 )
-def test_an_invalid_file_is_refused(text: str, told: str) -> None:
-    """A file that is wrong is never touched."""
-    with pytest.raises(MirrorError, match=told):
+def test_an_invalid_file_is_refused(text: str, expected: str) -> None:
+    with pytest.raises(MirrorError, match=expected):
         planned(text)
 
 
@@ -97,7 +95,6 @@ def test_a_flag_and_the_file_together_would_stop_dockerd() -> None:
 def test_uninstall_keeps_later_changes_by_others(
     before: str | None, now: str, left: str | None
 ) -> None:
-    """After somebody else has changed the file, uninstall takes out one string."""
     recorded = BackedUpFile(
         runtime=Runtime.DOCKER,
         url=DEFAULT_PROXY,

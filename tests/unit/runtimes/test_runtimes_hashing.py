@@ -41,13 +41,11 @@ def test_the_torrents_are_those_of_segment_files(tmp_path: Path, size: int) -> N
 
 
 def test_a_file_that_ends_early_is_an_error() -> None:
-    """No fingerprint of half a blob."""
     with pytest.raises(EOFError, match="ended before its 300000 bytes"):
         sum(BlobHasher(io.BytesIO(bytes(200_000)), 300_000))
 
 
 def test_piece_layers_of_another_size_are_refused() -> None:
-    """What an older node may have kept is made again."""
     pieces = sum(pieces_of(segment) for segment in layout_of(3 * MIB).segments)
     assert len(split_layers(bytes(32 * pieces), 3 * MIB)) == len(layout_of(3 * MIB).segments)
     assert split_layers(bytes(32 * pieces - 1), 3 * MIB) == []

@@ -85,7 +85,6 @@ def test_bytes_modes_and_links_are_kept(tmp_path: Path) -> None:
 
 
 def test_a_second_install_writes_nothing(tmp_path: Path) -> None:
-    """Not even the time of change moves."""
     write(tmp_path, DAEMON, "{}")
     installed(tmp_path)
     files = [path for path in tmp_path.rglob("*") if path.is_file()]
@@ -95,7 +94,7 @@ def test_a_second_install_writes_nothing(tmp_path: Path) -> None:
 
 
 def test_another_registry_is_added(tmp_path: Path) -> None:
-    """Those of an earlier install stay, at the new address; uninstall finds the way back."""
+    """Those of an earlier install are kept, with the new address."""
     before = write(tmp_path, DAEMON, '{"registry-mirrors": ["https://x"]}').read_text()
     installed(tmp_path, "ghcr.io", "docker.io")
     installed(tmp_path)
@@ -120,7 +119,6 @@ def test_another_registry_is_added(tmp_path: Path) -> None:
 
 
 def test_uninstall_keeps_later_changes_by_others(tmp_path: Path) -> None:
-    """Uninstall takes just our part out of files that have changed since."""
     conf = write(
         tmp_path, "etc/containers/registries.conf", '[[registry]]\nlocation = "docker.io"\n'
     )
@@ -149,7 +147,6 @@ def test_one_bad_file_and_nothing_is_written(tmp_path: Path) -> None:
 
 
 def test_a_failed_write_rolls_back_the_others(tmp_path: Path) -> None:
-    """When the last of the files cannot be written, those before it are as they were."""
     write(tmp_path, "etc/containerd/config.toml", "version = 2\n")
     (tmp_path / "etc/containers").mkdir(parents=True)
     (tmp_path / "etc/containers/registries.conf.d").write_text("a file, no directory\n")
@@ -160,7 +157,6 @@ def test_a_failed_write_rolls_back_the_others(tmp_path: Path) -> None:
 
 
 def test_uninstall_warns_about_hosts_files_that_need_our_config_path(tmp_path: Path) -> None:
-    """Who has come to rely on our config_path is told that it goes."""
     installed(tmp_path)
     write(tmp_path, "etc/containerd/certs.d/r.example/hosts.toml", 'server = "https://x"\n')
     files = HostFiles(tmp_path)
@@ -178,7 +174,6 @@ def test_an_empty_directory_hides_the_default(tmp_path: Path) -> None:
 
 
 def test_a_permission_error_suggests_root() -> None:
-    """Nothing is written half, and the way out is named."""
     with short_directory() as root:
         root.chmod(0o755)
         write(root, DAEMON, "{}")
@@ -193,7 +188,6 @@ def test_a_permission_error_suggests_root() -> None:
 
 
 def test_a_file_changed_after_planning_is_not_overwritten(tmp_path: Path) -> None:
-    """Between planning and writing somebody else may have been there."""
     write(tmp_path, DAEMON, "{}")
     files = HostFiles(tmp_path)
     plan = install(files, [Runtime.DOCKER], Mirror(), {})
@@ -204,7 +198,6 @@ def test_a_file_changed_after_planning_is_not_overwritten(tmp_path: Path) -> Non
 
 
 def test_a_deleted_file_is_not_restored(tmp_path: Path) -> None:
-    """Who deletes a file means it; uninstall says so and forgets it."""
     write(tmp_path, DAEMON, "{}")
     installed(tmp_path)
     (tmp_path / DAEMON).unlink()
@@ -214,7 +207,7 @@ def test_a_deleted_file_is_not_restored(tmp_path: Path) -> None:
 
 
 def test_links_do_not_lead_out_of_the_root(tmp_path: Path) -> None:
-    """An image's absolute link means the image's own file; a circle is an error."""
+    """Absolute links resolve inside the root. A loop is an error."""
     files = HostFiles(tmp_path)
     (tmp_path / "a").symlink_to("/b/../c")
     (tmp_path / "c").symlink_to("../../../d")

@@ -56,13 +56,12 @@ def node_table(hosts: str, name: str = "r.example") -> dict[str, Any]:
     ],
 )
 def test_the_node_reaches_a_registry_as_containerd_does(hosts: str, table: dict[str, str]) -> None:
-    """Address, CA and client certificate; a cache that anybody may ask is no registry."""
+    """URL, CA and client certificate are copied; other mirrors are not."""
     assert node_table(hosts) == table
 
 
 @pytest.mark.parametrize("server", ["https://registry-1.docker.io", "https://docker.io"])
 def test_docker_hub_aliases_need_no_table(server: str) -> None:
-    """Its names lead to one registry."""
     assert node_table(f'server = "{server}"\n', "docker.io") == {}
 
 
@@ -75,7 +74,6 @@ def test_docker_hub_aliases_need_no_table(server: str) -> None:
     ],
 )
 def test_unsupported_settings_are_reported(hosts: str, obstacle: str) -> None:
-    """So that nobody looks for the reason in the node."""
     upstream = upstream_of("r.example", tomllib.loads(hosts), SOURCE, node=DEFAULT_PROXY)
     assert obstacle in upstream.unsupported[0]
 
@@ -88,7 +86,7 @@ def test_plain_http_has_no_certificate_to_verify() -> None:
 
 
 def test_missing_tables_are_added_to_the_nodes_file(tmp_path: Path) -> None:
-    """Tables of theirs count; the node reads the result, and uninstall restores the file."""
+    """Existing tables win, and uninstall restores the file."""
     write(tmp_path, CONFIG[1:], THEIRS)
     for name in ("old.example", "new.example_5000_"):
         write(tmp_path, f"etc/containerd/certs.d/{name}/hosts.toml", 'ca = "/tls/ca.pem"\n')
@@ -125,7 +123,6 @@ def test_several_cas_become_one_file(tmp_path: Path) -> None:
 
 
 def test_tables_stay_until_the_last_runtime_is_uninstalled(tmp_path: Path) -> None:
-    """Only with the last runtime goes what was taken over."""
     write(tmp_path, CONFIG[1:], THEIRS)
     write(tmp_path, "etc/docker/certs.d/r.example/ca.crt", "pem")
     installed(tmp_path, "r.example")

@@ -38,7 +38,7 @@ def mirrors(text: str) -> Any:
 
 
 def test_a_new_file_names_the_node_for_all_registries() -> None:
-    """Those with settings of their own as well, for which `*` does not stand."""
+    """`*` does not cover registries with their own settings, so they are listed too."""
     assert mirrors(after({})) == {"*": NODE}
     assert mirrors(after({GENERATED: ""})) == {"*": NODE, "priv.example:5443": NODE}
     assert mirrors(after({}, "ghcr.io")) == {"ghcr.io": NODE}
@@ -50,7 +50,6 @@ def test_another_registry_is_added() -> None:
 
 
 def test_existing_settings_are_kept() -> None:
-    """The block goes behind them, and uninstall takes it away."""
     theirs = 'configs:\n  "priv.example:5443":\n    tls:\n      ca_file: /tls/ca.pem'
     text = after({CONFIG: theirs})
     assert yaml.safe_load(text) == {**yaml.safe_load(theirs), "mirrors": {"*": NODE}}
@@ -84,7 +83,6 @@ configs: {}
 
 
 def test_the_node_goes_before_existing_endpoints() -> None:
-    """Whatever else is there stays, a registry of this host alone; uninstall gives all back."""
     text = after({CONFIG: THEIRS})
     expected = yaml.safe_load(THEIRS)
     for name, entry in expected["mirrors"].items():
@@ -104,7 +102,6 @@ def test_the_node_goes_before_existing_endpoints() -> None:
 
 
 def test_only_the_named_registry_changes() -> None:
-    """As everywhere; one more is added to it by the next install."""
     text = after({CONFIG: THEIRS}, "quay.io")
     theirs = yaml.safe_load(THEIRS)["mirrors"]
     quay = {"endpoint": [DEFAULT_PROXY, "https://harbor.example"]}
@@ -126,14 +123,12 @@ def test_mirrors_may_be_empty(text: str) -> None:
     ["{mirrors: {}}\n", 'mirrors: {"*": {}}\n', "mirrors:\n  a.test: {endpoint: []}\n", "- a\n"],
 )
 def test_an_uneditable_file_fails_with_the_lines_to_add(text: str) -> None:
-    """Install would seem to have done its work otherwise."""
     with pytest.raises(MirrorError, match=r"write them like this") as caught:
         after({CONFIG: text})
     assert mirrors(str(caught.value).partition("\n")[2])["*"] == NODE
 
 
 def test_show_reads_the_generated_hosts_files() -> None:
-    """Its hosts.toml files name the node with the path of the API."""
     made = f'[host."{DEFAULT_PROXY}/v2"]\n  capabilities = ["pull", "resolve"]\n'
     files = MemoryFiles({GENERATED: made.encode(), CONFIG: after({}).encode()})
     assert show(files, Runtime.K3S, Mirror()).registries == {

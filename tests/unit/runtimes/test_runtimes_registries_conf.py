@@ -31,7 +31,6 @@ def parsed(plan: InstallPlan, path: str) -> dict[str, Any]:
 
 
 def test_unconfigured_registries_get_a_drop_in() -> None:
-    """Each keeps its own location behind the mirror: the fallback."""
     plan = planned(
         {MAIN: 'unqualified-search-registries = ["docker.io"]\n'}, "ghcr.io", "r.example:5000"
     )
@@ -89,7 +88,6 @@ def test_the_last_file_counts() -> None:
 
 
 def test_a_copy_of_the_example_file_is_unchanged() -> None:
-    """Who has copied the example file gets no second mirror."""
     text = (
         '[[registry]]\nprefix = "ghcr.io"\nlocation = "ghcr.io"\n'
         f'[[registry.mirror]]\nlocation = "{NODE}/ghcr.io"\ninsecure = true\n'
@@ -98,7 +96,7 @@ def test_a_copy_of_the_example_file_is_unchanged() -> None:
 
 
 def test_tables_with_a_longer_prefix_are_reported() -> None:
-    """The longest prefix counts, so such images would silently go another way."""
+    """They would bypass the mirror silently."""
     text = '[[registry]]\nprefix = "docker.io/team"\nlocation = "r.example/team"\n'
     (note,) = planned({MAIN: text}).notes
     assert note.endswith("--registry docker.io/team")
@@ -112,7 +110,7 @@ def test_an_ipv6_registry_is_refused() -> None:
 
 
 @pytest.mark.parametrize(
-    ("path", "text", "told"),
+    ("path", "text", "expected"),
     [
         (MAIN, "[registries.search]\nregistries = []\n", "the old format"),
         (MAIN, "registry = 1\n", "not a list of tables"),
@@ -129,9 +127,8 @@ def test_an_ipv6_registry_is_refused() -> None:
         ),
     ],
 )
-def test_an_unmergeable_file_is_refused_with_a_remedy(path: str, text: str, told: str) -> None:
-    """Nothing is guessed: the error names the file and the way out."""
+def test_an_unmergeable_file_is_refused_with_a_remedy(path: str, text: str, expected: str) -> None:
     with pytest.raises(MirrorError) as caught:
         planned({path: text}, "docker.io")
-    assert told in str(caught.value)
+    assert expected in str(caught.value)
     assert path in str(caught.value)

@@ -40,7 +40,6 @@ def filled(
 
 
 def test_a_file_is_offered_only_after_verification() -> None:
-    """A name alone is never trusted."""
     queue = VerificationQueue({})
     assert queue.listed({A: file(1)}) == (set(), {})
     assert next_of(queue) == [A]
@@ -50,7 +49,6 @@ def test_a_file_is_offered_only_after_verification() -> None:
 
 
 def test_a_corrupt_file_is_ignored_until_it_changes() -> None:
-    """Until the file is another one."""
     queue = filled({A: file(1)})
     assert not queue.verified(A, is_valid=False)
     queue.listed({A: file(1)})
@@ -61,7 +59,6 @@ def test_a_corrupt_file_is_ignored_until_it_changes() -> None:
 
 
 def test_a_removed_file_is_withdrawn() -> None:
-    """By a look that does not find it, or by whoever could not use it."""
     queue = filled({A: file(1), B: file(2)}, verified=(A, B))
     assert queue.listed({B: file(2)}) == ({A}, {})
     assert queue.remove(B)
@@ -69,14 +66,12 @@ def test_a_removed_file_is_withdrawn() -> None:
 
 
 def test_a_changed_file_is_withdrawn_and_verified_again() -> None:
-    """Also when only the time of its last change tells."""
     queue = filled({A: file(1, changed=5)}, verified=(A,))
     assert queue.listed({A: file(1, changed=6)}) == ({A}, {})
     assert next_of(queue) == [A]
 
 
 def test_a_file_replaced_during_verification_is_verified_again() -> None:
-    """The new file is read from its start, once the reading of the old one has ended."""
     queue = filled({A: file(1)})
     queue.listed({A: file(2)})
     assert next_of(queue) == []
@@ -85,7 +80,6 @@ def test_a_file_replaced_during_verification_is_verified_again() -> None:
 
 
 def test_cached_blobs_are_verified_first_then_the_newest() -> None:
-    """What the cache could drop saves room at once."""
     queue = VerificationQueue({})
     queue.cached(A)
     queue.listed({A: file(1, modified=1), B: file(2, modified=2), C: file(3, modified=3)})
@@ -95,7 +89,6 @@ def test_cached_blobs_are_verified_first_then_the_newest() -> None:
 
 
 def test_requested_files_are_verified_first_and_in_parallel() -> None:
-    """A few at a time; the rest of those that are waited for, before all others."""
     queue = filled({A: file(1, modified=9), B: file(2, modified=2), C: file(3, modified=3)})
     assert queue.state(A) is VerificationState.VERIFYING
     queue.request(B, NOW)
@@ -120,7 +113,6 @@ def test_a_request_makes_a_running_verification_urgent() -> None:
 
 
 def test_an_unreadable_file_releases_clients_and_is_retried() -> None:
-    """It is tried again after a while, or when somebody asks."""
     queue = filled({A: file(1)})
     queue.request(A, NOW)
     queue.failed(A, NOW, changed=False)
@@ -133,7 +125,7 @@ def test_an_unreadable_file_releases_clients_and_is_retried() -> None:
 
 
 def test_a_file_changed_during_verification_is_listed_again() -> None:
-    """containerd sets rights and times of a file just after it has named it."""
+    """containerd sets mode and times right after the rename."""
     queue = filled({A: file(1, changed=1)})
     queue.failed(A, NOW, changed=True)
     assert queue.state(A) is None
@@ -142,7 +134,6 @@ def test_a_file_changed_during_verification_is_listed_again() -> None:
 
 
 def test_files_verified_by_an_earlier_process_are_not_read_again() -> None:
-    """If it is the same file still."""
     queue = VerificationQueue({A: file(1), B: file(2)})
     assert queue.listed({A: file(1), B: file(3)}) == (set(), {A: file(1)})
     assert next_of(queue) == [B]
@@ -157,7 +148,6 @@ def test_a_store_that_comes_back_is_not_read_again() -> None:
 
 
 def test_files_are_counted_by_state() -> None:
-    """By state, none left out."""
     assert filled({A: file(1), B: file(2)}).counts() == {
         VerificationState.FOUND: 1,
         VerificationState.VERIFYING: 1,
