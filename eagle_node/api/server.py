@@ -304,7 +304,7 @@ async def stream_events(request: web.Request, events: EventLog) -> web.StreamRes
 _MAX_BODY = 64 * 1024
 """Bytes of a request body."""
 _GZIP_LEVEL = 1
-"""Of zlib: a scrape of some 20 KB shrinks to a tenth within a millisecond."""
+"""A scrape of 20 KB shrinks to a tenth within a millisecond."""
 
 
 def build_api(

@@ -15,7 +15,7 @@ from eagle_node.config.config import Config
 
 
 class ClusterReport:
-    """What this node knows of its cluster."""
+    """This node's view of its cluster."""
 
     def __init__(
         self, config: Config, cluster: Cluster, events: EventLog, *, clock: Clock = monotonic

@@ -88,7 +88,7 @@ class Problems:
             yield from self._check_address(self._cluster)
         for failure in self._upstream.failures():
             remedy = (
-                "correct the configuration, or see whether this host reaches it (curl -v); cached "
+                "correct the configuration, or check that this host reaches it (curl -v); cached "
                 "images are served meanwhile"
             )
             yield warning(f"registry {failure.registry}", failure.reason, remedy)

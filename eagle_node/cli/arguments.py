@@ -70,7 +70,8 @@ class Parser(argparse.ArgumentParser):
         self.add_argument("-h", "--help", action="help", help="Show this help")
 
     def error(self, message: str) -> NoReturn:
-        raise UsageError(f"{message}; see {self.prog} --help")
+        see = " See" if message.endswith("?") else "; see"
+        raise UsageError(f"{message}{see} {self.prog} --help")
 
     def _check_value(self, action: argparse.Action, value: Any) -> None:
         """Suggest the nearest choice."""

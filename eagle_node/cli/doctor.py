@@ -210,7 +210,7 @@ def _strip_subject(subject: str, text: str) -> str:
 
 
 def _containerd(status: Status) -> list[Finding]:
-    """What the node says of containerd's content store."""
+    """The state of containerd's content store, as the node reports it."""
     store = status.containerd
     if store is None or store.error:
         return []

@@ -392,7 +392,7 @@ class ImageContents(Struct, frozen=True, kw_only=True):
 
     image: ImageReference
     top: VerifiedManifest
-    """What the layout's index names: the manifest, or the index of several."""
+    """The manifest or index that ``index.json`` refers to."""
     manifests: tuple[VerifiedManifest, ...]
     """Image manifests, without indexes."""
     indexes: tuple[VerifiedManifest, ...] = ()

@@ -140,7 +140,7 @@ class Metrics:
     )
     tracker_plans: Counter = _counter("eagle_tracker_plans", "Plans handed out")
     tracker_queued: Gauge = _gauge(
-        "eagle_tracker_queued_holdings", "Holdings that the tracker has yet to write"
+        "eagle_tracker_queued_holdings", "Announced blobs that the tracker has yet to write"
     )
     members: Gauge = _gauge(
         "eagle_members", "Nodes in this node's view of the cluster, by state", "state"

@@ -52,7 +52,7 @@ def certs(runtime: Runtime) -> str:
 def install(files: HostFiles, mirror: Mirror, runtime: Runtime) -> InstallPlan:
     """The plan: `config` with the node as the first endpoint of the registries' mirrors.
 
-    Registries of an earlier install stay. `MirrorError` when somebody has to add it by hand.
+    Registries of an earlier install stay. Raises `MirrorError` if the file cannot be edited.
     """
     path = config(runtime)
     current = files.read(path)

@@ -122,7 +122,7 @@ class BackedUpFile(Struct, frozen=True, kw_only=True):
     """`sha256` of what we wrote."""
 
     def is_unchanged(self, current: bytes) -> bool:
-        """Whether nobody has written to the file since."""
+        """Whether the file still has the content that we wrote."""
         return self.after == sha256(current)
 
 

@@ -68,7 +68,7 @@ class VerificationQueue:
         return found
 
     def is_urgent(self, digest: Digest) -> bool:
-        """Whether somebody waits for a file to be read."""
+        """Whether a client waits for the file."""
         return digest in self._urgent
 
     def listed(
@@ -110,7 +110,7 @@ class VerificationQueue:
         self._queue = None
 
     def request(self, digest: Digest, now: float) -> None:
-        """Somebody waits for a blob."""
+        """Make a file urgent: a client waits for it."""
         if self.state(digest) in (VerificationState.FOUND, VerificationState.VERIFYING):
             self._urgent[digest] = None
             self._files[digest].not_before = now

@@ -1,4 +1,4 @@
-"""A node of a made-up fleet, as the control API tells of it: the same at each run."""
+"""Deterministic control API documents of an invented cluster."""
 
 from __future__ import annotations
 
@@ -80,11 +80,11 @@ class Fleet:
         self.at = 2
         """Which of the members answers."""
         self.sealed = True
-        """Whether nodes have a cluster key, and so tell each other of their traffic."""
+        """Whether the nodes have a cluster key."""
         self.pulled = True
         """Whether any client has been served."""
         self.asked: list[object] = []
-        """What was to be changed."""
+        """The changes that were requested."""
 
     @property
     def here(self) -> MemberStatus:

@@ -70,7 +70,7 @@ class Server:
 
 @dataclass(slots=True, kw_only=True)
 class Stage:
-    """What a test holds in its hands."""
+    """A running dashboard and its node."""
 
     app: Dashboard
     pilot: Pilot[None]
@@ -100,7 +100,7 @@ class Stage:
         await self.asked()
 
     async def asked(self) -> None:
-        """Wait until the node has been asked anew for what is in sight, twice."""
+        """Wait for two more polls."""
         for _ in range(2):
             before = self.app.poller.polls
             self.app.poller.poll_now()
@@ -112,7 +112,7 @@ class Stage:
         await self.shown()
 
     def text(self) -> str:
-        """What is on the screen, line by line."""
+        """The text of the screen."""
         compositor = self.app.screen._compositor  # noqa: SLF001 - no public way to the cells
         return "\n".join(
             "".join(segment.text for segment in strip).rstrip()

@@ -1,4 +1,4 @@
-"""What keys, clicks and actions do, with a real control API behind them."""
+"""Keys, clicks and actions, against a real control API."""
 
 from __future__ import annotations
 

@@ -102,7 +102,7 @@ class NodeState:
 
     @property
     def problems(self) -> tuple[NodeProblem, ...]:
-        """What is wrong with the node, errors first."""
+        """The node's problems, errors first."""
         if self.readiness is None:
             return ()
         return self.readiness.problems or tuple(

@@ -156,7 +156,7 @@ def _min_width(columns: Sequence[Column[T]]) -> int:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Order:
-    """What rows are sorted by."""
+    """The sort order."""
 
     column: str
     """A column name; empty for the original order."""

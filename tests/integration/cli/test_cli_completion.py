@@ -33,7 +33,7 @@ LINES = {
     "eagle-node run --upload-l": ["--upload-limit"],
     "eagle-node completion z": ["zsh"],
 }
-"""What is typed, and what fits."""
+"""Typed lines and their completions."""
 
 
 @pytest.fixture
@@ -48,7 +48,7 @@ def script(
 
 
 async def in_bash(path: Path, *lines: str) -> list[list[str]]:
-    """What bash offers at the end of each line."""
+    """The completions of each line."""
     code = [f"source {path}", "complete=$(complete -p eagle-node | grep -o -- '-F [^ ]*')"]
     code.append("complete=${complete#-F }")
     for line in lines:
@@ -63,7 +63,7 @@ async def in_bash(path: Path, *lines: str) -> list[list[str]]:
 
 
 async def in_fish(path: Path, *lines: str) -> list[list[str]]:
-    """What fish offers at the end of each line."""
+    """The completions of each line."""
     offers = [f"echo (complete -C {json.dumps(line)} | string split -f1 \\t)" for line in lines]
     code = [f"source {path}", *offers]
     env = {"HOME": str(path.parent)}

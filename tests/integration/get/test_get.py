@@ -57,7 +57,7 @@ async def ground(tmp_path: Path, *, size: int = 3 * MIB) -> AsyncIterator[Ground
 
 
 def hidden(directory: Path) -> list[str]:
-    """What is unfinished in a directory."""
+    """The partial files in a directory."""
     return [path.name for path in directory.rglob(".*")]
 
 

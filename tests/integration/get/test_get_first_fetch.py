@@ -32,7 +32,7 @@ class FileServer:
         self.host = ""
 
     async def file(self, request: web.Request) -> web.Response:
-        """The file, or what HEAD tells of it."""
+        """Answer GET and HEAD."""
         if self.secret and request.headers.get("Authorization") != self.secret:
             return web.Response(status=401)
         digest = hashlib.sha256(self.content).hexdigest()
@@ -50,7 +50,7 @@ async def file_server(content: bytes) -> AsyncIterator[FileServer]:
 
 
 async def get(node: Node, url: str, out: Path, *more: str) -> dict[str, Any]:
-    """What ``eagle-node get`` tells of it as JSON."""
+    """Run ``eagle-node get --json``."""
     command = [sys.executable, "-m", "eagle_node", "get", url, "-o", str(out), "--json", *more]
     reported = await run([*command, "--proxy", node.proxy_url, "--api", node.api_url])
     document: dict[str, Any] = json.loads(reported.stdout)

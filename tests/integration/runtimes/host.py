@@ -82,12 +82,12 @@ class Host:
         return done.stdout
 
     async def mirror(self, *arguments: str) -> str:
-        """What ``eagle-node mirror`` says on this host; fails as `CommandFailed`."""
+        """Run ``eagle-node mirror``; raises `CommandFailed`."""
         reported = await self.run(sys.executable, "-m", "eagle_node", "mirror", *arguments)
         return " ".join(reported.split())
 
     async def failing(self, *arguments: str) -> str:
-        """What ``eagle-node mirror`` says when it ends with status 1."""
+        """Run ``eagle-node mirror`` and expect status 1."""
         with pytest.raises(CommandFailed, match="status 1") as caught:
             await self.mirror(*arguments)
         return " ".join(str(caught.value).split())

@@ -37,15 +37,15 @@ class Host:
     runtime: Containerd
     node: Node
     flags: tuple[str, ...]
-    """Of every node that is to know the registry."""
+    """The flags that configure the registry on a node."""
 
     async def rows(self) -> dict[str, dict[str, Any]]:
-        """What the node says of its blobs, by digest."""
+        """The node's blobs by digest."""
         document = await http.get_json(f"{self.node.api_url}/v1/blobs?limit=1000")
         return {row["digest"]: row for row in document["blobs"]}
 
     async def ports(self, digest: str) -> list[int]:
-        """Where the tracker sends those who want a blob."""
+        """The ports of the peers that the tracker lists for a blob."""
         holders = await http.get_json(f"{self.node.tracker_url}/v1/holders/{digest}")
         return [holder["peer"]["port"] for holder in holders]
 
@@ -70,7 +70,7 @@ class Host:
 
 
 def content_flags(root: Path) -> tuple[str, ...]:
-    """Of a node that offers what is in a store."""
+    """The flags that enable the content store."""
     return ("--containerd-store", str(root))
 
 

@@ -24,7 +24,6 @@ ONE = "one.example"
 
 
 async def served_bytes(node: Node) -> int:
-    """What the node has given to clients."""
     return int((await node.status())["traffic"]["served_bytes"])
 
 

@@ -22,7 +22,6 @@ SOON = {"OTEL_BSP_SCHEDULE_DELAY": "50"}
 
 
 async def node_id(node: Node) -> str:
-    """What its spans bear."""
     return str((await node.status())["node"]["id"])
 
 

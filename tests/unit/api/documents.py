@@ -1,4 +1,4 @@
-"""A node that tells fixed things about itself."""
+"""A node with fixed documents."""
 
 from __future__ import annotations
 
@@ -147,7 +147,6 @@ JOB = PreheatJob(
 
 
 def error(text: str) -> NodeProblem:
-    """What keeps a node from being ready."""
     return NodeProblem(level="error", subject="node", text=text, remedy="restart it")
 
 

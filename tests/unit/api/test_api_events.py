@@ -33,7 +33,7 @@ def filled(count: int) -> EventLog:
 
 
 async def waiting(subscription: Subscription) -> list[Event]:
-    """What a listener has not taken yet."""
+    """The queued events of a subscriber."""
     found = []
     while (received := await subscription.next(0.0)) is not None:
         found.append(received)
@@ -148,7 +148,7 @@ def line(text: str, kind: str = "log") -> Event:
 
 @asynccontextmanager
 async def node(events: EventLog, port: int = 0) -> AsyncIterator[int]:
-    """An API that tells ``events``; its port."""
+    """Serve ``events``; yields the port."""
     runner = web.AppRunner(build_api(FixedNode(), Metrics(), events=events))
     await runner.setup()
     listener = listen_tcp(Address("127.0.0.1", port), flag="--api-listen")

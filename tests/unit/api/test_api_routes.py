@@ -33,7 +33,7 @@ JSON_ROUTES = [route for route in ROUTES if "application/json" in route.media_ty
 
 @asynccontextmanager
 async def api() -> AsyncIterator[aiohttp.ClientSession]:
-    """A client of a node that has something to tell about everything."""
+    """A client of a node with every document filled in."""
     app = build_api(FixedNode(), Metrics(), events=EventLog())
     async with TestServer(app) as server, aiohttp.ClientSession(server.make_url("/")) as client:
         yield client

@@ -398,7 +398,7 @@ class SixMembers(FixedNode):
 
 
 class OneAgrees(OneOther):
-    """Only the first node does what it is asked for, and all but the last tell what they have."""
+    """Only the first node performs actions; all but the last list their images."""
 
     async def ask(self, node: str, path: str, request: web.Request) -> web.StreamResponse:
         """As the node ``node`` would answer."""

@@ -18,7 +18,7 @@ from tests.integration.registry.origin import client_for
 async def problems(
     directory: Path, *, reserve: int = 0, failed: Mapping[str, str] = MappingProxyType({})
 ) -> list[NodeProblem]:
-    """Of a node without a cluster, whose file system keeps ``reserve`` bytes free.
+    """The problems of a single node with a cache reserve of ``reserve`` bytes.
 
     ``failed``: why images could not be pulled.
     """

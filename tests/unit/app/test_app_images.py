@@ -75,11 +75,11 @@ async def test_names_and_totals_survive_a_restart(tmp_path: Path) -> None:
 HUB, IMAGE = Repository("docker.io", "library/nginx"), Repository("r.example", "team/app")
 CONFIG, BASE, OTHER = b"config", b"base layer", b"other layer"
 TOP = b"top layer " * 20_000
-"""Large enough for trackers to know who has it."""
+"""Large enough to be announced."""
 
 
 def named(*layers: bytes, config: bytes = CONFIG) -> ManifestContent:
-    """What a manifest names."""
+    """The content of a manifest."""
     blobs = [BlobDescriptor(digest=digest_of(each), size=len(each)) for each in layers]
     own = BlobDescriptor(digest=digest_of(config), size=len(config), is_config=True)
     return ManifestContent(blobs=[own, *blobs])

@@ -201,7 +201,7 @@ def test_a_foreign_advertised_address_is_a_warning(
 
 
 def config_for(root: Path) -> Config:
-    """Of a node that offers the blobs of containerd with this root."""
+    """A configuration with this containerd root."""
     return Config(containerd_store=ContainerdStoreOption(path=root))
 
 

@@ -92,7 +92,7 @@ def test_help_of_run_names_every_option(capsys: pytest.CaptureFixture[str]) -> N
         (["rn"], "'rn' is unknown; did you mean run?"),
         (
             ["run", "--upload-limt=5"],
-            "--upload-limt=5; did you mean --upload-limit?; see eagle-node run",
+            "--upload-limt=5; did you mean --upload-limit? See eagle-node run",
         ),
         (["run", "--upload-limit"], "expected one argument"),
         (["run", "extra"], "unknown argument extra"),

@@ -27,7 +27,7 @@ def systemd(tmp_path: Path) -> Iterator[socket.socket]:
 
 
 def received(systemd: socket.socket) -> list[str]:
-    """What has arrived since the last call."""
+    """The messages since the last call."""
     found = []
     while True:
         try:
@@ -37,7 +37,7 @@ def received(systemd: socket.socket) -> list[str]:
 
 
 def stand_still() -> None:
-    """Block whoever calls for longer than systemd waits."""
+    """Block for longer than the watchdog timeout."""
     time.sleep(2 * PATIENCE_S)
 
 

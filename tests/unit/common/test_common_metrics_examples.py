@@ -30,7 +30,7 @@ def exposed() -> dict[str, set[str]]:
 
 
 def expressions() -> list[str]:
-    """Of every alert and every panel."""
+    """The PromQL of all alerts and panels."""
     alerts = yaml.safe_load((MONITORING / "alerts.yml").read_text())
     dashboard = json.loads((MONITORING / "grafana.json").read_text())
     found = [rule["expr"] for group in alerts["groups"] for rule in group["rules"]]

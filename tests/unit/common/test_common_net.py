@@ -78,7 +78,7 @@ def test_a_port_may_be_required() -> None:
 
 @pytest.fixture
 def taken() -> Iterator[Address]:
-    """An address that somebody else listens on."""
+    """An address that is in use."""
     with socket.create_server(("127.0.0.1", 0)) as other:
         yield bound_address(other)
 

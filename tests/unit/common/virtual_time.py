@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 T = TypeVar("T")
 
 _TURN_S = 1e-7
-"""What one turn of the loop takes at the least: time that stands still would never end a wait."""
+"""Minimum duration of a loop iteration, so that every wait ends."""
 
 
 class _Selector(selectors.SelectSelector):

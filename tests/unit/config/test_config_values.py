@@ -20,6 +20,7 @@ from eagle_node.config.values import EtcdOption, RegistryConfig, Role, RoleOptio
         (values.PORT, "65535", 65535),
         (values.SECONDS, "2.5", 2.5),
         (values.SECONDS_OR_ZERO, "0", 0.0),
+        (values.SECONDS_OR_ZERO, "0.0", 0.0),
         (values.SECONDS_OR_ZERO, "2.5", 2.5),
         (values.SWITCH, "True", True),
         (values.ROLES, "auto", RoleOption(auto=True)),

@@ -31,14 +31,14 @@ def planned(contents: dict[str, str], *registries: str) -> InstallPlan:
 
 
 def after(plan: InstallPlan, path: str) -> str:
-    """What one file shall hold."""
+    """The planned content of a file."""
     (content,) = [change.after for change in plan.changes if change.path == path]
     assert content is not None
     return content.decode()
 
 
 def parsed(plan: InstallPlan, path: str) -> dict[str, Any]:
-    """What that means."""
+    """The planned content of a file, parsed."""
     return tomllib.loads(after(plan, path))
 
 
@@ -292,7 +292,7 @@ FILES = {
     f'[{PLUGIN}.registry]\nconfig_path = "/srv/certs"\n',
     IMPORTED: f"version = 2\n[{PLUGIN}]\nmax_concurrent_downloads = 5\n",
 }
-"""What the recorded ones had read."""
+"""The files from which the dumps were recorded."""
 
 
 def recorded(version: str) -> MemoryFiles:

@@ -26,7 +26,7 @@ NODE = {"endpoint": [DEFAULT_PROXY]}
 
 
 def after(contents: dict[str, str], *registries: str) -> str:
-    """What registries.yaml shall hold."""
+    """The planned content of registries.yaml."""
     files = MemoryFiles({path: text.encode() for path, text in contents.items()})
     (change,) = rancher.install(files, Mirror(registries=registries), Runtime.K3S).changes
     return (change.after or b"").decode()

@@ -24,7 +24,7 @@ def planned(
 
 
 def parsed(plan: InstallPlan, path: str) -> dict[str, Any]:
-    """What one file shall mean."""
+    """The planned content of a file, parsed."""
     (content,) = [change.after for change in plan.needed if change.path == path]
     assert content is not None
     return tomllib.loads(content.decode())

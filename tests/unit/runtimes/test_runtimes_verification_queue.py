@@ -13,14 +13,14 @@ NOW = 100.0
 
 
 def file(inode: int, *, modified: int = 0, changed: int = 0) -> FileIdentity:
-    """Of a file of 10 bytes."""
+    """The identity of a file of 10 bytes."""
     return FileIdentity(
         device=1, inode=inode, size=10, modified_ns=modified, changed_ns=changed or modified
     )
 
 
 def next_of(queue: VerificationQueue, now: float = NOW) -> list[Digest]:
-    """What is to be read; the invariants hold."""
+    """The next files to read. Also checks the invariants."""
     found = [*queue.next(now)]
     queue.check()
     return found

@@ -145,7 +145,7 @@ def vip(model: NodeState, cluster: ClusterStatus) -> Line:
 
 
 def leases_line(model: NodeState, cells: int) -> Line:
-    """Who holds which role, in one line."""
+    """The holders of the leases, in one line."""
     held = model.status.cluster.leases if model.status is not None else ()
     held_by = join(
         line(
