@@ -127,8 +127,7 @@ class Seeding:
         if torrent.has_layer:
             return torrent
         try:
-            leaves = await self._session.leaves(torrent.info_hash)
-            return await asyncio.to_thread(add_piece_layer, torrent, leaves)
+            return add_piece_layer(torrent, await self._session.piece_layer(torrent.info_hash))
         except DigestMismatch as error:
             log.info("%s is hashed again: %s", torrent.name, error)
         root = self._session.root_certificate

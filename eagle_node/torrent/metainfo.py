@@ -195,16 +195,12 @@ def torrent_from_root(
     return _torrent(digest, segment, lt.bencode(content))
 
 
-def add_piece_layer(torrent: SegmentTorrent, leaves: list[bytes]) -> SegmentTorrent:
-    """A `torrent_from_root` that was fetched, as who has all of it offers it.
-
-    ``leaves`` are the hashes of its blocks; `DigestMismatch` if they are of another segment.
-    """
+def add_piece_layer(torrent: SegmentTorrent, layer: bytes) -> SegmentTorrent:
+    """A `torrent_from_root` with its piece hashes; `DigestMismatch` if they are another's."""
     segment = torrent.segment
-    layer = piece_layer(leaves, segment.piece_length) if leaves else b""
     if not layer or layer_root(layer, segment.piece_length) != torrent.root:
         raise DigestMismatch(
-            f"{len(leaves)} hashes are not those of {torrent.digest} segment {segment.index}"
+            f"the hashes are not those of {torrent.digest} segment {segment.index}"
         )
     content: Any = lt.bdecode(torrent.metainfo)
     content[b"piece layers"] = {torrent.root: layer} if len(layer) > 32 else {}
@@ -328,14 +324,14 @@ _TIMEOUT_S = 10.0
 """For libtorrent's answer, which takes a millisecond unless the torrent goes meanwhile."""
 
 
-class HashTrees:
-    """Asks libtorrent for the leaves of torrents' hash trees."""
+class PieceLayers:
+    """Asks libtorrent for the piece hashes that downloads have received."""
 
     def __init__(self) -> None:
         self._asked: dict[InfoHash, asyncio.Future[bytes]] = {}
 
-    async def leaves(self, info_hash: InfoHash, handle: Any) -> list[bytes]:
-        """The hashes of the blocks of a torrent's file, in order; empty unless all are known."""
+    async def get(self, info_hash: InfoHash, handle: Any) -> bytes:
+        """A torrent's piece layer; empty unless all are known."""
         asked = self._asked.get(info_hash)
         if asked is None:
             handle.save_resume_data(lt.save_resume_flags_t.save_info_dict)
@@ -345,41 +341,21 @@ class HashTrees:
         finally:
             if self._asked.get(info_hash) is asked:
                 del self._asked[info_hash]
-        resume_data = asked.result() if asked.done() else b""
-        return await asyncio.to_thread(leaves_of_resume_data, resume_data) if resume_data else []
+        return asked.result() if asked.done() else b""
 
     def saved(self, info_hash: InfoHash, parameters: Any) -> None:
         """libtorrent's answer, valid during this call; None: there is none."""
         asked = self._asked.get(info_hash)
         if asked is not None and not asked.done():
-            data = b"" if parameters is None else bytes(lt.write_resume_data_buf(parameters))
-            asked.set_result(data)
+            asked.set_result(b"" if parameters is None else _layer_of(parameters))
 
 
-def leaves_of_resume_data(resume_data: bytes) -> list[bytes]:
-    """The leaves of the first file's tree; empty unless all are known.
-
-    There is no other file, but for one that libtorrent pads it with.
-    """
-    content: Any = lt.bdecode(resume_data)
+def _layer_of(parameters: Any) -> bytes:
     try:
-        (node,) = content[b"info"][b"file tree"].values()
-        count = -(-node[b""][b"length"] // BLOCK)
-        tree = content[b"trees"][0]
-        known, mask = tree[b"hashes"], int.from_bytes(tree[b"mask"], "big")
-        bits = 8 * len(tree[b"mask"])
-    except (KeyError, IndexError):
-        return []
-    first = (1 << (count - 1).bit_length()) - 1  # nodes above the leaves
-    wanted = ((1 << count) - 1) << max(0, bits - first - count)
-    if first + count > bits or mask & wanted != wanted:
-        return []
-    above = (mask >> (bits - first)).bit_count()
-    return [known[at : at + _HASH] for at in range(above * _HASH, (above + count) * _HASH, _HASH)]
-
-
-_BLOCK = 16 << 10
-"""Bytes under a leaf of the hash tree (BEP 52)."""
+        content: Any = lt.write_torrent_file(parameters)
+    except RuntimeError:  # some hashes are missing
+        return b""
+    return b"".join(content.get(b"piece layers", {}).values())
 
 
 class BlobHashes(Struct, frozen=True, kw_only=True):
@@ -425,7 +401,8 @@ class BlobHasher:
                     raise EOFError(f"it ended before its {self._size} bytes")
                 self._digest.update(piece)
                 whole = length if single else segment.piece_length
-                self._layers.append(_piece_root(piece, leaves=-(-whole // _BLOCK)))
+                width = 1 << ((whole - 1) // BLOCK).bit_length()
+                self._layers.append(_root(leaf_hashes(memoryview(piece)), width))
                 yield length
 
     def result(self) -> BlobHashes:
@@ -433,16 +410,3 @@ class BlobHasher:
         return BlobHashes(
             digest=Digest(f"sha256:{self._digest.hexdigest()}"), layers=b"".join(self._layers)
         )
-
-
-def _piece_root(piece: bytes, *, leaves: int) -> bytes:
-    """Of the tree over a piece's blocks, padded with zeros to a power of two (BEP 52)."""
-    view = memoryview(piece)
-    nodes = [hashlib.sha256(view[at : at + _BLOCK]).digest() for at in range(0, len(piece), _BLOCK)]
-    width = 1 << max(0, leaves - 1).bit_length()
-    nodes += [bytes(_HASH)] * (width - len(nodes))
-    while len(nodes) > 1:
-        nodes = [
-            hashlib.sha256(nodes[at] + nodes[at + 1]).digest() for at in range(0, len(nodes), 2)
-        ]
-    return nodes[0]

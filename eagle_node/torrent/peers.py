@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import ipaddress
+import re
 import socket
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
@@ -167,9 +168,9 @@ def _reply(transport: asyncio.Transport, status: str, body: bytes) -> None:
 
 
 def _raw_query(query: str) -> dict[str, bytes]:
-    """Values as bytes: ``info_hash`` is binary and no text in any encoding."""
-    pairs = (pair.partition("=") for pair in query.split("&"))
-    return {name: unquote_to_bytes(value) for name, _, value in pairs}
+    """The two parameters that matter, as bytes: ``info_hash`` is binary."""
+    pairs = re.findall(r"(?:^|&)(info_hash|event)=([^&]*)", query)
+    return {name: unquote_to_bytes(value) for name, value in pairs}
 
 
 def _answer(peers: Sequence[PeerAddress]) -> bytes:

@@ -21,7 +21,7 @@ from eagle_node.common.tasks import TaskSet, run_in_thread
 from eagle_node.common.values import InfoHash
 from eagle_node.config.config import Config
 from eagle_node.security.certificates import TorrentFiles
-from eagle_node.torrent.metainfo import HashTrees, SegmentTorrent
+from eagle_node.torrent.metainfo import PieceLayers, SegmentTorrent
 from eagle_node.torrent.peers import PeerConnections
 
 log = logging.getLogger(__name__)
@@ -308,7 +308,7 @@ class TorrentSession:
         self._whole: set[InfoHash] = set()
         """Torrents of whole blobs, which are announced for others."""
         self._progress = TorrentProgress(self._handles)
-        self._trees = HashTrees()
+        self._layers = PieceLayers()
         self.connections = PeerConnections(self._handles)
         self._reader = self._writer = -1
         self._listening: asyncio.Future[int] | None = None
@@ -471,10 +471,10 @@ class TorrentSession:
         if handle is not None and self._session is not None:
             self._session.remove_torrent(handle)
 
-    async def leaves(self, info_hash: InfoHash) -> list[bytes]:
-        """The hashes of a whole torrent's blocks, in order; empty if they are not known."""
+    async def piece_layer(self, info_hash: InfoHash) -> bytes:
+        """The piece hashes of a torrent; empty unless all are known."""
         handle = self._handles.get(info_hash)
-        return [] if handle is None else await self._trees.leaves(info_hash, handle)
+        return b"" if handle is None else await self._layers.get(info_hash, handle)
 
     def limit(self, *, upload: int, download: int) -> None:
         """Bound the session's rates, bytes/s; 0 is no limit."""
@@ -574,9 +574,9 @@ class TorrentSession:
             case lt.peer_disconnected_alert():
                 self._progress.lost(_torrent_of(alert), *alert.ip)
             case lt.save_resume_data_alert():
-                self._trees.saved(_torrent_of(alert), alert.params)
+                self._layers.saved(_torrent_of(alert), alert.params)
             case lt.save_resume_data_failed_alert():
-                self._trees.saved(_torrent_of(alert), None)
+                self._layers.saved(_torrent_of(alert), None)
             case lt.state_update_alert():
                 for status in alert.status:
                     self._progress.updated(status)

@@ -168,18 +168,18 @@ async def test_what_a_download_has_learnt_of_its_pieces_makes_it_a_seed(
     for torrent in torrents:
         told = torrent_from_root(torrent.root, torrent.digest, torrent.segment)
         if not told.has_layer:
-            told = add_piece_layer(told, await swarm.leaves(torrent.info_hash))
+            told = add_piece_layer(told, await swarm.piece_layer(torrent.info_hash))
         assert told == torrent
 
 
-async def test_of_what_is_not_here_there_are_no_leaves(
+async def test_a_missing_torrent_has_no_piece_layer(
     endpoint: LocalTracker, holder: Rig, swarm: TorrentSession, tmp_path: Path
 ) -> None:
     """Neither of a torrent that nobody has sent, nor of one that the session has not."""
     first, second, *_ = await torrents_of(holder, DATA)
     fetch(endpoint, swarm, [first], tmp_path, None)
-    assert await swarm.leaves(first.info_hash) == []
-    assert await swarm.leaves(second.info_hash) == []
+    assert await swarm.piece_layer(first.info_hash) == b""
+    assert await swarm.piece_layer(second.info_hash) == b""
 
 
 async def test_wrong_pieces_never_become_a_finished_torrent(
@@ -324,9 +324,9 @@ async def test_stopping_does_not_hold_up_the_event_loop(
         tracker = f"http://{LOOPBACK}:{silent.getsockname()[1]}/announce"
         async with TorrentSession(swarm_config()) as swarm:
             _, events = fetch(endpoint, swarm, torrents, tmp_path, holder.swarm.port)
+            await events.until(TorrentFinished)
             for torrent in torrents:
                 swarm.start(torrent.info_hash, [tracker])
-            await events.until(TorrentFinished)
             beating = asyncio.create_task(heart())
             await asyncio.sleep(0.05)
         await asyncio.sleep(0.05)

@@ -20,6 +20,7 @@ from eagle_node.torrent.metainfo import (
     make_whole_torrent,
     pack_torrents,
     parse_torrent,
+    piece_layer,
     torrent_from_piece_layer,
     torrent_from_root,
     unpack_torrents,
@@ -96,7 +97,7 @@ def test_its_root_makes_a_torrent_and_its_blocks_complete_it(tmp_path: Path, siz
             assert fetched.info_hash == made.info_hash
             assert fetched.has_layer == (segment.length <= segment.piece_length)
             leaves = leaf_hashes(memoryview(data)[segment.start : segment.stop])
-            assert add_piece_layer(fetched, leaves) == made
+            assert add_piece_layer(fetched, piece_layer(leaves, segment.piece_length)) == made
 
 
 def test_hashes_of_other_bytes_do_not_complete_a_torrent(directory: BlobDirectory) -> None:
@@ -106,7 +107,7 @@ def test_hashes_of_other_bytes_do_not_complete_a_torrent(directory: BlobDirector
     leaves = leaf_hashes(memoryview(DATA)[segment.start : segment.stop])
     for wrong in ([], leaves[:-1], [*leaves[:-1], bytes(32)]):
         with pytest.raises(DigestMismatch, match="are not those of"):
-            add_piece_layer(fetched, wrong)
+            add_piece_layer(fetched, piece_layer(wrong, segment.piece_length))
 
 
 @pytest.mark.parametrize("length", [0, 31, 33, 64])
