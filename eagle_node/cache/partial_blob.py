@@ -21,7 +21,7 @@ import hashlib
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence, Set
 from contextlib import contextmanager
-from itertools import islice
+from itertools import filterfalse, islice
 from pathlib import Path
 
 from msgspec import Struct
@@ -406,9 +406,9 @@ class PartialBlob:
             }
 
     def _absent(self, wanted: ByteRange, with_ranges: Set[int] = frozenset()) -> Iterator[int]:
-        for segment in self.layout.covering(wanted.start, wanted.stop):
-            if segment.index not in self.have and segment.index not in with_ranges:
-                yield segment.index
+        segments = self.layout.covering(wanted.start, wanted.stop)
+        indices = range(segments[0].index, segments[-1].index + 1) if segments else ()
+        return filterfalse(with_ranges.__contains__, filterfalse(self.have.__contains__, indices))
 
     def _written_to(self, segment: Segment) -> int:
         return segment.start + self._written.get(segment.index, 0)

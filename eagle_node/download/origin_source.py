@@ -19,7 +19,7 @@ from eagle_node.cache.writers import SegmentWriter
 from eagle_node.common.errors import Denied, DigestMismatch, NoSpace, Unavailable
 from eagle_node.common.layout import Segment
 from eagle_node.common.ranges import ByteRange
-from eagle_node.common.tasks import TaskSet, first_error
+from eagle_node.common.tasks import TaskSet, first_error, monotonic
 from eagle_node.common.tracing import note, span
 from eagle_node.config.config import Config
 from eagle_node.download.blob_store import BlobStore
@@ -66,6 +66,9 @@ _RETRIES_AT_START = 1
 _PROBE = 1
 """Bytes that are asked for to learn the size, when not all of the blob has to come."""
 _MAX_CONNECTIONS = 4
+_COLLECT_S = 0.02
+_MAX_COLLECTED = 256 << 10
+"""Bytes that fit into the read buffer of a connection, so that a pause costs no throughput."""
 _SOON = 8 << 20
 """A segment gets no connection of its own if another is within so many bytes ..."""
 _SOON_SEGMENTS = 2
@@ -237,6 +240,7 @@ class _OriginConnection:
     async def _copy(self, stream: ByteStream, *, skip: int) -> None:
         """Write the stream's bytes from here on, but for the first ``skip``."""
         layout, before = self._download.partial_blob.layout, self._received
+        began = monotonic()
         async for chunk in stream.chunks:
             data = chunk[skip:]
             skip -= len(chunk) - len(data)
@@ -255,8 +259,17 @@ class _OriginConnection:
                 data = left
                 if self._writer.is_whole:
                     await self._finish_segment(self._writer)
+            if self._writer is not None:
+                await self._let_chunks_collect(self._received - before, monotonic() - began)
         if self._writer is not None or self._received == before:
             raise Unavailable(f"the source of {self._download.digest} ended early")
+
+    async def _let_chunks_collect(self, received: int, elapsed_s: float) -> None:
+        """Pause on a slow link, where each packet would be a write; not at a segment's end."""
+        if elapsed_s > 10 * _COLLECT_S:
+            left = self._download.partial_blob.layout.at(self.offset).stop - self.offset
+            if received / elapsed_s * _COLLECT_S < min(left, _MAX_COLLECTED):
+                await asyncio.sleep(_COLLECT_S)
 
     async def _finish_segment(self, writer: SegmentWriter) -> None:
         writer.close()

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import enum
 import math
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from itertools import islice
 from typing import assert_never
 
@@ -212,7 +212,7 @@ _ALLOWED_SEEDER_STALLS = 3
 """Timeouts allowed to a seeder, whose registry may be slow."""
 
 
-class SegmentState(enum.Enum):
+class SegmentState(enum.IntEnum):
     """Of one segment."""
 
     WAITING = enum.auto()
@@ -252,7 +252,7 @@ class SegmentScheduler:
         self._clock = clock
         self._has_ranges = False
         self._stall_s = stall_s
-        self._states: dict[int, SegmentState] = {}
+        self._segments: dict[SegmentState, set[int]] = {state: set() for state in SegmentState}
         self._wanted: tuple[int, ...] | None = None
         self._has_layout = False
         self._plan_requested = False
@@ -266,11 +266,10 @@ class SegmentScheduler:
         ``has_torrents`` is False for a small blob that comes with the seeder's answer.
         """
         self._failover.heard()
-        self._has_layout = True
-        for index in range(segments):
-            self._states.setdefault(
-                index, SegmentState.DONE if index in have else SegmentState.WAITING
-            )
+        if not self._has_layout:
+            self._has_layout = True
+            self._move(range(segments), SegmentState.WAITING)
+            self._move(have, SegmentState.DONE)
         if self._plan_requested or not has_torrents:
             return self._fill_window()
         self._plan_requested = True
@@ -299,14 +298,14 @@ class SegmentScheduler:
     def metainfo_arrived(self, index: int) -> list[Action]:
         """The seeder has sent a segment's metainfo."""
         self._failover.heard()
-        if self._states.get(index) is SegmentState.WAITING:
-            self._states[index] = SegmentState.READY
+        if index in self._segments[SegmentState.WAITING]:
+            self._move([index], SegmentState.READY)
         return self._fill_window()
 
     def segment_arrived(self, index: int) -> list[Action]:
         """A segment is whole."""
         self.bytes_arrived(index)
-        self._states[index] = SegmentState.DONE
+        self._move([index], SegmentState.DONE)
         return self._fill_window()
 
     def bytes_arrived(self, index: int, count: int = _PROGRESS) -> None:
@@ -328,7 +327,7 @@ class SegmentScheduler:
             return []
         state.planning = True
         state.progress_at = self._clock()
-        self._states.update(dict.fromkeys(self._active(stripe), SegmentState.WITHOUT_PARENT))
+        self._move(self._active(stripe), SegmentState.WITHOUT_PARENT)
         plan = RequestPlan(parent_failed=True, gone=True, stripe=stripe)
         return [plan, *_actions(self._failover.recheck())]
 
@@ -339,7 +338,7 @@ class SegmentScheduler:
             self._stripes = [replace(oldest) for _ in range(stripes)]
             for stripe in range(stripes):
                 surplus = self._active(stripe)[self._window :]
-                self._states.update(dict.fromkeys(surplus, SegmentState.WITHOUT_PARENT))
+                self._move(surplus, SegmentState.WITHOUT_PARENT)
         for state in self._stripes:
             state.planning = False
         return self._fill_window()
@@ -401,13 +400,23 @@ class SegmentScheduler:
         return [index for index in self._in(*states) if index % stripes == stripe]
 
     def _in(self, *states: SegmentState) -> list[int]:
-        return [index for index, state in self._states.items() if state in states]
+        return sorted([index for state in states for index in self._segments[state]])
+
+    def _move(self, indices: Collection[int], state: SegmentState) -> None:
+        if indices:
+            for segments in self._segments.values():
+                segments.difference_update(indices)
+            self._segments[state].update(indices)
+
+    def _wanted_in(self, state: SegmentState) -> Iterator[int]:
+        """The wanted segments in ``state``, most urgent first."""
+        segments = self._segments[state]
+        return islice(filter(segments.__contains__, self._wanted or ()), len(segments))
 
     def _fill_window(self) -> list[Action]:
         if self._wanted is None or not self._has_layout:
             return []
-        missing = [i for i in self._wanted if self._states.get(i) is not SegmentState.DONE]
-        if not missing:
+        if self._segments[SegmentState.DONE].issuperset(self._wanted):
             if self._has_ranges:
                 return []
             return [Finish()]
@@ -415,31 +424,24 @@ class SegmentScheduler:
             return []
         held = self._in(SegmentState.PREPARED, SegmentState.ACTIVE, SegmentState.WITHOUT_PARENT)
         room = self._window * len(self._stripes) + LOOKAHEAD - len(held)
-        ready = [index for index in missing if self._states.get(index) is SegmentState.READY]
-        preparing = ready[: max(0, room)]
-        self._states.update(dict.fromkeys(preparing, SegmentState.PREPARED))
+        preparing = list(islice(self._wanted_in(SegmentState.READY), max(0, room)))
+        self._move(preparing, SegmentState.PREPARED)
         starting = [
-            index
-            for stripe in range(len(self._stripes))
-            for index in self._starting(stripe, missing)
+            index for stripe in range(len(self._stripes)) for index in self._starting(stripe)
         ]
-        starting.sort(key=missing.index)
-        self._states.update(dict.fromkeys(starting, SegmentState.ACTIVE))
+        starting.sort(key=self._wanted.index)
+        self._move(starting, SegmentState.ACTIVE)
         if not held and not preparing and not self._failover.is_open:
             return _actions(self._failover.next("the seeder did not tell of all segments"))
         return [*map(PrepareSegment, preparing), *map(StartSegment, starting)]
 
-    def _starting(self, stripe: int, missing: Sequence[int]) -> Sequence[int]:
+    def _starting(self, stripe: int) -> Sequence[int]:
         """The segments that fit into a stripe's window. The first one starts the timeout."""
         state, stripes = self._stripes[stripe], len(self._stripes)
         if state.planning:
             return []
         free = self._window - len(self._active(stripe))
-        prepared = (
-            index
-            for index in missing
-            if index % stripes == stripe and self._states.get(index) is SegmentState.PREPARED
-        )
+        prepared = (i for i in self._wanted_in(SegmentState.PREPARED) if i % stripes == stripe)
         starting = list(islice(prepared, max(0, free)))
         if starting and not self._busy(stripe):
             state.progress_at = self._clock()
@@ -447,9 +449,8 @@ class SegmentScheduler:
 
     def _lacks_metainfo(self) -> bool:
         """Whether a seeder has yet to tell of something that is wanted."""
-        return not self._has_layout or any(
-            self._states.get(index) is SegmentState.WAITING for index in self._wanted or ()
-        )
+        waiting = self._segments[SegmentState.WAITING]
+        return not self._has_layout or not waiting.isdisjoint(self._wanted or ())
 
     def _needs_seeder(self) -> bool:
         """Whether a seeder has to send metainfo, or the blob in place of a parent that is gone."""
@@ -482,7 +483,7 @@ class SegmentScheduler:
         if not self._has_layout or self._wanted is None:
             return True
         stripes = len(self._stripes)
-        missing = (i for i in self._wanted if self._states.get(i) is not SegmentState.DONE)
+        missing = (i for i in self._wanted if i not in self._segments[SegmentState.DONE])
         return any(index % stripes == stripe for index in missing)
 
     def _degrade(self, stripe: int, parent: ParentState) -> list[Action]:
