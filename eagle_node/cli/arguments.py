@@ -454,7 +454,7 @@ def _fill_ca(parser: Parser) -> None:
         if name == "trust":
             action.add_argument("--remove", action="store_true", help="Remove the CA certificate")
             action.add_argument(
-                "--by-hand",
+                "--manual",
                 action="store_true",
                 help="Install nothing: you have installed the output of ca show yourself",
             )

@@ -124,7 +124,7 @@ def ca(arguments: argparse.Namespace) -> Exit:
         case "show":
             _show(_existing(config))
         case _:
-            _trust(config, remove=arguments.remove, by_hand=arguments.by_hand)
+            _trust(config, remove=arguments.remove, manual=arguments.manual)
     return Exit.OK
 
 
@@ -159,7 +159,7 @@ def _show(authority: LocalCa) -> None:
     print(authority.pem.decode(), end="")
 
 
-def _trust(config: Config, *, remove: bool, by_hand: bool) -> None:
+def _trust(config: Config, *, remove: bool, manual: bool) -> None:
     """Install or remove the CA. It is marked as trusted only while it is installed."""
     path = _path(config)
     stores = TrustStores(config.data_dir / RECORD)
@@ -171,7 +171,7 @@ def _trust(config: Config, *, remove: bool, by_hand: bool) -> None:
         print(_RESTART_HINT if removed else "nothing was installed")
         return
     authority = _existing(config)
-    if not by_hand:
+    if not manual:
         hosts = [
             str(each)
             for each in _patterns(config)

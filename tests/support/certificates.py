@@ -114,5 +114,5 @@ async def trusted_ca(config: Path, data: Path) -> Path:
     await run([*ca, "init", *at])
     certificate = data.parent / "ca.pem"
     certificate.write_text((await run([*ca, "show", *at])).stdout)
-    await run([*ca, "trust", "--by-hand", *at])
+    await run([*ca, "trust", "--manual", *at])
     return certificate

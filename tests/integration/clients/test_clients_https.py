@@ -252,7 +252,7 @@ $request
 $trust --remove
 if $request; then exit 93; else [ $? = 56 ] || exit 94; fi
 [ "$before" = "$(find /etc/docker /etc/containers /usr/local/share/ca-certificates | sort)" ]
-$trust --by-hand
+$trust --manual
 if $request; then exit 95; else [ $? = 60 ] || exit 96; fi
 """
 """In a mount namespace of its own, on copies of the machine's directories, and without what other

@@ -109,7 +109,7 @@ def test_trust_by_hand_only_marks_the_ca_as_trusted(
     made = load(tmp_path / FILE_NAME)
     assert made is not None
     assert not is_trusted(made, tmp_path / FILE_NAME)
-    code, out, _ = outcome(capsys, tmp_path, "trust", "--by-hand")
+    code, out, _ = outcome(capsys, tmp_path, "trust", "--manual")
     assert code == 0
     assert "wrote" not in out
     assert is_trusted(made, tmp_path / FILE_NAME)
