@@ -17,7 +17,7 @@ from eagle_node.common.dial import peer_filter
 from eagle_node.common.errors import StartError
 from eagle_node.common.http_server import file_limit_share
 from eagle_node.common.net import Address, bound_address, listen_tcp
-from eagle_node.common.tasks import TaskSet, run_in_thread
+from eagle_node.common.tasks import TaskSet, monotonic, run_in_thread
 from eagle_node.common.values import InfoHash
 from eagle_node.config.config import Config
 from eagle_node.security.certificates import TorrentFiles
@@ -272,8 +272,9 @@ _LISTEN_TIMEOUT_S = 5.0
 _STATUS_INTERVAL_S = 0.5
 _REFRESH_S = 1.0
 _KEPT_OPEN = 600
-"""Torrents whose connections may be idle: a wave of one blob, some 600 segments at the most, has
-none closed on the way."""
+"""Torrents that keep idle connections while transfers run: the segments of a blob of 10 GiB."""
+_QUIET_S = 10.0
+"""All idle connections are closed when there has been no new one for so long."""
 _STEPS = 3
 """Answers of a session that is to end, one more than was ever needed."""
 _ANSWER_MS = 1000
@@ -310,6 +311,7 @@ class TorrentSession:
         self._progress = TorrentProgress(self._handles)
         self._layers = PieceLayers()
         self.connections = PeerConnections(self._handles)
+        self._connected_at = 0.0
         self._reader = self._writer = -1
         self._listening: asyncio.Future[int] | None = None
         self._tasks = TaskSet()
@@ -546,7 +548,8 @@ class TorrentSession:
             await asyncio.sleep(min(_STATUS_INTERVAL_S, self._traffic_wanted_s))
             if self._progress.is_awaited:
                 self._session.post_torrent_updates()
-            self.connections.close_idle(_KEPT_OPEN, self._is_needed)
+            is_quiet = monotonic() - self._connected_at > _QUIET_S
+            self.connections.close_idle(0 if is_quiet else _KEPT_OPEN, self._is_needed)
             if loop.time() >= traffic_due and self._handles:
                 traffic_due = loop.time() + self._traffic_wanted_s
                 self._session.post_session_stats()
@@ -570,6 +573,7 @@ class TorrentSession:
             case lt.cache_flushed_alert():
                 self._progress.flushed(_torrent_of(alert))
             case lt.peer_connect_alert():
+                self._connected_at = monotonic()
                 self.connections.began(_torrent_of(alert))
             case lt.peer_disconnected_alert():
                 self._progress.lost(_torrent_of(alert), *alert.ip)

@@ -18,7 +18,8 @@ from tests.support.pulls import pull_blob
 from tests.support.site import site
 
 SIZE = 600 << 10
-SETTLE_S = 5.0
+SETTLE_S = 22.0
+"""Until nodes have closed their idle connections."""
 
 
 async def measure(options: argparse.Namespace, directory: Path) -> Report:
@@ -28,7 +29,7 @@ async def measure(options: argparse.Namespace, directory: Path) -> Report:
     async with site(directory, "--cache-size", cache_size, image=image) as here:
         nodes = await here.nodes("seeder", "one", "two")
         pids = [node.process.pid for node in nodes]
-        await asyncio.sleep(SETTLE_S)
+        await asyncio.sleep(2)
         before = [memory_mib(pid)["RssAnon"] for pid in pids]
         for number in range(options.pulls):
             digest = image.layers[number % options.blobs].digest

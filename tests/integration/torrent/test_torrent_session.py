@@ -294,6 +294,19 @@ async def test_the_port_is_free_again_after_the_session() -> None:
         assert second.port == port
 
 
+async def test_no_connection_stays_open_after_the_last_transfer(
+    endpoint: LocalTracker, holder: Rig, swarm: TorrentSession, tmp_path: Path
+) -> None:
+    torrents = await torrents_of(holder, DATA)
+    _, events = fetch(endpoint, swarm, torrents, tmp_path, holder.swarm.port)
+    await events.finished(torrent.info_hash for torrent in torrents)
+
+    async def closed() -> bool:
+        return not swarm.connections.latest(1000)
+
+    await until(closed, what="all connections to be closed", timeout=25)
+
+
 async def test_a_session_can_stop_while_it_transfers(
     endpoint: LocalTracker, holder: Rig, tmp_path: Path
 ) -> None:
