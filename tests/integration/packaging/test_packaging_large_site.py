@@ -24,7 +24,7 @@ LAYERS = (1 << 20,)
 
 
 async def test_a_large_site_pulls_with_and_without_its_stores(tmp_path: Path) -> None:
-    """Two servers share PostgreSQL and etcd. While both are gone, a host pulls all the same; then
+    """The servers share PostgreSQL and etcd. While both are gone, a host pulls all the same; then
     the table is right again."""
     key = tmp_path / "cluster.key"
     key.write_text(base64.b64encode(bytes(range(32))).decode() + "\n")
@@ -50,7 +50,7 @@ async def test_a_large_site_pulls_with_and_without_its_stores(tmp_path: Path) ->
 
         for image in (first, second):
             await push(image, registry, REPOSITORY)
-        ports = [str(free_port()) for _ in range(2)]
+        ports = [str(free_port()) for _ in range(3)]
         joined = [flag for port in ports for flag in ("--join", f"127.0.0.1:{port}")]
         servers = await asyncio.gather(
             *(start(port, "server.toml", "--gossip-port", port, *joined) for port in ports)
