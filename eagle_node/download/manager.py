@@ -319,7 +319,7 @@ class DownloadManager:
     ) -> None:
         self._cache = cache
         self._downloads = downloads
-        self._access = access
+        self._authorization = access
         self._context = context
         self._origin = origin
         self._prove = prove
@@ -331,10 +331,10 @@ class DownloadManager:
         registry is given as far as this one proves to have it; `UnverifiedOrigin` for what is
         better asked of the registry itself.
         """
-        credentials = await self._access.effective_credentials(blob, credentials)
-        if self.comes_from_elsewhere(blob) and blob.digest not in self._cache:
+        credentials = await self._authorization.effective_credentials(blob, credentials)
+        if self.downloads_from_other_origin(blob) and blob.digest not in self._cache:
             await self.authorize(blob, credentials)
-            raise UnverifiedOrigin(f"{blob} is on its way here, but not from there")
+            raise UnverifiedOrigin(f"{blob} is being downloaded from another registry")
         download = await self._opened(blob, credentials, whole=whole)
         reader = self._cache.open(blob.digest)
         if reader is None:
@@ -343,7 +343,7 @@ class DownloadManager:
             raise download.partial_blob.error or Unavailable(
                 f"{blob.digest} was lost while it was opened"
             )
-        if download is not None or self.is_from_there(blob):
+        if download is not None or self.has_same_origin(blob):
             return reader
         return await self._proven(reader, blob, credentials, whole=whole)
 
@@ -351,7 +351,7 @@ class DownloadManager:
         """Have a blob in the cache; nobody is given it, so one that is there is not asked about."""
         if blob.digest in self._cache:
             return
-        credentials = await self._access.effective_credentials(blob, credentials)
+        credentials = await self._authorization.effective_credentials(blob, credentials)
         if (download := await self._opened(blob, credentials, whole=True)) is not None:
             await download.wait_finished()
         if blob.digest not in self._cache:
@@ -381,7 +381,7 @@ class DownloadManager:
         With it comes when (`monotonic`) the registry allowed it: infinity for a download that
         starts in this client's name, which finds it out.
         """
-        digest, origins = blob.digest, self._access.origins(blob)
+        digest, origins = blob.digest, self._authorization.origins(blob)
         await self._downloads.ready(digest)
         if is_known := self._downloads.has(digest):
             authorized_at = await self._authorized_at(blob, credentials)
@@ -404,7 +404,7 @@ class DownloadManager:
         def remember(opened: asyncio.Future[PartialBlob]) -> None:
             age_s = download.authorization_age_s
             if not opened.cancelled() and opened.exception() is None and age_s < math.inf:
-                self._access.put_allowed(blob, credentials, age_s=age_s)
+                self._authorization.put_allowed(blob, credentials, age_s=age_s)
 
         download.opened.add_done_callback(remember)
         return download, math.inf
@@ -418,32 +418,32 @@ class DownloadManager:
         if (
             download is not None
             and download.started_for == (blob, credentials)
-            and self._access.get(blob, credentials) is None
+            and self._authorization.get(blob, credentials) is None
         ):
             download.note_request()
             await asyncio.wait([download.opened], timeout=_OWN_DOWNLOAD_TIMEOUT_S)
-        return await self._access.check(blob, credentials)
+        return await self._authorization.check(blob, credentials)
 
     async def _authorized_at(self, blob: BlobRef, credentials: Credentials) -> float:
         return monotonic() - (await self.authorize(blob, credentials)).age_s
 
-    def is_from_there(self, blob: BlobRef) -> bool:
+    def has_same_origin(self, blob: BlobRef) -> bool:
         """Whether what is here of ``blob`` comes from the registry that it is asked of."""
-        origins, download = self._access.origins(blob), self._downloads.get(blob.digest)
+        origins, download = self._authorization.origins(blob), self._downloads.get(blob.digest)
         is_coming = download is not None and download.origin in origins
         return is_coming or self._cache.came_from(blob.digest, origins)
 
-    def comes_from_elsewhere(self, blob: BlobRef) -> bool:
+    def downloads_from_other_origin(self, blob: BlobRef) -> bool:
         """Whether the blob is on its way from another registry."""
         download = self._downloads.get(blob.digest)
-        return download is not None and download.origin not in self._access.origins(blob)
+        return download is not None and download.origin not in self._authorization.origins(blob)
 
     def proof(self, blob: BlobRef, credentials: Credentials) -> OriginCheck | None:
         """How much of a whole blob this client may have; None: all, since it is from there.
 
         It grows while somebody has joined it: the registry, or a seeder, shows what it has.
         """
-        origins = self._access.origins(blob)
+        origins = self._authorization.origins(blob)
         if self._cache.came_from(blob.digest, origins):
             return None
         prove = self._prove(blob, credentials)
@@ -464,7 +464,7 @@ class DownloadManager:
         """A reader of a copy that came from elsewhere; raises before the first byte."""
         try:
             if not whole:
-                raise UnverifiedOrigin(f"{blob} is here, but not from there")
+                raise UnverifiedOrigin(f"{blob} was cached from another registry")
             proof = self.proof(blob, credentials)
         except BaseException:
             reader.close()
@@ -482,7 +482,7 @@ class DownloadManager:
 
     async def open_uncached(self, blob: BlobRef, credentials: Credentials) -> UncachedBlob | None:
         """A reader that streams from other seeders, without the cache; None if there are none."""
-        credentials = await self._access.effective_credentials(blob, credentials)
+        credentials = await self._authorization.effective_credentials(blob, credentials)
         grant = await self.authorize(blob, credentials)
         if self._context is None or not grant.size:
             return None
@@ -505,9 +505,9 @@ class DownloadManager:
 
     async def size(self, blob: BlobRef, credentials: Credentials) -> int | None:
         """The blob's size for a client whom the registry would serve, without moving it."""
-        credentials = await self._access.effective_credentials(blob, credentials)
+        credentials = await self._authorization.effective_credentials(blob, credentials)
         grant = await self.authorize(blob, credentials)
-        if grant.size is not None or not self.is_from_there(blob):
+        if grant.size is not None or not self.has_same_origin(blob):
             return grant.size
         if (reader := self._cache.open(blob.digest)) is None:
             return None

@@ -344,7 +344,7 @@ class OriginSource:
         blob_store: BlobStore | None,
     ) -> None:
         self._upstream = upstream
-        self._access = access
+        self._authorization = access
         self._config = config
         self._blob_store = blob_store
         self.scheduler = OriginScheduler()
@@ -420,10 +420,10 @@ class OriginSource:
         self, blob_store: BlobStore, download: Download, blob: BlobRef, credentials: Credentials
     ) -> bool:
         """Fill from the blob store; False when it has not got the blob, or breaks off."""
-        stored = await blob_store.find(blob.digest, self._access.origins(blob))
+        stored = await blob_store.find(blob.digest, self._authorization.origins(blob))
         if stored is None:
             return False
-        grant = await self._access.check(blob, credentials)
+        grant = await self._authorization.check(blob, credentials)
         download.set_authorized(grant.age_s)
         download.finished.add_done_callback(
             lambda ended: self._forget_if_wrong(blob_store, ended, blob)

@@ -88,7 +88,7 @@ class Prefetcher:
                 blob,
                 format_size(unclaimed),
             )
-            self._metrics.prefetches.labels("no_room").inc()
+            self._metrics.prefetches.labels("no_space").inc()
             return
         self._prefetched[digest] = _Prefetched(size=size, at=self._clock())
         self._tasks.spawn(self._fetch(blob, credentials), name=f"prefetch-{digest[7:19]}")
@@ -108,7 +108,7 @@ class Prefetcher:
             if blob.digest not in self._prefetched or self._downloads.has(blob.digest):
                 self.requested(blob.digest)
                 return
-            self._metrics.prefetches.labels("begun").inc()
+            self._metrics.prefetches.labels("started").inc()
             download, _ = await self._manager.join(blob, credentials, whole=True, prefetch=True)
             if download is None:
                 return

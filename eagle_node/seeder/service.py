@@ -120,7 +120,7 @@ class SeederService:
         while True:
             start = self._join(blob, request.credentials, whole=not request.only_urgent)
             async with background(start, name="fetch-start") as starting:
-                if is_retry or self._manager.comes_from_elsewhere(blob):
+                if is_retry or self._manager.downloads_from_other_origin(blob):
                     async for heartbeat in self._heartbeats(starting):
                         yield heartbeat
                 download, authorized_at = await starting
@@ -213,7 +213,7 @@ class SeederService:
 
     def _require_origin(self, blob: BlobRef) -> None:
         """Raise `UnverifiedOrigin` unless the cached copy came from the origin of ``blob``."""
-        if not self._manager.is_from_there(blob):
+        if not self._manager.has_same_origin(blob):
             raise UnverifiedOrigin(f"{blob} is cached, but from another origin")
 
     @contextmanager

@@ -46,7 +46,7 @@ groups:
         labels:
           severity: info
         annotations:
-          summary: "A registry is down or limits the rate; pulls go on with what it last said"
+          summary: "A registry is down or limits the rate; pulls use its cached answers"
           description: "eagle-node status on any node names it. Answers get too old after --stale-if-error."
       - alert: EagleSavesLittle
         expr: sum(rate(eagle_served_bytes_total{source="registry"}[1h])) / sum(rate(eagle_served_bytes_total[1h])) > 0.5 and sum(rate(eagle_served_bytes_total[1h])) > 1e6

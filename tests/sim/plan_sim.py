@@ -36,7 +36,7 @@ from eagle_node.tracker.state import SLOW_NODE_DELAY_S, TrackerState
 from eagle_node.tracker.trees import TreeShape
 from tests.sim.plan_fluid import TRIFLE, Floats, Indices, deal
 from tests.sim.plan_hosts import Host, Network, Outcome
-from tests.sim.plan_lanes import Lanes
+from tests.sim.plan_stripes import Lanes
 
 BLOB: Digest = digest_of(b"the blob")
 _PROGRESS_S = 4.0
@@ -327,13 +327,13 @@ class Simulation:
     def _gauge(self, at: int, now: float) -> None:
         node = self.hosts[at].info
         measured = tuple(
-            MeasuredRate(node_id=other.node_id, rate=self._gauged(at, self.index[other.node_id]))
+            MeasuredRate(node_id=other.node_id, rate=self._measured(at, self.index[other.node_id]))
             for other in self.machine.probe_targets(node.node_id, now)
         )
         self.machine.announce(Announcement(node=node, measured=measured), now)
         self._note_changes(now, besides=at)
 
-    def _gauged(self, at: int, other: int) -> int:
+    def _measured(self, at: int, other: int) -> int:
         """What a measurement says: the slower link, or less when something else used it."""
         rate = min(self.link[at], self.link[other])
         return int(rate * self.rng.uniform(self.network.gauge_least, 1.0))

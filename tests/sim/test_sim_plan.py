@@ -193,7 +193,7 @@ def test_slow_nodes_cross_no_border_for_others_sake() -> None:
 
 
 @pytest.mark.parametrize("seed", [1, *(pytest.param(n, marks=pytest.mark.slow) for n in (2, 3))])
-def test_disturbed_measurements_cost_only_who_was_misjudged(seed: int) -> None:
+def test_disturbed_measurements_cost_only_a_node_that_was_misjudged(seed: int) -> None:
     """Results anywhere between a fifth and all of a rate: nine in ten are not held up."""
     outcome = run(fleet(200, rate=0), replace(EVEN, measured=True, gauge_least=0.2, seed=seed))
     took = sorted(outcome.finished.values())

@@ -167,7 +167,7 @@ async def test_a_blob_is_prefetched_once_with_the_clients_credentials(seeder: Se
     seeder.note(0, 1)
     assert [seeder.source(number).opened for number in (0, 1)] == [[(0, None)]] * 2
     assert seeder.fetched_as == [RIGHT, RIGHT]
-    assert seeder.outcomes() == {"begun": 2}
+    assert seeder.outcomes() == {"started": 2}
     await seeder.authorizations.check(seeder.blobs[0], RIGHT)
     assert seeder.checker.asked == []
 
@@ -287,7 +287,7 @@ async def test_prefetched_bytes_that_no_client_requests_are_limited(tmp_path: Pa
         seeder.note(0, 1, 2)
         await seeder.until_cached(0, 1)
         seeder.note(2)
-        assert seeder.outcomes() == {"begun": 2, "no_room": 2}
+        assert seeder.outcomes() == {"started": 2, "no_space": 2}
         seeder.prefetcher.requested(seeder.blobs[0].digest)
         seeder.note(2)
         await seeder.until_cached(2)
@@ -302,7 +302,7 @@ async def test_prefetching_uses_only_a_share_of_the_cache(tmp_path: Path) -> Non
         seeder = Seeder(node)
         seeder.note(0, 1)
         await seeder.until_cached(0)
-        assert seeder.outcomes() == {"begun": 1, "no_room": 1}
+        assert seeder.outcomes() == {"started": 1, "no_space": 1}
         await seeder.prefetcher.aclose()
 
 

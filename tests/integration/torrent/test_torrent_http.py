@@ -121,7 +121,7 @@ async def test_a_holder_sends_segments_and_ranges_of_them(tmp_path: Path, limit:
         assert total(holder.metrics.peer_upload_bytes) > len(DATA)
 
 
-async def test_only_who_knows_the_info_hash_gets_a_segment(tmp_path: Path) -> None:
+async def test_only_a_node_that_knows_the_info_hash_gets_a_segment(tmp_path: Path) -> None:
     """Digest and number do not suffice; nor does anything once the blob has gone."""
     async with rig(tmp_path) as holder, ClientSession() as session:
         torrent = (await torrents_of(holder, DATA))[1]
@@ -144,7 +144,7 @@ async def test_only_who_knows_the_info_hash_gets_a_segment(tmp_path: Path) -> No
             assert await status(right) == 404
 
 
-async def test_who_takes_nothing_makes_room_for_others(tmp_path: Path) -> None:
+async def test_a_node_that_takes_nothing_makes_room_for_others(tmp_path: Path) -> None:
     """The only place was taken by a client that does not read."""
     async with rig(tmp_path / "cache") as holder, reading() as client:
         torrent = (await torrents_of(holder, DATA))[0]
@@ -188,7 +188,7 @@ async def test_no_segment_of_a_changed_file_ends_well(tmp_path: Path) -> None:
                 await read(client, at, torrents[1], whole)
 
 
-async def test_who_hangs_up_or_is_silent_has_failed(tmp_path: Path) -> None:
+async def test_a_node_that_hangs_up_or_is_silent_has_failed(tmp_path: Path) -> None:
     """In the middle of a segment; who has nothing, or too little, says so at once."""
     ended = asyncio.Event()
     run = ByteRange(0, MIB)

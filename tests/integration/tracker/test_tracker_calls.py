@@ -400,7 +400,7 @@ async def test_a_tracker_that_missed_something_wants_everything() -> None:
             assert not await client.announce(holds(node(1), BLOB, blob("b"), full=True))
 
 
-async def test_a_resting_tracker_is_left_out_and_then_caught_up() -> None:
+async def test_a_failed_tracker_is_left_out_and_then_caught_up() -> None:
     """After a failure a tracker rests; what it missed is made up for by a full announcement."""
     now = [0.0]
     async with tracker() as server:

@@ -117,7 +117,7 @@ async def test_a_held_request_does_not_bring_a_dead_node_back() -> None:
         assert parent(await opened.plan(request(4))) == 2
 
 
-async def test_only_who_is_concerned_is_answered() -> None:
+async def test_only_a_node_that_is_concerned_is_answered() -> None:
     """A change elsewhere leaves a held request waiting."""
     async with directory(node(2), node(3), node(4), node(5)) as (opened, tasks):
         bystander = await held(opened, tasks, 3)

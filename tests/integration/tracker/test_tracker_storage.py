@@ -62,7 +62,7 @@ FULL = replace(holds(node(1), blob(), full=True), checksum=7)
 KEEPALIVE = Announcement(node=node(1), previous=7, checksum=7)
 
 
-async def test_who_holds_what(table: HolderStorage) -> None:
+async def test_complete_and_partial_holders_are_stored(table: HolderStorage) -> None:
     """Whole and partial holders are told apart."""
     part = pack([0, 3], SEGMENTS)
     await table.apply(holds(node(1), blob()))
@@ -71,7 +71,7 @@ async def test_who_holds_what(table: HolderStorage) -> None:
     assert await holders(table, blob("other")) == {}
 
 
-async def test_who_holds_all_of_an_image_is_counted(table: HolderStorage) -> None:
+async def test_a_node_that_holds_all_of_an_image_is_counted(table: HolderStorage) -> None:
     """Who lacks a blob, or a part of one, does not count."""
     await table.apply(holds(node(1), blob("a"), blob("b")))
     await table.apply(holds(node(2), blob("a"), blob("b"), blob("c")))

@@ -237,7 +237,7 @@ def test_a_seeder_that_waits_for_its_turn_at_the_origin_is_alive() -> None:
         assert story.quiet(STALL) == []
 
 
-def test_a_parent_with_nothing_to_give_gets_more_patience_and_no_blame() -> None:
+def test_a_parent_with_nothing_to_give_gets_more_time_and_no_complaint() -> None:
     """The fault lies above it, and its own child replaces who is at fault."""
     story = Story()
     story.lay_out()
@@ -509,7 +509,7 @@ def test_segments_that_are_here_are_not_fetched() -> None:
     assert started(story.metainfo(0, 1, 2)) == [2]
 
 
-def test_the_next_seeder_in_line_does_not_wait_for_those_who_wait_for_it() -> None:
+def test_the_next_seeder_in_line_does_not_wait_for_nodes_that_wait_for_it() -> None:
     """With the last seeder before it gone, segments on their way do not keep it from the origin."""
     for is_seeder, actions in ((True, [FallBackToOrigin("the connection broke")]), (False, [])):
         story = Story(seeders=1, is_seeder=is_seeder)
@@ -538,7 +538,7 @@ def test_a_successor_of_the_last_seeder_is_waited_for() -> None:
 
 
 @pytest.mark.parametrize("laid_out", [True, False])
-def test_who_is_elected_goes_to_the_origin(laid_out: bool) -> None:
+def test_a_node_that_is_elected_goes_to_the_origin(laid_out: bool) -> None:
     """The others wait for it."""
     (action,) = bereft(laid_out=laid_out).wait(2).elect(A, is_seeder=True)
     assert isinstance(action, FallBackToOrigin)
@@ -605,7 +605,7 @@ def test_seeders_that_are_elected_while_another_one_serves_are_kept_for_later() 
     assert story.elect(A, B, C) == [OpenStream(C)]
 
 
-def test_who_is_no_seeder_any_more_is_passed_over() -> None:
+def test_a_node_that_is_no_seeder_any_more_is_passed_over() -> None:
     """It may know of nothing, and ask the very node that asks it."""
     story = Story(seeders=1, elected=True)
     story.lay_out()

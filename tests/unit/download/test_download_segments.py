@@ -83,7 +83,7 @@ async def scene() -> Scene:
     return made
 
 
-async def test_what_stands_still_turns_to_the_plan(scene: Scene) -> None:
+async def test_a_segment_that_stalls_turns_to_the_plan(scene: Scene) -> None:
     """Who fed it may be behind this node by now; what moves is left where it is."""
     await scene.plan(NEW)
     scene.now = QUIET_S
@@ -99,14 +99,14 @@ async def test_what_stands_still_turns_to_the_plan(scene: Scene) -> None:
     assert scene.announced == [0, 1]
 
 
-async def test_what_stands_still_with_its_planned_parent_is_left(scene: Scene) -> None:
+async def test_a_segment_that_stalls_with_its_planned_parent_is_left(scene: Scene) -> None:
     """It has nothing to give yet: asking again would not help."""
     scene.now = 10 * QUIET_S
     scene.torrents.reconnect_to_planned_parents()
     assert scene.announced == []
 
 
-async def test_what_moves_has_some_time_to_end_as_it_has_begun(scene: Scene) -> None:
+async def test_a_segment_that_moves_has_some_time_to_end_as_it_has_begun(scene: Scene) -> None:
     """Its feeder may be slow: the plan may have changed for that."""
     await scene.plan(NEW)
     for moment in (0.0, 0.5, 1.0, 1.5, 2.0):
@@ -132,7 +132,7 @@ async def test_a_plan_that_changes_back_turns_nothing(scene: Scene) -> None:
     assert scene.announced == []
 
 
-async def test_what_was_started_while_nobody_was_planned_turns_to_the_plan() -> None:
+async def test_a_segment_that_was_started_while_nobody_was_planned_turns_to_the_plan() -> None:
     """Nobody was dialled then, and what comes later would hide that it stands still."""
     scene = Scene()
     await scene.plan(OLD)

@@ -176,7 +176,7 @@ def test_bytes_that_are_no_metainfo_are_refused(metainfo: bytes) -> None:
         parse_torrent(metainfo, DIGEST, LAYOUT.segments[0])
 
 
-def test_trackers_that_a_stranger_names_are_refused(directory: BlobDirectory) -> None:
+def test_trackers_that_a_peer_names_are_refused(directory: BlobDirectory) -> None:
     """libtorrent would announce to them: metainfo is a hash and nothing else."""
     torrent = make_torrent(directory, LAYOUT.segments[0])
     for key, value in ((b"announce", b"http://192.0.2.1/"), (b"url-list", [b"http://192.0.2.1/"])):

@@ -208,7 +208,7 @@ def test_slow_nodes_are_apart() -> None:
     ]
 
 
-def test_who_turns_out_slow_is_moved() -> None:
+def test_a_node_that_turns_out_slow_is_moved() -> None:
     """A node that says in the middle of a download that it is slow feeds usual ones no more."""
     infos = many(range(2, 12), upload_rate=FAST)
     cluster = cold(*infos)
@@ -276,7 +276,7 @@ def test_a_holder_of_another_zone_does_not_draw_a_node_out_of_its_own() -> None:
     assert set(cluster.parents(node(5, zone="b"))) <= numbers(infos)
 
 
-def test_who_wants_a_part_feeds_nobody() -> None:
+def test_a_node_that_wants_a_part_feeds_nobody() -> None:
     """A partial reader takes from the others' peer group; nobody, of any time, takes from it."""
     infos = many(range(2, 6))
     cluster = cold(*infos)
@@ -292,7 +292,7 @@ def test_who_wants_a_part_feeds_nobody() -> None:
     assert set(cluster.parents(reader)) <= numbers(others)
 
 
-def test_who_wants_all_after_a_part_joins_the_others() -> None:
+def test_a_node_that_wants_all_after_a_part_joins_the_others() -> None:
     """A reader that asks for the whole blob stands in a peer group like anybody else."""
     reader = node(2, zone="a")
     cluster = cold()
@@ -304,7 +304,7 @@ def test_who_wants_all_after_a_part_joins_the_others() -> None:
     assert feeders(cluster, infos) & {2}
 
 
-def test_who_is_done_takes_nothing_and_keeps_its_place() -> None:
+def test_a_node_that_is_done_takes_nothing_and_keeps_its_place() -> None:
     """A member that has the blob goes on feeding those who download from it."""
     infos = many(range(2, 12))
     cluster = cold(*infos)
@@ -386,7 +386,7 @@ def test_the_seeders_death_leaves_the_roots_without_a_feeder() -> None:
     assert None not in feeders(cluster, infos)
 
 
-def test_who_loses_its_parents_is_named() -> None:
+def test_a_node_that_loses_its_parents_is_named() -> None:
     """Nodes whose parents have changed, or that were dropped, are told; the others are not."""
     infos = many(range(2, 18))
     cluster = cold(*infos)
@@ -400,7 +400,7 @@ def test_who_loses_its_parents_is_named() -> None:
     assert cluster.machine.take_changed() == set()
 
 
-def test_who_has_more_comes_before_those_who_have_less() -> None:
+def test_a_node_that_has_more_comes_before_nodes_that_have_less() -> None:
     """A tracker that takes a wave over hears of it in any order, and puts it right."""
     cluster = cold()
     for number, done in ((2, 20), (3, 41), (4, 40), (5, 0), (6, 60)):

@@ -46,7 +46,7 @@ def test_nobody_holds_a_new_blob() -> None:
     assert list(index.holders.far(node(9))) == []
 
 
-def test_only_who_has_all_is_listed() -> None:
+def test_only_a_node_that_has_all_is_listed() -> None:
     """Who has a part is no holder; neither is a seeder, which is the last resort."""
     index = Index()
     index.add(node(1), complete=False)
@@ -73,7 +73,7 @@ def test_idle_ones_come_before_busy_ones() -> None:
     assert index.holders.idle(node(9, zone="b"), near=True) == node_id(1)
 
 
-def test_who_gets_its_first_child_is_busy_until_the_last_has_gone() -> None:
+def test_a_node_that_gets_its_first_child_is_busy_until_the_last_has_gone() -> None:
     """Children move a holder between the shelves."""
     index = Index(node(1))
     source = index.sources[node_id(1)]
@@ -123,7 +123,7 @@ def test_far_means_other_zones() -> None:
     assert [int(found, 16) for found in index.holders.far(node(9, zone="a"))] == [3, 1]
 
 
-def test_who_is_removed_is_listed_no_more() -> None:
+def test_a_node_that_is_removed_is_listed_no_more() -> None:
     """A holder may be removed twice, and one that never was may be removed."""
     index = Index(node(1), node(2))
     gone = index.sources.pop(node_id(1))

@@ -25,7 +25,7 @@ def test_the_usual_rate_is_a_guess_at_first() -> None:
     assert pace()[0].median == DEFAULT_RATE == 12_500_000
 
 
-def test_who_says_nothing_counts_nothing() -> None:
+def test_a_node_that_says_nothing_counts_nothing() -> None:
     """A rate of 0 is unknown, and no slow node."""
     assert pace(0, 0)[0].median == DEFAULT_RATE
     assert pace(0, 500, 0)[0].median == 500
@@ -39,7 +39,7 @@ def test_the_median_is_usual(rates: tuple[int, ...], usual: int) -> None:
     assert pace(*rates)[0].median == usual
 
 
-def test_who_is_forgotten_counts_no_more() -> None:
+def test_a_node_that_is_forgotten_counts_no_more() -> None:
     """Of equal rates one goes with each node; the guess comes back behind the last."""
     known, nodes = pace(5, 5, 9)
     for number, usual in ((0, 9), (1, 9), (2, DEFAULT_RATE)):

@@ -83,7 +83,7 @@ def test_a_peer_group_is_open_even_if_nothing_flows() -> None:
     ("rate", "slow"),
     [(0, False), (1, True), (int(1000 * SLOW) - 1, True), (int(1000 * SLOW), False), (2000, False)],
 )
-def test_slow_is_who_is_known_to_be_below_half_of_the_usual(rate: int, slow: bool) -> None:
+def test_slow_is_a_node_that_is_known_to_be_below_half_of_the_usual(rate: int, slow: bool) -> None:
     """A node that has not said how fast it is counts as usual."""
     assert is_slow(node(1, upload_rate=rate), 1000) is slow
 
@@ -148,7 +148,7 @@ def test_nobody_stands_in_twice() -> None:
     assert numbers(range(1, 4), range(3, 6)) == [1, 2, 3, 4, 5]
 
 
-def test_who_failed_is_left_out() -> None:
+def test_a_node_that_failed_is_left_out() -> None:
     """The nearest ancestor that has not failed becomes the parent."""
     assert numbers(range(1, 21), range(50, 53), 1, 2, 51) == [3, 4, 5, 6, 20, 50, 52]
 

@@ -129,7 +129,7 @@ def test_a_tracker_keeps_so_many_blobs_and_no_more() -> None:
     assert board.add(preheat_task("z", A), 0.0) == {}
 
 
-def test_who_has_reported_is_not_told_the_blobs_again() -> None:
+def test_a_node_that_has_reported_is_not_told_the_blobs_again() -> None:
     """A node asks each second while it works."""
     board = PreheatTasks({A}.__contains__)
     board.add(preheat_task("x", A), 0.0)

@@ -78,7 +78,7 @@ class Measured(Cluster):
         return [info for info in self.nodes[1:] if info not in slow], slow
 
 
-def test_a_circle_holds_who_lives_in_a_zone() -> None:
+def test_a_ring_has_the_nodes_of_a_zone() -> None:
     """Those before a node come next first, and never the node itself."""
     rings = Rings()
     infos = [node(n, zone="a") for n in (5, 1, 9, 7)]
@@ -107,7 +107,7 @@ def test_every_node_measures_against_two_others() -> None:
     assert cluster.told(cluster.nodes[4]) == [4, 3]
 
 
-def test_who_seems_slow_is_measured_against_faster_ones() -> None:
+def test_a_node_that_seems_slow_is_measured_against_faster_ones() -> None:
     """Two slow neighbours make nobody slow."""
     cluster = Measured(9, slow=(3, 4))
     cluster.measure()
@@ -174,7 +174,7 @@ def test_a_wave_is_told_who_is_slow(at_once: bool) -> None:
     assert cluster.feeders(slow) - cluster.slow <= {number(info.node_id) for info in fast}
 
 
-def test_who_was_misjudged_is_taken_back() -> None:
+def test_a_node_that_was_misjudged_is_taken_back() -> None:
     """One good measurement is worth more than any number of bad ones."""
     cluster = Measured(12, slow=(7,))
     cluster.measure()
@@ -197,7 +197,7 @@ def test_a_limit_bounds_what_was_measured() -> None:
     assert 7 not in cluster.feeders(infos)
 
 
-def test_slow_nodes_hang_side_by_side() -> None:
+def test_slow_nodes_form_parallel_groups() -> None:
     """Three of a quarter of the rate on the uplink that the last fast node has to spare."""
     assert fan_out(LAME, FAST) == 3
     assert fan_out(1, FAST) == 4, "however slow"
@@ -225,7 +225,7 @@ def test_a_slow_holder_feeds_its_like_only() -> None:
     assert cluster.parents(second) == [8]
 
 
-def test_who_is_banned_stands_in_one_peer_group() -> None:
+def test_a_node_that_is_banned_stands_in_one_peer_group() -> None:
     """Nobody knows how much it may be given."""
     assert fan_out(0, FAST) == 1
     assert fan_out(2 * FAST, FAST) == 1
@@ -264,7 +264,7 @@ def test_one_measurement_is_none() -> None:
 
 
 @pytest.mark.parametrize(("rate", "feeds"), [(LAME, False), (FAST, True)])
-def test_who_gets_more_than_it_was_thought_to_is_taken_back(rate: int, feeds: bool) -> None:
+def test_a_node_that_gets_more_than_it_was_thought_to_is_taken_back(rate: int, feeds: bool) -> None:
     """In the middle of the wave, by what it advertises: those who come now download from it."""
     cluster = Measured(12, slow=(7,))
     cluster.measure()

@@ -71,7 +71,7 @@ def fed(wave: Wave, numbers: Iterable[int]) -> list[int | None]:
     return [wave.feeder(number) for number in numbers]
 
 
-def test_who_gets_what_it_should_stays_in_its_place() -> None:
+def test_a_node_that_gets_what_it_should_stays_in_its_place() -> None:
     """Until the end, however slow the origin is."""
     wave = Wave()
     wave.links[1] = SLOW
@@ -116,7 +116,7 @@ def test_a_slow_uplink_is_found_by_those_it_has_held_up() -> None:
     assert wave.feeder(4) == 6
 
 
-def test_who_shows_that_it_is_fast_is_taken_back() -> None:
+def test_a_node_that_shows_that_it_is_fast_is_taken_back() -> None:
     """Something else used its link for a while."""
     wave = Wave(9)
     wave.links[4] = SLOW
@@ -139,7 +139,7 @@ def test_a_slow_border_makes_nobody_slow() -> None:
     assert wave.line(8) == line
 
 
-def test_who_shares_an_uplink_is_not_thought_slow() -> None:
+def test_a_node_that_shares_an_uplink_is_not_thought_slow() -> None:
     """One that reads a part only hangs beside the next of the line."""
     wave = Wave(5)
     reader = node(9, host="10.0.0.9")

@@ -57,7 +57,7 @@ def test_an_expected_seeder_that_is_none_any_more_is_not_waited_for() -> None:
     cluster.machine.check()
 
 
-def test_who_goes_to_the_origin_takes_the_seeders_place() -> None:
+def test_a_node_that_goes_to_the_origin_takes_the_seeders_place() -> None:
     """It waits for nobody, its children take what it left, and the wave downloads from it."""
     cluster = Cluster()
     cluster.announce(Announcement(node=node(1, seeder=True)))
@@ -70,7 +70,7 @@ def test_who_goes_to_the_origin_takes_the_seeders_place() -> None:
     assert [cluster.parents(node(n)) for n in (2, 4)] == [[3], [2]]
 
 
-def test_who_fetched_from_the_origin_has_a_parent_again_at_once() -> None:
+def test_a_node_that_fetched_from_the_origin_has_a_parent_again_at_once() -> None:
     """It is no seeder of its own next download: the one that is due is expected."""
     cluster = Cluster()
     cluster.joins(node(2))
@@ -91,7 +91,7 @@ def test_a_seeder_that_nobody_reaches_is_not_expected() -> None:
     assert cluster.parents(node(2)) == [1]
 
 
-def test_who_has_called_since_nobody_answered_there_is_back() -> None:
+def test_a_node_that_has_called_since_nobody_answered_there_is_back() -> None:
     """Who found it gone goes on saying so: other trackers may have to hear of it."""
     cluster = Cluster()
     cluster.announce(Announcement(node=node(1, seeder=True)))
@@ -108,7 +108,7 @@ def test_who_has_called_since_nobody_answered_there_is_back() -> None:
     assert cluster.parents(node(2)) == []
 
 
-def test_who_is_restored_from_the_table_has_not_called() -> None:
+def test_a_node_that_is_restored_from_the_table_has_not_called() -> None:
     """A tracker that was elected meanwhile believes who found a node gone before that."""
     cluster = Cluster()
     cluster.now = 5.0
@@ -134,7 +134,7 @@ def test_a_holder_of_former_times_serves() -> None:
     assert cluster.joins(node(9)) == [[1]]
 
 
-def test_who_is_done_has_no_parents() -> None:
+def test_a_node_that_is_done_has_no_parents() -> None:
     """A node that has the whole blob takes from nobody, and goes on feeding."""
     cluster = Cluster()
     cluster.holds(node(1, seeder=True))
@@ -225,7 +225,7 @@ def test_a_current_plan_brings_nobody_back() -> None:
     assert cluster.machine.current_plan(elsewhere, 0.0).stripes == ()
 
 
-def test_who_was_called_gone_comes_back_by_a_call_of_its_own() -> None:
+def test_a_node_that_was_called_gone_comes_back_by_a_call_of_its_own() -> None:
     """A node that somebody could not reach is given parents again once it asks."""
     cluster = Cluster()
     cluster.holds(node(1, seeder=True))
@@ -268,7 +268,7 @@ def test_two_complaints_ban_a_node_for_a_while() -> None:
     assert 1 in peers_of(cluster, 21)
 
 
-def test_who_complains_of_everybody_is_not_believed() -> None:
+def test_a_node_that_complains_of_everybody_is_not_believed() -> None:
     """A node with a broken link of its own cannot take the others out of the plans."""
     cluster = Cluster()
     for number in range(1, 21):
@@ -278,7 +278,7 @@ def test_who_complains_of_everybody_is_not_believed() -> None:
     assert peers_of(cluster, 40) & set(range(1, 21))
 
 
-def test_who_misses_two_intervals_is_gone() -> None:
+def test_a_node_that_misses_two_intervals_is_gone() -> None:
     """A silent node disappears from nodes and waves; one that only calls stays."""
     cluster = Cluster(interval_s=10.0)
     cluster.holds(node(1))
@@ -322,7 +322,7 @@ def test_a_node_that_asks_for_a_plan_first_is_asked_for_everything_as_well() -> 
     assert cluster.announce(Announcement(node=node(1)))
 
 
-def test_those_who_were_told_another_size_are_in_a_wave_of_their_own() -> None:
+def test_nodes_that_were_told_another_size_are_in_a_wave_of_their_own() -> None:
     """A registry, or a stranger, that is wrong about a size harms nobody who was told the right."""
     cluster = Cluster()
     cluster.holds(node(1, seeder=True))

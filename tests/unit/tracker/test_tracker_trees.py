@@ -39,7 +39,7 @@ def depth(trees: StripedTrees, stripe: int) -> int:
     return deepest
 
 
-def test_an_empty_forest_has_nobody() -> None:
+def test_an_empty_group_has_nobody() -> None:
     """No members, no roots."""
     trees = make_trees(0)
     assert (len(trees), list(trees), trees.roots()) == (0, [], set())
@@ -113,7 +113,7 @@ def test_there_is_one_uplink_to_spare(size: int) -> None:
 
 
 @pytest.mark.parametrize("guest", [1, 2, 10])
-def test_more_guests_are_fed_beyond_what_is_spare(guest: int) -> None:
+def test_more_groups_are_served_beyond_what_is_spare(guest: int) -> None:
     """A forest turns no peer group away: its last forwarders feed more than their share."""
     trees = make_trees(20)
     assert all(trees.spare(stripe, guest) in trees for stripe in (0, 1))
@@ -156,7 +156,7 @@ def test_in_a_chain_a_death_disturbs_the_child() -> None:
         assert [trees.parent(node_id(other), 0) for other in order] == feeders
 
 
-def test_a_forest_that_shrinks_becomes_shallower() -> None:
+def test_a_group_that_shrinks_becomes_shallower() -> None:
     """The forest of who is left is as deep as it would have been without the leavers."""
     trees = make_trees(64)
     for number in (1, 2, 7, 30, 64):

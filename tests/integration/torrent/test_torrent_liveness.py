@@ -30,7 +30,7 @@ async def test_a_process_that_does_nothing_does_not_answer() -> None:
         assert not await is_alive(peer(frozen.getsockname()[1]))
 
 
-async def test_nobody_is_told_from_somebody() -> None:
+async def test_a_probe_finds_out_whether_a_peer_is_alive() -> None:
     """A port that nothing listens on refuses."""
     with socket.create_server((LOOPBACK, 0)) as gone:
         port = gone.getsockname()[1]

@@ -34,7 +34,7 @@ async def test_a_rate_is_what_both_ends_may_use(tmp_path: Path) -> None:
         assert total(holder.metrics.peer_upload_bytes) == 0
 
 
-async def test_who_sends_nothing_to_measure_with_says_so() -> None:
+async def test_a_node_that_sends_nothing_to_measure_with_says_so() -> None:
     """Nodes of former versions, and closed ports."""
 
     async def refuse(_: web.Request) -> web.Response:

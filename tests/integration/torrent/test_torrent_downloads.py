@@ -46,7 +46,7 @@ async def read_whole_until_broken(node: Rig) -> None:
         await transfer.wait_finished()
 
 
-async def test_many_who_ask_at_once_cause_one_fetch(node: Rig) -> None:
+async def test_nodes_that_ask_at_once_cause_one_fetch(node: Rig) -> None:
     """Every one of them gets the whole blob, which is then in the cache and seeded."""
     source = Script(DATA)
 
@@ -187,7 +187,7 @@ async def test_an_open_reader_keeps_a_transfer_alive(node: Rig) -> None:
     reader.close()
 
 
-async def test_who_asks_while_a_transfer_is_suspended_gets_the_next_one(node: Rig) -> None:
+async def test_a_node_that_asks_while_a_transfer_is_suspended_gets_the_next_one(node: Rig) -> None:
     """However the suspension and the new request interleave, each client gets its bytes."""
 
     async def client(number: int) -> bytes:
@@ -297,7 +297,7 @@ async def test_a_refused_source_makes_way_for_another_readers(node: Rig) -> None
     assert sorted([*first.brought, *second.brought]) == list(range(COUNT))
 
 
-async def test_a_refusal_before_the_first_byte_is_for_who_asked(node: Rig) -> None:
+async def test_a_refusal_before_the_first_byte_is_for_a_node_that_asked(node: Rig) -> None:
     """Nobody reads with another's rights: whoever waits asks anew, in his own name."""
     first, second = Script(b"", error=expired()), Script(DATA)
     first.may_begin.clear()
