@@ -1,25 +1,28 @@
 """Memory and CPU of a node that has nothing to do.
 
     python -m tests.bench.idle --seconds 20
+    python -m tests.bench.idle --nodes 9
     python -m tests.bench.idle --everything
 
-With ``--everything`` it is the busiest of three nodes that have elected their roles: with a cluster
-key, a virtual address, a blob store and webhooks.
-The limit is an interpreter that has merely imported the libraries that a node cannot do without.
+``--nodes`` starts a cluster with elected roles. ``--everything`` starts at least three nodes, with
+a cluster key, a virtual IP, a blob store and webhooks. The limit is an interpreter that has only
+imported the libraries that every node needs.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import statistics
 import sys
 import time
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
+from typing import Any
 
 from eagle_node.security.cluster_key import create_key_file
-from tests.bench.report import Limit, Report, bench, cpu_seconds, resident_mib, thread_count
+from tests.bench.report import Limit, Report, bench, resident_mib, thread_count
 from tests.support.fleet import fleet
 from tests.support.node import Node, eagle_node
 from tests.support.process import Process, running
@@ -31,26 +34,32 @@ VIRTUAL = "10.77.1.200/24"
 
 
 async def measure(options: argparse.Namespace, directory: Path) -> Report:
-    """The largest figures of all nodes."""
+    """Measure each node. The result has the largest figures."""
     bare_mib = await _bare_mib(directory)
-    nodes = _everything(directory) if options.everything else _alone(directory)
-    async with nodes as running_nodes:
-        pids = [node.process.pid for node in running_nodes]
+    async with _nodes(options, directory) as nodes:
+        duties = [_duties(await node.status()) for node in nodes]
+        pids = [node.process.pid for node in nodes]
         await asyncio.sleep(options.settle)
-        started, before = time.monotonic(), [cpu_seconds(pid) for pid in pids]
+        started, before = time.monotonic(), [_usage(pid) for pid in pids]
         await asyncio.sleep(options.seconds)
-        passed = time.monotonic() - started
-        shares = [
-            (cpu_seconds(pid) - then) / passed for pid, then in zip(pids, before, strict=True)
-        ]
-        rss_mib = max(resident_mib(pid) for pid in pids)
+        passed_s, after = time.monotonic() - started, [_usage(pid) for pid in pids]
+        memory = [resident_mib(pid) for pid in pids]
         threads = max(thread_count(pid) for pid in pids)
-    cpu_percent = max(shares) * 100
+    cpu = [60 * (b[0] - a[0]) / passed_s for a, b in zip(before, after, strict=True)]
+    wake_ups = [(b[1] - a[1]) / passed_s for a, b in zip(before, after, strict=True)]
+    rows = sorted(zip(cpu, wake_ups, memory, duties, strict=True), reverse=True)
+    result = {"rss_mib": max(memory), "cpu_percent": max(cpu) * 100 / 60, "threads": threads}
+    if len(rows) > 1:
+        others = [cpu_s for cpu_s, *_, duty in rows if "leader" not in duty]
+        result["leader_cpu_s_per_minute"] = sum(cpu) - sum(others)
+        result["others_median_cpu_s_per_minute"] = statistics.median(others)
+        result["others_max_cpu_s_per_minute"] = max(others)
     return Report(
         bench="idle",
         parameters={
             "seconds": options.seconds,
             "settle_s": options.settle,
+            "nodes": len(rows),
             "everything": options.everything,
         },
         limit=Limit(
@@ -59,35 +68,53 @@ async def measure(options: argparse.Namespace, directory: Path) -> Report:
             unit="MiB",
         ),
         baseline={"rss_mib": bare_mib},
-        result={"rss_mib": rss_mib, "cpu_percent": cpu_percent, "threads": threads},
-        ratio=rss_mib / bare_mib,
-        columns=["", "RSS MiB", "CPU %", "threads"],
+        result=result,
+        ratio=max(memory) / bare_mib,
+        columns=["", "RSS MiB", "CPU s/minute", "wake-ups/s"],
         rows=[
             ["libraries alone", f"{bare_mib:.1f}", "", ""],
-            ["node", f"{rss_mib:.1f}", f"{cpu_percent:.2f}", str(threads)],
+            *([duty, f"{mib:.1f}", f"{s:.3f}", f"{n:.1f}"] for s, n, mib, duty in rows),
         ],
     )
 
 
-@asynccontextmanager
-async def _alone(directory: Path) -> AsyncIterator[Sequence[Node]]:
-    async with eagle_node(directory / "node") as node:
-        yield [node]
+def _duties(status: Mapping[str, Any]) -> str:
+    node, cluster = status["node"], status["cluster"]
+    duties = [role for role in node["roles"] if role in ("seeder", "tracker")]
+    if node["id"] in cluster.get("voters", ()):
+        duties.insert(0, "leader" if node["id"] == cluster["leader"] else "voter")
+    return ", ".join(duties) or "peer"
+
+
+def _usage(pid: int) -> tuple[float, int]:
+    """CPU seconds and time slices of all threads. ``schedstat`` counts nanoseconds, not ticks."""
+    threads = [each.read_text().split() for each in Path(f"/proc/{pid}/task").glob("*/schedstat")]
+    return sum(int(each[0]) for each in threads) / 1e9, sum(int(each[2]) for each in threads)
 
 
 @asynccontextmanager
-async def _everything(directory: Path) -> AsyncIterator[Sequence[Node]]:
+async def _nodes(options: argparse.Namespace, directory: Path) -> AsyncIterator[Sequence[Node]]:
+    count = max(3, options.nodes) if options.everything else options.nodes
+    if count == 1:
+        async with eagle_node(directory / "node") as node:
+            yield [node]
+        return
+    flags = _all_options(directory) if options.everything else ()
+    async with fleet(directory / "fleet", count, *flags, blobs=1) as made:
+        await made.agreed()
+        await asyncio.sleep(options.settle)  # the leader adds voters one at a time
+        yield list(made.nodes.values())
+
+
+def _all_options(directory: Path) -> Sequence[str]:
     key = directory / "cluster.key"
     create_key_file(key)
     storage = directory / "storage"
     storage.mkdir()
-    flags = (
+    return (
         *("--cluster-key-file", str(key), "--vip", VIRTUAL, "--blob-store", f"file://{storage}"),
         *("--webhook-listen", "127.0.0.1:43004"),
     )
-    async with fleet(directory / "fleet", 3, *flags, blobs=1) as made:
-        await made.agreed()
-        yield list(made.nodes.values())
 
 
 async def _bare_mib(directory: Path) -> float:
@@ -106,5 +133,6 @@ if __name__ == "__main__":
         measure,
         seconds=(20.0, "how long to watch"),
         settle=(5.0, "seconds to wait before"),
+        nodes=(1, "more than one: a cluster with elected roles"),
         everything=(False, "three nodes with elected roles and all options"),
     )
