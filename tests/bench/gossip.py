@@ -1,16 +1,21 @@
-"""What membership costs, and how fast news travels: 5 and 20 real nodes, 1,000 simulated.
+"""The cost and the speed of gossip: 5 and 20 real members, 1,000 and 5,000 simulated ones.
 
     python -m tests.bench.gossip --seconds 15
+    python -m tests.bench.gossip --nodes 0 --simulated 1000 --loss 0.1
 
-Real nodes are processes in network namespaces, with a cluster key. The limit is what a node must
-send for the probes alone: a ping and an ack each way, twice a second. ``--burn`` adds a thread that
-computes all the time to each of them and counts the deaths of nodes that live.
+Real members are processes in network namespaces, with a cluster key. Bytes are those sent plus
+those received, without IP, UDP and TCP headers. The limit is the cost of the probes alone: a ping
+and an ack each way, twice a second. ``--burn`` adds a busy thread to each real member.
+
+A simulated host dies silently, which is the slow case: a host that refuses connections is declared
+dead at once. Meanwhile another host is paused for five seconds, and must not be declared dead.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import gc
 import json
 import statistics
 import sys
@@ -21,8 +26,7 @@ from pathlib import Path
 from typing import Any
 
 from eagle_node.cluster.swim.members import Change, MemberGone, MemberJoined
-from eagle_node.cluster.swim.messages import Ack, Packet, Ping, PushPull, RawId, encode
-from eagle_node.cluster.swim.node import ContactsSet, PushPullArrived
+from eagle_node.cluster.swim.messages import Ack, Packet, Ping, RawId, encode
 from eagle_node.cluster.swim.timing import SwimTiming
 from eagle_node.cluster.swim.transport import OVERHEAD
 from tests.bench.gossip_member import META
@@ -33,17 +37,21 @@ from tests.support.process import Process, running
 from tests.support.waiting import until
 
 _PORT = 7946
+_PAUSE_S = 5.0
 
 
 async def measure(options: argparse.Namespace, directory: Path) -> Report:
     """Real nodes, then simulated ones."""
     result: dict[str, float] = {}
-    for count in options.nodes:
+    for count in filter(None, options.nodes):
         found = await _real(directory / str(count), count, options.seconds, burn=options.burn)
         result |= {f"{name}_{count}": value for name, value in found.items()}
-    if options.simulated:
-        found = _simulate(options.simulated, options.seconds)
-        result |= {f"{name}_{options.simulated}": value for name, value in found.items()}
+    for count in filter(None, options.simulated):
+        gc.collect()
+        gc.disable()  # each collection would visit 25 million entries
+        found = _simulate(count, options)
+        gc.enable()
+        result |= {f"{name}_{count}": value for name, value in found.items()}
     node, nonce = RawId(bytes(16)), (1 << 64) - 1
     probe = sum(len(encode(Packet(node, each))) for each in (Ping(nonce, node), Ack(nonce)))
     probe += 2 * OVERHEAD
@@ -51,7 +59,7 @@ async def measure(options: argparse.Namespace, directory: Path) -> Report:
     costs = [value for name, value in result.items() if name.startswith("bytes_per_s")]
     return Report(
         bench="gossip",
-        parameters={"seconds": options.seconds, "burn": options.burn},
+        parameters={"seconds": options.seconds, "burn": options.burn, "loss": options.loss},
         limit=Limit(what="probes alone, sent and received", value=floor, unit="bytes/s"),
         baseline={"bytes_per_s": floor},
         result=result,
@@ -127,37 +135,35 @@ def _changes(node: Process, change: type[Change], number: int | None = None) -> 
     return [row["at"] for row in rows if number is None or row["node"] == number + 1]
 
 
-def _simulate(count: int, seconds: float) -> dict[str, float]:
-    """Many machines in virtual time: packets without UDP and IP headers, and seals added."""
-    net = Net(1, checked=False)
-    hosts = [net.add() for _ in range(count)]
-    for host in hosts:
-        net.start(host, meta=META)
-    members = tuple(host.running.own for host in hosts)
-    for host, teller in zip(hosts, [hosts[-1], *hosts], strict=False):
-        told = PushPull(teller.node_id, 0, members)
-        net.step(host, PushPullArrived(told, None))
-        net.step(host, ContactsSet(frozenset()))
-    net.run(SwimTiming().exchange_interval_s)  # the first push-pulls of nodes that start together
-    net.measure, net.sent = True, 0
-    started = time.process_time()
-    net.run(seconds)
-    cpu_s = time.process_time() - started
-    net.measure = False
-    sent = (net.sent_bytes + net.sent * OVERHEAD) / seconds / count
-    for host in hosts:
-        host.changes.clear()
-    newcomer, began = net.add(), net.now
+def _simulate(count: int, options: argparse.Namespace) -> dict[str, float]:
+    """Simulate an idle cluster, then a join, then a death."""
+    net = Net(options.seed, checked=False)
+    net.weather.loss, net.measure = options.loss, True
+    hosts = net.start_cluster(count, META)
+    net.run(options.seconds)
+    idle_bytes = net.sent_bytes
+
+    def seconds_until_all_know(node_id: RawId, *, is_live: bool) -> float:
+        began = net.now
+        members = lambda: (host.running.member(node_id) for host in hosts)  # noqa: E731
+        assert net.run(90, lambda: all(each and each.state.live == is_live for each in members()))
+        return net.now - began
+
+    newcomer = net.add()
     net.start(newcomer, hosts[:1], meta=META)
-    net.run(10, until=lambda: all(host.changes for host in hosts))
-    joined = [
-        at for host in hosts for at, change in host.changes if isinstance(change, MemberJoined)
-    ]
-    assert len(joined) == count
+    join_s = seconds_until_all_know(newcomer.node_id, is_live=True)
+    net.freeze(hosts[1], _PAUSE_S)
+    net.crash(newcomer)
+    dead_s = seconds_until_all_know(newcomer.node_id, is_live=False)
+    net.run(2)
+    gone = {c.member.id for host in hosts for _, c in host.changes if isinstance(c, MemberGone)}
+    changing_s = net.now - options.seconds
     return {
-        "bytes_per_s": 2 * sent,
-        "cpu_percent": 100 * cpu_s / seconds / count,
-        "join_s": max(joined) - began,
+        "bytes_per_s": 2 * idle_bytes / options.seconds / count,
+        "changing_bytes_per_s": 2 * (net.sent_bytes - idle_bytes) / changing_s / count,
+        "join_s": join_s,
+        "dead_s": dead_s,
+        "false_deaths": len(gone - {newcomer.node_id}),
     }
 
 
@@ -165,7 +171,9 @@ if __name__ == "__main__":
     bench(
         measure,
         seconds=(15.0, "how long to watch each"),
-        nodes=([5, 20], "real ones"),
-        simulated=(1000, "simulated ones; 0: none"),
+        nodes=([5, 20], "real members; 0: none"),
+        simulated=([1000, 5000], "simulated members; 0: none"),
+        loss=(0.0, "share of the simulated datagrams that are lost"),
+        seed=(1, "of the simulation"),
         burn=(False, "load the machine meanwhile"),
     )

@@ -8,18 +8,23 @@ gone back to an older belief.
 
 from __future__ import annotations
 
+import copy
 import heapq
 import itertools
+import math
 import random
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
-from eagle_node.cluster.swim.members import Change
+from msgspec.structs import replace
+
+from eagle_node.cluster.swim.members import Change, Table
 from eagle_node.cluster.swim.messages import (
     Member,
     MemberState,
     NodeMetadata,
     Packet,
+    PushPull,
     RawId,
     decode,
     encode,
@@ -41,6 +46,7 @@ from eagle_node.cluster.swim.node import (
     TimerExpired,
 )
 from eagle_node.cluster.swim.timing import SwimTiming
+from eagle_node.cluster.swim.transport import OVERHEAD
 from eagle_node.common.net import Address
 
 _DIAL_S = 2.0
@@ -103,7 +109,6 @@ class Net:
         self.cut: set[tuple[int, int]] = set()
         """Pairs of host numbers: nothing of the first reaches the second."""
         self.story: list[str] = []
-        self.sent = 0
         self.sent_bytes = 0
         self.measure = False
         self._checked = checked
@@ -150,6 +155,25 @@ class Net:
         host.frozen, host.tick_at = False, float("inf")
         self._tell(host, f"starts, joins {[each.number for each in joins]}")
         self.step(host, ContactsSet(frozenset(each.address for each in joins)))
+
+    def start_cluster(self, count: int, meta: NodeMetadata | None = None) -> list[Host]:
+        """Start ``count`` hosts that already know each other.
+
+        They get copies of one table, because 5,000 real joins would take minutes.
+        """
+        hosts, table = [self.add() for _ in range(count)], Table(self.rng)
+        for host in hosts:
+            self.start(host, meta=meta)
+            table.put(host.running.own, self.now)
+        for host in hosts:
+            members = host.running._member_list  # noqa: SLF001
+            copied = {key: copy.copy(each) for key, each in vars(table).items() if key != "_rng"}
+            vars(members.table).update(copied)
+            members.table.put(replace(members.own, state=MemberState.LEFT), self.now)
+            members.table.forget(math.inf)
+            members.broadcasts.drop(host.node_id)
+            host.running._alone = False  # noqa: SLF001
+        return hosts
 
     def crash(self, host: Host) -> None:
         """Its process ends without a word."""
@@ -254,8 +278,8 @@ class Net:
             match effect:
                 case SendDatagram():
                     self._send(host, effect)
-                case Contact(address):
-                    self._contact(host, address)
+                case Contact(address, is_full):
+                    self._contact(host, address, is_full=is_full)
                 case CheckProcess(member):
                     self._knock(host, member)
                 case Notify(change):
@@ -294,9 +318,7 @@ class Net:
 
     def _send(self, host: Host, send: SendDatagram) -> None:
         weather, rng = self.weather, self.rng
-        self.sent += 1
-        if self.measure:
-            self.sent_bytes += len(encode(send.packet))
+        self._count(send.packet)
         if weather.replay and rng.random() < weather.replay:
             self._recorded.append(send)
         if self._recorded and rng.random() < weather.replay:
@@ -313,6 +335,10 @@ class Net:
             if rng.random() >= weather.loss:
                 self._transmit(target, packet, host.address)
 
+    def _count(self, message: Packet | PushPull) -> None:
+        if self.measure:
+            self.sent_bytes += len(encode(message)) + OVERHEAD
+
     def _transmit(self, target: Host, packet: Packet, source: Address) -> None:
         delay_s = self.rng.uniform(*self.weather.delay_s)
         self.after(delay_s, lambda: self.step(target, PacketArrived(packet, source)))
@@ -326,7 +352,7 @@ class Net:
             delay_s = 2 * self.rng.uniform(*self.weather.delay_s)
             self.after(delay_s, lambda: self._answer(host, client, Refused(member)))
 
-    def _contact(self, host: Host, address: Address) -> None:
+    def _contact(self, host: Host, address: Address, *, is_full: bool) -> None:
         target, client = self._at.get(address), host.machine
         pair = (host.number, target.number) if target else (0, 0)
         broken = pair in self.cut or pair[::-1] in self.cut
@@ -334,9 +360,8 @@ class Net:
             self.after(_DIAL_S, lambda: self._answer(host, client, PushPullFailed(address)))
             return
         assert client is not None
-        offer = client.exchange()
-        if self.measure:
-            self.sent_bytes += 2 * len(encode(offer))
+        offer = client.push_pull_request(is_full=is_full)
+        self._count(offer)
         delay_s = self.rng.uniform(*self.weather.delay_s)
 
         def arrive() -> None:
@@ -345,7 +370,8 @@ class Net:
                 self.after(_DIAL_S, lambda: self._answer(host, client, PushPullFailed(address)))
                 return
             self.step(target, PushPullArrived(offer, None))
-            reply = PushPullArrived(server.exchange(), address)
+            reply = PushPullArrived(server.push_pull_reply(offer), address)
+            self._count(reply.exchange)
             self.after(delay_s, lambda: self._answer(host, client, reply))
 
         self.after(2 * delay_s, arrive)

@@ -5,6 +5,7 @@ News comes as updates within datagrams, as whole lists within push-pulls, and fr
 
 from __future__ import annotations
 
+import hashlib
 import random
 from collections.abc import Iterator, Mapping, Sequence
 from types import MappingProxyType
@@ -14,6 +15,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from eagle_node.cluster.swim.messages import (
+    BUCKETS,
     MAX_ACCUSERS,
     MOST_MEMBERS,
     Alive,
@@ -147,6 +149,13 @@ class BroadcastQueue:
         self._level_of[update.id] = level
 
 
+def _toggle(checksums: list[int], member: Member) -> None:
+    """Add a live member to the checksum of its bucket, or remove it again."""
+    if member.state.live:
+        digest = hashlib.blake2s(member.id + member.incarnation.to_bytes(8), digest_size=4)
+        checksums[member.id[-1]] ^= int.from_bytes(digest.digest())
+
+
 class Table:
     """Beliefs by node id, the probe order, and who died when.
 
@@ -158,6 +167,7 @@ class Table:
         self._members: dict[RawId, Member] = {}
         self._order: list[RawId] = []
         self._cursor = 0
+        self._checksums = [0] * BUCKETS
         self._ended: dict[RawId, float] = {}
         """When the dead and the departed were last alive for us, in that order."""
         self._hearsay: set[RawId] = set()
@@ -187,18 +197,27 @@ class Table:
         return [member for member in members if member.state is MemberState.DEAD]
 
     def addresses(self) -> set[Address]:
-        """Where live members are."""
+        """The addresses of the live members."""
         return {self._members[node_id].address for node_id in self._order}
+
+    def checksums(self, own: Member) -> tuple[int, ...]:
+        """The checksum of each bucket: ids and incarnations of ``own`` and the live members."""
+        checksums = self._checksums.copy()
+        _toggle(checksums, own)
+        return tuple(checksums)
 
     def put(self, member: Member, now: float) -> None:
         """Believe this of a node from here on."""
         known = self._members.get(member.id)
         self._members[member.id] = member
+        if known is not None:
+            _toggle(self._checksums, known)
+        _toggle(self._checksums, member)
         was_live = known is not None and known.state.live
         if member.state.live and not was_live:
             self._ended.pop(member.id, None)
             self._hearsay.discard(member.id)
-            self._insert(member.id)
+            self._order.append(member.id)
         elif not member.state.live and (was_live or known is None):
             if was_live:
                 self._remove(member.id)
@@ -228,12 +247,12 @@ class Table:
         """Whom to probe next: each once in a round, in another random order each round (4.3)."""
         if not self._order:
             return None
-        if self._cursor >= len(self._order):
-            self._rng.shuffle(self._order)
-            self._cursor = 0
-        member = self._members[self._order[self._cursor]]
-        self._cursor += 1
-        return member
+        order = self._order
+        position = self._cursor % len(order)
+        drawn = self._rng.randrange(position, len(order))  # one step of a Fisher-Yates shuffle
+        order[position], order[drawn] = order[drawn], order[position]
+        self._cursor = position + 1
+        return self._members[order[position]]
 
     def sample(self, count: int, *, but: RawId | None = None) -> list[Member]:
         """Up to ``count`` random live members, without ``but``."""
@@ -268,13 +287,6 @@ class Table:
         del self._ended[node_id], self._members[node_id]
         self._hearsay.discard(node_id)
 
-    def _insert(self, node_id: RawId) -> None:
-        """At a random place of the round (4.3): nobody can tell when it is first probed."""
-        place = self._rng.randint(0, len(self._order))
-        self._order.insert(place, node_id)
-        if place < self._cursor:
-            self._cursor += 1
-
     def _remove(self, node_id: RawId) -> None:
         place = self._order.index(node_id)
         del self._order[place]
@@ -294,6 +306,9 @@ class News(Struct):
     """Where others believe this node to be, beside its own address."""
     doubted: list[Member] = []
     """Who is dead to others and lives to this node."""
+
+
+_NO_NEWS = News()
 
 
 class MemberList:
@@ -322,8 +337,10 @@ class MemberList:
         """Whether this node has left."""
         return self.own.state is MemberState.LEFT
 
-    def take_news(self) -> News:
-        """What has changed; the next call gives what changed since."""
+    def take_news(self) -> News | None:
+        """The changes since the last call; None if there are none."""
+        if self._news == _NO_NEWS:
+            return None
         news, self._news = self._news, News()
         return news
 
@@ -401,9 +418,16 @@ class MemberList:
             if newcomer and node_id != self.own.id:
                 self.broadcasts.drop(node_id)
 
-    def own_table(self) -> tuple[Member, ...]:
-        """What this node sends in a push-pull, itself first."""
-        return (self.own, *self.table.first_hand())
+    def own_table(self, checksums: Sequence[int] = ()) -> tuple[Member, ...]:
+        """The members to send in a push-pull, this node first.
+
+        Buckets that have the other side's ``checksums`` are omitted.
+        """
+        if len(checksums) != BUCKETS:
+            return (self.own, *self.table.first_hand())
+        differs = [a != b for a, b in zip(self.table.checksums(self.own), checksums, strict=True)]
+        others = self.table.first_hand() if any(differs) else ()
+        return (self.own, *(each for each in others if differs[each.id[-1]]))
 
     def about(self, receiver: RawId) -> Update | None:
         """What a member would want to refute (Lifeguard, section 4.C: the buddy system)."""

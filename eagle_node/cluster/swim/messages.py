@@ -33,11 +33,14 @@ MAX_EXCHANGE = 8 << 20
 """Bytes of one side of a push-pull: ten thousand members with full descriptions."""
 MAX_INCARNATION = 1 << 62
 """Far beyond what lives and refutations reach; a claim of more would leave no room to refute it."""
+BUCKETS = 256
+"""Parts of the member list that have a checksum each. The last byte of an id is its bucket."""
 
 RawId = NewType("RawId", bytes)
 """A `NodeId` as its 16 bytes, as members call each other."""
 CheckedId = Annotated[RawId, Meta(min_length=16, max_length=16)]
 Incarnation = Annotated[int, Meta(ge=0, le=MAX_INCARNATION)]
+Checksum = Annotated[int, Meta(ge=0, lt=1 << 32)]
 Port = Annotated[int, Meta(ge=0, le=65535)]
 Text = Annotated[str, Meta(max_length=255)]
 Roles = tuple[Annotated[str, Meta(pattern=r"\A[a-z-]{1,32}\Z")], ...]
@@ -69,7 +72,7 @@ def canonical(address: Address) -> Address:
     return Address(host, address.port)
 
 
-class NodeMetadata(Struct, frozen=True, kw_only=True, array_like=True):
+class NodeMetadata(Struct, frozen=True, kw_only=True, array_like=True, gc=False):
     """Roles, ports and place of a member; `UsageError` when it is larger than `MAX_META`.
 
     Each change is told to every member.
@@ -123,7 +126,7 @@ class MemberState(enum.IntEnum):
         return self < MemberState.DEAD
 
 
-class Member(Struct, frozen=True, kw_only=True, array_like=True):
+class Member(Struct, frozen=True, kw_only=True, array_like=True, gc=False):
     """One node as somebody believes it to be."""
 
     id: CheckedId
@@ -242,3 +245,5 @@ class PushPull(Struct, frozen=True, array_like=True):
     instance: int
     """Drawn by each process: tells a node that meets itself from one that shares its id."""
     members: Annotated[tuple[Member, ...], Meta(max_length=MOST_MEMBERS + 1)]
+    checksums: Annotated[tuple[Checksum, ...], Meta(max_length=BUCKETS)] = ()
+    """One per bucket of the sender's member list. The reply omits the buckets that are equal."""

@@ -23,10 +23,13 @@ from eagle_node.cluster.swim.members import (
     DuplicateId,
     Found,
     MemberList,
+    News,
+    Table,
 )
 from eagle_node.cluster.swim.messages import (
     MAX_DATAGRAM,
     Ack,
+    Dead,
     Member,
     MemberState,
     Message,
@@ -37,7 +40,6 @@ from eagle_node.cluster.swim.messages import (
     PingReq,
     PushPull,
     RawId,
-    Update,
     encode,
 )
 from eagle_node.cluster.swim.timing import LocalHealth, SwimTiming
@@ -119,6 +121,8 @@ class Contact(Struct, frozen=True):
     """Dial an address for a push-pull; the outcome comes back as an event."""
 
     address: Address
+    is_full: bool = True
+    """False: both sides probably know the same members, so checksums are enough."""
 
 
 class CheckProcess(Struct, frozen=True):
@@ -207,18 +211,19 @@ class JoinAddresses:
             self._pause_s = self._first_s
         self.addresses = addresses
 
-    def choose(self, dead: Sequence[Member], live: Collection[Address]) -> list[Address]:
+    def choose(self, table: Table) -> list[Address]:
         """Whom to dial now.
 
         A node that knows nobody tries every address. Others try one at random, and the less often
         the fewer there are beside the living: together they make a few attempts, not one each.
         """
-        joins = self._strangers(self.addresses, live)
+        dead, live = table.dead, table.live_count
+        joins = self._strangers(self.addresses, table.addresses()) if self.addresses else []
         if not live:
             candidates = [*joins, *self._strangers((member.address for member in dead), ())]
             return self._rng.sample(candidates, min(_AT_ONCE, len(candidates)))
         lost = [*joins, *(member.address for member in dead)]
-        if not lost or self._rng.random() > (len(lost) + 1) / (len(lost) + len(live)):
+        if not lost or self._rng.random() > (len(lost) + 1) / (len(lost) + live):
             return []
         return [self._rng.choice(lost)]
 
@@ -240,6 +245,8 @@ _STRANGER_PAUSE_S = 1.0
 _MAX_REFUTATIONS = 5
 """Within `_REFUTED_WITHIN_S`. A process that stands still now and then is suspected less often."""
 _REFUTED_WITHIN_S = 60.0
+_MAX_FULL_MEMBERS = 16
+"""A longer member list has more bytes than its checksums."""
 _ROOM = MAX_DATAGRAM - OVERHEAD - 2
 """For message and updates: two more bytes tell how many updates there are."""
 
@@ -253,7 +260,13 @@ class PeriodicTask(enum.Enum):
     CONTACT = enum.auto()
 
 
-Timer = PeriodicTask | Deadline | RawId
+class FinalPing(Struct, frozen=True):
+    """The timer of the last ping before a suspect is declared dead."""
+
+    suspect: RawId
+
+
+Timer = PeriodicTask | Deadline | FinalPing | RawId
 """A node id stands for the end of its suspicion."""
 
 
@@ -332,9 +345,16 @@ class SwimNode:
         refuted = self._refuted_at
         return len(refuted) == _MAX_REFUTATIONS and now - refuted[0] <= _REFUTED_WITHIN_S
 
-    def exchange(self) -> PushPull:
-        """This node's side of a push-pull."""
-        return PushPull(self.own.id, self._instance, self._member_list.own_table())
+    def push_pull_request(self, *, is_full: bool = True) -> PushPull:
+        """What this node sends when it starts a push-pull. For ``is_full`` see `Contact`."""
+        table = self._member_list.table
+        if is_full or table.live_count < _MAX_FULL_MEMBERS:
+            return PushPull(self.own.id, self._instance, self._member_list.own_table())
+        return PushPull(self.own.id, self._instance, (self.own,), table.checksums(self.own))
+
+    def push_pull_reply(self, request: PushPull) -> PushPull:
+        """What this node replies, after it has merged ``request``."""
+        return PushPull(self.own.id, self._instance, self._member_list.own_table(request.checksums))
 
     def handle(self, event: Event, now: float) -> Sequence[Effect]:
         """The effects of ``event``, to be performed in order."""
@@ -399,7 +419,7 @@ class SwimNode:
                 assert_never(packet.message)
         if self._member_list.table.get(packet.sender) is None and self._now >= self._stranger_due:
             self._stranger_due = self._now + _STRANGER_PAUSE_S
-            self._contact(source)
+            self._contact(source, is_full=False)
 
     def _exchanged(self, event: PushPullArrived) -> None:
         exchange, contacted = event.exchange, event.contacted
@@ -446,18 +466,21 @@ class SwimNode:
             case PeriodicTask.GOSSIP:
                 self._gossip()
             case PeriodicTask.EXCHANGE:
-                pause_s = self._timings.exchange_pause_s(self._member_list.size)
+                pause_s = self._timings.exchange_interval_s
                 self._timers.set(timer, self._now + pause_s * self._rng.uniform(0.8, 1.2))
                 self._member_list.table.forget(self._now - self._timings.retain_s)
                 for member in self._member_list.table.sample(1):
-                    self._contact(member.address)
+                    self._contact(member.address, is_full=False)
             case PeriodicTask.CONTACT:
                 self._timers.set(timer, self._now + self._contacts.pause_s(alone=self._alone))
-                table = self._member_list.table
-                for address in self._contacts.choose(table.dead, table.addresses()):
+                for address in self._contacts.choose(self._member_list.table):
                     self._contact(address)
             case tuple():
                 self._detector.expired(timer, self._now)
+            case FinalPing(suspect):
+                # This node may have missed the refutation. The ack carries it.
+                address = self._member_list.table.everybody[suspect].address
+                self._send(address, Ping(self._rng.getrandbits(64), suspect), suspect)
             case bytes():
                 self._member_list.suspicion_expired(timer, self._now)
             case _:
@@ -478,7 +501,10 @@ class SwimNode:
         table = self._member_list.table
         targets = table.sample(self._timings.gossip_fanout)
         since = self._now - self._timings.farewell_gossip_s
-        targets += itertools.islice(table.recently_dead(since), 1)
+        for member in itertools.islice(table.recently_dead(since), 1):
+            # No queued updates: each would lose one of its transmissions.
+            packet = Packet(self.own.id, None, (Dead(member.id, member.incarnation),))
+            self._out.append(SendDatagram(member.address, packet))
         if not targets:
             self._member_list.broadcasts.take(_ROOM, self._transmissions)
         for member in targets:
@@ -486,14 +512,23 @@ class SwimNode:
 
     def _settle(self) -> None:
         """What any change of beliefs calls for."""
-        news = self._member_list.take_news()
+        if (news := self._member_list.take_news()) is not None:
+            self._handle_news(news)
+        if self._member_list.broadcasts and PeriodicTask.GOSSIP not in self._timers:
+            self._timers.set(PeriodicTask.GOSSIP, self._now)
+
+    def _handle_news(self, news: News) -> None:
         self._out += map(Notify, news.changes)
         for node_id in news.suspicions:
             suspicion = self._member_list.suspicions.get(node_id)
             if suspicion is None:
                 self._timers.cancel(node_id)
+                self._timers.cancel(FinalPing(node_id))
             else:
-                self._timers.set(node_id, suspicion.due)
+                # A late confirmation can move the end of a suspicion into the past.
+                ping_at = max(self._now, suspicion.due - self._timings.final_ping_s)
+                self._timers.set(FinalPing(node_id), ping_at)
+                self._timers.set(node_id, max(suspicion.due, ping_at + self._timings.ack_timeout_s))
         self._health.worsen(news.refutations)
         self._refuted_at.extend([self._now] * news.refutations)
         for member in news.doubted:
@@ -501,8 +536,6 @@ class SwimNode:
         for address in news.disputed:
             if address not in self._contacts.own:
                 self._detector.dispute(address)
-        if self._member_list.broadcasts and PeriodicTask.GOSSIP not in self._timers:
-            self._timers.set(PeriodicTask.GOSSIP, self._now)
         alone = not self._member_list.table.live_count
         if alone != self._alone:
             self._alone = alone
@@ -529,9 +562,9 @@ class SwimNode:
         else:
             self._timers.set(deadline, self._now + seconds)
 
-    def _contact(self, address: Address) -> None:
+    def _contact(self, address: Address, *, is_full: bool = True) -> None:
         if not self._member_list.has_left:
-            self._out.append(Contact(address))
+            self._out.append(Contact(address, is_full))
 
     def _knock(self, member: Member) -> None:
         if not self._member_list.has_left:
@@ -543,12 +576,10 @@ class SwimNode:
 
     def _send(self, to: Address, message: Message | None, receiver: RawId | None) -> None:
         """A packet with as many updates as fit; first what the receiver should know of itself."""
-        room = _ROOM - len(encode(Packet(self.own.id, message)))
-        first: tuple[Update, ...] = ()
-        if receiver is not None and (update := self._member_list.about(receiver)) is not None:
-            first = (update,)
-            room -= len(encode(update))
-        updates = self._member_list.broadcasts.take(room, self._transmissions)
-        if first:
-            updates = (*first, *(update for update in updates if update not in first))
-        self._out.append(SendDatagram(to, Packet(self.own.id, message, updates)))
+        about = self._member_list.about(receiver) if receiver is not None else None
+        packet = Packet(self.own.id, message, () if about is None else (about,))
+        if broadcasts := self._member_list.broadcasts:
+            queued = broadcasts.take(_ROOM - len(encode(packet)), self._transmissions)
+            updates = (*packet.updates, *(each for each in queued if each != about))
+            packet = Packet(self.own.id, message, updates)
+        self._out.append(SendDatagram(to, packet))

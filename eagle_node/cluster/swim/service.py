@@ -157,10 +157,6 @@ class MembershipLog:
         """Bytes were sent or received."""
         self._metrics.gossip_bytes.labels(transport, direction).inc(count)
 
-    def health(self, score: int) -> None:
-        """The local health multiplier is this now."""
-        self._metrics.gossip_health.set(score)
-
     def ignored(self, reason: RejectReason, source: Address) -> None:
         """Something came that is not of this cluster."""
         self._metrics.gossip_rejected.labels(reason).inc()
@@ -184,8 +180,9 @@ class MembershipLog:
         if address in self._contacts:
             self.unanswered[address] = why
 
-    def members(self, live: int, suspects: int) -> None:
-        """So many are members now, and so many of them are suspect."""
+    def set_gauges(self, health: int, live: int, suspects: int) -> None:
+        """Set the local health multiplier and the member counts. ``live`` includes the suspects."""
+        self._metrics.gossip_health.set(health)
         self._metrics.members.labels("suspect").set(suspects)
         self._metrics.members.labels("alive").set(live - suspects)
 
@@ -293,6 +290,8 @@ class Membership:
         self._large = asyncio.Semaphore(_MOST_LARGE)
         self._timer: asyncio.TimerHandle | None = None
         self._open = True
+        self._gauges = (0, 0, 0)
+        self._timer_due = 0.0
         self._view: Mapping[NodeId, Member] | None = None
         self.on_change: list[Callable[[Change], None]] = []
 
@@ -338,13 +337,17 @@ class Membership:
 
     def members(self) -> Mapping[NodeId, Member]:
         """The nodes that are alive or suspect, this one among them: a snapshot."""
-        return MappingProxyType(
-            {node_id: each for node_id, each in self._everybody().items() if each.state.live}
-        )
+        if self._view is None:
+            members = self._machine.members().values()
+            self._view = MappingProxyType({e.node_id: e for e in members if e.state.live})
+        return self._view
 
     def member(self, node_id: NodeId) -> Member | None:
         """A node that is a member or was one within the last day."""
-        return self._everybody().get(node_id)
+        try:
+            return self._machine.member(RawId(bytes.fromhex(node_id)))
+        except ValueError:
+            return None
 
     @property
     def is_alone(self) -> bool:
@@ -358,9 +361,8 @@ class Membership:
 
     def departed(self) -> Mapping[NodeId, Member]:
         """The nodes that died or left within the last day."""
-        return MappingProxyType(
-            {node_id: each for node_id, each in self._everybody().items() if not each.state.live}
-        )
+        members = self._machine.members().values()
+        return {each.node_id: each for each in members if not each.state.live}
 
     @property
     def unanswered(self) -> Mapping[Address, Unanswered]:
@@ -389,11 +391,6 @@ class Membership:
         if len(self.members()) > 0:
             await asyncio.sleep(_FAREWELL_ROUNDS * self._timings.gossip_interval_s)
 
-    def _everybody(self) -> Mapping[NodeId, Member]:
-        if self._view is None:
-            self._view = {each.node_id: each for each in self._machine.members().values()}
-        return self._view
-
     # The machine's door
 
     def _handle(self, event: Event, *, level: int = logging.INFO) -> None:
@@ -402,9 +399,11 @@ class Membership:
         self._view = None
         for effect in effects:
             self._perform(effect, level)
-        self._account.health(self._machine.health)
-        own = int(self._machine.own.state.live)
-        self._account.members(self._machine.live_count + own, self._machine.suspect_count)
+        machine = self._machine
+        gauges = machine.health, machine.live_count + machine.own.state.live, machine.suspect_count
+        if gauges != self._gauges:
+            self._gauges = gauges
+            self._account.set_gauges(*gauges)
         self._arm()
 
     def _perform(self, effect: Effect, level: int) -> None:
@@ -413,10 +412,13 @@ class Membership:
                 sealed = self._seal.seal(encode(packet), _DATAGRAM)
                 if self._endpoint.send(to, sealed):
                     self._account.moved("udp", "sent", len(sealed))
-            case Contact(address):
+            case Contact(address, is_full):
                 if address not in self._dialling:
                     self._dialling.add(address)
-                    self._tasks.spawn(self._dial(address), name=f"push-pull with {address}")
+                    request = self._machine.push_pull_request(is_full=is_full)
+                    self._tasks.spawn(
+                        self._dial(address, request), name=f"push-pull with {address}"
+                    )
             case CheckProcess(member):
                 self._tasks.spawn(self._knock(member), name=f"knock at {member.address}")
             case Notify(change):
@@ -428,11 +430,13 @@ class Membership:
 
     def _arm(self) -> None:
         """Wake when the machine wants to; datagrams that wait go first."""
+        due = self._machine.due
+        if not self._open or (self._timer is not None and due == self._timer_due):
+            return
         if self._timer is not None:
             self._timer.cancel()
-        if not self._open:
-            return
-        delay_s = max(0.0, self._machine.due - self._clock())
+        self._timer_due = due
+        delay_s = max(0.0, due - self._clock())
         self._timer = asyncio.get_running_loop().call_later(delay_s, self._wake)
 
     def _wake(self) -> None:
@@ -456,9 +460,9 @@ class Membership:
             self._account.moved("udp", "received", len(data))
             self._handle(PacketArrived(self._without_inner(packet), source))
 
-    async def _dial(self, address: Address) -> None:
+    async def _dial(self, address: Address, request: PushPull) -> None:
         try:
-            reply = await dial(address, self._machine.exchange(), self._seal, self._count_stream)
+            reply = await dial(address, request, self._seal, self._count_stream)
         except (RejectedPacket, Unavailable) as error:
             self._account.dialled(address, error)
             self._handle(PushPullFailed(address))
@@ -504,7 +508,7 @@ class Membership:
 
     async def _exchanged(self, exchange: PushPull) -> PushPull:
         await self._take_in(exchange, None)
-        return self._machine.exchange()
+        return self._machine.push_pull_reply(exchange)
 
     async def _take_in(self, exchange: PushPull, contacted: Address | None) -> None:
         """A large cluster's table in parts, between which the event loop has its turn."""
@@ -526,6 +530,8 @@ class Membership:
 
     def _without_inner(self, packet: Packet) -> Packet:
         """The same for a datagram, and for whom it asks this node to ping."""
+        if not packet.updates and not isinstance(packet.message, PingReq):
+            return packet
         updates = tuple(
             each
             for each in packet.updates

@@ -27,6 +27,11 @@ class SwimTiming(Struct, frozen=True, kw_only=True):
     """Members that are asked to ping a target that does not answer (SWIM's k)."""
     suspicion_s: float = 3.0
     """Least time that a suspect has for its refutation, times log10 of the members."""
+    max_confirmed_suspicion_s: float = 6.0
+    """Upper bound of that timeout, reached at 100 members. A refutation needs no more time in a
+    larger cluster, because a member that still suspects asks the suspect directly."""
+    final_ping_s: float = 1.0
+    """A member pings a suspect this long before it would declare it dead."""
     suspicion_slack: float = 3.0
     """How much longer it has while nobody confirms (Lifeguard's beta; there 6)."""
     confirmations: int = 3
@@ -42,7 +47,7 @@ class SwimTiming(Struct, frozen=True, kw_only=True):
     farewell_gossip_s: float = 30.0
     """How long updates also go to members that have died: they may want to refute it."""
     exchange_interval_s: float = 30.0
-    """Between push-pulls with a random member, for up to 32 members; longer for more."""
+    """Between push-pulls with a random member."""
     contact_interval_s: float = 10.0
     """Between attempts at members that are dead and at join addresses that are no member."""
     contact_first_s: float = 0.5
@@ -55,15 +60,11 @@ class SwimTiming(Struct, frozen=True, kw_only=True):
     def suspicion_bounds(self, members: int) -> tuple[float, float]:
         """Least and greatest patience with a suspect (Lifeguard, section 4.B)."""
         least = self.suspicion_s * max(1.0, math.log10(max(1, members)))
-        return least, least * self.suspicion_slack
+        return min(least, self.max_confirmed_suspicion_s), least * self.suspicion_slack
 
     def transmissions(self, members: int) -> int:
         """How often one member sends one update (SWIM, section 4.1)."""
         return math.ceil(self.gossip_factor * math.log10(members + 1))
-
-    def exchange_pause_s(self, members: int) -> float:
-        """Grows with the logarithm: what a member has to send in a push-pull grows as well."""
-        return self.exchange_interval_s * max(1.0, math.log2(max(1, members) / 32) + 1)
 
 
 class LocalHealth:

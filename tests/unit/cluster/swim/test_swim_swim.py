@@ -371,7 +371,7 @@ def test_hearsay_of_the_gone_ends() -> None:
     """Two members that remember a third as gone do not remind each other of it for ever."""
     bench = Bench(1)
     bench.exchange(1, someone(7, state=MemberState.DEAD))
-    assert node_id(7) not in {member.id for member in bench.machine.exchange().members}
+    assert node_id(7) not in {member.id for member in bench.machine.push_pull_request().members}
 
 
 def test_an_unknown_sender_is_dialled() -> None:
