@@ -118,6 +118,8 @@ class Host:
     """Grows with each crash: what was under way for a former life is void."""
     busy_until: float = 0.0
     queue: list[Event] = field(default_factory=list)
+    tick_at: float | None = None
+    ticks: int = 0
     applied: int = 0
     cluster: str | None = None
 
@@ -305,7 +307,7 @@ class World:
             now=host.clock(self.now),
         )
         self._plan(host, 0.0, "event", MembersChanged(members=self._members))
-        self._plan(host, self.rng.uniform(0, self.timing.tick_s), "tick", None)
+        host.tick_at = None
 
     def _plan(self, host: Host, delay_s: float, kind: str, content: object) -> None:
         item = (self.now + delay_s, next(self._order), host.candidate.node_id, host.life)
@@ -314,8 +316,10 @@ class World:
     def _dispatch(self, host: Host, kind: str, content: object) -> None:
         match kind:
             case "tick":
-                self._plan(host, self.timing.tick_s, "tick", None)
-                self._handle(host, Ticked())
+                if content == host.tick_at:
+                    host.tick_at = None
+                    host.ticks += 1
+                    self._handle(host, Ticked())
             case "event" | "message":
                 if host.node is not None:
                     self._handle(host, content)  # type: ignore[arg-type]
@@ -344,6 +348,9 @@ class World:
         while host.queue and host.node is not None and host.busy_until <= self.now:
             event = host.queue.pop(0)
             effects = host.node.handle(event, host.clock(self.now))
+            if (due := host.node.due) != host.tick_at:
+                host.tick_at = due
+                self._plan(host, host.real(due) - self.now + 0.001, "tick", due)
             self.checks.handled(host)
             self._perform(host, effects)
 

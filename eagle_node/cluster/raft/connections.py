@@ -11,7 +11,7 @@ import contextlib
 import logging
 import socket
 from collections.abc import Callable
-from typing import Self
+from typing import Self, cast
 
 from eagle_node.cluster.raft.messages import (
     HEADER,
@@ -23,7 +23,8 @@ from eagle_node.cluster.raft.messages import (
     parse,
     parse_message,
 )
-from eagle_node.common.errors import Malformed, StartError
+from eagle_node.common.dial import is_peer
+from eagle_node.common.errors import Malformed
 from eagle_node.common.net import Address, peer_address
 from eagle_node.common.tasks import Clock, TaskSet
 from eagle_node.common.values import BoundedDict, NodeId
@@ -54,25 +55,65 @@ _MOST_BUFFERED = 4 << 20
 _MOST_CONNECTIONS = 4096
 
 
-class _Connection:
-    """An open connection whose other end has said who it is."""
+_READ_BUFFER = memoryview(bytearray(16 << 10))
+"""Shared by all connections. Without it asyncio allocates 256 KiB for each read."""
 
-    def __init__(self, node: NodeId, writer: asyncio.StreamWriter, *, dialled: bool) -> None:
-        self.node = node
-        self._writer = writer
-        self._dialled = dialled
-        peer = peer_address(writer.get_extra_info("peername"))
-        self._host = peer.host if peer else ""
+
+class _Connection(asyncio.BufferedProtocol):
+    """One connection. It passes each frame to its owner without waking a task."""
+
+    def __init__(self, owner: RaftConnections, expected: NodeId | None) -> None:
+        self.expected = expected
+        """The node that was dialled; None if the other side dialled."""
+        self.node: NodeId | None = None
+        """The id in the other side's hello; None before that."""
+        self._owner = owner
+        self._unparsed = bytearray()
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast(asyncio.Transport, transport)
+        self.peer = peer_address(transport.get_extra_info("peername"))
+        self.hello_timer = asyncio.get_running_loop().call_later(_HELLO_S, self.transport.abort)
+        with contextlib.suppress(OSError):  # it is closed already
+            if (tcp := transport.get_extra_info("socket")) is not None:
+                tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _UNACKNOWLEDGED_MS)
+        self._owner.on_open(self)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._owner.on_close(self)
+
+    def eof_received(self) -> None:
+        self.transport.abort()
+
+    def get_buffer(self, sizehint: int) -> memoryview:
+        return _READ_BUFFER
+
+    def buffer_updated(self, nbytes: int) -> None:
+        data = self._unparsed
+        data += _READ_BUFFER[:nbytes]
+        try:
+            while len(data) >= HEADER and not self.transport.is_closing():
+                end = HEADER + frame_length(bytes(data[:HEADER]))
+                if len(data) < end:
+                    return
+                body = bytes(data[HEADER:end])
+                del data[:end]
+                self._owner.on_frame(self, body)
+        except Malformed as error:
+            self._owner.on_malformed(self, error)
 
     def is_at(self, address: Address | None) -> bool:
-        """Whether the node is known to be at the other end: anybody can send its id."""
-        return self._dialled or (address is not None and self._host == address.host)
+        """Whether the connection leads to the node's address. Any host can claim its id."""
+        if self.expected is not None:
+            return True
+        return address is not None and self.peer is not None and self.peer.host == address.host
 
     def send(self, data: bytes) -> None:
-        """Send a frame, unless the other end does not read."""
-        transport = self._writer.transport
+        """Send a frame, unless the other side does not read."""
+        transport = self.transport
         if not transport.is_closing() and transport.get_write_buffer_size() < _MOST_BUFFERED:
-            self._writer.write(data)
+            transport.write(data)
 
 
 class Dials:
@@ -116,12 +157,14 @@ class RaftConnections:
         node_id: NodeId,
         cluster: str,
         listener: socket.socket,
+        host: str,
         trust: NodeIdentity | None,
         clock: Clock,
         received: Callable[[NodeId, Message], None],
         lost: Callable[[NodeId], None],
     ) -> None:
         self._hello = Hello(protocol=PROTOCOL, name=cluster, node=node_id)
+        self._host = host
         self._listener = listener
         self._server_tls = trust.ssl_context(server=True) if trust else None
         self._client_tls = trust.ssl_context(server=False) if trust else None
@@ -134,11 +177,12 @@ class RaftConnections:
         self._dialling: dict[NodeId, list[bytes]] = {}
         self._dials = Dials()
         self._complaints: set[str] = set()
-        self._open = 0
+        self._open: set[_Connection] = set()
+        self._is_closed = False
 
     async def __aenter__(self) -> Self:
-        self._server = await asyncio.start_server(
-            self._accepted,
+        self._server = await asyncio.get_running_loop().create_server(
+            lambda: _Connection(self, None),
             sock=self._listener,
             ssl=self._server_tls,
             ssl_handshake_timeout=_HELLO_S if self._server_tls else None,
@@ -148,7 +192,11 @@ class RaftConnections:
     async def __aexit__(self, *_: object) -> None:
         if self._server is not None:
             self._server.close()
+        self._is_closed = True
         await self._tasks.cancel()
+        for connection in tuple(self._open):
+            connection.transport.abort()
+        await asyncio.sleep(0)  # the transports close their sockets in the next iteration
 
     def send(self, node: NodeId, address: Address | None, message: Message) -> None:
         """Send over a connection with ``node``, or one that is made to ``address``.
@@ -165,7 +213,7 @@ class RaftConnections:
         known = [each for each in connections if each.is_at(address)]
         if connections:
             (known or connections)[-1].send(data)
-        if known or address is None:
+        if known or address is None or not is_peer(address.host, self._host):
             return
         if (waiting := self._dialling.get(node)) is not None:
             if not connections:
@@ -176,127 +224,87 @@ class RaftConnections:
             self._dialling[node] = [] if connections else [data]
             self._tasks.spawn(self._dial(node, address), name=f"raft dial {address}")
 
-    async def flush(self) -> None:
-        """Wait a moment for what has been sent to leave."""
-        for connections in list(self._connections.values()):
-            for connection in connections:
-                with contextlib.suppress(OSError, TimeoutError):
-                    async with asyncio.timeout(_REDIAL_S):
-                        await connection._writer.drain()  # noqa: SLF001
+    def on_open(self, connection: _Connection) -> None:
+        """Send the hello on a new connection."""
+        is_full = connection.expected is None and len(self._open) >= _MOST_CONNECTIONS
+        self._open.add(connection)
+        if is_full or self._is_closed:
+            connection.transport.abort()
+        else:
+            connection.send(frame(self._hello))
+
+    def on_frame(self, connection: _Connection, body: bytes) -> None:
+        """Handle a hello or a message; raises `Malformed`."""
+        if connection.node is not None:
+            self._received(connection.node, parse_message(body))
+            return
+        hello = parse(body, Hello)
+        if reason := self._why_refused(hello):
+            self._complain(f"refused {connection.peer}: {reason}", reason)
+            connection.transport.abort()
+            return
+        connection.hello_timer.cancel()
+        connection.node = hello.node
+        self._connections.setdefault(hello.node, []).append(connection)
+        if connection.expected == hello.node:
+            self._dials.answered(hello.node)
+            for data in self._dialling.pop(hello.node, ()):
+                connection.send(data)
+        elif connection.expected is not None:
+            self._dial_failed(connection.expected)
+
+    def on_malformed(self, connection: _Connection, error: Malformed) -> None:
+        """Close a connection that has sent an invalid frame."""
+        if (node := connection.node) is None:
+            self._complain(f"closed {connection.peer} on the raft port: {error}", "garbage")
+        else:
+            self._complain(f"closed the connection with node {node}: {error}", f"bad {node}")
+        connection.transport.abort()
+
+    def on_close(self, connection: _Connection) -> None:
+        """Forget a connection, and report the loss of a node's last one."""
+        if connection not in self._open:
+            return  # the TLS handshake has failed
+        self._open.remove(connection)
+        connection.hello_timer.cancel()
+        if (node := connection.node) is not None:
+            self._connections[node].remove(connection)
+            if not self._connections[node]:
+                del self._connections[node]
+                self._lost(node)
+        elif connection.expected is not None:
+            self._dial_failed(connection.expected)
 
     async def _dial(self, node: NodeId, address: Address) -> None:
         try:
             async with asyncio.timeout(_DIAL_S):
-                reader, writer = await asyncio.open_connection(
-                    address.host, address.port, ssl=self._client_tls
+                await asyncio.get_running_loop().create_connection(
+                    lambda: _Connection(self, node),
+                    address.host,
+                    address.port,
+                    ssl=self._client_tls,
                 )
         except (OSError, TimeoutError, OverflowError, UnicodeError):
-            # Which members are alive is the gossip's to say. The last two: a port or a name that
-            # is none.
-            self._dialling.pop(node, None)
-            self._dials.failed(node, self._clock())
-            return
-        await self._run(reader, writer, expected=node)
+            # The last two mean an invalid port or host name.
+            self._dial_failed(node)
 
-    async def _accepted(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """A connection from another node; ends with it."""
-        if self._open >= _MOST_CONNECTIONS:
-            writer.close()
-            return
-        self._tasks.spawn(self._run(reader, writer, expected=None), name="raft connection")
+    def _dial_failed(self, node: NodeId) -> None:
+        self._dialling.pop(node, None)
+        self._dials.failed(node, self._clock())
 
-    async def _run(
-        self,
-        reader: asyncio.StreamReader,
-        writer: asyncio.StreamWriter,
-        *,
-        expected: NodeId | None,
-    ) -> None:
-        self._open += 1
-        try:
-            connection = await self._greet(reader, writer, dialled=expected is not None)
-            if connection is not None:
-                await self._serve(connection, reader, expected)
-            elif expected is not None:
-                self._dials.failed(expected, self._clock())
-        finally:
-            self._open -= 1
-            if expected is not None:
-                self._dialling.pop(expected, None)
-            writer.transport.abort()
-
-    async def _greet(
-        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, *, dialled: bool
-    ) -> _Connection | None:
-        """Exchange hellos; None when the other end is none of ours."""
-        where = peer_address(writer.get_extra_info("peername")) or "a closed connection"
-        try:
-            _tune(writer)
-            writer.write(frame(self._hello))
-            async with asyncio.timeout(_HELLO_S):
-                hello = parse(await _read_frame(reader), Hello)
-        except (OSError, EOFError, TimeoutError):
-            return None
-        except Malformed as error:
-            self._complain(f"closed {where} on the raft port: {error}", "garbage")
-            return None
+    def _why_refused(self, hello: Hello) -> str:
+        """Why the other side cannot be a node of this cluster; empty if it can."""
         if hello.name != self._hello.name:
-            text = f"refused {where}: it is in cluster {hello.name!r}, not {self._hello.name!r}"
-            self._complain(f"{text} (--cluster)", f"name {hello.name}")
-            return None
+            return f"it is in cluster {hello.name!r}, not {self._hello.name!r} (--cluster)"
         if hello.protocol != PROTOCOL:
-            text = f"refused {where}: it speaks raft protocol {hello.protocol}, not {PROTOCOL}"
-            self._complain(f"{text}; run the same version everywhere", f"p {hello.protocol}")
-            return None
+            remedy = "run the same version everywhere"
+            return f"it speaks raft protocol {hello.protocol}, not {PROTOCOL}; {remedy}"
         if hello.node == self._hello.node:
-            text = f"refused {where}: it has this node's id; is its data directory a copy?"
-            self._complain(text, "twin")
-            return None
-        return _Connection(hello.node, writer, dialled=dialled)
-
-    async def _serve(
-        self, connection: _Connection, reader: asyncio.StreamReader, expected: NodeId | None
-    ) -> None:
-        node = connection.node
-        self._connections.setdefault(node, []).append(connection)
-        if expected is not None:
-            for data in self._dialling.pop(expected, ()):
-                if node == expected:
-                    connection.send(data)
-            if node == expected:
-                self._dials.answered(node)
-            else:
-                self._dials.failed(expected, self._clock())
-        try:
-            while True:
-                self._received(node, parse_message(await _read_frame(reader)))
-        except (OSError, EOFError):
-            pass
-        except Malformed as error:
-            self._complain(f"closed the connection with node {node}: {error}", f"bad {node}")
-        finally:
-            rest = [each for each in self._connections[node] if each is not connection]
-            self._connections[node] = rest
-            if not rest:
-                del self._connections[node]
-                self._lost(node)
+            return "it has this node's id; is its data directory a copy?"
+        return ""
 
     def _complain(self, text: str, kind: str) -> None:
         """Say each kind of trouble once."""
         if kind not in self._complaints and len(self._complaints) < _MOST_WAITING:
             self._complaints.add(kind)
             log.warning("%s", text)
-
-
-async def _read_frame(reader: asyncio.StreamReader) -> bytes:
-    length = frame_length(await reader.readexactly(HEADER))
-    return await reader.readexactly(length)
-
-
-def _tune(writer: asyncio.StreamWriter) -> None:
-    """Small messages at once, and no endless retransmission."""
-    connection = writer.get_extra_info("socket")
-    if connection is None:
-        raise StartError("a connection without a socket")
-    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _UNACKNOWLEDGED_MS)

@@ -91,6 +91,8 @@ class Leader:
         """When each lease that this leader has told its holder of ends, by this leader's clock."""
         self._pending: set[str] = set()
         """Leases that are being granted or revoked."""
+        self._nothing_to_do: tuple[ClusterState, list[Candidate]] | None = None
+        """The inputs of the last plan, if it changed no lease."""
         self._leaving: set[str] = set()
         """Leases that are to go from a node that is alive to another one."""
 
@@ -132,7 +134,10 @@ class Leader:
     ) -> list[Command]:
         """Grants and revocations that are due."""
         present = list(self._present(state, members, now))
+        if (state, present) == self._nothing_to_do:
+            return []
         changes = plan_leases(state.leases, present, self._wanted.under(state))
+        self._nothing_to_do = None if changes else (state, present)
         nodes = {each.node_id for each in present}
         self._leaving.clear()
         due: list[Command] = []
@@ -162,11 +167,8 @@ class Leader:
         One step at a time, each from one configuration to the next (Raft, section 6; thesis, 4.1).
         """
         configuration = log.configuration
-        attached = {
-            node: each
-            for node, each in members.items()
-            if each.alive and self._is_attached(node, len(members), now)
-        }
+        reporting = self._reporting(len(members), now)
+        attached = {n: members[n] for n in reporting if n in members and members[n].alive}
         kept = self._kept_voters(configuration, leadership, members, attached, now)
         able = [each for node, each in attached.items() if node not in kept]
         able += [
@@ -196,25 +198,26 @@ class Leader:
             return min(staying, key=lambda each: (-leadership.progress[each].match, each))
         return None
 
-    def forget_gone(self, now: float) -> None:
+    def forget_gone(self, members: int, now: float) -> None:
         """Drop nodes that have not reported for long."""
+        timeout_s = max(self._timing.dead_voter_timeout_s, self._heartbeat_timeout_s(members))
         for node, each in list(self.followers.items()):
-            if each.seen_at < now - self._timing.dead_voter_timeout_s:
+            if each.seen_at < now - timeout_s:
                 del self.followers[node]
 
     def not_following(self, members: Iterable[Candidate], now: float) -> list[Candidate]:
         """Members that are alive and do not follow."""
         members = list(members)
-        return [
-            each
-            for each in members
-            if each.alive and not self._is_attached(each.node_id, len(members), now)
-        ]
+        reporting = self._reporting(len(members), now)
+        return [each for each in members if each.alive and each.node_id not in reporting]
 
-    def _is_attached(self, node: NodeId, members: int, now: float) -> bool:
-        each = self.followers.get(node)
-        patience_s = _MISSED * idle_heartbeat_s(self._timing, members)
-        return each is not None and not each.leaving and now - each.seen_at < patience_s
+    def _heartbeat_timeout_s(self, members: int) -> float:
+        return _MISSED * idle_heartbeat_s(self._timing, members)
+
+    def _reporting(self, members: int, now: float) -> dict[NodeId, Follower]:
+        """The followers that have sent a heartbeat recently and are not stopping."""
+        since = now - self._heartbeat_timeout_s(members)
+        return {n: f for n, f in self.followers.items() if f.seen_at > since and not f.leaving}
 
     def _present(
         self, state: ClusterState, members: Mapping[NodeId, Candidate], now: float
@@ -225,15 +228,13 @@ class Leader:
         reports, and is given no others.
         """
         holders = {record.holder for record in state.leases}
-        for node, followers in self.followers.items():
-            if not self._is_attached(node, len(members), now):
-                continue
+        for node, follower in self._reporting(len(members), now).items():
             each = members.get(node)
             if each is None:
                 if node not in holders:
                     continue
                 held = {role_of(record.name) for record in state.leases if record.holder == node}
-                address = followers.voter.address
+                address = follower.voter.address
                 each = Candidate(node_id=node, address=address, able_roles=frozenset(held))
             if each.alive or node in holders:
                 yield each

@@ -4,6 +4,7 @@ No I/O."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from random import Random
 
@@ -43,6 +44,7 @@ class LeaderClient:
         self._sequence = 0
         self._beat_at = now
         self._unanswered_since: float | None = None
+        self._checked_view: ClusterView | None = None
         self._granted = 0
         """The highest epoch of this node's grants that it has reported for."""
 
@@ -116,6 +118,9 @@ class LeaderClient:
 
     def has_new_grant(self, me: NodeId) -> bool:
         """Whether the view has a grant for this node that it has not reported for yet; once."""
+        if self.view is self._checked_view:
+            return False
+        self._checked_view = self.view
         leases = self.view.leases if self.view is not None else ()
         newest = max((each.epoch for each in leases if each.holder == me), default=0)
         if newest <= self._granted:
@@ -128,10 +133,24 @@ class LeaderClient:
         patience_s = max(self._timing.lease_s, 3 * idle_heartbeat_s(self._timing, members))
         return self.leader is not None and now - self.last_answer_at < patience_s
 
+    def due(self, now: float, *, has_log: bool) -> float:
+        """When the next heartbeat is due, a reply is overdue or a lease expires.
+
+        A node with a log but no lease needs no timer: it reports when the next `Append` wakes it.
+        """
+        is_urgent = self._held or self._beat_at <= now
+        due = self._beat_at if is_urgent or not has_log else math.inf
+        if self._unanswered_since is not None:
+            due = min(due, self._unanswered_since + self._timing.answer_s)
+        for each in self._held.values():
+            if now < each.until < due:
+                due = each.until
+        return due
+
     def is_due(self, *, members: int, now: float) -> bool:
         """Whether to report now; notices when the leader does not answer."""
         waited = self._unanswered_since
-        if waited is not None and now - waited > self._timing.answer_s and self.leader is not None:
+        if waited is not None and now >= waited + self._timing.answer_s and self.leader is not None:
             self.set_leader(None, now)
         if now < self._beat_at:
             return False

@@ -29,7 +29,7 @@ class RaftTiming(Struct, frozen=True, kw_only=True):
     """
 
     tick_s: float = 0.2
-    """Between calls with `Ticked`."""
+    """Interval of `Ticked` while a node waits for a leader or for a response."""
     heartbeat_s: float = 0.4
     """Between the leader's messages to each voter. Renewals of leases wait for the next one."""
     election_min_s: float = 1.0

@@ -28,6 +28,7 @@ compared its own rank with an older one of the other; ranks only grow, and their
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from random import Random
 from typing import assert_never
@@ -47,7 +48,7 @@ from eagle_node.cluster.raft.events import (
     Ticked,
 )
 from eagle_node.cluster.raft.leader_client import LeaderClient
-from eagle_node.cluster.raft.leases import RaftTiming
+from eagle_node.cluster.raft.leases import RaftTiming, idle_heartbeat_s
 from eagle_node.cluster.raft.log import Persist
 from eagle_node.cluster.raft.messages import (
     Append,
@@ -131,6 +132,8 @@ class RaftNode:
         self._heard_at = now
         """When somebody last told of a cluster, or this node began to look for one."""
         self._ticked_at = self._runs_since = now
+        self.due = now
+        """When the node needs the next `Ticked`. Each event may change it."""
         self._leaving = False
         if identity.cluster_id is not None:
             self._follow_log(identity.cluster_id, durable, now)
@@ -196,6 +199,10 @@ class RaftNode:
 
     def handle(self, event: Event, now: float) -> Sequence[Effect]:
         """The effects of ``event``, to be performed in order."""
+        if now - self.due > self._timing.election_min_s:
+            self._runs_since = now
+        if self.replica is not None:
+            self.replica.raft.detect_stall(now)
         match event:
             case Ticked():
                 self._tick(now)
@@ -216,15 +223,24 @@ class RaftNode:
         while (message := self._outbox.next_inner()) is not None:
             self._receive(self.node_id, message, now)
             self._settle(now)
+        self.due = max(now, self._next_tick(now))
         return self._outbox.drain()
+
+    def _next_tick(self, now: float) -> float:
+        """A node sleeps until its next deadline. It polls only while it waits for a leader."""
+        client, raft = self._client, self.raft
+        due = raft.due if raft is not None else math.inf
+        if client.leader is not None:
+            due = min(due, client.due(now, has_log=raft is not None))
+        if client.leader is None or self._sent or not self._live_leader(now):
+            due = min(due, self._ticked_at + self._timing.tick_s)
+        return due
 
     def _settle(self, now: float) -> None:
         if self.replica is not None:
             self.replica.settle(now)
 
     def _tick(self, now: float) -> None:
-        if now - self._ticked_at > self._timing.election_min_s:
-            self._runs_since = now
         self._ticked_at = now
         self._give_up(now)
         if self.replica is not None:
@@ -250,11 +266,10 @@ class RaftNode:
             client.send_soon(now)
         if not client.is_due(members=len(self._outbox.members), now=now):
             return
-        others = sorted(each.node_id for each in self._outbox.others())
         if client.leader is not None:
             target = node_of(client.leader.member)
-        elif others:
-            target = self._rng.choice(others)
+        elif others := self._outbox.others():
+            target = self._rng.choice(others).node_id
         else:
             return
         self._outbox.send(target, client.heartbeat(self.me, leaving=self._leaving, now=now))
@@ -472,7 +487,10 @@ class RaftNode:
 
     def _leaderless_s(self, now: float) -> float:
         """Since when no leader has answered, of the time in which this process ran."""
-        return now - max(self._client.last_answer_at, self._runs_since)
+        timing = self._timing
+        # In a large cluster the heartbeat interval itself is longer than the timeouts.
+        extra_s = idle_heartbeat_s(timing, len(self._outbox.members)) - timing.idle_heartbeat_s
+        return now - max(self._client.last_answer_at + extra_s, self._runs_since)
 
     def _live_leader(self, now: float) -> Voter | None:
         """The leader, if it has answered lately."""

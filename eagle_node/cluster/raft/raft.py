@@ -89,7 +89,7 @@ class Raft:
         """Until when a leader may have had this member's word; a former process forgot when."""
         self._loyal_until = now
         """No votes against a leader that was heard so recently."""
-        self._ticked_at = now
+        self._ran_at = now
         self._deadline = now + self._patience_s()
         if self.log.configuration.voting == {me}:
             self._deadline = now
@@ -134,19 +134,31 @@ class Raft:
 
     # Time
 
-    def tick(self, now: float) -> None:
-        """Time has passed."""
-        stalled = now - self._ticked_at > _STALLED_TICKS * self._timing.tick_s
-        self._ticked_at = now
-        grace_until = now + 2 * self._timing.heartbeat_s
+    @property
+    def due(self) -> float:
+        """When `tick` is needed, unless a message arrives first."""
         if self.leadership is not None:
-            if stalled:
-                self.leadership.heard_floor = grace_until - self._timing.election_max_s
-            self._tick_leader(self.leadership, now)
-            return
-        if stalled:
+            return self.leadership.beat_at
+        overdue_at = self._ran_at + self._timing.heartbeat_s + self._timing.tick_s
+        if self._deadline < overdue_at and self.me in self.configuration.voting:
+            return self._deadline
+        return overdue_at
+
+    def detect_stall(self, now: float) -> None:
+        """Note that this process runs. After a stall the other members get time to be heard."""
+        if now - self._ran_at > _STALLED_TICKS * self._timing.tick_s:
+            grace_until = now + 2 * self._timing.heartbeat_s
             self._deadline = max(self._deadline, grace_until)
-        if now >= self._deadline and self.me in self.configuration.voting:
+            if self.leadership is not None:
+                self.leadership.heard_floor = grace_until - self._timing.election_max_s
+        self._ran_at = now
+
+    def tick(self, now: float) -> None:
+        """Send heartbeats or start an election, if it is time."""
+        self.detect_stall(now)
+        if self.leadership is not None:
+            self._tick_leader(self.leadership, now)
+        elif now >= self._deadline and self.me in self.configuration.voting:
             self._stand(now, pre=True)
 
     def _tick_leader(self, leadership: Followers, now: float) -> None:
@@ -304,6 +316,8 @@ class Raft:
         if message.term > self.term + MAX_AHEAD:
             return False
         match message:
+            case Append(entries=()):
+                return message.prev_term <= message.term
             case Append():
                 indices = [message.prev_index, *(entry.index for entry in message.entries)]
                 terms = [message.prev_term, *(entry.term for entry in message.entries)]
@@ -474,6 +488,8 @@ class Raft:
         leadership = self.leadership
         if leadership is None:
             return
+        if self.commit == self.log.last_index:
+            return
         self._commit_to(leadership.committed(self.log, self.commit))
         if self.me not in self.configuration.voting and self.commit >= self.log.configured_at:
             self._follow(self.term, None, now)
@@ -481,7 +497,9 @@ class Raft:
     # Both
 
     def _commit_to(self, index: int) -> None:
-        for entry in self.log.since(self.commit + 1, max(0, index - self.commit)):
+        if index <= self.commit:
+            return
+        for entry in self.log.since(self.commit + 1, index - self.commit):
             self.commit = entry.index
             self.state = applied(self.state, entry.command)
             self._applied.append((entry, self.state))

@@ -35,6 +35,9 @@ from eagle_node.cluster.raft.messages import (
 from eagle_node.cluster.raft.raft import Raft
 from eagle_node.common.values import NodeId
 
+_MAX_GREETINGS = 64
+"""Per round: each greeting may need a new connection."""
+
 
 class Replica:
     """Invariants: a `Leader` exists exactly while the log leads; nothing is granted or renewed
@@ -63,6 +66,7 @@ class Replica:
         self._cluster_id = cluster_id
         self._timing = timing
         self._wanted = wanted
+        self._rng = rng
         self._outbox = outbox
         self._writes: dict[int, tuple[NodeId, Request]] = {}
         """Requests that are in the log, by index."""
@@ -139,6 +143,8 @@ class Replica:
             self._publish(each.node_id for each in self._outbox.others())
         elif changed and self.is_ready_leader:
             self._publish(self.leading.followers)
+        if not self._reads or self._reads[0][0] > leadership.round:
+            return
         confirmed = leadership.confirmed_round(self.raft.configuration)
         while self._reads and self._reads[0][0] <= confirmed:
             _, sender, asked = self._reads.popleft()
@@ -152,8 +158,8 @@ class Replica:
         leading, leadership, members = self.leading, self.raft.leadership, self._outbox.members
         if leading is None or leadership is None or now < self._plan_at:
             return
-        self._plan_at = now + self._timing.heartbeat_s
-        leading.forget_gone(now)
+        self._plan_at = leadership.beat_at
+        leading.forget_gone(len(members), now)
         for command in leading.commands(self.raft.state, members, now):
             if self.raft.propose(command, now) is None:
                 leading.ended(command)
@@ -167,7 +173,8 @@ class Replica:
         if now >= self._greet_at:
             self._greet_at = now + self._timing.probe_s
             greeting = Greeting(cluster_id=self.cluster_id, leader=self.me)
-            for each in leading.not_following(self._outbox.others(), now):
+            missing = leading.not_following(self._outbox.others(), now)
+            for each in self._rng.sample(missing, min(len(missing), _MAX_GREETINGS)):
                 self._outbox.send(each.node_id, greeting)
 
     def end(self) -> None:
@@ -223,14 +230,14 @@ class Replica:
 
     def _renew(self, leading: Leader, sender: NodeId, heartbeat: Heartbeat, now: float) -> None:
         """Tell a node that reported what it holds, and the view if it has an older one."""
-        follows, view = self._follows(heartbeat), self._view()
+        follows = self._follows(heartbeat)
         holds = follows and not heartbeat.leaving
         reply = HeartbeatReply(
             session=heartbeat.session,
             sequence=heartbeat.sequence,
             leases=leading.holdings(self.raft.state, sender, now) if holds else (),
             lease_s=self._timing.lease_s,
-            view=view if view.version != heartbeat.version or not follows else None,
+            view=None if follows and heartbeat.version == self.raft.commit else self._view(),
         )
         self._outbox.send(sender, reply)
 

@@ -9,7 +9,7 @@ import random
 import socket
 import time
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Self, assert_never
@@ -48,7 +48,6 @@ from eagle_node.cluster.raft.messages import (
 )
 from eagle_node.cluster.raft.node import RaftNode
 from eagle_node.cluster.raft.storage import RaftStorage
-from eagle_node.common.dial import is_peer
 from eagle_node.common.errors import NoSpace, StartError, Unavailable, UsageError
 from eagle_node.common.findings import Finding, warning
 from eagle_node.common.net import Address
@@ -81,7 +80,7 @@ class Consensus(LeaseStore):
         listener: socket.socket,
         address: Address,
         path: Path | None,
-        members: Callable[[], Iterable[Candidate]],
+        members: Callable[[], tuple[Candidate, ...]],
         trust: NodeIdentity | None = None,
         timing: RaftTiming | None = None,
         wanted: RoleCounts | None = None,
@@ -99,6 +98,7 @@ class Consensus(LeaseStore):
             node_id=node_id,
             cluster=cluster,
             listener=listener,
+            host=address.host,
             trust=trust,
             clock=clock,
             received=self._took,
@@ -106,8 +106,12 @@ class Consensus(LeaseStore):
         )
         self._node: RaftNode | None = None
         self._inbox: deque[Event] = deque()
-        self._wake = asyncio.Event()
         self._idle = asyncio.Event()
+        """Set while events can be handled: the node runs and does not wait for the disk."""
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_due = 0.0
+        self._observed: object = None
+        """What the last `LeaseStatus` was made from."""
         self._asked: dict[int, asyncio.Future[Response]] = {}
         self._numbers = itertools.count(self._rng.getrandbits(40))
         """Begins anywhere: answers to a former process's requests find nothing here."""
@@ -123,7 +127,8 @@ class Consensus(LeaseStore):
             self._node = await self._restored()
             await stack.enter_async_context(self._sessions)
             await stack.enter_async_context(self._tasks)
-            self._tasks.spawn(self._run(), name="consensus", essential=True)
+            stack.callback(self._pause)
+            self._resume()
             self._stack = stack.pop_all()
         return self
 
@@ -131,11 +136,9 @@ class Consensus(LeaseStore):
         """Give up leases and lead, tell so, and stop."""
         try:
             if self._node is not None:
-                self._idle.clear()
                 self._put(StopAsked())
                 async with asyncio.timeout(1.0):
                     await self._idle.wait()
-                await self._sessions.flush()
         except TimeoutError:
             log.debug("the other nodes did not hear that this node stops")
         finally:
@@ -194,61 +197,79 @@ class Consensus(LeaseStore):
 
     def _put(self, event: Event) -> None:
         self._inbox.append(event)
-        self._wake.set()
+        self._handle_inbox()
 
-    async def _run(self) -> None:
-        """Hand events to the machine, messages before ticks: a tick judges their absence."""
-        loop, tick_at = asyncio.get_running_loop(), self._clock()
-        while True:
-            while self._inbox:
-                await self._handle(self._inbox.popleft())
-            self._idle.set()
-            wait_s = tick_at - self._clock()
-            if wait_s > 0:
-                self._wake.clear()
-                timer = loop.call_later(wait_s, self._wake.set)
-                await self._wake.wait()
-                timer.cancel()
-                continue
-            if wait_s < -self._timing.heartbeat_s:
-                # This process was stalled: let the sockets be read first.
-                await asyncio.sleep(0)
-                await asyncio.sleep(0)
-                tick_at = self._clock()
-                continue
-            tick_at = self._clock() + self._timing.tick_s
-            self._see_members()
-            await self._handle(Ticked())
+    def _pause(self) -> None:
+        self._idle.clear()
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
 
-    def _see_members(self) -> None:
-        members = tuple(self._members())
-        if members != self._known:
-            self._known = members
-            self._inbox.append(MembersChanged(members=members))
+    def _resume(self) -> None:
+        self._idle.set()
+        self._handle_inbox()
 
-    async def _handle(self, event: Event) -> None:
-        if self._node is None:
+    def _handle_inbox(self) -> None:
+        """Handle the queued events until one needs the disk, then set the timer."""
+        node = self._node
+        if node is None or not self._idle.is_set():
             return
-        try:
-            for effect in self._node.handle(event, self._clock()):
-                await self._perform(effect)
-        except (NoSpace, Unavailable) as error:
-            log.error("%s; this node does not vote, lead or hold leases until then", error)
-            await self._recover(error)
-        except Exception as error:
-            log.exception("consensus failed at a %s; it starts again", type(event).__name__)
-            await self._recover(error)
-        self._notice()
+        if (members := self._members()) is not self._known:
+            self._known = members
+            self._inbox.appendleft(MembersChanged(members=members))
+        while self._inbox:
+            try:
+                effects = node.handle(self._inbox.popleft(), self._clock())
+                if Persist in map(type, effects):
+                    self._pause()
+                    self._tasks.spawn(self._persist(effects), name="raft write")
+                    return
+                for effect in effects:
+                    self._perform(effect)
+            except Exception as error:
+                self._pause()
+                self._tasks.spawn(self._recover(error), name="raft recovery")
+                return
+            self._notice()
+        if self._timer is None or node.due != self._timer_due:
+            self._set_timer(node.due)
 
-    async def _perform(self, effect: Effect) -> None:
+    def _set_timer(self, due: float) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer_due = due
+        self._timer = asyncio.get_running_loop().call_later(due - self._clock(), self._on_timer)
+
+    def _on_timer(self) -> None:
+        if self._clock() - self._timer_due > self._timing.heartbeat_s:
+            # This process was stalled. The event loop reads the sockets before the next timer.
+            self._timer = asyncio.get_running_loop().call_later(0, self._tick)
+        else:
+            self._tick()
+
+    def _tick(self) -> None:
+        self._timer = None
+        self._put(Ticked())
+
+    async def _persist(self, effects: Sequence[Effect]) -> None:
+        """Perform effects of which some write to the disk, then resume."""
+        try:
+            for effect in effects:
+                if isinstance(effect, Persist):
+                    await self._storage.persist(effect)
+                else:
+                    self._perform(effect)
+        except Exception as error:
+            await self._recover(error)
+        else:
+            self._notice()
+            self._resume()
+
+    def _perform(self, effect: Effect) -> None:
+        assert not isinstance(effect, Persist)
         match effect:
-            case Persist():
-                await self._storage.persist(effect)
             case SendMessage():
-                address = effect.address
-                if address is not None and not is_peer(address.host, self._address.host):
-                    address = None  # others have told of it; no node can be there
-                self._sessions.send(effect.target, address, effect.message)
+                self._sessions.send(effect.target, effect.address, effect.message)
             case Response():
                 future = self._asked.get(effect.number)
                 if future is not None and not future.done():
@@ -263,6 +284,10 @@ class Consensus(LeaseStore):
 
         What is not on disk has not happened. A log that fails again and again is set aside.
         """
+        if isinstance(error, NoSpace | Unavailable):
+            log.error("%s; this node does not vote, lead or hold leases until then", error)
+        else:
+            log.error("consensus failed; it starts again", exc_info=error)
         self._node, self.trouble = None, str(error) or type(error).__name__
         now = self._clock()
         self._failures = [each for each in self._failures if each > now - _FAILURES_WITHIN_S]
@@ -289,6 +314,7 @@ class Consensus(LeaseStore):
             break
         self._known, self.trouble = (), ""
         log.info("the disk works again: this node votes")
+        self._resume()
 
     async def _restored(self) -> RaftNode:
         stored = await self._storage.load()
@@ -321,10 +347,15 @@ class Consensus(LeaseStore):
             voters=tuple(node_of(each.member) for each in view.voters) if view else (),
             leases=view.leases if view is not None else (),
             settings={each.key: each.value for each in view.settings} if view else {},
-            held={name: each.epoch for name, each in self.held().items()},
+            held={name: each.epoch for name, each in self._held.items()},
         )
 
     def _notice(self) -> None:
         """What is held is that after the last event all of whose effects were carried out."""
-        self._held = self._node.held(self._clock()) if self._node is not None else {}
-        super()._notice()
+        node = self._node
+        self._held = node.held(self._clock()) if node is not None else {}
+        epochs = [(each.lease, each.epoch) for each in self._held.values()]
+        observed = node and (node.view, node.leader, epochs)
+        if observed != self._observed or node is None:
+            self._observed = observed
+            super()._notice()

@@ -7,6 +7,7 @@ import logging
 import random
 from asyncio import StreamReader, StreamWriter
 from collections.abc import Callable, Collection, Mapping
+from functools import cache
 from pathlib import Path
 from types import MappingProxyType
 from typing import Self, assert_never
@@ -142,6 +143,7 @@ class MembershipLog:
 
     def __init__(self, metrics: Metrics) -> None:
         self._metrics = metrics
+        self._byte_counter = cache(metrics.gossip_bytes.labels)
         self._logged: set[RejectReason] = set()
         self._alone = False
         self._contacts: frozenset[Address] = frozenset()
@@ -155,7 +157,7 @@ class MembershipLog:
 
     def moved(self, transport: str, direction: str, count: int) -> None:
         """Bytes were sent or received."""
-        self._metrics.gossip_bytes.labels(transport, direction).inc(count)
+        self._byte_counter(transport, direction).inc(count)
 
     def ignored(self, reason: RejectReason, source: Address) -> None:
         """Something came that is not of this cluster."""
@@ -250,6 +252,8 @@ _PART = 100
 """Members that are taken in at a time: some milliseconds, with everything that hears of them."""
 _KNOCK_S = 1.0
 """How long a host has to say that nothing listens there."""
+_LATE_S = 0.01
+"""If a timer is later than this, acks may have arrived since the socket was last read."""
 _FLAG = "--gossip-port"
 
 
@@ -441,7 +445,8 @@ class Membership:
 
     def _wake(self) -> None:
         self._timer = None
-        self._endpoint.drain()
+        if self._clock() - self._timer_due > _LATE_S:
+            self._endpoint.drain()
         if self._machine.due <= self._clock():
             self._handle(TimerExpired())
         else:

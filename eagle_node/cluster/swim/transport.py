@@ -264,6 +264,8 @@ _TIMEOUT_S = 10.0
 """For a table to come or go: a loaded cluster's takes a fraction of a second."""
 _LARGE = 256 << 10
 """Bytes of a table; that of a thousand members has 100 KiB."""
+_MAX_INLINE_BYTES = 16 << 10
+"""A message of this size is decoded in about a millisecond."""
 Count = Callable[[str, int], None]
 """Told the direction, ``sent`` or ``received``, and bytes."""
 
@@ -278,7 +280,7 @@ async def dial(address: Address, offer: PushPull, seal: PacketCipher, count: Cou
             try:
                 theirs = await reader.readexactly(_CHALLENGE)
                 ours = secrets.token_bytes(_CHALLENGE)
-                encoded = await asyncio.to_thread(encode, offer)
+                encoded = encode(offer)
                 sealed = seal.seal(ours + encoded, _ASK + theirs)
                 await _write(writer, sealed, count)
                 return await _decoded(seal.open(await _read(reader, count), _ANSWER + ours))
@@ -316,7 +318,7 @@ async def answer(
         if len(asked) < _CHALLENGE:
             raise RejectedPacket(RejectReason.MALFORMED)
         ours_told = await exchanged(await _decoded(asked[_CHALLENGE:]))
-        encoded = await asyncio.to_thread(encode, ours_told)
+        encoded = encode(ours_told)
         async with asyncio.timeout(_TIMEOUT_S):
             sealed = seal.seal(encoded, _ANSWER + asked[:_CHALLENGE])
             await _write(writer, sealed, count)
@@ -327,6 +329,8 @@ async def answer(
 async def _decoded(content: bytes) -> PushPull:
     """Read in a thread: thousands of members take longer than the event loop may stand still."""
     try:
+        if len(content) <= _MAX_INLINE_BYTES:
+            return decode(content, PushPull)
         return await asyncio.to_thread(decode, content, PushPull)
     except Malformed as error:
         raise RejectedPacket(RejectReason.MALFORMED) from error
