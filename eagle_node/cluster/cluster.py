@@ -35,7 +35,7 @@ from eagle_node.cluster.lease_store import (
 )
 from eagle_node.cluster.raft.messages import LeaseRecord
 from eagle_node.cluster.raft.service import Consensus
-from eagle_node.cluster.swim.members import Change
+from eagle_node.cluster.swim.members import Change, MemberJoined
 from eagle_node.cluster.swim.messages import Member, NodeMetadata
 from eagle_node.cluster.swim.service import Membership, Unanswered, next_incarnation
 from eagle_node.cluster.virtual_ip import VirtualIp, follow_lease
@@ -53,7 +53,6 @@ from eagle_node.security.cluster_key import ClusterKeyFile
 log = logging.getLogger(__name__)
 STAND_INS: Mapping[Role, int] = {Role.TRACKER: 3, Role.SEEDER: 2}
 """Nodes that take on a role while nobody else has it."""
-"""Listener of each elected role, as members tell its port."""
 
 
 class RoleHolders(Struct, frozen=True, kw_only=True):
@@ -86,6 +85,10 @@ def role_holders(
     A role that has neither falls to those who say that they have it, if ``claims`` count, the word
     of ``own`` excepted; else to `fallback_holders`.
     """
+
+    def able(nodes: Iterable[NodeId], role: Role) -> frozenset[NodeId]:
+        return frozenset(node for node in nodes if can_have(members[node], role))
+
     held = [
         (role_of(lease.name), lease.holder)
         for lease in leases
@@ -94,16 +97,15 @@ def role_holders(
     holders: dict[Role, frozenset[NodeId]] = {}
     addresses: dict[Role, frozenset[Address]] = {}
     for role, most in STAND_INS.items():
-        able = {node for node, each in members.items() if can_have(each, role)}
         named = {node for name, node in held if name == role}
         named |= {node for node, each in members.items() if role in each.meta.pinned}
-        if claims and not named & able:
-            named = {n for n in able if n != own and role in members[n].meta.roles}
-        nodes = frozenset(named & able) or fallback_holders(cluster, able, most)
-        holders[role] = nodes
+        nodes = able(named, role)
+        if claims and not nodes:
+            nodes = able((n for n, e in members.items() if role in e.meta.roles), role) - {own}
+        holders[role] = nodes or fallback_holders(cluster, able(members, role), most)
         asked = set(holders[role])
         if role is Role.TRACKER:
-            asked |= {node for name, node in held if name == VIP} & able
+            asked |= able((node for name, node in held if name == VIP), role)
         addresses[role] = frozenset(_address(members[node], role) for node in asked)
     return RoleHolders(holders=holders, addresses=addresses)
 
@@ -158,7 +160,7 @@ def node_metadata(
     )
 
 
-def candidate_of(member: Member, *, age_s: float, in_raft: bool = True) -> Candidate | None:
+def candidate_of(member: Member, *, joined_at: float, in_raft: bool = True) -> Candidate | None:
     """A member as somebody to give leases to; None for one whose leases are kept elsewhere."""
     meta = member.meta
     if bool(meta.raft_port) != in_raft:
@@ -169,11 +171,11 @@ def candidate_of(member: Member, *, age_s: float, in_raft: bool = True) -> Candi
         zone=meta.zone,
         rack=meta.rack,
         host=member.address.host,
-        able_roles=_set(*(role for role in ELECTABLE if can_have(member, role)), VIP),
+        able_roles=_set(*[role for role in ELECTABLE if can_have(member, role)], VIP),
         excluded_roles=_set(*meta.never),
         fixed_roles=_set(*meta.pinned),
         current_roles=_set(*meta.roles),
-        age_s=age_s,
+        joined_at=joined_at,
         upload_rate=meta.upload_rate,
     )
 
@@ -286,7 +288,7 @@ class Cluster:
         self._keys = keys
         self._metrics = metrics
         self._ports = dict(ports)
-        self._first_seen: dict[NodeId, float] = {}
+        self._seen: dict[NodeId, tuple[Member, Candidate | None]] = {}
         self._candidates: tuple[Candidate, ...] = ()
         self._directory = NOBODY
         self._leases: LeaseStore | None = None
@@ -415,7 +417,7 @@ class Cluster:
             found.append(warning("cluster", text, remedy))
         elif self._leases is not None and not self._leases.state.is_available:
             found.append(self._leases.why_unavailable())
-        if len(self.members()) < 2:
+        if self._membership.is_alone:
             vip = self._config.vip
             found += why_alone(
                 self._discovery.places(),
@@ -585,6 +587,8 @@ class Cluster:
     def _member_changed(self, change: Change) -> None:
         for callback in tuple(self.on_member):
             callback(change)
+        if isinstance(change, MemberJoined):
+            self._remember(change.member)  # now, so that thousands of joins are not one long step
         if self._look_due is None:
             loop = asyncio.get_running_loop()
             pause_s = _GATHER_S + _GATHER_EACH_S * len(self._candidates)
@@ -611,13 +615,13 @@ class Cluster:
                 own=self._node_id,
             ),
         )
-        self._describe(state)
+        self._describe()
         if self._directory == before:
             return
         for callback in tuple(self.on_change):
             callback(self._directory)
 
-    def _describe(self, state: LeaseStatus | None) -> None:
+    def _describe(self) -> None:
         """Tell the others what this node does; not before it knows its place."""
         roles = self.roles if self._settled.is_set() else frozenset()
         for role in sorted(roles - self._logged_roles):
@@ -630,15 +634,21 @@ class Cluster:
             self._membership.update(meta)
             self._update_candidates()  # membership reports the changes of others only
 
-    def _update_candidates(self) -> None:
-        members, now = self._membership.members(), monotonic()
+    def _remember(self, member: Member) -> None:
+        _, before = self._seen.get(member.node_id, (None, None))
+        joined_at = before.joined_at if before is not None else monotonic()
         in_raft = self._config.lease_store is None
-        self._first_seen = {node: self._first_seen.get(node, now) for node in members}
-        found = [
-            candidate_of(member, age_s=now - self._first_seen[node], in_raft=in_raft)
-            for node, member in members.items()
-        ]
-        self._candidates = tuple(each for each in found if each is not None)
+        candidate = candidate_of(member, joined_at=joined_at, in_raft=in_raft)
+        self._seen[member.node_id] = member, candidate
+
+    def _update_candidates(self) -> None:
+        members = self._membership.members()
+        for node in self._seen.keys() - members.keys():
+            del self._seen[node]
+        for node, member in members.items():
+            if node not in self._seen or self._seen[node][0] is not member:
+                self._remember(member)
+        self._candidates = tuple(each for _, each in self._seen.values() if each is not None)
         self._check_vips(members)
 
     def _check_vips(self, members: Mapping[NodeId, Member]) -> None:

@@ -176,8 +176,8 @@ class Candidate(Struct, frozen=True, kw_only=True):
     """Roles that its flags demand."""
     current_roles: frozenset[str] = frozenset()
     """Roles that it says it has: perhaps as a stand-in, while nobody was elected."""
-    age_s: float = 0.0
-    """Since it joined."""
+    joined_at: float = 0.0
+    """When this node first saw it."""
     upload_rate: int = 0
     """Bytes/s that it can or may send; 0: unknown."""
 
@@ -321,7 +321,7 @@ def most_distant(
         key=lambda each: (
             _crowding(each, chosen),
             role not in each.current_roles,
-            -each.age_s,
+            each.joined_at,
             each.node_id,
         ),
     )

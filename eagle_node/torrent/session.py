@@ -316,6 +316,7 @@ class TorrentSession:
         self._listening: asyncio.Future[int] | None = None
         self._tasks = TaskSet()
         self._traffic_wanted_s = 2.0
+        self._torrent_added = asyncio.Event()
         self._refreshed: asyncio.Future[None] | None = None
         self.on_traffic: list[Callable[[Traffic], None]] = []
         self.host = config.bind or "127.0.0.1"
@@ -517,6 +518,7 @@ class TorrentSession:
             parameters.flags |= lt.torrent_flags.paused
         handle = self._session.add_torrent(parameters)
         self._handles[info_hash] = handle
+        self._torrent_added.set()
         if self._identity is not None:
             identity = self._identity
             handle.set_ssl_certificate_buffer(
@@ -545,6 +547,9 @@ class TorrentSession:
         loop = asyncio.get_running_loop()
         traffic_due = 0.0
         while True:
+            if not self._handles:
+                self._torrent_added.clear()
+                await self._torrent_added.wait()
             await asyncio.sleep(min(_STATUS_INTERVAL_S, self._traffic_wanted_s))
             if self._progress.is_awaited:
                 self._session.post_torrent_updates()

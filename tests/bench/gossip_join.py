@@ -2,9 +2,9 @@
 
     python -m tests.bench.gossip_join --members 5000
 
-The cluster is one real node, which leads, and members on loopback addresses whose pings this
-process answers. The stall is the slowest reply to ``/healthz``, which is requested every 2 ms: an
-upper bound. The baseline is the same node after it has joined.
+The cluster is one real node, which leads, and members on loopback addresses for which this
+process answers pings and names the leader. The stall is the slowest reply to ``/healthz``, which is
+requested every 2 ms: an upper bound. The baseline is the same node after it has joined.
 """
 
 from __future__ import annotations
@@ -17,12 +17,13 @@ import random
 import signal
 import socket
 import time
-from collections.abc import Iterator
-from contextlib import AsyncExitStack, contextmanager
+from collections.abc import Iterator, Sequence
+from contextlib import AsyncExitStack, closing, contextmanager, suppress
 from pathlib import Path
 
 from msgspec.structs import replace
 
+from eagle_node.cluster.raft import messages as raft
 from eagle_node.cluster.swim.messages import (
     Ack,
     Member,
@@ -50,6 +51,7 @@ async def measure(options: argparse.Namespace, directory: Path) -> Report:
     """Give the leader its members, then start the node that joins."""
     async with AsyncExitStack() as stack:
         members = _members(options.members, stack.enter_context(_ping_responder()))
+        await stack.enter_async_context(await _raft_responder(members))
         leader = await stack.enter_async_context(
             eagle_node(directory / "leader", *_FLAGS, "--join", "127.0.0.1:1")
         )
@@ -109,12 +111,37 @@ def _ping_responder() -> Iterator[int]:
 
     with socket.socket(type=socket.SOCK_DGRAM) as udp:
         udp.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, b"lo")
-        udp.bind(("", 0))
+        udp.bind(("", free_port()))
         asyncio.get_running_loop().add_reader(udp, reply)
         try:
             yield udp.getsockname()[1]
         finally:
             asyncio.get_running_loop().remove_reader(udp)
+
+
+async def _raft_responder(members: Sequence[Member]) -> asyncio.Server:
+    """Learn the leader from its greetings, and name it to a node that sends a heartbeat."""
+    ids = {each.address.host: each.node_id for each in members}
+    redirect = b""
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        nonlocal redirect
+        node = ids[writer.get_extra_info("sockname")[0]]
+        with closing(writer), suppress(EOFError, OSError):
+            writer.write(raft.frame(raft.Hello(raft.PROTOCOL, "default", node)))
+            for _ in ("hello", "message"):
+                length = raft.frame_length(await reader.readexactly(raft.HEADER))
+                body = await reader.readexactly(length)
+            match raft.parse_message(body):
+                case raft.Greeting(cluster_id, leader):
+                    redirect = raft.frame(raft.NotLeader(cluster_id, leader, leader))
+                case raft.Heartbeat():
+                    writer.write(redirect)
+
+    tcp = socket.socket()
+    tcp.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, b"lo")
+    tcp.bind(("", members[0].meta.raft_port))
+    return await asyncio.start_server(serve, sock=tcp)
 
 
 async def _slowest_reply_ms(api_url: str, seconds: float) -> float:

@@ -191,6 +191,19 @@ def test_invented_clusters_change_nothing() -> None:
     assert [_held(world, node) for node in world.hosts] == before
 
 
+def test_idle_nodes_sleep_until_their_next_heartbeat() -> None:
+    """A voter without a lease needs no timer: the leader's heartbeats wake it."""
+    world = World(1, size=9, formed=5, faults=Faults(loss=0, mischief_s=1e9))
+    world.run(8.0)
+    for host in world.hosts.values():
+        host.ticks = 0
+    world.run(10.0)
+    *others, leader = sorted(host.ticks for host in world.hosts.values())
+    assert others[0] == 0
+    assert others[-1] <= 17
+    assert leader <= 42
+
+
 def _held(world: World, node_id: str) -> dict[str, int]:
     host = next(h for h in world.hosts.values() if h.candidate.node_id == node_id)
     assert host.node is not None

@@ -7,7 +7,8 @@ import random
 import pytest
 
 from eagle_node.cluster.swim.members import Alone, DuplicateId, Found, MemberGone, MemberJoined
-from eagle_node.cluster.swim.messages import MemberState, RawId
+from eagle_node.cluster.swim.messages import MemberState, Packet, RawId, Suspect
+from eagle_node.cluster.swim.node import PacketArrived, PushPullArrived
 from eagle_node.cluster.swim.timing import SwimTiming
 from tests.sim.swim_net import Host, Net
 from tests.sim.swim_sim import play
@@ -93,6 +94,34 @@ def test_joining_twenty_takes_less_than_a_second(seed: int) -> None:
     newcomer = net.add()
     net.start(newcomer, net.hosts[:1])
     assert net.run(1.0, until=net.converged)
+
+
+def test_a_member_that_missed_a_join_learns_it_from_the_checksums() -> None:
+    """The reply to a push-pull has only the buckets that differ."""
+    net = Net(1, checked=False)
+    first, *_, last = net.start_cluster(40)
+    newcomer = net.add()
+    net.part(net.hosts, [last])
+    net.start(newcomer, [first])
+    net.run(1.0)
+    request = last.running.push_pull_request(is_full=False)
+    assert request.members == (last.running.own,)
+    reply = first.running.push_pull_reply(request)
+    assert reply.members == (first.running.own, newcomer.running.own)
+    net.step(last, PushPullArrived(reply, first.address))
+    again = first.running.push_pull_reply(last.running.push_pull_request(is_full=False))
+    assert again.members == (first.running.own,)
+
+
+def test_a_member_that_missed_a_refutation_asks_the_suspect() -> None:
+    """No probe and no gossip reaches it here, only the ack of its final ping."""
+    timings = SwimTiming(probe_interval_s=1e6, exchange_interval_s=1e6, gossip_fanout=0)
+    net = Net(1, timings=timings)
+    one, suspect, accuser = net.start_cluster(3)
+    update = Suspect(suspect.node_id, suspect.running.own.incarnation, (accuser.node_id,))
+    net.step(one, PacketArrived(Packet(accuser.node_id, None, (update,)), accuser.address))
+    net.run(30)
+    assert deaths(one) == []
 
 
 def test_stalls_bury_nobody() -> None:

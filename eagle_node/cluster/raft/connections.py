@@ -213,7 +213,7 @@ class RaftConnections:
         known = [each for each in connections if each.is_at(address)]
         if connections:
             (known or connections)[-1].send(data)
-        if known or address is None or not is_peer(address.host, self._host):
+        if known or address is None:
             return
         if (waiting := self._dialling.get(node)) is not None:
             if not connections:
@@ -276,6 +276,9 @@ class RaftConnections:
             self._dial_failed(connection.expected)
 
     async def _dial(self, node: NodeId, address: Address) -> None:
+        if not is_peer(address.host, self._host):
+            self._dial_failed(node)
+            return
         try:
             async with asyncio.timeout(_DIAL_S):
                 await asyncio.get_running_loop().create_connection(

@@ -222,13 +222,13 @@ class Consensus(LeaseStore):
                 effects = node.handle(self._inbox.popleft(), self._clock())
                 if Persist in map(type, effects):
                     self._pause()
-                    self._tasks.spawn(self._persist(effects), name="raft write")
+                    self._tasks.spawn(self._persist(effects), name="raft write", essential=True)
                     return
                 for effect in effects:
                     self._perform(effect)
-            except Exception as error:
+            except Exception as error:  # noqa: BLE001 - `_recover` logs it
                 self._pause()
-                self._tasks.spawn(self._recover(error), name="raft recovery")
+                self._tasks.spawn(self._recover(error), name="raft recovery", essential=True)
                 return
             self._notice()
         if self._timer is None or node.due != self._timer_due:
@@ -259,7 +259,7 @@ class Consensus(LeaseStore):
                     await self._storage.persist(effect)
                 else:
                     self._perform(effect)
-        except Exception as error:
+        except Exception as error:  # noqa: BLE001 - `_recover` logs it
             await self._recover(error)
         else:
             self._notice()

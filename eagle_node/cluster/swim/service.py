@@ -248,8 +248,10 @@ _MOST_CONNECTIONS = 64
 """Push-pulls that are served at a time: what others may make this process hold."""
 _MOST_LARGE = 4
 """Large tables that are received at a time."""
-_PART = 100
+_PART = 25
 """Members that are taken in at a time: some milliseconds, with everything that hears of them."""
+_MAX_LOGGED_JOINS = 100
+"""A node that joins a larger cluster logs only the number of members."""
 _KNOCK_S = 1.0
 """How long a host has to say that nothing listens there."""
 _LATE_S = 0.01
@@ -518,7 +520,7 @@ class Membership:
     async def _take_in(self, exchange: PushPull, contacted: Address | None) -> None:
         """A large cluster's table in parts, between which the event loop has its turn."""
         introduces = not self._machine.live_count
-        in_parts = introduces and len(exchange.members) > _PART
+        in_parts = introduces and len(exchange.members) > _MAX_LOGGED_JOINS
         level = logging.DEBUG if in_parts else logging.INFO
         for start in range(0, max(1, len(exchange.members)), _PART):
             part = replace(exchange, members=exchange.members[start : start + _PART])

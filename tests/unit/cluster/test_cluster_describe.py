@@ -35,7 +35,7 @@ def test_an_open_node_may_be_given_all_but_the_address() -> None:
     assert meta.roles == ("peer", "proxy", "seeder")
     assert (meta.never, meta.pinned) == (("vip",), ())
     assert meta.seeder_port == 55008
-    candidate = candidate_of(described(meta), age_s=7.0)
+    candidate = candidate_of(described(meta), joined_at=7.0)
     assert candidate is not None
     assert candidate.address == Address("10.0.0.1", 7947)
     assert [role for role in ("seeder", "tracker", "vip") if candidate.can(role)] == [
@@ -55,7 +55,7 @@ def test_excluded_things_are_told() -> None:
     """``--exclude-role`` reaches the leader."""
     meta = node_metadata(config(exclude_role="voter,tracker", vip="10.0.0.9/24"), PORTS, roles=())
     assert meta.never == ("tracker", "voter")
-    candidate = candidate_of(described(meta), age_s=0.0)
+    candidate = candidate_of(described(meta), joined_at=0.0)
     assert candidate is not None
     assert candidate.can("vip")
     assert not candidate.can("tracker")
@@ -71,7 +71,7 @@ def test_a_node_tells_what_its_link_carries() -> None:
     ]
     assert rates == [0, 500_000, 2_000_000, 1_000_000, 500_000, 1_000_000]
     told = NodeMetadata(raft_port=7947, upload_rate=500_000)
-    candidate = candidate_of(described(told), age_s=0.0)
+    candidate = candidate_of(described(told), joined_at=0.0)
     assert candidate is not None
     assert candidate.upload_rate == 500_000
 
@@ -79,8 +79,8 @@ def test_a_node_tells_what_its_link_carries() -> None:
 def test_who_has_no_raft_port_has_its_leases_in_etcd() -> None:
     """Members whose leases are kept elsewhere are no candidates."""
     member = described(NodeMetadata())
-    assert candidate_of(member, age_s=0.0) is None
-    assert candidate_of(member, age_s=0.0, in_raft=False) is not None
+    assert candidate_of(member, joined_at=0.0) is None
+    assert candidate_of(member, joined_at=0.0, in_raft=False) is not None
 
 
 def test_different_virtual_addresses_are_seen() -> None:

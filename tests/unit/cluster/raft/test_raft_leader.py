@@ -138,16 +138,16 @@ def test_settings_change_the_counts() -> None:
 
 def test_the_longest_here_comes_first() -> None:
     """Of equal places the oldest member gets the lease."""
-    members: list[Candidate] = [node(1, age_s=1.0), node(2, age_s=50.0)]
+    members: list[Candidate] = [node(1, joined_at=50.0), node(2, joined_at=1.0)]
     changes = plan_leases([], members, {"seeder": 1})
     assert changes == {"seeder-0": name(2)}
 
 
 def test_a_stand_in_goes_on_unless_that_crowds_a_zone() -> None:
     """Another one would begin its work again."""
-    stand_in = node(1, zone="a", age_s=1.0, current_roles=frozenset({"seeder"}))
+    stand_in = node(1, zone="a", joined_at=50.0, current_roles=frozenset({"seeder"}))
     others = [
-        node(2, zone="a", age_s=50.0),
+        node(2, zone="a", joined_at=1.0),
         node(3, zone="b", current_roles=frozenset({"tracker"})),
     ]
     changes = plan_leases([], [stand_in, *others], {"seeder": 1})

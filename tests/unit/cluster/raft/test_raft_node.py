@@ -252,5 +252,13 @@ def test_a_voter_leaves_its_log_when_a_newer_view_is_without_it() -> None:
     assert one.node.me.member != letter.target
 
 
+def test_a_node_of_a_large_cluster_stays_in_it_between_its_heartbeats() -> None:
+    """With 5,000 members the heartbeat interval is longer than ``forget_s``."""
+    one = One(*range(2, 5000))
+    one.answer(one.hear(Greeting(cluster_id=LARGER, leader=voter(2))), LARGER)
+    one.wait(TIMING.forget_s + 1.0)
+    assert one.cluster == LARGER.cluster
+
+
 def _greeting(number: int) -> Greeting:
     return Greeting(cluster_id=SMALLER, leader=voter(number))
