@@ -90,6 +90,10 @@ def raw_url(text: str) -> URL:
 @lru_cache(1024)
 def is_loopback(host: str) -> bool:
     """Whether only this machine can reach a listener bound to ``host``."""
+    try:  # a fast path for IPv4: `/readyz` checks every member of the cluster
+        return socket.inet_pton(socket.AF_INET, host)[0] == 127
+    except (OSError, ValueError):
+        pass
     try:
         ip = ipaddress.ip_address(host)
     except ValueError:
