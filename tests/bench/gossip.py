@@ -26,7 +26,7 @@ from pathlib import Path
 from typing import Any
 
 from eagle_node.cluster.swim.members import Change, MemberGone, MemberJoined
-from eagle_node.cluster.swim.messages import Ack, Packet, Ping, RawId, encode
+from eagle_node.cluster.swim.messages import Ack, Member, Packet, Ping, RawId, encode
 from eagle_node.cluster.swim.timing import SwimTiming
 from eagle_node.cluster.swim.transport import OVERHEAD
 from tests.bench.gossip_member import META
@@ -144,9 +144,11 @@ def _simulate(count: int, options: argparse.Namespace) -> dict[str, float]:
     idle_bytes = net.sent_bytes
 
     def seconds_until_all_know(node_id: RawId, *, is_live: bool) -> float:
+        def knows(member: Member | None) -> bool:
+            return member is not None and member.state.live == is_live
+
         began = net.now
-        members = lambda: (host.running.member(node_id) for host in hosts)  # noqa: E731
-        assert net.run(90, lambda: all(each and each.state.live == is_live for each in members()))
+        assert net.run(90, lambda: all(knows(host.running.member(node_id)) for host in hosts))
         return net.now - began
 
     newcomer = net.add()

@@ -49,7 +49,7 @@ async def one_node(directory: Path) -> AsyncIterator[Consensus]:
         listener=listener,
         address=address,
         path=directory / "raft.sqlite",
-        members=lambda: [Candidate(node_id=OWN, address=address)],
+        members=lambda: (Candidate(node_id=OWN, address=address),),
     ) as consensus:
         await consensus.wait_for(lambda state: state.leader == OWN)
         yield consensus
@@ -115,6 +115,7 @@ async def sessions(
     """A node's connections, and where it listens."""
     listener = listen_tcp(Address("127.0.0.1", 0), flag="test")
     async with RaftConnections(
+        host="127.0.0.1",
         node_id=node,
         cluster="test",
         listener=listener,
