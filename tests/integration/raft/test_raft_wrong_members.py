@@ -130,12 +130,19 @@ async def sessions(
 async def test_who_claims_another_nodes_id_does_not_get_its_messages() -> None:
     """They go to where the gossip knows that node."""
     heard: list[Message] = []
-    async with sessions(OWN, []) as (own, own_address), sessions(OTHER, heard) as (_, address):
+    forged: list[Message] = []
+    async with sessions(OWN, forged) as (own, own_address), sessions(OTHER, heard) as (_, address):
         reader, writer = await asyncio.open_connection(
             own_address.host, own_address.port, local_addr=("127.0.0.2", 0)
         )
         writer.write(frame(Hello(protocol=PROTOCOL, name="test", node=OTHER)))
         await reader.readexactly(frame_length(await reader.readexactly(HEADER)))
+        writer.write(frame(Request(number=0, key="", value="")))
+
+        async def is_connected() -> bool:
+            return bool(forged)
+
+        await until(is_connected, what="the forged hello to be accepted")
         own.send(OTHER, None, Request(number=1, key="", value=""))
         first = await reader.readexactly(frame_length(await reader.readexactly(HEADER)))
         assert isinstance(parse_message(first), Request)
