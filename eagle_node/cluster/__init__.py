@@ -1,4 +1,4 @@
-"""The cluster as one node sees it: who is there, and who does what.
+"""The cluster as one node sees it: its members and their roles.
 
 ::
 
@@ -15,12 +15,12 @@
 ``lease_store`` what both offer, and which member should hold which lease
 ``virtual_ip``  puts the virtual IP on an interface, ``arp`` tells the neighbours
 
-**A lease says who is asked, not who is able.** Every node that may be elected has its seeder and
-its tracker running from the start, so nothing has to be started when a role moves, and who is asked
-a moment too late or too early answers all the same. Both can rebuild what they know: nodes tell a
-new tracker everything, a seeder has the registry behind it.
+**A lease only decides which node gets the requests.** Every electable node runs its seeder and its
+tracker from the start, so it also answers a request that arrives just before or after its lease.
+Both can rebuild their state: nodes announce everything to a new tracker, and a seeder has the
+registry.
 
-**Without a leader** the holders that live go on. If none does, each node computes the same
-replacement from the members that it sees. Roles may then be held twice, in both halves of a
-partition. The virtual IP is not: it follows its lease only.
+**Without a leader** the live holders continue. If none is alive, each node computes the same
+fallback holders from its member list. Both sides of a partition may then hold a role. The virtual
+IP has no fallback: it follows only its lease.
 """

@@ -1,5 +1,4 @@
-"""Asks who has an address, and announces who has it now: ARP (RFC 826, 5227), neighbour discovery
-(RFC 4861).
+"""Probes and announces an IP address: ARP (RFC 826, 5227) and neighbour discovery (RFC 4861).
 
 It needs raw sockets (packet(7), CAP_NET_RAW).
 """
@@ -28,7 +27,7 @@ _NO_MAC = bytes(MAC_LENGTH)
 _NO_IPV4 = IPv4Address(0)
 _ICMPV6 = 58
 _HOP_LIMIT = 255
-"""Of every neighbour discovery packet: no router has forwarded it (RFC 4861 section 7.1)."""
+"""This hop limit proves that no router has forwarded the packet (RFC 4861 section 7.1)."""
 _SOLICITATION, _ADVERTISEMENT = 135, 136
 _OVERRIDE = 0x20000000
 """Neighbours replace the link-layer address that they have cached (RFC 4861 section 4.4)."""
@@ -39,16 +38,16 @@ _SOLICITED_NODE = int(IPv6Address("ff02::1:ff00:0"))
 
 
 class AddressClaim(Struct, frozen=True, kw_only=True):
-    """Somebody says that an address is theirs."""
+    """A neighbour's claim to an IP address."""
 
     ip: IPv4Address | IPv6Address
     mac: bytes
 
 
 def announcements(mac: bytes, ip: IPv4Address | IPv6Address) -> tuple[bytes, ...]:
-    """Frames after which every neighbour sends what is for ``ip`` to ``mac``.
+    """The frames that make all neighbours map ``ip`` to ``mac``.
 
-    ARP has two forms, and there are neighbours that heed only one of them (RFC 5227 section 3).
+    ARP has two forms, and some neighbours accept only one of them (RFC 5227 section 3).
     """
     if isinstance(ip, IPv6Address):
         return (_advertisement(mac, ip),)
@@ -59,7 +58,7 @@ def announcements(mac: bytes, ip: IPv4Address | IPv6Address) -> tuple[bytes, ...
 
 
 def probe(mac: bytes, ip: IPv4Address | IPv6Address) -> bytes:
-    """A frame that whoever has ``ip`` answers, and that nobody learns anything from.
+    """A frame that the owner of ``ip`` answers. It changes no neighbour cache.
 
     RFC 5227 section 2.1.1 (no sender address), RFC 4862 section 5.4.2 (from the unspecified one).
     """
@@ -72,7 +71,7 @@ def probe(mac: bytes, ip: IPv4Address | IPv6Address) -> bytes:
 
 
 def parse_arp(frame: bytes) -> AddressClaim | None:
-    """Who claims which address in an Ethernet frame with ARP; None: nobody does."""
+    """The claim in an Ethernet frame with ARP; None if it has none."""
     body = frame[14 : 14 + _ARP.size]
     if len(body) < _ARP.size or frame[12:14] != ETHERTYPE_ARP.to_bytes(2, "big"):
         return None
@@ -84,7 +83,7 @@ def parse_arp(frame: bytes) -> AddressClaim | None:
 
 
 def parse_advertisement(message: bytes, hop_limit: int) -> AddressClaim | None:
-    """Who claims which address in an ICMPv6 message; None when it is no valid advertisement."""
+    """The claim in an ICMPv6 message; None if it is not a valid advertisement."""
     if len(message) < 24 or message[0] != _ADVERTISEMENT or message[1] or hop_limit != _HOP_LIMIT:
         return None
     options = message[24:]
@@ -134,8 +133,7 @@ def _checksum(data: bytes) -> int:
 
 PROBES = 3
 PROBE_INTERVAL_S = 0.1
-"""Who is on a LAN answers within milliseconds. RFC 5227 waits seconds in between, as hosts do that
-all start at once; a take-over cannot wait."""
+"""A host on a LAN answers within milliseconds. RFC 5227 waits seconds, too long for a failover."""
 _ICMP6_FILTER = 1
 _PASS_ADVERTISEMENTS = struct.pack(
     "=8I",

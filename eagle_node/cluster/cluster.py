@@ -1,4 +1,4 @@
-"""The cluster as the rest of the program sees it: members, who holds which role, settings."""
+"""The cluster as the rest of the program sees it: members, role holders, settings."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ from eagle_node.security.cluster_key import ClusterKeyFile
 
 log = logging.getLogger(__name__)
 STAND_INS: Mapping[Role, int] = {Role.TRACKER: 3, Role.SEEDER: 2}
-"""Nodes that take on a role while nobody else has it."""
+"""The number of nodes that take a role while it has no holder."""
 
 
 class RoleHolders(Struct, frozen=True, kw_only=True):
@@ -60,7 +60,7 @@ class RoleHolders(Struct, frozen=True, kw_only=True):
 
     holders: Mapping[Role, frozenset[NodeId]]
     addresses: Mapping[Role, frozenset[Address]]
-    """Where they are reached; of trackers, the holder of the virtual address is one more."""
+    """The addresses of the holders. The holder of the virtual IP counts as one more tracker."""
 
     def roles_of(self, node_id: NodeId) -> frozenset[Role]:
         """Elected roles of a node."""
@@ -80,10 +80,10 @@ def role_holders(
     claims: bool,
     own: NodeId,
 ) -> RoleHolders:
-    """Holders of leases that are members, and members that were told by flags to have the role.
+    """The members that hold a lease of a role, or have the role fixed by their flags.
 
-    A role that has neither falls to those who say that they have it, if ``claims`` count, the word
-    of ``own`` excepted; else to `fallback_holders`.
+    If there are none and ``claims`` is set, the members other than ``own`` that advertise the role
+    count. Otherwise `fallback_holders` decides.
     """
 
     def able(nodes: Iterable[NodeId], role: Role) -> frozenset[NodeId]:
@@ -111,7 +111,7 @@ def role_holders(
 
 
 def fallback_holders(cluster: str, able: Iterable[NodeId], most: int) -> frozenset[NodeId]:
-    """Of those who are able at most so many: the same for all who see the same members."""
+    """Choose at most ``maximum`` nodes. All nodes with the same member list choose the same."""
     return frozenset(NodeId(node) for node in ranked(cluster, able)[:most])
 
 
@@ -135,7 +135,7 @@ def node_metadata(
     roles: Collection[Role],
     link_rate: int = 0,
 ) -> NodeMetadata:
-    """This node, holding ``roles`` now; `UsageError` when that is too long to be told.
+    """The metadata of this node with ``roles``; raises `UsageError` if it is too large.
 
     ``link_rate``: measured bytes/s; 0: unknown.
     """
@@ -161,7 +161,7 @@ def node_metadata(
 
 
 def candidate_of(member: Member, *, joined_at: float, in_raft: bool = True) -> Candidate | None:
-    """A member as somebody to give leases to; None for one whose leases are kept elsewhere."""
+    """A member as a candidate for leases; None if it uses another lease store."""
     meta = member.meta
     if bool(meta.raft_port) != in_raft:
         return None
@@ -187,7 +187,7 @@ def _set(*names: str) -> frozenset[str]:
 
 
 def seen_vips(members: Mapping[NodeId, Member]) -> dict[str, list[NodeId]]:
-    """Virtual addresses that members were told to carry, and who each."""
+    """The members by the virtual IP that they are configured with."""
     found: dict[str, list[NodeId]] = {}
     for node_id, member in members.items():
         if ip := member.meta.vip:
@@ -196,18 +196,18 @@ def seen_vips(members: Mapping[NodeId, Member]) -> dict[str, list[NodeId]]:
 
 
 _FEW = 3
-"""Addresses that are named; of the others it is told how many there are."""
+"""A finding lists this many addresses and counts the rest."""
 _MOST = 8
-"""Findings: a name may stand for many addresses, each with a fault of its own."""
+"""A DNS name may have many addresses, each with its own error."""
 
 
 def why_alone(
     places: Iterable[Place], unanswered: Mapping[Address, Unanswered], *, vip: str = ""
 ) -> list[Finding]:
-    """What keeps this node from its cluster; nothing when it may well be the first one.
+    """Why this node cannot join its cluster; empty if it may be the first node.
 
-    On the local network nobody needs to be there, nor at the virtual address ``vip``, and a node
-    that is named by its own ``--join`` is not looked for.
+    It is normal that no node answers by multicast DNS or at ``vip``. A node does not dial its own
+    address in ``--join``.
     """
     found = list(_unusable(places := list(places)))
     silent: defaultdict[Unanswered, set[Address]] = defaultdict(set)
@@ -224,7 +224,7 @@ def why_alone(
 
 
 def _unusable(places: Iterable[Place]) -> Iterator[Finding]:
-    """Places that name no address at all."""
+    """Findings for the join targets that cannot be resolved."""
     for place in places:
         if not place.trouble:
             continue
@@ -244,30 +244,30 @@ def _few(addresses: Iterable[Address]) -> str:
 
 
 _LOOK_S = 3.0
-"""How long the first look for others may take before this node counts as alone."""
+"""Timeout of the first discovery. After it this node counts as alone."""
 _GREET_S = 2.0
-"""How long those that were found have to answer."""
+"""Timeout for the first reply of a discovered node."""
 _SETTLE_S = 8.0
-"""Without a leader by then, the node says that it is ready all the same: it can serve."""
+"""After this time a node is ready even without a leader, because it can serve pulls."""
 _GATHER_S = 0.02
-"""Changes of members that come together are taken in together ..."""
+"""Member changes within this time are handled as one batch."""
 _GATHER_EACH_S = 100e-6
-"""... and for each member so much later: looking at all of them is not to keep a core busy."""
+"""Added to that time for each member, because each batch iterates over all members."""
 _GRANTS_S = 0.5
-"""How long a new leader may take to share out the roles before stand-ins are told of."""
+"""Time for a new leader to grant the roles, before fallback holders advertise them."""
 _RETRY_S = 2.0
-"""Until a node whose log cannot be opened tries again."""
+"""Delay before a node tries again to open its raft log."""
 _NOTABLE = 0.25
-"""By what share the rate of this node's link must change for the others to be told."""
+"""The link rate is gossiped again when it changes by more than this fraction."""
 _WANTED = RoleCounts(counts={"tracker": 3, "seeder": 2, VIP: 1})
 
 
 class Cluster:
-    """This node's part in its cluster, while the ``async with`` lasts.
+    """This node's membership and leases, as an async context manager.
 
-    ``ports`` are this node's listeners by name. Entering it takes the ports and checks the
-    privileges (`StartError`), and waits for nobody. Called in the loop: ``on_change`` when the
-    directory has changed, ``on_member`` and ``on_state`` when membership and leases have.
+    ``ports`` are this node's listeners by name. Entering binds the ports and checks the privileges
+    (`StartError`); it does not wait for other nodes. Callbacks run in the event loop: ``on_change``
+    for role holders, ``on_member`` for members, ``on_state`` for leases.
     """
 
     def __init__(
@@ -296,7 +296,7 @@ class Cluster:
         self._trouble = ""
         """Why this node takes no part in elections."""
         self._settled = asyncio.Event()
-        """Set once the leases are known, or nobody leads for long."""
+        """Set when the leases are known, or when the wait for a leader has timed out."""
         self._look_due: asyncio.TimerHandle | None = None
         self._looking: asyncio.Handle | None = None
         self._logged_roles: frozenset[Role] = frozenset()
@@ -304,7 +304,8 @@ class Cluster:
         self._vips: Set[str] = frozenset()
         self._moved = asyncio.Event()
         self._is_moving = False
-        """Whether this node joins again: until it has, it knows less than before."""
+        """Whether this node is joining again at a new address. Its member list is incomplete
+        then."""
         self._tasks = TaskSet()
         self._stack = AsyncExitStack()
         self.on_change: list[Callable[[RoleHolders], None]] = []
@@ -340,22 +341,22 @@ class Cluster:
             self._stack = stack.pop_all()
 
     async def __aexit__(self, *_: object) -> None:
-        """Give the address and the leases back, leave, close."""
+        """Release the virtual IP and the leases, leave the cluster, and close the ports."""
         await self._stack.aclose()
         for due in (self._look_due, self._looking):
             if due is not None:
                 due.cancel()
 
-    # What is known
+    # Queries and commands
 
     @property
     def ports(self) -> Mapping[str, int]:
-        """Listeners of this room: ``gossip`` and ``raft``."""
+        """The ports of the listeners ``gossip`` and ``raft``."""
         return {name: self._ports.get(name, 0) for name in ("gossip", "raft")}
 
     @property
     def directory(self) -> RoleHolders:
-        """Who is asked for what."""
+        """The current holders of the elected roles."""
         return self._directory
 
     @property
@@ -376,19 +377,19 @@ class Cluster:
         return self._membership.departed()
 
     def known_hosts(self) -> Set[str]:
-        """IP addresses of live members, and those where others are looked for."""
+        """The IP addresses of the live members and of the join targets."""
         found = {each.address.host for each in self.members().values()}
         return found | {each.host for each in self._discovery.addresses()}
 
     def other_hosts(self) -> Set[str]:
-        """IP addresses of the other live members; without any, where they are looked for."""
+        """The IP addresses of the other live members or, if there are none, of the join targets."""
         members = self.members().items()
         found = {each.address.host for node, each in members if node != self._node_id}
         return found or {each.host for each in self._discovery.addresses()}
 
     @property
     def is_unreachable(self) -> bool:
-        """Whether the others get no answer at the address that this node has told them."""
+        """Whether other members get no reply at this node's advertised address."""
         return self._membership.is_unreachable
 
     @property
@@ -397,11 +398,11 @@ class Cluster:
         return self._leases.state if self._leases is not None else None
 
     def lease_expires_in_s(self, lease: str) -> float:
-        """For how long this node has a lease if nobody renews it; 0 when it has not."""
+        """Seconds until this node's lease expires; 0 if it does not hold the lease."""
         return self._leases.lease_expires_in_s(lease) if self._leases is not None else 0.0
 
     def problems(self) -> Sequence[Finding]:
-        """What is wrong between this node and the others; an error while it looks for them."""
+        """Problems between this node and the cluster. The unfinished join counts as an error."""
         port = self._config.listen_address(self._config.gossip_port).port
         if not self._settled.is_set():
             remedy = (
@@ -433,24 +434,24 @@ class Cluster:
         await self._leases.set_setting(key, value)
 
     def note_link_rate(self, rate: int) -> None:
-        """Tell the others what this node's link carries, bytes/s: slow nodes get no roles."""
+        """Gossip this node's link rate in bytes/s. Slow nodes get no roles."""
         if abs(rate - self._link_rate) > _NOTABLE * self._link_rate:
             self._link_rate = rate
             self._update_roles()
 
     def move(self, host: str) -> None:
-        """Have the others reach this node at ``host``.
+        """Advertise ``host`` as this node's address.
 
-        It leaves and joins again: members believe no other address of a node that is alive, since
-        its data directory may have been copied. Until then the directory stays as it is.
+        The node leaves and joins again. Members reject a new address of a live node, because its
+        data directory may have been copied. The role holders do not change meanwhile.
         """
         self._host = host
         self._moved.set()
 
-    # How it starts
+    # Start
 
     def _listen(self, name: str) -> Address:
-        """Where to listen; a port that was found free is kept when this node moves."""
+        """The address to listen on. A port that the kernel chose is kept after `move`."""
         config = self._config
         port = config.raft_port if name == "raft" else config.gossip_port
         return config.listen_address(self._ports.get(name) or port)
@@ -509,9 +510,9 @@ class Cluster:
             self._membership.join(addresses)
 
     async def run(self) -> None:
-        """Take part in the leases until cancelled, then give them and the address back.
+        """Run the lease store until cancelled, then release the leases and the virtual IP.
 
-        Raises `StartError` for a log that must not be touched.
+        Raises `StartError` if the raft log is from a newer version.
         """
         while True:
             async with (
@@ -527,7 +528,7 @@ class Cluster:
             await self._open()
 
     async def _take_part_always(self) -> None:
-        """Look who is there first: a cluster of one would have to be merged with theirs."""
+        """Look for other nodes first. Otherwise this node creates a cluster that must be merged."""
         await _at_most(_LOOK_S, self._discovery.first_look())
         if self._discovery.addresses():
             await _at_most(_GREET_S, self._greeted())
@@ -558,7 +559,7 @@ class Cluster:
             await asyncio.Event().wait()
 
     def _settle(self) -> None:
-        """The leases are known, as far as they can be."""
+        """End the wait for the leases."""
         self._is_moving = False
         self._settled.set()
 
@@ -577,7 +578,7 @@ class Cluster:
         finally:
             self._membership.on_change.remove(member_changed)
 
-    # What changes
+    # Changes
 
     def _state_changed(self, state: LeaseStatus) -> None:
         for callback in tuple(self.on_state):
@@ -597,11 +598,11 @@ class Cluster:
     def _members_changed(self) -> None:
         self._look_due = None
         self._update_candidates()
-        # In a turn of its own: each goes through all members.
+        # This is a separate callback because both steps iterate over all members.
         self._looking = asyncio.get_running_loop().call_soon(self._update_roles)
 
     def _update_roles(self) -> None:
-        """Take in what members and leases are."""
+        """Compute the role holders from the members and the leases."""
         if self._is_moving:
             return
         members, state = self._membership.members(), self.state
@@ -622,7 +623,7 @@ class Cluster:
             callback(self._directory)
 
     def _describe(self) -> None:
-        """Tell the others what this node does; not before it knows its place."""
+        """Gossip this node's metadata. It has no elected roles until the leases are known."""
         roles = self.roles if self._settled.is_set() else frozenset()
         for role in sorted(roles - self._logged_roles):
             log.info("this node is now a %s", role)
@@ -652,7 +653,7 @@ class Cluster:
         self._check_vips(members)
 
     def _check_vips(self, members: Mapping[NodeId, Member]) -> None:
-        """Say so, once, when nodes were told of different virtual addresses."""
+        """Log once that nodes are configured with different virtual IPs."""
         found = seen_vips(members)
         if len(found) > 1 and found.keys() != self._vips:
             carried = "; ".join(

@@ -1,7 +1,7 @@
 """Addresses at which other nodes may answer: IP addresses, DNS names, multicast DNS.
 
-It says where to try, never who is a member. An address may be old, or belong to another cluster. A
-place that fails keeps its last addresses and is tried again.
+Discovery does not decide membership. An address may be stale or belong to another cluster. A join
+target that fails keeps its last addresses and is tried again.
 """
 
 from __future__ import annotations
@@ -34,16 +34,16 @@ log = logging.getLogger(__name__)
 DNS_SERVICE = "_eagle-node._udp"
 """SRV owner name below a domain (RFC 2782)."""
 _TIMEOUT_S = 2.0
-"""Of one question to one server; it is asked twice."""
+"""Timeout of one query to one server."""
 _TRIES = 2
 
 
 class Answer(Struct, frozen=True, kw_only=True):
-    """What a name stands for now."""
+    """The addresses of a DNS name."""
 
     addresses: frozenset[Address]
     ttl_s: float
-    """How long that holds; infinite when no record tells."""
+    """The TTL; infinite if no record has one."""
 
 
 class _Service(Struct, frozen=True, kw_only=True):
@@ -74,10 +74,10 @@ class Dns:
             self._resolver = None
 
     async def find_nodes(self, target: DnsTarget) -> Answer:
-        """The nodes of a name: its SRV records, else its addresses. `Unavailable` as `find_host`.
+        """Resolve a name by its SRV records, else by its addresses. It raises as `find_host` does.
 
-        SRV records are looked for below `DNS_SERVICE` first, then at the name itself; what they
-        name is resolved in turn, and a target that is not to be found leaves the others unharmed.
+        SRV records below `DNS_SERVICE` come first, then those of the name itself. An SRV target
+        that cannot be resolved is skipped.
         """
         for owner in (f"{DNS_SERVICE}.{target.name}", target.name):
             try:
@@ -172,19 +172,19 @@ def _text(value: str | bytes) -> str:
 
 MDNS_SERVICE = "_eagle-node._udp.local."
 _TTL_S = 120
-"""Of all records (RFC 6762 section 10 for host names): a node that was killed is forgotten then."""
+"""The TTL of all records (RFC 6762 section 10). A killed node is forgotten after it."""
 _REQUEST_MS = 3000
-"""How long the details of a node that was heard of are asked for."""
+"""Timeout of the query for the records of an announced node."""
 _MAX_ASKED = 64
-"""Nodes that are asked at a time: who says more names on the network is not heard."""
+"""Concurrent queries. Further announcements are ignored meanwhile."""
 _MAX_NODES = 1024
-"""Nodes that are known by multicast DNS; the gossip tells of the others."""
+"""Nodes that are remembered from multicast DNS. Gossip provides the others."""
 _MAX_ADDRESSES = 16
-"""Of one node."""
+"""Per node."""
 
 
 class MdnsIdentity(Struct, frozen=True, kw_only=True):
-    """What this node says of itself; nothing leaves any interface but the advertised address's."""
+    """What this node announces, only on the interface of its advertised address."""
 
     node_id: NodeId
     cluster: str
@@ -194,10 +194,10 @@ class MdnsIdentity(Struct, frozen=True, kw_only=True):
 
 
 class Mdns:
-    """Announces this node and hears the others, inside ``async with``; leaving says goodbye.
+    """Announces this node and browses for others. On exit it sends an mDNS goodbye.
 
-    ``found`` is called on the event loop with all addresses, whenever they change. `Unavailable`
-    when the interface takes no multicast.
+    ``found`` is called in the event loop with all addresses whenever they change. Entering raises
+    `Unavailable` if the interface does not support multicast.
     """
 
     def __init__(self, identity: MdnsIdentity, found: Callable[[frozenset[Address]], None]) -> None:
@@ -259,7 +259,7 @@ class Mdns:
     def _changed(
         self, zeroconf: Zeroconf, service_type: str, name: str, state_change: ServiceStateChange
     ) -> None:
-        """A node is heard of, says something new, or is gone."""
+        """Handle a service that was added, updated or removed."""
         from zeroconf import ServiceStateChange
 
         if name.partition(".")[0] == self._identity.node_id:
@@ -289,9 +289,9 @@ class Mdns:
 
 
 def addresses_of(info: ServiceInfo, cluster: str, own: str) -> frozenset[Address]:
-    """Where a node of ``cluster`` (`cluster_token`) is that was heard of; none for another one.
+    """The addresses of an announced node; empty unless it is in ``cluster`` (`cluster_token`).
 
-    ``own``: the address of the node that has heard of it.
+    ``own`` is the address of this node.
     """
     if not info.port or info.properties.get(b"cluster") != cluster.encode():
         return frozenset()
@@ -300,32 +300,32 @@ def addresses_of(info: ServiceInfo, cluster: str, own: str) -> frozenset[Address
 
 
 def cluster_token(cluster: str) -> str:
-    """Stands for the cluster's name in TXT records, which are short and read by everybody."""
+    """A hash of the cluster name for TXT records, which are short and public."""
     return hashlib.sha256(cluster.encode()).hexdigest()[:16]
 
 
 LEAST_S = 5.0
-"""Pause between two questions of the same name, however short its records live, and failed."""
+"""Minimum interval between lookups of a name. It also applies after an error."""
 MOST_S = 60.0
-"""Pause however long they live: a node that has just come up should be found within a minute."""
+"""Maximum interval, whatever the TTL: a new node should be found within a minute."""
 _ALL_INTERFACES = ("", "0.0.0.0", "::")
 
 
 class Place(Struct, frozen=True, kw_only=True):
-    """What is known of a place."""
+    """The result of the last lookup of a join target."""
 
     target: JoinTarget
     addresses: frozenset[Address]
     """This node's own are not among them."""
     trouble: str
-    """Why it is of no use; empty: it is."""
+    """Why the lookup failed; empty if it succeeded."""
 
 
 class Discovery:
-    """Looks at ``targets`` inside ``async with``, again and again.
+    """Resolves ``targets`` periodically, as an async context manager.
 
-    ``is_own`` tells this node's own addresses (`own_addresses`), which are left out.
-    ``identity`` is needed for an `MdnsTarget`. ``resolver`` is the DNS server to ask.
+    ``is_own`` recognises this node's addresses (`own_addresses`), which are omitted. An
+    `MdnsTarget` needs ``identity``. ``resolver`` is the DNS server.
     """
 
     def __init__(
@@ -347,9 +347,9 @@ class Discovery:
         self._tasks = TaskSet()
         self._resources = AsyncExitStack()
         self._found: dict[JoinTarget, frozenset[Address]] = {}
-        """What each place last said; absent: nothing yet."""
+        """The last addresses of each join target that has been resolved."""
         self._troubles: dict[JoinTarget, str] = {}
-        """Why a place is of no use now."""
+        """The error of each join target whose last lookup failed."""
         self._changed = asyncio.Event()
         """Set, and replaced by a fresh one, whenever `_found` changes."""
         self._looked_at: set[JoinTarget] = set()
@@ -368,28 +368,25 @@ class Discovery:
         await self._resources.aclose()
 
     def addresses(self) -> frozenset[Address]:
-        """Where the cluster may answer, as known now; this node's own addresses are not among them.
-
-        Hosts are IP literals.
-        """
+        """The discovered addresses without this node's own. Hosts are IP literals."""
         found = frozenset().union(*self._found.values())
         return frozenset(address for address in found if not self._is_own(address))
 
     def places(self) -> Iterator[Place]:
-        """Each place as it was last looked at."""
+        """The status of each join target."""
         for target in self._targets:
             found = frozenset(a for a in self._found.get(target, ()) if not self._is_own(a))
             yield Place(target=target, addresses=found, trouble=self._troubles.get(target, ""))
 
     async def first_look(self) -> None:
-        """Wait until each place has been looked at once, with or without success.
+        """Wait until each join target has been looked up once, with or without success.
 
-        The local network never says that it has nobody: it counts once this node is announced.
+        Multicast DNS has no negative reply, so it counts as soon as this node is announced.
         """
         await self._all_looked_at.wait()
 
     async def changes(self) -> AsyncIterator[frozenset[Address]]:
-        """What `addresses` gives, whenever it is something else; without end."""
+        """Yield `addresses` after each change."""
         reported: frozenset[Address] = frozenset()
         while True:
             changed, now = self._changed, self.addresses()
@@ -413,7 +410,7 @@ class Discovery:
                 assert_never(target)
 
     async def _follow_name(self, target: JoinTarget, ask: Callable[[], Awaitable[Answer]]) -> None:
-        """Ask as often as the records' lifetimes say, within bounds; keep the last answer."""
+        """Resolve a name again when its TTL expires. An error keeps the last addresses."""
         while True:
             pause = self._least_s
             try:
@@ -429,7 +426,7 @@ class Discovery:
             await asyncio.sleep(pause)
 
     async def _follow_mdns(self, target: JoinTarget) -> None:
-        """Stay on the local network; try again when the interface is not there."""
+        """Run multicast DNS, and retry while the interface is missing."""
         if self._identity is None:
             raise ValueError("discovery by mdns needs an identity")
         while True:
@@ -444,7 +441,7 @@ class Discovery:
             await asyncio.sleep(self._least_s)
 
     def _tell(self, target: JoinTarget, trouble: str) -> None:
-        """Note whether a place is of use; log when that changes."""
+        """Store the error of a join target. Log when it starts or stops failing."""
         before = self._troubles.pop(target, "")
         if trouble:
             self._troubles[target] = trouble
@@ -474,10 +471,9 @@ def _is_ip(host: str) -> bool:
 
 
 def own_addresses(listen_host: str, port: int) -> Callable[[Address], bool]:
-    """Tells addresses at which this node's gossip listener on ``listen_host`` is reached itself.
+    """A predicate for the addresses that lead to this node's own gossip listener.
 
-    A listener on all interfaces is reached at every address of this host, the virtual one included
-    while it is here.
+    For a listener on all interfaces these are all addresses of the host, including the virtual IP.
     """
     everywhere = listen_host in _ALL_INTERFACES
 

@@ -1,10 +1,9 @@
 """Leases in etcd, for sites that run one: no node votes, and no node leads.
 
-Why a lease never has two holders: its holder writes its key anew each second, by a transaction that
-succeeds only if nobody else has written it, and counts the lease from before it sent that. Another
-node takes the key by the same kind of transaction, after it has seen it unchanged for `LEASE_S` of
-its own time; the write that it saw was sent earlier. So no two clocks are compared, and a member of
-etcd that wrongly believes that it leads does no harm: it cannot commit.
+A lease never has two holders. The holder rewrites its key each second with a compare-and-swap
+transaction, and counts the lease from before it sent the request. Another node takes the key the
+same way, but only after it has seen it unchanged for `LEASE_S` by its own clock. So no two clocks
+are compared. A stale etcd leader does no harm, because it cannot commit.
 """
 
 from __future__ import annotations
@@ -49,18 +48,18 @@ _LOG_IN = "auth/authenticate"
 LEASE_S = 5.0
 """How long a lease lasts without renewal: longer than etcd takes to replace its leader."""
 HELD_S = LEASE_S * 0.95
-"""The same for its holder: clocks may run apart by 5 %."""
+"""The same duration for the holder. It allows for 5 % clock drift."""
 _RENEW_S = 1.0
 _ANSWER_S = 1.0
-"""How long one member of etcd may take for an answer before the next one is asked."""
+"""Timeout of a request to one etcd member. Then the next member is tried."""
 _MAX_ANSWER = 4 << 20
-"""Bytes: many times what all leases and settings have."""
+"""Bytes of a response. All leases and settings together are much smaller."""
 _READS_PER_S = 1000
-"""By all nodes together, of those that etcd answers: some 10,000/s."""
+"""The limit for all nodes together. etcd can serve about 10,000 reads a second."""
 _LOGIN_S = 5.0
-"""Between attempts with a wrong password: each costs etcd a tenth of a second (bcrypt)."""
+"""Delay after a wrong password. Each attempt costs etcd a tenth of a second (bcrypt)."""
 _PATIENCE_S = 3.0
-"""How long a free lease waits for the node that should have it; then it is anybody's."""
+"""A free lease is reserved this long for its planned holder. Then any node may take it."""
 
 
 class _KeyValue(Struct, frozen=True):
@@ -91,7 +90,7 @@ class _Token(Struct, frozen=True):
 class _Refusal(Struct, frozen=True):
     message: str = ""
     code: int = 0
-    """Of gRPC."""
+    """The gRPC status code."""
 
 
 _UNAUTHENTICATED = 16
@@ -100,7 +99,7 @@ _TRANSIENT = frozenset({4, 13, 14})
 
 
 class _LoginRefused(Unavailable):
-    """etcd does not take the password."""
+    """etcd rejects the password."""
 
 
 class _Client:
@@ -126,9 +125,9 @@ class _Client:
         await self._session.close()
 
     async def call(self, method: str, message: object, kind: type[T]) -> T:
-        """The answer of the first member that gives one; `Unavailable` says what is wrong.
+        """Call the etcd members in turn until one responds; raises `Unavailable`.
 
-        A call that has failed may have been carried out all the same.
+        A failed call may still have taken effect.
         """
         from aiohttp import ClientError
 
@@ -175,12 +174,12 @@ def _tls(option: EtcdOption) -> ssl.SSLContext:
 
 
 class _Value(Struct, frozen=True):
-    """What a lease's key holds."""
+    """The value of a lease's key."""
 
     holder: NodeId | None
     epoch: int
     process: str
-    """Of the node that wrote it: after a restart a node has to wait like any other."""
+    """Identifies the process that wrote it. A restarted node waits like any other node."""
 
 
 class _Lease(Struct, frozen=True):
@@ -188,9 +187,9 @@ class _Lease(Struct, frozen=True):
 
     value: _Value
     revision: int
-    """Of its last change; 0: there is no such key."""
+    """The revision of its last change; 0 if the key does not exist."""
     since: float
-    """When this node first saw that."""
+    """When this node first saw this revision."""
 
     @property
     def free_at(self) -> float:
@@ -203,10 +202,10 @@ _NOTHING = _Value(holder=None, epoch=0, process="")
 
 
 class EtcdLeases(LeaseStore):
-    """Leases and settings in etcd; ``members`` is asked often, and tells of this node as well.
+    """Leases and settings in etcd. ``members`` is called often, and includes this node.
 
-    Each node takes the leases that `plan_leases` gives it. All that see the same members have the
-    same plan; where they do not, the first one has the lease.
+    Each node takes the leases that `plan_leases` gives it. Nodes with the same member list compute
+    the same plan. If plans differ, the first writer gets the lease.
     """
 
     def __init__(
@@ -229,7 +228,7 @@ class EtcdLeases(LeaseStore):
         self._leases: dict[str, _Lease] = {}
         self._settings: tuple[ClusterSetting, ...] = ()
         self._known = ClusterState()
-        """The cluster when etcd last answered: its holders are asked until it does again."""
+        """The state at etcd's last response. It stays in use while etcd is unavailable."""
         self._is_available = False
         self._failure = "etcd was not asked yet"
         self._tasks = TaskSet()
@@ -291,7 +290,7 @@ class EtcdLeases(LeaseStore):
             await asyncio.sleep(max(pause_s, 0 if self._held else len(members) / _READS_PER_S))
 
     async def _release(self) -> None:
-        """Let others have this node's leases at once."""
+        """Release this node's leases, so that other nodes can take them at once."""
         held, self._held = self.held(), {}
         with suppress(Unavailable, TimeoutError):
             async with asyncio.timeout(_ANSWER_S):
@@ -299,7 +298,7 @@ class EtcdLeases(LeaseStore):
                     await self._write(name, None)
 
     async def _read(self) -> None:
-        """Take in all leases and settings."""
+        """Read all leases and settings."""
         # "0" follows "/": all keys that begin with the prefix.
         query = {"key": self._prefix.encode(), "range_end": f"{self._prefix[:-1]}0".encode()}
         found = await self._etcd.call("kv/range", query, _Found)
@@ -316,7 +315,7 @@ class EtcdLeases(LeaseStore):
         )
 
     def _cluster(self) -> ClusterState:
-        """What was read, without the holders whose leases have ended since."""
+        """The state that was read, without the holders of expired leases."""
         now = self._clock()
         leases = tuple(
             LeaseRecord(
@@ -329,7 +328,7 @@ class EtcdLeases(LeaseStore):
         return ClusterState(leases=leases, settings=self._settings)
 
     def _due(self, members: Sequence[Candidate]) -> list[str]:
-        """The leases that this node should write: its own, and free ones that should be its."""
+        """The leases to write: this node's own, and the free ones that are planned for it."""
         now, cluster = self._clock(), self._cluster()
         counts = self._wanted.under(cluster)
         plan = plan_leases(cluster.leases, members, counts)
@@ -338,7 +337,7 @@ class EtcdLeases(LeaseStore):
         if any(
             node and now > self._leases[name].free_at + _PATIENCE_S for name, node in plan.items()
         ):
-            # Who should have it does not reach etcd. Holders do, and this node.
+            # The planned holder cannot reach etcd. Plan again with the nodes that can.
             able = {self._node_id, *(each.holder for each in cluster.leases)}
             plan = plan_leases(cluster.leases, [m for m in members if m.node_id in able], counts)
         return [
@@ -367,7 +366,7 @@ class EtcdLeases(LeaseStore):
 
 
 def _text(written: bytes) -> str:
-    """What stands in etcd, where others may write as well."""
+    """Decode bytes from etcd. Other programs may have written them."""
     return printable(written.decode(errors="replace"))
 
 
@@ -376,7 +375,7 @@ def _below(prefix: str, keys: Iterable[str]) -> list[str]:
 
 
 def _value(key: _KeyValue, before: _Value) -> _Value:
-    """What a lease's key holds; if that is no lease, nobody has it, and its epochs go on."""
+    """Parse a lease's key. An invalid value means no holder, and keeps the last epoch."""
     if not key.mod_revision:
         return _NOTHING
     try:

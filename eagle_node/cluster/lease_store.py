@@ -1,6 +1,6 @@
-"""Leases of roles: who should hold them, and what every store of leases offers.
+"""The interface of a lease store, and the plan that assigns leases to members.
 
-Our own raft (`raft.service.Consensus`) is one such store, etcd (`etcd.EtcdLeases`) the other.
+The stores are the built-in raft (`raft.service.RaftLeases`) and etcd (`etcd.EtcdLeases`).
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ MOST_SLOTS = 32
 """Leases of one role."""
 VIP = "vip"
 _SLOW = 1 / 3
-"""A link with less than this share of the usual rate is slow: measured rates vary by half."""
+"""A link below this fraction of the median rate is slow. Measured rates vary by half."""
 _FAST = 12_500_000
-"""Bytes/s that no slow link carries: busy hosts measure less than their fast links do."""
+"""Upper bound of that median in bytes/s. Busy hosts measure less than their fast links carry."""
 
 
 def uptime() -> float:
-    """Seconds that go on while the machine sleeps: a lease must not outlive a suspension."""
+    """A monotonic clock that also runs during suspend, so that leases expire then."""
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
@@ -42,13 +42,13 @@ class HeldLease(Struct, frozen=True, kw_only=True):
 
     lease: str
     epoch: int
-    """Fences: whoever is shown a higher one for this lease must not heed this holder."""
+    """The fencing token. A higher epoch of the same lease invalidates this holder."""
     until: float
     """End of validity, by this node's clock."""
 
 
 class LeaseStatus(Struct, frozen=True, kw_only=True):
-    """What this node knows at one moment."""
+    """A snapshot of the leases and settings that this node knows."""
 
     is_available: bool
     """Whether leases can be granted now: raft has a leader, or etcd answers."""
@@ -63,9 +63,9 @@ class LeaseStatus(Struct, frozen=True, kw_only=True):
 
 
 class LeaseStore(ABC):
-    """This node's part in leases and settings, while the ``async with`` lasts.
+    """Leases and settings of the cluster, as an async context manager.
 
-    A lease never has two holders: one that cannot renew it gives it up before it ends.
+    A lease never has two holders. A holder that cannot renew it releases it before it expires.
     """
 
     def __init__(self, clock: Clock) -> None:
@@ -74,11 +74,11 @@ class LeaseStore(ABC):
         self._state: LeaseStatus | None = None
         self._held: Mapping[str, HeldLease] = {}
         self.trouble = ""
-        """Why this node takes no part now; empty: it does."""
+        """Why this node cannot vote or hold leases; empty if it can."""
 
     @abstractmethod
     async def __aenter__(self) -> Self:
-        """Take part."""
+        """Start the store."""
 
     @abstractmethod
     async def __aexit__(self, *_: object) -> None:
@@ -86,32 +86,33 @@ class LeaseStore(ABC):
 
     @abstractmethod
     def why_unavailable(self) -> Finding:
-        """What keeps roles from moving while `LeaseStatus.is_available` is false."""
+        """The finding to show while `LeaseStatus.is_available` is false."""
 
     @property
     def state(self) -> LeaseStatus:
-        """All that is known; `held` of it may have just run out, see `held`."""
+        """The last status. Its held leases may have just expired; the method `held` is exact."""
         if self._state is None:
             self._state = self._observe()
         return self._state
 
     def held(self) -> Mapping[str, HeldLease]:
-        """What this node holds now; ``until`` is in seconds of this store's clock."""
+        """The leases that this node holds now. ``until`` is on this store's clock."""
         now = self._clock()
         return {name: each for name, each in self._held.items() if now < each.until}
 
     def lease_expires_in_s(self, lease: str) -> float:
-        """For how long this node holds a lease if nobody renews it; 0 when it does not."""
+        """Seconds until this node's lease expires; 0 if it does not hold the lease."""
         holding = self.held().get(lease)
         return max(0.0, holding.until - self._clock()) if holding is not None else 0.0
 
     def subscribe(self, watcher: Callable[[LeaseStatus], None]) -> Callable[[], None]:
-        """Call ``watcher`` with each new state, in the event loop; the result ends that."""
+        """Call ``watcher`` in the event loop with each new state. Call the result to
+        unsubscribe."""
         self._watchers.append(watcher)
         return lambda: self._watchers.remove(watcher)
 
     async def wait_for(self, fact: Callable[[LeaseStatus], bool]) -> LeaseStatus:
-        """The first state of which ``fact`` holds."""
+        """Wait for a state that satisfies ``predicate``."""
         found: asyncio.Future[LeaseStatus] = asyncio.get_running_loop().create_future()
 
         def watch(state: LeaseStatus) -> None:
@@ -128,7 +129,7 @@ class LeaseStore(ABC):
     async def set_setting(self, key: str, value: str) -> None:
         """Set a cluster setting; an empty value removes it.
 
-        `Unavailable` says whether it may have been set all the same: nothing is tried twice.
+        The text of `Unavailable` says whether the write may have succeeded. It is not retried.
         """
         if not key or max(len(key.encode()), len(value.encode())) > MAX_TEXT:
             raise UsageError(f"a setting's name and value have at most {MAX_TEXT} bytes each")
@@ -138,7 +139,7 @@ class LeaseStore(ABC):
 
     @abstractmethod
     async def _set(self, key: str, value: str) -> None:
-        """`set_setting` of what is valid."""
+        """Write a validated setting."""
 
     @abstractmethod
     def _observe(self) -> LeaseStatus:
@@ -158,11 +159,11 @@ class LeaseStore(ABC):
 
 
 class Candidate(Struct, frozen=True, kw_only=True):
-    """A member of the cluster, as the gossip tells it."""
+    """A member that may get leases, as gossip reports it."""
 
     node_id: NodeId
     address: Address
-    """Where its raft port is reached."""
+    """The address of its raft port."""
     alive: bool = True
     zone: str = ""
     rack: str = ""
@@ -175,7 +176,7 @@ class Candidate(Struct, frozen=True, kw_only=True):
     fixed_roles: frozenset[str] = frozenset()
     """Roles that its flags demand."""
     current_roles: frozenset[str] = frozenset()
-    """Roles that it says it has: perhaps as a stand-in, while nobody was elected."""
+    """Roles that it advertises, perhaps as a fallback holder."""
     joined_at: float = 0.0
     """When this node first saw it."""
     upload_rate: int = 0
@@ -192,7 +193,7 @@ class RoleCounts(Struct, frozen=True, kw_only=True):
     counts: Mapping[str, int] = field(default_factory=lambda: {"tracker": 3, "seeder": 2})
 
     def under(self, state: ClusterState) -> Mapping[str, int]:
-        """The counts with the cluster's settings (``trackers``, ``seeders``, ``vip``) over them."""
+        """The counts, overridden by the cluster settings ``trackers``, ``seeders`` and ``vip``."""
         counts = dict(self.counts)
         for role in ("tracker", "seeder"):
             text = state.setting(f"{role}s")
@@ -204,7 +205,7 @@ class RoleCounts(Struct, frozen=True, kw_only=True):
 
 
 def role_of(lease: str) -> str:
-    """``tracker`` of ``tracker-2``."""
+    """The role of a lease: ``tracker`` for ``tracker-2``."""
     return lease.partition("-")[0]
 
 
@@ -218,10 +219,10 @@ def slots(role: str, count: int) -> list[str]:
 def plan_leases(
     records: Sequence[LeaseRecord], members: Iterable[Candidate], counts: Mapping[str, int]
 ) -> dict[str, NodeId | None]:
-    """Who should hold each lease of ``records`` or ``counts`` that has a wrong holder.
+    """The new holder of each lease that has to change.
 
-    ``members`` are those that are alive. A holder that is not among them has lost its lease. No
-    node has two leases of one role; pinned nodes come first, and all of them get one.
+    ``members`` are the live ones; any other holder loses its lease. No node has two leases of one
+    role. Nodes with a fixed role come first, and each gets a lease.
     """
     alive = {each.node_id: each for each in members}
     held = {record.name: record.holder for record in records}
@@ -263,9 +264,9 @@ def _without_slow(
     pinned: Collection[NodeId],
     holders: Collection[NodeId | None],
 ) -> dict[NodeId, Candidate]:
-    """Leave out nodes with slow links while ``count`` others are able, ``holders`` last.
+    """Remove slow nodes, ``holders`` last, as long as ``count`` nodes remain.
 
-    No blob reaches anybody faster than its seeder sends it.
+    A seeder's uplink limits every download of its blobs.
     """
     rates = sorted(each.upload_rate for each in able.values() if each.upload_rate)
     least = _SLOW * min(_FAST, rates[len(rates) // 2]) if rates else 0
@@ -280,7 +281,7 @@ def _without_slow(
 
 
 def _make_room(keep: dict[str, NodeId], missing: int, pinned: Collection[NodeId]) -> None:
-    """Give up ``missing`` slots of nodes that are not pinned."""
+    """Free ``missing`` leases of nodes that do not have the role fixed."""
     loose = [name for name, node in sorted(keep.items()) if node not in pinned]
     for name in loose[: max(0, missing)]:
         del keep[name]
@@ -311,10 +312,10 @@ def _crowding(each: Candidate, others: Sequence[Candidate]) -> tuple[int, ...]:
 def most_distant(
     rest: Sequence[Candidate], chosen: Sequence[Candidate], role: str = ""
 ) -> Candidate:
-    """The one with the fewest neighbours.
+    """The candidate that shares zone, rack and host with the fewest of ``chosen``.
 
-    Of equals one that acts in ``role`` already, whose work another would begin again; then the one
-    that has been here longest.
+    On a tie, a node that already has ``role`` wins, so that its work is not repeated. Then the
+    oldest member wins.
     """
     return min(
         rest,
@@ -328,5 +329,5 @@ def most_distant(
 
 
 def most_crowded(chosen: Sequence[Candidate]) -> Candidate:
-    """The one with the most neighbours."""
+    """The candidate that shares zone, rack and host with the most others."""
     return max(chosen, key=lambda each: (_crowding(each, chosen), each.node_id))

@@ -1,13 +1,11 @@
-"""The virtual IP: on an interface of the node that holds its lease, and of no other.
+"""Keeps the virtual IP on an interface of the node that holds its lease.
 
-What prevents two holders is the kernel, not this process: the address is added with a lifetime that
-ends before the lease does, and each renewal extends it. A process that is killed, stopped (SIGSTOP)
-or stuck renews nothing, so the kernel removes the address in time by itself.
+The kernel prevents two holders. The address has a lifetime that ends before the lease, and each
+renewal extends it. If the process is killed, paused or stuck, the kernel removes the address.
 
-Addresses of ours end by themselves (a finite lifetime) and are marked, so that a later run knows
-them: IPv4 ones by their label, IPv6 ones by NODAD together with a finite lifetime, which neither
-autoconfiguration nor DHCPv6 makes. They are deprecated from the start: no connection of this host
-takes one as its source.
+A later process recognises the address: IPv4 by its label, IPv6 by NODAD with a finite lifetime,
+which neither autoconfiguration nor DHCPv6 sets. The address is deprecated from the start, so no
+outgoing connection uses it as its source.
 """
 
 from __future__ import annotations
@@ -33,14 +31,13 @@ from eagle_node.config.values import VipAddress
 
 log = logging.getLogger(__name__)
 ANSWER_S = 0.25
-"""The kernel must have taken a lifetime over this long after it was computed."""
+"""The kernel must accept a lifetime within this time after it was computed."""
 LATE_S = ANSWER_S + 1.0
-"""The kernel has taken an address away this long after its lease has ended, at the latest: it
-looks at lifetimes once a second at most (``ADDRCONF_TIMER_FUZZ_MAX`` of Linux), so that a look for
-another address's sake puts ours off."""
+"""The kernel removes the address at most this long after the lease expires. Linux checks lifetimes
+at most once a second (``ADDRCONF_TIMER_FUZZ_MAX``).
+"""
 CONFLICT_GRACE_S = LATE_S + 0.75
-"""Seconds after the end of a former holder's lease in which its kernel may still answer. Who
-answers for the address after that is no former holder."""
+"""The previous holder's kernel may answer for this long. A later answer is an address conflict."""
 _BURST_S = (0.1, 0.3, 0.6, 1.0, 3.0)
 """Pauses after the first announcement: frames get lost, and a switch may just be learning."""
 _REFRESH_S = 30.0
@@ -48,7 +45,7 @@ _REFRESH_S = 30.0
 
 
 def lifetime_s(lease_expires_in_s: float) -> int | None:
-    """Whole seconds that the kernel may keep the address, which end within the lease.
+    """The lifetime of the address in whole seconds. It ends within the lease.
 
     None when less than a second of it is left, the kernel's smallest lifetime.
     """
@@ -83,7 +80,7 @@ class Interface(Struct, frozen=True, kw_only=True):
 def choose_interface(vip: VipAddress, interfaces: Sequence[Interface]) -> Interface:
     """The named interface, else the one that is in the address's network.
 
-    `StartError` names the address, the interfaces there are, and the way out.
+    `StartError` names the address, the available interfaces and the remedy.
     """
     usable = {each.name: each for each in interfaces if each.is_ethernet}
     known = ", ".join(sorted(usable)) or "none"
@@ -125,7 +122,7 @@ class AssignedAddress(Struct, frozen=True, kw_only=True):
     index: int
     length: int
     is_ours: bool
-    """Put there by this program, in this run or a former one."""
+    """Whether this program added it, in this process or an earlier one."""
 
 
 class AddressTable:
@@ -136,7 +133,7 @@ class AddressTable:
         """pyroute2's ``AsyncIPRoute``."""
 
     async def interfaces(self) -> list[Interface]:
-        """All interfaces, with their addresses but for those that are ours."""
+        """All interfaces, with their addresses except the virtual IP."""
         addresses: dict[int, list[Any]] = {}
         async for message in await self._route.addr("dump"):
             if not _is_ours(message):
@@ -154,7 +151,7 @@ class AddressTable:
         ]
 
     async def find(self, vip: VipAddress) -> list[AssignedAddress]:
-        """Where the address is now."""
+        """The interfaces that have the address."""
         return [
             AssignedAddress(
                 index=message["index"], length=message["prefixlen"], is_ours=_is_ours(message)
@@ -164,11 +161,11 @@ class AddressTable:
         ]
 
     async def put(self, vip: VipAddress, interface: Interface, lifetime_s: int) -> None:
-        """Add the address, or set its lifetime anew; `Unavailable` names what forbids it."""
+        """Add the address or renew its lifetime; raises `Unavailable`."""
         extra: dict[str, object] = {}
         if vip.ip.version == 4:
             extra["label"] = interface.name[: _MAX_LABEL - len(_LABEL_SUFFIX)] + _LABEL_SUFFIX
-        # The route of a network that is there anyway must not end with our address.
+        # An existing prefix route must not be removed with the virtual IP.
         flags = _NODAD | (_NOPREFIXROUTE if interface.reaches(vip) else 0)
         try:
             await self._call(
@@ -187,7 +184,7 @@ class AddressTable:
             ) from error
 
     async def remove(self, vip: VipAddress, index: int, *, length: int) -> bool:
-        """Whether the address was there and is gone; `Unavailable` names what forbids it."""
+        """Remove the address and return whether it existed; raises `Unavailable`."""
         try:
             await self._call("delete", index=index, address=str(vip.ip), prefixlen=length)
         except OSError as error:
@@ -197,9 +194,9 @@ class AddressTable:
         return True
 
     async def check_privilege(self, vip: VipAddress) -> None:
-        """`StartError` unless this process may change addresses; nothing changes.
+        """Raise `StartError` unless this process may change addresses.
 
-        The kernel looks at the privilege before it looks for the interface, which there is not.
+        The check uses an interface that does not exist. The kernel tests the privilege first.
         """
         try:
             await self.remove(vip, _NO_INTERFACE, length=vip.length)
@@ -220,7 +217,7 @@ class AddressTable:
 
 @asynccontextmanager
 async def open_address_table() -> AsyncIterator[AddressTable]:
-    """The table while the block lasts; pyroute2 (13 MiB) is loaded by who needs it only."""
+    """Open the address table. pyroute2 needs 13 MiB, so it is imported only here."""
     from pyroute2.iproute.linux import AsyncIPRoute
 
     async with AsyncIPRoute() as route:
@@ -239,17 +236,15 @@ def _is_ours(message: Any) -> bool:
 
 
 class VirtualIp:
-    """Carries ``vip`` on this node while its lease lasts.
+    """Keeps ``vip`` on this node while its lease lasts.
 
-    ``async with`` finds the interface, checks the privileges and removes what a killed run has left
-    (`StartError` when any of it fails); leaving gives the address back.
+    Entering finds the interface, checks the privileges, and removes the address of a killed
+    process; it raises `StartError`. Exiting removes the address.
 
-    **The bound.** The address is gone at most `LATE_S` after the ``valid_until`` of the
-    latest `acquire`: taken away by this process when it runs, by the kernel when it is killed,
-    stopped or stuck. One window is left: a process that is stopped between its last look at the
-    clock and the kernel's answer may, once it goes on, put the address back for the milliseconds
-    until it looks at the clock again. A virtual machine that is suspended as a whole does not see
-    time pass.
+    The address is gone at most `MAX_REMOVAL_DELAY_S` after the last ``valid_until``. This process
+    removes it, or else the kernel does. There are two exceptions. A process that is paused between
+    reading the clock and the netlink call may add the address for some milliseconds when it
+    resumes. And the clock of a suspended virtual machine does not advance.
     """
 
     def __init__(self, vip: VipAddress, *, clock: Clock = monotonic) -> None:
@@ -265,9 +260,9 @@ class VirtualIp:
         self._has_lapsed = False
         """A lease has ended whose address may still be here."""
         self._kernel_until = 0.0
-        """When the lifetime ends that the kernel was last given."""
+        """When the lifetime in the kernel ends."""
         self._epoch: int | None = None
-        """Of the lease that the address was added under; None: it was not."""
+        """The epoch of the lease under which the address was added; None if it was not added."""
         self._announcing: asyncio.Task[None] | None = None
 
     async def __aenter__(self) -> Self:
@@ -297,12 +292,11 @@ class VirtualIp:
         return self._interface.name
 
     async def acquire(self, epoch: int, valid_until: float) -> None:
-        """Have the address until ``valid_until`` (monotonic seconds); call again at each renewal.
+        """Hold the address until ``valid_until`` (monotonic seconds). Call it at each renewal.
 
-        The first call under a lease asks the neighbours whether the address is free, which takes
-        0.3 s. `Unavailable` when it is not (the text names the MAC), when the kernel refuses, or
-        when less than a second of the lease is left: a new address is then not added, one that is
-        here ends with the lifetime that it has.
+        The first call probes for 0.3 s whether the address is free. It raises `Unavailable` if
+        another MAC has it, if the kernel refuses, or if less than a second of the lease is left. An
+        address that is already assigned then keeps its lifetime.
         """
         self._has_lapsed |= self._clock() >= self._valid_until
         self._valid_until = max(self._valid_until, valid_until)
@@ -334,7 +328,7 @@ class VirtualIp:
         self._start_announcing()
 
     async def _check_free(self) -> None:
-        """`Unavailable` when somebody has the address, and still after a former holder's grace."""
+        """Raise `Unavailable` if another host still has the address after `CONFLICT_GRACE_S`."""
         deadline = self._clock() + CONFLICT_GRACE_S
         while self._clock() < self._valid_until:
             mac = await arp.find_holder(self._interface.name, self._vip.ip)
@@ -348,7 +342,7 @@ class VirtualIp:
             await asyncio.sleep(arp.PROBE_INTERVAL_S)
 
     async def _extend(self) -> None:
-        """Let the kernel keep the address for longer; announce it anew if it was gone meanwhile."""
+        """Extend the lifetime. Announce the address again if it had expired."""
         was_gone = self._clock() >= self._kernel_until
         if was_gone or lifetime_s(self._valid_until - self._clock()) is not None:
             await self._put()
@@ -356,7 +350,7 @@ class VirtualIp:
             self._start_announcing()
 
     async def _put(self) -> None:
-        """Add the address, or set its lifetime anew, and never for longer than the lease."""
+        """Add the address or renew its lifetime, never beyond the lease."""
         asked = self._clock()
         lifetime = lifetime_s(self._valid_until - asked)
         if lifetime is None:
@@ -381,7 +375,7 @@ class VirtualIp:
         )
 
     async def _announce(self) -> None:
-        """Tell the neighbours, again and again while the address is here."""
+        """Announce the address periodically while this node has it."""
         is_failing = False
         for pause in announcement_pauses():
             try:
@@ -420,7 +414,8 @@ class VirtualIp:
             log.info("released virtual IP %s from %s", self._vip.ip, self._interface.name)
 
     async def _clear(self) -> None:
-        """Remove what a killed run has left; `StartError` when the address is somebody else's."""
+        """Remove the address of a killed process; raises `StartError` if another program added
+        it."""
         for placed in await self._table.find(self._vip):
             if not placed.is_ours:
                 raise StartError(
@@ -432,13 +427,13 @@ class VirtualIp:
 
 
 _RENEW_S = 0.2
-"""Between looks at the lease: half of the time between its renewals."""
+"""Interval at which the lifetime is extended. It is shorter than that of the lease renewals."""
 _AGAIN_S = 2.0
-"""Until an address that could not be taken is tried again."""
+"""Delay before the next attempt to add the address."""
 
 
 async def follow_lease(vip: VirtualIp, store: LeaseStore) -> None:
-    """Have the address for as long as this node holds its lease; until cancelled."""
+    """Hold the address while this node holds its lease. It runs until cancelled."""
     trouble = ""
     while True:
         holding = store.held().get(VIP)

@@ -1,11 +1,11 @@
-"""How long a cluster is without a leader, a seeder, a tracker, its virtual address: nodes killed.
+"""The failover time of the leader, a seeder, a tracker and the virtual IP.
 
     python -m tests.bench.failover --rounds 10
 
-Real nodes with elected roles, each in a network namespace; in each round one holder is killed with
-SIGKILL while the others pull a blob at 40 Mbit/s. Measured until every survivor knows the new
-holder, and of the pulls the longest time without a byte. The limit is what the protocol allows: a
-leader's death is seen at once, by its connections, and a lease runs out before it is granted anew.
+Real nodes with elected roles run in network namespaces. Each round kills one holder with SIGKILL
+while the others pull a blob. It measures the time until all survivors know the new holder, and the
+longest stall of a pull. The limit is the lease duration, because a lease must expire before it is
+granted again.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ Document = Mapping[str, Any]
 
 
 async def measure(options: argparse.Namespace, directory: Path) -> Report:
-    """Seconds from the start to a usable cluster, then of each kind of failure, and stalls."""
+    """Measure the start of the cluster, each kind of failover, and the stalls of pulls."""
     taken: dict[str, list[float]] = {kind: [] for kind in (*KINDS, "stall of a pull")}
     begun, blobs = time.monotonic(), options.rounds * len(KINDS)
     async with fleet(directory, options.nodes, "--vip", VIP, blobs=blobs) as nodes:

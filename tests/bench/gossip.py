@@ -70,7 +70,7 @@ async def measure(options: argparse.Namespace, directory: Path) -> Report:
 
 
 async def _real(directory: Path, count: int, seconds: float, *, burn: bool) -> dict[str, float]:
-    """Real nodes: their cost at rest, the time of a join, the time to find one dead."""
+    """Measure real nodes: idle cost, time of a join, time to detect a death."""
     names = [f"n{number}" for number in range(count + 1)]
     async with network(names) as net, AsyncExitStack() as stack:
         nodes = [
@@ -130,7 +130,7 @@ def _sums(node: Process) -> list[dict[str, Any]]:
 
 
 def _changes(node: Process, change: type[Change], number: int | None = None) -> list[float]:
-    """When a node saw others, or one of them, come or go."""
+    """The times at which a node saw members, or one member, join or depart."""
     rows = [row for row in _lines(node) if row["what"] == change.__name__]
     return [row["at"] for row in rows if number is None or row["node"] == number + 1]
 

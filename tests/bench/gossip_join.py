@@ -120,7 +120,7 @@ def _ping_responder() -> Iterator[int]:
 
 
 async def _raft_responder(members: Sequence[Member]) -> asyncio.Server:
-    """Learn the leader from its greetings, and name it to a node that sends a heartbeat."""
+    """Learn the leader from its probes, and name it to a node that sends a heartbeat."""
     ids = {each.address.host: each.node_id for each in members}
     redirect = b""
 

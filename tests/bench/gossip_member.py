@@ -1,9 +1,9 @@
-"""One member as a process, for `tests.bench.gossip`: tells what it sees, on standard output.
+"""One member as a process, for `tests.bench.gossip`.
 
     python -m tests.bench.gossip_member NUMBER HOST PORT JOIN [--burn]
 
-Each line is a JSON object with ``at``, the monotonic time: a change of the view, or once a
-second what was sent, received and computed so far. With ``--burn`` a thread computes all the time.
+It prints JSON lines with the monotonic time ``at``: each member change, and once a second its bytes
+and CPU time so far. ``--burn`` adds a busy thread.
 """
 
 from __future__ import annotations

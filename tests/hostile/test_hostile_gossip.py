@@ -1,4 +1,4 @@
-"""What one push-pull may cost a node that joins a cluster."""
+"""The CPU cost of a push-pull for a joining node."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def _members(count: int) -> tuple[Member, ...]:
 
 
 async def _cost_s(directory: Path, count: int) -> float:
-    """CPU seconds for a fresh node to take in a table of so many members."""
+    """CPU seconds that a new node needs to merge ``count`` members."""
     async with eagle_node(directory, *ALONE) as node:
         return await _introduced(node, count)
 

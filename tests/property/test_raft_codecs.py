@@ -1,4 +1,4 @@
-"""Every message comes back as it was sent; no bytes but a message's are taken for one."""
+"""Raft messages round-trip, and invalid bytes are rejected."""
 
 from __future__ import annotations
 
@@ -39,8 +39,8 @@ KINDS: tuple[Any, ...] = (Message, Hello, Command, Snapshot)
 @pytest.mark.parametrize("kind", KINDS, ids=("message", "hello", "command", "snapshot"))
 @given(data=st.data())
 @settings(max_examples=50)
-def test_what_is_sent_or_stored_comes_back(kind: Any, data: st.DataObject) -> None:
-    """Whatever a type allows."""
+def test_messages_and_records_round_trip(kind: Any, data: st.DataObject) -> None:
+    """This holds for every value that a type allows."""
     value: Record = data.draw(st.from_type(kind))
     assert parse(render(value), kind) == value
 
@@ -54,7 +54,7 @@ plain = st.recursive(
 
 @given(st.binary(max_size=200) | plain.map(msgspec.msgpack.encode))
 def test_garbage_is_malformed(body: bytes) -> None:
-    """Whatever comes is what was expected, or `Malformed`."""
+    """Any bytes parse as the expected type or raise `Malformed`."""
     for kind in KINDS:
         try:
             parse(body, kind)
@@ -65,7 +65,7 @@ def test_garbage_is_malformed(body: bytes) -> None:
 @given(st.from_type(Message), st.data())  # type: ignore[arg-type]
 @settings(max_examples=100)
 def test_a_changed_message_is_a_message_or_malformed(message: Message, data: st.DataObject) -> None:
-    """Any part may be something else; what is taken can be sent on."""
+    """Any field may be changed. A message that parses can be encoded again."""
     fields = msgspec.msgpack.decode(render(message))
     spot = fields
     while isinstance(spot, list) and spot:

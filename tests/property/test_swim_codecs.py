@@ -1,4 +1,4 @@
-"""Membership's messages: what is written is read, and nothing else does worse than `Malformed`."""
+"""Gossip messages round-trip, and invalid bytes raise only `Malformed`."""
 
 from __future__ import annotations
 
@@ -102,13 +102,13 @@ KEYS = KeyRing(primary=bytes(32), others=(bytes(range(32)),))
 
 @given(st.one_of(packets, exchanges))
 def test_messages_round_trip(message: Packet | PushPull) -> None:
-    """A message is what its bytes say."""
+    """Decoding reverses encoding."""
     assert decode(encode(message), type(message)) == message
 
 
 @given(packets)
 def test_a_newer_field_is_skipped(packet: Packet) -> None:
-    """A node understands the message of a newer release but for what is new in it."""
+    """A node reads a message of a newer release and ignores the new fields."""
     fields = msgspec.msgpack.decode(encode(packet))
     assert decode(msgspec.msgpack.encode([*fields, "new"]), Packet) == packet
 
@@ -128,7 +128,7 @@ def test_a_datagram_fits(message: Message | None, told: list[Alive]) -> None:
 
 
 @given(packets)
-def test_every_cut_is_malformed_or_shorter(packet: Packet) -> None:
+def test_a_truncated_packet_is_malformed_or_shorter(packet: Packet) -> None:
     """A packet that was cut off is never taken for the whole one."""
     data = encode(packet)
     for end in range(len(data)):
@@ -139,18 +139,18 @@ def test_every_cut_is_malformed_or_shorter(packet: Packet) -> None:
 
 
 @given(st.binary(max_size=200), st.sampled_from([None, KEYS]), st.binary(max_size=9))
-def test_seals_open_for_the_cluster_and_the_use(
+def test_encryption_round_trips(
     content: bytes, keys: KeyRing | None, use: bytes
 ) -> None:
-    """What one process seals another one opens, for the same use."""
+    """Another process of the cluster decrypts a packet, given the same associated data."""
     sealed = PacketCipher("one", keys).seal(content, use)
     assert PacketCipher("one", keys).open(sealed, use) == content
     assert len(sealed) <= len(content) + OVERHEAD
 
 
 @given(st.binary(max_size=60), st.integers(0, 400), st.integers(1, 255))
-def test_an_altered_seal_does_not_open(content: bytes, at: int, change: int) -> None:
-    """Each single byte is bound, the header's as well."""
+def test_an_altered_packet_is_rejected(content: bytes, at: int, change: int) -> None:
+    """Every byte is authenticated, including the header."""
     sealed = bytearray(PacketCipher("one", KEYS).seal(content, b"use"))
     sealed[at % len(sealed)] ^= change
     with pytest.raises(RejectedPacket):
@@ -158,8 +158,8 @@ def test_an_altered_seal_does_not_open(content: bytes, at: int, change: int) -> 
 
 
 @given(st.binary(max_size=100), st.sampled_from([None, KEYS]))
-def test_no_bytes_break_the_seal(data: bytes, keys: KeyRing | None) -> None:
-    """Random bytes are foreign, with a reason."""
+def test_random_bytes_are_rejected(data: bytes, keys: KeyRing | None) -> None:
+    """The error has a reason."""
     try:
         opened = PacketCipher("one", keys).open(data, b"use")
     except RejectedPacket:
@@ -168,15 +168,15 @@ def test_no_bytes_break_the_seal(data: bytes, keys: KeyRing | None) -> None:
     assert data.endswith(opened)
 
 
-def test_too_long_a_description_is_told() -> None:
+def test_oversized_metadata_is_reported() -> None:
     """The error names what to shorten."""
     with pytest.raises(UsageError, match=r"--name, --zone or --rack"):
         NodeMetadata(zone="z" * 250, rack="r" * 250, name="n" * 250)
 
 
 @given(st.text(st.characters(codec="utf-8"), max_size=60))
-def test_names_of_other_nodes_steer_no_terminal(name: str) -> None:
-    """Whatever a member calls itself or its zone."""
+def test_metadata_contains_no_control_characters(name: str) -> None:
+    """This holds for any name and zone that a member sends."""
     ours = NodeMetadata(zone=name)
     assert decode(encode(ours), NodeMetadata).zone == printable(name)
 
@@ -185,7 +185,7 @@ def test_names_of_other_nodes_steer_no_terminal(name: str) -> None:
     "address", [("example.org", 1), ("10.0.0.1", 0), ("10.0.0.1", 65536), ("1.2.3.4\0", 1), ("", 1)]
 )
 def test_members_are_at_ip_addresses(address: tuple[str, int]) -> None:
-    """A name would be looked up, and a port beyond the last one ends a process that sends there."""
+    """A name would need a DNS lookup, and an invalid port would crash the sender."""
     host, port = address
     fields = [bytes(16), {"host": host, "port": port}]
     with pytest.raises(Malformed):

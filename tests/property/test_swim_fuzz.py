@@ -1,4 +1,4 @@
-"""The fuzz target holds for what Hypothesis thinks of, too."""
+"""The gossip fuzz target, with inputs from Hypothesis."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from tests.property.test_swim_codecs import exchanges, packets
 
 
 @given(st.one_of(st.binary(max_size=200), packets.map(encode)))
-def test_no_packet_breaks_a_machine(data: bytes) -> None:
-    """Whatever a member of the cluster sends, the machine's invariants hold."""
+def test_no_packet_breaks_the_invariants(data: bytes) -> None:
+    """A member may send any packet."""
     one_input(data)
 
 
 @given(exchanges.map(encode))
-def test_no_exchange_breaks_a_machine(data: bytes) -> None:
-    """Whatever a member tells in a push-pull, the machine's invariants hold."""
+def test_no_push_pull_breaks_the_invariants(data: bytes) -> None:
+    """A member may send any member list."""
     one_input(data)

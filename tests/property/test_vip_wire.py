@@ -29,7 +29,7 @@ IPV6 = 40
 
 
 def dissect(path: Path, frames: list[bytes]) -> list[str]:
-    """What tcpdump says of each frame."""
+    """The output of tcpdump for each frame."""
     records = b"".join(
         struct.pack("=IIII", 0, 0, len(frame), len(frame)) + frame for frame in frames
     )
@@ -110,7 +110,7 @@ def test_advertisements_are_read(mac: bytes, ip: IPv6Address) -> None:
 
 
 @given(st.binary(max_size=120), st.integers(0, 120), macs, ipv6s)
-def test_garbage_is_nobodys_claim(garbage: bytes, cut: int, mac: bytes, ip: IPv6Address) -> None:
+def test_invalid_frames_raise_no_error(garbage: bytes, cut: int, mac: bytes, ip: IPv6Address) -> None:
     """Any bytes, and any part of a packet, are read without an error."""
     parse_arp(garbage)
     parse_advertisement(garbage, 255)

@@ -1,11 +1,12 @@
-"""Whole clusters of the real consensus machine in virtual time, on a network and disks that fail.
+"""Simulates clusters of `RaftNode` in virtual time, with a network and disks that fail.
 
-One seed is one story: who crashes, what is lost, late, doubled or cut off, whose disk is full,
-whose clock runs at what rate. Only requests are not doubled: they go over one connection (TCP) and
-are not sent again, for who leads no more refuses what it may have taken before. After every event
-the invariants of raft and of the leases hold; when the faults end, the cluster heals.
-``python -m tests.sim.raft_sim SEED`` tells a seed's story, ``... FIRST LAST`` how long the clusters
-of many take to heal.
+A seed determines one scenario: crashes, partitions, full disks, clock drift, and lost, late or
+duplicated messages. Requests are never duplicated, because they are sent once over TCP. The
+invariants of raft and of the leases are checked after every event. When the faults end, the cluster
+must recover.
+
+``python -m tests.sim.raft_sim SEED`` prints the trace of a seed. ``... FIRST LAST`` prints the
+recovery times of many seeds.
 """
 
 from __future__ import annotations
@@ -62,12 +63,12 @@ _CODEC_EVERY = 40
 
 
 class Violation(AssertionError):
-    """An invariant does not hold; the text is the seed's story."""
+    """An invariant does not hold. The text is the trace of the seed."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Faults:
-    """How bad the world is."""
+    """The fault rates of a simulation."""
 
     loss: float = 0.02
     duplication: float = 0.02
@@ -83,7 +84,7 @@ class Faults:
 
 @dataclass(slots=True)
 class Disk:
-    """What a crash leaves."""
+    """The state that survives a crash."""
 
     identity: Identity | None = None
     durable: PersistentState = field(default_factory=PersistentState)
@@ -107,7 +108,7 @@ class Disk:
 
 @dataclass(slots=True)
 class Host:
-    """One machine of the world."""
+    """One simulated host."""
 
     candidate: Candidate
     disk: Disk
@@ -115,7 +116,7 @@ class Host:
     offset: float
     node: RaftNode | None = None
     life: int = 0
-    """Grows with each crash: what was under way for a former life is void."""
+    """It grows with each crash. Events for an earlier process are dropped."""
     busy_until: float = 0.0
     queue: list[Event] = field(default_factory=list)
     tick_at: float | None = None
@@ -128,7 +129,7 @@ class Host:
         return self.offset + self.rate * now
 
     def real(self, local: float) -> float:
-        """The world's time at which the host's clock shows ``local``."""
+        """The simulation time at which the host's clock shows ``local``."""
         return (local - self.offset) / self.rate
 
 
@@ -146,7 +147,7 @@ class World:
         self.checks = Checks(self)
         self.quiet = False
         self.healing_s = 0.0
-        """From the end of all faults to a whole cluster."""
+        """The time from the end of all faults until the cluster is healthy."""
         self.history: list[Operation] = []
         self._pending: dict[int, tuple[float, str | None]] = {}
         self._values = itertools.count(1)
@@ -176,7 +177,7 @@ class World:
         self.now = until
 
     def heal(self) -> None:
-        """No faults from here on."""
+        """End all faults."""
         self.quiet = True
         self._cut.clear()
         self.faults = Faults(loss=0, duplication=0, delay_s=0.002, sync_s=0.001)
@@ -192,26 +193,26 @@ class World:
         self._separate(nodes[:count], nodes[count:])
 
     def mend(self) -> None:
-        """All see each other."""
+        """End the partition."""
         self._cut.clear()
 
     def tell(self, text: str) -> None:
-        """Add a line to the story."""
+        """Add a line to the trace."""
         self.story.append(f"{self.now:8.3f} {text}")
 
     def leaders(self) -> list[Host]:
-        """Hosts whose node leads, with everything applied that it began with."""
+        """The hosts whose node is a leader."""
         return [h for h in self.hosts.values() if h.node and h.node.is_leader]
 
     def kill(self, host: Host) -> None:
-        """Lose everything but the disk."""
+        """Crash a host. Only its disk survives."""
         self.tell(f"{_name(host)} crashes")
         host.life += 1
         host.node = None
         self.checks.crashed(host)
 
     def bury(self, host: Host) -> None:
-        """Have the gossip of all others say that a host is dead."""
+        """Remove a host from the member list of all others."""
         self.tell(f"{_name(host)} is dead to the others")
         self._members = tuple(each for each in self._members if each != host.candidate)
         for other in self.hosts.values():
@@ -224,14 +225,15 @@ class World:
         self._start(host)
 
     def ask(self, host: Host, value: str | None) -> None:
-        """Write ``value`` (None: read) at a host, and note what comes of it."""
+        """Write ``value`` at a host, or read if it is None, and record the result."""
         number = next(self._order)
         self._pending[number] = (self.now, value)
         key = "" if value is None else "register"
         self._handle(host, Request(number=number, key=key, value=value or ""))
 
     def deceive(self, host: Host) -> None:
-        """Tell a host of a cluster that outranks all others, and that nobody ever answers for."""
+        """Report a forged cluster to a host. It outranks all others, and its leader never
+        replies."""
         self.tell(f"{_name(host)} hears of an invented cluster")
         stranger = NodeId("f" * 32)
         cluster_id = ClusterId(cluster="0" * 32, created_ms=0, rank=63)
@@ -253,7 +255,7 @@ class World:
             self._handle(host, Received(sender=stranger, message=message))
 
     def operations(self) -> list[Operation]:
-        """The history; writes that nobody heard of again may have happened."""
+        """The history. A write without a response may have succeeded."""
         lost = [
             Operation(start=begun, end=None, wrote=value, read=None)
             for begun, value in self._pending.values()
@@ -463,7 +465,7 @@ class World:
 
 
 class Checks:
-    """What must hold after every event."""
+    """The invariants that are checked after every event."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -477,7 +479,7 @@ class Checks:
         self.grants = 0
 
     def handled(self, host: Host) -> None:
-        """A node has dealt with an event."""
+        """Check a node after it has handled an event."""
         node = host.node
         assert node is not None
         node.check()
@@ -488,7 +490,7 @@ class Checks:
             self._check_leader(host, node, cluster)
 
     def performed(self, host: Host) -> None:
-        """All effects of an event have been carried out: what it did is there for others to see."""
+        """Check a node after all effects of an event are performed."""
         node, now = host.node, self._world.now
         if node is None:
             return
@@ -552,7 +554,7 @@ class Checks:
             self._fail(f"two leaders in term {node.raft.term}")
 
     def _check_commits(self, host: Host, node: RaftNode, cluster: str) -> None:
-        """Committed is for ever, and the same commands give the same state everywhere."""
+        """Committed entries never change, and give the same state on every node."""
         assert node.raft is not None
         log, commit = node.raft.log, node.raft.commit
         if commit == host.applied:
@@ -581,7 +583,7 @@ class Checks:
 
 
 def settled(world: World) -> str | None:
-    """Why a world without faults is not whole again; None: it is."""
+    """Why the cluster is not healthy; None if it is."""
     leaders = world.leaders()
     if len(leaders) != 1:
         return f"{len(leaders)} leaders"
@@ -611,12 +613,12 @@ def settled(world: World) -> str | None:
 
 
 def node_id_of(member: MemberId) -> NodeId:
-    """Whose log it is."""
+    """The node id in a member id."""
     return NodeId(member.rpartition("-")[0])
 
 
 def play(seed: int, *, seconds: float = 6.0, heals: bool = True) -> World:
-    """One story from its seed; `Violation` tells it when something is wrong."""
+    """Run the scenario of a seed; raises `Violation` with its trace."""
     rng = Random(seed)
     size = rng.choice((1, 2, 3, 3, 3, 4, 5, 5, 6))
     formed = rng.choice((0, 1, min(size, 5) - (min(size, 5) + 1) % 2))
@@ -652,7 +654,7 @@ def _name(host: Host) -> str:
 
 
 def _measure(first: int, last: int) -> str:
-    """Healing times of the stories of many seeds, each of ten seconds."""
+    """The recovery times of many scenarios of ten seconds each."""
     times = sorted(play(seed, seconds=10.0).healing_s for seed in range(first, last))
     median, slowest = times[len(times) // 2], times[len(times) * 99 // 100]
     return f"{len(times)} histories heal in {median} s (99 %: {slowest} s, most: {times[-1]} s)"

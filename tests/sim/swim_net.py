@@ -1,9 +1,8 @@
-"""Real membership machines on a simulated network in virtual time.
+"""Simulates a network of `SwimNode` in virtual time.
 
-Packets are lost, delayed (and so reordered), doubled, cut off by one-way and two-way partitions,
-and sent again much later; hosts crash, start again, leave, and stand still with their packets
-waiting. After every step the machine that took it is checked, and what it believes must not have
-gone back to an older belief.
+Packets are lost, delayed, reordered, duplicated and replayed. Partitions are one-way or two-way.
+Hosts crash, restart, leave and pause. After each step the node's invariants are checked, and no
+member may have returned to an older state.
 """
 
 from __future__ import annotations
@@ -50,22 +49,22 @@ from eagle_node.cluster.swim.transport import OVERHEAD
 from eagle_node.common.net import Address
 
 _DIAL_S = 2.0
-"""After which a connection that nobody answers is given up."""
+"""The timeout of a dial."""
 
 
 @dataclass(slots=True, kw_only=True)
 class Weather:
-    """What the network does to packets; may be changed at any time."""
+    """The faults of the network. They may be changed at any time."""
 
     loss: float = 0.0
     doubling: float = 0.0
     delay_s: tuple[float, float] = (0.0005, 0.002)
     replay: float = 0.0
-    """Share of packets that are sent once more, to anybody, at some later time."""
+    """The fraction of packets that are replayed later to a random host."""
     encode: bool = False
     """Whether packets go through the codec."""
     refusals: bool = False
-    """Hosts outlive their processes, and say so."""
+    """Whether the host of a crashed process refuses connections."""
 
 
 @dataclass(slots=True)
@@ -90,7 +89,7 @@ class Host:
         return self.machine
 
     def live_view(self) -> dict[RawId, Member]:
-        """Whom it believes to be members."""
+        """Its live members."""
         members = self.running.members().items()
         return {node_id: member for node_id, member in members if member.state.live}
 
@@ -117,10 +116,10 @@ class Net:
         self._at: dict[Address, Host] = {}
         self._recorded: list[SendDatagram] = []
 
-    # What tests do to it
+    # Actions of tests
 
     def add(self, *, node_id: RawId | None = None) -> Host:
-        """Another host, with nothing on it."""
+        """Add a host without a process."""
         number = len(self.hosts)
         address = Address(f"10.0.{number >> 8}.{number & 255}", 7946)
         host = Host(number, node_id or RawId((number + 1).to_bytes(16)), address)
@@ -176,13 +175,13 @@ class Net:
         return hosts
 
     def crash(self, host: Host) -> None:
-        """Its process ends without a word."""
+        """Kill its process."""
         self._tell(host, "crashes")
         host.machine = None
         host.waiting.clear()
 
     def leave(self, host: Host, after_s: float = 0.6) -> None:
-        """Its process says farewell, and ends."""
+        """Let its process leave the cluster and exit."""
         self._tell(host, "leaves")
         self.step(host, LeaveAsked())
         machine = host.machine
@@ -194,7 +193,7 @@ class Net:
         self.after(after_s, end)
 
     def freeze(self, host: Host, seconds: float) -> None:
-        """Its process stands still; what arrives waits."""
+        """Pause its process. Incoming events are queued."""
         if host.frozen:
             return
         self._tell(host, f"stands still for {seconds:.2f} s")
@@ -208,7 +207,7 @@ class Net:
         self.after(seconds, thaw)
 
     def thaw(self, host: Host) -> None:
-        """It goes on: first what has arrived, then the time."""
+        """Resume its process. Queued events come before timers."""
         self._tell(host, "goes on")
         host.frozen = False
         waiting, host.waiting = host.waiting, []
@@ -217,12 +216,12 @@ class Net:
         self._arm(host)
 
     def describe(self, host: Host, meta: NodeMetadata) -> None:
-        """It says something else of itself."""
+        """Change its metadata."""
         self._tell(host, f"describes itself: {meta.zone}")
         self.step(host, MetaSet(meta))
 
     def part(self, some: Sequence[Host], others: Sequence[Host], *, one_way: bool = False) -> None:
-        """Nothing of ``some`` reaches ``others``, nor the other way round."""
+        """Drop the packets from ``some`` to ``others``, and the reverse unless ``one_way``."""
         one, two = [host.number for host in some], [host.number for host in others]
         self.say(f"cut {one} {'-' if one_way else '<'}-> {two}")
         self.cut |= set(itertools.product(one, two))
@@ -230,7 +229,7 @@ class Net:
             self.cut |= set(itertools.product(two, one))
 
     def heal(self) -> None:
-        """All links work, nobody stands still."""
+        """End all partitions and pauses."""
         self.say("heals")
         self.cut.clear()
         for host in self.hosts:
@@ -238,7 +237,7 @@ class Net:
                 self.thaw(host)
 
     def after(self, seconds: float, do: Callable[[], None]) -> None:
-        """Have something done later."""
+        """Schedule a call."""
         heapq.heappush(self._queue, (self.now + seconds, next(self._sequence), do))
 
     def run(self, seconds: float, until: Callable[[], bool] | None = None) -> bool:
@@ -258,7 +257,7 @@ class Net:
         return until() if until else True
 
     def converged(self) -> bool:
-        """Whether all running hosts believe the same: that they are the members."""
+        """Whether the live members of each running host are exactly the running hosts."""
         running = [host for host in self.hosts if host.machine is not None]
         truth = {host.node_id: host.running.own for host in running}
         return all(host.live_view() == truth for host in running)
@@ -289,7 +288,7 @@ class Net:
         self._arm(host)
 
     def say(self, what: str) -> None:
-        """Add a line to the story."""
+        """Add a line to the trace."""
         self.story.append(f"{self.now:8.3f}  {what}")
 
     # The network

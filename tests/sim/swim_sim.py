@@ -1,7 +1,7 @@
-"""Random stories of a small cluster, one for each seed.
+"""Random scenarios of a small cluster, one for each seed.
 
-python -m tests.sim.swim_sim SEED       tells the story of a seed
-python -m tests.sim.swim_sim FROM TO    runs many, tells the first that fails
+``python -m tests.sim.swim_sim SEED`` prints the trace of a seed. ``... FROM TO`` runs many seeds
+and prints the first that fails.
 """
 
 from __future__ import annotations
@@ -17,17 +17,17 @@ from eagle_node.cluster.swim.timing import SwimTiming
 from tests.sim.swim_net import Host, Net, Weather
 
 _TROUBLE_S = 8.0
-"""How long things go wrong."""
+"""The duration of the faults."""
 _SETTLE_S = 60.0
-"""Within which all that still run agree, once nothing goes wrong any more."""
+"""All running hosts must converge within this time after the faults."""
 
 
 class StoryFailed(AssertionError):
-    """A seed broke a promise; the text is its story and how to see it again."""
+    """A scenario failed. The text is its trace and the command to repeat it."""
 
 
 def play(seed: int, *, tell: bool = False) -> Net:
-    """Play a seed's story; `StoryFailed` when it does not end as it should."""
+    """Run the scenario of a seed; raises `ScenarioFailed`."""
     rng = random.Random(f"story {seed}")
     timings = replace(SwimTiming(), contact_interval_s=4.0, exchange_interval_s=6.0)
     net = Net(seed, timings=timings)
@@ -116,7 +116,7 @@ def _happen(net: Net, rng: random.Random, host: Host, *, mild: bool) -> None:
 
 
 def _restart(net: Net, rng: random.Random, host: Host) -> None:
-    """At the same address, with the addresses of all others to join at."""
+    """Restart a host at the same address, with all others as join addresses."""
     others = [each for each in net.hosts if each is not host]
     net.start(host, others, counted=rng.random() < 0.5)
 
@@ -130,7 +130,7 @@ def _assert_nobody_was_buried(net: Net) -> None:
 
 
 def main() -> None:
-    """Play one seed aloud, or many."""
+    """Run one seed and print its trace, or run many."""
     seeds = [int(text) for text in sys.argv[1:]]
     if len(seeds) == 2:
         for seed in range(*seeds):

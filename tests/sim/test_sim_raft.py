@@ -1,4 +1,4 @@
-"""Invariants of raft and of leases, over many seeds; a failing seed prints its story."""
+"""Invariants of raft and of leases, over many seeds. A failing seed prints its trace."""
 
 from __future__ import annotations
 
@@ -11,24 +11,24 @@ SEEDS = [range(2), pytest.param(range(2, 10), marks=pytest.mark.slow)]
 
 
 @pytest.mark.parametrize("first", range(0, 100, 50))
-def test_every_story_ends_well(first: int) -> None:
-    """Loss, delay, doubling, reordering, partitions, drift, crashes and full disks: one leader per
-    term, nothing committed is lost, no lease has two holders; without faults, all is well again."""
+def test_the_invariants_hold_in_every_scenario(first: int) -> None:
+    """Each term has one leader, no committed entry is lost, and no lease has two holders. The
+    cluster recovers when the faults end.
+    """
     for seed in range(first, first + 50):
         play(seed, seconds=4.0)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("first", range(10_000, 20_000, 500))
-def test_every_longer_story_ends_well(first: int) -> None:
-    """The same, of stories that last longer."""
+def test_the_invariants_hold_in_longer_scenarios(first: int) -> None:
+    """Each scenario lasts ten seconds."""
     for seed in range(first, first + 500):
         play(seed, seconds=10.0)
 
 
-def test_the_stories_are_eventful() -> None:
-    """The seeds hold elections, leases that move, and writes: a test that nothing happens in would
-    prove nothing."""
+def test_the_scenarios_contain_elections_grants_and_writes() -> None:
+    """A scenario without them would prove nothing."""
     worlds = [play(seed) for seed in range(15, 31)]
     assert sum(world.checks.elections for world in worlds) > 24
     assert sum(world.checks.grants for world in worlds) > 60
@@ -37,7 +37,7 @@ def test_the_stories_are_eventful() -> None:
 
 
 def test_a_seed_replays() -> None:
-    """The same seed tells the same story."""
+    """The same seed gives the same trace."""
     assert play(7).story == play(7).story
 
 
@@ -46,8 +46,8 @@ def test_a_seed_replays() -> None:
 def test_leases_of_a_dead_leader_move_within_three_and_a_half_seconds(
     size: int, seeds: range
 ) -> None:
-    """Without its closed connections as a hint: a new leader within two, all leases within three
-    and a half; the holders that live keep theirs."""
+    """No connection closes. The election takes under two seconds. Live holders keep their
+    leases."""
     for seed in seeds:
         world = World(seed, size=size, formed=size, faults=Faults(loss=0, mischief_s=1e9))
         world.run(12.0)
@@ -67,7 +67,7 @@ def test_leases_of_a_dead_leader_move_within_three_and_a_half_seconds(
 
 
 def test_a_dead_voter_is_replaced() -> None:
-    """After its grace another member votes; the dead one, back again, is not needed."""
+    """Another member votes after the timeout. The dead voter does not vote when it returns."""
     world = World(3, size=6, formed=5, faults=Faults(loss=0, mischief_s=1e9))
     world.run(5.0)
     leader = world.leaders()[0].node
@@ -88,8 +88,8 @@ def test_a_dead_voter_is_replaced() -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_voters_that_crash_faster_than_their_grace_ends_are_replaced(seed: int) -> None:
-    """Three of five within five seconds: the gossip buries each, and others take the seats."""
+def test_voters_that_gossip_reports_dead_are_replaced_before_the_timeout(seed: int) -> None:
+    """Three of five voters crash within five seconds."""
     world = World(
         seed, size=9, formed=5, faults=Faults(loss=0, mischief_s=1e9), timing=RaftTiming()
     )
@@ -111,8 +111,8 @@ def test_voters_that_crash_faster_than_their_grace_ends_are_replaced(seed: int) 
     assert [host.node for host in world.leaders()] == [leader]
 
 
-def test_a_voter_that_nobody_can_replace_keeps_its_seat() -> None:
-    """However dead it is to the gossip: it may be restarting."""
+def test_a_dead_voter_stays_if_there_is_no_spare_node() -> None:
+    """It may be restarting."""
     world = World(3, size=5, formed=5, faults=Faults(loss=0, mischief_s=1e9), timing=RaftTiming())
     world.run(5.0)
     leader = world.leaders()[0]
@@ -128,7 +128,7 @@ def test_a_voter_that_nobody_can_replace_keeps_its_seat() -> None:
 @pytest.mark.parametrize("seeds", SEEDS)
 @pytest.mark.parametrize("size", [2, 3, 5, 9])
 def test_halves_that_started_apart_become_one_cluster(size: int, seeds: range) -> None:
-    """Each has founded one; once they see each other, all follow one leader within two seconds."""
+    """Each half has created a cluster. After the partition they merge within two seconds."""
     for seed in seeds:
         world = World(seed, size=size, formed=0, faults=Faults(loss=0, mischief_s=1e9))
         world.cut(size // 2)
@@ -142,9 +142,10 @@ def test_halves_that_started_apart_become_one_cluster(size: int, seeds: range) -
 
 
 @pytest.mark.parametrize(("size", "formed", "lost"), [(2, 1, 1), (7, 5, 3)])
-def test_voters_that_are_gone_for_good_are_done_without(size: int, formed: int, lost: int) -> None:
-    """The rest founds a cluster after a minute, with the settings of the former one. When the lost
-    ones come back after all, there is one cluster again."""
+def test_a_lost_quorum_is_replaced(size: int, formed: int, lost: int) -> None:
+    """After a minute the other nodes create a cluster with the same settings. If the lost voters
+    return, the clusters merge.
+    """
     world = World(1, size=size, formed=formed, faults=Faults(loss=0, mischief_s=1e9))
     world.run(3.0)
     world.ask(list(world.hosts.values())[-1], "kept")
@@ -165,8 +166,8 @@ def test_voters_that_are_gone_for_good_are_done_without(size: int, formed: int, 
 @pytest.mark.parametrize(
     "seed", [*range(3), *(pytest.param(n, marks=pytest.mark.slow) for n in range(3, 10))]
 )
-def test_the_death_of_a_leader_while_clusters_merge_ends_nothing(seed: int) -> None:
-    """Whatever the others had done by then, they have a leader again after a bounded time."""
+def test_a_merge_survives_the_death_of_the_leader(seed: int) -> None:
+    """The other nodes have a leader again after a bounded time."""
     world = World(seed, size=4, formed=0, faults=Faults(loss=0, mischief_s=1e9))
     world.cut(2)
     world.run(10.0)
@@ -178,8 +179,8 @@ def test_the_death_of_a_leader_while_clusters_merge_ends_nothing(seed: int) -> N
     assert len(world.leaders()) == 1
 
 
-def test_invented_clusters_change_nothing() -> None:
-    """Told to every node again and again: same leader, same leases."""
+def test_forged_clusters_change_nothing() -> None:
+    """Every node gets the messages repeatedly. The leader and the leases stay the same."""
     world = World(1, size=5, formed=3, faults=Faults(loss=0, mischief_s=1e9))
     world.run(8.0)
     leader, before = world.leaders()[0], [_held(world, node) for node in world.hosts]

@@ -1,4 +1,4 @@
-"""Whole clusters of real membership machines, in virtual time."""
+"""Clusters of `SwimNode` in virtual time."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ _CHUNK = 100
 
 
 @pytest.mark.parametrize("first", range(0, _STORIES, _CHUNK))
-def test_stories_end_in_agreement(first: int) -> None:
-    """Whatever goes wrong, all that still run agree soon after; stalls of 2 s bury nobody."""
+def test_every_scenario_converges(first: int) -> None:
+    """All running hosts agree soon after the faults. Stalls of 2 s cause no false death."""
     for seed in range(first, first + _CHUNK):
         play(seed)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("first", range(100_000, 112_000, 1000))
-def test_many_stories_end_in_agreement(first: int) -> None:
+def test_many_scenarios_converge(first: int) -> None:
     """The same for far more seeds."""
     for seed in range(first, first + 1000):
         play(seed)
@@ -44,15 +44,15 @@ def cluster(count: int, *, seed: int = 1, checked: bool = True) -> Net:
 
 
 def deaths(host: Host) -> list[RawId]:
-    """Whom a host has found dead or gone."""
+    """The members that a host has seen die or leave."""
     return [change.member.id for _, change in host.changes if isinstance(change, MemberGone)]
 
 
 @pytest.mark.parametrize(
     "seed", [*range(6), *(pytest.param(n, marks=pytest.mark.slow) for n in range(6, 20))]
 )
-def test_the_dead_are_out_of_every_view_in_ten_seconds(seed: int) -> None:
-    """Of twenty nodes, whichever dies: the other nineteen know within ten seconds."""
+def test_a_death_is_known_to_all_in_ten_seconds(seed: int) -> None:
+    """This holds for any of twenty nodes."""
     net = cluster(20, seed=seed, checked=False)
     net.run(random.Random(seed).uniform(0, 5))
     net.crash(net.hosts[seed])
@@ -61,9 +61,9 @@ def test_the_dead_are_out_of_every_view_in_ten_seconds(seed: int) -> None:
 
 @pytest.mark.parametrize("seed", range(6))
 def test_a_crash_is_known_in_three_seconds(seed: int) -> None:
-    """A host that refuses connections has lost its process: nobody's patience is waited for.
+    """A refused connection needs no suspicion timeout.
 
-    One of twenty may miss the news; it finds out by a probe of its own.
+    One of twenty members may miss the update. Its own probe finds the death.
     """
     net = cluster(20, seed=seed, checked=False)
     net.weather.refusals = True
@@ -76,8 +76,8 @@ def test_a_crash_is_known_in_three_seconds(seed: int) -> None:
     assert net.run(12, until=net.converged)
 
 
-def test_who_is_back_after_a_refusal_is_a_member_at_once() -> None:
-    """Its new life outranks the end of the former one."""
+def test_a_member_that_restarts_after_a_crash_rejoins_at_once() -> None:
+    """Its new incarnation overrides its death."""
     net = cluster(5)
     net.weather.refusals = True
     host = net.hosts[2]
@@ -124,8 +124,8 @@ def test_a_member_that_missed_a_refutation_asks_the_suspect() -> None:
     assert deaths(one) == []
 
 
-def test_stalls_bury_nobody() -> None:
-    """When every process of twenty stands still for 1 to 2 s again and again, nobody is buried."""
+def test_stalls_cause_no_false_death() -> None:
+    """Twenty processes repeatedly stall for 1 to 2 s."""
     net = cluster(20, checked=False)
     rng = random.Random(7)
     for _ in range(120):
@@ -136,7 +136,7 @@ def test_stalls_bury_nobody() -> None:
     assert [deaths(host) for host in net.hosts] == [[]] * 20
 
 
-def test_all_standing_still_at_once_buries_nobody() -> None:
+def test_a_pause_of_all_members_causes_no_false_death() -> None:
     """A machine that stops all of its nodes for a minute loses none of them."""
     net = cluster(5)
     for host in net.hosts:
@@ -146,8 +146,8 @@ def test_all_standing_still_at_once_buries_nobody() -> None:
     assert [deaths(host) for host in net.hosts] == [[]] * 5
 
 
-def test_the_frozen_come_back_by_themselves() -> None:
-    """Who was found dead and goes on is a member again within two seconds, without a restart."""
+def test_a_paused_member_rejoins_when_it_resumes() -> None:
+    """It was declared dead, and is a member again within two seconds."""
     net = cluster(5)
     net.freeze(net.hosts[2], 120.0)
     net.run(119)
@@ -183,16 +183,16 @@ def test_halves_find_each_other_by_join_addresses() -> None:
     assert net.run(60, until=net.converged)
 
 
-def test_a_one_way_cut_kills_nobody_whom_others_reach() -> None:
-    """When A's packets do not reach B, helpers vouch for both."""
+def test_a_one_way_partition_causes_no_false_death() -> None:
+    """A's packets do not reach B, but indirect probes succeed."""
     net = cluster(6)
     net.part(net.hosts[:1], net.hosts[1:2], one_way=True)
     net.run(60)
     assert [deaths(host) for host in net.hosts] == [[]] * 6
 
 
-def test_who_left_stays_away() -> None:
-    """A farewell reaches all within a second, nobody dials it again, and its return is welcome."""
+def test_a_member_that_left_is_not_dialled() -> None:
+    """All members know within a second that it left. It can join again."""
     net = cluster(6)
     host = net.hosts[3]
     net.leave(host)
@@ -206,7 +206,7 @@ def test_who_left_stays_away() -> None:
 
 @pytest.mark.parametrize("counted", [False, True])
 def test_a_restart_is_not_missed(counted: bool) -> None:
-    """A node that starts again at once is taken for what it is now; nobody saw it die."""
+    """All members get the new metadata of a node that restarts at once. None declares it dead."""
     net = cluster(5)
     net.crash(net.hosts[2])
     net.start(net.hosts[2], net.hosts[:1], counted=counted)
@@ -217,7 +217,7 @@ def test_a_restart_is_not_missed(counted: bool) -> None:
 
 
 def test_a_node_that_moved_is_back_once_its_old_address_is_silent() -> None:
-    """The same id at another address is believed when nobody answers at the old one."""
+    """The same id at a new address is accepted when the old address stops answering."""
     net = cluster(5)
     old = net.hosts[2]
     net.crash(old)
@@ -229,8 +229,8 @@ def test_a_node_that_moved_is_back_once_its_old_address_is_silent() -> None:
     assert net.hosts[0].running.members()[old.node_id].address == moved.address
 
 
-def test_a_cloned_id_is_told_by_both_and_disturbs_nobody() -> None:
-    """Two processes of one id know each other's address; the first one stays what others see."""
+def test_a_duplicate_id_is_reported_by_both_processes() -> None:
+    """Each reports the other's address. The other members keep the first process."""
     net = cluster(5)
     first = net.hosts[2]
     clone = net.add(node_id=first.node_id)
@@ -246,8 +246,8 @@ def test_a_cloned_id_is_told_by_both_and_disturbs_nobody() -> None:
     assert first.running.own.incarnation == 1 << 32
 
 
-def test_clones_of_two_halves_do_not_outbid_each_other() -> None:
-    """When a partition hid a clone, its end starts no race of incarnations."""
+def test_duplicate_ids_do_not_raise_incarnations_forever() -> None:
+    """The two processes were on different sides of a partition."""
     net = cluster(4)
     clone = net.add(node_id=net.hosts[0].node_id)
     net.part(net.hosts[:2], [*net.hosts[2:4], clone])
@@ -262,8 +262,8 @@ def test_clones_of_two_halves_do_not_outbid_each_other() -> None:
         assert host.running.own.incarnation < (1 << 32) + 20
 
 
-def test_old_packets_wake_no_dead() -> None:
-    """All that was sent while a node lived, sent again after its end, brings it nowhere back."""
+def test_replayed_packets_do_not_revive_a_member() -> None:
+    """The packets are from the time when it was alive."""
     net = cluster(4)
     net.weather.replay = 0.5
     net.run(3)
@@ -277,8 +277,8 @@ def test_old_packets_wake_no_dead() -> None:
     assert net.converged()
 
 
-def test_a_lonely_node_says_so_once() -> None:
-    """Attempts to join go on in silence; the first answer is told as well."""
+def test_a_node_reports_once_that_it_is_alone() -> None:
+    """It keeps trying to join, and also reports the first reply."""
     net = Net(1)
     one, two = net.add(), net.add()
     net.start(one, [one, two])

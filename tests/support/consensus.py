@@ -1,4 +1,4 @@
-"""Consensus services in processes of their own, driven over their standard input and output."""
+"""Raft nodes in separate processes, controlled through standard input and output."""
 
 from __future__ import annotations
 
@@ -99,7 +99,7 @@ class Member:
         return dict(self.state["held"]) if self.state is not None else {}
 
     def log(self) -> str:
-        """What it logged."""
+        """Its log output."""
         return (self.directory / f"{self.number}.log").read_text()
 
     async def _read(self, child: asyncio.subprocess.Process) -> None:
@@ -126,11 +126,11 @@ class Group:
         self.members = list(members)
 
     def alive(self) -> list[Member]:
-        """Those with a state."""
+        """The members that have reported a state."""
         return [each for each in self.members if each.state is not None]
 
     def leader(self) -> Member:
-        """The one that its followers name."""
+        """The member that its followers name as leader."""
         number = int(str(next(e.state["leader"] for e in self.alive() if e.state)), 16)
         return self.members[number - 1]
 
@@ -152,7 +152,7 @@ class Group:
         return time.monotonic() - begun
 
     def alive_or_new(self) -> list[Member]:
-        """Those whose process runs."""
+        """The members whose process runs."""
         return [m for m in self.members if m.child is not None and m.child.returncode is None]
 
 

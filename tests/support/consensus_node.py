@@ -1,6 +1,6 @@
-"""One consensus service, driven over standard input and output; `consensus` starts it.
+"""One raft node, controlled through standard input and output. `consensus` starts it.
 
-It imports nothing but that: tests start many.
+It imports little, because tests start many.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ from eagle_node.common.net import Address, listen_tcp
 from eagle_node.common.values import NodeId
 
 GRACE_S = 3.0
-"""Of dead voters, in these tests."""
+"""The dead voter timeout in these tests."""
 STARTED = 0
-"""Id of the first answer, which nobody has asked for."""
+"""The id of the first output line, which reports the start."""
 
 
 def node_id(number: int) -> NodeId:

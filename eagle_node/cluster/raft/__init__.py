@@ -1,7 +1,6 @@
-"""Who leads, who votes, who holds which role: raft, and leases that are granted through its log.
+"""Raft, and the leases that are granted through its log.
 
-Up to five nodes keep the log (they vote). All nodes report to the leader, and so renew the leases
-that they hold.
+Up to five voters keep the log. All nodes send heartbeats to the leader, which renew their leases.
 
 ::
 
@@ -13,16 +12,15 @@ that they hold.
                  │    └► leader         who votes, who gets which lease
                  └► leader_client    reports to the leader, and holds leases
 
-``messages`` is what nodes store and send, ``events`` what happens to a node and what it wants done,
-``leases`` all durations, and why a lease never has two holders.
+``messages`` defines what nodes store and send, ``events`` the inputs and outputs of a node.
+``timing`` has all durations, and explains why a lease never has two holders.
 
-A lease is granted through the log, but renewed without it: a holder's heartbeat is answered once a
-majority has confirmed that the leader leads. A holder that is cut off loses its lease by its own
-clock before the leader gives it to another node.
+A lease is granted through the log but renewed without it: the leader replies to a heartbeat once a
+quorum has confirmed its leadership. A partitioned holder loses its lease by its own clock before
+the leader grants it to another node.
 
-A node that finds no cluster starts one, with itself as the only voter. The leader adds voters from
-the members that report to it, and replaces dead ones, one at a time. Two clusters that meet become
-one: ``node`` has the rules.
+A node that finds no cluster creates one, with itself as the only voter. The leader adds voters and
+replaces dead ones, one at a time. Two clusters that meet merge; ``node`` has the rules.
 
-Two nodes have one voter, four have three: an even number survives no more losses.
+Two nodes have one voter and four have three, because an even number tolerates no more failures.
 """

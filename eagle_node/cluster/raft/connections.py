@@ -1,7 +1,7 @@
-"""Connections with other nodes: one TCP listener, persistent connections, one way to send.
+"""Persistent TCP connections to other nodes.
 
-Either end may have dialled; whichever connection is there is used by both. A message that cannot be
-sent now is dropped: the protocol above repeats itself.
+Both sides use a connection, whichever has dialled. A message that cannot be sent now is dropped,
+because raft retries.
 """
 
 from __future__ import annotations
@@ -33,21 +33,21 @@ from eagle_node.security.certificates import NodeIdentity
 log = logging.getLogger(__name__)
 
 _HELLO_S = 5.0
-"""For TLS and the hello, on a loaded host."""
+"""Timeout of the TLS handshake and of the hello. It allows for a busy host."""
 _DIAL_S = 2.0
 _REDIAL_S = 0.3
-"""After a failed dial; twice as long after each further one to a node that has never answered."""
+"""Delay after a failed dial. It doubles each time for a node that has never answered."""
 _REDIAL_MOST_S = 30.0
 _REDIAL_CONNECTED_S = 60.0
-"""After a failed dial to a node that has dialled itself, from another address than it tells."""
+"""The same delay for a node that is connected from an address that it does not advertise."""
 MAX_DIALS = 1024
-"""Connections that are being made when no more begin to nodes that have never answered. A new
-leader tells 5,000 nodes of itself in 2.5 s."""
+"""With this many dials in progress, nodes that have never answered are not dialled."""
 _MOST_KNOWN = 10_000
-"""Nodes of which it is remembered whether they answer."""
+"""Nodes whose last dial result is remembered."""
 _UNACKNOWLEDGED_MS = 3000
-"""TCP_USER_TIMEOUT (RFC 5482): a cut connection is given up, as retransmissions would take ever
-longer to find out that the network is back."""
+"""TCP_USER_TIMEOUT (RFC 5482). After a partition a new connection works sooner than an old one,
+whose retransmissions back off.
+"""
 _MOST_WAITING = 64
 """Messages kept for a connection that is being made."""
 _MOST_BUFFERED = 4 << 20
@@ -117,10 +117,10 @@ class _Connection(asyncio.BufferedProtocol):
 
 
 class Dials:
-    """Which nodes to dial now (no IO).
+    """Decides which nodes may be dialled now. No I/O.
 
-    Without a cluster key, the gossip may tell of thousands of nodes that do not exist, at addresses
-    of others. So nodes that have never answered are dialled some at a time, and ever less often.
+    Without a cluster key, gossip may report thousands of forged nodes at other hosts' addresses. So
+    dials to nodes that have never answered are limited, and back off.
     """
 
     def __init__(self) -> None:
@@ -138,11 +138,11 @@ class Dials:
         return node in self._answered or under_way < MAX_DIALS
 
     def answered(self, node: NodeId) -> None:
-        """It was there."""
+        """Record a successful dial."""
         self._answered[node] = None
 
     def failed(self, node: NodeId, now: float) -> None:
-        """It was not."""
+        """Record a failed dial."""
         _, before_s = self._failed.get(node, (0.0, _REDIAL_S / 2))
         pause_s = _REDIAL_S if node in self._answered else min(2 * before_s, _REDIAL_MOST_S)
         self._failed[node] = (now, pause_s)
@@ -307,7 +307,7 @@ class RaftConnections:
         return ""
 
     def _complain(self, text: str, kind: str) -> None:
-        """Say each kind of trouble once."""
+        """Log each kind of warning once."""
         if kind not in self._complaints and len(self._complaints) < _MOST_WAITING:
             self._complaints.add(kind)
             log.warning("%s", text)

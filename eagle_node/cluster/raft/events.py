@@ -1,4 +1,4 @@
-"""What happens to a node, and what it wants done. No I/O."""
+"""The events that a raft node handles, and the effects that it returns. No I/O."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class Received(Struct, frozen=True, kw_only=True):
 
 
 class MembersChanged(Struct, frozen=True, kw_only=True):
-    """Who is in the gossip, this node included."""
+    """The members that gossip reports, including this node."""
 
     members: tuple[Candidate, ...]
 
@@ -37,7 +37,7 @@ class PeerLost(Struct, frozen=True, kw_only=True):
 
 
 class StopAsked(Struct, frozen=True):
-    """This node is about to stop: it gives up its leases and, if it can, the lead."""
+    """This node is about to stop. It releases its leases and tries to transfer leadership."""
 
 
 Event = Ticked | Received | MembersChanged | PeerLost | StopAsked | Request
@@ -49,12 +49,12 @@ class SendMessage(Struct, frozen=True, kw_only=True):
 
     target: NodeId
     address: Address | None
-    """Where it listens; None: only over a connection that is there."""
+    """The target's address; None to use only an existing connection."""
     message: Message
 
 
 class LogMessage(Struct, frozen=True, kw_only=True):
-    """Something for the log."""
+    """A line for the program's log."""
 
     text: str
 
@@ -63,14 +63,14 @@ Effect = Persist | SendMessage | Response | LogMessage
 
 
 class Outbox:
-    """What follows from one event, in order; it knows where the other nodes are.
+    """Collects the effects of one event in order, and knows the addresses of the members.
 
-    What a node tells itself is not sent, but to be received next.
+    A message to the node itself is queued, not sent.
     """
 
     def __init__(self, me: NodeId) -> None:
         self.members: Mapping[NodeId, Candidate] = {}
-        """Whom the gossip last told of, ``me`` among them or not (yet)."""
+        """The members that gossip last reported. This node may still be missing."""
         self._me = me
         self._effects: list[Effect] = []
         self._inner: list[Message] = []
@@ -80,18 +80,18 @@ class Outbox:
         return [each for node, each in self.members.items() if each.alive and node != self._me]
 
     def add(self, effect: Effect) -> None:
-        """More to do, after all that is there."""
+        """Append an effect."""
         self._effects.append(effect)
 
     def note(self, text: str) -> None:
-        """Something for the log."""
+        """Append a log line."""
         self.add(LogMessage(text=text))
 
     def send(self, target: NodeId, message: Message, address: Address | None = None) -> None:
-        """A message for a node, to where the gossip knows it.
+        """Send a message to the address that gossip reports for ``target``.
 
-        ``address`` is for nodes that it does not know (yet). Without one the message only goes over
-        a connection that is there: what other nodes say about addresses is not dialled.
+        ``address`` is the fallback for an unknown node. Without any address only an existing
+        connection is used.
         """
         if target == self._me:
             self._inner.append(message)
@@ -105,7 +105,7 @@ class Outbox:
         return self._inner.pop(0) if self._inner else None
 
     def drain(self) -> Sequence[Effect]:
-        """All effects, once."""
+        """Return and clear the effects."""
         effects, self._effects = self._effects, []
         return effects
 

@@ -1,4 +1,4 @@
-"""What a leader decides: who votes, and which member is granted which lease. No I/O."""
+"""The leader's decisions: the set of voters and the holder of each lease. No I/O."""
 
 from __future__ import annotations
 
@@ -35,14 +35,14 @@ from eagle_node.cluster.raft.messages import (
 from eagle_node.common.values import NodeId
 
 MOST_VOTERS = 5
-"""They survive two losses; more would only slow each write down."""
+"""Five voters tolerate two failures. More would only slow down each write."""
 
 
 def plan_voters(current: Collection[NodeId], members: Iterable[Candidate]) -> frozenset[NodeId]:
     """The members that should vote: an odd number of at most `MOST_VOTERS`.
 
-    An even number survives no more losses than the odd one below it. ``members`` are those that
-    count as alive; who votes already goes on, unless it makes room for balance in numbers.
+    An even number tolerates no more failures than the odd one below it. ``members`` are the live
+    ones. Current voters stay unless there are too many.
     """
     able = {each.node_id: each for each in members if "voter" not in each.excluded_roles}
     count = min(MOST_VOTERS, len(able))
@@ -60,7 +60,7 @@ def plan_voters(current: Collection[NodeId], members: Iterable[Candidate]) -> fr
 
 
 _MISSED = 2.5
-"""Beats that a node may miss before nothing is granted to it."""
+"""A node that misses this many heartbeats gets no lease."""
 
 
 class Follower(Struct, kw_only=True):
@@ -69,16 +69,16 @@ class Follower(Struct, kw_only=True):
     voter: Voter
     session: int
     since: float
-    """When this process of the node began to report."""
+    """When the first heartbeat of its current process arrived."""
     seen_at: float
     leaving: bool = False
 
 
 class Leader:
-    """One leader's term of office. ``contact_at``: when a former leader may last have led.
+    """The leader's state for one term. ``contact_at`` is the latest time of an earlier leadership.
 
-    Invariants: at most one command for a lease is on its way at a time; a lease that may be held is
-    free only after ``lease_s`` in which its holder was not told of it, or once that has stopped.
+    Invariants: at most one command per lease is pending. A granted lease is free only after
+    ``lease_s`` without renewal, or when its holder has stopped.
     """
 
     def __init__(self, *, timing: RaftTiming, contact_at: float, wanted: RoleCounts) -> None:
@@ -88,16 +88,16 @@ class Leader:
         self._inherited_until = contact_at + timing.lease_s
         """Until then, former leaders' leases may be valid."""
         self._free_at: dict[str, float] = {}
-        """When each lease that this leader has told its holder of ends, by this leader's clock."""
+        """When each lease that this leader has renewed expires, by this leader's clock."""
         self._pending: set[str] = set()
         """Leases that are being granted or revoked."""
         self._nothing_to_do: tuple[ClusterState, list[Candidate]] | None = None
         """The inputs of the last plan, if it changed no lease."""
         self._leaving: set[str] = set()
-        """Leases that are to go from a node that is alive to another one."""
+        """Leases that are moving away from a live holder. They are not renewed."""
 
     def heartbeat(self, heartbeat: Heartbeat, state: ClusterState, now: float) -> None:
-        """A node reported."""
+        """Record a heartbeat."""
         node = node_of(heartbeat.me.member)
         known = self.followers.get(node)
         since = known.since if known and known.session == heartbeat.session else now
@@ -114,7 +114,7 @@ class Leader:
                     self._free_at[record.name] = now
 
     def holdings(self, state: ClusterState, node: NodeId, now: float) -> tuple[LeaseEpoch, ...]:
-        """The leases that a node is told to hold now."""
+        """Renew the leases of a node and return them."""
         held = [
             record
             for record in state.leases
@@ -124,7 +124,7 @@ class Leader:
         return tuple(LeaseEpoch(lease=record.name, epoch=record.epoch) for record in held)
 
     def ended(self, command: Command) -> None:
-        """A command was applied, or not taken: then it may be tried again."""
+        """Record that a command was applied or rejected. Its lease may be planned again."""
         if isinstance(command, GrantLease | RevokeLease):
             self._pending.discard(command.lease)
             self._leaving.discard(command.lease)
@@ -161,10 +161,10 @@ class Leader:
         members: Mapping[NodeId, Candidate],
         now: float,
     ) -> ChangeVoters | MemberId | None:
-        """The next step towards the voters that the policy wants; None: nothing to do or to do yet.
-        A `MemberId`: that voter should lead, so that this one can be removed.
+        """The next step towards the planned voters; None if there is none now.
 
-        One step at a time, each from one configuration to the next (Raft, section 6; thesis, 4.1).
+        A `MemberId` asks for a leadership transfer, so that this leader can be removed.
+        Configurations change one step at a time (Raft, section 6; thesis, 4.1).
         """
         configuration = log.configuration
         reporting = self._reporting(len(members), now)
@@ -199,7 +199,7 @@ class Leader:
         return None
 
     def forget_gone(self, members: int, now: float) -> None:
-        """Drop nodes that have not reported for long."""
+        """Forget the followers whose heartbeats stopped long ago."""
         timeout_s = max(self._timing.dead_voter_timeout_s, self._heartbeat_timeout_s(members))
         for node, each in list(self.followers.items()):
             if each.seen_at < now - timeout_s:
@@ -222,10 +222,10 @@ class Leader:
     def _present(
         self, state: ClusterState, members: Mapping[NodeId, Candidate], now: float
     ) -> Iterable[Candidate]:
-        """Who may hold leases: not who is dead or leaving.
+        """The members that may hold leases: those that are neither dead nor stopping.
 
-        Of a holder that the gossip has just lost nothing is known: it keeps its leases while it
-        reports, and is given no others.
+        A holder that gossip has lost keeps its leases while it sends heartbeats, but gets no
+        others.
         """
         holders = {record.holder for record in state.leases}
         for node, follower in self._reporting(len(members), now).items():
@@ -240,9 +240,10 @@ class Leader:
                 yield each
 
     def _is_free(self, record: LeaseRecord, now: float) -> bool:
-        """Whether no node can hold a lease validly.
+        """Whether no node can still hold the lease.
 
-        Another cluster may have just begun as well: the virtual IP waits until the two have met.
+        Another cluster may have been created at the same time. The virtual IP waits until both can
+        have merged.
         """
         if record.holder is None and record.name != VIP:
             return True
@@ -256,10 +257,10 @@ class Leader:
         attached: Mapping[NodeId, Candidate],
         now: float,
     ) -> dict[NodeId, Voter]:
-        """Voters that are alive, or have not been dead for long; not those that lost their log.
+        """The voters to keep: they still have their log and have not been silent for too long.
 
-        No grace is due to those that the gossip has buried, where others can have their seats:
-        every further death counts.
+        A voter that gossip reports dead is replaced at once if there is a spare node, because
+        further failures could cost the quorum.
         """
         voting = {node_of(each.member) for each in configuration.voters}
         spare = sum(

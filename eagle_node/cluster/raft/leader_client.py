@@ -1,6 +1,4 @@
-"""How a node finds its leader and reports to it. Voters and the leader itself do so as well.
-
-No I/O."""
+"""Finds the leader and sends it heartbeats. Every node does this, also the leader. No I/O."""
 
 from __future__ import annotations
 
@@ -21,12 +19,14 @@ from eagle_node.cluster.raft.messages import (
 from eagle_node.common.values import NodeId
 
 _LOOK_S = 0.2
-"""Between questions to others while no leader is known."""
+"""Interval of heartbeats to random members while the leader is unknown."""
 
 
 class LeaderClient:
-    """Invariants: ``view`` is of the cluster that ``following`` names, or None; nothing is held for
-    longer than ``held_s`` from the sending of the heartbeat that renewed it.
+    """A node's view of the cluster, and the leases that it holds.
+
+    Invariants: ``view`` belongs to the cluster ``following``, or is None. A lease is held for at
+    most ``held_s`` after the heartbeat that renewed it was sent.
     """
 
     def __init__(self, *, timing: RaftTiming, rng: Random, now: float) -> None:
@@ -34,11 +34,11 @@ class LeaderClient:
         self.view: ClusterView | None = None
         self.leader: Voter | None = None
         self.last_answer_at = now
-        """When a leader last answered, or it was begun to look for one."""
+        """When a leader last replied, or when the search for one began."""
         self._timing = timing
         self._held: dict[str, HeldLease] = {}
         self._sent: dict[int, float] = {}
-        """When each heartbeat left that waits for its answer."""
+        """The send time of each unanswered heartbeat."""
         self._rng = rng
         self._session = rng.getrandbits(62)
         self._sequence = 0
@@ -46,10 +46,10 @@ class LeaderClient:
         self._unanswered_since: float | None = None
         self._checked_view: ClusterView | None = None
         self._granted = 0
-        """The highest epoch of this node's grants that it has reported for."""
+        """The highest epoch of a grant for which this node has sent a heartbeat."""
 
     def follow(self, cluster_id: ClusterId | None, leader: Voter | None, now: float) -> None:
-        """Go over to a cluster; leases of another one are given up."""
+        """Follow a cluster, and release the leases of any other one."""
         if (
             self.following is None
             or cluster_id is None
@@ -63,7 +63,7 @@ class LeaderClient:
         self.set_leader(leader, now)
 
     def set_leader(self, leader: Voter | None, now: float) -> None:
-        """Somebody says who leads."""
+        """Set the leader. A new one gets a heartbeat at once."""
         if leader != self.leader:
             self.leader = leader
             self._unanswered_since = None
@@ -75,7 +75,7 @@ class LeaderClient:
             self.set_leader(None, now)
 
     def saw_view(self, view: ClusterView, now: float) -> bool:
-        """Take over a newer view of the cluster that is followed; whether it was one."""
+        """Store a view if it is newer; returns whether it was."""
         self.following = view.cluster_id
         if self.view is not None and (view.term, view.version) <= (
             self.view.term,
@@ -87,11 +87,11 @@ class LeaderClient:
         return True
 
     def awaits(self, reply: HeartbeatReply) -> bool:
-        """Whether this process has asked for the answer, lately."""
+        """Whether ``reply`` answers a recent heartbeat of this process."""
         return reply.session == self._session and reply.sequence in self._sent
 
     def answered(self, reply: HeartbeatReply) -> None:
-        """The leader confirmed what this node holds."""
+        """Extend the leases that the leader has confirmed."""
         if not self.awaits(reply):
             return
         sent_at = self._sent.pop(reply.sequence)
@@ -108,16 +108,16 @@ class LeaderClient:
         return {name: each for name, each in self._held.items() if now < each.until}
 
     def release(self) -> None:
-        """Give up what is held, and what the answers that are under way say."""
+        """Release all leases, and ignore the replies that are still in flight."""
         self._held.clear()
         self._sent.clear()
 
     def send_soon(self, now: float) -> None:
-        """Report at once: there is something to say, or to be confirmed."""
+        """Make the next heartbeat due now."""
         self._beat_at = now
 
     def has_new_grant(self, me: NodeId) -> bool:
-        """Whether the view has a grant for this node that it has not reported for yet; once."""
+        """Whether the view has a new grant for this node. It is true once per grant."""
         if self.view is self._checked_view:
             return False
         self._checked_view = self.view
@@ -129,7 +129,7 @@ class LeaderClient:
         return True
 
     def is_led(self, members: int, now: float) -> bool:
-        """Whether the leader has answered lately."""
+        """Whether the leader has replied recently."""
         patience_s = max(self._timing.lease_s, 3 * idle_heartbeat_s(self._timing, members))
         return self.leader is not None and now - self.last_answer_at < patience_s
 
@@ -148,7 +148,7 @@ class LeaderClient:
         return due
 
     def is_due(self, *, members: int, now: float) -> bool:
-        """Whether to report now; notices when the leader does not answer."""
+        """Whether to send a heartbeat now. A leader that does not reply is forgotten."""
         waited = self._unanswered_since
         if waited is not None and now >= waited + self._timing.answer_s and self.leader is not None:
             self.set_leader(None, now)
@@ -166,7 +166,7 @@ class LeaderClient:
         return True
 
     def heartbeat(self, me: Voter, *, leaving: bool, now: float) -> Heartbeat:
-        """The next report; to the leader of another cluster, the question whether it leads."""
+        """Build the next heartbeat. It also tests whether another cluster's leader has a quorum."""
         self._sequence += 1
         self._held = dict(self.held(now))
         self._sent = {n: at for n, at in self._sent.items() if at >= now - self._timing.lease_s}

@@ -1,5 +1,4 @@
-"""The log in memory: entries after a snapshot, the state that they amount to, and how far each
-follower has them."""
+"""The log in memory, its state machine, and the replication progress of each follower."""
 
 from __future__ import annotations
 
@@ -32,10 +31,10 @@ from eagle_node.cluster.raft.messages import (
 
 
 class Persist(Struct, frozen=True, kw_only=True):
-    """What has changed and must be on disk, in one transaction, before anything that follows."""
+    """Changes that must be written in one transaction, before any later effect."""
 
     identity: Identity | None = None
-    """Who the node is from now on; with it, all else that is stored is forgotten first."""
+    """The node's new identity. If it is set, everything stored is deleted first."""
     term: int = 0
     vote: MemberId | None = None
     keep_below: int | None = None
@@ -66,7 +65,7 @@ class Log:
 
     @property
     def configuration(self) -> Configuration:
-        """The last one in the log, committed or not (Raft, section 6)."""
+        """The last configuration in the log, committed or not (Raft, section 6)."""
         return self._configured[-1][1]
 
     @property
@@ -129,7 +128,7 @@ class Log:
         self._find_configurations()
 
     def install(self, snapshot: Snapshot) -> None:
-        """Take over a snapshot; entries after it stay when it agrees with the log (section 7)."""
+        """Install a snapshot. Later entries stay if it matches the log (section 7)."""
         agrees = self.term_at(snapshot.index) == snapshot.term
         self._entries = list(self.since(snapshot.index + 1)) if agrees else []
         self.snapshot = snapshot
@@ -150,11 +149,11 @@ class Log:
 
 
 MOST_ENTRIES = 64
-"""In one message."""
+"""Per message."""
 
 
 class FollowerProgress(Struct, kw_only=True):
-    """One follower: Raft's nextIndex and matchIndex, and its last sign of life."""
+    """One follower's nextIndex and matchIndex, and the time of its last reply."""
 
     next: int
     match: int = 0
@@ -164,7 +163,7 @@ class FollowerProgress(Struct, kw_only=True):
 
 
 class Followers(Struct, kw_only=True):
-    """From the election of one leader to its end.
+    """The leader's replication state for one term.
 
     Invariants: ``match < next`` for every follower; rounds only grow; there is a `FollowerProgress`
     for each other member of the configuration and for nobody else.
@@ -173,11 +172,11 @@ class Followers(Struct, kw_only=True):
     me: MemberId
     term: int
     start: int
-    """Index of the leader's first entry: what is committed before it says nothing (5.4.2)."""
+    """Index of the leader's first entry. The commit index may be stale until it commits (5.4.2)."""
     contact_at: float
-    """No voter of the majority that elected this leader heard from another one later."""
+    """The last time that a voter of the electing quorum heard from an earlier leader."""
     heard_floor: float
-    """Silence counts from here at the earliest."""
+    """The quorum timeout starts no earlier than this."""
     beat_at: float = 0.0
     """When the next heartbeat is due."""
     round: int = 0
@@ -194,7 +193,7 @@ class Followers(Struct, kw_only=True):
             self.progress[member] = FollowerProgress(next=last_index + 1, heard_at=now)
 
     def message_for(self, member: MemberId, log: Log, commit: int) -> Append | InstallSnapshot:
-        """What a follower lacks; a heartbeat when it lacks nothing."""
+        """The entries or the snapshot that a follower needs; a heartbeat if it is up to date."""
         previous = self.progress[member].next - 1
         previous_term = log.term_at(previous)
         if previous_term is None:
@@ -209,7 +208,7 @@ class Followers(Struct, kw_only=True):
         )
 
     def take_reply(self, sender: MemberId, reply: AppendReply, log: Log, now: float) -> bool:
-        """Note the answer of this term; whether the follower lacks more."""
+        """Record a reply of this term; returns whether the follower needs more entries."""
         progress = self.progress[sender]
         progress.heard_at = now
         progress.round = max(progress.round, min(reply.round, self.round))
@@ -239,7 +238,7 @@ class Followers(Struct, kw_only=True):
         return rounds[configuration.quorum() - 1] if rounds else 0
 
     def majority_heard_at(self, configuration: Configuration, now: float) -> float:
-        """Since when no majority has been heard."""
+        """The last time at which a quorum had replied."""
         times = sorted(self._heard_at(voter.member, now) for voter in configuration.voters)
         latest = times[-configuration.quorum()] if times else now
         return max(latest, self.heard_floor)
@@ -264,12 +263,11 @@ class Followers(Struct, kw_only=True):
 
 MAX_SETTINGS = 256
 MAX_SETTINGS_BYTES = 256 << 10
-"""Of all settings as they are sent. The state must fit into one message (`messages.MAX_FRAME`);
-what would make it larger is not set."""
+"""Encoded size of all settings. The state must fit into one message (`messages.MAX_FRAME`)."""
 
 
 def applied(state: ClusterState, command: Command) -> ClusterState:
-    """The state after ``command``: the same on every node, whatever the time."""
+    """The state after ``command``. It is deterministic."""
     match command:
         case Noop() | ChangeVoters():
             return state

@@ -1,7 +1,7 @@
-"""What nodes store and send: all of it as typed structs, in MessagePack.
+"""The structs that nodes store and send, encoded as MessagePack.
 
-The bounds of each value are in its type: what has been parsed is valid. A frame is 4 bytes of
-length (big-endian) and a message.
+The types contain the bounds, so a parsed value is valid. A frame is a 4-byte big-endian length and
+a message.
 """
 
 from __future__ import annotations
@@ -22,29 +22,29 @@ Count = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
 Seconds = Annotated[float, Meta(ge=0, le=1e9)]
 Text = Annotated[str, Meta(max_length=MAX_TEXT)]
 MemberId = NewType("MemberId", str)
-"""A node's id, a dash and 8 hex digits drawn with each new log.
+"""A node id, a dash, and 8 random hex digits that change with each new log.
 
-A node that lost its log must not vote as the one that had it: it may have promised something.
+A node that lost its log must not vote under its old id, because it may have voted already.
 """
 NodeName = Annotated[NodeId, Meta(pattern=r"^[0-9a-f]{1,32}\Z")]
 MemberName = Annotated[MemberId, Meta(pattern=r"^[0-9a-f]{1,32}-[0-9a-f]{0,8}\Z")]
 
 
 class Record(msgspec.Struct, frozen=True, array_like=True):
-    """A list of its fields. New fields come last, with a default: older nodes ignore them."""
+    """Encoded as an array. New fields come last, with a default; older nodes ignore them."""
 
 
 class Tagged(Record, frozen=True, tag=True):
-    """One of several kinds, with its name first."""
+    """A variant of a union. Its class name is encoded first."""
 
 
 def node_of(member: MemberId) -> NodeId:
-    """Whose log it is."""
+    """The node id in a member id."""
     return NodeId(member.rpartition("-")[0])
 
 
 class Voter(Record, frozen=True):
-    """A log, and where its node listens."""
+    """A raft member and its address."""
 
     member: MemberName
     host: Text
@@ -57,7 +57,7 @@ class Voter(Record, frozen=True):
 
 
 class Configuration(Record, frozen=True):
-    """Whose word counts, and who is being brought up to date (Raft, section 6; thesis, 4.2.1)."""
+    """The voters and the learners (Raft, section 6; thesis, 4.2.1)."""
 
     voters: tuple[Voter, ...] = ()
     learners: tuple[Voter, ...] = ()
@@ -73,7 +73,7 @@ class Configuration(Record, frozen=True):
         return (*self.voters, *self.learners)
 
     def has(self, member: MemberId) -> bool:
-        """Whether a log votes, or learns."""
+        """Whether ``member`` is a voter or a learner."""
         return any(each.member == member for each in self.everyone)
 
     def quorum(self) -> int:
@@ -90,7 +90,7 @@ class Noop(Tagged, frozen=True):
 
 
 class ChangeVoters(Tagged, frozen=True):
-    """Another configuration, in force once it is in a log (Raft, section 6)."""
+    """A new configuration. It takes effect as soon as it is in the log (Raft, section 6)."""
 
     configuration: Configuration
 
@@ -129,7 +129,7 @@ class Entry(Record, frozen=True):
 
 
 class LeaseRecord(Record, frozen=True):
-    """Who holds a lease; ``epoch`` grows with each grant and fences former holders off."""
+    """The holder of a lease. ``epoch`` is a fencing token that grows with each grant."""
 
     name: Text
     holder: NodeName | None
@@ -144,17 +144,17 @@ class ClusterSetting(Record, frozen=True):
 
 
 class ClusterState(Record, frozen=True):
-    """What the log amounts to."""
+    """The state of the replicated state machine."""
 
     leases: tuple[LeaseRecord, ...] = ()
     """By name, each name once."""
     settings: tuple[ClusterSetting, ...] = ()
     """By key, each key once."""
     epoch: Count = 0
-    """The highest that any lease has had."""
+    """The highest epoch of any lease so far."""
 
     def lease(self, name: str) -> LeaseRecord:
-        """The record of a lease; of one that nobody has had yet, an empty one."""
+        """The record of a lease; an empty record if it was never granted."""
         empty = LeaseRecord(name=name, holder=None, epoch=0)
         return next((each for each in self.leases if each.name == name), empty)
 
@@ -173,7 +173,7 @@ class Snapshot(Record, frozen=True):
 
 
 class PersistentState(Record, frozen=True):
-    """What a member must not forget (Raft, figure 2: persistent state), and its snapshot."""
+    """A member's persistent state (Raft, figure 2) and its snapshot."""
 
     term: Count = 0
     vote: MemberName | None = None
@@ -182,21 +182,20 @@ class PersistentState(Record, frozen=True):
 
 
 class ClusterId(Record, frozen=True):
-    """Which cluster, and which of two goes on when they meet.
+    """Identifies a cluster, and decides which of two clusters survives a merge.
 
-    The one with more history; of equals the older one. ``created_ms`` is a wall clock's word, so it
-    may be wrong: then the other one goes on, and nothing else happens.
+    The higher rank wins, then the older cluster. ``created_ms`` is wall-clock time. A wrong clock
+    only changes the winner.
     """
 
     cluster: Text
-    """32 hex digits, drawn when the cluster started."""
+    """32 random hex digits."""
     created_ms: Count
     rank: Count = 0
-    """Bit length of the number of entries that the cluster has committed: it only grows, and
-    seldom."""
+    """The bit length of the commit index. It only grows, and changes rarely."""
 
     def outranks(self, other: ClusterId) -> bool:
-        """Whether the other one's nodes should come here; never both ways, never for itself."""
+        """Whether this cluster survives a merge with ``other``. This is a strict order."""
         if self.cluster == other.cluster:
             return False
         mine = (-self.rank, self.created_ms, self.cluster)
@@ -204,11 +203,11 @@ class ClusterId(Record, frozen=True):
 
 
 class Identity(Record, frozen=True):
-    """Under what name a node takes part in which cluster."""
+    """A node's member id and its cluster."""
 
     member: MemberName
     cluster_id: ClusterId | None = None
-    """None: in no cluster's log."""
+    """None if the node has no log."""
 
 
 class RequestVote(Tagged, frozen=True):
@@ -218,9 +217,9 @@ class RequestVote(Tagged, frozen=True):
     last_index: Count
     last_term: Count
     pre: bool = False
-    """Only asks whether a vote in ``term`` would be given (thesis, 9.6)."""
+    """A pre-vote: it only asks whether a vote in ``term`` would be granted (thesis, 9.6)."""
     transfer: bool = False
-    """The leader wants it so: voters need not wait for its silence (thesis, 3.10)."""
+    """A leadership transfer: voters need not wait for the election timeout (thesis, 3.10)."""
 
 
 class VoteReply(Tagged, frozen=True):
@@ -230,8 +229,8 @@ class VoteReply(Tagged, frozen=True):
     granted: bool
     pre: bool
     silence_s: Seconds
-    """Seconds since the voter last heard from a leader, or started: bounds what a leader that the
-    voter followed may have promised."""
+    """Seconds since the voter last heard from a leader, or started. It bounds that leader's
+    leases."""
 
 
 class Append(Tagged, frozen=True):
@@ -252,11 +251,11 @@ class AppendReply(Tagged, frozen=True):
     term: Count
     success: bool
     match: Count
-    """Up to where the logs agree, after success."""
+    """On success, the last index at which the logs match."""
     conflict_index: Count
-    """After a failure: first index of the term in the way, or the one after the log (5.3)."""
+    """On failure, the first index of the conflicting term, or the index after the log (5.3)."""
     conflict_term: Count
-    """The term in the way; 0 when the log is too short."""
+    """The conflicting term; 0 if the log is too short."""
     round: Count
 
 
@@ -269,7 +268,7 @@ class InstallSnapshot(Tagged, frozen=True):
 
 
 class TimeoutNow(Tagged, frozen=True):
-    """The leader asks its successor to stand for election at once (thesis, 3.10)."""
+    """The leader asks its successor to start an election at once (thesis, 3.10)."""
 
     term: Count
 
@@ -278,7 +277,7 @@ RaftMessage = RequestVote | VoteReply | Append | AppendReply | InstallSnapshot |
 
 
 class Envelope(Tagged, frozen=True):
-    """A raft message between two logs of one cluster."""
+    """A raft message between two members of one cluster."""
 
     cluster_id: ClusterId
     sender: MemberName
@@ -308,24 +307,24 @@ class LeaseEpoch(Record, frozen=True):
 
 
 class Heartbeat(Tagged, frozen=True):
-    """A node reports to the leader, and so renews its leases."""
+    """A node's periodic message to the leader. It renews the node's leases."""
 
     cluster_id: ClusterId | None
     """The cluster that it follows; the leader of another one answers without leases."""
     me: Voter
     session: Count
-    """Drawn at each start: answers to a former process are not taken."""
+    """Random for each process, so that replies to an earlier process are ignored."""
     sequence: Count
     version: Count
-    """Of the view that it has."""
+    """The version of the sender's view."""
     leaving: bool
     """It is about to stop, and holds no lease any more."""
 
 
 class HeartbeatReply(Tagged, frozen=True):
-    """The leases that the node holds, from the moment when it sent the heartbeat.
+    """The node's leases. They count from the time when it sent the heartbeat.
 
-    The leader sends it once a majority has confirmed, after the heartbeat had come, that it leads.
+    The leader replies after a quorum has confirmed its leadership since the heartbeat arrived.
     """
 
     session: Count
@@ -333,7 +332,7 @@ class HeartbeatReply(Tagged, frozen=True):
     leases: tuple[LeaseEpoch, ...]
     lease_s: Seconds
     view: ClusterView | None
-    """None when the node has it."""
+    """None if the node's view is current."""
 
 
 class Greeting(Tagged, frozen=True):
@@ -344,7 +343,7 @@ class Greeting(Tagged, frozen=True):
 
 
 class NotLeader(Tagged, frozen=True):
-    """Whom to ask: the answer of who does not lead, and to a `Greeting`."""
+    """A redirect to the leader. It is also the reply to a `LeaderProbe`."""
 
     cluster_id: ClusterId | None
     leader: Voter | None
@@ -353,11 +352,11 @@ class NotLeader(Tagged, frozen=True):
 
 
 class Request(Tagged, frozen=True):
-    """Asks the leader to set a setting, or to tell the state, in one linearizable step."""
+    """A linearizable write of a setting, or read of the state."""
 
     number: Count
     key: Text
-    """Empty: only read."""
+    """Empty for a read."""
     value: Text
 
 
@@ -381,7 +380,7 @@ class Hello(Record, frozen=True):
 
     protocol: Count
     name: Text
-    """Of the cluster, as configured."""
+    """The configured cluster name."""
     node: NodeName
 
 
@@ -401,7 +400,7 @@ def frame(message: Message | Hello) -> bytes:
 
 
 def frame_length(header: bytes) -> int:
-    """The length of the body that follows; `Malformed` when it is none."""
+    """The length of the body that follows; raises `Malformed` if it is out of range."""
     length = int.from_bytes(header)
     if len(header) != HEADER or not 0 < length <= MAX_FRAME:
         raise Malformed(f"a frame of {length} bytes")
@@ -414,7 +413,7 @@ def parse_message(body: bytes) -> Message:
 
 
 def render(value: Record) -> bytes:
-    """What `parse` reads."""
+    """Encode a struct for `parse`."""
     return msgspec.msgpack.encode(value)
 
 

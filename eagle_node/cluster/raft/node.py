@@ -1,29 +1,26 @@
 """One node, without I/O: its log if it has one, its leases, and which cluster it belongs to.
 
-``handle(event, now)`` is the only door to the state; its effects are to be carried out in order. If
-a `Persist` fails, the later effects must not be carried out, and the node must be made anew from
-the disk.
+Only ``handle(event, now)`` changes the state. The caller performs its effects in order. If a
+`Persist` fails, the caller drops the later effects and restores the node from disk.
 
-A node follows a cluster by its `LeaderClient`; with a `Replica` it takes part in its log, too.
-Nodes that start in parts of a network that do not see each other found several clusters. Four rules
-make one of them again:
+A node follows a cluster with its `LeaderClient`. A voter or learner also has a `Replica`. Nodes
+that start in different partitions create several clusters. Four rules merge them:
 
-1. *Found.* A node that has heard of no cluster for ``founding_delay_s`` founds one, if it has the
-   lowest id of the live members. The others wait three times as long.
-2. *Greet.* A leader greets every live member that does not report to it (`Greeting`). Who is in
-   another cluster answers with that.
-3. *Move.* A node that hears of a cluster that outranks its own reports to the leader there. Once
-   that leader has answered, which takes the word of its majority, the node drops its leases and its
-   log and follows. Leaders do the same. A node without a log goes to any cluster once its own has
-   had no leader for four election timeouts.
-4. *Forget.* A node whose cluster has had no leader for ``forget_s`` forgets it. It keeps the
-   settings for the cluster that it may found next.
+1. *Bootstrap.* A node that has heard of no cluster for ``bootstrap_delay_s`` creates one, if it has
+   the lowest id of the live members. The others wait three times as long.
+2. *Probe.* A leader sends a `LeaderProbe` to the live members that send it no heartbeats. They
+   reply with their cluster.
+3. *Move.* A node that hears of a cluster that outranks its own sends that leader a heartbeat. The
+   reply proves a quorum. The node then drops its leases and its log, and follows. Leaders do the
+   same. A node without a log moves to any cluster after four election timeouts without a leader.
+4. *Forget.* A node forgets a cluster that has had no leader for ``forget_s``. It keeps the settings
+   for the cluster that it may create next.
 
-Within a cluster a node that moves is a voter that has crashed for good: it comes back under a new
-member id only, so it never votes twice.
+For its old cluster, a voter that moves has crashed permanently. It can return only under a new
+member id, so it never votes twice.
 
-Two leaders never move to each other. A leader answers nobody after its move, so each would have
-compared its own rank with an older one of the other; ranks only grow, and their order is total.
+Two leaders never move to each other. A leader sends no reply after its move, so each would have
+compared its own rank with an older rank of the other. Ranks only grow, and their order is total.
 """
 
 from __future__ import annotations
@@ -79,12 +76,12 @@ from eagle_node.common.net import Address
 from eagle_node.common.values import BoundedDict, NodeId
 
 _LEADERLESS = 4
-"""Longest election timeouts without a leader after which a node without a log goes elsewhere."""
+"""After this many election timeouts without a leader, a node without a log joins any cluster."""
 _LATER = 3
-"""Times ``founding_delay_s``: how long others wait for the node with the lowest id."""
+"""Nodes without the lowest id wait this many times ``bootstrap_delay_s``."""
 _MOST_ASKED = 64
 ANSWER_S = 4.0
-"""How long the leader's answer to a request is awaited."""
+"""Timeout of a request to the leader."""
 
 
 class _Sent(Struct, frozen=True, kw_only=True):
@@ -96,8 +93,10 @@ class _Sent(Struct, frozen=True, kw_only=True):
 
 
 class RaftNode:
-    """Invariants: there is a ``replica`` exactly while ``identity.cluster_id`` is set, of that
-    cluster; who has one follows that cluster.
+    """The state machine of one node.
+
+    Invariants: ``replica`` exists exactly while ``identity.cluster_id`` is set. The replica and the
+    client then belong to that cluster.
     """
 
     def __init__(
@@ -117,7 +116,7 @@ class RaftNode:
         self.replica: Replica | None = None
         self._address = address
         self._created_ms = created_ms
-        """What the wall clock says; see `ClusterId`."""
+        """Wall-clock time; see `ClusterId`."""
         self._timing = timing
         self._wanted = wanted
         self._rng = rng
@@ -125,12 +124,12 @@ class RaftNode:
         self._outbox = Outbox(self.node_id)
         self._sent: dict[int, _Sent] = {}
         self._settings = durable.snapshot.state.settings
-        """Of the last cluster that was forgotten: the next one begins with them."""
+        """The settings of the last forgotten cluster. A new cluster starts with them."""
         self._asked_at: BoundedDict[NodeId, float] = BoundedDict(_MOST_ASKED)
         """When the leaders of other clusters were asked whether they lead."""
         self._looks_since = now
         self._heard_at = now
-        """When somebody last told of a cluster, or this node began to look for one."""
+        """When this node last heard of a cluster, or began to look for one."""
         self._ticked_at = self._runs_since = now
         self.due = now
         """When the node needs the next `Ticked`. Each event may change it."""
@@ -139,7 +138,7 @@ class RaftNode:
             self._follow_log(identity.cluster_id, durable, now)
             self._client.follow(identity.cluster_id, None, now)
 
-    # What others may look at
+    # Queries
 
     @property
     def me(self) -> Voter:
@@ -156,22 +155,22 @@ class RaftNode:
 
     @property
     def raft(self) -> Raft | None:
-        """This node's log, if it has one, and what it knows of the others'."""
+        """This node's raft member; None if it has no log."""
         return self.replica.raft if self.replica is not None else None
 
     @property
     def state(self) -> ClusterState:
-        """What this node's log amounts to."""
+        """The state after the committed entries of this node's log."""
         return self.raft.state if self.raft is not None else ClusterState()
 
     @property
     def view(self) -> ClusterView | None:
-        """The cluster as its leader last told it."""
+        """The last view from the leader."""
         return self._client.view
 
     @property
     def leader(self) -> Voter | None:
-        """Who leads, as far as this node knows."""
+        """The leader, if this node knows it."""
         return self._client.leader
 
     @property
@@ -257,10 +256,10 @@ class RaftNode:
             self._forget(now)
 
     def _report(self, now: float) -> None:
-        """Send the leader a heartbeat when it is time; look for a leader otherwise."""
+        """Send a heartbeat if one is due: to the leader, or else to a random member."""
         client = self._client
         if self.replica is not None and (leader := self.replica.leader) is not None:
-            # A voter knows from its log's leader whom to report to.
+            # A voter learns the leader from raft.
             client.set_leader(leader, now)
         if client.has_new_grant(self.node_id):
             client.send_soon(now)
@@ -302,9 +301,9 @@ class RaftNode:
         self._outbox.send(leader, request)
 
     def _give_up(self, now: float, lost: NodeId | None = None) -> None:
-        """Answer requests that are overdue, and those that a lost node will not answer.
+        """Fail the requests that have timed out or were sent to the ``lost`` node.
 
-        A read may simply be asked for again.
+        The caller may retry a read.
         """
         for number, sent in list(self._sent.items()):
             if now >= sent.until or sent.leader == lost:
@@ -358,7 +357,7 @@ class RaftNode:
             and isinstance(envelope.body, Append | InstallSnapshot)
             and self._follows(envelope.cluster_id)
         ):
-            # A leader brings a log; it is taken by who has none and follows that cluster.
+            # The leader has made this node a learner.
             self._outbox.note(f"joined cluster {envelope.cluster_id.cluster[:8]} as a voter")
             self._begin(replace(self.identity, cluster_id=envelope.cluster_id), Snapshot(), now)
         mine = self.identity.cluster_id
@@ -366,13 +365,13 @@ class RaftNode:
             self.replica.raft.receive(envelope.sender, envelope.body, now)
 
     def _whom_to_ask(self, now: float) -> NotLeader:
-        """Whom to ask instead of this node, or that it leads."""
+        """A redirect to the leader, which may be this node."""
         ready = self.replica is not None and self.replica.is_ready_leader
         leader = self.me if ready else self._live_leader(now)
         return NotLeader(cluster_id=self.cluster_id, leader=leader, me=self.me)
 
     def _saw_view(self, view: ClusterView, now: float) -> bool:
-        """Take in what the leader tells; whether it is of the cluster that is followed."""
+        """Handle a view; returns whether it belongs to the cluster that this node follows."""
         if not self._follows(view.cluster_id):
             return False
         self._client.saw_view(view, now)
@@ -382,10 +381,10 @@ class RaftNode:
         return True
 
     def _is_removed(self, view: ClusterView) -> bool:
-        """Whether the cluster has taken this node's log out of its configuration.
+        """Whether the cluster has removed this node from its configuration.
 
-        Such a log is of no use, and its name must not vote again. A view that is older than the
-        log's own configuration says nothing about it.
+        Its member id must not vote again. A view that is older than the log's configuration does
+        not count.
         """
         assert self.replica is not None
         log, me = self.replica.raft.log, self.identity.member
@@ -393,7 +392,7 @@ class RaftNode:
         return log.configuration.has(me) and view.version > log.configured_at and not theirs.has(me)
 
     def _redirected(self, redirect: NotLeader, now: float) -> None:
-        """Another node says whom to ask."""
+        """Handle a redirect."""
         cluster_id, leader = redirect.cluster_id, redirect.leader
         if cluster_id is None:
             return
@@ -405,13 +404,12 @@ class RaftNode:
         elif self._client.leader is None and leader != self.me:
             self._client.set_leader(leader, now)
 
-    # Which cluster
+    # Creating and merging clusters
 
     def _heard_of(self, theirs: ClusterId, leader: Voter, now: float) -> None:
-        """There is said to be another cluster: ask its leader, if this node would go there.
+        """Send a heartbeat to another cluster's leader, if this node would move there.
 
-        Each at most once in ``answer_s``: of nodes that have lost their leader, each may name
-        another one.
+        Each leader gets at most one per ``reply_timeout_s``, because redirects can form a loop.
         """
         self._heard_at = now
         node = node_of(leader.member)
@@ -422,7 +420,7 @@ class RaftNode:
             self._outbox.send(node, question)
 
     def _move(self, view: ClusterView, now: float) -> None:
-        """The leader of another cluster has answered: a majority follows it."""
+        """Move to another cluster. Its leader has replied, so it has a quorum."""
         if not self._would_move(view.cluster_id, now):
             return
         if self._client.following is not None:
@@ -444,7 +442,7 @@ class RaftNode:
         if mine.cluster == theirs.cluster:
             return False
         if self.replica is not None:
-            # After a restart nobody knows how much of the log is committed: all of it counts.
+            # The commit index is unknown after a restart, so the whole log counts.
             rank = self.replica.raft.log.last_index.bit_length()
             mine = replace(mine, rank=max(mine.rank, rank))
         patience_s = _LEADERLESS * self._timing.election_max_s
@@ -486,21 +484,21 @@ class RaftNode:
         return self.state.settings if self.replica is not None else self._settings
 
     def _leaderless_s(self, now: float) -> float:
-        """Since when no leader has answered, of the time in which this process ran."""
+        """Seconds without a reply from a leader, since this process last stalled."""
         timing = self._timing
         # In a large cluster the heartbeat interval itself is longer than the timeouts.
         extra_s = idle_heartbeat_s(timing, len(self._outbox.members)) - timing.idle_heartbeat_s
         return now - max(self._client.last_answer_at + extra_s, self._runs_since)
 
     def _live_leader(self, now: float) -> Voter | None:
-        """The leader, if it has answered lately."""
+        """The leader, if it has replied recently."""
         is_led = self._client.is_led(len(self._outbox.members), now)
         return self._client.leader if is_led else None
 
-    # Its log
+    # The log
 
     def _drop_useless_log(self, now: float) -> None:
-        """The log of a node that is in no configuration, and that no leader writes to."""
+        """Drop the log if this node is not in the configuration and no leader replicates to it."""
         if self.replica is None or self.replica.raft.configuration.has(self.identity.member):
             return
         silence_s = now - self.replica.raft.contact_at
@@ -516,7 +514,7 @@ class RaftNode:
             self._begin(Identity(member=self._new_member()), Snapshot(), now)
 
     def _begin(self, identity: Identity, snapshot: Snapshot, now: float) -> None:
-        """Leave the log, if there is one, and take part in another, if one is named."""
+        """Drop the current log. Start a new one if ``identity`` has a cluster."""
         if self.replica is not None:
             self.replica.end()
             self.replica = None

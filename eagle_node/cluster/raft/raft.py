@@ -1,6 +1,6 @@
 """One member of a raft cluster (Ongaro and Ousterhout, 2014; "thesis": Ongaro, 2014). No I/O.
 
-A member is told what happens, then asked what is `ready` to be done.
+The caller passes events in, then gets the resulting work from `ready`.
 
 Beyond the paper: pre-vote and no votes while a leader is heard (thesis, 9.6 and 4.2.3), a leader
 without a majority resigns (6.2), learners (4.2.1), leadership transfer (3.10), read index (6.4),
@@ -38,27 +38,27 @@ from eagle_node.cluster.raft.messages import (
 
 
 class Ready(Struct, frozen=True, kw_only=True):
-    """What follows from all that a member was told, to be carried out in this order."""
+    """The work that the caller must do, in the order of the fields."""
 
     persist: Persist | None
     messages: Sequence[tuple[MemberId, RaftMessage]]
-    """For other members; they may get lost."""
+    """Messages to other members. They may get lost."""
     applied: Sequence[tuple[Entry, ClusterState]]
     """Committed entries, each once and in order, and the state after each."""
 
 
 COMPACT_AFTER = 256
-"""Applied entries beyond the snapshot; with a state this small, a snapshot costs less than them."""
+"""The log is compacted after this many applied entries. A snapshot is smaller than they are."""
 _STALLED_TICKS = 4
-"""A gap of so many ticks is this process's own stall, which says nothing about others."""
+"""A gap of this many ticks means that this process stalled, not that others are silent."""
 _AFTER_LOSS_S = 0.3
-"""Voters that saw the leader's connection close stand for election spread over this time."""
+"""When the leader's connection closes, voters start an election at random within this time."""
 MAX_AHEAD = 1 << 32
 """Terms or entries that a member may have missed: one a second for a hundred years."""
 
 
 class RaftRole(enum.Enum):
-    """Of a member (Raft, figure 4)."""
+    """The state of a member (Raft, figure 4)."""
 
     FOLLOWER = enum.auto()
     PRE_CANDIDATE = enum.auto()
@@ -67,8 +67,10 @@ class RaftRole(enum.Enum):
 
 
 class Raft:
-    """Invariants: ``term`` and ``commit`` only grow; ``log`` is there exactly while LEADER;
-    ``snapshot.index <= commit <= last_index``; no message leaves before what it tells is durable.
+    """Elections and log replication.
+
+    Invariants: ``term`` and ``commit`` only grow. ``leadership`` exists exactly in the role LEADER.
+    ``snapshot.index <= commit <= last_index``. State is durable before a message reports it.
     """
 
     def __init__(
@@ -86,9 +88,10 @@ class Raft:
         self._timing = timing
         self._rng = rng
         self.contact_at = now
-        """Until when a leader may have had this member's word; a former process forgot when."""
+        """The last contact with a leader. After a restart it is unknown, so it is the start
+        time."""
         self._loyal_until = now
-        """No votes against a leader that was heard so recently."""
+        """Until then this member grants no vote, because it has heard from a leader."""
         self._ran_at = now
         self._deadline = now + self._patience_s()
         if self.log.configuration.voting == {me}:
@@ -103,12 +106,14 @@ class Raft:
 
     @property
     def configuration(self) -> Configuration:
-        """The one in force."""
+        """The current configuration."""
         return self.log.configuration
 
     def ready(self, now: float) -> Ready:
-        """What is to be done now. If ``persist`` fails, the rest must not be carried out, and the
-        member must be made anew from the disk."""
+        """Return the pending work.
+
+        If ``persist`` fails, the caller drops the rest and restores the member from disk.
+        """
         self._lead_on(now)
         if self.commit - self.log.snapshot.index > COMPACT_AFTER:
             self.compact()
@@ -117,7 +122,7 @@ class Raft:
         return ready
 
     def compact(self) -> None:
-        """Keep the state in place of all applied entries."""
+        """Replace all applied entries with a snapshot."""
         self.log.compact(self.commit, self.state)
         self._unsaved_snapshot = True
 
@@ -184,11 +189,11 @@ class Raft:
     # Elections
 
     def _stand(self, now: float, *, pre: bool, transfer: bool = False) -> None:
-        """Become a candidate (5.2), after a majority has said that it would vote so."""
+        """Start a pre-vote or an election (5.2)."""
         self.leader = None
         self._votes = {self.me}
         self._voters_contact_at = self.contact_at
-        # Nobody leads: after a split vote there is no reason to wait for as long again.
+        # There is no leader, so the retry after a split vote can come sooner.
         self._deadline = now + self._timing.election_min_s * self._rng.uniform(0.6, 1.0)
         self.role = RaftRole.PRE_CANDIDATE if pre else RaftRole.CANDIDATE
         if not pre:
@@ -262,7 +267,7 @@ class Raft:
     def _answer_vote(
         self, sender: MemberId, request: RequestVote, *, granted: bool, now: float
     ) -> None:
-        """A promise is of the term that was asked for, which may be well above this member's."""
+        """Reply to `RequestVote`. A granted pre-vote carries the requested term."""
         term = request.term if request.pre and granted else self.term
         silence_s = max(0.0, now - self.contact_at)
         self._send(
@@ -285,7 +290,7 @@ class Raft:
     # Messages
 
     def receive(self, sender: MemberId, message: RaftMessage, now: float) -> None:
-        """A message of another member."""
+        """Handle a message from another member."""
         if not self._is_sound(message):
             return
         match message:
@@ -308,10 +313,9 @@ class Raft:
                 assert_never(message)
 
     def _is_sound(self, message: RaftMessage) -> bool:
-        """Whether a member that works can have sent it.
+        """Whether a correct member can have sent the message.
 
-        Terms and indices that come near the largest integer would leave no room for elections and
-        entries; gaps between entries are no log.
+        Terms and indices must stay far below the largest integer, and entries must be consecutive.
         """
         if message.term > self.term + MAX_AHEAD:
             return False
@@ -336,7 +340,7 @@ class Raft:
                 return True
 
     def _heed(self, sender: MemberId, term: int, round_: int, now: float) -> bool:
-        """Whether ``sender`` leads this term; one of an older term is told so."""
+        """Follow ``sender`` if its term is current; returns whether it is."""
         if term < self.term:
             self._reply(sender, round_, success=False)
             return False
@@ -423,9 +427,9 @@ class Raft:
     # Leading
 
     def propose(self, command: Command, now: float) -> int | None:
-        """Add a command to the log; its index, None when it is not taken.
+        """Append a command; returns its index, or None if it is rejected.
 
-        Whether it commits shows later, unless this member stops leading before.
+        A later `ready` reports the commit, unless this member loses leadership first.
         """
         leadership = self.leadership
         if leadership is None or leadership.successor is not None or not self._may(command):
@@ -463,17 +467,17 @@ class Raft:
         self._send(member, leadership.message_for(member, self.log, self.commit))
 
     def read(self) -> int | None:
-        """Ask for a proof that this member leads: the number of a broadcast (thesis, 6.4).
+        """Start a read; returns the number of the broadcast that confirms it (thesis, 6.4).
 
-        Once ``leadership.confirmed_round`` has reached it, nobody else led when this was called.
-        It is the next heartbeat, which all who ask share; the only voter needs none.
+        When ``leadership.confirmed_round`` reaches that number, there was no other leader at this
+        call. All reads share the next heartbeat. A single voter needs none.
         """
         if self.leadership is None:
             return None
         return self.leadership.round + bool(self.leadership.progress)
 
     def transfer(self, target: MemberId, now: float) -> None:
-        """Have another voter lead."""
+        """Transfer leadership to another voter."""
         leadership = self.leadership
         if leadership is None or target not in self.configuration.voting - {self.me}:
             return
@@ -484,7 +488,7 @@ class Raft:
             self._send(target, TimeoutNow(term=self.term))
 
     def _lead_on(self, now: float) -> None:
-        """What follows for a leader from whatever happened: commits, and perhaps its end."""
+        """Advance the leader's commit index, and step down once its own removal is committed."""
         leadership = self.leadership
         if leadership is None:
             return
@@ -494,7 +498,7 @@ class Raft:
         if self.me not in self.configuration.voting and self.commit >= self.log.configured_at:
             self._follow(self.term, None, now)
 
-    # Both
+    # All roles
 
     def _commit_to(self, index: int) -> None:
         if index <= self.commit:

@@ -1,4 +1,4 @@
-"""One node's copy of the log, and what it tells the others while it leads. No I/O."""
+"""One node's copy of the log, and the leader's replies to other nodes. No I/O."""
 
 from __future__ import annotations
 
@@ -36,14 +36,14 @@ from eagle_node.cluster.raft.raft import Raft
 from eagle_node.common.values import NodeId
 
 _MAX_GREETINGS = 64
-"""Per round: each greeting may need a new connection."""
+"""Per round, because each probe may need a new connection."""
 
 
 class Replica:
-    """Invariants: a `Leader` exists exactly while the log leads; nothing is granted or renewed
-    before the term's first entry is applied.
+    """Connects `Raft` with the leases. Calls to ``raft`` take effect with `advance`.
 
-    Whatever is done with ``raft`` takes effect with `settle`.
+    Invariants: a `Leader` exists exactly while this member leads. No lease is granted or renewed
+    before the first entry of the term is applied.
     """
 
     def __init__(
@@ -71,7 +71,7 @@ class Replica:
         self._writes: dict[int, tuple[NodeId, Request]] = {}
         """Requests that are in the log, by index."""
         self._reads: deque[tuple[int, NodeId, Heartbeat | Request]] = deque()
-        """What is answered once a broadcast has proven that this node leads."""
+        """Reads and heartbeats that wait for a quorum to confirm this leader."""
         self._plan_at = now
         self._greet_at = now
 
@@ -82,14 +82,14 @@ class Replica:
 
     @property
     def leader(self) -> Voter | None:
-        """Who leads the log, as far as its configuration tells who that is."""
+        """The leader, if it is known and in the configuration."""
         for voter in (self.me, *self.raft.configuration.everyone):
             if voter.member == self.raft.leader:
                 return voter
         return None
 
     def hand_over(self, now: float) -> None:
-        """Let the other voter lead that has most of the log."""
+        """Transfer leadership to the voter with the longest matching log."""
         if (leadership := self.raft.leadership) is not None:
             heirs = [each for each in leadership.progress if each in self.raft.configuration.voting]
             if heirs:
@@ -97,10 +97,9 @@ class Replica:
                 self.raft.transfer(target, now)
 
     def take(self, sender: NodeId, message: Heartbeat | Request, now: float) -> None:
-        """A node reports or asks, while this one `is_ready_leader`.
+        """Handle a heartbeat or a request. It requires `is_ready_leader`.
 
-        A setting goes through the log; the rest is answered once it is confirmed, after this, that
-        this node leads.
+        A write goes through the log. The rest is answered after a quorum has confirmed this leader.
         """
         assert self.leading is not None
         if isinstance(message, Request) and message.key:
@@ -117,7 +116,7 @@ class Replica:
             self._reads.append((number, sender, message))
 
     def settle(self, now: float) -> None:
-        """Deal with what follows from all that the log was told."""
+        """Process the pending work of ``raft``."""
         ready = self.raft.ready(now)
         if ready.persist is not None:
             self._outbox.add(ready.persist)
@@ -154,7 +153,7 @@ class Replica:
                 self._renew(self.leading, sender, asked, now)
 
     def upkeep(self, now: float) -> None:
-        """What a leader that is ready does on its own, at its heartbeat's pace."""
+        """Plan leases and voters and probe members, once per heartbeat of the leader."""
         leading, leadership, members = self.leading, self.raft.leadership, self._outbox.members
         if leading is None or leadership is None or now < self._plan_at:
             return
@@ -178,7 +177,7 @@ class Replica:
                 self._outbox.send(each.node_id, greeting)
 
     def end(self) -> None:
-        """Stop leading: nobody will hear from here what became of the requests."""
+        """Stop leading, and fail the pending requests."""
         self.leading, self.is_ready_leader = None, False
         for sender, request in self._writes.values():
             self._respond(sender, request, "unknown")
@@ -212,7 +211,7 @@ class Replica:
         )
 
     def _publish(self, nodes: Iterable[NodeId]) -> None:
-        """Tell nodes, and this one, of a change; of another leader, to whom they are to report."""
+        """Send the current view to ``nodes`` and to this node."""
         view = self._view()
         for node in dict.fromkeys([*nodes, node_of(self.me.member)]):
             self._outbox.send(node, view)
@@ -229,7 +228,7 @@ class Replica:
         self._outbox.send(sender, Response(number=request.number, status=status, view=view))
 
     def _renew(self, leading: Leader, sender: NodeId, heartbeat: Heartbeat, now: float) -> None:
-        """Tell a node that reported what it holds, and the view if it has an older one."""
+        """Reply to a heartbeat with the node's leases, and with the view if it has an older one."""
         follows = self._follows(heartbeat)
         holds = follows and not heartbeat.leaving
         reply = HeartbeatReply(

@@ -1,4 +1,4 @@
-"""Raft on real time, a real network and a real disk."""
+"""The I/O around `RaftNode`: timers, connections and storage."""
 
 from __future__ import annotations
 
@@ -58,18 +58,19 @@ from eagle_node.security.certificates import NodeIdentity
 log = logging.getLogger(__name__)
 
 _ROOM_CHECK_S = 1.0
-"""Between looks whether a full disk has room again."""
+"""Interval of the checks whether the disk can be written again."""
 _FAILURES_WITHIN_S = 60.0
 _MAX_FAILURES = 5
-"""Within that time, until the log is held to be the cause."""
+"""After this many failures within that time, the log counts as damaged."""
 _ANSWER_S = 10.0
 _RETRY_S = 0.1
 
 
 class Consensus(LeaseStore):
-    """Leases and settings in our own raft.
+    """Leases and settings in the built-in raft.
 
-    ``members`` is asked often, and tells of this node as well. ``listener`` is closed at the end.
+    ``members`` includes this node. It is called for each event, and must return the same object
+    until the members change. ``listener`` is closed on exit.
     """
 
     def __init__(
@@ -111,15 +112,15 @@ class Consensus(LeaseStore):
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due = 0.0
         self._observed: object = None
-        """What the last `LeaseStatus` was made from."""
+        """The inputs of the last `LeaseStatus`."""
         self._asked: dict[int, asyncio.Future[Response]] = {}
         self._numbers = itertools.count(self._rng.getrandbits(40))
-        """Begins anywhere: answers to a former process's requests find nothing here."""
+        """The start is random, so that responses to an earlier process match no request."""
         self._known: tuple[Candidate, ...] = ()
         self._tasks = TaskSet()
         self._stack = AsyncExitStack()
         self._failures: list[float] = []
-        """When errors of the program have stopped it lately."""
+        """The times of recent unexpected exceptions."""
 
     async def __aenter__(self) -> Self:
         async with AsyncExitStack() as stack:
@@ -133,7 +134,7 @@ class Consensus(LeaseStore):
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        """Give up leases and lead, tell so, and stop."""
+        """Release the leases, transfer leadership, and stop."""
         try:
             if self._node is not None:
                 self._put(StopAsked())
@@ -151,7 +152,7 @@ class Consensus(LeaseStore):
         remedy = "start a majority of its voters, and let the raft port through between them"
         return warning("cluster", text, remedy)
 
-    # What can be asked for
+    # Requests
 
     async def _set(self, key: str, value: str) -> None:
         answer = await self._ask(key, value)
@@ -164,13 +165,13 @@ class Consensus(LeaseStore):
             raise Unavailable(f"no answer from the leader: {key} may be set or not; ask again")
 
     async def current(self) -> ClusterView:
-        """The state as of now: what was set before the call is in it, whoever had set it."""
+        """A linearizable read: the view contains every write that finished before the call."""
         answer = await self._ask("", "")
         if answer.view is None:
             raise Unavailable("no answer from the leader; ask again")
         return answer.view
 
-    # How it runs
+    # Event handling
 
     async def _ask(self, key: str, value: str) -> Response:
         deadline = self._clock() + _ANSWER_S
@@ -280,9 +281,9 @@ class Consensus(LeaseStore):
                 assert_never(effect)
 
     async def _recover(self, error: Exception) -> None:
-        """Stop taking part, and begin anew from the disk once that can be written.
+        """Stop the node, and restore it from disk once the disk can be written.
 
-        What is not on disk has not happened. A log that fails again and again is set aside.
+        State that was not persisted is lost. A log that causes repeated failures is set aside.
         """
         if isinstance(error, NoSpace | Unavailable):
             log.error("%s; this node does not vote, lead or hold leases until then", error)
@@ -351,7 +352,7 @@ class Consensus(LeaseStore):
         )
 
     def _notice(self) -> None:
-        """What is held is that after the last event all of whose effects were carried out."""
+        """Publish the node's state. Call it only after all effects of an event are performed."""
         node = self._node
         self._held = node.held(self._clock()) if node is not None else {}
         epochs = [(each.lease, each.epoch) for each in self._held.values()]

@@ -40,7 +40,7 @@ _CREATE = (
 
 
 FORMAT = 3
-"""Of what the file holds. An older file is begun anew: its node joins as a new one."""
+"""The version of the file format. An older file is emptied, and its node joins as a new member."""
 MIGRATIONS = (_CREATE,) * FORMAT
 
 
@@ -52,18 +52,18 @@ class TermAndVote(Record, frozen=True):
 
 
 class Stored(Struct, frozen=True, kw_only=True):
-    """What the disk remembers of this node."""
+    """The stored state of this node."""
 
     identity: Identity
     durable: PersistentState
 
 
 class RaftStorage:
-    """The file of one node; None as a path keeps it in memory, for tests.
+    """The raft database of one node. Without a path it is in memory, for tests.
 
-    A file that is damaged, or another node's, is set aside under another name, which is said: its
-    node takes part anew, under a new member id, as it cannot know what it had promised. A file of a
-    newer version is refused with `StartError`.
+    A damaged file, or another node's file, is renamed with a warning. The node then joins under a
+    new member id, because its earlier votes are unknown. A file of a newer version raises
+    `StartError`.
     """
 
     def __init__(self, path: Path | None, node_id: NodeId) -> None:
@@ -87,7 +87,7 @@ class RaftStorage:
             await self._database.__aexit__()
 
     async def reopen(self, *, aside: str = "") -> None:
-        """Open the file anew after an error; ``aside`` says why to begin with an empty one."""
+        """Reopen the file after an error. ``aside`` is the reason to start with an empty one."""
         if self._is_open:
             self._is_open = False
             await self._database.__aexit__()
@@ -97,7 +97,7 @@ class RaftStorage:
         await self.__aenter__()
 
     async def load(self) -> Stored | None:
-        """What is stored; None: nothing."""
+        """The stored state; None if the file is empty."""
         return await self._database.read(_load)
 
     async def persist(self, change: Persist) -> None:

@@ -1,4 +1,4 @@
-"""Who is a node of this cluster now, what it says of itself, and who is gone.
+"""Cluster membership: the live nodes and their metadata.
 
 SWIM (Das, Gupta, Motivala, "SWIM: Scalable Weakly-consistent Infection-style Process Group
 Membership Protocol", 2002) with Lifeguard (Dadgar, Phillips, Currey, "Lifeguard: Local Health
@@ -12,20 +12,19 @@ Awareness for More Accurate Failure Detection", 2018).
                   ├► members            which news is newer, what is sent on
                   └► messages, timing
 
-What is believed of a node is (incarnation, state). The greater pair wins, so all orders of arrival
-end in the same belief, and old datagrams that are sent again change nothing. Only the node itself
-raises its incarnation: to describe itself anew, and to refute a suspicion. The number of starts in
-the data directory makes a restarted node outrank what was said before.
+Each member has an (incarnation, state) pair. The greater pair wins, so the order of updates does
+not matter, and replayed datagrams change nothing. Only the node itself raises its incarnation, to
+change its metadata or to refute a suspicion. A start counter in the data directory gives a
+restarted node a higher incarnation.
 
-News travels with pings and acks, in packets of its own five times a second while there is some, and
-in push-pulls over TCP. A push-pull never declares a node dead: who is dead on one side only is
-suspected, so the halves of a partition merge without a loss.
+Updates are piggybacked on pings and acks, and gossiped five times a second while any are queued.
+Push-pulls over TCP repair missed updates. In a large cluster they compare checksums and transfer
+only the buckets that differ. A push-pull never declares a live member dead; it only suspects it. So
+the two sides of a partition merge without losing members.
 
-While others are asked to ping a silent member, its host is asked by TCP. A refused connection
-proves that the process has ended, and the member is dead at once. Dead members and the addresses to
-join are dialled now and then, so both halves of a partition find each other again. Members that
-left are not.
+An indirect probe also opens a TCP connection to the target. A refused connection proves that the
+process has ended, and the member is dead at once. Dead members and join addresses are dialled
+periodically, so that partitions heal. Members that left are not dialled.
 
-A process that stood still blames nobody for its own silence: timers that come late push the
-deadlines of others.
+After a stall of its own process, a node extends all deadlines of other members.
 """

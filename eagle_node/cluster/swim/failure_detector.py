@@ -1,7 +1,6 @@
-"""Who answers: pings, pings through helpers, and pings for others (SWIM, section 3.1; Lifeguard).
+"""Direct and indirect probes (SWIM, section 3.1; Lifeguard).
 
-The target of a ping is asked by its id as well as by its address: another node that has taken the
-address over does not answer for it.
+A ping contains the target's id, so another node at the same address does not answer it.
 """
 
 from __future__ import annotations
@@ -24,13 +23,13 @@ class Probe(Struct, kw_only=True):
 
     target: RawId
     helpers: frozenset[RawId] = frozenset()
-    """Who was asked to ping it as well."""
+    """The members that were sent a ping-req."""
     nacks: set[RawId]
-    """Which of them have said that they get no answer either."""
+    """The helpers that have sent a nack."""
 
     @property
     def missing_nacks(self) -> int:
-        """Helpers of which nothing was heard: the fault may be on this side."""
+        """The number of silent helpers. They suggest a fault of this node."""
         return len(self.helpers) - len(self.nacks)
 
 
@@ -39,42 +38,42 @@ class Relay(Struct, frozen=True, kw_only=True):
 
     asker: Address
     nonce: int
-    """The asker's own, which its answer carries."""
+    """The requester's nonce, for the reply."""
     target: RawId
 
 
 _NACK_SHARE = 0.8
-"""Of the ack timeout: a helper's nack comes before its asker gives up (Lifeguard, section 4.A)."""
+"""A helper sends its nack after this fraction of the ack timeout (Lifeguard, section 4.A)."""
 _MOST_RELAYS = 10_000
-"""Pings for others that wait at a time."""
+"""Concurrent pings on behalf of other members."""
 _MOST_DISPUTES = 64
-"""Addresses with our own id that are remembered: who has the key can name any number."""
+"""Remembered addresses that claim this node's id. Any member can report any number of them."""
 
 
 class Wait(enum.Enum):
     """What a ping waits for."""
 
     ACK = enum.auto()
-    """The target's answer, before helpers are asked."""
+    """The direct ack, before the indirect probe starts."""
     HELP = enum.auto()
-    """An answer by whatever path, before the target is suspected."""
+    """A direct or indirect ack, before the target is suspected."""
     RELAYED = enum.auto()
-    """The target's answer to a ping for another member, before that gets a nack."""
+    """The ack of a ping for another member, before that member gets a nack."""
     DISPUTED = enum.auto()
-    """The answer of a process that has this node's own id."""
+    """The ack of a process that has this node's id."""
 
 
 Deadline = tuple[Wait, int]
-"""With the nonce of the ping."""
+"""The kind of timeout and the nonce of the ping."""
 Sender = Callable[[Address, Message, RawId | None], None]
-"""Sends a message; the receiver's id, when known, decides what goes with it."""
+"""Sends a message. The receiver's id, if known, selects the first piggybacked update."""
 
 
 class FailureDetector:
-    """Pings that wait for answers.
+    """Tracks the unanswered pings.
 
-    ``deadline`` is what it asks its owner to time: seconds from now, or None for no longer.
-    Invariant: each waiting ping has a deadline.
+    ``deadline`` sets a timer in seconds from now, or cancels it with None. Invariant: each
+    unanswered ping has a deadline.
     """
 
     def __init__(
@@ -101,14 +100,14 @@ class FailureDetector:
         self._duplicates: set[Address] = set()
 
     def probe(self, target: Member) -> None:
-        """Find out whether a member is there."""
+        """Start a probe of a member."""
         nonce = self._nonce()
         self._probes[nonce] = Probe(target=target.id, nacks=set())
         self._deadline((Wait.ACK, nonce), self._timings.ack_timeout_s * self._health.factor)
         self._send(target.address, Ping(nonce, target.id), target.id)
 
     def relay(self, request: PingReq, asker: Address) -> None:
-        """Find it out for another member."""
+        """Ping a target on behalf of another member."""
         if request.target == self._member_list.own.id:
             self._send(asker, Ack(request.nonce), None)
         elif len(self._relays) < _MOST_RELAYS:
@@ -118,7 +117,7 @@ class FailureDetector:
             self._send(request.address, Ping(nonce, request.target), request.target)
 
     def acked(self, nonce: int, sender: RawId) -> None:
-        """A member says that the target of ``nonce`` is there: the target, or one asked to help."""
+        """Handle an ack. It counts only if it comes from the target or from a helper."""
         if (relay := self._relays.get(nonce)) is not None:
             if sender == relay.target:
                 del self._relays[nonce]
@@ -133,15 +132,15 @@ class FailureDetector:
             self._health.improve()
 
     def nacked(self, nonce: int, sender: RawId) -> None:
-        """A helper is there, but the target has not answered it."""
+        """Handle a nack: the helper is alive, but the target has not answered it."""
         probe = self._probes.get(nonce)
         if probe is not None and sender in probe.helpers:
             probe.nacks.add(sender)
 
     def dispute(self, address: Address) -> None:
-        """Find out whether a process at ``address`` really has this node's own id.
+        """Check whether a process at ``address`` has this node's id.
 
-        What was heard may be old, or sent back: only an answer to a fresh nonce proves it.
+        The report may be old or replayed. Only an ack with a fresh nonce proves it.
         """
         known = address in self._duplicates or address in self._disputes.values()
         if not known and len(self._disputes) < _MOST_DISPUTES:
@@ -151,9 +150,9 @@ class FailureDetector:
             self._send(address, Ping(nonce, self._member_list.own.id), None)
 
     def namesake(self, message: Message | None, source: Address) -> Address | None:
-        """A datagram with our own id; the address of a duplicate when it proves one.
+        """Handle a datagram with this node's id as sender; returns the address of a new duplicate.
 
-        It is another process's, or one of ours that somebody has sent back to us.
+        The datagram comes from another process, or is a replay.
         """
         own_id = self._member_list.own.id
         match message:
@@ -168,14 +167,14 @@ class FailureDetector:
         return None
 
     def duplicate(self, address: Address) -> Address | None:
-        """It is proven that our id is used at ``address``, too; None when that was known."""
+        """Record that ``address`` uses this node's id; returns None if that was known."""
         if address in self._duplicates or len(self._duplicates) >= _MOST_DISPUTES:
             return None
         self._duplicates.add(address)
         return address
 
     def expired(self, deadline: Deadline, now: float) -> None:
-        """A ping has waited long enough."""
+        """Handle the timeout of a ping."""
         wait, nonce = deadline
         match wait:
             case Wait.ACK:
@@ -191,7 +190,7 @@ class FailureDetector:
                 assert_never(wait)
 
     def waiting(self) -> list[tuple[Deadline, ...]]:
-        """For each waiting ping the deadlines of which one must be set."""
+        """The possible deadlines of each unanswered ping. One of them must be set."""
         return [
             *(((Wait.ACK, nonce), (Wait.HELP, nonce)) for nonce in self._probes),
             *(((Wait.RELAYED, nonce),) for nonce in self._relays),
@@ -199,9 +198,9 @@ class FailureDetector:
         ]
 
     def _ask_helpers(self, nonce: int) -> None:
-        """Our own path to the target may be the one that is broken: ask k others.
+        """Start the indirect probe through k members, because the direct path may be broken.
 
-        If it is the process that is gone, its host says so.
+        A TCP connection also checks whether the process has ended.
         """
         probe, timings = self._probes[nonce], self._timings
         rest_s = (timings.probe_timeout_s - timings.ack_timeout_s) * self._health.factor
@@ -222,5 +221,5 @@ class FailureDetector:
             self._member_list.ping_failed(probe.target, now)
 
     def _nonce(self) -> int:
-        """Cannot be guessed, nor repeats one of an earlier process: old acks fit no probe."""
+        """A random nonce, so that old acks match no probe."""
         return self._rng.getrandbits(64)

@@ -1,6 +1,6 @@
-"""The member list: which news is newer, and what is still to be sent on (SWIM, section 4).
+"""The member list and the queue of updates to gossip (SWIM, section 4).
 
-News comes as updates within datagrams, as whole lists within push-pulls, and from own pings.
+Changes come from datagrams, from push-pulls and from this node's probes.
 """
 
 from __future__ import annotations
@@ -36,13 +36,13 @@ from eagle_node.common.values import NodeId
 
 
 class MemberJoined(Struct, frozen=True):
-    """A node is a member that was none before."""
+    """A node has become a live member."""
 
     member: Member
 
 
 class MemberUpdated(Struct, frozen=True):
-    """A member says something else of itself, or is suspected, or has refuted that."""
+    """A member has new metadata, is suspected, or has refuted a suspicion."""
 
     member: Member
     before: Member
@@ -66,7 +66,7 @@ class DuplicateId(Struct, frozen=True):
 
 
 class Alone(Struct, frozen=True):
-    """None of the addresses to join at answers, and no member is known; attempts go on."""
+    """No join address answers and no member is known. The node keeps trying."""
 
     addresses: frozenset[Address]
 
@@ -80,12 +80,12 @@ class Found(Struct, frozen=True):
 Change = MemberJoined | MemberUpdated | MemberGone | DuplicateId | Alone | Found
 
 LIFE_SHIFT = 32
-"""Bits of an incarnation that count refutations and descriptions within one life."""
+"""The low bits of an incarnation count changes within one process. The high bits count starts."""
 _MOST_LIVES = 1 << 20
 MAX_AHEAD = _MOST_LIVES << (LIFE_SHIFT + 1)
 """By how much an incarnation may exceed the one that others know."""
 _MISFITS = 8
-"""Updates too large for the rest of a packet that are passed over before it is left as it is."""
+"""A packet counts as full after this many updates did not fit."""
 
 
 class BroadcastQueue:
@@ -102,20 +102,20 @@ class BroadcastQueue:
         return len(self._level_of)
 
     def put(self, update: Update) -> None:
-        """Spread ``update`` from here on, instead of what was said of the same member."""
+        """Queue ``update``. It replaces an earlier update about the same member."""
         self.drop(update.id)
         self._place(0, update, len(encode(update)))
 
     def drop(self, node_id: RawId) -> None:
-        """Spread nothing more of a member."""
+        """Remove the queued update about a member."""
         level = self._level_of.pop(node_id, None)
         if level is not None:
             del self._levels[level][node_id]
 
     def take(self, room: int, transmissions: int) -> tuple[Update, ...]:
-        """Updates of together at most ``room`` bytes, counted as sent; the newest of each level.
+        """Select updates of at most ``room`` bytes in total: the least sent first, then the newest.
 
-        What has been sent ``transmissions`` times is dropped.
+        An update is dropped after it has been selected ``transmissions`` times.
         """
         taken: list[tuple[int, Update, int]] = []
         misfits = 0
@@ -157,7 +157,7 @@ def _toggle(checksums: list[int], member: Member) -> None:
 
 
 class Table:
-    """Beliefs by node id, the probe order, and who died when.
+    """The other members by id, and their probe order.
 
     Invariants: ``_order`` holds the live members, each once; ``_ended`` the others.
     """
@@ -169,20 +169,20 @@ class Table:
         self._cursor = 0
         self._checksums = [0] * BUCKETS
         self._ended: dict[RawId, float] = {}
-        """When the dead and the departed were last alive for us, in that order."""
+        """When each member died or left, oldest first."""
         self._hearsay: set[RawId] = set()
-        """Those of them that were never alive for us."""
+        """The departed members that this node never saw alive."""
 
     def __len__(self) -> int:
         return len(self._members)
 
     def get(self, node_id: RawId) -> Member | None:
-        """What is believed of a node."""
+        """The member with this id, if it is known."""
         return self._members.get(node_id)
 
     @property
     def everybody(self) -> Mapping[RawId, Member]:
-        """All beliefs; the view changes with them."""
+        """A live view of all members, including the departed ones."""
         return MappingProxyType(self._members)
 
     @property
@@ -192,7 +192,7 @@ class Table:
 
     @property
     def dead(self) -> Sequence[Member]:
-        """Those that did not leave."""
+        """The dead members, without those that left."""
         members = (self._members[node_id] for node_id in self._ended)
         return [member for member in members if member.state is MemberState.DEAD]
 
@@ -207,7 +207,7 @@ class Table:
         return tuple(checksums)
 
     def put(self, member: Member, now: float) -> None:
-        """Believe this of a node from here on."""
+        """Add or replace a member."""
         known = self._members.get(member.id)
         self._members[member.id] = member
         if known is not None:
@@ -224,27 +224,28 @@ class Table:
             self._ended[member.id] = now
 
     def put_hearsay(self, member: Member, now: float) -> None:
-        """Remember an ended node that this one has never known alive.
+        """Remember a departed member that this node never saw alive.
 
-        It is not told to others: news that each tells the other as if it were new never dies.
+        Push-pulls omit it. Otherwise nodes would keep teaching it to each other and never forget
+        it.
         """
         self.put(member, now)
         self._hearsay.add(member.id)
 
     def first_hand(self) -> Iterator[Member]:
-        """All members but those of `put_hearsay`."""
+        """All members except those from `put_never_alive`."""
         if not self._hearsay:
             return iter(self._members.values())
         return (each for each in self._members.values() if each.id not in self._hearsay)
 
     def has_room(self) -> bool:
-        """Whether one more node can be taken in; the longest gone ones make room."""
+        """Whether another member fits. A full table drops the member that departed first."""
         if len(self._members) >= MOST_MEMBERS and self._ended:
             self._drop(next(iter(self._ended)))
         return len(self._members) < MOST_MEMBERS
 
     def next_target(self) -> Member | None:
-        """Whom to probe next: each once in a round, in another random order each round (4.3)."""
+        """The next member to probe. Each round probes all members in a new random order (4.3)."""
         if not self._order:
             return None
         order = self._order
@@ -260,7 +261,7 @@ class Table:
         return [self._members[node_id] for node_id in picked if node_id != but][:count]
 
     def recently_dead(self, since: float) -> Iterator[Member]:
-        """Those found dead after ``since``, the latest first."""
+        """The members that died after ``since``, the latest first."""
         for node_id, ended in reversed(self._ended.items()):
             if ended < since:
                 return
@@ -268,7 +269,7 @@ class Table:
                 yield self._members[node_id]
 
     def forget(self, before: float) -> None:
-        """Drop those that ended before then."""
+        """Drop the members that departed before ``before``."""
         for node_id, ended in list(self._ended.items()):
             if ended >= before:
                 return
@@ -295,24 +296,24 @@ class Table:
 
 
 class News(Struct):
-    """What has changed since it was last asked."""
+    """Changes of the member list that `SwimNode` has not handled yet."""
 
     changes: list[Change] = []
     suspicions: set[RawId] = set()
-    """Whose suspicions began, ended or moved their ends."""
+    """The members whose suspicion started, ended or got a new deadline."""
     refutations: int = 0
-    """How often this node had to say that it lives."""
+    """The number of suspicions that this node has refuted."""
     disputed: list[Address] = []
-    """Where others believe this node to be, beside its own address."""
+    """Other addresses that were reported for this node's id."""
     doubted: list[Member] = []
-    """Who is dead to others and lives to this node."""
+    """Live members that a push-pull reported dead."""
 
 
 _NO_NEWS = News()
 
 
 class MemberList:
-    """This node, the others, and what is spread.
+    """This node, the other members, and the queued updates.
 
     Invariants: exactly the suspects have a suspicion; this node is not in the table; its
     incarnation never falls.
@@ -345,7 +346,7 @@ class MemberList:
         return news
 
     def describe(self, meta: NodeMetadata) -> None:
-        """This node says something else of itself."""
+        """Change this node's metadata."""
         if meta != self.own.meta and not self.has_left:
             self._assert_life(self.own.incarnation + 1, meta)
 
@@ -361,17 +362,17 @@ class MemberList:
             self._suspect(Suspect(node_id, member.incarnation, (self.own.id,)), now)
 
     def process_ended(self, member: Member, now: float) -> None:
-        """The process of a member is gone, unless it has told something newer of itself."""
+        """Declare a member dead whose process has ended, unless it has a newer incarnation."""
         known = self.table.get(member.id)
         if known is not None and known.state.live and known.address == member.address:
             self._end(Dead(member.id, member.incarnation), MemberState.DEAD, now)
 
     def suspicion_expired(self, node_id: RawId, now: float) -> None:
-        """A suspect's time is over."""
+        """Declare a suspect dead."""
         self._end(Dead(node_id, self.table.everybody[node_id].incarnation), MemberState.DEAD, now)
 
     def apply_update(self, update: Update, now: float) -> None:
-        """Take in an update of a datagram."""
+        """Apply an update if it is newer than the known state."""
         reported = update.member if isinstance(update, Alive) else update
         if not self._is_plausible(update.id, reported.incarnation):
             return
@@ -391,11 +392,11 @@ class MemberList:
                 assert_never(update)
 
     def merge(self, exchange: PushPull, now: float, *, introduces: bool = False) -> None:
-        """Take in another member's table.
+        """Merge the members of a push-pull.
 
-        Who is dead there and alive here is suspected, no more: it gets to refute before anybody
-        here loses it, as after a partition, when each half has buried the other. A node that knew
-        nobody has nobody to tell: those who told it know already.
+        A live member that is reported dead is only suspected, so that it can refute. After a
+        partition each side has declared the other dead. A joining node does not gossip the members,
+        because the cluster knows them already.
         """
         newcomer = introduces or not self.table.live_count
         for member in exchange.members:
@@ -430,7 +431,8 @@ class MemberList:
         return (self.own, *(each for each in others if differs[each.id[-1]]))
 
     def about(self, receiver: RawId) -> Update | None:
-        """What a member would want to refute (Lifeguard, section 4.C: the buddy system)."""
+        """The update that ``receiver`` may need to refute (Lifeguard, section 4.C: buddy
+        system)."""
         member = self.table.get(receiver)
         if member is None:
             return None
@@ -460,7 +462,7 @@ class MemberList:
         assert self.own.id not in self.table.everybody
 
     def _is_plausible(self, node_id: RawId, incarnation: int) -> bool:
-        """Whether a node can have come so far: near the largest number it could refute nothing."""
+        """Whether an incarnation is plausible. One near the maximum could not be refuted."""
         own = self.own if node_id == self.own.id else self.table.get(node_id)
         return incarnation <= (own.incarnation if own is not None else 0) + MAX_AHEAD
 
@@ -469,12 +471,12 @@ class MemberList:
             self._news.doubted.append(known)
 
     def _is_live(self, node_id: RawId) -> bool:
-        """Whether a node is a member for us; this one always is."""
+        """Whether a node is a live member. This node always is."""
         member = self.table.get(node_id)
         return node_id == self.own.id or (member is not None and member.state.live)
 
     def _hear_of_self(self, update: Update) -> None:
-        """Others' news of this node: refuted by a greater incarnation, which only it may choose."""
+        """Handle an update about this node. A wrong one is refuted with a higher incarnation."""
         if self.has_left:
             return
         own = self.own
@@ -498,7 +500,7 @@ class MemberList:
         self.broadcasts.put(Alive(self.own))
 
     def _first_heard(self, member: Member, now: float) -> None:
-        """Take in a node from another one's table: the living as alive, the ended as they are."""
+        """Add an unknown member from a push-pull. A suspect is added as alive."""
         if not self.table.has_room() or not self._is_plausible(member.id, member.incarnation):
             return
         if member.state.live:
@@ -514,7 +516,7 @@ class MemberList:
         elif member.precedence <= known.precedence:
             return
         elif known.state.live and member.address != known.address:
-            return  # Its id is taken for as long as the other one answers probes.
+            return  # The id stays with the old address while that answers probes.
         self._believe(member, known, now)
         self.broadcasts.put(Alive(member))
 
@@ -543,7 +545,7 @@ class MemberList:
         self.broadcasts.put(update)
 
     def _suspicion(self, accusers: Sequence[RawId], now: float) -> Suspicion:
-        """As many confirmations are wanted as there are members to give them."""
+        """Start a suspicion. A small cluster needs fewer confirmations."""
         least_s, most_s = self._timings.suspicion_bounds(self.size)
         return Suspicion(
             wanted=max(0, min(self._timings.confirmations, MAX_ACCUSERS - 1, self.size - 2)),
@@ -554,7 +556,7 @@ class MemberList:
         )
 
     def _believe(self, member: Member, before: Member | None, now: float) -> None:
-        """Change what is believed, and say so."""
+        """Store a member's new state and record the change."""
         self.table.put(member, now)
         if self.suspicions.pop(member.id, None) or member.state is MemberState.SUSPECT:
             self._news.suspicions.add(member.id)

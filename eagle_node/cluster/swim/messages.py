@@ -1,8 +1,7 @@
-"""Members, what they say of themselves, and SWIM's messages as MessagePack. No I/O, no encryption.
+"""Members, their metadata, and SWIM's messages as MessagePack. No I/O, no encryption.
 
-A packet is what one datagram carries: sender, one message, then updates. A push-pull is what each
-side says over TCP: sender, instance, all members that it knows. `encode` writes both, `decode`
-checks them. Structs are arrays: new fields are appended, with a default; older nodes ignore them.
+A `Packet` is the content of a datagram. A `PushPull` is what each side sends over TCP. Structs are
+encoded as arrays. New fields come last, with a default; older nodes ignore them.
 """
 
 from __future__ import annotations
@@ -21,23 +20,22 @@ from eagle_node.common.text import printable
 from eagle_node.common.values import NodeId
 
 MAX_META = 512
-"""Bytes of an encoded `NodeMetadata`: with an address, an id and a seal, two fit a datagram."""
+"""Bytes of an encoded `NodeMetadata`. Two members with this much fit into a datagram."""
 MAX_ACCUSERS = 4
-"""The first and three that confirm (Lifeguard, section 4.B: K = 3)."""
+"""The first accuser and three confirmations (Lifeguard, section 4.B: K = 3)."""
 MOST_MEMBERS = 10_000
-"""Nodes that are known at a time, dead ones included: bounds what strangers can fill without a
-cluster key."""
+"""Known members, including dead ones. It bounds the memory that forged members can use."""
 MAX_DATAGRAM = 1400
 """Bytes of UDP payload: fits an Ethernet MTU within tunnels (VXLAN, WireGuard)."""
 MAX_EXCHANGE = 8 << 20
-"""Bytes of one side of a push-pull: ten thousand members with full descriptions."""
+"""Bytes of one side of a push-pull: ten thousand members with the largest metadata."""
 MAX_INCARNATION = 1 << 62
-"""Far beyond what lives and refutations reach; a claim of more would leave no room to refute it."""
+"""Restarts and refutations never reach this. A higher incarnation could not be refuted."""
 BUCKETS = 256
 """Parts of the member list that have a checksum each. The last byte of an id is its bucket."""
 
 RawId = NewType("RawId", bytes)
-"""A `NodeId` as its 16 bytes, as members call each other."""
+"""A `NodeId` as 16 bytes, the form that gossip uses."""
 CheckedId = Annotated[RawId, Meta(min_length=16, max_length=16)]
 Incarnation = Annotated[int, Meta(ge=0, le=MAX_INCARNATION)]
 Checksum = Annotated[int, Meta(ge=0, lt=1 << 32)]
@@ -53,7 +51,7 @@ def encode(message: Struct) -> bytes:
 
 
 def decode(data: bytes, kind: type[T]) -> T:
-    """The ``kind`` of message that ``data`` is, or `Malformed`."""
+    """Decode a message of type ``kind``; raises `Malformed`."""
     try:
         return msgspec.msgpack.decode(data, type=kind)
     except (msgspec.MsgspecError, RecursionError, UsageError) as error:
@@ -73,9 +71,9 @@ def canonical(address: Address) -> Address:
 
 
 class NodeMetadata(Struct, frozen=True, kw_only=True, array_like=True, gc=False):
-    """Roles, ports and place of a member; `UsageError` when it is larger than `MAX_META`.
+    """Roles, ports and location of a member; raises `UsageError` above `MAX_META` bytes.
 
-    Each change is told to every member.
+    Each change is gossiped to all members.
     """
 
     roles: Roles = ()
@@ -83,21 +81,21 @@ class NodeMetadata(Struct, frozen=True, kw_only=True, array_like=True, gc=False)
     never: Roles = ()
     """Roles that it must not be given."""
     pinned: Roles = ()
-    """Roles that its flags gave it: no lease is needed, none takes them away."""
+    """Roles that its flags give it. They need no lease."""
     seeder_port: Port = 0
     """0: it cannot have the role."""
     tracker_port: Port = 0
     raft_port: Port = 0
-    """0: it takes no part in leases."""
+    """0 if it does not use raft."""
     zone: Text = ""
     rack: Text = ""
     name: Text = ""
-    """What people call it; several may have the same."""
+    """The display name. It need not be unique."""
     version: Text = ""
     upload_rate: Annotated[int, Meta(ge=0, le=1 << 60)] = 0
     """Bytes/s that it can or may send; 0 is unknown."""
     vip: Text = ""
-    """The virtual IP address that it was told to carry when it is its turn."""
+    """The configured virtual IP."""
 
     def __post_init__(self) -> None:
         if not "".join((self.zone, self.rack, self.name, self.version, self.vip)).isprintable():
@@ -111,14 +109,14 @@ class NodeMetadata(Struct, frozen=True, kw_only=True, array_like=True, gc=False)
 
 
 class MemberState(enum.IntEnum):
-    """What is believed of a member. At the same incarnation the greater one wins."""
+    """The state of a member. At the same incarnation the greater state wins."""
 
     ALIVE = 0
     SUSPECT = 1
-    """It did not answer a probe and has some seconds to say that it lives."""
+    """It did not answer a probe, and has some seconds to refute the suspicion."""
     DEAD = 2
     LEFT = 3
-    """It has left: nobody looks for it."""
+    """It has left, and is not dialled again."""
 
     @property
     def live(self) -> bool:
@@ -127,14 +125,14 @@ class MemberState(enum.IntEnum):
 
 
 class Member(Struct, frozen=True, kw_only=True, array_like=True, gc=False):
-    """One node as somebody believes it to be."""
+    """One entry of the member list."""
 
     id: CheckedId
     address: Address
     """IP and gossip port, for datagrams and for connections."""
     state: MemberState = MemberState.ALIVE
     incarnation: Incarnation = 0
-    """Grows with each thing that the member says of itself; nobody else may raise it."""
+    """It grows with each refutation and metadata change. Only the member itself raises it."""
     meta: NodeMetadata = NodeMetadata()
 
     def __post_init__(self) -> None:
@@ -142,21 +140,21 @@ class Member(Struct, frozen=True, kw_only=True, array_like=True, gc=False):
 
     @property
     def node_id(self) -> NodeId:
-        """Its id as other parts of the program spell it."""
+        """The id in hex, the form that other packages use."""
         return NodeId(self.id.hex())
 
     @property
     def precedence(self) -> tuple[int, int]:
-        """The greater one is the newer belief (SWIM, section 4.2).
+        """The greater value is the newer state (SWIM, section 4.2).
 
-        Unlike the paper's, a death does not outrank later incarnations: a node that was frozen or
-        cut off comes back under the same id.
+        Unlike in the paper, a later incarnation overrides a death. So a paused or partitioned node
+        can return under the same id.
         """
         return self.incarnation, self.state
 
 
 class Alive(Struct, frozen=True, array_like=True, tag=1):
-    """A member tells of itself: `member.state` is ALIVE."""
+    """A member is alive, with this address and metadata."""
 
     member: Member
 
@@ -166,17 +164,17 @@ class Alive(Struct, frozen=True, array_like=True, tag=1):
 
     @property
     def id(self) -> RawId:
-        """Whom it is about."""
+        """The id of the member."""
         return self.member.id
 
 
 class Suspect(Struct, frozen=True, array_like=True, tag=2):
-    """Some have not reached a member."""
+    """Probes of a member have failed."""
 
     id: CheckedId
     incarnation: Incarnation
     accusers: Annotated[tuple[CheckedId, ...], Meta(min_length=1, max_length=MAX_ACCUSERS)]
-    """Those whose own probes failed."""
+    """The members whose own probes failed."""
 
 
 class Dead(Struct, frozen=True, array_like=True, tag=3):
@@ -197,14 +195,14 @@ Update = Alive | Suspect | Dead | Left
 
 
 class Ping(Struct, frozen=True, array_like=True, tag=1):
-    """Are you ``target``, and there? ``nonce`` comes back in the answer."""
+    """A probe of ``target``. The ack repeats ``nonce``."""
 
     nonce: int
     target: CheckedId
 
 
 class PingReq(Struct, frozen=True, array_like=True, tag=2):
-    """Ping ``target`` for me."""
+    """A request to ping ``target`` on behalf of the sender."""
 
     nonce: int
     target: CheckedId
@@ -215,13 +213,13 @@ class PingReq(Struct, frozen=True, array_like=True, tag=2):
 
 
 class Ack(Struct, frozen=True, array_like=True, tag=3):
-    """The target of ``nonce`` is there."""
+    """The target of the probe ``nonce`` is alive."""
 
     nonce: int
 
 
 class Nack(Struct, frozen=True, array_like=True, tag=4):
-    """I am there and was asked, but the target of ``nonce`` has not answered me either."""
+    """A helper got no ack from the target of the probe ``nonce``."""
 
     nonce: int
 
@@ -243,7 +241,7 @@ class PushPull(Struct, frozen=True, array_like=True):
 
     sender: CheckedId
     instance: int
-    """Drawn by each process: tells a node that meets itself from one that shares its id."""
+    """Random for each process. It distinguishes a node that dials itself from a duplicate id."""
     members: Annotated[tuple[Member, ...], Meta(max_length=MOST_MEMBERS + 1)]
     checksums: Annotated[tuple[Checksum, ...], Meta(max_length=BUCKETS)] = ()
     """One per bucket of the sender's member list. The reply omits the buckets that are equal."""

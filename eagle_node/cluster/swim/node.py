@@ -55,47 +55,47 @@ class PacketArrived(Struct, frozen=True):
 
 
 class PushPullArrived(Struct, frozen=True):
-    """The other side of a push-pull has told all that it knows.
+    """The other side of a push-pull has sent its members.
 
-    ``contacted``: the address that this side had dialled; None when the other one dialled.
+    ``dialled`` is the address that this side dialled; None if the other side dialled.
     """
 
     exchange: PushPull
     contacted: Address | None
     introduces: bool = False
-    """It began when this node knew nobody: a large table is taken in part by part."""
+    """Whether this node was alone when the push-pull began. A long list arrives in batches."""
 
 
 class PushPullFailed(Struct, frozen=True):
-    """Nobody of this cluster answered at a dialled address."""
+    """No node of this cluster answered at a dialled address."""
 
     address: Address
 
 
 class Refused(Struct, frozen=True):
-    """Nothing listens where a member should: its host answers, and its process is gone."""
+    """A member's host refused a connection, so its process has ended."""
 
     member: Member
 
 
 class TimerExpired(Struct, frozen=True):
-    """The time that `SwimNode.due` named has come."""
+    """The time `SwimNode.due` has been reached."""
 
 
 class MetaSet(Struct, frozen=True):
-    """This node has something else to say of itself."""
+    """This node has new metadata."""
 
     meta: NodeMetadata
 
 
 class ContactsSet(Struct, frozen=True):
-    """The addresses at which the cluster may be found are these."""
+    """The join addresses have changed."""
 
     addresses: frozenset[Address]
 
 
 class LeaveAsked(Struct, frozen=True):
-    """This node is about to end and shall say so."""
+    """This node is about to stop, and should gossip that it leaves."""
 
 
 Event = (
@@ -126,13 +126,13 @@ class Contact(Struct, frozen=True):
 
 
 class CheckProcess(Struct, frozen=True):
-    """Find out whether anything listens at a member's address; only a refusal comes back."""
+    """Connect to a member by TCP. Only a refused connection causes an event."""
 
     member: Member
 
 
 class Notify(Struct, frozen=True):
-    """Let everybody in this process know."""
+    """Report a change to the rest of the program."""
 
     change: Change
 
@@ -163,7 +163,7 @@ class Timers(Generic[K]):
         return self._heap[0][0] if self._heap else math.inf
 
     def set(self, key: K, due: float) -> None:
-        """Give ``key`` the deadline ``due`` instead of the one that it may have."""
+        """Set or replace the deadline of ``key``."""
         self._sequence += 1
         self._due[key] = due, self._sequence
         heapq.heappush(self._heap, (due, self._sequence, key))
@@ -173,7 +173,7 @@ class Timers(Generic[K]):
         self._due.pop(key, None)
 
     def pop_due(self, now: float) -> Iterator[K]:
-        """The keys whose deadlines have passed, in their order, each forgotten as it is given."""
+        """Remove and yield the keys whose deadlines have passed, earliest first."""
         while self.next <= now:
             key = heapq.heappop(self._heap)[2]
             del self._due[key]
@@ -187,13 +187,13 @@ class Timers(Generic[K]):
 
 
 _AT_ONCE = 8
-"""Addresses that are dialled in one attempt by a node that knows nobody."""
+"""Addresses that a node dials per attempt while it is alone."""
 
 
 class JoinAddresses:
-    """Addresses to join at, and the pause between attempts.
+    """The join addresses, and the back-off between attempts.
 
-    ``own`` are addresses at which this node met itself; they are not dialled again.
+    The addresses in ``own`` lead to this node, and are not dialled again.
     """
 
     def __init__(self, rng: random.Random, *, first_s: float, usual_s: float) -> None:
@@ -206,16 +206,16 @@ class JoinAddresses:
         self.is_logged_alone = False
 
     def set(self, addresses: frozenset[Address]) -> None:
-        """Replace the addresses; new ones are worth quick attempts."""
+        """Replace the addresses. A new address resets the back-off."""
         if addresses - self.addresses:
             self._pause_s = self._first_s
         self.addresses = addresses
 
     def choose(self, table: Table) -> list[Address]:
-        """Whom to dial now.
+        """The addresses to dial now.
 
-        A node that knows nobody tries every address. Others try one at random, and the less often
-        the fewer there are beside the living: together they make a few attempts, not one each.
+        A node that is alone dials several. Any other node dials at most one, with a probability
+        that falls with the cluster size. So the whole cluster makes only a few attempts.
         """
         dead, live = table.dead, table.live_count
         joins = self._strangers(self.addresses, table.addresses()) if self.addresses else []
@@ -241,18 +241,18 @@ class JoinAddresses:
 
 
 _STRANGER_PAUSE_S = 1.0
-"""Between push-pulls with unknown senders of datagrams."""
+"""Minimum interval between push-pulls with unknown senders of datagrams."""
 _MAX_REFUTATIONS = 5
-"""Within `_REFUTED_WITHIN_S`. A process that stands still now and then is suspected less often."""
+"""This many within `_REFUTED_WITHIN_S` mean that the node is unreachable. Stalls cause fewer."""
 _REFUTED_WITHIN_S = 60.0
 _MAX_FULL_MEMBERS = 16
 """A longer member list has more bytes than its checksums."""
 _ROOM = MAX_DATAGRAM - OVERHEAD - 2
-"""For message and updates: two more bytes tell how many updates there are."""
+"""Bytes for the message and the updates. Two bytes are reserved for the number of updates."""
 
 
 class PeriodicTask(enum.Enum):
-    """What recurs."""
+    """The periodic timers."""
 
     PROBE = enum.auto()
     GOSSIP = enum.auto()
@@ -267,7 +267,7 @@ class FinalPing(Struct, frozen=True):
 
 
 Timer = PeriodicTask | Deadline | FinalPing | RawId
-"""A node id stands for the end of its suspicion."""
+"""A node id is the timer of that member's suspicion."""
 
 
 class SwimNode:
@@ -301,7 +301,7 @@ class SwimNode:
         self._stranger_due = now
         self._alone = True
         self._refuted_at: deque[float] = deque(maxlen=_MAX_REFUTATIONS)
-        """When this node had to say that it lives."""
+        """The times of this node's last refutations."""
         self._out: list[Effect] = []
         self._timers.set(PeriodicTask.PROBE, now + rng.random() * timings.probe_interval_s)
         self._timers.set(PeriodicTask.EXCHANGE, now + rng.random() * timings.exchange_interval_s)
@@ -309,12 +309,12 @@ class SwimNode:
 
     @property
     def due(self) -> float:
-        """When the machine next wants to hear `TimerExpired`."""
+        """When the node needs the next `TimerExpired`."""
         return self._timers.next
 
     @property
     def own(self) -> Member:
-        """This node as it tells others."""
+        """This node's own entry."""
         return self._member_list.own
 
     @property
@@ -323,25 +323,25 @@ class SwimNode:
         return self._health.score
 
     def members(self) -> dict[RawId, Member]:
-        """This node and all others that are known, the dead and the departed too."""
+        """All known members, including this node and the departed ones."""
         return {self.own.id: self.own, **self._member_list.table.everybody}
 
     def member(self, node_id: RawId) -> Member | None:
-        """One of them."""
+        """The member with this id, if it is known."""
         return self.own if node_id == self.own.id else self._member_list.table.get(node_id)
 
     @property
     def live_count(self) -> int:
-        """Others that are alive or suspect."""
+        """The number of other members that are alive or suspect."""
         return self._member_list.table.live_count
 
     @property
     def suspect_count(self) -> int:
-        """Others that are suspect."""
+        """The number of suspects."""
         return len(self._member_list.suspicions)
 
     def is_unreachable(self, now: float) -> bool:
-        """Whether others suspect this node again and again: they do not reach its address."""
+        """Whether this node is suspected so often that its address must be unreachable."""
         refuted = self._refuted_at
         return len(refuted) == _MAX_REFUTATIONS and now - refuted[0] <= _REFUTED_WITHIN_S
 
@@ -394,7 +394,7 @@ class SwimNode:
         assert self.own.state in (MemberState.ALIVE, MemberState.LEFT)
         assert 0 <= self._health.score <= self._timings.most_health
 
-    # What comes in
+    # Input
 
     def _packet(self, packet: Packet, source: Address) -> None:
         own_id = self.own.id
@@ -450,9 +450,9 @@ class SwimNode:
             self._settle()
 
     def _stood_still(self, seconds: float) -> None:
-        """Nothing was heard in that time, so nobody is to blame for silence within it.
+        """Extend all deadlines after a stall of this process.
 
-        What arrived meanwhile may still wait in the kernel: it gets an ack's time on top.
+        ``seconds`` includes one ack timeout, because acks may still wait in the socket buffer.
         """
         self._health.worsen()
         self._timers.delay(seconds, lambda timer: not isinstance(timer, PeriodicTask))
@@ -494,7 +494,7 @@ class SwimNode:
             self._detector.probe(target)
 
     def _gossip(self) -> None:
-        """Updates to a few at random (SWIM, section 4.1), and to one that may refute its death."""
+        """Send updates to random members (SWIM, section 4.1), and let a dead member refute."""
         if not self._member_list.broadcasts:
             return
         self._timers.set(PeriodicTask.GOSSIP, self._now + self._timings.gossip_interval_s)
@@ -511,7 +511,7 @@ class SwimNode:
             self._send(member.address, None, member.id)
 
     def _settle(self) -> None:
-        """What any change of beliefs calls for."""
+        """Turn the changes of the member list into effects and timers."""
         if (news := self._member_list.take_news()) is not None:
             self._handle_news(news)
         if self._member_list.broadcasts and PeriodicTask.GOSSIP not in self._timers:
@@ -550,7 +550,7 @@ class SwimNode:
             self._out.append(Notify(Found(member)))
             self._contacts.is_logged_alone = False
 
-    # What goes out
+    # Output
 
     @property
     def _transmissions(self) -> int:
@@ -575,7 +575,7 @@ class SwimNode:
             self._out.append(Notify(DuplicateId(self.own.node_id, self.own.address, theirs)))
 
     def _send(self, to: Address, message: Message | None, receiver: RawId | None) -> None:
-        """A packet with as many updates as fit; first what the receiver should know of itself."""
+        """Send a packet with as many updates as fit. An update about the receiver comes first."""
         about = self._member_list.about(receiver) if receiver is not None else None
         packet = Packet(self.own.id, message, () if about is None else (about,))
         if broadcasts := self._member_list.broadcasts:

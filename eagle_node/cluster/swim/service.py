@@ -78,10 +78,10 @@ log = logging.getLogger(__name__)
 
 
 def next_incarnation(path: Path) -> int:
-    """The first incarnation of this start: greater than any that an earlier start can have used.
+    """The first incarnation of this process. It is greater than any of an earlier process.
 
-    The count is on disk before it is used. A file that cannot be read as a number counts as none:
-    the node then hears from others what it has been, and refutes.
+    The start counter is written before it is used. A damaged file counts as zero; the node then
+    learns its old incarnation from other members and refutes it.
     """
     try:
         text = path.read_text(encoding="ascii").strip()
@@ -98,12 +98,12 @@ def next_incarnation(path: Path) -> int:
 
 
 class Unanswered(Struct, frozen=True):
-    """Why an address is no way into the cluster."""
+    """Why a join address failed."""
 
     reason: str
     remedy: str
     is_foreign: bool = True
-    """Whether something answers that is not of this cluster."""
+    """Whether something answered that does not belong to this cluster."""
 
 
 _START = "start a node there, let its gossip port through (UDP and TCP), or correct --join"
@@ -139,7 +139,7 @@ _FEW = 3
 
 
 class MembershipLog:
-    """Logs each change once, each kind of foreign message once, and counts."""
+    """Log lines and metrics of gossip. Each kind of rejected message is logged once."""
 
     def __init__(self, metrics: Metrics) -> None:
         self._metrics = metrics
@@ -148,19 +148,19 @@ class MembershipLog:
         self._alone = False
         self._contacts: frozenset[Address] = frozenset()
         self.unanswered: dict[Address, Unanswered] = {}
-        """Addresses to join at where no member of this cluster has answered last."""
+        """The join addresses whose last dial failed."""
 
     def looks_at(self, addresses: frozenset[Address]) -> None:
-        """The addresses to join at are these from here on."""
+        """Replace the join addresses."""
         self._contacts = addresses
         self.unanswered = {at: why for at, why in self.unanswered.items() if at in addresses}
 
     def moved(self, transport: str, direction: str, count: int) -> None:
-        """Bytes were sent or received."""
+        """Count sent or received bytes."""
         self._byte_counter(transport, direction).inc(count)
 
     def ignored(self, reason: RejectReason, source: Address) -> None:
-        """Something came that is not of this cluster."""
+        """Count a rejected message."""
         self._metrics.gossip_rejected.labels(reason).inc()
         if reason not in self._logged:
             self._logged.add(reason)
@@ -168,7 +168,7 @@ class MembershipLog:
             log.warning("ignoring gossip from %s: %s; %s", source, foreign.reason, foreign.remedy)
 
     def dialled(self, address: Address, error: RejectedPacket | Unavailable | None) -> None:
-        """A member has answered at ``address``, or ``error`` says why none has."""
+        """Record the result of a dial."""
         match error:
             case None:
                 self.unanswered.pop(address, None)
@@ -189,11 +189,11 @@ class MembershipLog:
         self._metrics.members.labels("alive").set(live - suspects)
 
     def introduced(self, count: int) -> None:
-        """This node knew nobody, and has been told of so many others."""
+        """Log the size of the cluster that this node has joined."""
         log.info("%d other nodes are in the cluster", count)
 
     def changed(self, change: Change, *, level: int = logging.INFO) -> None:
-        """The view of the cluster has changed; ``level`` is that of a new member's line."""
+        """Log a change. ``level`` applies to the lines about joins."""
         match change:
             case MemberJoined(member):
                 log.log(level, "%s joined", _named(member), extra=_HAS_EVENT)
@@ -235,32 +235,32 @@ class MembershipLog:
 
 
 def _named(member: Member) -> str:
-    """A member for people: its name, or the beginning of its id, and its IP address."""
+    """A member in a log line: its name or short id, and its IP address."""
     return f"{member.meta.name or member.node_id[:8]} ({member.address.host})"
 
 
 _HAS_EVENT = {"has_event": True}
-"""Of log lines: the control API has an event for the same."""
+"""Marks the log lines for which the control API has its own event."""
 _DATAGRAM = b"datagram"
 _FAREWELL_ROUNDS = 4
-"""Gossip intervals that leaving takes: each reaches `SwimTiming.gossip_fanout` members."""
+"""Gossip intervals that a leaving node waits. Each reaches `SwimTiming.gossip_fanout` members."""
 _MOST_CONNECTIONS = 64
-"""Push-pulls that are served at a time: what others may make this process hold."""
+"""Concurrent incoming push-pulls."""
 _MOST_LARGE = 4
-"""Large tables that are received at a time."""
+"""Large push-pulls that are received concurrently."""
 _PART = 25
-"""Members that are taken in at a time: some milliseconds, with everything that hears of them."""
+"""Members that are merged in one step of the event loop: a few milliseconds, with callbacks."""
 _MAX_LOGGED_JOINS = 100
 """A node that joins a larger cluster logs only the number of members."""
 _KNOCK_S = 1.0
-"""How long a host has to say that nothing listens there."""
+"""Timeout of the TCP connection that checks a member's process."""
 _LATE_S = 0.01
 """If a timer is later than this, acks may have arrived since the socket was last read."""
 _FLAG = "--gossip-port"
 
 
 class Membership:
-    """This node among the others, while its block lasts.
+    """This node's membership in the cluster, as an async context manager.
 
     ``host`` is the IP address at which others reach it; ``listen`` may have port 0. ``incarnation``
     comes from `next_incarnation`. Callbacks in ``on_change`` are called in the loop, in order.
@@ -333,12 +333,12 @@ class Membership:
 
     @property
     def address(self) -> Address:
-        """Where others reach this member."""
+        """The advertised gossip address."""
         return self._machine.own.address
 
     @property
     def own(self) -> Member:
-        """This node as it tells others."""
+        """This node's own entry."""
         return self._machine.own
 
     def members(self) -> Mapping[NodeId, Member]:
@@ -362,7 +362,7 @@ class Membership:
 
     @property
     def is_unreachable(self) -> bool:
-        """Whether others keep saying that this node does not answer, though it lives."""
+        """Whether other members keep suspecting this node."""
         return self._machine.is_unreachable(self._clock())
 
     def departed(self) -> Mapping[NodeId, Member]:
@@ -372,35 +372,35 @@ class Membership:
 
     @property
     def unanswered(self) -> Mapping[Address, Unanswered]:
-        """Addresses to join at where no member of this cluster has answered last, and why."""
+        """The join addresses whose last dial failed, with the reason."""
         return MappingProxyType(self._account.unanswered)
 
     def join(self, addresses: Collection[Address]) -> None:
-        """Look for the cluster at these addresses, instead of former ones, for as long as it takes.
+        """Replace the join addresses. They are dialled until they answer.
 
-        Hosts may be names. Own addresses among them do no harm.
+        Hosts may be names. The list may contain this node's own address.
         """
         self._account.looks_at(frozenset(addresses))
         self._handle(ContactsSet(frozenset(addresses)))
 
     def update(self, meta: NodeMetadata) -> None:
-        """Tell all members what this node now says of itself."""
+        """Gossip new metadata of this node."""
         self._handle(MetaSet(meta))
 
     def use_keys(self, keys: KeyRing | None) -> None:
-        """Seal with the first of ``keys`` from here on, and accept all of them."""
+        """Encrypt with the first of ``keys`` from now on, and decrypt with any of them."""
         self._seal.use(keys)
 
     async def leave(self) -> None:
-        """Leave, so that nobody looks for this node; returns once the others are told."""
+        """Leave the cluster; returns after the update has been gossiped."""
         self._handle(LeaveAsked())
         if len(self.members()) > 0:
             await asyncio.sleep(_FAREWELL_ROUNDS * self._timings.gossip_interval_s)
 
-    # The machine's door
+    # Events and effects
 
     def _handle(self, event: Event, *, level: int = logging.INFO) -> None:
-        """``level``: of the lines about new members."""
+        """Handle an event. ``level`` applies to the log lines about joins."""
         effects = self._machine.handle(event, self._clock())
         self._view = None
         for effect in effects:
@@ -435,7 +435,7 @@ class Membership:
                 assert_never(effect)
 
     def _arm(self) -> None:
-        """Wake when the machine wants to; datagrams that wait go first."""
+        """Set the timer to the node's next deadline."""
         due = self._machine.due
         if not self._open or (self._timer is not None and due == self._timer_due):
             return
@@ -454,7 +454,7 @@ class Membership:
         else:
             self._arm()
 
-    # What comes from outside
+    # Network
 
     def _datagram(self, data: bytes, source: Address) -> None:
         try:
@@ -480,7 +480,7 @@ class Membership:
             self._dialling.discard(address)
 
     async def _knock(self, member: Member) -> None:
-        """Only a refusal tells anything: a stopped process's connections are accepted, too."""
+        """Report a refused connection. Success proves nothing: the process may be paused."""
         address = member.address
         try:
             async with asyncio.timeout(_KNOCK_S):
@@ -518,7 +518,7 @@ class Membership:
         return self._machine.push_pull_reply(exchange)
 
     async def _take_in(self, exchange: PushPull, contacted: Address | None) -> None:
-        """A large cluster's table in parts, between which the event loop has its turn."""
+        """Merge a push-pull in batches, and yield to the event loop between them."""
         introduces = not self._machine.live_count
         in_parts = introduces and len(exchange.members) > _MAX_LOGGED_JOINS
         level = logging.DEBUG if in_parts else logging.INFO
@@ -531,12 +531,12 @@ class Membership:
             self._account.introduced(self._machine.live_count)
 
     def _with_peers(self, exchange: PushPull) -> PushPull:
-        """Without members at addresses where none can be: they are not connected to."""
+        """Remove the members at addresses that this node must not dial."""
         members = tuple(each for each in exchange.members if self._may_be(each.address))
         return replace(exchange, members=members)
 
     def _without_inner(self, packet: Packet) -> Packet:
-        """The same for a datagram, and for whom it asks this node to ping."""
+        """Remove the updates and the ping-req with addresses that this node must not dial."""
         if not packet.updates and not isinstance(packet.message, PingReq):
             return packet
         updates = tuple(

@@ -1,7 +1,7 @@
-"""How patient a member is: all durations, and what Lifeguard makes of them. All times are seconds.
+"""The timeouts of SWIM and Lifeguard, in seconds.
 
-The defaults are for real fleets: an event loop that stands still for two seconds kills nobody, and
-a dead node of twenty is out of every view within ten.
+With the defaults a stall of two seconds causes no false death, and all members know of a dead node
+within ten seconds.
 """
 
 from __future__ import annotations
@@ -18,47 +18,48 @@ class SwimTiming(Struct, frozen=True, kw_only=True):
     """SWIM's and Lifeguard's constants."""
 
     probe_interval_s: float = 0.5
-    """Between the starts of probes (SWIM's protocol period T'); they may overlap."""
+    """Interval of probes (SWIM's protocol period T'). Probes may overlap."""
     ack_timeout_s: float = 0.5
-    """After which others are asked to ping the target."""
+    """The indirect probe starts after this time."""
     probe_timeout_s: float = 1.5
-    """After which the target is suspected."""
+    """The target is suspected after this time."""
     helpers: int = 3
     """Members that are asked to ping a target that does not answer (SWIM's k)."""
     suspicion_s: float = 3.0
-    """Least time that a suspect has for its refutation, times log10 of the members."""
+    """Timeout of a confirmed suspicion. It is multiplied by log10 of the cluster size."""
     max_confirmed_suspicion_s: float = 6.0
     """Upper bound of that timeout, reached at 100 members. A refutation needs no more time in a
     larger cluster, because a member that still suspects asks the suspect directly."""
     final_ping_s: float = 1.0
     """A member pings a suspect this long before it would declare it dead."""
     suspicion_slack: float = 3.0
-    """How much longer it has while nobody confirms (Lifeguard's beta; there 6)."""
+    """An unconfirmed suspicion lasts this many times longer, without that bound (Lifeguard's
+    beta)."""
     confirmations: int = 3
-    """Further accusers that shorten the time to its least (Lifeguard's K)."""
+    """This many further accusers reduce the timeout to its minimum (Lifeguard's K)."""
     most_health: int = 8
     """Upper end of the local health multiplier (Lifeguard's S)."""
     gossip_interval_s: float = 0.2
-    """Between packets of updates, while there are some to spread."""
+    """Interval of gossip packets while updates are queued."""
     gossip_fanout: int = 3
-    """Members that each of them goes to."""
+    """The number of members that get a packet in each interval."""
     gossip_factor: float = 4.0
     """An update is sent this often times log10 of the members (SWIM's lambda)."""
     farewell_gossip_s: float = 30.0
-    """How long updates also go to members that have died: they may want to refute it."""
+    """For this long a dead member is told of its death, so that it can refute."""
     exchange_interval_s: float = 30.0
-    """Between push-pulls with a random member."""
+    """Interval of push-pulls with a random member."""
     contact_interval_s: float = 10.0
-    """Between attempts at members that are dead and at join addresses that are no member."""
+    """Interval of dials to dead members, and to join addresses that belong to no member."""
     contact_first_s: float = 0.5
-    """The first pause between attempts at join addresses while nobody is found; it doubles."""
+    """The first delay between join attempts while the node is alone. It doubles each time."""
     retain_s: float = 86_400.0
-    """How long the dead and the departed are remembered: old news of them is known as such."""
+    """Departed members are remembered this long, so that stale updates are recognised."""
     stall_s: float = 0.25
-    """A timer that is later than this tells that this process stood still: nobody is blamed."""
+    """A timer that is later than this means that this process stalled."""
 
     def suspicion_bounds(self, members: int) -> tuple[float, float]:
-        """Least and greatest patience with a suspect (Lifeguard, section 4.B)."""
+        """The minimum and the maximum suspicion timeout (Lifeguard, section 4.B)."""
         least = self.suspicion_s * max(1.0, math.log10(max(1, members)))
         return min(least, self.max_confirmed_suspicion_s), least * self.suspicion_slack
 
@@ -68,10 +69,9 @@ class SwimTiming(Struct, frozen=True, kw_only=True):
 
 
 class LocalHealth:
-    """A counter from 0, healthy, to ``most``; probes take `factor` times longer.
+    """Lifeguard's local health multiplier, from 0 (healthy) to ``maximum``.
 
-    It falls by one with each probe that is answered; it rises with signs that the fault is here:
-    helpers that send no nack, suspicions of this node that it had to refute, timers that came late.
+    Each answered probe lowers it. Missing nacks, refuted suspicions and late timers raise it.
     """
 
     def __init__(self, most: int) -> None:
@@ -80,7 +80,7 @@ class LocalHealth:
 
     @property
     def factor(self) -> int:
-        """What probe interval and timeouts are multiplied with."""
+        """The factor for the probe interval and the probe timeouts."""
         return self.score + 1
 
     def improve(self) -> None:
@@ -88,14 +88,14 @@ class LocalHealth:
         self.score = max(0, self.score - 1)
 
     def worsen(self, by: int = 1) -> None:
-        """Something points at this process or its network."""
+        """Record a sign that this process or its network is at fault."""
         self.score = min(self._most, self.score + by)
 
 
 class Suspicion:
-    """Long while one member is the only accuser: the fault may be that member's.
+    """The timeout of a suspect. It is long with one accuser, because the accuser may be at fault.
 
-    Each further accuser shortens it, the first ones most; with ``wanted`` of them it is ``least``.
+    Each confirmation shortens it, down to ``min_s`` with ``wanted`` confirmations.
     """
 
     def __init__(
@@ -118,12 +118,12 @@ class Suspicion:
         return self._started + max(self._least_s, patience)
 
     def confirm(self, accusers: Iterable[RawId]) -> bool:
-        """Take in further accusers; whether one of them is new and still counts."""
+        """Add accusers; returns whether a new one was counted."""
         merged = tuple(dict.fromkeys((*self.accusers, *accusers)))[: self._wanted + 1]
         grown = len(merged) > len(self.accusers)
         self.accusers = merged
         return grown
 
     def delay(self, by: float) -> None:
-        """Begin later: this process stood still for ``by`` seconds and could not have heard."""
+        """Extend the timeout after this process has stalled for ``by`` seconds."""
         self._started += by

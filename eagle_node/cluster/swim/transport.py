@@ -55,32 +55,32 @@ if TYPE_CHECKING:
 
 VERSION = 2
 OVERHEAD = 1 + 1 + 4 + 4 + 12 + 6 + 16
-"""Bytes that a seal adds at the most."""
+"""The maximum number of bytes that `PacketCipher.seal` adds."""
 _CLEAR, _SEALED = 0, 1
 _CLEAR_HEAD, _SEALED_HEAD = 6, 28
 _TAG = 16
 _CIPHERS = 4096
-"""Other processes' derived keys that are remembered: a larger cluster derives some anew."""
+"""Cached derived keys of other processes. A larger cluster derives some of them again."""
 
 
 class RejectReason(enum.StrEnum):
-    """Why bytes are not for us; the metric's label."""
+    """Why a packet is rejected. The value is the metric's label."""
 
     GARBAGE = "garbage"
-    """No message of any version."""
+    """It is not a gossip message."""
     VERSION = "version"
     CLUSTER = "cluster"
-    """Of a cluster of another name."""
+    """It has another cluster name."""
     KEY = "key"
-    """Sealed with a key that is not in the ring."""
+    """It is encrypted with a key that is not in the key ring."""
     CLEAR = "clear"
-    """Not sealed, and we have a key."""
+    """It is not encrypted, but this node has a key."""
     SEALED = "sealed"
-    """Sealed, and we have none."""
+    """It is encrypted, but this node has no key."""
     FORGED = "forged"
-    """Names a key of ours, but was not sealed with it, for this use, or was altered."""
+    """It names a known key, but fails authentication."""
     MALFORMED = "malformed"
-    """Of this cluster, and still no message."""
+    """It belongs to this cluster, but cannot be decoded."""
 
 
 class RejectedPacket(EagleError):
@@ -92,7 +92,7 @@ class RejectedPacket(EagleError):
 
 
 class PacketCipher:
-    """Seals and opens for one process. Without keys only the cluster's name is checked."""
+    """AEAD seal and open for one process. Without keys only the cluster name is checked."""
 
     def __init__(self, cluster: str, keys: KeyRing | None) -> None:
         self._name = cluster.encode()
@@ -104,14 +104,14 @@ class PacketCipher:
         self.use(keys)
 
     def use(self, keys: KeyRing | None) -> None:
-        """From here on seal with the primary of ``keys`` and open with any of them."""
+        """Encrypt with the primary key from now on, and decrypt with any key."""
         ids = keys.derive_all("gossip id", 4) if keys else ()
         secrets_ = keys.derive_all("gossip") if keys else ()
         self._keys = dict(zip(ids, secrets_, strict=True))
         self._primary = ids[0] if ids else b""
 
     def seal(self, content: bytes, use: bytes) -> bytes:
-        """``content`` for ``use``: the same bytes must be given to open it."""
+        """Encrypt ``content``. ``use`` is associated data, which `open` needs as well."""
         if not self._keys:
             return bytes((VERSION, _CLEAR)) + self._tag + content
         self._counter += 1
@@ -121,9 +121,7 @@ class PacketCipher:
         return head + cipher.encrypt(_nonce(head), content, self._associated(head, use))
 
     def open(self, data: bytes, use: bytes) -> bytes:
-        """The content of what another process of the cluster has sealed; `RejectedPacket`
-        otherwise.
-        """
+        """Decrypt a packet of this cluster; raises `RejectedPacket`."""
         if len(data) < _CLEAR_HEAD or data[1] not in (_CLEAR, _SEALED):
             raise RejectedPacket(RejectReason.GARBAGE)
         if data[0] != VERSION:
@@ -175,10 +173,9 @@ def _cipher(key: bytes, salt: bytes) -> AESGCM:
 
 _MOST_DATAGRAM = 65_536
 _BATCH = 256
-"""Datagrams that are taken in one turn of the loop, before timers get theirs: answers that waited
-while this process stood still must count before their deadlines do."""
+"""Datagrams that are read before timers run. After a stall, acks must come before timeouts."""
 _RECEIVE_BUFFER = 1 << 20
-"""Bytes of datagrams that the kernel keeps for a process that stands still, as far as it allows."""
+"""The requested socket buffer. It holds the datagrams that arrive during a stall."""
 _PORT_ATTEMPTS = 20
 _MAPPED = "::ffff:"
 Receiver = Callable[[bytes, Address], None]
@@ -188,7 +185,7 @@ class Endpoint:
     """A UDP socket and a TCP listener on the same port."""
 
     def __init__(self, listen: Address, *, flag: str) -> None:
-        """Bind both; `StartError` names address and reason, and ``flag`` as the way out."""
+        """Bind both sockets. `StartError` names the address, the reason and ``flag``."""
         for attempt in range(_PORT_ATTEMPTS):
             self.listener = listen_tcp(listen, flag=flag)
             self.address = bound_address(self.listener)
@@ -211,22 +208,19 @@ class Endpoint:
         asyncio.get_running_loop().add_reader(self._datagrams, self.drain)
 
     def drain(self) -> None:
-        """Take what has arrived, up to a batch."""
+        """Read the waiting datagrams, up to one batch."""
         for _ in range(_BATCH):
             try:
                 data, source = self._datagrams.recvfrom(_MOST_DATAGRAM)
             except (BlockingIOError, InterruptedError):
                 return
             except OSError:
-                continue  # An ICMP error of an earlier datagram; the socket goes on.
+                continue  # This is an ICMP error for an earlier datagram.
             host = source[0].removeprefix(_MAPPED) if "." in source[0] else source[0]
             self._receiver(data, Address(host, source[1]))
 
     def send(self, to: Address, data: bytes) -> bool:
-        """Send a datagram; False when the kernel cannot take it or knows no way.
-
-        A datagram may be lost at any time, so nothing more is done about it.
-        """
+        """Send a datagram; returns False if the kernel rejects it. SWIM tolerates the loss."""
         host = to.host
         if self._datagrams.family == socket.AF_INET6 and ":" not in host:
             host = _MAPPED + host
@@ -261,19 +255,17 @@ class Endpoint:
 _CHALLENGE = 16
 _ASK, _ANSWER, _REFUSAL = b"push-pull ask", b"push-pull answer", b"push-pull refusal"
 _TIMEOUT_S = 10.0
-"""For a table to come or go: a loaded cluster's takes a fraction of a second."""
+"""Timeout of a push-pull. It normally takes a fraction of a second."""
 _LARGE = 256 << 10
-"""Bytes of a table; that of a thousand members has 100 KiB."""
+"""A push-pull above this size is large. A thousand members are about 100 KiB."""
 _MAX_INLINE_BYTES = 16 << 10
 """A message of this size is decoded in about a millisecond."""
 Count = Callable[[str, int], None]
-"""Told the direction, ``sent`` or ``received``, and bytes."""
+"""A callback with the direction (``sent`` or ``received``) and the number of bytes."""
 
 
 async def dial(address: Address, offer: PushPull, seal: PacketCipher, count: Count) -> PushPull:
-    """Tell ``address`` our side, for its side; `Unavailable` or `RejectedPacket` say why there
-    is none.
-    """
+    """Send a push-pull and return the reply; raises `Unavailable` or `RejectedPacket`."""
     try:
         async with asyncio.timeout(_TIMEOUT_S):
             reader, writer = await asyncio.open_connection(address.host, address.port)
@@ -301,9 +293,9 @@ async def answer(
     exchanged: Callable[[PushPull], Awaitable[PushPull]],
     large: asyncio.Semaphore,
 ) -> None:
-    """Serve one that has dialled; `Unavailable` or `RejectedPacket` when it is no member.
+    """Serve an incoming push-pull; raises `Unavailable` or `RejectedPacket`.
 
-    ``large`` bounds how many large tables are received at a time.
+    ``large`` limits the large push-pulls that are received concurrently.
     """
     try:
         ours = secrets.token_bytes(_CHALLENGE)
@@ -327,7 +319,7 @@ async def answer(
 
 
 async def _decoded(content: bytes) -> PushPull:
-    """Read in a thread: thousands of members take longer than the event loop may stand still."""
+    """Decode a push-pull. A long one would stall the event loop, so it is decoded in a thread."""
     try:
         if len(content) <= _MAX_INLINE_BYTES:
             return decode(content, PushPull)

@@ -33,7 +33,7 @@ async def node(directory: Path, host: Host, registry: Registry, join: str) -> As
 
 
 async def are_at(nodes: dict[str, Node]) -> None:
-    """Wait until each node is told the addresses of all, which are the keys, and has its roles."""
+    """Wait until each node has its roles and knows all addresses, which are the keys."""
 
     async def do_agree() -> bool:
         for address, each in nodes.items():
@@ -50,7 +50,7 @@ async def are_at(nodes: dict[str, Node]) -> None:
 
 
 async def test_nodes_follow_the_addresses_of_their_hosts(tmp_path: Path) -> None:
-    """They are members where others reach them, and exchange blobs there, without a restart."""
+    """Nodes rejoin at their new addresses and exchange blobs there, without a restart."""
     image = random_image(tmp_path / "image", [1 << 20] * 2)
     early, late = (layer.digest for layer in image.layers)
     async with network(["a", "b", "origin"]) as net:

@@ -1,4 +1,4 @@
-"""Nodes that must not be let in, and data directories that are not what they should be."""
+"""Nodes that must be rejected, and damaged data directories."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ async def node(
     join: Host | None = None,
     program: Sequence[str] = PROGRAM,
 ) -> AsyncIterator[Node]:
-    """A node of elected roles on ``host``; it joins at another one, or is told of itself only."""
+    """A node with elected roles on ``host``. It joins another node, or only itself."""
     place = (join or host).address
     async with eagle_node(
         directory,
@@ -72,8 +72,8 @@ def key_file(directory: Path, secret: str) -> str:
 
 
 @pytest.mark.parametrize("what", [pytest.param("name", marks=pytest.mark.slow), "key"])
-async def test_strangers_stay_strangers(what: str, net: Network, tmp_path: Path) -> None:
-    """Another cluster's name, or key: both nodes are told, and each serves alone."""
+async def test_nodes_of_other_clusters_are_rejected(what: str, net: Network, tmp_path: Path) -> None:
+    """With another cluster name or key, both nodes log the reason and serve alone."""
     if what == "name":
         flags = [("--cluster", name) for name in ("red", "blue")]
     else:
@@ -93,8 +93,8 @@ async def test_strangers_stay_strangers(what: str, net: Network, tmp_path: Path)
         assert "the same --cluster" in problem["remedy"]
 
 
-async def test_an_address_where_nobody_is(net: Network, tmp_path: Path) -> None:
-    """It is said once, and tried until somebody answers there."""
+async def test_a_silent_join_address_is_retried(net: Network, tmp_path: Path) -> None:
+    """The node logs it once, and retries until a node answers."""
     async with node(tmp_path / "a", net["a"], join=net["b"]) as early:
         await says(early, "still trying")
         status = await early.status()
@@ -115,9 +115,9 @@ async def test_an_address_where_nobody_is(net: Network, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("late", [pytest.param(0, marks=pytest.mark.slow), 1])
 async def test_a_clock_in_the_past(late: int, net: Network, tmp_path: Path) -> None:
-    """Wall clocks that are 16 years apart: sealed gossip, TLS and leases do not mind.
+    """Encrypted gossip, TLS and leases work with wall clocks that are 16 years apart.
 
-    The node with the wrong clock starts the cluster, or comes to it.
+    The node with the wrong clock either creates the cluster or joins it.
     """
     key = ("--cluster-key-file", key_file(tmp_path, SECRETS[0]))
     programs = (PROGRAM, YEARS_AGO) if late else (YEARS_AGO, PROGRAM)
@@ -135,7 +135,7 @@ async def test_a_clock_in_the_past(late: int, net: Network, tmp_path: Path) -> N
 
 
 async def test_a_copied_data_directory(net: Network, tmp_path: Path) -> None:
-    """Two nodes of one id: both processes say so, and name the way out."""
+    """Two nodes have the same id. Both log the error and the remedy."""
     async with node(tmp_path / "a", net["a"]) as first:
         (tmp_path / "b" / "data").mkdir(parents=True)
         shutil.copy(tmp_path / "a" / "data" / "node-id", tmp_path / "b" / "data")
@@ -144,11 +144,11 @@ async def test_a_copied_data_directory(net: Network, tmp_path: Path) -> None:
             await says(second, "was the data directory copied?")
 
 
-async def test_what_is_in_the_way_of_a_start(net: Network, tmp_path: Path) -> None:
-    """A port that another node has: its flag is named.
+async def test_start_errors_name_their_cause(net: Network, tmp_path: Path) -> None:
+    """A port that is in use names its flag.
 
-    A log of a newer version: the node does not start, and leaves it as it is. A damaged one is kept
-    under another name, and the node takes part as a new voter.
+    A log of a newer version stops the start and stays unchanged. A damaged log is renamed, and the
+    node joins as a new voter.
     """
     async with node(tmp_path / "a", net["a"]) as first:
         for flags, told in (((), "--raft-port"), (("--raft-port", "0"), "--gossip-port")):
@@ -204,7 +204,7 @@ async def small_disks(*directories: Path) -> AsyncIterator[None]:
 
 
 async def test_a_leader_whose_disk_is_full_steps_down(tmp_path: Path) -> None:
-    """It says so and leads no more; the others go on, and it comes back once there is room."""
+    """It logs the error. The others continue, and it returns when the disk has space."""
     disks = [tmp_path / name / "data" for name in ("n1", "n2", "n3")]
     async with small_disks(*disks), fleet(tmp_path, 3, "--cache-reserve", "0", blobs=1) as nodes:
         await until(lambda: all_vote(nodes), what="three voters", timeout=60)

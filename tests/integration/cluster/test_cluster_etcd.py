@@ -29,7 +29,7 @@ NODES = [
 
 
 def option(url: str) -> EtcdOption:
-    """What ``--lease-store URL`` gives."""
+    """The parsed value of ``--lease-store URL``."""
     value = OPTIONS["lease-store"].kind.parse(url)
     assert isinstance(value, EtcdOption)
     return value
@@ -73,9 +73,10 @@ async def holding(nodes: Sequence[EtcdLeases], count: int = 4) -> None:
     await until(hold, what=f"{count} leases to be held", timeout=60)
 
 
-async def test_roles_are_shared_out_and_given_back(tmp_path: Path) -> None:
-    """No node has two leases of one role. One that is cut off from etcd gives its own up, and the
-    other one takes them. A setting says how many there are."""
+async def test_leases_are_granted_and_released(tmp_path: Path) -> None:
+    """No node has two leases of one role. A node that cannot reach etcd loses its leases to the
+    other node. A setting changes their number.
+    """
     async with etcd(tmp_path) as [server], link(server.port) as way:
         urls = f"etcd://127.0.0.1:{way.port}", f"etcd://127.0.0.1:{server.port}"
         async with nodes_of(*urls) as nodes:
@@ -110,8 +111,8 @@ async def test_roles_outlive_the_leader_of_etcd(tmp_path: Path) -> None:
             await renewed(nodes, uptime())
 
 
-async def test_without_etcd_nobody_holds_a_lease(tmp_path: Path) -> None:
-    """All leases end at their holders; the others still know who to ask, and it heals by itself."""
+async def test_without_etcd_no_node_holds_a_lease(tmp_path: Path) -> None:
+    """All leases expire. Nodes keep using the last holders, and recover when etcd returns."""
     async with etcd(tmp_path) as [server]:
         url = f"etcd://127.0.0.1:{server.port}"
         async with nodes_of(url, url) as nodes:
@@ -142,8 +143,8 @@ async def test_accounts_and_certificates(tmp_path: Path) -> None:
             await holding(nodes[1:], 3)
 
 
-async def test_what_others_write_there_ends_nothing(tmp_path: Path) -> None:
-    """A setting that is no text is shown as far as it is one; a lease that is none is taken."""
+async def test_invalid_values_in_etcd_are_tolerated(tmp_path: Path) -> None:
+    """A binary setting is shown as printable text. An invalid lease is overwritten."""
     async with etcd(tmp_path) as [server]:
 
         async def put(key: bytes, value: bytes) -> None:

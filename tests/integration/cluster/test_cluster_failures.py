@@ -35,7 +35,7 @@ def has_address(status: dict[str, Any]) -> bool:
 
 
 async def in_the_middle(nodes: Fleet, others: list[Node], digest: str) -> asyncio.Task[None]:
-    """A pull of a blob by all of ``others`` of which each has had some bytes."""
+    """Start a pull on all ``others``, and wait until each has received some bytes."""
     pull = asyncio.create_task(nodes.pull(others, digest))
     before = [(await traffic(node))["served_bytes"] for node in others]
 
@@ -57,8 +57,8 @@ MORE = [
 
 
 @pytest.mark.parametrize(("how", "who"), [*CASES, *MORE])
-async def test_pulls_go_on_without_a_node(how: str, who: str, tmp_path: Path) -> None:
-    """The others' pulls end right, they share out its roles anew, and it finds its way back."""
+async def test_pulls_continue_when_a_node_fails(how: str, who: str, tmp_path: Path) -> None:
+    """The pulls succeed, other nodes take its roles, and it joins again."""
     async with fleet(tmp_path, 4, "--vip", "10.77.0.100/16", blobs=3) as nodes:
         first, second, third = nodes.blobs
         victim = await victim_of(nodes, who)
@@ -85,7 +85,7 @@ async def test_pulls_go_on_without_a_node(how: str, who: str, tmp_path: Path) ->
 
 @pytest.mark.slow
 async def test_a_successor_is_waited_for_when_all_seeders_die_at_once(tmp_path: Path) -> None:
-    """One of those that pull takes their place, or two; the others leave the registry alone."""
+    """One or two pulling nodes become seeders. The others do not contact the registry."""
     async with fleet(tmp_path, 6, blobs=1) as nodes:
         statuses = await nodes.agreed()
         roles = {

@@ -1,4 +1,4 @@
-"""Ten hosts as people have them, each odd in its own way, pull one cold image together."""
+"""Ten hosts, each with another unusual set-up, pull one cold image together."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ HOSTS = (
     "arm64",  # pulls the image of that platform
     "slow",  # has a quarter of the others' rate
     "k3s",  # containerd reads what k3s writes
-    "frozen",  # stood still for a minute until the pull begins
+    "frozen",  # is paused for a minute before the pull
 )
 
 
@@ -61,9 +61,9 @@ HOSTS = (
 @pytest.mark.alone
 @pytest.mark.timeout(1200)
 async def test_ten_odd_hosts_pull_an_image_together(tmp_path: Path) -> None:
-    """The registry, whose certificate is by a private authority, sends each blob once.
+    """The registry has a certificate of a private CA, and sends each blob once.
 
-    No host waits for another one's oddness. The slow one is compared with its own link.
+    No host delays another one. The slow host is compared with its own link.
     """
     images = await push_for_two_platforms(tmp_path)
     async with network([*HOSTS, "origin", "office"]) as net, AsyncExitStack() as stack:
@@ -172,7 +172,7 @@ async def ip(host: Host, *words: str) -> None:
 
 
 async def add_interface(host: Host) -> None:
-    """The default routes lead out of it, where no other node is."""
+    """Add an interface that has the default routes and leads to no other node."""
     await ip(host, "link", "add", "outside", "type", "bridge")
     await ip(host, "link", "set", "outside", "up")
     for own, gateway in (("10.99.0.1/24", "10.99.0.254"), ("fd99::1/64", "fd99::fe")):

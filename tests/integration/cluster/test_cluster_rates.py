@@ -17,7 +17,7 @@ FAST, SLOW = 100_000_000, 100_000
 
 
 async def test_a_leader_with_a_slow_link_gives_its_roles_to_others(tmp_path: Path) -> None:
-    """It learns of its own link from nobody but itself."""
+    """Gossip reports only other members, so the leader must apply its own rate itself."""
     async with AsyncExitStack() as stack:
         tasks = await stack.enter_async_context(TaskSet())
         members: list[Cluster] = []

@@ -1,4 +1,4 @@
-"""What a cluster agrees on while it runs, and clusters with a key."""
+"""Cluster settings at run time, and clusters with a key."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ async def test_the_number_of_holders_changes_at_run_time(tmp_path: Path) -> None
 
 
 async def test_a_cluster_with_a_key(tmp_path: Path) -> None:
-    """Gossip, leases, trackers, seeders and the swarm itself: everything is sealed, and works."""
+    """Gossip, leases, trackers, seeders and BitTorrent all work encrypted."""
     key = tmp_path / "cluster.key"
     key.write_text("5" * 64)
     key.chmod(0o600)
@@ -56,7 +56,7 @@ async def test_a_cluster_with_a_key(tmp_path: Path) -> None:
 
 
 async def _answer_each_other(first: Node, second: Node, third: Node) -> None:
-    """Each node tells of all others, and is asked and steered through any other."""
+    """Each node reports all others, and forwards API requests to them."""
     there = f"/v1/nodes/{second.host}"
     async with http.client(namespace=first.namespace) as session:
         told = await _json(session, first, f"{there}/v1/status")
@@ -79,7 +79,7 @@ async def _answer_each_other(first: Node, second: Node, third: Node) -> None:
 
 
 async def _tell_strangers_nothing(first: Node, second: Node) -> None:
-    """Without a cluster key no node answers for another, nor tells of its traffic."""
+    """Without a cluster key no node forwards API requests or reports another node's traffic."""
     async with http.client(namespace=first.namespace) as session:
         refused = await _json(session, first, f"/v1/nodes/{second.host}/v1/status", 409)
         assert "--cluster-key-file" in refused["detail"]

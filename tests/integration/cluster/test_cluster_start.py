@@ -1,4 +1,4 @@
-"""Nodes that find each other from nothing, and share out the roles."""
+"""New nodes find each other and elect the role holders."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ Flags = Callable[[Host, Network], Sequence[str]]
 
 
 def by_multicast(_: Host, __: Network) -> Sequence[str]:
-    """Nothing is said."""
+    """No flags: multicast DNS is the default."""
     return ()
 
 
 def by_one_address(_: Host, net: Network) -> Sequence[str]:
-    """All are told of the first, itself included."""
+    """All nodes join the first one, including the first one itself."""
     return ("--join", net["n1"].address)
 
 

@@ -32,15 +32,15 @@ async def carried(nodes: Fleet, *, but: str = "") -> str:
 
 
 async def client_of_the_address(nodes: Fleet, directory: Path, *flags: str) -> None:
-    """A node that knows the address only pulls through whoever carries it."""
+    """A node that knows only the virtual IP pulls through its holder."""
     host = nodes.net["client"]
     origin = nodes.registry.flags
     async with eagle_node(directory, *origin, *flags, on=host) as client:
         await nodes.pull([client], nodes.blobs.pop())
 
 
-async def test_the_address_is_carried_and_moves(tmp_path: Path) -> None:
-    """Its holder is killed: another host has it soon, and who knows only it pulls all the time."""
+async def test_the_virtual_ip_moves_when_its_holder_dies(tmp_path: Path) -> None:
+    """Another host soon has the address, and pulls through the address keep working."""
     pins = ("--seeder", f"{VIP}:55008", "--tracker", f"http://{VIP}:6969")
     async with fleet(tmp_path, 3, *FLAGS, blobs=3, more=("client",)) as nodes:
         first = await carried(nodes)

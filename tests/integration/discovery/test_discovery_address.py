@@ -1,4 +1,4 @@
-"""The address that a node gives to others when it is told none."""
+"""The address that a node advertises without ``--advertise``."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from tests.support.process import run
 
 
 def advertised(namespace: str, *join: str) -> str:
-    """What a node on that host advertises that is to join those."""
+    """The address that a node on this host advertises with these join targets."""
     with entered(namespace):
         return advertised_host(load({"join": join} if join else {}, file=None, environment={}))
 
 
 async def test_a_node_advertises_an_address_that_others_reach() -> None:
-    """Without any route out it is the network's own, and with several that towards the others."""
+    """Without a default route it is the LAN address. With several, it leads to the join targets."""
     async with network(["host"]) as net:
         host = net["host"]
         assert advertised(host.namespace) == host.address

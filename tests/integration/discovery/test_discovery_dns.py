@@ -70,7 +70,7 @@ async def test_host_names_have_both_families(tmp_path: Path) -> None:
 async def test_changes_and_outages_are_followed(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A dead server leaves the last answer; it is told of once, and once when it is back."""
+    """The last addresses stay while the server is down. Outage and recovery are logged once."""
     caplog.set_level(logging.INFO, "eagle_node.cluster")
     async with AsyncExitStack() as first, discovery(NODES) as found:
         await first.enter_async_context(serving(tmp_path, "host-record=nodes.test,10.0.0.1"))

@@ -43,7 +43,7 @@ async def until_known(process: Process, *hosts: Host) -> None:
 
 
 async def test_nodes_of_a_cluster_find_each_other(tmp_path: Path) -> None:
-    """Three nodes learn of the two others, not of another cluster's; who leaves is forgotten."""
+    """Three nodes find each other, ignore another cluster, and forget a node that leaves."""
     async with network(["a", "b", "c", "d"]) as net, AsyncExitStack() as stack:
         a, b, c, d = net.hosts
         ours = [await seeker(stack, host, "ours", tmp_path) for host in (a, b, c)]
@@ -57,8 +57,8 @@ async def test_nodes_of_a_cluster_find_each_other(tmp_path: Path) -> None:
         await until_known(ours[1], a)
 
 
-async def test_a_host_that_says_many_names_is_not_asked_for_all() -> None:
-    """A packet names more nodes than are asked for details at a time."""
+async def test_concurrent_mdns_queries_are_limited() -> None:
+    """One packet announces more nodes than the limit."""
     identity = MdnsIdentity(
         node_id=NodeId("1" * 32), cluster="ours", address=Address("127.0.0.1", 7946), version="1"
     )

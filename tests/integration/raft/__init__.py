@@ -1,1 +1,1 @@
-"""Consensus services on loopback."""
+"""Raft processes on loopback."""

@@ -24,13 +24,13 @@ pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def group(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Group]:
-    """Three nodes for all tests, which leave them whole."""
+    """Three nodes that all tests share. Each test leaves them healthy."""
     async with group_of(3, tmp_path_factory.mktemp("raft")) as made:
         yield made
 
 
 def leads_other_than(member: Member) -> object:
-    """Whether all running nodes follow somebody else."""
+    """Whether all running nodes follow another leader."""
     dead = node_id(member.number)
     return lambda g: all(
         e.state is not None and e.state["leader"] not in (None, dead)
@@ -39,9 +39,8 @@ def leads_other_than(member: Member) -> object:
     )
 
 
-async def test_a_stopped_leader_is_replaced_and_follows_when_it_goes_on(group: Group) -> None:
-    """SIGSTOP: another leads and has its leases given away; after SIGCONT all follow one leader,
-    and no lease and epoch is held twice."""
+async def test_a_paused_leader_is_replaced_and_follows_when_it_resumes(group: Group) -> None:
+    """After SIGCONT all nodes follow one leader, and no lease epoch has two holders."""
     leader = group.leader()
     before = leader.held
     leader.send(signal.SIGSTOP)
@@ -58,7 +57,7 @@ async def test_a_stopped_leader_is_replaced_and_follows_when_it_goes_on(group: G
     assert sum(map(len, epochs)) == len(set().union(*epochs))
 
 
-async def test_all_killed_come_back_from_disk(group: Group) -> None:
+async def test_a_killed_cluster_is_restored_from_disk(group: Group) -> None:
     """Log, vote and settings outlive the death of every process; the cluster is the same one."""
     assert (await group.members[1].ask("colour", "blue"))["ok"]
     assert group.members[0].state is not None
@@ -73,7 +72,7 @@ async def test_all_killed_come_back_from_disk(group: Group) -> None:
 
 
 async def test_a_corrupt_file_is_set_aside(group: Group) -> None:
-    """Its node says so, takes part under a new name, and votes again."""
+    """The node logs a warning, joins under a new member id, and votes again."""
     leader = group.leader()
     victim = next(each for each in group.members if each is not leader)
     await victim.stop(signal.SIGKILL)
@@ -85,7 +84,7 @@ async def test_a_corrupt_file_is_set_aside(group: Group) -> None:
 
 
 async def test_a_dead_voter_of_five_is_replaced(tmp_path: Path) -> None:
-    """Five voters of six members: a dead one loses its seat to the sixth."""
+    """The sixth member replaces the dead voter."""
     async with group_of(6, tmp_path) as group:
         leader = group.leader()
         assert leader.state is not None
@@ -104,7 +103,7 @@ async def test_a_dead_voter_of_five_is_replaced(tmp_path: Path) -> None:
 
 
 async def test_settings_are_linearizable_while_leaders_die(group: Group) -> None:
-    """Reads and writes at all nodes, two leaders killed meanwhile: some order explains them."""
+    """All nodes read and write while two leaders are killed."""
     history: list[Operation] = []
     done = asyncio.Event()
     clients = [
@@ -155,7 +154,7 @@ async def _until_longer(history: list[Operation], length: int) -> None:
 
 
 async def _pause(done: asyncio.Event, seconds: float) -> None:
-    """A client's time to think, cut short at the end."""
+    """A client's pause between operations. It ends early when the test is done."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(seconds):
             await done.wait()

@@ -1,4 +1,4 @@
-"""What one host that speaks raft, and means no good or is broken, does to a node's consensus."""
+"""A malicious or broken host sends raft messages to a node."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ OWN, OTHER = NodeId("1" * 32), NodeId("a" * 32)
 
 @asynccontextmanager
 async def one_node(directory: Path) -> AsyncIterator[Consensus]:
-    """A node that leads itself."""
+    """A node that is the leader of a cluster of one."""
     listener = listen_tcp(Address("127.0.0.1", 0), flag="test")
     address = bound_address(listener)
     async with Consensus(
@@ -56,7 +56,7 @@ async def one_node(directory: Path) -> AsyncIterator[Consensus]:
 
 
 async def speak(address: Address, *messages: Message) -> None:
-    """Say something as another node, and wait until it has arrived."""
+    """Send messages as another node, and wait until they have arrived."""
     reader, writer = await asyncio.open_connection(address.host, address.port)
     writer.write(frame(Hello(protocol=PROTOCOL, name="test", node=OTHER)))
     for message in messages:
@@ -66,9 +66,10 @@ async def speak(address: Address, *messages: Message) -> None:
     writer.close()
 
 
-async def test_a_message_that_the_log_cannot_take_ends_nothing(tmp_path: Path) -> None:
-    """A false leader overwrites what is committed: the node says that it failed, begins anew from
-    its disk, and leads again with all settings."""
+async def test_a_node_recovers_from_a_message_that_violates_its_log(tmp_path: Path) -> None:
+    """A false leader overwrites committed entries. The node logs the failure, restores itself from
+    disk, and leads again with all settings.
+    """
     async with one_node(tmp_path) as consensus:
         await consensus.set_setting("colour", "green")
         view = await consensus.current()
@@ -92,8 +93,8 @@ async def test_a_message_that_the_log_cannot_take_ends_nothing(tmp_path: Path) -
         assert (await consensus.current()).settings == view.settings
 
 
-async def test_settings_beyond_their_room_are_refused(tmp_path: Path) -> None:
-    """Who sets one is told so; the cluster goes on."""
+async def test_settings_above_the_size_limit_are_refused(tmp_path: Path) -> None:
+    """The caller gets an error, and the cluster keeps working."""
     async with one_node(tmp_path) as consensus:
         with pytest.raises(UsageError, match="1024 bytes"):
             await consensus.set_setting("long", "\U0001f600" * MAX_TEXT)
@@ -127,8 +128,8 @@ async def sessions(
         yield found, bound_address(listener)
 
 
-async def test_who_claims_another_nodes_id_does_not_get_its_messages() -> None:
-    """They go to where the gossip knows that node."""
+async def test_a_host_that_claims_another_nodes_id_does_not_get_its_messages() -> None:
+    """Messages go to the address that gossip reports."""
     heard: list[Message] = []
     forged: list[Message] = []
     async with sessions(OWN, forged) as (own, own_address), sessions(OTHER, heard) as (_, address):
@@ -155,7 +156,7 @@ async def test_who_claims_another_nodes_id_does_not_get_its_messages() -> None:
         writer.close()
 
 
-async def test_an_address_that_is_none_keeps_no_node_from_being_dialled() -> None:
+async def test_an_invalid_address_does_not_block_later_dials() -> None:
     """The right one is tried as soon as it is known."""
     heard: list[Message] = []
     async with sessions(OWN, []) as (own, _), sessions(OTHER, heard) as (_, address):

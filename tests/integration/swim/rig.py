@@ -18,7 +18,7 @@ from eagle_node.security.cluster_key import load_key_file
 
 
 def node_id(number: int) -> NodeId:
-    """The ``number``-th node's."""
+    """The id of node ``number``."""
     return NodeId(f"{number:032x}")
 
 
@@ -49,7 +49,7 @@ async def member(
 
 
 async def seen(membership: Membership, fact: Callable[[], bool], *, timeout: float = 60.0) -> None:
-    """Wait for a fact that a change of a member's view makes true."""
+    """Wait until a member change makes the predicate true."""
     changed = asyncio.Event()
 
     def wake(_: Change) -> None:
@@ -66,7 +66,7 @@ async def seen(membership: Membership, fact: Callable[[], bool], *, timeout: flo
 
 
 async def together(*members: Membership, timeout: float = 60.0) -> None:
-    """Wait until each of ``members`` believes in exactly all of them."""
+    """Wait until each member's list contains exactly ``members``."""
     wanted = {other.own.node_id for other in members}
 
     def sees_all(each: Membership) -> bool:

@@ -1,4 +1,4 @@
-"""What the gossip says of where members are."""
+"""The addresses that gossip accepts."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def _bound() -> socket.socket:
 
 @pytest.mark.parametrize("host", [LOOPBACK, ELSEWHERE])
 async def test_members_are_on_loopback_together_or_not_at_all(host: str) -> None:
-    """Who says that he is there means another host's loopback: he is not connected to."""
+    """A loopback address from another host is not dialled."""
     seal = PacketCipher("test", None)
     with _bound() as near, _bound() as stranger:
         place = Address(LOOPBACK, near.getsockname()[1])

@@ -1,4 +1,4 @@
-"""Members on loopback find each other, tell changes, and go."""
+"""Members on loopback join, gossip changes, and leave."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.integration.swim.rig import member, node_id, seen, together
 
 
 async def five(stack: AsyncExitStack) -> list[Membership]:
-    """Five members, each told the first one's address only."""
+    """Five members that know only the first one's address."""
     first = await stack.enter_async_context(member(1))
     others = [
         await stack.enter_async_context(member(number, first.address)) for number in range(2, 6)
@@ -27,7 +27,7 @@ async def five(stack: AsyncExitStack) -> list[Membership]:
 
 
 async def test_five_members_know_each_other_through_one() -> None:
-    """Who joins at one member's address is known to all."""
+    """A node that joins one member becomes known to all."""
     async with AsyncExitStack() as stack:
         members = await five(stack)
         await together(*members)
@@ -61,8 +61,8 @@ async def test_a_dual_listener_talks_to_both_families() -> None:
             assert three.address.host == "::1"
 
 
-async def test_a_description_reaches_all() -> None:
-    """What a node says of itself is what the others know of it."""
+async def test_new_metadata_reaches_all_members() -> None:
+    """Gossip spreads the change."""
     async with AsyncExitStack() as stack:
         members = await five(stack)
         await together(*members)
@@ -76,8 +76,8 @@ async def test_a_description_reaches_all() -> None:
             await seen(each, partial(knows, each))
 
 
-async def test_a_farewell_is_no_death() -> None:
-    """Who leaves is gone at once, and known to have left."""
+async def test_a_member_that_leaves_is_not_declared_dead() -> None:
+    """All members remove it at once, with the state LEFT."""
     async with AsyncExitStack() as stack:
         members = await five(stack)
         await together(*members)
@@ -90,8 +90,8 @@ async def test_a_farewell_is_no_death() -> None:
         assert [type(change) for change in told] == [MemberGone]
 
 
-async def test_the_killed_are_found_dead() -> None:
-    """Who falls silent is out of every view, and declared dead."""
+async def test_a_killed_member_is_declared_dead() -> None:
+    """All members remove it."""
     async with AsyncExitStack() as stack:
         members = await five(stack)
         await together(*members)
@@ -102,8 +102,8 @@ async def test_the_killed_are_found_dead() -> None:
         assert members[0].departed()[node_id(6)].state is MemberState.DEAD
 
 
-async def test_the_restarted_are_back_at_once() -> None:
-    """A node that starts again on its address is taken as it is now, before it was missed."""
+async def test_a_restarted_member_rejoins_at_once() -> None:
+    """Its new metadata is accepted before it is declared dead."""
     async with member(1) as one:
         async with member(2, one.address, incarnation=1 << 32) as two:
             await together(one, two)
@@ -114,7 +114,7 @@ async def test_the_restarted_are_back_at_once() -> None:
             assert one.departed() == {}
 
 
-async def test_a_taken_port_is_told() -> None:
+async def test_a_port_in_use_is_reported() -> None:
     """The error names the address and the flag."""
     async with member(1) as one:
         with pytest.raises(StartError, match=rf"{one.address}.*--gossip-port"):

@@ -1,4 +1,4 @@
-"""Who is not of this cluster is ignored and counted; keys are rotated while members run."""
+"""Packets of other clusters are ignored and counted. Keys are rotated while members run."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def key_file(path: Path) -> Path:
 
 
 def reasons(membership: Membership) -> dict[str, int]:
-    """What a member has ignored."""
+    """The reasons for which a member has rejected packets."""
     return by_label(membership.metrics.gossip_rejected)
 
 
@@ -41,7 +41,7 @@ async def _ignored(membership: Membership, reason: str) -> None:
 
 @contextmanager
 def raw_socket() -> Iterator[socket.socket]:
-    """A stranger on loopback."""
+    """A socket on loopback that belongs to no member."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as made:
         made.bind(("127.0.0.1", 0))
         yield made
@@ -82,12 +82,12 @@ async def _has(recorded: list[bytes], count: int) -> bool:
         ("cluster", "cluster", "a node of a cluster with another name"),
     ],
 )
-async def test_strangers_are_ignored_and_counted(
+async def test_nodes_of_other_clusters_are_ignored_and_counted(
     tmp_path: Path, stranger: str, expected: str, seen_as: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A node with another key, without one, or of another cluster never becomes a member.
 
-    It is told by the refusal how the two differ.
+    The refusal shows it how the two differ.
     """
     ours = key_file(tmp_path / "ours")
     theirs = {"key": key_file(tmp_path / "theirs"), "none": None, "cluster": ours}[stranger]
@@ -126,7 +126,7 @@ async def test_garbage_does_no_harm(tmp_path: Path) -> None:
 
 
 async def test_a_key_is_rotated_while_members_run(tmp_path: Path) -> None:
-    """Add, use, remove on one member after the other: nobody is lost at any step."""
+    """Each member in turn adds, uses and removes a key. No member is lost at any step."""
     old = load_key_file(key_file(tmp_path / "key"))
     new = new_key()
     async with AsyncExitStack() as stack:
@@ -158,7 +158,7 @@ async def test_a_key_is_rotated_while_members_run(tmp_path: Path) -> None:
         assert len(newcomer.members()) == 1
 
 
-async def test_old_datagrams_bring_nobody_back(tmp_path: Path) -> None:
+async def test_replayed_datagrams_do_not_revive_a_member(tmp_path: Path) -> None:
     """Every datagram that a member ever sent, sent again after it left, changes no view."""
     ours = key_file(tmp_path / "ours")
     async with member(1, key_file=ours) as one, member(2, one.address, key_file=ours) as two:
@@ -179,7 +179,7 @@ async def test_old_datagrams_bring_nobody_back(tmp_path: Path) -> None:
         assert reasons(one) == {}
 
 
-async def test_a_copied_data_directory_is_told() -> None:
+async def test_a_copied_data_directory_is_reported() -> None:
     """Two processes of one id: each names both addresses, and the others keep the first."""
     async with (
         member(1) as one,
@@ -198,10 +198,10 @@ async def test_a_copied_data_directory_is_told() -> None:
             assert one.members()[node_id(2)].address == two.address
 
 
-async def test_joining_goes_on_until_somebody_is_there(
+async def test_a_join_is_retried_until_a_node_answers(
     caplog: pytest.LogCaptureFixture, unused_tcp_port: int
 ) -> None:
-    """A join address where nobody listens is said once, and tried until somebody does."""
+    """A silent join address is logged once."""
     caplog.set_level(logging.INFO)
     there = Address("127.0.0.1", unused_tcp_port)
     async with member(1, there) as one:

@@ -59,7 +59,7 @@ async def holder(
 
 
 async def refusal(host: Host, vip: str, *arguments: str, wrapper: Sequence[str] = ()) -> str:
-    """What a holder process says that cannot start or cannot have the address."""
+    """The error output of a holder that cannot start or cannot add the address."""
     argv = [*wrapper, sys.executable, "-m", HOLDER, "--vip", vip, *arguments]
     with pytest.raises(CommandFailed, match=": status 1\n") as caught:
         await run(argv, namespace=host.namespace)
@@ -80,7 +80,7 @@ async def mac(host: Host) -> str:
 
 
 async def cached_mac(host: Host, vip: str) -> str | None:
-    """The MAC at which ``host`` believes the virtual address to be."""
+    """The MAC of the virtual IP in the neighbour cache of ``host``."""
     ip = vip.partition("/")[0]
     shown = await run(["ip", "-n", host.namespace, "-j", "neigh", "show", ip, "dev", "eth0"])
     entries = json.loads(shown.stdout or "[]")

@@ -43,9 +43,9 @@ async def net() -> AsyncIterator[Network]:
 async def test_a_holder_has_the_address_until_it_ends(
     net: Network, vip: str, tmp_path: Path
 ) -> None:
-    """Who flushes the interface takes it away until the next renewal only.
+    """The next renewal restores the address after the interface is flushed.
 
-    On SIGTERM it is gone before the process is.
+    On SIGTERM the process removes it before it exits.
     """
     host = net["a"]
     async with holder(host, vip, tmp_path, "--lease", "60") as process:
@@ -56,7 +56,7 @@ async def test_a_holder_has_the_address_until_it_ends(
 
 
 async def test_a_lease_that_is_not_renewed_ends(net: Network, vip: str, tmp_path: Path) -> None:
-    """The process goes on, without the address; the network's own route stays."""
+    """The process continues without the address. The prefix route stays."""
     host, arguments = net["a"], ("--lease", "1.5", "--renewals", "0")
     async with holder(host, vip, tmp_path, *arguments) as process:
         await until_addresses(host, lambda held: vip not in held, what="the lease to end")
@@ -68,8 +68,8 @@ async def test_a_lease_that_is_not_renewed_ends(net: Network, vip: str, tmp_path
         assert f"{network} dev eth0" in routes.stdout
 
 
-async def test_what_a_killed_run_left_is_removed(net: Network, vip: str, tmp_path: Path) -> None:
-    """By the kernel, with the lease; and before that by a process that starts, without a lease."""
+async def test_the_address_of_a_killed_process_is_removed(net: Network, vip: str, tmp_path: Path) -> None:
+    """The kernel removes it when the lease expires. A new process removes it sooner."""
     host = net["a"]
     for lease in ("2", "60"):
         async with holder(host, vip, tmp_path, "--lease", lease) as killed:
@@ -89,10 +89,10 @@ async def test_what_a_killed_run_left_is_removed(net: Network, vip: str, tmp_pat
         ("net_raw", "may not announce addresses; run it as root or with CAP_NET_RAW"),
     ],
 )
-async def test_a_missing_privilege_is_told_at_start(
+async def test_a_missing_privilege_is_reported_at_start(
     net: Network, vip: str, missing: str, told: str
 ) -> None:
-    """Before any lease, and before anything is changed."""
+    """The check needs no lease and changes nothing."""
     wrapper = ["setpriv", f"--bounding-set=-{missing}", f"--inh-caps=-{missing}", "--"]
     before = await addresses(net["a"])
     assert told in await refusal(net["a"], vip, "--lease", "60", wrapper=wrapper)
@@ -100,9 +100,9 @@ async def test_a_missing_privilege_is_told_at_start(
 
 
 async def test_an_address_in_use_is_not_taken(net: Network, vip: str) -> None:
-    """Somebody who is no former holder has it: the error names their MAC.
+    """The error names the MAC of the host that has the address.
 
-    What an administrator has put on this host itself is neither removed nor shared.
+    An address that an administrator added to this host is neither removed nor used.
     """
     change = ["ip", "-n", net["b"].namespace, "addr"]
     await run([*change, "add", vip, "dev", "eth0", "nodad"])
@@ -115,7 +115,7 @@ async def test_an_address_in_use_is_not_taken(net: Network, vip: str) -> None:
 
 
 def answered(log: Path) -> list[float]:
-    """When the calls were sent that have been answered."""
+    """The send times of the answered calls."""
     return [float(line) for line in log.read_text().splitlines() if not line.startswith("#")]
 
 
@@ -125,8 +125,8 @@ def lease_end(process: Process) -> float:
     return float(lines[-1].removeprefix(LEASE_ENDS))
 
 
-async def test_neighbours_follow_a_take_over(net: Network, vip: str, tmp_path: Path) -> None:
-    """A third host's cache names the new holder as soon as it has the address; calls go on."""
+async def test_neighbours_follow_a_failover(net: Network, vip: str, tmp_path: Path) -> None:
+    """A third host's neighbour cache has the new holder at once, and calls continue."""
     log = tmp_path / "caller.log"
     first, second, third = net.hosts
     async with holder(first, vip, tmp_path, "--lease", "3") as former:
@@ -157,10 +157,10 @@ async def test_neighbours_follow_a_take_over(net: Network, vip: str, tmp_path: P
 async def test_a_stopped_holder_loses_the_address_with_its_lease(
     net: Network, vip: str, tmp_path: Path
 ) -> None:
-    """While its process is stopped the kernel takes it away; going on does not bring it back.
+    """The kernel removes the address of a paused process, which does not add it again.
 
-    The next holder has its lease from the moment when that of the former one is over; it takes over
-    in spite of the former one's kernel, which is late, and neighbours follow.
+    The next lease starts when the old one expires. The new holder takes over although the old
+    holder's kernel is late, and the neighbours follow.
     """
     first, second, third = net.hosts
     async with holder(first, vip, tmp_path, "--lease", "2", "--renewals", "3") as former:

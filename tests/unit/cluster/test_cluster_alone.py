@@ -1,4 +1,4 @@
-"""What a node that has found no other one says, and when there is nothing to say."""
+"""The findings of a node that is alone."""
 
 from __future__ import annotations
 
@@ -17,35 +17,35 @@ DNS = DnsTarget(name="nodes.example", port=7946)
 
 
 def place(target: JoinTarget, *addresses: Address, trouble: str = "") -> Place:
-    """A place that names these addresses."""
+    """A join target with these addresses."""
     return Place(target=target, addresses=frozenset(addresses), trouble=trouble)
 
 
 @pytest.mark.parametrize("target", [HostTarget(address=THERE), DNS])
 @pytest.mark.parametrize("why", [SILENT, FOREIGN])
 def test_an_address_that_does_not_answer_is_named(target: JoinTarget, why: Unanswered) -> None:
-    """With the reason and the remedy."""
+    """The finding has the reason and the remedy."""
     (finding,) = why_alone([place(target, THERE)], {THERE: why})
     assert str(THERE) in finding.text
     assert why.reason in finding.text
     assert finding.remedy == why.remedy
 
 
-def test_a_first_node_has_nothing_to_say() -> None:
-    """Its own address only, nobody on the local network, an address that is still dialled."""
+def test_the_first_node_has_no_findings() -> None:
+    """Its own address, an empty local network and an unfinished dial are normal."""
     places = [place(HostTarget(address=THERE)), place(MdnsTarget())]
     assert why_alone(places, {}) == []
     assert why_alone([place(HostTarget(address=THERE), THERE)], {}) == []
 
 
-def test_who_was_on_the_local_network_need_not_be_there() -> None:
+def test_a_stale_mdns_record_is_no_finding() -> None:
     """Records outlive a node that was killed; one with another key is a mistake."""
     places = [place(MdnsTarget(), THERE)]
     assert why_alone(places, {THERE: SILENT}) == []
     assert len(why_alone(places, {THERE: FOREIGN})) == 1
 
 
-def test_nobody_needs_to_have_the_virtual_address() -> None:
+def test_an_unassigned_virtual_ip_is_no_finding() -> None:
     """The first node of a cluster takes it."""
     places = [place(HostTarget(address=THERE), THERE)]
     assert why_alone(places, {THERE: SILENT}, vip=THERE.host) == []

@@ -1,4 +1,4 @@
-"""What a node says of itself."""
+"""The metadata of a node."""
 
 from __future__ import annotations
 
@@ -19,18 +19,18 @@ PORTS = {"proxy": 43002, "swarm": 61007, "metainfo": 55008, "tracker": 6969, "ra
 
 
 def config(**flags: str) -> Config:
-    """What flags make, ``join`` among them."""
+    """The configuration from these flags and ``join``."""
     given = {name.replace("_", "-"): [text] for name, text in {"join": "a", **flags}.items()}
     return assemble(from_flags(given), default_data_dir=Path("/nowhere"))
 
 
 def described(meta: NodeMetadata) -> Member:
-    """A member that says so."""
+    """A member with this metadata."""
     return Member(id=RawId(bytes(16)), address=Address("10.0.0.1", 7946), meta=meta)
 
 
-def test_an_open_node_may_be_given_all_but_the_address() -> None:
-    """Without ``--vip`` it could not carry it; the port of the proxy is nobody's business."""
+def test_an_auto_node_may_get_every_role_except_the_virtual_ip() -> None:
+    """The virtual IP needs ``--vip``. The proxy port is not gossiped."""
     meta = node_metadata(config(zone="z"), PORTS, roles=[Role.SEEDER])
     assert meta.roles == ("peer", "proxy", "seeder")
     assert (meta.never, meta.pinned) == (("vip",), ())
@@ -44,14 +44,14 @@ def test_an_open_node_may_be_given_all_but_the_address() -> None:
     ]
 
 
-def test_a_list_of_roles_pins_them_and_excludes_the_rest() -> None:
+def test_a_list_of_roles_fixes_them_and_excludes_the_rest() -> None:
     """The leader gives such a node its lease, and no other one."""
     meta = node_metadata(config(role="proxy,peer,seeder"), PORTS, roles=())
     assert meta.pinned == ("seeder",)
     assert meta.never == ("tracker", "vip")
 
 
-def test_excluded_things_are_told() -> None:
+def test_excluded_roles_are_gossiped() -> None:
     """``--exclude-role`` reaches the leader."""
     meta = node_metadata(config(exclude_role="voter,tracker", vip="10.0.0.9/24"), PORTS, roles=())
     assert meta.never == ("tracker", "voter")
@@ -62,8 +62,8 @@ def test_excluded_things_are_told() -> None:
     assert "voter" in candidate.excluded_roles
 
 
-def test_a_node_tells_what_its_link_carries() -> None:
-    """No more than it may send; the leader gives no roles to slow nodes."""
+def test_the_link_rate_is_gossiped() -> None:
+    """The upload limit caps it. The leader gives no roles to slow nodes."""
     rates = [
         node_metadata(settings, PORTS, roles=(), link_rate=measured).upload_rate
         for settings in (config(), config(upload_limit="1MB"))
@@ -76,20 +76,20 @@ def test_a_node_tells_what_its_link_carries() -> None:
     assert candidate.upload_rate == 500_000
 
 
-def test_who_has_no_raft_port_has_its_leases_in_etcd() -> None:
-    """Members whose leases are kept elsewhere are no candidates."""
+def test_a_member_without_a_raft_port_uses_etcd() -> None:
+    """A member that uses another lease store is not a candidate."""
     member = described(NodeMetadata())
     assert candidate_of(member, joined_at=0.0) is None
     assert candidate_of(member, joined_at=0.0, in_raft=False) is not None
 
 
 def test_different_virtual_addresses_are_seen() -> None:
-    """By address, with the nodes that were told of it."""
+    """Each address is listed with the nodes that are configured with it."""
     one, other = described(NodeMetadata(vip="10.0.0.9")), described(NodeMetadata())
     assert seen_vips({NodeId("a"): one, NodeId("b"): other}) == {"10.0.0.9": [NodeId("a")]}
 
 
-def test_a_label_that_is_too_long_to_tell_is_refused() -> None:
+def test_an_oversized_label_is_refused() -> None:
     """The error names the flags."""
     with pytest.raises(UsageError, match="shorten --name, --zone"):
         node_metadata(

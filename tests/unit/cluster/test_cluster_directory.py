@@ -1,4 +1,4 @@
-"""Who is asked for what."""
+"""The role holders that follow from members and leases."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def member(node_id: NodeId, **meta: object) -> Member:
 
 
 def members(*some: Member) -> Mapping[NodeId, Member]:
-    """By id."""
+    """The members by id."""
     return {each.node_id: each for each in some}
 
 
@@ -46,12 +46,12 @@ def leases(**holders: NodeId) -> list[LeaseRecord]:
 def directory(
     some: Mapping[NodeId, Member], held: Iterable[LeaseRecord] = (), *, claims: bool = False
 ) -> RoleHolders:
-    """As node A sees it."""
+    """The role holders as node A sees them."""
     return role_holders(some, held, cluster="red", claims=claims, own=A)
 
 
-def test_leases_say_who_is_asked() -> None:
-    """Holders are reached at the host of their gossip and the port that they tell."""
+def test_leases_decide_the_holders() -> None:
+    """A holder's address is its gossip host and its advertised port."""
     found = directory(ALL, leases(tracker_0=B, tracker_1=C, seeder_0=D))
     assert found.holders == {Role.TRACKER: {B, C}, Role.SEEDER: {D}}
     assert found.addresses[Role.SEEDER] == {Address("10.0.0.13", 55008)}
@@ -60,20 +60,20 @@ def test_leases_say_who_is_asked() -> None:
     assert found.roles_of(A) == frozenset()
 
 
-def test_who_is_no_member_is_not_asked() -> None:
-    """A holder that died counts no more, before its lease has run out."""
+def test_a_dead_member_is_no_holder() -> None:
+    """It stops counting before its lease expires."""
     alive = members(member(A), member(B))
     found = directory(alive, leases(tracker_0=B, tracker_1=C, seeder_0=B))
     assert found.holders[Role.TRACKER] == {B}
 
 
-def test_pinned_roles_need_no_lease() -> None:
-    """Who was told by flags to be a seeder is one, beside the elected."""
+def test_fixed_roles_need_no_lease() -> None:
+    """A node with the fixed role seeder counts in addition to the elected ones."""
     found = directory({**ALL, **members(member(C, pinned=("seeder",)))}, leases(seeder_0=B))
     assert found.holders[Role.SEEDER] == {B, C}
 
 
-def test_without_any_holder_all_name_the_same_stand_ins() -> None:
+def test_all_nodes_choose_the_same_fallback_holders() -> None:
     """A role is never without a node while there is one that can have it."""
     found = directory({**ALL, **members(member(A, never=("seeder",)))})
     assert found.holders[Role.TRACKER] == fallback_holders("red", [A, B, C, D], 3)
@@ -81,40 +81,40 @@ def test_without_any_holder_all_name_the_same_stand_ins() -> None:
 
 
 @pytest.mark.parametrize("without", [{"never": ("tracker",)}, {"tracker_port": 0}])
-def test_who_cannot_have_a_role_is_never_asked(without: dict[str, object]) -> None:
-    """Flags exclude it, or the service is not there: not by a lease, not as a stand-in."""
+def test_a_node_that_cannot_have_a_role_is_no_holder(without: dict[str, object]) -> None:
+    """Its flags exclude the role, or the service does not run. A lease does not change that."""
     found = directory(members(member(A, **without)), leases(tracker_0=A))
     assert found.holders == {Role.TRACKER: frozenset(), Role.SEEDER: {A}}
 
 
-def test_a_newcomer_believes_what_others_say() -> None:
-    """Until it knows the leases it asks those who hold the roles, not itself."""
+def test_a_new_node_uses_the_advertised_roles() -> None:
+    """Until it knows the leases, it uses the other members that advertise a role."""
     some = members(member(A, roles=("seeder",)), member(B, roles=("seeder", "tracker")), member(C))
     found = directory(some, claims=True)
     assert found.holders == {Role.TRACKER: {B}, Role.SEEDER: {B}}
     assert directory(some).holders[Role.SEEDER] == fallback_holders("red", [A, B, C], 2)
 
 
-def test_a_newcomer_that_is_alone_asks_itself() -> None:
-    """There is nobody else."""
+def test_a_new_node_that_is_alone_holds_all_roles() -> None:
+    """There is no other node."""
     found = directory(members(member(A)), claims=True)
     assert found.holders == {Role.TRACKER: {A}, Role.SEEDER: {A}}
 
 
 def test_the_virtual_address_leads_to_a_tracker() -> None:
-    """Its holder is told what nodes have, without counting as an elected tracker."""
+    """Its holder gets announces, but does not count as an elected tracker."""
     found = directory(ALL, leases(tracker_0=B, vip=D))
     assert found.holders[Role.TRACKER] == {B}
     assert found.addresses[Role.TRACKER] == {Address("10.0.0.11", 6969), Address("10.0.0.13", 6969)}
 
 
-def test_nobody_is_known_at_first() -> None:
-    """The empty directory has every role."""
+def test_no_holder_is_known_at_first() -> None:
+    """Every role has an empty set."""
     assert NOBODY.addresses == {Role.TRACKER: frozenset(), Role.SEEDER: frozenset()}
 
 
-def test_stand_ins_are_odd_to_each_cluster() -> None:
-    """The same for all who see the same members; another cluster name, another order."""
+def test_fallback_holders_depend_on_the_cluster_name() -> None:
+    """Nodes with the same members and the same cluster name choose the same ones."""
     nodes = [NodeId(f"{number:032x}") for number in range(20)]
     assert fallback_holders("red", nodes, 3) == fallback_holders("red", reversed(nodes), 3)
     assert len(fallback_holders("red", nodes, 3)) == 3

@@ -1,1 +1,1 @@
-"""Rules of the consensus room."""
+"""Unit tests of raft and leases."""

@@ -1,4 +1,4 @@
-"""Members, logs and messages in few words."""
+"""Builders for members, logs and messages."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ M = TypeVar("M")
 
 
 def member(number: int) -> MemberId:
-    """The log of the node of that number."""
+    """The member id of node ``number``."""
     return MemberId(f"{number:032x}-00000000")
 
 
@@ -50,7 +50,7 @@ def node(number: int, **labels: object) -> Candidate:
 
 
 def entry(index: int, term: int) -> Entry:
-    """An entry that says where it is."""
+    """An entry whose content names its position."""
     return Entry(index=index, term=term, command=SetSetting(key="k", value=f"{index}.{term}"))
 
 
@@ -72,7 +72,7 @@ def raft(*terms: int, term: int = 0, vote: int | None = None, size: int = 3, me:
 
 
 def tell(target: Raft, sender: int, message: RaftMessage, now: float = 0.1) -> Ready:
-    """What follows from a message."""
+    """Deliver a message and return the resulting work."""
     target.receive(member(sender), message, now)
     ready = target.ready(now)
     target.check()
@@ -80,7 +80,7 @@ def tell(target: Raft, sender: int, message: RaftMessage, now: float = 0.1) -> R
 
 
 def tick(target: Raft, now: float) -> Ready:
-    """What follows from the time."""
+    """Tick and return the resulting work."""
     target.tick(now)
     return target.ready(now)
 
@@ -113,7 +113,7 @@ def grant(term: int, *, pre: bool = False, silence_s: float = 1.0) -> VoteReply:
 
 
 def stand(target: Raft, *, since: float = 0.0) -> None:
-    """Let time pass until a member loses patience."""
+    """Tick until the election timeout."""
     now = since
     while target.role is not RaftRole.PRE_CANDIDATE:
         now += TIMING.tick_s
@@ -122,7 +122,7 @@ def stand(target: Raft, *, since: float = 0.0) -> None:
 
 
 def elect(target: Raft, *, voters: Sequence[int] = (2,)) -> Ready:
-    """Let a member stand and, at `ELECTED_AT`, win; what follows from the last vote."""
+    """Let a member win an election at `ELECTED_AT`; returns the work after the last vote."""
     stand(target)
     for number in voters:
         tell(target, number, grant(target.term + 1, pre=True), ELECTED_AT)

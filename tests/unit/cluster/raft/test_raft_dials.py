@@ -1,4 +1,4 @@
-"""Which of the nodes that the gossip tells of are dialled."""
+"""Limits and back-off of dials."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ NODE = NodeId("a" * 32)
 
 
 def dialled(dials: Dials, seconds: int) -> list[float]:
-    """When a node that is never there is dialled, if there is always something to tell it."""
+    """The dial times of a node that never answers, if a message is always waiting."""
     times = []
     for step in range(seconds * 10):
         now = step / 10
@@ -19,8 +19,8 @@ def dialled(dials: Dials, seconds: int) -> list[float]:
     return times
 
 
-def test_a_node_that_never_answers_is_dialled_ever_less_often() -> None:
-    """The gossip may tell of thousands that do not exist."""
+def test_dials_to_a_node_that_never_answers_back_off() -> None:
+    """Gossip may report thousands of nodes that do not exist."""
     times = dialled(Dials(), 300)
     assert times[1] < 0.5
     assert len(times) < 20

@@ -1,4 +1,4 @@
-"""Who votes and who holds what, sentence by sentence."""
+"""The plans for voters and leases."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def after(
 
 
 def test_voters_are_one_three_or_five() -> None:
-    """An even number survives no more losses than the odd one below."""
+    """An even number tolerates no more failures than the odd one below it."""
     sizes = [len(plan_voters((), [node(n) for n in range(count)])) for count in range(1, 9)]
     assert sizes == [1, 1, 3, 3, 5, 5, 5, 5]
 
@@ -44,7 +44,7 @@ def test_voters_are_spread_over_zones_then_hosts() -> None:
 
 
 def test_voters_stay() -> None:
-    """Newcomers in better places change nothing; a dead one is replaced, the others stay."""
+    """New members in better zones change nothing. Only a dead voter is replaced."""
     members = [node(n, zone="a") for n in range(5)] + [node(n, zone="b") for n in range(5, 9)]
     current = {name(n) for n in range(5)}
     assert plan_voters(current, members) == current
@@ -54,14 +54,14 @@ def test_voters_stay() -> None:
     assert len(chosen) == 5
 
 
-def test_who_must_not_vote_does_not() -> None:
+def test_a_node_can_be_excluded_from_voting() -> None:
     """``excluded_roles`` lists voters as well."""
     members = [node(1), node(2), node(3, excluded_roles=frozenset({"voter"}))]
     assert name(3) not in plan_voters((), members)
 
 
 def test_defaults_are_three_trackers_and_two_seeders() -> None:
-    """Fewer nodes: as many as there are."""
+    """A smaller cluster has as many holders as nodes."""
     for count, wanted in ((1, 2), (2, 4), (3, 5), (20, 5)):
         changes = plan_leases([], [node(n) for n in range(count)], COUNTS)
         assert len([each for each in changes.values() if each]) == wanted
@@ -76,7 +76,7 @@ def test_roles_are_spread_over_zones_then_hosts() -> None:
 
 
 def test_a_dead_holder_is_replaced_and_its_return_changes_nothing() -> None:
-    """Moved at a death, not back without need."""
+    """A lease moves only when it has to."""
     records = held(tracker_0=1, tracker_1=2, tracker_2=3)
     members = [node(n) for n in (2, 3, 4)]
     counts = {"tracker": 3}
@@ -87,7 +87,7 @@ def test_a_dead_holder_is_replaced_and_its_return_changes_nothing() -> None:
 
 
 def test_a_holder_that_the_gossip_has_lost_is_given_nothing_else() -> None:
-    """It still reports, so it keeps its lease; nobody knows whether it could have the VIP."""
+    """It still sends heartbeats, so it keeps its lease. Its other roles are unknown."""
     leader = Leader(
         timing=TIMING, contact_at=-100.0, wanted=RoleCounts(counts={"tracker": 1, VIP: 1})
     )
@@ -98,13 +98,13 @@ def test_a_holder_that_the_gossip_has_lost_is_given_nothing_else() -> None:
 
 
 def test_no_node_has_two_leases_of_one_role() -> None:
-    """With a holder dead and nobody free, its lease is nobody's; the others stay."""
+    """The lease of a dead holder stays free if there is no spare node."""
     records = held(tracker_0=1, tracker_1=2, tracker_2=3)
     changes = plan_leases(records, [node(2), node(3)], {"tracker": 3})
     assert changes == {"tracker-0": None}
 
 
-def test_never_is_honoured() -> None:
+def test_excluded_roles_are_not_granted() -> None:
     """A node that must not hold a role gets none, and loses the one that it has."""
     members = [node(1, excluded_roles=frozenset({"seeder"})), node(2), node(3)]
     holders = after(
@@ -113,8 +113,8 @@ def test_never_is_honoured() -> None:
     assert set(holders) == {name(2), name(3)}
 
 
-def test_pins_come_first() -> None:
-    """Pinned nodes replace others, and if there are more of them, so are the leases."""
+def test_fixed_roles_come_first() -> None:
+    """Nodes with a fixed role replace other holders, and each of them gets a lease."""
     pinned = frozenset({"seeder"})
     members = [node(1), node(2), *(node(n, fixed_roles=pinned) for n in (3, 4, 5))]
     records = held(seeder_0=1, seeder_1=2)
@@ -123,7 +123,7 @@ def test_pins_come_first() -> None:
 
 
 def test_settings_change_the_counts() -> None:
-    """Surplus leases are taken back; nonsense changes nothing; the VIP is wanted once it is set."""
+    """Surplus leases are revoked, invalid values are ignored, and ``vip`` adds its lease."""
     settings = (
         ClusterSetting(key="seeders", value="1"),
         ClusterSetting(key="trackers", value="many"),
@@ -136,15 +136,15 @@ def test_settings_change_the_counts() -> None:
     assert changes == {"seeder-1": None}
 
 
-def test_the_longest_here_comes_first() -> None:
-    """Of equal places the oldest member gets the lease."""
+def test_the_oldest_member_comes_first() -> None:
+    """This decides between members in equivalent locations."""
     members: list[Candidate] = [node(1, joined_at=50.0), node(2, joined_at=1.0)]
     changes = plan_leases([], members, {"seeder": 1})
     assert changes == {"seeder-0": name(2)}
 
 
-def test_a_stand_in_goes_on_unless_that_crowds_a_zone() -> None:
-    """Another one would begin its work again."""
+def test_a_fallback_holder_gets_the_lease_unless_its_zone_has_one() -> None:
+    """Another node would repeat its work."""
     stand_in = node(1, zone="a", joined_at=50.0, current_roles=frozenset({"seeder"}))
     others = [
         node(2, zone="a", joined_at=1.0),

@@ -1,4 +1,4 @@
-"""When a lease may go to another node, and how much there may be to agree on."""
+"""When a lease may move, and the size limit of the settings."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ STATE = ClusterState(leases=(RECORD,))
 HELD = (LeaseEpoch(lease="seeder-0", epoch=4),)
 MOVED = [GrantLease(lease="seeder-0", holder=node(3).node_id, expected=4)]
 FORMER, PRESENT = 17, 5
-"""Processes of node 2, which has started anew."""
+"""Two processes of node 2, which has restarted."""
 
 
 class OneSeeder:
@@ -41,7 +41,7 @@ class OneSeeder:
     def report(
         self, now: float, *, number: int = 2, session: int = PRESENT, leaving: bool = False
     ) -> tuple[LeaseEpoch, ...]:
-        """A node reports, and is answered."""
+        """Handle a node's heartbeat and renew its leases."""
         heartbeat = Heartbeat(
             cluster_id=CLUSTER,
             me=voter(number),
@@ -56,14 +56,14 @@ class OneSeeder:
         return self.leader.holdings(STATE, node(number).node_id, now)
 
     def moves(self, now: float) -> list[object]:
-        """What the leader grants when node 3 is there."""
+        """The leader's commands while node 3 is available."""
         self.report(now, number=3)
         members = {each.node_id: each for each in (node(2), node(3))}
         return list(self.leader.commands(STATE, members, now))
 
 
 def test_a_node_that_stops_frees_its_leases_at_once() -> None:
-    """It holds none any more when it says so."""
+    """It has released them before it sends its last heartbeat."""
     seeder = OneSeeder()
     assert seeder.report(1.0) == HELD
     assert seeder.report(1.0 + TIMING.lease_s) == HELD
@@ -73,7 +73,7 @@ def test_a_node_that_stops_frees_its_leases_at_once() -> None:
 
 
 def test_a_dead_process_frees_nothing_that_the_next_one_holds() -> None:
-    """What it said came late: the lease is free when its time is up."""
+    """Its last heartbeat arrives late. The lease is free only when it expires."""
     seeder = OneSeeder()
     seeder.report(0.5, session=FORMER)
     assert seeder.report(4.0) == HELD
@@ -82,8 +82,8 @@ def test_a_dead_process_frees_nothing_that_the_next_one_holds() -> None:
     assert seeder.moves(4.0 + TIMING.lease_s) == MOVED
 
 
-def test_a_new_leader_waits_as_long_as_a_former_ones_answers_may_count() -> None:
-    """It does not know whom that one has told what."""
+def test_a_new_leader_waits_until_earlier_leases_have_expired() -> None:
+    """It does not know which leases the earlier leader has renewed."""
     seeder = OneSeeder(contact_at=1.0)
     assert not seeder.moves(0.9 + TIMING.lease_s)
     assert seeder.moves(1.0 + TIMING.lease_s) == MOVED
@@ -97,7 +97,7 @@ def test_a_lease_that_is_being_granted_to_another_node_is_renewed_no_more() -> N
 
 
 def test_settings_never_outgrow_a_message() -> None:
-    """What would not fit is not set, and the rest stays."""
+    """A setting that does not fit is not stored. The others stay."""
     value = "\U0001f600" * MAX_TEXT
     state = STATE
     for number in range(2 * MAX_SETTINGS):

@@ -34,7 +34,7 @@ SMALLER = ClusterId(cluster="c" * 32, created_ms=2, rank=0)
 def view(
     *voters: int, learners: Sequence[int] = (), version: int = 9, cluster_id: ClusterId = CLUSTER
 ) -> ClusterView:
-    """Of a cluster that these numbers vote in, and the second node leads."""
+    """The view of a cluster with these voters and node 2 as leader."""
     return ClusterView(
         cluster_id=cluster_id,
         leader=voter(2),
@@ -73,7 +73,7 @@ class One:
             self.node.check()
 
     def hear(self, message: Message, sender: int = 2) -> list[SendMessage]:
-        """What the node sends to node 2 when that one says something."""
+        """Deliver a message and return the messages that the node sends."""
         effects = self.node.handle(Received(sender=node(sender).node_id, message=message), self.now)
         self.node.check()
         return [each for each in effects if isinstance(each, SendMessage)]
@@ -88,7 +88,7 @@ class One:
         return self.node.cluster_id.cluster if self.node.cluster_id is not None else None
 
     def answer(self, letters: Sequence[SendMessage], cluster_id: ClusterId) -> None:
-        """Answer the question among ``letters`` as the leader of a cluster."""
+        """Reply to the heartbeat in ``messages`` as the leader of a cluster."""
         heartbeat = next(each.message for each in letters if isinstance(each.message, Heartbeat))
         self.hear(
             HeartbeatReply(
@@ -101,8 +101,8 @@ class One:
         )
 
 
-def test_a_node_alone_founds_a_cluster_after_its_patience() -> None:
-    """Others may turn up until then."""
+def test_a_single_node_creates_a_cluster_after_the_bootstrap_delay() -> None:
+    """Other nodes may appear until then."""
     one = One()
     one.wait(TIMING.founding_delay_s - TIMING.tick_s)
     assert one.cluster is None
@@ -110,7 +110,7 @@ def test_a_node_alone_founds_a_cluster_after_its_patience() -> None:
     assert one.node.leader == one.node.me
 
 
-def test_of_several_new_nodes_the_lowest_founds_the_cluster() -> None:
+def test_the_node_with_the_lowest_id_creates_the_cluster() -> None:
     """The others give it three times as long, in case it cannot."""
     first, second = One(2, 3), One(1, 3, number=2)
     first.wait(TIMING.founding_delay_s + TIMING.tick_s)
@@ -121,8 +121,8 @@ def test_of_several_new_nodes_the_lowest_founds_the_cluster() -> None:
     assert second.cluster is not None
 
 
-def test_who_hears_of_a_cluster_waits_for_its_leader() -> None:
-    """Its voters may be starting; not for longer than they would wait themselves."""
+def test_a_node_that_hears_of_a_cluster_waits_for_its_leader() -> None:
+    """The voters may be starting. The node waits at most ``forget_s``."""
     one = One(2)
     while one.now < TIMING.forget_s - 1.0:
         one.wait(0.5)
@@ -133,7 +133,7 @@ def test_who_hears_of_a_cluster_waits_for_its_leader() -> None:
 
 
 def test_a_cluster_is_left_only_for_a_leader_that_answers() -> None:
-    """Whoever tells of it: until then log, leases and lead stay."""
+    """Until the reply the node keeps its log, its leases and its leadership."""
     one = One(2)
     one.wait(3.0)
     before = one.cluster
@@ -155,8 +155,8 @@ def test_a_cluster_is_left_only_for_a_leader_that_answers() -> None:
     assert one.node.raft is None
 
 
-def test_a_leader_tells_who_asks_from_another_cluster_what_it_leads_but_no_leases() -> None:
-    """That node may hold leases where it is. One that stops holds none either."""
+def test_a_node_of_another_cluster_gets_the_view_but_no_leases() -> None:
+    """It may hold leases in its own cluster. A stopping node gets none either."""
     one = One(2)
     one.wait(3.0)
     own = one.node.cluster_id
@@ -172,8 +172,8 @@ def test_a_leader_tells_who_asks_from_another_cluster_what_it_leads_but_no_lease
         assert bool(reply.leases) == (cluster_id is own and not leaving)
 
 
-def test_nodes_that_name_each_other_as_leader_are_not_asked_without_end() -> None:
-    """Neither leads any more."""
+def test_a_redirect_loop_is_not_followed() -> None:
+    """Two nodes name each other as leader."""
     one = One(2, 3)
     one.wait(1.0)
     redirects = [NotLeader(cluster_id=LARGER, leader=voter(n), me=voter(5 - n)) for n in (2, 3)]
@@ -181,8 +181,8 @@ def test_nodes_that_name_each_other_as_leader_are_not_asked_without_end() -> Non
     assert asked == [1, 1, *[0] * 8]
 
 
-def test_an_answer_that_nobody_asked_for_moves_nobody() -> None:
-    """Neither does one to a former process, or a second one."""
+def test_an_unrequested_reply_is_ignored() -> None:
+    """It does not move the node to another cluster."""
     one = One(2)
     one.wait(3.0)
     before = one.cluster
@@ -193,16 +193,16 @@ def test_an_answer_that_nobody_asked_for_moves_nobody() -> None:
     assert one.cluster == before
 
 
-def test_nobody_asks_for_a_cluster_of_lower_rank() -> None:
-    """So of two clusters that meet, one stays."""
+def test_a_cluster_of_lower_rank_is_ignored() -> None:
+    """So exactly one of two clusters survives a merge."""
     one = One(2)
     one.wait(3.0)
     letters = one.hear(Greeting(cluster_id=SMALLER, leader=voter(2)))
     assert [type(each.message) for each in letters] == [NotLeader]
 
 
-def test_a_node_without_a_log_goes_anywhere_once_nobody_leads_it() -> None:
-    """It waits for four elections first. Nothing is lost with it."""
+def test_a_node_without_log_and_leader_joins_any_cluster() -> None:
+    """It waits for four election timeouts first."""
     one = One(2, 3)
     one.answer(one.hear(Greeting(cluster_id=LARGER, leader=voter(2))), LARGER)
     one.wait(4 * TIMING.election_max_s - TIMING.tick_s)
@@ -211,8 +211,8 @@ def test_a_node_without_a_log_goes_anywhere_once_nobody_leads_it() -> None:
     assert any(isinstance(e.message, Heartbeat) for e in one.hear(_greeting(3), sender=3))
 
 
-def test_who_hears_nothing_from_its_leader_founds_a_cluster_with_the_same_settings() -> None:
-    """After a bounded time, and though its cluster outranked all others."""
+def test_a_node_without_a_leader_creates_a_cluster_with_the_same_settings() -> None:
+    """It does so after a bounded time, although its old cluster had the highest rank."""
     one = One(2)
     one.answer(one.hear(Greeting(cluster_id=LARGER, leader=voter(2))), LARGER)
     one.wait(TIMING.forget_s - TIMING.tick_s)
@@ -222,8 +222,8 @@ def test_who_hears_nothing_from_its_leader_founds_a_cluster_with_the_same_settin
     assert one.node.state.settings == view(2, cluster_id=LARGER).settings
 
 
-def test_a_process_that_was_stopped_hears_the_others_first() -> None:
-    """A clock that went on meanwhile says nothing about the leader."""
+def test_a_paused_process_does_not_forget_its_cluster() -> None:
+    """The pause does not count as time without a leader."""
     one = One(2)
     one.answer(one.hear(Greeting(cluster_id=LARGER, leader=voter(2))), LARGER)
     one.now += 10 * TIMING.forget_s
@@ -232,7 +232,7 @@ def test_a_process_that_was_stopped_hears_the_others_first() -> None:
 
 
 def test_a_voter_leaves_its_log_when_a_newer_view_is_without_it() -> None:
-    """As learner it is still needed; an older view tells of a time before it was taken in."""
+    """A learner keeps its log. A view from before it was added does not count."""
     one = One(2)
     one.answer(one.hear(Greeting(cluster_id=LARGER, leader=voter(2))), LARGER)
     configuration = Configuration(voters=(voter(2), one.node.me))

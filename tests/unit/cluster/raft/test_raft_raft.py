@@ -117,14 +117,13 @@ def test_vote_1_an_old_term_gets_none() -> None:
 
 
 def test_vote_2_one_vote_per_term() -> None:
-    """RequestVote 2: whoever has voted in a term votes for nobody else in it, also after a
-    restart; for the same candidate, again."""
+    """RequestVote 2: a member votes for one candidate per term, also after a restart."""
     voted = raft(term=5, vote=3)
     assert not sent(tell(voted, 2, request_vote(5, (9, 4))), VoteReply)[0].granted
     assert sent(tell(voted, 3, request_vote(5, (9, 4))), VoteReply)[0].granted
 
 
-def test_vote_2_the_vote_is_durable_before_it_is_told() -> None:
+def test_vote_2_the_vote_is_durable_before_it_is_sent() -> None:
     """RequestVote 2: votedFor is stored first."""
     ready = tell(raft(), 2, request_vote(1, (1, 0)))
     assert ready.persist is not None
@@ -222,7 +221,7 @@ def test_candidates_3_a_leader_of_the_term_is_followed() -> None:
 
 
 def test_candidates_4_a_split_vote_is_followed_by_another_election() -> None:
-    """Candidates 4: an election timeout later it stands again."""
+    """Candidates 4: it starts another election after the election timeout."""
     candidate = raft(1)
     stand(candidate)
     tell(candidate, 2, grant(2, pre=True), 3.0)
@@ -235,7 +234,7 @@ def test_candidates_4_a_split_vote_is_followed_by_another_election() -> None:
 
 
 def test_leaders_1_heartbeats_at_once_and_again() -> None:
-    """Leaders 1: AppendEntries to everybody upon election, and before the others lose patience."""
+    """Leaders 1: all followers get AppendEntries after the election, and before their timeout."""
     leader = raft(1)
     assert len(sent(elect(leader), Append)) == 2
     assert not sent(tick(leader, AT + 0.1), Append)
@@ -295,8 +294,7 @@ def test_leaders_4_old_terms_commit_only_with_the_own_one() -> None:
 
 
 def test_a_pre_vote_changes_nothing() -> None:
-    """Thesis 9.6: who is asked whether it would vote stores nothing, and answers in the term that
-    was asked for, however far ahead."""
+    """Thesis 9.6: the receiver stores nothing, and replies with the requested term."""
     asked = raft(1, term=2)
     request = RequestVote(term=9, last_index=2, last_term=1, pre=True)
     ready = tell(asked, 2, request)
@@ -305,8 +303,8 @@ def test_a_pre_vote_changes_nothing() -> None:
     assert asked.term == 2
 
 
-def test_who_hears_a_leader_votes_for_nobody_else() -> None:
-    """Thesis 4.2.3: neither vote nor newer term, unless the leader wants it so."""
+def test_a_follower_with_a_live_leader_grants_no_vote() -> None:
+    """Thesis 4.2.3: it also keeps its term, except in a leadership transfer."""
     loyal = raft(1)
     tell(loyal, 2, append(1, prev=(2, 1)), 0.5)
     assert not sent(tell(loyal, 3, request_vote(9, (9, 9)), 1.0), VoteReply)[0].granted
@@ -315,8 +313,8 @@ def test_who_hears_a_leader_votes_for_nobody_else() -> None:
     assert sent(tell(loyal, 3, wanted, 1.0), VoteReply)[0].granted
 
 
-def test_who_does_not_vote_disturbs_no_leader() -> None:
-    """Thesis 4.2.3: neither as a successor that the leader wants, nor with a newer term."""
+def test_a_non_voter_cannot_disrupt_the_leader() -> None:
+    """Thesis 4.2.3: neither a claimed leadership transfer nor a newer term has an effect."""
     loyal = raft(1)
     tell(loyal, 2, append(1, prev=(2, 1)), 0.5)
     wanted = request_vote(9, (9, 9), transfer=True)
@@ -385,9 +383,8 @@ def test_a_truncated_configuration_is_not_in_force() -> None:
     assert len(follower.configuration.voters) == 3
 
 
-def test_the_successor_stands_at_once() -> None:
-    """Thesis 3.10: a transfer brings the successor up to date, then lets it stand without waiting;
-    the leader takes no proposals meanwhile."""
+def test_the_successor_starts_an_election_at_once() -> None:
+    """Thesis 3.10: a transfer first updates its log. The leader rejects proposals meanwhile."""
     leader = raft(1)
     elect(leader)
     leader.transfer(member(2), AT)
@@ -421,8 +418,8 @@ def test_a_follower_that_is_far_behind_gets_a_snapshot() -> None:
     assert sent(ready, AppendReply)[0].match == 3
 
 
-def test_a_late_snapshot_takes_nothing_back() -> None:
-    """Section 7: what is committed beyond a snapshot stays."""
+def test_a_late_snapshot_reverts_nothing() -> None:
+    """Section 7: entries that are committed after the snapshot stay."""
     follower = raft(1, 1, 1)
     tell(follower, 2, append(1, prev=(4, 1), commit=4))
     old = Snapshot(index=2, term=1, configuration=follower.configuration)
@@ -431,7 +428,7 @@ def test_a_late_snapshot_takes_nothing_back() -> None:
 
 
 def test_a_new_leader_knows_when_its_voters_last_heard_another() -> None:
-    """The latest contact among the majority that elects bounds what a former leader promised."""
+    """The last contact of the electing quorum bounds the leases of the earlier leader."""
     candidate = raft(1)
     stand(candidate)
     tell(candidate, 2, grant(2, pre=True), 3.0)
@@ -464,9 +461,8 @@ NO_LEADER_SENDS = (
 
 
 @pytest.mark.parametrize("message", NO_LEADER_SENDS, ids=lambda each: type(each).__name__)
-def test_what_no_working_member_sends_changes_nothing(message: RaftMessage) -> None:
-    """Terms and indices without room for later ones, gaps, a configuration without voters: the
-    member can still be elected, and replicate."""
+def test_invalid_messages_change_nothing(message: RaftMessage) -> None:
+    """They have huge terms or indices, gaps, or no voters. The member can still lead afterwards."""
     member_ = raft(1)
     ready = tell(member_, 2, message)
     assert (ready.persist, *ready.messages, *ready.applied) == (None,)

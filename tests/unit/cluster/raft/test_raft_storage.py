@@ -1,4 +1,4 @@
-"""What the disk keeps, and what happens when it does not."""
+"""Raft storage and its failures."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ async def test_a_snapshot_replaces_the_entries_that_it_covers(tmp_path: Path) ->
     assert stored.durable.entries == (entry(3, 3),)
 
 
-async def test_a_file_of_an_older_format_is_begun_anew(tmp_path: Path) -> None:
+async def test_a_file_of_an_older_format_is_emptied(tmp_path: Path) -> None:
     """Its node joins as a new one."""
     path = tmp_path / "raft.sqlite"
     connection = sqlite3.connect(path)
@@ -99,7 +99,7 @@ def spoil_entries(path: Path) -> None:
 async def test_a_damaged_file_is_set_aside(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, spoil: object
 ) -> None:
-    """It is renamed, which is said, and nothing of it is believed."""
+    """It is renamed with a warning, and its content is not used."""
     path = tmp_path / "raft.sqlite"
     async with RaftStorage(path, NODE) as storage:
         await storage.persist(BEGUN)
@@ -126,7 +126,7 @@ async def test_a_log_that_does_harm_is_set_aside_while_the_node_runs(tmp_path: P
 
 
 async def test_another_nodes_file_is_set_aside(tmp_path: Path) -> None:
-    """Its promises are not this node's."""
+    """Its votes are not this node's votes."""
     async with RaftStorage(tmp_path / "f", NODE) as storage:
         await storage.persist(BEGUN)
     async with RaftStorage(tmp_path / "f", NodeId("f" * 32)) as storage:
@@ -134,7 +134,7 @@ async def test_another_nodes_file_is_set_aside(tmp_path: Path) -> None:
 
 
 async def test_a_newer_version_is_refused(tmp_path: Path) -> None:
-    """Untouched, with the way out."""
+    """The file stays unchanged, and the error names the remedy."""
     path = tmp_path / "f"
     async with RaftStorage(path, NODE) as storage:
         await storage.persist(BEGUN)
@@ -147,7 +147,7 @@ async def test_a_newer_version_is_refused(tmp_path: Path) -> None:
 
 
 async def test_a_full_disk_keeps_what_was_stored(tmp_path: Path) -> None:
-    """The write that fails leaves nothing behind; with room again writes go on."""
+    """The failed write is rolled back. Writes succeed again when there is space."""
     async with RaftStorage(tmp_path / "f", NODE) as storage:
         await storage.persist(BEGUN)
         database = storage._database  # noqa: SLF001

@@ -1,4 +1,4 @@
-"""A machine and what is said to it, without a network."""
+"""Drives one `SwimNode` without a network."""
 
 from __future__ import annotations
 
@@ -34,12 +34,12 @@ OWN = RawId(bytes(16))
 
 
 def node_id(number: int) -> RawId:
-    """The ``number``-th node's; 0 is this one's."""
+    """The id of node ``number``. Node 0 is the one under test."""
     return RawId(number.to_bytes(16))
 
 
 def address(number: int) -> Address:
-    """Where it is."""
+    """The address of node ``number``."""
     return Address(f"10.0.0.{number + 1}", 7946)
 
 
@@ -57,7 +57,7 @@ def someone(
 
 
 class Bench:
-    """One machine, its time, and all that it has done."""
+    """One node, its clock, and its recorded effects."""
 
     def __init__(self, members: int = 0, *, timings: SwimTiming | None = None) -> None:
         self.now = 100.0
@@ -79,7 +79,7 @@ class Bench:
             self.changes.clear()
 
     def perform(self, effects: Sequence[Effect]) -> None:
-        """Remember what the machine wants done."""
+        """Record the effects."""
         self.machine.check()
         for effect in effects:
             match effect:
@@ -109,12 +109,12 @@ class Bench:
         self.now = end
 
     def stall(self, seconds: float) -> None:
-        """Let time pass while the process stands still."""
+        """Advance the clock while the process is stalled."""
         self.now += seconds
         self.perform(self.machine.handle(TimerExpired(), self.now))
 
     def messages(self, kind: type[Message], since: float = 0.0) -> list[tuple[float, SendDatagram]]:
-        """What was sent of a kind of message."""
+        """The sent messages of one kind."""
         return [
             (at, send)
             for at, send in self.sent
@@ -122,7 +122,7 @@ class Bench:
         ]
 
     def state(self, number: int) -> MemberState:
-        """What is believed of a node."""
+        """The state of node ``number`` in the member list."""
         return self.machine.members()[node_id(number)].state
 
     def updates(self) -> list[Update]:
@@ -131,5 +131,5 @@ class Bench:
 
 
 def alive(number: int, incarnation: int = 1, zone: str = "") -> Alive:
-    """The ``number``-th node tells of itself."""
+    """An alive update about node ``number``."""
     return Alive(someone(number, incarnation=incarnation, zone=zone))

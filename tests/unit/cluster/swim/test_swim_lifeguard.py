@@ -12,7 +12,7 @@ QUICK = SwimTiming(probe_interval_s=1.0, ack_timeout_s=0.5, probe_timeout_s=1.5)
 
 
 def suspicion(wanted: int) -> Suspicion:
-    """One accuser, patience from 3 to 9 s."""
+    """A suspicion with one accuser and a timeout from 3 to 9 s."""
     return Suspicion(wanted=wanted, least_s=3.0, most_s=9.0, accusers=[node_id(1)], now=0.0)
 
 
@@ -29,7 +29,7 @@ def test_the_multiplier_has_bounds() -> None:
 
 
 def test_a_helper_without_an_answer_sends_a_nack() -> None:
-    """4.A: who was asked to ping and gets no ack says so before the asker's time is over."""
+    """4.A: it sends the nack before the requester's timeout."""
     bench = Bench(2, timings=SwimTiming(probe_interval_s=1e6))
     bench.apply_update(1, message=PingReq(77, node_id(2), address(2)))
     bench.run(0.39)
@@ -94,7 +94,7 @@ def test_probes_slow_down_with_the_health() -> None:
 # Section 4.B: local health aware suspicion
 
 
-def test_patience_shrinks_with_each_independent_accuser() -> None:
+def test_the_timeout_shrinks_with_each_independent_accuser() -> None:
     """4.B: max - (max - min) log(C + 1) / log(K + 1), from the start of the suspicion."""
     one = suspicion(3)
     assert one.due == pytest.approx(9.0)
@@ -114,12 +114,12 @@ def test_an_accuser_counts_once_and_k_are_enough() -> None:
     assert not one.confirm([node_id(3)])
 
 
-def test_without_others_to_confirm_the_least_patience_holds() -> None:
-    """4.B: where nobody else could confirm, there is nothing to wait for."""
+def test_without_members_to_confirm_the_minimum_timeout_applies() -> None:
+    """4.B: no confirmation can arrive."""
     assert suspicion(0).due == 3.0
 
 
-def test_new_accusers_are_spread_on() -> None:
+def test_new_accusers_are_gossiped() -> None:
     """4.B: the first K independent suspicions are re-gossiped, with all accusers known."""
     bench = Bench(9, timings=SwimTiming(probe_interval_s=1e6))
     bench.run(30)
@@ -146,11 +146,11 @@ def test_a_suspect_hears_it_with_the_next_ping() -> None:
     assert pings[-1].packet.updates[0] == Suspect(node_id(1), 1, (node_id(5),))
 
 
-# Beyond the paper: a process that stood still
+# Beyond the paper: stalls
 
 
-def test_a_process_that_stood_still_blames_nobody() -> None:
-    """Deadlines move by the time that this process could not hear; its health gets worse."""
+def test_a_stalled_process_suspects_no_member() -> None:
+    """Deadlines move by the length of the stall, and the local health gets worse."""
     bench = Bench(2, timings=QUICK)
     while not bench.messages(Ping):
         bench.run(0.01)
@@ -162,7 +162,7 @@ def test_a_process_that_stood_still_blames_nobody() -> None:
 
 
 def test_a_suspect_keeps_its_time_through_a_stall() -> None:
-    """A suspicion that was due while this process stood still is not over: a refutation waits."""
+    """A suspicion does not expire during a stall, because a refutation may be waiting."""
     bench = Bench(1, timings=SwimTiming(probe_interval_s=1e6))
     bench.apply_update(5, Suspect(node_id(1), 1, (node_id(5),)))
     bench.run(1.0)
@@ -173,7 +173,7 @@ def test_a_suspect_keeps_its_time_through_a_stall() -> None:
 
 
 def test_a_member_that_is_suspected_again_and_again_is_unreachable() -> None:
-    """Others do not reach the address that it tells; one that is suspected once was only slow."""
+    """Other members cannot reach its advertised address. One suspicion only means a slow node."""
     bench = Bench(1)
     for incarnation in range(1, 6):
         assert not bench.machine.is_unreachable(bench.now)

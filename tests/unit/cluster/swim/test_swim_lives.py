@@ -1,4 +1,4 @@
-"""The count of a node's starts."""
+"""The start counter in the incarnation."""
 
 from __future__ import annotations
 
@@ -12,20 +12,20 @@ from eagle_node.common.errors import StartError
 
 
 def test_each_start_outranks_all_earlier_ones(tmp_path: Path) -> None:
-    """Whatever a life has refuted and described, the next one begins above it."""
+    """A new process begins above every incarnation of the previous one."""
     lives = [next_incarnation(tmp_path / "lives") for _ in range(3)]
     assert lives == [1 << LIFE_SHIFT, 2 << LIFE_SHIFT, 3 << LIFE_SHIFT]
 
 
 @pytest.mark.parametrize("text", ["", "x", "-1", "\xff", "9" * 4000])
-def test_a_damaged_count_begins_anew(tmp_path: Path, text: str) -> None:
-    """The node starts all the same: it hears what was said of it, and refutes."""
+def test_a_damaged_counter_is_reset(tmp_path: Path, text: str) -> None:
+    """The node still starts. It learns its old incarnation from gossip and refutes it."""
     path = tmp_path / "lives"
     path.write_bytes(text.encode("latin-1"))
     assert next_incarnation(path) == 1 << LIFE_SHIFT
 
 
-def test_a_count_that_cannot_be_kept_is_told(tmp_path: Path) -> None:
+def test_an_unwritable_counter_is_reported(tmp_path: Path) -> None:
     """The error names the file."""
     with pytest.raises(StartError, match=r"cannot write .*missing/lives"):
         next_incarnation(tmp_path / "missing" / "lives")

@@ -1,4 +1,4 @@
-"""Whose bytes are whose."""
+"""Encryption and authentication of gossip."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ USE = b"use"
 
 
 def reason(receiver: PacketCipher, data: bytes, use: bytes = USE) -> RejectReason:
-    """Why ``data`` is not for the receiver."""
+    """Why the receiver rejects ``data``."""
     with pytest.raises(RejectedPacket) as raised:
         receiver.open(data, use)
     return raised.value.reason
@@ -29,12 +29,12 @@ def reason(receiver: PacketCipher, data: bytes, use: bytes = USE) -> RejectReaso
         (PacketCipher("one", None), RejectReason.CLEAR),
     ],
 )
-def test_strangers_are_told_apart(sender: PacketCipher, expected: RejectReason) -> None:
+def test_each_misconfiguration_has_its_own_reason(sender: PacketCipher, expected: RejectReason) -> None:
     """Another cluster, another key and no key are different faults of an operator."""
     assert reason(PacketCipher("one", OLD), sender.seal(b"hello", USE)) is expected
 
 
-def test_a_keyless_node_opens_nothing_that_is_sealed() -> None:
+def test_a_node_without_a_key_rejects_encrypted_packets() -> None:
     """It lacks the key."""
     assert (
         reason(PacketCipher("one", None), PacketCipher("one", OLD).seal(b"hello", USE))
@@ -42,7 +42,7 @@ def test_a_keyless_node_opens_nothing_that_is_sealed() -> None:
     )
 
 
-def test_a_seal_is_for_one_use() -> None:
+def test_a_packet_is_bound_to_its_use() -> None:
     """A datagram cannot be passed off as a push-pull."""
     assert (
         reason(PacketCipher("one", OLD), PacketCipher("one", OLD).seal(b"hello", b"x"))
@@ -51,7 +51,7 @@ def test_a_seal_is_for_one_use() -> None:
 
 
 def test_other_versions_and_garbage() -> None:
-    """They are not taken for damage."""
+    """Each has its own reason."""
     sealed = PacketCipher("one", OLD).seal(b"hello", USE)
     assert reason(PacketCipher("one", OLD), b"\xff" + sealed[1:]) is RejectReason.VERSION
     assert reason(PacketCipher("one", OLD), b"d1:ad2:id20:") is RejectReason.GARBAGE

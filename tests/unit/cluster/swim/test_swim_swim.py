@@ -84,7 +84,7 @@ def test_a_ping_is_answered_with_its_nonce() -> None:
     assert ack.to == address(1)
 
 
-def test_a_ping_for_somebody_else_is_not_answered() -> None:
+def test_a_ping_for_another_id_is_not_answered() -> None:
     """A node that has taken over another one's address does not answer for it."""
     bench = Bench(1)
     bench.apply_update(1, message=Ping(77, node_id(5)))
@@ -103,8 +103,8 @@ def test_a_helper_pings_and_forwards_the_ack() -> None:
     assert (ack.to, ack.packet.message) == (address(1), Ack(77))
 
 
-def test_an_ack_of_a_third_party_counts_for_nothing() -> None:
-    """Only the target, or a helper that was asked, vouches for the target."""
+def test_an_ack_of_a_third_party_is_ignored() -> None:
+    """Only an ack of the target or of a helper counts."""
     bench = Bench(2, timings=QUICK)
     while not bench.messages(Ping):
         bench.run(0.01)
@@ -126,7 +126,7 @@ def test_no_ack_by_any_path_makes_a_suspect() -> None:
 # Section 4.1: dissemination
 
 
-def test_updates_ride_on_pings_acks_and_requests() -> None:
+def test_updates_are_piggybacked_on_pings_acks_and_requests() -> None:
     """4.1: membership updates are piggybacked on the failure detector's own messages."""
     bench = Bench(3, timings=SwimTiming(gossip_interval_s=1e6))
     bench.run(0.01)
@@ -148,7 +148,7 @@ def test_an_update_is_sent_a_bounded_number_of_times() -> None:
     assert count == timings.transmissions(10)
 
 
-def test_what_was_sent_least_goes_first() -> None:
+def test_the_least_sent_update_goes_first() -> None:
     """4.1: updates that were gossiped fewer times are preferred."""
     bench = Bench(40, timings=SwimTiming(probe_interval_s=1e6, gossip_fanout=1))
     bench.run(60)
@@ -187,7 +187,7 @@ def test_a_suspect_counts_as_a_member() -> None:
 
 
 def test_a_suspected_member_refutes() -> None:
-    """4.2: who hears that it is suspected raises its incarnation and spreads that it lives."""
+    """4.2: it raises its incarnation and gossips that it is alive."""
     bench = Bench(3)
     bench.run(0.01)
     bench.apply_update(1, Suspect(OWN, 1, (node_id(2),)))
@@ -197,8 +197,8 @@ def test_a_suspected_member_refutes() -> None:
 
 
 @pytest.mark.parametrize("about", [0, 1, 9])
-def test_an_incarnation_near_the_largest_one_is_not_believed(about: int) -> None:
-    """Nobody could refute it: neither this node, nor a member, nor one that is yet to come."""
+def test_an_incarnation_near_the_maximum_is_ignored(about: int) -> None:
+    """It could not be refuted by this node, by a member, or by a node that joins later."""
     bench = Bench(3)
     top = MAX_INCARNATION
     for update in (
@@ -218,7 +218,7 @@ def test_an_incarnation_near_the_largest_one_is_not_believed(about: int) -> None
 
 
 def test_only_the_member_itself_raises_its_incarnation() -> None:
-    """4.2: others spread its incarnation as it is, whatever they believe."""
+    """4.2: other members change its state, but not its incarnation."""
     bench = Bench(2, timings=SwimTiming(probe_interval_s=1e6))
     bench.apply_update(5, suspect(1))
     bench.run(10)
@@ -248,12 +248,12 @@ def test_only_the_member_itself_raises_its_incarnation() -> None:
         (Left(node_id(1), 2), alive(1, 3), MemberState.ALIVE, 3),
     ],
 )
-def test_which_news_overrides_which(
+def test_which_update_overrides_which(
     first: Update, second: Update, state: MemberState, incarnation: int
 ) -> None:
-    """4.2: alive overrides lower incarnations; suspect also alive of its own; death also both.
+    """4.2: a higher incarnation wins. At the same one, dead overrides suspect overrides alive.
 
-    Beyond the paper, a later incarnation overrides a death, and a farewell does so at its own.
+    Beyond the paper, a later incarnation overrides a death, and left overrides dead.
     """
     bench = Bench(1, timings=SwimTiming(probe_interval_s=1e6))
     bench.apply_update(5, first)
@@ -262,8 +262,8 @@ def test_which_news_overrides_which(
     assert (member.state, member.incarnation) == (state, incarnation)
 
 
-def test_the_order_of_news_does_not_matter() -> None:
-    """4.2: news of a member that is known ends in one belief, in whatever order it comes."""
+def test_the_order_of_updates_does_not_matter() -> None:
+    """4.2: updates about a known member give the same state in any order."""
     news: list[Update] = [
         *(alive(1, 3), alive(1, 2)),
         *(suspect(1, 3), suspect(1, 1)),
@@ -279,8 +279,8 @@ def test_the_order_of_news_does_not_matter() -> None:
     assert ends == {(MemberState.SUSPECT, 3)}
 
 
-def test_news_of_the_unknown_is_ignored_unless_it_lives() -> None:
-    """Who is suspected, dead or gone before it was known is not taken in by a rumour."""
+def test_only_an_alive_update_adds_a_member() -> None:
+    """Other updates about an unknown node are ignored."""
     bench = Bench(1)
     bench.apply_update(1, suspect(7), Dead(node_id(8), 1), Left(node_id(9), 1))
     assert set(bench.machine.members()) == {OWN, node_id(1)}
@@ -321,11 +321,11 @@ def test_a_newcomer_gets_a_random_place_in_the_round() -> None:
     assert len(places) > 3
 
 
-# Join, describe, leave
+# Join, metadata, leave
 
 
-def test_a_description_has_a_new_incarnation() -> None:
-    """What a node says of itself replaces what it said before, everywhere."""
+def test_new_metadata_has_a_new_incarnation() -> None:
+    """So it replaces the old metadata at all members."""
     bench = Bench(1)
     bench.run(0.01)
     bench.perform(bench.machine.handle(MetaSet(NodeMetadata(zone="b")), bench.now))
@@ -336,8 +336,8 @@ def test_a_description_has_a_new_incarnation() -> None:
     assert isinstance(bench.changes[-1], MemberUpdated)
 
 
-def test_who_leaves_says_so_and_probes_nobody() -> None:
-    """A farewell is spread at once; after it the node accuses nobody and refutes nothing."""
+def test_a_leaving_member_gossips_that_and_stops_probing() -> None:
+    """It also stops refuting."""
     bench = Bench(3)
     bench.run(0.1)
     bench.perform(bench.machine.handle(LeaveAsked(), bench.now))
@@ -349,8 +349,8 @@ def test_who_leaves_says_so_and_probes_nobody() -> None:
     assert bench.machine.own.state is MemberState.LEFT
 
 
-def test_the_dead_are_told_to_the_dead() -> None:
-    """A packet to a member that is not believed alive begins with what it would want to refute."""
+def test_a_dead_member_is_told_of_its_death() -> None:
+    """A packet to a dead member starts with the update that it may need to refute."""
     bench = Bench(2, timings=SwimTiming(probe_interval_s=1e6))
     bench.apply_update(5, Dead(node_id(1), 1))
     bench.apply_update(1, message=Ping(5, OWN))
@@ -358,8 +358,8 @@ def test_the_dead_are_told_to_the_dead() -> None:
     assert ack.packet.updates[0] == Dead(node_id(1), 1)
 
 
-def test_a_push_pull_buries_nobody() -> None:
-    """Who is dead in another one's table and alive here is suspected, and may refute."""
+def test_a_push_pull_declares_no_live_member_dead() -> None:
+    """A member that is reported dead is suspected, and may refute."""
     bench = Bench(2, timings=SwimTiming(probe_interval_s=1e6))
     bench.exchange(1, someone(2, state=MemberState.DEAD), someone(7, state=MemberState.DEAD))
     assert bench.state(2) is MemberState.SUSPECT
@@ -367,15 +367,15 @@ def test_a_push_pull_buries_nobody() -> None:
     assert [type(change) for change in bench.changes] == [MemberUpdated]
 
 
-def test_hearsay_of_the_gone_ends() -> None:
-    """Two members that remember a third as gone do not remind each other of it for ever."""
+def test_a_member_never_seen_alive_is_not_passed_on() -> None:
+    """Otherwise two nodes would keep teaching each other a dead member."""
     bench = Bench(1)
     bench.exchange(1, someone(7, state=MemberState.DEAD))
     assert node_id(7) not in {member.id for member in bench.machine.push_pull_request().members}
 
 
 def test_an_unknown_sender_is_dialled() -> None:
-    """Who was forgotten here may still know us: a push-pull tells both all, once a second."""
+    """The sender may be a forgotten member. At most one is dialled per second."""
     bench = Bench(1)
     bench.apply_update(8)
     bench.apply_update(9)
