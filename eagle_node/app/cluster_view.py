@@ -8,7 +8,7 @@ from eagle_node.cluster.cluster import Cluster
 from eagle_node.cluster.lease_store import VIP, LeaseStatus
 from eagle_node.cluster.raft.messages import LeaseRecord
 from eagle_node.cluster.swim.members import Change, MemberGone, MemberJoined, MemberUpdated
-from eagle_node.cluster.swim.messages import MOST_MEMBERS, Member, MemberState, NodeMetadata
+from eagle_node.cluster.swim.messages import MAX_MEMBERS, Member, MemberState, NodeMetadata
 from eagle_node.common.tasks import Clock, monotonic
 from eagle_node.common.values import BoundedDict, NodeId
 from eagle_node.config.config import Config
@@ -24,7 +24,7 @@ class ClusterReport:
         self._cluster = cluster
         self._events = events
         self._clock = clock
-        self._changed_at: BoundedDict[NodeId, float] = BoundedDict(MOST_MEMBERS)
+        self._changed_at: BoundedDict[NodeId, float] = BoundedDict(MAX_MEMBERS)
         self._leader: NodeId | None = None
         self._leases: dict[str, LeaseRecord] = {}
         cluster.on_member.append(self._member_changed)

@@ -9,11 +9,11 @@
 
 ``cluster``     starts these parts in order, and answers the rest of the program
 ``discovery``   addresses at which nodes may be found
-``swim``        who is alive
-``raft``        who holds which role
+``swim``        the live members
+``raft``        the leases of roles
 ``etcd``        the same, kept in etcd instead (``--lease-store``)
-``lease_store`` what both offer, and which member should hold which lease
-``virtual_ip``  puts the virtual IP on an interface, ``arp`` tells the neighbours
+``lease_store`` the interface of both, and the plan that assigns leases
+``virtual_ip``  puts the virtual IP on an interface, ``arp`` announces it
 
 **A lease only decides which node gets the requests.** Every electable node runs its seeder and its
 tracker from the start, so it also answers a request that arrives just before or after its lease.

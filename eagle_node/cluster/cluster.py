@@ -22,7 +22,7 @@ from typing import Self
 from msgspec import Struct
 
 from eagle_node import __version__
-from eagle_node.cluster.discovery import Discovery, MdnsIdentity, Place, own_addresses
+from eagle_node.cluster.discovery import Discovery, MdnsIdentity, TargetStatus, own_addresses
 from eagle_node.cluster.etcd import EtcdLeases
 from eagle_node.cluster.lease_store import (
     VIP,
@@ -34,10 +34,10 @@ from eagle_node.cluster.lease_store import (
     uptime,
 )
 from eagle_node.cluster.raft.messages import LeaseRecord
-from eagle_node.cluster.raft.service import Consensus
+from eagle_node.cluster.raft.service import RaftLeases
 from eagle_node.cluster.swim.members import Change, MemberJoined
 from eagle_node.cluster.swim.messages import Member, NodeMetadata
-from eagle_node.cluster.swim.service import Membership, Unanswered, next_incarnation
+from eagle_node.cluster.swim.service import JoinFailure, Membership, next_incarnation
 from eagle_node.cluster.virtual_ip import VirtualIp, follow_lease
 from eagle_node.common.errors import NoSpace, Unavailable
 from eagle_node.common.findings import Finding, error, warning
@@ -51,7 +51,7 @@ from eagle_node.security.certificates import NodeIdentity
 from eagle_node.security.cluster_key import ClusterKeyFile
 
 log = logging.getLogger(__name__)
-STAND_INS: Mapping[Role, int] = {Role.TRACKER: 3, Role.SEEDER: 2}
+FALLBACK_COUNTS: Mapping[Role, int] = {Role.TRACKER: 3, Role.SEEDER: 2}
 """The number of nodes that take a role while it has no holder."""
 
 
@@ -67,7 +67,7 @@ class RoleHolders(Struct, frozen=True, kw_only=True):
         return frozenset(role for role, nodes in self.holders.items() if node_id in nodes)
 
 
-NOBODY = RoleHolders(
+NO_HOLDERS = RoleHolders(
     holders=dict.fromkeys(ELECTABLE, frozenset()), addresses=dict.fromkeys(ELECTABLE, frozenset())
 )
 
@@ -96,13 +96,13 @@ def role_holders(
     ]
     holders: dict[Role, frozenset[NodeId]] = {}
     addresses: dict[Role, frozenset[Address]] = {}
-    for role, most in STAND_INS.items():
+    for role, maximum in FALLBACK_COUNTS.items():
         named = {node for name, node in held if name == role}
-        named |= {node for node, each in members.items() if role in each.meta.pinned}
+        named |= {node for node, each in members.items() if role in each.meta.fixed_roles}
         nodes = able(named, role)
         if claims and not nodes:
             nodes = able((n for n, e in members.items() if role in e.meta.roles), role) - {own}
-        holders[role] = nodes or fallback_holders(cluster, able(members, role), most)
+        holders[role] = nodes or fallback_holders(cluster, able(members, role), maximum)
         asked = set(holders[role])
         if role is Role.TRACKER:
             asked |= able((node for name, node in held if name == VIP), role)
@@ -110,14 +110,14 @@ def role_holders(
     return RoleHolders(holders=holders, addresses=addresses)
 
 
-def fallback_holders(cluster: str, able: Iterable[NodeId], most: int) -> frozenset[NodeId]:
+def fallback_holders(cluster: str, able: Iterable[NodeId], maximum: int) -> frozenset[NodeId]:
     """Choose at most ``maximum`` nodes. All nodes with the same member list choose the same."""
-    return frozenset(NodeId(node) for node in ranked(cluster, able)[:most])
+    return frozenset(NodeId(node) for node in ranked(cluster, able)[:maximum])
 
 
 def can_have(member: Member, role: Role) -> bool:
     """Whether a member has the role's service running."""
-    return bool(_port(member, role)) and role not in member.meta.never
+    return bool(_port(member, role)) and role not in member.meta.excluded_roles
 
 
 def _address(member: Member, role: Role) -> Address:
@@ -140,14 +140,14 @@ def node_metadata(
     ``link_rate``: measured bytes/s; 0: unknown.
     """
     runs = config.roles | config.elected
-    never = {*config.exclude_role, *(ELECTABLE - runs)}
+    excluded_roles = {*config.exclude_role, *(ELECTABLE - runs)}
     if config.vip is None:
-        never.add(VIP)
+        excluded_roles.add(VIP)
     rates = [rate for rate in (config.upload_limit, link_rate) if rate]
     return NodeMetadata(
         roles=tuple(sorted(config.roles | frozenset(roles))),
-        never=tuple(sorted(never)),
-        pinned=tuple(sorted(config.roles & ELECTABLE)),
+        excluded_roles=tuple(sorted(excluded_roles)),
+        fixed_roles=tuple(sorted(config.roles & ELECTABLE)),
         seeder_port=ports.get("metainfo", 0),
         tracker_port=ports.get("tracker", 0),
         raft_port=ports.get("raft", 0),
@@ -172,8 +172,8 @@ def candidate_of(member: Member, *, joined_at: float, in_raft: bool = True) -> C
         rack=meta.rack,
         host=member.address.host,
         able_roles=_set(*[role for role in ELECTABLE if can_have(member, role)], VIP),
-        excluded_roles=_set(*meta.never),
-        fixed_roles=_set(*meta.pinned),
+        excluded_roles=_set(*meta.excluded_roles),
+        fixed_roles=_set(*meta.fixed_roles),
         current_roles=_set(*meta.roles),
         joined_at=joined_at,
         upload_rate=meta.upload_rate,
@@ -195,69 +195,71 @@ def seen_vips(members: Mapping[NodeId, Member]) -> dict[str, list[NodeId]]:
     return found
 
 
-_FEW = 3
+_MAX_LISTED = 3
 """A finding lists this many addresses and counts the rest."""
-_MOST = 8
+_MAX_FINDINGS = 8
 """A DNS name may have many addresses, each with its own error."""
 
 
 def why_alone(
-    places: Iterable[Place], unanswered: Mapping[Address, Unanswered], *, vip: str = ""
+    statuses: Iterable[TargetStatus], join_failures: Mapping[Address, JoinFailure], *, vip: str = ""
 ) -> list[Finding]:
     """Why this node cannot join its cluster; empty if it may be the first node.
 
     It is normal that no node answers by multicast DNS or at ``vip``. A node does not dial its own
     address in ``--join``.
     """
-    found = list(_unusable(places := list(places)))
-    silent: defaultdict[Unanswered, set[Address]] = defaultdict(set)
-    for place in places:
-        for address in place.addresses:
-            why = unanswered.get(address)
-            by_chance = isinstance(place.target, MdnsTarget) and not (why and why.is_foreign)
-            if why is not None and address.host != vip and not by_chance:
+    found = list(_unusable(statuses := list(statuses)))
+    silent: defaultdict[JoinFailure, set[Address]] = defaultdict(set)
+    for status in statuses:
+        for address in status.addresses:
+            why = join_failures.get(address)
+            may_be_stale = isinstance(status.target, MdnsTarget) and not (why and why.is_foreign)
+            if why is not None and address.host != vip and not may_be_stale:
                 silent[why].add(address)
     for why, addresses in silent.items():
-        text = f"this node is alone: no other answers at {_few(addresses)} ({why.reason})"
+        text = (
+            f"this node is alone: no other answers at {_list_addresses(addresses)} ({why.reason})"
+        )
         found.append(warning("cluster", text, why.remedy))
-    return found[:_MOST]
+    return found[:_MAX_FINDINGS]
 
 
-def _unusable(places: Iterable[Place]) -> Iterator[Finding]:
+def _unusable(statuses: Iterable[TargetStatus]) -> Iterator[Finding]:
     """Findings for the join targets that cannot be resolved."""
-    for place in places:
-        if not place.trouble:
+    for status in statuses:
+        if not status.last_error:
             continue
-        match place.target:
+        match status.target:
             case MdnsTarget():
                 remedy = "name a node with --join HOST, or give --advertise an address of the LAN"
             case HostTarget(address=Address(host=name)) | DnsTarget(name=name):
                 remedy = f"correct --join, or the records of {name} in DNS"
-        text = f"this node is alone: --join {place.target}: {place.trouble}"
+        text = f"this node is alone: --join {status.target}: {status.last_error}"
         yield warning("cluster", text, remedy)
 
 
-def _few(addresses: Iterable[Address]) -> str:
+def _list_addresses(addresses: Iterable[Address]) -> str:
     named = sorted(map(str, addresses))
-    more = len(named) - _FEW
-    return ", ".join(named[:_FEW]) + (f" and {more} more" if more > 0 else "")
+    more = len(named) - _MAX_LISTED
+    return ", ".join(named[:_MAX_LISTED]) + (f" and {more} more" if more > 0 else "")
 
 
-_LOOK_S = 3.0
+_DISCOVERY_TIMEOUT_S = 3.0
 """Timeout of the first discovery. After it this node counts as alone."""
-_GREET_S = 2.0
+_JOIN_TIMEOUT_S = 2.0
 """Timeout for the first reply of a discovered node."""
-_SETTLE_S = 8.0
+_LEADER_TIMEOUT_S = 8.0
 """After this time a node is ready even without a leader, because it can serve pulls."""
-_GATHER_S = 0.02
+_BATCH_S = 0.02
 """Member changes within this time are handled as one batch."""
-_GATHER_EACH_S = 100e-6
+_BATCH_PER_MEMBER_S = 100e-6
 """Added to that time for each member, because each batch iterates over all members."""
 _GRANTS_S = 0.5
 """Time for a new leader to grant the roles, before fallback holders advertise them."""
 _RETRY_S = 2.0
 """Delay before a node tries again to open its raft log."""
-_NOTABLE = 0.25
+_MIN_RATE_CHANGE = 0.25
 """The link rate is gossiped again when it changes by more than this fraction."""
 _WANTED = RoleCounts(counts={"tracker": 3, "seeder": 2, VIP: 1})
 
@@ -290,15 +292,15 @@ class Cluster:
         self._ports = dict(ports)
         self._seen: dict[NodeId, tuple[Member, Candidate | None]] = {}
         self._candidates: tuple[Candidate, ...] = ()
-        self._directory = NOBODY
+        self._holders = NO_HOLDERS
         self._leases: LeaseStore | None = None
         self._vip: VirtualIp | None = None
-        self._trouble = ""
+        self._last_error = ""
         """Why this node takes no part in elections."""
-        self._settled = asyncio.Event()
+        self._ready = asyncio.Event()
         """Set when the leases are known, or when the wait for a leader has timed out."""
-        self._look_due: asyncio.TimerHandle | None = None
-        self._looking: asyncio.Handle | None = None
+        self._batch_timer: asyncio.TimerHandle | None = None
+        self._roles_update: asyncio.Handle | None = None
         self._logged_roles: frozenset[Role] = frozenset()
         self._link_rate = 0
         self._vips: Set[str] = frozenset()
@@ -343,7 +345,7 @@ class Cluster:
     async def __aexit__(self, *_: object) -> None:
         """Release the virtual IP and the leases, leave the cluster, and close the ports."""
         await self._stack.aclose()
-        for due in (self._look_due, self._looking):
+        for due in (self._batch_timer, self._roles_update):
             if due is not None:
                 due.cancel()
 
@@ -355,14 +357,14 @@ class Cluster:
         return {name: self._ports.get(name, 0) for name in ("gossip", "raft")}
 
     @property
-    def directory(self) -> RoleHolders:
+    def holders(self) -> RoleHolders:
         """The current holders of the elected roles."""
-        return self._directory
+        return self._holders
 
     @property
     def roles(self) -> frozenset[Role]:
         """Elected roles of this node."""
-        return self._directory.roles_of(self._node_id)
+        return self._holders.roles_of(self._node_id)
 
     def members(self) -> Mapping[NodeId, Member]:
         """Live nodes, this one among them."""
@@ -404,16 +406,16 @@ class Cluster:
     def problems(self) -> Sequence[Finding]:
         """Problems between this node and the cluster. The unfinished join counts as an error."""
         port = self._config.listen_address(self._config.gossip_port).port
-        if not self._settled.is_set():
+        if not self._ready.is_set():
             remedy = (
                 "wait some seconds; if it stays so, correct --join, or let the gossip port "
                 f"({port}, UDP and TCP) through between the nodes"
             )
             return [error("cluster", "looking for the cluster", remedy)]
         found: list[Finding] = []
-        trouble = self._trouble or (self._leases.trouble if self._leases else "")
-        if trouble:
-            text = f"cannot vote or hold roles: {trouble}"
+        last_error = self._last_error or (self._leases.last_error if self._leases else "")
+        if last_error:
+            text = f"cannot vote or hold roles: {last_error}"
             remedy = f"make room on the disk of {self._config.data_dir}, or restart the node"
             found.append(warning("cluster", text, remedy))
         elif self._leases is not None and not self._leases.state.is_available:
@@ -421,8 +423,8 @@ class Cluster:
         if self._membership.is_alone:
             vip = self._config.vip
             found += why_alone(
-                self._discovery.places(),
-                self._membership.unanswered,
+                self._discovery.statuses(),
+                self._membership.join_failures,
                 vip=str(vip.ip) if vip is not None else "",
             )
         return found
@@ -435,7 +437,7 @@ class Cluster:
 
     def note_link_rate(self, rate: int) -> None:
         """Gossip this node's link rate in bytes/s. Slow nodes get no roles."""
-        if abs(rate - self._link_rate) > _NOTABLE * self._link_rate:
+        if abs(rate - self._link_rate) > _MIN_RATE_CHANGE * self._link_rate:
             self._link_rate = rate
             self._update_roles()
 
@@ -493,7 +495,7 @@ class Cluster:
                 members=lambda: self._candidates,
                 wanted=_WANTED,
             )
-        return Consensus(
+        return RaftLeases(
             node_id=self._node_id,
             cluster=config.cluster,
             listener=self._raft,
@@ -516,54 +518,54 @@ class Cluster:
         """
         while True:
             async with (
-                background(self._take_part_always(), name="leases") as taking_part,
+                background(self._run_leases(), name="leases") as leases,
                 background(self._moved.wait(), name="another address") as moved,
             ):
-                await asyncio.wait([taking_part, moved], return_when=asyncio.FIRST_COMPLETED)
-                if taking_part.done():
-                    return await taking_part
+                await asyncio.wait([leases, moved], return_when=asyncio.FIRST_COMPLETED)
+                if leases.done():
+                    return await leases
                 self._moved.clear()
                 self._is_moving = True
             await self._stack.aclose()
             await self._open()
 
-    async def _take_part_always(self) -> None:
+    async def _run_leases(self) -> None:
         """Look for other nodes first. Otherwise this node creates a cluster that must be merged."""
-        await _at_most(_LOOK_S, self._discovery.first_look())
+        await _wait_up_to(_DISCOVERY_TIMEOUT_S, self._discovery.wait_first_lookup())
         if self._discovery.addresses():
-            await _at_most(_GREET_S, self._greeted())
+            await _wait_up_to(_JOIN_TIMEOUT_S, self._wait_for_member())
         while True:
             try:
                 await self._follow_leases()
             except (NoSpace, Unavailable) as failure:
-                if not self._trouble:
+                if not self._last_error:
                     log.error("cannot vote or hold roles: %s; trying again", failure)
-                self._trouble = str(failure)
-                self._settle()
+                self._last_error = str(failure)
+                self._set_ready()
             await asyncio.sleep(_RETRY_S)
 
     async def _follow_leases(self) -> None:
         async with AsyncExitStack() as stack:
             leases = await stack.enter_async_context(self._build_lease_store())
-            self._leases, self._trouble = leases, ""
+            self._leases, self._last_error = leases, ""
             stack.callback(leases.subscribe(self._state_changed))
             self._state_changed(leases.state)
             if self._vip is not None:
                 stack.push_async_callback(self._vip.release)
                 tasks = await stack.enter_async_context(TaskSet())
-                tasks.spawn(follow_lease(self._vip, leases), name="virtual address", essential=True)
-            await _at_most(_SETTLE_S, leases.wait_for(_is_led))
-            await _at_most(_GRANTS_S, leases.wait_for(_is_shared_out))
-            self._settle()
+                tasks.spawn(follow_lease(self._vip, leases), name="virtual IP", essential=True)
+            await _wait_up_to(_LEADER_TIMEOUT_S, leases.wait_for(_is_available))
+            await _wait_up_to(_GRANTS_S, leases.wait_for(_has_all_roles))
+            self._set_ready()
             self._update_roles()
             await asyncio.Event().wait()
 
-    def _settle(self) -> None:
+    def _set_ready(self) -> None:
         """End the wait for the leases."""
         self._is_moving = False
-        self._settled.set()
+        self._ready.set()
 
-    async def _greeted(self) -> None:
+    async def _wait_for_member(self) -> None:
         """Wait until another member is known."""
         known = asyncio.Event()
 
@@ -590,41 +592,41 @@ class Cluster:
             callback(change)
         if isinstance(change, MemberJoined):
             self._remember(change.member)  # now, so that thousands of joins are not one long step
-        if self._look_due is None:
+        if self._batch_timer is None:
             loop = asyncio.get_running_loop()
-            pause_s = _GATHER_S + _GATHER_EACH_S * len(self._candidates)
-            self._look_due = loop.call_later(pause_s, self._members_changed)
+            pause_s = _BATCH_S + _BATCH_PER_MEMBER_S * len(self._candidates)
+            self._batch_timer = loop.call_later(pause_s, self._members_changed)
 
     def _members_changed(self) -> None:
-        self._look_due = None
+        self._batch_timer = None
         self._update_candidates()
         # This is a separate callback because both steps iterate over all members.
-        self._looking = asyncio.get_running_loop().call_soon(self._update_roles)
+        self._roles_update = asyncio.get_running_loop().call_soon(self._update_roles)
 
     def _update_roles(self) -> None:
         """Compute the role holders from the members and the leases."""
         if self._is_moving:
             return
         members, state = self._membership.members(), self.state
-        before, self._directory = (
-            self._directory,
+        before, self._holders = (
+            self._holders,
             role_holders(
                 members,
                 state.leases if state is not None else (),
                 cluster=self._config.cluster,
-                claims=not self._settled.is_set(),
+                claims=not self._ready.is_set(),
                 own=self._node_id,
             ),
         )
-        self._describe()
-        if self._directory == before:
+        self._gossip_metadata()
+        if self._holders == before:
             return
         for callback in tuple(self.on_change):
-            callback(self._directory)
+            callback(self._holders)
 
-    def _describe(self) -> None:
+    def _gossip_metadata(self) -> None:
         """Gossip this node's metadata. It has no elected roles until the leases are known."""
-        roles = self.roles if self._settled.is_set() else frozenset()
+        roles = self.roles if self._ready.is_set() else frozenset()
         for role in sorted(roles - self._logged_roles):
             log.info("this node is now a %s", role)
         for role in sorted(self._logged_roles - roles):
@@ -659,20 +661,20 @@ class Cluster:
             carried = "; ".join(
                 f"{ip} on {', '.join(sorted(nodes))}" for ip, nodes in found.items()
             )
-            log.error("nodes have different --vip: %s; only one of them is carried", carried)
+            log.error("nodes have different --vip: %s; only one of them is used", carried)
         self._vips = found.keys()
 
 
-def _is_led(state: LeaseStatus) -> bool:
+def _is_available(state: LeaseStatus) -> bool:
     return state.is_available
 
 
-def _is_shared_out(state: LeaseStatus) -> bool:
+def _has_all_roles(state: LeaseStatus) -> bool:
     held = {role_of(lease.name) for lease in state.leases if lease.holder is not None}
     return held >= ELECTABLE
 
 
-async def _at_most(seconds: float, awaited: Awaitable[object]) -> None:
+async def _wait_up_to(seconds: float, awaited: Awaitable[object]) -> None:
     with suppress(TimeoutError):
         async with asyncio.timeout(seconds):
             await awaited

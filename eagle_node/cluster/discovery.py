@@ -175,7 +175,7 @@ _TTL_S = 120
 """The TTL of all records (RFC 6762 section 10). A killed node is forgotten after it."""
 _REQUEST_MS = 3000
 """Timeout of the query for the records of an announced node."""
-_MAX_ASKED = 64
+_MAX_QUERIES = 64
 """Concurrent queries. Further announcements are ignored meanwhile."""
 _MAX_NODES = 1024
 """Nodes that are remembered from multicast DNS. Gossip provides the others."""
@@ -266,7 +266,7 @@ class Mdns:
             return
         if state_change is ServiceStateChange.Removed:
             self._set(name, frozenset())
-        elif len(self._tasks) < _MAX_ASKED:
+        elif len(self._tasks) < _MAX_QUERIES:
             self._tasks.spawn(self._ask(name), name=f"mDNS details of {name}")
 
     async def _ask(self, name: str) -> None:
@@ -304,20 +304,20 @@ def cluster_token(cluster: str) -> str:
     return hashlib.sha256(cluster.encode()).hexdigest()[:16]
 
 
-LEAST_S = 5.0
+MIN_INTERVAL_S = 5.0
 """Minimum interval between lookups of a name. It also applies after an error."""
-MOST_S = 60.0
+MAX_INTERVAL_S = 60.0
 """Maximum interval, whatever the TTL: a new node should be found within a minute."""
 _ALL_INTERFACES = ("", "0.0.0.0", "::")
 
 
-class Place(Struct, frozen=True, kw_only=True):
+class TargetStatus(Struct, frozen=True, kw_only=True):
     """The result of the last lookup of a join target."""
 
     target: JoinTarget
     addresses: frozenset[Address]
     """This node's own are not among them."""
-    trouble: str
+    last_error: str
     """Why the lookup failed; empty if it succeeded."""
 
 
@@ -335,25 +335,25 @@ class Discovery:
         is_own: Callable[[Address], bool],
         identity: MdnsIdentity | None = None,
         resolver: Address | None = None,
-        least_s: float = LEAST_S,
-        most_s: float = MOST_S,
+        min_s: float = MIN_INTERVAL_S,
+        max_s: float = MAX_INTERVAL_S,
     ) -> None:
         self._targets = tuple(dict.fromkeys(targets))
         self._is_own = is_own
         self._identity = identity
-        self._least_s = least_s
-        self._most_s = most_s
+        self._min_s = min_s
+        self._max_s = max_s
         self._dns = Dns(resolver)
         self._tasks = TaskSet()
         self._resources = AsyncExitStack()
         self._found: dict[JoinTarget, frozenset[Address]] = {}
         """The last addresses of each join target that has been resolved."""
-        self._troubles: dict[JoinTarget, str] = {}
+        self._errors: dict[JoinTarget, str] = {}
         """The error of each join target whose last lookup failed."""
         self._changed = asyncio.Event()
         """Set, and replaced by a fresh one, whenever `_found` changes."""
-        self._looked_at: set[JoinTarget] = set()
-        self._all_looked_at = asyncio.Event()
+        self._looked_up: set[JoinTarget] = set()
+        self._all_looked_up = asyncio.Event()
 
     async def __aenter__(self) -> Self:
         await self._resources.enter_async_context(self._dns)
@@ -361,7 +361,7 @@ class Discovery:
         for target in self._targets:
             self._tasks.spawn(self._follow(target), name=f"discovery by {target}", essential=True)
         if not self._targets:
-            self._all_looked_at.set()
+            self._all_looked_up.set()
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -372,18 +372,20 @@ class Discovery:
         found = frozenset().union(*self._found.values())
         return frozenset(address for address in found if not self._is_own(address))
 
-    def places(self) -> Iterator[Place]:
+    def statuses(self) -> Iterator[TargetStatus]:
         """The status of each join target."""
         for target in self._targets:
             found = frozenset(a for a in self._found.get(target, ()) if not self._is_own(a))
-            yield Place(target=target, addresses=found, trouble=self._troubles.get(target, ""))
+            yield TargetStatus(
+                target=target, addresses=found, last_error=self._errors.get(target, "")
+            )
 
-    async def first_look(self) -> None:
+    async def wait_first_lookup(self) -> None:
         """Wait until each join target has been looked up once, with or without success.
 
         Multicast DNS has no negative reply, so it counts as soon as this node is announced.
         """
-        await self._all_looked_at.wait()
+        await self._all_looked_up.wait()
 
     async def changes(self) -> AsyncIterator[frozenset[Address]]:
         """Yield `addresses` after each change."""
@@ -399,7 +401,7 @@ class Discovery:
         match target:
             case HostTarget(address=address) if _is_ip(address.host):
                 self._set(target, frozenset({address}))
-                self._look_done(target)
+                self._lookup_done(target)
             case HostTarget(address=address):
                 await self._follow_name(target, lambda: self._dns.find_host(address))
             case DnsTarget():
@@ -412,17 +414,17 @@ class Discovery:
     async def _follow_name(self, target: JoinTarget, ask: Callable[[], Awaitable[Answer]]) -> None:
         """Resolve a name again when its TTL expires. An error keeps the last addresses."""
         while True:
-            pause = self._least_s
+            pause = self._min_s
             try:
                 answer = await ask()
             except Unavailable as error:
-                self._tell(target, str(error))
+                self._set_error(target, str(error))
             else:
                 self._set(target, answer.addresses)
-                self._tell(target, "" if answer.addresses else "the name has no addresses")
+                self._set_error(target, "" if answer.addresses else "the name has no addresses")
                 if answer.addresses:
-                    pause = min(max(answer.ttl_s, self._least_s), self._most_s)
-            self._look_done(target)
+                    pause = min(max(answer.ttl_s, self._min_s), self._max_s)
+            self._lookup_done(target)
             await asyncio.sleep(pause)
 
     async def _follow_mdns(self, target: JoinTarget) -> None:
@@ -432,28 +434,28 @@ class Discovery:
         while True:
             try:
                 async with Mdns(self._identity, lambda found: self._set(target, found)):
-                    self._tell(target, "")
-                    self._look_done(target)
+                    self._set_error(target, "")
+                    self._lookup_done(target)
                     await asyncio.Event().wait()
             except Unavailable as error:
-                self._tell(target, str(error))
-            self._look_done(target)
-            await asyncio.sleep(self._least_s)
+                self._set_error(target, str(error))
+            self._lookup_done(target)
+            await asyncio.sleep(self._min_s)
 
-    def _tell(self, target: JoinTarget, trouble: str) -> None:
+    def _set_error(self, target: JoinTarget, last_error: str) -> None:
         """Store the error of a join target. Log when it starts or stops failing."""
-        before = self._troubles.pop(target, "")
-        if trouble:
-            self._troubles[target] = trouble
-        if trouble and not before:
-            log.warning("--join %s: %s; trying again", target, trouble)
-        elif before and not trouble:
+        before = self._errors.pop(target, "")
+        if last_error:
+            self._errors[target] = last_error
+        if last_error and not before:
+            log.warning("--join %s: %s; trying again", target, last_error)
+        elif before and not last_error:
             log.info("--join %s: found again", target)
 
-    def _look_done(self, target: JoinTarget) -> None:
-        self._looked_at.add(target)
-        if len(self._looked_at) == len(self._targets):
-            self._all_looked_at.set()
+    def _lookup_done(self, target: JoinTarget) -> None:
+        self._looked_up.add(target)
+        if len(self._looked_up) == len(self._targets):
+            self._all_looked_up.set()
 
     def _set(self, target: JoinTarget, addresses: frozenset[Address]) -> None:
         if self._found.get(target) != addresses:

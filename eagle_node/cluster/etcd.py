@@ -50,15 +50,15 @@ LEASE_S = 5.0
 HELD_S = LEASE_S * 0.95
 """The same duration for the holder. It allows for 5 % clock drift."""
 _RENEW_S = 1.0
-_ANSWER_S = 1.0
+_REQUEST_TIMEOUT_S = 1.0
 """Timeout of a request to one etcd member. Then the next member is tried."""
-_MAX_ANSWER = 4 << 20
+_MAX_RESPONSE = 4 << 20
 """Bytes of a response. All leases and settings together are much smaller."""
 _READS_PER_S = 1000
 """The limit for all nodes together. etcd can serve about 10,000 reads a second."""
 _LOGIN_S = 5.0
 """Delay after a wrong password. Each attempt costs etcd a tenth of a second (bcrypt)."""
-_PATIENCE_S = 3.0
+_RESERVED_S = 3.0
 """A free lease is reserved this long for its planned holder. Then any node may take it."""
 
 
@@ -117,7 +117,9 @@ class _Client:
         is_tls = self._urls[0].startswith("https")
         connector = TCPConnector(ssl=_tls(self._option) if is_tls else True)
         self._session = ClientSession(
-            connector=connector, timeout=ClientTimeout(total=_ANSWER_S), cookie_jar=DummyCookieJar()
+            connector=connector,
+            timeout=ClientTimeout(total=_REQUEST_TIMEOUT_S),
+            cookie_jar=DummyCookieJar(),
         )
         return self
 
@@ -139,7 +141,7 @@ class _Client:
                 body = msgspec.json.encode(message)
                 post = self._session.post(f"{member}/v3/{method}", data=body, headers=headers)
                 async with post as response:
-                    answer = await read_body(response, _MAX_ANSWER)
+                    answer = await read_body(response, _MAX_RESPONSE)
                 if response.status == 200:
                     return msgspec.json.decode(answer, type=kind, strict=False)
                 refusal = msgspec.json.decode(answer, type=_Refusal)
@@ -258,9 +260,9 @@ class EtcdLeases(LeaseStore):
             await self._etcd.call("kv/deleterange", {"key": name}, _Written)
         await self._read()
         self._known = self._cluster()
-        self._notice()
+        self._publish_status()
 
-    def _observe(self) -> LeaseStatus:
+    def _status(self) -> LeaseStatus:
         return LeaseStatus(
             is_available=self._is_available,
             leases=self._known.leases,
@@ -286,14 +288,14 @@ class EtcdLeases(LeaseStore):
                 if not self._is_available:
                     log.info("etcd answers: roles can move")
                 self._is_available, self._known = True, self._cluster()
-            self._notice()
+            self._publish_status()
             await asyncio.sleep(max(pause_s, 0 if self._held else len(members) / _READS_PER_S))
 
     async def _release(self) -> None:
         """Release this node's leases, so that other nodes can take them at once."""
         held, self._held = self.held(), {}
         with suppress(Unavailable, TimeoutError):
-            async with asyncio.timeout(_ANSWER_S):
+            async with asyncio.timeout(_REQUEST_TIMEOUT_S):
                 for name in held:
                     await self._write(name, None)
 
@@ -330,12 +332,12 @@ class EtcdLeases(LeaseStore):
     def _due(self, members: Sequence[Candidate]) -> list[str]:
         """The leases to write: this node's own, and the free ones that are planned for it."""
         now, cluster = self._clock(), self._cluster()
-        counts = self._wanted.under(cluster)
+        counts = self._wanted.with_settings(cluster)
         plan = plan_leases(cluster.leases, members, counts)
         for name in plan.keys() - self._leases.keys():
             self._leases[name] = _Lease(_NOTHING, 0, now)
         if any(
-            node and now > self._leases[name].free_at + _PATIENCE_S for name, node in plan.items()
+            node and now > self._leases[name].free_at + _RESERVED_S for name, node in plan.items()
         ):
             # The planned holder cannot reach etcd. Plan again with the nodes that can.
             able = {self._node_id, *(each.holder for each in cluster.leases)}
@@ -381,5 +383,7 @@ def _value(key: _KeyValue, before: _Value) -> _Value:
     try:
         return msgspec.json.decode(key.value, type=_Value)
     except msgspec.MsgspecError as error:
-        log.warning("etcd: %s is no lease, so it is written anew: %s", _text(key.key), error)
+        log.warning(
+            "etcd: %s is not a valid lease and will be overwritten: %s", _text(key.key), error
+        )
         return structs.replace(_NOTHING, epoch=before.epoch)

@@ -23,7 +23,7 @@ from eagle_node.common.tasks import Clock
 from eagle_node.common.values import NodeId
 
 log = logging.getLogger(__name__)
-MOST_SLOTS = 32
+MAX_LEASES_PER_ROLE = 32
 """Leases of one role."""
 VIP = "vip"
 _SLOW = 1 / 3
@@ -73,7 +73,7 @@ class LeaseStore(ABC):
         self._watchers: list[Callable[[LeaseStatus], None]] = []
         self._state: LeaseStatus | None = None
         self._held: Mapping[str, HeldLease] = {}
-        self.trouble = ""
+        self.last_error = ""
         """Why this node cannot vote or hold leases; empty if it can."""
 
     @abstractmethod
@@ -92,7 +92,7 @@ class LeaseStore(ABC):
     def state(self) -> LeaseStatus:
         """The last status. Its held leases may have just expired; the method `held` is exact."""
         if self._state is None:
-            self._state = self._observe()
+            self._state = self._status()
         return self._state
 
     def held(self) -> Mapping[str, HeldLease]:
@@ -111,12 +111,12 @@ class LeaseStore(ABC):
         self._watchers.append(watcher)
         return lambda: self._watchers.remove(watcher)
 
-    async def wait_for(self, fact: Callable[[LeaseStatus], bool]) -> LeaseStatus:
+    async def wait_for(self, predicate: Callable[[LeaseStatus], bool]) -> LeaseStatus:
         """Wait for a state that satisfies ``predicate``."""
         found: asyncio.Future[LeaseStatus] = asyncio.get_running_loop().create_future()
 
         def watch(state: LeaseStatus) -> None:
-            if not found.done() and fact(state):
+            if not found.done() and predicate(state):
                 found.set_result(state)
 
         stop = self.subscribe(watch)
@@ -142,12 +142,12 @@ class LeaseStore(ABC):
         """Write a validated setting."""
 
     @abstractmethod
-    def _observe(self) -> LeaseStatus:
+    def _status(self) -> LeaseStatus:
         """The state as of now."""
 
-    def _notice(self) -> None:
+    def _publish_status(self) -> None:
         """Tell the watchers if the state has changed."""
-        state = self._observe()
+        state = self._status()
         if state == self._state:
             return
         self._state = state
@@ -155,7 +155,7 @@ class LeaseStore(ABC):
             try:
                 watcher(state)
             except Exception:
-                log.exception("a part of this node could not take in the cluster's state")
+                log.exception("a watcher of the cluster state failed")
 
 
 class Candidate(Struct, frozen=True, kw_only=True):
@@ -192,13 +192,13 @@ class RoleCounts(Struct, frozen=True, kw_only=True):
 
     counts: Mapping[str, int] = field(default_factory=lambda: {"tracker": 3, "seeder": 2})
 
-    def under(self, state: ClusterState) -> Mapping[str, int]:
+    def with_settings(self, state: ClusterState) -> Mapping[str, int]:
         """The counts, overridden by the cluster settings ``trackers``, ``seeders`` and ``vip``."""
         counts = dict(self.counts)
         for role in ("tracker", "seeder"):
             text = state.setting(f"{role}s")
             if text.isascii() and text.isdigit() and len(text) < 4:
-                counts[role] = min(int(text), MOST_SLOTS)
+                counts[role] = min(int(text), MAX_LEASES_PER_ROLE)
         if state.setting(VIP):
             counts[VIP] = 1
         return counts
@@ -209,7 +209,7 @@ def role_of(lease: str) -> str:
     return lease.partition("-")[0]
 
 
-def slots(role: str, count: int) -> list[str]:
+def lease_names(role: str, count: int) -> list[str]:
     """Names of the leases of a role."""
     if role == VIP:
         return [VIP] if count else []
@@ -237,20 +237,20 @@ def _plan_role(
     role: str, count: int, held: Mapping[str, NodeId | None], alive: Mapping[NodeId, Candidate]
 ) -> dict[str, NodeId | None]:
     able = {node: each for node, each in alive.items() if each.can(role)}
-    pinned = {node for node, each in able.items() if role in each.fixed_roles}
-    most = 1 if role == VIP else MOST_SLOTS
-    names = slots(role, min(max(count, len(pinned)), most) if count or pinned else 0)
+    fixed = {node for node, each in able.items() if role in each.fixed_roles}
+    maximum = 1 if role == VIP else MAX_LEASES_PER_ROLE
+    names = lease_names(role, min(max(count, len(fixed)), maximum) if count or fixed else 0)
     now = {name: held.get(name) for name in names}
     if role != VIP:
-        able = _without_slow(able, len(names), pinned=pinned, holders=now.values())
+        able = _without_slow(able, len(names), fixed=fixed, holders=now.values())
     keep: dict[str, NodeId] = {}
-    for name, node in sorted(now.items(), key=lambda each: (each[1] not in pinned, each[0])):
+    for name, node in sorted(now.items(), key=lambda each: (each[1] not in fixed, each[0])):
         if node in able and node not in keep.values():
             keep[name] = node
-    homeless = sorted(pinned - set(keep.values()))
-    _make_room(keep, len(homeless) - (len(names) - len(keep)), pinned)
+    unassigned = sorted(fixed - set(keep.values()))
+    _free_leases(keep, len(unassigned) - (len(names) - len(keep)), fixed)
     for name in (each for each in names if each not in keep):
-        node = homeless.pop(0) if homeless else _next_holder(role, able, keep.values())
+        node = unassigned.pop(0) if unassigned else _next_holder(role, able, keep.values())
         if node is not None:
             keep[name] = node
     surplus = [name for name in sorted(held) if role_of(name) == role and name not in names]
@@ -261,7 +261,7 @@ def _without_slow(
     able: Mapping[NodeId, Candidate],
     count: int,
     *,
-    pinned: Collection[NodeId],
+    fixed: Collection[NodeId],
     holders: Collection[NodeId | None],
 ) -> dict[NodeId, Candidate]:
     """Remove slow nodes, ``holders`` last, as long as ``count`` nodes remain.
@@ -269,21 +269,21 @@ def _without_slow(
     A seeder's uplink limits every download of its blobs.
     """
     rates = sorted(each.upload_rate for each in able.values() if each.upload_rate)
-    least = _SLOW * min(_FAST, rates[len(rates) // 2]) if rates else 0
+    minimum = _SLOW * min(_FAST, rates[len(rates) // 2]) if rates else 0
     slow = [
         node
         for node, each in sorted(able.items())
-        if 0 < each.upload_rate < least and node not in pinned
+        if 0 < each.upload_rate < minimum and node not in fixed
     ]
     slow.sort(key=lambda node: node in holders)
     left_out = set(slow[: max(0, len(able) - count)])
     return {node: each for node, each in able.items() if node not in left_out}
 
 
-def _make_room(keep: dict[str, NodeId], missing: int, pinned: Collection[NodeId]) -> None:
+def _free_leases(keep: dict[str, NodeId], missing: int, fixed: Collection[NodeId]) -> None:
     """Free ``missing`` leases of nodes that do not have the role fixed."""
-    loose = [name for name, node in sorted(keep.items()) if node not in pinned]
-    for name in loose[: max(0, missing)]:
+    movable = [name for name, node in sorted(keep.items()) if node not in fixed]
+    for name in movable[: max(0, missing)]:
         del keep[name]
 
 
@@ -293,23 +293,23 @@ def _next_holder(
     rest = [each for node, each in sorted(able.items()) if node not in taken]
     if not rest:
         return None
-    return most_distant(rest, [able[node] for node in taken if node in able], role).node_id
+    return best_spread(rest, [able[node] for node in taken if node in able], role).node_id
 
 
 _LabelOf = Callable[[Candidate], object]
-_PLACES: tuple[_LabelOf, ...] = (
+_FAILURE_DOMAINS: tuple[_LabelOf, ...] = (
     lambda each: each.zone,
     lambda each: (each.zone, each.rack),
     lambda each: each.host or each.address.host,
 )
 
 
-def _crowding(each: Candidate, others: Sequence[Candidate]) -> tuple[int, ...]:
+def _shared_domains(each: Candidate, others: Sequence[Candidate]) -> tuple[int, ...]:
     """How many of ``others`` share its zone, its rack, its host."""
-    return tuple(Counter(map(place, others))[place(each)] for place in _PLACES)
+    return tuple(Counter(map(domain, others))[domain(each)] for domain in _FAILURE_DOMAINS)
 
 
-def most_distant(
+def best_spread(
     rest: Sequence[Candidate], chosen: Sequence[Candidate], role: str = ""
 ) -> Candidate:
     """The candidate that shares zone, rack and host with the fewest of ``chosen``.
@@ -320,7 +320,7 @@ def most_distant(
     return min(
         rest,
         key=lambda each: (
-            _crowding(each, chosen),
+            _shared_domains(each, chosen),
             role not in each.current_roles,
             each.joined_at,
             each.node_id,
@@ -328,6 +328,6 @@ def most_distant(
     )
 
 
-def most_crowded(chosen: Sequence[Candidate]) -> Candidate:
+def worst_spread(chosen: Sequence[Candidate]) -> Candidate:
     """The candidate that shares zone, rack and host with the most others."""
-    return max(chosen, key=lambda each: (_crowding(each, chosen), each.node_id))
+    return max(chosen, key=lambda each: (_shared_domains(each, chosen), each.node_id))

@@ -30,13 +30,13 @@ from eagle_node.common.tasks import Clock, TaskSet, monotonic, run_to_end
 from eagle_node.config.values import VipAddress
 
 log = logging.getLogger(__name__)
-ANSWER_S = 0.25
+NETLINK_TIMEOUT_S = 0.25
 """The kernel must accept a lifetime within this time after it was computed."""
-LATE_S = ANSWER_S + 1.0
+MAX_REMOVAL_DELAY_S = NETLINK_TIMEOUT_S + 1.0
 """The kernel removes the address at most this long after the lease expires. Linux checks lifetimes
 at most once a second (``ADDRCONF_TIMER_FUZZ_MAX``).
 """
-CONFLICT_GRACE_S = LATE_S + 0.75
+CONFLICT_GRACE_S = MAX_REMOVAL_DELAY_S + 0.75
 """The previous holder's kernel may answer for this long. A later answer is an address conflict."""
 _BURST_S = (0.1, 0.3, 0.6, 1.0, 3.0)
 """Pauses after the first announcement: frames get lost, and a switch may just be learning."""
@@ -71,7 +71,7 @@ class Interface(Struct, frozen=True, kw_only=True):
     """Addresses of its own, no virtual ones."""
 
     def reaches(self, vip: VipAddress) -> bool:
-        """Whether one of its networks holds the virtual address."""
+        """Whether one of its networks holds the virtual IP."""
         return any(
             vip.ip.version == own.version and vip.ip in own.network for own in self.addresses
         )
@@ -117,7 +117,7 @@ _MAX_LABEL = 15
 
 
 class AssignedAddress(Struct, frozen=True, kw_only=True):
-    """An interface that has the virtual address."""
+    """An interface that has the virtual IP."""
 
     index: int
     length: int
@@ -250,7 +250,7 @@ class VirtualIp:
     def __init__(self, vip: VipAddress, *, clock: Clock = monotonic) -> None:
         self._vip = vip
         self._clock = clock
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
         self._tasks = TaskSet()
         self._resources = AsyncExitStack()
         self._table: AddressTable
@@ -300,7 +300,7 @@ class VirtualIp:
         """
         self._has_lapsed |= self._clock() >= self._valid_until
         self._valid_until = max(self._valid_until, valid_until)
-        async with self._turn:
+        async with self._lock:
             if self._has_lapsed:
                 self._has_lapsed = False
                 await self._withdraw()
@@ -316,7 +316,7 @@ class VirtualIp:
         await run_to_end(self._release(), name=f"release of {self._vip.ip}")
 
     async def _release(self) -> None:
-        async with self._turn:
+        async with self._lock:
             await self._withdraw()
             await self._tasks.cancel()
 
@@ -337,7 +337,7 @@ class VirtualIp:
             if self._clock() >= deadline:
                 raise Unavailable(
                     f"{mac_text(mac)} on {self._interface.name} answers for {self._vip.ip}: "
-                    "take the address away there, or choose another --vip"
+                    "remove the address there, or choose another --vip"
                 )
             await asyncio.sleep(arp.PROBE_INTERVAL_S)
 
@@ -361,7 +361,7 @@ class VirtualIp:
         except Unavailable:
             self._kernel_until = before
             raise
-        if self._clock() + lifetime > self._valid_until + ANSWER_S:
+        if self._clock() + lifetime > self._valid_until + NETLINK_TIMEOUT_S:
             await self._withdraw()
             raise Unavailable(
                 f"the lease of {self._vip.ip} ended while it was added; removed again"
@@ -399,7 +399,7 @@ class VirtualIp:
             if remaining <= 0:
                 break
             await asyncio.sleep(remaining)
-        async with self._turn:
+        async with self._lock:
             if self._epoch is not None and self._clock() >= self._valid_until:
                 log.warning("lost the lease of the virtual IP %s: removed it", self._vip.ip)
                 await self._withdraw()
@@ -416,43 +416,43 @@ class VirtualIp:
     async def _clear(self) -> None:
         """Remove the address of a killed process; raises `StartError` if another program added
         it."""
-        for placed in await self._table.find(self._vip):
-            if not placed.is_ours:
+        for assigned in await self._table.find(self._vip):
+            if not assigned.is_ours:
                 raise StartError(
-                    f"--vip {self._vip}: this host has {self._vip.ip} already, for good; choose an "
+                    f"--vip {self._vip}: this host has {self._vip.ip} permanently; choose an "
                     "address that belongs to no host"
                 )
-            await self._table.remove(self._vip, placed.index, length=placed.length)
-            log.info("removed %s, which a former run has left", self._vip.ip)
+            await self._table.remove(self._vip, assigned.index, length=assigned.length)
+            log.info("removed %s, which an earlier process has left", self._vip.ip)
 
 
 _RENEW_S = 0.2
 """Interval at which the lifetime is extended. It is shorter than that of the lease renewals."""
-_AGAIN_S = 2.0
+_RETRY_S = 2.0
 """Delay before the next attempt to add the address."""
 
 
 async def follow_lease(vip: VirtualIp, store: LeaseStore) -> None:
     """Hold the address while this node holds its lease. It runs until cancelled."""
-    trouble = ""
+    last_error = ""
     while True:
         holding = store.held().get(VIP)
         if holding is None:
             await vip.release()
-            trouble = ""
+            last_error = ""
             await store.wait_for(lambda state: VIP in state.held)
             continue
         pause = _RENEW_S
         try:
             await vip.acquire(holding.epoch, holding.until)
         except Unavailable as error:
-            if not trouble:
+            if not last_error:
                 log.error("cannot add the virtual IP: %s", error)
-            trouble, pause = str(error), _AGAIN_S
+            last_error, pause = str(error), _RETRY_S
         else:
-            if trouble:
-                log.info("added the virtual IP after all")
-            trouble = ""
+            if last_error:
+                log.info("added the virtual IP after a retry")
+            last_error = ""
         with suppress(TimeoutError):
             async with asyncio.timeout(pause):
                 await store.wait_for(lambda state: VIP not in state.held)

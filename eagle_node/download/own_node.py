@@ -111,7 +111,7 @@ class OwnNode:
         if self.cluster is None:
             found |= self.own_seeders
         else:
-            found |= self.cluster.directory.addresses[Role.SEEDER]
+            found |= self.cluster.holders.addresses[Role.SEEDER]
         return sorted(found, key=str)
 
     def owners(self, key: str) -> list[Address]:
@@ -125,7 +125,7 @@ class OwnNode:
         if self.cluster is None:
             found |= self.own_trackers
         else:
-            elected = self.cluster.directory.addresses[Role.TRACKER]
+            elected = self.cluster.holders.addresses[Role.TRACKER]
             found |= {self._tracker_url(f"http://{address}") for address in elected}
         return sorted(found)
 

@@ -18,7 +18,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from eagle_node.cluster.raft.leases import RaftTiming
+from eagle_node.cluster.raft.timing import RaftTiming
 from tests.bench.report import Limit, Report, bench
 from tests.support import http
 from tests.support.fleet import Fleet, fleet

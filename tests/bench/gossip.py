@@ -138,7 +138,7 @@ def _changes(node: Process, change: type[Change], number: int | None = None) -> 
 def _simulate(count: int, options: argparse.Namespace) -> dict[str, float]:
     """Simulate an idle cluster, then a join, then a death."""
     net = Net(options.seed, checked=False)
-    net.weather.loss, net.measure = options.loss, True
+    net.faults.loss, net.measure = options.loss, True
     hosts = net.start_cluster(count, META)
     net.run(options.seconds)
     idle_bytes = net.sent_bytes

@@ -133,7 +133,7 @@ async def _raft_responder(members: Sequence[Member]) -> asyncio.Server:
                 length = raft.frame_length(await reader.readexactly(raft.HEADER))
                 body = await reader.readexactly(length)
             match raft.parse_message(body):
-                case raft.Greeting(cluster_id, leader):
+                case raft.LeaderProbe(cluster_id, leader):
                     redirect = raft.frame(raft.NotLeader(cluster_id, leader, leader))
                 case raft.Heartbeat():
                     writer.write(redirect)

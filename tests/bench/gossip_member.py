@@ -54,7 +54,7 @@ async def _run(number: int, listen: Address, join: Address) -> None:
         metrics=metrics,
         incarnation=1 << 32,
     ) as membership:
-        membership.on_change.append(_told)
+        membership.on_change.append(_on_change)
         membership.join([join])
         while True:
             _print(
@@ -66,7 +66,7 @@ async def _run(number: int, listen: Address, join: Address) -> None:
             await asyncio.sleep(1.0)
 
 
-def _told(change: Change) -> None:
+def _on_change(change: Change) -> None:
     if isinstance(change, MemberJoined | MemberGone):
         _print(what=type(change).__name__, node=int(change.member.node_id, 16))
 

@@ -52,15 +52,15 @@ def one_input(data: bytes) -> None:
         assert decode(encode(packet), Packet) == packet
         events.append(PacketArrived(packet, _SOURCE))
     with suppress(Malformed):
-        exchange = decode(data, PushPull)
-        assert decode(encode(exchange), PushPull) == exchange
-        events.append(PushPullArrived(exchange, None))
+        push_pull = decode(data, PushPull)
+        assert decode(encode(push_pull), PushPull) == push_pull
+        events.append(PushPullArrived(push_pull, None))
     _live_through(events)
 
 
 def _live_through(events: list[Event]) -> None:
     own = Member(id=_OWN, address=Address("192.0.2.1", 7946))
-    machine = SwimNode(own, timings=SwimTiming(), rng=random.Random(1), instance=1, now=0.0)
+    swim = SwimNode(own, timing=SwimTiming(), rng=random.Random(1), instance=1, now=0.0)
     for at, event in enumerate((*events, TimerExpired(), TimerExpired(), TimerExpired())):
-        machine.handle(event, float(at))
-        machine.check()
+        swim.handle(event, float(at))
+        swim.check()

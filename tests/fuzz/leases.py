@@ -15,7 +15,6 @@ from msgspec.structs import replace
 
 from eagle_node.cluster.lease_store import RoleCounts
 from eagle_node.cluster.raft.events import Received, Ticked
-from eagle_node.cluster.raft.leases import RaftTiming
 from eagle_node.cluster.raft.messages import (
     HEADER,
     Command,
@@ -32,6 +31,7 @@ from eagle_node.cluster.raft.messages import (
     parse_message,
 )
 from eagle_node.cluster.raft.node import RaftNode
+from eagle_node.cluster.raft.timing import RaftTiming
 from eagle_node.common.errors import Malformed
 from eagle_node.common.net import Address
 from eagle_node.common.values import NodeId

@@ -48,7 +48,7 @@ ports = st.integers(0, 65535)
 metas = st.builds(
     NodeMetadata,
     roles=roles,
-    never=roles,
+    excluded_roles=roles,
     seeder_port=ports,
     raft_port=ports,
     zone=words,
@@ -91,7 +91,7 @@ messages = st.one_of(
     st.none(),
 )
 packets = st.builds(Packet, node_ids, messages, st.lists(updates, max_size=4).map(tuple))
-exchanges = st.builds(
+push_pulls = st.builds(
     PushPull,
     node_ids,
     nonces,
@@ -100,7 +100,7 @@ exchanges = st.builds(
 KEYS = KeyRing(primary=bytes(32), others=(bytes(range(32)),))
 
 
-@given(st.one_of(packets, exchanges))
+@given(st.one_of(packets, push_pulls))
 def test_messages_round_trip(message: Packet | PushPull) -> None:
     """Decoding reverses encoding."""
     assert decode(encode(message), type(message)) == message
@@ -114,17 +114,17 @@ def test_a_newer_field_is_skipped(packet: Packet) -> None:
 
 
 @given(messages, st.lists(updates, max_size=30))
-def test_a_datagram_fits(message: Message | None, told: list[Alive]) -> None:
+def test_a_datagram_fits(message: Message | None, reported: list[Alive]) -> None:
     """However many updates wait, a sealed packet has at most 1400 bytes."""
     broadcasts = BroadcastQueue()
-    for update in told:
+    for update in reported:
         broadcasts.put(update)
     empty = Packet(RawId(bytes(16)), message)
     room = MAX_DATAGRAM - OVERHEAD - len(encode(empty)) - 2
     packet = replace(empty, updates=broadcasts.take(room, 5))
     broadcasts.check()
     assert len(PacketCipher("c" * 255, KEYS).seal(encode(packet), b"use")) <= MAX_DATAGRAM
-    assert bool(packet.updates) == bool(told)
+    assert bool(packet.updates) == bool(reported)
 
 
 @given(packets)
@@ -139,9 +139,7 @@ def test_a_truncated_packet_is_malformed_or_shorter(packet: Packet) -> None:
 
 
 @given(st.binary(max_size=200), st.sampled_from([None, KEYS]), st.binary(max_size=9))
-def test_encryption_round_trips(
-    content: bytes, keys: KeyRing | None, use: bytes
-) -> None:
+def test_encryption_round_trips(content: bytes, keys: KeyRing | None, use: bytes) -> None:
     """Another process of the cluster decrypts a packet, given the same associated data."""
     sealed = PacketCipher("one", keys).seal(content, use)
     assert PacketCipher("one", keys).open(sealed, use) == content

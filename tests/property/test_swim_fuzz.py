@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from eagle_node.cluster.swim.messages import encode
 from tests.fuzz.gossip import one_input
-from tests.property.test_swim_codecs import exchanges, packets
+from tests.property.test_swim_codecs import packets, push_pulls
 
 
 @given(st.one_of(st.binary(max_size=200), packets.map(encode)))
@@ -16,7 +16,7 @@ def test_no_packet_breaks_the_invariants(data: bytes) -> None:
     one_input(data)
 
 
-@given(exchanges.map(encode))
+@given(push_pulls.map(encode))
 def test_no_push_pull_breaks_the_invariants(data: bytes) -> None:
     """A member may send any member list."""
     one_input(data)

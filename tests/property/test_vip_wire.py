@@ -34,13 +34,13 @@ def dissect(path: Path, frames: list[bytes]) -> list[str]:
         struct.pack("=IIII", 0, 0, len(frame), len(frame)) + frame for frame in frames
     )
     path.write_bytes(PCAP_HEADER + records)
-    told = subprocess.run(
+    reported = subprocess.run(
         ["tcpdump", "-r", str(path), "-nn", "-e", "-t", "-vv"],
         check=True,
         capture_output=True,
         text=True,
     )
-    return told.stdout.replace("\n\t", " ").replace("\n  ", " ").splitlines()
+    return reported.stdout.replace("\n\t", " ").replace("\n  ", " ").splitlines()
 
 
 @pytest.fixture(scope="module")
@@ -59,9 +59,9 @@ PER_CAPTURE = settings(
 def test_tcpdump_reads_arp(capture: Path, pairs: list[tuple[bytes, IPv4Address]]) -> None:
     """Announcements are a request and a reply of the owner, to all; a probe has no sender."""
     frames = [f for mac, ip in pairs for f in (*announcements(mac, ip), probe(mac, ip))]
-    told = iter(dissect(capture, frames))
+    reported = iter(dissect(capture, frames))
     for mac, ip in pairs:
-        request, reply, probing = next(told), next(told), next(told)
+        request, reply, probing = next(reported), next(reported), next(reported)
         for line in (request, reply, probing):
             assert line.startswith(f"{mac_text(mac)} > ff:ff:ff:ff:ff:ff, ethertype ARP")
         assert f"Request who-has {ip} tell {ip}," in request
@@ -76,9 +76,9 @@ def test_tcpdump_reads_neighbour_discovery(
 ) -> None:
     """Checksums are right; advertisements override, probes come from the unspecified address."""
     frames = [f for mac, ip in pairs for f in (*announcements(mac, ip), probe(mac, ip))]
-    told = iter(dissect(capture, frames))
+    reported = iter(dissect(capture, frames))
     for mac, ip in pairs:
-        advertisement, solicitation = next(told), next(told)
+        advertisement, solicitation = next(reported), next(reported)
         for line in (advertisement, solicitation):
             assert line.startswith(f"{mac_text(mac)} > 33:33:")
             assert "[icmp6 sum ok]" in line
@@ -110,7 +110,9 @@ def test_advertisements_are_read(mac: bytes, ip: IPv6Address) -> None:
 
 
 @given(st.binary(max_size=120), st.integers(0, 120), macs, ipv6s)
-def test_invalid_frames_raise_no_error(garbage: bytes, cut: int, mac: bytes, ip: IPv6Address) -> None:
+def test_invalid_frames_raise_no_error(
+    garbage: bytes, cut: int, mac: bytes, ip: IPv6Address
+) -> None:
     """Any bytes, and any part of a packet, are read without an error."""
     parse_arp(garbage)
     parse_advertisement(garbage, 255)

@@ -27,10 +27,9 @@ from eagle_node.cluster.raft.events import (
     MembersChanged,
     Received,
     SendMessage,
-    StopAsked,
+    StopRequested,
     Ticked,
 )
-from eagle_node.cluster.raft.leases import RaftTiming
 from eagle_node.cluster.raft.log import Log, Persist, applied
 from eagle_node.cluster.raft.messages import (
     ClusterId,
@@ -39,8 +38,8 @@ from eagle_node.cluster.raft.messages import (
     Command,
     Configuration,
     Entry,
-    Greeting,
     Identity,
+    LeaderProbe,
     MemberId,
     Message,
     NotLeader,
@@ -53,6 +52,7 @@ from eagle_node.cluster.raft.messages import (
     parse_message,
 )
 from eagle_node.cluster.raft.node import RaftNode
+from eagle_node.cluster.raft.timing import RaftTiming
 from eagle_node.common.net import Address
 from eagle_node.common.values import NodeId
 from tests.support.linearizability import Operation, is_linearizable
@@ -76,7 +76,7 @@ class Faults:
     """Mean of an exponential distribution: messages overtake each other."""
     sync_s: float = 0.003
     """Mean time of a write to the disk; a crash meanwhile loses it."""
-    mischief_s: float = 1.0
+    fault_interval_s: float = 1.0
     """Mean time between crashes, partitions and full disks."""
     drift: float = 0.01
     """Clocks run at rates within 1 +- this."""
@@ -115,7 +115,7 @@ class Host:
     rate: float
     offset: float
     node: RaftNode | None = None
-    life: int = 0
+    generation: int = 0
     """It grows with each crash. Events for an earlier process are dropped."""
     busy_until: float = 0.0
     queue: list[Event] = field(default_factory=list)
@@ -133,14 +133,14 @@ class Host:
         return (local - self.offset) / self.rate
 
 
-class World:
+class Simulation:
     """``size`` hosts; ``formed`` of them begin as the voters of one cluster."""
 
     def __init__(
         self, seed: int, *, size: int, formed: int, faults: Faults, timing: RaftTiming = TIMING
     ) -> None:
         self.now = 0.0
-        self.story: list[str] = [f"seed {seed}: {size} nodes, {formed} voters to begin with"]
+        self.trace: list[str] = [f"seed {seed}: {size} nodes, {formed} voters to begin with"]
         self.rng = Random(seed)
         self.faults = faults
         self.timing = timing
@@ -152,7 +152,7 @@ class World:
         self._pending: dict[int, tuple[float, str | None]] = {}
         self._values = itertools.count(1)
         self._order = itertools.count()
-        self._agenda: list[tuple[float, int, NodeId, int, str, object]] = []
+        self._queue: list[tuple[float, int, NodeId, int, str, object]] = []
         self._cut: set[tuple[NodeId, NodeId]] = set()
         self.hosts = {host.candidate.node_id: host for host in self._make(size, formed)}
         self._members = tuple(host.candidate for host in self.hosts.values())
@@ -162,16 +162,16 @@ class World:
     def run(self, seconds: float) -> None:
         """Let time pass."""
         until = self.now + seconds
-        mischief_at = self.now + self.rng.expovariate(1 / self.faults.mischief_s)
-        while self._agenda and self._agenda[0][0] < until:
-            if not self.quiet and self._agenda[0][0] > mischief_at:
-                self.now = mischief_at
-                self._mischief()
-                mischief_at = self.now + self.rng.expovariate(1 / self.faults.mischief_s)
+        fault_at = self.now + self.rng.expovariate(1 / self.faults.fault_interval_s)
+        while self._queue and self._queue[0][0] < until:
+            if not self.quiet and self._queue[0][0] > fault_at:
+                self.now = fault_at
+                self._inject_fault()
+                fault_at = self.now + self.rng.expovariate(1 / self.faults.fault_interval_s)
                 continue
-            self.now, _, node_id, life, kind, content = heapq.heappop(self._agenda)
+            self.now, _, node_id, generation, kind, content = heapq.heappop(self._queue)
             host = self.hosts[node_id]
-            if life not in (host.life, -1):
+            if generation not in (host.generation, -1):
                 continue
             self._dispatch(host, kind, content)
         self.now = until
@@ -185,7 +185,7 @@ class World:
             host.disk.full_until = 0.0
             if host.node is None:
                 self._start(host)
-        self.tell("all faults end")
+        self.record("all faults end")
 
     def cut(self, count: int) -> None:
         """Cut the first ``count`` hosts off from the others, until `mend`."""
@@ -196,9 +196,9 @@ class World:
         """End the partition."""
         self._cut.clear()
 
-    def tell(self, text: str) -> None:
+    def record(self, text: str) -> None:
         """Add a line to the trace."""
-        self.story.append(f"{self.now:8.3f} {text}")
+        self.trace.append(f"{self.now:8.3f} {text}")
 
     def leaders(self) -> list[Host]:
         """The hosts whose node is a leader."""
@@ -206,14 +206,14 @@ class World:
 
     def kill(self, host: Host) -> None:
         """Crash a host. Only its disk survives."""
-        self.tell(f"{_name(host)} crashes")
-        host.life += 1
+        self.record(f"{_name(host)} crashes")
+        host.generation += 1
         host.node = None
         self.checks.crashed(host)
 
-    def bury(self, host: Host) -> None:
+    def declare_dead(self, host: Host) -> None:
         """Remove a host from the member list of all others."""
-        self.tell(f"{_name(host)} is dead to the others")
+        self.record(f"{_name(host)} is dead to the others")
         self._members = tuple(each for each in self._members if each != host.candidate)
         for other in self.hosts.values():
             if other.node is not None:
@@ -221,7 +221,7 @@ class World:
 
     def start(self, host: Host) -> None:
         """Start a host that was killed."""
-        self.tell(f"{_name(host)} starts")
+        self.record(f"{_name(host)} starts")
         self._start(host)
 
     def ask(self, host: Host, value: str | None) -> None:
@@ -231,15 +231,15 @@ class World:
         key = "" if value is None else "register"
         self._handle(host, Request(number=number, key=key, value=value or ""))
 
-    def deceive(self, host: Host) -> None:
+    def send_forged_cluster(self, host: Host) -> None:
         """Report a forged cluster to a host. It outranks all others, and its leader never
         replies."""
-        self.tell(f"{_name(host)} hears of an invented cluster")
-        stranger = NodeId("f" * 32)
+        self.record(f"{_name(host)} hears of a forged cluster")
+        outsider = NodeId("f" * 32)
         cluster_id = ClusterId(cluster="0" * 32, created_ms=0, rank=63)
-        leader = Voter(member=MemberId(f"{stranger}-0"), host="192.0.2.255", port=7947)
+        leader = Voter(member=MemberId(f"{outsider}-0"), host="192.0.2.255", port=7947)
         for message in (
-            Greeting(cluster_id=cluster_id, leader=leader),
+            LeaderProbe(cluster_id=cluster_id, leader=leader),
             NotLeader(cluster_id=cluster_id, leader=leader, me=leader),
             ClusterView(
                 cluster_id=cluster_id,
@@ -252,7 +252,7 @@ class World:
                 settings=(),
             ),
         ):
-            self._handle(host, Received(sender=stranger, message=message))
+            self._handle(host, Received(sender=outsider, message=message))
 
     def operations(self) -> list[Operation]:
         """The history. A write without a response may have succeeded."""
@@ -312,8 +312,8 @@ class World:
         host.tick_at = None
 
     def _plan(self, host: Host, delay_s: float, kind: str, content: object) -> None:
-        item = (self.now + delay_s, next(self._order), host.candidate.node_id, host.life)
-        heapq.heappush(self._agenda, (*item, kind, content))
+        item = (self.now + delay_s, next(self._order), host.candidate.node_id, host.generation)
+        heapq.heappush(self._queue, (*item, kind, content))
 
     def _dispatch(self, host: Host, kind: str, content: object) -> None:
         match kind:
@@ -334,7 +334,7 @@ class World:
                 self.start(host)
             case "mend":
                 self._cut.clear()
-                self.tell("the network is whole")
+                self.record("the partition ends")
             case _:
                 raise AssertionError(kind)
 
@@ -369,23 +369,23 @@ class World:
                 case Response():
                     self._answered(effect)
                 case LogMessage():
-                    self.tell(f"{_name(host)}: {effect.text}")
+                    self.record(f"{_name(host)}: {effect.text}")
         self.checks.performed(host)
 
     def _continue(self, host: Host, effects: Sequence[Effect]) -> None:
         written = effects[0]
         assert isinstance(written, Persist)
         if self.now < host.disk.full_until:
-            self.tell(f"{_name(host)} cannot write: disk full")
+            self.record(f"{_name(host)} cannot write: disk full")
             self.kill(host)
             delay_s = host.disk.full_until - self.now
             heapq.heappush(
-                self._agenda,
+                self._queue,
                 (
                     self.now + delay_s,
                     next(self._order),
                     host.candidate.node_id,
-                    host.life,
+                    host.generation,
                     "start",
                     None,
                 ),
@@ -409,7 +409,7 @@ class World:
             delay_s = self.rng.expovariate(1 / self.faults.delay_s)
             item = (self.now + delay_s, next(self._order), target, -1)
             heapq.heappush(
-                self._agenda, (*item, "message", Received(sender=source, message=message))
+                self._queue, (*item, "message", Received(sender=source, message=message))
             )
 
     def _answered(self, answer: Response) -> None:
@@ -423,7 +423,7 @@ class World:
             found = next((s.value for s in answer.view.settings if s.key == "register"), "")
             self.history.append(Operation(start=begun, end=self.now, wrote=None, read=found))
 
-    def _mischief(self) -> None:
+    def _inject_fault(self) -> None:
         host = self.rng.choice(list(self.hosts.values()))
         match self.rng.randrange(9):
             case 0 | 1 if host.node is not None:
@@ -433,13 +433,13 @@ class World:
                 self._partition()
             case 4:
                 host.disk.full_until = self.now + self.rng.expovariate(1)
-                self.tell(f"the disk of {_name(host)} is full")
+                self.record(f"the disk of {_name(host)} is full")
             case 5:
-                self.tell(f"{_name(host)} leaves")
-                self._handle(host, StopAsked())
+                self.record(f"{_name(host)} leaves")
+                self._handle(host, StopRequested())
                 self._plan(host, self.rng.expovariate(10), "stop", None)
             case 6:
-                self.deceive(host)
+                self.send_forged_cluster(host)
             case _:
                 value = str(next(self._values)) if self.rng.random() < 0.6 else None
                 self.ask(host, value)
@@ -451,9 +451,9 @@ class World:
         one_way = self.rng.random() < 0.3
         self._separate(nodes[:cut], nodes[cut:], one_way=one_way)
         side = ", ".join(node[-2:] for node in sorted(nodes[:cut]))
-        self.tell(f"{'one-way ' if one_way else ''}partition: {side} from the others")
+        self.record(f"{'one-way ' if one_way else ''}partition: {side} from the others")
         item = (self.now + self.rng.expovariate(1 / 2), next(self._order), nodes[0], -1)
-        heapq.heappush(self._agenda, (*item, "mend", None))
+        heapq.heappush(self._queue, (*item, "mend", None))
 
     def _separate(
         self, lefts: Sequence[NodeId], rights: Sequence[NodeId], *, one_way: bool = False
@@ -467,8 +467,8 @@ class World:
 class Checks:
     """The invariants that are checked after every event."""
 
-    def __init__(self, world: World) -> None:
-        self._world = world
+    def __init__(self, sim: Simulation) -> None:
+        self._sim = sim
         self._leaders: dict[tuple[str, int], NodeId] = {}
         self._entries: dict[tuple[str, int, int], tuple[Command, int | None]] = {}
         self._committed: dict[str, list[Entry]] = defaultdict(list)
@@ -491,7 +491,7 @@ class Checks:
 
     def performed(self, host: Host) -> None:
         """Check a node after all effects of an event are performed."""
-        node, now = host.node, self._world.now
+        node, now = host.node, self._sim.now
         if node is None:
             return
         if host.cluster is not None and node.raft is not None:
@@ -578,37 +578,37 @@ class Checks:
         host.applied = commit
 
     def _fail(self, text: str) -> None:
-        self._world.tell(f"VIOLATION {text}")
-        raise Violation("\n".join(self._world.story))
+        self._sim.record(f"VIOLATION {text}")
+        raise Violation("\n".join(self._sim.trace))
 
 
-def settled(world: World) -> str | None:
+def settled(sim: Simulation) -> str | None:
     """Why the cluster is not healthy; None if it is."""
-    leaders = world.leaders()
+    leaders = sim.leaders()
     if len(leaders) != 1:
         return f"{len(leaders)} leaders"
     leader = leaders[0].node
     assert leader is not None
     assert leader.raft is not None
-    for host in world.hosts.values():
+    for host in sim.hosts.values():
         if host.node is None:
             return f"{_name(host)} is down"
         view = host.node.view
         if view is None or node_id_of(view.leader.member) != leader.node_id:
             return f"{_name(host)} does not follow the leader"
-    count = min(5, len(world.hosts))
+    count = min(5, len(sim.hosts))
     count -= (count + 1) % 2
     if len(leader.raft.configuration.voters) != count:
         return f"{len(leader.raft.configuration.voters)} voters"
     held = [
         lease
-        for host in world.hosts.values()
+        for host in sim.hosts.values()
         if host.node is not None
-        for lease in host.node.held(host.clock(world.now))
+        for lease in host.node.held(host.clock(sim.now))
     ]
     if len(held) != len(set(held)):
         return f"held twice: {sorted(held)}"
-    wanted = min(3, len(world.hosts)) + min(2, len(world.hosts))
+    wanted = min(3, len(sim.hosts)) + min(2, len(sim.hosts))
     return None if len(held) == wanted else f"held: {sorted(held)}"
 
 
@@ -617,7 +617,7 @@ def node_id_of(member: MemberId) -> NodeId:
     return NodeId(member.rpartition("-")[0])
 
 
-def play(seed: int, *, seconds: float = 6.0, heals: bool = True) -> World:
+def run_scenario(seed: int, *, seconds: float = 6.0, heals: bool = True) -> Simulation:
     """Run the scenario of a seed; raises `Violation` with its trace."""
     rng = Random(seed)
     size = rng.choice((1, 2, 3, 3, 3, 4, 5, 5, 6))
@@ -627,26 +627,26 @@ def play(seed: int, *, seconds: float = 6.0, heals: bool = True) -> World:
         duplication=rng.choice((0.0, 0.1)),
         delay_s=rng.choice((0.001, 0.02, 0.1)),
         sync_s=rng.choice((0.001, 0.02)),
-        mischief_s=rng.choice((0.15, 0.5, 2.0)),
+        fault_interval_s=rng.choice((0.15, 0.5, 2.0)),
     )
-    world = World(seed, size=size, formed=formed, faults=faults)
+    sim = Simulation(seed, size=size, formed=formed, faults=faults)
     if not formed:
-        world.cut(rng.randrange(size))
+        sim.cut(rng.randrange(size))
     try:
-        world.run(seconds)
-        if formed == size and not is_linearizable(world.operations()):
-            raise Violation(f"not linearizable: {world.operations()}")
+        sim.run(seconds)
+        if formed == size and not is_linearizable(sim.operations()):
+            raise Violation(f"not linearizable: {sim.operations()}")
         if heals:
-            world.heal()
-            while (reason := settled(world)) is not None:
-                if world.healing_s > world.timing.forget_s + 10:
+            sim.heal()
+            while (reason := settled(sim)) is not None:
+                if sim.healing_s > sim.timing.forget_s + 10:
                     raise Violation(f"does not heal: {reason}")
-                world.run(0.25)
-                world.healing_s += 0.25
+                sim.run(0.25)
+                sim.healing_s += 0.25
     except AssertionError as error:
-        world.tell(f"{type(error).__name__}: {str(error).splitlines()[-1:]}")
-        raise Violation("\n".join(world.story)) from error
-    return world
+        sim.record(f"{type(error).__name__}: {str(error).splitlines()[-1:]}")
+        raise Violation("\n".join(sim.trace)) from error
+    return sim
 
 
 def _name(host: Host) -> str:
@@ -655,11 +655,11 @@ def _name(host: Host) -> str:
 
 def _measure(first: int, last: int) -> str:
     """The recovery times of many scenarios of ten seconds each."""
-    times = sorted(play(seed, seconds=10.0).healing_s for seed in range(first, last))
+    times = sorted(run_scenario(seed, seconds=10.0).healing_s for seed in range(first, last))
     median, slowest = times[len(times) // 2], times[len(times) * 99 // 100]
     return f"{len(times)} histories heal in {median} s (99 %: {slowest} s, most: {times[-1]} s)"
 
 
 if __name__ == "__main__":
     seeds = [int(each) for each in sys.argv[1:]]
-    print(_measure(*seeds) if len(seeds) > 1 else "\n".join(play(*seeds).story))
+    print(_measure(*seeds) if len(seeds) > 1 else "\n".join(run_scenario(*seeds).trace))

@@ -30,17 +30,17 @@ from eagle_node.cluster.swim.messages import (
 )
 from eagle_node.cluster.swim.node import (
     CheckProcess,
-    Contact,
-    ContactsSet,
+    ConnectionRefused,
     Event,
-    LeaveAsked,
-    MetaSet,
+    JoinAddressesSet,
+    LeaveRequested,
+    MetadataSet,
     Notify,
     PacketArrived,
     PushPullArrived,
     PushPullFailed,
-    Refused,
     SendDatagram,
+    StartPushPull,
     SwimNode,
     TimerExpired,
 )
@@ -53,11 +53,11 @@ _DIAL_S = 2.0
 
 
 @dataclass(slots=True, kw_only=True)
-class Weather:
+class Faults:
     """The faults of the network. They may be changed at any time."""
 
     loss: float = 0.0
-    doubling: float = 0.0
+    duplication: float = 0.0
     delay_s: tuple[float, float] = (0.0005, 0.002)
     replay: float = 0.0
     """The fraction of packets that are replayed later to a random host."""
@@ -74,19 +74,19 @@ class Host:
     number: int
     node_id: RawId
     address: Address
-    machine: SwimNode | None = None
+    swim: SwimNode | None = None
     frozen: bool = False
     waiting: list[Event] = field(default_factory=list)
     tick_at: float = float("inf")
-    lives: int = 0
+    starts: int = 0
     past: dict[RawId, tuple[int, int]] = field(default_factory=dict)
     changes: list[tuple[float, Change]] = field(default_factory=list)
 
     @property
     def running(self) -> SwimNode:
         """Its process."""
-        assert self.machine is not None
-        return self.machine
+        assert self.swim is not None
+        return self.swim
 
     def live_view(self) -> dict[RawId, Member]:
         """Its live members."""
@@ -98,16 +98,16 @@ class Net:
     """Hosts, their links, and the one clock."""
 
     def __init__(
-        self, seed: int, *, timings: SwimTiming | None = None, checked: bool = True
+        self, seed: int, *, timing: SwimTiming | None = None, checked: bool = True
     ) -> None:
         self.rng = random.Random(seed)
-        self.timings = timings or SwimTiming()
-        self.weather = Weather()
+        self.timing = timing or SwimTiming()
+        self.faults = Faults()
         self.now = 0.0
         self.hosts: list[Host] = []
         self.cut: set[tuple[int, int]] = set()
         """Pairs of host numbers: nothing of the first reaches the second."""
-        self.story: list[str] = []
+        self.trace: list[str] = []
         self.sent_bytes = 0
         self.measure = False
         self._checked = checked
@@ -136,24 +136,24 @@ class Net:
         meta: NodeMetadata | None = None,
     ) -> None:
         """Start its process; ``counted``: it knows how often it was started before."""
-        host.lives += 1
+        host.starts += 1
         own = Member(
             id=host.node_id,
             address=host.address,
-            incarnation=host.lives << 32 if counted else 0,
-            meta=meta or NodeMetadata(version=f"1.{host.lives}"),
+            incarnation=host.starts << 32 if counted else 0,
+            meta=meta or NodeMetadata(version=f"1.{host.starts}"),
         )
-        host.machine = SwimNode(
+        host.swim = SwimNode(
             own,
-            timings=self.timings,
+            timing=self.timing,
             rng=random.Random(self.rng.getrandbits(64)),
             instance=self.rng.getrandbits(64),
             now=self.now,
         )
         host.past.clear()
         host.frozen, host.tick_at = False, float("inf")
-        self._tell(host, f"starts, joins {[each.number for each in joins]}")
-        self.step(host, ContactsSet(frozenset(each.address for each in joins)))
+        self._record_for(host, f"starts, joins {[each.number for each in joins]}")
+        self.step(host, JoinAddressesSet(frozenset(each.address for each in joins)))
 
     def start_cluster(self, count: int, meta: NodeMetadata | None = None) -> list[Host]:
         """Start ``count`` hosts that already know each other.
@@ -176,18 +176,18 @@ class Net:
 
     def crash(self, host: Host) -> None:
         """Kill its process."""
-        self._tell(host, "crashes")
-        host.machine = None
+        self._record_for(host, "crashes")
+        host.swim = None
         host.waiting.clear()
 
     def leave(self, host: Host, after_s: float = 0.6) -> None:
         """Let its process leave the cluster and exit."""
-        self._tell(host, "leaves")
-        self.step(host, LeaveAsked())
-        machine = host.machine
+        self._record_for(host, "leaves")
+        self.step(host, LeaveRequested())
+        swim = host.swim
 
         def end() -> None:
-            if host.machine is machine:
+            if host.swim is swim:
                 self.crash(host)
 
         self.after(after_s, end)
@@ -196,45 +196,47 @@ class Net:
         """Pause its process. Incoming events are queued."""
         if host.frozen:
             return
-        self._tell(host, f"stands still for {seconds:.2f} s")
+        self._record_for(host, f"pauses for {seconds:.2f} s")
         host.frozen = True
-        machine = host.machine
+        swim = host.swim
 
-        def thaw() -> None:
-            if host.machine is machine and host.frozen:
-                self.thaw(host)
+        def resume() -> None:
+            if host.swim is swim and host.frozen:
+                self.resume(host)
 
-        self.after(seconds, thaw)
+        self.after(seconds, resume)
 
-    def thaw(self, host: Host) -> None:
+    def resume(self, host: Host) -> None:
         """Resume its process. Queued events come before timers."""
-        self._tell(host, "goes on")
+        self._record_for(host, "resumes")
         host.frozen = False
         waiting, host.waiting = host.waiting, []
         for event in waiting:
             self.step(host, event)
         self._arm(host)
 
-    def describe(self, host: Host, meta: NodeMetadata) -> None:
+    def set_metadata(self, host: Host, meta: NodeMetadata) -> None:
         """Change its metadata."""
-        self._tell(host, f"describes itself: {meta.zone}")
-        self.step(host, MetaSet(meta))
+        self._record_for(host, f"sets its zone: {meta.zone}")
+        self.step(host, MetadataSet(meta))
 
-    def part(self, some: Sequence[Host], others: Sequence[Host], *, one_way: bool = False) -> None:
+    def partition(
+        self, some: Sequence[Host], others: Sequence[Host], *, one_way: bool = False
+    ) -> None:
         """Drop the packets from ``some`` to ``others``, and the reverse unless ``one_way``."""
         one, two = [host.number for host in some], [host.number for host in others]
-        self.say(f"cut {one} {'-' if one_way else '<'}-> {two}")
+        self.record(f"cut {one} {'-' if one_way else '<'}-> {two}")
         self.cut |= set(itertools.product(one, two))
         if not one_way:
             self.cut |= set(itertools.product(two, one))
 
     def heal(self) -> None:
         """End all partitions and pauses."""
-        self.say("heals")
+        self.record("heals")
         self.cut.clear()
         for host in self.hosts:
-            if host.frozen and host.machine is not None:
-                self.thaw(host)
+            if host.frozen and host.swim is not None:
+                self.resume(host)
 
     def after(self, seconds: float, do: Callable[[], None]) -> None:
         """Schedule a call."""
@@ -258,48 +260,48 @@ class Net:
 
     def converged(self) -> bool:
         """Whether the live members of each running host are exactly the running hosts."""
-        running = [host for host in self.hosts if host.machine is not None]
+        running = [host for host in self.hosts if host.swim is not None]
         truth = {host.node_id: host.running.own for host in running}
         return all(host.live_view() == truth for host in running)
 
     def step(self, host: Host, event: Event) -> None:
         """Let a host's process handle an event, and perform the effects."""
-        machine = host.machine
-        if machine is None:
+        swim = host.swim
+        if swim is None:
             return
         if host.frozen:
             host.waiting.append(event)
             return
-        effects = machine.handle(event, self.now)
+        effects = swim.handle(event, self.now)
         if self._checked:
-            self._check(host, machine)
+            self._check(host, swim)
         for effect in effects:
             match effect:
                 case SendDatagram():
                     self._send(host, effect)
-                case Contact(address, is_full):
-                    self._contact(host, address, is_full=is_full)
+                case StartPushPull(address, is_full):
+                    self._push_pull(host, address, is_full=is_full)
                 case CheckProcess(member):
-                    self._knock(host, member)
+                    self._check_process(host, member)
                 case Notify(change):
                     host.changes.append((self.now, change))
                     if self._checked:
-                        self._tell(host, _brief(change))
+                        self._record_for(host, _brief(change))
         self._arm(host)
 
-    def say(self, what: str) -> None:
+    def record(self, what: str) -> None:
         """Add a line to the trace."""
-        self.story.append(f"{self.now:8.3f}  {what}")
+        self.trace.append(f"{self.now:8.3f}  {what}")
 
     # The network
 
-    def _tell(self, host: Host, what: str) -> None:
-        self.story.append(f"{self.now:8.3f}  {host.number}: {what}")
+    def _record_for(self, host: Host, what: str) -> None:
+        self.trace.append(f"{self.now:8.3f}  {host.number}: {what}")
 
     def _arm(self, host: Host) -> None:
-        if host.machine is None or host.frozen:
+        if host.swim is None or host.frozen:
             return
-        due = max(self.now, host.machine.due)
+        due = max(self.now, host.swim.due)
         if due < host.tick_at:
             host.tick_at = due
             self.after(due - self.now, lambda: self._tick(host, due))
@@ -308,30 +310,30 @@ class Net:
         if host.tick_at != due:
             return
         host.tick_at = float("inf")
-        if host.machine is None or host.frozen:
+        if host.swim is None or host.frozen:
             return
-        if host.machine.due <= self.now + 1e-9:
+        if host.swim.due <= self.now + 1e-9:
             self.step(host, TimerExpired())
         else:
             self._arm(host)
 
     def _send(self, host: Host, send: SendDatagram) -> None:
-        weather, rng = self.weather, self.rng
+        faults, rng = self.faults, self.rng
         self._count(send.packet)
-        if weather.replay and rng.random() < weather.replay:
+        if faults.replay and rng.random() < faults.replay:
             self._recorded.append(send)
-        if self._recorded and rng.random() < weather.replay:
+        if self._recorded and rng.random() < faults.replay:
             old = rng.choice(self._recorded)
             self._transmit(rng.choice(self.hosts), old.packet, host.address)
         target = self._at.get(send.to)
         if target is None or (host.number, target.number) in self.cut:
             return
         packet = send.packet
-        if weather.encode:
+        if faults.encode:
             packet = decode(encode(packet), Packet)
-        copies = 1 + (rng.random() < weather.doubling)
+        copies = 1 + (rng.random() < faults.duplication)
         for _ in range(copies):
-            if rng.random() >= weather.loss:
+            if rng.random() >= faults.loss:
                 self._transmit(target, packet, host.address)
 
     def _count(self, message: Packet | PushPull) -> None:
@@ -339,55 +341,55 @@ class Net:
             self.sent_bytes += len(encode(message)) + OVERHEAD
 
     def _transmit(self, target: Host, packet: Packet, source: Address) -> None:
-        delay_s = self.rng.uniform(*self.weather.delay_s)
+        delay_s = self.rng.uniform(*self.faults.delay_s)
         self.after(delay_s, lambda: self.step(target, PacketArrived(packet, source)))
 
-    def _knock(self, host: Host, member: Member) -> None:
-        target, client = self._at.get(member.address), host.machine
-        if not self.weather.refusals or target is None or target.machine is not None:
+    def _check_process(self, host: Host, member: Member) -> None:
+        target, client = self._at.get(member.address), host.swim
+        if not self.faults.refusals or target is None or target.swim is not None:
             return
         pair = host.number, target.number
         if pair not in self.cut and pair[::-1] not in self.cut:
-            delay_s = 2 * self.rng.uniform(*self.weather.delay_s)
-            self.after(delay_s, lambda: self._answer(host, client, Refused(member)))
+            delay_s = 2 * self.rng.uniform(*self.faults.delay_s)
+            self.after(delay_s, lambda: self._answer(host, client, ConnectionRefused(member)))
 
-    def _contact(self, host: Host, address: Address, *, is_full: bool) -> None:
-        target, client = self._at.get(address), host.machine
+    def _push_pull(self, host: Host, address: Address, *, is_full: bool) -> None:
+        target, client = self._at.get(address), host.swim
         pair = (host.number, target.number) if target else (0, 0)
         broken = pair in self.cut or pair[::-1] in self.cut
-        if target is None or target.machine is None or broken:
+        if target is None or target.swim is None or broken:
             self.after(_DIAL_S, lambda: self._answer(host, client, PushPullFailed(address)))
             return
         assert client is not None
         offer = client.push_pull_request(is_full=is_full)
         self._count(offer)
-        delay_s = self.rng.uniform(*self.weather.delay_s)
+        delay_s = self.rng.uniform(*self.faults.delay_s)
 
         def arrive() -> None:
-            server = target.machine
+            server = target.swim
             if server is None or target.frozen:
                 self.after(_DIAL_S, lambda: self._answer(host, client, PushPullFailed(address)))
                 return
             self.step(target, PushPullArrived(offer, None))
             reply = PushPullArrived(server.push_pull_reply(offer), address)
-            self._count(reply.exchange)
+            self._count(reply.push_pull)
             self.after(delay_s, lambda: self._answer(host, client, reply))
 
         self.after(2 * delay_s, arrive)
 
     def _answer(self, host: Host, client: SwimNode | None, event: Event) -> None:
-        if host.machine is client:
+        if host.swim is client:
             self.step(host, event)
 
-    def _check(self, host: Host, machine: SwimNode) -> None:
-        machine.check()
-        members = machine.members()
+    def _check(self, host: Host, swim: SwimNode) -> None:
+        swim.check()
+        members = swim.members()
         for node_id, member in members.items():
             before = host.past.get(node_id)
             assert before is None or member.precedence >= before, f"{host.number} forgot a node"
             if member.state is MemberState.LEFT and node_id != host.node_id:
                 owner = next(each for each in self.hosts if each.node_id == node_id)
-                assert any("leaves" in line for line in self.story), f"{owner.number} never left"
+                assert any("leaves" in line for line in self.trace), f"{owner.number} never left"
         host.past = {node_id: member.precedence for node_id, member in members.items()}
 
 

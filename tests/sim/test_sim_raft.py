@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from eagle_node.cluster.raft.leases import RaftTiming
-from tests.sim.raft_sim import Faults, World, play, settled
+from eagle_node.cluster.raft.timing import RaftTiming
+from tests.sim.raft_sim import Faults, Simulation, run_scenario, settled
 
 SEEDS = [range(2), pytest.param(range(2, 10), marks=pytest.mark.slow)]
 
@@ -16,7 +16,7 @@ def test_the_invariants_hold_in_every_scenario(first: int) -> None:
     cluster recovers when the faults end.
     """
     for seed in range(first, first + 50):
-        play(seed, seconds=4.0)
+        run_scenario(seed, seconds=4.0)
 
 
 @pytest.mark.slow
@@ -24,21 +24,21 @@ def test_the_invariants_hold_in_every_scenario(first: int) -> None:
 def test_the_invariants_hold_in_longer_scenarios(first: int) -> None:
     """Each scenario lasts ten seconds."""
     for seed in range(first, first + 500):
-        play(seed, seconds=10.0)
+        run_scenario(seed, seconds=10.0)
 
 
 def test_the_scenarios_contain_elections_grants_and_writes() -> None:
     """A scenario without them would prove nothing."""
-    worlds = [play(seed) for seed in range(15, 31)]
-    assert sum(world.checks.elections for world in worlds) > 24
-    assert sum(world.checks.grants for world in worlds) > 60
-    assert sum(len(world.history) for world in worlds) > 8
-    assert any("merging into cluster" in line for world in worlds for line in world.story)
+    sims = [run_scenario(seed) for seed in range(15, 31)]
+    assert sum(sim.checks.elections for sim in sims) > 24
+    assert sum(sim.checks.grants for sim in sims) > 60
+    assert sum(len(sim.history) for sim in sims) > 8
+    assert any("merging into cluster" in line for sim in sims for line in sim.trace)
 
 
 def test_a_seed_replays() -> None:
     """The same seed gives the same trace."""
-    assert play(7).story == play(7).story
+    assert run_scenario(7).trace == run_scenario(7).trace
 
 
 @pytest.mark.parametrize("seeds", SEEDS)
@@ -49,17 +49,17 @@ def test_leases_of_a_dead_leader_move_within_three_and_a_half_seconds(
     """No connection closes. The election takes under two seconds. Live holders keep their
     leases."""
     for seed in seeds:
-        world = World(seed, size=size, formed=size, faults=Faults(loss=0, mischief_s=1e9))
-        world.run(12.0)
-        assert settled(world) is None
-        leader = world.leaders()[0]
-        survivors = [host for host in world.hosts.values() if host is not leader]
-        before = {h.candidate.node_id: _held(world, h.candidate.node_id) for h in survivors}
-        world.kill(leader)
-        world.run(2.0)
-        assert len(world.leaders()) == 1
-        world.run(1.5)
-        after = {h.candidate.node_id: _held(world, h.candidate.node_id) for h in survivors}
+        sim = Simulation(seed, size=size, formed=size, faults=Faults(loss=0, fault_interval_s=1e9))
+        sim.run(12.0)
+        assert settled(sim) is None
+        leader = sim.leaders()[0]
+        survivors = [host for host in sim.hosts.values() if host is not leader]
+        before = {h.candidate.node_id: _held(sim, h.candidate.node_id) for h in survivors}
+        sim.kill(leader)
+        sim.run(2.0)
+        assert len(sim.leaders()) == 1
+        sim.run(1.5)
+        after = {h.candidate.node_id: _held(sim, h.candidate.node_id) for h in survivors}
         for node, leases in before.items():
             assert leases.items() <= after[node].items()
         held = [lease for leases in after.values() for lease in leases]
@@ -68,20 +68,20 @@ def test_leases_of_a_dead_leader_move_within_three_and_a_half_seconds(
 
 def test_a_dead_voter_is_replaced() -> None:
     """Another member votes after the timeout. The dead voter does not vote when it returns."""
-    world = World(3, size=6, formed=5, faults=Faults(loss=0, mischief_s=1e9))
-    world.run(5.0)
-    leader = world.leaders()[0].node
+    sim = Simulation(3, size=6, formed=5, faults=Faults(loss=0, fault_interval_s=1e9))
+    sim.run(5.0)
+    leader = sim.leaders()[0].node
     assert leader is not None
     assert leader.raft is not None
     voter = next(v for v in leader.raft.configuration.voters if v.member != leader.identity.member)
-    dead = next(h for h in world.hosts.values() if voter.member.startswith(h.candidate.node_id))
-    world.kill(dead)
-    world.run(world.timing.dead_voter_timeout_s + 3.0)
+    dead = next(h for h in sim.hosts.values() if voter.member.startswith(h.candidate.node_id))
+    sim.kill(dead)
+    sim.run(sim.timing.dead_voter_timeout_s + 3.0)
     voting = leader.raft.configuration.voting
     assert len(voting) == 5
     assert voter.member not in voting
-    world.start(dead)
-    world.run(10.0)
+    sim.start(dead)
+    sim.run(10.0)
     assert leader.raft.configuration.voting == voting
     assert dead.node is not None
     assert dead.node.raft is None
@@ -90,36 +90,38 @@ def test_a_dead_voter_is_replaced() -> None:
 @pytest.mark.parametrize("seed", range(5))
 def test_voters_that_gossip_reports_dead_are_replaced_before_the_timeout(seed: int) -> None:
     """Three of five voters crash within five seconds."""
-    world = World(
-        seed, size=9, formed=5, faults=Faults(loss=0, mischief_s=1e9), timing=RaftTiming()
+    sim = Simulation(
+        seed, size=9, formed=5, faults=Faults(loss=0, fault_interval_s=1e9), timing=RaftTiming()
     )
-    world.run(5.0)
-    leader = world.leaders()[0].node
+    sim.run(5.0)
+    leader = sim.leaders()[0].node
     assert leader is not None
     assert leader.raft is not None
     others = [v for v in leader.raft.configuration.voters if v.member != leader.identity.member]
     for voter in others[:3]:
-        dead = next(h for h in world.hosts.values() if voter.member.startswith(h.candidate.node_id))
-        world.kill(dead)
-        world.run(0.8)
-        world.bury(dead)
-        world.run(1.2)
-    world.run(1.0)
+        dead = next(h for h in sim.hosts.values() if voter.member.startswith(h.candidate.node_id))
+        sim.kill(dead)
+        sim.run(0.8)
+        sim.declare_dead(dead)
+        sim.run(1.2)
+    sim.run(1.0)
     voting = leader.raft.configuration.voting
     assert len(voting) == 5
     assert not {voter.member for voter in others[:3]} & set(voting)
-    assert [host.node for host in world.leaders()] == [leader]
+    assert [host.node for host in sim.leaders()] == [leader]
 
 
 def test_a_dead_voter_stays_if_there_is_no_spare_node() -> None:
     """It may be restarting."""
-    world = World(3, size=5, formed=5, faults=Faults(loss=0, mischief_s=1e9), timing=RaftTiming())
-    world.run(5.0)
-    leader = world.leaders()[0]
-    dead = next(host for host in world.hosts.values() if host is not leader)
-    world.kill(dead)
-    world.bury(dead)
-    world.run(5.0)
+    sim = Simulation(
+        3, size=5, formed=5, faults=Faults(loss=0, fault_interval_s=1e9), timing=RaftTiming()
+    )
+    sim.run(5.0)
+    leader = sim.leaders()[0]
+    dead = next(host for host in sim.hosts.values() if host is not leader)
+    sim.kill(dead)
+    sim.declare_dead(dead)
+    sim.run(5.0)
     assert leader.node is not None
     assert leader.node.raft is not None
     assert len(leader.node.raft.configuration.voting) == 5
@@ -130,15 +132,15 @@ def test_a_dead_voter_stays_if_there_is_no_spare_node() -> None:
 def test_halves_that_started_apart_become_one_cluster(size: int, seeds: range) -> None:
     """Each half has created a cluster. After the partition they merge within two seconds."""
     for seed in seeds:
-        world = World(seed, size=size, formed=0, faults=Faults(loss=0, mischief_s=1e9))
-        world.cut(size // 2)
-        world.run(10.0)
-        assert len(world.leaders()) == 2
-        world.mend()
-        world.run(2.0)
-        assert len(world.leaders()) == 1
-        world.run(4.0)
-        assert settled(world) is None
+        sim = Simulation(seed, size=size, formed=0, faults=Faults(loss=0, fault_interval_s=1e9))
+        sim.cut(size // 2)
+        sim.run(10.0)
+        assert len(sim.leaders()) == 2
+        sim.mend()
+        sim.run(2.0)
+        assert len(sim.leaders()) == 1
+        sim.run(4.0)
+        assert settled(sim) is None
 
 
 @pytest.mark.parametrize(("size", "formed", "lost"), [(2, 1, 1), (7, 5, 3)])
@@ -146,21 +148,21 @@ def test_a_lost_quorum_is_replaced(size: int, formed: int, lost: int) -> None:
     """After a minute the other nodes create a cluster with the same settings. If the lost voters
     return, the clusters merge.
     """
-    world = World(1, size=size, formed=formed, faults=Faults(loss=0, mischief_s=1e9))
-    world.run(3.0)
-    world.ask(list(world.hosts.values())[-1], "kept")
-    world.run(1.0)
-    dead = list(world.hosts.values())[:lost]
+    sim = Simulation(1, size=size, formed=formed, faults=Faults(loss=0, fault_interval_s=1e9))
+    sim.run(3.0)
+    sim.ask(list(sim.hosts.values())[-1], "kept")
+    sim.run(1.0)
+    dead = list(sim.hosts.values())[:lost]
     for host in dead:
-        world.kill(host)
-    world.run(world.timing.forget_s + 8.0)
-    leader = world.leaders()[0].node
+        sim.kill(host)
+    sim.run(sim.timing.forget_s + 8.0)
+    leader = sim.leaders()[0].node
     assert leader is not None
     assert [each.value for each in leader.state.settings] == ["kept"]
     for host in dead:
-        world.start(host)
-    world.run(12.0)
-    assert settled(world) is None
+        sim.start(host)
+    sim.run(12.0)
+    assert settled(sim) is None
 
 
 @pytest.mark.parametrize(
@@ -168,44 +170,44 @@ def test_a_lost_quorum_is_replaced(size: int, formed: int, lost: int) -> None:
 )
 def test_a_merge_survives_the_death_of_the_leader(seed: int) -> None:
     """The other nodes have a leader again after a bounded time."""
-    world = World(seed, size=4, formed=0, faults=Faults(loss=0, mischief_s=1e9))
-    world.cut(2)
-    world.run(10.0)
-    world.mend()
-    while len(leaders := world.leaders()) == 2:
-        world.run(0.01)
-    world.kill(leaders[0])
-    world.run(world.timing.forget_s + 8.0)
-    assert len(world.leaders()) == 1
+    sim = Simulation(seed, size=4, formed=0, faults=Faults(loss=0, fault_interval_s=1e9))
+    sim.cut(2)
+    sim.run(10.0)
+    sim.mend()
+    while len(leaders := sim.leaders()) == 2:
+        sim.run(0.01)
+    sim.kill(leaders[0])
+    sim.run(sim.timing.forget_s + 8.0)
+    assert len(sim.leaders()) == 1
 
 
 def test_forged_clusters_change_nothing() -> None:
     """Every node gets the messages repeatedly. The leader and the leases stay the same."""
-    world = World(1, size=5, formed=3, faults=Faults(loss=0, mischief_s=1e9))
-    world.run(8.0)
-    leader, before = world.leaders()[0], [_held(world, node) for node in world.hosts]
+    sim = Simulation(1, size=5, formed=3, faults=Faults(loss=0, fault_interval_s=1e9))
+    sim.run(8.0)
+    leader, before = sim.leaders()[0], [_held(sim, node) for node in sim.hosts]
     for _ in range(50):
-        for host in world.hosts.values():
-            world.deceive(host)
-        world.run(0.1)
-    assert world.leaders() == [leader]
-    assert [_held(world, node) for node in world.hosts] == before
+        for host in sim.hosts.values():
+            sim.send_forged_cluster(host)
+        sim.run(0.1)
+    assert sim.leaders() == [leader]
+    assert [_held(sim, node) for node in sim.hosts] == before
 
 
 def test_idle_nodes_sleep_until_their_next_heartbeat() -> None:
     """A voter without a lease needs no timer: the leader's heartbeats wake it."""
-    world = World(1, size=9, formed=5, faults=Faults(loss=0, mischief_s=1e9))
-    world.run(8.0)
-    for host in world.hosts.values():
+    sim = Simulation(1, size=9, formed=5, faults=Faults(loss=0, fault_interval_s=1e9))
+    sim.run(8.0)
+    for host in sim.hosts.values():
         host.ticks = 0
-    world.run(10.0)
-    *others, leader = sorted(host.ticks for host in world.hosts.values())
+    sim.run(10.0)
+    *others, leader = sorted(host.ticks for host in sim.hosts.values())
     assert others[0] == 0
     assert others[-1] <= 17
     assert leader <= 42
 
 
-def _held(world: World, node_id: str) -> dict[str, int]:
-    host = next(h for h in world.hosts.values() if h.candidate.node_id == node_id)
+def _held(sim: Simulation, node_id: str) -> dict[str, int]:
+    host = next(h for h in sim.hosts.values() if h.candidate.node_id == node_id)
     assert host.node is not None
-    return {name: each.epoch for name, each in host.node.held(host.clock(world.now)).items()}
+    return {name: each.epoch for name, each in host.node.held(host.clock(sim.now)).items()}

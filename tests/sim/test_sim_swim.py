@@ -6,22 +6,28 @@ import random
 
 import pytest
 
-from eagle_node.cluster.swim.members import Alone, DuplicateId, Found, MemberGone, MemberJoined
+from eagle_node.cluster.swim.members import (
+    Alone,
+    ClusterFound,
+    DuplicateId,
+    MemberGone,
+    MemberJoined,
+)
 from eagle_node.cluster.swim.messages import MemberState, Packet, RawId, Suspect
 from eagle_node.cluster.swim.node import PacketArrived, PushPullArrived
 from eagle_node.cluster.swim.timing import SwimTiming
 from tests.sim.swim_net import Host, Net
-from tests.sim.swim_sim import play
+from tests.sim.swim_sim import run_scenario
 
-_STORIES = 200
+_SCENARIOS = 200
 _CHUNK = 100
 
 
-@pytest.mark.parametrize("first", range(0, _STORIES, _CHUNK))
+@pytest.mark.parametrize("first", range(0, _SCENARIOS, _CHUNK))
 def test_every_scenario_converges(first: int) -> None:
     """All running hosts agree soon after the faults. Stalls of 2 s cause no false death."""
     for seed in range(first, first + _CHUNK):
-        play(seed)
+        run_scenario(seed)
 
 
 @pytest.mark.slow
@@ -29,7 +35,7 @@ def test_every_scenario_converges(first: int) -> None:
 def test_many_scenarios_converge(first: int) -> None:
     """The same for far more seeds."""
     for seed in range(first, first + 1000):
-        play(seed)
+        run_scenario(seed)
 
 
 def cluster(count: int, *, seed: int = 1, checked: bool = True) -> Net:
@@ -66,7 +72,7 @@ def test_a_crash_is_known_in_three_seconds(seed: int) -> None:
     One of twenty members may miss the update. Its own probe finds the death.
     """
     net = cluster(20, seed=seed, checked=False)
-    net.weather.refusals = True
+    net.faults.refusals = True
     net.run(random.Random(seed).uniform(0, 5))
     crashed = net.hosts[seed]
     net.crash(crashed)
@@ -79,7 +85,7 @@ def test_a_crash_is_known_in_three_seconds(seed: int) -> None:
 def test_a_member_that_restarts_after_a_crash_rejoins_at_once() -> None:
     """Its new incarnation overrides its death."""
     net = cluster(5)
-    net.weather.refusals = True
+    net.faults.refusals = True
     host = net.hosts[2]
     net.crash(host)
     assert net.run(3, until=net.converged)
@@ -101,7 +107,7 @@ def test_a_member_that_missed_a_join_learns_it_from_the_checksums() -> None:
     net = Net(1, checked=False)
     first, *_, last = net.start_cluster(40)
     newcomer = net.add()
-    net.part(net.hosts, [last])
+    net.partition(net.hosts, [last])
     net.start(newcomer, [first])
     net.run(1.0)
     request = last.running.push_pull_request(is_full=False)
@@ -115,8 +121,8 @@ def test_a_member_that_missed_a_join_learns_it_from_the_checksums() -> None:
 
 def test_a_member_that_missed_a_refutation_asks_the_suspect() -> None:
     """No probe and no gossip reaches it here, only the ack of its final ping."""
-    timings = SwimTiming(probe_interval_s=1e6, exchange_interval_s=1e6, gossip_fanout=0)
-    net = Net(1, timings=timings)
+    timing = SwimTiming(probe_interval_s=1e6, push_pull_interval_s=1e6, gossip_fanout=0)
+    net = Net(1, timing=timing)
     one, suspect, accuser = net.start_cluster(3)
     update = Suspect(suspect.node_id, suspect.running.own.incarnation, (accuser.node_id,))
     net.step(one, PacketArrived(Packet(accuser.node_id, None, (update,)), accuser.address))
@@ -161,7 +167,7 @@ def test_a_paused_member_rejoins_when_it_resumes() -> None:
 def test_halves_of_a_partition_find_each_other(seconds: int) -> None:
     """However long the partition, both halves are one cluster again soon after; none is lost."""
     net = cluster(8, checked=seconds < 100)
-    net.part(net.hosts[:4], net.hosts[4:])
+    net.partition(net.hosts[:4], net.hosts[4:])
     net.run(seconds)
     before = [len(deaths(host)) for host in net.hosts]
     net.heal()
@@ -171,12 +177,12 @@ def test_halves_of_a_partition_find_each_other(seconds: int) -> None:
 
 def test_halves_find_each_other_by_join_addresses() -> None:
     """When each half has forgotten the other, the addresses to join at bring them together."""
-    net = Net(3, timings=SwimTiming(retain_s=20.0, exchange_interval_s=5.0))
+    net = Net(3, timing=SwimTiming(retain_s=20.0, push_pull_interval_s=5.0))
     hosts = [net.add() for _ in range(4)]
     for host in hosts:
         net.start(host, hosts[:1])
     assert net.run(10, until=net.converged)
-    net.part(hosts[:2], hosts[2:])
+    net.partition(hosts[:2], hosts[2:])
     net.run(120)
     assert all(len(host.running.members()) == 2 for host in hosts)
     net.heal()
@@ -186,7 +192,7 @@ def test_halves_find_each_other_by_join_addresses() -> None:
 def test_a_one_way_partition_causes_no_false_death() -> None:
     """A's packets do not reach B, but indirect probes succeed."""
     net = cluster(6)
-    net.part(net.hosts[:1], net.hosts[1:2], one_way=True)
+    net.partition(net.hosts[:1], net.hosts[1:2], one_way=True)
     net.run(60)
     assert [deaths(host) for host in net.hosts] == [[]] * 6
 
@@ -198,7 +204,7 @@ def test_a_member_that_left_is_not_dialled() -> None:
     net.leave(host)
     assert net.run(1.0, until=net.converged)
     net.run(30)
-    states = {each.running.members()[host.node_id].state for each in net.hosts if each.machine}
+    states = {each.running.members()[host.node_id].state for each in net.hosts if each.swim}
     assert states == {MemberState.LEFT}
     net.start(host, net.hosts[:1], counted=False)
     assert net.run(2.0, until=net.converged)
@@ -237,8 +243,8 @@ def test_a_duplicate_id_is_reported_by_both_processes() -> None:
     net.start(clone, net.hosts[:1])
     net.run(60)
     for host, other in ((first, clone), (clone, first)):
-        told = [change for _, change in host.changes if isinstance(change, DuplicateId)]
-        assert told == [DuplicateId(first.running.own.node_id, host.address, other.address)]
+        reported = [change for _, change in host.changes if isinstance(change, DuplicateId)]
+        assert reported == [DuplicateId(first.running.own.node_id, host.address, other.address)]
     for host in net.hosts[:5]:
         if host is not first:
             assert host.running.members()[first.node_id] == first.running.own
@@ -250,30 +256,30 @@ def test_duplicate_ids_do_not_raise_incarnations_forever() -> None:
     """The two processes were on different sides of a partition."""
     net = cluster(4)
     clone = net.add(node_id=net.hosts[0].node_id)
-    net.part(net.hosts[:2], [*net.hosts[2:4], clone])
+    net.partition(net.hosts[:2], [*net.hosts[2:4], clone])
     net.run(15)
     net.start(clone, net.hosts[2:3])
     net.run(15)
     net.heal()
     net.run(120)
     for host, other in ((net.hosts[0], clone), (clone, net.hosts[0])):
-        told = [change for _, change in host.changes if isinstance(change, DuplicateId)]
-        assert told == [DuplicateId(host.running.own.node_id, host.address, other.address)]
+        reported = [change for _, change in host.changes if isinstance(change, DuplicateId)]
+        assert reported == [DuplicateId(host.running.own.node_id, host.address, other.address)]
         assert host.running.own.incarnation < (1 << 32) + 20
 
 
 def test_replayed_packets_do_not_revive_a_member() -> None:
     """The packets are from the time when it was alive."""
     net = cluster(4)
-    net.weather.replay = 0.5
+    net.faults.replay = 0.5
     net.run(3)
     net.leave(net.hosts[1])
     net.crash(net.hosts[2])
     net.run(20)
     survivors = [net.hosts[0], net.hosts[3]]
-    told = [len(host.changes) for host in survivors]
+    reported = [len(host.changes) for host in survivors]
     net.run(60)
-    assert [len(host.changes) for host in survivors] == told
+    assert [len(host.changes) for host in survivors] == reported
     assert net.converged()
 
 
@@ -283,8 +289,8 @@ def test_a_node_reports_once_that_it_is_alone() -> None:
     one, two = net.add(), net.add()
     net.start(one, [one, two])
     net.run(60)
-    told = [change for _, change in one.changes]
-    assert told == [Alone(frozenset({two.address}))]
+    reported = [change for _, change in one.changes]
+    assert reported == [Alone(frozenset({two.address}))]
     net.start(two)
     assert net.run(15, until=net.converged)
-    assert [type(change) for _, change in one.changes[1:]] == [MemberJoined, Found]
+    assert [type(change) for _, change in one.changes[1:]] == [MemberJoined, ClusterFound]

@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any
 
 from eagle_node.cluster.lease_store import Candidate, LeaseStatus
-from eagle_node.cluster.raft.leases import RaftTiming
-from eagle_node.cluster.raft.service import Consensus
+from eagle_node.cluster.raft.service import RaftLeases
+from eagle_node.cluster.raft.timing import RaftTiming
 from eagle_node.common.errors import EagleError
 from eagle_node.common.net import Address, listen_tcp
 from eagle_node.common.values import NodeId
@@ -49,7 +49,7 @@ async def _serve(number: int, directory: Path, ports: Sequence[int]) -> None:
         for n, port in enumerate(ports, 1)
     )
     address = candidates[number - 1].address
-    async with Consensus(
+    async with RaftLeases(
         node_id=node_id(number),
         cluster="test",
         listener=listen_tcp(address, flag="test"),
@@ -71,7 +71,7 @@ async def _serve(number: int, directory: Path, ports: Sequence[int]) -> None:
             task.add_done_callback(pending.discard)
 
 
-async def _answer(consensus: Consensus, request: dict[str, Any]) -> None:
+async def _answer(consensus: RaftLeases, request: dict[str, Any]) -> None:
     answer: dict[str, Any] = {"id": request["id"], "ok": True, "error": "", "settings": {}}
     try:
         if request["key"]:

@@ -7,10 +7,10 @@ Up to five voters keep the log. All nodes send heartbeats to the leader, which r
     service ─► connections   TCP between nodes, with TLS when there is a cluster key
        ├─────► storage       log, term, vote and snapshot in SQLite, on disk before any answer
        └─────► node          which cluster a node belongs to; no I/O, like all that follows
-                 ├► replica          its copy of the log, and what it tells the others
+                 ├► replica          its copy of the log, and the leader's replies
                  │    ├► raft, log      elections and replication
-                 │    └► leader         who votes, who gets which lease
-                 └► leader_client    reports to the leader, and holds leases
+                 │    └► leader         plans voters and leases
+                 └► leader_client    sends heartbeats and holds leases
 
 ``messages`` defines what nodes store and send, ``events`` the inputs and outputs of a node.
 ``timing`` has all durations, and explains why a lease never has two holders.

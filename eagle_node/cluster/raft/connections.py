@@ -37,22 +37,22 @@ _HELLO_S = 5.0
 _DIAL_S = 2.0
 _REDIAL_S = 0.3
 """Delay after a failed dial. It doubles each time for a node that has never answered."""
-_REDIAL_MOST_S = 30.0
+_MAX_REDIAL_S = 30.0
 _REDIAL_CONNECTED_S = 60.0
 """The same delay for a node that is connected from an address that it does not advertise."""
 MAX_DIALS = 1024
 """With this many dials in progress, nodes that have never answered are not dialled."""
-_MOST_KNOWN = 10_000
+_MAX_KNOWN = 10_000
 """Nodes whose last dial result is remembered."""
 _UNACKNOWLEDGED_MS = 3000
 """TCP_USER_TIMEOUT (RFC 5482). After a partition a new connection works sooner than an old one,
 whose retransmissions back off.
 """
-_MOST_WAITING = 64
+_MAX_WAITING = 64
 """Messages kept for a connection that is being made."""
-_MOST_BUFFERED = 4 << 20
+_MAX_BUFFERED = 4 << 20
 """Bytes for a peer that does not read."""
-_MOST_CONNECTIONS = 4096
+_MAX_CONNECTIONS = 4096
 
 
 _READ_BUFFER = memoryview(bytearray(16 << 10))
@@ -112,7 +112,7 @@ class _Connection(asyncio.BufferedProtocol):
     def send(self, data: bytes) -> None:
         """Send a frame, unless the other side does not read."""
         transport = self.transport
-        if not transport.is_closing() and transport.get_write_buffer_size() < _MOST_BUFFERED:
+        if not transport.is_closing() and transport.get_write_buffer_size() < _MAX_BUFFERED:
             transport.write(data)
 
 
@@ -124,18 +124,18 @@ class Dials:
     """
 
     def __init__(self) -> None:
-        self._failed: BoundedDict[NodeId, tuple[float, float]] = BoundedDict(_MOST_KNOWN)
+        self._failed: BoundedDict[NodeId, tuple[float, float]] = BoundedDict(_MAX_KNOWN)
         """When a dial last failed, and seconds until the next one."""
-        self._answered: BoundedDict[NodeId, None] = BoundedDict(_MOST_KNOWN)
+        self._answered: BoundedDict[NodeId, None] = BoundedDict(_MAX_KNOWN)
 
-    def may_begin(
-        self, node: NodeId, now: float, *, under_way: int, is_connected: bool = False
+    def may_dial(
+        self, node: NodeId, now: float, *, in_progress: int, is_connected: bool = False
     ) -> bool:
-        """Whether to dial ``node`` while so many dials are ``under_way``."""
+        """Whether to dial ``node`` while so many dials are ``in_progress``."""
         failed_at, pause_s = self._failed.get(node, (float("-inf"), 0.0))
         if now - failed_at <= (_REDIAL_CONNECTED_S if is_connected else pause_s):
             return False
-        return node in self._answered or under_way < MAX_DIALS
+        return node in self._answered or in_progress < MAX_DIALS
 
     def answered(self, node: NodeId) -> None:
         """Record a successful dial."""
@@ -144,7 +144,7 @@ class Dials:
     def failed(self, node: NodeId, now: float) -> None:
         """Record a failed dial."""
         _, before_s = self._failed.get(node, (0.0, _REDIAL_S / 2))
-        pause_s = _REDIAL_S if node in self._answered else min(2 * before_s, _REDIAL_MOST_S)
+        pause_s = _REDIAL_S if node in self._answered else min(2 * before_s, _MAX_REDIAL_S)
         self._failed[node] = (now, pause_s)
 
 
@@ -176,7 +176,7 @@ class RaftConnections:
         self._connections: dict[NodeId, list[_Connection]] = {}
         self._dialling: dict[NodeId, list[bytes]] = {}
         self._dials = Dials()
-        self._complaints: set[str] = set()
+        self._warned: set[str] = set()
         self._open: set[_Connection] = set()
         self._is_closed = False
 
@@ -207,7 +207,7 @@ class RaftConnections:
         try:
             data = frame(message)
         except Malformed as error:
-            self._complain(f"not sent to node {node}: {error}", f"long {type(message).__name__}")
+            self._warn_once(f"not sent to node {node}: {error}", f"long {type(message).__name__}")
             return
         connections = self._connections.get(node, [])
         known = [each for each in connections if each.is_at(address)]
@@ -217,16 +217,16 @@ class RaftConnections:
             return
         if (waiting := self._dialling.get(node)) is not None:
             if not connections:
-                waiting[:] = [*waiting, data][-_MOST_WAITING:]
-        elif self._dials.may_begin(
-            node, self._clock(), under_way=len(self._dialling), is_connected=bool(connections)
+                waiting[:] = [*waiting, data][-_MAX_WAITING:]
+        elif self._dials.may_dial(
+            node, self._clock(), in_progress=len(self._dialling), is_connected=bool(connections)
         ):
             self._dialling[node] = [] if connections else [data]
             self._tasks.spawn(self._dial(node, address), name=f"raft dial {address}")
 
     def on_open(self, connection: _Connection) -> None:
         """Send the hello on a new connection."""
-        is_full = connection.expected is None and len(self._open) >= _MOST_CONNECTIONS
+        is_full = connection.expected is None and len(self._open) >= _MAX_CONNECTIONS
         self._open.add(connection)
         if is_full or self._is_closed:
             connection.transport.abort()
@@ -240,7 +240,7 @@ class RaftConnections:
             return
         hello = parse(body, Hello)
         if reason := self._why_refused(hello):
-            self._complain(f"refused {connection.peer}: {reason}", reason)
+            self._warn_once(f"refused {connection.peer}: {reason}", reason)
             connection.transport.abort()
             return
         connection.hello_timer.cancel()
@@ -256,9 +256,9 @@ class RaftConnections:
     def on_malformed(self, connection: _Connection, error: Malformed) -> None:
         """Close a connection that has sent an invalid frame."""
         if (node := connection.node) is None:
-            self._complain(f"closed {connection.peer} on the raft port: {error}", "garbage")
+            self._warn_once(f"closed {connection.peer} on the raft port: {error}", "garbage")
         else:
-            self._complain(f"closed the connection with node {node}: {error}", f"bad {node}")
+            self._warn_once(f"closed the connection with node {node}: {error}", f"bad {node}")
         connection.transport.abort()
 
     def on_close(self, connection: _Connection) -> None:
@@ -306,8 +306,8 @@ class RaftConnections:
             return "it has this node's id; is its data directory a copy?"
         return ""
 
-    def _complain(self, text: str, kind: str) -> None:
+    def _warn_once(self, text: str, kind: str) -> None:
         """Log each kind of warning once."""
-        if kind not in self._complaints and len(self._complaints) < _MOST_WAITING:
-            self._complaints.add(kind)
+        if kind not in self._warned and len(self._warned) < _MAX_WAITING:
+            self._warned.add(kind)
             log.warning("%s", text)

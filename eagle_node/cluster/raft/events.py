@@ -36,11 +36,11 @@ class PeerLost(Struct, frozen=True, kw_only=True):
     node: NodeId
 
 
-class StopAsked(Struct, frozen=True):
+class StopRequested(Struct, frozen=True):
     """This node is about to stop. It releases its leases and tries to transfer leadership."""
 
 
-Event = Ticked | Received | MembersChanged | PeerLost | StopAsked | Request
+Event = Ticked | Received | MembersChanged | PeerLost | StopRequested | Request
 """A `Request` is this node's own; a `Response` answers it."""
 
 
@@ -73,7 +73,7 @@ class Outbox:
         """The members that gossip last reported. This node may still be missing."""
         self._me = me
         self._effects: list[Effect] = []
-        self._inner: list[Message] = []
+        self._local: list[Message] = []
 
     def others(self) -> list[Candidate]:
         """Members that are alive, without this node."""
@@ -94,15 +94,15 @@ class Outbox:
         connection is used.
         """
         if target == self._me:
-            self._inner.append(message)
+            self._local.append(message)
             return
         known = self.members.get(target)
         where = known.address if known is not None else address
         self.add(SendMessage(target=target, address=where, message=message))
 
-    def next_inner(self) -> Message | None:
+    def next_local(self) -> Message | None:
         """The oldest message of this node to itself; None: there is none."""
-        return self._inner.pop(0) if self._inner else None
+        return self._local.pop(0) if self._local else None
 
     def drain(self) -> Sequence[Effect]:
         """Return and clear the effects."""
@@ -111,5 +111,5 @@ class Outbox:
 
     def check(self) -> None:
         """Assert that nothing has been left."""
-        assert not self._inner
+        assert not self._local
         assert not self._effects

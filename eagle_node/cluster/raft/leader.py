@@ -11,12 +11,11 @@ from eagle_node.cluster.lease_store import (
     VIP,
     Candidate,
     RoleCounts,
-    most_crowded,
-    most_distant,
+    best_spread,
     plan_leases,
     role_of,
+    worst_spread,
 )
-from eagle_node.cluster.raft.leases import RaftTiming, idle_heartbeat_s
 from eagle_node.cluster.raft.log import Followers, Log
 from eagle_node.cluster.raft.messages import (
     ChangeVoters,
@@ -32,34 +31,35 @@ from eagle_node.cluster.raft.messages import (
     Voter,
     node_of,
 )
+from eagle_node.cluster.raft.timing import RaftTiming, idle_heartbeat_s
 from eagle_node.common.values import NodeId
 
-MOST_VOTERS = 5
+MAX_VOTERS = 5
 """Five voters tolerate two failures. More would only slow down each write."""
 
 
 def plan_voters(current: Collection[NodeId], members: Iterable[Candidate]) -> frozenset[NodeId]:
-    """The members that should vote: an odd number of at most `MOST_VOTERS`.
+    """The members that should vote: an odd number of at most `MAX_VOTERS`.
 
     An even number tolerates no more failures than the odd one below it. ``members`` are the live
     ones. Current voters stay unless there are too many.
     """
     able = {each.node_id: each for each in members if "voter" not in each.excluded_roles}
-    count = min(MOST_VOTERS, len(able))
+    count = min(MAX_VOTERS, len(able))
     count -= (count + 1) % 2
     kept = sorted(node for node in current if node in able)
     chosen = [able[node] for node in kept]
     while len(chosen) > max(count, 0):
-        chosen.remove(most_crowded(chosen))
+        chosen.remove(worst_spread(chosen))
     rest = [each for node, each in sorted(able.items()) if node not in kept]
     while len(chosen) < count:
-        best = most_distant(rest, chosen)
+        best = best_spread(rest, chosen)
         chosen.append(best)
         rest.remove(best)
     return frozenset(each.node_id for each in chosen)
 
 
-_MISSED = 2.5
+_MAX_MISSED_HEARTBEATS = 2.5
 """A node that misses this many heartbeats gets no lease."""
 
 
@@ -113,7 +113,7 @@ class Leader:
                 if record.holder == node:
                     self._free_at[record.name] = now
 
-    def holdings(self, state: ClusterState, node: NodeId, now: float) -> tuple[LeaseEpoch, ...]:
+    def renew_leases(self, state: ClusterState, node: NodeId, now: float) -> tuple[LeaseEpoch, ...]:
         """Renew the leases of a node and return them."""
         held = [
             record
@@ -133,12 +133,12 @@ class Leader:
         self, state: ClusterState, members: Mapping[NodeId, Candidate], now: float
     ) -> list[Command]:
         """Grants and revocations that are due."""
-        present = list(self._present(state, members, now))
-        if (state, present) == self._nothing_to_do:
+        eligible = list(self._eligible(state, members, now))
+        if (state, eligible) == self._nothing_to_do:
             return []
-        changes = plan_leases(state.leases, present, self._wanted.under(state))
-        self._nothing_to_do = None if changes else (state, present)
-        nodes = {each.node_id for each in present}
+        changes = plan_leases(state.leases, eligible, self._wanted.with_settings(state))
+        self._nothing_to_do = None if changes else (state, eligible)
+        nodes = {each.node_id for each in eligible}
         self._leaving.clear()
         due: list[Command] = []
         for lease, holder in changes.items():
@@ -168,9 +168,9 @@ class Leader:
         """
         configuration = log.configuration
         reporting = self._reporting(len(members), now)
-        attached = {n: members[n] for n in reporting if n in members and members[n].alive}
-        kept = self._kept_voters(configuration, leadership, members, attached, now)
-        able = [each for node, each in attached.items() if node not in kept]
+        followers_alive = {n: members[n] for n in reporting if n in members and members[n].alive}
+        kept = self._kept_voters(configuration, leadership, members, followers_alive, now)
+        able = [each for node, each in followers_alive.items() if node not in kept]
         able += [
             members.get(node) or Candidate(node_id=node, address=voter.address)
             for node, voter in kept.items()
@@ -212,14 +212,14 @@ class Leader:
         return [each for each in members if each.alive and each.node_id not in reporting]
 
     def _heartbeat_timeout_s(self, members: int) -> float:
-        return _MISSED * idle_heartbeat_s(self._timing, members)
+        return _MAX_MISSED_HEARTBEATS * idle_heartbeat_s(self._timing, members)
 
     def _reporting(self, members: int, now: float) -> dict[NodeId, Follower]:
         """The followers that have sent a heartbeat recently and are not stopping."""
         since = now - self._heartbeat_timeout_s(members)
         return {n: f for n, f in self.followers.items() if f.seen_at > since and not f.leaving}
 
-    def _present(
+    def _eligible(
         self, state: ClusterState, members: Mapping[NodeId, Candidate], now: float
     ) -> Iterable[Candidate]:
         """The members that may hold leases: those that are neither dead nor stopping.
@@ -254,7 +254,7 @@ class Leader:
         configuration: Configuration,
         leadership: Followers,
         members: Mapping[NodeId, Candidate],
-        attached: Mapping[NodeId, Candidate],
+        followers_alive: Mapping[NodeId, Candidate],
         now: float,
     ) -> dict[NodeId, Voter]:
         """The voters to keep: they still have their log and have not been silent for too long.
@@ -264,7 +264,8 @@ class Leader:
         """
         voting = {node_of(each.member) for each in configuration.voters}
         spare = sum(
-            node not in voting and "voter" not in c.excluded_roles for node, c in attached.items()
+            node not in voting and "voter" not in c.excluded_roles
+            for node, c in followers_alive.items()
         )
         kept = {}
         for voter in configuration.voters:
@@ -274,10 +275,10 @@ class Leader:
                 continue
             silent_s = now - leadership.progress[voter.member].heard_at
             known, follower = members.get(node), self.followers.get(node)
-            is_buried = (known is None or not known.alive) and (
+            is_dead = (known is None or not known.alive) and (
                 silent_s >= self._timing.election_min_s
             )
-            if is_buried and spare:
+            if is_dead and spare:
                 spare -= 1
                 continue
             has_log = follower is None or follower.voter.member == voter.member

@@ -7,7 +7,6 @@ from collections.abc import Mapping
 from random import Random
 
 from eagle_node.cluster.lease_store import HeldLease
-from eagle_node.cluster.raft.leases import RaftTiming, idle_heartbeat_s
 from eagle_node.cluster.raft.messages import (
     ClusterId,
     ClusterView,
@@ -16,9 +15,10 @@ from eagle_node.cluster.raft.messages import (
     Voter,
     node_of,
 )
+from eagle_node.cluster.raft.timing import RaftTiming, idle_heartbeat_s
 from eagle_node.common.values import NodeId
 
-_LOOK_S = 0.2
+_SEARCH_INTERVAL_S = 0.2
 """Interval of heartbeats to random members while the leader is unknown."""
 
 
@@ -42,7 +42,7 @@ class LeaderClient:
         self._rng = rng
         self._session = rng.getrandbits(62)
         self._sequence = 0
-        self._beat_at = now
+        self._heartbeat_at = now
         self._unanswered_since: float | None = None
         self._checked_view: ClusterView | None = None
         self._granted = 0
@@ -67,14 +67,14 @@ class LeaderClient:
         if leader != self.leader:
             self.leader = leader
             self._unanswered_since = None
-            self._beat_at = now
+            self._heartbeat_at = now
 
     def lost(self, node: NodeId, now: float) -> None:
         """The connection with a node is gone."""
         if self.leader is not None and node_of(self.leader.member) == node:
             self.set_leader(None, now)
 
-    def saw_view(self, view: ClusterView, now: float) -> bool:
+    def update_view(self, view: ClusterView, now: float) -> bool:
         """Store a view if it is newer; returns whether it was."""
         self.following = view.cluster_id
         if self.view is not None and (view.term, view.version) <= (
@@ -114,7 +114,7 @@ class LeaderClient:
 
     def send_soon(self, now: float) -> None:
         """Make the next heartbeat due now."""
-        self._beat_at = now
+        self._heartbeat_at = now
 
     def has_new_grant(self, me: NodeId) -> bool:
         """Whether the view has a new grant for this node. It is true once per grant."""
@@ -128,20 +128,20 @@ class LeaderClient:
         self._granted = newest
         return True
 
-    def is_led(self, members: int, now: float) -> bool:
+    def has_live_leader(self, members: int, now: float) -> bool:
         """Whether the leader has replied recently."""
-        patience_s = max(self._timing.lease_s, 3 * idle_heartbeat_s(self._timing, members))
-        return self.leader is not None and now - self.last_answer_at < patience_s
+        timeout_s = max(self._timing.lease_s, 3 * idle_heartbeat_s(self._timing, members))
+        return self.leader is not None and now - self.last_answer_at < timeout_s
 
     def due(self, now: float, *, has_log: bool) -> float:
         """When the next heartbeat is due, a reply is overdue or a lease expires.
 
         A node with a log but no lease needs no timer: it reports when the next `Append` wakes it.
         """
-        is_urgent = self._held or self._beat_at <= now
-        due = self._beat_at if is_urgent or not has_log else math.inf
+        is_urgent = self._held or self._heartbeat_at <= now
+        due = self._heartbeat_at if is_urgent or not has_log else math.inf
         if self._unanswered_since is not None:
-            due = min(due, self._unanswered_since + self._timing.answer_s)
+            due = min(due, self._unanswered_since + self._timing.reply_timeout_s)
         for each in self._held.values():
             if now < each.until < due:
                 due = each.until
@@ -150,17 +150,21 @@ class LeaderClient:
     def is_due(self, *, members: int, now: float) -> bool:
         """Whether to send a heartbeat now. A leader that does not reply is forgotten."""
         waited = self._unanswered_since
-        if waited is not None and now >= waited + self._timing.answer_s and self.leader is not None:
+        if (
+            waited is not None
+            and now >= waited + self._timing.reply_timeout_s
+            and self.leader is not None
+        ):
             self.set_leader(None, now)
-        if now < self._beat_at:
+        if now < self._heartbeat_at:
             return False
         if self.leader is None:
-            interval_s = _LOOK_S * self._rng.uniform(0.7, 1.3)
+            interval_s = _SEARCH_INTERVAL_S * self._rng.uniform(0.7, 1.3)
         elif self.held(now):
             interval_s = self._timing.renew_s
         else:
             interval_s = idle_heartbeat_s(self._timing, members)
-        self._beat_at = now + interval_s
+        self._heartbeat_at = now + interval_s
         if self._unanswered_since is None:
             self._unanswered_since = now
         return True

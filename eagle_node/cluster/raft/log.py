@@ -81,11 +81,11 @@ class Log:
             return self._entries[index - self.snapshot.index - 1].term
         return None
 
-    def since(self, index: int, most: int | None = None) -> tuple[Entry, ...]:
+    def since(self, index: int, maximum: int | None = None) -> tuple[Entry, ...]:
         """Entries from ``index`` on; it must not be within the snapshot."""
         start = index - self.snapshot.index - 1
         assert start >= 0
-        return tuple(self._entries[start : None if most is None else start + most])
+        return tuple(self._entries[start : None if maximum is None else start + maximum])
 
     def append(self, entries: Sequence[Entry]) -> None:
         """Add entries at the end."""
@@ -148,7 +148,7 @@ class Log:
                 self._configured.append((entry.index, entry.command.configuration))
 
 
-MOST_ENTRIES = 64
+MAX_ENTRIES = 64
 """Per message."""
 
 
@@ -175,9 +175,9 @@ class Followers(Struct, kw_only=True):
     """Index of the leader's first entry. The commit index may be stale until it commits (5.4.2)."""
     contact_at: float
     """The last time that a voter of the electing quorum heard from an earlier leader."""
-    heard_floor: float
+    quorum_timer_start: float
     """The quorum timeout starts no earlier than this."""
-    beat_at: float = 0.0
+    heartbeat_at: float = 0.0
     """When the next heartbeat is due."""
     round: int = 0
     progress: dict[MemberId, FollowerProgress] = {}
@@ -202,12 +202,12 @@ class Followers(Struct, kw_only=True):
             term=self.term,
             prev_index=previous,
             prev_term=previous_term,
-            entries=log.since(previous + 1, MOST_ENTRIES),
+            entries=log.since(previous + 1, MAX_ENTRIES),
             commit=commit,
             round=self.round,
         )
 
-    def take_reply(self, sender: MemberId, reply: AppendReply, log: Log, now: float) -> bool:
+    def handle_reply(self, sender: MemberId, reply: AppendReply, log: Log, now: float) -> bool:
         """Record a reply of this term; returns whether the follower needs more entries."""
         progress = self.progress[sender]
         progress.heard_at = now
@@ -241,7 +241,7 @@ class Followers(Struct, kw_only=True):
         """The last time at which a quorum had replied."""
         times = sorted(self._heard_at(voter.member, now) for voter in configuration.voters)
         latest = times[-configuration.quorum()] if times else now
-        return max(latest, self.heard_floor)
+        return max(latest, self.quorum_timer_start)
 
     def check(self, log: Log) -> None:
         """Assert the invariants."""

@@ -335,7 +335,7 @@ class HeartbeatReply(Tagged, frozen=True):
     """None if the node's view is current."""
 
 
-class Greeting(Tagged, frozen=True):
+class LeaderProbe(Tagged, frozen=True):
     """A leader asks a member that does not follow it which cluster it is in."""
 
     cluster_id: ClusterId
@@ -371,7 +371,14 @@ class Response(Tagged, frozen=True):
 
 
 Message = (
-    Envelope | ClusterView | Heartbeat | HeartbeatReply | Greeting | NotLeader | Request | Response
+    Envelope
+    | ClusterView
+    | Heartbeat
+    | HeartbeatReply
+    | LeaderProbe
+    | NotLeader
+    | Request
+    | Response
 )
 
 
@@ -384,7 +391,7 @@ class Hello(Record, frozen=True):
     node: NodeName
 
 
-PROTOCOL = 2
+PROTOCOL = 3
 """Changes when an older node could not read what a newer one sends."""
 MAX_FRAME = 1 << 20
 """Bytes that a frame may have; a full snapshot has less."""

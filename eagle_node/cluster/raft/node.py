@@ -41,11 +41,10 @@ from eagle_node.cluster.raft.events import (
     Outbox,
     PeerLost,
     Received,
-    StopAsked,
+    StopRequested,
     Ticked,
 )
 from eagle_node.cluster.raft.leader_client import LeaderClient
-from eagle_node.cluster.raft.leases import RaftTiming, idle_heartbeat_s
 from eagle_node.cluster.raft.log import Persist
 from eagle_node.cluster.raft.messages import (
     Append,
@@ -55,11 +54,11 @@ from eagle_node.cluster.raft.messages import (
     ClusterView,
     Configuration,
     Envelope,
-    Greeting,
     Heartbeat,
     HeartbeatReply,
     Identity,
     InstallSnapshot,
+    LeaderProbe,
     MemberId,
     Message,
     NotLeader,
@@ -72,15 +71,16 @@ from eagle_node.cluster.raft.messages import (
 )
 from eagle_node.cluster.raft.raft import Raft
 from eagle_node.cluster.raft.replica import Replica
+from eagle_node.cluster.raft.timing import RaftTiming, idle_heartbeat_s
 from eagle_node.common.net import Address
 from eagle_node.common.values import BoundedDict, NodeId
 
-_LEADERLESS = 4
+_MAX_LEADERLESS_TIMEOUTS = 4
 """After this many election timeouts without a leader, a node without a log joins any cluster."""
-_LATER = 3
+_BOOTSTRAP_FACTOR = 3
 """Nodes without the lowest id wait this many times ``bootstrap_delay_s``."""
-_MOST_ASKED = 64
-ANSWER_S = 4.0
+_MAX_FOREIGN_LEADERS = 64
+REQUEST_TIMEOUT_S = 4.0
 """Timeout of a request to the leader."""
 
 
@@ -125,9 +125,9 @@ class RaftNode:
         self._sent: dict[int, _Sent] = {}
         self._settings = durable.snapshot.state.settings
         """The settings of the last forgotten cluster. A new cluster starts with them."""
-        self._asked_at: BoundedDict[NodeId, float] = BoundedDict(_MOST_ASKED)
+        self._asked_at: BoundedDict[NodeId, float] = BoundedDict(_MAX_FOREIGN_LEADERS)
         """When the leaders of other clusters were asked whether they lead."""
-        self._looks_since = now
+        self._searching_since = now
         self._heard_at = now
         """When this node last heard of a cluster, or began to look for one."""
         self._ticked_at = self._runs_since = now
@@ -135,7 +135,7 @@ class RaftNode:
         """When the node needs the next `Ticked`. Each event may change it."""
         self._leaving = False
         if identity.cluster_id is not None:
-            self._follow_log(identity.cluster_id, durable, now)
+            self._start_replica(identity.cluster_id, durable, now)
             self._client.follow(identity.cluster_id, None, now)
 
     # Queries
@@ -210,18 +210,18 @@ class RaftNode:
             case MembersChanged():
                 self._outbox.members = {each.node_id: each for each in event.members}
             case PeerLost():
-                self._lose(event.node, now)
+                self._connection_lost(event.node, now)
             case Request():
                 self._request(event, now)
-            case StopAsked():
+            case StopRequested():
                 self._leave(now)
             case _:
                 assert_never(event)
-        self._report(now)
-        self._settle(now)
-        while (message := self._outbox.next_inner()) is not None:
+        self._send_heartbeat(now)
+        self._advance(now)
+        while (message := self._outbox.next_local()) is not None:
             self._receive(self.node_id, message, now)
-            self._settle(now)
+            self._advance(now)
         self.due = max(now, self._next_tick(now))
         return self._outbox.drain()
 
@@ -235,27 +235,27 @@ class RaftNode:
             due = min(due, self._ticked_at + self._timing.tick_s)
         return due
 
-    def _settle(self, now: float) -> None:
+    def _advance(self, now: float) -> None:
         if self.replica is not None:
-            self.replica.settle(now)
+            self.replica.advance(now)
 
     def _tick(self, now: float) -> None:
         self._ticked_at = now
-        self._give_up(now)
+        self._fail_requests(now)
         if self.replica is not None:
             self.replica.raft.tick(now)
-            self.replica.settle(now)
+            self.replica.advance(now)
             if self.replica.is_ready_leader and not self._leaving:
-                self.replica.upkeep(now)
+                self.replica.reconcile(now)
         self._drop_useless_log(now)
         if self._leaving:
             return
         if self._client.following is None:
-            self._found_in_time(now)
+            self._bootstrap_if_due(now)
         elif self._leaderless_s(now) > self._timing.forget_s:
             self._forget(now)
 
-    def _report(self, now: float) -> None:
+    def _send_heartbeat(self, now: float) -> None:
         """Send a heartbeat if one is due: to the leader, or else to a random member."""
         client = self._client
         if self.replica is not None and (leader := self.replica.leader) is not None:
@@ -273,10 +273,10 @@ class RaftNode:
             return
         self._outbox.send(target, client.heartbeat(self.me, leaving=self._leaving, now=now))
 
-    def _lose(self, node: NodeId, now: float) -> None:
+    def _connection_lost(self, node: NodeId, now: float) -> None:
         """The connection with a node is gone."""
         self._client.lost(node, now)
-        self._give_up(now, node)
+        self._fail_requests(now, node)
         leader = self.raft.leader if self.raft is not None else None
         if self.raft is not None and leader is not None and node_of(leader) == node:
             self.raft.disconnected(leader, now)
@@ -286,7 +286,7 @@ class RaftNode:
         self._client.release()
         self._client.send_soon(now)
         if self.replica is not None:
-            self.replica.hand_over(now)
+            self.replica.transfer_leadership(now)
 
     # Requests
 
@@ -296,11 +296,11 @@ class RaftNode:
             self._outbox.add(Response(number=request.number, status="refused", view=None))
             return
         leader = node_of(self._client.leader.member)
-        reads, until = not request.key, now + ANSWER_S
+        reads, until = not request.key, now + REQUEST_TIMEOUT_S
         self._sent[request.number] = _Sent(leader=leader, reads=reads, until=until)
         self._outbox.send(leader, request)
 
-    def _give_up(self, now: float, lost: NodeId | None = None) -> None:
+    def _fail_requests(self, now: float, lost: NodeId | None = None) -> None:
         """Fail the requests that have timed out or were sent to the ``lost`` node.
 
         The caller may retry a read.
@@ -316,30 +316,30 @@ class RaftNode:
     def _receive(self, sender: NodeId, message: Message, now: float) -> None:
         match message:
             case Envelope():
-                self._take_envelope(sender, message, now)
+                self._handle_envelope(sender, message, now)
             case Heartbeat():
                 if node_of(message.me.member) != sender:
                     return
                 if self.replica is not None and self.replica.is_ready_leader:
-                    self.replica.take(sender, message, now)
+                    self.replica.handle_request(sender, message, now)
                 else:
-                    self._outbox.send(sender, self._whom_to_ask(now))
+                    self._outbox.send(sender, self._redirect(now))
             case HeartbeatReply():
-                if message.view is None or self._saw_view(message.view, now):
+                if message.view is None or self._handle_view(message.view, now):
                     self._client.answered(message)
                 elif self._client.awaits(message):
                     self._move(message.view, now)
             case ClusterView():
-                if not self._saw_view(message, now):
+                if not self._handle_view(message, now):
                     self._heard_of(message.cluster_id, message.leader, now)
             case NotLeader():
                 self._redirected(message, now)
-            case Greeting():
+            case LeaderProbe():
                 self._heard_of(message.cluster_id, message.leader, now)
-                self._outbox.send(sender, self._whom_to_ask(now))
+                self._outbox.send(sender, self._redirect(now))
             case Request():
                 if self.replica is not None and self.replica.is_ready_leader:
-                    self.replica.take(sender, message, now)
+                    self.replica.handle_request(sender, message, now)
                 else:
                     refusal = Response(number=message.number, status="refused", view=None)
                     self._outbox.send(sender, refusal)
@@ -349,7 +349,7 @@ class RaftNode:
             case _:
                 assert_never(message)
 
-    def _take_envelope(self, sender: NodeId, envelope: Envelope, now: float) -> None:
+    def _handle_envelope(self, sender: NodeId, envelope: Envelope, now: float) -> None:
         if envelope.target != self.identity.member or node_of(envelope.sender) != sender:
             return
         if (
@@ -359,25 +359,25 @@ class RaftNode:
         ):
             # The leader has made this node a learner.
             self._outbox.note(f"joined cluster {envelope.cluster_id.cluster[:8]} as a voter")
-            self._begin(replace(self.identity, cluster_id=envelope.cluster_id), Snapshot(), now)
+            self._reset_log(replace(self.identity, cluster_id=envelope.cluster_id), Snapshot(), now)
         mine = self.identity.cluster_id
         if self.replica and mine and mine.cluster == envelope.cluster_id.cluster:
             self.replica.raft.receive(envelope.sender, envelope.body, now)
 
-    def _whom_to_ask(self, now: float) -> NotLeader:
+    def _redirect(self, now: float) -> NotLeader:
         """A redirect to the leader, which may be this node."""
         ready = self.replica is not None and self.replica.is_ready_leader
         leader = self.me if ready else self._live_leader(now)
         return NotLeader(cluster_id=self.cluster_id, leader=leader, me=self.me)
 
-    def _saw_view(self, view: ClusterView, now: float) -> bool:
+    def _handle_view(self, view: ClusterView, now: float) -> bool:
         """Handle a view; returns whether it belongs to the cluster that this node follows."""
         if not self._follows(view.cluster_id):
             return False
-        self._client.saw_view(view, now)
+        self._client.update_view(view, now)
         if self.replica is not None and not self.is_leader and self._is_removed(view):
             self._outbox.note("no longer a voter")
-            self._leave_log(now)
+            self._drop_log(now)
         return True
 
     def _is_removed(self, view: ClusterView) -> bool:
@@ -414,10 +414,10 @@ class RaftNode:
         self._heard_at = now
         node = node_of(leader.member)
         asked_s = now - self._asked_at.get(node, float("-inf"))
-        if asked_s >= self._timing.answer_s and self._would_move(theirs, now):
+        if asked_s >= self._timing.reply_timeout_s and self._would_move(theirs, now):
             self._asked_at[node] = now
-            question = self._client.heartbeat(self.me, leaving=self._leaving, now=now)
-            self._outbox.send(node, question)
+            heartbeat = self._client.heartbeat(self.me, leaving=self._leaving, now=now)
+            self._outbox.send(node, heartbeat)
 
     def _move(self, view: ClusterView, now: float) -> None:
         """Move to another cluster. Its leader has replied, so it has a quorum."""
@@ -427,9 +427,9 @@ class RaftNode:
             self._outbox.note(
                 f"merging into cluster {view.cluster_id.cluster[:8]}, whose leader answers"
             )
-        self._leave_log(now)
+        self._drop_log(now)
         self._client.follow(view.cluster_id, view.leader, now)
-        self._client.saw_view(view, now)
+        self._client.update_view(view, now)
 
     def _follows(self, cluster_id: ClusterId) -> bool:
         following = self._client.following
@@ -445,16 +445,16 @@ class RaftNode:
             # The commit index is unknown after a restart, so the whole log counts.
             rank = self.replica.raft.log.last_index.bit_length()
             mine = replace(mine, rank=max(mine.rank, rank))
-        patience_s = _LEADERLESS * self._timing.election_max_s
-        is_left = self.replica is None and self._leaderless_s(now) > patience_s
-        return is_left or theirs.outranks(mine)
+        timeout_s = _MAX_LEADERLESS_TIMEOUTS * self._timing.election_max_s
+        is_leaderless = self.replica is None and self._leaderless_s(now) > timeout_s
+        return is_leaderless or theirs.outranks(mine)
 
-    def _found_in_time(self, now: float) -> None:
+    def _bootstrap_if_due(self, now: float) -> None:
         others = self._outbox.others()
         lowest = all(each.node_id > self.node_id for each in others)
-        patience_s = self._timing.founding_delay_s * (1 if lowest else _LATER)
-        looked_s = now - self._looks_since
-        if now - self._heard_at < patience_s and looked_s < self._timing.forget_s:
+        timeout_s = self._timing.bootstrap_delay_s * (1 if lowest else _BOOTSTRAP_FACTOR)
+        searched_s = now - self._searching_since
+        if now - self._heard_at < timeout_s and searched_s < self._timing.forget_s:
             return
         cluster = f"{self._rng.getrandbits(128):032x}"
         cluster_id = ClusterId(cluster=cluster, created_ms=self._created_ms)
@@ -465,7 +465,7 @@ class RaftNode:
         )
         why = "the other nodes have none" if others else "no other node found"
         self._outbox.note(f"created cluster {cluster[:8]}: {why}")
-        self._begin(replace(self.identity, cluster_id=cluster_id), snapshot, now)
+        self._reset_log(replace(self.identity, cluster_id=cluster_id), snapshot, now)
         self._client.follow(cluster_id, None, now)
 
     def _forget(self, now: float) -> None:
@@ -474,9 +474,9 @@ class RaftNode:
         )
         self._settings = self._last_settings()
         kept = Snapshot(state=ClusterState(settings=self._settings))
-        self._begin(Identity(member=self._new_member()), kept, now)
+        self._reset_log(Identity(member=self._new_member()), kept, now)
         self._client.follow(None, None, now)
-        self._looks_since = self._heard_at = now
+        self._searching_since = self._heard_at = now
 
     def _last_settings(self) -> tuple[ClusterSetting, ...]:
         if self._client.view is not None:
@@ -492,8 +492,8 @@ class RaftNode:
 
     def _live_leader(self, now: float) -> Voter | None:
         """The leader, if it has replied recently."""
-        is_led = self._client.is_led(len(self._outbox.members), now)
-        return self._client.leader if is_led else None
+        has_live_leader = self._client.has_live_leader(len(self._outbox.members), now)
+        return self._client.leader if has_live_leader else None
 
     # The log
 
@@ -502,18 +502,20 @@ class RaftNode:
         if self.replica is None or self.replica.raft.configuration.has(self.identity.member):
             return
         silence_s = now - self.replica.raft.contact_at
-        if silence_s > _LEADERLESS * self._timing.election_max_s and self._live_leader(now):
-            self._outbox.note("this node's log has been left behind")
-            self._leave_log(now)
+        if silence_s > _MAX_LEADERLESS_TIMEOUTS * self._timing.election_max_s and self._live_leader(
+            now
+        ):
+            self._outbox.note("dropping the raft log: this node is not a voter")
+            self._drop_log(now)
 
     def _new_member(self) -> MemberId:
         return MemberId(f"{self.node_id}-{self._rng.getrandbits(32):08x}")
 
-    def _leave_log(self, now: float) -> None:
+    def _drop_log(self, now: float) -> None:
         if self.replica is not None:
-            self._begin(Identity(member=self._new_member()), Snapshot(), now)
+            self._reset_log(Identity(member=self._new_member()), Snapshot(), now)
 
-    def _begin(self, identity: Identity, snapshot: Snapshot, now: float) -> None:
+    def _reset_log(self, identity: Identity, snapshot: Snapshot, now: float) -> None:
         """Drop the current log. Start a new one if ``identity`` has a cluster."""
         if self.replica is not None:
             self.replica.end()
@@ -521,9 +523,9 @@ class RaftNode:
         self.identity = identity
         self._outbox.add(Persist(identity=identity, snapshot=snapshot))
         if identity.cluster_id is not None:
-            self._follow_log(identity.cluster_id, PersistentState(snapshot=snapshot), now)
+            self._start_replica(identity.cluster_id, PersistentState(snapshot=snapshot), now)
 
-    def _follow_log(self, cluster_id: ClusterId, durable: PersistentState, now: float) -> None:
+    def _start_replica(self, cluster_id: ClusterId, durable: PersistentState, now: float) -> None:
         self.replica = Replica(
             me=self.me,
             cluster_id=cluster_id,

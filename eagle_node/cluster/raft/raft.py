@@ -16,7 +16,6 @@ from typing import assert_never
 
 from msgspec import Struct
 
-from eagle_node.cluster.raft.leases import RaftTiming
 from eagle_node.cluster.raft.log import Followers, Log, Persist, applied
 from eagle_node.cluster.raft.messages import (
     Append,
@@ -35,6 +34,7 @@ from eagle_node.cluster.raft.messages import (
     TimeoutNow,
     VoteReply,
 )
+from eagle_node.cluster.raft.timing import RaftTiming
 
 
 class Ready(Struct, frozen=True, kw_only=True):
@@ -90,10 +90,10 @@ class Raft:
         self.contact_at = now
         """The last contact with a leader. After a restart it is unknown, so it is the start
         time."""
-        self._loyal_until = now
+        self._no_votes_until = now
         """Until then this member grants no vote, because it has heard from a leader."""
         self._ran_at = now
-        self._deadline = now + self._patience_s()
+        self._deadline = now + self._election_timeout_s()
         if self.log.configuration.voting == {me}:
             self._deadline = now
         self._votes: set[MemberId] = set()
@@ -114,7 +114,7 @@ class Raft:
 
         If ``persist`` fails, the caller drops the rest and restores the member from disk.
         """
-        self._lead_on(now)
+        self._advance_commit(now)
         if self.commit - self.log.snapshot.index > COMPACT_AFTER:
             self.compact()
         ready = Ready(persist=self._unsaved(), messages=self._messages, applied=self._applied)
@@ -143,7 +143,7 @@ class Raft:
     def due(self) -> float:
         """When `tick` is needed, unless a message arrives first."""
         if self.leadership is not None:
-            return self.leadership.beat_at
+            return self.leadership.heartbeat_at
         overdue_at = self._ran_at + self._timing.heartbeat_s + self._timing.tick_s
         if self._deadline < overdue_at and self.me in self.configuration.voting:
             return self._deadline
@@ -155,7 +155,7 @@ class Raft:
             grace_until = now + 2 * self._timing.heartbeat_s
             self._deadline = max(self._deadline, grace_until)
             if self.leadership is not None:
-                self.leadership.heard_floor = grace_until - self._timing.election_max_s
+                self.leadership.quorum_timer_start = grace_until - self._timing.election_max_s
         self._ran_at = now
 
     def tick(self, now: float) -> None:
@@ -164,31 +164,31 @@ class Raft:
         if self.leadership is not None:
             self._tick_leader(self.leadership, now)
         elif now >= self._deadline and self.me in self.configuration.voting:
-            self._stand(now, pre=True)
+            self._campaign(now, pre=True)
 
     def _tick_leader(self, leadership: Followers, now: float) -> None:
         heard_at = leadership.majority_heard_at(self.configuration, now)
         if now - heard_at > self._timing.election_max_s:
-            self._follow(self.term, None, now)
+            self._become_follower(self.term, None, now)
             return
         if leadership.successor is not None and now >= leadership.succeeds_by:
             leadership.successor = None
-        if now >= leadership.beat_at:
+        if now >= leadership.heartbeat_at:
             self._broadcast(leadership, now)
 
-    def _patience_s(self) -> float:
+    def _election_timeout_s(self) -> float:
         return self._rng.uniform(self._timing.election_min_s, self._timing.election_max_s)
 
     def disconnected(self, member: MemberId, now: float) -> None:
         """The last connection with a member was closed by the other side: it is probably dead."""
         if member == self.leader and self.role is RaftRole.FOLLOWER:
             self.leader = None
-            self._loyal_until = now
+            self._no_votes_until = now
             self._deadline = min(self._deadline, now + self._rng.uniform(0, _AFTER_LOSS_S))
 
     # Elections
 
-    def _stand(self, now: float, *, pre: bool, transfer: bool = False) -> None:
+    def _campaign(self, now: float, *, pre: bool, transfer: bool = False) -> None:
         """Start a pre-vote or an election (5.2)."""
         self.leader = None
         self._votes = {self.me}
@@ -208,17 +208,17 @@ class Raft:
         )
         for member in sorted(self.configuration.voting - {self.me}):
             self._send(member, request)
-        self._count(now)
+        self._count_votes(now)
 
-    def _count(self, now: float) -> None:
+    def _count_votes(self, now: float) -> None:
         if not self.configuration.is_majority(self._votes):
             return
         if self.role is RaftRole.PRE_CANDIDATE:
-            self._stand(now, pre=False)
+            self._campaign(now, pre=False)
         elif self.role is RaftRole.CANDIDATE:
-            self._lead(now)
+            self._become_leader(now)
 
-    def _lead(self, now: float) -> None:
+    def _become_leader(self, now: float) -> None:
         self.role = RaftRole.LEADER
         self.leader = self.me
         self.leadership = leadership = Followers(
@@ -226,12 +226,12 @@ class Raft:
             term=self.term,
             start=self.log.last_index + 1,
             contact_at=self._voters_contact_at,
-            heard_floor=now,
+            quorum_timer_start=now,
         )
         self._append(Noop(), now)
         self._broadcast(leadership, now)
 
-    def _follow(self, term: int, leader: MemberId | None, now: float) -> None:
+    def _become_follower(self, term: int, leader: MemberId | None, now: float) -> None:
         if self.leadership is not None:
             self.contact_at = now
             self.leadership = None
@@ -240,12 +240,12 @@ class Raft:
             self.vote = None
         self.role = RaftRole.FOLLOWER
         self.leader = leader
-        self._deadline = now + self._patience_s()
+        self._deadline = now + self._election_timeout_s()
 
-    def _asked_for_vote(self, sender: MemberId, request: RequestVote, now: float) -> None:
-        loyal = self.role is RaftRole.LEADER or now < self._loyal_until
+    def _handle_vote_request(self, sender: MemberId, request: RequestVote, now: float) -> None:
+        has_leader = self.role is RaftRole.LEADER or now < self._no_votes_until
         transfer = request.transfer and sender in self.configuration.voting
-        if request.term < self.term or (loyal and not transfer):
+        if request.term < self.term or (has_leader and not transfer):
             self._answer_vote(sender, request, granted=False, now=now)
             return
         current = (request.last_term, request.last_index) >= (
@@ -257,11 +257,11 @@ class Raft:
             self._answer_vote(sender, request, granted=granted, now=now)
             return
         if request.term > self.term:
-            self._follow(request.term, None, now)
+            self._become_follower(request.term, None, now)
         granted = current and self.vote in (None, sender) and self.role is not RaftRole.LEADER
         if granted:
             self.vote = sender
-            self._deadline = now + self._patience_s()
+            self._deadline = now + self._election_timeout_s()
         self._answer_vote(sender, request, granted=granted, now=now)
 
     def _answer_vote(
@@ -274,7 +274,7 @@ class Raft:
             sender, VoteReply(term=term, granted=granted, pre=request.pre, silence_s=silence_s)
         )
 
-    def _voted(self, sender: MemberId, reply: VoteReply, now: float) -> None:
+    def _handle_vote_reply(self, sender: MemberId, reply: VoteReply, now: float) -> None:
         if sender not in self.configuration.voting:
             return
         wanted = self.term + 1 if self.role is RaftRole.PRE_CANDIDATE else self.term
@@ -283,36 +283,36 @@ class Raft:
             self._votes.add(sender)
             heard_at = now - reply.silence_s * (1 - self._timing.drift)
             self._voters_contact_at = max(self._voters_contact_at, heard_at)
-            self._count(now)
+            self._count_votes(now)
         elif reply.term > self.term and not reply.granted:
-            self._follow(reply.term, None, now)
+            self._become_follower(reply.term, None, now)
 
     # Messages
 
     def receive(self, sender: MemberId, message: RaftMessage, now: float) -> None:
         """Handle a message from another member."""
-        if not self._is_sound(message):
+        if not self._is_valid(message):
             return
         match message:
             case RequestVote():
-                self._asked_for_vote(sender, message, now)
+                self._handle_vote_request(sender, message, now)
             case VoteReply():
-                self._voted(sender, message, now)
+                self._handle_vote_reply(sender, message, now)
             case Append():
-                if self._heed(sender, message.term, message.round, now):
-                    self._take_entries(sender, message)
+                if self._accept_leader(sender, message.term, message.round, now):
+                    self._handle_append(sender, message)
             case InstallSnapshot():
-                if self._heed(sender, message.term, message.round, now):
-                    self._take_snapshot(sender, message)
+                if self._accept_leader(sender, message.term, message.round, now):
+                    self._handle_snapshot(sender, message)
             case AppendReply():
-                self._replied(sender, message, now)
+                self._handle_append_reply(sender, message, now)
             case TimeoutNow():
                 if message.term == self.term and self.me in self.configuration.voting:
-                    self._stand(now, pre=False, transfer=True)
+                    self._campaign(now, pre=False, transfer=True)
             case _:
                 assert_never(message)
 
-    def _is_sound(self, message: RaftMessage) -> bool:
+    def _is_valid(self, message: RaftMessage) -> bool:
         """Whether a correct member can have sent the message.
 
         Terms and indices must stay far below the largest integer, and entries must be consecutive.
@@ -339,19 +339,19 @@ class Raft:
             case _:
                 return True
 
-    def _heed(self, sender: MemberId, term: int, round_: int, now: float) -> bool:
+    def _accept_leader(self, sender: MemberId, term: int, round_: int, now: float) -> bool:
         """Follow ``sender`` if its term is current; returns whether it is."""
         if term < self.term:
             self._reply(sender, round_, success=False)
             return False
         if term == self.term and self.role is RaftRole.LEADER:
             return False
-        self._follow(term, sender, now)
+        self._become_follower(term, sender, now)
         self.contact_at = now
-        self._loyal_until = now + self._timing.election_min_s
+        self._no_votes_until = now + self._timing.election_min_s
         return True
 
-    def _take_entries(self, sender: MemberId, message: Append) -> None:
+    def _handle_append(self, sender: MemberId, message: Append) -> None:
         entries, previous, previous_term = message.entries, message.prev_index, message.prev_term
         if previous < self.log.snapshot.index:
             entries = tuple(each for each in entries if each.index > self.log.snapshot.index)
@@ -378,7 +378,7 @@ class Raft:
         self._commit_to(min(message.commit, agreed))
         self._reply(sender, message.round, success=True, match=agreed)
 
-    def _take_snapshot(self, sender: MemberId, message: InstallSnapshot) -> None:
+    def _handle_snapshot(self, sender: MemberId, message: InstallSnapshot) -> None:
         snapshot = message.snapshot
         if snapshot.index > self.commit:
             self.log.install(snapshot)
@@ -410,15 +410,15 @@ class Raft:
             ),
         )
 
-    def _replied(self, sender: MemberId, reply: AppendReply, now: float) -> None:
+    def _handle_append_reply(self, sender: MemberId, reply: AppendReply, now: float) -> None:
         leadership = self.leadership
         if leadership is None or reply.term < self.term or sender not in leadership.progress:
             return
         if reply.term > self.term:
-            self._follow(reply.term, None, now)
+            self._become_follower(reply.term, None, now)
             return
         before = leadership.progress[sender].next
-        lacks = leadership.take_reply(sender, reply, self.log, now)
+        lacks = leadership.handle_reply(sender, reply, self.log, now)
         if lacks and (not reply.success or leadership.progress[sender].next > before):
             self._replicate(leadership, sender)
         if leadership.successor == sender and not lacks:
@@ -432,14 +432,14 @@ class Raft:
         A later `ready` reports the commit, unless this member loses leadership first.
         """
         leadership = self.leadership
-        if leadership is None or leadership.successor is not None or not self._may(command):
+        if leadership is None or leadership.successor is not None or not self._may_propose(command):
             return None
         index = self._append(command, now)
         for member in leadership.progress:
             self._replicate(leadership, member)
         return index
 
-    def _may(self, command: Command) -> bool:
+    def _may_propose(self, command: Command) -> bool:
         """Configurations change one voter at a time, and not before this term has committed one
         entry and the last change (thesis, 4.1; the term's entry: the erratum of 2015)."""
         if not isinstance(command, ChangeVoters):
@@ -459,7 +459,7 @@ class Raft:
 
     def _broadcast(self, leadership: Followers, now: float) -> None:
         leadership.round += 1
-        leadership.beat_at = now + self._timing.heartbeat_s
+        leadership.heartbeat_at = now + self._timing.heartbeat_s
         for member in leadership.progress:
             self._replicate(leadership, member)
 
@@ -487,7 +487,7 @@ class Raft:
         if leadership.progress[target].match == self.log.last_index:
             self._send(target, TimeoutNow(term=self.term))
 
-    def _lead_on(self, now: float) -> None:
+    def _advance_commit(self, now: float) -> None:
         """Advance the leader's commit index, and step down once its own removal is committed."""
         leadership = self.leadership
         if leadership is None:
@@ -496,7 +496,7 @@ class Raft:
             return
         self._commit_to(leadership.committed(self.log, self.commit))
         if self.me not in self.configuration.voting and self.commit >= self.log.configured_at:
-            self._follow(self.term, None, now)
+            self._become_follower(self.term, None, now)
 
     # All roles
 

@@ -11,7 +11,6 @@ from msgspec.structs import replace
 from eagle_node.cluster.lease_store import RoleCounts
 from eagle_node.cluster.raft.events import Outbox
 from eagle_node.cluster.raft.leader import Leader
-from eagle_node.cluster.raft.leases import RaftTiming
 from eagle_node.cluster.raft.messages import (
     ChangeVoters,
     ClusterId,
@@ -19,9 +18,9 @@ from eagle_node.cluster.raft.messages import (
     ClusterView,
     Entry,
     Envelope,
-    Greeting,
     Heartbeat,
     HeartbeatReply,
+    LeaderProbe,
     MemberId,
     Noop,
     PersistentState,
@@ -33,9 +32,10 @@ from eagle_node.cluster.raft.messages import (
     node_of,
 )
 from eagle_node.cluster.raft.raft import Raft
+from eagle_node.cluster.raft.timing import RaftTiming
 from eagle_node.common.values import NodeId
 
-_MAX_GREETINGS = 64
+_MAX_PROBES = 64
 """Per round, because each probe may need a new connection."""
 
 
@@ -73,7 +73,7 @@ class Replica:
         self._reads: deque[tuple[int, NodeId, Heartbeat | Request]] = deque()
         """Reads and heartbeats that wait for a quorum to confirm this leader."""
         self._plan_at = now
-        self._greet_at = now
+        self._probe_at = now
 
     @property
     def cluster_id(self) -> ClusterId:
@@ -88,15 +88,17 @@ class Replica:
                 return voter
         return None
 
-    def hand_over(self, now: float) -> None:
+    def transfer_leadership(self, now: float) -> None:
         """Transfer leadership to the voter with the longest matching log."""
         if (leadership := self.raft.leadership) is not None:
-            heirs = [each for each in leadership.progress if each in self.raft.configuration.voting]
-            if heirs:
-                target = max(heirs, key=lambda each: leadership.progress[each].match)
+            voters = [
+                each for each in leadership.progress if each in self.raft.configuration.voting
+            ]
+            if voters:
+                target = max(voters, key=lambda each: leadership.progress[each].match)
                 self.raft.transfer(target, now)
 
-    def take(self, sender: NodeId, message: Heartbeat | Request, now: float) -> None:
+    def handle_request(self, sender: NodeId, message: Heartbeat | Request, now: float) -> None:
         """Handle a heartbeat or a request. It requires `is_ready_leader`.
 
         A write goes through the log. The rest is answered after a quorum has confirmed this leader.
@@ -115,7 +117,7 @@ class Replica:
         if (number := self.raft.read()) is not None:
             self._reads.append((number, sender, message))
 
-    def settle(self, now: float) -> None:
+    def advance(self, now: float) -> None:
         """Process the pending work of ``raft``."""
         ready = self.raft.ready(now)
         if ready.persist is not None:
@@ -152,12 +154,12 @@ class Replica:
             else:
                 self._renew(self.leading, sender, asked, now)
 
-    def upkeep(self, now: float) -> None:
+    def reconcile(self, now: float) -> None:
         """Plan leases and voters and probe members, once per heartbeat of the leader."""
         leading, leadership, members = self.leading, self.raft.leadership, self._outbox.members
         if leading is None or leadership is None or now < self._plan_at:
             return
-        self._plan_at = leadership.beat_at
+        self._plan_at = leadership.heartbeat_at
         leading.forget_gone(len(members), now)
         for command in leading.commands(self.raft.state, members, now):
             if self.raft.propose(command, now) is None:
@@ -169,12 +171,12 @@ class Replica:
                 self.raft.propose(step, now)
             elif step is not None:
                 self.raft.transfer(step, now)
-        if now >= self._greet_at:
-            self._greet_at = now + self._timing.probe_s
-            greeting = Greeting(cluster_id=self.cluster_id, leader=self.me)
+        if now >= self._probe_at:
+            self._probe_at = now + self._timing.probe_s
+            probe = LeaderProbe(cluster_id=self.cluster_id, leader=self.me)
             missing = leading.not_following(self._outbox.others(), now)
-            for each in self._rng.sample(missing, min(len(missing), _MAX_GREETINGS)):
-                self._outbox.send(each.node_id, greeting)
+            for each in self._rng.sample(missing, min(len(missing), _MAX_PROBES)):
+                self._outbox.send(each.node_id, probe)
 
     def end(self) -> None:
         """Stop leading, and fail the pending requests."""
@@ -234,7 +236,7 @@ class Replica:
         reply = HeartbeatReply(
             session=heartbeat.session,
             sequence=heartbeat.sequence,
-            leases=leading.holdings(self.raft.state, sender, now) if holds else (),
+            leases=leading.renew_leases(self.raft.state, sender, now) if holds else (),
             lease_s=self._timing.lease_s,
             view=None if follows and heartbeat.version == self.raft.commit else self._view(),
         )

@@ -30,10 +30,9 @@ from eagle_node.cluster.raft.events import (
     PeerLost,
     Received,
     SendMessage,
-    StopAsked,
+    StopRequested,
     Ticked,
 )
-from eagle_node.cluster.raft.leases import RaftTiming
 from eagle_node.cluster.raft.log import MAX_SETTINGS, MAX_SETTINGS_BYTES, Persist
 from eagle_node.cluster.raft.messages import (
     ClusterView,
@@ -48,6 +47,7 @@ from eagle_node.cluster.raft.messages import (
 )
 from eagle_node.cluster.raft.node import RaftNode
 from eagle_node.cluster.raft.storage import RaftStorage
+from eagle_node.cluster.raft.timing import RaftTiming
 from eagle_node.common.errors import NoSpace, StartError, Unavailable, UsageError
 from eagle_node.common.findings import Finding, warning
 from eagle_node.common.net import Address
@@ -57,16 +57,16 @@ from eagle_node.security.certificates import NodeIdentity
 
 log = logging.getLogger(__name__)
 
-_ROOM_CHECK_S = 1.0
+_DISK_RETRY_S = 1.0
 """Interval of the checks whether the disk can be written again."""
 _FAILURES_WITHIN_S = 60.0
 _MAX_FAILURES = 5
 """After this many failures within that time, the log counts as damaged."""
-_ANSWER_S = 10.0
+_REQUEST_TIMEOUT_S = 10.0
 _RETRY_S = 0.1
 
 
-class Consensus(LeaseStore):
+class RaftLeases(LeaseStore):
     """Leases and settings in the built-in raft.
 
     ``members`` includes this node. It is called for each event, and must return the same object
@@ -95,14 +95,14 @@ class Consensus(LeaseStore):
         self._wanted = wanted or RoleCounts()
         self._rng = random.SystemRandom()
         self._storage = RaftStorage(path, node_id)
-        self._sessions = RaftConnections(
+        self._connections = RaftConnections(
             node_id=node_id,
             cluster=cluster,
             listener=listener,
             host=address.host,
             trust=trust,
             clock=clock,
-            received=self._took,
+            received=self._on_message,
             lost=lambda node: self._put(PeerLost(node=node)),
         )
         self._node: RaftNode | None = None
@@ -111,7 +111,7 @@ class Consensus(LeaseStore):
         """Set while events can be handled: the node runs and does not wait for the disk."""
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due = 0.0
-        self._observed: object = None
+        self._status_inputs: object = None
         """The inputs of the last `LeaseStatus`."""
         self._asked: dict[int, asyncio.Future[Response]] = {}
         self._numbers = itertools.count(self._rng.getrandbits(40))
@@ -126,7 +126,7 @@ class Consensus(LeaseStore):
         async with AsyncExitStack() as stack:
             await stack.enter_async_context(self._storage)
             self._node = await self._restored()
-            await stack.enter_async_context(self._sessions)
+            await stack.enter_async_context(self._connections)
             await stack.enter_async_context(self._tasks)
             stack.callback(self._pause)
             self._resume()
@@ -137,7 +137,7 @@ class Consensus(LeaseStore):
         """Release the leases, transfer leadership, and stop."""
         try:
             if self._node is not None:
-                self._put(StopAsked())
+                self._put(StopRequested())
                 async with asyncio.timeout(1.0):
                     await self._idle.wait()
         except TimeoutError:
@@ -174,7 +174,7 @@ class Consensus(LeaseStore):
     # Event handling
 
     async def _ask(self, key: str, value: str) -> Response:
-        deadline = self._clock() + _ANSWER_S
+        deadline = self._clock() + _REQUEST_TIMEOUT_S
         while True:
             number = next(self._numbers)
             future: asyncio.Future[Response] = asyncio.get_running_loop().create_future()
@@ -193,7 +193,7 @@ class Consensus(LeaseStore):
                 raise Unavailable("the cluster has no leader; nothing was changed")
             await asyncio.sleep(_RETRY_S)
 
-    def _took(self, sender: NodeId, message: Message) -> None:
+    def _on_message(self, sender: NodeId, message: Message) -> None:
         self._put(Received(sender=sender, message=message))
 
     def _put(self, event: Event) -> None:
@@ -231,7 +231,7 @@ class Consensus(LeaseStore):
                 self._pause()
                 self._tasks.spawn(self._recover(error), name="raft recovery", essential=True)
                 return
-            self._notice()
+            self._publish_status()
         if self._timer is None or node.due != self._timer_due:
             self._set_timer(node.due)
 
@@ -263,14 +263,14 @@ class Consensus(LeaseStore):
         except Exception as error:  # noqa: BLE001 - `_recover` logs it
             await self._recover(error)
         else:
-            self._notice()
+            self._publish_status()
             self._resume()
 
     def _perform(self, effect: Effect) -> None:
         assert not isinstance(effect, Persist)
         match effect:
             case SendMessage():
-                self._sessions.send(effect.target, effect.address, effect.message)
+                self._connections.send(effect.target, effect.address, effect.message)
             case Response():
                 future = self._asked.get(effect.number)
                 if future is not None and not future.done():
@@ -289,7 +289,7 @@ class Consensus(LeaseStore):
             log.error("%s; this node does not vote, lead or hold leases until then", error)
         else:
             log.error("consensus failed; it starts again", exc_info=error)
-        self._node, self.trouble = None, str(error) or type(error).__name__
+        self._node, self.last_error = None, str(error) or type(error).__name__
         now = self._clock()
         self._failures = [each for each in self._failures if each > now - _FAILURES_WITHIN_S]
         if not isinstance(error, Unavailable):
@@ -297,9 +297,9 @@ class Consensus(LeaseStore):
         for number, future in list(self._asked.items()):
             if not future.done():
                 future.set_result(Response(number=number, status="unknown", view=None))
-        self._notice()
+        self._publish_status()
         while True:
-            await asyncio.sleep(_ROOM_CHECK_S)
+            await asyncio.sleep(_DISK_RETRY_S)
             self._inbox.clear()
             try:
                 if len(self._failures) >= _MAX_FAILURES:
@@ -310,10 +310,10 @@ class Consensus(LeaseStore):
                 await self._storage.probe()
                 self._node = await self._restored()
             except (Unavailable, StartError) as failure:
-                self.trouble = str(failure)
+                self.last_error = str(failure)
                 continue
             break
-        self._known, self.trouble = (), ""
+        self._known, self.last_error = (), ""
         log.info("the disk works again: this node votes")
         self._resume()
 
@@ -336,7 +336,7 @@ class Consensus(LeaseStore):
             now=self._clock(),
         )
 
-    def _observe(self) -> LeaseStatus:
+    def _status(self) -> LeaseStatus:
         node = self._node
         view = node.view if node is not None else None
         leader = node.leader if node is not None else None
@@ -351,12 +351,12 @@ class Consensus(LeaseStore):
             held={name: each.epoch for name, each in self._held.items()},
         )
 
-    def _notice(self) -> None:
+    def _publish_status(self) -> None:
         """Publish the node's state. Call it only after all effects of an event are performed."""
         node = self._node
         self._held = node.held(self._clock()) if node is not None else {}
         epochs = [(each.lease, each.epoch) for each in self._held.values()]
         observed = node and (node.view, node.leader, epochs)
-        if observed != self._observed or node is None:
-            self._observed = observed
-            super()._notice()
+        if observed != self._status_inputs or node is None:
+            self._status_inputs = observed
+            super()._publish_status()

@@ -34,9 +34,9 @@ class Probe(Struct, kw_only=True):
 
 
 class Relay(Struct, frozen=True, kw_only=True):
-    """A ping on behalf of ``asker``."""
+    """A ping on behalf of ``requester``."""
 
-    asker: Address
+    requester: Address
     nonce: int
     """The requester's nonce, for the reply."""
     target: RawId
@@ -44,9 +44,9 @@ class Relay(Struct, frozen=True, kw_only=True):
 
 _NACK_SHARE = 0.8
 """A helper sends its nack after this fraction of the ack timeout (Lifeguard, section 4.A)."""
-_MOST_RELAYS = 10_000
+_MAX_RELAYS = 10_000
 """Concurrent pings on behalf of other members."""
-_MOST_DISPUTES = 64
+_MAX_DUPLICATES = 64
 """Remembered addresses that claim this node's id. Any member can report any number of them."""
 
 
@@ -55,11 +55,11 @@ class Wait(enum.Enum):
 
     ACK = enum.auto()
     """The direct ack, before the indirect probe starts."""
-    HELP = enum.auto()
+    INDIRECT_ACK = enum.auto()
     """A direct or indirect ack, before the target is suspected."""
     RELAYED = enum.auto()
     """The ack of a ping for another member, before that member gets a nack."""
-    DISPUTED = enum.auto()
+    DUPLICATE = enum.auto()
     """The ack of a process that has this node's id."""
 
 
@@ -81,39 +81,41 @@ class FailureDetector:
         member_list: MemberList,
         health: LocalHealth,
         *,
-        timings: SwimTiming,
+        timing: SwimTiming,
         rng: random.Random,
         send: Sender,
-        knock: Callable[[Member], None],
+        check_process: Callable[[Member], None],
         deadline: Callable[[Deadline, float | None], None],
     ) -> None:
         self._member_list = member_list
         self._health = health
-        self._timings = timings
+        self._timing = timing
         self._rng = rng
         self._send = send
-        self._knock = knock
+        self._check_process = check_process
         self._deadline = deadline
         self._probes: dict[int, Probe] = {}
         self._relays: dict[int, Relay] = {}
-        self._disputes: dict[int, Address] = {}
+        self._duplicate_checks: dict[int, Address] = {}
         self._duplicates: set[Address] = set()
 
     def probe(self, target: Member) -> None:
         """Start a probe of a member."""
         nonce = self._nonce()
         self._probes[nonce] = Probe(target=target.id, nacks=set())
-        self._deadline((Wait.ACK, nonce), self._timings.ack_timeout_s * self._health.factor)
+        self._deadline((Wait.ACK, nonce), self._timing.ack_timeout_s * self._health.factor)
         self._send(target.address, Ping(nonce, target.id), target.id)
 
-    def relay(self, request: PingReq, asker: Address) -> None:
+    def relay(self, request: PingReq, requester: Address) -> None:
         """Ping a target on behalf of another member."""
         if request.target == self._member_list.own.id:
-            self._send(asker, Ack(request.nonce), None)
-        elif len(self._relays) < _MOST_RELAYS:
+            self._send(requester, Ack(request.nonce), None)
+        elif len(self._relays) < _MAX_RELAYS:
             nonce = self._nonce()
-            self._relays[nonce] = Relay(asker=asker, nonce=request.nonce, target=request.target)
-            self._deadline((Wait.RELAYED, nonce), _NACK_SHARE * self._timings.ack_timeout_s)
+            self._relays[nonce] = Relay(
+                requester=requester, nonce=request.nonce, target=request.target
+            )
+            self._deadline((Wait.RELAYED, nonce), _NACK_SHARE * self._timing.ack_timeout_s)
             self._send(request.address, Ping(nonce, request.target), request.target)
 
     def acked(self, nonce: int, sender: RawId) -> None:
@@ -122,13 +124,13 @@ class FailureDetector:
             if sender == relay.target:
                 del self._relays[nonce]
                 self._deadline((Wait.RELAYED, nonce), None)
-                self._send(relay.asker, Ack(relay.nonce), None)
+                self._send(relay.requester, Ack(relay.nonce), None)
             return
         probe = self._probes.get(nonce)
         if probe is not None and (sender == probe.target or sender in probe.helpers):
             del self._probes[nonce]
             self._deadline((Wait.ACK, nonce), None)
-            self._deadline((Wait.HELP, nonce), None)
+            self._deadline((Wait.INDIRECT_ACK, nonce), None)
             self._health.improve()
 
     def nacked(self, nonce: int, sender: RawId) -> None:
@@ -137,38 +139,38 @@ class FailureDetector:
         if probe is not None and sender in probe.helpers:
             probe.nacks.add(sender)
 
-    def dispute(self, address: Address) -> None:
+    def check_duplicate(self, address: Address) -> None:
         """Check whether a process at ``address`` has this node's id.
 
         The report may be old or replayed. Only an ack with a fresh nonce proves it.
         """
-        known = address in self._duplicates or address in self._disputes.values()
-        if not known and len(self._disputes) < _MOST_DISPUTES:
+        known = address in self._duplicates or address in self._duplicate_checks.values()
+        if not known and len(self._duplicate_checks) < _MAX_DUPLICATES:
             nonce = self._nonce()
-            self._disputes[nonce] = address
-            self._deadline((Wait.DISPUTED, nonce), self._timings.probe_timeout_s)
+            self._duplicate_checks[nonce] = address
+            self._deadline((Wait.DUPLICATE, nonce), self._timing.probe_timeout_s)
             self._send(address, Ping(nonce, self._member_list.own.id), None)
 
-    def namesake(self, message: Message | None, source: Address) -> Address | None:
+    def handle_own_id(self, message: Message | None, source: Address) -> Address | None:
         """Handle a datagram with this node's id as sender; returns the address of a new duplicate.
 
         The datagram comes from another process, or is a replay.
         """
         own_id = self._member_list.own.id
         match message:
-            case Ping(nonce, target) if target == own_id and nonce not in self._disputes:
+            case Ping(nonce, target) if target == own_id and nonce not in self._duplicate_checks:
                 self._send(source, Ack(nonce), None)
-                self.dispute(source)
-            case Ack(nonce) if nonce in self._disputes:
-                self._deadline((Wait.DISPUTED, nonce), None)
-                return self.duplicate(self._disputes.pop(nonce))
+                self.check_duplicate(source)
+            case Ack(nonce) if nonce in self._duplicate_checks:
+                self._deadline((Wait.DUPLICATE, nonce), None)
+                return self.duplicate(self._duplicate_checks.pop(nonce))
             case _:
                 pass
         return None
 
     def duplicate(self, address: Address) -> Address | None:
         """Record that ``address`` uses this node's id; returns None if that was known."""
-        if address in self._duplicates or len(self._duplicates) >= _MOST_DISPUTES:
+        if address in self._duplicates or len(self._duplicates) >= _MAX_DUPLICATES:
             return None
         self._duplicates.add(address)
         return address
@@ -178,42 +180,42 @@ class FailureDetector:
         wait, nonce = deadline
         match wait:
             case Wait.ACK:
-                self._ask_helpers(nonce)
-            case Wait.HELP:
+                self._probe_indirectly(nonce)
+            case Wait.INDIRECT_ACK:
                 self._failed(self._probes.pop(nonce), now)
             case Wait.RELAYED:
                 relay = self._relays.pop(nonce)
-                self._send(relay.asker, Nack(relay.nonce), None)
-            case Wait.DISPUTED:
-                del self._disputes[nonce]
+                self._send(relay.requester, Nack(relay.nonce), None)
+            case Wait.DUPLICATE:
+                del self._duplicate_checks[nonce]
             case _:
                 assert_never(wait)
 
     def waiting(self) -> list[tuple[Deadline, ...]]:
         """The possible deadlines of each unanswered ping. One of them must be set."""
         return [
-            *(((Wait.ACK, nonce), (Wait.HELP, nonce)) for nonce in self._probes),
+            *(((Wait.ACK, nonce), (Wait.INDIRECT_ACK, nonce)) for nonce in self._probes),
             *(((Wait.RELAYED, nonce),) for nonce in self._relays),
-            *(((Wait.DISPUTED, nonce),) for nonce in self._disputes),
+            *(((Wait.DUPLICATE, nonce),) for nonce in self._duplicate_checks),
         ]
 
-    def _ask_helpers(self, nonce: int) -> None:
+    def _probe_indirectly(self, nonce: int) -> None:
         """Start the indirect probe through k members, because the direct path may be broken.
 
         A TCP connection also checks whether the process has ended.
         """
-        probe, timings = self._probes[nonce], self._timings
-        rest_s = (timings.probe_timeout_s - timings.ack_timeout_s) * self._health.factor
-        self._deadline((Wait.HELP, nonce), rest_s)
+        probe, timing = self._probes[nonce], self._timing
+        rest_s = (timing.probe_timeout_s - timing.ack_timeout_s) * self._health.factor
+        self._deadline((Wait.INDIRECT_ACK, nonce), rest_s)
         target = self._member_list.table.get(probe.target)
         if target is None or not target.state.live:
             return
-        helpers = self._member_list.table.sample(timings.helpers, but=probe.target)
+        helpers = self._member_list.table.sample(timing.helpers, but=probe.target)
         probe.helpers = frozenset(helper.id for helper in helpers)
         for helper in helpers:
             request = PingReq(nonce, target.id, target.address)
             self._send(helper.address, request, helper.id)
-        self._knock(target)
+        self._check_process(target)
 
     def _failed(self, probe: Probe, now: float) -> None:
         self._health.worsen(probe.missing_nacks if probe.helpers else 1)

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from eagle_node.cluster.swim.messages import (
     BUCKETS,
     MAX_ACCUSERS,
-    MOST_MEMBERS,
+    MAX_MEMBERS,
     Alive,
     Dead,
     Left,
@@ -71,20 +71,20 @@ class Alone(Struct, frozen=True):
     addresses: frozenset[Address]
 
 
-class Found(Struct, frozen=True):
+class ClusterFound(Struct, frozen=True):
     """The first other member is known (again)."""
 
     member: Member
 
 
-Change = MemberJoined | MemberUpdated | MemberGone | DuplicateId | Alone | Found
+Change = MemberJoined | MemberUpdated | MemberGone | DuplicateId | Alone | ClusterFound
 
-LIFE_SHIFT = 32
+START_SHIFT = 32
 """The low bits of an incarnation count changes within one process. The high bits count starts."""
-_MOST_LIVES = 1 << 20
-MAX_AHEAD = _MOST_LIVES << (LIFE_SHIFT + 1)
+MAX_STARTS = 1 << 20
+MAX_AHEAD = MAX_STARTS << (START_SHIFT + 1)
 """By how much an incarnation may exceed the one that others know."""
-_MISFITS = 8
+_MAX_SKIPPED = 8
 """A packet counts as full after this many updates did not fit."""
 
 
@@ -112,18 +112,18 @@ class BroadcastQueue:
         if level is not None:
             del self._levels[level][node_id]
 
-    def take(self, room: int, transmissions: int) -> tuple[Update, ...]:
-        """Select updates of at most ``room`` bytes in total: the least sent first, then the newest.
+    def take(self, free_bytes: int, transmissions: int) -> tuple[Update, ...]:
+        """Select updates that fit into ``free_bytes``: the least sent first, then the newest.
 
         An update is dropped after it has been selected ``transmissions`` times.
         """
         taken: list[tuple[int, Update, int]] = []
-        misfits = 0
+        skipped = 0
         for level, update, size in self._in_order():
-            if size <= room:
+            if size <= free_bytes:
                 taken.append((level, update, size))
-                room -= size
-            elif (misfits := misfits + 1) >= _MISFITS:
+                free_bytes -= size
+            elif (skipped := skipped + 1) >= _MAX_SKIPPED:
                 break
         for level, update, size in taken:
             self.drop(update.id)
@@ -159,7 +159,7 @@ def _toggle(checksums: list[int], member: Member) -> None:
 class Table:
     """The other members by id, and their probe order.
 
-    Invariants: ``_order`` holds the live members, each once; ``_ended`` the others.
+    Invariants: ``_order`` holds the live members, each once; ``_departed`` the others.
     """
 
     def __init__(self, rng: random.Random) -> None:
@@ -168,9 +168,9 @@ class Table:
         self._order: list[RawId] = []
         self._cursor = 0
         self._checksums = [0] * BUCKETS
-        self._ended: dict[RawId, float] = {}
+        self._departed: dict[RawId, float] = {}
         """When each member died or left, oldest first."""
-        self._hearsay: set[RawId] = set()
+        self._never_alive: set[RawId] = set()
         """The departed members that this node never saw alive."""
 
     def __len__(self) -> int:
@@ -181,7 +181,7 @@ class Table:
         return self._members.get(node_id)
 
     @property
-    def everybody(self) -> Mapping[RawId, Member]:
+    def by_id(self) -> Mapping[RawId, Member]:
         """A live view of all members, including the departed ones."""
         return MappingProxyType(self._members)
 
@@ -193,7 +193,7 @@ class Table:
     @property
     def dead(self) -> Sequence[Member]:
         """The dead members, without those that left."""
-        members = (self._members[node_id] for node_id in self._ended)
+        members = (self._members[node_id] for node_id in self._departed)
         return [member for member in members if member.state is MemberState.DEAD]
 
     def addresses(self) -> set[Address]:
@@ -215,34 +215,34 @@ class Table:
         _toggle(self._checksums, member)
         was_live = known is not None and known.state.live
         if member.state.live and not was_live:
-            self._ended.pop(member.id, None)
-            self._hearsay.discard(member.id)
+            self._departed.pop(member.id, None)
+            self._never_alive.discard(member.id)
             self._order.append(member.id)
         elif not member.state.live and (was_live or known is None):
             if was_live:
                 self._remove(member.id)
-            self._ended[member.id] = now
+            self._departed[member.id] = now
 
-    def put_hearsay(self, member: Member, now: float) -> None:
+    def put_never_alive(self, member: Member, now: float) -> None:
         """Remember a departed member that this node never saw alive.
 
         Push-pulls omit it. Otherwise nodes would keep teaching it to each other and never forget
         it.
         """
         self.put(member, now)
-        self._hearsay.add(member.id)
+        self._never_alive.add(member.id)
 
-    def first_hand(self) -> Iterator[Member]:
+    def seen_alive(self) -> Iterator[Member]:
         """All members except those from `put_never_alive`."""
-        if not self._hearsay:
+        if not self._never_alive:
             return iter(self._members.values())
-        return (each for each in self._members.values() if each.id not in self._hearsay)
+        return (each for each in self._members.values() if each.id not in self._never_alive)
 
     def has_room(self) -> bool:
         """Whether another member fits. A full table drops the member that departed first."""
-        if len(self._members) >= MOST_MEMBERS and self._ended:
-            self._drop(next(iter(self._ended)))
-        return len(self._members) < MOST_MEMBERS
+        if len(self._members) >= MAX_MEMBERS and self._departed:
+            self._drop(next(iter(self._departed)))
+        return len(self._members) < MAX_MEMBERS
 
     def next_target(self) -> Member | None:
         """The next member to probe. Each round probes all members in a new random order (4.3)."""
@@ -262,7 +262,7 @@ class Table:
 
     def recently_dead(self, since: float) -> Iterator[Member]:
         """The members that died after ``since``, the latest first."""
-        for node_id, ended in reversed(self._ended.items()):
+        for node_id, ended in reversed(self._departed.items()):
             if ended < since:
                 return
             if self._members[node_id].state is MemberState.DEAD:
@@ -270,7 +270,7 @@ class Table:
 
     def forget(self, before: float) -> None:
         """Drop the members that departed before ``before``."""
-        for node_id, ended in list(self._ended.items()):
+        for node_id, ended in list(self._departed.items()):
             if ended >= before:
                 return
             self._drop(node_id)
@@ -280,13 +280,13 @@ class Table:
         live = {node_id for node_id, member in self._members.items() if member.state.live}
         assert len(self._order) == len(live)
         assert set(self._order) == live
-        assert self._ended.keys() == self._members.keys() - live
-        assert list(self._ended.values()) == sorted(self._ended.values())
-        assert self._hearsay <= self._ended.keys()
+        assert self._departed.keys() == self._members.keys() - live
+        assert list(self._departed.values()) == sorted(self._departed.values())
+        assert self._never_alive <= self._departed.keys()
 
     def _drop(self, node_id: RawId) -> None:
-        del self._ended[node_id], self._members[node_id]
-        self._hearsay.discard(node_id)
+        del self._departed[node_id], self._members[node_id]
+        self._never_alive.discard(node_id)
 
     def _remove(self, node_id: RawId) -> None:
         place = self._order.index(node_id)
@@ -295,7 +295,7 @@ class Table:
             self._cursor -= 1
 
 
-class News(Struct):
+class PendingChanges(Struct):
     """Changes of the member list that `SwimNode` has not handled yet."""
 
     changes: list[Change] = []
@@ -303,13 +303,13 @@ class News(Struct):
     """The members whose suspicion started, ended or got a new deadline."""
     refutations: int = 0
     """The number of suspicions that this node has refuted."""
-    disputed: list[Address] = []
+    conflicting_addresses: list[Address] = []
     """Other addresses that were reported for this node's id."""
-    doubted: list[Member] = []
+    reported_dead: list[Member] = []
     """Live members that a push-pull reported dead."""
 
 
-_NO_NEWS = News()
+_NO_CHANGES = PendingChanges()
 
 
 class MemberList:
@@ -319,13 +319,13 @@ class MemberList:
     incarnation never falls.
     """
 
-    def __init__(self, own: Member, *, timings: SwimTiming, rng: random.Random) -> None:
-        self._timings = timings
+    def __init__(self, own: Member, *, timing: SwimTiming, rng: random.Random) -> None:
+        self._timing = timing
         self.own = own
         self.table = Table(rng)
         self.broadcasts = BroadcastQueue()
         self.suspicions: dict[RawId, Suspicion] = {}
-        self._news = News()
+        self._pending = PendingChanges()
         self.broadcasts.put(Alive(own))
 
     @property
@@ -338,17 +338,17 @@ class MemberList:
         """Whether this node has left."""
         return self.own.state is MemberState.LEFT
 
-    def take_news(self) -> News | None:
+    def take_pending(self) -> PendingChanges | None:
         """The changes since the last call; None if there are none."""
-        if self._news == _NO_NEWS:
+        if self._pending == _NO_CHANGES:
             return None
-        news, self._news = self._news, News()
-        return news
+        pending, self._pending = self._pending, PendingChanges()
+        return pending
 
-    def describe(self, meta: NodeMetadata) -> None:
+    def set_metadata(self, meta: NodeMetadata) -> None:
         """Change this node's metadata."""
         if meta != self.own.meta and not self.has_left:
-            self._assert_life(self.own.incarnation + 1, meta)
+            self._announce_alive(self.own.incarnation + 1, meta)
 
     def leave(self) -> None:
         """This node leaves."""
@@ -369,7 +369,7 @@ class MemberList:
 
     def suspicion_expired(self, node_id: RawId, now: float) -> None:
         """Declare a suspect dead."""
-        self._end(Dead(node_id, self.table.everybody[node_id].incarnation), MemberState.DEAD, now)
+        self._end(Dead(node_id, self.table.by_id[node_id].incarnation), MemberState.DEAD, now)
 
     def apply_update(self, update: Update, now: float) -> None:
         """Apply an update if it is newer than the known state."""
@@ -377,7 +377,7 @@ class MemberList:
         if not self._is_plausible(update.id, reported.incarnation):
             return
         if update.id == self.own.id:
-            self._hear_of_self(update)
+            self._apply_to_self(update)
             return
         match update:
             case Alive(member):
@@ -391,15 +391,15 @@ class MemberList:
             case _:
                 assert_never(update)
 
-    def merge(self, exchange: PushPull, now: float, *, introduces: bool = False) -> None:
+    def merge(self, push_pull: PushPull, now: float, *, is_joining: bool = False) -> None:
         """Merge the members of a push-pull.
 
         A live member that is reported dead is only suspected, so that it can refute. After a
         partition each side has declared the other dead. A joining node does not gossip the members,
         because the cluster knows them already.
         """
-        newcomer = introduces or not self.table.live_count
-        for member in exchange.members:
+        newcomer = is_joining or not self.table.live_count
+        for member in push_pull.members:
             node_id, incarnation = member.id, member.incarnation
             update: Update
             match member.state:
@@ -410,11 +410,11 @@ class MemberList:
                 case MemberState.DEAD if not self._is_live(node_id):
                     update = Dead(node_id, incarnation)
                 case _:
-                    update = Suspect(node_id, incarnation, (exchange.sender,))
+                    update = Suspect(node_id, incarnation, (push_pull.sender,))
             if member.state is MemberState.DEAD and isinstance(update, Suspect):
-                self._doubt(node_id)
+                self._note_reported_dead(node_id)
             if node_id != self.own.id and self.table.get(node_id) is None:
-                self._first_heard(member, now)
+                self._add_unknown(member, now)
             self.apply_update(update, now)
             if newcomer and node_id != self.own.id:
                 self.broadcasts.drop(node_id)
@@ -425,9 +425,9 @@ class MemberList:
         Buckets that have the other side's ``checksums`` are omitted.
         """
         if len(checksums) != BUCKETS:
-            return (self.own, *self.table.first_hand())
+            return (self.own, *self.table.seen_alive())
         differs = [a != b for a, b in zip(self.table.checksums(self.own), checksums, strict=True)]
-        others = self.table.first_hand() if any(differs) else ()
+        others = self.table.seen_alive() if any(differs) else ()
         return (self.own, *(each for each in others if differs[each.id[-1]]))
 
     def about(self, receiver: RawId) -> Update | None:
@@ -455,27 +455,27 @@ class MemberList:
         self.broadcasts.check()
         suspects = {
             node_id
-            for node_id, member in self.table.everybody.items()
+            for node_id, member in self.table.by_id.items()
             if member.state is MemberState.SUSPECT
         }
         assert suspects == self.suspicions.keys()
-        assert self.own.id not in self.table.everybody
+        assert self.own.id not in self.table.by_id
 
     def _is_plausible(self, node_id: RawId, incarnation: int) -> bool:
         """Whether an incarnation is plausible. One near the maximum could not be refuted."""
         own = self.own if node_id == self.own.id else self.table.get(node_id)
         return incarnation <= (own.incarnation if own is not None else 0) + MAX_AHEAD
 
-    def _doubt(self, node_id: RawId) -> None:
+    def _note_reported_dead(self, node_id: RawId) -> None:
         if (known := self.table.get(node_id)) is not None:
-            self._news.doubted.append(known)
+            self._pending.reported_dead.append(known)
 
     def _is_live(self, node_id: RawId) -> bool:
         """Whether a node is a live member. This node always is."""
         member = self.table.get(node_id)
         return node_id == self.own.id or (member is not None and member.state.live)
 
-    def _hear_of_self(self, update: Update) -> None:
+    def _apply_to_self(self, update: Update) -> None:
         """Handle an update about this node. A wrong one is refuted with a higher incarnation."""
         if self.has_left:
             return
@@ -483,30 +483,30 @@ class MemberList:
         match update:
             case Alive(member):
                 if member.address != own.address:
-                    self._news.disputed.append(member.address)
+                    self._pending.conflicting_addresses.append(member.address)
                 elif member.precedence >= own.precedence and member != own:
-                    self._assert_life(member.incarnation + 1, own.meta)
+                    self._announce_alive(member.incarnation + 1, own.meta)
             case Suspect() | Dead() | Left():
                 if update.incarnation >= own.incarnation:
-                    self._news.refutations += isinstance(update, Suspect)
-                    self._assert_life(update.incarnation + 1, own.meta)
+                    self._pending.refutations += isinstance(update, Suspect)
+                    self._announce_alive(update.incarnation + 1, own.meta)
                 else:
                     self.broadcasts.put(Alive(own))
             case _:
                 assert_never(update)
 
-    def _assert_life(self, incarnation: int, meta: NodeMetadata) -> None:
+    def _announce_alive(self, incarnation: int, meta: NodeMetadata) -> None:
         self.own = replace(self.own, incarnation=incarnation, meta=meta)
         self.broadcasts.put(Alive(self.own))
 
-    def _first_heard(self, member: Member, now: float) -> None:
+    def _add_unknown(self, member: Member, now: float) -> None:
         """Add an unknown member from a push-pull. A suspect is added as alive."""
         if not self.table.has_room() or not self._is_plausible(member.id, member.incarnation):
             return
         if member.state.live:
             self._alive(replace(member, state=MemberState.ALIVE), now)
         else:
-            self.table.put_hearsay(member, now)
+            self.table.put_never_alive(member, now)
 
     def _alive(self, member: Member, now: float) -> None:
         known = self.table.get(member.id)
@@ -517,7 +517,7 @@ class MemberList:
             return
         elif known.state.live and member.address != known.address:
             return  # The id stays with the old address while that answers probes.
-        self._believe(member, known, now)
+        self._store(member, known, now)
         self.broadcasts.put(Alive(member))
 
     def _suspect(self, suspect: Suspect, now: float) -> None:
@@ -529,11 +529,11 @@ class MemberList:
             suspicion = self.suspicions[suspect.id]
             if not suspicion.confirm(suspect.accusers):
                 return
-            self._news.suspicions.add(suspect.id)
+            self._pending.suspicions.add(suspect.id)
         else:
             suspicion = self._suspicion(suspect.accusers, now)
             changed = replace(known, state=MemberState.SUSPECT, incarnation=suspect.incarnation)
-            self._believe(changed, known, now)
+            self._store(changed, known, now)
             self.suspicions[suspect.id] = suspicion
         self.broadcasts.put(replace(suspect, accusers=suspicion.accusers))
 
@@ -541,30 +541,30 @@ class MemberList:
         known = self.table.get(update.id)
         if known is None or (update.incarnation, state) <= known.precedence:
             return
-        self._believe(replace(known, state=state, incarnation=update.incarnation), known, now)
+        self._store(replace(known, state=state, incarnation=update.incarnation), known, now)
         self.broadcasts.put(update)
 
     def _suspicion(self, accusers: Sequence[RawId], now: float) -> Suspicion:
         """Start a suspicion. A small cluster needs fewer confirmations."""
-        least_s, most_s = self._timings.suspicion_bounds(self.size)
+        min_s, max_s = self._timing.suspicion_bounds(self.size)
         return Suspicion(
-            wanted=max(0, min(self._timings.confirmations, MAX_ACCUSERS - 1, self.size - 2)),
-            least_s=least_s,
-            most_s=most_s,
+            wanted=max(0, min(self._timing.confirmations, MAX_ACCUSERS - 1, self.size - 2)),
+            min_s=min_s,
+            max_s=max_s,
             accusers=accusers,
             now=now,
         )
 
-    def _believe(self, member: Member, before: Member | None, now: float) -> None:
+    def _store(self, member: Member, before: Member | None, now: float) -> None:
         """Store a member's new state and record the change."""
         self.table.put(member, now)
         if self.suspicions.pop(member.id, None) or member.state is MemberState.SUSPECT:
-            self._news.suspicions.add(member.id)
+            self._pending.suspicions.add(member.id)
         was_live = before is not None and before.state.live
         if not member.state.live:
             if was_live:
-                self._news.changes.append(MemberGone(member))
+                self._pending.changes.append(MemberGone(member))
         elif before is None or not was_live:
-            self._news.changes.append(MemberJoined(member))
+            self._pending.changes.append(MemberJoined(member))
         elif (before.state, before.meta) != (member.state, member.meta):
-            self._news.changes.append(MemberUpdated(member, before))
+            self._pending.changes.append(MemberUpdated(member, before))

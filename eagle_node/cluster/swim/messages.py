@@ -23,11 +23,11 @@ MAX_META = 512
 """Bytes of an encoded `NodeMetadata`. Two members with this much fit into a datagram."""
 MAX_ACCUSERS = 4
 """The first accuser and three confirmations (Lifeguard, section 4.B: K = 3)."""
-MOST_MEMBERS = 10_000
+MAX_MEMBERS = 10_000
 """Known members, including dead ones. It bounds the memory that forged members can use."""
 MAX_DATAGRAM = 1400
 """Bytes of UDP payload: fits an Ethernet MTU within tunnels (VXLAN, WireGuard)."""
-MAX_EXCHANGE = 8 << 20
+MAX_PUSH_PULL = 8 << 20
 """Bytes of one side of a push-pull: ten thousand members with the largest metadata."""
 MAX_INCARNATION = 1 << 62
 """Restarts and refutations never reach this. A higher incarnation could not be refuted."""
@@ -78,9 +78,9 @@ class NodeMetadata(Struct, frozen=True, kw_only=True, array_like=True, gc=False)
 
     roles: Roles = ()
     """Roles that it holds now."""
-    never: Roles = ()
+    excluded_roles: Roles = ()
     """Roles that it must not be given."""
-    pinned: Roles = ()
+    fixed_roles: Roles = ()
     """Roles that its flags give it. They need no lease."""
     seeder_port: Port = 0
     """0: it cannot have the role."""
@@ -103,7 +103,7 @@ class NodeMetadata(Struct, frozen=True, kw_only=True, array_like=True, gc=False)
                 force_setattr(self, name, printable(getattr(self, name)))
         if (size := len(encode(self))) > MAX_META:
             raise UsageError(
-                f"a node's description has {size} bytes, at most {MAX_META} can be sent; shorten "
+                f"a node's metadata has {size} bytes, at most {MAX_META} can be sent; shorten "
                 "--name, --zone or --rack"
             )
 
@@ -160,7 +160,7 @@ class Alive(Struct, frozen=True, array_like=True, tag=1):
 
     def __post_init__(self) -> None:
         if self.member.state is not MemberState.ALIVE:
-            raise ValueError("news of a live member that is not alive")
+            raise ValueError("an alive update has another state")
 
     @property
     def id(self) -> RawId:
@@ -242,6 +242,6 @@ class PushPull(Struct, frozen=True, array_like=True):
     sender: CheckedId
     instance: int
     """Random for each process. It distinguishes a node that dials itself from a duplicate id."""
-    members: Annotated[tuple[Member, ...], Meta(max_length=MOST_MEMBERS + 1)]
+    members: Annotated[tuple[Member, ...], Meta(max_length=MAX_MEMBERS + 1)]
     checksums: Annotated[tuple[Checksum, ...], Meta(max_length=BUCKETS)] = ()
     """One per bucket of the sender's member list. The reply omits the buckets that are equal."""

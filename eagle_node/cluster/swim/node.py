@@ -20,10 +20,10 @@ from eagle_node.cluster.swim.failure_detector import Deadline, FailureDetector
 from eagle_node.cluster.swim.members import (
     Alone,
     Change,
+    ClusterFound,
     DuplicateId,
-    Found,
     MemberList,
-    News,
+    PendingChanges,
     Table,
 )
 from eagle_node.cluster.swim.messages import (
@@ -60,9 +60,9 @@ class PushPullArrived(Struct, frozen=True):
     ``dialled`` is the address that this side dialled; None if the other side dialled.
     """
 
-    exchange: PushPull
-    contacted: Address | None
-    introduces: bool = False
+    push_pull: PushPull
+    dialled: Address | None
+    is_joining: bool = False
     """Whether this node was alone when the push-pull began. A long list arrives in batches."""
 
 
@@ -72,7 +72,7 @@ class PushPullFailed(Struct, frozen=True):
     address: Address
 
 
-class Refused(Struct, frozen=True):
+class ConnectionRefused(Struct, frozen=True):
     """A member's host refused a connection, so its process has ended."""
 
     member: Member
@@ -82,19 +82,19 @@ class TimerExpired(Struct, frozen=True):
     """The time `SwimNode.due` has been reached."""
 
 
-class MetaSet(Struct, frozen=True):
+class MetadataSet(Struct, frozen=True):
     """This node has new metadata."""
 
     meta: NodeMetadata
 
 
-class ContactsSet(Struct, frozen=True):
+class JoinAddressesSet(Struct, frozen=True):
     """The join addresses have changed."""
 
     addresses: frozenset[Address]
 
 
-class LeaveAsked(Struct, frozen=True):
+class LeaveRequested(Struct, frozen=True):
     """This node is about to stop, and should gossip that it leaves."""
 
 
@@ -102,11 +102,11 @@ Event = (
     PacketArrived
     | PushPullArrived
     | PushPullFailed
-    | Refused
+    | ConnectionRefused
     | TimerExpired
-    | MetaSet
-    | ContactsSet
-    | LeaveAsked
+    | MetadataSet
+    | JoinAddressesSet
+    | LeaveRequested
 )
 
 
@@ -117,7 +117,7 @@ class SendDatagram(Struct, frozen=True):
     packet: Packet
 
 
-class Contact(Struct, frozen=True):
+class StartPushPull(Struct, frozen=True):
     """Dial an address for a push-pull; the outcome comes back as an event."""
 
     address: Address
@@ -137,7 +137,7 @@ class Notify(Struct, frozen=True):
     change: Change
 
 
-Effect = SendDatagram | Contact | CheckProcess | Notify
+Effect = SendDatagram | StartPushPull | CheckProcess | Notify
 K = TypeVar("K", bound=Hashable)
 
 
@@ -186,7 +186,7 @@ class Timers(Generic[K]):
                 self.set(key, due + by)
 
 
-_AT_ONCE = 8
+_MAX_DIALS = 8
 """Addresses that a node dials per attempt while it is alone."""
 
 
@@ -218,10 +218,10 @@ class JoinAddresses:
         that falls with the cluster size. So the whole cluster makes only a few attempts.
         """
         dead, live = table.dead, table.live_count
-        joins = self._strangers(self.addresses, table.addresses()) if self.addresses else []
+        joins = self._non_members(self.addresses, table.addresses()) if self.addresses else []
         if not live:
-            candidates = [*joins, *self._strangers((member.address for member in dead), ())]
-            return self._rng.sample(candidates, min(_AT_ONCE, len(candidates)))
+            candidates = [*joins, *self._non_members((member.address for member in dead), ())]
+            return self._rng.sample(candidates, min(_MAX_DIALS, len(candidates)))
         lost = [*joins, *(member.address for member in dead)]
         if not lost or self._rng.random() > (len(lost) + 1) / (len(lost) + live):
             return []
@@ -236,18 +236,20 @@ class JoinAddresses:
         self._pause_s = min(2 * pause, self._usual_s)
         return pause * self._rng.uniform(0.8, 1.2)
 
-    def _strangers(self, addresses: Iterable[Address], live: Collection[Address]) -> list[Address]:
+    def _non_members(
+        self, addresses: Iterable[Address], live: Collection[Address]
+    ) -> list[Address]:
         return sorted({*addresses} - {*live} - self.own, key=str)
 
 
-_STRANGER_PAUSE_S = 1.0
+_UNKNOWN_SENDER_PAUSE_S = 1.0
 """Minimum interval between push-pulls with unknown senders of datagrams."""
 _MAX_REFUTATIONS = 5
 """This many within `_REFUTED_WITHIN_S` mean that the node is unreachable. Stalls cause fewer."""
 _REFUTED_WITHIN_S = 60.0
 _MAX_FULL_MEMBERS = 16
 """A longer member list has more bytes than its checksums."""
-_ROOM = MAX_DATAGRAM - OVERHEAD - 2
+_MAX_PAYLOAD = MAX_DATAGRAM - OVERHEAD - 2
 """Bytes for the message and the updates. Two bytes are reserved for the number of updates."""
 
 
@@ -256,8 +258,8 @@ class PeriodicTask(enum.Enum):
 
     PROBE = enum.auto()
     GOSSIP = enum.auto()
-    EXCHANGE = enum.auto()
-    CONTACT = enum.auto()
+    PUSH_PULL = enum.auto()
+    RECONNECT = enum.auto()
 
 
 class FinalPing(Struct, frozen=True):
@@ -277,35 +279,35 @@ class SwimNode:
     """
 
     def __init__(
-        self, own: Member, *, timings: SwimTiming, rng: random.Random, instance: int, now: float
+        self, own: Member, *, timing: SwimTiming, rng: random.Random, instance: int, now: float
     ) -> None:
-        self._timings = timings
+        self._timing = timing
         self._rng = rng
         self._instance = instance
         self._now = now
         self._timers: Timers[Timer] = Timers()
-        self._health = LocalHealth(timings.most_health)
-        self._member_list = MemberList(own, timings=timings, rng=rng)
+        self._health = LocalHealth(timing.max_health)
+        self._member_list = MemberList(own, timing=timing, rng=rng)
         self._detector = FailureDetector(
             self._member_list,
             self._health,
-            timings=timings,
+            timing=timing,
             rng=rng,
             send=self._send,
-            knock=self._knock,
+            check_process=self._check_process,
             deadline=self._set_deadline,
         )
-        self._contacts = JoinAddresses(
-            rng, first_s=timings.contact_first_s, usual_s=timings.contact_interval_s
+        self._join_addresses = JoinAddresses(
+            rng, first_s=timing.first_join_delay_s, usual_s=timing.reconnect_interval_s
         )
-        self._stranger_due = now
+        self._unknown_sender_due = now
         self._alone = True
         self._refuted_at: deque[float] = deque(maxlen=_MAX_REFUTATIONS)
         """The times of this node's last refutations."""
         self._out: list[Effect] = []
-        self._timers.set(PeriodicTask.PROBE, now + rng.random() * timings.probe_interval_s)
-        self._timers.set(PeriodicTask.EXCHANGE, now + rng.random() * timings.exchange_interval_s)
-        self._timers.set(PeriodicTask.CONTACT, now)
+        self._timers.set(PeriodicTask.PROBE, now + rng.random() * timing.probe_interval_s)
+        self._timers.set(PeriodicTask.PUSH_PULL, now + rng.random() * timing.push_pull_interval_s)
+        self._timers.set(PeriodicTask.RECONNECT, now)
 
     @property
     def due(self) -> float:
@@ -324,7 +326,7 @@ class SwimNode:
 
     def members(self) -> dict[RawId, Member]:
         """All known members, including this node and the departed ones."""
-        return {self.own.id: self.own, **self._member_list.table.everybody}
+        return {self.own.id: self.own, **self._member_list.table.by_id}
 
     def member(self, node_id: RawId) -> Member | None:
         """The member with this id, if it is known."""
@@ -346,7 +348,7 @@ class SwimNode:
         return len(refuted) == _MAX_REFUTATIONS and now - refuted[0] <= _REFUTED_WITHIN_S
 
     def push_pull_request(self, *, is_full: bool = True) -> PushPull:
-        """What this node sends when it starts a push-pull. For ``is_full`` see `Contact`."""
+        """What this node sends when it starts a push-pull. For ``is_full`` see `StartPushPull`."""
         table = self._member_list.table
         if is_full or table.live_count < _MAX_FULL_MEMBERS:
             return PushPull(self.own.id, self._instance, self._member_list.own_table())
@@ -361,27 +363,27 @@ class SwimNode:
         self._now = now
         match event:
             case PacketArrived():
-                self._packet(event.packet, event.source)
+                self._on_packet(event.packet, event.source)
             case PushPullArrived():
-                self._exchanged(event)
+                self._on_push_pull(event)
             case PushPullFailed():
                 self._unreachable(event.address)
-            case Refused():
+            case ConnectionRefused():
                 self._member_list.process_ended(event.member, now)
             case TimerExpired():
                 self._tick()
-            case MetaSet():
-                self._member_list.describe(event.meta)
-            case ContactsSet():
-                if event.addresses != self._contacts.addresses:
-                    self._contacts.set(event.addresses)
-                    self._timers.set(PeriodicTask.CONTACT, now)
-            case LeaveAsked():
+            case MetadataSet():
+                self._member_list.set_metadata(event.meta)
+            case JoinAddressesSet():
+                if event.addresses != self._join_addresses.addresses:
+                    self._join_addresses.set(event.addresses)
+                    self._timers.set(PeriodicTask.RECONNECT, now)
+            case LeaveRequested():
                 self._member_list.leave()
                 self._timers.set(PeriodicTask.GOSSIP, now)
             case _:
                 assert_never(event)
-        self._settle()
+        self._advance()
         effects, self._out = self._out, []
         return effects
 
@@ -392,14 +394,14 @@ class SwimNode:
             assert any(deadline in self._timers for deadline in deadlines)
         assert all(node_id in self._timers for node_id in self._member_list.suspicions)
         assert self.own.state in (MemberState.ALIVE, MemberState.LEFT)
-        assert 0 <= self._health.score <= self._timings.most_health
+        assert 0 <= self._health.score <= self._timing.max_health
 
     # Input
 
-    def _packet(self, packet: Packet, source: Address) -> None:
+    def _on_packet(self, packet: Packet, source: Address) -> None:
         own_id = self.own.id
         if packet.sender == own_id:
-            self._tell_duplicate(self._detector.namesake(packet.message, source))
+            self._report_duplicate(self._detector.handle_own_id(packet.message, source))
             return
         for update in packet.updates:
             self._member_list.apply_update(update, self._now)
@@ -417,39 +419,46 @@ class SwimNode:
                 pass
             case _:
                 assert_never(packet.message)
-        if self._member_list.table.get(packet.sender) is None and self._now >= self._stranger_due:
-            self._stranger_due = self._now + _STRANGER_PAUSE_S
-            self._contact(source, is_full=False)
+        if (
+            self._member_list.table.get(packet.sender) is None
+            and self._now >= self._unknown_sender_due
+        ):
+            self._unknown_sender_due = self._now + _UNKNOWN_SENDER_PAUSE_S
+            self._start_push_pull(source, is_full=False)
 
-    def _exchanged(self, event: PushPullArrived) -> None:
-        exchange, contacted = event.exchange, event.contacted
-        if exchange.sender != self.own.id:
-            self._member_list.merge(exchange, self._now, introduces=event.introduces)
-        elif exchange.instance == self._instance:
-            if contacted is not None:
-                self._contacts.own.add(contacted)
+    def _on_push_pull(self, event: PushPullArrived) -> None:
+        push_pull, dialled = event.push_pull, event.dialled
+        if push_pull.sender != self.own.id:
+            self._member_list.merge(push_pull, self._now, is_joining=event.is_joining)
+        elif push_pull.instance == self._instance:
+            if dialled is not None:
+                self._join_addresses.own.add(dialled)
         else:
-            theirs = (each for each in exchange.members if each.id == exchange.sender)
-            for namesake in theirs:
-                self._tell_duplicate(self._detector.duplicate(namesake.address))
+            theirs = (each for each in push_pull.members if each.id == push_pull.sender)
+            for duplicate in theirs:
+                self._report_duplicate(self._detector.duplicate(duplicate.address))
 
     def _unreachable(self, address: Address) -> None:
-        contacts = self._contacts
-        if self._alone and address in contacts.addresses and not contacts.is_logged_alone:
-            contacts.is_logged_alone = True
-            self._out.append(Notify(Alone(contacts.addresses - contacts.own)))
+        join_addresses = self._join_addresses
+        if (
+            self._alone
+            and address in join_addresses.addresses
+            and not join_addresses.is_logged_alone
+        ):
+            join_addresses.is_logged_alone = True
+            self._out.append(Notify(Alone(join_addresses.addresses - join_addresses.own)))
 
     # Time
 
     def _tick(self) -> None:
         late_s = self._now - self._timers.next
-        if late_s > self._timings.stall_s:
-            self._stood_still(late_s + self._timings.ack_timeout_s)
+        if late_s > self._timing.stall_s:
+            self._extend_deadlines(late_s + self._timing.ack_timeout_s)
         for timer in self._timers.pop_due(self._now):
-            self._turn(timer)
-            self._settle()
+            self._on_timer(timer)
+            self._advance()
 
-    def _stood_still(self, seconds: float) -> None:
+    def _extend_deadlines(self, seconds: float) -> None:
         """Extend all deadlines after a stall of this process.
 
         ``seconds`` includes one ack timeout, because acks may still wait in the socket buffer.
@@ -459,27 +468,27 @@ class SwimNode:
         for suspicion in self._member_list.suspicions.values():
             suspicion.delay(seconds)
 
-    def _turn(self, timer: Timer) -> None:
+    def _on_timer(self, timer: Timer) -> None:
         match timer:
             case PeriodicTask.PROBE:
                 self._probe()
             case PeriodicTask.GOSSIP:
                 self._gossip()
-            case PeriodicTask.EXCHANGE:
-                pause_s = self._timings.exchange_interval_s
+            case PeriodicTask.PUSH_PULL:
+                pause_s = self._timing.push_pull_interval_s
                 self._timers.set(timer, self._now + pause_s * self._rng.uniform(0.8, 1.2))
-                self._member_list.table.forget(self._now - self._timings.retain_s)
+                self._member_list.table.forget(self._now - self._timing.retain_s)
                 for member in self._member_list.table.sample(1):
-                    self._contact(member.address, is_full=False)
-            case PeriodicTask.CONTACT:
-                self._timers.set(timer, self._now + self._contacts.pause_s(alone=self._alone))
-                for address in self._contacts.choose(self._member_list.table):
-                    self._contact(address)
+                    self._start_push_pull(member.address, is_full=False)
+            case PeriodicTask.RECONNECT:
+                self._timers.set(timer, self._now + self._join_addresses.pause_s(alone=self._alone))
+                for address in self._join_addresses.choose(self._member_list.table):
+                    self._start_push_pull(address)
             case tuple():
                 self._detector.expired(timer, self._now)
             case FinalPing(suspect):
                 # This node may have missed the refutation. The ack carries it.
-                address = self._member_list.table.everybody[suspect].address
+                address = self._member_list.table.by_id[suspect].address
                 self._send(address, Ping(self._rng.getrandbits(64), suspect), suspect)
             case bytes():
                 self._member_list.suspicion_expired(timer, self._now)
@@ -488,7 +497,7 @@ class SwimNode:
 
     def _probe(self) -> None:
         """Ping the next member of the round (SWIM, section 3.1)."""
-        pause_s = self._timings.probe_interval_s * self._health.factor
+        pause_s = self._timing.probe_interval_s * self._health.factor
         self._timers.set(PeriodicTask.PROBE, self._now + pause_s)
         if not self._member_list.has_left and (target := self._member_list.table.next_target()):
             self._detector.probe(target)
@@ -497,64 +506,64 @@ class SwimNode:
         """Send updates to random members (SWIM, section 4.1), and let a dead member refute."""
         if not self._member_list.broadcasts:
             return
-        self._timers.set(PeriodicTask.GOSSIP, self._now + self._timings.gossip_interval_s)
+        self._timers.set(PeriodicTask.GOSSIP, self._now + self._timing.gossip_interval_s)
         table = self._member_list.table
-        targets = table.sample(self._timings.gossip_fanout)
-        since = self._now - self._timings.farewell_gossip_s
+        targets = table.sample(self._timing.gossip_fanout)
+        since = self._now - self._timing.gossip_to_dead_s
         for member in itertools.islice(table.recently_dead(since), 1):
             # No queued updates: each would lose one of its transmissions.
             packet = Packet(self.own.id, None, (Dead(member.id, member.incarnation),))
             self._out.append(SendDatagram(member.address, packet))
         if not targets:
-            self._member_list.broadcasts.take(_ROOM, self._transmissions)
+            self._member_list.broadcasts.take(_MAX_PAYLOAD, self._transmissions)
         for member in targets:
             self._send(member.address, None, member.id)
 
-    def _settle(self) -> None:
+    def _advance(self) -> None:
         """Turn the changes of the member list into effects and timers."""
-        if (news := self._member_list.take_news()) is not None:
-            self._handle_news(news)
+        if (pending := self._member_list.take_pending()) is not None:
+            self._handle_changes(pending)
         if self._member_list.broadcasts and PeriodicTask.GOSSIP not in self._timers:
             self._timers.set(PeriodicTask.GOSSIP, self._now)
 
-    def _handle_news(self, news: News) -> None:
-        self._out += map(Notify, news.changes)
-        for node_id in news.suspicions:
+    def _handle_changes(self, pending: PendingChanges) -> None:
+        self._out += map(Notify, pending.changes)
+        for node_id in pending.suspicions:
             suspicion = self._member_list.suspicions.get(node_id)
             if suspicion is None:
                 self._timers.cancel(node_id)
                 self._timers.cancel(FinalPing(node_id))
             else:
                 # A late confirmation can move the end of a suspicion into the past.
-                ping_at = max(self._now, suspicion.due - self._timings.final_ping_s)
+                ping_at = max(self._now, suspicion.due - self._timing.final_ping_s)
                 self._timers.set(FinalPing(node_id), ping_at)
-                self._timers.set(node_id, max(suspicion.due, ping_at + self._timings.ack_timeout_s))
-        self._health.worsen(news.refutations)
-        self._refuted_at.extend([self._now] * news.refutations)
-        for member in news.doubted:
-            self._knock(member)
-        for address in news.disputed:
-            if address not in self._contacts.own:
-                self._detector.dispute(address)
+                self._timers.set(node_id, max(suspicion.due, ping_at + self._timing.ack_timeout_s))
+        self._health.worsen(pending.refutations)
+        self._refuted_at.extend([self._now] * pending.refutations)
+        for member in pending.reported_dead:
+            self._check_process(member)
+        for address in pending.conflicting_addresses:
+            if address not in self._join_addresses.own:
+                self._detector.check_duplicate(address)
         alone = not self._member_list.table.live_count
         if alone != self._alone:
             self._alone = alone
-            self._company()
+            self._alone_changed()
 
-    def _company(self) -> None:
+    def _alone_changed(self) -> None:
         """The first other member was found, or the last one lost."""
         self._timers.set(
-            PeriodicTask.CONTACT, self._now + self._contacts.pause_s(alone=self._alone)
+            PeriodicTask.RECONNECT, self._now + self._join_addresses.pause_s(alone=self._alone)
         )
         for member in self._member_list.table.sample(1):
-            self._out.append(Notify(Found(member)))
-            self._contacts.is_logged_alone = False
+            self._out.append(Notify(ClusterFound(member)))
+            self._join_addresses.is_logged_alone = False
 
     # Output
 
     @property
     def _transmissions(self) -> int:
-        return self._timings.transmissions(self._member_list.size)
+        return self._timing.transmissions(self._member_list.size)
 
     def _set_deadline(self, deadline: Deadline, seconds: float | None) -> None:
         if seconds is None:
@@ -562,15 +571,15 @@ class SwimNode:
         else:
             self._timers.set(deadline, self._now + seconds)
 
-    def _contact(self, address: Address, *, is_full: bool = True) -> None:
+    def _start_push_pull(self, address: Address, *, is_full: bool = True) -> None:
         if not self._member_list.has_left:
-            self._out.append(Contact(address, is_full))
+            self._out.append(StartPushPull(address, is_full))
 
-    def _knock(self, member: Member) -> None:
+    def _check_process(self, member: Member) -> None:
         if not self._member_list.has_left:
             self._out.append(CheckProcess(member))
 
-    def _tell_duplicate(self, theirs: Address | None) -> None:
+    def _report_duplicate(self, theirs: Address | None) -> None:
         if theirs is not None:
             self._out.append(Notify(DuplicateId(self.own.node_id, self.own.address, theirs)))
 
@@ -579,7 +588,7 @@ class SwimNode:
         about = self._member_list.about(receiver) if receiver is not None else None
         packet = Packet(self.own.id, message, () if about is None else (about,))
         if broadcasts := self._member_list.broadcasts:
-            queued = broadcasts.take(_ROOM - len(encode(packet)), self._transmissions)
+            queued = broadcasts.take(_MAX_PAYLOAD - len(encode(packet)), self._transmissions)
             updates = (*packet.updates, *(each for each in queued if each != about))
             packet = Packet(self.own.id, message, updates)
         self._out.append(SendDatagram(to, packet))

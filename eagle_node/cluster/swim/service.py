@@ -16,12 +16,12 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from eagle_node.cluster.swim.members import (
-    _MOST_LIVES,
-    LIFE_SHIFT,
+    MAX_STARTS,
+    START_SHIFT,
     Alone,
     Change,
+    ClusterFound,
     DuplicateId,
-    Found,
     MemberGone,
     MemberJoined,
     MemberUpdated,
@@ -41,18 +41,18 @@ from eagle_node.cluster.swim.messages import (
 )
 from eagle_node.cluster.swim.node import (
     CheckProcess,
-    Contact,
-    ContactsSet,
+    ConnectionRefused,
     Effect,
     Event,
-    LeaveAsked,
-    MetaSet,
+    JoinAddressesSet,
+    LeaveRequested,
+    MetadataSet,
     Notify,
     PacketArrived,
     PushPullArrived,
     PushPullFailed,
-    Refused,
     SendDatagram,
+    StartPushPull,
     SwimNode,
     TimerExpired,
 )
@@ -89,15 +89,15 @@ def next_incarnation(path: Path) -> int:
         text = ""
     except OSError as error:
         raise StartError(f"cannot read {path}: {error.strerror}") from error
-    life = int(text) % _MOST_LIVES + 1 if text.isdecimal() and len(text) < 20 else 1
+    starts = int(text) % MAX_STARTS + 1 if text.isdecimal() and len(text) < 20 else 1
     try:
-        write_atomically(path, f"{life}\n".encode(), is_durable=True)
+        write_atomically(path, f"{starts}\n".encode(), is_durable=True)
     except OSError as error:
         raise StartError(f"cannot write {path}: {error.strerror}") from error
-    return life << LIFE_SHIFT
+    return starts << START_SHIFT
 
 
-class Unanswered(Struct, frozen=True):
+class JoinFailure(Struct, frozen=True):
     """Why a join address failed."""
 
     reason: str
@@ -108,33 +108,35 @@ class Unanswered(Struct, frozen=True):
 
 _START = "start a node there, let its gossip port through (UDP and TCP), or correct --join"
 _FOREIGN = {
-    RejectReason.GARBAGE: Unanswered("something that is no eagle-node", "correct address and port"),
-    RejectReason.VERSION: Unanswered(
+    RejectReason.GARBAGE: JoinFailure(
+        "something that is not an eagle-node", "correct address and port"
+    ),
+    RejectReason.VERSION: JoinFailure(
         "a node of another release, with another gossip protocol, or no node at all",
         "run the same release on all nodes",
     ),
-    RejectReason.CLUSTER: Unanswered(
+    RejectReason.CLUSTER: JoinFailure(
         "a node of a cluster with another name", "give all nodes the same --cluster"
     ),
-    RejectReason.KEY: Unanswered(
+    RejectReason.KEY: JoinFailure(
         "a node with another cluster key", "give all nodes the same --cluster-key-file"
     ),
-    RejectReason.CLEAR: Unanswered(
+    RejectReason.CLEAR: JoinFailure(
         "a node without a cluster key", "give it this node's --cluster-key-file"
     ),
-    RejectReason.SEALED: Unanswered(
+    RejectReason.SEALED: JoinFailure(
         "a node with a cluster key", "give this node the same --cluster-key-file"
     ),
-    RejectReason.FORGED: Unanswered(
+    RejectReason.FORGED: JoinFailure(
         "a message that was altered, or whose sender does not have the cluster key",
         "give all nodes the same --cluster-key-file",
     ),
-    RejectReason.MALFORMED: Unanswered(
+    RejectReason.MALFORMED: JoinFailure(
         "a message of this cluster that cannot be read", "run the same release on all nodes"
     ),
 }
 
-_FEW = 3
+_MAX_LISTED = 3
 """Addresses that a log line names."""
 
 
@@ -146,16 +148,16 @@ class MembershipLog:
         self._byte_counter = cache(metrics.gossip_bytes.labels)
         self._logged: set[RejectReason] = set()
         self._alone = False
-        self._contacts: frozenset[Address] = frozenset()
-        self.unanswered: dict[Address, Unanswered] = {}
+        self._join_addresses: frozenset[Address] = frozenset()
+        self.join_failures: dict[Address, JoinFailure] = {}
         """The join addresses whose last dial failed."""
 
-    def looks_at(self, addresses: frozenset[Address]) -> None:
+    def set_join_addresses(self, addresses: frozenset[Address]) -> None:
         """Replace the join addresses."""
-        self._contacts = addresses
-        self.unanswered = {at: why for at, why in self.unanswered.items() if at in addresses}
+        self._join_addresses = addresses
+        self.join_failures = {at: why for at, why in self.join_failures.items() if at in addresses}
 
-    def moved(self, transport: str, direction: str, count: int) -> None:
+    def count_bytes(self, transport: str, direction: str, count: int) -> None:
         """Count sent or received bytes."""
         self._byte_counter(transport, direction).inc(count)
 
@@ -171,16 +173,16 @@ class MembershipLog:
         """Record the result of a dial."""
         match error:
             case None:
-                self.unanswered.pop(address, None)
+                self.join_failures.pop(address, None)
                 return
             case RejectedPacket():
                 self.ignored(error.reason, address)
                 why = _FOREIGN[error.reason]
             case _:
                 log.debug("no member answers at %s: %s", address, error)
-                why = Unanswered(str(error), _START, is_foreign=False)
-        if address in self._contacts:
-            self.unanswered[address] = why
+                why = JoinFailure(str(error), _START, is_foreign=False)
+        if address in self._join_addresses:
+            self.join_failures[address] = why
 
     def set_gauges(self, health: int, live: int, suspects: int) -> None:
         """Set the local health multiplier and the member counts. ``live`` includes the suspects."""
@@ -188,7 +190,7 @@ class MembershipLog:
         self._metrics.members.labels("suspect").set(suspects)
         self._metrics.members.labels("alive").set(live - suspects)
 
-    def introduced(self, count: int) -> None:
+    def joined(self, count: int) -> None:
         """Log the size of the cluster that this node has joined."""
         log.info("%d other nodes are in the cluster", count)
 
@@ -213,12 +215,12 @@ class MembershipLog:
                 )
             case Alone(addresses):
                 self._alone = True
-                silent = [each for each in self.unanswered.items() if each[0] in addresses]
-                unanswered = ", ".join(
-                    f"{address} ({why.reason})" for address, why in silent[:_FEW]
+                silent = [each for each in self.join_failures.items() if each[0] in addresses]
+                join_failures = ", ".join(
+                    f"{address} ({why.reason})" for address, why in silent[:_MAX_LISTED]
                 )
-                log.warning("alone: no other node answers at %s; still trying", unanswered)
-            case Found(member):
+                log.warning("alone: no other node answers at %s; still trying", join_failures)
+            case ClusterFound(member):
                 if self._alone:
                     log.info("found the cluster: %s answers", _named(member))
                 self._alone = False
@@ -242,17 +244,17 @@ def _named(member: Member) -> str:
 _HAS_EVENT = {"has_event": True}
 """Marks the log lines for which the control API has its own event."""
 _DATAGRAM = b"datagram"
-_FAREWELL_ROUNDS = 4
+_LEAVE_ROUNDS = 4
 """Gossip intervals that a leaving node waits. Each reaches `SwimTiming.gossip_fanout` members."""
-_MOST_CONNECTIONS = 64
+_MAX_CONNECTIONS = 64
 """Concurrent incoming push-pulls."""
-_MOST_LARGE = 4
+_MAX_LARGE = 4
 """Large push-pulls that are received concurrently."""
-_PART = 25
+_MERGE_BATCH = 25
 """Members that are merged in one step of the event loop: a few milliseconds, with callbacks."""
 _MAX_LOGGED_JOINS = 100
 """A node that joins a larger cluster logs only the number of members."""
-_KNOCK_S = 1.0
+_CHECK_TIMEOUT_S = 1.0
 """Timeout of the TCP connection that checks a member's process."""
 _LATE_S = 0.01
 """If a timer is later than this, acks may have arrived since the socket was last read."""
@@ -277,7 +279,7 @@ class Membership:
         keys: KeyRing | None,
         metrics: Metrics,
         incarnation: int = 0,
-        timings: SwimTiming | None = None,
+        timing: SwimTiming | None = None,
         clock: Clock = monotonic,
     ) -> None:
         self._node_id = node_id
@@ -285,15 +287,15 @@ class Membership:
         self._listen = listen
         self._meta = meta
         self._incarnation = incarnation
-        self._timings = timings or SwimTiming()
+        self._timing = timing or SwimTiming()
         self._clock = clock
         self.metrics = metrics
-        self._seal = PacketCipher(cluster, keys)
-        self._account = MembershipLog(metrics)
+        self._cipher = PacketCipher(cluster, keys)
+        self._log = MembershipLog(metrics)
         self._tasks = TaskSet()
         self._dialling: set[Address] = set()
         self._connections = 0
-        self._large = asyncio.Semaphore(_MOST_LARGE)
+        self._large = asyncio.Semaphore(_MAX_LARGE)
         self._timer: asyncio.TimerHandle | None = None
         self._open = True
         self._gauges = (0, 0, 0)
@@ -311,16 +313,16 @@ class Membership:
             incarnation=self._incarnation,
             meta=self._meta,
         )
-        self._machine = SwimNode(
+        self._swim = SwimNode(
             own,
-            timings=self._timings,
+            timing=self._timing,
             rng=random.Random(rng.getrandbits(256)),
             instance=rng.getrandbits(64),
             now=self._clock(),
         )
         self._server = await asyncio.start_server(self._accepted, sock=self._endpoint.listener)
         self._endpoint.start(self._datagram)
-        self._arm()
+        self._set_timer()
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -334,159 +336,161 @@ class Membership:
     @property
     def address(self) -> Address:
         """The advertised gossip address."""
-        return self._machine.own.address
+        return self._swim.own.address
 
     @property
     def own(self) -> Member:
         """This node's own entry."""
-        return self._machine.own
+        return self._swim.own
 
     def members(self) -> Mapping[NodeId, Member]:
         """The nodes that are alive or suspect, this one among them: a snapshot."""
         if self._view is None:
-            members = self._machine.members().values()
+            members = self._swim.members().values()
             self._view = MappingProxyType({e.node_id: e for e in members if e.state.live})
         return self._view
 
     def member(self, node_id: NodeId) -> Member | None:
         """A node that is a member or was one within the last day."""
         try:
-            return self._machine.member(RawId(bytes.fromhex(node_id)))
+            return self._swim.member(RawId(bytes.fromhex(node_id)))
         except ValueError:
             return None
 
     @property
     def is_alone(self) -> bool:
         """Whether no other node is alive."""
-        return not self._machine.live_count
+        return not self._swim.live_count
 
     @property
     def is_unreachable(self) -> bool:
         """Whether other members keep suspecting this node."""
-        return self._machine.is_unreachable(self._clock())
+        return self._swim.is_unreachable(self._clock())
 
     def departed(self) -> Mapping[NodeId, Member]:
         """The nodes that died or left within the last day."""
-        members = self._machine.members().values()
+        members = self._swim.members().values()
         return {each.node_id: each for each in members if not each.state.live}
 
     @property
-    def unanswered(self) -> Mapping[Address, Unanswered]:
+    def join_failures(self) -> Mapping[Address, JoinFailure]:
         """The join addresses whose last dial failed, with the reason."""
-        return MappingProxyType(self._account.unanswered)
+        return MappingProxyType(self._log.join_failures)
 
     def join(self, addresses: Collection[Address]) -> None:
         """Replace the join addresses. They are dialled until they answer.
 
         Hosts may be names. The list may contain this node's own address.
         """
-        self._account.looks_at(frozenset(addresses))
-        self._handle(ContactsSet(frozenset(addresses)))
+        self._log.set_join_addresses(frozenset(addresses))
+        self._handle(JoinAddressesSet(frozenset(addresses)))
 
     def update(self, meta: NodeMetadata) -> None:
         """Gossip new metadata of this node."""
-        self._handle(MetaSet(meta))
+        self._handle(MetadataSet(meta))
 
     def use_keys(self, keys: KeyRing | None) -> None:
         """Encrypt with the first of ``keys`` from now on, and decrypt with any of them."""
-        self._seal.use(keys)
+        self._cipher.use(keys)
 
     async def leave(self) -> None:
         """Leave the cluster; returns after the update has been gossiped."""
-        self._handle(LeaveAsked())
+        self._handle(LeaveRequested())
         if len(self.members()) > 0:
-            await asyncio.sleep(_FAREWELL_ROUNDS * self._timings.gossip_interval_s)
+            await asyncio.sleep(_LEAVE_ROUNDS * self._timing.gossip_interval_s)
 
     # Events and effects
 
     def _handle(self, event: Event, *, level: int = logging.INFO) -> None:
         """Handle an event. ``level`` applies to the log lines about joins."""
-        effects = self._machine.handle(event, self._clock())
+        effects = self._swim.handle(event, self._clock())
         self._view = None
         for effect in effects:
             self._perform(effect, level)
-        machine = self._machine
-        gauges = machine.health, machine.live_count + machine.own.state.live, machine.suspect_count
+        swim = self._swim
+        gauges = swim.health, swim.live_count + swim.own.state.live, swim.suspect_count
         if gauges != self._gauges:
             self._gauges = gauges
-            self._account.set_gauges(*gauges)
-        self._arm()
+            self._log.set_gauges(*gauges)
+        self._set_timer()
 
     def _perform(self, effect: Effect, level: int) -> None:
         match effect:
             case SendDatagram(to, packet):
-                sealed = self._seal.seal(encode(packet), _DATAGRAM)
+                sealed = self._cipher.seal(encode(packet), _DATAGRAM)
                 if self._endpoint.send(to, sealed):
-                    self._account.moved("udp", "sent", len(sealed))
-            case Contact(address, is_full):
+                    self._log.count_bytes("udp", "sent", len(sealed))
+            case StartPushPull(address, is_full):
                 if address not in self._dialling:
                     self._dialling.add(address)
-                    request = self._machine.push_pull_request(is_full=is_full)
+                    request = self._swim.push_pull_request(is_full=is_full)
                     self._tasks.spawn(
                         self._dial(address, request), name=f"push-pull with {address}"
                     )
             case CheckProcess(member):
-                self._tasks.spawn(self._knock(member), name=f"knock at {member.address}")
+                self._tasks.spawn(
+                    self._check_process(member), name=f"process check at {member.address}"
+                )
             case Notify(change):
-                self._account.changed(change, level=level)
+                self._log.changed(change, level=level)
                 for callback in tuple(self.on_change):
                     callback(change)
             case _:
                 assert_never(effect)
 
-    def _arm(self) -> None:
+    def _set_timer(self) -> None:
         """Set the timer to the node's next deadline."""
-        due = self._machine.due
+        due = self._swim.due
         if not self._open or (self._timer is not None and due == self._timer_due):
             return
         if self._timer is not None:
             self._timer.cancel()
         self._timer_due = due
         delay_s = max(0.0, due - self._clock())
-        self._timer = asyncio.get_running_loop().call_later(delay_s, self._wake)
+        self._timer = asyncio.get_running_loop().call_later(delay_s, self._on_timer)
 
-    def _wake(self) -> None:
+    def _on_timer(self) -> None:
         self._timer = None
         if self._clock() - self._timer_due > _LATE_S:
             self._endpoint.drain()
-        if self._machine.due <= self._clock():
+        if self._swim.due <= self._clock():
             self._handle(TimerExpired())
         else:
-            self._arm()
+            self._set_timer()
 
     # Network
 
     def _datagram(self, data: bytes, source: Address) -> None:
         try:
-            packet = decode(self._seal.open(data, _DATAGRAM), Packet)
+            packet = decode(self._cipher.open(data, _DATAGRAM), Packet)
         except RejectedPacket as error:
-            self._account.ignored(error.reason, source)
+            self._log.ignored(error.reason, source)
         except Malformed:
-            self._account.ignored(RejectReason.MALFORMED, source)
+            self._log.ignored(RejectReason.MALFORMED, source)
         else:
-            self._account.moved("udp", "received", len(data))
-            self._handle(PacketArrived(self._without_inner(packet), source))
+            self._log.count_bytes("udp", "received", len(data))
+            self._handle(PacketArrived(self._filter_packet(packet), source))
 
     async def _dial(self, address: Address, request: PushPull) -> None:
         try:
-            reply = await dial(address, request, self._seal, self._count_stream)
+            reply = await dial(address, request, self._cipher, self._count_stream)
         except (RejectedPacket, Unavailable) as error:
-            self._account.dialled(address, error)
+            self._log.dialled(address, error)
             self._handle(PushPullFailed(address))
         else:
-            self._account.dialled(address, None)
-            await self._take_in(reply, address)
+            self._log.dialled(address, None)
+            await self._merge(reply, address)
         finally:
             self._dialling.discard(address)
 
-    async def _knock(self, member: Member) -> None:
+    async def _check_process(self, member: Member) -> None:
         """Report a refused connection. Success proves nothing: the process may be paused."""
         address = member.address
         try:
-            async with asyncio.timeout(_KNOCK_S):
+            async with asyncio.timeout(_CHECK_TIMEOUT_S):
                 _, writer = await asyncio.open_connection(address.host, address.port)
         except ConnectionRefusedError:
-            self._handle(Refused(member))
+            self._handle(ConnectionRefused(member))
         except (OSError, TimeoutError) as error:
             log.debug("no answer from %s: %s", address, error)
         else:
@@ -494,7 +498,7 @@ class Membership:
 
     def _accepted(self, reader: StreamReader, writer: StreamWriter) -> None:
         source = peer_address(writer.get_extra_info("peername"))
-        if source is None or self._connections >= _MOST_CONNECTIONS or not self._open:
+        if source is None or self._connections >= _MAX_CONNECTIONS or not self._open:
             writer.close()
             return
         self._connections += 1
@@ -503,54 +507,54 @@ class Membership:
     async def _serve(self, reader: StreamReader, writer: StreamWriter, source: Address) -> None:
         try:
             await answer(
-                reader, writer, self._seal, self._count_stream, self._exchanged, self._large
+                reader, writer, self._cipher, self._count_stream, self._on_push_pull, self._large
             )
         except RejectedPacket as error:
-            self._account.ignored(error.reason, source)
+            self._log.ignored(error.reason, source)
         except Unavailable as error:
             log.debug("%s from %s", error, source)
         finally:
             self._connections -= 1
             writer.close()
 
-    async def _exchanged(self, exchange: PushPull) -> PushPull:
-        await self._take_in(exchange, None)
-        return self._machine.push_pull_reply(exchange)
+    async def _on_push_pull(self, push_pull: PushPull) -> PushPull:
+        await self._merge(push_pull, None)
+        return self._swim.push_pull_reply(push_pull)
 
-    async def _take_in(self, exchange: PushPull, contacted: Address | None) -> None:
+    async def _merge(self, push_pull: PushPull, dialled: Address | None) -> None:
         """Merge a push-pull in batches, and yield to the event loop between them."""
-        introduces = not self._machine.live_count
-        in_parts = introduces and len(exchange.members) > _MAX_LOGGED_JOINS
+        is_joining = not self._swim.live_count
+        in_parts = is_joining and len(push_pull.members) > _MAX_LOGGED_JOINS
         level = logging.DEBUG if in_parts else logging.INFO
-        for start in range(0, max(1, len(exchange.members)), _PART):
-            part = replace(exchange, members=exchange.members[start : start + _PART])
-            event = PushPullArrived(self._with_peers(part), contacted, introduces)
+        for start in range(0, max(1, len(push_pull.members)), _MERGE_BATCH):
+            part = replace(push_pull, members=push_pull.members[start : start + _MERGE_BATCH])
+            event = PushPullArrived(self._filter_push_pull(part), dialled, is_joining)
             self._handle(event, level=level)
             await asyncio.sleep(0)
         if in_parts:
-            self._account.introduced(self._machine.live_count)
+            self._log.joined(self._swim.live_count)
 
-    def _with_peers(self, exchange: PushPull) -> PushPull:
+    def _filter_push_pull(self, push_pull: PushPull) -> PushPull:
         """Remove the members at addresses that this node must not dial."""
-        members = tuple(each for each in exchange.members if self._may_be(each.address))
-        return replace(exchange, members=members)
+        members = tuple(each for each in push_pull.members if self._may_dial(each.address))
+        return replace(push_pull, members=members)
 
-    def _without_inner(self, packet: Packet) -> Packet:
+    def _filter_packet(self, packet: Packet) -> Packet:
         """Remove the updates and the ping-req with addresses that this node must not dial."""
         if not packet.updates and not isinstance(packet.message, PingReq):
             return packet
         updates = tuple(
             each
             for each in packet.updates
-            if not isinstance(each, Alive) or self._may_be(each.member.address)
+            if not isinstance(each, Alive) or self._may_dial(each.member.address)
         )
         message = packet.message
-        if isinstance(message, PingReq) and not self._may_be(message.address):
+        if isinstance(message, PingReq) and not self._may_dial(message.address):
             message = None
         return replace(packet, message=message, updates=updates)
 
-    def _may_be(self, address: Address) -> bool:
+    def _may_dial(self, address: Address) -> bool:
         return is_peer(address.host, self._host)
 
     def _count_stream(self, direction: str, count: int) -> None:
-        self._account.moved("tcp", direction, count)
+        self._log.count_bytes("tcp", direction, count)

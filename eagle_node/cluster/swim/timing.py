@@ -32,12 +32,12 @@ class SwimTiming(Struct, frozen=True, kw_only=True):
     larger cluster, because a member that still suspects asks the suspect directly."""
     final_ping_s: float = 1.0
     """A member pings a suspect this long before it would declare it dead."""
-    suspicion_slack: float = 3.0
+    unconfirmed_factor: float = 3.0
     """An unconfirmed suspicion lasts this many times longer, without that bound (Lifeguard's
     beta)."""
     confirmations: int = 3
     """This many further accusers reduce the timeout to its minimum (Lifeguard's K)."""
-    most_health: int = 8
+    max_health: int = 8
     """Upper end of the local health multiplier (Lifeguard's S)."""
     gossip_interval_s: float = 0.2
     """Interval of gossip packets while updates are queued."""
@@ -45,13 +45,13 @@ class SwimTiming(Struct, frozen=True, kw_only=True):
     """The number of members that get a packet in each interval."""
     gossip_factor: float = 4.0
     """An update is sent this often times log10 of the members (SWIM's lambda)."""
-    farewell_gossip_s: float = 30.0
+    gossip_to_dead_s: float = 30.0
     """For this long a dead member is told of its death, so that it can refute."""
-    exchange_interval_s: float = 30.0
+    push_pull_interval_s: float = 30.0
     """Interval of push-pulls with a random member."""
-    contact_interval_s: float = 10.0
+    reconnect_interval_s: float = 10.0
     """Interval of dials to dead members, and to join addresses that belong to no member."""
-    contact_first_s: float = 0.5
+    first_join_delay_s: float = 0.5
     """The first delay between join attempts while the node is alone. It doubles each time."""
     retain_s: float = 86_400.0
     """Departed members are remembered this long, so that stale updates are recognised."""
@@ -60,8 +60,8 @@ class SwimTiming(Struct, frozen=True, kw_only=True):
 
     def suspicion_bounds(self, members: int) -> tuple[float, float]:
         """The minimum and the maximum suspicion timeout (Lifeguard, section 4.B)."""
-        least = self.suspicion_s * max(1.0, math.log10(max(1, members)))
-        return min(least, self.max_confirmed_suspicion_s), least * self.suspicion_slack
+        minimum = self.suspicion_s * max(1.0, math.log10(max(1, members)))
+        return min(minimum, self.max_confirmed_suspicion_s), minimum * self.unconfirmed_factor
 
     def transmissions(self, members: int) -> int:
         """How often one member sends one update (SWIM, section 4.1)."""
@@ -74,8 +74,8 @@ class LocalHealth:
     Each answered probe lowers it. Missing nacks, refuted suspicions and late timers raise it.
     """
 
-    def __init__(self, most: int) -> None:
-        self._most = most
+    def __init__(self, maximum: int) -> None:
+        self._maximum = maximum
         self.score = 0
 
     @property
@@ -89,7 +89,7 @@ class LocalHealth:
 
     def worsen(self, by: int = 1) -> None:
         """Record a sign that this process or its network is at fault."""
-        self.score = min(self._most, self.score + by)
+        self.score = min(self._maximum, self.score + by)
 
 
 class Suspicion:
@@ -99,11 +99,11 @@ class Suspicion:
     """
 
     def __init__(
-        self, *, wanted: int, least_s: float, most_s: float, accusers: Iterable[RawId], now: float
+        self, *, wanted: int, min_s: float, max_s: float, accusers: Iterable[RawId], now: float
     ) -> None:
         self._wanted = wanted
-        self._least_s = least_s
-        self._most_s = most_s
+        self._min_s = min_s
+        self._max_s = max_s
         self._started = now
         self.accusers = tuple(dict.fromkeys(accusers))[: wanted + 1]
 
@@ -111,11 +111,11 @@ class Suspicion:
     def due(self) -> float:
         """When the suspect is dead unless it refutes."""
         if self._wanted <= 0:
-            return self._started + self._least_s
+            return self._started + self._min_s
         confirmed = max(0, len(self.accusers) - 1)
         share = math.log(confirmed + 1) / math.log(self._wanted + 1)
-        patience = self._most_s - (self._most_s - self._least_s) * share
-        return self._started + max(self._least_s, patience)
+        timeout_s = self._max_s - (self._max_s - self._min_s) * share
+        return self._started + max(self._min_s, timeout_s)
 
     def confirm(self, accusers: Iterable[RawId]) -> bool:
         """Add accusers; returns whether a new one was counted."""

@@ -14,7 +14,7 @@ its own encryption key from the key ring's and the salt, so its nonces are a pla
 nonces under one key for a whole cluster would run into the limit of 2^32 (NIST SP 800-38D, 8.3)
 within weeks. The primary key encrypts, every key of the ring decrypts.
 
-In a push-pull over TCP each side tells the other all members that it knows.
+In a push-pull over TCP each side sends its members.
 
 ::
 
@@ -22,8 +22,8 @@ In a push-pull over TCP each side tells the other all members that it knows.
     dialling ─► length (4) │ sealed: dialling side's challenge (16), push-pull
     dialled ──► length (4) │ sealed: push-pull
 
-Both are bound to the other side's challenge, so a recorded push-pull is worth nothing. Who is
-refused is sent an empty message: its header tells how the two clusters differ.
+Both are bound to the other side's challenge, so a recorded push-pull cannot be replayed. A
+rejected node gets an empty message, whose header shows how the two clusters differ.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING
 
 from eagle_node.cluster.swim.messages import (
-    MAX_EXCHANGE,
+    MAX_PUSH_PULL,
     PushPull,
     decode,
     encode,
@@ -171,7 +171,7 @@ def _cipher(key: bytes, salt: bytes) -> AESGCM:
     return AESGCM(HKDFExpand(algorithm=SHA256(), length=32, info=b"process " + salt).derive(key))
 
 
-_MOST_DATAGRAM = 65_536
+_MAX_UDP_BYTES = 65_536
 _BATCH = 256
 """Datagrams that are read before timers run. After a stall, acks must come before timeouts."""
 _RECEIVE_BUFFER = 1 << 20
@@ -211,7 +211,7 @@ class Endpoint:
         """Read the waiting datagrams, up to one batch."""
         for _ in range(_BATCH):
             try:
-                data, source = self._datagrams.recvfrom(_MOST_DATAGRAM)
+                data, source = self._datagrams.recvfrom(_MAX_UDP_BYTES)
             except (BlockingIOError, InterruptedError):
                 return
             except OSError:
@@ -264,7 +264,7 @@ Count = Callable[[str, int], None]
 """A callback with the direction (``sent`` or ``received``) and the number of bytes."""
 
 
-async def dial(address: Address, offer: PushPull, seal: PacketCipher, count: Count) -> PushPull:
+async def dial(address: Address, request: PushPull, seal: PacketCipher, count: Count) -> PushPull:
     """Send a push-pull and return the reply; raises `Unavailable` or `RejectedPacket`."""
     try:
         async with asyncio.timeout(_TIMEOUT_S):
@@ -272,7 +272,7 @@ async def dial(address: Address, offer: PushPull, seal: PacketCipher, count: Cou
             try:
                 theirs = await reader.readexactly(_CHALLENGE)
                 ours = secrets.token_bytes(_CHALLENGE)
-                encoded = encode(offer)
+                encoded = encode(request)
                 sealed = seal.seal(ours + encoded, _ASK + theirs)
                 await _write(writer, sealed, count)
                 return await _decoded(seal.open(await _read(reader, count), _ANSWER + ours))
@@ -281,7 +281,7 @@ async def dial(address: Address, offer: PushPull, seal: PacketCipher, count: Cou
     except EOFError as error:
         raise Unavailable("it closes the connection: is it an eagle-node?") from error
     except (OSError, TimeoutError, UnicodeError) as error:
-        reason = error_text(error) if str(error) else f"nothing heard for {_TIMEOUT_S:g} s"
+        reason = error_text(error) if str(error) else f"no reply for {_TIMEOUT_S:g} s"
         raise Unavailable(reason) from error
 
 
@@ -290,7 +290,7 @@ async def answer(
     writer: StreamWriter,
     seal: PacketCipher,
     count: Count,
-    exchanged: Callable[[PushPull], Awaitable[PushPull]],
+    on_push_pull: Callable[[PushPull], Awaitable[PushPull]],
     large: asyncio.Semaphore,
 ) -> None:
     """Serve an incoming push-pull; raises `Unavailable` or `RejectedPacket`.
@@ -309,13 +309,13 @@ async def answer(
                 raise
         if len(asked) < _CHALLENGE:
             raise RejectedPacket(RejectReason.MALFORMED)
-        ours_told = await exchanged(await _decoded(asked[_CHALLENGE:]))
-        encoded = encode(ours_told)
+        reply = await on_push_pull(await _decoded(asked[_CHALLENGE:]))
+        encoded = encode(reply)
         async with asyncio.timeout(_TIMEOUT_S):
             sealed = seal.seal(encoded, _ANSWER + asked[:_CHALLENGE])
             await _write(writer, sealed, count)
     except (OSError, EOFError, TimeoutError) as error:
-        raise Unavailable(f"a push-pull broke off: {error}") from error
+        raise Unavailable(f"a push-pull was interrupted: {error}") from error
 
 
 async def _decoded(content: bytes) -> PushPull:
@@ -332,7 +332,7 @@ async def _read(
     reader: StreamReader, count: Count, large: asyncio.Semaphore | None = None
 ) -> bytes:
     length = int.from_bytes(await reader.readexactly(4))
-    if not 0 < length <= MAX_EXCHANGE + OVERHEAD + _CHALLENGE:
+    if not 0 < length <= MAX_PUSH_PULL + OVERHEAD + _CHALLENGE:
         raise RejectedPacket(RejectReason.GARBAGE)
     async with large if large is not None and length > _LARGE else nullcontext():
         data = await reader.readexactly(length)

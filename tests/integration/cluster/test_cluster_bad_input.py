@@ -72,7 +72,9 @@ def key_file(directory: Path, secret: str) -> str:
 
 
 @pytest.mark.parametrize("what", [pytest.param("name", marks=pytest.mark.slow), "key"])
-async def test_nodes_of_other_clusters_are_rejected(what: str, net: Network, tmp_path: Path) -> None:
+async def test_nodes_of_other_clusters_are_rejected(
+    what: str, net: Network, tmp_path: Path
+) -> None:
     """With another cluster name or key, both nodes log the reason and serve alone."""
     if what == "name":
         flags = [("--cluster", name) for name in ("red", "blue")]
@@ -151,8 +153,8 @@ async def test_start_errors_name_their_cause(net: Network, tmp_path: Path) -> No
     node joins as a new voter.
     """
     async with node(tmp_path / "a", net["a"]) as first:
-        for flags, told in (((), "--raft-port"), (("--raft-port", "0"), "--gossip-port")):
-            with pytest.raises(CommandFailed, match=told):
+        for flags, reported in (((), "--raft-port"), (("--raft-port", "0"), "--gossip-port")):
+            with pytest.raises(CommandFailed, match=reported):
                 async with node(tmp_path / "b", net["a"], *flags):
                     pass
         await first.terminate()
@@ -210,8 +212,8 @@ async def test_a_leader_whose_disk_is_full_steps_down(tmp_path: Path) -> None:
         await until(lambda: all_vote(nodes), what="three voters", timeout=60)
         leader = await nodes.leader()
         others = [each for each in nodes.nodes.values() if each is not leader]
-        ballast = leader.directory / "data" / "ballast"
-        fill(ballast)
+        filler = leader.directory / "data" / "ballast"
+        fill(filler)
 
         async def has_stepped_down() -> bool:
             await set_to(others[0], "seeders", "1")
@@ -220,14 +222,14 @@ async def test_a_leader_whose_disk_is_full_steps_down(tmp_path: Path) -> None:
 
         await until(has_stepped_down, what="the leader to notice", timeout=60)
 
-        async def others_go_on() -> bool:
+        async def others_continue() -> bool:
             found = await nodes.statuses(others)
             led = {status["cluster"]["leader"] for status in found}
             return len(led) == 1 and led <= {status["node"]["id"] for status in found}
 
-        await until(others_go_on, what="another leader", timeout=60)
+        await until(others_continue, what="another leader", timeout=60)
         assert (await set_to(others[0], "seeders", ""))[0] == 200
-        ballast.unlink()
+        filler.unlink()
         await says(leader, "this node votes")
         await nodes.agreed()
 

@@ -136,10 +136,10 @@ async def test_accounts_and_certificates(tmp_path: Path) -> None:
         at = f"127.0.0.1:{server.port}?ca-file={tls.authority}"
         async with nodes_of(f"etcds://root:wrong@{at}", f"etcds://root:right@{at}") as nodes:
 
-            async def is_told() -> bool:
+            async def is_reported() -> bool:
                 return "invalid user ID or password" in nodes[0].why_unavailable().text
 
-            await until(is_told, what="the wrong password to be told", timeout=60)
+            await until(is_reported, what="the wrong password to be told", timeout=60)
             await holding(nodes[1:], 3)
 
 
@@ -160,8 +160,8 @@ async def test_invalid_values_in_etcd_are_tolerated(tmp_path: Path) -> None:
             epoch = node.held()["vip"].epoch
             await put(b"lease/vip", b"{}")
 
-            async def is_taken_anew() -> bool:
+            async def is_taken_again() -> bool:
                 held = node.held().get("vip")
                 return held is not None and held.epoch > epoch
 
-            await until(is_taken_anew, what="the lease to be held again", timeout=60)
+            await until(is_taken_again, what="the lease to be held again", timeout=60)

@@ -16,7 +16,7 @@ from tests.support.waiting import until
 
 
 async def victim_of(nodes: Fleet, who: str) -> Node:
-    """The leader, the node that has the virtual address, or a holder of a role."""
+    """The leader, the node that has the virtual IP, or a holder of a role."""
     match who:
         case "leader":
             return await nodes.leader()
@@ -28,7 +28,7 @@ async def victim_of(nodes: Fleet, who: str) -> Node:
 
 
 def has_address(status: dict[str, Any]) -> bool:
-    """Whether a node has the lease of the virtual address."""
+    """Whether a node has the lease of the virtual IP."""
     holder: str = status["cluster"]["vip"]["holder"]
     own: str = status["node"]["id"]
     return holder == own

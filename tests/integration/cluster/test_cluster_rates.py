@@ -50,7 +50,7 @@ async def test_a_leader_with_a_slow_link_gives_its_roles_to_others(tmp_path: Pat
         leader = members[0]
 
         def seeders() -> set[int]:
-            found = leader.directory.roles_of
+            found = leader.holders.roles_of
             return {n for n in range(3) if "seeder" in found(NodeId(f"{n:032x}"))}
 
         async def leads() -> bool:

@@ -40,7 +40,7 @@ async def test_the_number_of_holders_changes_at_run_time(tmp_path: Path) -> None
         status, problem = await set_to(first, "seeders", "many")
         assert status == 400
         assert "'many' is not a number" in problem["detail"]
-        await _tell_strangers_nothing(first, second)
+        await _assert_no_forwarding(first, second)
 
 
 async def test_a_cluster_with_a_key(tmp_path: Path) -> None:
@@ -52,15 +52,15 @@ async def test_a_cluster_with_a_key(tmp_path: Path) -> None:
         await nodes.agreed()
         await nodes.pull(list(nodes.nodes.values()), nodes.blobs[0])
         assert await nodes.registry.blob_requests() == {nodes.blobs[0]: 1}
-        await _answer_each_other(*nodes.nodes.values())
+        await _assert_forwarding(*nodes.nodes.values())
 
 
-async def _answer_each_other(first: Node, second: Node, third: Node) -> None:
+async def _assert_forwarding(first: Node, second: Node, third: Node) -> None:
     """Each node reports all others, and forwards API requests to them."""
     there = f"/v1/nodes/{second.host}"
     async with http.client(namespace=first.namespace) as session:
-        told = await _json(session, first, f"{there}/v1/status")
-        assert told["node"]["address"] == second.host
+        reported = await _json(session, first, f"{there}/v1/status")
+        assert reported["node"]["address"] == second.host
         body = {"key": "upload-limit", "value": "5MB"}
         async with session.post(f"{first.api_url}{there}/v1/settings", json=body) as answer:
             assert answer.status == 200
@@ -78,7 +78,7 @@ async def _answer_each_other(first: Node, second: Node, third: Node) -> None:
         assert {"5MB"} == {each["value"] for each in settings if each["key"] == "upload-limit"}
 
 
-async def _tell_strangers_nothing(first: Node, second: Node) -> None:
+async def _assert_no_forwarding(first: Node, second: Node) -> None:
     """Without a cluster key no node forwards API requests or reports another node's traffic."""
     async with http.client(namespace=first.namespace) as session:
         refused = await _json(session, first, f"/v1/nodes/{second.host}/v1/status", 409)

@@ -1,4 +1,4 @@
-"""The virtual address of a cluster of real nodes."""
+"""The virtual IP of a cluster of real nodes."""
 
 from __future__ import annotations
 
@@ -13,21 +13,21 @@ VIP = "10.77.0.100"
 FLAGS = ("--vip", f"{VIP}/16", "--seeder-port", "55008", "--tracker-port", "6969")
 
 
-async def carriers(nodes: Fleet) -> list[str]:
+async def vip_holders(nodes: Fleet) -> list[str]:
     """Hosts that have the address."""
     return [host.name for host in nodes.net.hosts if f"{VIP}/16" in await addresses(host)]
 
 
-async def carried(nodes: Fleet, *, but: str = "") -> str:
+async def wait_for_vip_holder(nodes: Fleet, *, but: str = "") -> str:
     """Wait until exactly one host has the address; which one."""
     found: list[str] = []
 
-    async def is_carried() -> bool:
+    async def has_holder() -> bool:
         nonlocal found
-        found = await carriers(nodes)
+        found = await vip_holders(nodes)
         return len(found) == 1 and found != [but]
 
-    await until(is_carried, what=f"{VIP} to be somewhere else than on {but!r}", timeout=60)
+    await until(has_holder, what=f"{VIP} to be somewhere else than on {but!r}", timeout=60)
     return found[0]
 
 
@@ -43,14 +43,14 @@ async def test_the_virtual_ip_moves_when_its_holder_dies(tmp_path: Path) -> None
     """Another host soon has the address, and pulls through the address keep working."""
     pins = ("--seeder", f"{VIP}:55008", "--tracker", f"http://{VIP}:6969")
     async with fleet(tmp_path, 3, *FLAGS, blobs=3, more=("client",)) as nodes:
-        first = await carried(nodes)
+        first = await wait_for_vip_holder(nodes)
         await client_of_the_address(nodes, tmp_path / "before", *pins)
         holder: Node = nodes.nodes.pop(first)
         await holder.kill()
-        second = await carried(nodes, but=first)
+        second = await wait_for_vip_holder(nodes, but=first)
         assert second != first
         await client_of_the_address(nodes, tmp_path / "after", *pins)
         await client_of_the_address(nodes, tmp_path / "joined", "--join", VIP)
         for node in nodes.nodes.values():
             await node.terminate()
-        assert await carriers(nodes) == []
+        assert await vip_holders(nodes) == []

@@ -26,8 +26,8 @@ def discovery(*targets: DnsTarget | HostTarget, own: str = "") -> Discovery:
         targets,
         is_own=lambda address: address.host == own,
         resolver=SERVER,
-        least_s=0.5,
-        most_s=0.5,
+        min_s=0.5,
+        max_s=0.5,
     )
 
 
@@ -41,7 +41,7 @@ async def test_srv_records_name_hosts_and_ports(owner: str, tmp_path: Path) -> N
     """Below the service's label or at the name itself; each target in both families."""
     records = [*TWO, f"srv-host={owner},a.test,7001", f"srv-host={owner},b.test,7002"]
     async with serving(tmp_path, *records), discovery(NODES) as found:
-        await found.first_look()
+        await found.wait_first_lookup()
         assert found.addresses() == {
             Address("10.0.0.1", 7001),
             Address("2001:db8::1", 7001),
@@ -53,7 +53,7 @@ async def test_without_srv_the_addresses_of_the_name_count(tmp_path: Path) -> No
     """A and AAAA records, with the port of the target; this node's own is left out."""
     records = ["host-record=nodes.test,10.0.0.1,2001:db8::1"]
     async with serving(tmp_path, *records), discovery(NODES, own="10.0.0.1") as found:
-        await found.first_look()
+        await found.wait_first_lookup()
         assert found.addresses() == {Address("2001:db8::1", 7946)}
 
 
@@ -61,7 +61,7 @@ async def test_host_names_have_both_families(tmp_path: Path) -> None:
     """``--join HOST:PORT`` resolves IPv4 and IPv6; an IP literal needs no server."""
     targets = [HostTarget(address=Address(host, 7)) for host in ("a.test", "192.0.2.7")]
     async with serving(tmp_path, *TWO), discovery(*targets) as found:
-        await found.first_look()
+        await found.wait_first_lookup()
         assert {address.host for address in found.addresses()} == {
             *("10.0.0.1", "2001:db8::1", "192.0.2.7")
         }
@@ -79,10 +79,10 @@ async def test_changes_and_outages_are_followed(
         caplog.clear()
         await first.aclose()
 
-        async def is_told() -> bool:
+        async def is_reported() -> bool:
             return "trying again" in caplog.text
 
-        await until(is_told, what="the outage to be told")
+        await until(is_reported, what="the outage to be told")
         assert found.addresses() == {Address("10.0.0.1", 7946)}
         async with serving(tmp_path, "host-record=nodes.test,10.0.0.2"):
             assert await anext(heard) == {Address("10.0.0.2", 7946)}
@@ -91,5 +91,5 @@ async def test_changes_and_outages_are_followed(
                 return "found again" in caplog.text
 
             await until(is_well, what="the recovery to be told")
-    told = [r.levelname for r in caplog.records if r.name == "eagle_node.cluster.discovery"]
-    assert told == ["WARNING", "INFO"]
+    reported = [r.levelname for r in caplog.records if r.name == "eagle_node.cluster.discovery"]
+    assert reported == ["WARNING", "INFO"]

@@ -28,7 +28,7 @@ from eagle_node.cluster.raft.messages import (
     frame_length,
     parse_message,
 )
-from eagle_node.cluster.raft.service import Consensus
+from eagle_node.cluster.raft.service import RaftLeases
 from eagle_node.common.errors import UsageError
 from eagle_node.common.net import Address, bound_address, listen_tcp
 from eagle_node.common.tasks import monotonic
@@ -39,11 +39,11 @@ OWN, OTHER = NodeId("1" * 32), NodeId("a" * 32)
 
 
 @asynccontextmanager
-async def one_node(directory: Path) -> AsyncIterator[Consensus]:
+async def one_node(directory: Path) -> AsyncIterator[RaftLeases]:
     """A node that is the leader of a cluster of one."""
     listener = listen_tcp(Address("127.0.0.1", 0), flag="test")
     address = bound_address(listener)
-    async with Consensus(
+    async with RaftLeases(
         node_id=OWN,
         cluster="test",
         listener=listener,
@@ -55,7 +55,7 @@ async def one_node(directory: Path) -> AsyncIterator[Consensus]:
         yield consensus
 
 
-async def speak(address: Address, *messages: Message) -> None:
+async def send_messages(address: Address, *messages: Message) -> None:
     """Send messages as another node, and wait until they have arrived."""
     reader, writer = await asyncio.open_connection(address.host, address.port)
     writer.write(frame(Hello(protocol=PROTOCOL, name="test", node=OTHER)))
@@ -86,8 +86,8 @@ async def test_a_node_recovers_from_a_message_that_violates_its_log(tmp_path: Pa
         envelope = Envelope(
             cluster_id=view.cluster_id, sender=sender, target=view.leader.member, body=false
         )
-        failed = asyncio.create_task(consensus.wait_for(lambda _: bool(consensus.trouble)))
-        await speak(view.leader.address, envelope)
+        failed = asyncio.create_task(consensus.wait_for(lambda _: bool(consensus.last_error)))
+        await send_messages(view.leader.address, envelope)
         await failed
         await consensus.wait_for(lambda state: state.leader == OWN)
         assert (await consensus.current()).settings == view.settings

@@ -27,7 +27,7 @@ from eagle_node.common.net import Address
 from tests.integration.swim.rig import node_id
 
 LOOPBACK, ELSEWHERE = "127.0.0.1", "192.0.2.1"
-OWN, NEAR, FAR, STRANGER = (RawId(number.to_bytes(16)) for number in range(1, 5))
+OWN, NEAR, FAR, OUTSIDER = (RawId(number.to_bytes(16)) for number in range(1, 5))
 
 
 def _bound() -> socket.socket:
@@ -41,7 +41,7 @@ def _bound() -> socket.socket:
 async def test_members_are_on_loopback_together_or_not_at_all(host: str) -> None:
     """A loopback address from another host is not dialled."""
     seal = PacketCipher("test", None)
-    with _bound() as near, _bound() as stranger:
+    with _bound() as near, _bound() as outsider:
         place = Address(LOOPBACK, near.getsockname()[1])
         async with Membership(
             node_id=node_id(1),
@@ -53,7 +53,7 @@ async def test_members_are_on_loopback_together_or_not_at_all(host: str) -> None
             metrics=Metrics(),
         ) as member:
             gossip = (LOOPBACK, member.address.port)
-            told = (
+            reported = (
                 Member(
                     id=NEAR,
                     address=place,
@@ -69,14 +69,14 @@ async def test_members_are_on_loopback_together_or_not_at_all(host: str) -> None
                     meta=NodeMetadata(),
                 ),
             )
-            await dial(Address(*gossip), PushPull(STRANGER, 1, told), seal, lambda *_: None)
+            await dial(Address(*gossip), PushPull(OUTSIDER, 1, reported), seal, lambda *_: None)
             assert node_id(3) in member.departed()
             assert (node_id(2) in member.members()) is (host == LOOPBACK)
             for message in (PingReq(1, NEAR, place), Ping(2, OWN)):
-                stranger.sendto(seal.seal(encode(Packet(STRANGER, message)), b"datagram"), gossip)
+                outsider.sendto(seal.seal(encode(Packet(OUTSIDER, message)), b"datagram"), gossip)
             answer = b""
             while not answer:
-                answer = await asyncio.to_thread(stranger.recv, 2048)
+                answer = await asyncio.to_thread(outsider.recv, 2048)
                 said = decode(seal.open(answer, b"datagram"), Packet).message
                 answer = answer if said == Ack(2) else b""
             near.setblocking(False)

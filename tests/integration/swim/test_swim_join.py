@@ -66,11 +66,11 @@ async def test_new_metadata_reaches_all_members() -> None:
     async with AsyncExitStack() as stack:
         members = await five(stack)
         await together(*members)
-        told = NodeMetadata(roles=("seeder",), zone="eu", raft_port=7947)
-        members[2].update(told)
+        reported = NodeMetadata(roles=("seeder",), zone="eu", raft_port=7947)
+        members[2].update(reported)
 
         def knows(each: Membership) -> bool:
-            return each.members()[node_id(3)].meta == told
+            return each.members()[node_id(3)].meta == reported
 
         for each in members:
             await seen(each, partial(knows, each))
@@ -81,13 +81,13 @@ async def test_a_member_that_leaves_is_not_declared_dead() -> None:
     async with AsyncExitStack() as stack:
         members = await five(stack)
         await together(*members)
-        told: list[Change] = []
-        members[0].on_change.append(told.append)
+        reported: list[Change] = []
+        members[0].on_change.append(reported.append)
         await members[4].leave()
         for each in members[:4]:
             assert each.departed()[node_id(5)].state is MemberState.LEFT
             assert len(each.members()) == 4
-        assert [type(change) for change in told] == [MemberGone]
+        assert [type(change) for change in reported] == [MemberGone]
 
 
 async def test_a_killed_member_is_declared_dead() -> None:
@@ -108,9 +108,11 @@ async def test_a_restarted_member_rejoins_at_once() -> None:
         async with member(2, one.address, incarnation=1 << 32) as two:
             await together(one, two)
             port = two.address.port
-        described = NodeMetadata(zone="moved")
-        async with member(2, one.address, port=port, incarnation=2 << 32, meta=described) as two:
-            await seen(one, lambda: one.members()[node_id(2)].meta == described, timeout=30)
+        with_metadata = NodeMetadata(zone="moved")
+        async with member(
+            2, one.address, port=port, incarnation=2 << 32, meta=with_metadata
+        ) as two:
+            await seen(one, lambda: one.members()[node_id(2)].meta == with_metadata, timeout=30)
             assert one.departed() == {}
 
 

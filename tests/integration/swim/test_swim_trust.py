@@ -83,24 +83,24 @@ async def _has(recorded: list[bytes], count: int) -> bool:
     ],
 )
 async def test_nodes_of_other_clusters_are_ignored_and_counted(
-    tmp_path: Path, stranger: str, expected: str, seen_as: str, caplog: pytest.LogCaptureFixture
+    tmp_path: Path, outsider: str, expected: str, seen_as: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A node with another key, without one, or of another cluster never becomes a member.
 
     The refusal shows it how the two differ.
     """
     ours = key_file(tmp_path / "ours")
-    theirs = {"key": key_file(tmp_path / "theirs"), "none": None, "cluster": ours}[stranger]
-    cluster = "other" if stranger == "cluster" else "test"
+    theirs = {"key": key_file(tmp_path / "theirs"), "none": None, "cluster": ours}[outsider]
+    cluster = "other" if outsider == "cluster" else "test"
     async with member(1, key_file=ours) as one, member(2, one.address, key_file=ours) as two:
         await together(one, two)
         async with member(3, one.address, key_file=theirs, cluster=cluster) as three:
-            told: list[Change] = []
-            three.on_change.append(told.append)
+            reported: list[Change] = []
+            three.on_change.append(reported.append)
             await _ignored(one, expected)
-            await seen(three, lambda: bool(told))
-            assert [type(change) for change in told] == [Alone]
-            assert [why.reason for why in three.unanswered.values()] == [seen_as]
+            await seen(three, lambda: bool(reported))
+            assert [type(change) for change in reported] == [Alone]
+            assert [why.reason for why in three.join_failures.values()] == [seen_as]
             assert set(three.members()) == {node_id(3)}
             assert len(one.members()) == 2
         lines = [r.getMessage() for r in caplog.records if "ignoring gossip" in r.getMessage()]
@@ -112,9 +112,9 @@ async def test_garbage_does_no_harm(tmp_path: Path) -> None:
     ours = key_file(tmp_path / "ours")
     async with member(1, key_file=ours) as one, member(2, one.address, key_file=ours) as two:
         await together(one, two)
-        with raw_socket() as stranger:
+        with raw_socket() as outsider:
             for data in (b"", b"\0", b"GET / HTTP/1.1\r\n\r\n", bytes(1400), b"\1\1" + bytes(100)):
-                stranger.sendto(data, (one.address.host, one.address.port))
+                outsider.sendto(data, (one.address.host, one.address.port))
         for data in (b"GET / HTTP/1.1\r\n\r\n", b"\xff" * 100, bytes(4), b""):
             reader, writer = await asyncio.open_connection(one.address.host, one.address.port)
             writer.write(data)
@@ -137,9 +137,9 @@ async def test_a_key_is_rotated_while_members_run(tmp_path: Path) -> None:
                 await stack.enter_async_context(member(number, *joins, key_file=tmp_path / "key"))
             )
         await together(*members)
-        told: list[Change] = []
+        reported: list[Change] = []
         for each in members:
-            each.on_change.append(told.append)
+            each.on_change.append(reported.append)
         for ring in (
             KeyRing(primary=old.primary, others=(new.primary,)),
             KeyRing(primary=new.primary, others=(old.primary,)),
@@ -148,7 +148,7 @@ async def test_a_key_is_rotated_while_members_run(tmp_path: Path) -> None:
             for each in members:
                 each.use_keys(ring)
                 await asyncio.sleep(0.55)  # a probe of each at each step
-        assert [change for change in told if isinstance(change, MemberGone)] == []
+        assert [change for change in reported if isinstance(change, MemberGone)] == []
         assert all(len(each.members()) == 3 for each in members)
         assert all(reasons(each) == {} for each in members)
         newcomer = await stack.enter_async_context(
@@ -168,13 +168,13 @@ async def test_replayed_datagrams_do_not_revive_a_member(tmp_path: Path) -> None
                 await together(one, two, three)
                 await until(lambda: _has(recorded, 4), what="datagrams")
                 await three.leave()
-        told: list[Change] = []
-        one.on_change.append(told.append)
+        reported: list[Change] = []
+        one.on_change.append(reported.append)
         with raw_socket() as replayer:
             for data in recorded:
                 replayer.sendto(data, (one.address.host, one.address.port))
         await asyncio.sleep(1.0)  # two probes: time to do harm
-        assert told == []
+        assert reported == []
         assert one.departed()[node_id(3)].state is MemberState.LEFT
         assert reasons(one) == {}
 
@@ -186,14 +186,14 @@ async def test_a_copied_data_directory_is_reported() -> None:
         member(2, one.address) as two,
     ):
         await together(one, two)
-        told: list[Change] = []
-        two.on_change.append(told.append)
+        reported: list[Change] = []
+        two.on_change.append(reported.append)
         async with member(2, one.address) as clone:
             others: list[Change] = []
             clone.on_change.append(others.append)
             await seen(clone, lambda: any(isinstance(each, DuplicateId) for each in others))
-            await seen(two, lambda: any(isinstance(each, DuplicateId) for each in told))
-            assert DuplicateId(node_id(2), two.address, clone.address) in told
+            await seen(two, lambda: any(isinstance(each, DuplicateId) for each in reported))
+            assert DuplicateId(node_id(2), two.address, clone.address) in reported
             assert DuplicateId(node_id(2), clone.address, two.address) in others
             assert one.members()[node_id(2)].address == two.address
 

@@ -1,4 +1,4 @@
-"""A process that calls a virtual address every 10 ms and says when it is answered.
+"""A process that calls a virtual IP every 10 ms and says when it is answered.
 
     python -m tests.integration.vip.caller ADDRESS
 

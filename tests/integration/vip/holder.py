@@ -1,4 +1,4 @@
-"""A process that holds a virtual address as the holder of a lease does, and answers on it.
+"""A process that holds a virtual IP as the holder of a lease does, and answers on it.
 
     python -m tests.integration.vip.holder --vip ADDR/LEN
         [--lease SECONDS [--renewals N] [--after TIME]]

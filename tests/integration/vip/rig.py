@@ -1,4 +1,4 @@
-"""Hosts with IPv4 and IPv6 on one link, and holders of a virtual address on them."""
+"""Hosts with IPv4 and IPv6 on one link, and holders of a virtual IP on them."""
 
 from __future__ import annotations
 

@@ -68,7 +68,9 @@ async def test_a_lease_that_is_not_renewed_ends(net: Network, vip: str, tmp_path
         assert f"{network} dev eth0" in routes.stdout
 
 
-async def test_the_address_of_a_killed_process_is_removed(net: Network, vip: str, tmp_path: Path) -> None:
+async def test_the_address_of_a_killed_process_is_removed(
+    net: Network, vip: str, tmp_path: Path
+) -> None:
     """The kernel removes it when the lease expires. A new process removes it sooner."""
     host = net["a"]
     for lease in ("2", "60"):
@@ -79,7 +81,7 @@ async def test_the_address_of_a_killed_process_is_removed(net: Network, vip: str
             await until_addresses(host, lambda held: vip not in held, what="the lifetime to end")
     async with holder(host, vip, tmp_path, says="ready") as restarted:
         assert vip not in await addresses(host)
-        assert "which a former run has left" in restarted.log()
+        assert "which an earlier process has left" in restarted.log()
 
 
 @pytest.mark.parametrize(
@@ -90,12 +92,12 @@ async def test_the_address_of_a_killed_process_is_removed(net: Network, vip: str
     ],
 )
 async def test_a_missing_privilege_is_reported_at_start(
-    net: Network, vip: str, missing: str, told: str
+    net: Network, vip: str, missing: str, reported: str
 ) -> None:
     """The check needs no lease and changes nothing."""
     wrapper = ["setpriv", f"--bounding-set=-{missing}", f"--inh-caps=-{missing}", "--"]
     before = await addresses(net["a"])
-    assert told in await refusal(net["a"], vip, "--lease", "60", wrapper=wrapper)
+    assert reported in await refusal(net["a"], vip, "--lease", "60", wrapper=wrapper)
     assert await addresses(net["a"]) == before
 
 
@@ -106,8 +108,8 @@ async def test_an_address_in_use_is_not_taken(net: Network, vip: str) -> None:
     """
     change = ["ip", "-n", net["b"].namespace, "addr"]
     await run([*change, "add", vip, "dev", "eth0", "nodad"])
-    told = f"{await mac(net['b'])} on eth0 answers for {vip.partition('/')[0]}"
-    assert told in await refusal(net["a"], vip, "--lease", "60")
+    reported = f"{await mac(net['b'])} on eth0 answers for {vip.partition('/')[0]}"
+    assert reported in await refusal(net["a"], vip, "--lease", "60")
     assert vip not in await addresses(net["a"])
     assert "choose an address that belongs to no host" in await refusal(net["b"], vip)
     assert vip in await addresses(net["b"])

@@ -5,27 +5,27 @@ from __future__ import annotations
 import pytest
 
 from eagle_node.cluster.cluster import why_alone
-from eagle_node.cluster.discovery import Place
-from eagle_node.cluster.swim.service import Unanswered
+from eagle_node.cluster.discovery import TargetStatus
+from eagle_node.cluster.swim.service import JoinFailure
 from eagle_node.common.net import Address
 from eagle_node.config.values import DnsTarget, HostTarget, JoinTarget, MdnsTarget
 
 THERE = Address("192.0.2.7", 7946)
-SILENT = Unanswered("Connection refused", "start it", is_foreign=False)
-FOREIGN = Unanswered("a node with another cluster key", "give both the same")
+SILENT = JoinFailure("Connection refused", "start it", is_foreign=False)
+FOREIGN = JoinFailure("a node with another cluster key", "give both the same")
 DNS = DnsTarget(name="nodes.example", port=7946)
 
 
-def place(target: JoinTarget, *addresses: Address, trouble: str = "") -> Place:
+def target_status(target: JoinTarget, *addresses: Address, last_error: str = "") -> TargetStatus:
     """A join target with these addresses."""
-    return Place(target=target, addresses=frozenset(addresses), trouble=trouble)
+    return TargetStatus(target=target, addresses=frozenset(addresses), last_error=last_error)
 
 
 @pytest.mark.parametrize("target", [HostTarget(address=THERE), DNS])
 @pytest.mark.parametrize("why", [SILENT, FOREIGN])
-def test_an_address_that_does_not_answer_is_named(target: JoinTarget, why: Unanswered) -> None:
+def test_an_address_that_does_not_answer_is_named(target: JoinTarget, why: JoinFailure) -> None:
     """The finding has the reason and the remedy."""
-    (finding,) = why_alone([place(target, THERE)], {THERE: why})
+    (finding,) = why_alone([target_status(target, THERE)], {THERE: why})
     assert str(THERE) in finding.text
     assert why.reason in finding.text
     assert finding.remedy == why.remedy
@@ -33,27 +33,27 @@ def test_an_address_that_does_not_answer_is_named(target: JoinTarget, why: Unans
 
 def test_the_first_node_has_no_findings() -> None:
     """Its own address, an empty local network and an unfinished dial are normal."""
-    places = [place(HostTarget(address=THERE)), place(MdnsTarget())]
-    assert why_alone(places, {}) == []
-    assert why_alone([place(HostTarget(address=THERE), THERE)], {}) == []
+    statuses = [target_status(HostTarget(address=THERE)), target_status(MdnsTarget())]
+    assert why_alone(statuses, {}) == []
+    assert why_alone([target_status(HostTarget(address=THERE), THERE)], {}) == []
 
 
 def test_a_stale_mdns_record_is_no_finding() -> None:
     """Records outlive a node that was killed; one with another key is a mistake."""
-    places = [place(MdnsTarget(), THERE)]
-    assert why_alone(places, {THERE: SILENT}) == []
-    assert len(why_alone(places, {THERE: FOREIGN})) == 1
+    statuses = [target_status(MdnsTarget(), THERE)]
+    assert why_alone(statuses, {THERE: SILENT}) == []
+    assert len(why_alone(statuses, {THERE: FOREIGN})) == 1
 
 
 def test_an_unassigned_virtual_ip_is_no_finding() -> None:
     """The first node of a cluster takes it."""
-    places = [place(HostTarget(address=THERE), THERE)]
-    assert why_alone(places, {THERE: SILENT}, vip=THERE.host) == []
+    statuses = [target_status(HostTarget(address=THERE), THERE)]
+    assert why_alone(statuses, {THERE: SILENT}, vip=THERE.host) == []
 
 
 def test_a_name_without_addresses_is_named() -> None:
     """The remedy is in DNS."""
-    (finding,) = why_alone([place(DNS, trouble="the name has no addresses")], {})
+    (finding,) = why_alone([target_status(DNS, last_error="the name has no addresses")], {})
     assert "--join dns:nodes.example:7946: the name has no addresses" in finding.text
     assert "nodes.example" in finding.remedy
 
@@ -61,5 +61,5 @@ def test_a_name_without_addresses_is_named() -> None:
 def test_many_addresses_are_one_finding() -> None:
     """A name may stand for hundreds of nodes."""
     addresses = [Address(f"192.0.2.{n}", 7946) for n in range(1, 200)]
-    (finding,) = why_alone([place(DNS, *addresses)], dict.fromkeys(addresses, SILENT))
+    (finding,) = why_alone([target_status(DNS, *addresses)], dict.fromkeys(addresses, SILENT))
     assert "and 196 more" in finding.text

@@ -1,4 +1,4 @@
-"""Which interface the virtual address belongs to."""
+"""Which interface the virtual IP belongs to."""
 
 from __future__ import annotations
 
@@ -59,15 +59,15 @@ def test_the_named_interface_or_the_one_in_its_network(written: str, chosen: str
         ("10.2.0.9/24@tun0", "no Ethernet interface tun0"),
     ],
 )
-def test_an_unsuitable_interface_is_reported(written: str, told: str) -> None:
+def test_an_unsuitable_interface_is_reported(written: str, reported: str) -> None:
     """The error names the address, the available interfaces and the remedy."""
     with pytest.raises(StartError) as caught:
         choose_interface(vip(written), HOST)
-    assert told in str(caught.value)
+    assert reported in str(caught.value)
 
 
 def test_two_matching_interfaces_need_a_choice() -> None:
     """Nothing is guessed when two interfaces would do."""
-    twins = (interface("eth0", "10.0.0.1/24"), interface("eth1", "10.0.0.2/24"))
+    duplicates = (interface("eth0", "10.0.0.1/24"), interface("eth1", "10.0.0.2/24"))
     with pytest.raises(StartError, match="eth0, eth1 are all in its network; choose one"):
-        choose_interface(vip("10.0.0.9/24"), twins)
+        choose_interface(vip("10.0.0.9/24"), duplicates)

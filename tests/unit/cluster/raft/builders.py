@@ -7,7 +7,6 @@ from random import Random
 from typing import TypeVar
 
 from eagle_node.cluster.lease_store import Candidate
-from eagle_node.cluster.raft.leases import RaftTiming
 from eagle_node.cluster.raft.messages import (
     Append,
     Configuration,
@@ -22,6 +21,7 @@ from eagle_node.cluster.raft.messages import (
     VoteReply,
 )
 from eagle_node.cluster.raft.raft import Raft, RaftRole, Ready
+from eagle_node.cluster.raft.timing import RaftTiming
 from eagle_node.common.net import Address
 from eagle_node.common.values import NodeId
 
@@ -71,7 +71,7 @@ def raft(*terms: int, term: int = 0, vote: int | None = None, size: int = 3, me:
     return Raft(me=member(me), durable=durable, timing=TIMING, rng=Random(1), now=0.0)
 
 
-def tell(target: Raft, sender: int, message: RaftMessage, now: float = 0.1) -> Ready:
+def deliver(target: Raft, sender: int, message: RaftMessage, now: float = 0.1) -> Ready:
     """Deliver a message and return the resulting work."""
     target.receive(member(sender), message, now)
     ready = target.ready(now)
@@ -112,7 +112,7 @@ def grant(term: int, *, pre: bool = False, silence_s: float = 1.0) -> VoteReply:
     return VoteReply(term=term, granted=True, pre=pre, silence_s=silence_s)
 
 
-def stand(target: Raft, *, since: float = 0.0) -> None:
+def campaign(target: Raft, *, since: float = 0.0) -> None:
     """Tick until the election timeout."""
     now = since
     while target.role is not RaftRole.PRE_CANDIDATE:
@@ -123,9 +123,9 @@ def stand(target: Raft, *, since: float = 0.0) -> None:
 
 def elect(target: Raft, *, voters: Sequence[int] = (2,)) -> Ready:
     """Let a member win an election at `ELECTED_AT`; returns the work after the last vote."""
-    stand(target)
+    campaign(target)
     for number in voters:
-        tell(target, number, grant(target.term + 1, pre=True), ELECTED_AT)
+        deliver(target, number, grant(target.term + 1, pre=True), ELECTED_AT)
     for number in voters:
-        ready = tell(target, number, grant(target.term), ELECTED_AT)
+        ready = deliver(target, number, grant(target.term), ELECTED_AT)
     return ready

@@ -13,7 +13,7 @@ def dialled(dials: Dials, seconds: int) -> list[float]:
     times = []
     for step in range(seconds * 10):
         now = step / 10
-        if dials.may_begin(NODE, now, under_way=0):
+        if dials.may_dial(NODE, now, in_progress=0):
             times.append(now)
             dials.failed(NODE, now)
     return times
@@ -32,10 +32,10 @@ def test_a_node_that_has_answered_is_dialled_at_once() -> None:
     dials = Dials()
     dials.answered(NODE)
     assert len(dialled(dials, 10)) > 20
-    assert dials.may_begin(NODE, 20.0, under_way=MAX_DIALS)
+    assert dials.may_dial(NODE, 20.0, in_progress=MAX_DIALS)
 
 
 def test_a_limited_number_of_unknown_nodes_is_dialled_at_a_time() -> None:
     """The others are dialled once some of these have answered, or failed."""
-    assert Dials().may_begin(NODE, 0.0, under_way=MAX_DIALS - 1)
-    assert not Dials().may_begin(NODE, 0.0, under_way=MAX_DIALS)
+    assert Dials().may_dial(NODE, 0.0, in_progress=MAX_DIALS - 1)
+    assert not Dials().may_dial(NODE, 0.0, in_progress=MAX_DIALS)

@@ -115,8 +115,8 @@ def test_excluded_roles_are_not_granted() -> None:
 
 def test_fixed_roles_come_first() -> None:
     """Nodes with a fixed role replace other holders, and each of them gets a lease."""
-    pinned = frozenset({"seeder"})
-    members = [node(1), node(2), *(node(n, fixed_roles=pinned) for n in (3, 4, 5))]
+    fixed_roles = frozenset({"seeder"})
+    members = [node(1), node(2), *(node(n, fixed_roles=fixed_roles) for n in (3, 4, 5))]
     records = held(seeder_0=1, seeder_1=2)
     holders = after(records, plan_leases(records, members, {"seeder": 2}))
     assert set(holders.values()) == {name(3), name(4), name(5)}
@@ -128,9 +128,12 @@ def test_settings_change_the_counts() -> None:
         ClusterSetting(key="seeders", value="1"),
         ClusterSetting(key="trackers", value="many"),
     )
-    assert RoleCounts().under(ClusterState(settings=settings)) == {"tracker": 3, "seeder": 1}
+    assert RoleCounts().with_settings(ClusterState(settings=settings)) == {
+        "tracker": 3,
+        "seeder": 1,
+    }
     vip = (ClusterSetting(key="vip", value="192.0.2.100/24"),)
-    assert RoleCounts().under(ClusterState(settings=vip))["vip"] == 1
+    assert RoleCounts().with_settings(ClusterState(settings=vip))["vip"] == 1
     records = held(seeder_0=1, seeder_1=2)
     changes = plan_leases(records, [node(1), node(2)], {"seeder": 1})
     assert changes == {"seeder-1": None}
@@ -145,14 +148,14 @@ def test_the_oldest_member_comes_first() -> None:
 
 def test_a_fallback_holder_gets_the_lease_unless_its_zone_has_one() -> None:
     """Another node would repeat its work."""
-    stand_in = node(1, zone="a", joined_at=50.0, current_roles=frozenset({"seeder"}))
+    fallback = node(1, zone="a", joined_at=50.0, current_roles=frozenset({"seeder"}))
     others = [
         node(2, zone="a", joined_at=1.0),
         node(3, zone="b", current_roles=frozenset({"tracker"})),
     ]
-    changes = plan_leases([], [stand_in, *others], {"seeder": 1})
+    changes = plan_leases([], [fallback, *others], {"seeder": 1})
     assert changes == {"seeder-0": name(1)}
-    changes = plan_leases(held(seeder_0=2), [stand_in, *others], {"seeder": 2})
+    changes = plan_leases(held(seeder_0=2), [fallback, *others], {"seeder": 2})
     assert changes == {"seeder-1": name(3)}
 
 
@@ -161,13 +164,13 @@ def test_slow_nodes_hold_roles_only_where_others_cannot() -> None:
     records = held(seeder_0=1, seeder_1=2, tracker_0=1, tracker_1=2, tracker_2=3)
 
     def holders(
-        slow: set[int], *, pinned: frozenset[str] = frozenset()
+        slow: set[int], *, fixed_roles: frozenset[str] = frozenset()
     ) -> dict[str, NodeId | None]:
         members = [
             node(
                 n,
                 upload_rate=250 if n in slow else 1000,
-                fixed_roles=pinned if n == 1 else frozenset(),
+                fixed_roles=fixed_roles if n == 1 else frozenset(),
             )
             for n in range(1, 5)
         ]
@@ -176,5 +179,5 @@ def test_slow_nodes_hold_roles_only_where_others_cannot() -> None:
     before = after(records, {})
     assert holders(set()) == before
     assert holders({1}) == before | {"seeder-0": name(3), "tracker-0": name(4)}
-    assert holders({1}, pinned=frozenset({"seeder", "tracker"})) == before
+    assert holders({1}, fixed_roles=frozenset({"seeder", "tracker"})) == before
     assert holders({1, 2})["tracker-1"] == name(2)

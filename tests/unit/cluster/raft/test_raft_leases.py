@@ -53,7 +53,7 @@ class OneSeeder:
         self.leader.heartbeat(heartbeat, STATE, now)
         if leaving:
             return ()
-        return self.leader.holdings(STATE, node(number).node_id, now)
+        return self.leader.renew_leases(STATE, node(number).node_id, now)
 
     def moves(self, now: float) -> list[object]:
         """The leader's commands while node 3 is available."""

@@ -77,35 +77,35 @@ async def test_a_file_of_an_older_format_is_emptied(tmp_path: Path) -> None:
         assert await storage.load() is not None
 
 
-def spoil_header(path: Path) -> None:
+def corrupt_header(path: Path) -> None:
     path.write_bytes(b"nonsense" * 1000)
 
 
-def spoil_pages(path: Path) -> None:
+def corrupt_pages(path: Path) -> None:
     size = path.stat().st_size
     with path.open("r+b") as file:
         file.seek(4096)
         file.write(b"\xff" * (size - 4096))
 
 
-def spoil_entries(path: Path) -> None:
+def corrupt_entries(path: Path) -> None:
     connection = sqlite3.connect(path)
     connection.execute("DELETE FROM entries WHERE number = 2")
     connection.commit()
     connection.close()
 
 
-@pytest.mark.parametrize("spoil", [spoil_header, spoil_pages, spoil_entries])
+@pytest.mark.parametrize("spoil", [corrupt_header, corrupt_pages, corrupt_entries])
 async def test_a_damaged_file_is_set_aside(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture, spoil: object
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, corrupt: object
 ) -> None:
     """It is renamed with a warning, and its content is not used."""
     path = tmp_path / "raft.sqlite"
     async with RaftStorage(path, NODE) as storage:
         await storage.persist(BEGUN)
         await storage.persist(change(keep_below=2))
-    assert callable(spoil)
-    spoil(path)
+    assert callable(corrupt)
+    corrupt(path)
     async with RaftStorage(path, NODE) as storage:
         assert await storage.load() is None
     assert (tmp_path / "raft.sqlite.damaged-1").exists()

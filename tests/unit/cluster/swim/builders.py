@@ -18,12 +18,12 @@ from eagle_node.cluster.swim.messages import (
     Update,
 )
 from eagle_node.cluster.swim.node import (
-    Contact,
     Effect,
     Notify,
     PacketArrived,
     PushPullArrived,
     SendDatagram,
+    StartPushPull,
     SwimNode,
     TimerExpired,
 )
@@ -43,7 +43,7 @@ def address(number: int) -> Address:
     return Address(f"10.0.0.{number + 1}", 7946)
 
 
-def someone(
+def make_member(
     number: int, *, incarnation: int = 1, state: MemberState = MemberState.ALIVE, zone: str = ""
 ) -> Member:
     """The ``number``-th node."""
@@ -56,62 +56,62 @@ def someone(
     )
 
 
-class Bench:
+class Driver:
     """One node, its clock, and its recorded effects."""
 
-    def __init__(self, members: int = 0, *, timings: SwimTiming | None = None) -> None:
+    def __init__(self, members: int = 0, *, timing: SwimTiming | None = None) -> None:
         self.now = 100.0
-        self.machine = SwimNode(
-            someone(0),
-            timings=timings or SwimTiming(),
+        self.swim = SwimNode(
+            make_member(0),
+            timing=timing or SwimTiming(),
             rng=random.Random(1),
             instance=7,
             now=self.now,
         )
         self.sent: list[tuple[float, SendDatagram]] = []
         self.changes: list[Change] = []
-        self.contacts: list[Address] = []
-        others = tuple(someone(number) for number in range(1, members + 1))
+        self.dialled: list[Address] = []
+        others = tuple(make_member(number) for number in range(1, members + 1))
         if others:
             self.perform(
-                self.machine.handle(PushPullArrived(PushPull(node_id(1), 8, others), None), 100.0)
+                self.swim.handle(PushPullArrived(PushPull(node_id(1), 8, others), None), 100.0)
             )
             self.changes.clear()
 
     def perform(self, effects: Sequence[Effect]) -> None:
         """Record the effects."""
-        self.machine.check()
+        self.swim.check()
         for effect in effects:
             match effect:
                 case SendDatagram():
                     self.sent.append((self.now, effect))
                 case Notify(change):
                     self.changes.append(change)
-                case Contact(where):
-                    self.contacts.append(where)
+                case StartPushPull(where):
+                    self.dialled.append(where)
 
     def apply_update(self, sender: int, *updates: Update, message: Message | None = None) -> None:
         """A packet from the ``sender``-th node arrives."""
         packet = Packet(node_id(sender), message, updates)
-        self.perform(self.machine.handle(PacketArrived(packet, address(sender)), self.now))
+        self.perform(self.swim.handle(PacketArrived(packet, address(sender)), self.now))
 
-    def exchange(self, sender: int, *members: Member) -> None:
+    def push_pull(self, sender: int, *members: Member) -> None:
         """A push-pull with the ``sender``-th node."""
-        told = PushPull(node_id(sender), 8, members)
-        self.perform(self.machine.handle(PushPullArrived(told, None), self.now))
+        reported = PushPull(node_id(sender), 8, members)
+        self.perform(self.swim.handle(PushPullArrived(reported, None), self.now))
 
     def run(self, seconds: float) -> None:
         """Let time pass, without a stall."""
         end = self.now + seconds
-        while self.machine.due <= end:
-            self.now = max(self.now, self.machine.due)
-            self.perform(self.machine.handle(TimerExpired(), self.now))
+        while self.swim.due <= end:
+            self.now = max(self.now, self.swim.due)
+            self.perform(self.swim.handle(TimerExpired(), self.now))
         self.now = end
 
     def stall(self, seconds: float) -> None:
         """Advance the clock while the process is stalled."""
         self.now += seconds
-        self.perform(self.machine.handle(TimerExpired(), self.now))
+        self.perform(self.swim.handle(TimerExpired(), self.now))
 
     def messages(self, kind: type[Message], since: float = 0.0) -> list[tuple[float, SendDatagram]]:
         """The sent messages of one kind."""
@@ -123,7 +123,7 @@ class Bench:
 
     def state(self, number: int) -> MemberState:
         """The state of node ``number`` in the member list."""
-        return self.machine.members()[node_id(number)].state
+        return self.swim.members()[node_id(number)].state
 
     def updates(self) -> list[Update]:
         """All updates that were sent, in order."""
@@ -132,4 +132,4 @@ class Bench:
 
 def alive(number: int, incarnation: int = 1, zone: str = "") -> Alive:
     """An alive update about node ``number``."""
-    return Alive(someone(number, incarnation=incarnation, zone=zone))
+    return Alive(make_member(number, incarnation=incarnation, zone=zone))

@@ -6,14 +6,14 @@ import pytest
 
 from eagle_node.cluster.swim.messages import Ack, MemberState, Nack, Ping, PingReq, Suspect
 from eagle_node.cluster.swim.timing import LocalHealth, Suspicion, SwimTiming
-from tests.unit.cluster.swim.builders import OWN, Bench, address, alive, node_id
+from tests.unit.cluster.swim.builders import OWN, Driver, address, alive, node_id
 
 QUICK = SwimTiming(probe_interval_s=1.0, ack_timeout_s=0.5, probe_timeout_s=1.5)
 
 
 def suspicion(wanted: int) -> Suspicion:
     """A suspicion with one accuser and a timeout from 3 to 9 s."""
-    return Suspicion(wanted=wanted, least_s=3.0, most_s=9.0, accusers=[node_id(1)], now=0.0)
+    return Suspicion(wanted=wanted, min_s=3.0, max_s=9.0, accusers=[node_id(1)], now=0.0)
 
 
 # Section 4.A: local health aware probes
@@ -30,65 +30,65 @@ def test_the_multiplier_has_bounds() -> None:
 
 def test_a_helper_without_an_answer_sends_a_nack() -> None:
     """4.A: it sends the nack before the requester's timeout."""
-    bench = Bench(2, timings=SwimTiming(probe_interval_s=1e6))
-    bench.apply_update(1, message=PingReq(77, node_id(2), address(2)))
-    bench.run(0.39)
-    assert bench.messages(Nack) == []
-    bench.run(0.02)
-    ((_, nack),) = bench.messages(Nack)
+    driver = Driver(2, timing=SwimTiming(probe_interval_s=1e6))
+    driver.apply_update(1, message=PingReq(77, node_id(2), address(2)))
+    driver.run(0.39)
+    assert driver.messages(Nack) == []
+    driver.run(0.02)
+    ((_, nack),) = driver.messages(Nack)
     assert (nack.to, nack.packet.message) == (address(1), Nack(77))
 
 
 @pytest.mark.parametrize(("nacks", "health"), [(3, 0), (1, 2), (0, 3)])
 def test_missing_nacks_worsen_the_health(nacks: int, health: int) -> None:
     """4.A: helpers that send neither ack nor nack point at this member's own health."""
-    bench = Bench(4, timings=QUICK)
-    while not bench.messages(PingReq):
-        bench.run(0.01)
-    requests = [send for _, send in bench.messages(PingReq)]
+    driver = Driver(4, timing=QUICK)
+    while not driver.messages(PingReq):
+        driver.run(0.01)
+    requests = [send for _, send in driver.messages(PingReq)]
     for send in requests[:nacks]:
         assert isinstance(send.packet.message, PingReq)
         number = next(n for n in range(1, 5) if address(n) == send.to)
-        bench.apply_update(number, message=Nack(send.packet.message.nonce))
-    while not any(bench.state(n) is MemberState.SUSPECT for n in range(1, 5)):
-        bench.run(0.01)
-    assert bench.machine.health == health
+        driver.apply_update(number, message=Nack(send.packet.message.nonce))
+    while not any(driver.state(n) is MemberState.SUSPECT for n in range(1, 5)):
+        driver.run(0.01)
+    assert driver.swim.health == health
 
 
 def test_an_answered_probe_improves_the_health() -> None:
     """4.A: each successful probe takes one off."""
-    bench = Bench(1, timings=QUICK)
-    bench.apply_update(1, Suspect(OWN, 1, (node_id(5),)))
-    assert bench.machine.health == 1
-    while not bench.messages(Ping):
-        bench.run(0.01)
-    _, ping = bench.messages(Ping)[-1]
+    driver = Driver(1, timing=QUICK)
+    driver.apply_update(1, Suspect(OWN, 1, (node_id(5),)))
+    assert driver.swim.health == 1
+    while not driver.messages(Ping):
+        driver.run(0.01)
+    _, ping = driver.messages(Ping)[-1]
     assert isinstance(ping.packet.message, Ping)
-    bench.apply_update(1, message=Ack(ping.packet.message.nonce))
-    assert bench.machine.health == 0
+    driver.apply_update(1, message=Ack(ping.packet.message.nonce))
+    assert driver.swim.health == 0
 
 
 def test_a_refuted_suspicion_worsens_the_health() -> None:
     """4.A: others suspect this member for a reason: it may be slow."""
-    bench = Bench(2)
-    bench.apply_update(1, Suspect(OWN, 1, (node_id(2),)))
-    bench.apply_update(1, Suspect(OWN, 2, (node_id(2),)))
-    assert bench.machine.health == 2
+    driver = Driver(2)
+    driver.apply_update(1, Suspect(OWN, 1, (node_id(2),)))
+    driver.apply_update(1, Suspect(OWN, 2, (node_id(2),)))
+    assert driver.swim.health == 2
 
 
 def test_probes_slow_down_with_the_health() -> None:
     """4.A: interval and time-outs are multiplied with LHM + 1."""
-    bench = Bench(1, timings=QUICK)
+    driver = Driver(1, timing=QUICK)
     for incarnation in range(1, 4):
-        bench.apply_update(1, Suspect(OWN, incarnation, (node_id(2),)))
-    while not bench.messages(Ping):
-        bench.run(0.01)
-    start = bench.messages(Ping)[0][0]
-    bench.run(4 * 1.5 - 0.05)
-    assert bench.state(1) is MemberState.ALIVE
-    assert [round(at - start, 3) for at, _ in bench.messages(Ping)] == [0, 4.0]
-    bench.run(0.1)
-    assert bench.state(1) is MemberState.SUSPECT
+        driver.apply_update(1, Suspect(OWN, incarnation, (node_id(2),)))
+    while not driver.messages(Ping):
+        driver.run(0.01)
+    start = driver.messages(Ping)[0][0]
+    driver.run(4 * 1.5 - 0.05)
+    assert driver.state(1) is MemberState.ALIVE
+    assert [round(at - start, 3) for at, _ in driver.messages(Ping)] == [0, 4.0]
+    driver.run(0.1)
+    assert driver.state(1) is MemberState.SUSPECT
 
 
 # Section 4.B: local health aware suspicion
@@ -121,16 +121,16 @@ def test_without_members_to_confirm_the_minimum_timeout_applies() -> None:
 
 def test_new_accusers_are_gossiped() -> None:
     """4.B: the first K independent suspicions are re-gossiped, with all accusers known."""
-    bench = Bench(9, timings=SwimTiming(probe_interval_s=1e6))
-    bench.run(30)
+    driver = Driver(9, timing=SwimTiming(probe_interval_s=1e6))
+    driver.run(30)
     for accuser in range(5, 10):
-        bench.sent.clear()
-        bench.apply_update(1, Suspect(node_id(2), 1, (node_id(accuser),)))
-        bench.run(0.25)
-        told = [update for update in bench.updates() if isinstance(update, Suspect)]
+        driver.sent.clear()
+        driver.apply_update(1, Suspect(node_id(2), 1, (node_id(accuser),)))
+        driver.run(0.25)
+        reported = [update for update in driver.updates() if isinstance(update, Suspect)]
         wanted = tuple(map(node_id, range(5, min(accuser, 8) + 1)))
         if accuser < 9:
-            assert told[0].accusers == wanted
+            assert reported[0].accusers == wanted
 
 
 # Section 4.C: buddy system
@@ -138,11 +138,11 @@ def test_new_accusers_are_gossiped() -> None:
 
 def test_a_suspect_hears_it_with_the_next_ping() -> None:
     """4.C: a ping to a suspected member carries the suspicion, before any other update."""
-    bench = Bench(1)
-    bench.run(0.01)
-    bench.apply_update(5, Suspect(node_id(1), 1, (node_id(5),)))
-    bench.run(0.6)
-    pings = [send for _, send in bench.messages(Ping) if send.packet.updates]
+    driver = Driver(1)
+    driver.run(0.01)
+    driver.apply_update(5, Suspect(node_id(1), 1, (node_id(5),)))
+    driver.run(0.6)
+    pings = [send for _, send in driver.messages(Ping) if send.packet.updates]
     assert pings[-1].packet.updates[0] == Suspect(node_id(1), 1, (node_id(5),))
 
 
@@ -151,32 +151,32 @@ def test_a_suspect_hears_it_with_the_next_ping() -> None:
 
 def test_a_stalled_process_suspects_no_member() -> None:
     """Deadlines move by the length of the stall, and the local health gets worse."""
-    bench = Bench(2, timings=QUICK)
-    while not bench.messages(Ping):
-        bench.run(0.01)
-    bench.stall(60.0)
-    assert bench.machine.health == 1
-    assert [bench.state(n) for n in (1, 2)] == [MemberState.ALIVE] * 2
-    bench.run(0.4)
-    assert [bench.state(n) for n in (1, 2)] == [MemberState.ALIVE] * 2
+    driver = Driver(2, timing=QUICK)
+    while not driver.messages(Ping):
+        driver.run(0.01)
+    driver.stall(60.0)
+    assert driver.swim.health == 1
+    assert [driver.state(n) for n in (1, 2)] == [MemberState.ALIVE] * 2
+    driver.run(0.4)
+    assert [driver.state(n) for n in (1, 2)] == [MemberState.ALIVE] * 2
 
 
 def test_a_suspect_keeps_its_time_through_a_stall() -> None:
     """A suspicion does not expire during a stall, because a refutation may be waiting."""
-    bench = Bench(1, timings=SwimTiming(probe_interval_s=1e6))
-    bench.apply_update(5, Suspect(node_id(1), 1, (node_id(5),)))
-    bench.run(1.0)
-    bench.stall(60.0)
-    assert bench.state(1) is MemberState.SUSPECT
-    bench.apply_update(5, alive(1, 2))
-    assert bench.state(1) is MemberState.ALIVE
+    driver = Driver(1, timing=SwimTiming(probe_interval_s=1e6))
+    driver.apply_update(5, Suspect(node_id(1), 1, (node_id(5),)))
+    driver.run(1.0)
+    driver.stall(60.0)
+    assert driver.state(1) is MemberState.SUSPECT
+    driver.apply_update(5, alive(1, 2))
+    assert driver.state(1) is MemberState.ALIVE
 
 
 def test_a_member_that_is_suspected_again_and_again_is_unreachable() -> None:
     """Other members cannot reach its advertised address. One suspicion only means a slow node."""
-    bench = Bench(1)
+    driver = Driver(1)
     for incarnation in range(1, 6):
-        assert not bench.machine.is_unreachable(bench.now)
-        bench.apply_update(1, Suspect(OWN, incarnation, (node_id(2),)))
-    assert bench.machine.is_unreachable(bench.now)
-    assert not bench.machine.is_unreachable(bench.now + 61)
+        assert not driver.swim.is_unreachable(driver.now)
+        driver.apply_update(1, Suspect(OWN, incarnation, (node_id(2),)))
+    assert driver.swim.is_unreachable(driver.now)
+    assert not driver.swim.is_unreachable(driver.now + 61)

@@ -43,9 +43,9 @@ class RaftTiming(Struct, frozen=True, kw_only=True):
     """Heartbeat interval of nodes that hold a lease."""
     idle_heartbeat_s: float = 1.0
     """Heartbeat interval of the other nodes. It is longer in large clusters."""
-    answer_s: float = 0.9
+    reply_timeout_s: float = 0.9
     """Timeout of a heartbeat. After it the node asks other members for the leader."""
-    founding_delay_s: float = 1.0
+    bootstrap_delay_s: float = 1.0
     """How long a new node looks for a cluster before it starts one."""
     probe_s: float = 0.5
     """Interval of the leader's `LeaderProbe` messages to members that do not follow it."""
@@ -69,10 +69,10 @@ class RaftTiming(Struct, frozen=True, kw_only=True):
         return self.lease_s * (1 - self.drift)
 
 
-OBSERVERS = 50
+MAX_FULL_RATE_MEMBERS = 50
 """Above this size the heartbeat interval grows. 50 heartbeats/s cost the leader 1 % of a core."""
 
 
 def idle_heartbeat_s(timing: RaftTiming, members: int) -> float:
     """The heartbeat interval of nodes without a lease."""
-    return timing.idle_heartbeat_s * max(1.0, members / OBSERVERS)
+    return timing.idle_heartbeat_s * max(1.0, members / MAX_FULL_RATE_MEMBERS)

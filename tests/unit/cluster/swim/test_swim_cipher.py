@@ -29,7 +29,9 @@ def reason(receiver: PacketCipher, data: bytes, use: bytes = USE) -> RejectReaso
         (PacketCipher("one", None), RejectReason.CLEAR),
     ],
 )
-def test_each_misconfiguration_has_its_own_reason(sender: PacketCipher, expected: RejectReason) -> None:
+def test_each_misconfiguration_has_its_own_reason(
+    sender: PacketCipher, expected: RejectReason
+) -> None:
     """Another cluster, another key and no key are different faults of an operator."""
     assert reason(PacketCipher("one", OLD), sender.seal(b"hello", USE)) is expected
 

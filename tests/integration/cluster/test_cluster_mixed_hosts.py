@@ -35,7 +35,7 @@ SHARED = (14 * MIB, 6 * MIB, 2 * MIB)
 """Bytes of the layers that the image has on both platforms."""
 OWN = {"amd64": 2 * MIB, "arm64": MIB}
 """Bytes of the layer that it has on one alone."""
-MOST = 1.5
+MAX_SLOWDOWN = 1.5
 """How much longer than the others a host may wait."""
 FROZEN_S = 60.0
 START_S = 300.0
@@ -94,8 +94,8 @@ async def test_ten_odd_hosts_pull_an_image_together(tmp_path: Path) -> None:
         blobs = {blob.digest for image in images.values() for blob in image.blobs}
         assert await registry.blob_requests() == dict.fromkeys(blobs, 1), took
         own_s = images["amd64"].size * 8 / SLOW_RATE
-        assert took.pop("slow") <= MOST * own_s, took
-        assert max(took.values()) <= MOST * min(took.values()), took
+        assert took.pop("slow") <= MAX_SLOWDOWN * own_s, took
+        assert max(took.values()) <= MAX_SLOWDOWN * min(took.values()), took
 
 
 async def push_for_two_platforms(directory: Path) -> Mapping[str, Image]:
@@ -126,7 +126,7 @@ async def start_all(
     directory: Path, net: Network, stack: AsyncExitStack
 ) -> tuple[Registry, Mapping[str, Node]]:
     """The registry, the company's proxy, and a node on each host, which find each other."""
-    origin, office = net["origin"], net["office"]
+    origin, leader_state = net["origin"], net["office"]
     tls = issue(directory / "authority", origin.ipv6, PROXIED)
     registry = await stack.enter_async_context(
         docker_registry(directory / "registry", host="::", namespace=origin.namespace, tls=tls)
@@ -134,7 +134,7 @@ async def start_all(
     port = registry.address.rpartition(":")[2]
     places = {PROXIED: f"{origin.address}:{port}"}
     proxy = await stack.enter_async_context(
-        forward_proxy(places, host=office.address, namespace=office.namespace)
+        forward_proxy(places, host=leader_state.address, namespace=leader_state.namespace)
     )
     await ip(net["late"], "address", "flush", "dev", "eth0")
     await ip(net["ipv6"], "-4", "address", "flush", "dev", "eth0")
@@ -196,8 +196,8 @@ async def agree(nodes: Mapping[str, Node]) -> None:
     async def is_whole_now() -> bool:
         nonlocal found
         found = await asyncio.gather(*(node.status() for node in nodes.values()))
-        told = [status["node"]["address"] for status in found]
-        return told == list(nodes) and is_whole(found)
+        reported = [status["node"]["address"] for status in found]
+        return reported == list(nodes) and is_whole(found)
 
     try:
         await until(is_whole_now, what="the nodes to agree", timeout=START_S, interval=0.5)
