@@ -190,12 +190,12 @@ class RaftConnections:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        if self._server is not None:
-            self._server.close()
         self._is_closed = True
         await self._tasks.cancel()
         for connection in tuple(self._open):
             connection.transport.abort()
+        if self._server is not None:
+            self._server.close()
         await asyncio.sleep(0)  # the transports close their sockets in the next iteration
 
     def send(self, node: NodeId, address: Address | None, message: Message) -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from eagle_node.cluster.cluster import Cluster
 from eagle_node.common.metrics import Metrics
-from eagle_node.common.tasks import TaskSet
+from eagle_node.common.tasks import background
 from eagle_node.common.values import NodeId
 from eagle_node.config.load import load
 from tests.support.registry import free_port
@@ -19,7 +19,6 @@ FAST, SLOW = 100_000_000, 100_000
 async def test_a_leader_with_a_slow_link_gives_its_roles_to_others(tmp_path: Path) -> None:
     """Gossip reports only other members, so the leader must apply its own rate itself."""
     async with AsyncExitStack() as stack:
-        tasks = await stack.enter_async_context(TaskSet())
         members: list[Cluster] = []
         port = free_port()
         for number in range(3):
@@ -44,7 +43,7 @@ async def test_a_leader_with_a_slow_link_gives_its_roles_to_others(tmp_path: Pat
                 ports={"swarm": 1, "metainfo": 2, "tracker": 3, "api": 4},
             )
             await stack.enter_async_context(member)
-            tasks.spawn(member.run(), name="cluster")
+            await stack.enter_async_context(background(member.run(), name="cluster"))
             members.append(member)
 
         leader = members[0]

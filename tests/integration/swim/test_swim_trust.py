@@ -75,7 +75,7 @@ async def _has(recorded: list[bytes], count: int) -> bool:
 
 
 @pytest.mark.parametrize(
-    ("stranger", "expected", "seen_as"),
+    ("outsider", "expected", "seen_as"),
     [
         ("key", "key", "a node with another cluster key"),
         ("none", "clear", "a node with a cluster key"),

@@ -85,7 +85,7 @@ async def test_the_address_of_a_killed_process_is_removed(
 
 
 @pytest.mark.parametrize(
-    ("missing", "told"),
+    ("missing", "reported"),
     [
         ("net_admin", "may not change addresses; run it as root or with CAP_NET_ADMIN"),
         ("net_raw", "may not announce addresses; run it as root or with CAP_NET_RAW"),

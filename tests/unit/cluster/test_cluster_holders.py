@@ -80,7 +80,7 @@ def test_all_nodes_choose_the_same_fallback_holders() -> None:
     assert found.holders[Role.SEEDER] == fallback_holders("red", [B, C, D], 2)
 
 
-@pytest.mark.parametrize("without", [{"never": ("tracker",)}, {"tracker_port": 0}])
+@pytest.mark.parametrize("without", [{"excluded_roles": ("tracker",)}, {"tracker_port": 0}])
 def test_a_node_that_cannot_have_a_role_is_no_holder(without: dict[str, object]) -> None:
     """Its flags exclude the role, or the service does not run. A lease does not change that."""
     found = holders_of(members(member(A, **without)), leases(tracker_0=A))

@@ -51,7 +51,7 @@ def test_the_named_interface_or_the_one_in_its_network(written: str, chosen: str
 
 
 @pytest.mark.parametrize(
-    ("written", "told"),
+    ("written", "reported"),
     [
         ("192.0.2.9/24", "name one of eth0, eth1 with 192.0.2.9/24@INTERFACE"),
         ("10.2.0.9/24", "no interface of this host is in its network"),

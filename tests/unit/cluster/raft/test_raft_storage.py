@@ -95,7 +95,7 @@ def corrupt_entries(path: Path) -> None:
     connection.close()
 
 
-@pytest.mark.parametrize("spoil", [corrupt_header, corrupt_pages, corrupt_entries])
+@pytest.mark.parametrize("corrupt", [corrupt_header, corrupt_pages, corrupt_entries])
 async def test_a_damaged_file_is_set_aside(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, corrupt: object
 ) -> None:
