@@ -219,6 +219,14 @@ class Simulation:
             if other.node is not None:
                 self._plan(other, 0.0, "event", MembersChanged(members=self._members))
 
+    def add_silent_members(self, count: int) -> None:
+        """Make the member lists longer, with nodes that never send anything."""
+        address = Address("192.0.2.254", 7947)
+        ids = (NodeId(f"e{number:031x}") for number in range(count))
+        self._members += tuple(Candidate(node_id=each, address=address) for each in ids)
+        for host in self.hosts.values():
+            self._plan(host, 0.0, "event", MembersChanged(members=self._members))
+
     def start(self, host: Host) -> None:
         """Start a host that was killed."""
         self.record(f"{_name(host)} starts")

@@ -207,6 +207,19 @@ def test_idle_nodes_sleep_until_their_next_heartbeat() -> None:
     assert leader <= 42
 
 
+def test_leases_are_renewed_and_moved_on_time_in_a_large_cluster() -> None:
+    """Only nodes without a lease have the long heartbeat interval."""
+    sim = Simulation(1, size=6, formed=5, faults=Faults(loss=0, fault_interval_s=1e9))
+    sim.add_silent_members(1000)
+    sim.run(8.0)
+    assert settled(sim) is None
+    holder = next(h for n, h in sim.hosts.items() if _held(sim, n) and h not in sim.leaders())
+    sim.kill(holder)
+    for seconds in (3.5, 3.0):
+        sim.run(seconds)
+        assert sum(len(_held(sim, n)) for n, host in sim.hosts.items() if host.node) == 5
+
+
 def _held(sim: Simulation, node_id: str) -> dict[str, int]:
     host = next(h for h in sim.hosts.values() if h.candidate.node_id == node_id)
     assert host.node is not None

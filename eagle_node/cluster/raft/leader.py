@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Iterable, Mapping
 
 from msgspec import Struct
@@ -72,6 +73,8 @@ class Follower(Struct, kw_only=True):
     """When the first heartbeat of its current process arrived."""
     seen_at: float
     leaving: bool = False
+    is_silent: bool = False
+    """Whether it has stopped renewing a lease."""
 
 
 class Leader:
@@ -89,6 +92,7 @@ class Leader:
         """Until then, former leaders' leases may be valid."""
         self._free_at: dict[str, float] = {}
         """When each lease that this leader has renewed expires, by this leader's clock."""
+        self._granted_at: dict[str, float] = {}
         self._pending: set[str] = set()
         """Leases that are being granted or revoked."""
         self._nothing_to_do: tuple[ClusterState, list[Candidate]] | None = None
@@ -133,6 +137,10 @@ class Leader:
         self, state: ClusterState, members: Mapping[NodeId, Candidate], now: float
     ) -> list[Command]:
         """Grants and revocations that are due."""
+        for record in state.leases:
+            # A silent holder gets no lease until its next heartbeat.
+            if record.holder in self.followers and now >= self._holder_lost_at(record):
+                self.followers[record.holder].is_silent = True
         eligible = list(self._eligible(state, members, now))
         if (state, eligible) == self._nothing_to_do:
             return []
@@ -151,6 +159,7 @@ class Leader:
             if holder is None:
                 due.append(RevokeLease(lease=lease, expected=record.epoch))
             else:
+                self._granted_at[lease] = now
                 due.append(GrantLease(lease=lease, holder=holder, expected=record.epoch))
         return due
 
@@ -211,6 +220,21 @@ class Leader:
         reporting = self._reporting(len(members), now)
         return [each for each in members if each.alive and each.node_id not in reporting]
 
+    def next_expiry(self, state: ClusterState, now: float) -> float:
+        """When the next lease can move if its holder stays silent; infinity if none can."""
+        times = (
+            max(self._inherited_until, self._free_at.get(e.name, 0.0), self._holder_lost_at(e))
+            for e in state.leases
+        )
+        return min((at for at in times if at > now), default=math.inf)
+
+    def _holder_lost_at(self, record: LeaseRecord) -> float:
+        """When a holder counts as silent. Its heartbeats are frequent in a cluster of any size."""
+        if record.holder is None or (holder := self.followers.get(record.holder)) is None:
+            return 0.0
+        since = max(holder.seen_at, self._granted_at.get(record.name, 0.0))
+        return since + self._heartbeat_timeout_s(members=1)
+
     def _heartbeat_timeout_s(self, members: int) -> float:
         return _MAX_MISSED_HEARTBEATS * idle_heartbeat_s(self._timing, members)
 
@@ -229,6 +253,8 @@ class Leader:
         """
         holders = {record.holder for record in state.leases}
         for node, follower in self._reporting(len(members), now).items():
+            if follower.is_silent:
+                continue
             each = members.get(node)
             if each is None:
                 if node not in holders:

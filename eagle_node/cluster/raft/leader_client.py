@@ -100,6 +100,8 @@ class LeaderClient:
             known = self._held.get(each.lease)
             if known is None or (each.epoch, until) > (known.epoch, known.until):
                 self._held[each.lease] = HeldLease(lease=each.lease, epoch=each.epoch, until=until)
+        if reply.leases:
+            self._heartbeat_at = min(self._heartbeat_at, sent_at + self._timing.renew_s)
         self.last_answer_at = max(self.last_answer_at, sent_at)
         self._unanswered_since = None
 

@@ -227,10 +227,10 @@ class RaftNode:
 
     def _next_tick(self, now: float) -> float:
         """A node sleeps until its next deadline. It polls only while it waits for a leader."""
-        client, raft = self._client, self.raft
-        due = raft.due if raft is not None else math.inf
+        client, replica = self._client, self.replica
+        due = replica.due(self._ticked_at) if replica is not None else math.inf
         if client.leader is not None:
-            due = min(due, client.due(now, has_log=raft is not None))
+            due = min(due, client.due(now, has_log=replica is not None))
         if client.leader is None or self._sent or not self._live_leader(now):
             due = min(due, self._ticked_at + self._timing.tick_s)
         return due

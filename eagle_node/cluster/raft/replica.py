@@ -88,6 +88,10 @@ class Replica:
                 return voter
         return None
 
+    def due(self, ticked_at: float) -> float:
+        """When the next tick is needed, after the one at ``ticked_at``."""
+        return min(self.raft.due, self._plan_at) if self._plan_at > ticked_at else self.raft.due
+
     def transfer_leadership(self, now: float) -> None:
         """Transfer leadership to the voter with the longest matching log."""
         if (leadership := self.raft.leadership) is not None:
@@ -155,11 +159,11 @@ class Replica:
                 self._renew(self.leading, sender, asked, now)
 
     def reconcile(self, now: float) -> None:
-        """Plan leases and voters and probe members, once per heartbeat of the leader."""
+        """Plan leases and voters and probe members, at each heartbeat and each lease expiry."""
         leading, leadership, members = self.leading, self.raft.leadership, self._outbox.members
         if leading is None or leadership is None or now < self._plan_at:
             return
-        self._plan_at = leadership.heartbeat_at
+        self._plan_at = min(leadership.heartbeat_at, leading.next_expiry(self.raft.state, now))
         leading.forget_gone(len(members), now)
         for command in leading.commands(self.raft.state, members, now):
             if self.raft.propose(command, now) is None:
