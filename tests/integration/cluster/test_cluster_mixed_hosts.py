@@ -60,7 +60,7 @@ HOSTS = (
 @pytest.mark.slow
 @pytest.mark.alone
 @pytest.mark.timeout(1200)
-async def test_ten_odd_hosts_pull_an_image_together(tmp_path: Path) -> None:
+async def test_ten_mixed_hosts_pull_an_image_together(tmp_path: Path) -> None:
     """The registry has a certificate of a private CA, and sends each blob once.
 
     No host delays another one. The slow host is compared with its own link.
