@@ -183,13 +183,14 @@ class ApiClient:
         return await self._post(path, request, ImageAction, no_timeout=True)
 
     async def act_on_image_everywhere(self, image: str, action: str) -> ImageAction:
-        """`act_on_image` on all live nodes that have the image; `Unavailable` if none could."""
+        """`act_on_image` on all live nodes that have the image; `Unavailable` if one fails."""
         done, failed = await self._everywhere(lambda node: node.act_on_image(image, action))
         if not done:
             raise Unavailable(_reasons(failed) or f"no node has {image} in its cache")
         nodes = "1 node" if len(done) == 1 else f"{len(done):,} nodes"
         text = f"{_DONE[action]} on {nodes}"
-        text += f", failed on {len(failed):,}: {_reasons(failed)}" if failed else ""
+        if failed:
+            raise Unavailable(f"{text}, failed on {len(failed):,}: {_reasons(failed)}")
         return ImageAction(image=next(iter(done.values())).image, action=action, text=text)
 
     async def images_everywhere(self, text: str = "") -> tuple[Mapping[str, Images], str]:

@@ -416,9 +416,10 @@ async def test_an_image_action_runs_on_all_nodes() -> None:
         found, missing = await client.images_everywhere("a/b")
         assert (list(found), missing) == (["host-0", "host-1", "host-2", "host-3"], "")
         assert set(found.values()) == {IMAGES}
-        done = await client.act_on_image_everywhere("a/b:c", "evict")
+        with pytest.raises(Unavailable) as caught:
+            await client.act_on_image_everywhere("a/b:c", "evict")
     why = "host-1, host-2, host-3: it is pinned"
-    assert done.text == f"evicted on 1 node, failed on 3: {why}"
+    assert str(caught.value) == f"evicted on 1 node, failed on 3: {why}"
 
 
 async def test_forwarded_events_are_not_buffered() -> None:
