@@ -33,6 +33,8 @@ log = logging.getLogger(__name__)
 _BATCH_S = 1.0
 _PROGRESS_S = 4.0
 """Seconds between announcements that only add segments. In a wave, all nodes send them."""
+_RESYNC_INTERVALS = 200
+"""Announce intervals between full announcements, which repair what a checksum does not show."""
 _SOON_S = 0.3
 """How long a caller waits for an urgent announcement."""
 _JITTER_S = 2.0
@@ -57,6 +59,7 @@ class Announcer:
         self._interval_s = interval_s
         self._sent: dict[Digest, HeldBlob] = {}
         self._checksum = 0
+        self._resync_due: float | None = None
         self._reachable = True
         self._wants_full = True
         self._keepalive_due = 0.0
@@ -101,7 +104,8 @@ class Announcer:
             downloads = self._downloads
             held = held_blobs(downloads.seeding.seeded(), downloads.running())
             held |= external_blobs(downloads)
-            full = self._wants_full
+            resync = self._resync_due is not None and now >= self._resync_due
+            full = self._wants_full or resync
             progress = soon or full or now >= self._progress_due
             if not progress:
                 held = {digest: self._without_progress(held[digest]) for digest in held}
@@ -109,15 +113,21 @@ class Announcer:
             news = announcement.held or announcement.dropped or announcement.measured
             if full or news or announcement.gone or now >= self._keepalive_due:
                 announcement = replace(
-                    announcement, checksum=checksum_of(held), summary=self.summary()
+                    announcement, checksum=checksum_of(held), summary=self.summary(), resync=resync
                 )
                 if await self._send(announcement):
-                    self._sent, self._announced = held, announcement.measured or self._announced
-                    self._checksum = announcement.checksum
-                    interval_s = self._tracker.interval_s() or self._interval_s
-                    self._keepalive_due = now + interval_s * random.uniform(0.7, 0.9)
+                    self._sent = held
+                    self._note_sent(announcement, now)
                     if progress:
                         self._progress_due = now + _PROGRESS_S
+
+    def _note_sent(self, announcement: Announcement, now: float) -> None:
+        self._announced = announcement.measured or self._announced
+        self._checksum = announcement.checksum
+        interval_s = self._tracker.interval_s() or self._interval_s
+        self._keepalive_due = now + interval_s * random.uniform(0.7, 0.9)
+        if announcement.resync or self._resync_due is None:
+            self._resync_due = now + _RESYNC_INTERVALS * interval_s * random.uniform(0.5, 1.5)
 
     def _without_progress(self, now: HeldBlob) -> HeldBlob:
         """What was announced before, if there are only more segments since."""

@@ -80,7 +80,9 @@ class _TrackerStatus(Struct):
     """The peers with which this node should measure its bandwidth."""
 
     def failed(self, now: float) -> None:
-        """Back off exponentially, with jitter."""
+        """Back off exponentially, with jitter. Calls that fail together count once."""
+        if now < self.retry_at:
+            return
         pause = min(_MAX_BACKOFF_S, _FIRST_BACKOFF_S * 2 ** min(self.failures, 10))
         self.failures += 1
         self.retry_at = now + pause * random.uniform(0.5, 1.0)
@@ -161,6 +163,8 @@ class TrackerClient:
         """
         now, body, urls = self._clock(), encode(announcement), self._urls()
         available = {url for url in urls if self._is_available(url, now)}
+        # Trackers may disagree on their list: that must not cause endless full announcements.
+        may_add = not (announcement.full and any(self._listed.values()))
         errors = await asyncio.gather(
             *(self._announce_to(url, announcement, body) for url in available)
         )
@@ -170,7 +174,9 @@ class TrackerClient:
                 or "none is known, or all have just failed"
             )
             raise Unavailable(f"no tracker takes announcements: {reasons}")
-        return any(url not in urls or self._status(url).wants_full for url in self._urls())
+        return any(
+            (may_add and url not in urls) or self._status(url).wants_full for url in self._urls()
+        )
 
     def report_unreachable(self, node_id: NodeId) -> None:
         """Have the next announcement tell all trackers that a peer does not answer."""
@@ -312,7 +318,7 @@ class TrackerClient:
             if is_peer(each.host, announcement.node.host)
         )
         for configured, before in self._listed.items():
-            if url == configured or url in before:
+            if url == configured or (listed and url in before):
                 self._listed[configured] = listed
         status.preheat_tasks = reply.preheat_tasks
         status.interval_s = reply.interval_s

@@ -7,6 +7,7 @@ bytes, most significant bit first, spare bits zero (BEP 3).
 from __future__ import annotations
 
 import ipaddress
+import re
 import socket
 import zlib
 from collections.abc import Iterable, Mapping
@@ -43,6 +44,8 @@ Size = Annotated[int, Meta(ge=0, le=MAX_SIZE)]
 Rate = Annotated[int, Meta(ge=0, le=1 << 60)]
 Checksum = Annotated[int, Meta(ge=0, lt=1 << 32)]
 Seconds = Annotated[float, Meta(ge=0, lt=1e9)]
+_IPV6 = re.compile(r"[0-9a-fA-F:.]{2,45}(%[\w.-]{1,15})?", re.ASCII)
+"""`ipaddress` takes any text as the zone of an address (RFC 4007)."""
 T = TypeVar("T")
 
 
@@ -164,6 +167,8 @@ class Announcement(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     node: NodeInfo
     full: bool = False
+    resync: bool = False
+    """With ``full``: write all holdings even if the checksum is the stored one."""
     held: tuple[HeldBlob, ...] = ()
     dropped: tuple[CheckedDigest, ...] = ()
     checksum: Checksum = 0
@@ -292,6 +297,8 @@ def canonical_ip(text: str) -> str:
         return text
     except OSError:
         pass
+    if not _IPV6.fullmatch(text):
+        raise ValueError(f"{text[:64]!r} is not an IP address")
     address = ipaddress.ip_address(text)
     if address.version == 6 and address.ipv4_mapped is not None:
         address = address.ipv4_mapped

@@ -27,6 +27,8 @@ _TABLES = "eagle_node_3"
 """Schema with the tables. Others get another one: old and new trackers run side by side."""
 _CONNECTIONS = 4
 _ANSWER_S = 10.0
+_LOOK_UP_S = 0.8
+"""A node waits a second for its first plan."""
 _DIALECT = {
     "INTEGER PRIMARY KEY": "BIGINT GENERATED ALWAYS AS IDENTITY PRIMARY KEY",
     " WITHOUT ROWID": "",
@@ -34,8 +36,13 @@ _DIALECT = {
     "?": "%s",
 }
 """What PostgreSQL calls what the storage's statements have in SQLite's words."""
-_SETTINGS = f"-c search_path={_TABLES} -c synchronous_commit=off -c jit=off -c enable_seqscan=off"
-"""Every query has an index; the statistics of a table that grows fast would hide that."""
+_SETTINGS = (
+    f"-c search_path={_TABLES} -c synchronous_commit=off"
+    # Every query has an index; the statistics of a table that grows fast would hide that.
+    " -c jit=off -c enable_seqscan=off"
+    # A frozen tracker must not keep its locks, nor an abandoned statement its connection.
+    " -c idle_in_transaction_session_timeout=10s -c statement_timeout=12s"
+)
 _TRACKERS = (
     "CREATE TABLE tracker (host TEXT, port INTEGER, expires TIMESTAMPTZ, PRIMARY KEY (host, port))"
 )
@@ -95,7 +102,11 @@ class PostgresEngine:
         found: asyncio.Future[list[str]] = asyncio.get_running_loop().create_future()
         self._look_ups.append((blob, location, found))
         self._has_look_ups.set()
-        return await found
+        try:
+            async with asyncio.timeout(_LOOK_UP_S):
+                return await found
+        except TimeoutError:
+            raise Unavailable(f"PostgreSQL: no answer within {_LOOK_UP_S:g} s") from None
 
     async def register_tracker(
         self, own: TrackerAddress | None, ttl_s: float

@@ -12,7 +12,7 @@ import logging
 import random
 import ssl
 from collections.abc import Callable
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Self, TypeVar
 
@@ -24,7 +24,7 @@ from eagle_node.common.dial import is_peer
 from eagle_node.common.errors import BadDigest, EagleError, Malformed, Unavailable
 from eagle_node.common.http_server import csrf_middleware
 from eagle_node.common.metrics import Metrics
-from eagle_node.common.net import is_loopback
+from eagle_node.common.net import error_text, is_loopback
 from eagle_node.common.tasks import Clock, TaskSet, monotonic
 from eagle_node.common.values import BoundedDict, Digest, NodeId, parse_digest
 from eagle_node.config.config import Config
@@ -123,8 +123,10 @@ _SWEEPS = 4
 """Checks for expired nodes in each interval."""
 _MAX_HOLDERS = 16
 """Holders in one answer."""
-_LOOK_UP_S = 0.5
-"""How long a plan waits for the database."""
+_COUNT_S = 1.5
+"""How long the database may count holders: nodes wait 2 s."""
+_IDLE_S = 15.0
+"""Nodes close idle connections after this (aiohttp). Until then one with TLS takes 300 KB."""
 _REGISTER_S = 3.0
 """How often a tracker renews its entry in a shared database."""
 _MAX_LISTED = 50_000
@@ -242,7 +244,7 @@ class TrackerServer:
         node = self._state.node(NodeId(near))
         if node is None or node.group != group:
             node = NodeInfo(node_id=NodeId(near), host="0.0.0.0", port=1, group=group)
-        rows, gone = await self._storage.holders(digest, node), self._state.unreachable
+        rows, gone = await self._look_up(digest, node), self._state.unreachable
         live = [row.holder for row in rows if row.group == group and row.node_id not in gone]
         return live[:_MAX_HOLDERS]
 
@@ -289,7 +291,7 @@ class TrackerServer:
         self._callers.announced(announcement.node.node_id, Caller.of(request), now, until)
         preheat_tasks = self._preheat_tasks.waits_for(announcement.node.node_id)
         probe_targets = self._state.probe_targets(announcement.node.node_id, self._clock())
-        return _json(
+        response = _json(
             AnnounceReply(
                 want_full=want_full,
                 preheat_tasks=preheat_tasks,
@@ -298,6 +300,9 @@ class TrackerServer:
                 trackers=self._trackers,
             )
         )
+        if self._state.interval_s > _IDLE_S and not (announcement.held or want_full):
+            response.force_close()
+        return response
 
     def _with_checked_address(self, node: NodeInfo, request: web.Request) -> NodeInfo:
         """The node with an address that peers may dial.
@@ -373,7 +378,11 @@ class TrackerServer:
 
     async def _count_holders(self, request: web.Request) -> web.Response:
         asked = await _decoded(request, CountRequest)
-        return _json(await self._storage.count_holders(asked.digests))
+        try:
+            async with asyncio.timeout(_COUNT_S):
+                return _json(await self._storage.count_holders(asked.digests))
+        except (Unavailable, TimeoutError) as error:
+            raise web.HTTPFailedDependency(text=f"its database: {error_text(error)}") from error
 
     async def _announce(self, request: web.Request) -> web.Response:
         self._metrics.tracker_announces.inc()
@@ -398,14 +407,20 @@ class TrackerServer:
         )
 
     async def _stored_holders(self, request: PlanRequest) -> list[Holding]:
-        """The holders near a node that joins a swarm; none if the database does not answer."""
+        """The holders near a node that joins a swarm."""
         key = key_of(request)
         if not self._state.is_downloading(key, request.node.node_id):
             self._state.load(key, (), self._clock())  # announcements reach the swarm meanwhile
-            with suppress(Unavailable, TimeoutError):
-                async with asyncio.timeout(_LOOK_UP_S):
-                    return await self._storage.holders(request.digest, request.node)
+            return await self._look_up(request.digest, request.node)
         return []
+
+    async def _look_up(self, digest: Digest, near: NodeInfo) -> list[Holding]:
+        """No holders while the database fails: an error would make nodes avoid this tracker."""
+        try:
+            return await self._storage.holders(digest, near)
+        except Unavailable as error:
+            log.debug("%s: the stored holders are unknown: %s", digest, error)
+            return []
 
     async def _register(self, database: PostgresEngine) -> None:
         """List this tracker in the database, and read the list of all."""

@@ -43,7 +43,7 @@ MAX_SWARMS = 8192
 """Blobs that somebody has asked for within two intervals."""
 MAX_EXPIRED = 500
 """Nodes that one call of `TrackerState.expire` removes."""
-NODES_PER_S = 250
+NODES_PER_S = 125
 """The announce interval is a second for so many nodes. Each keepalive may take a TLS handshake."""
 _STALLED_INTERVALS = 5
 """Intervals after which a downloader without any segment leaves its swarm."""
@@ -168,7 +168,7 @@ class TrackerState:
         swarm = self._swarms[key]
         gone = self._still_gone(request.node, request.gone, now)
         for node_id in gone:
-            self.unreachable.add(node_id)
+            self._report_gone(record, node_id, now)
             if node_id in swarm:
                 self._drop(key, node_id)
         if not swarm.has_seeder_for(request.node.node_id):
@@ -203,8 +203,7 @@ class TrackerState:
         record = self._register(announcement.node, now)
         is_new, record.has_announced, record.called = not record.has_announced, True, now
         for unreachable in self._still_gone(announcement.node, announcement.gone, now):
-            if record.may_complain(now):
-                self._mark_gone(unreachable)
+            self._report_gone(record, unreachable, now)
         for each in announcement.measured:
             for one in self._bandwidth.add_result(record, each, now):
                 for key in list(self._swarms_of[one.info.node_id]):
@@ -306,8 +305,10 @@ class TrackerState:
             and record.called <= now - each.ago_s
         ]
 
-    def _mark_gone(self, node_id: NodeId) -> None:
+    def _report_gone(self, reporter: NodeRecord, node_id: NodeId, now: float) -> None:
         """Take a node out of new answers. Its running transfers stay: the report may be wrong."""
+        if node_id in self.unreachable or not reporter.may_complain(now):
+            return
         self.unreachable.add(node_id)
         for key in list(self._swarms_of[node_id]):
             if self._swarms[key].is_idle(node_id):

@@ -25,7 +25,7 @@ from eagle_node.common.values import Digest, NodeId
 from eagle_node.tracker import tables
 from eagle_node.tracker.messages import Announcement, Holder, NodeInfo, address_of, encode
 from eagle_node.tracker.nodes import SEEDER_BIT, location_of
-from eagle_node.tracker.state import Holding
+from eagle_node.tracker.state import MAX_NODES, Holding
 from eagle_node.tracker.tables import Connection, Engine, NodeRow, Update, blob_keys
 
 log = logging.getLogger(__name__)
@@ -41,8 +41,6 @@ _MAX_DROPPED = 50
 """Nodes that one transaction deletes."""
 _NODES_PER_TURN = 500
 """Nodes of a written batch that are handled before other tasks run."""
-_UNKNOWN = -1
-"""A checksum that no node sends."""
 
 
 class _StoredNode(Struct, array_like=True, gc=False):
@@ -104,7 +102,8 @@ class HolderStorage:
         applies = announcement.full or announcement.previous == node.checksum
         if self.queued >= self._max_queued:
             return False
-        if has_blobs and applies and not (is_current and node.checksum):
+        is_stored = is_current and node.checksum and not announcement.resync
+        if has_blobs and applies and not is_stored:
             self._queue(node.info.node_id).append(update := Update.of(announcement))
             self.queued += update.size
             node.checksum, has_changed, is_current = update.checksum, True, True
@@ -121,7 +120,8 @@ class HolderStorage:
                 self._invalidate(node)
                 self._by_number.pop(node.number, None)
                 self.queued -= _size(self._updates.pop(node_id, ()))
-                self._dropped.append(node)
+                if len(self._dropped) < MAX_NODES:  # else it expires after the next start
+                    self._dropped.append(node)
                 self._has_writes.set()
 
     async def flush(self) -> None:
@@ -163,7 +163,7 @@ class HolderStorage:
         elif has_changed:
             self._invalidate(node)
             if location_of(info) != location_of(node.info):
-                node.checksum = _UNKNOWN
+                node.checksum = tables.UNKNOWN
             node.info = info
         # A new version in shared tables keeps other trackers from deleting the node.
         if has_changed or self._engine.is_shared:
@@ -247,7 +247,7 @@ class HolderStorage:
             if (replaced := self._by_number.get(row.number)) is not None:
                 self._invalidate(replaced)
             node.number, self._by_number[row.number] = row.number, node
-        if not self._updates.get(node_id) and node.checksum != _UNKNOWN:
+        if not self._updates.get(node_id) and node.checksum != tables.UNKNOWN:
             node.checksum = row.checksum
 
     async def _write(self, work: Callable[[Connection], T]) -> T:

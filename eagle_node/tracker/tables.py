@@ -28,6 +28,8 @@ MAX_HELD = 8192
 """Blobs that are stored for one node."""
 MAX_NEAR = 32
 """Holders that a look-up reads on each side of a location."""
+UNKNOWN = -1
+"""The checksum of a node that has moved. No node sends it, so a full announcement follows."""
 OVERHEAD = 32
 """What an update, and each offer in it, takes beside its blobs; in holdings."""
 _MAX_ROWS = 1000
@@ -144,6 +146,7 @@ class Update(Struct, frozen=True, gc=False):
     dropped: Sequence[int]
     size: int
     """Its memory, in holdings."""
+    resync: bool
 
     @classmethod
     def of(cls, announcement: Announcement) -> Self:
@@ -154,7 +157,8 @@ class Update(Struct, frozen=True, gc=False):
         dropped = blob_keys(announcement.dropped[:MAX_HELD])
         size = sum(OVERHEAD + len(have) // 8 + len(keys) for (_, have), keys in blobs.items())
         previous = None if announcement.full else announcement.previous
-        return cls(previous, announcement.checksum, blobs, dropped, OVERHEAD + size + len(dropped))
+        size += OVERHEAD + len(dropped)
+        return cls(previous, announcement.checksum, blobs, dropped, size, announcement.resync)
 
 
 class NodeRow(Struct, array_like=True, gc=False):
@@ -228,10 +232,11 @@ def _merge(
     An update that another tracker has written does not apply again.
     """
     offers: dict[int, Offer | None] = dict.fromkeys(row.blobs)
-    checksum, stored_at, has_changed = row.checksum, row.location, False
+    checksum = row.checksum if row.location in (None, location) else UNKNOWN
+    stored_at, has_changed = row.location, checksum != row.checksum
     for update in updates:
         if update.previous is None:
-            if update.checksum and (update.checksum, location) == (checksum, stored_at):
+            if 0 != update.checksum == checksum and not update.resync:
                 continue
             offers, stored_at = {}, location
         elif update.previous != checksum:

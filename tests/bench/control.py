@@ -240,9 +240,10 @@ async def load(
     """Each kind of call alone, then all at the pace of the site."""
     result, pid = {}, agents.tracker.process.pid
     keepalives = iter(site.keepalive, b"")
+    empty = itertools.repeat(b"GET /healthz HTTP/1.1\r\nHost: t\r\n\r\n")
     repeated = map(site.full, iter(site.any_node, -1))
     await agents.saturate(during(seconds, look_ups))  # warms the caches
-    kinds = {"look_ups": look_ups, "repeated_announces": repeated, "keepalives": keepalives}
+    kinds = {"look_ups": look_ups, "repeated_announces": repeated, "empty_requests": empty}
     for name, calls in kinds.items():
         before, times = cpu_seconds(pid), await agents.saturate(during(seconds, calls))
         result[f"{name}_per_s"] = len(times) / seconds

@@ -7,6 +7,8 @@ import base64
 from contextlib import AsyncExitStack
 from pathlib import Path
 
+import pytest
+
 from eagle_node.common.values import Digest
 from eagle_node.tracker.postgres import PostgresEngine
 from eagle_node.tracker.storage import HolderStorage
@@ -16,14 +18,17 @@ from tests.support.faults import Fault, link
 from tests.support.images import files_image, push
 from tests.support.node import Node, eagle_node
 from tests.support.postgres import postgres
-from tests.support.pulls import REPOSITORY, pull_blob
+from tests.support.pulls import REPOSITORY, pull_blob, traffic
 from tests.support.registry import docker_registry, free_port
 from tests.support.waiting import until
 
 LAYERS = (1 << 20,)
 
 
-async def test_a_large_site_pulls_with_and_without_its_stores(tmp_path: Path) -> None:
+@pytest.mark.parametrize("outage_s", [0, pytest.param(60, marks=pytest.mark.slow)])
+async def test_a_large_site_pulls_with_and_without_its_stores(
+    tmp_path: Path, outage_s: int
+) -> None:
     """The servers share PostgreSQL and etcd. While both are gone, a host pulls all the same; then
     the table is right again."""
     key = tmp_path / "cluster.key"
@@ -61,7 +66,9 @@ async def test_a_large_site_pulls_with_and_without_its_stores(tmp_path: Path) ->
         await pull_blob(host, first.layers[0].digest)
         for way in ways:
             await way.set(Fault.DOWN)
+        await asyncio.sleep(outage_s)
         await pull_blob(host, second.layers[0].digest)
+        assert (await traffic(host))["registry_bytes"] == 0
         for way in ways:
             await way.set(Fault.NONE)
         table = await stack.enter_async_context(HolderStorage(PostgresEngine(database.url())))
@@ -72,4 +79,4 @@ async def test_a_large_site_pulls_with_and_without_its_stores(tmp_path: Path) ->
             rows = await table.holders(Digest(second.layers[0].digest), nodes[0])
             return node_id in {row.node_id for row in rows}
 
-        await until(is_known, what="the table to be right", timeout=60)
+        await until(is_known, what="the table to be right", timeout=30)

@@ -193,6 +193,18 @@ async def test_one_address_leads_to_all_trackers_of_a_database() -> None:
                 await until(partial(uses, second), what="the second tracker alone")
 
 
+async def test_a_tracker_without_its_database_stays_in_use() -> None:
+    """It plans from memory, and no failed query makes the node back off."""
+    store = "postgresql://eagle@127.0.0.1:9/eagle"
+    async with tracker(store=store) as server, clients([server.url]) as (client,):
+        assert await client.holders(BLOB, node(2)) == ()
+        with pytest.raises(Unavailable, match="its database"):
+            await client.count_holders([BLOB])
+        await client.plan(request(1))
+        await client.announce(holds(node(1), BLOB))
+        assert peers_of(await client.plan(request(2))) == [[node_id(1)]]
+
+
 async def test_clients_find_each_other() -> None:
     """Once a node offers a torrent, announces lead all who want it to it, and to each other."""
     async with tracker() as server, clients([server.url]) as (client,):

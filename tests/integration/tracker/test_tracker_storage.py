@@ -253,6 +253,25 @@ async def test_a_lost_change_is_noticed(table: HolderStorage) -> None:
     assert await table.apply(replace(KEEPALIVE, previous=10, checksum=10))
 
 
+async def test_a_resync_restores_rows_that_the_checksum_hides(
+    table: HolderStorage, engine: Engine
+) -> None:
+    await table.apply(FULL)
+    await table.flush()
+    await engine.write(lambda connection: list(connection.execute("DELETE FROM holding")))
+    await table.apply(replace(FULL, resync=True))
+    assert await holders(table, blob()) == {1: None}
+
+
+async def test_a_move_is_remembered_through_a_restart(table: HolderStorage) -> None:
+    moved = replace(KEEPALIVE, node=node(1, zone="b"))
+    for announcement in (FULL, moved):
+        await table.apply(announcement)
+        await table.flush()
+    await table.load_nodes()
+    assert await table.apply(moved)
+
+
 async def test_a_full_queue_defers_announcements(engine: Engine) -> None:
     """The node is asked again once there is room."""
     async with HolderStorage(engine, max_queued=1) as table:

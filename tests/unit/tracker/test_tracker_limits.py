@@ -8,9 +8,10 @@ from eagle_node.common.errors import Unavailable
 from eagle_node.common.metrics import Metrics
 from eagle_node.config.config import Config
 from eagle_node.tracker.messages import Announcement, PlanRequest
+from eagle_node.tracker.nodes import MAX_COMPLAINTS
 from eagle_node.tracker.server import TrackerServer
 from eagle_node.tracker.state import MAX_EXPIRED, MAX_NODES_OF_HOST, TrackerState
-from tests.unit.tracker.builders import BLOB, SIZE, blob, node, node_id
+from tests.unit.tracker.builders import BLOB, SIZE, Cluster, blob, node, node_id
 
 
 async def test_a_host_announces_a_limited_number_of_nodes() -> None:
@@ -30,7 +31,7 @@ async def test_a_host_announces_a_limited_number_of_nodes() -> None:
 def test_the_more_nodes_there_are_the_less_often_each_of_them_calls() -> None:
     """Who was told of a long interval is not forgotten as soon as others have left."""
     machine = TrackerState(interval_s=10.0)
-    machine.restore([node(number) for number in range(5000)], 0.0)
+    machine.restore([node(number) for number in range(2500)], 0.0)
     assert machine.interval_s == 20.0
     machine.announce(Announcement(node=node(1)), 30.0)
     assert machine.expire(39.0) == []
@@ -56,3 +57,17 @@ def test_a_tracker_knows_a_limited_number_of_nodes_and_blobs() -> None:
     machine.expire(30.0)
     machine.check_limits(node(100))
     machine.load(("", blob("other"), SIZE), (), 30.0)
+
+
+def test_one_plan_request_cannot_mark_all_nodes_unreachable() -> None:
+    cluster = Cluster()
+    for number in range(1, 20):
+        cluster.holds(node(number))
+    cluster.joins(node(99), gone=range(1, 20))
+    assert len(cluster.machine.unreachable) == MAX_COMPLAINTS
+
+
+def test_the_zone_of_an_ipv6_address_is_bounded() -> None:
+    assert node(1, host="fe80::1%eth0").host == "fe80::1%eth0"
+    with pytest.raises(ValueError, match="not an IP address"):
+        node(1, host="fe80::1%" + "x" * 100)
