@@ -10,8 +10,10 @@ waits for.
 from __future__ import annotations
 
 import bisect
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from functools import lru_cache
+from itertools import accumulate, pairwise
 
 from msgspec import Struct
 
@@ -91,15 +93,31 @@ def layout_of(size: int) -> Layout:
 
     `ValueError` for a size that no blob has.
     """
+    lengths = (length for length, count in segment_runs(size) for _ in range(count))
+    offsets = tuple(accumulate(lengths, initial=0))
+    segments = tuple(Segment(index, *span) for index, span in enumerate(pairwise(offsets)))
+    return Layout(size, segments, offsets[:-1])
+
+
+@lru_cache(maxsize=256)
+def segment_count(size: int) -> int:
+    """The number of segments of a blob, without the cost of its layout."""
+    return sum(count for _, count in segment_runs(size))
+
+
+def segment_runs(size: int) -> Iterator[tuple[int, int]]:
+    """The layout as runs of equal segments, length and count: twenty at most, for any size."""
     if not 0 <= size <= MAX_SIZE:
         raise ValueError(f"no blob has {size} bytes")
-    segments: list[Segment] = []
     start = 0
-    while start < size:
-        stop = min(size, start + _length_at(start, size - start))
-        segments.append(Segment(len(segments), start, stop))
-        start = stop
-    return Layout(size, tuple(segments), tuple(segment.start for segment in segments))
+    while left := size - start:
+        length = min(left, _length_at(start, left))
+        count = left // length - (_TAIL_DIVISOR - 1 if length > _MIN_SIZE else 0)
+        doubles_at = 2 * length * (_START_DIVISOR if length < _TYPICAL_SIZE else _GROWTH_DIVISOR)
+        if start < doubles_at:
+            count = min(count, -((start - doubles_at) // length))
+        yield length, count
+        start += length * count
 
 
 def _length_at(before: int, left: int) -> int:

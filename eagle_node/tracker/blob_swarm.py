@@ -7,7 +7,7 @@ import math
 from collections.abc import Collection, Iterator
 from itertools import chain, islice
 
-from eagle_node.common.layout import layout_of
+from eagle_node.common.layout import segment_count
 from eagle_node.common.values import NodeId
 from eagle_node.tracker.messages import NodeInfo, count
 from eagle_node.tracker.nodes import (
@@ -41,7 +41,7 @@ class BlobSwarm:
         shape: ShapeFor = shape_for,
     ) -> None:
         self.size = size
-        self._segments = len(layout_of(size).segments)
+        self._segments = segment_count(size)
         self.used = now
         """When somebody last asked for it."""
         self._members: dict[NodeId, SwarmMember] = {}

@@ -18,7 +18,7 @@ from msgspec import Meta, Struct
 
 from eagle_node.common import json
 from eagle_node.common.errors import Malformed
-from eagle_node.common.layout import MAX_SIZE, layout_of
+from eagle_node.common.layout import MAX_SIZE, segment_count
 from eagle_node.common.values import Digest, NodeId
 
 MAX_BODY = 8 << 20
@@ -113,7 +113,7 @@ class HeldBlob(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """TCP port of its HTTP server, if the node offers this blob only there; else 0."""
 
     def __post_init__(self) -> None:
-        if self.have is not None and not fits(self.have, len(layout_of(self.size).segments)):
+        if self.have is not None and not fits(self.have, segment_count(self.size)):
             raise ValueError(f"`have` is no bitmap over the segments of {self.size} bytes")
 
 

@@ -22,9 +22,9 @@ from itertools import islice
 from msgspec import Struct
 from msgspec.structs import replace
 
-from eagle_node.common.layout import layout_of
+from eagle_node.common.layout import segment_runs
 from eagle_node.common.values import NodeId
-from eagle_node.tracker.messages import MeasuredRate, NodeInfo, unpack
+from eagle_node.tracker.messages import MeasuredRate, NodeInfo
 from eagle_node.tracker.trees import DEFAULT_RATE, is_slow
 
 
@@ -311,8 +311,8 @@ class ThroughputHistory:
     """The progress of one node on a blob of ``blob_size`` bytes, since its parents last changed."""
 
     def __init__(self, blob_size: int) -> None:
-        self._segments = layout_of(blob_size).segments
-        self._largest = max((segment.length for segment in self._segments), default=0)
+        self._runs = tuple(segment_runs(blob_size))
+        self._largest = max((length for length, _ in self._runs), default=0)
         self._samples: deque[_Sample] = deque(maxlen=_MAX_SAMPLES)
         self._last = _Sample(0, 0.0)
         self._parents: Hashable = ()
@@ -323,7 +323,11 @@ class ThroughputHistory:
         if parents != self._parents:
             self._samples.clear()
             self._parents = parents
-        self._last = _Sample(sum(self._segments[number].length for number in unpack(have)), now)
+        size, bits, behind = 0, int.from_bytes(have), 8 * len(have)
+        for length, count in self._runs if have else ():
+            behind -= count
+            size += length * (bits >> behind & (1 << count) - 1).bit_count()
+        self._last = _Sample(size, now)
         before = self._samples[-1] if self._samples else _Sample(-self._largest, -math.inf)
         if self._last.size - before.size >= self._largest or before.at < self._alone_since:
             self._samples.append(self._last)

@@ -8,7 +8,7 @@ from itertools import chain, islice
 from msgspec import Struct
 from msgspec.structs import replace
 
-from eagle_node.common.layout import layout_of
+from eagle_node.common.layout import segment_count
 from eagle_node.common.values import NodeId
 from eagle_node.tracker.messages import NodeInfo
 from eagle_node.tracker.nodes import MedianRate, NodeRecord, ThroughputHistory, distance
@@ -291,7 +291,7 @@ class GroupScheduler:
             self._opened = now
         group = self._group_for(peer, is_slow=is_slow, partial=partial)
         self._enter(peer, group)
-        behind = peer.done - max(2, int(_LEAD * len(layout_of(self._size).segments)))
+        behind = peer.done - max(2, int(_LEAD * segment_count(self._size)))
         touched = group.trees.advance(
             peer.node_id, lambda other: self._members[other].done <= behind
         )

@@ -14,7 +14,7 @@ from operator import attrgetter
 from msgspec import Raw, Struct, structs
 
 from eagle_node.common.errors import Unavailable
-from eagle_node.common.layout import layout_of
+from eagle_node.common.layout import segment_count
 from eagle_node.common.values import Digest, NodeId, ranked
 from eagle_node.tracker.blob_swarm import BlobSwarm
 from eagle_node.tracker.messages import (
@@ -143,7 +143,7 @@ class TrackerState:
             if len(self._swarms) >= self._max_swarms:
                 self._evict_swarm()
             self._swarms[key] = BlobSwarm(key[2], now, self._shape)
-        segments = len(layout_of(key[2]).segments)
+        segments = segment_count(key[2])
         for row in rows:
             record = self._nodes.get(row.node_id)
             if row.have is not None and not fits(row.have, segments):
@@ -209,12 +209,12 @@ class TrackerState:
                 for key in list(self._swarms_of[one.info.node_id]):
                     self._describe(key, one, now)
         node_id, group = announcement.node.node_id, announcement.node.group
+        dropped = set(announcement.dropped)
         stalled_since = now - _STALLED_INTERVALS * self.interval_s
         gone = {
             key
             for key in self._swarms_of[node_id]
-            if key[1] in announcement.dropped
-            or self._swarms[key].is_stalled(node_id, stalled_since)
+            if key[1] in dropped or self._swarms[key].is_stalled(node_id, stalled_since)
         }
         if announcement.full and self._swarms_of[node_id]:
             recent = now - self.interval_s

@@ -21,7 +21,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
 from msgspec import Struct
 
-from eagle_node.common.layout import layout_of
+from eagle_node.common.layout import segment_count
 from eagle_node.common.values import NodeId
 from eagle_node.tracker.messages import NodeInfo
 
@@ -65,7 +65,7 @@ def shape_for(nodes: int, size: int, median_rate: int) -> TreeShape:
     levels = (nodes.bit_length() + 1) * LEVEL_S
     costs = {
         CHAIN: nodes * HOP_S,
-        STRIPED: levels if len(layout_of(size).segments) > 1 else math.inf,
+        STRIPED: levels if segment_count(size) > 1 else math.inf,
         TREE: levels + size / max(1, median_rate),
     }
     return min(costs, key=lambda shape: costs[shape])

@@ -1,4 +1,4 @@
-"""What trackers are told of a node, by its advertiser over real HTTP."""
+"""What trackers are told of a node, by its announcer over real HTTP."""
 
 from __future__ import annotations
 
@@ -36,9 +36,9 @@ async def test_a_node_that_stops_is_in_no_plan_any_more(tmp_path: Path) -> None:
         TrackerClient(lambda: [server.url]) as client,
     ):
         await torrents_of(holder, DATA)
-        advertiser = Announcer(lambda: node(1), client, holder.transfers, 30.0)
-        running = asyncio.create_task(advertiser.run(), name="advertiser")
-        await advertiser.report_soon()
+        announcing = Announcer(lambda: node(1), client, holder.transfers, 30.0)
+        running = asyncio.create_task(announcing.run(), name="announcing")
+        await announcing.report_soon()
         assert node_id(1) in await planned(client, 2)
         running.cancel()
         await asyncio.gather(running, return_exceptions=True)
@@ -51,9 +51,9 @@ async def test_stopping_does_not_wait_for_trackers_that_are_gone(tmp_path: Path)
         rig(tmp_path) as holder,
         TrackerClient(lambda: ["http://127.0.0.1:9"]) as client,
     ):
-        advertiser = Announcer(lambda: node(1), client, holder.transfers, 30.0)
-        running = asyncio.create_task(advertiser.run(), name="advertiser")
-        await advertiser.report_soon()
+        announcing = Announcer(lambda: node(1), client, holder.transfers, 30.0)
+        running = asyncio.create_task(announcing.run(), name="announcing")
+        await announcing.report_soon()
         running.cancel()
         async with asyncio.timeout(30):
             await asyncio.gather(running, return_exceptions=True)
@@ -93,8 +93,8 @@ async def test_more_segments_are_told_now_and_then_and_all_of_them_at_once(
 
     async with rig(tmp_path) as here, asyncio.timeout(60):
         listener = Listener()
-        advertiser = Announcer(lambda: node(1), listener, here.transfers, 1e6)
-        running = asyncio.create_task(advertiser.run(), name="advertiser")
+        announcing = Announcer(lambda: node(1), listener, here.transfers, 1e6)
+        running = asyncio.create_task(announcing.run(), name="announcing")
         transfer = await here.transfers.start(digest_of(DATA), source, whole=True)
         assert transfer is not None
         assert await listener.heard.get() == 0
@@ -103,7 +103,7 @@ async def test_more_segments_are_told_now_and_then_and_all_of_them_at_once(
             await written.get()
             await asyncio.wait([running], timeout=0.1)  # for several reports
         assert listener.heard.empty()
-        await advertiser.report_soon()
+        await announcing.report_soon()
         assert await listener.heard.get() == 2
         may_write.release()
         may_write.release()

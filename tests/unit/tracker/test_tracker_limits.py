@@ -5,13 +5,14 @@ from __future__ import annotations
 import pytest
 
 from eagle_node.common.errors import Unavailable
+from eagle_node.common.layout import MAX_SIZE, layout_of, segment_count
 from eagle_node.common.metrics import Metrics
 from eagle_node.config.config import Config
-from eagle_node.tracker.messages import Announcement, PlanRequest
+from eagle_node.tracker.messages import Announcement, PlanRequest, pack
 from eagle_node.tracker.nodes import MAX_COMPLAINTS
 from eagle_node.tracker.server import TrackerServer
 from eagle_node.tracker.state import MAX_EXPIRED, MAX_NODES_OF_HOST, TrackerState
-from tests.unit.tracker.builders import BLOB, SIZE, Cluster, blob, node, node_id
+from tests.unit.tracker.builders import BLOB, SIZE, Cluster, blob, holds, node, node_id
 
 
 async def test_a_host_announces_a_limited_number_of_nodes() -> None:
@@ -71,3 +72,12 @@ def test_the_zone_of_an_ipv6_address_is_bounded() -> None:
     assert node(1, host="fe80::1%eth0").host == "fe80::1%eth0"
     with pytest.raises(ValueError, match="not an IP address"):
         node(1, host="fe80::1%" + "x" * 100)
+
+
+def test_a_huge_blob_costs_a_tracker_no_layout() -> None:
+    """The layout of a terabyte takes megabytes, and any caller can name such sizes."""
+    cluster, size = Cluster(), MAX_SIZE - 1
+    before = layout_of.cache_info()
+    cluster.joins(node(1), size=size)
+    cluster.announce(holds(node(1), BLOB, size=size, have=pack([0], segment_count(size))))
+    assert layout_of.cache_info() == before
