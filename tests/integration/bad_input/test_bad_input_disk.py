@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from eagle_node.cache.files import blob_directory
-from eagle_node.common.errors import StartError, Unavailable
+from eagle_node.common.errors import StartError
 from eagle_node.common.sqlite import Database
 from eagle_node.common.values import Digest
 from eagle_node.tracker.client import TrackerClient
@@ -83,14 +83,23 @@ async def test_a_start_on_a_full_disk_asks_for_room(tmp_path: Path) -> None:
                 pass
 
 
-async def test_a_tracker_with_a_full_disk(tmp_path: Path) -> None:
-    """Nodes are told why their announcements are not taken."""
+async def test_a_tracker_with_a_full_disk(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """It logs why it cannot write, and writes its queue once there is space."""
     async with small_disk(tmp_path / "disk") as disk, tracker(disk / "tracker.sqlite") as server:
         _fill(disk / "filler")
         announcement = holds(node(1), *(blob(str(number)) for number in range(3000)), full=True)
         async with TrackerClient(lambda: [server.url], timeout_s=60) as client:
-            with pytest.raises(Unavailable, match=r"503.*the disk is full: cannot write"):
-                await client.announce(announcement)
+
+            async def is_logged() -> bool:
+                return "the disk is full: cannot write" in caplog.text
+
+            async def is_stored() -> bool:
+                return bool(await client.holders(blob("7"), node(2)))
+
+            await client.announce(announcement)
+            await until(is_logged, what="the warning")
+            (disk / "filler").unlink()
+            await until(is_stored, what="the holdings")
 
 
 def _fill(path: Path) -> None:

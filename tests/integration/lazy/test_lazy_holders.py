@@ -14,7 +14,8 @@ from aiohttp import web
 from eagle_node.cache.partial_blob import BLOCK
 from eagle_node.common.values import Digest
 from eagle_node.rpc.messages import HASH_SIZE
-from eagle_node.security.cluster_key import create_key_file
+from eagle_node.security.certificates import node_identity
+from eagle_node.security.cluster_key import ClusterKeyFile, create_key_file
 from eagle_node.tracker.client import TrackerClient
 from eagle_node.tracker.messages import Announcement, HeldBlob, NodeInfo
 from tests.integration.lazy.reader import SeekableBlob
@@ -70,6 +71,22 @@ async def _uploaded(node: Node) -> int:
     return int((await traffic(node))["peer_upload_bytes"])
 
 
+async def _until_two_holders(here: Cluster, key: Path | None) -> None:
+    url, tls = here.seeder.tracker_url, None
+    if key is not None:
+        url = url.replace("http:", "https:")
+        tls = node_identity(ClusterKeyFile(key).keys).ssl_context(server=False)
+
+    async def are_announced() -> bool:
+        async with (
+            http.client() as session,
+            session.get(f"{url}/v1/holders/{here.digest}", ssl=tls or True) as answer,
+        ):
+            return [each["have"] for each in await answer.json()] == [None, None]
+
+    await until(are_announced, what="the tracker to know both holders")
+
+
 def _key(directory: Path) -> Sequence[str]:
     create_key_file(directory / "key")
     return "--cluster-key-file", str(directory / "key")
@@ -89,11 +106,7 @@ async def test_ranges_come_from_a_node_that_has_them(tmp_path: Path, sealed: boo
         at = (*here.origin.flags, *flags, *here.seeder.pins)
         async with eagle_node(tmp_path / "holder", *at) as holder:
             await pull_blob(holder, here.digest)
-
-            async def is_held() -> bool:
-                return bool((await holder.status())["cache"]["blobs"])
-
-            await until(is_held, what="the holder to have the blob")
+            await _until_two_holders(here, tmp_path / "key" if sealed else None)
             await here.read()
             before = [await _uploaded(here.seeder), await _uploaded(holder)]
             sent = here.origin.sent(here.digest)

@@ -16,6 +16,7 @@ from tests.chart.manifests import EXAMPLE
 from tests.integration.runtimes.host import Host, containerd_config, host
 from tests.support import http, netns
 from tests.support.dns import dns_server
+from tests.support.fleet import is_whole
 from tests.support.go_program import CONTAINERDS, containerd
 from tests.support.images import files_image, push
 from tests.support.process import Process, run, running
@@ -75,10 +76,8 @@ class Pod:
             ),
         )
 
-    async def members(self) -> int:
-        """How many nodes it knows."""
-        status = await http.get_json(self._url("/v1/status"), namespace=self._at.namespace)
-        return len(status["cluster"]["members"])
+    async def status(self) -> Any:
+        return await http.get_json(self._url("/v1/status"), namespace=self._at.namespace)
 
     def _url(self, path: str) -> str:
         return f"http://{self._probe['host']}:{self._probe['port']}{path}"
@@ -123,10 +122,10 @@ async def test_two_hosts_pull_through_their_pods(tmp_path: Path, version: str) -
             nodes.append(await enter(pod.node()))
             await enter(pod.machine.containerd())
 
-        async def are_two() -> bool:
-            return [await pod.members() for pod in pods] == [2, 2]
+        async def have_roles() -> bool:
+            return is_whole([await pod.status() for pod in pods])
 
-        await until(are_two, what="the nodes to find each other", timeout=60)
+        await until(have_roles, what="the nodes to find each other", timeout=60)
         for pod in pods:
             await pod.machine.kubelet_pull(f"{REGISTRY}/team/app:0")
         assert await registry.blob_requests() == {blob.digest: 1 for blob in images[0].blobs}
