@@ -375,6 +375,7 @@ class P2PRun:
                 if version != LAYOUT_VERSION:
                     raise Unavailable(f"seeder {seeder} speaks layout version {version}")
                 self._set_authorized(seeder, age_ms)
+                self._plan.seeder = reply.node_id
                 await self._begin(size, has_torrents=True)
                 self._spawn(self._use_seeder(seeder, reply), name="download-first-parent")
             case SegmentEvent(index=index, root=root):

@@ -31,6 +31,8 @@ class PlanFollower:
         self._context = context
         self.known = asyncio.Event()
         """Set once there is somebody to download from."""
+        self.seeder = ""
+        """The id of the seeder that sends the metainfo."""
         self._revision = ""
         self._stripes: Sequence[Sequence[PeerAddress]] = ((),)
         """By stripe: the parent, then fallbacks."""
@@ -129,5 +131,6 @@ class PlanFollower:
             ),
             done=len(partial_blob.have),
             partial=not partial_blob.all_requested,
+            seeder=self.seeder,
             after=after,
         )

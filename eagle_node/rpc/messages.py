@@ -52,6 +52,8 @@ class LayoutEvent(Struct, frozen=True, kw_only=True):
     """The seeder's HTTP port if it sends the segments over HTTP; else 0."""
     age_ms: int = 0
     """The age of the client's permission."""
+    node_id: str = ""
+    """The seeder."""
 
 
 class SegmentEvent(Struct, frozen=True, kw_only=True):

@@ -288,7 +288,7 @@ class SeederService:
         async for heartbeat in self._wait_matched(origin_check, 1):
             yield heartbeat
         await self._report()
-        layout = _layout(reader.size, self._bittorrent_port, authorized_at)
+        layout = _layout(reader.size, self._bittorrent_port, self._node_id, authorized_at)
         yield replace(layout, http_port=self._downloads.http_port_of(reader.digest))
         for torrent in _in_order(torrents, request):
             async for heartbeat in self._wait_matched(origin_check, torrent.segment.stop):
@@ -326,7 +326,9 @@ class SeederService:
         first = request.urgent_segments if request.only_urgent else ()
         with requesting(partial_blob, first), self._scheduler.has_downloaders():
             await self._report()
-            yield _layout(partial_blob.layout.size, self._bittorrent_port, authorized_at)
+            yield _layout(
+                partial_blob.layout.size, self._bittorrent_port, self._node_id, authorized_at
+            )
             async for reply in self._published(download, request):
                 yield reply
         await download.finished
@@ -388,9 +390,13 @@ def _in_order(torrents: Sequence[SegmentTorrent], request: FetchRequest) -> list
     return sorted(wanted, key=lambda t: (t.segment.index not in urgent, t.segment.index))
 
 
-def _layout(size: int, port: int, authorized_at: float) -> LayoutEvent:
+def _layout(size: int, port: int, node_id: NodeId, authorized_at: float) -> LayoutEvent:
     return LayoutEvent(
-        size=size, version=LAYOUT_VERSION, bittorrent_port=port, age_ms=_age_ms(authorized_at)
+        size=size,
+        version=LAYOUT_VERSION,
+        bittorrent_port=port,
+        node_id=node_id,
+        age_ms=_age_ms(authorized_at),
     )
 
 

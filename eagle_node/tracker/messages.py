@@ -138,6 +138,8 @@ class PlanRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """It wants only parts of the blob, so it cannot be a parent."""
     done: Size = 0
     """Segments that it has."""
+    seeder: Text = ""
+    """The id of the seeder that has answered this node. It has the blob, or is fetching it."""
     after: Text = ""
     """Answer once the plan has another revision than this, or after a while."""
 

@@ -172,7 +172,7 @@ class TrackerState:
             if node_id in swarm:
                 self._drop(key, node_id)
         if not swarm.has_seeder_for(request.node.node_id):
-            self._expect_seeder(key, record, exclude=gone)
+            self._expect_seeder(key, record, request.seeder, exclude=gone)
         self._swarms_of[request.node.node_id][key] = None
         failed = frozenset((*request.failed, *gone))
         changed = swarm.join(record, failed, now, partial=request.partial, done=request.done)
@@ -407,9 +407,9 @@ class TrackerState:
             self._drop(key, node_id)
 
     def _expect_seeder(
-        self, key: SwarmKey, joiner: NodeRecord, *, exclude: Collection[NodeId]
+        self, key: SwarmKey, joiner: NodeRecord, named: str, *, exclude: Collection[NodeId]
     ) -> None:
-        """The seeder that the digest's rendezvous hash selects will have the blob soon."""
+        """Add the seeder that the joiner has named, else one that the digest selects."""
         group, digest, _ = key
         seeders = [
             node_id
@@ -419,7 +419,7 @@ class TrackerState:
             and node_id not in self.unreachable
             and node_id not in exclude
         ]
-        for node_id in ranked(digest, seeders)[:1]:
+        for node_id in [named] if named in seeders else ranked(digest, seeders)[:1]:
             if NodeId(node_id) not in self._swarms[key]:
                 expected = self._nodes[NodeId(node_id)]
                 self._note_changes(key, self._swarms[key].expect(expected))

@@ -135,7 +135,7 @@ async def test_layout_first_then_every_segment_as_it_becomes_ready(seeder: Seede
     """The download with the client's credentials also authorizes it."""
     replies = await seeder.all()
     assert aged(replies[0], 0) == LayoutEvent(
-        size=SIZE, version=LAYOUT_VERSION, bittorrent_port=PORT
+        node_id=NodeId("5" * 32), size=SIZE, version=LAYOUT_VERSION, bittorrent_port=PORT
     )
     assert sorted(numbers(replies)) == ALL
     assert DIGEST in seeder.node.cache

@@ -413,3 +413,14 @@ def test_a_port_of_a_holding_survives_in_the_table() -> None:
     cluster.machine.load(("", BLOB, SIZE), [row], 0.0)
     asked = PlanRequest(node=node(2), digest=BLOB, size=SIZE)
     assert cluster.machine.plan(asked, cluster.now).stripes[0][0].http_port == 6969
+
+
+def test_the_seeder_that_a_node_names_is_its_parent() -> None:
+    """The tracker may not know yet which seeder has the blob. Only seeders can be named."""
+    for named, parents in ((1, {1}), (2, {2}), (3, {1, 2})):
+        cluster = Cluster()
+        cluster.machine.restore([node(1, seeder=True), node(2, seeder=True), node(3)], 0.0)
+        cluster.load("", BLOB)
+        request = PlanRequest(node=node(9), digest=BLOB, size=SIZE, seeder=node_id(named))
+        cluster.machine.plan(request, 0.0)
+        assert cluster.parents(node(9))[0] in parents
