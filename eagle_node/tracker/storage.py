@@ -37,6 +37,8 @@ _SHORT_QUEUE = 1000
 _WRITE_WAIT_S = 0.5
 """... or after this long."""
 _RETRY_S = 1.0
+_PAUSE_PER_NODE_S = 0.05 / 100_000
+"""The pause between transactions grows with the site, so that each has more updates."""
 _MAX_DROPPED = 50
 """Nodes that one transaction deletes."""
 _NODES_PER_TURN = 500
@@ -209,6 +211,8 @@ class HolderStorage:
             for written in flushes:
                 if not written.done():
                     written.set_result(None)
+            if self.queued < self._engine.max_batch:
+                await asyncio.sleep(len(self._nodes) * _PAUSE_PER_NODE_S)
 
     async def _drop_nodes(self) -> None:
         while some := self._dropped[:_MAX_DROPPED]:

@@ -46,7 +46,6 @@ CHURN_PER_S = 0.01 / 60
 """The share of the nodes that is replaced."""
 CHANGES_PER_S = 1 / 1000
 """The share of the nodes that gets a blob and evicts one."""
-LOOK_UPS_PER_S = 1000
 _MAX_BACKLOG = 6_000_000
 """Agents pause above this queue, so the tracker defers none of them."""
 Call = Callable[[bytes], Awaitable[bytes]]
@@ -235,7 +234,7 @@ async def restart(agents: Agents, site: Site) -> float:
 
 
 async def load(
-    agents: Agents, site: Site, look_ups: Iterator[bytes], seconds: float
+    agents: Agents, site: Site, look_ups: Iterator[bytes], seconds: float, live_per_s: int
 ) -> dict[str, float]:
     """Each kind of call alone, then all at the pace of the site."""
     result, pid = {}, agents.tracker.process.pid
@@ -257,7 +256,7 @@ async def load(
     ]
     before, seconds = cpu_seconds(pid), 3 * seconds
     times, *_ = await asyncio.gather(
-        agents.pace(during(seconds, look_ups), LOOK_UPS_PER_S, reuse=True),
+        agents.pace(during(seconds, look_ups), live_per_s, reuse=True),
         *(agents.pace(during(seconds, calls), per_s, reuse=False) for calls, per_s in others),
     )
     cores = (cpu_seconds(pid) - before) / seconds
@@ -300,7 +299,7 @@ async def measure(options: argparse.Namespace, directory: Path) -> Report:
         peak = peak_rss_mib(tracker.process.pid)
         baseline = await bare(engine, site)
         result["restart_s"] = await restart(agents, site)
-        result |= await load(agents, site, look_ups, options.seconds)
+        result |= await load(agents, site, look_ups, options.seconds, options.look_ups)
         result["peak_rss_mib"] = max(peak, peak_rss_mib(tracker.process.pid))
     return Report(
         bench="control",
@@ -325,6 +324,7 @@ if __name__ == "__main__":
         nodes=(10_000, "with 200 blobs each"),
         connections=(16, "that call without a pause"),
         seconds=(5.0, "for each kind of call"),
+        look_ups=(1000, "per second, in the live site"),
         store=("sqlite", "or postgresql"),
         cluster_key=(False, "all calls use TLS"),
     )
