@@ -212,8 +212,6 @@ class NodeIdentity:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if server else ssl.PROTOCOL_TLS_CLIENT)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         context.check_hostname = False
-        if server:
-            context.num_tickets = 0  # asyncio's clients never resume a session
         context.verify_mode = ssl.CERT_REQUIRED
         context.load_verify_locations(cadata=self.trusted.decode())
         load_chain(context, key=self.key, chain=self.certificate)

@@ -43,8 +43,8 @@ MAX_SWARMS = 8192
 """Blobs that somebody has asked for within two intervals."""
 MAX_EXPIRED = 500
 """Nodes that one call of `TrackerState.expire` removes."""
-NODES_PER_S = 125
-"""The announce interval is a second for so many nodes. Each keepalive may take a TLS handshake."""
+_SMALL_SITE = 1000
+_NODES_PER_S = 60
 _STALLED_INTERVALS = 5
 """Intervals after which a downloader without any segment leaves its swarm."""
 _MIN_DELAYS = 10
@@ -102,10 +102,7 @@ class TrackerState:
     @property
     def interval_s(self) -> float:
         """Seconds within which each node should call: the more nodes, the longer."""
-        return self._interval_for(len(self._nodes))
-
-    def _interval_for(self, nodes: int) -> float:
-        return min(max(self._min_interval_s, nodes / NODES_PER_S), MAX_INTERVAL_S)
+        return announce_interval_s(len(self._nodes), self._min_interval_s)
 
     def take_changed(self) -> set[tuple[SwarmKey, NodeId]]:
         """The swarms and nodes whose plans have changed since the last call."""
@@ -114,7 +111,7 @@ class TrackerState:
 
     def restore(self, nodes: Collection[NodeInfo], now: float) -> None:
         """Add the stored nodes, at the start. They have two intervals to call."""
-        expires = now + 2 * self._interval_for(len(nodes))
+        expires = now + 2 * announce_interval_s(len(nodes), self._min_interval_s)
         for info in sorted(nodes, key=attrgetter("node_id")):
             self._nodes[info.node_id] = NodeRecord(info, expires, has_announced=True)
             self._swarms_of[info.node_id] = {}
@@ -424,6 +421,14 @@ class TrackerState:
                 expected = self._nodes[NodeId(node_id)]
                 self._note_changes(key, self._swarms[key].expect(expected))
                 self._swarms_of[NodeId(node_id)][key] = None
+
+
+def announce_interval_s(nodes: int, minimum_s: float) -> float:
+    """The interval for a site of ``nodes``: 15 s at 1,900 nodes, 1,650 s at 100,000.
+
+    Above 15 s each keepalive opens a connection, and a TLS handshake takes 4 ms with OpenSSL 3.0.
+    """
+    return min(max(minimum_s, (nodes - _SMALL_SITE) / _NODES_PER_S), MAX_INTERVAL_S)
 
 
 def key_of(request: PlanRequest) -> SwarmKey:

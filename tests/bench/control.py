@@ -32,7 +32,7 @@ from eagle_node.security.cluster_key import ClusterKeyFile
 from eagle_node.tracker.messages import HeldBlob, NodeInfo, encode
 from eagle_node.tracker.nodes import location_of
 from eagle_node.tracker.postgres import PostgresEngine
-from eagle_node.tracker.state import NODES_PER_S
+from eagle_node.tracker.state import announce_interval_s
 from eagle_node.tracker.tables import Connection, Engine, SqliteEngine, blob_keys, find_holders
 from tests.bench.report import Limit, Report, bench, cpu_seconds, peak_rss_mib
 from tests.support import http
@@ -250,7 +250,7 @@ async def load(
         result[f"{name}_cpu_us"] = (cpu_seconds(pid) - before) / len(times) * 1e6
     await agents.until_queued(0)
     others = [
-        (keepalives, min(site.nodes / 15, NODES_PER_S) / 0.8),
+        (keepalives, site.nodes / announce_interval_s(site.nodes, 15) / 0.8),
         (iter(site.change, b""), site.nodes * CHANGES_PER_S),
         (site.churn(), 2 * site.nodes * CHURN_PER_S),
     ]

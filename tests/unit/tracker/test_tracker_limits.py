@@ -32,7 +32,7 @@ async def test_a_host_announces_a_limited_number_of_nodes() -> None:
 def test_the_more_nodes_there_are_the_less_often_each_of_them_calls() -> None:
     """Who was told of a long interval is not forgotten as soon as others have left."""
     machine = TrackerState(interval_s=10.0)
-    machine.restore([node(number) for number in range(2500)], 0.0)
+    machine.restore([node(number) for number in range(2200)], 0.0)
     assert machine.interval_s == 20.0
     machine.announce(Announcement(node=node(1)), 30.0)
     assert machine.expire(39.0) == []
