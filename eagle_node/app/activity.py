@@ -21,6 +21,7 @@ from eagle_node.common.tasks import Clock, monotonic
 from eagle_node.common.values import BoundedDict, Digest, InfoHash
 from eagle_node.download.download import Download
 from eagle_node.download.manager import Downloads
+from eagle_node.download.segment_client import HttpTraffic
 from eagle_node.preheat.jobs import ENDED
 from eagle_node.proxy.pulls import CLIENT_GONE, NODE_STOPPED, pull_summary
 from eagle_node.torrent.peers import PeerConnection
@@ -107,6 +108,7 @@ class TransferRates:
         *,
         downloads: Downloads,
         session: TorrentSession,
+        http: HttpTraffic,
         images: KnownImages,
         metrics: Metrics,
         events: EventLog,
@@ -115,6 +117,8 @@ class TransferRates:
     ) -> None:
         self._downloads = downloads
         self._session = session
+        self._http = http
+        self._http_peers: dict[Digest, list[PeerConnection]] = {}
         self._images = images
         self._metrics = metrics
         self._events = events
@@ -150,7 +154,8 @@ class TransferRates:
         connections = self._connections()
         running = self._downloads.running()
         rows = [self._running(each, connections) for each in running.values()]
-        for digest, torrents in self._downloads.seeding.seeded().items():
+        seeding = self._downloads.seeding
+        for digest, torrents in {**seeding.seeded(), **seeding.external()}.items():
             if digest not in running:
                 peers = _peers_of(connections, (torrent.info_hash for torrent in torrents))
                 if receivers := self._receivers(digest, peers):
@@ -219,6 +224,7 @@ class TransferRates:
     def _sources(
         self, digest: Digest, peers: Sequence[PeerConnection]
     ) -> tuple[schema.PeerRate, ...]:
+        peers = [*peers, *self._http_peers.get(digest, ())]
         return self._peer_rates(
             self._source_rates, digest, [(peer, peer.received_rate) for peer in peers]
         )
@@ -226,6 +232,7 @@ class TransferRates:
     def _receivers(
         self, digest: Digest, peers: Sequence[PeerConnection]
     ) -> tuple[schema.PeerRate, ...]:
+        peers = [*peers, *self._http_peers.get(digest, ())]
         return self._peer_rates(
             self._receiver_rates, digest, [(peer, peer.sent_rate) for peer in peers]
         )
@@ -283,6 +290,7 @@ class TransferRates:
         totals = self._totals()
         rates = tuple(now - then for now, then in zip(totals, self._before, strict=True))
         self._before = totals
+        self._http_peers = self._http.sample(TICK_S)
         self._source_rates.forget_old(self._clock())
         self._receiver_rates.forget_old(self._clock())
         self._history.append((rates[0], rates[1], rates[2], rates[3]))
@@ -389,7 +397,8 @@ def _received_bytes(download: Download) -> int:
     """Bytes received, including those of incomplete segments."""
     partial_blob = download.partial_blob
     whole = sum(partial_blob.layout.segments[index].length for index in partial_blob.have)
-    return whole + partial_blob.unfinished
+    pieces = sum(each.verified - each.readable for each in download.partial_segments.values())
+    return min(partial_blob.layout.size, whole + partial_blob.unfinished + pieces)
 
 
 def _peers_of(

@@ -206,6 +206,7 @@ async def start_api(
     activity = TransferRates(
         downloads=transfers.downloads,
         session=content.session,
+        http=transfers.context.segments.traffic,
         images=content.images,
         metrics=base.metrics,
         events=events,

@@ -45,7 +45,7 @@ from eagle_node.download.bandwidth_probe import BandwidthProbe
 from eagle_node.download.manager import DownloadManager
 from eagle_node.download.own_node import OwnNode
 from eagle_node.download.prefetcher import Prefetcher
-from eagle_node.download.segment_http import SegmentServer
+from eagle_node.download.segment_server import SegmentServer
 from eagle_node.preheat.jobs import JobStore, PreheatService
 from eagle_node.preheat.worker import PreheatWorker
 from eagle_node.proxy.blobs import BlobHandler
@@ -159,10 +159,10 @@ async def serve_nodes(base: Base, content: Content, transfers: Sharing) -> None:
             await add_forwarded_api(base, app)
     segments = SegmentServer(
         content.cache,
-        transfers.downloads.torrent_of,
+        transfers.downloads,
         upload=content.limiter.upload,
         slots=config.unchoke_slots,
-        metrics=base.metrics,
+        traffic=transfers.context.segments.traffic,
     )
     segments.add_to(app)
     tls = base.identity.ssl_context(server=True) if base.identity is not None else None

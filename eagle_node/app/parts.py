@@ -37,7 +37,7 @@ from eagle_node.download.download import Source
 from eagle_node.download.manager import DownloadManager, Downloads
 from eagle_node.download.origin_source import OriginSource
 from eagle_node.download.own_node import OwnNode, is_local
-from eagle_node.download.segment_http import SegmentClient
+from eagle_node.download.segment_client import HttpTraffic, SegmentClient
 from eagle_node.registry.authorization import (
     AuthorizationCache,
     AuthorizationMemory,
@@ -466,10 +466,10 @@ async def _open_context(
     segments = SegmentClient(
         await base.open(base.node_session()),
         own_node=own,
-        is_encrypted=base.identity is not None,
+        tls=base.identity.ssl_context(server=False) if base.identity is not None else None,
         download=content.limiter.download,
         silence_s=config.source_timeout,
-        metrics=base.metrics,
+        traffic=HttpTraffic(base.metrics),
     )
     return DownloadContext(
         own_node=own,

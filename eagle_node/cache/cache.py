@@ -34,6 +34,8 @@ from eagle_node.common.values import UNKNOWN, BoundedDict, Digest, Origin
 from eagle_node.config.config import Config
 
 log = logging.getLogger(__name__)
+_RECORD_S = 0.5
+"""Complete segments are collected for so long, and written to the index together."""
 _RECENCY_FLUSH_S = 5.0
 """The LRU order is written to disk at this interval."""
 
@@ -58,6 +60,8 @@ class BlobCache:
         self._metrics = metrics
         self._recency_flush_s = recency_flush_s
         self._recency = OptionalStore("when blobs were last used")
+        self._resuming = OptionalStore("which segments are complete")
+        self._unrecorded: dict[PartialBlob, set[int]] = {}
         self._index = CacheIndex(root / "index.sqlite")
         self._blobs = CachedBlobs()
         self._resumable: dict[Digest, PartialRow] = {}
@@ -372,21 +376,27 @@ class BlobCache:
         partial_blob.ranges.discard(byte_range)
         partial_blob.bytes_written(index, segment.length)
 
-    async def segment_done(self, partial_blob: PartialBlob, index: int) -> None:
-        """Mark a segment as complete: it is readable, and survives a restart."""
+    def segment_done(self, partial_blob: PartialBlob, index: int) -> None:
+        """Mark a segment as complete: it is readable, and survives a crash after `_RECORD_S`."""
         if partial_blob.phase is not Phase.DOWNLOADING or index in partial_blob.have:
             return
         segment = partial_blob.layout.segments[index]
         byte_range = ByteRange(segment.start, segment.stop)
-        has_range_file = partial_blob.reserved_ranges.intersects(byte_range) or (
-            partial_blob.ranges.intersects(byte_range)
-        )
         partial_blob.segment_done(index)
         partial_blob.reserved_ranges.discard(byte_range)
-        if has_range_file:
-            with contextlib.suppress(OSError):
-                partial_blob.directory.range_file(index).unlink(missing_ok=True)
-        await self._index.segments_verified(partial_blob.digest, [index])
+        with contextlib.suppress(OSError):
+            partial_blob.directory.range_file(index).unlink()
+        if partial_blob not in self._unrecorded:
+            self._tasks.spawn(self._record_segments(partial_blob), name="record-segments")
+        self._unrecorded.setdefault(partial_blob, set()).add(index)
+
+    async def _record_segments(self, partial_blob: PartialBlob) -> None:
+        await asyncio.sleep(_RECORD_S)
+        digest, indices = partial_blob.digest, self._unrecorded.pop(partial_blob)
+        if self._partial_blobs.get(digest) is partial_blob and partial_blob.error is None:
+            await self._resuming.attempt(
+                self._index.segments_verified(digest, indices & partial_blob.have)
+            )
 
     async def segment_lost(self, partial_blob: PartialBlob, index: int) -> None:
         """Discard a complete segment that is unreadable, so that it is downloaded again."""
@@ -440,7 +450,6 @@ class BlobCache:
                 partial_blob.have,
                 partial_blob.segments_with_ranges(),
             )
-            # Record all segments again, because a `segment_done` may have been cancelled.
             await self._index.segments_verified(digest, partial_blob.have)
         except OSError as error:
             log.warning("cannot clean up %s: %s", partial_blob.directory.path, error)

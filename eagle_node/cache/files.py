@@ -48,7 +48,7 @@ class BlobDirectory(Struct, frozen=True):
 
     def range_file(self, index: int) -> Path:
         """The sparse file with the downloaded ranges of segment ``index``."""
-        return self.path / f"{segment_name(self.digest, index)}.parts"
+        return _joined(self.path, f"{segment_name(self.digest, index)}.parts")
 
     @property
     def torrents(self) -> Path:

@@ -7,7 +7,7 @@ receives a complete wrong body.
 If only ranges are requested, the last byte is readable at once. The digest is never computed then,
 and lazy pullers need the end of a layer for its index.
 
-Segments of large blobs are large: 32 MiB in the middle of 1 GiB. So if a reader requests less than
+Segments of large blobs are large: 8 MiB in the middle of 1 GiB. So if a reader requests less than
 half of a segment, only that range is fetched, aligned to `BLOCK`. Such ranges are stored in a range
 file until they cover their segment. They are served to readers, but not seeded.
 """
@@ -21,7 +21,7 @@ import hashlib
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence, Set
 from contextlib import contextmanager
-from itertools import filterfalse, islice
+from itertools import filterfalse, islice, takewhile
 from pathlib import Path
 
 from msgspec import Struct
@@ -110,6 +110,8 @@ _WITHHELD_BYTES = 1
 """Bytes at the end of a blob that are readable only after the digest is verified."""
 _HASH_CHUNK = 256 << 10
 """Bytes that are read and hashed at a time: they stay in a core's second-level cache."""
+_HASH_BATCH = 8
+"""Segments that are hashed in one call of a thread, at most."""
 _URGENT_SEGMENTS = 2
 """This many of each reader's next segments are urgent."""
 
@@ -164,7 +166,7 @@ class PartialBlob:
         self.received = 0
         self._written: dict[int, int] = {}
         self._rewrites: Counter[int] = Counter()
-        self._changed: asyncio.Future[None] | None = None
+        self._changed = asyncio.Event()
 
     @property
     def digest(self) -> Digest:
@@ -214,9 +216,11 @@ class PartialBlob:
         They are disjoint and in request order. Each is within one segment.
         """
         with_ranges = self._fetched_as_ranges()
+        if not with_ranges:
+            return []
         here = self.ranges.copy()
         found: list[ByteRange] = []
-        for request in self.requests.values() if with_ranges else ():
+        for request in self.requests.values():
             for segment in self.layout.covering(request.left.start, request.left.stop):
                 if segment.index in with_ranges:
                     wanted = request.blocks(segment)
@@ -348,9 +352,7 @@ class PartialBlob:
 
     async def wait_changed(self) -> None:
         """Wait for the next change of any kind."""
-        if self._changed is None:
-            self._changed = asyncio.get_running_loop().create_future()
-        await asyncio.shield(self._changed)
+        await self._changed.wait()
 
     async def wait_readable(self, offset: int, stop: int) -> ByteRange:
         """Wait until ``offset`` is readable. Returns a non-empty range within one file.
@@ -377,12 +379,15 @@ class PartialBlob:
         """Hash the blob as it becomes contiguous; ends when it is VERIFIED or FAILED."""
         digest = hashlib.sha256()
         chunk = memoryview(bytearray(_HASH_CHUNK))
-        for segment in self.layout.segments:
-            while segment.index not in self.have:
-                if self.phase is not Phase.DOWNLOADING:
-                    return
+        hashed = 0
+        while hashed < len(self.layout.segments) and self.phase is Phase.DOWNLOADING:
+            if ready := list(
+                takewhile(self.have.__contains__, range(hashed, hashed + _HASH_BATCH))
+            ):
+                await asyncio.to_thread(self._hash, ready, digest, chunk)
+                hashed += len(ready)
+            else:
                 await self.wait_changed()
-            await asyncio.to_thread(self._hash, segment.index, digest, chunk)
         found = f"sha256:{digest.hexdigest()}"
         if self.phase is not Phase.DOWNLOADING:
             return
@@ -413,19 +418,19 @@ class PartialBlob:
     def _written_to(self, segment: Segment) -> int:
         return segment.start + self._written.get(segment.index, 0)
 
-    def _hash(self, index: int, digest: hashlib._Hash, chunk: memoryview) -> None:
+    def _hash(self, indices: Sequence[int], digest: hashlib._Hash, chunk: memoryview) -> None:
         try:
-            with self.directory.segment(index).open("rb", buffering=0) as file:
-                while count := file.readinto(chunk):
-                    digest.update(chunk[:count])
+            for index in indices:
+                with self.directory.segment(index).open("rb", buffering=0) as file:
+                    while count := file.readinto(chunk):
+                        digest.update(chunk[:count])
         except OSError as error:
             raise Unavailable(f"cannot read back {self.directory.path}: {error}") from error
 
     def notify(self) -> None:
         """Wake all callers of `wait_changed`."""
-        if self._changed is not None and not self._changed.done():
-            self._changed.set_result(None)
-        self._changed = None
+        self._changed.set()
+        self._changed.clear()
 
 
 @contextmanager

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+from io import FileIO
 from pathlib import Path
 from typing import Self
 
@@ -33,10 +34,9 @@ class SegmentWriter:
         self._written = 0
         try:
             self._path.unlink(missing_ok=True)
-            flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
-            self._file = os.open(self._path, flags, 0o644)
         except OSError as error:
             raise _disk_error(error, self._path) from error
+        self._file = open_for_writing(self._path)
         partial_blob.writing.add(index)
 
     def __enter__(self) -> Self:
@@ -47,7 +47,7 @@ class SegmentWriter:
 
     def close(self) -> None:
         """Close the file. An incomplete segment is discarded."""
-        os.close(self._file)
+        self._file.close()
         if not self.is_whole:
             self._partial_blob.write_aborted(self._segment.index)
 
@@ -59,7 +59,7 @@ class SegmentWriter:
     async def write(self, data: bytes) -> bytes:
         """Append; returns what is beyond the segment's end."""
         count = min(len(data), self._segment.length - self._written)
-        await _write(self._file, self._path, memoryview(data)[:count], self._written)
+        await run_in_thread(write_at, self._file, memoryview(data)[:count], self._written)
         self._written += count
         if not self.is_whole:
             self._partial_blob.bytes_written(self._segment.index, self._written)
@@ -74,21 +74,16 @@ class RangeWriter:
         self._partial_blob = partial_blob
         self._range = byte_range
         self._segment = partial_blob.layout.at(byte_range.start)
-        self._path = partial_blob.directory.range_file(self._segment.index)
         self._reserved = byte_range.start
-        self._file = -1
+        self._file = open_for_writing(partial_blob.directory.range_file(self._segment.index))
         self.offset = byte_range.start
         """Where the next byte goes."""
 
     def __enter__(self) -> Self:
-        try:
-            self._file = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o644)
-        except OSError as error:
-            raise _disk_error(error, self._path) from error
         return self
 
     def __exit__(self, *_: object) -> None:
-        os.close(self._file)
+        self._file.close()
 
     @property
     def wanted(self) -> bool:
@@ -107,22 +102,30 @@ class RangeWriter:
             reserve_to = min(self._range.stop, max(stop, self.offset + _RESERVE))
             self._cache.reserve_range(self._partial_blob, ByteRange(self.offset, reserve_to))
             self._reserved = reserve_to
-        await _write(self._file, self._path, data, self.offset - self._segment.start)
+        await run_in_thread(write_at, self._file, data, self.offset - self._segment.start)
         self._partial_blob.range_written(ByteRange(self.offset, stop))
         self.offset = stop
 
 
-async def _write(file: int, path: Path, data: bytes | memoryview, offset: int) -> None:
+def open_for_writing(path: Path) -> FileIO:
+    """Open or create a file, and keep its content. Raises `NoSpace` or `Unavailable`."""
     try:
-        await run_in_thread(_write_at, file, memoryview(data), offset)
+        return FileIO(
+            path, "r+", opener=lambda name, flags: os.open(name, flags | os.O_CREAT, 0o644)
+        )
     except OSError as error:
         raise _disk_error(error, path) from error
 
 
-def _write_at(file: int, left: memoryview, offset: int) -> None:
-    while left:
-        written = os.pwrite(file, left, offset)
-        left, offset = left[written:], offset + written
+def write_at(file: FileIO, data: bytes | memoryview, offset: int) -> None:
+    """Write all of ``data``; blocks. Raises `NoSpace` or `Unavailable`."""
+    left = memoryview(data)
+    try:
+        while left:
+            written = os.pwrite(file.fileno(), left, offset)
+            left, offset = left[written:], offset + written
+    except OSError as error:
+        raise _disk_error(error, file.name) from error
 
 
 def _disk_error(error: OSError, path: Path) -> Unavailable:

@@ -254,7 +254,7 @@ _MAX_SEND_BYTES = 4 << 20
 """Bytes per sendfile call, so that a fast client does not starve others. Also Linux's largest
 socket buffer (tcp(7), ``tcp_wmem``).
 """
-_MAX_INLINE_BYTES = 64 << 10
+_MAX_INLINE_BYTES = 128 << 10
 """Up to this many bytes are sent without yielding to the event loop."""
 _CHUNK = 256 << 10
 """Bytes per read with TLS: what asyncio's sslproto encrypts at once."""
@@ -294,12 +294,13 @@ async def send_file(transport: asyncio.Transport, file: BinaryIO, offset: int, l
         # asyncio flushes the write buffer first.
         return await asyncio.get_running_loop().sendfile(transport, file, offset, length)
     sent = 0
-    if length <= _MAX_INLINE_BYTES:
-        client: socket.socket = transport.get_extra_info("socket")
-        with suppress(BlockingIOError, InterruptedError):
-            sent = os.sendfile(client.fileno(), file.fileno(), offset, length)
-        if sent == length:
-            return sent
+    client: socket.socket = transport.get_extra_info("socket")
+    with suppress(BlockingIOError, InterruptedError):
+        sent = os.sendfile(client.fileno(), file.fileno(), offset, min(length, _MAX_SEND_BYTES))
+    if sent == length:
+        if length > _MAX_INLINE_BYTES:
+            await asyncio.sleep(0)
+        return sent
     sender = _FileSender(transport, file.fileno(), offset + sent, length - sent)
     try:
         return sent + await sender.result

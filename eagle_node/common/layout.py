@@ -1,10 +1,11 @@
 """How a blob is cut into segments: a pure function of its size, the same on every node.
 
 The layout is a wire constant (`LAYOUT_VERSION`): metainfo, tracker bitmaps and files on disk name
-segments by number. Segments start small (time to first byte; a seeder shares a segment only once it
-has all of it, so the first one delays everybody), grow with what has passed (a 10 GiB blob has
-some six hundred) and shrink towards the end, since the last segment is the tail that every hop
-waits for.
+segments by number.
+
+A seeder shares a segment only once it has all of it, so the largest one delays a cold wave: it is
+about 1 % of the blob. The first segments are smaller, for the time to the first byte. So are the
+last ones, for which clients wait after the seeder has finished.
 """
 
 from __future__ import annotations
@@ -17,24 +18,18 @@ from itertools import accumulate, pairwise
 
 from msgspec import Struct
 
-LAYOUT_VERSION = 5
+LAYOUT_VERSION = 6
 MAX_SIZE = 1 << 40
 """Maximum blob size in bytes. Sizes are untrusted input, and a layout's cost grows with them."""
 
-_TYPICAL_SIZE = 512 << 10
-"""Size of most segments of blobs up to 64 MiB. Twice the size is 1.5 to 2 % slower in swarms on 5
-and 10 Mbit/s links, but 20 % faster between two nodes at 2.5 Gbit/s: a segment costs about 3 ms of
-CPU.
-"""
+_SEGMENTS = 96
+"""Most segments are at most 1/N of the blob. Each costs about 2 ms of CPU on every node."""
+_FULL_SIZES = (512 << 10, 64 << 20)
+"""Bounds of their size in bytes."""
 _MIN_SIZE = 256 << 10
-"""Bytes of the first and last segments: each costs a connection per hop."""
-_MAX_SEGMENT_SIZE = 64 << 20
-_START_DIVISOR = 4
-"""Up to `_TYPICAL_SIZE` bytes, a segment is at most 1/N of the bytes before it."""
-_GROWTH_DIVISOR = 56
-"""The same above `_TYPICAL_SIZE`. All peers wait for the largest segment: 1/64 of the blob."""
-_TAIL_DIVISOR = 8
-"""A segment is at most 1/N of the remaining bytes."""
+"""Bytes of the first and last segments."""
+_RAMP = 2
+"""A segment is at most 1/N of the bytes before it, and of the bytes from its start on."""
 _PIECES = 16
 """Target number of pieces per segment."""
 _PIECE_SIZES = (16 << 10, 64 << 10)
@@ -60,12 +55,15 @@ class Segment(Struct, frozen=True):
     @property
     def piece_length(self) -> int:
         """Bytes of a BitTorrent piece: a power of two, at least 16 KiB (BEP 52)."""
-        piece, largest = _PIECE_SIZES
-        while (piece * _PIECES < self.length and piece < largest) or (
-            piece * _MAX_PIECES < self.length
-        ):
-            piece *= 2
-        return piece
+        return _piece_length(self.stop - self.start)
+
+
+@lru_cache(maxsize=64)
+def _piece_length(length: int) -> int:
+    piece, largest = _PIECE_SIZES
+    while (piece * _PIECES < length and piece < largest) or piece * _MAX_PIECES < length:
+        piece *= 2
+    return piece
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,21 +104,18 @@ def segment_count(size: int) -> int:
 
 
 def segment_runs(size: int) -> Iterator[tuple[int, int]]:
-    """The layout as runs of equal segments, length and count: twenty at most, for any size."""
+    """The layout as runs of equal segments, length and count: forty at most, for any size."""
     if not 0 <= size <= MAX_SIZE:
         raise ValueError(f"no blob has {size} bytes")
+    smallest, largest = _FULL_SIZES
+    full = _power_of_two(min(largest, max(smallest, size // _SEGMENTS)))
     start = 0
     while left := size - start:
-        length = min(left, _length_at(start, left))
-        count = left // length - (_TAIL_DIVISOR - 1 if length > _MIN_SIZE else 0)
-        doubles_at = 2 * length * (_START_DIVISOR if length < _TYPICAL_SIZE else _GROWTH_DIVISOR)
-        if start < doubles_at:
-            count = min(count, -((start - doubles_at) // length))
+        length = min(left, full, _power_of_two(max(_MIN_SIZE, min(start, left) // _RAMP)))
+        count = left // full - (_RAMP - 1) if length == full else 1
         yield length, count
         start += length * count
 
 
-def _length_at(before: int, left: int) -> int:
-    grown = max(_MIN_SIZE, min(_TYPICAL_SIZE, before // _START_DIVISOR), before // _GROWTH_DIVISOR)
-    wanted = min(_MAX_SEGMENT_SIZE, grown, max(_MIN_SIZE, left // _TAIL_DIVISOR))
-    return 1 << (wanted.bit_length() - 1)
+def _power_of_two(at_most: int) -> int:
+    return 1 << (at_most.bit_length() - 1)

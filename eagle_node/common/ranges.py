@@ -65,6 +65,10 @@ def resolve_ranges(header: str | None, size: int) -> tuple[ByteRange, ...] | Non
     return _merge_overlapping(wanted) or None
 
 
+def content_range(part: ByteRange, size: int) -> str:
+    return f"bytes {part.start}-{part.stop - 1}/{size}"
+
+
 def resolve_range(header: str | None, size: int) -> ByteRange | None:
     """`resolve_ranges` for a server that ignores a list of ranges, as it may (RFC 9110 14.2)."""
     try:

@@ -279,7 +279,7 @@ class Config:
     seeder_port: int = option(values.PORT, "gRPC service of a seeder", default="55008")
     tracker_port: int = option(
         values.PORT,
-        "HTTP between nodes: tracker and blob ranges",
+        "HTTP between nodes: segments and tracker",
         default="6969",
     )
     gossip_port: int = option(values.PORT, "Cluster membership, UDP and TCP", default="7946")
@@ -349,9 +349,14 @@ class Config:
         "How long cached content is served while its registry is down",
         default="86400",
     )
+    transport: str = option(
+        values.one_of("http", "bittorrent"),
+        "Protocol for downloads from the planned parent; with http, BitTorrent is the fallback",
+        default="http",
+    )
     parallel_segments: int = option(
         values.count(minimum=1),
-        "Segments of a blob that are downloaded from one peer in parallel",
+        "Segments of a blob that are requested from one peer at a time",
         default="6",
     )
     source_timeout: float = option(

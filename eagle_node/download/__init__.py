@@ -2,12 +2,14 @@
 
 ``manager``            opens a blob: one download for each digest
 ``download``           one blob's download
-``p2p_source``         other nodes: torrents of segments, with the parents that the trackers plan
+``p2p_source``         other nodes: segments, from the parents that the trackers plan
 ``segment_scheduler``  which segments are fetched, what is tried next (no IO)
-``segment_torrents``   the segments in libtorrent, and whom each comes from
+``segment_transfers``  the parent and the transport of each active segment
+``transports``         segments over HTTP, and by BitTorrent
 ``seeder_failover``    which seeder is asked (no IO)
 ``plan_follower``      asks the trackers for parents
-``segment_http``       segments and ranges of them over HTTP: server and client
+``segment_server``     sends segments over HTTP; ``segment_client`` connects to it
+``segment_connection`` receives, verifies and writes the segments from one parent
 ``range_source``       ranges that are too small for a torrent
 ``origin_source``      blob store and registry
 ``origin_scheduler``   which downloads may use the link to the registry now

@@ -20,7 +20,7 @@ from eagle_node.common.metrics import Metrics
 from eagle_node.common.tasks import Clock, monotonic
 from eagle_node.common.values import NodeId
 from eagle_node.download.own_node import OwnNode
-from eagle_node.download.segment_http import PROBE_PATH, PROBE_SIZE, SegmentClient
+from eagle_node.download.segment_client import PROBE_PATH, PROBE_SIZE, SegmentClient
 from eagle_node.tracker.messages import MAX_MEASURED, MeasuredRate, PeerAddress
 from eagle_node.tracker.nodes import MEASUREMENT_TTL_S, MIN_PROBES
 

@@ -13,7 +13,7 @@ from eagle_node.common.tasks import Clock, RateLimit
 from eagle_node.common.values import NodeId
 from eagle_node.config.config import Config
 from eagle_node.download.own_node import OwnNode
-from eagle_node.download.segment_http import SegmentClient
+from eagle_node.download.segment_client import SegmentClient
 from eagle_node.registry.credentials import CredentialForwarding
 from eagle_node.rpc.client import SeederClient
 from eagle_node.torrent.bandwidth import ReceiveWindow
@@ -23,11 +23,11 @@ from eagle_node.tracker.client import TrackerClient
 from eagle_node.tracker.messages import PeerAddress
 
 _AVOIDED_S = 30.0
-"""How long a holder is skipped after a failed range request."""
+"""How long a holder is skipped after a failed HTTP request."""
 
 
 class FailedHolders(Struct):
-    """Which nodes have failed to send a range."""
+    """Which nodes have failed to send bytes over HTTP."""
 
     seeders: dict[Address, NodeId] = {}
     """The node id of each seeder."""

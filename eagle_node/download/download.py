@@ -9,12 +9,15 @@ import logging
 import math
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Hashable
+from dataclasses import replace
 from typing import Any
+
+from msgspec import Struct
 
 from eagle_node.cache.cache import BlobCache
 from eagle_node.cache.partial_blob import PartialBlob
 from eagle_node.cache.writers import RangeWriter, SegmentWriter
-from eagle_node.common.errors import Unavailable
+from eagle_node.common.errors import DigestMismatch, Unavailable
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import monotonic, run_to_end
 from eagle_node.common.values import UNKNOWN, Digest, InfoHash, Origin
@@ -28,6 +31,21 @@ INLINE_LIMIT = 128 << 10
 
 _MAX_SOURCES = 8
 """Credentials that a download remembers. Clients renew their tokens every few minutes."""
+
+
+class PartialSegment(Struct):
+    """A segment that arrives over HTTP. Its range file has the first ``verified`` bytes."""
+
+    torrent: SegmentTorrent
+    verified: int = 0
+    readable: int = 0
+    """How many of them clients may have read."""
+
+    def require_same(self, other: SegmentTorrent) -> None:
+        """Raise `DigestMismatch` if ``other`` has other bytes for this segment."""
+        if other.root != self.torrent.root:
+            index = other.segment.index
+            raise DigestMismatch(f"two sources of {other.digest} differ in segment {index}")
 
 
 class Download:
@@ -51,6 +69,8 @@ class Download:
         """Of segments that a seeder has announced, here or not."""
         self.downloading: dict[InfoHash, int] = {}
         """Segments that come from the swarm now, by their torrents."""
+        self.partial_segments: dict[int, PartialSegment] = {}
+        self._progressed = asyncio.Event()
         self.opened: asyncio.Future[PartialBlob] = asyncio.get_running_loop().create_future()
         self.opened.add_done_callback(_retrieved)
         self.finished: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -110,6 +130,13 @@ class Download:
         """Whether less than the whole has to come: some is here already, or some is wanted."""
         return not self._whole or (self._cache.resumable(self.digest, self.origin) is not None)
 
+    def add_announced(self, torrent: SegmentTorrent) -> None:
+        """A seeder has announced a segment. `DigestMismatch` if other pieces of it are here."""
+        if (partial := self.partial_segments.get(torrent.segment.index)) is not None:
+            partial.require_same(torrent)
+        self.announced.setdefault(torrent.segment.index, torrent)
+        self.publish()
+
     def published(self) -> asyncio.Future[Any]:
         """Done at the next change of ``announced``, or when the download ends."""
         if self._published.done():
@@ -119,6 +146,42 @@ class Download:
     def publish(self) -> None:
         if not self._published.done():
             self._published.set_result(None)
+        self._wake_uploads()
+
+    async def wait_progress(self) -> None:
+        """Wait for the next verified pieces, or for `publish`."""
+        await self._progressed.wait()
+
+    def _wake_uploads(self) -> None:
+        self._progressed.set()
+        self._progressed.clear()
+
+    def verified_bytes(self, index: int) -> int:
+        """Bytes from the start of a segment that other nodes may get."""
+        if (torrent := self.seeded.get(index)) is not None:
+            return torrent.segment.length
+        return self.partial_segments[index].verified if index in self.partial_segments else 0
+
+    def pieces_verified(self, torrent: SegmentTorrent, count: int) -> None:
+        """The first ``count`` bytes of a segment are in its range file."""
+        partial = self.partial_segments.setdefault(torrent.segment.index, PartialSegment(torrent))
+        partial.verified = count
+        self._wake_uploads()
+
+    def make_pieces_readable(self, index: int) -> None:
+        """Let clients read the verified pieces of a segment."""
+        partial = self.partial_segments.get(index)
+        if partial is not None and partial.readable < partial.verified:
+            partial.readable, start = partial.verified, partial.torrent.segment.start
+            self.partial_blob.range_written(ByteRange(start, start + partial.readable))
+
+    def promote(self, index: int) -> SegmentTorrent | None:
+        """If all pieces of a segment are verified, rename its range file and return its torrent."""
+        partial = self.partial_segments.get(index)
+        if partial is None or partial.verified < partial.torrent.segment.length:
+            return None
+        self._cache.promote(self.partial_blob, index)
+        return replace(partial.torrent, hashed_here=True)
 
     @property
     def source(self) -> Source:
@@ -190,7 +253,7 @@ class Download:
         """
         for index in sorted(self.partial_blob.resumed - self.seeded.keys()):
             try:
-                await self._offer(index, None)
+                await self._hash_and_offer(index)
             except Unavailable as error:
                 log.warning("%s is fetched again in part: %s", self.digest, error)
                 await self._cache.segment_lost(self.partial_blob, index)
@@ -198,13 +261,14 @@ class Download:
     def reserve(self, *indices: int) -> None:
         self._cache.reserve(self.partial_blob, indices)
 
-    async def segment_written(self, index: int, torrent: SegmentTorrent | None = None) -> None:
-        """Offer a complete segment to peers and readers, and record it. Finishes when cancelled.
+    async def segment_written(self, index: int) -> None:
+        """Hash a complete segment, then as `segment_verified`. Finishes when cancelled."""
+        await run_to_end(self._written(index), name=f"segment-{self.digest[7:19]}.{index:04d}")
 
-        A source passes ``torrent`` if the session has it already.
-        """
-        name = f"segment-{self.digest[7:19]}.{index:04d}"
-        await run_to_end(self._written(index, torrent), name=name)
+    def segment_verified(self, torrent: SegmentTorrent) -> None:
+        """Offer a complete segment to peers and readers."""
+        self._offer(torrent)
+        self._cache.segment_done(self.partial_blob, torrent.segment.index)
 
     def write_segment(self, index: int) -> SegmentWriter:
         """A writer of one segment; `segment_written` follows."""
@@ -222,26 +286,30 @@ class Download:
             self._cache.promote(self.partial_blob, index)
             await self.segment_written(index)
 
-    async def _written(self, index: int, torrent: SegmentTorrent | None) -> None:
+    async def _written(self, index: int) -> None:
         try:
-            await self._offer(index, torrent)
-            await self._cache.segment_done(self.partial_blob, index)
+            await self._hash_and_offer(index)
         except BaseException:
             self.partial_blob.write_aborted(index)
             raise
+        self._cache.segment_done(self.partial_blob, index)
 
-    async def _offer(self, index: int, torrent: SegmentTorrent | None) -> None:
-        if torrent is None:
-            if not self.has_torrents:
-                return
-            segment = self.partial_blob.layout.segments[index]
+    async def _hash_and_offer(self, index: int) -> None:
+        if self.has_torrents:
             torrent = await asyncio.to_thread(
                 make_torrent,
                 self.partial_blob.directory,
-                segment,
+                self.partial_blob.layout.segments[index],
                 root_certificate=self._session.root_certificate,
             )
-            self._session.seed(torrent, self.partial_blob.directory.path)
+            self._offer(torrent)
+
+    def _offer(self, torrent: SegmentTorrent) -> None:
+        index = torrent.segment.index
+        partial = self.partial_segments.pop(index, None)
+        if partial is not None and partial.readable:
+            partial.require_same(torrent)
+        self._session.seed(torrent, self.partial_blob.directory.path)
         self.seeded[index] = torrent
         self.publish()
 

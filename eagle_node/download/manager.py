@@ -92,16 +92,11 @@ class Downloads:
     def has(self, digest: Digest) -> bool:
         return digest in self._cache or digest in self._running
 
-    def http_port_of(self, digest: Digest) -> int:
-        """Where peers get a blob over HTTP, if they do not get it by BitTorrent; else 0."""
-        if self._cache.has_own_copy(digest) or digest in self._running:
-            return 0
-        return self.seeding.http_port
-
     def torrent_of(self, digest: Digest, index: int) -> SegmentTorrent | None:
-        """The torrent of a segment that is here, if it is offered to peers."""
+        """The torrent of a segment that is here whole or in part, if it is offered to peers."""
         if (download := self._running.get(digest)) is not None:
-            return download.seeded.get(index)
+            partial_segment = download.partial_segments.get(index)
+            return partial_segment.torrent if partial_segment else download.seeded.get(index)
         torrents = self.seeding.offered(digest)
         return torrents[index] if index < len(torrents) else None
 
@@ -213,12 +208,13 @@ class Downloads:
             await asyncio.gather(resuming, verifier, return_exceptions=True)
 
     async def _commit(self, download: Download) -> None:
-        made = [download.seeded[index] for index in sorted(download.seeded)]
+        torrents = [download.seeded[index] for index in sorted(download.seeded)]
         directory = download.partial_blob.directory
-        torrents: list[SegmentTorrent] = []
-        for first in range(0, len(made), _COMPLETED_TOGETHER):
-            some = made[first : first + _COMPLETED_TOGETHER]
-            torrents += await asyncio.gather(*(self.seeding.complete(t, directory) for t in some))
+        incomplete = [each for each in torrents if not each.layer]
+        for first in range(0, len(incomplete), _COMPLETED_TOGETHER):
+            some = incomplete[first : first + _COMPLETED_TOGETHER]
+            for each in await asyncio.gather(*(self.seeding.complete(t, directory) for t in some)):
+                torrents[each.segment.index] = each
         await self._cache.commit(download.partial_blob, pack_torrents(torrents))
         if self._cache.has_own_copy(download.digest):
             self.seeding.add_committed(download.digest, torrents)

@@ -45,7 +45,7 @@ from eagle_node.download.segment_scheduler import (
     SegmentScheduler,
     StartSegment,
 )
-from eagle_node.download.segment_torrents import QUIET_S, SegmentTorrents
+from eagle_node.download.segment_transfers import QUIET_S, SegmentTransfers
 from eagle_node.registry.credentials import ANONYMOUS, Credentials
 from eagle_node.registry.names import BlobRef
 from eagle_node.rpc.client import Forwarded
@@ -58,7 +58,6 @@ from eagle_node.rpc.messages import (
     SegmentEvent,
 )
 from eagle_node.torrent.metainfo import SegmentTorrent, torrent_from_root
-from eagle_node.torrent.peers import is_alive
 from eagle_node.torrent.session import (
     PeerDisconnected,
     PieceRejected,
@@ -115,13 +114,16 @@ class P2PRun:
         self._plan = plan
         self._ranges = ranges
         self._forwarded = forwarded
+        window = context.config.parallel_segments
+        if context.config.transport == "bittorrent":
+            window = window_within(context.download.rate, window)
         self._scheduler = SegmentScheduler(
             failover,
-            window=window_within(context.download.rate, context.config.parallel_segments),
+            window=window,
             stall_s=context.config.source_timeout,
             clock=context.clock,
         )
-        self._torrents = SegmentTorrents(context, download, plan)
+        self._transfers = SegmentTransfers(context, download, plan)
         self._tasks = TaskSet()
         self._reading: asyncio.Task[None] | None = None
         """Reads metainfo from a seeder."""
@@ -133,13 +135,13 @@ class P2PRun:
     async def run(self) -> Ending:
         """Until the scheduler ends it."""
         try:
-            async with self._torrents, self._tasks:
+            async with self._transfers, self._tasks:
                 self._perform([self._failover.start()])
                 self._spawn(self._tick(), name="download-tick")
                 self._spawn(self._follow_requests(), name="download-requests")
                 self._spawn(self._fetch_ranges(), name="download-ranges")
                 self._spawn(self._follow_plan(), name="download-plan-changes")
-                self._spawn(self._follow_torrents(), name="download-torrents")
+                self._spawn(self._follow_transfers(), name="download-transfers")
                 return await self._ending
         finally:
             if self._wrong_pieces > 1:
@@ -167,11 +169,11 @@ class P2PRun:
             match action:
                 case PrepareSegment(index):
                     try:
-                        self._torrents.prepare(index)
+                        self._transfers.prepare(index)
                     except NoSpace as error:
                         self._ending.set_result(Fail(error))
                 case StartSegment(index):
-                    self._torrents.start(index)
+                    self._transfers.start(index)
                 case OpenStream(seeder):
                     if self._reading is not None:
                         self._reading.cancel()
@@ -182,22 +184,22 @@ class P2PRun:
                     self._spawn(self._probe_parent(stripe, pause_s), name="download-probe")
                 case ConnectToAllPeers(stripe):
                     self._context.metrics.fallbacks.labels("mesh").inc()
-                    self._torrents.dial(stripe, self._plan.planned(stripe)[:_ALL_PEERS])
+                    self._transfers.dial(stripe, self._plan.planned(stripe)[:_ALL_PEERS])
                 case Finish() | Fail() | FallBackToOrigin():
                     self._ending.set_result(action)
 
     async def _tick(self) -> None:
         while True:
             await asyncio.sleep(_TICK_S)
-            self._torrents.reconnect_to_planned_parents()
             if (step := self._failover.refresh()) is not None:
                 self._perform([step])
             parents = [
-                self._torrents.parent_state(stripe) if quiet_s >= QUIET_S else ParentState.STALLED
+                self._transfers.parent_state(stripe) if quiet_s >= QUIET_S else ParentState.STALLED
                 for stripe, quiet_s in enumerate(self._scheduler.quiet_s())
             ]
-            if self._torrents.events.empty():  # else there is progress that does not count yet
+            if self._transfers.events.empty():  # else there is progress that does not count yet
                 self._perform(self._scheduler.tick(parents))
+            self._transfers.tick()
 
     async def _follow_requests(self) -> None:
         await asyncio.wait([self._download.opened])
@@ -218,7 +220,8 @@ class P2PRun:
         await asyncio.wait([self._download.opened])
         while self._download.has_begun:
             try:
-                await self._ranges.fetch(self._download)
+                if self._download.partial_blob.missing_ranges():
+                    await self._ranges.fetch(self._download)
             except EagleError as error:
                 self._perform(self._scheduler.ranges_failed(error))
                 return
@@ -228,49 +231,47 @@ class P2PRun:
         """Follow what the tracker changes while the download runs."""
         await self._plan.known.wait()
         async for _ in self._plan.changes(self._download.partial_blob):
+            self._transfers.follow_plan()
             self._perform(self._scheduler.planned(self._plan.stripes))
-            self._torrents.reconnect_to_planned_parents()
             await self._plan.measure_round_trips()
 
     async def _request_plan(self, action: RequestPlan) -> None:
         """Ask the tracker whom to connect to, and dial for what is active already."""
         stripe = action.stripe
-        if action.parent_failed and (parent := self._torrents.parent_of(stripe)) is not None:
+        if action.parent_failed and (parent := self._transfers.parent_of(stripe)) is not None:
             self._context.metrics.fallbacks.labels("parent").inc()
             what = "no answer from" if action.gone else "no progress from"
             log.info("%s: %s %s:%d", self._blob.digest, what, parent.host, parent.port)
             self._plan.mark_failed(parent, gone=action.gone)
             if action.gone:
-                self._torrents.parent_gone(parent)
+                self._transfers.parent_gone(parent)
         stalled = action.parent_failed and not action.gone
         await self._plan.request(self._download.partial_blob, parent_failed=stalled)
         if action.parent_failed:
-            self._torrents.dial(stripe, self._plan.planned(stripe)[:1])
+            self._transfers.dial(stripe, self._plan.planned(stripe)[:1])
         self._perform(self._scheduler.planned(self._plan.stripes))
         await self._plan.measure_round_trips()
 
     async def _probe_parent(self, stripe: int, pause_s: float) -> None:
         """Tell a parent that is gone or frozen from one that has nothing, or hung up once."""
         await asyncio.sleep(pause_s)
-        parent = self._torrents.parent_of(stripe)
+        parent = self._transfers.parent_of(stripe)
         if parent is None:
             return
-        if await is_alive(parent):
-            self._torrents.dial(stripe, (parent,))
-        elif parent == self._torrents.parent_of(stripe):
+        if await self._transfers.is_alive(parent):
+            self._transfers.dial(stripe, (parent,))
+        elif parent == self._transfers.parent_of(stripe):
             self._perform(self._scheduler.parent_gone(stripe))
 
-    async def _follow_torrents(self) -> None:
+    async def _follow_transfers(self) -> None:
         while True:
-            event = await self._torrents.events.get()
-            index = self._torrents.index_of(event.info_hash)
+            event = await self._transfers.events.get()
+            index = self._transfers.index_of(event.info_hash)
             match event:
                 case TorrentFinished() if index is not None:
-                    self._torrents.finished(index)
-                    self._scheduler.bytes_arrived(index)
-                    await self._segment_finished(index)
+                    self._segment_finished(index)
                 case TorrentProgressed(done=done) if index is not None:
-                    if more := self._torrents.progressed(index, done):
+                    if more := self._transfers.progressed(index, done):
                         self._bytes_arrived(index, more)
                 case TorrentFailed(reason=reason):
                     is_full = event.disk_full
@@ -279,7 +280,7 @@ class P2PRun:
                     )
                     self._perform([Fail(error)])
                 case PeerDisconnected(host=host, port=port):
-                    for stripe in self._torrents.stripes_from(host, port):
+                    for stripe in self._transfers.stripes_from(host, port):
                         self._perform(self._scheduler.parent_lost(stripe))
                 case PieceRejected(piece=piece):
                     self._reject(piece)
@@ -295,9 +296,9 @@ class P2PRun:
             share = max(1, self._context.window.downloads)
             self._scheduler.bytes_arrived(index, count * share)
 
-    async def _segment_finished(self, index: int) -> None:
+    def _segment_finished(self, index: int) -> None:
         try:
-            await self._download.segment_written(index, self._download.announced[index])
+            self._download.segment_verified(self._transfers.finished(index))
         except EagleError as error:
             self._perform([Fail(error)])
         else:
@@ -406,7 +407,7 @@ class P2PRun:
         self._tell_requests()
 
     async def _use_seeder(self, seeder: Address, layout: LayoutEvent) -> None:
-        """Where no plan comes the seeder itself is the parent, if it sends by BitTorrent.
+        """Where no plan comes the seeder itself is the parent.
 
         A seeder that is known by name only is left to the plan: announces name addresses.
         """
@@ -422,26 +423,24 @@ class P2PRun:
             host=host,
             port=layout.bittorrent_port,
             http_port=layout.http_port,
+            is_http_only=layout.is_http_only,
         )
         self._plan.use_seeder(peer)
-        self._torrents.dial(0, (peer,))
+        self._transfers.dial(0, (peer,))
         self._perform(self._scheduler.planned(self._plan.stripes))
 
     def _add_torrent(self, index: int, root: bytes) -> None:
         segments = self._download.partial_blob.layout.segments
         if index >= len(segments):
             raise Unavailable(f"a seeder named segment {index} of {len(segments)}")
-        if index not in self._download.announced:
-            try:
-                self._download.announced[index] = torrent_from_root(
-                    root,
-                    self._blob.digest,
-                    segments[index],
-                    root_certificate=self._context.session.root_certificate,
-                )
-            except DigestMismatch as error:
-                raise Unavailable(f"a seeder sent broken metainfo: {error}") from error
-        self._download.publish()
+        certificate = self._context.session.root_certificate
+        try:
+            torrent = torrent_from_root(
+                root, self._blob.digest, segments[index], root_certificate=certificate
+            )
+        except DigestMismatch as error:
+            raise Unavailable(f"a seeder sent broken metainfo: {error}") from error
+        self._download.add_announced(torrent)
 
     async def _write_inline(self, data: bytes) -> None:
         partial_blob = self._download.partial_blob

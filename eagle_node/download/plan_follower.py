@@ -93,9 +93,10 @@ class PlanFollower:
         self.known.set()
 
     async def measure_round_trips(self) -> None:
-        """Measure the round-trip time to new parents."""
+        """Measure the round-trip time to new parents, for libtorrent's receive window."""
         parents = {peers[0].host: peers[0] for peers in self._stripes if peers}
-        for host in self._context.window.downloads_from(self, parents):
+        unknown = self._context.window.downloads_from(self, parents)
+        for host in unknown if self._context.config.transport == "bittorrent" else ():
             if (found := await measure_round_trip(parents[host])) is not None:
                 self._context.window.measured(host, found)
 

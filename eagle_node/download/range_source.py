@@ -26,7 +26,7 @@ from eagle_node.common.tracing import peer_attributes, span
 from eagle_node.download.context import DownloadContext
 from eagle_node.download.download import Download
 from eagle_node.download.seeder_failover import SeederFailover
-from eagle_node.download.segment_http import segment_path
+from eagle_node.download.segment_client import segment_path
 from eagle_node.registry.names import BlobRef
 from eagle_node.rpc.client import Forwarded
 from eagle_node.rpc.messages import HashesReply

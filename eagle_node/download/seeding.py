@@ -124,7 +124,7 @@ class Seeding:
 
     async def complete(self, torrent: SegmentTorrent, directory: BlobDirectory) -> SegmentTorrent:
         """The torrent of a segment whose file is whole, with the hashes of its pieces."""
-        if torrent.has_layer:
+        if torrent.layer:
             return torrent
         try:
             return add_piece_layer(torrent, await self._session.piece_layer(torrent.info_hash))

@@ -26,6 +26,7 @@ from eagle_node.common.ranges import (
     ByteRange,
     TooManyRanges,
     Unsatisfiable,
+    content_range,
     resolve_ranges,
 )
 from eagle_node.common.tracing import note
@@ -89,10 +90,6 @@ def multipart_body(ranges: Sequence[ByteRange], size: int, content_type: str) ->
     )
     body = Body(parts=parts, after=f"\r\n--{boundary}--\r\n".encode())
     return f"multipart/byteranges; boundary={boundary}", body
-
-
-def content_range(part: ByteRange, size: int) -> str:
-    return f"bytes {part.start}-{part.stop - 1}/{size}"
 
 
 def _header(boundary: str, part: ByteRange, size: int, content_type: str) -> bytes:

@@ -49,7 +49,9 @@ class LayoutEvent(Struct, frozen=True, kw_only=True):
     bittorrent_port: int = 0
     """The seeder's BitTorrent port; 0 if unknown."""
     http_port: int = 0
-    """The seeder's HTTP port if it sends the segments over HTTP; else 0."""
+    """The seeder's HTTP port; 0 if unknown."""
+    is_http_only: bool = False
+    """Whether the blob is in containerd's content store, which libtorrent cannot read."""
     age_ms: int = 0
     """The age of the client's permission."""
     node_id: str = ""

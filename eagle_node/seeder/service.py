@@ -288,8 +288,8 @@ class SeederService:
         async for heartbeat in self._wait_matched(origin_check, 1):
             yield heartbeat
         await self._report()
-        layout = _layout(reader.size, self._bittorrent_port, self._node_id, authorized_at)
-        yield replace(layout, http_port=self._downloads.http_port_of(reader.digest))
+        layout = self._layout(reader.size, authorized_at)
+        yield replace(layout, is_http_only=not self._cache.has_own_copy(reader.digest))
         for torrent in _in_order(torrents, request):
             async for heartbeat in self._wait_matched(origin_check, torrent.segment.stop):
                 yield heartbeat
@@ -326,9 +326,7 @@ class SeederService:
         first = request.urgent_segments if request.only_urgent else ()
         with requesting(partial_blob, first), self._scheduler.has_downloaders():
             await self._report()
-            yield _layout(
-                partial_blob.layout.size, self._bittorrent_port, self._node_id, authorized_at
-            )
+            yield self._layout(partial_blob.layout.size, authorized_at)
             async for reply in self._published(download, request):
                 yield reply
         await download.finished
@@ -371,6 +369,16 @@ class SeederService:
                     queued=download is not None and self._scheduler.awaits(download),
                 )
 
+    def _layout(self, size: int, authorized_at: float) -> LayoutEvent:
+        return LayoutEvent(
+            size=size,
+            version=LAYOUT_VERSION,
+            bittorrent_port=self._bittorrent_port,
+            http_port=self._downloads.seeding.http_port,
+            node_id=self._node_id,
+            age_ms=_age_ms(authorized_at),
+        )
+
     def _blob_at(self, url: str) -> BlobRef:
         try:
             parsed = raw_url(url)
@@ -388,16 +396,6 @@ def _in_order(torrents: Sequence[SegmentTorrent], request: FetchRequest) -> list
     urgent = set(request.urgent_segments)
     wanted = [t for t in torrents if t.segment.index in urgent or not request.only_urgent]
     return sorted(wanted, key=lambda t: (t.segment.index not in urgent, t.segment.index))
-
-
-def _layout(size: int, port: int, node_id: NodeId, authorized_at: float) -> LayoutEvent:
-    return LayoutEvent(
-        size=size,
-        version=LAYOUT_VERSION,
-        bittorrent_port=port,
-        node_id=node_id,
-        age_ms=_age_ms(authorized_at),
-    )
 
 
 def _age_ms(authorized_at: float) -> int:

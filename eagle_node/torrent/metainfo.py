@@ -68,8 +68,6 @@ def _root(leaves: list[bytes], width: int) -> bytes:
 
 _CHUNK = 256 << 10
 """Bytes that are read and hashed at a time: they stay in a core's second-level cache."""
-_KEYS = frozenset({b"info", b"piece layers"})
-"""What metainfo of a segment holds at its top level."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -78,32 +76,23 @@ class SegmentTorrent:
 
     digest: Digest
     segment: Segment
-    metainfo: bytes
-    """Bencoded, without announce keys; while it is being fetched, without the hashes of pieces."""
+    root: bytes
+    """The root of its hash tree, 32 bytes. It is all that a downloader needs from a seeder."""
+    layer: bytes
+    """The hashes of its pieces, 32 bytes each; empty until a peer has sent them."""
+    root_certificate: bytes
     info_hash: InfoHash
     hashed_here: bool = field(default=False, compare=False)
     """Made by this process from the file's own bytes: to offer it they need not be hashed again."""
 
     @property
-    def root(self) -> bytes:
-        """The root of its hash tree, 32 bytes: what others need to fetch it
-        (`torrent_from_root`).
-        """
-        content: Any = lt.bdecode(self.metainfo)
-        (node,) = content[b"info"][b"file tree"].values()
-        return bytes(node[b""][b"pieces root"])
-
-    @property
-    def has_layer(self) -> bool:
-        """Whether the metainfo has the hashes of the pieces; of a single one the root is it."""
-        content: Any = lt.bdecode(self.metainfo)
-        return b"piece layers" in content
-
-    @property
-    def layer(self) -> bytes:
-        """The hashes of its pieces, 32 bytes each; empty if the metainfo has none."""
-        content: Any = lt.bdecode(self.metainfo)
-        return b"".join(content.get(b"piece layers", {}).values())
+    def metainfo(self) -> bytes:
+        """Bencoded, without announce keys."""
+        info = _segment_info(self.digest, self.segment, self.root_certificate, self.root)
+        content: Any = {b"info": info}
+        if self.layer:
+            content[b"piece layers"] = {} if self.layer == self.root else {self.root: self.layer}
+        return bytes(lt.bencode(content))
 
     @property
     def name(self) -> str:
@@ -171,9 +160,7 @@ def make_whole_torrent(
         b"piece layers": layers,
         **_announces(trackers),
     }
-    metainfo = bytes(lt.bencode(content))
-    best = lt.load_torrent_buffer(metainfo).info_hashes.get_best().to_bytes()
-    return InfoHash(best[:20]), metainfo
+    return _info_hash(content[b"info"]), bytes(lt.bencode(content))
 
 
 def torrent_from_root(
@@ -185,26 +172,45 @@ def torrent_from_root(
     hashes of its pieces from the same peers, with the pieces (BEP 52), and need not trust them: the
     root proves them. `DigestMismatch` for a root that is no hash.
     """
-    if len(root) != 32:
+    if len(root) != _HASH or not any(root):
         raise DigestMismatch(
             f"{len(root)} bytes are not the root of {digest} segment {segment.index}"
         )
-    content: Any = {b"info": _segment_info(digest, segment, root_certificate, root)}
-    if segment.length <= segment.piece_length:
-        content[b"piece layers"] = {}
-    return _torrent(digest, segment, lt.bencode(content))
+    return SegmentTorrent(
+        digest=digest,
+        segment=segment,
+        root=root,
+        layer=root if pieces_of(segment) == 1 else b"",
+        root_certificate=root_certificate,
+        info_hash=_info_hash(_segment_info(digest, segment, root_certificate, root)),
+    )
 
 
 def add_piece_layer(torrent: SegmentTorrent, layer: bytes) -> SegmentTorrent:
     """A `torrent_from_root` with its piece hashes; `DigestMismatch` if they are another's."""
     segment = torrent.segment
-    if not layer or layer_root(layer, segment.piece_length) != torrent.root:
+    if (
+        len(layer) != _HASH * pieces_of(segment)
+        or layer_root(layer, segment.piece_length) != torrent.root
+    ):
         raise DigestMismatch(
             f"the hashes are not those of {torrent.digest} segment {segment.index}"
         )
-    content: Any = lt.bdecode(torrent.metainfo)
-    content[b"piece layers"] = {torrent.root: layer} if len(layer) > 32 else {}
-    return replace(torrent, metainfo=bytes(lt.bencode(content)))
+    return replace(torrent, layer=layer)
+
+
+def verify_pieces(torrent: SegmentTorrent, offset: int, data: memoryview) -> None:
+    """Compare the whole pieces at ``offset`` of a segment with its layer; `DigestMismatch`."""
+    size = torrent.segment.piece_length
+    for number, start in enumerate(range(0, len(data), size), offset // size):
+        found = _piece_hash(torrent.segment, data[start : start + size])
+        if not torrent.layer.startswith(found, _HASH * number):
+            raise DigestMismatch(f"piece {number} of segment {torrent.segment.index} is wrong")
+
+
+def _piece_hash(segment: Segment, piece: memoryview) -> bytes:
+    blocks = -(-min(segment.length, segment.piece_length) // BLOCK)
+    return _root(leaf_hashes(piece), 1 << (blocks - 1).bit_length())
 
 
 def torrent_from_piece_layer(
@@ -214,15 +220,13 @@ def torrent_from_piece_layer(
 
     `DigestMismatch` for hashes of another number of pieces.
     """
-    pieces = -(-segment.length // segment.piece_length)
-    if len(layer) != 32 * pieces:
+    if len(layer) != _HASH * pieces_of(segment):
         raise DigestMismatch(
             f"{len(layer)} bytes are not the piece hashes of {digest} segment {segment.index}"
         )
     root = layer_root(layer, segment.piece_length)
-    info = _segment_info(digest, segment, root_certificate, root)
-    content: Any = {b"info": info, b"piece layers": {root: layer} if pieces > 1 else {}}
-    return _torrent(digest, segment, lt.bencode(content))
+    torrent = torrent_from_root(root, digest, segment, root_certificate=root_certificate)
+    return replace(torrent, layer=layer)
 
 
 def parse_torrent(
@@ -233,20 +237,19 @@ def parse_torrent(
     It has the hashes of the pieces, and names no tracker and no web seed: libtorrent would call
     them.
     """
+    wrong = f"metainfo of {digest} segment {segment.index} does not describe that segment"
     try:
         content: Any = lt.bdecode(metainfo)
-    except (RuntimeError, ValueError) as error:
-        raise DigestMismatch(f"metainfo of {digest} is not bencoded: {error}") from error
-    expected = _segment_info(digest, segment, root_certificate, 32)
-    if (
-        not isinstance(content, dict)
-        or content.keys() != _KEYS
-        or _form(content.get(b"info")) != expected
-    ):
-        raise DigestMismatch(
-            f"metainfo of {digest} segment {segment.index} does not describe that segment"
-        )
-    return _torrent(digest, segment, metainfo)
+        (file,) = content[b"info"][b"file tree"].values()
+        root = file[b""][b"pieces root"]
+        layer = content[b"piece layers"].get(root, root)
+    except (RuntimeError, ValueError, LookupError, TypeError, AttributeError) as error:
+        raise DigestMismatch(wrong) from error
+    if isinstance(layer, bytes):
+        made = torrent_from_piece_layer(layer, digest, segment, root_certificate=root_certificate)
+        if made.metainfo == metainfo:
+            return made
+    raise DigestMismatch(wrong)
 
 
 def pack_torrents(torrents: list[SegmentTorrent]) -> bytes:
@@ -263,23 +266,17 @@ def unpack_torrents(data: bytes) -> list[bytes]:
     return content if isinstance(content, list) else []
 
 
-def _torrent(digest: Digest, segment: Segment, metainfo: bytes) -> SegmentTorrent:
-    try:
-        parameters = lt.load_torrent_buffer(metainfo)
-    except RuntimeError as error:
-        raise DigestMismatch(f"metainfo of {digest} is invalid: {error}") from error
-    best = parameters.info_hashes.get_best().to_bytes()
-    return SegmentTorrent(
-        digest=digest, segment=segment, metainfo=metainfo, info_hash=InfoHash(best[:20])
-    )
+def _info_hash(info: Any) -> InfoHash:
+    """Cut to 20 bytes, as in the peer protocol (BEP 52)."""
+    return InfoHash(hashlib.sha256(lt.bencode(info)).digest()[:20])
 
 
-def _file(segment: Segment, root: bytes | int) -> dict[bytes, Any]:
+def _file(segment: Segment, root: bytes) -> dict[bytes, Any]:
     return {b"": {b"length": segment.length, b"pieces root": root}}
 
 
 def _segment_info(
-    digest: Digest, segment: Segment, root_certificate: bytes, root: bytes | int
+    digest: Digest, segment: Segment, root_certificate: bytes, root: bytes
 ) -> dict[bytes, Any]:
     name = segment_name(digest, segment.index).encode()
     tree = {name: _file(segment, root)}
@@ -306,18 +303,6 @@ def _announces(trackers: Sequence[str]) -> dict[bytes, Any]:
     urls = [url.encode() for url in trackers]
     single = {b"announce": urls[0]} if urls else {}
     return single | ({b"announce-list": [[url] for url in urls]} if len(urls) > 1 else {})
-
-
-def _form(info: Any) -> Any:
-    """``info`` with its hash replaced by the hash's length."""
-    match info:
-        case {b"file tree": dict(tree)} if len(tree) == 1:
-            (name, node), *_ = tree.items()
-            leaf = node.get(b"") if isinstance(node, dict) else None
-            if isinstance(leaf, dict) and isinstance(leaf.get(b"pieces root"), bytes):
-                form = dict(leaf) | {b"pieces root": len(leaf[b"pieces root"])}
-                return dict(info) | {b"file tree": {name: {b"": form}}}
-    return None
 
 
 _TIMEOUT_S = 10.0
@@ -393,16 +378,13 @@ class BlobHasher:
     def __iter__(self) -> Iterator[int]:
         """Hash piece by piece; `EOFError` when the file has become shorter."""
         for segment in layout_of(self._size).segments:
-            single = pieces_of(segment) == 1
             for start in range(segment.start, segment.stop, segment.piece_length):
                 length = min(segment.piece_length, segment.stop - start)
                 piece = self._file.read(length)
                 if len(piece) != length:
                     raise EOFError(f"it ended before its {self._size} bytes")
                 self._digest.update(piece)
-                whole = length if single else segment.piece_length
-                width = 1 << ((whole - 1) // BLOCK).bit_length()
-                self._layers.append(_root(leaf_hashes(memoryview(piece)), width))
+                self._layers.append(_piece_hash(segment, memoryview(piece)))
                 yield length
 
     def result(self) -> BlobHashes:

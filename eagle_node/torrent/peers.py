@@ -12,7 +12,7 @@ import ipaddress
 import re
 import socket
 import sys
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Any, Self
 from urllib.parse import unquote_to_bytes
@@ -21,12 +21,9 @@ import libtorrent as lt
 from msgspec import Struct
 
 from eagle_node.common.net import Address, bound_address, listen_tcp, stop_accepting
-from eagle_node.common.tasks import TaskSet
 from eagle_node.common.values import InfoHash
 from eagle_node.tracker.messages import PeerAddress
 
-Provider = Callable[[], Awaitable[Sequence[PeerAddress]]]
-"""Gives the peers to dial for one torrent, when they are known."""
 _INTERVAL_S = 1800
 _PATH = "/announce"
 _OK = "200 OK"
@@ -36,8 +33,6 @@ _REQUEST_S = 10.0
 """Until a connection is given up, whatever it waits for."""
 _TURNS = 5
 """Of the loop, until connections that were aborted have ended."""
-_PLAN_TIMEOUT_S = 2.0
-"""How long an announce may wait for the plan; there is another one once it has come."""
 
 
 class LocalTracker:
@@ -50,9 +45,8 @@ class LocalTracker:
 
     def __init__(self, host: str = "127.0.0.1") -> None:
         self._host = host
-        self._providers: dict[InfoHash, Provider] = {}
+        self._peers: dict[InfoHash, Sequence[PeerAddress]] = {}
         self._connections: set[asyncio.Transport] = set()
-        self._tasks = TaskSet()
         self._server: asyncio.Server | None = None
         self.url = ""
         """Announce URL; known once entered."""
@@ -79,19 +73,18 @@ class LocalTracker:
 
     async def __aexit__(self, *_: object) -> None:
         await self._stop_listening()
-        await self._tasks.cancel()
         for transport in list(self._connections):
             transport.abort()
         for _turn in range(_TURNS):
             await asyncio.sleep(0)
 
-    def add(self, info_hash: InfoHash, provider: Provider) -> None:
-        """Answer announces of this torrent with ``provider``'s peers."""
-        self._providers[info_hash] = provider
+    def add(self, info_hash: InfoHash, peers: Sequence[PeerAddress]) -> None:
+        """Answer announces of this torrent with ``peers``."""
+        self._peers[info_hash] = peers
 
     def remove(self, info_hash: InfoHash) -> None:
         """Forget a torrent."""
-        self._providers.pop(info_hash, None)
+        self._peers.pop(info_hash, None)
 
     def connected(self, transport: asyncio.Transport) -> None:
         """A session may ask now."""
@@ -102,17 +95,15 @@ class LocalTracker:
         self._connections.discard(transport)
 
     def asked(self, transport: asyncio.Transport, target: str) -> None:
-        """Answer a GET of ``target``, at once or when there is a plan, and hang up."""
+        """Answer a GET of ``target``, and close the connection."""
         path, _, query_string = target.partition("?")
         if transport.get_extra_info("peername")[0] != self._host or path != _PATH:
             _reply(transport, "403 Forbidden", b"")
             return
         query = _raw_query(query_string)
-        provider = self._providers.get(InfoHash(query.get("info_hash", b"")))
-        if provider is None or query.get("event") in (b"stopped", b"completed"):
-            _reply(transport, _OK, _answer(()))
-        else:
-            self._tasks.spawn(_answer_with(provider, transport), name="announce")
+        peers = self._peers.get(InfoHash(query.get("info_hash", b"")), ())
+        has_ended = query.get("event") in (b"stopped", b"completed")
+        _reply(transport, _OK, _answer(() if has_ended else peers))
 
 
 class _AnnounceConnection(asyncio.Protocol):
@@ -151,15 +142,6 @@ class _AnnounceConnection(asyncio.Protocol):
         self._endpoint.disconnected(self._transport)
 
 
-async def _answer_with(provider: Provider, transport: asyncio.Transport) -> None:
-    try:
-        async with asyncio.timeout(_PLAN_TIMEOUT_S):
-            peers = await provider()
-    except TimeoutError:
-        peers = ()
-    _reply(transport, _OK, _answer(peers))
-
-
 def _reply(transport: asyncio.Transport, status: str, body: bytes) -> None:
     if not transport.is_closing():
         head = f"HTTP/1.1 {status}\r\nContent-Length: {len(body)}\r\nConnection: close\r\n\r\n"
@@ -182,21 +164,21 @@ def _answer(peers: Sequence[PeerAddress]) -> bytes:
     return bytes(lt.bencode(answer))
 
 
-_TIMEOUT_S = 1.5
+PROBE_TIMEOUT_S = 1.5
 _HANDSHAKE = b"\x13BitTorrent protocol" + bytes(48)
 """BEP 3's, for a torrent that does not exist."""
 _RTT = slice(68, 72)
 """Of ``struct tcp_info`` (linux/tcp.h): ``tcpi_rtt``, microseconds."""
 
 
-async def is_alive(peer: PeerAddress) -> bool:
+async def is_alive(peer: PeerAddress, timeout_s: float = PROBE_TIMEOUT_S) -> bool:
     """Whether the process behind a swarm port does anything: it hangs up on a handshake of nothing.
 
     Only a kernel accepts connections to a stopped process.
     """
     writer = None
     try:
-        async with asyncio.timeout(_TIMEOUT_S):
+        async with asyncio.timeout(timeout_s):
             reader, writer = await asyncio.open_connection(peer.host, peer.port)
             writer.write(_HANDSHAKE)
             await reader.read(1)
@@ -214,7 +196,7 @@ async def measure_round_trip(peer: PeerAddress) -> float | None:
     """Seconds between a connection's first two packets, by the kernel's clock; None: no answer."""
     writer = None
     try:
-        async with asyncio.timeout(_TIMEOUT_S):
+        async with asyncio.timeout(PROBE_TIMEOUT_S):
             _, writer = await asyncio.open_connection(peer.host, peer.port)
             wire = writer.get_extra_info("socket")
             info = wire.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _RTT.stop)

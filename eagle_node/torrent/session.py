@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import os
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
@@ -39,8 +40,6 @@ class TorrentProgressed(Struct, frozen=True):
     info_hash: InfoHash
     done: int
     """Bytes that are here; fewer again when a piece turns out wrong."""
-    peers: int
-    """Connections."""
 
 
 class TorrentFailed(Struct, frozen=True):
@@ -240,7 +239,7 @@ class TorrentProgress:
         if status.is_seeding:
             self.complete(info_hash)
             return
-        self._tell(TorrentProgressed(info_hash, status.total_done, status.num_peers))
+        self._tell(TorrentProgressed(info_hash, status.total_done))
 
     def lost(self, info_hash: InfoHash, host: str, port: int) -> None:
         """A connection has ended."""
@@ -272,7 +271,9 @@ _LISTEN_TIMEOUT_S = 5.0
 _STATUS_INTERVAL_S = 0.5
 _REFRESH_S = 1.0
 _KEPT_OPEN = 600
-"""Torrents that keep idle connections while transfers run: the segments of a blob of 10 GiB."""
+"""Torrents that keep idle connections while transfers run: the segments of a few large blobs."""
+_IN_USE_S = 60.0
+"""For so long after a peer has connected, new segments are seeded at once."""
 _QUIET_S = 10.0
 """All idle connections are closed when there has been no new one for so long."""
 _STEPS = 3
@@ -306,6 +307,10 @@ class TorrentSession:
         self._identity = identity
         self._session: Any = None
         self._handles: dict[InfoHash, Any] = {}
+        self._deferred: dict[InfoHash, tuple[SegmentTorrent, Path]] = {}
+        """Seeded segments that libtorrent gets once a peer connects."""
+        self._dialled_at = -math.inf
+        self._adding: asyncio.Task[None] | None = None
         self._whole: set[InfoHash] = set()
         """Torrents of whole blobs, which are announced for others."""
         self._progress = TorrentProgress(self._handles)
@@ -327,7 +332,7 @@ class TorrentSession:
     async def __aenter__(self) -> Self:
         loop = asyncio.get_running_loop()
         kinds = lt.alert_category
-        mask = kinds.status | kinds.error | kinds.storage | kinds.connect
+        mask = kinds.status | kinds.error | kinds.storage | kinds.connect | kinds.peer
         if log.isEnabledFor(logging.DEBUG):
             mask |= kinds.tracker
         self._config = _with_port(self._config)
@@ -387,6 +392,7 @@ class TorrentSession:
             self._progress.end(info_hash)
             self.connections.forget(info_hash)
         self._handles.clear()
+        self._deferred.clear()
         await run_in_thread(_destroy, last)
         os.close(self._reader)
         os.close(self._writer)
@@ -397,18 +403,37 @@ class TorrentSession:
         return self._identity.root if self._identity else b""
 
     def __contains__(self, info_hash: InfoHash) -> bool:
-        return info_hash in self._handles
+        return info_hash in self._handles or info_hash in self._deferred
 
     def __len__(self) -> int:
-        return len(self._handles)
+        return len(self._handles) + len(self._deferred)
 
     def seed(self, torrent: SegmentTorrent, directory: Path) -> None:
         """Offer a segment whose file is whole.
 
-        Unless this process has just hashed it, pieces are verified again as they are first read.
+        While all peers use HTTP, libtorrent does not get it: a torrent costs CPU time and memory.
+        The first peer that connects is refused then, and dials again.
         """
-        if torrent.info_hash in self._handles:
+        if torrent.info_hash in self:
             return
+        if self._config.transport == "http" and monotonic() - self._dialled_at > _IN_USE_S:
+            self._deferred[torrent.info_hash] = torrent, directory
+        else:
+            self._add_seed(torrent, directory)
+
+    def _peer_connected(self) -> None:
+        self._dialled_at = monotonic()
+        if self._deferred and (self._adding is None or self._adding.done()):
+            self._adding = self._tasks.spawn(self._add_deferred(), name="add torrents")
+
+    async def _add_deferred(self) -> None:
+        """The latest first."""
+        while self._deferred:
+            self._add_seed(*self._deferred.popitem()[1])
+            await asyncio.sleep(0)
+
+    def _add_seed(self, torrent: SegmentTorrent, directory: Path) -> None:
+        """Unless this process has hashed it, pieces are verified as they are first read."""
         parameters = self._parameters(torrent.metainfo, directory)
         parameters.flags |= lt.torrent_flags.seed_mode
         if torrent.hashed_here:
@@ -451,11 +476,6 @@ class TorrentSession:
         self.prepare(torrent, directory, observer=observer)
         self.start(torrent.info_hash, trackers)
 
-    def add_piece(self, info_hash: InfoHash, piece: int, data: bytes) -> None:
-        """A piece of a segment that is being fetched has come from elsewhere; it is verified."""
-        if (handle := self._handles.get(info_hash)) is not None:
-            handle.add_piece(piece, data, 0)
-
     def announce(self, info_hash: InfoHash) -> None:
         """Ask the first tracker again: whom it names is dialled at once.
 
@@ -468,6 +488,7 @@ class TorrentSession:
     def remove(self, info_hash: InfoHash) -> None:
         """Let go of a torrent; its file stays."""
         handle = self._handles.pop(info_hash, None)
+        self._deferred.pop(info_hash, None)
         self._progress.end(info_hash)
         self.connections.forget(info_hash)
         self._whole.discard(info_hash)
@@ -577,6 +598,8 @@ class TorrentSession:
                 self._progress.complete(_torrent_of(alert))
             case lt.cache_flushed_alert():
                 self._progress.flushed(_torrent_of(alert))
+            case lt.incoming_connection_alert():
+                self._peer_connected()
             case lt.peer_connect_alert():
                 self._connected_at = monotonic()
                 self.connections.began(_torrent_of(alert))

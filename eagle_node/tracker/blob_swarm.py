@@ -9,7 +9,7 @@ from itertools import chain, islice
 
 from eagle_node.common.layout import segment_count
 from eagle_node.common.values import NodeId
-from eagle_node.tracker.messages import NodeInfo, count
+from eagle_node.tracker.messages import NodeInfo, PeerAddress, address_of, count
 from eagle_node.tracker.nodes import (
     BAN_COMPLAINTS,
     MedianRate,
@@ -191,6 +191,10 @@ class BlobSwarm:
             self._peers(member, stripe, now) for stripe in range(max(1, len(member.parents)))
         )
 
+    def address_of(self, node: NodeInfo) -> PeerAddress:
+        """Where a member offers the blob."""
+        return address_of(node, self._members[node.node_id].port)
+
     def check(self) -> None:
         """Assert that the members, their groups and the index agree."""
         for node_id, member in self._members.items():
@@ -339,13 +343,9 @@ class BlobSwarm:
         ]
         trusted = [s for s in rest if s.record.complaint_count(now) < BAN_COMPLAINTS or s.seeder]
         return order(
-            [each.listener for each in ancestors if not each.record.complaint_count(now)]
-            + [
-                each.listener
-                for each in ancestors
-                if each.record.complaint_count(now) or each.seeder
-            ],
-            [other.listener for other in trusted],
+            [each.info for each in ancestors if not each.record.complaint_count(now)]
+            + [each.info for each in ancestors if each.record.complaint_count(now) or each.seeder],
+            [other.info for other in trusted],
             member.failed,
         )
 

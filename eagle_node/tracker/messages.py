@@ -72,7 +72,9 @@ class PeerAddress(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=Fals
     """IP address, canonical text."""
     port: Port
     http_port: OptionalPort = 0
-    """Where it sends segments over HTTP; in a plan 0: they are to come by BitTorrent."""
+    """Where it sends segments over HTTP; 0: unknown."""
+    is_http_only: bool = False
+    """It has the blob in containerd's content store, which libtorrent cannot read."""
 
     def __post_init__(self) -> None:
         msgspec.structs.force_setattr(self, "host", canonical_ip(self.host))
@@ -308,12 +310,13 @@ def canonical_ip(text: str) -> str:
 
 
 def address_of(node: NodeInfo, http_port: int = 0) -> PeerAddress:
-    """Where ``node`` listens; ``http_port`` if one blob is offered at another."""
+    """Where ``node`` listens; ``http_port`` if it offers a blob only there."""
     return PeerAddress(
         node_id=node.node_id,
         host=node.host,
         port=node.port,
         http_port=http_port or node.http_port,
+        is_http_only=bool(http_port),
     )
 
 

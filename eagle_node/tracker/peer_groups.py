@@ -6,7 +6,6 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from itertools import chain, islice
 
 from msgspec import Struct
-from msgspec.structs import replace
 
 from eagle_node.common.layout import segment_count
 from eagle_node.common.values import NodeId
@@ -101,7 +100,7 @@ class SwarmMember(Struct):
     fetching: bool = False
     """It has announced that it downloads the blob from the registry."""
     port: int = 0
-    """Where it offers the blob over HTTP; 0: it does by BitTorrent."""
+    """Its HTTP port, if it offers the blob only there; else 0."""
     downloading: bool = False
     group: PeerGroup | None = None
     """Its peer group. It stays there until all members have finished."""
@@ -124,12 +123,6 @@ class SwarmMember(Struct):
     def info(self) -> NodeInfo:
         """The node."""
         return self.record.info
-
-    @property
-    def listener(self) -> NodeInfo:
-        """The node, with its HTTP port only if it offers this blob there."""
-        same = self.info.http_port == self.port
-        return self.info if same else replace(self.info, http_port=self.port)
 
     @property
     def node_id(self) -> NodeId:

@@ -174,7 +174,7 @@ class TrackerState:
         failed = frozenset((*request.failed, *gone))
         changed = swarm.join(record, failed, now, partial=request.partial, done=request.done)
         self._note_changes(key, changed)
-        return self._plan(swarm.peers(request.node.node_id, now))
+        return self._plan(swarm, request.node.node_id, now)
 
     def should_delay(self, request: PlanRequest) -> bool:
         """Whether a node's first plan should wait for `SLOW_NODE_DELAY_S`.
@@ -192,8 +192,8 @@ class TrackerState:
         """A node's plan now; without stripes if it has finished or was removed."""
         swarm, node_id = self._swarms.get(key_of(request)), request.node.node_id
         if swarm is None or not swarm.parents_of(node_id):
-            return self._plan(())
-        return self._plan(swarm.peers(node_id, now))
+            return Plan(stripes=(), interval_s=self.interval_s)
+        return self._plan(swarm, node_id, now)
 
     def announce(self, announcement: Announcement, now: float) -> bool:
         """Apply an announcement; whether the node should send a full one."""
@@ -284,10 +284,9 @@ class TrackerState:
             (swarm.parents_of(node.node_id) for swarm in swarms if node.node_id in swarm), ()
         )
 
-    def _plan(self, stripes: Iterable[Iterable[NodeInfo]]) -> Plan:
-        addresses = tuple(tuple(address_of(peer) for peer in peers) for peers in stripes)
-        revision = _revision(addresses) if addresses else ""
-        return Plan(stripes=addresses, interval_s=self.interval_s, revision=revision)
+    def _plan(self, swarm: BlobSwarm, node_id: NodeId, now: float) -> Plan:
+        stripes = tuple(tuple(map(swarm.address_of, peers)) for peers in swarm.peers(node_id, now))
+        return Plan(stripes=stripes, interval_s=self.interval_s, revision=_revision(stripes))
 
     def _still_gone(
         self, reporter: NodeInfo, peers: Iterable[UnreachablePeer], now: float
@@ -438,8 +437,5 @@ def key_of(request: PlanRequest) -> SwarmKey:
 
 def _revision(stripes: Iterable[tuple[PeerAddress, ...]]) -> str:
     """A checksum of the parents and their addresses."""
-    firsts = ",".join(
-        f"{peers[0].node_id}@{peers[0].host}:{peers[0].port}/{peers[0].http_port}" if peers else "-"
-        for peers in stripes
-    )
+    firsts = ",".join(repr(peers[0]) if peers else "-" for peers in stripes)
     return f"{zlib.crc32(firsts.encode()):08x}"

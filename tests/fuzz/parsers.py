@@ -7,6 +7,7 @@ of its input (`tests/property/test_parsers.py`).
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from ipaddress import IPv4Address, IPv6Address
@@ -36,6 +37,7 @@ from eagle_node.common.metrics import Metrics, accepts_gzip, choose_format
 from eagle_node.common.ranges import TooManyRanges, Unsatisfiable, resolve_ranges
 from eagle_node.common.text import printable, without_secrets
 from eagle_node.common.values import Digest, parse_digest
+from eagle_node.download.segment_connection import BadResponse, parse_head
 from eagle_node.preheat.jobs import parse_selection
 from eagle_node.preheat.webhooks import (
     parse_distribution,
@@ -374,11 +376,22 @@ _TRACKER: Mapping[str, Parser] = {
     ),
     "scrape": _text(parse_scrape, f"info_hash={'%5f' * 20}"),
 }
+
+
+def _segment_response(data: bytes) -> None:
+    with suppress(BadResponse):
+        parse_head(data)
+
+
 _WIRE: Mapping[str, Parser] = {
     "arp": Parser(read=parse_arp, seeds=announcements(bytes(6), IPv4Address("192.0.2.1"))),
     "neighbour": Parser(
         read=lambda data: parse_advertisement(data, 255),
         seeds=tuple(each[54:] for each in announcements(bytes(6), IPv6Address("2001:db8::1"))),
+    ),
+    "segment-response": Parser(
+        read=_segment_response,
+        seeds=(b"HTTP/1.1 206 OK\r\nContent-Length: 7\r\nAvailable-Bytes: 3\r\nPiece-Layer: AAAA",),
     ),
     "gossip": Parser(read=gossip.one_input, seeds=gossip.SEEDS),
     "raft": Parser(read=leases.one_input, seeds=leases.SEEDS),

@@ -13,7 +13,9 @@ from eagle_node.cache.cache import BlobCache
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.tasks import RateLimit
 from eagle_node.config.config import Config
-from eagle_node.download.segment_http import SegmentServer
+from eagle_node.download.manager import Downloads
+from eagle_node.download.segment_client import HttpTraffic
+from eagle_node.download.segment_server import SegmentServer
 from eagle_node.preheat.jobs import PreheatService
 from eagle_node.preheat.webhooks import Webhooks
 from eagle_node.tracker.server import TrackerServer
@@ -45,7 +47,11 @@ def routes() -> Iterator[HttpRoute]:
         yield HttpRoute(listener="api", method=route.method, path=route.template.format(**_PARTS))
     segments = web.Application()
     SegmentServer(
-        cast(BlobCache, None), lambda *_: None, upload=RateLimit(0), slots=1, metrics=Metrics()
+        cast(BlobCache, None),
+        cast(Downloads, None),
+        upload=RateLimit(0),
+        slots=1,
+        traffic=HttpTraffic(Metrics()),
     ).add_to(segments)
     apps: dict[str, web.Application] = {
         "http": segments,

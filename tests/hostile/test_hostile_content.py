@@ -12,7 +12,7 @@ from aiohttp import web
 
 from eagle_node.common.layout import layout_of
 from eagle_node.common.values import InfoHash
-from eagle_node.download.segment_http import segment_path
+from eagle_node.download.segment_client import segment_path
 from eagle_node.torrent.metainfo import leaf_hashes, piece_layer, torrent_from_piece_layer
 from tests.hostile.routes import routes
 from tests.support import http

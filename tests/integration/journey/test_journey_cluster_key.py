@@ -53,7 +53,7 @@ async def test_only_nodes_with_the_same_key_share_blobs(tmp_path: Path) -> None:
     ours, theirs = _key(tmp_path / "ours"), _key(tmp_path / "theirs")
     async with scripted_site(tmp_path) as here:
         digest = here.registry.add_random(SIZE)
-        first = await here.node("a", *ours)
+        first = await here.node("a", *ours, "--transport=bittorrent")
         second = await here.node("b", *ours, *first.pins)
         outsider = await here.node("c", *theirs, *first.pins)
         keyless = await here.node("d", *first.pins)
@@ -72,5 +72,5 @@ async def test_only_nodes_with_the_same_key_share_blobs(tmp_path: Path) -> None:
             return all([(await node.status())["cache"]["blobs"] for node in (first, keyless)])
 
         await until(are_committed, what="the blob to be committed")
-        assert await _gets_handshake(keyless, digest)
+        await until(lambda: _gets_handshake(keyless, digest), what="a handshake")
         assert not await _gets_handshake(first, digest)

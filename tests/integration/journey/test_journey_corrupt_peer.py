@@ -57,7 +57,7 @@ async def test_a_corrupt_peer_beside_a_good_parent_does_not_stall_the_download(
             eagle_node(tmp_path / "seeder", *origin.flags, "--upload-limit", UPLOAD)
         )
         reader = await stack.enter_async_context(
-            eagle_node(tmp_path / "reader", *origin.flags, *seeder.pins)
+            eagle_node(tmp_path / "reader", *origin.flags, *seeder.pins, "--transport=bittorrent")
         )
         await pull_blob(seeder, digest)
         for torrent in torrents:

@@ -25,7 +25,10 @@ SIZE = 19 << 20
 
 
 @pytest.mark.alone
-async def test_limits_cover_all_that_a_node_receives_and_sends(tmp_path: Path) -> None:
+@pytest.mark.parametrize("transport", ["http", "bittorrent"])
+async def test_limits_cover_all_that_a_node_receives_and_sends(
+    tmp_path: Path, transport: str
+) -> None:
     """Download and upload are measured at the same time, on separate links.
 
     Download: one blob from a peer, and an uncached one from the registry. Upload: two children pull
@@ -35,7 +38,14 @@ async def test_limits_cover_all_that_a_node_receives_and_sends(tmp_path: Path) -
     image = random_image(tmp_path / "image", [SIZE, SIZE])
     first, second = (layer.digest for layer in image.layers)
     hosts = ("holder", "down", "up", "one", "two")
-    async with site(tmp_path, "--measure-bandwidth", "false", image=image, hosts=hosts) as here:
+    async with site(
+        tmp_path,
+        f"--transport={transport}",
+        "--measure-bandwidth",
+        "false",
+        image=image,
+        hosts=hosts,
+    ) as here:
         holder = await here.node("holder")
         up = await here.node("up", "--upload-limit", f"{LIMIT}")
         await pull_blob(holder, first)

@@ -6,6 +6,8 @@ import asyncio
 import signal
 from pathlib import Path
 
+import pytest
+
 from tests.support.images import random_image
 from tests.support.node import Node
 from tests.support.pulls import pull_blob, traffic
@@ -18,11 +20,14 @@ RATE = 20_000_000
 """Bits/s of each host's link: the blob takes about 5 s."""
 
 
-async def test_a_child_replaces_its_parent(tmp_path: Path) -> None:
+@pytest.mark.parametrize("transport", ["http", "bittorrent"])
+async def test_a_child_replaces_its_parent(tmp_path: Path, transport: str) -> None:
     """The child of a frozen node has the blob seconds later, without asking the registry."""
     image = random_image(tmp_path / "image", [SIZE])
     digest = image.layers[0].digest
-    async with site(tmp_path, image=image, hosts=("a", "b", "c")) as here:
+    async with site(
+        tmp_path, f"--transport={transport}", image=image, hosts=("a", "b", "c")
+    ) as here:
         for host in here.net.hosts:
             await here.net.shape(host.name, RATE)
         _, *nodes = await here.nodes("a", "b", "c")

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+import pytest
+
 from tests.support.images import many_layers_image
 from tests.support.pulls import pull_image, traffic
 from tests.support.site import site
@@ -12,13 +14,14 @@ from tests.support.site import site
 MIB = 1 << 20
 
 
-async def test_three_nodes_pull_an_image_at_once(tmp_path: Path) -> None:
+@pytest.mark.parametrize("transport", ["http", "bittorrent"])
+async def test_three_nodes_pull_an_image_at_once(tmp_path: Path, transport: str) -> None:
     """The registry sends each of 15 blobs once; the accounts of the three nodes add up.
 
     A second pull moves nothing: no byte from the registry, none from peers.
     """
     image = many_layers_image(tmp_path / "image", size=6 * MIB)
-    async with site(tmp_path, image=image) as here:
+    async with site(tmp_path, f"--transport={transport}", image=image) as here:
         nodes = await here.nodes("a", "b", "c")
         await asyncio.gather(*(pull_image(node, image) for node in nodes))
 

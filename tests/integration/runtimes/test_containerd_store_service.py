@@ -216,8 +216,6 @@ async def test_an_idle_copy_is_dropped_unless_pinned(tmp_path: Path) -> None:
         assert cache.has_own_copy(pinned)
         assert cache.used == 2 * MIB
         assert ground.parts.transfers.seeding.external().keys() >= {read, idle}
-        assert ground.parts.transfers.http_port_of(idle) == HTTP_PORT
-        assert ground.parts.transfers.http_port_of(pinned) == 0
         reader = cache.open(idle)
         assert reader is not None
         assert await reader.read() == DATA[2]

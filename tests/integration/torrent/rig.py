@@ -1,4 +1,4 @@
-"""Nodes without a node: cache, session and transfers, for tests on loopback."""
+"""A cache, a BitTorrent session and downloads, for tests on loopback."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ LOOPBACK = "127.0.0.1"
 
 def swarm_config(port: int = 0) -> Config:
     """A session on a free loopback port, unless it is given."""
-    return Config(torrent_port=port, torrent_tls_port=port, bind=LOOPBACK)
+    return Config(torrent_port=port, torrent_tls_port=port, bind=LOOPBACK, transport="bittorrent")
 
 
 def own_node(*seeders: Address, swarm_port: int = 1) -> OwnNode:
@@ -47,7 +47,7 @@ def own_node(*seeders: Address, swarm_port: int = 1) -> OwnNode:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rig:
-    """What the rooms above the swarm work with."""
+    """The parts of a node that hold and download blobs."""
 
     cache: BlobCache
     swarm: TorrentSession
@@ -182,8 +182,4 @@ async def read_range(rig: Rig, digest: Digest, start: int, stop: int) -> bytes:
 def introduce(endpoint: LocalTracker, torrent: SegmentTorrent, port: int | None) -> None:
     """Name who listens on loopback at ``port`` to whoever announces; nobody when it is None."""
     peers = [PeerAddress(node_id=NodeId(""), host=LOOPBACK, port=port)] if port else []
-
-    async def named() -> list[PeerAddress]:
-        return peers
-
-    endpoint.add(torrent.info_hash, named)
+    endpoint.add(torrent.info_hash, peers)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote_from_bytes, urlsplit
@@ -26,6 +26,7 @@ from tests.integration.torrent.rig import (
     swarm_config,
     torrents_of,
 )
+from tests.support.waiting import until
 from tests.unit.cache.builders import content
 
 HASH = InfoHash(bytes(range(236, 256)))
@@ -49,13 +50,6 @@ async def announce(endpoint: LocalTracker, query: str) -> dict[bytes, Any]:
     return dict(decoded)
 
 
-def fixed(*peers: PeerAddress) -> Any:
-    async def provide() -> Sequence[PeerAddress]:
-        return peers
-
-    return provide
-
-
 async def test_a_session_that_announces_dials_the_answer_at_once(
     endpoint: LocalTracker, tmp_path: Path
 ) -> None:
@@ -66,7 +60,7 @@ async def test_a_session_that_announces_dials_the_answer_at_once(
     """
     async with rig(tmp_path / "holder") as holder, TorrentSession(swarm_config()) as swarm:
         (torrent,) = await torrents_of(holder, content(200_000))
-        endpoint.add(torrent.info_hash, fixed(peer(LOOPBACK, holder.swarm.port)))
+        endpoint.add(torrent.info_hash, [peer(LOOPBACK, holder.swarm.port)])
         events, took = Events(), []
         for attempt in range(30):
             begun = asyncio.get_running_loop().time()
@@ -86,7 +80,7 @@ async def test_a_session_that_announces_dials_the_answer_at_once(
 
 async def test_answers_are_compact_for_both_families(endpoint: LocalTracker) -> None:
     """BEP 23 and BEP 7: six and eighteen bytes a peer; any byte may be in an info-hash."""
-    endpoint.add(HASH, fixed(peer("192.0.2.1", 258), peer("2001:db8::1", 65535)))
+    endpoint.add(HASH, [peer("192.0.2.1", 258), peer("2001:db8::1", 65535)])
     answer = await announce(endpoint, f"port=1&info_hash={quote_from_bytes(HASH)}&event=started")
     assert answer[b"peers"] == bytes([192, 0, 2, 1, 1, 2])
     assert answer[b"peers6"] == bytes.fromhex("20010db8000000000000000000000001ffff")
@@ -106,44 +100,13 @@ async def test_answers_are_compact_for_both_families(endpoint: LocalTracker) -> 
 )
 async def test_others_get_an_empty_answer(endpoint: LocalTracker, query: str) -> None:
     """Unknown torrents, malformed queries, and sessions that need nobody."""
-    endpoint.add(HASH, fixed(peer("192.0.2.1", 1)))
+    endpoint.add(HASH, [peer("192.0.2.1", 1)])
     assert (await announce(endpoint, query))[b"peers"] == b""
-
-
-async def test_an_announce_waits_for_the_plan(endpoint: LocalTracker) -> None:
-    """It comes a moment after the torrent was added."""
-    asked, planned = asyncio.Event(), asyncio.Event()
-
-    async def provide() -> Sequence[PeerAddress]:
-        asked.set()
-        await planned.wait()
-        return [peer("192.0.2.1", 1)]
-
-    endpoint.add(HASH, provide)
-    answer = asyncio.create_task(announce(endpoint, f"info_hash={quote_from_bytes(HASH)}"))
-    await asked.wait()
-    assert not answer.done()
-    planned.set()
-    assert len((await answer)[b"peers"]) == 6
-
-
-async def test_a_plan_that_does_not_come_is_given_up_for_the_next_tier(
-    endpoint: LocalTracker,
-) -> None:
-    """Within the patience of libtorrent, with an empty answer."""
-
-    async def provide() -> Sequence[PeerAddress]:
-        await asyncio.Event().wait()
-        return []
-
-    endpoint.add(HASH, provide)
-    async with asyncio.timeout(30):
-        assert (await announce(endpoint, f"info_hash={quote_from_bytes(HASH)}"))[b"peers"] == b""
 
 
 async def test_a_withdrawn_torrent_is_unknown(endpoint: LocalTracker) -> None:
     """Withdrawing twice is harmless."""
-    endpoint.add(HASH, fixed(peer("192.0.2.1", 1)))
+    endpoint.add(HASH, [peer("192.0.2.1", 1)])
     endpoint.remove(HASH)
     endpoint.remove(HASH)
     assert (await announce(endpoint, f"info_hash={quote_from_bytes(HASH)}"))[b"peers"] == b""
@@ -168,9 +131,15 @@ async def test_no_connection_outlives_the_endpoint(turns: int) -> None:
                     assert await loop.sock_recv(caller, 1) == b""
 
 
-async def test_no_peer_is_dialled_where_none_can_be(endpoint: LocalTracker, tmp_path: Path) -> None:
+async def test_no_peer_is_dialled_where_none_can_be(
+    endpoint: LocalTracker, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     """A node that others reach elsewhere has no peers on its loopback, whoever names them."""
     dialled: asyncio.Queue[int] = asyncio.Queue()
+    caplog.set_level("DEBUG", "eagle_node.torrent.session")
+
+    async def has_announced() -> bool:
+        return "received peers: 1" in caplog.text
 
     async def serve(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         dialled.put_nowait(1)
@@ -183,19 +152,13 @@ async def test_no_peer_is_dialled_where_none_can_be(endpoint: LocalTracker, tmp_
         TorrentSession(swarm_config()) as near,
     ):
         (torrent,) = await torrents_of(holder, content(200_000))
-        named = fixed(peer(LOOPBACK, server.sockets[0].getsockname()[1]))
+        named = [peer(LOOPBACK, server.sockets[0].getsockname()[1])]
+        endpoint.add(torrent.info_hash, named)
         for number, swarm in enumerate((elsewhere, near)):
-            asked = asyncio.Event()
-
-            async def provide(asked: asyncio.Event = asked) -> Sequence[PeerAddress]:
-                asked.set()
-                return tuple(await named())
-
-            endpoint.add(torrent.info_hash, provide)
             directory = directory_for(tmp_path / str(number), torrent.digest)
             swarm.download(torrent, directory, trackers=[endpoint.url], observer=Events())
-            async with asyncio.timeout(60):
-                await asked.wait()
+            if swarm is elsewhere:
+                await until(has_announced, what="the announce")
+                assert dialled.empty()
         async with asyncio.timeout(60):
             await dialled.get()
-        assert dialled.empty()

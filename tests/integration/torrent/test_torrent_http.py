@@ -19,7 +19,8 @@ from eagle_node.common.metrics import Metrics, total
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import RateLimit
 from eagle_node.common.values import Digest, InfoHash, NodeId, digest_of
-from eagle_node.download.segment_http import SegmentClient, SegmentServer, segment_path
+from eagle_node.download.segment_client import HttpTraffic, SegmentClient, segment_path
+from eagle_node.download.segment_server import SegmentServer
 from eagle_node.security.certificates import node_identity
 from eagle_node.security.cluster_key import new_key
 from eagle_node.torrent.metainfo import SegmentTorrent
@@ -60,10 +61,10 @@ def service(
     app = web.Application()
     SegmentServer(
         holder.cache,
-        holder.transfers.torrent_of,
+        holder.transfers,
         upload=RateLimit(upload),
         slots=slots,
-        metrics=holder.metrics,
+        traffic=HttpTraffic(holder.metrics),
         timeout_s=timeout_s,
     ).add_to(app)
     return app
@@ -85,10 +86,10 @@ async def reading(
         yield SegmentClient(
             session,
             own_node=own_node(),
-            is_encrypted=tls is not None,
+            tls=tls,
             download=RateLimit(download),
             silence_s=silence_s,
-            metrics=Metrics(),
+            traffic=HttpTraffic(Metrics()),
         )
 
 
@@ -171,15 +172,8 @@ async def test_no_segment_of_a_changed_file_ends_well(tmp_path: Path) -> None:
         file = ExternalBlob(digest=digest, path=path, identity=FileIdentity.of(path.stat()))
         await holder.cache.drop(digest)
         holder.cache.add_external(file)
-        app = web.Application()
-        SegmentServer(
-            holder.cache,
-            lambda _, index: torrents[index],
-            upload=RateLimit(0),
-            slots=4,
-            metrics=holder.metrics,
-        ).add_to(app)
-        async with serving(app) as at:
+        holder.transfers.seeding.add_committed(digest, torrents)
+        async with serving(service(holder)) as at:
             start, stop = torrents[1].segment.start, torrents[1].segment.stop
             whole = ByteRange(0, stop - start)
             assert await read(client, at, torrents[1], whole) == DATA[start:stop]

@@ -167,7 +167,7 @@ async def test_what_a_download_has_learnt_of_its_pieces_makes_it_a_seed(
     await events.finished(torrent.info_hash for torrent in torrents)
     for torrent in torrents:
         told = torrent_from_root(torrent.root, torrent.digest, torrent.segment)
-        if not told.has_layer:
+        if not (told.layer):
             told = add_piece_layer(told, await swarm.piece_layer(torrent.info_hash))
         assert told == torrent
 

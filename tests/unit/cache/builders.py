@@ -53,7 +53,7 @@ async def add_segments(
         if index not in partial_blob.have:
             cache.reserve(partial_blob, [index])
             write_segment(partial_blob, data, index)
-            await cache.segment_done(partial_blob, index)
+            cache.segment_done(partial_blob, index)
 
 
 async def ingest(cache: BlobCache, data: bytes, origin: Origin = ORIGIN) -> Digest:

@@ -189,7 +189,7 @@ async def test_ranges_that_cover_a_segment_become_the_segment_unless_it_has_a_wr
     assert partial_blob.ranges_cover(BIG.index)
     cache.promote(partial_blob, BIG.index)
     assert await reading(cache, BIG.start, BIG.stop) == DATA[BIG.start : BIG.stop]
-    await cache.segment_done(partial_blob, BIG.index)
+    cache.segment_done(partial_blob, BIG.index)
     assert partial_blob.directory.segment(BIG.index).read_bytes() == DATA[BIG.start : BIG.stop]
     assert cache.used == BIG.length
     partial_blob.check()

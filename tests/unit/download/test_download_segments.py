@@ -1,4 +1,4 @@
-"""Whom the segments of a download are told to dial."""
+"""Which peers the torrents of a download dial when the plan changes."""
 
 from __future__ import annotations
 
@@ -9,9 +9,11 @@ from typing import Any, cast
 import pytest
 
 from eagle_node.common.values import NodeId
+from eagle_node.config.config import Config
+from eagle_node.download.context import FailedHolders
 from eagle_node.download.download import Download
 from eagle_node.download.plan_follower import PlanFollower
-from eagle_node.download.segment_torrents import CHANGE_PARENT_S, QUIET_S, SegmentTorrents
+from eagle_node.download.segment_transfers import CHANGE_PARENT_S, QUIET_S, SegmentTransfers
 from eagle_node.tracker.messages import PeerAddress, Plan, PlanRequest
 
 OLD, NEW = (
@@ -29,6 +31,8 @@ class Scene:
         self.offers: dict[Any, Any] = {}
         context: Any = SimpleNamespace(
             own_node=SimpleNamespace(node_id=NodeId("f" * 32), info=lambda: None),
+            config=Config(transport="bittorrent"),
+            failed_holders=FailedHolders(),
             clock=lambda: self.now,
             session=SimpleNamespace(
                 prepare=lambda *_, **__: None,
@@ -57,7 +61,7 @@ class Scene:
         )
         self.planned: Sequence[PeerAddress] = ()
         self.plans = PlanFollower(context)
-        self.torrents = SegmentTorrents(context, cast(Download, download), self.plans)
+        self.torrents = SegmentTransfers(context, cast(Download, download), self.plans)
 
     async def _plan(self, _: PlanRequest) -> Plan:
         return Plan(stripes=(tuple(self.planned),), interval_s=1.0)
@@ -67,7 +71,7 @@ class Scene:
         for index in (0, 1):
             self.torrents.prepare(index)
             self.torrents.start(index)
-            assert await self.offers[index]() == [*parents]
+            assert self.offers.get(index, []) == [*parents]
 
     async def plan(self, *parents: PeerAddress) -> None:
         """The tracker names a parent."""
@@ -88,21 +92,21 @@ async def test_a_segment_that_stalls_turns_to_the_plan(scene: Scene) -> None:
     await scene.plan(NEW)
     scene.now = QUIET_S
     scene.torrents.progressed(1, 16384)
-    scene.torrents.reconnect_to_planned_parents()
+    scene.torrents.follow_plan()
     assert scene.announced == [0]
-    assert await scene.offers[0]() == [NEW]
+    assert scene.offers[0] == [NEW]
     scene.now = 1.9 * QUIET_S
-    scene.torrents.reconnect_to_planned_parents()
+    scene.torrents.follow_plan()
     assert scene.announced == [0]
     scene.now = 2 * QUIET_S
-    scene.torrents.reconnect_to_planned_parents()
+    scene.torrents.follow_plan()
     assert scene.announced == [0, 1]
 
 
 async def test_a_segment_that_stalls_with_its_planned_parent_is_left(scene: Scene) -> None:
     """It has nothing to give yet: asking again would not help."""
     scene.now = 10 * QUIET_S
-    scene.torrents.reconnect_to_planned_parents()
+    scene.torrents.follow_plan()
     assert scene.announced == []
 
 
@@ -112,12 +116,12 @@ async def test_a_segment_that_moves_has_some_time_to_end_as_it_has_begun(scene: 
     for moment in (0.0, 0.5, 1.0, 1.5, 2.0):
         scene.now = moment
         scene.torrents.progressed(1, 1 + int(moment * 16384))
-        scene.torrents.reconnect_to_planned_parents()
+        scene.torrents.follow_plan()
         assert (1 in scene.announced) is (moment >= CHANGE_PARENT_S)
-    assert await scene.offers[1]() == [NEW]
+    assert scene.offers[1] == [NEW]
     scene.now = 10.0
     scene.torrents.progressed(1, 1 << 20)
-    scene.torrents.reconnect_to_planned_parents()
+    scene.torrents.follow_plan()
     assert scene.announced.count(1) == 1
 
 
@@ -128,7 +132,7 @@ async def test_a_plan_that_changes_back_turns_nothing(scene: Scene) -> None:
         await scene.plan(parent)
         for index in (0, 1):
             scene.torrents.progressed(index, 1 + int(moment * 16384))
-        scene.torrents.reconnect_to_planned_parents()
+        scene.torrents.follow_plan()
     assert scene.announced == []
 
 
@@ -138,12 +142,10 @@ async def test_a_segment_that_was_started_while_nobody_was_planned_turns_to_the_
     await scene.plan(OLD)
     await scene.plan()
     await scene.start()
-    scene.torrents.reconnect_to_planned_parents()
+    scene.torrents.follow_plan()
     await scene.plan(NEW)
-    scene.now = QUIET_S
-    scene.torrents.reconnect_to_planned_parents()
-    assert scene.announced == [0, 1]
-    assert await scene.offers[0]() == [NEW]
+    scene.torrents.follow_plan()
+    assert scene.offers == {0: [NEW], 1: [NEW]}
 
 
 async def test_a_parent_that_is_gone_feeds_nobody(scene: Scene) -> None:

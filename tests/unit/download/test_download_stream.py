@@ -14,7 +14,7 @@ from eagle_node.common.values import digest_of
 from eagle_node.config.config import Config
 from eagle_node.download.context import DownloadContext
 from eagle_node.download.manager import DownloadManager
-from eagle_node.download.segment_http import SegmentClient
+from eagle_node.download.segment_client import HttpTraffic, SegmentClient
 from eagle_node.registry.authorization import AuthorizationCache, AuthorizationMemory
 from eagle_node.registry.credentials import CredentialForwarding, SeederTrust
 from eagle_node.registry.names import BlobRef, Repository
@@ -54,10 +54,10 @@ def context(
         segments=SegmentClient(
             http,
             own_node=own,
-            is_encrypted=False,
+            tls=None,
             download=unlimited,
             silence_s=3.0,
-            metrics=node.metrics,
+            traffic=HttpTraffic(node.metrics),
         ),
         config=Config(),
         metrics=node.metrics,

@@ -95,7 +95,7 @@ def test_its_root_makes_a_torrent_and_its_blocks_complete_it(tmp_path: Path, siz
             made = make_torrent(directory, segment, root_certificate=root)
             fetched = torrent_from_root(made.root, directory.digest, segment, root_certificate=root)
             assert fetched.info_hash == made.info_hash
-            assert fetched.has_layer == (segment.length <= segment.piece_length)
+            assert bool(fetched.layer) == (segment.length <= segment.piece_length)
             leaves = leaf_hashes(memoryview(data)[segment.start : segment.stop])
             assert add_piece_layer(fetched, piece_layer(leaves, segment.piece_length)) == made
 

@@ -1,0 +1,204 @@
+"""Sends segments to other nodes over HTTP, also while they arrive here.
+
+``GET /v1/segments/DIGEST/INDEX/INFO-HASH`` gives a segment, or a range of it. As in BitTorrent, the
+info-hash gives access. Seeders send it only to clients that the registry allows.
+
+Only verified pieces are sent. If the first one is late, the client gets ``102 Processing``
+meanwhile (RFC 2518 section 10.1), so it knows that this node is not at fault.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import logging
+import socket
+from collections.abc import AsyncGenerator
+from contextlib import aclosing, closing, suppress
+
+from aiohttp import (
+    hdrs,
+    web,
+)
+
+from eagle_node.cache.cache import BlobCache
+from eagle_node.cache.reader import FileSlice
+from eagle_node.common.errors import EagleError, Unavailable
+from eagle_node.common.http_server import send_slice
+from eagle_node.common.net import Address
+from eagle_node.common.ranges import ByteRange, Unsatisfiable, content_range, resolve_range
+from eagle_node.common.tasks import RateLimit
+from eagle_node.common.values import Digest
+from eagle_node.download.download import Download
+from eagle_node.download.manager import Downloads
+from eagle_node.download.segment_client import (
+    AVAILABLE,
+    PIECE_LAYER,
+    PROBE_PATH,
+    PROBE_SIZE,
+    HttpTraffic,
+    step_size,
+)
+from eagle_node.torrent.metainfo import SegmentTorrent
+
+log = logging.getLogger(__name__)
+_WAIT_S = 1.0
+"""How long a request waits without any response. A child may hear of a segment before its
+parent."""
+
+
+class SegmentServer:
+    """Sends the segments of cached blobs, of containerd's, and of running downloads."""
+
+    def __init__(
+        self,
+        cache: BlobCache,
+        downloads: Downloads,
+        *,
+        upload: RateLimit,
+        slots: int,
+        traffic: HttpTraffic,
+        timeout_s: float = 600.0,
+    ) -> None:
+        """``slots``: uploads at a time. ``timeout_s``: for a client that reads nothing."""
+        self._timeout_s = timeout_s
+        self._cache = cache
+        self._downloads = downloads
+        self._upload = upload
+        self._slots = asyncio.Semaphore(slots)
+        self._traffic = traffic
+
+    def add_to(self, app: web.Application) -> None:
+        """Have ``app`` serve them."""
+        path = r"/v1/segments/{digest}/{index:\d{1,9}}/{info_hash:[0-9a-f]{40}}"
+        app.router.add_get(path, self._send, allow_head=False)
+        app.router.add_get(PROBE_PATH, self._send_probe, allow_head=False)
+
+    async def _send(self, request: web.Request) -> web.StreamResponse:
+        torrent = await self._find(request)
+        segment, header = torrent.segment, request.headers.get(hdrs.RANGE)
+        try:
+            wanted = resolve_range(header, segment.length) or ByteRange(0, segment.length)
+        except Unsatisfiable as error:
+            raise web.HTTPRequestRangeNotSatisfiable from error
+        response = web.StreamResponse(status=206)
+        response.content_length = wanted.length
+        response.headers[hdrs.CONTENT_RANGE] = content_range(wanted, segment.length)
+        try:
+            if header is None or header.endswith("-"):
+                directory = self._cache.directory(torrent.digest)
+                layer = (await self._downloads.seeding.complete(torrent, directory)).layer
+                response.headers[PIECE_LAYER] = base64.b64encode(layer).decode()
+            if (download := self._downloads.get(torrent.digest)) is not None:
+                available = download.verified_bytes(segment.index)
+                slices = _arriving(download, segment.index, wanted)
+            else:
+                available, slices = segment.length, self._cached(torrent, wanted)
+            response.headers[AVAILABLE] = str(available)
+            await response.prepare(request)
+            await self._send_slices(request, response, torrent.digest, slices)
+        except (EagleError, OSError) as error:
+            log.debug("%s: a node gets no more of it: %s", torrent.digest, error)
+            if request.transport is not None:
+                request.transport.abort()
+        return response
+
+    async def _find(self, request: web.Request) -> SegmentTorrent:
+        """The requested segment, once it has a verified piece. Raises `web.HTTPNotFound`."""
+        asked = request.match_info
+        digest, index = Digest(asked["digest"]), int(asked["index"])
+        info_hash = bytes.fromhex(asked["info_hash"])
+        download = self._downloads.get(digest)
+        if download is not None and not await _wait_for_piece(request, download, index, _WAIT_S):
+            announced = download.announced.get(index)
+            if announced is not None and announced.info_hash == info_hash and request.transport:
+                request.transport.write(b"HTTP/1.1 102 Processing\r\n\r\n")
+                await _wait_for_piece(request, download, index, self._timeout_s)
+        torrent = self._downloads.torrent_of(digest, index)
+        if torrent is None or torrent.info_hash != info_hash:
+            raise web.HTTPNotFound
+        return torrent
+
+    async def _cached(
+        self, torrent: SegmentTorrent, wanted: ByteRange
+    ) -> AsyncGenerator[FileSlice, None]:
+        reader, start = self._cache.open(torrent.digest), torrent.segment.start
+        if reader is None:
+            raise Unavailable("it was evicted")
+        with closing(reader):
+            slices = reader.slices(ByteRange(start + wanted.start, start + wanted.stop))
+            async with aclosing(slices):
+                async for part in slices:
+                    yield part
+
+    async def _send_slices(
+        self,
+        request: web.Request,
+        response: web.StreamResponse,
+        digest: Digest,
+        slices: AsyncGenerator[FileSlice, None],
+    ) -> None:
+        transport = request.transport
+        if transport is None:
+            raise ConnectionResetError("the client has gone")
+        peer = Address(*transport.get_extra_info("peername")[:2])
+        # The kernel closes the connection if the client reads nothing (tcp(7)).
+        transport.get_extra_info("socket").setsockopt(
+            socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(1000 * self._timeout_s)
+        )
+        async with aclosing(slices):
+            async for part in slices:
+                offset, stop = part.offset, part.offset + part.length
+                while count := min(stop - offset, step_size(self._upload)):
+                    async with self._slots:
+                        await self._upload.take(count)
+                        if await send_slice(transport, response, part.file, offset, count) < count:
+                            raise Unavailable(f"{part.file.name} became shorter")
+                    self._traffic.count_sent(digest, peer, count)
+                    offset += count
+
+    async def _send_probe(self, request: web.Request) -> web.StreamResponse:
+        """Bytes that nobody needs, and that do not count as a blob's."""
+        response = web.StreamResponse()
+        response.content_length = PROBE_SIZE
+        await response.prepare(request)
+        part = bytes(min(PROBE_SIZE, step_size(self._upload)))
+        for _ in range(PROBE_SIZE // len(part)):
+            await self._upload.take(len(part))
+            await response.write(part)
+        await response.write(bytes(PROBE_SIZE % len(part)))
+        return response
+
+
+async def _wait_for_piece(
+    request: web.Request, download: Download, index: int, timeout_s: float
+) -> bool:
+    """Whether a segment has its first verified piece within ``timeout_s``."""
+    if not download.verified_bytes(index):
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                while request.transport and not (
+                    download.verified_bytes(index) or download.finished.done()
+                ):
+                    await download.wait_progress()
+    return download.verified_bytes(index) > 0
+
+
+async def _arriving(
+    download: Download, index: int, wanted: ByteRange
+) -> AsyncGenerator[FileSlice, None]:
+    """A range of a segment, as its pieces are verified."""
+    directory, offset = download.partial_blob.directory, wanted.start
+    if index not in download.seeded:
+        with directory.range_file(index).open("rb", buffering=0) as file:
+            while offset < wanted.stop and index not in download.seeded:
+                if (stop := min(wanted.stop, download.verified_bytes(index))) > offset:
+                    yield FileSlice(file, offset, stop - offset)
+                    offset = stop
+                elif download.finished.done():
+                    raise Unavailable("its download has ended")
+                else:
+                    await download.wait_progress()
+    if offset < wanted.stop:
+        with directory.segment(index).open("rb", buffering=0) as file:
+            yield FileSlice(file, offset, wanted.stop - offset)

@@ -1,0 +1,147 @@
+"""A connection to a parent: it writes only verified pieces, also of a segment that is arriving."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import socket
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+
+from eagle_node.common.errors import DigestMismatch, NoSpace
+from eagle_node.common.layout import layout_of
+from eagle_node.common.net import Address
+from eagle_node.common.tasks import RateLimit, background
+from eagle_node.common.values import digest_of
+from eagle_node.download.segment_connection import BadResponse, SegmentConnection, SegmentRequest
+from eagle_node.torrent.metainfo import (
+    leaf_hashes,
+    piece_layer,
+    torrent_from_piece_layer,
+    torrent_from_root,
+)
+from tests.integration.torrent.rig import LOOPBACK, Script, rig
+from tests.integration.torrent.test_torrent_http import reading, service, serving
+from tests.support.waiting import until
+from tests.unit.cache.builders import content
+
+DATA = content(200_000)
+(SEGMENT,) = layout_of(len(DATA)).segments
+PIECE = SEGMENT.piece_length
+LAYER = piece_layer(leaf_hashes(memoryview(DATA)), PIECE)
+TORRENT = torrent_from_piece_layer(LAYER, digest_of(DATA), SEGMENT)
+ANNOUNCED = torrent_from_root(TORRENT.root, TORRENT.digest, SEGMENT)
+
+
+def head(layer: bytes = LAYER, length: int = len(DATA)) -> bytes:
+    fields = b"Content-Length: %d\r\nPiece-Layer: %s" % (length, base64.b64encode(layer))
+    return b"HTTP/1.1 206 Partial Content\r\n%s\r\n\r\n" % fields
+
+
+@asynccontextmanager
+async def downloading(
+    connected: socket.socket, request: SegmentRequest, limit: RateLimit | None = None
+) -> AsyncIterator[asyncio.Task[None]]:
+    limit = limit or RateLimit(0)
+    connection = SegmentConnection(Address(LOOPBACK, 1), len(DATA), limit, lambda *_: None)
+    connection.request(request)
+    with connected:
+        async with asyncio.timeout(60), background(connection.run(connected), name="run") as task:
+            yield task
+
+
+@pytest.mark.parametrize(
+    ("response", "error", "verified"),
+    [
+        pytest.param(b"", BadResponse, 0, id="nothing"),
+        pytest.param(b"SSH-2.0\r\n\r\n", BadResponse, 0, id="no HTTP"),
+        pytest.param(b"HTTP/1.1 404 Not Found\r\n\r\n", BadResponse, 0, id="refusal"),
+        pytest.param(head(bytes(4096)), BadResponse, 0, id="long head"),
+        pytest.param(b"HTTP/1.1 102 \r\n\r\n" * 2 + head(b""), BadResponse, 0, id="102 twice"),
+        pytest.param(head(length=7) + DATA[:PIECE], BadResponse, 0, id="other length"),
+        pytest.param(head(b""), DigestMismatch, 0, id="no hashes"),
+        pytest.param(head(LAYER[::-1]), DigestMismatch, 0, id="other hashes"),
+        pytest.param(head(TORRENT.root), DigestMismatch, 0, id="other layer of the tree"),
+        pytest.param(head() + DATA[: PIECE + 9], BadResponse, PIECE, id="short body"),
+        pytest.param(head() + DATA[:PIECE] * 2, DigestMismatch, PIECE, id="wrong piece"),
+    ],
+)
+async def test_a_bad_response_ends_the_connection(
+    tmp_path: Path, response: bytes, error: type[Exception], verified: int
+) -> None:
+    ours, theirs = socket.socketpair()
+    request = SegmentRequest(ANNOUNCED, tmp_path / "segment", 0)
+    request.path.touch()
+    with theirs:
+        theirs.sendall(response)
+        theirs.shutdown(socket.SHUT_WR)
+        async with downloading(ours, request) as running:
+            with pytest.raises(error):
+                await running
+    assert (request.verified, request.path.read_bytes()) == (verified, DATA[:verified])
+
+
+async def test_a_full_disk_is_not_the_fault_of_the_parent() -> None:
+    ours, theirs = socket.socketpair()
+    with theirs:
+        theirs.sendall(head() + DATA[:PIECE])
+        async with downloading(ours, SegmentRequest(ANNOUNCED, Path("/dev/full"), 0)) as running:
+            with pytest.raises(NoSpace):
+                await running
+
+
+async def test_a_connection_closes_while_it_waits_for_the_download_limit(tmp_path: Path) -> None:
+    """The wait would take an hour."""
+    (ours, theirs), limit = socket.socketpair(), RateLimit(1)
+
+    async def is_waiting() -> bool:
+        return limit.waiting > 0
+
+    with theirs:
+        theirs.sendall(head() + DATA[:PIECE])
+        async with downloading(ours, SegmentRequest(ANNOUNCED, tmp_path / "segment", 0), limit):
+            await until(is_waiting, what="the limit to apply")
+    assert not limit.waiting
+
+
+async def test_a_parent_passes_on_pieces_as_it_verifies_them(tmp_path: Path) -> None:
+    """It says when it has none yet. Another source then completes the segment in another file."""
+    source = Script(DATA)
+    source.may_write.clear()
+    request = SegmentRequest(ANNOUNCED, tmp_path / "segment", 0)
+
+    async def has(available: int, verified: int) -> bool:
+        return (request.available, request.verified) == (available, verified)
+
+    async with rig(tmp_path / "parent") as parent, serving(service(parent)) as at:
+        download = await parent.transfers.start(TORRENT.digest, source, whole=True)
+        assert download is not None
+        directory = (await download.wait_opened()).directory
+        download.add_announced(ANNOUNCED)
+        async with reading() as client, downloading(await client.connect(at), request):
+            await until(lambda: has(0, 0), what="102 Processing")
+            directory.range_file(0).write_bytes(DATA[:PIECE] + bytes(PIECE))
+            download.pieces_verified(TORRENT, PIECE)
+            await until(lambda: has(PIECE, PIECE), what="the first piece")
+            source.may_write.set()
+            await until(lambda: has(PIECE, len(DATA)), what="the other pieces")
+    assert request.path.read_bytes() == DATA
+
+
+async def test_a_download_fails_if_clients_have_read_pieces_of_other_bytes(tmp_path: Path) -> None:
+    """The digest would not show it, because the next source replaces these pieces on disk."""
+    source = Script(DATA)
+    source.may_write.clear()
+    async with rig(tmp_path) as node:
+        download = await node.transfers.start(TORRENT.digest, source, whole=True)
+        assert download is not None
+        await download.wait_opened()
+        other = torrent_from_piece_layer(LAYER[::-1], TORRENT.digest, SEGMENT)
+        download.pieces_verified(other, PIECE)
+        download.make_pieces_readable(0)
+        source.may_write.set()
+        with pytest.raises(DigestMismatch, match="differ in segment 0"):
+            await download.wait_finished()
