@@ -364,7 +364,7 @@ def _log_start(own: OwnNode, ports: NodePorts, *, is_encrypted: bool) -> None:
     log.info("advertising %s; ports: %s", own.host, listed)
     if not is_encrypted and len(own.seeders()) + len(own.trackers()) > 2:
         log.warning(
-            "no --cluster-key-file: any host that reaches the BitTorrent and seeder ports can "
+            "no --cluster-key-file: any host that reaches the ports of this node can "
             "join and read blobs"
         )
 

@@ -58,6 +58,9 @@ class Announcer:
         self._downloads = downloads
         self._interval_s = interval_s
         self._sent: dict[Digest, HeldBlob] = {}
+        self._whole: dict[Digest, HeldBlob] = {}
+        self._digests: tuple[list[Digest], ...] = ()
+        """The seeded, external and running blobs when ``_whole`` was made."""
         self._checksum = 0
         self._resync_due: float | None = None
         self._reachable = True
@@ -101,14 +104,13 @@ class Announcer:
     async def _report(self, *, soon: bool = False) -> None:
         async with self._lock:
             now = asyncio.get_running_loop().time()
-            downloads = self._downloads
-            held = held_blobs(downloads.seeding.seeded(), downloads.running())
-            held |= external_blobs(downloads)
+            held = self._held()
             resync = self._resync_due is not None and now >= self._resync_due
             full = self._wants_full or resync
             progress = soon or full or now >= self._progress_due
             if not progress:
-                held = {digest: self._without_progress(held[digest]) for digest in held}
+                partial = held.keys() & self._downloads.running()
+                held |= {digest: self._without_progress(held[digest]) for digest in partial}
             announcement = self._announcement(held, full=full)
             news = announcement.held or announcement.dropped or announcement.measured
             if full or news or announcement.gone or now >= self._keepalive_due:
@@ -120,6 +122,15 @@ class Announcer:
                     self._note_sent(announcement, now)
                     if progress:
                         self._progress_due = now + _PROGRESS_S
+
+    def _held(self) -> dict[Digest, HeldBlob]:
+        """All blobs of this node. The rows of whole ones are made again only after a change."""
+        downloads, running = self._downloads, self._downloads.running()
+        seeded = downloads.seeding.seeded()
+        digests = list(seeded), list(downloads.seeding.external()), list(running)
+        if digests != self._digests:
+            self._digests, self._whole = digests, held_blobs(seeded, {}) | external_blobs(downloads)
+        return held_blobs({}, running) | self._whole
 
     def _note_sent(self, announcement: Announcement, now: float) -> None:
         self._announced = announcement.measured or self._announced
@@ -146,7 +157,8 @@ class Announcer:
             log.debug("could not tell any tracker that this node stops: %s", error)
 
     def _announcement(self, held: Mapping[Digest, HeldBlob], *, full: bool) -> Announcement:
-        changed = [row for digest, row in held.items() if full or self._sent.get(digest) != row]
+        rows = held.items() if full or held != self._sent else ()
+        changed = [row for digest, row in rows if full or self._sent.get(digest) != row]
         dropped = () if full else tuple(self._sent.keys() - held.keys())
         measured = self.measured()
         return Announcement(

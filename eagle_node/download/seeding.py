@@ -68,7 +68,9 @@ class Seeding:
 
     def offered(self, digest: Digest) -> Sequence[SegmentTorrent]:
         """The torrents of a whole blob that is offered to peers; none of another."""
-        return self._seeded.get(digest) or self.external().get(digest, ())
+        if digest in self._seeded or self.external_seeder is None:
+            return self._seeded.get(digest, ())
+        return self.external_seeder.offered().get(digest, ())
 
     def is_downloaded(self, digest: Digest) -> bool:
         """Whether peers want something of a blob now."""

@@ -68,7 +68,7 @@ class ResponseHead(Struct, frozen=True):
     layer: bytes
 
 
-def parse_head(head: bytes) -> ResponseHead:
+def parse_response_head(head: bytes) -> ResponseHead:
     """Parse a status line and its headers. Raises `BadResponse`."""
     status_line, *lines = head.decode("latin-1").split("\r\n")
     fields = (line.partition(":") for line in lines)
@@ -184,7 +184,7 @@ class SegmentConnection:
             more = memoryview(bytearray(_MAX_HEAD_SIZE - len(self._unread)))
             self._unread += more[: self._recv(more)]
         head, _, self._unread = self._unread.partition(b"\r\n\r\n")
-        return parse_head(head)
+        return parse_response_head(head)
 
     def _receive_body(self, request: SegmentRequest, buffer: memoryview) -> None:
         length, piece_length = request.torrent.segment.length, request.torrent.segment.piece_length

@@ -32,7 +32,7 @@ from eagle_node.tracker.messages import PeerAddress
 
 log = logging.getLogger(__name__)
 _SLOW_SEGMENT_S = 0.5
-"""Clients get the pieces of a segment that takes longer. They get other segments when they are whole."""
+"""Clients get the pieces of a segment that takes longer. Others they get whole."""
 
 
 class _Parent(Struct):

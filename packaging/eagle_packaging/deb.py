@@ -33,7 +33,7 @@ Priority: optional
 Description: P2P mirror for container images
  Container runtimes on this host pull through it, unchanged. The registry sends
  each layer once, whatever the number of hosts; the hosts pass the bytes on to
- each other over BitTorrent while they are still arriving.
+ each other while they are still arriving.
 """
 
 COPYRIGHT = """\

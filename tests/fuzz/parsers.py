@@ -37,7 +37,7 @@ from eagle_node.common.metrics import Metrics, accepts_gzip, choose_format
 from eagle_node.common.ranges import TooManyRanges, Unsatisfiable, resolve_ranges
 from eagle_node.common.text import printable, without_secrets
 from eagle_node.common.values import Digest, parse_digest
-from eagle_node.download.segment_connection import BadResponse, parse_head
+from eagle_node.download.segment_connection import BadResponse, parse_response_head
 from eagle_node.preheat.jobs import parse_selection
 from eagle_node.preheat.webhooks import (
     parse_distribution,
@@ -380,7 +380,7 @@ _TRACKER: Mapping[str, Parser] = {
 
 def _segment_response(data: bytes) -> None:
     with suppress(BadResponse):
-        parse_head(data)
+        parse_response_head(data)
 
 
 _WIRE: Mapping[str, Parser] = {

@@ -100,7 +100,10 @@ class CacheMachine(RuleBasedStateMachine):
         for index in there:
             write_segment(partial_blob, data, index, count=None if whole else 7)
             if whole:
-                self.run(self.cache.segment_done(partial_blob, index))
+                self.run(self.segment_done(partial_blob, index))
+
+    async def segment_done(self, partial_blob: PartialBlob, index: int) -> None:
+        self.cache.segment_done(partial_blob, index)
 
     @precondition(has_partials)
     @rule(pick=picks)
