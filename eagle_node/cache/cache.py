@@ -108,6 +108,8 @@ class BlobCache:
         self._is_over_limit = False
         await self._tasks.cancel()
         try:
+            for partial_blob in list(self._unrecorded):
+                await self._record_segments(partial_blob)
             await self._save_recency()
         finally:
             await self._index.__aexit__()
@@ -387,11 +389,14 @@ class BlobCache:
         with contextlib.suppress(OSError):
             partial_blob.directory.range_file(index).unlink()
         if partial_blob not in self._unrecorded:
-            self._tasks.spawn(self._record_segments(partial_blob), name="record-segments")
+            self._tasks.spawn(self._record_later(partial_blob), name="record-segments")
         self._unrecorded.setdefault(partial_blob, set()).add(index)
 
-    async def _record_segments(self, partial_blob: PartialBlob) -> None:
+    async def _record_later(self, partial_blob: PartialBlob) -> None:
         await asyncio.sleep(_RECORD_S)
+        await self._record_segments(partial_blob)
+
+    async def _record_segments(self, partial_blob: PartialBlob) -> None:
         digest, indices = partial_blob.digest, self._unrecorded.pop(partial_blob)
         if self._partial_blobs.get(digest) is partial_blob and partial_blob.error is None:
             await self._resuming.attempt(

@@ -343,6 +343,7 @@ class TorrentSession:
         self._session = lt.session(settings)
         self._limit_local_peers_too()
         self._filter_addresses()
+        self._add_placeholder()
         self._reader, self._writer = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         self._session.set_alert_fd(self._writer)
         loop.add_reader(self._reader, self._on_alerts)
@@ -547,6 +548,12 @@ class TorrentSession:
             )
             handle.resume()
 
+    def _add_placeholder(self) -> None:
+        """Add a torrent that nobody knows. Without any, libtorrent reports no connection."""
+        parameters = lt.parse_magnet_uri(f"magnet:?xt=urn:btih:{os.urandom(20).hex()}")
+        parameters.save_path, parameters.flags = os.devnull, 0
+        self._session.add_torrent(parameters)
+
     def _limit_local_peers_too(self) -> None:
         """Put every address into the global class: peers on the LAN are not exempt from limits."""
         everybody = lt.ip_filter()
@@ -598,7 +605,8 @@ class TorrentSession:
                 self._progress.complete(_torrent_of(alert))
             case lt.cache_flushed_alert():
                 self._progress.flushed(_torrent_of(alert))
-            case lt.incoming_connection_alert():
+            case lt.incoming_connection_alert() | lt.peer_error_alert():
+                # With TLS, a peer that names an unknown torrent fails in the handshake.
                 self._peer_connected()
             case lt.peer_connect_alert():
                 self._connected_at = monotonic()

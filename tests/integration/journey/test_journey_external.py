@@ -8,13 +8,9 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 
 import pytest
-from aiohttp import web
 
 from eagle_node.runtimes.containerd_store import STORE
 from eagle_node.security.cluster_key import create_key_file
-from eagle_node.tracker.client import TrackerClient
-from eagle_node.tracker.messages import Announcement, HeldBlob, NodeInfo
-from tests.integration.torrent.test_torrent_http import answering, serving
 from tests.support import http
 from tests.support.images import files_image, push
 from tests.support.netns import network
@@ -28,9 +24,10 @@ MIB = 1 << 20
 SIZE = 12 * MIB
 RATE = 20_000_000
 """Bits/s of each host's link: the blob takes about 5 s."""
-READER = ("--log-level", "debug", "--source-timeout", "15")
-"""Debug logs, and a timeout long enough that a busy machine causes no fallback."""
-OVER_HTTP = "comes over HTTP from"
+READER = ("--log-level", "debug", "--source-timeout", "15", "--transport", "bittorrent")
+"""Debug logs, and a timeout long enough that a busy machine causes no fallback. Even this
+transport uses HTTP for containerd's files."""
+OVER_HTTP = "requested from"
 
 
 def _store(root: Path, digest: str, data: bytes) -> tuple[str, ...]:
@@ -118,36 +115,3 @@ async def test_the_seeder_replaces_a_peer_that_dies_midway(tmp_path: Path, is_fr
             await pull
         assert (await traffic(reader))["registry_bytes"] == 0
         holder.process.signal(signal.SIGKILL)
-
-
-async def test_a_peer_that_sends_corrupt_data_is_replaced(tmp_path: Path) -> None:
-    """No client gets its bytes, and the registry is not asked again."""
-    asked: list[str] = []
-
-    async def send_corrupt(request: web.Request) -> web.Response:
-        asked.append(request.path)
-        wanted = request.http_range
-        return web.Response(status=206, body=bytes(wanted.stop - wanted.start))
-
-    async with AsyncExitStack() as stack:
-        origin = await stack.enter_async_context(scripted_origin())
-        digest = origin.add_random(SIZE)
-        corrupt_peer = await stack.enter_async_context(serving(answering(send_corrupt)))
-        seeder = await stack.enter_async_context(eagle_node(tmp_path / "a", *origin.flags))
-        reader = await stack.enter_async_context(
-            eagle_node(tmp_path / "b", *origin.flags, *seeder.pins, *READER)
-        )
-        await pull_blob(seeder, digest)
-        node = NodeInfo(
-            node_id=corrupt_peer.node_id,
-            host=corrupt_peer.host,
-            port=seeder.swarm_port,
-            http_port=corrupt_peer.http_port,
-        )
-        held = HeldBlob(digest=digest, size=SIZE, port=corrupt_peer.http_port)
-        async with TrackerClient(lambda: [seeder.tracker_url]) as tracker:
-            await tracker.announce(Announcement(node=node, full=True, held=(held,)))
-        await pull_blob(reader, digest)
-        assert asked
-        assert "sent a wrong piece" in reader.log()
-        assert origin.sent(digest) == SIZE

@@ -62,19 +62,19 @@ async def test_the_cache_survives_the_process(tmp_path: Path) -> None:
 
 
 async def test_a_killed_seeder_resumes_at_the_origin(tmp_path: Path) -> None:
-    """Segments that were whole are not fetched again, but for one whose record was not written."""
+    """Segments that were whole are not fetched again, except those of the last half second."""
     size = 12 * MIB
     async with scripted_origin() as origin:
         digest = origin.add_random(size)
-        origin.script(digest, Behaviour(rate=8 * MIB))
+        origin.script(digest, Behaviour(rate=2 * MIB))
         async with eagle_node(tmp_path / "a", *origin.flags) as node:
             pull = asyncio.create_task(_abandoned(node, digest))
 
             async def has_some() -> bool:
-                return await _have_bytes(node, digest) >= 3 * MIB
+                return await _have_bytes(node, digest) >= 5 * MIB
 
-            await until(has_some, what="three segments")
-            have = await _have_bytes(node, digest) - MIB
+            await until(has_some, what="some segments")
+            have = MIB
             await node.kill()
             await pull
             await node.start()

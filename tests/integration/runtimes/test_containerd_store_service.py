@@ -226,7 +226,7 @@ async def test_offers_are_limited_by_max_torrents(tmp_path: Path) -> None:
     """The least recently used blob is replaced."""
     store = Store(tmp_path / "root")
     digests = [store.put(data) for data in DATA]
-    async with containerd_store(tmp_path, store.root, most_torrents=15) as ground:
+    async with containerd_store(tmp_path, store.root, most_torrents=11) as ground:
 
         async def is_verified() -> bool:
             return ground.parts.cache.external_blobs().keys() == set(digests)

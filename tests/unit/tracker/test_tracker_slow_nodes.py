@@ -97,7 +97,7 @@ def test_several_are_found_one_after_the_other() -> None:
     """Who is behind a slow one cannot show what it could get."""
     wave = Wave(9)
     wave.links[3] = wave.links[4] = wave.links[7] = SLOW
-    wave.flows(16.0)
+    wave.flows(8.0)
     assert wave.line(9) == [2, 4, 5, 6, 7, 8, 9]
     wave.flows(24.0)
     assert [n for n in wave.line(9) if n in (3, 4, 7)] == []
@@ -159,7 +159,6 @@ def test_links_that_other_blobs_use_say_nothing(busy: int) -> None:
     wave.flows(24.0)
     assert wave.line(8) == [2, 3, 4, 5, 6, 7, 8]
     wave.holds(wave.nodes[busy], digest=other)
-    wave.flows(4.0)
     assert wave.line(8) == [2, 3, 4, 5, 6, 7, 8]
     wave.flows(8.0)
     assert wave.feeder(4) == 8

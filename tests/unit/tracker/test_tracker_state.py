@@ -386,23 +386,23 @@ def test_a_blob_may_be_offered_over_http_only() -> None:
     cluster = Cluster()
     cluster.holds(structs.replace(node(1), http_port=6969))
 
-    def http_port(name: str = "") -> int:
+    def is_http_only(name: str = "") -> bool:
         asked = PlanRequest(node=node(2), digest=blob(name) if name else BLOB, size=SIZE)
-        return cluster.machine.plan(asked, cluster.now).stripes[0][0].http_port
+        return cluster.machine.plan(asked, cluster.now).stripes[0][0].is_http_only
 
     before = _parent(cluster, 2)
-    assert http_port() == 0
+    assert not is_http_only()
     cluster.machine.take_changed()
     (held,) = holds(node(1), BLOB).held
     announced = Announcement(node=node(1), held=(structs.replace(held, port=6969),))
     cluster.announce(announced)
     assert cluster.machine.take_changed() == {(("", BLOB, SIZE), node(2).node_id)}
-    assert http_port() == 6969
+    assert is_http_only()
     assert _parent(cluster, 2)[2] != before[2]
     cluster.machine.load(
         ("", blob("other"), SIZE), [Holding(node_id=node(1).node_id, have=None)], 0.0
     )
-    assert http_port("other") == 0
+    assert not is_http_only("other")
 
 
 def test_a_port_of_a_holding_survives_in_the_table() -> None:
