@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Any
 
 from eagle_node.security.cluster_key import create_key_file
-from tests.bench.report import Limit, Report, bench, resident_mib, thread_count
+from tests.bench.report import Limit, Report, bench, memory_mib, resident_mib, thread_count
 from tests.support.fleet import fleet
 from tests.support.node import Node, eagle_node
 from tests.support.process import Process, running
@@ -44,11 +44,13 @@ async def measure(options: argparse.Namespace, directory: Path) -> Report:
         await asyncio.sleep(options.seconds)
         passed_s, after = time.monotonic() - started, [_usage(pid) for pid in pids]
         memory = [resident_mib(pid) for pid in pids]
+        private = max(memory_mib(pid)["RssAnon"] for pid in pids)
         threads = max(thread_count(pid) for pid in pids)
     cpu = [60 * (b[0] - a[0]) / passed_s for a, b in zip(before, after, strict=True)]
     wake_ups = [(b[1] - a[1]) / passed_s for a, b in zip(before, after, strict=True)]
     rows = sorted(zip(cpu, wake_ups, memory, duties, strict=True), reverse=True)
     result = {"rss_mib": max(memory), "cpu_percent": max(cpu) * 100 / 60, "threads": threads}
+    result["private_mib"] = private
     if len(rows) > 1:
         others = [cpu_s for cpu_s, *_, duty in rows if "leader" not in duty]
         result["leader_cpu_s_per_minute"] = sum(cpu) - sum(others)
