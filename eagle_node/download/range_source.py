@@ -9,7 +9,6 @@ is compared with its hash before anybody reads it.
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import logging
 from collections.abc import AsyncGenerator, Callable, Coroutine, Sequence
 from contextlib import aclosing
@@ -30,6 +29,7 @@ from eagle_node.download.segment_client import segment_path
 from eagle_node.registry.names import BlobRef
 from eagle_node.rpc.client import Forwarded
 from eagle_node.rpc.messages import HashesReply
+from eagle_node.torrent.metainfo import leaf_hashes
 from eagle_node.tracker.messages import Holder, PeerAddress, contains
 
 log = logging.getLogger(__name__)
@@ -66,6 +66,8 @@ class RangeFetches:
             download.partial_blob.notify()
 
 
+_BATCH = 8 * BLOCK
+"""Bytes from a holder that are verified and written at a time."""
 _FRESH_S = 5.0
 """How long the tracker's answer counts, and that no seeder knows the hashes of a segment."""
 _MAX_HOLDERS = 3
@@ -221,20 +223,20 @@ class RangeSource:
         wanted = ByteRange(writer.offset - segment.start, run.stop - segment.start)
         begin = wanted.start // BLOCK * BLOCK
         blocks = ByteRange(begin, min(-(-wanted.stop // BLOCK) * BLOCK, segment.length))
-        chunks = self._context.segments.read(holder, path, blocks, BLOCK)
+        chunks = self._context.segments.read(holder, path, blocks, _BATCH)
         try:
             about = peer_attributes(Address(holder.host, holder.http_port))
             with span("holder blocks", "client", about):
                 async with aclosing(chunks):
                     async for data in chunks:
-                        self._verify(data, reply.hashes[begin // BLOCK - first])
+                        self._verify(data, reply.hashes[begin // BLOCK - first :])
                         await writer.write(data[writer.offset - segment.start - begin :])
-                        begin += BLOCK
+                        begin += len(data)
                         if not writer.wanted:
                             return True
         except NoSpace:
             raise
-        except (Unavailable, IndexError) as error:
+        except Unavailable as error:
             log.info("part of %s: %s", self._blob.digest, error)
             self._context.failed_holders.avoid(holder, self._context.clock())
             if isinstance(error, Unreachable):
@@ -242,7 +244,8 @@ class RangeSource:
             return False
         return writer.offset >= run.stop
 
-    def _verify(self, data: bytes, expected: bytes) -> None:
-        if hashlib.sha256(data).digest() != expected:
+    def _verify(self, data: bytes, expected: Sequence[bytes]) -> None:
+        found = leaf_hashes(memoryview(data))
+        if found != list(expected[: len(found)]):
             log.warning("%s: a node sent a wrong block", self._blob.digest)
             raise Unavailable("a block is not what the seeder says that it is")
