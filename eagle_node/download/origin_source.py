@@ -1,8 +1,8 @@
 """Fills a download from outside of the cluster: from the blob store, then from the registry.
 
-One connection carries the blob; it is resumed by Range from the byte where it broke. A reader that
-needs bytes which no connection will reach soon gets a connection of its own. Where readers want
-only small ranges, each of them is a request of its own.
+One connection carries the blob; after a failure it resumes with a Range request. A reader gets its
+own connection if no other one will reach its bytes soon. If readers want only small ranges, each
+range is one request.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ log = logging.getLogger(__name__)
 
 
 async def fetch_range(download: Download, run: ByteRange, source: ByteSource, retries: int) -> None:
-    """Fetch ``run``, for as long as a reader waits for its next byte; errors as of `resumed`."""
+    """Fetch ``run`` while a reader waits for its next byte. Raises the errors of `resumed`."""
     with download.write_range(run) as writer:
         chunks = _missing_bytes(download, run, source, retries)
         async with aclosing(chunks):
@@ -62,17 +62,17 @@ def _missing_bytes(
 
 
 _RETRIES_AT_START = 1
-"""A source that has not sent a byte yet is not worth waiting for: there may be others."""
+"""Retries before the first byte. They are few, because another source may work."""
 _PROBE = 1
-"""Bytes that are asked for to learn the size, when not all of the blob has to come."""
+"""The bytes that a partial download requests to learn the blob's size."""
 _MAX_CONNECTIONS = 4
 _COLLECT_S = 0.02
 _MAX_COLLECTED = 256 << 10
 """Bytes that fit into the read buffer of a connection, so that a pause costs no throughput."""
 _SOON = 8 << 20
-"""A segment gets no connection of its own if another is within so many bytes ..."""
+"""A segment gets no new connection if another one is within this many bytes ..."""
 _SOON_SEGMENTS = 2
-"""... or so many segments before it."""
+"""... or this many segments before it."""
 
 
 class OriginFetch:
@@ -84,7 +84,7 @@ class OriginFetch:
         self._connections: set[_OriginConnection] = set()
         self._range_fetches = RangeFetches(self._fetch_range)
         self.ranges = True
-        """Whether the source sends parts; else connections read from the start on."""
+        """Whether the source supports ranges. If not, connections read from the start."""
 
     async def __call__(self, download: Download) -> None:
         """Fetch all that is requested and missing; raises the first error."""
@@ -105,7 +105,7 @@ class OriginFetch:
         return any(connection.index == index for connection in self._connections)
 
     def next_for(self, download: Download, connection: _OriginConnection) -> int | None:
-        """Where a connection that has ended its run goes on; None when the others suffice."""
+        """The next segment for a connection that has finished; None if the others suffice."""
         others = self._connections - {connection}
         if others:
             return self._out_of_reach(download, others)
@@ -151,7 +151,7 @@ class OriginFetch:
 
 
 async def fetch_one_segment(download: Download, source: ByteSource, retries: int) -> None:
-    """Fetch the first segment that is missing; errors as of `resumed`."""
+    """Fetch the first missing segment. Raises the errors of `resumed`."""
     index = next(iter(download.partial_blob.missing()), None)
     if index is None:
         return
@@ -172,7 +172,7 @@ class _OriginConnection:
         self._download = download
         self._received = 0
         self._writer: SegmentWriter | None = None
-        """Of a segment that has been begun and is not whole."""
+        """The writer of the incomplete segment."""
         self.index: int | None = first
         """Segment being written, or about to be."""
         self.offset = 0
@@ -227,7 +227,7 @@ class _OriginConnection:
         if not self._fill.ranges:
             start, stop = 0, None
         async with source.open(start, stop) as stream:
-            if stream.ignores_range:  # which is read on, rather than asked for again
+            if stream.ignores_range:  # use this response instead of a second request
                 self._fill.ranges, start, stop = False, 0, None
                 download.request_all()
             if not download.has_begun:
@@ -238,7 +238,7 @@ class _OriginConnection:
         return True
 
     async def _copy(self, stream: ByteStream, *, skip: int) -> None:
-        """Write the stream's bytes from here on, but for the first ``skip``."""
+        """Discard the first ``skip`` bytes of the stream, and write the rest."""
         layout, before = self._download.partial_blob.layout, self._received
         began = monotonic()
         async for chunk in stream.chunks:
@@ -293,7 +293,7 @@ class _OriginConnection:
         return True
 
     def _stop_of_run(self) -> int | None:
-        """Where to end the request; None when that is the end of the blob, asked for from 0."""
+        """The end of the range to request; None for the whole blob."""
         layout = self._download.partial_blob.layout
         wanted = set(self._download.partial_blob.missing())
         last = layout.at(self.offset).index
@@ -308,7 +308,7 @@ _KEEPALIVE_S = 10.0
 
 
 class _RegistryBlob(Struct, frozen=True):
-    """A blob at its registry, read with one client's rights, as a `ByteSource`."""
+    """A blob at its registry as a `ByteSource`, read with one client's credentials."""
 
     upstream: RegistryClient
     blob: BlobRef
@@ -323,7 +323,7 @@ class _RegistryBlob(Struct, frozen=True):
             yield ByteStream(stream.size, stream.chunks(), stream.ignores_range)
 
     async def size(self) -> int | None:
-        """Bytes, by a HEAD; None if that tells nothing. `Denied`: this client may not read it."""
+        """The size from a HEAD request, or None. Raises `Denied` if the client has no access."""
         try:
             return (await self.upstream.check_blob(self.blob, self.credentials)).size
         except (Denied, Unavailable) as error:
@@ -352,7 +352,7 @@ class OriginSource:
         self._tasks = TaskSet()
 
     async def aclose(self) -> None:
-        """Stop what is under way in the background."""
+        """Stop the background tasks."""
         await self._tasks.cancel()
 
     def source(self, blob: BlobRef, credentials: Credentials) -> Source:
@@ -374,7 +374,7 @@ class OriginSource:
         return fill
 
     def prove(self, blob: BlobRef, credentials: Credentials) -> CompareWithOrigin:
-        """Compares a blob that was cached from another registry with this registry's copy."""
+        """The origin check for a blob from another registry: compares it with this one's copy."""
 
         async def compare(proof: OriginCheck) -> None:
             log.info("%s is cached from elsewhere: comparing it with the registry's copy", blob)
@@ -419,7 +419,7 @@ class OriginSource:
     async def _from_blob_store(
         self, blob_store: BlobStore, download: Download, blob: BlobRef, credentials: Credentials
     ) -> bool:
-        """Fill from the blob store; False when it has not got the blob, or breaks off."""
+        """Fill from the blob store; False if the blob is missing there or the read fails."""
         stored = await blob_store.find(blob.digest, self._authorization.origins(blob))
         if stored is None:
             return False

@@ -1,9 +1,8 @@
-"""Ranges that are too small for a torrent: from any node that has the segment, else from the
-seeders.
+"""Fetches ranges that are too small for a torrent: from holders, else from the seeders.
 
-A seeder that has the segment tells what its blocks hash to, 32 bytes for 16 KiB, having checked the
-reader's right; the bytes come from the nearest node that the tracker knows to have it. Each block
-is compared with its hash before anybody reads it.
+A seeder that has the segment authorizes the client and sends the block hashes, 32 bytes for 16 KiB.
+The bytes come from the nearest holder that the tracker knows. Each of these blocks is verified
+before a client reads it.
 """
 
 from __future__ import annotations
@@ -34,11 +33,11 @@ from eagle_node.tracker.messages import Holder, PeerAddress, contains
 
 log = logging.getLogger(__name__)
 MAX_PARALLEL = 8
-"""Requests for parts of one blob at a time: as many as a client's parallel ranges."""
+"""Concurrent range requests for one blob: as many as a client sends in parallel."""
 
 
 class RangeFetches:
-    """Which parts are being fetched, each by a task that ``fetch`` makes."""
+    """The active range fetches. Each is a task that runs ``fetch``."""
 
     def __init__(self, fetch: Callable[[Download, ByteRange], Coroutine[Any, Any, None]]) -> None:
         self._fetch_range = fetch
@@ -48,14 +47,14 @@ class RangeFetches:
         return bool(self._runs)
 
     def dispatch(self, download: Download, group: asyncio.TaskGroup) -> None:
-        """Start to fetch what is missing, wanted and not on its way; again at the next change."""
+        """Start fetching the wanted ranges that are missing. Call it again after each change."""
         for run in download.partial_blob.missing_ranges():
             if len(self._runs) < MAX_PARALLEL and not self._is_coming(run):
                 self._runs.add(run)
                 group.create_task(self._fetch(download, run), name="part")
 
     def _is_coming(self, run: ByteRange) -> bool:
-        """Whether bytes of ``run`` are on their way; what is left of it is fetched later."""
+        """Whether an active fetch overlaps ``run``. The rest of ``run`` is fetched later."""
         return any(each.start < run.stop and run.start < each.stop for each in self._runs)
 
     async def _fetch(self, download: Download, run: ByteRange) -> None:
@@ -69,13 +68,13 @@ class RangeFetches:
 _BATCH = 8 * BLOCK
 """Bytes from a holder that are verified and written at a time."""
 _FRESH_S = 5.0
-"""How long the tracker's answer counts, and that no seeder knows the hashes of a segment."""
+"""How long to cache the list of holders, and the fact that no seeder has a segment's hashes."""
 _MAX_HOLDERS = 3
-"""Holders that are tried for a range: then it is better asked for where it is known to be had."""
+"""Holders that are tried for a range before the seeders."""
 _MAX_SEEDERS = 2
-"""Seeders that are asked for hashes: the owner, and who owned the blob before it."""
+"""Seeders that are asked for hashes: the blob's current seeder and its previous one."""
 _ALLOWED_STALLS = 3
-"""Stalls that a seeder is granted for the next byte of a range: it may come from the origin."""
+"""Stall timeouts to wait for a seeder's next byte, which may have to come from the origin."""
 
 
 async def read_from_seeders(
@@ -85,9 +84,9 @@ async def read_from_seeders(
     forwarded: Forwarded,
     run: ByteRange,
 ) -> AsyncGenerator[bytes, None]:
-    """The bytes of ``run`` in order, from the next seeder where one breaks off; not verified.
+    """Yield the unverified bytes of ``run``. If a seeder fails, the next one continues.
 
-    `Denied` is a seeder's for this client, `Unavailable` the last one's.
+    Raises `Denied` if a seeder denies this client, and `Unavailable` if the last seeder fails.
     """
     silence_s = _ALLOWED_STALLS * context.config.source_timeout
     chunks = context.seeder_client.read(seeders, blob, forwarded, run, read_timeout_s=silence_s)
@@ -116,12 +115,12 @@ class RangeSource:
         self._asked_at = float("-inf")
         self._asking = asyncio.Lock()
         self._hashless: dict[int, float] = {}
-        """Segments whose hashes no seeder knows, and until when none is asked."""
+        """Segments whose hashes no seeder has, with the time at which to ask again."""
 
     async def fetch(self, download: Download) -> None:
-        """Fetch the ranges that are missing, until none is wanted; raises the last seeder's error.
+        """Fetch missing ranges until none is wanted. Raises the last seeder's error.
 
-        `Denied` and `NoSpace` are the first's: no other can do better.
+        `Denied` and `NoSpace` are raised at once, because another seeder would not help.
         """
         fetches = RangeFetches(self._fetch)
         try:
@@ -143,7 +142,7 @@ class RangeSource:
         await download.range_written(run)
 
     def _seeders(self) -> Sequence[Address]:
-        """In the order to ask them now."""
+        """The seeders, in the order in which to ask them."""
         return self._context.seeder_client.live_first(self._failover.order())
 
     async def _fetch_from_seeders(self, writer: RangeWriter, run: ByteRange) -> None:
@@ -158,9 +157,9 @@ class RangeSource:
     async def _fetch_from_holders(
         self, writer: RangeWriter, segment: Segment, run: ByteRange
     ) -> bool:
-        """Write ``run`` of ``segment``, or as much of it as is wanted; whether that was done.
+        """Write the wanted part of ``run``, and return whether that succeeded.
 
-        Raises `Denied` when the reader may not have it, and `NoSpace`.
+        Raises `Denied` if the client has no access, and `NoSpace`.
         """
         holders = await self._holders_of(segment)
         if not holders or self._hashless.get(segment.index, 0.0) > self._context.clock():
@@ -175,7 +174,7 @@ class RangeSource:
         return False
 
     async def _holders_of(self, segment: Segment) -> list[PeerAddress]:
-        """Who has ``segment``, but for this node, and for the owner, who is asked for ranges."""
+        """The holders of ``segment``, except this node and the blob's seeder."""
         context, digest = self._context, self._blob.digest
         async with self._asking:
             if context.clock() - self._asked_at >= _FRESH_S:
@@ -196,7 +195,7 @@ class RangeSource:
         ]
 
     async def _hashes(self, run: ByteRange) -> HashesReply | None:
-        """What the seeders that have the bytes say that they hash to."""
+        """The block hashes, from a seeder that has the segment."""
         client = self._context.seeder_client
         for seeder in self._seeders()[:_MAX_SEEDERS]:
             try:
@@ -216,9 +215,9 @@ class RangeSource:
         segment: Segment,
         run: ByteRange,
     ) -> bool:
-        """Write what one holder sends, block by block, each once it is verified."""
+        """Verify and write the blocks that one holder sends."""
         path = segment_path(self._blob.digest, segment.index, reply.info_hash)
-        # Hashes begin with the block of the run's first byte, whatever has come since.
+        # The hashes start at the run's first block, even if that has arrived since.
         first = (run.start - segment.start) // BLOCK
         wanted = ByteRange(writer.offset - segment.start, run.stop - segment.start)
         begin = wanted.start // BLOCK * BLOCK

@@ -1,4 +1,4 @@
-"""Which torrents this node offers to other nodes: those of cached blobs and of containerd's."""
+"""The torrents that this node seeds: blobs in the cache and in containerd's content store."""
 
 from __future__ import annotations
 
@@ -27,20 +27,20 @@ log = logging.getLogger(__name__)
 
 
 class ExternalSeeder(Protocol):
-    """Blobs that peers get over HTTP only: libtorrent reads its own files."""
+    """Serves blobs outside of the cache, over HTTP only: libtorrent needs segment files."""
 
     def offered(self) -> Mapping[Digest, Sequence[SegmentTorrent]]:
-        """Blobs that peers may take, with their torrents."""
+        """The blobs that peers may download, with their torrents."""
 
     async def torrents_of(self, digest: Digest) -> Sequence[SegmentTorrent]:
-        """Those of an external blob, offered from now on; `Unavailable`."""
+        """Offer an external blob and return its torrents. Raises `Unavailable`."""
 
     async def ready(self, digest: Digest) -> None:
         """Verify and offer a blob that the store has; returns soon in any case."""
 
 
 class Seeding:
-    """Torrents of whole blobs, ``max_torrents`` with those of downloads: the latest used stay."""
+    """Seeds the most recently used blobs, up to ``max_torrents`` including active downloads."""
 
     def __init__(self, cache: BlobCache, session: TorrentSession, *, max_torrents: int) -> None:
         self._cache = cache
@@ -67,20 +67,20 @@ class Seeding:
         }
 
     def offered(self, digest: Digest) -> Sequence[SegmentTorrent]:
-        """The torrents of a whole blob that is offered to peers; none of another."""
+        """The torrents of a complete blob; empty if it is not offered."""
         if digest in self._seeded or self.external_seeder is None:
             return self._seeded.get(digest, ())
         return self.external_seeder.offered().get(digest, ())
 
     def is_downloaded(self, digest: Digest) -> bool:
-        """Whether peers want something of a blob now."""
+        """Whether a peer is downloading this blob now."""
         hashes = [torrent.info_hash for torrent in self._seeded.get(digest, ())]
         if digest in self._whole:
             hashes.append(self._whole[digest])
         return self._session.connections.is_downloading(hashes)
 
     async def torrents_of(self, digest: Digest) -> Sequence[SegmentTorrent]:
-        """The torrents of a whole blob, offered from now on; made again when they were lost."""
+        """Offer a complete blob and return its torrents. Lost metainfo is rebuilt."""
         if self.external_seeder is not None and not self._cache.has_own_copy(digest):
             return await self.external_seeder.torrents_of(digest)
         if digest not in self._seeded:
@@ -125,7 +125,7 @@ class Seeding:
                 log.warning("cannot seed %s: %s", digest, error)
 
     async def complete(self, torrent: SegmentTorrent, directory: BlobDirectory) -> SegmentTorrent:
-        """The torrent of a segment whose file is whole, with the hashes of its pieces."""
+        """The torrent of a complete segment, with its piece hashes."""
         if torrent.layer:
             return torrent
         try:
@@ -138,7 +138,7 @@ class Seeding:
         )
 
     def add_committed(self, digest: Digest, torrents: list[SegmentTorrent]) -> None:
-        """A download has been committed: its torrents are in the swarm already."""
+        """Record a committed download. Its torrents are already in the session."""
         self._seeded[digest] = torrents
         self._trim(digest)
 
@@ -168,7 +168,7 @@ class Seeding:
         self.add_committed(digest, torrents)
 
     def _trim(self, newest: Digest) -> None:
-        """Hold the limit of torrents: blobs that were not used for long are no longer offered."""
+        """Stop offering the least recently used blobs until the torrent limit is met."""
         if len(self._session) <= self._max_torrents:
             return
         for digest in self._cache.blobs():
@@ -179,7 +179,7 @@ class Seeding:
                     self._session.remove(torrent.info_hash)
 
     def _withdraw(self, digest: Digest) -> None:
-        """The cache is about to delete a blob's files."""
+        """Stop offering a blob before the cache deletes its files."""
         for torrent in self._seeded.pop(digest, ()):
             self._session.remove(torrent.info_hash)
         if (whole := self._whole.pop(digest, None)) is not None:

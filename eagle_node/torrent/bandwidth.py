@@ -26,11 +26,13 @@ ADJUST_INTERVAL_S = 0.25
 _SETTLE_S = 2.0
 """Seconds over which libtorrent's deviation from its limit is corrected; it reaches 10 %."""
 _CREDIT_S = 0.25
-"""Seconds of unused limit that may be made up for while the swarm is idle."""
+"""Seconds of unused bandwidth that carry over while the swarm is idle."""
 _BUSY_CREDIT_S = 2.0
-"""The same while the swarm is busy. Under a download limit libtorrent reads nothing from a
-connection until it may read all that it has asked for there: nothing for 2 to 3 s, then all at
-once. With a quarter of a second it used 74 % of 100 kB/s and 84 % of 300 kB/s, now 91 %."""
+"""The same while the swarm is busy.
+
+Under a download limit libtorrent reads in bursts, 2 to 3 s apart. With this value it uses 91 % of
+the limit; with 0.25 s only 74 % of 100 kB/s and 84 % of 300 kB/s.
+"""
 _BUSY_S = 5.0
 """How long the swarm is busy after it has last used half of the limit."""
 _RECEIVED = 0.97
@@ -43,19 +45,21 @@ class _Direction(Struct):
     """One direction of traffic. ``budget`` limits everything outside of libtorrent."""
 
     limit: int
-    """Aimed at, bytes/s; 0: none."""
+    """The target rate in bytes/s; 0: unlimited."""
     budget: RateLimit
     swarm_total: int = 0
     other_total: int = 0
     other_rate: float = 0.0
     credit: float = 0.0
-    """Bytes that were left unused of late; negative: that were too many. While others wait for
-    their turn there is none: they take whatever the swarm leaves."""
+    """Recently unused bytes; negative after an overshoot.
+
+    There is no credit while other traffic waits: it uses whatever the swarm leaves.
+    """
     idle_s: float = math.inf
     """Seconds since the swarm has last used half of the limit."""
 
     def share(self, swarm_total: int, elapsed_s: float) -> int:
-        """Charge what the swarm has moved; its limit for the next interval, bytes/s (0: none)."""
+        """Count the swarm's traffic; return its next limit in bytes/s (0: unlimited)."""
         session = swarm_total - self.swarm_total
         self.budget.charge(session)
         self.swarm_total = swarm_total
@@ -78,7 +82,7 @@ class _Direction(Struct):
 
 
 class Limits(Struct, frozen=True, kw_only=True):
-    """Over all traffic with other hosts, bytes/s; 0 is none."""
+    """The limits for all traffic with other hosts, in bytes/s; 0: unlimited."""
 
     upload: int = 0
     download: int = 0
@@ -107,7 +111,7 @@ class BandwidthLimiter:
         self._down = _Direction(_target(limits.download), self.download)
 
     def change(self, *, upload: int | None = None, download: int | None = None) -> None:
-        """Other limits from here on, bytes/s; 0 is none; None: as before."""
+        """Set new limits in bytes/s; 0: unlimited; None: unchanged."""
         before = self._limits
         self._limits = Limits(
             upload=before.upload if upload is None else upload,
@@ -127,7 +131,7 @@ class BandwidthLimiter:
 
     @property
     def active(self) -> bool:
-        """Whether there is a limit to hold."""
+        """Whether a limit is set."""
         return bool(self._up.limit or self._down.limit)
 
     def on_traffic(self, traffic: Traffic) -> None:
@@ -154,29 +158,32 @@ def _target(download: int) -> int:
 
 
 _QUEUE_S = 0.06
-"""Seconds of the download's rate that may wait on the way, for each connection. Blobs that come at
-the same time share it."""
+"""The allowed queueing delay of a connection. Concurrent downloads share it."""
 _MIN_WINDOW = 20 << 10
-"""Bytes: a block of 16 KiB (BEP 3) and what is around it."""
+"""Bytes: a block of 16 KiB (BEP 3) plus overhead."""
 _MIN_WINDOW_ALONE = 32 << 10
-"""Bytes while one blob comes: on links of 5 Mbit/s, 20 KiB filled four fifths of an uplink whose
-receiver sends on as much."""
+"""The minimum for a single download.
+
+At 5 Mbit/s, 20 KiB used only 80 % of the parent's uplink while the receiver uploaded as much.
+"""
 _MAX_WINDOW = 192 << 10
-"""Bytes; the kernel's bound of a window that is asked for (``net.core.rmem_max``) is 208 KiB."""
+"""Bytes. The kernel caps a requested window at ``net.core.rmem_max``, 208 KiB."""
 _MEASURE_S = 0.9
-"""Seconds that a rate is measured over, at the least."""
+"""The minimum duration of a rate sample."""
 _ACTIVE = 64 << 10
 """Below this rate in bytes/s a download is idle, and says nothing about the link."""
 _DECAY = 0.99
-"""What is left of the highest rate after each second that was slower. A window that soon followed a
-rate down would keep it there."""
+"""The peak rate shrinks by this factor in each slower second.
+
+The decay is slow, because a smaller window would keep the rate low.
+"""
 _MAX_HOSTS = 256
 _MIN_CHANGE = 1.1
-"""Times by which a window must differ from the one before."""
+"""A new window is applied only if it differs by this factor."""
 
 
 class ReceiveWindow:
-    """Follows the swarm's traffic; ``apply(size)`` sets the window, bytes, 0: the kernel's own."""
+    """Sizes the TCP receive window. ``apply(size)`` sets it in bytes; 0: the kernel's default."""
 
     def __init__(self, apply: Callable[[int], None], *, clock: Clock = monotonic) -> None:
         self._apply = apply
@@ -185,18 +192,18 @@ class ReceiveWindow:
         self._received = 0
         self._rate = 0.0
         self._round_trips: BoundedDict[str, float] = BoundedDict(_MAX_HOSTS)
-        """Seconds, the shortest seen of each host; those measured last at the end."""
+        """The shortest round trip to each host in seconds; the latest measured host is last."""
         self._users: dict[int, frozenset[str]] = {}
         self.size = 0
-        """Bytes; 0: the kernel's own."""
+        """Bytes; 0: the kernel's default."""
 
     @property
     def downloads(self) -> int:
-        """How many share this node's link now."""
+        """The number of downloads that share this node's link."""
         return len(self._users)
 
     def on_traffic(self, traffic: Traffic) -> None:
-        """Learn the download's rate; takes totals that are less than a second apart as well."""
+        """Update the download rate. Calls may be less than a second apart."""
         now = self._clock()
         elapsed_s = now - self._sampled_at
         if elapsed_s < _MEASURE_S:
@@ -208,18 +215,18 @@ class ReceiveWindow:
             self._update()
 
     def measured(self, host: str, round_trip_s: float) -> None:
-        """A round trip to ``host``; queues on the way make it longer, never shorter."""
+        """Record a round trip to ``host``. The minimum counts, because queues only add to it."""
         self._round_trips[host] = min(round_trip_s, self._round_trips.get(host, round_trip_s))
         self._update()
 
     def downloads_from(self, user: object, hosts: Iterable[str]) -> frozenset[str]:
-        """``user`` downloads from ``hosts``; those whose round trip nobody has measured."""
+        """Record that ``user`` downloads from ``hosts``; return the unmeasured hosts."""
         named = frozenset(hosts)
         self._users[id(user)] = named
         return named - self._round_trips.keys()
 
     def released(self, user: object) -> None:
-        """``user`` downloads no more."""
+        """Record that ``user`` has stopped downloading."""
         self._users.pop(id(user), None)
 
     def _update(self) -> None:

@@ -26,17 +26,17 @@ _HASH = 32
 
 
 def leaf_hashes(data: memoryview) -> list[bytes]:
-    """The leaves of a run of bytes that starts at a block's start."""
+    """The leaf hashes of bytes that start at a block boundary."""
     return [
         hashlib.sha256(data[start : start + BLOCK]).digest() for start in range(0, len(data), BLOCK)
     ]
 
 
 def piece_layer(leaves: list[bytes], piece_length: int) -> bytes:
-    """The hashes of the pieces above ``leaves``, one after the other.
+    """The concatenated piece hashes of ``leaves``.
 
-    Absent leaves are zeros: up to the piece's end, or where there is only one piece up to the next
-    power of two.
+    Leaves are padded with zeros to the end of the piece; for a single piece, to the next power of
+    two.
     """
     width = piece_length // BLOCK
     if len(leaves) <= width:
@@ -46,14 +46,14 @@ def piece_layer(leaves: list[bytes], piece_length: int) -> bytes:
 
 
 def padded_layer(layer: bytes, piece_length: int) -> list[bytes]:
-    """A piece layer up to the next power of two: behind the last piece come some of zero hashes."""
+    """A piece layer, padded to the next power of two with pieces whose leaves are zero."""
     nodes = [layer[at : at + _HASH] for at in range(0, len(layer), _HASH)]
     absent = (1 << (len(nodes) - 1).bit_length()) - len(nodes)
     return nodes + [_root([], piece_length // BLOCK)] * absent
 
 
 def layer_root(layer: bytes, piece_length: int) -> bytes:
-    """The root of the tree above a piece layer, which has a hash at the least."""
+    """The Merkle root of a non-empty piece layer."""
     nodes = padded_layer(layer, piece_length)
     return _root(nodes, len(nodes))
 
@@ -83,7 +83,7 @@ class SegmentTorrent:
     root_certificate: bytes
     info_hash: InfoHash
     hashed_here: bool = field(default=False, compare=False)
-    """Made by this process from the file's own bytes: to offer it they need not be hashed again."""
+    """This process has hashed the file, so libtorrent can seed it without hashing it again."""
 
     @property
     def metainfo(self) -> bytes:
@@ -103,10 +103,10 @@ class SegmentTorrent:
 def make_torrent(
     directory: BlobDirectory, segment: Segment, *, root_certificate: bytes = b""
 ) -> SegmentTorrent:
-    """Hash a segment's file and make its torrent; blocks, under 1 ms per MiB, but no other thread.
+    """Hash a segment's file and make its torrent. Blocks for under 1 ms per MiB.
 
-    libtorrent's own hashing of files holds the interpreter's lock to its end. ``root_certificate``
-    (PEM) makes it an SSL torrent, which only certificates of that CA may join.
+    It releases the GIL, unlike libtorrent's own hashing. ``root_certificate`` (PEM) makes it an SSL
+    torrent, which only peers with a certificate of that CA may join.
     """
     layer = piece_layer(_leaves(directory, segment), segment.piece_length)
     made = torrent_from_piece_layer(
@@ -166,11 +166,10 @@ def make_whole_torrent(
 def torrent_from_root(
     root: bytes, digest: Digest, segment: Segment, *, root_certificate: bytes = b""
 ) -> SegmentTorrent:
-    """The torrent of the segment whose hash tree has this root (`SegmentTorrent.root`).
+    """The torrent of the segment with this Merkle root (`SegmentTorrent.root`).
 
-    All else in the info dictionary follows from what every node knows. Who fetches it gets the
-    hashes of its pieces from the same peers, with the pieces (BEP 52), and need not trust them: the
-    root proves them. `DigestMismatch` for a root that is no hash.
+    Every node can derive the rest of the info dictionary. Peers send the piece hashes (BEP 52),
+    which are verified against the root. Raises `DigestMismatch` for a malformed root.
     """
     if len(root) != _HASH or not any(root):
         raise DigestMismatch(
@@ -187,7 +186,7 @@ def torrent_from_root(
 
 
 def add_piece_layer(torrent: SegmentTorrent, layer: bytes) -> SegmentTorrent:
-    """A `torrent_from_root` with its piece hashes; `DigestMismatch` if they are another's."""
+    """Add piece hashes to a `torrent_from_root`; `DigestMismatch` unless they match the root."""
     segment = torrent.segment
     if (
         len(layer) != _HASH * pieces_of(segment)
@@ -218,7 +217,7 @@ def torrent_from_piece_layer(
 ) -> SegmentTorrent:
     """The torrent of the segment whose pieces have these hashes, 32 bytes each.
 
-    `DigestMismatch` for hashes of another number of pieces.
+    Raises `DigestMismatch` if the number of hashes is wrong.
     """
     if len(layer) != _HASH * pieces_of(segment):
         raise DigestMismatch(
@@ -232,10 +231,9 @@ def torrent_from_piece_layer(
 def parse_torrent(
     metainfo: bytes, digest: Digest, segment: Segment, *, root_certificate: bytes = b""
 ) -> SegmentTorrent:
-    """Metainfo that was kept; `DigestMismatch` unless it is exactly this segment's form.
+    """Parse stored metainfo; `DigestMismatch` unless it has exactly this segment's form.
 
-    It has the hashes of the pieces, and names no tracker and no web seed: libtorrent would call
-    them.
+    It must have the piece hashes, and no tracker or web seed: libtorrent would contact them.
     """
     wrong = f"metainfo of {digest} segment {segment.index} does not describe that segment"
     try:
@@ -306,7 +304,7 @@ def _announces(trackers: Sequence[str]) -> dict[bytes, Any]:
 
 
 _TIMEOUT_S = 10.0
-"""For libtorrent's answer, which takes a millisecond unless the torrent goes meanwhile."""
+"""The wait for libtorrent's answer, which takes a millisecond unless the torrent is removed."""
 
 
 class PieceLayers:
@@ -329,7 +327,7 @@ class PieceLayers:
         return asked.result() if asked.done() else b""
 
     def saved(self, info_hash: InfoHash, parameters: Any) -> None:
-        """libtorrent's answer, valid during this call; None: there is none."""
+        """Handle libtorrent's answer, which is valid only during this call; None: it failed."""
         asked = self._asked.get(info_hash)
         if asked is not None and not asked.done():
             asked.set_result(b"" if parameters is None else _layer_of(parameters))
@@ -344,7 +342,7 @@ def _layer_of(parameters: Any) -> bytes:
 
 
 class BlobHashes(Struct, frozen=True, kw_only=True):
-    """What the bytes of a file are."""
+    """The digest and the piece hashes of a file."""
 
     digest: Digest
     layers: bytes
@@ -352,7 +350,7 @@ class BlobHashes(Struct, frozen=True, kw_only=True):
 
 
 def pieces_of(segment: Segment) -> int:
-    """Hashes in a segment's layer."""
+    """The number of pieces in a segment."""
     return -(-segment.length // segment.piece_length)
 
 
@@ -388,7 +386,7 @@ class BlobHasher:
                 yield length
 
     def result(self) -> BlobHashes:
-        """Once the iteration has ended."""
+        """The hashes, after the iteration has ended."""
         return BlobHashes(
             digest=Digest(f"sha256:{self._digest.hexdigest()}"), layers=b"".join(self._layers)
         )

@@ -30,17 +30,17 @@ _OK = "200 OK"
 _MAX_HEAD_SIZE = 16 << 10
 """Bytes of a request line and its headers; libtorrent's have some hundred."""
 _REQUEST_S = 10.0
-"""Until a connection is given up, whatever it waits for."""
+"""The maximum lifetime of a connection."""
 _TURNS = 5
-"""Of the loop, until connections that were aborted have ended."""
+"""Event loop iterations that aborted connections need to close."""
 
 
 class LocalTracker:
     """Answers the announces of this node's own libtorrent; an async context manager.
 
-    It listens on ``host``, the swarm's own address: libtorrent binds an announce to the device of
-    the listener that it speaks for, and cannot reach loopback from there. Each torrent announces
-    over connections of its own, hence the barest HTTP.
+    It listens on ``host``, the session's address: libtorrent binds an announce to the device of its
+    listen socket, and cannot reach loopback from there. Each torrent opens its own connections, so
+    the HTTP server is minimal.
     """
 
     def __init__(self, host: str = "127.0.0.1") -> None:
@@ -56,7 +56,7 @@ class LocalTracker:
         return self
 
     async def move(self, host: str) -> None:
-        """Listen on ``host`` from here on, at another `url`."""
+        """Listen on ``host`` instead. This changes `url`."""
         await self._stop_listening()
         self._host = host
         await self._listen()
@@ -87,11 +87,11 @@ class LocalTracker:
         self._peers.pop(info_hash, None)
 
     def connected(self, transport: asyncio.Transport) -> None:
-        """A session may ask now."""
+        """Register a new connection."""
         self._connections.add(transport)
 
     def disconnected(self, transport: asyncio.Transport) -> None:
-        """It has got its answer, or has gone."""
+        """Forget a closed connection."""
         self._connections.discard(transport)
 
     def asked(self, transport: asyncio.Transport, target: str) -> None:
@@ -166,15 +166,15 @@ def _answer(peers: Sequence[PeerAddress]) -> bytes:
 
 PROBE_TIMEOUT_S = 1.5
 _HANDSHAKE = b"\x13BitTorrent protocol" + bytes(48)
-"""BEP 3's, for a torrent that does not exist."""
+"""A BEP 3 handshake for a torrent that does not exist."""
 _RTT = slice(68, 72)
-"""Of ``struct tcp_info`` (linux/tcp.h): ``tcpi_rtt``, microseconds."""
+"""The field ``tcpi_rtt`` of ``struct tcp_info`` (linux/tcp.h), in microseconds."""
 
 
 async def is_alive(peer: PeerAddress, timeout_s: float = PROBE_TIMEOUT_S) -> bool:
-    """Whether the process behind a swarm port does anything: it hangs up on a handshake of nothing.
+    """Whether a peer responds: a live one closes the connection after an unknown info-hash.
 
-    Only a kernel accepts connections to a stopped process.
+    Connecting is not enough, because the kernel also accepts connections for a stopped process.
     """
     writer = None
     try:
@@ -193,7 +193,7 @@ async def is_alive(peer: PeerAddress, timeout_s: float = PROBE_TIMEOUT_S) -> boo
 
 
 async def measure_round_trip(peer: PeerAddress) -> float | None:
-    """Seconds between a connection's first two packets, by the kernel's clock; None: no answer."""
+    """The round trip of a TCP handshake in seconds, as the kernel measures it; None: no answer."""
     writer = None
     try:
         async with asyncio.timeout(PROBE_TIMEOUT_S):
@@ -210,7 +210,7 @@ async def measure_round_trip(peer: PeerAddress) -> float | None:
 
 _PENDING = lt.peer_info.connecting | lt.peer_info.handshake
 _MIN_BATCH = 32
-"""Torrents that are looked at in one turn, or an eighth of those that are too many."""
+"""One pass checks this many torrents, or an eighth of the excess if that is more."""
 
 
 class PeerConnection(Struct, frozen=True, kw_only=True):
@@ -219,9 +219,9 @@ class PeerConnection(Struct, frozen=True, kw_only=True):
     host: str
     port: int
     received_rate: int
-    """Payload, bytes/s over libtorrent's last seconds; 0 once this end wants nothing more."""
+    """Recent payload rate in bytes/s; 0 if this end is not interested."""
     sent_rate: int
-    """The same, 0 once the other end wants nothing more."""
+    """The same; 0 if the other end is not interested."""
 
 
 class PeerConnections:
@@ -230,7 +230,7 @@ class PeerConnections:
     def __init__(self, handles: Mapping[InfoHash, Any]) -> None:
         self._handles = handles
         self._linked: dict[InfoHash, None] = {}
-        """Torrents that may have connections, those that had their first longest ago first."""
+        """Torrents that may have connections, in the order of their first connection."""
 
     def began(self, info_hash: InfoHash) -> None:
         """A torrent has got a connection."""
@@ -253,7 +253,7 @@ class PeerConnections:
         ]
 
     def is_downloading(self, info_hashes: Iterable[InfoHash]) -> bool:
-        """Whether a peer wants something of one of these torrents."""
+        """Whether a peer is interested in one of these torrents."""
         return any(
             peer.flags & lt.peer_info.remote_interested
             for info_hash in info_hashes
@@ -304,7 +304,7 @@ def _connection(peer: Any) -> PeerConnection:
 
 
 def _is_used(peer: Any) -> bool:
-    """Whether a connection begins, or one of its ends wants something."""
+    """Whether a connection is being set up, or one of its ends is interested."""
     used = lt.peer_info.remote_interested | lt.peer_info.interesting
     return bool(peer.flags & (_PENDING | used))
 
