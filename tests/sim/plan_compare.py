@@ -30,7 +30,7 @@ def fleet(
 ) -> list[Host]:
     """A seeder and ``count`` nodes that join at random times within ``within_s``.
 
-    ``rate``: what all say of their links; 0: nothing.
+    ``rate``: the bandwidth that all nodes announce; 0: unknown.
     """
     rng = random.Random(seed)
     names = [f"z{number % zones}" if zones > 1 else "" for number in range(count + 1)]

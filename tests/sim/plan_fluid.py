@@ -1,8 +1,8 @@
-"""Links as pipes of fluid: how much each of many flows gets in one step of time.
+"""A fluid model of the network: the bytes that each flow gets in one time step.
 
-A flow passes several bottlenecks (its sender's uplink, its receiver's downlink, a border). Each
-deals its capacity equally to the flows that want more; what one cannot use goes to the others in
-further rounds, which comes near to max-min fairness, as TCP does on equal round-trip times.
+A flow passes several bottlenecks: the sender's uplink, the receiver's downlink, a zone border. Each
+divides its capacity equally among its flows, and redistributes the unused part in further rounds.
+This approximates max-min fairness, as TCP does with equal round-trip times.
 """
 
 from __future__ import annotations
@@ -16,15 +16,15 @@ Floats = NDArray[np.float64]
 Indices = NDArray[np.intp]
 
 TRIFLE = 1e-3
-"""Bytes that are not worth a flow."""
+"""Fewer bytes than this count as zero."""
 _ROUNDS = 3
-"""Of dealing: what is still unused is below a percent in every wave that was tried."""
+"""Allocation rounds. They left less than 1 % unused in every wave that was tried."""
 
 
 def deal(wanted: Floats, bottlenecks: Sequence[tuple[Indices, Floats]]) -> Floats:
-    """Bytes that each flow gets of what it wants.
+    """The bytes that each flow gets.
 
-    A bottleneck is the number of each flow's pipe, and what each of its pipes carries in this step.
+    A bottleneck is a pair: the link index of each flow, and the capacity of each link in this step.
     """
     given: Floats = np.zeros_like(wanted)
     left = wanted.copy()

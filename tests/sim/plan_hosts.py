@@ -1,4 +1,4 @@
-"""What a simulated wave is made of, and what comes of it."""
+"""The inputs and the result of a simulated wave."""
 
 from __future__ import annotations
 
@@ -20,16 +20,16 @@ class Network:
     border_rate: float = math.inf
     """Bytes/s into, and out of, each zone."""
     hop_s: float = HOP_S
-    """What a node adds that feeds one other."""
+    """The delay of a node with one child."""
     level_s: float = LEVEL_S
-    """What a node adds that feeds several."""
+    """The delay of a node with several children."""
     hint_s: float = 0.15
     probe_s: float = 0.3
     stall_s: float = 3.0
     measured: bool = False
     """Links have been measured before the wave."""
     gauge_least: float = 0.7
-    """What a measurement finds of a rate at the least."""
+    """The lowest fraction of the true rate that a probe reports."""
     seed: int = 1
 
     @property
@@ -48,26 +48,26 @@ class Host:
     silent: bool = False
     """Its death resets no connection: the host is gone, not the process."""
     rate: float = 0.0
-    """Bytes/s of its link, each way; 0: as all others. What it says is in ``info``."""
+    """Its true rate in bytes/s, each way; 0: the network's. ``info`` has the announced rate."""
     warm: bool = False
     """Has the blob from the start."""
 
 
 @dataclass(slots=True, kw_only=True)
 class Outcome:
-    """What happened."""
+    """The result of a simulation."""
 
     finished: dict[NodeId, float] = field(default_factory=dict)
     seeder_copies: float = 0.0
-    """Blobs that the seeder sent."""
+    """Copies of the blob that the seeder sent."""
     zone_copies: dict[str, float] = field(default_factory=dict)
-    """Blobs that entered each zone from another one."""
+    """Copies of the blob that entered each zone from another one."""
     depth: int = 0
     """Hops to the farthest node, when the last one had joined."""
     plans: int = 0
     hints: int = 0
     starved: int = 0
-    """How often a parent had nothing new for so long that a peer took another."""
+    """How often a node switched to another peer because its parent had no new data."""
 
     @property
     def last_s(self) -> float:

@@ -1,15 +1,14 @@
-"""A wave of many nodes through the real tracker machine, with the network as a fluid.
+"""Simulates a wave with the real tracker logic and a fluid model of the network (`plan_fluid`).
 
-Each node gets each stripe in the order of its segments from one parent; uplinks, downlinks and the
-borders of zones are shared by the flows that have something to carry (`plan_fluid`). What arrives
-at a node can leave it `Network.hop_s` later, or `Network.level_s` if it feeds several. The seeder
-shares a segment once the origin, at link speed, has sent all of it. A node hears of new parents
-`Network.hint_s` after they have changed, and takes them for the next segment of the stripe. It
-notices a parent's end after `Network.probe_s`, a silent one after `Network.stall_s`; when its
-parent has had nothing new for twice as long, it takes one segment from any peer of its plan that
-has more. Links may be unequal without saying so; nodes have measured them then
-(`Network.measured`),
-as the tracker told them to, more or less well. Time advances by half a hop for all nodes at once.
+A node downloads each stripe in order from one parent. It can forward data after `Network.hop_s`, or
+`Network.level_s` if it has several children. The seeder shares a segment once the origin, at link
+speed, has sent all of it.
+
+A node learns of a new parent after `Network.hint_s`, and uses it from the next segment on. It
+notices a dead parent after `Network.probe_s`, and a silent one after `Network.stall_s`. If its
+parent has no new data for twice that time, it takes one segment from another peer of its plan. With
+`Network.measured`, nodes have probed their links before the wave, with some error. Time advances in
+steps of half a hop.
 
 ``python -m tests.sim.plan_sim --compare`` compares shapes of the trees.
 """
@@ -42,14 +41,14 @@ BLOB: Digest = digest_of(b"the blob")
 _PROGRESS_S = 4.0
 """Between announcements of a node while it downloads."""
 _CALL_S = 15.0
-"""Seconds between a node's signs of life."""
+"""Seconds between a node's keepalives."""
 _SUSPICIOUS_S = 0.75
-"""Quiet seconds after which a new parent is dialled for what is under way, as the peer does."""
+"""Seconds without data after which active segments switch to a new parent, as in a real node."""
 _PATIENCE_S = 2.0
-"""Seconds after which it is dialled in any case."""
+"""Seconds after which they switch in any case."""
 _NOBODY = -1
 _LANES = 2
-"""Parts of the blob that may come from different parents: as many as a plan has stripes at most."""
+"""The maximum number of stripes in a plan."""
 
 
 def simulate(
@@ -63,7 +62,7 @@ def simulate(
 
 
 class Simulation:
-    """One wave. Arrays are by host, or by host and lane."""
+    """One wave. Arrays are indexed by host, or by host and stripe."""
 
     def __init__(
         self, hosts: Sequence[Host], network: Network, shape: TreeShape | None = None
@@ -91,7 +90,7 @@ class Simulation:
         self.until: Floats = np.zeros(table)
         """Where in the stripe that segment begins."""
         self.moved: Floats = np.zeros(table)
-        """When a lane last got something, or another parent, or could not get anything."""
+        """When a stripe last received data, changed its parent, or had nothing to receive."""
         self.since: Floats = np.zeros(table)
         """When a node took its parent."""
         self.joined: NDArray[np.bool_] = np.zeros(len(hosts), dtype=bool)
@@ -102,14 +101,14 @@ class Simulation:
         self.link: Floats = np.array([host.rate or network.rate for host in hosts])
         phase = random.Random(network.seed)
         self.told: Floats = np.array([h.joins - phase.uniform(0, _PROGRESS_S) for h in hosts])
-        """When a node last told how far it is."""
+        """When a node last announced its progress."""
         self.failed: list[set[NodeId]] = [set() for _ in hosts]
         self.gone: list[set[NodeId]] = [set() for _ in hosts]
         self.zones, self.zone = np.unique([host.info.zone for host in hosts], return_inverse=True)
         self.entered: Floats = np.zeros(len(self.zones))
         self.rng = random.Random(network.seed)
         self.hints: dict[int, float] = {}
-        """Who is to hear of new parents, and when; in the order of time."""
+        """Pending notifications of new parents, ordered by time."""
         if network.measured:
             self._gauge_all()
         for at, host in enumerate(hosts):
@@ -221,7 +220,7 @@ class Simulation:
                 self._advertise(int(at), have=self.lanes.bitmap(self.have[at]), now=now)
 
     def _switch(self, now: float) -> None:
-        """Take the parents that were hinted at, where the segment under way has ended."""
+        """Switch to the new parent wherever the active segment has ended."""
         due = (self.coming >= 0) & (self.have >= self.until - TRIFLE)
         due |= (self.coming >= 0) & (now - self.moved >= _SUSPICIOUS_S)
         due |= (self.coming >= 0) & (now - self.heard >= _PATIENCE_S)
@@ -261,7 +260,7 @@ class Simulation:
             self.outcome.starved += 1
 
     def _plan(self, at: int, now: float) -> Plan:
-        """Ask as a node that joins, or that complains: at once, and for all that is under way."""
+        """Request a plan to join or to complain. It also applies to the active segments."""
         plan = self.machine.plan(self._request(at), now)
         self.hints.pop(at, None)
         parents = self._firsts(plan)
@@ -274,7 +273,7 @@ class Simulation:
         return plan
 
     def _hear(self, now: float) -> None:
-        """Take over changed plans, for the segments that are started from here on."""
+        """Apply changed plans to the segments that start from now on."""
         for at in [at for at, when in self.hints.items() if when <= now]:
             del self.hints[at]
             if self.done[at] or self.dies[at] <= now:
@@ -296,7 +295,7 @@ class Simulation:
                 self.hints.setdefault(at, now + self.network.hint_s)
 
     def _firsts(self, plan: Plan) -> Indices:
-        """The parent of each lane; a plan may have fewer stripes than there are lanes."""
+        """The parent of each simulated stripe. The plan may have fewer stripes."""
         firsts = [self.index[peers[0].node_id] if peers else _NOBODY for peers in plan.stripes]
         lanes = range(self.parent.shape[1])
         return np.array([firsts[lane % len(firsts)] for lane in lanes], dtype=np.intp)
@@ -334,7 +333,7 @@ class Simulation:
         self._note_changes(now, besides=at)
 
     def _measured(self, at: int, other: int) -> int:
-        """What a measurement says: the slower link, or less when something else used it."""
+        """A probe's result: the rate of the slower link, or less because of other traffic."""
         rate = min(self.link[at], self.link[other])
         return int(rate * self.rng.uniform(self.network.gauge_least, 1.0))
 

@@ -1,4 +1,4 @@
-"""A blob as lanes: the segments that come from one parent, one after the other."""
+"""A blob as stripes. A stripe is the segments that come from one parent, in order."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.sim.plan_fluid import TRIFLE, Floats
 
 
 class Lanes:
-    """A blob's segments, dealt to ``count`` lanes in turn."""
+    """A blob's segments, assigned round-robin to ``count`` stripes."""
 
     def __init__(self, size: int, count: int) -> None:
         self._segments = layout_of(size).segments
@@ -26,20 +26,20 @@ class Lanes:
         ]
 
     def ready(self, arrived: float) -> Floats:
-        """Bytes of each lane in whole segments once ``arrived`` bytes of the blob are there."""
+        """Each stripe's bytes in complete segments, after ``arrived`` bytes of the blob."""
         whole = np.searchsorted(self._stops, arrived, side="right")
         ready: Floats = self._ready[whole]
         return ready
 
     def next_end(self, lane: int, have: float) -> float:
-        """Where in a lane the segment that is under way ends; ``have`` if none is."""
+        """The offset in a stripe at which the active segment ends; ``have`` if there is none."""
         ends = self._ends[lane]
         at = int(np.searchsorted(ends, have - TRIFLE, side="right"))
         begun = have - (ends[at - 1] if at else 0.0) > TRIFLE
         return float(ends[at]) if begun else have
 
     def bitmap(self, have: Floats) -> bytes:
-        """The whole segments among what a node has of each lane."""
+        """The complete segments of a node, from its bytes of each stripe."""
         count = len(self.lengths)
         whole = [
             int(np.searchsorted(ends, reached + TRIFLE, side="right"))

@@ -1,4 +1,4 @@
-"""Whole waves, planned by the real machine, over simulated links."""
+"""Whole waves, planned by the real tracker logic, over simulated links."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from tests.sim.plan_sim import simulate
 MIB = 1 << 20
 RATE = 2_500_000
 EVEN = Network(size=64 * MIB, rate=RATE, hop_s=0.1, level_s=0.1)
-"""Every hop costs the same, however many a node feeds."""
+"""Every hop has the same delay, regardless of the number of children."""
 MEASURED = Network(size=64 * MIB, rate=RATE)
-"""A node that feeds two is as slow as real ones."""
+"""A node with two children has the delay that was measured on real nodes."""
 
 
 def run(hosts: list[Host], network: Network) -> Outcome:
@@ -38,19 +38,19 @@ def run(hosts: list[Host], network: Network) -> Outcome:
         pytest.param(5000, replace(EVEN, size=256 * MIB), marks=pytest.mark.slow),
     ],
 )
-def test_the_last_node_ends_with_one_direct_download(count: int, network: Network) -> None:
+def test_a_cold_wave_takes_about_one_direct_download(count: int, network: Network) -> None:
     """All nodes of a cold wave have the blob within 1.1 x the time that one alone would need."""
     outcome = run(fleet(count), network)
     assert outcome.last_s <= 1.1 * network.direct_s
     assert outcome.seeder_copies <= 1.01
 
 
-def test_nodes_whose_rates_nobody_knows_wait_little_longer() -> None:
-    """Cells of different shapes follow each other, and each passes on the whole rate of a link."""
+def test_unknown_rates_add_little_time() -> None:
+    """Peer groups of different shapes follow each other, and each forwards at the full rate."""
     assert run(fleet(200, rate=0), EVEN).last_s <= 1.2 * EVEN.direct_s
 
 
-def test_levels_cost_what_they_were_measured_to() -> None:
+def test_each_tree_level_adds_its_measured_delay() -> None:
     """A thousand nodes end ten levels after one direct download."""
     outcome = run(fleet(1000), MEASURED)
     assert outcome.last_s <= 1.08 * MEASURED.direct_s + 10 * MEASURED.level_s
@@ -66,15 +66,13 @@ def test_a_small_blob_spreads_as_a_tree() -> None:
 
 @pytest.mark.parametrize("zones", [2, 3])
 def test_each_border_is_crossed_once(zones: int) -> None:
-    """Whatever the number of nodes behind it, and however they mix, a zone gets the blob once."""
     outcome = run(fleet(200, zones=zones), EVEN)
     assert outcome.seeder_copies <= 1.01
     assert max(outcome.zone_copies.values()) <= 1.02
     assert outcome.last_s <= 1.25 * EVEN.direct_s
 
 
-def test_a_narrow_border_is_crossed_once_by_many_at_once() -> None:
-    """A border no wider than one node's link holds up nobody behind it."""
+def test_a_border_as_narrow_as_one_link_delays_no_node() -> None:
     network = replace(EVEN, border_rate=RATE)
     outcome = run(fleet(100, zones=2), network)
     assert outcome.last_s <= 1.25 * network.direct_s
@@ -83,7 +81,7 @@ def test_a_narrow_border_is_crossed_once_by_many_at_once() -> None:
 
 @pytest.mark.parametrize("every", [1, 2])
 def test_late_nodes_are_not_slower_than_the_wave(every: int) -> None:
-    """Who joins at half time has the blob 1.2 x a direct download later; nobody waits for it."""
+    """A node that joins halfway needs 1.2 direct downloads, and delays no other node."""
     half = EVEN.direct_s / 2
     hosts = fleet(200)
     late = set(range(101, 201) if every == 1 else range(2, 201, 2))
@@ -100,8 +98,7 @@ def test_late_nodes_are_not_slower_than_the_wave(every: int) -> None:
     assert outcome.last_s <= bound + 1.0
 
 
-def test_nodes_that_trickle_in_wait_for_nobody() -> None:
-    """Nodes that come one by one, as long as the wave lasts, each take as long as one alone."""
+def test_nodes_that_join_one_by_one_each_take_one_direct_download() -> None:
     hosts = fleet(200, within_s=EVEN.direct_s)
     outcome = run(hosts, EVEN)
     waits = [outcome.finished[host.info.node_id] - host.joins for host in hosts[1:]]
@@ -109,8 +106,8 @@ def test_nodes_that_trickle_in_wait_for_nobody() -> None:
     assert outcome.seeder_copies <= 1.01
 
 
-def test_slow_nodes_hold_up_their_like_only() -> None:
-    """A quarter of slow nodes costs the fast ones nothing, themselves what their link does."""
+def test_slow_nodes_do_not_delay_fast_ones() -> None:
+    """A quarter of the nodes are slow. Only their own links limit them."""
     slow = RATE // 4
     hosts = [
         replace(h, rate=slow, info=structs.replace(h.info, upload_rate=slow)) if at % 4 == 3 else h
@@ -125,9 +122,7 @@ def test_slow_nodes_hold_up_their_like_only() -> None:
 def unequal(
     count: int, seed: int, zones: int = 1, slow_count: int | None = None
 ) -> tuple[list[Host], set[int]]:
-    """A fleet that says nothing of its links, and which of it are slow: a quarter, or
-    ``slow_count``.
-    """
+    """A fleet that announces no rates, and its slow hosts: a quarter, or ``slow_count``."""
     slow_count = count // 4 if slow_count is None else slow_count
     slow = set(random.Random(seed).sample(range(1, count + 1), slow_count))
     hosts = [
@@ -152,8 +147,7 @@ def ends(hosts: list[Host], outcome: Outcome, which: set[int]) -> float:
         pytest.param(1000, 1, marks=pytest.mark.slow),
     ],
 )
-def test_links_that_were_measured_hold_up_their_like_only(count: int, seed: int) -> None:
-    """Nodes that say nothing are told apart by what they have measured between each other."""
+def test_probed_slow_nodes_do_not_delay_fast_ones(count: int, seed: int) -> None:
     hosts, slow = unequal(count, seed)
     outcome = run(hosts, replace(EVEN, measured=True, seed=seed))
     assert ends(hosts, outcome, set(range(1, count + 1)) - slow) <= 1.15 * EVEN.direct_s
@@ -170,10 +164,10 @@ def test_links_that_were_measured_hold_up_their_like_only(count: int, seed: int)
         pytest.param(200, 4, 1, 1.3, marks=pytest.mark.slow),
     ],
 )
-def test_links_that_nobody_has_measured_are_found_on_the_way(
+def test_unprobed_slow_nodes_are_detected_during_the_wave(
     count: int, slow_count: int, seed: int, times: float
 ) -> None:
-    """One after the other, while the wave waits for it: it would take four times as long."""
+    """They are detected one by one. Otherwise the wave would take four times as long."""
     network = replace(EVEN, size=512 * MIB, hop_s=0.4, level_s=0.4, seed=seed)
     hosts, slow = unequal(count, seed, slow_count=slow_count)
     outcome = run(hosts, network)
@@ -183,8 +177,7 @@ def test_links_that_nobody_has_measured_are_found_on_the_way(
     assert outcome.seeder_copies <= 1.15
 
 
-def test_slow_nodes_cross_no_border_for_others_sake() -> None:
-    """Where a zone feeds the next one, its slow nodes take their share of that, and no more."""
+def test_slow_nodes_add_no_traffic_between_zones() -> None:
     hosts, slow = unequal(40, 1, zones=2)
     outcome = run(hosts, replace(EVEN, measured=True))
     assert max(outcome.zone_copies.values()) <= 1.02
@@ -193,8 +186,8 @@ def test_slow_nodes_cross_no_border_for_others_sake() -> None:
 
 
 @pytest.mark.parametrize("seed", [1, *(pytest.param(n, marks=pytest.mark.slow) for n in (2, 3))])
-def test_disturbed_measurements_cost_only_a_node_that_was_misjudged(seed: int) -> None:
-    """Results anywhere between a fifth and all of a rate: nine in ten are not held up."""
+def test_noisy_probes_delay_only_the_misjudged_nodes(seed: int) -> None:
+    """Probes report 20 to 100 % of the true rate. Nine in ten nodes are not delayed."""
     outcome = run(fleet(200, rate=0), replace(EVEN, measured=True, gauge_least=0.2, seed=seed))
     took = sorted(outcome.finished.values())
     assert took[len(took) * 9 // 10] <= 1.15 * EVEN.direct_s
@@ -216,7 +209,7 @@ def test_survivors_finish(seed: int) -> None:
 
 
 def test_a_silent_death_costs_one_stall() -> None:
-    """A host that disappears without a word holds up those behind it for the patience they have."""
+    """The descendants of the host wait for one stall timeout."""
     hosts = [
         replace(h, dies=8.0, silent=True) if at == 10 else h for at, h in enumerate(fleet(100))
     ]
@@ -224,8 +217,7 @@ def test_a_silent_death_costs_one_stall() -> None:
     assert outcome.last_s <= 1.1 * EVEN.direct_s + 2 * EVEN.stall_s
 
 
-def test_a_warm_holder_spares_the_seeder() -> None:
-    """When a node has the blob already, a wave takes it from there and not from the seeder."""
+def test_a_wave_uses_an_existing_holder_instead_of_the_seeder() -> None:
     hosts = fleet(100)
     hosts[50] = replace(hosts[50], warm=True)
     outcome = run(hosts, EVEN)
@@ -234,13 +226,12 @@ def test_a_warm_holder_spares_the_seeder() -> None:
 
 
 def test_unknown_rates_cost_depth_only() -> None:
-    """Nodes that do not say how fast they are form more cells, and still get the blob once."""
+    """Nodes that announce no rate form more peer groups, and still get the blob once."""
     outcome = run(fleet(500, rate=0), EVEN)
     assert outcome.last_s <= 1.2 * EVEN.direct_s
     assert outcome.seeder_copies <= 1.01
 
 
 def test_a_wave_of_one_is_a_direct_download() -> None:
-    """A single node gets the blob as fast as the origin sends it to the seeder."""
     outcome = run([Host(info=node(0, seeder=True)), Host(info=node(1))], EVEN)
     assert outcome.last_s <= 1.05 * EVEN.direct_s

@@ -36,8 +36,7 @@ def test_the_scenarios_contain_elections_grants_and_writes() -> None:
     assert any("merging into cluster" in line for sim in sims for line in sim.trace)
 
 
-def test_a_seed_replays() -> None:
-    """The same seed gives the same trace."""
+def test_the_same_seed_gives_the_same_trace() -> None:
     assert run_scenario(7).trace == run_scenario(7).trace
 
 

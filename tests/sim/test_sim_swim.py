@@ -33,7 +33,6 @@ def test_every_scenario_converges(first: int) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("first", range(100_000, 112_000, 1000))
 def test_many_scenarios_converge(first: int) -> None:
-    """The same for far more seeds."""
     for seed in range(first, first + 1000):
         run_scenario(seed)
 
@@ -95,7 +94,7 @@ def test_a_member_that_restarts_after_a_crash_rejoins_at_once() -> None:
 
 @pytest.mark.parametrize("seed", range(5))
 def test_joining_twenty_takes_less_than_a_second(seed: int) -> None:
-    """A newcomer is in all views, and has all in its own, within a second."""
+    """Within a second all members know the new node, and it knows all of them."""
     net = cluster(20, seed=seed, checked=False)
     newcomer = net.add()
     net.start(newcomer, net.hosts[:1])
@@ -176,7 +175,7 @@ def test_halves_of_a_partition_find_each_other(seconds: int) -> None:
 
 
 def test_halves_find_each_other_by_join_addresses() -> None:
-    """When each half has forgotten the other, the addresses to join at bring them together."""
+    """Each half has forgotten the other's members."""
     net = Net(3, timing=SwimTiming(retain_s=20.0, push_pull_interval_s=5.0))
     hosts = [net.add() for _ in range(4)]
     for host in hosts:

@@ -1,4 +1,4 @@
-"""A listener that claims to have torrents, and does with requests what it is told to."""
+"""A BitTorrent seed that accepts any torrent and answers requests as the test specifies."""
 
 from __future__ import annotations
 
@@ -13,24 +13,24 @@ from eagle_node.common.net import Address
 _UNCHOKE, _BITFIELD, _REQUEST, _PIECE = 1, 5, 6, 7
 
 Answer = Callable[[int, int, int], bytes | None]
-"""By piece, offset and length: the block; None: nothing."""
+"""Maps piece, offset and length to the block to send; None: no reply."""
 
 
 @dataclass(slots=True)
 class Claimant:
-    """A running one."""
+    """The settings and counters of a running seed."""
 
     answer: Answer
     pieces: int
-    """Of each torrent."""
+    """The number of pieces in each torrent."""
     address: Address = field(default_factory=lambda: Address("127.0.0.1", 0))
     hang_ups: int = 0
-    """Peers that are hung up on first, as libtorrent does while it takes up a torrent."""
+    """Connections to close first, as libtorrent does while it adds a torrent."""
     asked: int = 0
     """Requests so far."""
 
     async def talk(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """With one peer, about whatever torrent it names."""
+        """Serve one peer, for any info-hash."""
         with suppress(asyncio.IncompleteReadError, ConnectionError):
             shaken = await reader.readexactly(68)
             if self.hang_ups:

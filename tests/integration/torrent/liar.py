@@ -17,7 +17,7 @@ _PAUSE_S = 0.2
 
 @asynccontextmanager
 async def lie(torrent: SegmentTorrent, host: str, port: int) -> AsyncIterator[None]:
-    """Be connected to a session as a peer that answers each request with zeros."""
+    """Connect to a session as a peer that answers each request with zeros."""
     lying = asyncio.create_task(_insist(torrent, host, port))
     try:
         yield
@@ -27,7 +27,7 @@ async def lie(torrent: SegmentTorrent, host: str, port: int) -> AsyncIterator[No
 
 
 async def _insist(torrent: SegmentTorrent, host: str, port: int) -> None:
-    """Connect again and again: a session may hang up on who comes before its torrent is ready."""
+    """Reconnect forever: a session may close connections until its torrent is ready."""
     while True:
         with suppress(ConnectionError):
             reader, writer = await asyncio.open_connection(host, port)

@@ -60,7 +60,7 @@ class Rig:
 async def rig(
     root: Path, *, limit: int = 0, most_torrents: int = 4000, linger_s: float = LINGER_S
 ) -> AsyncIterator[Rig]:
-    """A running one, with its cache in ``root``."""
+    """Run a `Rig` with its cache in ``root``."""
     metrics = Metrics()
     async with (
         BlobCache(Config(cache_size=limit, cache_reserve=0), root, metrics) as cache,
@@ -81,7 +81,7 @@ class Events:
         self._queue: asyncio.Queue[TorrentEvent] = asyncio.Queue()
 
     def __call__(self, event: TorrentEvent) -> None:
-        """Observe."""
+        """Record an event."""
         self.seen.append(event)
         self._queue.put_nowait(event)
 
@@ -124,7 +124,7 @@ def showing(data: bytes) -> CompareWithOrigin:
 
 
 class Script:
-    """A source that brings a blob's missing segments, when it may; keeps account of its calls."""
+    """A source that writes missing segments when the test allows it, and counts its calls."""
 
     def __init__(self, data: bytes, *, error: Exception | None = None) -> None:
         self.data = data
@@ -138,7 +138,7 @@ class Script:
         self.may_write.set()
 
     async def __call__(self, transfer: Download) -> None:
-        """Fill a transfer; then raise the error that it was given, if any."""
+        """Fill a download, or raise the given error."""
         self.calls += 1
         self.called.set()
         await self.may_begin.wait()
@@ -156,13 +156,13 @@ class Script:
 
 
 def _missing(partial_blob: PartialBlob) -> list[int]:
-    """Segments to bring, also where a part would do."""
+    """The missing segments, including those of which only a range is wanted."""
     parts = (partial_blob.layout.at(run.start).index for run in partial_blob.missing_ranges())
     return [*partial_blob.missing(), *parts]
 
 
 async def read_whole(rig: Rig, transfer: Download) -> bytes:
-    """What a client of a transfer gets, once the blob is committed as well."""
+    """Read the whole blob, and wait until it is committed."""
     partial_blob = await transfer.wait_opened()
     body = await read_range(rig, transfer.digest, 0, partial_blob.layout.size)
     await transfer.wait_finished()
@@ -170,7 +170,7 @@ async def read_whole(rig: Rig, transfer: Download) -> bytes:
 
 
 async def read_range(rig: Rig, digest: Digest, start: int, stop: int) -> bytes:
-    """Bytes of a blob that is here or on its way."""
+    """Read a range of a blob that is cached or being downloaded."""
     reader = rig.cache.open(digest)
     assert reader is not None
     try:
@@ -180,6 +180,6 @@ async def read_range(rig: Rig, digest: Digest, start: int, stop: int) -> bytes:
 
 
 def introduce(endpoint: LocalTracker, torrent: SegmentTorrent, port: int | None) -> None:
-    """Name who listens on loopback at ``port`` to whoever announces; nobody when it is None."""
+    """Answer announces with the loopback peer at ``port``; with no peer if it is None."""
     peers = [PeerAddress(node_id=NodeId(""), host=LOOPBACK, port=port)] if port else []
     endpoint.add(torrent.info_hash, peers)

@@ -50,13 +50,13 @@ async def announce(endpoint: LocalTracker, query: str) -> dict[bytes, Any]:
     return dict(decoded)
 
 
-async def test_a_session_that_announces_dials_the_answer_at_once(
+async def test_a_session_dials_the_peers_of_an_announce_reply_at_once(
     endpoint: LocalTracker, tmp_path: Path
 ) -> None:
-    """Well within libtorrent's tick of a second, a blob that the plan's peer holds is here.
+    """A download ends well within libtorrent's one-second tick.
 
-    Each download begins when the one before has ended, so one that waited for a tick would take the
-    whole second. On a busy machine some take longer.
+    The downloads run in sequence, so waiting for a tick would take a whole second. On a busy
+    machine some take longer.
     """
     async with rig(tmp_path / "holder") as holder, TorrentSession(swarm_config()) as swarm:
         (torrent,) = await torrents_of(holder, content(200_000))
@@ -98,8 +98,10 @@ async def test_answers_are_compact_for_both_families(endpoint: LocalTracker) -> 
         f"info_hash={quote_from_bytes(bytes(20))}",
     ],
 )
-async def test_others_get_an_empty_answer(endpoint: LocalTracker, query: str) -> None:
-    """Unknown torrents, malformed queries, and sessions that need nobody."""
+async def test_announces_that_need_no_peers_get_an_empty_answer(
+    endpoint: LocalTracker, query: str
+) -> None:
+    """This includes unknown torrents and malformed queries."""
     endpoint.add(HASH, [peer("192.0.2.1", 1)])
     assert (await announce(endpoint, query))[b"peers"] == b""
 
@@ -114,7 +116,7 @@ async def test_a_withdrawn_torrent_is_unknown(endpoint: LocalTracker) -> None:
 
 @pytest.mark.parametrize("turns", range(6))
 async def test_no_connection_outlives_the_endpoint(turns: int) -> None:
-    """One that is being accepted as it closes is ended like those before it."""
+    """This includes a connection that is being accepted during the shutdown."""
     loop = asyncio.get_running_loop()
     with contextlib.ExitStack() as clients:
         async with LocalTracker() as endpoint:
@@ -131,10 +133,9 @@ async def test_no_connection_outlives_the_endpoint(turns: int) -> None:
                     assert await loop.sock_recv(caller, 1) == b""
 
 
-async def test_no_peer_is_dialled_where_none_can_be(
+async def test_a_node_with_an_external_address_dials_no_loopback_peers(
     endpoint: LocalTracker, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A node that others reach elsewhere has no peers on its loopback, whoever names them."""
     dialled: asyncio.Queue[int] = asyncio.Queue()
     caplog.set_level("DEBUG", "eagle_node.torrent.session")
 

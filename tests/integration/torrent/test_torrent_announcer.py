@@ -1,4 +1,4 @@
-"""What trackers are told of a node, by its announcer over real HTTP."""
+"""The announcer reports a node's blobs to trackers over real HTTP."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ DATA = content(1_000_000)
 
 
 async def planned(client: TrackerClient, number: int) -> list[str]:
-    """Whom a node that wants `DATA` is sent to."""
+    """The peers in the plan of a node that wants `DATA`."""
     asked = PlanRequest(node=node(number), digest=digest_of(DATA), size=len(DATA))
     plan = await client.plan(asked)
     return [peer.node_id for peers in plan.stripes for peer in peers]
 
 
 async def test_a_node_that_stops_is_in_no_plan_any_more(tmp_path: Path) -> None:
-    """It says so itself; one that is killed would be forgotten after two intervals."""
+    """It tells the tracker. A killed node would expire only after two intervals."""
     async with (
         rig(tmp_path) as holder,
         tracker() as server,
@@ -46,7 +46,6 @@ async def test_a_node_that_stops_is_in_no_plan_any_more(tmp_path: Path) -> None:
 
 
 async def test_stopping_does_not_wait_for_trackers_that_are_gone(tmp_path: Path) -> None:
-    """Nobody is there to be told."""
     async with (
         rig(tmp_path) as holder,
         TrackerClient(lambda: ["http://127.0.0.1:9"]) as client,
@@ -60,23 +59,23 @@ async def test_stopping_does_not_wait_for_trackers_that_are_gone(tmp_path: Path)
 
 
 class Listener(TrackerClient):
-    """Hears how many segments a node says that it has of its only blob; None: all."""
+    """Records how many segments of its only blob a node announces; None: all."""
 
     def __init__(self) -> None:
         super().__init__(list)
         self.heard: asyncio.Queue[int | None] = asyncio.Queue()
 
     async def announce(self, announcement: Announcement) -> bool:
-        """Take it in."""
+        """Record an announcement."""
         for held in announcement.held:
             self.heard.put_nowait(None if held.have is None else len(unpack(held.have)))
         return False
 
 
-async def test_more_segments_are_told_now_and_then_and_all_of_them_at_once(
+async def test_progress_is_announced_periodically_and_completion_at_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """In a wave, what all nodes tell meets on one tracker's link."""
+    """In a wave, the announcements of all nodes share one tracker's link."""
     monkeypatch.setattr(announcer, "_BATCH_S", 0.01)
     monkeypatch.setattr(announcer, "_PROGRESS_S", 1e6)
     may_write = asyncio.Semaphore(0)

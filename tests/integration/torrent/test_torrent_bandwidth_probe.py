@@ -1,4 +1,4 @@
-"""Links that are measured: from one node to another, and who measures when."""
+"""Bandwidth probes between nodes, and when they run."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from tests.integration.torrent.test_torrent_http import answering, reading, serv
 from tests.unit.tracker.builders import node_id
 
 ELSEWHERE = "127.0.0.2"
-"""As good as another host."""
+"""An address that counts as another host."""
 
 
-async def test_a_rate_is_what_both_ends_may_use(tmp_path: Path) -> None:
-    """A fast way is as fast as can be told, also when several measure; it sends no blob's bytes."""
+async def test_a_probe_respects_the_limits_of_both_ends(tmp_path: Path) -> None:
+    """A fast link gives the maximum rate, also with concurrent probes. No blob data is sent."""
     async with rig(tmp_path) as holder:
         async with serving(service(holder)) as at:
             async with reading() as client:
@@ -34,8 +34,8 @@ async def test_a_rate_is_what_both_ends_may_use(tmp_path: Path) -> None:
         assert total(holder.metrics.peer_upload_bytes) == 0
 
 
-async def test_a_node_that_sends_nothing_to_measure_with_says_so() -> None:
-    """Nodes of former versions, and closed ports."""
+async def test_a_probe_fails_if_the_peer_sends_no_data() -> None:
+    """The peer runs an older version, or its port is closed."""
 
     async def refuse(_: web.Request) -> web.Response:
         raise web.HTTPNotFound
@@ -49,7 +49,7 @@ async def test_a_node_that_sends_nothing_to_measure_with_says_so() -> None:
 
 
 async def test_a_node_measures_when_nothing_uses_its_link(tmp_path: Path) -> None:
-    """It remembers what came, also that nothing did; nodes on its own host it leaves out."""
+    """It records results and failures, and skips nodes on its own host."""
     busy, metrics = True, Metrics()
     async with (
         rig(tmp_path) as holder,

@@ -1,4 +1,4 @@
-"""Transfers with real files and a real session; sources are scripted."""
+"""Downloads with real files and a real session; sources are scripted."""
 
 from __future__ import annotations
 
@@ -40,14 +40,14 @@ async def begin(node: Rig, source: Script, *, whole: bool = True) -> Download:
 
 
 async def read_whole_until_broken(node: Rig) -> None:
-    """Leave the first segment of the blob to be resumed."""
+    """Fail a download after its first segment, so that it can be resumed."""
     transfer = await begin(node, Script(DATA, error=Unavailable("broken off")))
     with pytest.raises(Unavailable, match="broken off"):
         await transfer.wait_finished()
 
 
-async def test_nodes_that_ask_at_once_cause_one_fetch(node: Rig) -> None:
-    """Every one of them gets the whole blob, which is then in the cache and seeded."""
+async def test_concurrent_clients_share_one_download(node: Rig) -> None:
+    """Each gets the whole blob, which is then cached and seeded."""
     source = Script(DATA)
 
     async def client() -> bytes:
@@ -61,16 +61,15 @@ async def test_nodes_that_ask_at_once_cause_one_fetch(node: Rig) -> None:
     assert not node.transfers.running()
 
 
-async def test_a_blob_that_is_here_needs_no_transfer(node: Rig) -> None:
-    """Whoever looked into the cache before it was committed is told to look again."""
+async def test_a_cached_blob_needs_no_download(node: Rig) -> None:
+    """A caller that missed the cache before the commit has to look again."""
     await ingest(node.cache, DATA)
     source = Script(DATA)
     assert await node.transfers.start(DIGEST, source, whole=True) is None
     assert source.calls == 0
 
 
-async def test_a_failing_source_fails_everybody_and_the_next_one_is_asked_anew(node: Rig) -> None:
-    """An error before the first byte is not remembered."""
+async def test_a_source_error_reaches_all_clients_and_is_not_cached(node: Rig) -> None:
     broken = Script(b"", error=Unavailable("the origin is down"))
     broken.may_begin.clear()
     transfers = [await begin(node, broken) for _ in range(5)]
@@ -82,8 +81,8 @@ async def test_a_failing_source_fails_everybody_and_the_next_one_is_asked_anew(n
     assert await read_whole(node, await begin(node, Script(DATA))) == DATA
 
 
-async def test_an_error_half_way_keeps_what_is_whole(node: Rig) -> None:
-    """The next transfer brings only what is missing; until then nothing of it is seeded."""
+async def test_a_failed_download_keeps_its_complete_segments(node: Rig) -> None:
+    """The next download fetches only the rest. Until then nothing is seeded."""
     broken = Script(DATA, error=Unavailable("broken off"))
     transfer = await begin(node, broken)
     with pytest.raises(Unavailable, match="broken off"):
@@ -98,10 +97,9 @@ async def test_an_error_half_way_keeps_what_is_whole(node: Rig) -> None:
     assert len(node.swarm) == COUNT
 
 
-async def test_a_fault_of_ours_fails_everybody_and_the_next_one_works(
+async def test_an_unexpected_exception_fails_all_clients_and_the_next_download_works(
     node: Rig, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """An exception that is none of the error family is logged and leaves nobody waiting."""
     broken = Script(DATA, error=ZeroDivisionError("a bug"))
     transfer = await begin(node, broken)
     with pytest.raises(Unavailable, match="given up"):
@@ -110,8 +108,7 @@ async def test_a_fault_of_ours_fails_everybody_and_the_next_one_works(
     assert "a bug" in caplog.text
 
 
-async def test_a_client_that_goes_away_takes_nobody_with_it(node: Rig) -> None:
-    """Waiting for the start or the end of a transfer can be given up."""
+async def test_a_cancelled_client_does_not_affect_the_others(node: Rig) -> None:
     source = Script(DATA)
     source.may_begin.clear()
     transfer = await begin(node, source)
@@ -130,7 +127,7 @@ async def test_a_client_that_goes_away_takes_nobody_with_it(node: Rig) -> None:
 
 
 async def test_wrong_content_withdraws_the_torrents(node: Rig) -> None:
-    """What was offered while it arrived is taken back; the cache keeps nothing."""
+    """The cache keeps nothing either."""
     wrong = Script(content(SIZE, 1))
     transfer = await begin(node, wrong)
     with pytest.raises(DigestMismatch):
@@ -145,7 +142,7 @@ async def test_wrong_content_withdraws_the_torrents(node: Rig) -> None:
 
 @pytest.mark.parametrize("size", [0, 1, INLINE_LIMIT - 1, INLINE_LIMIT, INLINE_LIMIT + 1])
 async def test_only_blobs_beyond_the_inline_limit_have_torrents(node: Rig, size: int) -> None:
-    """Smaller ones travel with the seeder's answer; an empty one is a blob as well."""
+    """Smaller blobs, including empty ones, are sent in the seeder's reply."""
     data = content(size)
     transfer = await node.transfers.start(digest_of(data), Script(data), whole=True)
     assert transfer is not None
@@ -155,8 +152,8 @@ async def test_only_blobs_beyond_the_inline_limit_have_torrents(node: Rig, size:
     assert len(node.swarm) == (size > INLINE_LIMIT)
 
 
-async def test_a_range_brings_its_segments_alone_and_a_later_one_its_own(node: Rig) -> None:
-    """Once nobody reads any more the arrival is suspended, and resumed by the next range."""
+async def test_a_range_downloads_only_its_own_segments(node: Rig) -> None:
+    """A download without readers is suspended. The next range resumes it."""
     source = Script(DATA)
     transfer = await begin(node, source, whole=False)
     await transfer.wait_opened()
@@ -175,8 +172,7 @@ async def test_a_range_brings_its_segments_alone_and_a_later_one_its_own(node: R
     assert await read_back(node.cache, DIGEST) == DATA
 
 
-async def test_an_open_reader_keeps_a_transfer_alive(node: Rig) -> None:
-    """A client that is slow to ask for its bytes is not told that the blob was suspended."""
+async def test_an_open_reader_keeps_a_download_alive(node: Rig) -> None:
     transfer = await begin(node, Script(DATA), whole=False)
     await transfer.wait_opened()
     reader = node.cache.open(DIGEST)
@@ -187,7 +183,7 @@ async def test_an_open_reader_keeps_a_transfer_alive(node: Rig) -> None:
     reader.close()
 
 
-async def test_a_node_that_asks_while_a_transfer_is_suspended_gets_the_next_one(node: Rig) -> None:
+async def test_a_request_during_the_suspension_starts_the_next_download(node: Rig) -> None:
     """However the suspension and the new request interleave, each client gets its bytes."""
 
     async def client(number: int) -> bytes:
@@ -206,7 +202,7 @@ async def test_a_node_that_asks_while_a_transfer_is_suspended_gets_the_next_one(
     assert bodies == [DATA[n % 4 * MIB : n % 4 * MIB + 9] for n in range(60)]
 
 
-async def test_a_cancelled_beginning_is_taken_up_again(node: Rig) -> None:
+async def test_a_cancelled_begin_can_be_repeated(node: Rig) -> None:
     """A seeder that is replaced while the size is being recorded leaves no trace."""
     steps = 0
 
@@ -228,10 +224,10 @@ async def test_a_cancelled_beginning_is_taken_up_again(node: Rig) -> None:
     assert steps == 12
 
 
-async def test_a_kept_segment_that_cannot_be_read_comes_again(
+async def test_an_unreadable_stored_segment_is_downloaded_again(
     node: Rig, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """It is found out after the transfer has opened: readers do not wait for all to be hashed."""
+    """This is noticed after the download opens: readers do not wait for the hashing."""
     source = Script(DATA)
 
     async def robbed(transfer: Download) -> None:
@@ -251,10 +247,10 @@ async def test_a_kept_segment_that_cannot_be_read_comes_again(
     assert "fetched again in part" in caplog.text
 
 
-async def test_a_segment_that_came_as_parts_is_here_although_its_last_reader_has_gone(
+async def test_a_segment_made_of_ranges_completes_after_its_last_reader_leaves(
     node: Rig,
 ) -> None:
-    """Whoever brought the last part is given up with the reader, at whatever moment."""
+    """The task that wrote the last range may be cancelled at any moment."""
     run = ByteRange(SEGMENTS[0].start, SEGMENTS[0].stop)
 
     async def in_parts(transfer: Download) -> None:
@@ -281,8 +277,8 @@ def expired() -> Denied:
     return Denied("expired", status=401, code="UNAUTHORIZED")
 
 
-async def test_a_refused_source_makes_way_for_another_readers(node: Rig) -> None:
-    """A token that has expired ends nobody's transfer when there is a newer one."""
+async def test_a_denied_source_is_replaced_by_that_of_another_reader(node: Rig) -> None:
+    """An expired token does not fail the download if another reader has a valid one."""
     first, second = Script(DATA, error=expired()), Script(DATA)
     first.may_write.clear()
     transfer = await node.transfers.start(DIGEST, first, whole=True, credentials="old")
@@ -297,8 +293,8 @@ async def test_a_refused_source_makes_way_for_another_readers(node: Rig) -> None
     assert sorted([*first.brought, *second.brought]) == list(range(COUNT))
 
 
-async def test_a_refusal_before_the_first_byte_is_for_a_node_that_asked(node: Rig) -> None:
-    """Nobody reads with another's rights: whoever waits asks anew, in his own name."""
+async def test_a_denial_before_the_first_byte_reaches_only_the_first_client(node: Rig) -> None:
+    """Waiting clients retry with their own credentials."""
     first, second = Script(b"", error=expired()), Script(DATA)
     first.may_begin.clear()
     transfer = await node.transfers.start(DIGEST, first, whole=True, credentials="wrong")
@@ -323,8 +319,8 @@ async def test_two_sources_have_to_agree_on_the_size(node: Rig) -> None:
         await transfer.wait_finished()
 
 
-async def test_no_room_for_the_whole_is_known_before_a_byte_moves(tmp_path: Path) -> None:
-    """Every source that is tried finds that out at once; ranges may still fit."""
+async def test_lack_of_space_is_detected_before_the_first_byte(tmp_path: Path) -> None:
+    """Every source fails at once. Ranges may still fit."""
     async with rig(tmp_path, limit=2 * MIB, linger_s=0.05) as node:
         attempts = 0
 
@@ -349,7 +345,7 @@ async def test_no_room_for_the_whole_is_known_before_a_byte_moves(tmp_path: Path
 
 
 async def test_an_evicted_blob_is_not_offered_any_more(tmp_path: Path) -> None:
-    """Its torrents go before its files do, those of its whole included."""
+    """Its torrents, including the whole-blob torrent, are removed before its files."""
     async with rig(tmp_path, limit=5 * MIB) as node:
         await read_whole(node, await begin(node, Script(DATA)))
         await node.transfers.seeding.whole_torrent(DIGEST, [])
@@ -363,7 +359,7 @@ async def test_an_evicted_blob_is_not_offered_any_more(tmp_path: Path) -> None:
 
 
 async def drop_own_copy(node: Rig, directory: Path) -> None:
-    """The blob lies elsewhere as well, so the cache's copy goes."""
+    """Delete the cache's copy of a blob that is also in an external store."""
     path = directory / "lent"
     path.write_bytes(DATA)
     node.cache.add_external(
@@ -376,7 +372,7 @@ async def drop_own_copy(node: Rig, directory: Path) -> None:
 async def test_a_copy_that_is_dropped_while_its_torrents_are_made_is_not_offered(
     tmp_path: Path, which: str
 ) -> None:
-    """Although the blob is lent: the files that the torrents are of are gone."""
+    """The external store still has the blob, but the torrents' files are gone."""
     async with rig(tmp_path / "cache") as node:
         seeding = node.transfers.seeding
         await ingest(node.cache, DATA)
@@ -388,7 +384,7 @@ async def test_a_copy_that_is_dropped_while_its_torrents_are_made_is_not_offered
             else seeding.whole_torrent(DIGEST, [])
         )
         await asyncio.sleep(0)
-        # Threads' work is done in order: the torrents have been made, and nobody knows it yet.
+        # Thread jobs run in order: the torrents are made, but the caller has not resumed.
         one.submit(int).result()
         await drop_own_copy(node, tmp_path)
         with pytest.raises(Unavailable):
@@ -397,7 +393,6 @@ async def test_a_copy_that_is_dropped_while_its_torrents_are_made_is_not_offered
 
 
 async def test_a_copy_that_is_dropped_as_it_is_committed_is_not_offered(tmp_path: Path) -> None:
-    """Nor is it named among what is."""
     async with rig(tmp_path / "cache") as node:
         transfer = await begin(node, Script(DATA))
         while not node.cache.has_own_copy(DIGEST):
@@ -407,8 +402,8 @@ async def test_a_copy_that_is_dropped_as_it_is_committed_is_not_offered(tmp_path
         assert (len(node.swarm), node.transfers.seeding.seeded()) == (0, {})
 
 
-async def test_the_limit_of_torrents_is_held(tmp_path: Path) -> None:
-    """Blobs that were not used for long are not offered until somebody asks for them again."""
+async def test_the_torrent_limit_is_enforced(tmp_path: Path) -> None:
+    """The least recently used blobs are not offered until they are requested again."""
     blobs = [content(2 * MIB, seed) for seed in range(4)]
     each = len(layout_of(2 * MIB).segments)
     most = 2 * each + 1
@@ -429,7 +424,7 @@ async def test_the_limit_of_torrents_is_held(tmp_path: Path) -> None:
 
 
 async def test_a_restart_seeds_what_the_cache_holds(tmp_path: Path) -> None:
-    """With the kept metainfo, or with the same one made again when that is damaged."""
+    """It uses the stored metainfo, or rebuilds it if it is damaged."""
     async with rig(tmp_path) as node:
         await read_whole(node, await begin(node, Script(DATA)))
         before = node.transfers.seeding.seeded()[DIGEST]
@@ -443,8 +438,7 @@ async def test_a_restart_seeds_what_the_cache_holds(tmp_path: Path) -> None:
             assert len(node.swarm) == COUNT
 
 
-async def test_stopping_releases_everybody_and_keeps_what_is_whole(tmp_path: Path) -> None:
-    """Nobody is left waiting for a transfer of a node that stops."""
+async def test_stopping_wakes_all_clients_and_keeps_complete_segments(tmp_path: Path) -> None:
     async with rig(tmp_path) as node:
         source = Script(DATA)
         transfer = await begin(node, source)

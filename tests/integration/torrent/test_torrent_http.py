@@ -57,7 +57,7 @@ async def serving(
 def service(
     holder: Rig, *, upload: int = 0, slots: int = 4, timeout_s: float = 60.0
 ) -> web.Application:
-    """What a node serves."""
+    """The segment server of a node."""
     app = web.Application()
     SegmentServer(
         holder.cache,
@@ -71,7 +71,7 @@ def service(
 
 
 def answering(answer: Answer) -> web.Application:
-    """What somebody else serves."""
+    """A server with a scripted handler."""
     app = web.Application()
     app.router.add_get("/{path:.*}", answer)
     return app
@@ -81,7 +81,7 @@ def answering(answer: Answer) -> web.Application:
 async def reading(
     tls: ssl.SSLContext | None = None, *, download: int = 0, silence_s: float = 60.0
 ) -> AsyncIterator[SegmentClient]:
-    """A reader's end."""
+    """A segment client."""
     async with ClientSession(connector=TCPConnector(ssl=tls or True)) as session:
         yield SegmentClient(
             session,
@@ -123,7 +123,7 @@ async def test_a_holder_sends_segments_and_ranges_of_them(tmp_path: Path, limit:
 
 
 async def test_only_a_node_that_knows_the_info_hash_gets_a_segment(tmp_path: Path) -> None:
-    """Digest and number do not suffice; nor does anything once the blob has gone."""
+    """Digest and index are not enough. A deleted blob is not served at all."""
     async with rig(tmp_path) as holder, ClientSession() as session:
         torrent = (await torrents_of(holder, DATA))[1]
         right = segment_path(torrent.digest, 1, torrent.info_hash)
@@ -145,13 +145,12 @@ async def test_only_a_node_that_knows_the_info_hash_gets_a_segment(tmp_path: Pat
             assert await status(right) == 404
 
 
-async def test_a_node_that_takes_nothing_makes_room_for_others(tmp_path: Path) -> None:
-    """The only place was taken by a client that does not read."""
+async def test_a_client_that_does_not_read_loses_its_upload_slot(tmp_path: Path) -> None:
     async with rig(tmp_path / "cache") as holder, reading() as client:
         torrent = (await torrents_of(holder, DATA))[0]
         with socket.socket() as listener, socket.socket() as silent:
             for each, option in ((listener, socket.SO_SNDBUF), (silent, socket.SO_RCVBUF)):
-                each.setsockopt(socket.SOL_SOCKET, option, 4096)  # the kernel takes no more for it
+                each.setsockopt(socket.SOL_SOCKET, option, 4096)  # its socket buffer is full
             listener.bind((LOOPBACK, 0))
             port = listener.getsockname()[1]
             async with serving(service(holder, slots=1, timeout_s=0.5), listener=listener) as at:
@@ -163,8 +162,8 @@ async def test_a_node_that_takes_nothing_makes_room_for_others(tmp_path: Path) -
                 assert await read(client, at, torrent, whole) == DATA[: whole.stop]
 
 
-async def test_no_segment_of_a_changed_file_ends_well(tmp_path: Path) -> None:
-    """Of containerd's, which this node does not own."""
+async def test_a_segment_of_a_modified_file_is_never_completed(tmp_path: Path) -> None:
+    """The file belongs to containerd, so it can change at any time."""
     async with rig(tmp_path / "cache") as holder, reading() as client:
         torrents, digest = await torrents_of(holder, DATA), digest_of(DATA)
         path = tmp_path / "blob"
@@ -182,8 +181,8 @@ async def test_no_segment_of_a_changed_file_ends_well(tmp_path: Path) -> None:
                 await read(client, at, torrents[1], whole)
 
 
-async def test_a_node_that_hangs_up_or_is_silent_has_failed(tmp_path: Path) -> None:
-    """In the middle of a segment; who has nothing, or too little, says so at once."""
+async def test_a_request_fails_if_the_peer_disconnects_or_stalls(tmp_path: Path) -> None:
+    """A missing or short segment fails at once."""
     ended = asyncio.Event()
     run = ByteRange(0, MIB)
 
@@ -224,7 +223,7 @@ async def test_a_node_that_hangs_up_or_is_silent_has_failed(tmp_path: Path) -> N
 
 
 async def test_a_cluster_key_admits_its_nodes_only(tmp_path: Path) -> None:
-    """Over TLS, in which both ends show certificates."""
+    """The nodes use mutual TLS."""
     key = new_key()
     ours, theirs = node_identity(key), node_identity(key)
     stranger = node_identity(new_key()).ssl_context(server=False)

@@ -1,4 +1,4 @@
-"""What an empty connection tells of a peer."""
+"""Liveness probes and round-trip times of peers."""
 
 from __future__ import annotations
 
@@ -15,8 +15,7 @@ def peer(port: int) -> PeerAddress:
     return PeerAddress(node_id=NodeId("a"), host=LOOPBACK, port=port)
 
 
-async def test_a_swarm_answers_and_is_near() -> None:
-    """On loopback a round trip takes microseconds, and never none."""
+async def test_a_running_session_is_alive_and_has_a_short_round_trip() -> None:
     async with TorrentSession(swarm_config()) as swarm:
         assert await is_alive(peer(swarm.port))
         near = await measure_round_trip(peer(swarm.port))
@@ -24,14 +23,14 @@ async def test_a_swarm_answers_and_is_near() -> None:
     assert 0 < near < 0.5
 
 
-async def test_a_process_that_does_nothing_does_not_answer() -> None:
+async def test_a_stopped_process_is_not_alive() -> None:
     """Its kernel still accepts connections."""
     with socket.create_server((LOOPBACK, 0)) as frozen:
         assert not await is_alive(peer(frozen.getsockname()[1]))
 
 
 async def test_a_probe_finds_out_whether_a_peer_is_alive() -> None:
-    """A port that nothing listens on refuses."""
+    """A closed port refuses the connection."""
     with socket.create_server((LOOPBACK, 0)) as gone:
         port = gone.getsockname()[1]
     assert not await is_alive(peer(port))

@@ -70,10 +70,7 @@ def fetch(
     root: Path,
     port: int | None,
 ) -> tuple[Path, Events]:
-    """Start to download torrents by their roots, as seeders tell of them; where the files will be.
-
-    ``port`` names whom they come from.
-    """
+    """Start downloading torrents by their roots from ``port``; return the directory."""
     events = Events()
     directory = directory_for(root, torrents[0].digest)
     for torrent in torrents:
@@ -98,7 +95,7 @@ async def test_two_sessions_exchange_a_blob(
     assert joined(directory, torrents) == DATA
 
 
-async def test_a_finished_download_is_seeded_on(
+async def test_a_finished_download_is_seeded(
     endpoint: LocalTracker, holder: Rig, swarm: TorrentSession, tmp_path: Path
 ) -> None:
     """A third session gets the blob from the second one alone."""
@@ -132,10 +129,10 @@ async def test_a_finished_upload_has_no_rate(
     assert len(holder.swarm.connections.latest(1000)) == len(torrents)
 
 
-async def test_connections_that_nobody_uses_are_closed(
+async def test_idle_connections_are_closed(
     endpoint: LocalTracker, holder: Rig, swarm: TorrentSession, tmp_path: Path
 ) -> None:
-    """But for the latest; whoever comes later is served all the same."""
+    """The latest stay open, and later peers are still served."""
     torrents = await torrents_of(holder, content(20 * MIB))
     _, events = fetch(endpoint, swarm, torrents, tmp_path / "second", holder.swarm.port)
     await events.finished(torrent.info_hash for torrent in torrents)
@@ -158,10 +155,10 @@ async def test_connections_that_nobody_uses_are_closed(
     [200_000, 256 << 10, (256 << 10) + 5 * (16 << 10) + 7, 3 * MIB + 500, 20 * MIB],
     ids=["odd", "one-segment", "odd-blocks", "some", "many"],
 )
-async def test_what_a_download_has_learnt_of_its_pieces_makes_it_a_seed(
+async def test_a_download_receives_the_piece_hashes_needed_for_seeding(
     endpoint: LocalTracker, holder: Rig, swarm: TorrentSession, tmp_path: Path, size: int
 ) -> None:
-    """Their hashes have come with them; nothing is hashed again to offer it after a restart."""
+    """So nothing has to be hashed again after a restart."""
     torrents = await torrents_of(holder, content(size))
     _, events = fetch(endpoint, swarm, torrents, tmp_path, holder.swarm.port)
     await events.finished(torrent.info_hash for torrent in torrents)
@@ -175,7 +172,7 @@ async def test_what_a_download_has_learnt_of_its_pieces_makes_it_a_seed(
 async def test_a_missing_torrent_has_no_piece_layer(
     endpoint: LocalTracker, holder: Rig, swarm: TorrentSession, tmp_path: Path
 ) -> None:
-    """Neither of a torrent that nobody has sent, nor of one that the session has not."""
+    """This holds for a torrent without data, and for one that is not in the session."""
     first, second, *_ = await torrents_of(holder, DATA)
     fetch(endpoint, swarm, [first], tmp_path, None)
     assert await swarm.piece_layer(first.info_hash) == b""
@@ -185,7 +182,7 @@ async def test_a_missing_torrent_has_no_piece_layer(
 async def test_wrong_pieces_never_become_a_finished_torrent(
     endpoint: LocalTracker, holder: Rig, swarm: TorrentSession, tmp_path: Path
 ) -> None:
-    """A peer that sends other bytes is found out; an honest one then completes the torrent."""
+    """The corrupt peer is detected. A good peer then completes the torrent."""
     (torrent,) = await torrents_of(holder, content(200_000))
     directory, events = fetch(endpoint, swarm, [torrent], tmp_path, None)
     async with lie(torrent, LOOPBACK, swarm.port):
@@ -213,10 +210,10 @@ async def test_a_seed_whose_file_was_altered_gives_no_wrong_bytes(
     assert not any(isinstance(event, PieceRejected) for event in events.seen)
 
 
-async def test_what_this_process_has_hashed_is_sent_without_hashing_it_again(
+async def test_a_file_that_this_process_hashed_is_sent_without_a_recheck(
     endpoint: LocalTracker, holder: Rig, swarm: TorrentSession, tmp_path: Path
 ) -> None:
-    """A file that changes in between is found out by the receiver, piece by piece."""
+    """If the file has changed since, the receiver detects the wrong pieces."""
     (torrent,) = await torrents_of(holder, content(200_000))
     await asyncio.to_thread(alter, blob_directory(holder.root, torrent.digest).segment(0))
     _, events = fetch(endpoint, swarm, [torrent], tmp_path, holder.swarm.port)
@@ -225,7 +222,7 @@ async def test_what_this_process_has_hashed_is_sent_without_hashing_it_again(
 
 
 def alter(path: Path) -> None:
-    """Change a byte in the middle of a file, which is never shorter meanwhile."""
+    """Change a byte in the middle of a file without truncating it."""
     with path.open("r+b") as file:
         middle = path.stat().st_size // 2
         file.seek(middle)
@@ -237,7 +234,7 @@ def alter(path: Path) -> None:
 async def test_a_torrent_can_be_removed_while_it_downloads(
     endpoint: LocalTracker, holder: Rig, swarm: TorrentSession, tmp_path: Path
 ) -> None:
-    """Nothing more is heard of it, and it can be added again."""
+    """It causes no more events, and can be added again."""
     torrents = await torrents_of(holder, DATA)
     holder.swarm.limit(upload=200_000, download=0)
     directory, events = fetch(endpoint, swarm, torrents, tmp_path, holder.swarm.port)
@@ -254,7 +251,7 @@ async def test_a_torrent_can_be_removed_while_it_downloads(
     assert len(events.seen) == heard
 
 
-async def test_a_limit_above_32_bits_is_not_a_low_one(
+async def test_a_limit_above_32_bits_does_not_overflow(
     endpoint: LocalTracker, holder: Rig, swarm: TorrentSession, tmp_path: Path
 ) -> None:
     """A host with a link of 40 Gbit/s may be given a limit of 5 GB/s."""
@@ -268,7 +265,7 @@ async def test_a_limit_above_32_bits_is_not_a_low_one(
 async def test_a_file_that_cannot_be_written_fails_the_torrent(
     endpoint: LocalTracker, holder: Rig, swarm: TorrentSession, tmp_path: Path
 ) -> None:
-    """The observer is told, and that the disk is not what is full."""
+    """The event says that the cause is not a full disk."""
     (torrent,) = await torrents_of(holder, content(200_000))
     (directory_for(tmp_path, torrent.digest) / torrent.name).mkdir()
     _, events = fetch(endpoint, swarm, [torrent], tmp_path, holder.swarm.port)
@@ -286,7 +283,6 @@ async def test_a_port_in_use_names_the_flag() -> None:
 
 
 async def test_the_port_is_free_again_after_the_session() -> None:
-    """A restart finds its port; the session knows where it listens."""
     async with TorrentSession(swarm_config()) as first:
         port = first.port
         assert port > 0
@@ -310,7 +306,7 @@ async def test_no_connection_stays_open_after_the_last_transfer(
 async def test_a_session_can_stop_while_it_transfers(
     endpoint: LocalTracker, holder: Rig, tmp_path: Path
 ) -> None:
-    """Stopping takes a moment, whatever is under way, and leaves no thread behind."""
+    """It stops quickly and leaves no thread behind."""
     torrents = await torrents_of(holder, DATA)
     holder.swarm.limit(upload=200_000, download=0)
     async with asyncio.timeout(60), TorrentSession(swarm_config()) as swarm:
@@ -319,10 +315,10 @@ async def test_a_session_can_stop_while_it_transfers(
 
 
 @pytest.mark.alone
-async def test_stopping_does_not_hold_up_the_event_loop(
+async def test_stopping_does_not_block_the_event_loop(
     endpoint: LocalTracker, holder: Rig, tmp_path: Path
 ) -> None:
-    """libtorrent says good-bye to a tracker that does not answer, meanwhile others are served."""
+    """libtorrent sends its ``stopped`` announce to a tracker that does not answer."""
     torrents = await torrents_of(holder, DATA)
     gaps: list[float] = []
 
@@ -349,10 +345,9 @@ async def test_stopping_does_not_hold_up_the_event_loop(
 
 @pytest.mark.alone
 @pytest.mark.parametrize("direction", ["upload", "download"])
-async def test_a_limit_counts_for_peers_on_this_host(
+async def test_limits_apply_to_peers_on_this_host(
     endpoint: LocalTracker, holder: Rig, swarm: TorrentSession, tmp_path: Path, direction: str
 ) -> None:
-    """Peers on the LAN, and on loopback, are limited like all others, with few bytes too many."""
     limit, up = 2 * MIB, direction == "upload"
     limited = holder.swarm if up else swarm
     limits = Limits(upload=limit) if up else Limits(download=limit)
@@ -381,10 +376,9 @@ async def moved(swarm: TorrentSession, totals: list[int]) -> tuple[int, float]:
     return totals[-1], asyncio.get_running_loop().time()
 
 
-async def test_traffic_is_told_on_demand(
+async def test_traffic_totals_are_current_when_requested(
     endpoint: LocalTracker, holder: Rig, swarm: TorrentSession, tmp_path: Path
 ) -> None:
-    """Totals that are asked for include what has just been transferred."""
     told: list[Traffic] = []
     swarm.on_traffic.append(told.append)
     torrents = await torrents_of(holder, DATA)

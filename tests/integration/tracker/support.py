@@ -1,4 +1,4 @@
-"""A tracker on loopback, with a clock that tests turn."""
+"""A tracker on loopback, with a clock that tests set."""
 
 from __future__ import annotations
 

@@ -39,7 +39,7 @@ from tests.unit.tracker.builders import BLOB, SEGMENTS, SIZE, blob, holds, info_
 
 NOWHERE = "http://127.0.0.1:9"
 PATIENCE_S = 60.0
-"""For each call: a busy machine needs more than the seconds that a node waits."""
+"""The timeout of each call. A node's default is too short for a busy machine."""
 
 
 def request(number: int, *, digest: str = "blob") -> PlanRequest:
@@ -48,7 +48,7 @@ def request(number: int, *, digest: str = "blob") -> PlanRequest:
 
 
 def peers_of(plan: Plan) -> list[list[NodeId]]:
-    """Whom a plan names, per stripe."""
+    """The peers of a plan, per stripe."""
     return [[peer.node_id for peer in peers] for peers in plan.stripes]
 
 
@@ -91,8 +91,7 @@ async def announced(server: RunningTracker, path: str) -> Any:
     return lt.bdecode(body)
 
 
-async def test_plan_and_announce() -> None:
-    """A node gets those who advertised, and is handed out in turn."""
+async def test_a_plan_lists_holders_and_earlier_downloaders() -> None:
     async with tracker() as server, clients([server.url + "/"]) as (client,):
         assert await client.announce(holds(node(1), BLOB))
         assert not await client.announce(holds(node(1), BLOB, full=True))
@@ -104,8 +103,8 @@ async def test_plan_and_announce() -> None:
         assert total(server.metrics.tracker_plans) == 2
 
 
-async def test_an_answer_without_end_is_not_kept() -> None:
-    """A tracker gone bad costs a node no more memory than the longest message has."""
+async def test_an_endless_response_is_rejected() -> None:
+    """A faulty tracker costs a node at most the maximum message size in memory."""
     sent = 0
 
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -127,7 +126,7 @@ async def test_an_answer_without_end_is_not_kept() -> None:
 
 
 async def test_holders_are_listed() -> None:
-    """Whole and partial holders of a group are told; silent ones are gone."""
+    """The list has the complete and partial holders of a group, but no expired ones."""
     async with tracker(interval_s=10) as server, clients([server.url]) as (client,):
         await client.announce(holds(node(1), BLOB))
         await client.announce(holds(node(2), BLOB, have=pack([3], SEGMENTS)))
@@ -142,8 +141,8 @@ async def test_holders_are_listed() -> None:
         assert decode((await get(server, f"/v1/holders/{BLOB}"))[1], list[Holder]) == []
 
 
-async def test_a_node_is_told_of_the_holders_near_it() -> None:
-    """Its rack, its zone, then others; a few of many, seeders after those as near."""
+async def test_the_nearest_holders_are_listed_first() -> None:
+    """The order is rack, zone, others. Seeders come last at each distance. The list is short."""
     async with tracker() as server, clients([server.url]) as (client,):
         asker = node(1, zone="a", rack="r1")
         await client.announce(Announcement(node=asker, full=True))
@@ -206,7 +205,7 @@ async def test_a_tracker_without_its_database_stays_in_use() -> None:
 
 
 async def test_clients_find_each_other() -> None:
-    """Once a node offers a torrent, announces lead all who want it to it, and to each other."""
+    """Once a node offers a torrent, announce replies list the node and the other clients."""
     async with tracker() as server, clients([server.url]) as (client,):
         torrent = info_hash(1)
         assert b"failure reason" in await announced(server, announcement(torrent, port=7001))
@@ -221,7 +220,7 @@ async def test_clients_find_each_other() -> None:
         assert total(server.metrics.tracker_announces) == 3
 
 
-async def test_announces_fail_in_bencoding() -> None:
+async def test_announce_errors_are_bencoded() -> None:
     """Unknown torrents and broken queries get a failure reason, with status 200."""
     async with tracker() as server:
         for path, reason in (
@@ -252,8 +251,7 @@ async def test_errors_are_problem_documents() -> None:
         assert (await get(server, "/healthz"))[:2] == (200, b"ok\n")
 
 
-async def test_big_announcements_are_taken() -> None:
-    """An announcement of thousands of blobs fits into a message."""
+async def test_an_announcement_of_thousands_of_blobs_is_accepted() -> None:
     async with tracker() as server, clients([server.url]) as (client,):
         digests = [blob(str(number)) for number in range(5000)]
         await client.announce(holds(node(1), *digests, full=True))
@@ -273,8 +271,8 @@ async def test_a_restart_keeps_the_holdings(tmp_path: Path) -> None:
         assert peers_of(await client.plan(request(3))) == [[]]
 
 
-async def test_a_table_that_cannot_be_written_for_a_while_stops_no_expiry(tmp_path: Path) -> None:
-    """Who is gone leaves the plans at once, and the table once that can be written again."""
+async def test_nodes_expire_while_the_table_is_not_writable(tmp_path: Path) -> None:
+    """An expired node leaves the plans at once, and the table when writes work again."""
     path = tmp_path / "tracker.sqlite"
     async with tracker(path, interval_s=0.05) as server, clients([server.url]) as (client,):
         await client.announce(holds(node(1), BLOB))
@@ -328,7 +326,7 @@ async def test_a_plan_fails_over() -> None:
 
 
 async def test_a_blob_stays_with_the_tracker_that_plans_it() -> None:
-    """One that is elected meanwhile does not know the wave; it is asked once the other is gone."""
+    """A newly elected tracker does not know the swarm. It is asked when the first one is gone."""
     async with tracker() as server, tracker() as late:
         urls, now = [server.url], [0.0]
         async with TrackerClient(lambda: urls, clock=lambda: now[0]) as client:
@@ -346,8 +344,8 @@ async def test_a_blob_stays_with_the_tracker_that_plans_it() -> None:
             assert total(late.metrics.tracker_plans) == 1
 
 
-async def test_nodes_agree_on_one_of_trackers_that_come_together() -> None:
-    """While several are elected, who has heard of one alone leaves it for the one that is first."""
+async def test_nodes_agree_on_one_of_several_newly_elected_trackers() -> None:
+    """A node that knew only one of them switches to the one that ranks first."""
     async with tracker() as first, tracker() as second:
         urls = [first.url]
         async with TrackerClient(lambda: urls, clock=lambda: 0.0) as client:
@@ -370,8 +368,8 @@ async def test_nodes_agree_on_one_of_trackers_that_come_together() -> None:
             assert asked == [first.url, second.url], "each is told how much is here by then"
 
 
-async def test_a_tracker_that_comes_back_is_as_new() -> None:
-    """A node is its own for a moment as it starts; elected later, it must not keep to itself."""
+async def test_a_reelected_tracker_counts_as_new() -> None:
+    """A starting node is briefly its own tracker. If elected later, it must not prefer itself."""
     async with tracker() as first, tracker() as second:
         urls, now = [first.url], [0.0]
         async with TrackerClient(lambda: urls, clock=lambda: now[0]) as client:
@@ -388,8 +386,7 @@ async def test_a_tracker_that_comes_back_is_as_new() -> None:
             assert total(second.metrics.tracker_plans) == 1
 
 
-async def test_no_tracker_at_all() -> None:
-    """Plans and announcements are `Unavailable` when nobody answers, or nobody is known."""
+async def test_calls_fail_without_a_reachable_tracker() -> None:
     async with clients([NOWHERE], []) as (dead, lonely):
         for client in (dead, lonely):
             with pytest.raises(Unavailable):
@@ -398,10 +395,7 @@ async def test_no_tracker_at_all() -> None:
                 await client.announce(holds(node(1), BLOB))
 
 
-async def test_a_tracker_that_missed_something_wants_everything() -> None:
-    """A tracker that was away gets a full announcement once it is back, and only then is
-    satisfied.
-    """
+async def test_a_tracker_that_missed_changes_gets_a_full_announcement() -> None:
     now = [0.0]
     async with tracker() as server, tracker() as other:
         urls = [server.url]
@@ -413,7 +407,7 @@ async def test_a_tracker_that_missed_something_wants_everything() -> None:
 
 
 async def test_a_failed_tracker_is_left_out_and_then_caught_up() -> None:
-    """After a failure a tracker rests; what it missed is made up for by a full announcement."""
+    """The client backs off after a failure, then sends a full announcement."""
     now = [0.0]
     async with tracker() as server:
         async with tracker() as away:

@@ -1,4 +1,4 @@
-"""Plans that are held back until they change."""
+"""Long polls: the tracker answers a plan request when the plan changes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.unit.tracker.builders import BLOB, SEGMENTS, SIZE, blob, holds, node,
 
 SEEDER = node(1, seeder=True)
 ANSWER_S = LONG_POLL_S / 2
-"""An answer within this is none that was only held back for its time."""
+"""An answer within this time is not caused by the long poll's timeout."""
 
 
 def request(number: int, *, gone: tuple[int, ...] = (), after: str = "") -> PlanRequest:
@@ -43,7 +43,7 @@ def parent(plan: Plan) -> int:
 
 @asynccontextmanager
 async def chain(length: int) -> AsyncIterator[tuple[TrackerClient, list[str]]]:
-    """Nodes 2 and up, each fed by the one before it; the revisions of their plans."""
+    """Build a chain of nodes 2 and up; return the revisions of their plans."""
     async with tracker() as server, TrackerClient(lambda: [server.url]) as client:
         await client.announce(holds(SEEDER, BLOB, have=pack([], SEGMENTS)))
         plans = [await client.plan(request(number)) for number in range(2, 2 + length)]
@@ -53,7 +53,7 @@ async def chain(length: int) -> AsyncIterator[tuple[TrackerClient, list[str]]]:
 
 @asynccontextmanager
 async def directory(*infos: NodeInfo) -> AsyncIterator[tuple[TrackerServer, TaskSet]]:
-    """A tracker without HTTP: what has been asked is held back one step of the loop later."""
+    """A tracker without HTTP, so a request is pending after one event loop iteration."""
     opened = TrackerServer(Config(announce_interval=30.0), Metrics(), None, lambda: 0.0)
     async with opened, TaskSet() as tasks:
         await opened.announce(holds(SEEDER, BLOB, have=pack([], SEGMENTS)))
@@ -63,7 +63,7 @@ async def directory(*infos: NodeInfo) -> AsyncIterator[tuple[TrackerServer, Task
 
 
 async def held(opened: TrackerServer, tasks: TaskSet, number: int) -> asyncio.Task[Plan]:
-    """A request of a node that has the current plan, which waits for another."""
+    """Start a long poll for a node that has the current plan."""
     plan = await opened.plan(request(number))
     waiting = tasks.spawn(opened.plan(request(number, after=plan.revision)), name="held plan")
     await asyncio.sleep(0)
@@ -71,8 +71,7 @@ async def held(opened: TrackerServer, tasks: TaskSet, number: int) -> asyncio.Ta
     return waiting
 
 
-async def test_a_held_request_answers_when_the_parent_leaves() -> None:
-    """The child of a node that is gone has its next parent without asking again."""
+async def test_a_long_poll_returns_a_new_parent_when_the_old_one_leaves() -> None:
     async with chain(3) as (client, revisions), asyncio.timeout(ANSWER_S), asyncio.TaskGroup() as g:
         waiting = g.create_task(client.plan(request(4, after=revisions[4])))
         await client.announce(Announcement(node=node(3), dropped=(BLOB,)))
@@ -81,23 +80,20 @@ async def test_a_held_request_answers_when_the_parent_leaves() -> None:
         assert plan.revision not in ("", revisions[4])
 
 
-async def test_another_nodes_complaint_answers_a_held_request() -> None:
-    """Who is told of a parent's end by somebody else need not find out by itself."""
+async def test_a_long_poll_returns_when_another_node_reports_the_parent() -> None:
     async with chain(4) as (client, revisions), asyncio.timeout(ANSWER_S), asyncio.TaskGroup() as g:
         waiting = g.create_task(client.plan(request(4, after=revisions[4])))
         await client.plan(request(5, gone=(3,)))
         assert parent(await waiting) == 2
 
 
-async def test_a_request_that_lags_behind_is_answered_at_once() -> None:
-    """Whoever names another revision than the current one, or none, is not held back."""
+async def test_a_request_without_the_current_revision_is_answered_at_once() -> None:
     async with chain(2) as (client, revisions), asyncio.timeout(ANSWER_S):
         for after in ("", "00000000", revisions[2]):
             assert (await client.plan(request(3, after=after))).revision == revisions[3]
 
 
-async def test_a_plan_that_does_not_change_comes_back() -> None:
-    """A held request returns the same plan after a while, within the client's patience."""
+async def test_a_long_poll_returns_the_unchanged_plan_before_the_client_times_out() -> None:
     loop = asyncio.get_running_loop()
     async with chain(2) as (client, revisions):
         began = loop.time()
@@ -106,8 +102,8 @@ async def test_a_plan_that_does_not_change_comes_back() -> None:
         assert (parent(plan), plan.revision) == (2, revisions[3])
 
 
-async def test_a_held_request_does_not_bring_a_dead_node_back() -> None:
-    """A node that is dropped while its request is held gets no stripes, and feeds nobody."""
+async def test_a_long_poll_does_not_revive_a_dead_node() -> None:
+    """The node gets no stripes and no children."""
     async with directory(node(2), node(3), node(4)) as (opened, tasks):
         waiting = await held(opened, tasks, 3)
         async with asyncio.timeout(ANSWER_S):
@@ -117,8 +113,7 @@ async def test_a_held_request_does_not_bring_a_dead_node_back() -> None:
         assert parent(await opened.plan(request(4))) == 2
 
 
-async def test_only_a_node_that_is_concerned_is_answered() -> None:
-    """A change elsewhere leaves a held request waiting."""
+async def test_a_long_poll_ignores_changes_for_other_nodes() -> None:
     async with directory(node(2), node(3), node(4), node(5)) as (opened, tasks):
         bystander = await held(opened, tasks, 3)
         child = await held(opened, tasks, 5)
@@ -132,7 +127,6 @@ async def test_only_a_node_that_is_concerned_is_answered() -> None:
 
 
 async def test_all_requests_of_one_node_are_answered() -> None:
-    """A node that asks twice gets the same answer twice."""
     async with directory(node(2), node(3)) as (opened, tasks):
         waiting = [await held(opened, tasks, 3) for _ in range(2)]
         async with asyncio.timeout(ANSWER_S):
@@ -140,8 +134,7 @@ async def test_all_requests_of_one_node_are_answered() -> None:
             assert [parent(await task) for task in waiting] == [1, 1]
 
 
-async def test_blobs_are_held_apart() -> None:
-    """A node's request for one blob is not answered by what changes for another."""
+async def test_a_long_poll_ignores_changes_for_other_blobs() -> None:
     other = replace(request(3), digest=blob("other"))
     async with directory(node(2), node(3)) as (opened, tasks):
         await opened.announce(holds(node(2), blob("other")))

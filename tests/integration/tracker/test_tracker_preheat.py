@@ -48,7 +48,7 @@ class Upstream:
             return answer.status, await answer.read()
 
     async def external_announce(self, node: NodeId) -> None:
-        """Say that a node is here."""
+        """Announce a node."""
         info = NodeInfo(node_id=node, host="127.0.0.1", port=7000)
         status, _ = await self.post("/v1/announce", encode(Announcement(node=info, full=True)))
         assert status == 200
@@ -56,21 +56,21 @@ class Upstream:
 
 @asynccontextmanager
 async def host(url: str, address: str) -> AsyncIterator[Upstream]:
-    """One that calls from ``address``."""
+    """A client that calls from ``address``."""
     connector = aiohttp.TCPConnector(local_addr=(address, 0))
     async with aiohttp.ClientSession(url, connector=connector) as session:
         yield Upstream(session)
 
 
 async def reports(owner: Upstream) -> Mapping[NodeId, TaskReport]:
-    """What the owner of the job is told."""
+    """The reports that the job's owner receives."""
     status, body = await owner.post("/v1/preheat-tasks", encode(JOB))
     assert status == 200
     return decode(body, dict[NodeId, TaskReport])
 
 
 async def test_only_a_node_itself_reports_and_ends_its_jobs() -> None:
-    """Another host may name it, and announce it: it is refused as long as the node is there."""
+    """Another host that uses its id is refused while the node is alive."""
     async with (
         tracker() as running,
         host(running.url, "127.0.0.2") as owner,
@@ -103,7 +103,7 @@ async def test_only_a_node_itself_reports_and_ends_its_jobs() -> None:
     ],
 )
 def test_a_node_is_known_by_its_certificate_or_its_address(caller: Caller, *, counts: bool) -> None:
-    """A restart changes the one, a move the other. After a silence anybody may have its id."""
+    """A restart changes the certificate, a move the address. An expired id is free again."""
     callers = Callers()
     callers.announced(TARGET, Caller(host="10.0.0.1", certificate="old"), 0.0, until=60.0)
     callers.announced(TARGET, caller, 1.0, until=61.0)

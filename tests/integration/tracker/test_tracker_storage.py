@@ -1,4 +1,4 @@
-"""The holdings: what SQLite and PostgreSQL both do."""
+"""The holdings table behaves the same in SQLite and PostgreSQL."""
 
 from __future__ import annotations
 
@@ -63,7 +63,6 @@ KEEPALIVE = Announcement(node=node(1), previous=7, checksum=7)
 
 
 async def test_complete_and_partial_holders_are_stored(table: HolderStorage) -> None:
-    """Whole and partial holders are told apart."""
     part = pack([0, 3], SEGMENTS)
     await table.apply(holds(node(1), blob()))
     await table.apply(holds(node(2), blob(), have=part))
@@ -71,8 +70,7 @@ async def test_complete_and_partial_holders_are_stored(table: HolderStorage) -> 
     assert await holders(table, blob("other")) == {}
 
 
-async def test_a_node_that_holds_all_of_an_image_is_counted(table: HolderStorage) -> None:
-    """Who lacks a blob, or a part of one, does not count."""
+async def test_only_nodes_with_all_blobs_of_an_image_are_counted(table: HolderStorage) -> None:
     await table.apply(holds(node(1), blob("a"), blob("b")))
     await table.apply(holds(node(2), blob("a"), blob("b"), blob("c")))
     await table.apply(holds(node(3), blob("a")))
@@ -83,23 +81,22 @@ async def test_a_node_that_holds_all_of_an_image_is_counted(table: HolderStorage
     assert await table.count_holders({blob("nobody's")}) == 0
 
 
-async def test_progress_replaces_progress(table: HolderStorage) -> None:
-    """A later announcement of the same blob counts."""
+async def test_a_later_announcement_replaces_the_progress(table: HolderStorage) -> None:
     await table.apply(holds(node(1), blob(), have=pack([0], SEGMENTS)))
     await table.apply(holds(node(1), blob()))
     assert await holders(table, blob()) == {1: None}
 
 
-async def test_a_full_announcement_is_compared(table: HolderStorage) -> None:
-    """What a full announcement does not name is dropped, the rest stays."""
+async def test_a_full_announcement_drops_the_blobs_that_it_omits(table: HolderStorage) -> None:
     await table.apply(holds(node(1), blob("a"), blob("b")))
     await table.apply(holds(node(1), blob("b"), blob("c"), full=True))
     found = [bool(await holders(table, blob(name))) for name in "abc"]
     assert found == [False, True, True]
 
 
-async def test_forgotten_nodes_take_their_rows_along(table: HolderStorage, engine: Engine) -> None:
-    """Nothing is left of a node that is gone, and nothing of others is touched."""
+async def test_forgetting_a_node_deletes_only_its_rows(
+    table: HolderStorage, engine: Engine
+) -> None:
     await table.apply(holds(node(1), blob("a"), blob("b")))
     await table.apply(holds(node(2), blob("b")))
     table.forget([node_id(1)])
@@ -108,7 +105,6 @@ async def test_forgotten_nodes_take_their_rows_along(table: HolderStorage, engin
 
 
 async def test_holdings_survive_a_restart(tmp_path: Path) -> None:
-    """Nodes and holdings are there again when the file is opened again."""
     path = tmp_path / "tracker.sqlite"
     mine = node(1, zone="a", rack="r", group="g", upload_rate=5, seeder=True)
     async with HolderStorage(SqliteEngine(path)) as table:
@@ -173,8 +169,7 @@ async def test_a_node_stays_while_it_calls_one_tracker(server: Postgres, tmp_pat
         assert await other.apply(KEEPALIVE)
 
 
-async def test_a_database_that_is_gone_or_refuses_is_named(server: Postgres) -> None:
-    """Its own words, and no password."""
+async def test_database_errors_give_the_cause_but_no_password(server: Postgres) -> None:
     for url, told in (
         (server.url(password="wr0ng"), "password authentication failed"),
         (server.url("none"), 'database "none" does not exist'),
@@ -186,8 +181,9 @@ async def test_a_database_that_is_gone_or_refuses_is_named(server: Postgres) -> 
             assert "wr0ng" not in str(caught.value)
 
 
-async def test_a_user_without_rights_is_told_so(server: Postgres, tmp_path: Path) -> None:
-    """At each use, until the rights are there."""
+async def test_missing_privileges_are_reported_until_they_are_granted(
+    server: Postgres, tmp_path: Path
+) -> None:
     url = await server.make_database(tmp_path.name)
     async with HolderStorage(PostgresEngine(url)) as table:
         await server.execute("CREATE ROLE guest LOGIN PASSWORD 'guest'")
@@ -281,7 +277,6 @@ async def test_a_full_queue_defers_announcements(engine: Engine) -> None:
 
 
 async def test_thousands_of_rows_are_one_transaction(table: HolderStorage, engine: Engine) -> None:
-    """An announcement of thousands of blobs is taken in whole, and compared whole."""
     digests = [blob(str(n)) for n in range(5000)]
     await table.apply(holds(node(1), *digests, full=True))
     assert (await counts(table, engine))[1] == 5000
@@ -290,7 +285,7 @@ async def test_thousands_of_rows_are_one_transaction(table: HolderStorage, engin
 
 
 async def test_a_node_holds_a_limited_number_of_blobs(table: HolderStorage, engine: Engine) -> None:
-    """More are not stored, whether they are told at once or one by one; those before stay right."""
+    """The limit applies to full and incremental announcements. Earlier holdings stay."""
     digests = [blob(str(n)) for n in range(tables.MAX_HELD + 10)]
     part = pack([0], SEGMENTS)
     for some in (digests[:10], digests):

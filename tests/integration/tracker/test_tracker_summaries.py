@@ -1,4 +1,4 @@
-"""What nodes tell each other's users, by way of a tracker."""
+"""Nodes exchange their summaries through a tracker."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def summaries(
     *problems: NodeProblem,
     departed: Collection[str] = (),
 ) -> Summaries:
-    """Those of a node that has moved something of late."""
+    """The summaries of a node with recent traffic."""
     return Summaries(
         node_id=node_id,
         tracker=client,
@@ -55,8 +55,8 @@ def announcement(node_id: NodeId, summary: str) -> Announcement:
     return Announcement(node=node, full=True, summary=summary)
 
 
-async def test_a_node_hears_of_all_others(tmp_path: Path) -> None:
-    """Who says what is the tracker's word; what cannot be read is left out; who is gone, too."""
+async def test_a_node_gets_the_summaries_of_all_others(tmp_path: Path) -> None:
+    """The tracker identifies each sender. Malformed summaries and expired nodes are left out."""
     full = NodeProblem(level="error", subject="disk", text='"full" ' * 400, remedy="make room")
     async with (
         make_cache(tmp_path) as cache,
@@ -79,7 +79,7 @@ async def test_a_node_hears_of_all_others(tmp_path: Path) -> None:
         assert [each.id for each in (await summaries(OWN, client, cache).all()).nodes] == [OWN]
 
 
-async def test_why_others_are_missing(tmp_path: Path) -> None:
+async def test_missing_summaries_have_a_reason(tmp_path: Path) -> None:
     """There is no cluster key, or no tracker that answers."""
     async with make_cache(tmp_path) as cache, TrackerClient(list[str]) as client:
         assert "cluster key" in (await summaries(OWN, None, cache).all()).error

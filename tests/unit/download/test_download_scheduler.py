@@ -1,4 +1,4 @@
-"""The life cycle of a download from other nodes: what happens, and what is done about it."""
+"""The segment scheduler and seeder failover: events in, actions out."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ WRONG = DigestMismatch("the bytes are others")
 
 
 class Story:
-    """A download, and the time that passes."""
+    """A download with a simulated clock."""
 
     def __init__(
         self,
@@ -62,32 +62,32 @@ class Story:
         assert self.failover.start() == OpenStream(A)
 
     def wait(self, seconds: float) -> Self:
-        """Time passes."""
+        """Advance the clock."""
         self.now += seconds
         return self
 
     def lay_out(self, *, planned: bool = True) -> list[Action]:
-        """The seeder tells the size, everything is wanted, the tracker answers."""
+        """The seeder sends the size, all segments are wanted, and the tracker answers."""
         actions = self.scheduler.layout_arrived(self.segments, self.have)
         actions += self.scheduler.requests_changed(sorted({*range(self.segments)} - self.have))
         return actions + (self.scheduler.planned(1) if planned else [])
 
     def metainfo(self, *indices: int) -> list[Action]:
-        """The seeder tells of segments."""
+        """The seeder sends the metainfo of segments."""
         return [action for index in indices for action in self.scheduler.metainfo_arrived(index)]
 
     def seeder_gone(self) -> list[Action]:
-        """Nobody answers at its address."""
+        """The seeder becomes unreachable."""
         return self.scheduler.stream_ended(Unavailable("nobody answers"), gone=True)
 
     def elect(self, *seeders: Address, is_seeder: bool = False) -> list[Action]:
-        """Others have the role."""
+        """Change the elected seeders."""
         self.turn = SeederOrder(before=seeders, is_seeder=is_seeder)
         step = self.failover.refresh()
         return [] if step is None else [step]
 
     def quiet(self, seconds: float, parent: ParentState = ParentState.STALLED) -> list[Action]:
-        """Nothing happens for a while but ticks; what is done but probes, up to the end."""
+        """Let time pass without events; return all actions except probes."""
         actions: list[Action] = []
         step = 0.25
         for _ in range(round(seconds / step)):
@@ -125,7 +125,6 @@ def test_a_small_blob_needs_no_plan() -> None:
 
 
 def test_an_empty_blob_is_finished_at_once() -> None:
-    """There is nothing to wait for."""
     story = Story(segments=0)
     story.scheduler.layout_arrived(0, (), has_torrents=False)
     assert story.scheduler.requests_changed(()) == [Finish()]
@@ -152,8 +151,7 @@ def test_at_most_the_window_is_active_and_a_few_more_are_prepared() -> None:
     assert (prepared(actions), started(actions)) == ([3 + LOOKAHEAD], [3])
 
 
-def test_it_finishes_when_nothing_that_is_wanted_is_missing() -> None:
-    """Not before, and not only when all is here."""
+def test_a_download_finishes_when_all_wanted_segments_are_complete() -> None:
     story = Story(have=[3])
     story.lay_out()
     story.scheduler.requests_changed((1, 3))
@@ -162,8 +160,8 @@ def test_it_finishes_when_nothing_that_is_wanted_is_missing() -> None:
     assert story.scheduler.segment_arrived(1) == [Finish()]
 
 
-def test_the_ladder_of_a_download_that_makes_no_progress() -> None:
-    """Next parent, wider mesh, next seeder, and at last the origin: one rung for each stall."""
+def test_each_stall_escalates_to_the_next_fallback() -> None:
+    """The order is: next parent, all peers of the plan, next seeder, origin."""
     story = Story(seeders=2)
     story.lay_out()
     story.metainfo(0, 1)
@@ -176,10 +174,9 @@ def test_the_ladder_of_a_download_that_makes_no_progress() -> None:
 @pytest.mark.parametrize(
     "progress", [SegmentScheduler.bytes_arrived, SegmentScheduler.segment_arrived]
 )
-def test_any_progress_leads_back_to_the_bottom_of_the_ladder(
+def test_any_progress_resets_the_escalation(
     progress: Callable[[SegmentScheduler, int], object],
 ) -> None:
-    """A source is given up for what it does now, not for what it once did."""
     story = Story()
     story.lay_out()
     story.metainfo(0, 1, 2)
@@ -201,8 +198,7 @@ def test_a_source_that_sends_a_few_bytes_now_and_then_is_given_up() -> None:
     assert actions[-1] == FallBackToOrigin("the swarm makes no progress")
 
 
-def test_news_from_the_seeder_are_no_progress_while_the_swarm_stalls() -> None:
-    """A parent that sends nothing is not excused by a seeder that is well."""
+def test_seeder_messages_are_no_progress_while_the_parent_stalls() -> None:
     story = Story()
     story.lay_out()
     story.metainfo(0, 1)
@@ -215,7 +211,7 @@ def test_news_from_the_seeder_are_no_progress_while_the_swarm_stalls() -> None:
 
 
 def test_a_seeder_that_fetches_is_waited_for() -> None:
-    """While there is nothing to swarm, its progress at the origin counts; its silence does not."""
+    """While no segment is ready, its progress at the origin counts as progress."""
     story = Story()
     story.lay_out()
     for received in range(1, 20):
@@ -228,8 +224,7 @@ def test_a_seeder_that_fetches_is_waited_for() -> None:
     assert OpenStream(B) in actions
 
 
-def test_a_seeder_that_waits_for_its_turn_at_the_origin_is_alive() -> None:
-    """No byte of this blob comes, since those of others do."""
+def test_a_seeder_that_is_queued_at_the_origin_is_alive() -> None:
     story = Story()
     story.lay_out()
     for _ in range(20):
@@ -237,8 +232,8 @@ def test_a_seeder_that_waits_for_its_turn_at_the_origin_is_alive() -> None:
         assert story.quiet(STALL) == []
 
 
-def test_a_parent_with_nothing_to_give_gets_more_time_and_no_complaint() -> None:
-    """The fault lies above it, and its own child replaces who is at fault."""
+def test_a_parent_without_data_gets_more_time_and_no_complaint() -> None:
+    """The fault is further up the chain, where the faulty node's own child reports it."""
     story = Story()
     story.lay_out()
     story.metainfo(0, 1)
@@ -251,7 +246,7 @@ def test_a_parent_with_nothing_to_give_gets_more_time_and_no_complaint() -> None
 
 
 def test_a_parent_is_not_blamed_for_the_time_in_which_it_had_nothing() -> None:
-    """In a wave of many layers the end of a line waits for seconds before its parent has any."""
+    """With many layers, the end of a chain waits for seconds before its parent has data."""
     story = Story()
     story.lay_out()
     story.metainfo(0, 1)
@@ -260,8 +255,7 @@ def test_a_parent_is_not_blamed_for_the_time_in_which_it_had_nothing() -> None:
     assert RequestPlan(parent_failed=True) in story.quiet(STALL, ParentState.STALLED)
 
 
-def test_the_end_of_a_long_line_waits_longer_for_its_first_byte() -> None:
-    """Nothing is wrong above it: the blob has not come that far."""
+def test_the_end_of_a_long_chain_waits_longer_for_its_first_byte() -> None:
     story = Story()
     story.lay_out()
     story.metainfo(0, 1)
@@ -273,7 +267,7 @@ def test_the_end_of_a_long_line_waits_longer_for_its_first_byte() -> None:
 
 
 def test_a_parent_that_is_gone_is_replaced_at_once() -> None:
-    """Its connections end: it is probed, once for all of them; refused, the next plan is asked."""
+    """Its closed connections cause one probe. If that is refused, a new plan is requested."""
     story = Story(window=2)
     story.lay_out()
     assert started(story.metainfo(0, 1, 2, 3)) == [0, 1]
@@ -285,7 +279,7 @@ def test_a_parent_that_is_gone_is_replaced_at_once() -> None:
 
 
 def told_everything(seeders: int, *, elected: bool = False) -> Story:
-    """A download whose seeder has told of all segments, and feeds it."""
+    """A download whose seeder has sent all metainfo and is its parent."""
     story = Story(seeders=seeders, elected=elected)
     story.lay_out()
     story.metainfo(*range(8))
@@ -293,23 +287,23 @@ def told_everything(seeders: int, *, elected: bool = False) -> Story:
     return story
 
 
-def test_the_next_seeder_fetches_what_the_last_one_took_with_it() -> None:
-    """No peer may have the rest of the blob, though all know its segments."""
+def test_the_next_seeder_is_asked_when_the_seeder_dies_as_a_parent() -> None:
+    """All peers have the metainfo, but perhaps none has the rest of the blob."""
     story = told_everything(2)
     assert story.scheduler.parent_gone(0)[1:] == [OpenStream(A)]
     assert story.seeder_gone() == [OpenStream(B)]
 
 
 def test_a_seeder_that_lives_is_kept_when_another_parent_is_gone() -> None:
-    """It has told everything already, and does so once more."""
+    """It sends all metainfo again."""
     story = told_everything(2)
     assert story.scheduler.parent_gone(0)[1:] == [OpenStream(A)]
     assert story.scheduler.stream_ended(None) == []
     assert OpenStream(B) not in story.scheduler.planned(1)
 
 
-def test_a_successor_is_elected_for_a_seeder_that_had_told_everything() -> None:
-    """The nodes that it fed ask the new one, or the old one once it is back."""
+def test_a_successor_is_awaited_for_a_seeder_that_had_sent_all_metainfo() -> None:
+    """Its children ask the new seeder, or the old one once it is back."""
     story = told_everything(1, elected=True)
     story.scheduler.parent_gone(0)
     assert story.seeder_gone() == []
@@ -318,15 +312,14 @@ def test_a_successor_is_elected_for_a_seeder_that_had_told_everything() -> None:
     assert story.elect(A, B) == [OpenStream(B)]
 
 
-def test_nobody_is_waited_for_where_the_tracker_knows_nobody() -> None:
-    """One stall later the origin is asked: another plan and more peers cannot help."""
+def test_an_empty_plan_falls_back_to_the_origin_after_one_stall() -> None:
     story = told_everything(1)
     assert story.quiet(STALL - 0.25, ParentState.NONE) == []
     actions = story.quiet(0.25, ParentState.NONE)
     assert isinstance(actions[-1], FallBackToOrigin)
 
 
-def test_a_connection_that_ends_without_the_parent_is_nothing() -> None:
+def test_a_closed_connection_only_causes_a_probe() -> None:
     """Parents close connections for many reasons."""
     story = Story()
     story.lay_out()
@@ -336,8 +329,8 @@ def test_a_connection_that_ends_without_the_parent_is_nothing() -> None:
     assert story.wait(1).scheduler.parent_lost(0) == [ProbeParent(0, PROBE_S)]
 
 
-def test_a_parent_that_does_not_know_a_segment_yet_is_asked_again_and_again() -> None:
-    """In a wave that forms, a child may be some milliseconds ahead of its parent."""
+def test_a_parent_that_does_not_know_a_segment_yet_is_retried() -> None:
+    """At the start of a wave, a child may be some milliseconds ahead of its parent."""
     story = Story()
     story.lay_out()
     story.metainfo(0)
@@ -355,8 +348,7 @@ def test_a_quiet_parent_is_probed_every_second() -> None:
     assert ticks == [[], [ProbeParent()], [], [ProbeParent()], []]
 
 
-def test_stripes_degrade_apart() -> None:
-    """The parent of one stripe is replaced while that of the other delivers."""
+def test_stripes_fail_over_independently() -> None:
     story = Story()
     story.lay_out(planned=False)
     story.metainfo(*range(8))
@@ -370,7 +362,7 @@ def test_stripes_degrade_apart() -> None:
 
 
 def test_stripes_that_stall_together_ask_one_more_seeder() -> None:
-    """Not one each: the second of two would be passed over for the origin."""
+    """If each stripe asked one, the second of two seeders would be skipped for the origin."""
     story = Story(seeders=2)
     story.lay_out(planned=False)
     story.metainfo(*range(8))
@@ -398,8 +390,8 @@ def test_stripes_have_a_window_each() -> None:
     ]
 
 
-def test_a_plan_with_more_stripes_takes_over_what_is_active() -> None:
-    """A cell that grows deals the blob out anew; nothing is started twice."""
+def test_a_plan_with_more_stripes_keeps_the_active_segments() -> None:
+    """A growing peer group reassigns the segments. None is started twice."""
     story = Story(window=3)
     story.lay_out()
     assert started(story.metainfo(*range(8))) == [0, 1, 2]
@@ -407,7 +399,7 @@ def test_a_plan_with_more_stripes_takes_over_what_is_active() -> None:
 
 
 @pytest.mark.parametrize("laid_out", [False, True])
-def test_a_refusal_of_the_origin_ends_it_at_once(laid_out: bool) -> None:
+def test_a_denial_by_the_origin_fails_the_download_at_once(laid_out: bool) -> None:
     """No other source can do better."""
     story = Story()
     if laid_out:
@@ -416,8 +408,8 @@ def test_a_refusal_of_the_origin_ends_it_at_once(laid_out: bool) -> None:
     assert story.scheduler.stream_ended(DENIED) == [Fail(DENIED)]
 
 
-def test_bytes_that_a_seeder_found_wrong_are_not_waited_for() -> None:
-    """What has come is of the same bytes; with none of it, the origin may do better, at once."""
+def test_a_digest_mismatch_at_the_seeder_is_handled_at_once() -> None:
+    """Received segments are wrong as well. If there are none, the origin is tried."""
     story = Story()
     story.lay_out()
     story.metainfo(*range(8))
@@ -429,8 +421,8 @@ def test_bytes_that_a_seeder_found_wrong_are_not_waited_for() -> None:
     assert story.scheduler.stream_ended(WRONG) == [FallBackToOrigin("the bytes are others")]
 
 
-def test_a_seeder_that_breaks_off_is_replaced_by_the_next() -> None:
-    """The last one by the origin; the error is the reason that is logged."""
+def test_a_failing_seeder_is_replaced_by_the_next() -> None:
+    """The origin replaces the last seeder. The error is logged as the reason."""
     story = Story(seeders=2)
     assert story.scheduler.stream_ended(BROKEN) == [OpenStream(B)]
     assert story.scheduler.stream_ended(BROKEN) == [FallBackToOrigin("the connection broke")]
@@ -444,8 +436,8 @@ def test_a_silent_seeder_is_replaced_by_the_next() -> None:
     assert isinstance(actions[1], FallBackToOrigin)
 
 
-def test_a_seeder_that_nobody_asked_for_long_is_not_silent() -> None:
-    """A reader of parts wants a segment at last: the seeder is asked for it just now."""
+def test_the_silence_of_a_seeder_counts_from_the_request() -> None:
+    """A range reader may want its first segment long after the download has started."""
     story = Story(seeders=2)
     story.scheduler.layout_arrived(8, ())
     story.scheduler.requests_changed((), has_ranges=True)
@@ -457,13 +449,10 @@ def test_a_seeder_that_nobody_asked_for_long_is_not_silent() -> None:
 
 
 @pytest.mark.parametrize("error", [None, BROKEN])
-def test_a_seeder_that_has_told_everything_is_not_needed_any_more(
+def test_a_seeder_that_has_sent_all_metainfo_is_no_longer_needed(
     error: EagleError | None,
 ) -> None:
-    """When it dies in the middle of a wave its peers go on among themselves.
-
-    They would all turn to the origin at the same moment otherwise.
-    """
+    """If it dies, the peers continue among themselves instead of all using the origin."""
     story = Story(seeders=1)
     story.lay_out()
     story.metainfo(*range(8))
@@ -473,8 +462,8 @@ def test_a_seeder_that_has_told_everything_is_not_needed_any_more(
     assert story.scheduler.segment_arrived(7) == [Finish()]
 
 
-def test_the_last_seeder_dies_before_it_has_told_everything() -> None:
-    """What the swarm can bring comes from the swarm, the rest from the origin."""
+def test_the_last_seeder_dies_before_it_has_sent_all_metainfo() -> None:
+    """The swarm supplies what it has, and the origin the rest."""
     story = Story(seeders=1)
     story.lay_out()
     story.metainfo(0, 1)
@@ -484,7 +473,6 @@ def test_the_last_seeder_dies_before_it_has_told_everything() -> None:
 
 
 def test_a_seeder_that_ends_early_without_an_error_is_replaced() -> None:
-    """A clean end with segments missing is as good as an error."""
     story = Story(seeders=2)
     story.lay_out()
     story.metainfo(0)
@@ -493,7 +481,7 @@ def test_a_seeder_that_ends_early_without_an_error_is_replaced() -> None:
 
 
 def test_another_seeder_is_asked_while_the_swarm_goes_on() -> None:
-    """Segments that are active stay so; those that nobody has told of come from the next one."""
+    """Active segments continue. The next seeder sends the missing metainfo."""
     story = Story(seeders=2)
     story.lay_out()
     story.metainfo(0)
@@ -502,15 +490,14 @@ def test_another_seeder_is_asked_while_the_swarm_goes_on() -> None:
     assert started(story.metainfo(0, 1)) == [1]
 
 
-def test_segments_that_are_here_are_not_fetched() -> None:
-    """A resumed download starts where it was."""
+def test_a_resumed_download_skips_complete_segments() -> None:
     story = Story(have=[0, 1])
     story.lay_out()
     assert started(story.metainfo(0, 1, 2)) == [2]
 
 
 def test_the_next_seeder_in_line_does_not_wait_for_nodes_that_wait_for_it() -> None:
-    """With the last seeder before it gone, segments on their way do not keep it from the origin."""
+    """When all seeders before it are gone, it uses the origin despite its active segments."""
     for is_seeder, actions in ((True, [FallBackToOrigin("the connection broke")]), (False, [])):
         story = Story(seeders=1, is_seeder=is_seeder)
         story.lay_out()
@@ -519,7 +506,7 @@ def test_the_next_seeder_in_line_does_not_wait_for_nodes_that_wait_for_it() -> N
 
 
 def bereft(*, laid_out: bool = True) -> Story:
-    """A download whose only seeder has died, with two segments on their way."""
+    """A download with two active segments whose only seeder has died."""
     story = Story(seeders=1, elected=True)
     if laid_out:
         story.lay_out()
@@ -529,7 +516,7 @@ def bereft(*, laid_out: bool = True) -> Story:
 
 
 def test_a_successor_of_the_last_seeder_is_waited_for() -> None:
-    """Those whose seeder has died do not all turn to the registry: one of them is elected."""
+    """Otherwise all nodes would fall back to the registry at once."""
     story = bereft()
     for index in (0, 1):
         assert story.wait(1).scheduler.segment_arrived(index) == []
@@ -549,8 +536,8 @@ def test_a_seeder_that_was_elected_first_is_asked_first() -> None:
     assert bereft().wait(2).elect(A, B, is_seeder=True) == [OpenStream(B)]
 
 
-def test_nobody_is_waited_for_long() -> None:
-    """Where no successor is named, a download ends at the origin, at once when nothing comes."""
+def test_the_wait_for_a_successor_is_bounded() -> None:
+    """Without a successor the download falls back to the origin, at once if no data arrives."""
     story = bereft(laid_out=False)
     assert story.quiet(ELECTION_S - 1) == [OpenStream(A)]
     (action,) = story.quiet(2.5)
@@ -565,7 +552,7 @@ def test_nobody_is_waited_for_long() -> None:
 
 
 def test_a_seeder_that_was_restarted_is_asked_again() -> None:
-    """Nobody is elected in the place of one that keeps its role."""
+    """It keeps its role, so there is no election."""
     story = bereft()
     for index in (0, 1):
         story.scheduler.segment_arrived(index)
@@ -588,15 +575,13 @@ def test_restarted_seeders_are_asked_in_turn() -> None:
     assert asked == [[OpenStream(A)], [OpenStream(C)], [OpenStream(A)]]
 
 
-def test_an_election_is_not_waited_for_where_the_seeder_lives() -> None:
-    """It has answered that it cannot go on: nobody comes in its place."""
+def test_no_election_is_awaited_if_a_live_seeder_reports_an_error() -> None:
     story = Story(seeders=1, elected=True)
     story.lay_out()
     assert story.scheduler.stream_ended(BROKEN) == [FallBackToOrigin("the connection broke")]
 
 
-def test_seeders_that_are_elected_while_another_one_serves_are_kept_for_later() -> None:
-    """Its death finds them known."""
+def test_newly_elected_seeders_are_remembered_for_failover() -> None:
     story = Story(seeders=1, elected=True)
     story.lay_out()
     assert story.elect(A, B) == []
@@ -605,16 +590,15 @@ def test_seeders_that_are_elected_while_another_one_serves_are_kept_for_later() 
     assert story.elect(A, B, C) == [OpenStream(C)]
 
 
-def test_a_node_that_is_no_seeder_any_more_is_passed_over() -> None:
-    """It may know of nothing, and ask the very node that asks it."""
+def test_a_former_seeder_is_skipped() -> None:
+    """It may not have the blob, and would then ask this node in turn."""
     story = Story(seeders=1, elected=True)
     story.lay_out()
     assert story.elect(C) == []
     assert story.seeder_gone() == [OpenStream(C)]
 
 
-def test_one_that_was_passed_over_is_asked_when_it_is_elected_again() -> None:
-    """While the place is vacant."""
+def test_a_skipped_seeder_is_asked_when_it_is_elected_again() -> None:
     story = Story(seeders=1, elected=True)
     story.lay_out()
     story.elect(A, B)
@@ -624,7 +608,7 @@ def test_one_that_was_passed_over_is_asked_when_it_is_elected_again() -> None:
 
 
 @pytest.mark.parametrize("first", [True, False], ids=["this node", "another"])
-def test_one_that_loses_its_role_and_tells_nothing_is_left(first: bool) -> None:
+def test_a_silent_former_seeder_is_replaced(first: bool) -> None:
     """It waits for its successor: this node, or another seeder that is known."""
     story = bereft()
     assert story.elect(B) == [OpenStream(B)]
@@ -634,8 +618,7 @@ def test_one_that_loses_its_role_and_tells_nothing_is_left(first: bool) -> None:
     assert isinstance(action, FallBackToOrigin) if first else action == OpenStream(C)
 
 
-def test_one_that_loses_its_role_and_goes_on_telling_is_kept() -> None:
-    """It has begun to fetch the blob, and ends what it has begun."""
+def test_a_former_seeder_that_still_sends_is_kept() -> None:
     story = bereft()
     story.elect(B)
     story.elect(C)
@@ -645,8 +628,8 @@ def test_one_that_loses_its_role_and_goes_on_telling_is_kept() -> None:
         story.failover.heartbeat(received)
 
 
-def test_those_that_have_the_role_are_asked_for_ranges_first() -> None:
-    """Then those that have lost it, who may still hold the blob."""
+def test_current_seeders_are_asked_for_ranges_first() -> None:
+    """Former seeders follow, because they may still have the blob."""
     story = Story(seeders=2)
     assert story.failover.order() == [A, B]
     story.elect(C, B)

@@ -22,12 +22,12 @@ OLD, NEW = (
 
 
 class Scene:
-    """Segments 0 and 1, active, as they were started by a plan that names `OLD`."""
+    """A download whose segments 0 and 1 were started with the parent `OLD`."""
 
     def __init__(self) -> None:
         self.now = 0.0
         self.announced: list[int] = []
-        """By libtorrent, when it was told to."""
+        """The segments that libtorrent was told to announce."""
         self.offers: dict[Any, Any] = {}
         context: Any = SimpleNamespace(
             own_node=SimpleNamespace(node_id=NodeId("f" * 32), info=lambda: None),
@@ -67,7 +67,7 @@ class Scene:
         return Plan(stripes=(tuple(self.planned),), interval_s=1.0)
 
     async def start(self, *parents: PeerAddress) -> None:
-        """Both segments, and what libtorrent asks for then."""
+        """Start both segments, and check that libtorrent gets ``parents`` as their peers."""
         for index in (0, 1):
             self.torrents.prepare(index)
             self.torrents.start(index)
@@ -87,8 +87,8 @@ async def scene() -> Scene:
     return made
 
 
-async def test_a_segment_that_stalls_turns_to_the_plan(scene: Scene) -> None:
-    """Who fed it may be behind this node by now; what moves is left where it is."""
+async def test_a_stalled_segment_switches_to_the_planned_parent(scene: Scene) -> None:
+    """Its old parent may now be a descendant. Segments that make progress do not switch."""
     await scene.plan(NEW)
     scene.now = QUIET_S
     scene.torrents.progressed(1, 16384)
@@ -103,15 +103,15 @@ async def test_a_segment_that_stalls_turns_to_the_plan(scene: Scene) -> None:
     assert scene.announced == [0, 1]
 
 
-async def test_a_segment_that_stalls_with_its_planned_parent_is_left(scene: Scene) -> None:
-    """It has nothing to give yet: asking again would not help."""
+async def test_a_segment_that_stalls_at_its_planned_parent_is_not_restarted(scene: Scene) -> None:
+    """The parent has no data yet, so asking again would not help."""
     scene.now = 10 * QUIET_S
     scene.torrents.follow_plan()
     assert scene.announced == []
 
 
-async def test_a_segment_that_moves_has_some_time_to_end_as_it_has_begun(scene: Scene) -> None:
-    """Its feeder may be slow: the plan may have changed for that."""
+async def test_a_progressing_segment_switches_after_a_grace_period(scene: Scene) -> None:
+    """The plan may have changed because the old parent is slow."""
     await scene.plan(NEW)
     for moment in (0.0, 0.5, 1.0, 1.5, 2.0):
         scene.now = moment
@@ -125,8 +125,8 @@ async def test_a_segment_that_moves_has_some_time_to_end_as_it_has_begun(scene: 
     assert scene.announced.count(1) == 1
 
 
-async def test_a_plan_that_changes_back_turns_nothing(scene: Scene) -> None:
-    """Patience begins anew with each change."""
+async def test_a_plan_that_changes_back_switches_no_segment(scene: Scene) -> None:
+    """Each change restarts the grace period."""
     for moment, parent in ((0.0, NEW), (1.5, OLD), (1.6, NEW), (3.0, NEW)):
         scene.now = moment
         await scene.plan(parent)
@@ -136,8 +136,8 @@ async def test_a_plan_that_changes_back_turns_nothing(scene: Scene) -> None:
     assert scene.announced == []
 
 
-async def test_a_segment_that_was_started_while_nobody_was_planned_turns_to_the_plan() -> None:
-    """Nobody was dialled then, and what comes later would hide that it stands still."""
+async def test_a_segment_started_without_a_parent_switches_to_the_planned_one() -> None:
+    """No peer was dialled for it, and later segments would hide the stall."""
     scene = Scene()
     await scene.plan(OLD)
     await scene.plan()
@@ -148,8 +148,8 @@ async def test_a_segment_that_was_started_while_nobody_was_planned_turns_to_the_
     assert scene.offers == {0: [NEW], 1: [NEW]}
 
 
-async def test_a_parent_that_is_gone_feeds_nobody(scene: Scene) -> None:
-    """Even if the plan names no other: it would be found gone, and given time, again and again."""
+async def test_a_dead_parent_is_dropped_even_without_a_replacement(scene: Scene) -> None:
+    """Otherwise each failed probe would restart the timeout."""
     assert scene.torrents.parent_of(0) == OLD
     scene.torrents.parent_gone(OLD)
     await scene.plan()

@@ -1,4 +1,4 @@
-"""The peer as the proxy sees it: rights, joined fetches, clients that go away."""
+"""The download manager as the proxy sees it: authorization, shared downloads, cancellation."""
 
 from __future__ import annotations
 
@@ -40,12 +40,12 @@ class Client:
         self.checker = Checker()
         self.script = Script(DATA)
         self.shown = DATA
-        """What the origin sends of a blob that is here from elsewhere."""
+        """The registry's bytes for an origin check."""
         self.source: Callable[[Credentials], Source] = lambda who: self.script
         self.use(authorizations_by(self.checker))
 
     def use(self, access: AuthorizationCache) -> None:
-        """Rights are remembered otherwise."""
+        """Use another authorization cache."""
         self.peer = DownloadManager(
             cache=self.node.cache,
             downloads=self.node.transfers,
@@ -76,16 +76,15 @@ async def client(tmp_path: Path) -> AsyncIterator[Client]:
         yield Client(node)
 
 
-async def test_a_cold_blob_is_fetched_in_the_clients_name(client: Client) -> None:
-    """Its success is the proof of the right: no further question is asked."""
+async def test_a_cold_blob_is_fetched_with_the_clients_credentials(client: Client) -> None:
+    """A successful download authorizes the client without another request."""
     assert await client.body() == DATA
     assert client.checker.asked == []
 
 
-async def test_a_cached_blob_is_given_only_to_whom_the_origin_would_give_it(
+async def test_a_cached_blob_needs_authorization_by_the_origin(
     client: Client,
 ) -> None:
-    """Nobody reads a byte on somebody else's credentials."""
     await ingest(client.node.cache, DATA)
     assert await client.body() == DATA
     for who in (WRONG, ANONYMOUS):
@@ -94,10 +93,9 @@ async def test_a_cached_blob_is_given_only_to_whom_the_origin_would_give_it(
     assert client.script.calls == 0
 
 
-async def test_a_blob_on_its_way_is_given_only_to_whom_the_origin_would_give_it(
+async def test_joining_a_download_needs_authorization_by_the_origin(
     client: Client,
 ) -> None:
-    """Joining a fetch needs the right as well."""
     client.script.may_begin.clear()
     first = asyncio.create_task(client.body())
     await client.script.called.wait()
@@ -107,8 +105,8 @@ async def test_a_blob_on_its_way_is_given_only_to_whom_the_origin_would_give_it(
     assert await first == DATA
 
 
-async def test_a_download_answers_for_the_client_that_started_it(client: Client) -> None:
-    """Who checks the same right waits for it, and the origin is not asked twice."""
+async def test_a_download_authorizes_the_client_that_started_it(client: Client) -> None:
+    """A concurrent check waits for the download, so the origin is not asked twice."""
     client.use(AuthorizationCache(client.checker, AuthorizationMemory(300.0, 10.0, 0.0)))
     client.script.may_begin.clear()
     first = asyncio.create_task(client.body())
@@ -119,7 +117,7 @@ async def test_a_download_answers_for_the_client_that_started_it(client: Client)
     assert client.checker.asked == []
 
 
-async def test_a_download_that_fails_proves_nothing(client: Client) -> None:
+async def test_a_failed_download_authorizes_no_client(client: Client) -> None:
     """Then the origin is asked."""
     client.script = Script(b"", error=Unavailable("down"))
     client.script.may_begin.clear()
@@ -133,8 +131,8 @@ async def test_a_download_that_fails_proves_nothing(client: Client) -> None:
     assert client.checker.asked == [RIGHT]
 
 
-async def test_joining_a_fetch_makes_an_old_right_no_newer(client: Client) -> None:
-    """Else who reads on and on would never be asked for again."""
+async def test_joining_a_download_does_not_renew_an_authorization(client: Client) -> None:
+    """Otherwise a client that keeps reading would never be checked again."""
     now = [0.0]
     access = AuthorizationCache(
         client.checker, AuthorizationMemory(300.0, 10.0, 0.0, clock=lambda: now[0])
@@ -148,8 +146,8 @@ async def test_joining_a_fetch_makes_an_old_right_no_newer(client: Client) -> No
     client.script.may_write.set()
 
 
-async def test_a_refusal_is_for_the_client_that_began_the_fetch_only(client: Client) -> None:
-    """Who has joined it, with better credentials, gets a fetch of its own."""
+async def test_a_denial_reaches_only_the_client_that_started_the_download(client: Client) -> None:
+    """A client that joined with valid credentials gets its own download."""
     refusing = Script(b"", error=refusal())
     refusing.may_begin.clear()
     client.source = lambda who: client.script if who == RIGHT else refusing
@@ -164,8 +162,8 @@ async def test_a_refusal_is_for_the_client_that_began_the_fetch_only(client: Cli
     assert await friend == DATA
 
 
-async def test_a_client_that_goes_away_takes_nobody_with_it(client: Client) -> None:
-    """While the blob is being opened; the others get it, and nothing stays pinned."""
+async def test_a_cancelled_client_does_not_affect_the_others(client: Client) -> None:
+    """It is cancelled while the blob is being opened. Nothing stays pinned."""
     client.script.may_begin.clear()
     clients = [asyncio.create_task(client.body()) for _ in range(5)]
     await client.script.called.wait()
@@ -182,8 +180,8 @@ async def test_a_client_that_goes_away_takes_nobody_with_it(client: Client) -> N
     assert await client.node.cache.drop(BLOB.digest)
 
 
-async def test_wrong_bytes_for_an_empty_blob_are_not_promised(client: Client) -> None:
-    """None of them could be held back: it is opened once it is verified."""
+async def test_an_empty_blob_is_verified_before_it_is_opened(client: Client) -> None:
+    """It has no last byte to hold back."""
     client.script = Script(b"")
     with pytest.raises(DigestMismatch):
         await client.open()
@@ -195,15 +193,15 @@ async def test_wrong_bytes_for_an_empty_blob_are_not_promised(client: Client) ->
 
 @pytest.mark.parametrize("error", [Unavailable("down"), NoSpace("full"), refusal()])
 async def test_errors_come_before_the_first_byte(client: Client, error: Exception) -> None:
-    """So that the client gets a status, and can turn elsewhere."""
+    """So the client gets an HTTP status, and can try another source."""
     client.script = Script(b"", error=error)
     with pytest.raises(type(error)):
         await client.open()
     assert not client.node.transfers.running()
 
 
-async def test_the_size_of_a_blob_moves_no_bytes(client: Client) -> None:
-    """It is what the origin tells, or else what is here."""
+async def test_asking_for_the_size_downloads_nothing(client: Client) -> None:
+    """The size comes from the origin, or else from the cache."""
     assert await client.peer.size(BLOB, RIGHT) is None
     client.checker.size = 77
     assert await client.peer.size(BLOB, RIGHT) == 77
@@ -216,7 +214,7 @@ async def test_the_size_of_a_blob_moves_no_bytes(client: Client) -> None:
 
 
 def test_all_nodes_ask_the_same_seeder_first() -> None:
-    """The order is a function of the digest and of who is there."""
+    """The order depends only on the digest and the set of seeders."""
     seeders = {Address("192.0.2.1", 1), Address("192.0.2.2", 1)}
     assert {*own_node(*seeders).owners(BLOB.digest)} == seeders
     firsts = {own_node(*seeders).owners(digest_of(bytes([n])))[0] for n in range(32)}
@@ -224,15 +222,15 @@ def test_all_nodes_ask_the_same_seeder_first() -> None:
 
 
 async def elsewhere(client: Client) -> None:
-    """The blob is here, and another registry has sent it."""
+    """Cache the blob as coming from another registry."""
     await ingest(client.node.cache, DATA, Origin("other.test"))
 
 
 @pytest.mark.parametrize("wrong", [DATA[:9], b"x" * SIZE, DATA[:MIB] + b"x" * (SIZE - MIB)])
-async def test_a_permission_opens_no_copy_that_came_from_elsewhere(
+async def test_authorization_alone_does_not_open_a_copy_from_another_registry(
     client: Client, wrong: bytes
 ) -> None:
-    """The registry may be the reader's own: he gets no byte that it has not sent."""
+    """The client may control the registry, so it gets only bytes that this registry has sent."""
     await elsewhere(client)
     client.shown = wrong
     with pytest.raises((DigestMismatch, Unavailable)):
@@ -252,7 +250,7 @@ async def test_a_registry_that_sends_the_same_bytes_opens_the_copy(client: Clien
     assert client.script.calls == 0
 
 
-async def test_a_fetch_from_elsewhere_is_not_joined(client: Client) -> None:
+async def test_a_download_from_another_registry_is_not_joined(client: Client) -> None:
     """Its bytes are private to that registry's readers, the partly fetched ones as well."""
     client.script.may_write.clear()
     (await client.open()).close()

@@ -1,4 +1,4 @@
-"""What a node takes from a seeder's word."""
+"""When a node trusts an authorization by a seeder."""
 
 from __future__ import annotations
 
@@ -78,12 +78,12 @@ def context(
     ],
     ids=["layout", "inline"],
 )
-async def test_a_right_that_a_seeder_tells_of_is_as_old_as_it_was_there(
+async def test_an_authorization_from_a_seeder_keeps_its_age(
     tmp_path: Path, reply: FetchReply, sealed: bool
 ) -> None:
-    """So it ends here when it ends there: the fetch proves what the registry said then.
+    """So it expires on both nodes at the same time.
 
-    Without a cluster key anybody could say so: the registry itself is asked.
+    Without a cluster key any host could claim it, so the node asks the registry itself.
     """
     access = AuthorizationCache(Checker(), AuthorizationMemory(TTL_S, 0.0, TTL_S))
     async with (

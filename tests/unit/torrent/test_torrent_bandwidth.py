@@ -1,4 +1,4 @@
-"""The governor's arithmetic, in virtual time, with a swarm that obeys it more or less."""
+"""`BandwidthLimiter` in virtual time, with a swarm that follows its limit imprecisely."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ CHUNK = 64 << 10
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Outcome:
-    """Rates over a simulation, as parts of the limit."""
+    """The rates of a simulation, as fractions of the limit."""
 
     swarm: float
     others: float
@@ -39,9 +39,9 @@ async def simulate(
     seconds: float = 30.0,
     at_once: int = 1,
 ) -> Outcome:
-    """A swarm that moves ``obeys(interval)`` times its share, beside takers of the budget.
+    """Simulate a swarm that transfers ``obeys(interval)`` times its share, and other traffic.
 
-    It does so every ``at_once`` intervals.
+    The swarm transfers in one burst every ``at_once`` intervals.
     """
     clock = asyncio.get_running_loop().time
     shares: list[int] = []
@@ -78,13 +78,12 @@ def traffic(sent: int, received: int = 0) -> Traffic:
 
 
 @pytest.mark.parametrize("error", [0.9, 0.95, 1.0, 1.1, 1.3])
-def test_a_swarm_alone_gets_the_limit_even_if_it_obeys_badly(error: float) -> None:
-    """libtorrent's own limiter is some percent off; over half a minute the node is not."""
+def test_the_error_of_libtorrents_own_limiter_is_corrected(error: float) -> None:
     outcome = run_virtually(simulate(obeys=lambda _: error))
     assert outcome.all == pytest.approx(1, rel=0.05)
 
 
-def test_bursts_are_made_up_for() -> None:
+def test_bursts_are_compensated() -> None:
     """A swarm that moves twice its share for a second and nothing for the next stays in bounds."""
     outcome = run_virtually(simulate(obeys=lambda interval: 2.0 * (interval // 4 % 2)))
     assert 0.8 <= outcome.all <= 1.05
@@ -113,19 +112,18 @@ def test_the_swarm_gets_what_the_others_leave() -> None:
 
 
 def test_an_idle_swarm_leaves_everything_to_the_others() -> None:
-    """They get the whole limit."""
     outcome = run_virtually(simulate(obeys=lambda _: 0.0, takers=3))
     assert outcome.others == pytest.approx(1, rel=0.05)
 
 
 def test_the_swarm_is_never_stopped() -> None:
-    """However far over its share it was: a share of 0 would be no limit at all."""
+    """This holds after any overshoot, because libtorrent takes a limit of 0 as unlimited."""
     outcome = run_virtually(simulate(obeys=lambda interval: 20.0 if interval == 3 else 1.0))
     assert outcome.least_share >= 0.1
 
 
 def test_an_idle_hour_does_not_earn_a_burst() -> None:
-    """What was not used long ago is gone: at most a quarter more than the limit follows."""
+    """Unused bandwidth expires. The rate then exceeds the limit by at most a quarter."""
 
     async def scenario() -> None:
         clock = asyncio.get_running_loop().time
@@ -142,8 +140,7 @@ def test_an_idle_hour_does_not_earn_a_burst() -> None:
     run_virtually(scenario())
 
 
-def test_without_limits_nothing_is_governed() -> None:
-    """Both directions are free, and libtorrent is told once."""
+def test_without_limits_libtorrent_is_set_to_unlimited_once() -> None:
 
     async def scenario() -> None:
         calls: list[tuple[int, int]] = []
@@ -158,8 +155,7 @@ def test_without_limits_nothing_is_governed() -> None:
     run_virtually(scenario())
 
 
-def test_the_directions_are_independent() -> None:
-    """An upload limit says nothing about downloads."""
+def test_upload_and_download_limits_are_independent() -> None:
 
     async def scenario() -> None:
         calls: list[tuple[int, int]] = []

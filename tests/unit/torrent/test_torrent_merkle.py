@@ -1,4 +1,4 @@
-"""Hash trees of segments, held against libtorrent's."""
+"""Hash trees of segments, compared with libtorrent's."""
 
 from __future__ import annotations
 
@@ -41,8 +41,7 @@ def test_a_torrent_is_the_one_that_libtorrent_makes(length: int, tmp_path: Path)
     assert torrent.metainfo == lt.bencode(by_libtorrent(directory.path, torrent.name, segment))
 
 
-def test_leaves_of_runs_are_those_of_the_whole() -> None:
-    """Runs may be hashed as they come, cut at blocks."""
+def test_hashing_in_block_aligned_chunks_gives_the_same_leaves() -> None:
     data = memoryview(content(5 * BLOCK + 1))
     whole = leaf_hashes(data)
     assert leaf_hashes(data[: 2 * BLOCK]) + leaf_hashes(data[2 * BLOCK :]) == whole

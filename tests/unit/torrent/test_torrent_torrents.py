@@ -57,7 +57,7 @@ def encoded(content: Any) -> bytes:
 
 
 def test_the_same_bytes_make_the_same_metainfo(directory: BlobDirectory, tmp_path: Path) -> None:
-    """On every node, so that any holder can make it again."""
+    """So any holder can rebuild it."""
     elsewhere = write(tmp_path)
     for segment in LAYOUT.segments:
         assert make_torrent(directory, segment) == make_torrent(elsewhere, segment)
@@ -76,16 +76,14 @@ def test_a_segment_is_a_private_v2_torrent_of_one_file(directory: BlobDirectory)
     assert len(torrent.info_hash) == 20
 
 
-def test_made_metainfo_is_accepted(directory: BlobDirectory) -> None:
-    """What one node makes another one parses to the same value."""
+def test_metainfo_survives_a_round_trip(directory: BlobDirectory) -> None:
     for segment in LAYOUT.segments:
         made = make_torrent(directory, segment)
         assert parse_torrent(made.metainfo, DIGEST, segment) == made
 
 
 @pytest.mark.parametrize("size", [1, 16 << 10, (16 << 10) + 1, 300_000, SIZE, 40 * MIB + 5])
-def test_its_root_makes_a_torrent_and_its_blocks_complete_it(tmp_path: Path, size: int) -> None:
-    """The root is all that seeders tell; what was fetched is then offered as where it was made."""
+def test_root_and_piece_hashes_rebuild_the_same_torrent(tmp_path: Path, size: int) -> None:
     data = content(size)
     directory = blob_directory(tmp_path, digest_of(data))
     directory.path.mkdir(parents=True)
@@ -101,7 +99,6 @@ def test_its_root_makes_a_torrent_and_its_blocks_complete_it(tmp_path: Path, siz
 
 
 def test_hashes_of_other_bytes_do_not_complete_a_torrent(directory: BlobDirectory) -> None:
-    """A node never offers what nobody could verify."""
     segment = LAYOUT.segments[0]
     fetched = torrent_from_root(make_torrent(directory, segment).root, DIGEST, segment)
     leaves = leaf_hashes(memoryview(DATA)[segment.start : segment.stop])
@@ -111,14 +108,13 @@ def test_hashes_of_other_bytes_do_not_complete_a_torrent(directory: BlobDirector
 
 
 @pytest.mark.parametrize("length", [0, 31, 33, 64])
-def test_a_root_that_is_no_hash_is_refused(length: int) -> None:
-    """A stranger's word is checked before anything is made of it."""
+def test_a_malformed_root_is_refused(length: int) -> None:
     with pytest.raises(DigestMismatch, match="not the root"):
         torrent_from_root(bytes(length), DIGEST, LAYOUT.segments[0])
 
 
-def test_metainfo_without_the_hashes_of_pieces_is_not_kept(directory: BlobDirectory) -> None:
-    """A node that has started again could not serve by it."""
+def test_metainfo_without_piece_hashes_is_refused(directory: BlobDirectory) -> None:
+    """A restarted node could not seed with it."""
     segment = LAYOUT.segments[0]
     fetched = torrent_from_root(make_torrent(directory, segment).root, DIGEST, segment)
     with pytest.raises(DigestMismatch):
@@ -126,14 +122,12 @@ def test_metainfo_without_the_hashes_of_pieces_is_not_kept(directory: BlobDirect
 
 
 @pytest.mark.parametrize("length", [0, 31, 33, 32 * 17])
-def test_hashes_of_another_number_of_pieces_are_refused(length: int) -> None:
-    """A stranger's word is checked before anything is made of it."""
+def test_a_wrong_number_of_piece_hashes_is_refused(length: int) -> None:
     with pytest.raises(DigestMismatch, match="not the piece hashes"):
         torrent_from_piece_layer(bytes(length), DIGEST, LAYOUT.segments[0])
 
 
 def test_metainfo_of_another_segment_or_blob_is_refused(directory: BlobDirectory) -> None:
-    """A seeder cannot make a node write one thing under another one's name."""
     first, second = (make_torrent(directory, segment) for segment in LAYOUT.segments[:2])
     with pytest.raises(DigestMismatch):
         parse_torrent(first.metainfo, DIGEST, second.segment)
@@ -170,14 +164,13 @@ def test_any_other_form_is_refused(directory: BlobDirectory, changes: dict[bytes
 @pytest.mark.parametrize(
     "metainfo", [b"", b"i1e", b"le", b"d4:infoi1ee", b"not bencoded", b"d" * 100_000]
 )
-def test_bytes_that_are_no_metainfo_are_refused(metainfo: bytes) -> None:
-    """Whatever a stranger sends is an error of ours."""
+def test_malformed_metainfo_is_refused(metainfo: bytes) -> None:
     with pytest.raises(DigestMismatch):
         parse_torrent(metainfo, DIGEST, LAYOUT.segments[0])
 
 
-def test_trackers_that_a_peer_names_are_refused(directory: BlobDirectory) -> None:
-    """libtorrent would announce to them: metainfo is a hash and nothing else."""
+def test_metainfo_with_trackers_is_refused(directory: BlobDirectory) -> None:
+    """libtorrent would announce to them."""
     torrent = make_torrent(directory, LAYOUT.segments[0])
     for key, value in ((b"announce", b"http://192.0.2.1/"), (b"url-list", [b"http://192.0.2.1/"])):
         content = decoded(torrent) | {key: value}
@@ -213,7 +206,7 @@ def test_a_file_that_is_missing_cannot_be_hashed(directory: BlobDirectory) -> No
 
 
 def test_metainfo_is_kept_as_a_list(directory: BlobDirectory) -> None:
-    """What is damaged is no list, and is made again."""
+    """Damaged data gives an empty list, so the metainfo is rebuilt."""
     torrents = [make_torrent(directory, segment) for segment in LAYOUT.segments]
     assert unpack_torrents(pack_torrents(torrents)) == [each.metainfo for each in torrents]
     assert unpack_torrents(pack_torrents([])) == []
@@ -221,9 +214,7 @@ def test_metainfo_is_kept_as_a_list(directory: BlobDirectory) -> None:
         assert unpack_torrents(damaged) == []
 
 
-def test_the_torrent_of_the_whole_is_deterministic_too(
-    directory: BlobDirectory, tmp_path: Path
-) -> None:
+def test_the_whole_blob_torrent_is_deterministic(directory: BlobDirectory, tmp_path: Path) -> None:
     """Its files are the segments, in order."""
     made = make_whole_torrent(directory, LAYOUT, ["http://192.0.2.1/announce"])
     assert made == make_whole_torrent(write(tmp_path), LAYOUT, ["http://192.0.2.1/announce"])
@@ -237,10 +228,10 @@ def test_the_torrent_of_the_whole_is_deterministic_too(
 @pytest.mark.parametrize(
     "trackers", [[], ["http://192.0.2.1/a"], ["http://192.0.2.1/a", "udp://b"]]
 )
-def test_the_torrent_of_the_whole_is_libtorrents_own(
+def test_the_whole_blob_torrent_equals_libtorrents(
     directory: BlobDirectory, trackers: list[str], root_certificate: bytes
 ) -> None:
-    """Byte by byte, but for its date; it is hashed here so that other threads go on."""
+    """Only the date differs. The node does its own hashing because libtorrent holds the GIL."""
     folder = directory.path.name
     creator = lt.create_torrent(
         [
@@ -262,7 +253,6 @@ def test_the_torrent_of_the_whole_is_libtorrents_own(
     assert ours == lt.bencode(theirs)
 
 
-def test_there_is_no_torrent_of_nothing(directory: BlobDirectory) -> None:
-    """An empty blob is served without one."""
+def test_an_empty_blob_has_no_torrent(directory: BlobDirectory) -> None:
     with pytest.raises(Unavailable, match="empty"):
         make_whole_torrent(directory, layout_of(0), [])

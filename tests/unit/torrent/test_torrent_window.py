@@ -1,4 +1,4 @@
-"""How much may be under way to a node."""
+"""The size of the TCP receive window."""
 
 from __future__ import annotations
 
@@ -40,8 +40,7 @@ def story(*hosts: str, round_trip_s: float = 0.0002) -> Story:
     return told
 
 
-def test_the_kernel_decides_while_nothing_is_known() -> None:
-    """Neither a rate alone nor a round trip alone bounds anything."""
+def test_a_window_needs_both_a_rate_and_a_round_trip() -> None:
     told = story(NEAR)
     assert told.window.size == 0
     stranger = Story()
@@ -57,22 +56,21 @@ def test_a_slow_link_gets_a_small_window() -> None:
     assert told.applied == [pytest.approx(2.5e6 * 0.0604, abs=1)]
 
 
-def test_a_very_slow_link_still_gets_blocks() -> None:
-    """Less than a block under way would stop and go."""
+def test_the_window_holds_at_least_a_block() -> None:
     told = story(NEAR)
     told.download(100e3)
     assert told.applied == [32 << 10]
 
 
-def test_a_fast_link_is_the_kernels_affair() -> None:
-    """What is asked for explicitly is bounded far below what the kernel chooses itself."""
+def test_a_fast_link_uses_the_kernels_default() -> None:
+    """The kernel caps an explicit window far below what its autotuning reaches."""
     told = story(NEAR)
     told.download(2.5e6)
     told.download(100e6)
     assert told.applied[1:] == [0]
 
 
-def test_far_parents_are_not_held_down() -> None:
+def test_the_window_does_not_throttle_distant_parents() -> None:
     """Twice the round trip fits in, so that the rate can grow until the link is full."""
     told = story(FAR, round_trip_s=0.03)
     told.download(1e6)
@@ -83,7 +81,7 @@ def test_far_parents_are_not_held_down() -> None:
 
 
 def test_the_farthest_parent_counts() -> None:
-    """One window is for all connections; who is not drawn on any more does not count."""
+    """All connections have the same window. Former parents do not count."""
     told = story(NEAR)
     told.download(1e6)
     near = told.window.size
@@ -96,7 +94,7 @@ def test_the_farthest_parent_counts() -> None:
     assert told.window.size == near
 
 
-def test_blobs_that_come_at_once_share_the_queue() -> None:
+def test_concurrent_downloads_share_the_queue() -> None:
     """Each has connections of its own."""
     told = story(NEAR)
     other = object()
@@ -108,8 +106,7 @@ def test_blobs_that_come_at_once_share_the_queue() -> None:
     assert told.window.size == pytest.approx(2 * both, rel=0.1)
 
 
-def test_a_round_trip_through_a_full_queue_is_not_believed() -> None:
-    """The shortest one counts, whenever it was measured."""
+def test_the_shortest_round_trip_counts() -> None:
     told = story(NEAR)
     told.window.measured(NEAR, 0.09)
     told.download(2.5e6)
@@ -117,7 +114,7 @@ def test_a_round_trip_through_a_full_queue_is_not_believed() -> None:
 
 
 def test_a_pause_does_not_shrink_the_window() -> None:
-    """Who waits for a parent learns nothing of the link; who is slow for long does."""
+    """Waiting for a parent says nothing about the link. A long slow period does."""
     told = story(NEAR)
     told.download(2.5e6)
     before = told.window.size
@@ -127,8 +124,7 @@ def test_a_pause_does_not_shrink_the_window() -> None:
     assert told.window.size == pytest.approx(2.0e6 * 0.0604, rel=0.1)
 
 
-def test_small_changes_are_not_worth_a_setting() -> None:
-    """Rates are never quite the same."""
+def test_small_rate_changes_do_not_change_the_window() -> None:
     told = story(NEAR)
     for number in range(20):
         told.download(2.5e6 + 1e5 * (number % 2))

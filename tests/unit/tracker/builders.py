@@ -1,4 +1,4 @@
-"""Short ways to the values that tracker tests talk about."""
+"""Builders for the values in tracker tests."""
 
 from __future__ import annotations
 
@@ -74,13 +74,13 @@ def holds(
     size: int = SIZE,
     fetching: bool = False,
 ) -> Announcement:
-    """``info`` says that it holds ``digests``."""
+    """An announcement that ``info`` holds ``digests``."""
     held = tuple(HeldBlob(digest=d, size=size, have=have, fetching=fetching) for d in digests)
     return Announcement(node=info, full=full, held=held)
 
 
 class Cluster:
-    """A machine whose waves are loaded on demand, from nothing, and checked after each step."""
+    """A tracker state that loads empty swarms on demand and is checked after each step."""
 
     def __init__(self, *, interval_s: float = 30.0) -> None:
         self.machine = TrackerState(interval_s=interval_s)
@@ -99,7 +99,7 @@ class Cluster:
         return self.announce(holds(info, digest, have=have, fetching=fetching))
 
     def announce(self, announcement: Announcement) -> bool:
-        """Hand in any announcement."""
+        """Apply an announcement."""
         wanted = self.machine.announce(announcement, self.now)
         self.machine.check()
         return wanted
@@ -131,16 +131,16 @@ class Cluster:
         return [[int(peer.node_id, 16) for peer in peers] for peers in stripes]
 
     def parents(self, info: NodeInfo, digest: Digest = BLOB) -> list[int | None]:
-        """The numbers of those that feed ``info``, per stripe; empty unless it downloads."""
+        """The numbers of the parents of ``info``, per stripe; empty unless it downloads."""
         found = self.machine.parents_of(info, digest)
         return [None if parent is None else int(parent, 16) for parent in found]
 
     def load(self, group: str, digest: Digest, size: int = SIZE) -> None:
-        """Nobody is known to hold the blob from former times."""
+        """Load the blob's swarm without stored holders."""
         if not self.machine.is_loaded((group, digest, size)):
             self.machine.load((group, digest, size), (), self.now)
 
 
 def edges(trees: StripedTrees) -> dict[tuple[NodeId, int], NodeId | None]:
-    """Who feeds each member in each stripe."""
+    """The parent of each member in each stripe."""
     return {(m, stripe): trees.parent(m, stripe) for m in trees for stripe in range(trees.stripes)}

@@ -44,8 +44,7 @@ def decoded(reply: bytes) -> Any:
     return lt.bdecode(reply)
 
 
-def test_what_a_client_sends() -> None:
-    """Every field of a real client's query is understood."""
+def test_every_field_of_a_real_announce_is_parsed() -> None:
     query = (
         f"{BASE}&port=46201&uploaded=0&downloaded=0&left=3145728&corrupt=0&key=0C65F3F9"
         "&event=started&numwant=200&compact=1&no_peer_id=1&supportcrypto=1&redundant=0"
@@ -96,8 +95,7 @@ def test_a_broken_announce_is_refused(query: str, complaint: str) -> None:
         parse_announce(query, "192.0.2.7")
 
 
-def test_events_that_nobody_knows_are_periodic_announces() -> None:
-    """An unknown event does no harm."""
+def test_an_unknown_event_is_a_periodic_announce() -> None:
     assert announce("&event=empty").event is AnnounceEvent.NONE
     assert announce("&event=stopped").event is AnnounceEvent.STOPPED
     assert announce("&event=paused").event is AnnounceEvent.PAUSED
@@ -107,12 +105,11 @@ def test_events_that_nobody_knows_are_periodic_announces() -> None:
     ("given", "wanted"), [("", DEFAULT_PEERS), ("-1", DEFAULT_PEERS), ("0", 0), ("999", MAX_PEERS)]
 )
 def test_numwant_is_bounded(given: str, wanted: int) -> None:
-    """Nobody gets more peers than the bound."""
     assert announce(f"&numwant={given}" if given else "").wanted == wanted
 
 
-def test_only_this_machine_names_another_address() -> None:
-    """``ip`` from elsewhere is ignored: it would point the swarm at a third party."""
+def test_the_ip_parameter_is_accepted_only_from_this_machine() -> None:
+    """Otherwise a client could point the swarm at a third party."""
     assert announce("&ip=198.51.100.9").host == "192.0.2.7"
     assert announce("&ip=198.51.100.9", remote="127.0.0.1").host == "198.51.100.9"
     with pytest.raises(Malformed, match="ip"):
@@ -120,7 +117,6 @@ def test_only_this_machine_names_another_address() -> None:
 
 
 def test_a_v4_client_on_a_v6_socket_is_v4() -> None:
-    """A mapped address is unmapped."""
     assert announce(remote="::ffff:192.0.2.7").host == "192.0.2.7"
 
 
@@ -159,13 +155,12 @@ def test_scrapes() -> None:
     assert reply == {b"files": {info_hash(1): tally}}
 
 
-def test_refusals_are_bencoded() -> None:
-    """A failure is a dictionary with a reason."""
+def test_a_failure_is_a_bencoded_dictionary_with_a_reason() -> None:
     assert decoded(render_failure("no")) == {b"failure reason": b"no"}
 
 
 def test_the_nearest_clients_come_first() -> None:
-    """The asker itself is left out; who has moved is known by its key."""
+    """The requester is left out. A client with a new address is recognized by its key."""
     clients = ExternalClients()
     for host in ("10.9.0.1", "10.0.0.1", "10.0.0.7"):
         clients.announce(announce(f"&key={host}", remote=host), 0.0)
@@ -175,7 +170,7 @@ def test_the_nearest_clients_come_first() -> None:
 
 
 def test_a_seed_gets_downloaders_only() -> None:
-    """Who lacks nothing is told of those who do, and is handed out until it stops."""
+    """The seed itself is listed for others until it stops."""
     clients = ExternalClients()
     clients.announce(announce("&left=0", remote="10.0.0.6"), 0.0)
     clients.announce(announce(remote="10.0.0.7"), 0.0)
@@ -186,8 +181,7 @@ def test_a_seed_gets_downloaders_only() -> None:
     assert (peers, counts.complete) == ([], 1)
 
 
-def test_silent_clients_are_forgotten() -> None:
-    """And their torrent with them."""
+def test_silent_clients_and_their_torrents_are_forgotten() -> None:
     clients = ExternalClients()
     asked = announce()
     clients.announce(asked, 0.0)
@@ -198,7 +192,7 @@ def test_silent_clients_are_forgotten() -> None:
 
 
 def test_clients_and_torrents_are_bounded() -> None:
-    """One too many is answered as the others, and not remembered."""
+    """A client above the limit gets an answer, but is not stored."""
     clients = ExternalClients()
     for port in range(1, MAX_CLIENTS + 2):
         _, counts = clients.announce(replace(announce(), port=port), 0.0)

@@ -1,4 +1,4 @@
-"""From whom each downloader of one blob takes it: peer groups, their line, and failures."""
+"""The parents of one blob's downloaders: peer groups, their chain, and failures."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from eagle_node.tracker.trees import DEFAULT_RATE, fan_out, open_for_s
 from tests.unit.tracker.builders import BLOB, NOTHING, SIZE, Cluster, node, node_id
 
 FAST, LATE = 20_000_000, open_for_s(SIZE, DEFAULT_RATE) + 0.01
-"""Bytes/s of a usual node; seconds after which a peer group takes nobody any more."""
+"""The rate of a normal node in bytes/s; the seconds after which a peer group is closed."""
 ORIGIN = node(1, zone="a", seeder=True)
 
 
 def cold(*infos: NodeInfo) -> Cluster:
-    """A blob that only its seeder gets, and nodes that ask for it at one time."""
+    """A cold blob with its seeder, and nodes that request it at the same time."""
     cluster = Cluster()
     cluster.holds(ORIGIN, have=NOTHING)
     for info in infos:
@@ -33,12 +33,12 @@ def many(numbers: Iterable[int], zone: str = "a", upload_rate: int = 0) -> list[
 
 
 def feeders(cluster: Cluster, infos: Iterable[NodeInfo]) -> set[int | None]:
-    """All who feed one of ``infos``."""
+    """The parents of all ``infos``."""
     return {parent for info in infos for parent in cluster.parents(info)}
 
 
 def numbers(infos: Iterable[NodeInfo]) -> set[int]:
-    """What the nodes are called."""
+    """The numbers of the nodes."""
     return {int(info.node_id, 16) for info in infos}
 
 
@@ -62,8 +62,7 @@ def crossings(cluster: Cluster, infos: Sequence[NodeInfo]) -> dict[str, Fraction
     return crossed
 
 
-def test_the_first_downloads_from_the_seeder() -> None:
-    """Nobody else has anything yet."""
+def test_the_first_node_downloads_from_the_seeder() -> None:
     assert cold().joins(node(2, zone="a")) == [[1]]
 
 
@@ -77,7 +76,7 @@ def test_the_seeders_uplink_carries_one_copy(size: int) -> None:
 
 
 def test_the_fallbacks_of_a_plan_end_at_the_seeder() -> None:
-    """Each stripe's peers are the line of feeders from the parent up."""
+    """The peers of each stripe are the node's ancestors, starting with its parent."""
     infos = many(range(2, 40))
     cluster = cold(*infos)
     for info in infos:
@@ -91,7 +90,7 @@ def test_the_fallbacks_of_a_plan_end_at_the_seeder() -> None:
 
 
 def test_a_peer_group_that_grows_changes_its_shape() -> None:
-    """Few nodes are a chain; where many join, all are fed in stripes, and told so."""
+    """A few nodes form a chain. When many join, all get a new plan with stripes."""
     infos = many(range(2, 102))
     cluster = cold(*infos[:5])
     assert [cluster.parents(info) for info in infos[:5]] == [[1], [2], [3], [4], [5]]
@@ -103,7 +102,6 @@ def test_a_peer_group_that_grows_changes_its_shape() -> None:
 
 
 def test_asking_again_changes_nothing() -> None:
-    """A node that downloads keeps its place however often it asks."""
     infos = many(range(2, 30))
     cluster = cold(*infos)
     before = {info.node_id: cluster.parents(info) for info in infos}
@@ -113,7 +111,7 @@ def test_asking_again_changes_nothing() -> None:
 
 
 def test_late_nodes_form_the_next_peer_group() -> None:
-    """Who comes after a peer group has closed is fed by it, and feeds nobody in it."""
+    """They download from the closed group, and upload to none of its members."""
     early, late = many(range(2, 10)), many(range(20, 28))
     cluster = cold(*early)
     before = [cluster.parents(info) for info in early]
@@ -127,8 +125,8 @@ def test_late_nodes_form_the_next_peer_group() -> None:
     assert max(loads(cluster, early + late).values()) == 1
 
 
-def test_generations_form_a_line() -> None:
-    """Each generation is fed by the one before it; the seeder sends one copy to all of them."""
+def test_successive_peer_groups_form_a_chain() -> None:
+    """The seeder uploads one copy for all of them."""
     cluster, before = cold(), [ORIGIN]
     everybody: list[NodeInfo] = []
     for generation in range(6):
@@ -143,8 +141,7 @@ def test_generations_form_a_line() -> None:
     assert max(loads(cluster, everybody).values()) == 1
 
 
-def test_a_peer_group_of_which_one_is_done_takes_nobody() -> None:
-    """Who asks when others have the blob already does not make them wait for it."""
+def test_a_peer_group_closes_when_a_member_finishes() -> None:
     infos = many(range(2, 6))
     cluster = cold(*infos)
     cluster.holds(infos[0])
@@ -158,7 +155,7 @@ def test_a_peer_group_of_which_one_is_done_takes_nobody() -> None:
 
 @pytest.mark.parametrize("order", ["aabbcc", "abcabcabc", "cbabcacbb", "ccccba", "bcbcbcaa"])
 def test_each_zones_border_is_crossed_once(order: str) -> None:
-    """However zones interleave, each but the seeder's takes each byte from another one once."""
+    """This holds for any order in which the nodes join."""
     infos = [node(number, zone=zone) for number, zone in enumerate(order, start=2)]
     cluster = cold(*infos)
     assert crossings(cluster, infos) == {"b": 1, "c": 1}
@@ -166,22 +163,19 @@ def test_each_zones_border_is_crossed_once(order: str) -> None:
 
 
 @pytest.mark.parametrize("order", ["ab", "ba", "cba", "bca"])
-def test_the_seeders_zone_comes_first_in_the_line(order: str) -> None:
-    """The seeder feeds its own zone, whoever has asked first."""
+def test_the_seeders_zone_comes_first_even_if_it_joins_later(order: str) -> None:
     infos = [node(number, zone=zone) for number, zone in enumerate(order, start=2)]
     cluster = cold(*infos)
     fed_by_seeder = {info.zone for info in infos if 1 in cluster.parents(info)}
     assert fed_by_seeder == {"a"}
 
 
-def test_a_zone_without_the_seeder_is_fed_meanwhile() -> None:
-    """While nobody of the seeder's zone asks, the seeder feeds the first of another."""
+def test_the_seeder_serves_another_zone_while_its_own_is_idle() -> None:
     infos = many(range(2, 8), zone="b")
     assert loads(cold(*infos), infos)[1] == 1
 
 
 def test_late_nodes_of_a_zone_download_from_their_zone() -> None:
-    """The second generation crosses no border that the first one has crossed."""
     infos = many(range(2, 5)) + many(range(10, 13), zone="b")
     cluster = cold(*infos)
     cluster.now = LATE
@@ -191,8 +185,7 @@ def test_late_nodes_of_a_zone_download_from_their_zone() -> None:
     assert crossings(cluster, infos + late) == {"b": 1}
 
 
-def test_slow_nodes_are_apart() -> None:
-    """Nobody but their like takes anything from slow nodes; one usual one feeds some of them."""
+def test_slow_nodes_upload_only_to_slow_nodes() -> None:
     infos = [
         node(number, zone="a", upload_rate=FAST if number % 3 else 1_000_000)
         for number in range(2, 40)
@@ -209,7 +202,7 @@ def test_slow_nodes_are_apart() -> None:
 
 
 def test_a_node_that_turns_out_slow_is_moved() -> None:
-    """A node that says in the middle of a download that it is slow feeds usual ones no more."""
+    """It announces a low rate during the download, and loses its fast children."""
     infos = many(range(2, 12), upload_rate=FAST)
     cluster = cold(*infos)
     assert feeders(cluster, infos) & {2}
@@ -220,7 +213,7 @@ def test_a_node_that_turns_out_slow_is_moved() -> None:
 
 
 def test_one_complaint_puts_a_node_behind_its_peer_group() -> None:
-    """Who complained comes to its place; nobody feeds two because of it."""
+    """The complaining node takes its position. No node gets a second child."""
     infos = many(range(2, 12))
     cluster = cold(*infos)
     complainant = next(info for info in infos if cluster.parents(info) == [2])
@@ -231,8 +224,8 @@ def test_one_complaint_puts_a_node_behind_its_peer_group() -> None:
     assert cluster.parents(infos[0]) != [1]
 
 
-def test_two_complaints_demote() -> None:
-    """Whom two others call stuck stands behind all of them, and feeds none."""
+def test_complaints_from_two_nodes_demote_a_node() -> None:
+    """It moves behind all others and has no children."""
     infos = many(range(2, 12))
     cluster = cold(*infos)
     for complainant in (6, 7):
@@ -242,8 +235,7 @@ def test_two_complaints_demote() -> None:
     assert not any(2 in stripe for stripe in cluster.joins(infos[5]))
 
 
-def test_a_complainant_who_repeats_itself_demotes_nobody() -> None:
-    """Two complaints of one node are one: the accused may feed those who come after it."""
+def test_repeated_complaints_from_one_node_count_once() -> None:
     infos = many(range(2, 12))
     cluster = cold(*infos)
     for _ in range(3):
@@ -252,8 +244,7 @@ def test_a_complainant_who_repeats_itself_demotes_nobody() -> None:
     assert cluster.parents(node(12, zone="a")) == [2]
 
 
-def test_an_idle_holder_beats_a_peer_group() -> None:
-    """Who can have a holder for itself does not join those who wait for each other."""
+def test_an_idle_holder_is_preferred_to_a_peer_group() -> None:
     cluster = Cluster()
     for holder in many((50, 51)):
         cluster.holds(holder)
@@ -267,8 +258,7 @@ def test_an_idle_holder_beats_a_peer_group() -> None:
     assert max(loads(cluster, (first, second, third)).values()) == 1
 
 
-def test_a_holder_of_another_zone_does_not_draw_a_node_out_of_its_own() -> None:
-    """A peer group of the own zone is joined although somebody far away is idle."""
+def test_a_local_peer_group_is_preferred_to_an_idle_holder_in_another_zone() -> None:
     infos = many(range(2, 5), zone="b")
     cluster = cold(*infos)
     cluster.holds(node(50, zone="c"))
@@ -276,8 +266,7 @@ def test_a_holder_of_another_zone_does_not_draw_a_node_out_of_its_own() -> None:
     assert set(cluster.parents(node(5, zone="b"))) <= numbers(infos)
 
 
-def test_a_node_that_wants_a_part_feeds_nobody() -> None:
-    """A partial reader takes from the others' peer group; nobody, of any time, takes from it."""
+def test_a_partial_reader_has_no_children() -> None:
     infos = many(range(2, 6))
     cluster = cold(*infos)
     reader = node(9, zone="a")
@@ -292,8 +281,7 @@ def test_a_node_that_wants_a_part_feeds_nobody() -> None:
     assert set(cluster.parents(reader)) <= numbers(others)
 
 
-def test_a_node_that_wants_all_after_a_part_joins_the_others() -> None:
-    """A reader that asks for the whole blob stands in a peer group like anybody else."""
+def test_a_partial_reader_joins_a_peer_group_when_it_wants_the_whole_blob() -> None:
     reader = node(2, zone="a")
     cluster = cold()
     cluster.joins(reader, partial=True)
@@ -304,8 +292,7 @@ def test_a_node_that_wants_all_after_a_part_joins_the_others() -> None:
     assert feeders(cluster, infos) & {2}
 
 
-def test_a_node_that_is_done_takes_nothing_and_keeps_its_place() -> None:
-    """A member that has the blob goes on feeding those who download from it."""
+def test_a_finished_node_has_no_parent_and_keeps_its_children() -> None:
     infos = many(range(2, 12))
     cluster = cold(*infos)
     before = [cluster.parents(info) for info in infos[1:]]
@@ -317,7 +304,7 @@ def test_a_node_that_is_done_takes_nothing_and_keeps_its_place() -> None:
 @pytest.mark.parametrize("size", [16, 64])
 @pytest.mark.parametrize("dead", [2, 3, 4, 8, 9, 16, 17])
 def test_a_dead_members_place_is_filled(dead: int, size: int) -> None:
-    """Whoever of a group dies, its children are fed by living ones, at nobody's greater cost."""
+    """Its children get live parents, and the maximum upload load does not grow."""
     infos = many(range(2, 2 + size))
     cluster = cold(*infos)
     left = [info for info in infos if info.node_id != node_id(dead)]
@@ -329,7 +316,6 @@ def test_a_dead_members_place_is_filled(dead: int, size: int) -> None:
 
 
 def test_a_dead_node_is_in_no_plan() -> None:
-    """Whom somebody finds gone is nobody's parent and nobody's fallback."""
     infos = many(range(2, 18))
     cluster = cold(*infos)
     cluster.joins(infos[-1], gone=[4])
@@ -338,8 +324,8 @@ def test_a_dead_node_is_in_no_plan() -> None:
             assert not any(4 in peers for peers in cluster.joins(info))
 
 
-def test_peer_groups_of_a_dead_host_find_another() -> None:
-    """When a holder that feeds a cell dies, the cell hangs on what is left, the seeder at last."""
+def test_a_peer_group_replaces_a_dead_source() -> None:
+    """The seeder is the last resort."""
     cluster = cold()
     for holder in many((50, 51)):
         cluster.holds(holder)
@@ -356,7 +342,7 @@ def test_peer_groups_of_a_dead_host_find_another() -> None:
 
 
 def test_a_peer_group_outlives_the_peer_group_it_downloads_from() -> None:
-    """When all of the peer group before it die, a peer group takes their place at the seeder."""
+    """When all members of the first group die, the second downloads from the seeder."""
     early, late = many(range(2, 6)), many(range(20, 24))
     cluster = cold(*early)
     cluster.now = LATE
@@ -367,8 +353,8 @@ def test_a_peer_group_outlives_the_peer_group_it_downloads_from() -> None:
     assert loads(cluster, late)[1] == 1
 
 
-def test_the_seeders_death_leaves_the_roots_without_a_feeder() -> None:
-    """What the members have they still give each other; the next seeder feeds the roots."""
+def test_the_seeders_death_leaves_the_roots_without_a_parent() -> None:
+    """The members still exchange what they have. The roots then use the next seeder."""
     infos = many(range(2, 10))
     cluster = cold(*infos)
     before = [cluster.parents(info) for info in infos]
@@ -386,8 +372,8 @@ def test_the_seeders_death_leaves_the_roots_without_a_feeder() -> None:
     assert None not in feeders(cluster, infos)
 
 
-def test_a_node_that_loses_its_parents_is_named() -> None:
-    """Nodes whose parents have changed, or that were dropped, are told; the others are not."""
+def test_only_nodes_with_changed_parents_are_notified() -> None:
+    """This includes dropped nodes."""
     infos = many(range(2, 18))
     cluster = cold(*infos)
     before = {info.node_id: cluster.parents(info) for info in infos}
@@ -400,8 +386,8 @@ def test_a_node_that_loses_its_parents_is_named() -> None:
     assert cluster.machine.take_changed() == set()
 
 
-def test_a_node_that_has_more_comes_before_nodes_that_have_less() -> None:
-    """A tracker that takes a wave over hears of it in any order, and puts it right."""
+def test_nodes_are_ordered_by_their_progress() -> None:
+    """A tracker that takes over a wave learns of its nodes in any order."""
     cluster = cold()
     for number, done in ((2, 20), (3, 41), (4, 40), (5, 0), (6, 60)):
         cluster.joins(node(number, zone="a"), done=done)

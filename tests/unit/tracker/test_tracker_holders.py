@@ -1,4 +1,4 @@
-"""The index of those who have all of a blob."""
+"""The index of a blob's complete holders."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class Index:
             self.add(info)
 
     def add(self, info: NodeInfo, *, complete: bool = True, feeds: int = 0) -> SwarmMember:
-        """A source that feeds so many others."""
+        """Add a source with the given number of children."""
         source = SwarmMember(NodeRecord(info, 0.0), complete=complete)
         source.children = {node_id(1000 + child): 1 for child in range(feeds)}
         self.sources[info.node_id] = source
@@ -29,7 +29,7 @@ class Index:
         return source
 
     def place(self, source: SwarmMember) -> None:
-        """Something about it has changed."""
+        """Index a source again after a change."""
         self.holders.place(source)
         self.holders.check(self.sources)
 
@@ -39,15 +39,14 @@ class Index:
 
 
 def test_nobody_holds_a_new_blob() -> None:
-    """Without holders there is none to be found."""
     index = Index()
     assert index.holders.idle(node(9), near=False) is None
     assert index.near(node(9)) == []
     assert list(index.holders.far(node(9))) == []
 
 
-def test_only_a_node_that_has_all_is_listed() -> None:
-    """Who has a part is no holder; neither is a seeder, which is the last resort."""
+def test_only_complete_holders_are_listed() -> None:
+    """A seeder is not listed either: it is the last resort."""
     index = Index()
     index.add(node(1), complete=False)
     index.add(node(2, seeder=True))
@@ -56,7 +55,6 @@ def test_only_a_node_that_has_all_is_listed() -> None:
 
 
 def test_a_seeder_that_got_the_blob_from_others_is_a_holder() -> None:
-    """Once it has joined a wave like any node, it is listed like any node."""
     index = Index()
     source = index.add(node(2, seeder=True))
     source.joined = True
@@ -64,8 +62,7 @@ def test_a_seeder_that_got_the_blob_from_others_is_a_holder() -> None:
     assert index.near(node(9)) == [2]
 
 
-def test_idle_ones_come_before_busy_ones() -> None:
-    """Who feeds somebody comes after all who feed nobody, however near it is."""
+def test_idle_holders_come_before_nearer_busy_ones() -> None:
     index = Index(node(1, zone="b"))
     index.add(node(2, zone="a"), feeds=1)
     assert index.near(node(9, zone="a")) == [1, 2]
@@ -73,8 +70,7 @@ def test_idle_ones_come_before_busy_ones() -> None:
     assert index.holders.idle(node(9, zone="b"), near=True) == node_id(1)
 
 
-def test_a_node_that_gets_its_first_child_is_busy_until_the_last_has_gone() -> None:
-    """Children move a holder between the shelves."""
+def test_a_holder_is_busy_while_it_has_children() -> None:
     index = Index(node(1))
     source = index.sources[node_id(1)]
     source.children[node_id(5)] = 2
@@ -96,35 +92,32 @@ def test_the_own_rack_comes_first_then_the_zone_then_others() -> None:
     assert index.holders.idle(node(9, zone="a", rack="r1"), near=True) == node_id(3)
 
 
-def test_of_one_rack_the_longest_common_prefix_comes_first() -> None:
-    """Addresses decide where labels do not."""
+def test_within_a_rack_the_longest_common_address_prefix_comes_first() -> None:
     index = Index(node(1, host="10.9.0.1"), node(2, host="10.1.2.3"), node(3, host="2001:db8::1"))
     assert index.near(node(9, host="10.1.2.4")) == [2, 1, 3]
 
 
-def test_a_node_is_no_holder_to_itself() -> None:
-    """Who asks is left out, idle or busy."""
+def test_the_requesting_node_is_left_out() -> None:
     index = Index(node(1))
     assert index.holders.idle(node(1), near=True) is None
     assert index.near(node(1)) == []
 
 
-def test_near_means_the_zone() -> None:
-    """No holder of another zone is near."""
+def test_near_holders_are_in_the_same_zone() -> None:
     index = Index(node(1, zone="b"))
     assert index.holders.idle(node(9, zone="a"), near=True) is None
     assert index.holders.idle(node(9, zone="a"), near=False) == node_id(1)
 
 
-def test_far_means_other_zones() -> None:
-    """Holders of the own zone are not far; idle ones of others come first."""
+def test_far_holders_are_in_other_zones() -> None:
+    """Idle holders come first."""
     index = Index(node(2, zone="a"), node(3, zone="b"))
     index.add(node(1, zone="c"), feeds=1)
     assert [int(found, 16) for found in index.holders.far(node(9, zone="a"))] == [3, 1]
 
 
 def test_a_node_that_is_removed_is_listed_no_more() -> None:
-    """A holder may be removed twice, and one that never was may be removed."""
+    """Removing it twice, or removing an unknown node, is harmless."""
     index = Index(node(1), node(2))
     gone = index.sources.pop(node_id(1))
     for _ in range(2):
@@ -134,8 +127,8 @@ def test_a_node_that_is_removed_is_listed_no_more() -> None:
     assert index.near(node(9)) == [2]
 
 
-def test_few_of_many_are_compared() -> None:
-    """A thousand holders cost no more than some: those of the own rack are found among them."""
+def test_a_lookup_compares_only_a_few_of_many_holders() -> None:
+    """It still finds the holders in the same rack among a thousand."""
     index = Index(*(node(number, zone="a", rack="r2") for number in range(1, 1001)))
     index.add(node(2000, zone="a", rack="r1"))
     joiner = node(3000, zone="a", rack="r1")

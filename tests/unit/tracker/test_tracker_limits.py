@@ -1,4 +1,4 @@
-"""What one host, or all of them, can make a tracker keep."""
+"""Limits on the state that hosts can make a tracker keep."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.unit.tracker.builders import BLOB, SIZE, Cluster, blob, holds, node, 
 
 
 async def test_a_host_announces_a_limited_number_of_nodes() -> None:
-    """Neither by an announcement nor by asking for a plan; those that are known go on."""
+    """The limit applies to announcements and plan requests. Known nodes are still served."""
     async with TrackerServer(Config(), Metrics(), None, lambda: 0.0) as directory:
         for number in range(MAX_NODES_OF_HOST):
             await directory.announce(Announcement(node=node(number, host="10.1.1.1")))
@@ -29,8 +29,8 @@ async def test_a_host_announces_a_limited_number_of_nodes() -> None:
         await directory.announce(Announcement(node=node(MAX_NODES_OF_HOST, host="10.1.1.2")))
 
 
-def test_the_more_nodes_there_are_the_less_often_each_of_them_calls() -> None:
-    """Who was told of a long interval is not forgotten as soon as others have left."""
+def test_the_announce_interval_grows_with_the_number_of_nodes() -> None:
+    """A node that was given a long interval does not expire early when others leave."""
     machine = TrackerState(interval_s=10.0)
     machine.restore([node(number) for number in range(2200)], 0.0)
     assert machine.interval_s == 20.0

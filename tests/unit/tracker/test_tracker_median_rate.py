@@ -1,4 +1,4 @@
-"""How fast a wave's nodes are taken to be."""
+"""The median rate of a swarm's nodes."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.unit.tracker.builders import node, node_id
 
 
 def pace(*rates: int) -> tuple[MedianRate, set[NodeId]]:
-    """Nodes 0 and up have said these rates."""
+    """The median of nodes 0 and up, which have announced these rates."""
     known = MedianRate()
     for number, rate in enumerate(rates):
         known.note(node(number, upload_rate=rate))
@@ -20,13 +20,11 @@ def pace(*rates: int) -> tuple[MedianRate, set[NodeId]]:
     return known, nodes
 
 
-def test_the_usual_rate_is_a_guess_at_first() -> None:
-    """While nobody has said how fast it is, 100 Mbit/s are usual."""
+def test_the_default_rate_is_100_mbit() -> None:
     assert pace()[0].median == DEFAULT_RATE == 12_500_000
 
 
-def test_a_node_that_says_nothing_counts_nothing() -> None:
-    """A rate of 0 is unknown, and no slow node."""
+def test_an_unknown_rate_is_ignored() -> None:
     assert pace(0, 0)[0].median == DEFAULT_RATE
     assert pace(0, 500, 0)[0].median == 500
 
@@ -34,13 +32,13 @@ def test_a_node_that_says_nothing_counts_nothing() -> None:
 @pytest.mark.parametrize(
     ("rates", "usual"), [((7,), 7), ((9, 1, 5), 5), ((1, 9, 5, 7), 7), ((1, 1, 1, 1000), 1)]
 )
-def test_the_median_is_usual(rates: tuple[int, ...], usual: int) -> None:
-    """Neither one very fast node nor one very slow node shifts it; of two, the faster counts."""
+def test_outliers_do_not_shift_the_median(rates: tuple[int, ...], usual: int) -> None:
+    """With two nodes, the faster one counts."""
     assert pace(*rates)[0].median == usual
 
 
 def test_a_node_that_is_forgotten_counts_no_more() -> None:
-    """Of equal rates one goes with each node; the guess comes back behind the last."""
+    """Each node removes only one of several equal rates. Without nodes the default applies."""
     known, nodes = pace(5, 5, 9)
     for number, usual in ((0, 9), (1, 9), (2, DEFAULT_RATE)):
         known.forget(node_id(number))
@@ -49,8 +47,8 @@ def test_a_node_that_is_forgotten_counts_no_more() -> None:
         assert known.median == usual
 
 
-def test_one_that_was_never_known_may_be_forgotten() -> None:
-    """So may one that said nothing."""
+def test_forgetting_an_unknown_node_is_harmless() -> None:
+    """So is forgetting a node without a rate."""
     known, nodes = pace(0, 5)
     known.forget(node_id(0))
     known.forget(node_id(77))

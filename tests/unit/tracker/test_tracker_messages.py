@@ -1,4 +1,4 @@
-"""Messages that break the grammar are refused by field."""
+"""Validation of tracker messages."""
 
 from __future__ import annotations
 
@@ -68,8 +68,7 @@ def test_a_wrong_holding_is_named(held: dict[str, Any], complaint: str) -> None:
 
 
 @pytest.mark.parametrize("body", [b"", b"[]", b"{", b"[" * 100_000, b"\xff", b" " * (MAX_BODY + 1)])
-def test_what_is_no_object_is_refused(body: bytes) -> None:
-    """Anything but a JSON object of bounded size is malformed."""
+def test_only_a_json_object_of_bounded_size_is_accepted(body: bytes) -> None:
     with pytest.raises(Malformed):
         decode(body, Plan)
 
@@ -81,7 +80,7 @@ def test_unknown_fields_are_ignored() -> None:
     assert announcement.node.host == "10.0.0.1"
 
 
-def test_addresses_are_spelt_one_way() -> None:
+def test_addresses_are_normalized() -> None:
     """A v4 address mapped into v6 is the v4 address."""
     node = NODE | {"host": "::ffff:10.0.0.1"}
     assert decode(json.dumps({"node": node}).encode(), Announcement).node.host == "10.0.0.1"

@@ -1,4 +1,4 @@
-"""What a peer group downloads from, and who stands in for a parent, sentence by sentence."""
+"""The rules for a peer group's shape and source, and for a node's fallback peers."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def test_many_nodes_form_two_trees_in_stripes() -> None:
 
 
 def test_a_growing_peer_group_leaves_the_chain_once() -> None:
-    """From some number of nodes on, trees are better, and stay so."""
+    """Above some number of nodes, trees are always better."""
     shapes = [shape_for(nodes, SIZE, DEFAULT_RATE) for nodes in range(1, 2000)]
     chains = shapes.count(CHAIN)
     assert shapes == [CHAIN] * chains + [STRIPED] * (1999 - chains)
@@ -54,13 +54,13 @@ def test_a_growing_peer_group_leaves_the_chain_once() -> None:
 
 @pytest.mark.parametrize("size", [0, 1, 256 << 10])
 def test_a_blob_of_one_segment_goes_through_one_binary_tree(size: int) -> None:
-    """What has no second segment, or none at all, has nothing to deal out."""
+    """Stripes need at least two segments."""
     assert len(layout_of(size).segments) <= 1
     assert shape_for(2, size, DEFAULT_RATE) == CHAIN
     assert shape_for(1000, size, DEFAULT_RATE) == TREE
 
 
-def test_a_plain_tree_is_for_what_is_small_for_the_links() -> None:
+def test_a_single_tree_is_used_only_for_quick_transfers() -> None:
     """It halves the rate: where one segment takes minutes, hundreds of hops are quicker."""
     assert shape_for(1000, 256 << 10, 1000) == CHAIN
     assert shape_for(1000, 256 << 10, 0) == CHAIN
@@ -73,8 +73,7 @@ def test_a_peer_group_is_open_for_a_share_of_the_blobs_time() -> None:
     assert open_for_s(1 << 40, DEFAULT_RATE) == 2.0
 
 
-def test_a_peer_group_is_open_even_if_nothing_flows() -> None:
-    """A usual rate of nothing opens a peer group for as long as any may be."""
+def test_a_median_rate_of_zero_keeps_a_peer_group_open_for_the_maximum_time() -> None:
     assert open_for_s(SIZE, 0) == 2.0
     assert open_for_s(0, 0) == 1.2
 
@@ -83,8 +82,8 @@ def test_a_peer_group_is_open_even_if_nothing_flows() -> None:
     ("rate", "slow"),
     [(0, False), (1, True), (int(1000 * SLOW) - 1, True), (int(1000 * SLOW), False), (2000, False)],
 )
-def test_slow_is_a_node_that_is_known_to_be_below_half_of_the_usual(rate: int, slow: bool) -> None:
-    """A node that has not said how fast it is counts as usual."""
+def test_a_node_below_half_of_the_median_rate_is_slow(rate: int, slow: bool) -> None:
+    """A node with an unknown rate is not slow."""
     assert is_slow(node(1, upload_rate=rate), 1000) is slow
 
 
@@ -133,18 +132,18 @@ def test_the_better_host_comes_first(better: Upstream, worse: Upstream) -> None:
 
 
 def test_the_parent_comes_first_then_ancestors_then_others() -> None:
-    """Ancestors never wait for their descendants, so they stand in before anybody else."""
+    """Ancestors never wait for their descendants, so they are the first fallbacks."""
     assert numbers(range(1, 4), range(10, 13)) == [1, 2, 3, 10, 11, 12]
 
 
-def test_of_a_long_line_the_next_three_and_the_topmost_stand_in() -> None:
-    """The topmost of the line outlives a death of the whole neighbourhood."""
+def test_the_fallbacks_in_a_long_chain_are_three_ancestors_and_the_root() -> None:
+    """The root is left if all nearby nodes die."""
     assert numbers(range(1, 21), range(50, 52)) == [1, 2, 3, 4, 20, 50, 51]
     assert numbers(range(1, 6), range(0)) == [1, 2, 3, 4, 5]
 
 
-def test_nobody_stands_in_twice() -> None:
-    """Who is both an ancestor and another source keeps the better place."""
+def test_no_peer_is_listed_twice() -> None:
+    """A peer that is both an ancestor and another source keeps the earlier position."""
     assert numbers(range(1, 4), range(3, 6)) == [1, 2, 3, 4, 5]
 
 
@@ -154,7 +153,6 @@ def test_a_node_that_failed_is_left_out() -> None:
 
 
 def test_a_stripe_has_a_bounded_number_of_peers() -> None:
-    """However many could stand in, a plan fits into a small message."""
     assert numbers(range(1, 21), range(50, 80)) == [1, 2, 3, 4, 20, 50, 51, 52]
     assert len(numbers(range(0), range(50, 80))) == MAX_PEERS
     assert numbers(range(0), range(0)) == []

@@ -33,7 +33,7 @@ def preheat_task(name: str = "x", *targets: NodeId) -> PreheatTask:
 
 
 def report(name: str = "x", *, ended: bool = True, error: str = "") -> TaskReport:
-    """Of one node."""
+    """The report of one node."""
     return TaskReport(preheat_task=name, blobs=int(ended), have_bytes=5, ended=ended, error=error)
 
 
@@ -52,15 +52,13 @@ def test_a_preheat_task_waits_until_each_target_has_ended_it() -> None:
     board.check()
 
 
-def test_a_node_learns_of_itself_only() -> None:
-    """A list of thousands of targets is not sent to each of them."""
+def test_a_node_does_not_receive_the_other_targets() -> None:
     board = PreheatTasks({A, B, C}.__contains__)
     board.add(preheat_task(), 0.0)
     assert board.claim(B, [], 0.0)[0].targets == (B,)
 
 
-def test_strangers_report_nothing() -> None:
-    """A node that is no target does not count, nor does a report of what nobody has left."""
+def test_reports_from_non_targets_or_for_unknown_tasks_are_ignored() -> None:
     board = PreheatTasks({A, B, C}.__contains__)
     board.add(preheat_task(), 0.0)
     assert board.claim(C, [report(), report("y")], 0.0) == []
@@ -68,8 +66,8 @@ def test_strangers_report_nothing() -> None:
     board.check()
 
 
-def test_what_is_not_renewed_is_forgotten() -> None:
-    """Its owner has gone; what is withdrawn goes at once."""
+def test_a_task_expires_unless_it_is_renewed() -> None:
+    """A withdrawn task is removed at once."""
     board = PreheatTasks({A, B, C}.__contains__)
     board.add(preheat_task("x"), 0.0)
     board.add(preheat_task("y"), 10.0)
@@ -79,8 +77,8 @@ def test_what_is_not_renewed_is_forgotten() -> None:
     assert not board.waits_for(A)
 
 
-def test_there_is_room_for_so_many() -> None:
-    """A further one is refused, one that is here already is renewed."""
+def test_the_number_of_tasks_is_limited() -> None:
+    """At the limit, an existing task can still be renewed."""
     board = PreheatTasks({A, B, C}.__contains__)
     for number in range(MAX_TASKS):
         assert board.add(preheat_task(str(number)), 0.0) is not None
@@ -89,7 +87,7 @@ def test_there_is_room_for_so_many() -> None:
 
 
 def test_credentials_reach_the_targets_and_nobody_else() -> None:
-    """Long ones in any alphabet; they are never shown."""
+    """They may be long and not ASCII. They are never displayed."""
     assert decode(encode(preheat_task()), PreheatTask) == preheat_task()
     assert "Bearer" not in repr(preheat_task())
 
@@ -98,15 +96,13 @@ def test_credentials_reach_the_targets_and_nobody_else() -> None:
     "body", [b"", b"[]", b'{"blobs": [{"digest": "x"}]}', b'{"targets": ["x"]}', b'{"id": 1}']
 )
 def test_a_malformed_preheat_task_is_refused(body: bytes) -> None:
-    """With the field that is wrong."""
+    """The error names the field."""
     with pytest.raises(Malformed):
         decode(body, PreheatTask)
 
 
 def test_targets_that_the_tracker_does_not_know_are_not_kept() -> None:
-    """Invented nodes cost nothing; one that becomes known gets the preheat task once it is
-    renewed.
-    """
+    """A target that becomes known later gets the task at its next renewal."""
     known = {A}
     board = PreheatTasks(known.__contains__)
     invented = [NodeId(f"{number:032x}") for number in range(10, 5000)]
@@ -118,8 +114,7 @@ def test_targets_that_the_tracker_does_not_know_are_not_kept() -> None:
     board.check()
 
 
-def test_a_tracker_keeps_so_many_blobs_and_no_more() -> None:
-    """However they are spread over preheat tasks; what goes makes room."""
+def test_the_number_of_blobs_in_all_tasks_is_limited() -> None:
     board = PreheatTasks({A}.__contains__)
     half = replace(preheat_task("x", A), blobs=(BLOB,) * (MAX_BLOBS // 2))
     assert board.add(half, 0.0) == {}

@@ -1,4 +1,4 @@
-"""What is measured between nodes, and what follows from it."""
+"""Bandwidth probes between nodes, and their effect on plans."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ FAST, LAME = 2_500_000, 625_000
 
 
 def number(other: str) -> int:
-    """What a node is called."""
+    """The number of a node."""
     return int(other, 16)
 
 
 class Measured(Cluster):
-    """Nodes 1 to ``count``, some with slow links, that measure what they are told to."""
+    """Nodes 1 to ``count``, some with slow links, that probe as the tracker requests."""
 
     def __init__(self, count: int, slow: Iterable[int] = (), *, group: str = "") -> None:
         super().__init__()
@@ -40,11 +40,11 @@ class Measured(Cluster):
         return LAME if self.slow & set(ends) else FAST
 
     def told(self, info: NodeInfo) -> list[int]:
-        """Against whom a node should measure its link."""
+        """The nodes that the tracker wants this node to probe."""
         return [number(p.node_id) for p in self.machine.probe_targets(info.node_id, self.now)]
 
     def tell(self, info: NodeInfo, others: Iterable[int], rate: int | None = None) -> None:
-        """A node has measured against others."""
+        """Report the results of a node's probes."""
         measured = tuple(
             MeasuredRate(
                 node_id=node_id(other),
@@ -55,7 +55,7 @@ class Measured(Cluster):
         self.announce(Announcement(node=info, measured=measured))
 
     def measure(self) -> None:
-        """All do as they are told, until nobody is told any more."""
+        """Run probes until the tracker requests no more."""
         while any(told := [(info, self.told(info)) for info in self.nodes]) and any(
             others for _, others in told
         ):
@@ -69,7 +69,7 @@ class Measured(Cluster):
             self.joins(info)
 
     def feeders(self, infos: Sequence[NodeInfo]) -> set[int | None]:
-        """All who feed one of ``infos``."""
+        """The parents of all ``infos``."""
         return {parent for info in infos for parent in self.parents(info)}
 
     def by_speed(self) -> tuple[list[NodeInfo], list[NodeInfo]]:
@@ -79,7 +79,7 @@ class Measured(Cluster):
 
 
 def test_a_ring_has_the_nodes_of_a_zone() -> None:
-    """Those before a node come next first, and never the node itself."""
+    """A node's predecessors are listed nearest first, without the node itself."""
     rings = Rings()
     infos = [node(n, zone="a") for n in (5, 1, 9, 7)]
     for info in [*infos, node(3, zone="b"), node(4, zone="a", group="g")]:
@@ -94,7 +94,7 @@ def test_a_ring_has_the_nodes_of_a_zone() -> None:
 
 
 def test_every_node_measures_against_two_others() -> None:
-    """And is told of none once it has; of the same again when that is old."""
+    """It probes the same nodes again when the results are old."""
     cluster = Measured(6)
     assert cluster.told(cluster.nodes[4]) == [4, 3]
     cluster.tell(cluster.nodes[4], [4])
@@ -118,24 +118,22 @@ def test_a_node_that_seems_slow_is_measured_against_faster_ones() -> None:
     assert len(cluster.feeders(slow) - cluster.slow) == 1
 
 
-def test_the_busy_are_left_alone() -> None:
-    """Who downloads neither measures, nor is measured against."""
+def test_downloading_nodes_take_no_part_in_probes() -> None:
     cluster = Measured(6)
     cluster.pull(cluster.nodes[3])
     assert cluster.told(cluster.nodes[3]) == []
     assert cluster.told(cluster.nodes[4]) == [3, 2]
 
 
-def test_no_link_is_between_nodes_of_one_host() -> None:
-    """They are passed over for those behind them."""
+def test_nodes_on_the_same_host_do_not_probe_each_other() -> None:
     cluster = Measured(6)
     beside = node(7, host=cluster.nodes[4].host)
     cluster.announce(Announcement(node=beside))
     assert cluster.told(beside) == [6, 4]
 
 
-def test_a_way_that_could_not_be_measured_says_nothing() -> None:
-    """Old nodes and closed ports make nobody slow; others are measured against instead."""
+def test_a_failed_probe_marks_no_node_as_slow() -> None:
+    """The tracker names other targets instead."""
     cluster = Measured(8)
     cluster.measure()
     cluster.now += MEASUREMENT_TTL_S / 2
@@ -145,8 +143,7 @@ def test_a_way_that_could_not_be_measured_says_nothing() -> None:
     assert 5 in cluster.feeders([*cluster.nodes])
 
 
-def test_another_group_tells_nothing() -> None:
-    """Its nodes do not see ours; and nobody measures himself."""
+def test_probes_of_another_group_or_of_the_node_itself_are_ignored() -> None:
     cluster = Measured(4)
     for number_ in (8, 9):
         other = node(number_, group="g")
@@ -158,8 +155,8 @@ def test_another_group_tells_nothing() -> None:
 
 
 @pytest.mark.parametrize("at_once", [True, False])
-def test_a_wave_is_told_who_is_slow(at_once: bool) -> None:
-    """Before it begins or in the middle of it: fast nodes download from fast ones only."""
+def test_probe_results_apply_to_new_and_running_waves(at_once: bool) -> None:
+    """Fast nodes download from fast ones only."""
     cluster = Measured(16, slow=(2, 3, 9, 14))
     if at_once:
         cluster.measure()
@@ -174,8 +171,7 @@ def test_a_wave_is_told_who_is_slow(at_once: bool) -> None:
     assert cluster.feeders(slow) - cluster.slow <= {number(info.node_id) for info in fast}
 
 
-def test_a_node_that_was_misjudged_is_taken_back() -> None:
-    """One good measurement is worth more than any number of bad ones."""
+def test_one_fast_probe_overrides_all_slow_ones() -> None:
     cluster = Measured(12, slow=(7,))
     cluster.measure()
     cluster.pull(*cluster.nodes)
@@ -187,8 +183,7 @@ def test_a_node_that_was_misjudged_is_taken_back() -> None:
     assert cluster.parents(late) == [7]
 
 
-def test_a_limit_bounds_what_was_measured() -> None:
-    """A fast link that may not be used is slow."""
+def test_a_limit_caps_the_measured_rate() -> None:
     cluster = Measured(12)
     cluster.measure()
     bounded = node(7, host=cluster.nodes[6].host, upload_rate=LAME)
@@ -198,7 +193,7 @@ def test_a_limit_bounds_what_was_measured() -> None:
 
 
 def test_slow_nodes_form_parallel_groups() -> None:
-    """Three of a quarter of the rate on the uplink that the last fast node has to spare."""
+    """Three groups at a quarter of the rate share the spare uplink of the last fast node."""
     assert fan_out(LAME, FAST) == 3
     assert fan_out(1, FAST) == 4, "however slow"
     cluster = Measured(16, slow=(2, 3, 4, 5))
@@ -210,7 +205,7 @@ def test_slow_nodes_form_parallel_groups() -> None:
     assert [cluster.parents(info) for info in slow].count([feeder]) == 3
 
 
-def test_a_slow_holder_feeds_its_like_only() -> None:
+def test_a_slow_holder_uploads_only_to_slow_nodes() -> None:
     """Fast nodes take the blob from a fast holder, or else from the seeder."""
     cluster = Measured(12, slow=(2, 3))
     cluster.measure()
@@ -225,14 +220,13 @@ def test_a_slow_holder_feeds_its_like_only() -> None:
     assert cluster.parents(second) == [8]
 
 
-def test_a_node_that_is_banned_stands_in_one_peer_group() -> None:
-    """Nobody knows how much it may be given."""
+def test_the_fan_out_is_one_for_unknown_and_high_rates() -> None:
     assert fan_out(0, FAST) == 1
     assert fan_out(2 * FAST, FAST) == 1
 
 
-def test_slow_nodes_let_the_others_in() -> None:
-    """For so long that those who pull at once have their places; but not for a small blob."""
+def test_the_first_plan_of_a_slow_node_is_delayed() -> None:
+    """So concurrent fast nodes are placed first. Small blobs have no delay."""
     cluster = Measured(12, slow=(7,))
     cluster.measure()
     cluster.load("", BLOB)
@@ -249,8 +243,8 @@ def test_slow_nodes_let_the_others_in() -> None:
     assert not lets(7), "once it downloads it is answered at once"
 
 
-def test_one_measurement_is_none() -> None:
-    """Between two nodes nobody can tell whose link it was, in whatever direction."""
+def test_a_single_probe_marks_no_node_as_slow() -> None:
+    """It does not show which of the two links is slow."""
     known = NodeRecord(node(1), 0.0)
     for is_inbound in (True, False):
         known.record_rate(node_id(2), LAME, 0.0, is_inbound=is_inbound)
@@ -264,8 +258,8 @@ def test_one_measurement_is_none() -> None:
 
 
 @pytest.mark.parametrize(("rate", "feeds"), [(LAME, False), (FAST, True)])
-def test_a_node_that_gets_more_than_it_was_thought_to_is_taken_back(rate: int, feeds: bool) -> None:
-    """In the middle of the wave, by what it advertises: those who come now download from it."""
+def test_fast_progress_overrides_a_slow_probe(rate: int, feeds: bool) -> None:
+    """The node announces its progress during the wave. Later nodes download from it."""
     cluster = Measured(12, slow=(7,))
     cluster.measure()
     cluster.pull(*cluster.nodes)
@@ -279,5 +273,5 @@ def test_a_node_that_gets_more_than_it_was_thought_to_is_taken_back(rate: int, f
 
 
 def got(size: float) -> list[int]:
-    """The segments that are whole once so many bytes have come."""
+    """The complete segments after the given number of bytes."""
     return [segment.index for segment in layout_of(SIZE).segments if segment.stop <= size]

@@ -1,4 +1,4 @@
-"""Links that have become slow, or that nobody has measured: the wave shows them."""
+"""The tracker detects slow links from the progress of a wave."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ ANNOUNCE_S = 4.0
 
 
 class Wave(Cluster):
-    """Nodes 2 to ``count`` in a line behind the seeder, node 1; each has a link and an uplink."""
+    """Nodes 2 to ``count`` in a chain behind the seeder, node 1; each has a link and an uplink."""
 
     def __init__(self, count: int = 8, zones: Mapping[int, str] | None = None) -> None:
         super().__init__()
@@ -33,12 +33,12 @@ class Wave(Cluster):
             self.joins(info)
 
     def feeder(self, number: int) -> int | None:
-        """Who feeds a node."""
+        """The parent of a node."""
         (feeder,) = self.parents(self.nodes[number])
         return feeder
 
     def line(self, last: int) -> list[int]:
-        """Those above a node, from the seeder on."""
+        """The ancestors of a node, starting with the seeder."""
         above: list[int] = []
         up: int | None = last
         while up != 1:
@@ -48,7 +48,7 @@ class Wave(Cluster):
         return above
 
     def flows(self, seconds: float) -> None:
-        """All get what they can from who feeds them, and tell how far they are every 4 s."""
+        """All nodes download from their parents, and announce their progress every 4 s."""
         for _ in range(int(seconds / ANNOUNCE_S)):
             self.now += ANNOUNCE_S
             before, feeders = dict(self.had), {n: self.feeder(n) for n in self.nodes if n > 1}
@@ -67,12 +67,12 @@ class Wave(Cluster):
 
 
 def fed(wave: Wave, numbers: Iterable[int]) -> list[int | None]:
-    """Who feeds each of some nodes."""
+    """The parent of each given node."""
     return [wave.feeder(number) for number in numbers]
 
 
-def test_a_node_that_gets_what_it_should_stays_in_its_place() -> None:
-    """Until the end, however slow the origin is."""
+def test_a_node_that_keeps_up_with_its_parent_is_not_moved() -> None:
+    """This also holds with a slow origin."""
     wave = Wave()
     wave.links[1] = SLOW
     line = wave.line(8)
@@ -81,8 +81,8 @@ def test_a_node_that_gets_what_it_should_stays_in_its_place() -> None:
     assert wave.line(8) == line
 
 
-def test_nobody_waits_for_a_link_that_has_become_slow() -> None:
-    """Who hung on it downloads from its feeder; it takes what the last one has to spare."""
+def test_a_node_that_becomes_slow_moves_to_the_end() -> None:
+    """Its child downloads from its former parent."""
     wave = Wave()
     wave.links[4] = SLOW
     wave.flows(16.0)
@@ -93,8 +93,8 @@ def test_nobody_waits_for_a_link_that_has_become_slow() -> None:
     assert wave.had[3] - wave.had[8] <= behind + 1, "they are as fast as the others"
 
 
-def test_several_are_found_one_after_the_other() -> None:
-    """Who is behind a slow one cannot show what it could get."""
+def test_several_slow_nodes_are_detected_one_by_one() -> None:
+    """A slow ancestor hides the rate of a node."""
     wave = Wave(9)
     wave.links[3] = wave.links[4] = wave.links[7] = SLOW
     wave.flows(8.0)
@@ -103,8 +103,8 @@ def test_several_are_found_one_after_the_other() -> None:
     assert [n for n in wave.line(9) if n in (3, 4, 7)] == []
 
 
-def test_a_slow_uplink_is_found_by_those_it_has_held_up() -> None:
-    """Two might be slow themselves; who holds up a third goes behind all, and they come back."""
+def test_a_slow_uplink_is_detected_after_three_slow_children() -> None:
+    """Two children may be slow themselves. After the third the parent moves, and they return."""
     wave = Wave(9)
     wave.uplinks[4] = SLOW
     wave.flows(16.0)
@@ -116,7 +116,7 @@ def test_a_slow_uplink_is_found_by_those_it_has_held_up() -> None:
     assert wave.feeder(4) == 6
 
 
-def test_a_node_that_shows_that_it_is_fast_is_taken_back() -> None:
+def test_a_slow_node_that_speeds_up_counts_as_fast_again() -> None:
     """Something else used its link for a while."""
     wave = Wave(9)
     wave.links[4] = SLOW
@@ -130,7 +130,7 @@ def test_a_node_that_shows_that_it_is_fast_is_taken_back() -> None:
 
 
 def test_a_slow_border_makes_nobody_slow() -> None:
-    """The first of a zone is fed from another one, at whatever rate that has."""
+    """The first node of a zone downloads from another zone, which may be slow."""
     zones = {n: "b" if n > 4 else "a" for n in range(1, 9)}
     wave = Wave(8, zones)
     wave.uplinks[4] = SLOW
@@ -140,7 +140,7 @@ def test_a_slow_border_makes_nobody_slow() -> None:
 
 
 def test_a_node_that_shares_an_uplink_is_not_thought_slow() -> None:
-    """One that reads a part only hangs beside the next of the line."""
+    """Its parent also uploads to a partial reader."""
     wave = Wave(5)
     reader = node(9, host="10.0.0.9")
     wave.joins(reader, partial=True)
@@ -151,8 +151,8 @@ def test_a_node_that_shares_an_uplink_is_not_thought_slow() -> None:
 
 
 @pytest.mark.parametrize("busy", [3, 4])
-def test_links_that_other_blobs_use_say_nothing(busy: int) -> None:
-    """Neither of who gets little, nor of who feeds it; once they are alone they are looked at."""
+def test_progress_is_not_judged_while_other_blobs_share_a_link(busy: int) -> None:
+    """This holds for the links of both the child and the parent."""
     wave, other = Wave(), blob("other")
     wave.joins(wave.nodes[busy], digest=other)
     wave.links[4] = SLOW
@@ -164,8 +164,7 @@ def test_links_that_other_blobs_use_say_nothing(busy: int) -> None:
     assert wave.feeder(4) == 8
 
 
-def test_a_node_that_ends_is_blamed_for_nothing() -> None:
-    """What it was thought to be holds for that download only."""
+def test_a_slow_mark_ends_with_the_download() -> None:
     wave = Wave(5)
     wave.links[3] = SLOW
     wave.flows(16.0)

@@ -1,4 +1,4 @@
-"""The machine: announcements and plans in, parents and disappearances out."""
+"""The tracker state: announcements and plan requests in, parents and expired nodes out."""
 
 from __future__ import annotations
 
@@ -35,8 +35,7 @@ def test_a_seeder_is_expected_before_it_advertises() -> None:
     assert cluster.joins(node(11))[0] == [10, first]
 
 
-def test_a_node_that_becomes_a_seeder_stays_where_it_is() -> None:
-    """A role that comes and goes moves nobody: what it holds, and whom it feeds, are the same."""
+def test_a_node_that_becomes_a_seeder_keeps_its_holdings_and_children() -> None:
     cluster = Cluster()
     cluster.holds(node(1))
     cluster.joins(node(2))
@@ -46,7 +45,7 @@ def test_a_node_that_becomes_a_seeder_stays_where_it_is() -> None:
         cluster.machine.check()
 
 
-def test_an_expected_seeder_that_is_none_any_more_is_not_waited_for() -> None:
+def test_an_expected_seeder_that_loses_its_role_is_replaced() -> None:
     """It had nothing yet, so its children go to the next one."""
     cluster = Cluster()
     cluster.announce(Announcement(node=node(1, seeder=True)))
@@ -58,7 +57,7 @@ def test_an_expected_seeder_that_is_none_any_more_is_not_waited_for() -> None:
 
 
 def test_a_node_that_goes_to_the_origin_takes_the_seeders_place() -> None:
-    """It waits for nobody, its children take what it left, and the wave downloads from it."""
+    """It has no parent, its children take its old position, and the wave downloads from it."""
     cluster = Cluster()
     cluster.announce(Announcement(node=node(1, seeder=True)))
     for number in (2, 3, 4):
@@ -71,7 +70,7 @@ def test_a_node_that_goes_to_the_origin_takes_the_seeders_place() -> None:
 
 
 def test_a_node_that_fetched_from_the_origin_has_a_parent_again_at_once() -> None:
-    """It is no seeder of its own next download: the one that is due is expected."""
+    """Its next download starts at the expected seeder."""
     cluster = Cluster()
     cluster.joins(node(2))
     cluster.holds(node(2), fetching=True)
@@ -79,8 +78,7 @@ def test_a_node_that_fetched_from_the_origin_has_a_parent_again_at_once() -> Non
     assert cluster.joins(node(2)) == [[1]]
 
 
-def test_a_seeder_that_nobody_reaches_is_not_expected() -> None:
-    """Until it calls, which proves that it is there."""
+def test_an_unreachable_seeder_is_not_expected_until_it_calls() -> None:
     cluster = Cluster()
     cluster.announce(Announcement(node=node(1, seeder=True)))
     cluster.joins(node(2), gone=[1])
@@ -91,8 +89,8 @@ def test_a_seeder_that_nobody_reaches_is_not_expected() -> None:
     assert cluster.parents(node(2)) == [1]
 
 
-def test_a_node_that_has_called_since_nobody_answered_there_is_back() -> None:
-    """Who found it gone goes on saying so: other trackers may have to hear of it."""
+def test_a_call_overrides_an_older_unreachable_report() -> None:
+    """The reporter repeats its report, because other trackers may need it."""
     cluster = Cluster()
     cluster.announce(Announcement(node=node(1, seeder=True)))
     cluster.joins(node(2))
@@ -109,7 +107,7 @@ def test_a_node_that_has_called_since_nobody_answered_there_is_back() -> None:
 
 
 def test_a_node_that_is_restored_from_the_table_has_not_called() -> None:
-    """A tracker that was elected meanwhile believes who found a node gone before that."""
+    """A newly elected tracker accepts unreachable reports from before its election."""
     cluster = Cluster()
     cluster.now = 5.0
     cluster.machine.restore([node(1), node(2)], cluster.now)
@@ -125,8 +123,8 @@ def test_groups_do_not_see_each_other() -> None:
     assert cluster.joins(node(3, group="red")) == [[]]
 
 
-def test_a_holder_of_former_times_serves() -> None:
-    """What the table knows of a blob is in the plan, if the node is alive and of the group."""
+def test_a_stored_holder_is_used_in_plans() -> None:
+    """It must be alive and in the same group."""
     cluster = Cluster()
     cluster.machine.restore([node(1), node(2, group="red")], 0.0)
     rows = [Holding(node_id=node_id(n), have=None) for n in (1, 2, 3)]
@@ -135,7 +133,7 @@ def test_a_holder_of_former_times_serves() -> None:
 
 
 def test_a_node_that_is_done_has_no_parents() -> None:
-    """A node that has the whole blob takes from nobody, and goes on feeding."""
+    """It keeps its children."""
     cluster = Cluster()
     cluster.holds(node(1, seeder=True))
     cluster.joins(node(2))
@@ -145,8 +143,7 @@ def test_a_node_that_is_done_has_no_parents() -> None:
     assert cluster.parents(node(3))[0] == 2
 
 
-def test_a_dropped_blob_leaves_the_children_to_others() -> None:
-    """Who loses the blob in the middle of a download feeds nobody any more."""
+def test_a_node_that_drops_the_blob_loses_its_children() -> None:
     cluster = Cluster()
     cluster.holds(node(1, seeder=True))
     others = [node(number) for number in range(2, 10)]
@@ -158,8 +155,7 @@ def test_a_dropped_blob_leaves_the_children_to_others() -> None:
     assert cluster.parents(node(3)) == []
 
 
-def test_a_failed_parent_is_replaced_by_the_one_above_it() -> None:
-    """Who complains is given the next of the line, up to the seeder."""
+def test_a_failed_parent_is_replaced_by_the_next_ancestor() -> None:
     cluster = Cluster()
     cluster.holds(node(1, seeder=True))
     for number in range(2, 30):
@@ -172,8 +168,7 @@ def test_a_failed_parent_is_replaced_by_the_one_above_it() -> None:
     assert above[-1] == 1
 
 
-def test_the_whole_plan_is_named_by_its_parents() -> None:
-    """Plans with the same parents have one revision; another parent makes another."""
+def test_the_revision_of_a_plan_depends_on_its_parents() -> None:
     cluster = Cluster()
     cluster.holds(node(1, seeder=True))
     for number in range(2, 10):
@@ -188,7 +183,7 @@ def test_the_whole_plan_is_named_by_its_parents() -> None:
 
 
 def test_a_parent_at_another_address_makes_another_revision() -> None:
-    """Who waits for a change of its plan is told where its parent is now."""
+    """So a long poll returns the parent's new address."""
     cluster = Cluster()
     cluster.holds(node(1))
     request = PlanRequest(node=node(2), digest=BLOB, size=SIZE)
@@ -199,8 +194,7 @@ def test_a_parent_at_another_address_makes_another_revision() -> None:
     assert after.revision != before.revision
 
 
-def test_a_current_plan_is_the_last_one() -> None:
-    """As long as nothing has changed, what has become of a plan is the plan."""
+def test_the_current_plan_equals_the_last_one_if_nothing_changed() -> None:
     cluster = Cluster()
     cluster.holds(node(1, seeder=True))
     cluster.joins(node(2))
@@ -208,8 +202,8 @@ def test_a_current_plan_is_the_last_one() -> None:
     assert cluster.machine.current_plan(request, 0.0) == cluster.machine.plan(request, 0.0)
 
 
-def test_a_current_plan_brings_nobody_back() -> None:
-    """Who was dropped, is done, or never asked gets a plan without stripes, and no place."""
+def test_reading_the_current_plan_adds_no_node_to_the_swarm() -> None:
+    """A dropped, finished or unknown node gets a plan without stripes."""
     cluster = Cluster()
     cluster.holds(node(1, seeder=True))
     for number in (2, 3, 4):
@@ -225,8 +219,7 @@ def test_a_current_plan_brings_nobody_back() -> None:
     assert cluster.machine.current_plan(elsewhere, 0.0).stripes == ()
 
 
-def test_a_node_that_was_called_gone_comes_back_by_a_call_of_its_own() -> None:
-    """A node that somebody could not reach is given parents again once it asks."""
+def test_an_unreachable_node_returns_with_its_next_request() -> None:
     cluster = Cluster()
     cluster.holds(node(1, seeder=True))
     for number in (2, 3, 4):
@@ -237,16 +230,14 @@ def test_a_node_that_was_called_gone_comes_back_by_a_call_of_its_own() -> None:
     assert None not in cluster.parents(node(2))
 
 
-def test_nobody_can_call_itself_gone() -> None:
-    """A node that names itself keeps its place."""
+def test_a_node_cannot_report_itself_as_unreachable() -> None:
     cluster = Cluster()
     cluster.holds(node(1, seeder=True))
     cluster.joins(node(2))
     assert cluster.joins(node(2), gone=[2]) == [[1]]
 
 
-def test_changes_are_told_once() -> None:
-    """A newcomer is named with its blob; nothing is named twice."""
+def test_each_change_is_reported_once() -> None:
     cluster = Cluster()
     cluster.holds(node(1, seeder=True))
     cluster.joins(node(2))
@@ -255,7 +246,7 @@ def test_changes_are_told_once() -> None:
 
 
 def test_two_complaints_ban_a_node_for_a_while() -> None:
-    """Whom two others call dead is handed out to nobody, until the complaints have aged."""
+    """The node is in no plan until the complaints expire."""
     cluster = Cluster()
     for number in (1, 2):
         cluster.holds(node(number))
@@ -268,7 +259,7 @@ def test_two_complaints_ban_a_node_for_a_while() -> None:
     assert 1 in peers_of(cluster, 21)
 
 
-def test_a_node_that_complains_of_everybody_is_not_believed() -> None:
+def test_a_node_that_complains_about_all_others_is_ignored() -> None:
     """A node with a broken link of its own cannot take the others out of the plans."""
     cluster = Cluster()
     for number in range(1, 21):
@@ -279,7 +270,7 @@ def test_a_node_that_complains_of_everybody_is_not_believed() -> None:
 
 
 def test_a_node_that_misses_two_intervals_is_gone() -> None:
-    """A silent node disappears from nodes and waves; one that only calls stays."""
+    """A silent node is removed from all swarms. Keepalives are enough to stay."""
     cluster = Cluster(interval_s=10.0)
     cluster.holds(node(1))
     cluster.holds(node(2))
@@ -303,8 +294,8 @@ def test_a_wave_that_nobody_asks_for_is_forgotten() -> None:
     assert not cluster.machine.is_loaded(("", blob(), SIZE))
 
 
-def test_an_unknown_node_is_asked_for_everything() -> None:
-    """A tracker that starts anew, or meets a node in a new place, wants a full announcement."""
+def test_an_unknown_node_is_asked_for_a_full_announcement() -> None:
+    """This happens after a restart of the tracker, and when a node has moved."""
     cluster = Cluster()
     assert cluster.announce(Announcement(node=node(1)))
     assert not cluster.announce(Announcement(node=node(1)))
@@ -312,8 +303,8 @@ def test_an_unknown_node_is_asked_for_everything() -> None:
     assert not cluster.announce(Announcement(node=node(2), full=True))
 
 
-def test_a_node_that_asks_for_a_plan_first_is_asked_for_everything_as_well() -> None:
-    """It was forgotten, as one that stood still for a minute is, with all that it held."""
+def test_a_plan_request_does_not_replace_the_full_announcement() -> None:
+    """The node had expired with all its holdings, for example after a pause of a minute."""
     cluster = Cluster(interval_s=10.0)
     cluster.holds(node(1))
     cluster.now = 30.0
@@ -322,8 +313,8 @@ def test_a_node_that_asks_for_a_plan_first_is_asked_for_everything_as_well() -> 
     assert cluster.announce(Announcement(node=node(1)))
 
 
-def test_nodes_that_were_told_another_size_are_in_a_wave_of_their_own() -> None:
-    """A registry, or a stranger, that is wrong about a size harms nobody who was told the right."""
+def test_nodes_with_another_blob_size_form_a_separate_swarm() -> None:
+    """A wrong size from a registry or an attacker does not affect the other nodes."""
     cluster = Cluster()
     cluster.holds(node(1, seeder=True))
     cluster.joins(node(8), size=SIZE // 8)
@@ -337,7 +328,6 @@ def test_nodes_that_were_told_another_size_are_in_a_wave_of_their_own() -> None:
 
 
 def test_a_full_announcement_replaces_what_was_known() -> None:
-    """Blobs that a full announcement does not name are the node's no more."""
     cluster = Cluster()
     cluster.holds(node(1))
     cluster.announce(holds(node(1), blob("other"), full=True))
@@ -354,8 +344,7 @@ def test_a_full_announcement_does_not_end_a_download() -> None:
     assert cluster.parents(node(2)) == [1]
 
 
-def test_a_seeder_that_feeds_others_never_waits_for_them() -> None:
-    """A seeder that asks for a plan while nodes download from it keeps its place at the head."""
+def test_a_seeder_with_children_stays_the_root_when_it_requests_a_plan() -> None:
     cluster = Cluster()
     origin = node(1, seeder=True)
     cluster.holds(origin, have=NOTHING)
@@ -382,7 +371,7 @@ def _parent(cluster: Cluster, number: int) -> tuple[str, int, str]:
 
 
 def test_a_blob_may_be_offered_over_http_only() -> None:
-    """Peers of that blob are told so, those of others are not; a change is another revision."""
+    """Only the plans for that blob say so. A change makes a new revision."""
     cluster = Cluster()
     cluster.holds(structs.replace(node(1), http_port=6969))
 
@@ -406,7 +395,7 @@ def test_a_blob_may_be_offered_over_http_only() -> None:
 
 
 def test_a_port_of_a_holding_survives_in_the_table() -> None:
-    """A wave that is loaded anew sends peers there."""
+    """A reloaded swarm uses the stored port."""
     cluster = Cluster()
     cluster.announce(Announcement(node=node(1)))
     row = Holding(node_id=node(1).node_id, have=None, port=6969)

@@ -21,7 +21,7 @@ def make_trees(size: int, *, stripes: int = 2, arity: int = 2) -> StripedTrees:
 
 
 def loads(trees: StripedTrees) -> Counter[NodeId | None]:
-    """Stripes that each member feeds to others; None: those from outside."""
+    """The stripes that each member uploads; None: those from outside."""
     return Counter(edges(trees).values())
 
 
@@ -39,15 +39,14 @@ def depth(trees: StripedTrees, stripe: int) -> int:
     return deepest
 
 
-def test_an_empty_group_has_nobody() -> None:
-    """No members, no roots."""
+def test_an_empty_group_has_no_members_and_no_roots() -> None:
     trees = make_trees(0)
     assert (len(trees), list(trees), trees.roots()) == (0, [], set())
     assert node_id(1) not in trees
 
 
-def test_a_lone_member_is_fed_from_outside() -> None:
-    """It takes every stripe from outside, and feeds both stripes of whatever downloads from it."""
+def test_a_single_member_downloads_from_outside() -> None:
+    """It also uploads both stripes to the next group."""
     trees = make_trees(1)
     assert edges(trees) == {(node_id(1), 0): None, (node_id(1), 1): None}
     assert trees.roots() == {node_id(1)}
@@ -57,7 +56,7 @@ def test_a_lone_member_is_fed_from_outside() -> None:
 @pytest.mark.parametrize("size", [2, 3, 7, 8, 31, 100, 1000])
 @pytest.mark.parametrize(("stripes", "arity"), [(1, 2), (2, 2), (3, 3), (4, 4)])
 def test_depth_is_logarithmic(size: int, stripes: int, arity: int) -> None:
-    """Every tree is as shallow as a full tree of its arity, the leaves of its end apart."""
+    """Apart from its last leaves, each tree is as shallow as a full tree of its arity."""
     trees = make_trees(size, stripes=stripes, arity=arity)
     full, levels = 1, 0
     while full < size:
@@ -73,8 +72,8 @@ def test_a_thousand_nodes_are_nine_hops_deep() -> None:
 
 
 @pytest.mark.parametrize("size", [2, 3, 10, 101, 500])
-def test_each_forwards_one_stripe(size: int) -> None:
-    """Who has children in one tree is a leaf of the other; half of the members forward each."""
+def test_each_member_forwards_one_stripe(size: int) -> None:
+    """An inner node of one tree is a leaf of the other. Half of the members forward each."""
     trees = make_trees(size)
     for (_, stripe), feeder in edges(trees).items():
         assert feeder is None or trees.forwards(feeder) == stripe
@@ -83,8 +82,8 @@ def test_each_forwards_one_stripe(size: int) -> None:
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 4, 10, 101, 500])
-def test_each_feeds_as_many_as_there_are_stripes_at_the_most(size: int) -> None:
-    """Every uplink carries the blob once: two children for one of two stripes each."""
+def test_no_member_has_more_children_than_there_are_stripes(size: int) -> None:
+    """So each uplink carries at most one copy of the blob."""
     trees = make_trees(size)
     fed = loads(trees)
     assert fed.pop(None) == 2
@@ -104,7 +103,7 @@ def test_the_blob_comes_from_outside_once(size: int) -> None:
 
 @pytest.mark.parametrize("size", [*range(1, 20), 200, 201])
 def test_there_is_one_uplink_to_spare(size: int) -> None:
-    """One peer group outside is fed both stripes without anybody feeding more than two."""
+    """Another peer group gets both stripes, and no member has more than two children."""
     trees = make_trees(size)
     fed = loads(trees) + Counter(trees.spare(stripe, 0) for stripe in (0, 1))
     fed.pop(None)
@@ -113,14 +112,13 @@ def test_there_is_one_uplink_to_spare(size: int) -> None:
 
 
 @pytest.mark.parametrize("guest", [1, 2, 10])
-def test_more_groups_are_served_beyond_what_is_spare(guest: int) -> None:
-    """A forest turns no peer group away: its last forwarders feed more than their share."""
+def test_further_groups_are_served_without_a_spare_uplink(guest: int) -> None:
+    """The last forwarders upload more than their share."""
     trees = make_trees(20)
     assert all(trees.spare(stripe, guest) in trees for stripe in (0, 1))
 
 
-def test_a_newcomer_takes_nobodys_place_but_the_first_leafs() -> None:
-    """One older member changes one parent at the most when another joins."""
+def test_a_join_changes_at_most_one_parent() -> None:
     trees = make_trees(1)
     for number in range(2, 200):
         before = edges(trees)
@@ -131,8 +129,8 @@ def test_a_newcomer_takes_nobodys_place_but_the_first_leafs() -> None:
         assert {member for member, _ in changed} | {node_id(number)} <= touched
 
 
-def test_a_death_disturbs_few() -> None:
-    """Whoever leaves a hundred nodes, two others per level change a parent, and few more."""
+def test_a_death_changes_few_parents() -> None:
+    """Among a hundred nodes, about two per level get a new parent."""
     for number in range(1, 101):
         trees = make_trees(100)
         before = edges(trees)
@@ -145,8 +143,7 @@ def test_a_death_disturbs_few() -> None:
         assert node_id(number) not in trees
 
 
-def test_in_a_chain_a_death_disturbs_the_child() -> None:
-    """Where each feeds one, the leaver's child is fed by the leaver's feeder; all else stays."""
+def test_in_a_chain_a_death_changes_only_the_childs_parent() -> None:
     for number in range(1, 20):
         trees = make_trees(20, stripes=1, arity=1)
         trees.leave(node_id(number))
@@ -157,7 +154,6 @@ def test_in_a_chain_a_death_disturbs_the_child() -> None:
 
 
 def test_a_group_that_shrinks_becomes_shallower() -> None:
-    """The forest of who is left is as deep as it would have been without the leavers."""
     trees = make_trees(64)
     for number in (1, 2, 7, 30, 64):
         trees.leave(node_id(number))
@@ -167,8 +163,8 @@ def test_a_group_that_shrinks_becomes_shallower() -> None:
 
 
 @pytest.mark.parametrize("stripe", [0, 1])
-def test_forwarders_are_balanced_after_leaves(stripe: int) -> None:
-    """When all who forward one stripe leave, half of the others take it over."""
+def test_forwarders_are_rebalanced_after_members_leave(stripe: int) -> None:
+    """When all forwarders of one stripe leave, half of the others take it over."""
     trees = make_trees(40)
     for member in [member for member in trees if trees.forwards(member) == stripe]:
         trees.leave(member)
@@ -177,8 +173,7 @@ def test_forwarders_are_balanced_after_leaves(stripe: int) -> None:
     assert Counter(trees.forwards(member) for member in trees) == {0: 10, 1: 10}
 
 
-def test_the_last_may_leave() -> None:
-    """A forest that everybody has left is empty, and takes members again."""
+def test_an_emptied_group_accepts_new_members() -> None:
     trees = make_trees(5)
     for number in (3, 1, 5, 2, 4):
         trees.leave(node_id(number))
