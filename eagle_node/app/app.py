@@ -182,9 +182,9 @@ async def start_seeder(
     manager = DownloadManager(
         cache=content.cache,
         downloads=downloads,
-        access=registries.access,
+        authorizations=registries.authorizations,
         origin=partial(source_of, content, registries),
-        prove=origins.prove,
+        origin_checks=origins.origin_check,
     )
     prefetcher = Prefetcher(
         limit=config.prefetch,
@@ -291,7 +291,7 @@ async def start_proxy(
         Proxy(
             config,
             listener,
-            blobs=BlobHandler(manager, registries.access, metrics, pulls),
+            blobs=BlobHandler(manager, registries.authorizations, metrics, pulls),
             manifests=ManifestHandler(
                 manifests,
                 metrics,

@@ -297,7 +297,7 @@ class Registries(Struct, frozen=True, kw_only=True):
     via_seeder: RegistryViaSeeder
     """Sends registry requests for this node's clients."""
     memory: AuthorizationMemory
-    access: AuthorizationCache
+    authorizations: AuthorizationCache
     origins: OriginSource
     """The registries and the blob store, as sources of downloads."""
 
@@ -333,7 +333,7 @@ async def open_registries(base: Base, content: Content) -> Registries:
     memory = AuthorizationMemory(
         config.authorization_ttl, config.denial_ttl, config.stale_if_error, store=permissions
     )
-    access = AuthorizationCache(via_seeder, memory, base.metrics, aliases=client.aliases)
+    authorizations = AuthorizationCache(via_seeder, memory, base.metrics, aliases=client.aliases)
     return Registries(
         client=client,
         targets=targets,
@@ -344,8 +344,8 @@ async def open_registries(base: Base, content: Content) -> Registries:
         forwarding=CredentialForwarding(client.own_login, seeders.trust),
         via_seeder=via_seeder,
         memory=memory,
-        access=access,
-        origins=await _open_origins(base, content, client, access),
+        authorizations=authorizations,
+        origins=await _open_origins(base, content, client, authorizations),
     )
 
 
@@ -380,7 +380,7 @@ async def _open_seeders(base: Base) -> Seeders:
 
 
 async def _open_origins(
-    base: Base, content: Content, client: RegistryClient, access: AuthorizationCache
+    base: Base, content: Content, client: RegistryClient, authorizations: AuthorizationCache
 ) -> OriginSource:
     """The blob store, if there is one, and the registries."""
     blob_store, url = None, base.config.blob_store
@@ -397,7 +397,7 @@ async def _open_origins(
         )
         base.stack.push_async_callback(blob_store.aclose)
         content.cache.on_commit.append(blob_store.upload)
-    origins = OriginSource(client, access, base.config, blob_store)
+    origins = OriginSource(client, authorizations, base.config, blob_store)
     base.stack.push_async_callback(origins.aclose)
     return origins
 
@@ -430,16 +430,16 @@ async def open_transfers(base: Base, content: Content, registries: Registries) -
     manager = DownloadManager(
         cache=cache,
         downloads=downloads,
-        access=registries.access,
+        authorizations=registries.authorizations,
         context=context,
         origin=partial(source_of, content, registries),
-        prove=registries.origins.prove,
+        origin_checks=registries.origins.origin_check,
     )
     files = FileResolver(
         registry_client=registries.client,
         cache=cache,
         downloads=downloads,
-        authorizations=registries.access,
+        authorizations=registries.authorizations,
         store=registries.files,
         config=config,
     )

@@ -36,7 +36,7 @@ from eagle_node.common.text import format_size
 from eagle_node.common.values import UNKNOWN, Digest, Origin
 from eagle_node.download.context import DownloadContext
 from eagle_node.download.download import Download, Source
-from eagle_node.download.p2p_source import P2PSource, SeederProof
+from eagle_node.download.p2p_source import P2PSource, SeederOriginCheck
 from eagle_node.download.range_source import read_from_seeders
 from eagle_node.download.seeder_failover import SeederFailover, SeederOrder
 from eagle_node.download.seeding import Seeding
@@ -292,8 +292,8 @@ _OWN_DOWNLOAD_TIMEOUT_S = 15.0
 """How long a client's own download is waited for, before the registry is asked beside it."""
 OriginSources = Callable[[BlobRef, Credentials], Source]
 """Makes the source that fetches a blob from the blob store or the registry, as this client."""
-OriginProofs = Callable[[BlobRef, Credentials], CompareWithOrigin]
-"""Has the registry send a blob that is here, to compare it, as this client."""
+OriginChecks = Callable[[BlobRef, Credentials], CompareWithOrigin]
+"""Makes the function that compares a cached blob with the registry's copy, as this client."""
 
 
 class DownloadManager:
@@ -308,26 +308,26 @@ class DownloadManager:
         *,
         cache: BlobCache,
         downloads: Downloads,
-        access: AuthorizationCache,
+        authorizations: AuthorizationCache,
         origin: OriginSources,
-        prove: OriginProofs,
+        origin_checks: OriginChecks,
         context: DownloadContext | None = None,
     ) -> None:
         self._cache = cache
         self._downloads = downloads
-        self._authorization = access
+        self._authorizations = authorizations
         self._context = context
         self._origin = origin
-        self._prove = prove
+        self._origin_checks = origin_checks
 
     async def open(self, blob: BlobRef, credentials: Credentials, *, whole: bool) -> BlobReader:
         """A pinned reader of ``blob``; raises `Denied` or `Unavailable` before the first byte.
 
         ``whole``: download all of it, not only the ranges that are read. A copy from another
-        registry is given as far as this one proves to have it; `UnverifiedOrigin` for what is
-        better asked of the registry itself.
+        registry is readable as far as its origin check has come. `UnverifiedOrigin` means that the
+        caller should ask the registry itself.
         """
-        credentials = await self._authorization.effective_credentials(blob, credentials)
+        credentials = await self._authorizations.effective_credentials(blob, credentials)
         if self.downloads_from_other_origin(blob) and blob.digest not in self._cache:
             await self.authorize(blob, credentials)
             raise UnverifiedOrigin(f"{blob} is being downloaded from another registry")
@@ -341,13 +341,13 @@ class DownloadManager:
             )
         if download is not None or self.has_same_origin(blob):
             return reader
-        return await self._proven(reader, blob, credentials, whole=whole)
+        return await self._with_origin_check(reader, blob, credentials, whole=whole)
 
     async def fetch(self, blob: BlobRef, credentials: Credentials) -> None:
         """Have a blob in the cache; nobody is given it, so one that is there is not asked about."""
         if blob.digest in self._cache:
             return
-        credentials = await self._authorization.effective_credentials(blob, credentials)
+        credentials = await self._authorizations.effective_credentials(blob, credentials)
         if (download := await self._opened(blob, credentials, whole=True)) is not None:
             await download.wait_finished()
         if blob.digest not in self._cache:
@@ -377,7 +377,7 @@ class DownloadManager:
         With it comes when (`monotonic`) the registry allowed it: infinity for a download that
         starts in this client's name, which finds it out.
         """
-        digest, origins = blob.digest, self._authorization.origins(blob)
+        digest, origins = blob.digest, self._authorizations.origins(blob)
         await self._downloads.ready(digest)
         if is_known := self._downloads.has(digest):
             authorized_at = await self._authorized_at(blob, credentials)
@@ -394,13 +394,13 @@ class DownloadManager:
         if is_known:
             return download, authorized_at
         if download is None:
-            # It has come while this waited for another download's end: nothing was proven.
+            # Another download has cached the blob meanwhile, so this client is still unchecked.
             return None, await self._authorized_at(blob, credentials)
 
         def remember(opened: asyncio.Future[PartialBlob]) -> None:
             age_s = download.authorization_age_s
             if not opened.cancelled() and opened.exception() is None and age_s < math.inf:
-                self._authorization.put_allowed(blob, credentials, age_s=age_s)
+                self._authorizations.put_allowed(blob, credentials, age_s=age_s)
 
         download.opened.add_done_callback(remember)
         return download, math.inf
@@ -414,71 +414,71 @@ class DownloadManager:
         if (
             download is not None
             and download.started_for == (blob, credentials)
-            and self._authorization.get(blob, credentials) is None
+            and self._authorizations.get(blob, credentials) is None
         ):
             download.note_request()
             await asyncio.wait([download.opened], timeout=_OWN_DOWNLOAD_TIMEOUT_S)
-        return await self._authorization.check(blob, credentials)
+        return await self._authorizations.check(blob, credentials)
 
     async def _authorized_at(self, blob: BlobRef, credentials: Credentials) -> float:
         return monotonic() - (await self.authorize(blob, credentials)).age_s
 
     def has_same_origin(self, blob: BlobRef) -> bool:
         """Whether what is here of ``blob`` comes from the registry that it is asked of."""
-        origins, download = self._authorization.origins(blob), self._downloads.get(blob.digest)
+        origins, download = self._authorizations.origins(blob), self._downloads.get(blob.digest)
         is_coming = download is not None and download.origin in origins
         return is_coming or self._cache.came_from(blob.digest, origins)
 
     def downloads_from_other_origin(self, blob: BlobRef) -> bool:
         """Whether the blob is on its way from another registry."""
         download = self._downloads.get(blob.digest)
-        return download is not None and download.origin not in self._authorization.origins(blob)
+        return download is not None and download.origin not in self._authorizations.origins(blob)
 
-    def proof(self, blob: BlobRef, credentials: Credentials) -> OriginCheck | None:
-        """How much of a whole blob this client may have; None: all, since it is from there.
+    def origin_check(self, blob: BlobRef, credentials: Credentials) -> OriginCheck | None:
+        """The origin check of a cached blob; None if the blob came from this registry.
 
-        It grows while somebody has joined it: the registry, or a seeder, shows what it has.
+        While it has readers, it compares the blob with what a seeder or the registry sends.
         """
-        origins = self._authorization.origins(blob)
+        origins = self._authorizations.origins(blob)
         if self._cache.came_from(blob.digest, origins):
             return None
-        prove = self._prove(blob, credentials)
+        compare = self._origin_checks(blob, credentials)
         if self._context is not None:
-            prove = SeederProof(
+            compare = SeederOriginCheck(
                 context=self._context,
                 blob=blob,
                 credentials=credentials,
                 seeders=_seeder_order(self._context, blob).before,
                 seeding=self._downloads.seeding,
-                otherwise=prove,
+                otherwise=compare,
             )
-        return self._cache.check_origin(blob.digest, origins[0], prove)
+        return self._cache.check_origin(blob.digest, origins[0], compare)
 
-    async def _proven(
+    async def _with_origin_check(
         self, reader: BlobReader, blob: BlobRef, credentials: Credentials, *, whole: bool
     ) -> BlobReader:
         """A reader of a copy that came from elsewhere; raises before the first byte."""
         try:
             if not whole:
                 raise UnverifiedOrigin(f"{blob} was cached from another registry")
-            proof = self.proof(blob, credentials)
+            origin_check = self.origin_check(blob, credentials)
         except BaseException:
             reader.close()
             raise
-        if proof is None:
+        if origin_check is None:
             return reader
-        proven = OriginCheckReader(reader, proof, self._cache.directory(blob.digest))
+        checked = OriginCheckReader(reader, origin_check, self._cache.directory(blob.digest))
         try:
-            if proven.size:
-                await proof.wait_beyond(0)
+            if checked.size:
+                await origin_check.wait_beyond(0)
         except BaseException:
-            proven.close()
+            checked.close()
             raise
-        return proven
+        return checked
 
     async def open_uncached(self, blob: BlobRef, credentials: Credentials) -> UncachedBlob | None:
         """A reader that streams from other seeders, without the cache; None if there are none."""
-        credentials = await self._authorization.effective_credentials(blob, credentials)
+        credentials = await self._authorizations.effective_credentials(blob, credentials)
         grant = await self.authorize(blob, credentials)
         if self._context is None or not grant.size:
             return None
@@ -501,7 +501,7 @@ class DownloadManager:
 
     async def size(self, blob: BlobRef, credentials: Credentials) -> int | None:
         """The blob's size for a client whom the registry would serve, without moving it."""
-        credentials = await self._authorization.effective_credentials(blob, credentials)
+        credentials = await self._authorizations.effective_credentials(blob, credentials)
         grant = await self.authorize(blob, credentials)
         if grant.size is not None or not self.has_same_origin(blob):
             return grant.size

@@ -339,12 +339,12 @@ class OriginSource:
     def __init__(
         self,
         upstream: RegistryClient,
-        access: AuthorizationCache,
+        authorizations: AuthorizationCache,
         config: Config,
         blob_store: BlobStore | None,
     ) -> None:
         self._upstream = upstream
-        self._authorization = access
+        self._authorizations = authorizations
         self._config = config
         self._blob_store = blob_store
         self.scheduler = OriginScheduler()
@@ -373,22 +373,22 @@ class OriginSource:
 
         return fill
 
-    def prove(self, blob: BlobRef, credentials: Credentials) -> CompareWithOrigin:
+    def origin_check(self, blob: BlobRef, credentials: Credentials) -> CompareWithOrigin:
         """The origin check for a blob from another registry: compares it with this one's copy."""
 
-        async def compare(proof: OriginCheck) -> None:
+        async def compare(check: OriginCheck) -> None:
             log.info("%s is cached from elsewhere: comparing it with the registry's copy", blob)
             chunks = resumed(
                 _RegistryBlob(self._upstream, blob, credentials),
-                proof.matched,
-                proof.size,
-                size=proof.size,
+                check.matched,
+                check.size,
+                size=check.size,
                 retries=self._config.registry_retries,
                 subject=str(blob),
             )
             async with aclosing(chunks):
                 async for chunk in chunks:
-                    await proof.compare(chunk)
+                    await check.compare(chunk)
 
         return compare
 
@@ -420,10 +420,10 @@ class OriginSource:
         self, blob_store: BlobStore, download: Download, blob: BlobRef, credentials: Credentials
     ) -> bool:
         """Fill from the blob store; False if the blob is missing there or the read fails."""
-        stored = await blob_store.find(blob.digest, self._authorization.origins(blob))
+        stored = await blob_store.find(blob.digest, self._authorizations.origins(blob))
         if stored is None:
             return False
-        grant = await self._authorization.check(blob, credentials)
+        grant = await self._authorizations.check(blob, credentials)
         download.set_authorized(grant.age_s)
         download.finished.add_done_callback(
             lambda ended: self._forget_if_wrong(blob_store, ended, blob)

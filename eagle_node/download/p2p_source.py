@@ -571,12 +571,11 @@ _FIRST_REPLY_S = 15.0
 """For a seeder's first reply; afterwards it sends a heartbeat each second."""
 
 
-class SeederProof(Struct, frozen=True, kw_only=True):
-    """Proves a blob by what seeders announce of it, else by what the registry sends
-    (`CompareWithOrigin`).
+class SeederOriginCheck(Struct, frozen=True, kw_only=True):
+    """Runs an origin check against the seeders, else against the registry (`CompareWithOrigin`).
 
-    A seeder sends the hash trees' roots of segments that came from this registry. That they are
-    those of the copy here cannot be feigned: who knows them could have the bytes from the swarm.
+    A seeder sends the Merkle roots of the segments that came from this registry. Matching roots
+    are enough, because a host that knows them could download the bytes from the swarm anyway.
     """
 
     context: DownloadContext
@@ -586,21 +585,21 @@ class SeederProof(Struct, frozen=True, kw_only=True):
     seeding: Seeding
     otherwise: CompareWithOrigin
 
-    async def __call__(self, proof: OriginCheck) -> None:
-        torrents = await self.seeding.torrents_of(proof.digest)
+    async def __call__(self, origin_check: OriginCheck) -> None:
+        torrents = await self.seeding.torrents_of(origin_check.digest)
         for seeder in self.context.seeder_client.live_first(self.seeders)[:_MAX_SEEDERS]:
             try:
-                await self._ask(seeder, proof, torrents)
+                await self._ask(seeder, origin_check, torrents)
             except NoSpace:
                 raise
             except EagleError as error:
-                log.info("%s is not proven by seeder %s: %s", self.blob, seeder, error)
-            if proof.is_whole:
+                log.info("%s: origin check with seeder %s failed: %s", self.blob, seeder, error)
+            if origin_check.is_whole:
                 return
-        await self.otherwise(proof)
+        await self.otherwise(origin_check)
 
     async def _ask(
-        self, seeder: Address, proof: OriginCheck, torrents: Sequence[SegmentTorrent]
+        self, seeder: Address, origin_check: OriginCheck, torrents: Sequence[SegmentTorrent]
     ) -> None:
         registry, credential_forwarding = (
             self.blob.repository.registry,
@@ -609,35 +608,35 @@ class SeederProof(Struct, frozen=True, kw_only=True):
         reader = await credential_forwarding.forwardable(registry, self.credentials)
         shown = credential_forwarding.for_node(reader, seeder)
         request = FetchRequest(blob=self.blob, credentials=shown)
-        proven: set[int] = set()
+        matched: set[int] = set()
         async with aclosing(self.context.seeder_client.fetch(seeder, request)) as replies:
             try:
                 async with asyncio.timeout(_FIRST_REPLY_S):
                     reply: FetchReply | None = await anext(replies, None)
             except TimeoutError:
                 raise Unavailable("it does not answer") from None
-            while reply is not None and not proof.is_whole:
-                await self._handle(reply, proof, torrents, proven)
+            while reply is not None and not origin_check.is_whole:
+                await self._handle(reply, origin_check, torrents, matched)
                 reply = await anext(replies, None)
 
     async def _handle(
         self,
         reply: FetchReply,
-        proof: OriginCheck,
+        origin_check: OriginCheck,
         torrents: Sequence[SegmentTorrent],
-        proven: set[int],
+        matched: set[int],
     ) -> None:
         match reply:
             case InlineEvent(data=data):
-                if not await proof.is_content(data):
+                if not await origin_check.is_content(data):
                     raise DigestMismatch("it sent other bytes")
-                proof.reached(proof.size)
-            case LayoutEvent(size=size) if size != proof.size:
+                origin_check.reached(origin_check.size)
+            case LayoutEvent(size=size) if size != origin_check.size:
                 raise DigestMismatch(f"there it has {size} bytes")
             case SegmentEvent(index=index, root=root):
                 if index >= len(torrents) or torrents[index].root != root:
                     raise DigestMismatch(f"there segment {index} has another hash")
-                proven.add(index)
-                segments = layout_of(proof.size).segments
-                first = next((s for s in segments if s.index not in proven), None)
-                proof.reached(proof.size if first is None else first.start)
+                matched.add(index)
+                segments = layout_of(origin_check.size).segments
+                first = next((s for s in segments if s.index not in matched), None)
+                origin_check.reached(origin_check.size if first is None else first.start)

@@ -221,7 +221,7 @@ class SeederService:
         self, blob: BlobRef, credentials: Credentials
     ) -> Iterator[OriginCheck | None]:
         """Join the blob's origin check during the block. None: the origin is already known."""
-        origin_check = self._manager.proof(blob, credentials)
+        origin_check = self._manager.origin_check(blob, credentials)
         if origin_check is None:
             yield None
             return

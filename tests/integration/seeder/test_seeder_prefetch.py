@@ -53,9 +53,9 @@ class Seeder:
             manager=DownloadManager(
                 cache=node.cache,
                 downloads=node.transfers,
-                access=self.authorizations,
+                authorizations=self.authorizations,
                 origin=self.origin,
-                prove=lambda blob, who: showing(b""),
+                origin_checks=lambda blob, who: showing(b""),
             ),
             scheduler=self.permits,
             metrics=node.metrics,

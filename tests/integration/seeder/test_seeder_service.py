@@ -61,9 +61,9 @@ class Seeder:
         manager = DownloadManager(
             cache=node.cache,
             downloads=node.transfers,
-            access=authorizations_by(self.checker),
+            authorizations=authorizations_by(self.checker),
             origin=lambda blob, who: self.source(blob, who),
-            prove=lambda blob, who: showing(self.shown),
+            origin_checks=lambda blob, who: showing(self.shown),
         )
         self.prefetcher = Prefetcher(
             limit=64 * MIB,

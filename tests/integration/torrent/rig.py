@@ -117,10 +117,10 @@ def directory_for(root: Path, digest: Digest) -> Path:
 def showing(data: bytes) -> CompareWithOrigin:
     """An origin that sends ``data`` to be compared."""
 
-    async def prove(proof: OriginCheck) -> None:
-        await proof.compare(data)
+    async def compare(origin_check: OriginCheck) -> None:
+        await origin_check.compare(data)
 
-    return prove
+    return compare
 
 
 class Script:

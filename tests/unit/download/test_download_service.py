@@ -44,15 +44,15 @@ class Client:
         self.source: Callable[[Credentials], Source] = lambda who: self.script
         self.use(authorizations_by(self.checker))
 
-    def use(self, access: AuthorizationCache) -> None:
+    def use(self, authorizations: AuthorizationCache) -> None:
         """Use another authorization cache."""
         self.peer = DownloadManager(
             cache=self.node.cache,
             downloads=self.node.transfers,
-            access=access,
+            authorizations=authorizations,
             context=None,
             origin=lambda blob, who: self.source(who),
-            prove=lambda blob, who: showing(self.shown),
+            origin_checks=lambda blob, who: showing(self.shown),
         )
 
     async def open(
@@ -134,10 +134,10 @@ async def test_a_failed_download_authorizes_no_client(client: Client) -> None:
 async def test_joining_a_download_does_not_renew_an_authorization(client: Client) -> None:
     """Otherwise a client that keeps reading would never be checked again."""
     now = [0.0]
-    access = AuthorizationCache(
+    authorizations = AuthorizationCache(
         client.checker, AuthorizationMemory(300.0, 10.0, 0.0, clock=lambda: now[0])
     )
-    client.use(access)
+    client.use(authorizations)
     client.script.may_write.clear()
     (await client.open()).close()
     for now[0] in (200.0, 400.0):

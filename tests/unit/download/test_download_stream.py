@@ -85,7 +85,7 @@ async def test_an_authorization_from_a_seeder_keeps_its_age(
 
     Without a cluster key any host could claim it, so the node asks the registry itself.
     """
-    access = AuthorizationCache(Checker(), AuthorizationMemory(TTL_S, 0.0, TTL_S))
+    authorizations = AuthorizationCache(Checker(), AuthorizationMemory(TTL_S, 0.0, TTL_S))
     async with (
         rig(tmp_path) as node,
         serving(Handler(reply)) as seeder,
@@ -95,13 +95,13 @@ async def test_an_authorization_from_a_seeder_keeps_its_age(
         manager = DownloadManager(
             cache=node.cache,
             downloads=node.transfers,
-            access=access,
+            authorizations=authorizations,
             context=context(node, seeder, client, http, sealed=sealed),
             origin=lambda blob, who: Script(DATA),
-            prove=lambda blob, who: showing(b""),
+            origin_checks=lambda blob, who: showing(b""),
         )
         transfer, _ = await manager.join(BLOB, RIGHT, whole=True)
         assert transfer is not None
         await transfer.wait_opened()
-        grant = await access.check(BLOB, RIGHT)
+        grant = await authorizations.check(BLOB, RIGHT)
     assert TOLD_S <= grant.age_s < TOLD_S + 60 if sealed else grant.age_s == 0
