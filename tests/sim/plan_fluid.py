@@ -15,13 +15,13 @@ from numpy.typing import NDArray
 Floats = NDArray[np.float64]
 Indices = NDArray[np.intp]
 
-TRIFLE = 1e-3
+EPSILON = 1e-3
 """Fewer bytes than this count as zero."""
 _ROUNDS = 3
 """Allocation rounds. They left less than 1 % unused in every wave that was tried."""
 
 
-def deal(wanted: Floats, bottlenecks: Sequence[tuple[Indices, Floats]]) -> Floats:
+def allocate(wanted: Floats, bottlenecks: Sequence[tuple[Indices, Floats]]) -> Floats:
     """The bytes that each flow gets.
 
     A bottleneck is a pair: the link index of each flow, and the capacity of each link in this step.
@@ -30,7 +30,7 @@ def deal(wanted: Floats, bottlenecks: Sequence[tuple[Indices, Floats]]) -> Float
     left = wanted.copy()
     free = [capacity.copy() for _, capacity in bottlenecks]
     for _ in range(_ROUNDS):
-        active = left > TRIFLE
+        active = left > EPSILON
         if not active.any():
             break
         step = np.where(active, left, 0.0)
@@ -42,5 +42,5 @@ def deal(wanted: Floats, bottlenecks: Sequence[tuple[Indices, Floats]]) -> Float
             np.maximum(room, 0.0, out=room)
         given += step
         left -= step
-        left[step <= TRIFLE] = 0.0
+        left[step <= EPSILON] = 0.0
     return given

@@ -28,7 +28,7 @@ class Network:
     stall_s: float = 3.0
     measured: bool = False
     """Links have been measured before the wave."""
-    gauge_least: float = 0.7
+    min_probe_fraction: float = 0.7
     """The lowest fraction of the true rate that a probe reports."""
     seed: int = 1
 

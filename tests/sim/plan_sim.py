@@ -33,9 +33,9 @@ from eagle_node.tracker.messages import (
 )
 from eagle_node.tracker.state import SLOW_NODE_DELAY_S, TrackerState
 from eagle_node.tracker.trees import TreeShape
-from tests.sim.plan_fluid import TRIFLE, Floats, Indices, deal
+from tests.sim.plan_fluid import EPSILON, Floats, Indices, allocate
 from tests.sim.plan_hosts import Host, Network, Outcome
-from tests.sim.plan_stripes import Lanes
+from tests.sim.plan_stripes import Stripes
 
 BLOB: Digest = digest_of(b"the blob")
 _PROGRESS_S = 4.0
@@ -47,7 +47,7 @@ _SUSPICIOUS_S = 0.75
 _PATIENCE_S = 2.0
 """Seconds after which they switch in any case."""
 _NOBODY = -1
-_LANES = 2
+_STRIPES = 2
 """The maximum number of stripes in a plan."""
 
 
@@ -78,8 +78,8 @@ class Simulation:
         self.index = {host.info.node_id: at for at, host in enumerate(hosts)}
         self.dt = network.hop_s / 2
         self.level_steps = round(network.level_s / self.dt)
-        self.lanes = Lanes(network.size, shape.stripes if shape else _LANES)
-        table = (len(hosts), len(self.lanes.lengths))
+        self.stripes = Stripes(network.size, shape.stripes if shape else _STRIPES)
+        table = (len(hosts), len(self.stripes.lengths))
         self.have: Floats = np.zeros(table)
         self.past: Floats = np.zeros((max(2, self.level_steps), *table))
         self.parent: Indices = np.full(table, _NOBODY)
@@ -100,7 +100,9 @@ class Simulation:
         self.noticed_s: Floats = np.array(noticed)
         self.link: Floats = np.array([host.rate or network.rate for host in hosts])
         phase = random.Random(network.seed)
-        self.told: Floats = np.array([h.joins - phase.uniform(0, _PROGRESS_S) for h in hosts])
+        self.announced_at: Floats = np.array(
+            [h.joins - phase.uniform(0, _PROGRESS_S) for h in hosts]
+        )
         """When a node last announced its progress."""
         self.failed: list[set[NodeId]] = [set() for _ in hosts]
         self.gone: list[set[NodeId]] = [set() for _ in hosts]
@@ -110,13 +112,13 @@ class Simulation:
         self.hints: dict[int, float] = {}
         """Pending notifications of new parents, ordered by time."""
         if network.measured:
-            self._gauge_all()
+            self._probe_all()
         for at, host in enumerate(hosts):
             if at == 0 or host.warm:
                 self.joined[at] = self.done[at] = True
-                self.have[at] = self.lanes.lengths if host.warm else 0.0
+                self.have[at] = self.stripes.lengths if host.warm else 0.0
                 self._advertise(
-                    at, have=None if host.warm else self.lanes.bitmap(self.have[at]), now=0.0
+                    at, have=None if host.warm else self.stripes.bitmap(self.have[at]), now=0.0
                 )
 
     def run(self, limit_s: float) -> Outcome:
@@ -158,38 +160,38 @@ class Simulation:
 
     def _flow(self, tick: int, now: float) -> None:
         arrived = min(self.network.size, now * self.network.rate)
-        self.have[0] = self.lanes.ready(arrived)
+        self.have[0] = self.stripes.ready(arrived)
         self.past[tick % len(self.past)] = self.have
         alive = self.dies > now
         room = self._offered(tick) - self.have
-        getting = (room > TRIFLE) & (self.parent >= 0) & alive[self.parent]
+        getting = (room > EPSILON) & (self.parent >= 0) & alive[self.parent]
         getting &= (self.joined & ~self.done & alive)[:, None]
-        child, lane = np.nonzero(getting)
-        parent = self.parent[child, lane]
-        step = deal(room[child, lane], self._bottlenecks(parent, child))
-        self.have[child, lane] += step
+        child, stripe = np.nonzero(getting)
+        parent = self.parent[child, stripe]
+        step = allocate(room[child, stripe], self._bottlenecks(parent, child))
+        self.have[child, stripe] += step
         self.outcome.seeder_copies += float(step[parent == 0].sum()) / self.network.size
-        abroad = self.zone[parent] != self.zone[child]
+        crosses_zones = self.zone[parent] != self.zone[child]
         self.entered += np.bincount(
-            self.zone[child[abroad]], weights=step[abroad], minlength=len(self.zones)
+            self.zone[child[crosses_zones]], weights=step[crosses_zones], minlength=len(self.zones)
         )
-        idle = self.have >= self.have[0] - TRIFLE
+        idle = self.have >= self.have[0] - EPSILON
         self.moved[idle] = now
-        self.moved[child, lane] = now
+        self.moved[child, stripe] = now
         self._report(now)
 
     def _offered(self, tick: int) -> Floats:
         """What each parent can pass on by now."""
         fed = np.zeros(len(self.hosts), dtype=np.int64)
-        for lane in range(self.parent.shape[1]):
-            parent = self.parent[:, lane]
-            again = (self.parent[:, :lane] == parent[:, None]).any(axis=1)
+        for stripe in range(self.parent.shape[1]):
+            parent = self.parent[:, stripe]
+            again = (self.parent[:, :stripe] == parent[:, None]).any(axis=1)
             fed += np.bincount(
                 parent[(parent >= 0) & ~again & ~self.done], minlength=len(self.hosts)
             )
         steps = np.where(fed > 1, self.level_steps, 2)[self.parent]
-        lanes = np.arange(self.parent.shape[1])
-        offered: Floats = self.past[(tick + 1 - steps) % len(self.past), self.parent, lanes]
+        stripes = np.arange(self.parent.shape[1])
+        offered: Floats = self.past[(tick + 1 - steps) % len(self.past), self.parent, stripes]
         return offered
 
     def _bottlenecks(self, parent: Indices, child: Indices) -> list[tuple[Indices, Floats]]:
@@ -206,10 +208,10 @@ class Simulation:
     def _report(self, now: float) -> None:
         total = self.have.sum(axis=1)
         whole = total >= self.network.size - 1
-        due = self.joined & (whole | (now - self.told >= _PROGRESS_S))
-        self.told[due] = now
+        due = self.joined & (whole | (now - self.announced_at >= _PROGRESS_S))
+        self.announced_at[due] = now
         if due[0] and not self.hosts[0].warm and not whole[0]:
-            have = self.lanes.bitmap(self.have[0])
+            have = self.stripes.bitmap(self.have[0])
             self._advertise(0, have=have, now=now, fetching=True)
         for at in np.nonzero(due & ~self.done & (self.dies > now))[0]:
             if whole[at]:
@@ -217,11 +219,11 @@ class Simulation:
                 self.outcome.finished[self.hosts[int(at)].info.node_id] = now
                 self._advertise(int(at), have=None, now=now)
             else:
-                self._advertise(int(at), have=self.lanes.bitmap(self.have[at]), now=now)
+                self._advertise(int(at), have=self.stripes.bitmap(self.have[at]), now=now)
 
     def _switch(self, now: float) -> None:
         """Switch to the new parent wherever the active segment has ended."""
-        due = (self.coming >= 0) & (self.have >= self.until - TRIFLE)
+        due = (self.coming >= 0) & (self.have >= self.until - EPSILON)
         due |= (self.coming >= 0) & (now - self.moved >= _SUSPICIOUS_S)
         due |= (self.coming >= 0) & (now - self.heard >= _PATIENCE_S)
         self.parent[due] = self.coming[due]
@@ -230,14 +232,14 @@ class Simulation:
 
     def _wanting(self, now: float) -> NDArray[np.bool_]:
         nodes = self.joined & ~self.done & (self.dies > now)
-        wanting: NDArray[np.bool_] = nodes[:, None] & (self.have < self.lanes.lengths - TRIFLE)
+        wanting: NDArray[np.bool_] = nodes[:, None] & (self.have < self.stripes.lengths - EPSILON)
         return wanting
 
     def _replace_dead(self, now: float) -> None:
         died = np.maximum(self.since, self.dies[self.parent])
         noticed = now - died >= self.noticed_s[self.parent]
-        for at, lane in np.argwhere(self._wanting(now) & noticed & (self.parent >= 0)):
-            parent = self.parent[at, lane]
+        for at, stripe in np.argwhere(self._wanting(now) & noticed & (self.parent >= 0)):
+            parent = self.parent[at, stripe]
             if self.dies[parent] > now or self.done[at]:
                 continue
             blamed = self.failed if self.hosts[int(parent)].silent else self.gone
@@ -246,17 +248,17 @@ class Simulation:
 
     def _relieve_starved(self, now: float) -> None:
         quiet = now - self.moved >= 2 * self.network.stall_s
-        for at, lane in np.argwhere(self._wanting(now) & quiet):
-            stripes = self._plan(int(at), now).stripes
-            peers = [self.index[peer.node_id] for peer in stripes[lane % len(stripes)]]
-            ahead = (p for p in peers if self.have[p, lane] > self.have[at, lane] + TRIFLE)
+        for at, stripe in np.argwhere(self._wanting(now) & quiet):
+            planned = self._plan(int(at), now).stripes
+            peers = [self.index[peer.node_id] for peer in planned[stripe % len(planned)]]
+            ahead = (p for p in peers if self.have[p, stripe] > self.have[at, stripe] + EPSILON)
             other = next((p for p in ahead if self.dies[p] > now), _NOBODY)
             if other != _NOBODY:
-                self.coming[at, lane] = self.parent[at, lane]
-                self.until[at, lane] = self.lanes.next_end(lane, self.have[at, lane] + 1)
-                self.heard[at, lane] = now
-                self.parent[at, lane] = other
-            self.moved[at, lane] = now
+                self.coming[at, stripe] = self.parent[at, stripe]
+                self.until[at, stripe] = self.stripes.next_end(stripe, self.have[at, stripe] + 1)
+                self.heard[at, stripe] = now
+                self.parent[at, stripe] = other
+            self.moved[at, stripe] = now
             self.outcome.starved += 1
 
     def _plan(self, at: int, now: float) -> Plan:
@@ -283,10 +285,10 @@ class Simulation:
             if not plan.stripes:
                 self._plan(at, now)
                 continue
-            for lane, parent in enumerate(self._firsts(plan)):
-                self.coming[at, lane] = parent if parent != self.parent[at, lane] else _NOBODY
-                self.until[at, lane] = self.lanes.next_end(lane, self.have[at, lane])
-                self.heard[at, lane] = now
+            for stripe, parent in enumerate(self._firsts(plan)):
+                self.coming[at, stripe] = parent if parent != self.parent[at, stripe] else _NOBODY
+                self.until[at, stripe] = self.stripes.next_end(stripe, self.have[at, stripe])
+                self.heard[at, stripe] = now
 
     def _note_changes(self, now: float, besides: int) -> None:
         for _, node_id in self.machine.take_changed():
@@ -297,8 +299,8 @@ class Simulation:
     def _firsts(self, plan: Plan) -> Indices:
         """The parent of each simulated stripe. The plan may have fewer stripes."""
         firsts = [self.index[peers[0].node_id] if peers else _NOBODY for peers in plan.stripes]
-        lanes = range(self.parent.shape[1])
-        return np.array([firsts[lane % len(firsts)] for lane in lanes], dtype=np.intp)
+        stripes = range(self.parent.shape[1])
+        return np.array([firsts[stripe % len(firsts)] for stripe in stripes], dtype=np.intp)
 
     def _request(self, at: int) -> PlanRequest:
         return PlanRequest(
@@ -316,14 +318,14 @@ class Simulation:
         self.machine.announce(Announcement(node=self.hosts[at].info, held=(held,)), now)
         self._note_changes(now, besides=_NOBODY)
 
-    def _gauge_all(self) -> None:
+    def _probe_all(self) -> None:
         """Nodes come up one after the other, and measure against those that the tracker names."""
         for at in range(len(self.hosts)):
             self.machine.announce(Announcement(node=self.hosts[at].info), 0.0)
         for at in (*range(len(self.hosts)), *range(len(self.hosts)), *range(len(self.hosts))):
-            self._gauge(at, 0.0)
+            self._probe(at, 0.0)
 
-    def _gauge(self, at: int, now: float) -> None:
+    def _probe(self, at: int, now: float) -> None:
         node = self.hosts[at].info
         measured = tuple(
             MeasuredRate(node_id=other.node_id, rate=self._measured(at, self.index[other.node_id]))
@@ -335,7 +337,7 @@ class Simulation:
     def _measured(self, at: int, other: int) -> int:
         """A probe's result: the rate of the slower link, or less because of other traffic."""
         rate = min(self.link[at], self.link[other])
-        return int(rate * self.rng.uniform(self.network.gauge_least, 1.0))
+        return int(rate * self.rng.uniform(self.network.min_probe_fraction, 1.0))
 
     def _call(self, now: float) -> None:
         for at in np.nonzero(self.joined & (self.dies > now))[0]:
@@ -347,8 +349,8 @@ class Simulation:
     def _depth(self) -> int:
         """Hops of the longest way from a host that has no parent."""
         most = 0
-        for lane in range(self.parent.shape[1]):
-            up = np.where(self.done | (self.parent[:, lane] < 0), _NOBODY, self.parent[:, lane])
+        for stripe in range(self.parent.shape[1]):
+            up = np.where(self.done | (self.parent[:, stripe] < 0), _NOBODY, self.parent[:, stripe])
             at, hops = up[self.joined], 0
             while bool(np.any(at >= 0)) and hops < len(self.hosts):
                 at, hops = np.where(at >= 0, up[at], _NOBODY), hops + 1

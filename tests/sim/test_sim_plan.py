@@ -188,7 +188,9 @@ def test_slow_nodes_add_no_traffic_between_zones() -> None:
 @pytest.mark.parametrize("seed", [1, *(pytest.param(n, marks=pytest.mark.slow) for n in (2, 3))])
 def test_noisy_probes_delay_only_the_misjudged_nodes(seed: int) -> None:
     """Probes report 20 to 100 % of the true rate. Nine in ten nodes are not delayed."""
-    outcome = run(fleet(200, rate=0), replace(EVEN, measured=True, gauge_least=0.2, seed=seed))
+    outcome = run(
+        fleet(200, rate=0), replace(EVEN, measured=True, min_probe_fraction=0.2, seed=seed)
+    )
     took = sorted(outcome.finished.values())
     assert took[len(took) * 9 // 10] <= 1.15 * EVEN.direct_s
     assert took[-1] <= 1.3 * EVEN.direct_s

@@ -11,8 +11,8 @@ from eagle_node.common.values import Digest, NodeId
 from eagle_node.torrent.metainfo import SegmentTorrent, make_torrent
 from eagle_node.tracker.client import TrackerClient
 from eagle_node.tracker.messages import Announcement, HeldBlob, NodeInfo
-from tests.integration.torrent.holder import claiming
-from tests.integration.torrent.liar import lie
+from tests.integration.torrent.corrupt_peer import connect_corrupt_peer
+from tests.integration.torrent.scripted_seed import scripted_seed
 from tests.support.node import eagle_node
 from tests.support.origin import scripted_origin
 from tests.support.pulls import pull_blob
@@ -32,7 +32,7 @@ async def test_a_parent_that_sends_corrupt_data_is_replaced(tmp_path: Path) -> N
         async with (
             eagle_node(tmp_path / "seeder", *origin.flags) as seeder,
             eagle_node(tmp_path / "reader", *origin.flags, *seeder.pins) as reader,
-            claiming(lambda _, __, length: bytes(length), pieces=PIECES) as corrupt_peer,
+            scripted_seed(lambda _, __, length: bytes(length), pieces=PIECES) as corrupt_peer,
             TrackerClient(lambda: [seeder.tracker_url]) as tracker,
         ):
             await pull_blob(seeder, digest)
@@ -41,7 +41,7 @@ async def test_a_parent_that_sends_corrupt_data_is_replaced(tmp_path: Path) -> N
             held = HeldBlob(digest=digest, size=SIZE)
             await tracker.announce(Announcement(node=node, full=True, held=(held,)))
             await pull_blob(reader, digest)
-            assert corrupt_peer.asked
+            assert corrupt_peer.requests
             assert "sent a wrong piece" in reader.log()
         assert origin.sent(digest) == SIZE
 
@@ -61,7 +61,9 @@ async def test_a_corrupt_peer_beside_a_good_parent_does_not_stall_the_download(
         )
         await pull_blob(seeder, digest)
         for torrent in torrents:
-            await stack.enter_async_context(lie(torrent, "127.0.0.1", reader.swarm_port))
+            await stack.enter_async_context(
+                connect_corrupt_peer(torrent, "127.0.0.1", reader.swarm_port)
+            )
         await pull_blob(reader, digest)
         assert "sent a wrong piece" in reader.log()
         assert SIZE <= origin.sent(digest) <= 2 * SIZE

@@ -73,21 +73,21 @@ async def containerd_store(
     *,
     dedupe: bool = False,
     verify_rate: int = 0,
-    most_torrents: int = 4000,
+    max_torrents: int = 4000,
 ) -> AsyncIterator[Ground]:
     """A store that is looked into."""
     config = Config(
         containerd_store=ContainerdStoreOption(path=root),
         containerd_dedupe=dedupe,
         containerd_verify_rate=verify_rate,
-        max_torrents=most_torrents,
+        max_torrents=max_torrents,
     )
     async with rig(directory / "cache") as parts, TaskSet() as tasks:
-        parts.transfers.seeding.http_port = HTTP_PORT
+        parts.downloads.seeding.http_port = HTTP_PORT
         store = ContainerdStore(
             config,
             cache=parts.cache,
-            downloads=parts.transfers,
+            downloads=parts.downloads,
             metrics=parts.metrics,
             index=directory / "containerd-store.sqlite",
             scan_s=0.05,
@@ -163,7 +163,7 @@ async def test_a_requested_blob_is_verified_without_rate_limit(tmp_path: Path) -
 
         await until(is_found, what="the files to be found")
         for digest in (right, wrong):
-            await ground.parts.transfers.ready(digest)
+            await ground.parts.downloads.ready(digest)
         assert right in ground.parts.cache
         assert wrong not in ground.parts.cache
         assert ground.containerd_store.state.corrupt == 1
@@ -178,7 +178,7 @@ async def test_a_replaced_file_is_detected_on_each_use(tmp_path: Path) -> None:
         store.path(digest).write_bytes(DATA[1])
         assert ground.parts.cache.open(digest) is None
         with pytest.raises(Unavailable):
-            await ground.parts.transfers.seeding.torrents_of(digest)
+            await ground.parts.downloads.seeding.torrents_of(digest)
         await ground.offers()
 
         async def is_found_out() -> bool:
@@ -215,7 +215,7 @@ async def test_an_idle_copy_is_dropped_unless_pinned(tmp_path: Path) -> None:
         await until(is_dropped_too, what="the other copy to be dropped")
         assert cache.has_own_copy(pinned)
         assert cache.used == 2 * MIB
-        assert ground.parts.transfers.seeding.external().keys() >= {read, idle}
+        assert ground.parts.downloads.seeding.external().keys() >= {read, idle}
         reader = cache.open(idle)
         assert reader is not None
         assert await reader.read() == DATA[2]
@@ -226,7 +226,7 @@ async def test_offers_are_limited_by_max_torrents(tmp_path: Path) -> None:
     """The least recently used blob is replaced."""
     store = Store(tmp_path / "root")
     digests = [store.put(data) for data in DATA]
-    async with containerd_store(tmp_path, store.root, most_torrents=11) as ground:
+    async with containerd_store(tmp_path, store.root, max_torrents=11) as ground:
 
         async def is_verified() -> bool:
             return ground.parts.cache.external_blobs().keys() == set(digests)
@@ -238,5 +238,5 @@ async def test_offers_are_limited_by_max_torrents(tmp_path: Path) -> None:
 
         await until(is_full, what="one blob to be offered")
         (other, *_) = [d for d in digests if d not in ground.containerd_store.offered()]
-        torrents = await ground.parts.transfers.seeding.torrents_of(other)
+        torrents = await ground.parts.downloads.seeding.torrents_of(other)
         assert ground.containerd_store.offered() == {other: torrents}

@@ -93,7 +93,7 @@ class Seeder:
     async def start(self, credentials: Credentials = RIGHT) -> Download:
         """Fetch the blob."""
         source = self.origins.source(BLOB, credentials)
-        download = await self.node.transfers.start(
+        download = await self.node.downloads.start(
             BLOB.digest, source, whole=True, origins=(ORIGIN,)
         )
         assert download is not None
@@ -195,7 +195,7 @@ async def test_the_store_does_not_renew_a_stale_permission(tmp_path: Path, store
         authorizations = AuthorizationCache(seeder.client_for, memory)
         origins = OriginSource(seeder.client_for, authorizations, Config(), seeder.blob_store)
         authorizations.put_allowed(BLOB, RIGHT, age_s=299.0)
-        download = await seeder.node.transfers.start(
+        download = await seeder.node.downloads.start(
             BLOB.digest, origins.source(BLOB, RIGHT), whole=True
         )
         assert download is not None

@@ -38,7 +38,7 @@ async def resolving(
     resolver_of = FileResolver(
         registry_client=client,
         cache=node.cache,
-        downloads=node.transfers,
+        downloads=node.downloads,
         authorizations=AuthorizationCache(client, AuthorizationMemory(60.0, 1.0, 600.0)),
         store=await enter(FileStore(None)),
         config=Config(registry_retries=2),
@@ -142,10 +142,10 @@ async def test_a_downloaded_file_is_cached_even_if_the_caller_leaves(tmp_path: P
             started.set()
             loop.call_soon(finding.cancel)
 
-        node.transfers.on_start.append(leave)
+        node.downloads.on_start.append(leave)
         finding = asyncio.create_task(resolver_of.digest_of(FILE, NODE_CREDENTIALS))
         await started.wait()
-        download = node.transfers.get(digest_of(data))
+        download = node.downloads.get(digest_of(data))
         assert download is not None
         with pytest.raises(asyncio.CancelledError):
             await finding

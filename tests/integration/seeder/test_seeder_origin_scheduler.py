@@ -90,7 +90,7 @@ class Seeder:
         source.may_send.clear()
         blob = BlobRef(REPOSITORY, digest_of(data))
         fill = self.origins.source(blob, RIGHT)
-        download = await self.node.transfers.start(blob.digest, fill, whole=True)
+        download = await self.node.downloads.start(blob.digest, fill, whole=True)
         assert download is not None
         return download, source
 

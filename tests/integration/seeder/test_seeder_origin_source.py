@@ -35,7 +35,7 @@ async def node(tmp_path: Path) -> AsyncIterator[Rig]:
 
 async def begin(node: Rig, source: MemorySource, *, whole: bool = True) -> Download:
     fill = OriginFetch(source, CONFIG)
-    download = await node.transfers.start(digest_of(source.data), fill, whole=whole)
+    download = await node.downloads.start(digest_of(source.data), fill, whole=whole)
     assert download is not None
     return download
 
@@ -308,7 +308,7 @@ async def test_a_download_continues_after_its_first_source_is_cancelled(node: Ri
         await OriginFetch(source, CONFIG)(download)
 
     await leave_the_first_mib(node)
-    download = await node.transfers.start(digest_of(SMALL), impatient, whole=True)
+    download = await node.downloads.start(digest_of(SMALL), impatient, whole=True)
     assert download is not None
     async with asyncio.timeout(60):
         assert await read_whole(node, download) == SMALL
@@ -324,7 +324,7 @@ async def test_a_download_that_found_no_space_can_be_started_again(tmp_path: Pat
             node.cache.resize(0)
             await OriginFetch(source, CONFIG)(download)
 
-        download = await node.transfers.start(digest_of(SMALL), second_time, whole=True)
+        download = await node.downloads.start(digest_of(SMALL), second_time, whole=True)
         assert download is not None
         async with asyncio.timeout(60):
             assert await read_whole(node, download) == SMALL
@@ -333,7 +333,7 @@ async def test_a_download_that_found_no_space_can_be_started_again(tmp_path: Pat
 async def test_corrupt_content_is_neither_completed_nor_cached(node: Rig) -> None:
     source = MemorySource(SMALL)
     fill = OriginFetch(source, CONFIG)
-    download = await node.transfers.start(DIGEST, fill, whole=True)
+    download = await node.downloads.start(DIGEST, fill, whole=True)
     assert download is not None
     with pytest.raises(DigestMismatch):
         await read_whole(node, download)

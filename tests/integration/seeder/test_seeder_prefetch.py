@@ -22,7 +22,7 @@ from eagle_node.registry.credentials import ANONYMOUS, ClientCredentials, Creden
 from eagle_node.registry.names import BlobRef, Repository
 from tests.integration.seeder.byte_source import MemorySource
 from tests.integration.seeder.clients import RIGHT, Checker, refusal
-from tests.integration.torrent.rig import Rig, read_range, read_whole, rig, showing
+from tests.integration.torrent.rig import Rig, origin_sending, read_range, read_whole, rig
 from tests.unit.cache.builders import MIB, content, ingest
 
 SIZE = 3 * MIB + 7
@@ -49,13 +49,13 @@ class Seeder:
         self.prefetcher = Prefetcher(
             limit=limit,
             cache=node.cache,
-            downloads=node.transfers,
+            downloads=node.downloads,
             manager=DownloadManager(
                 cache=node.cache,
-                downloads=node.transfers,
+                downloads=node.downloads,
                 authorizations=self.authorizations,
                 origin=self.origin,
-                origin_checks=lambda blob, who: showing(b""),
+                origin_checks=lambda blob, who: origin_sending(b""),
             ),
             scheduler=self.permits,
             metrics=node.metrics,
@@ -88,7 +88,7 @@ class Seeder:
         """Request the n-th blob."""
         blob = self.blobs[number]
         self.prefetcher.requested(blob.digest)
-        download = await self.node.transfers.start(
+        download = await self.node.downloads.start(
             blob.digest,
             self.origin(blob, RIGHT),
             whole=True,
@@ -144,7 +144,7 @@ async def test_a_range_request_stops_the_prefetch_of_its_blob(seeder: Seeder) ->
     seeder.note(0)
     await source.until(sent(MIB))
     blob = seeder.blobs[0]
-    download = await seeder.node.transfers.start(
+    download = await seeder.node.downloads.start(
         blob.digest,
         seeder.origin(blob, RIGHT),
         whole=False,

@@ -34,7 +34,7 @@ from eagle_node.rpc.messages import (
 )
 from eagle_node.seeder.service import SeederService
 from tests.integration.seeder.clients import RIGHT, Checker, authorizations_by, refusal
-from tests.integration.torrent.rig import Rig, Script, rig, showing
+from tests.integration.torrent.rig import Rig, Script, origin_sending, rig
 from tests.unit.cache.builders import MIB, content, ingest, write_segment
 
 SIZE = 4 * MIB + 9
@@ -60,22 +60,22 @@ class Seeder:
         """The registry's bytes for an origin check."""
         manager = DownloadManager(
             cache=node.cache,
-            downloads=node.transfers,
+            downloads=node.downloads,
             authorizations=authorizations_by(self.checker),
             origin=lambda blob, who: self.source(blob, who),
-            origin_checks=lambda blob, who: showing(self.shown),
+            origin_checks=lambda blob, who: origin_sending(self.shown),
         )
         self.prefetcher = Prefetcher(
             limit=64 * MIB,
             cache=node.cache,
-            downloads=node.transfers,
+            downloads=node.downloads,
             manager=manager,
             scheduler=OriginScheduler(),
             metrics=node.metrics,
         )
         self.service = SeederService(
             cache=node.cache,
-            downloads=node.transfers,
+            downloads=node.downloads,
             manager=manager,
             prefetcher=self.prefetcher,
             remember_size=lambda digest, size: None,
@@ -249,7 +249,7 @@ async def test_a_slow_peer_misses_no_segment(seeder: Seeder) -> None:
             reported.append(reply)
             if numbers(reported) == [0] and not may_go_on.is_set():
                 may_go_on.set()
-                download = seeder.node.transfers.get(DIGEST)
+                download = seeder.node.downloads.get(DIGEST)
                 assert download is not None
                 await download.wait_finished()
     assert sorted(numbers(reported)) == ALL
@@ -417,7 +417,7 @@ async def test_only_urgent_fetches_only_the_listed_segments(seeder: Seeder) -> N
     assert isinstance((await until_announced(asking, 0))[0], LayoutEvent)
     reading = seeder.fetch(only_urgent=True, urgent_segments=(3, 1))
     assert numbers(await until_announced(reading, 2)) == [1, 3]
-    assert sorted(source.brought) == [1, 3]
+    assert sorted(source.written) == [1, 3]
     for replies in (asking, reading):
         assert isinstance(replies, AsyncGenerator)
         await replies.aclose()
@@ -428,7 +428,7 @@ async def test_segments_are_seeded_while_the_peers_call_is_open(tmp_path: Path) 
         seeder = Seeder(node)
         replies = seeder.fetch(only_urgent=True, urgent_segments=(2,))
         await until_announced(replies, 1)
-        download = node.transfers.get(DIGEST)
+        download = node.downloads.get(DIGEST)
         assert download is not None
         await asyncio.wait([download.finished], timeout=0.3)
         assert not download.finished.done()
@@ -447,7 +447,7 @@ async def test_single_segments_are_reused_and_verified_with_the_whole_blob(seede
     reading = seeder.fetch(only_urgent=True, urgent_segments=(3,))
     await until_announced(reading, 1)
     assert sorted(numbers(await seeder.all())) == ALL
-    assert sorted(source.brought) == ALL
+    assert sorted(source.written) == ALL
     assert [each async for each in reading if not isinstance(each, HeartbeatEvent)] == []
     assert DIGEST in seeder.node.cache
 

@@ -51,25 +51,23 @@ class Rig:
 
     cache: BlobCache
     swarm: TorrentSession
-    transfers: Downloads
+    downloads: Downloads
     metrics: Metrics
     root: Path
 
 
 @asynccontextmanager
 async def rig(
-    root: Path, *, limit: int = 0, most_torrents: int = 4000, linger_s: float = LINGER_S
+    root: Path, *, limit: int = 0, max_torrents: int = 4000, linger_s: float = LINGER_S
 ) -> AsyncIterator[Rig]:
     """Run a `Rig` with its cache in ``root``."""
     metrics = Metrics()
     async with (
         BlobCache(Config(cache_size=limit, cache_reserve=0), root, metrics) as cache,
         TorrentSession(swarm_config()) as swarm,
-        Downloads(
-            cache, swarm, metrics, max_torrents=most_torrents, linger_s=linger_s
-        ) as transfers,
+        Downloads(cache, swarm, metrics, max_torrents=max_torrents, linger_s=linger_s) as downloads,
     ):
-        yield Rig(cache=cache, swarm=swarm, transfers=transfers, metrics=metrics, root=root)
+        yield Rig(cache=cache, swarm=swarm, downloads=downloads, metrics=metrics, root=root)
         cache.check()
 
 
@@ -104,7 +102,7 @@ class Events:
 
 async def torrents_of(rig: Rig, data: bytes) -> list[SegmentTorrent]:
     """Take a blob into a rig's cache and offer it."""
-    return [*await rig.transfers.seeding.torrents_of(await ingest(rig.cache, data))]
+    return [*await rig.downloads.seeding.torrents_of(await ingest(rig.cache, data))]
 
 
 def directory_for(root: Path, digest: Digest) -> Path:
@@ -114,7 +112,7 @@ def directory_for(root: Path, digest: Digest) -> Path:
     return path
 
 
-def showing(data: bytes) -> CompareWithOrigin:
+def origin_sending(data: bytes) -> CompareWithOrigin:
     """An origin that sends ``data`` to be compared."""
 
     async def compare(origin_check: OriginCheck) -> None:
@@ -131,28 +129,28 @@ class Script:
         self.error = error
         self.calls = 0
         self.called = asyncio.Event()
-        self.brought: list[int] = []
+        self.written: list[int] = []
         self.may_begin = asyncio.Event()
         self.may_begin.set()
         self.may_write = asyncio.Event()
         self.may_write.set()
 
-    async def __call__(self, transfer: Download) -> None:
+    async def __call__(self, download: Download) -> None:
         """Fill a download, or raise the given error."""
         self.calls += 1
         self.called.set()
         await self.may_begin.wait()
         if self.error is not None and not self.data:
             raise self.error
-        partial_blob = await transfer.begin(len(self.data))
+        partial_blob = await download.begin(len(self.data))
         while missing := _missing(partial_blob):
             await self.may_write.wait()
-            if self.error is not None and self.brought:
+            if self.error is not None and self.written:
                 raise self.error
-            transfer.reserve(missing[0])
+            download.reserve(missing[0])
             write_segment(partial_blob, self.data, missing[0])
-            self.brought.append(missing[0])
-            await transfer.segment_written(missing[0])
+            self.written.append(missing[0])
+            await download.segment_written(missing[0])
 
 
 def _missing(partial_blob: PartialBlob) -> list[int]:
@@ -161,11 +159,11 @@ def _missing(partial_blob: PartialBlob) -> list[int]:
     return [*partial_blob.missing(), *parts]
 
 
-async def read_whole(rig: Rig, transfer: Download) -> bytes:
+async def read_whole(rig: Rig, download: Download) -> bytes:
     """Read the whole blob, and wait until it is committed."""
-    partial_blob = await transfer.wait_opened()
-    body = await read_range(rig, transfer.digest, 0, partial_blob.layout.size)
-    await transfer.wait_finished()
+    partial_blob = await download.wait_opened()
+    body = await read_range(rig, download.digest, 0, partial_blob.layout.size)
+    await download.wait_finished()
     return body
 
 

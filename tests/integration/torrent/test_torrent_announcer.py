@@ -36,7 +36,7 @@ async def test_a_node_that_stops_is_in_no_plan_any_more(tmp_path: Path) -> None:
         TrackerClient(lambda: [server.url]) as client,
     ):
         await torrents_of(holder, DATA)
-        announcing = Announcer(lambda: node(1), client, holder.transfers, 30.0)
+        announcing = Announcer(lambda: node(1), client, holder.downloads, 30.0)
         running = asyncio.create_task(announcing.run(), name="announcing")
         await announcing.report_soon()
         assert node_id(1) in await planned(client, 2)
@@ -50,7 +50,7 @@ async def test_stopping_does_not_wait_for_trackers_that_are_gone(tmp_path: Path)
         rig(tmp_path) as holder,
         TrackerClient(lambda: ["http://127.0.0.1:9"]) as client,
     ):
-        announcing = Announcer(lambda: node(1), client, holder.transfers, 30.0)
+        announcing = Announcer(lambda: node(1), client, holder.downloads, 30.0)
         running = asyncio.create_task(announcing.run(), name="announcing")
         await announcing.report_soon()
         running.cancel()
@@ -81,21 +81,21 @@ async def test_progress_is_announced_periodically_and_completion_at_once(
     may_write = asyncio.Semaphore(0)
     written: asyncio.Queue[int] = asyncio.Queue()
 
-    async def source(transfer: Download) -> None:
-        partial_blob = await transfer.begin(len(DATA))
+    async def source(download: Download) -> None:
+        partial_blob = await download.begin(len(DATA))
         for index in partial_blob.missing():
             await may_write.acquire()
-            transfer.reserve(index)
+            download.reserve(index)
             write_segment(partial_blob, DATA, index)
-            await transfer.segment_written(index)
+            await download.segment_written(index)
             written.put_nowait(index)
 
     async with rig(tmp_path) as here, asyncio.timeout(60):
         listener = Listener()
-        announcing = Announcer(lambda: node(1), listener, here.transfers, 1e6)
+        announcing = Announcer(lambda: node(1), listener, here.downloads, 1e6)
         running = asyncio.create_task(announcing.run(), name="announcing")
-        transfer = await here.transfers.start(digest_of(DATA), source, whole=True)
-        assert transfer is not None
+        download = await here.downloads.start(digest_of(DATA), source, whole=True)
+        assert download is not None
         assert await listener.heard.get() == 0
         for _ in range(2):
             may_write.release()

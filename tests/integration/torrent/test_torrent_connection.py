@@ -117,7 +117,7 @@ async def test_a_parent_passes_on_pieces_as_it_verifies_them(tmp_path: Path) -> 
         return (request.available, request.verified) == (available, verified)
 
     async with rig(tmp_path / "parent") as parent, serving(service(parent)) as at:
-        download = await parent.transfers.start(TORRENT.digest, source, whole=True)
+        download = await parent.downloads.start(TORRENT.digest, source, whole=True)
         assert download is not None
         directory = (await download.wait_opened()).directory
         download.add_announced(ANNOUNCED)
@@ -136,7 +136,7 @@ async def test_a_download_fails_if_clients_have_read_pieces_of_other_bytes(tmp_p
     source = Script(DATA)
     source.may_write.clear()
     async with rig(tmp_path) as node:
-        download = await node.transfers.start(TORRENT.digest, source, whole=True)
+        download = await node.downloads.start(TORRENT.digest, source, whole=True)
         assert download is not None
         await download.wait_opened()
         other = torrent_from_piece_layer(LAYER[::-1], TORRENT.digest, SEGMENT)

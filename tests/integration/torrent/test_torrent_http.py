@@ -61,7 +61,7 @@ def service(
     app = web.Application()
     SegmentServer(
         holder.cache,
-        holder.transfers,
+        holder.downloads,
         upload=RateLimit(upload),
         slots=slots,
         traffic=HttpTraffic(holder.metrics),
@@ -171,7 +171,7 @@ async def test_a_segment_of_a_modified_file_is_never_completed(tmp_path: Path) -
         file = ExternalBlob(digest=digest, path=path, identity=FileIdentity.of(path.stat()))
         await holder.cache.drop(digest)
         holder.cache.add_external(file)
-        holder.transfers.seeding.add_committed(digest, torrents)
+        holder.downloads.seeding.add_committed(digest, torrents)
         async with serving(service(holder)) as at:
             start, stop = torrents[1].segment.start, torrents[1].segment.stop
             whole = ByteRange(0, stop - start)
@@ -226,7 +226,7 @@ async def test_a_cluster_key_admits_its_nodes_only(tmp_path: Path) -> None:
     """The nodes use mutual TLS."""
     key = new_key()
     ours, theirs = node_identity(key), node_identity(key)
-    stranger = node_identity(new_key()).ssl_context(server=False)
+    other_cluster = node_identity(new_key()).ssl_context(server=False)
     async with rig(tmp_path) as holder:
         torrent = (await torrents_of(holder, DATA))[0]
         whole = ByteRange(0, torrent.segment.length)
@@ -234,7 +234,7 @@ async def test_a_cluster_key_admits_its_nodes_only(tmp_path: Path) -> None:
             async with reading(theirs.ssl_context(server=False)) as client:
                 for _ in range(2):
                     assert await read(client, at, torrent, whole) == DATA[: whole.stop]
-            for tls in (None, stranger):
+            for tls in (None, other_cluster):
                 async with reading(tls) as client:
                     with pytest.raises(Unavailable):
                         await read(client, at, torrent, whole)

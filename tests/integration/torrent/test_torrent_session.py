@@ -28,7 +28,7 @@ from eagle_node.torrent.session import (
     TorrentSession,
     Traffic,
 )
-from tests.integration.torrent.liar import lie
+from tests.integration.torrent.corrupt_peer import connect_corrupt_peer
 from tests.integration.torrent.rig import (
     LOOPBACK,
     Events,
@@ -185,7 +185,7 @@ async def test_wrong_pieces_never_become_a_finished_torrent(
     """The corrupt peer is detected. A good peer then completes the torrent."""
     (torrent,) = await torrents_of(holder, content(200_000))
     directory, events = fetch(endpoint, swarm, [torrent], tmp_path, None)
-    async with lie(torrent, LOOPBACK, swarm.port):
+    async with connect_corrupt_peer(torrent, LOOPBACK, swarm.port):
         await events.until(PieceRejected)
     assert not any(isinstance(event, TorrentFinished) for event in events.seen)
     introduce(endpoint, torrent, holder.swarm.port)
@@ -322,7 +322,7 @@ async def test_stopping_does_not_block_the_event_loop(
     torrents = await torrents_of(holder, DATA)
     gaps: list[float] = []
 
-    async def heart() -> None:
+    async def measure_gaps() -> None:
         loop = asyncio.get_running_loop()
         while True:
             before = loop.time()
@@ -336,10 +336,10 @@ async def test_stopping_does_not_block_the_event_loop(
             await events.until(TorrentFinished)
             for torrent in torrents:
                 swarm.start(torrent.info_hash, [tracker])
-            beating = asyncio.create_task(heart())
+            measuring = asyncio.create_task(measure_gaps())
             await asyncio.sleep(0.05)
         await asyncio.sleep(0.05)
-        beating.cancel()
+        measuring.cancel()
     assert max(gaps) < 0.9  # it waits for a second
 
 
@@ -351,14 +351,14 @@ async def test_limits_apply_to_peers_on_this_host(
     limit, up = 2 * MIB, direction == "upload"
     limited = holder.swarm if up else swarm
     limits = Limits(upload=limit) if up else Limits(download=limit)
-    governor = BandwidthLimiter(limits, lambda up, down: limited.limit(upload=up, download=down))
+    limiter = BandwidthLimiter(limits, lambda up, down: limited.limit(upload=up, download=down))
     totals: list[int] = []
     limited.on_traffic += [
-        governor.on_traffic,
+        limiter.on_traffic,
         lambda traffic: totals.append(traffic.sent if up else traffic.received),
     ]
     limited.watch_traffic(ADJUST_INTERVAL_S)
-    governor.start()
+    limiter.start()
     torrents = await torrents_of(holder, content(14 * MIB))  # each has a connection, from the start
     _, events = fetch(endpoint, swarm, torrents, tmp_path, holder.swarm.port)
     await events.until(TorrentProgressed)

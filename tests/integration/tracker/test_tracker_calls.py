@@ -387,8 +387,8 @@ async def test_a_reelected_tracker_counts_as_new() -> None:
 
 
 async def test_calls_fail_without_a_reachable_tracker() -> None:
-    async with clients([NOWHERE], []) as (dead, lonely):
-        for client in (dead, lonely):
+    async with clients([NOWHERE], []) as (dead, without_trackers):
+        for client in (dead, without_trackers):
             with pytest.raises(Unavailable):
                 await client.plan(request(1))
             with pytest.raises(Unavailable):

@@ -170,13 +170,13 @@ async def test_a_node_stays_while_it_calls_one_tracker(server: Postgres, tmp_pat
 
 
 async def test_database_errors_give_the_cause_but_no_password(server: Postgres) -> None:
-    for url, told in (
+    for url, message in (
         (server.url(password="wr0ng"), "password authentication failed"),
         (server.url("none"), 'database "none" does not exist'),
         (f"postgresql://x:wr0ng@127.0.0.1:{free_port()}/x", "Connection refused"),
     ):
         async with HolderStorage(PostgresEngine(url)) as table:
-            with pytest.raises(Unavailable, match=told) as caught:
+            with pytest.raises(Unavailable, match=message) as caught:
                 await table.load_nodes()
             assert "wr0ng" not in str(caught.value)
 
@@ -201,17 +201,17 @@ async def test_a_database_that_comes_back_is_used_again(server: Postgres, tmp_pa
     async with link(server.port) as way:
         url = f"postgresql://postgres:secret@127.0.0.1:{way.port}/{tmp_path.name}"
         async with HolderStorage(PostgresEngine(url)) as table:
-            for fault, told in (
+            for fault, message in (
                 (Fault.DOWN, "Connection refused"),
                 (Fault.SILENT, "no answer within|timeout expired"),
             ):
                 await table.flush()
                 await way.set(fault)
-                await table.apply(holds(node(1), blob(told)))
-                with pytest.raises(Unavailable, match=told):
+                await table.apply(holds(node(1), blob(message)))
+                with pytest.raises(Unavailable, match=message):
                     await table.holders(blob(), node(2))
                 await way.set(Fault.NONE)
-                assert await holders(table, blob(told)) == {1: None}
+                assert await holders(table, blob(message)) == {1: None}
 
 
 async def test_the_port_of_a_holding_is_the_latest(table: HolderStorage) -> None:

@@ -38,7 +38,7 @@ BROKEN = Unavailable("the connection broke")
 WRONG = DigestMismatch("the bytes are others")
 
 
-class Story:
+class Scenario:
     """A download with a simulated clock."""
 
     def __init__(
@@ -109,66 +109,66 @@ def prepared(actions: Sequence[Action]) -> list[int]:
 
 def test_a_download_asks_for_metainfo_then_for_a_plan() -> None:
     """The plan needs the size; nothing is dialled before there is one."""
-    story = Story()
-    assert story.lay_out(planned=False) == [RequestPlan(parent_failed=False)]
-    assert story.metainfo(0, 1) == []
-    actions = story.scheduler.planned(1)
+    scenario = Scenario()
+    assert scenario.lay_out(planned=False) == [RequestPlan(parent_failed=False)]
+    assert scenario.metainfo(0, 1) == []
+    actions = scenario.scheduler.planned(1)
     assert actions == [PrepareSegment(0), PrepareSegment(1), StartSegment(0), StartSegment(1)]
 
 
 def test_a_small_blob_needs_no_plan() -> None:
     """It comes with the seeder's answer."""
-    story = Story(segments=1)
-    assert story.scheduler.layout_arrived(1, (), has_torrents=False) == []
-    story.scheduler.requests_changed((0,))
-    assert story.scheduler.segment_arrived(0) == [Finish()]
+    scenario = Scenario(segments=1)
+    assert scenario.scheduler.layout_arrived(1, (), has_torrents=False) == []
+    scenario.scheduler.requests_changed((0,))
+    assert scenario.scheduler.segment_arrived(0) == [Finish()]
 
 
 def test_an_empty_blob_is_finished_at_once() -> None:
-    story = Story(segments=0)
-    story.scheduler.layout_arrived(0, (), has_torrents=False)
-    assert story.scheduler.requests_changed(()) == [Finish()]
+    scenario = Scenario(segments=0)
+    scenario.scheduler.layout_arrived(0, (), has_torrents=False)
+    assert scenario.scheduler.requests_changed(()) == [Finish()]
 
 
 def test_segments_start_in_the_order_in_which_they_are_wanted() -> None:
     """A range comes before the rest."""
-    story = Story()
-    story.lay_out()
-    story.scheduler.requests_changed((5, 6, 0, 1, 2, 3, 4, 7))
-    actions = story.metainfo(0, 1, 5)
+    scenario = Scenario()
+    scenario.lay_out()
+    scenario.scheduler.requests_changed((5, 6, 0, 1, 2, 3, 4, 7))
+    actions = scenario.metainfo(0, 1, 5)
     assert started(actions) == [0, 1]
-    assert started(story.scheduler.segment_arrived(0)) == [5]
+    assert started(scenario.scheduler.segment_arrived(0)) == [5]
 
 
 def test_at_most_the_window_is_active_and_a_few_more_are_prepared() -> None:
     """Children may connect to segments that this node has not begun to fetch."""
-    story = Story(segments=40, window=3)
-    story.lay_out()
-    actions = story.metainfo(*range(40))
+    scenario = Scenario(segments=40, window=3)
+    scenario.lay_out()
+    actions = scenario.metainfo(*range(40))
     assert started(actions) == [0, 1, 2]
     assert prepared(actions) == list(range(3 + LOOKAHEAD))
-    actions = story.scheduler.segment_arrived(1)
+    actions = scenario.scheduler.segment_arrived(1)
     assert (prepared(actions), started(actions)) == ([3 + LOOKAHEAD], [3])
 
 
 def test_a_download_finishes_when_all_wanted_segments_are_complete() -> None:
-    story = Story(have=[3])
-    story.lay_out()
-    story.scheduler.requests_changed((1, 3))
-    story.metainfo(0, 1)
-    assert story.scheduler.segment_arrived(0) == []
-    assert story.scheduler.segment_arrived(1) == [Finish()]
+    scenario = Scenario(have=[3])
+    scenario.lay_out()
+    scenario.scheduler.requests_changed((1, 3))
+    scenario.metainfo(0, 1)
+    assert scenario.scheduler.segment_arrived(0) == []
+    assert scenario.scheduler.segment_arrived(1) == [Finish()]
 
 
 def test_each_stall_escalates_to_the_next_fallback() -> None:
     """The order is: next parent, all peers of the plan, next seeder, origin."""
-    story = Story(seeders=2)
-    story.lay_out()
-    story.metainfo(0, 1)
-    assert story.quiet(STALL) == [RequestPlan(parent_failed=True)]
-    assert story.quiet(STALL) == [RequestPlan(parent_failed=True), ConnectToAllPeers()]
-    assert story.quiet(STALL) == [ConnectToAllPeers(), OpenStream(B)]
-    assert story.quiet(STALL) == [FallBackToOrigin("the swarm makes no progress")]
+    scenario = Scenario(seeders=2)
+    scenario.lay_out()
+    scenario.metainfo(0, 1)
+    assert scenario.quiet(STALL) == [RequestPlan(parent_failed=True)]
+    assert scenario.quiet(STALL) == [RequestPlan(parent_failed=True), ConnectToAllPeers()]
+    assert scenario.quiet(STALL) == [ConnectToAllPeers(), OpenStream(B)]
+    assert scenario.quiet(STALL) == [FallBackToOrigin("the swarm makes no progress")]
 
 
 @pytest.mark.parametrize(
@@ -177,69 +177,69 @@ def test_each_stall_escalates_to_the_next_fallback() -> None:
 def test_any_progress_resets_the_escalation(
     progress: Callable[[SegmentScheduler, int], object],
 ) -> None:
-    story = Story()
-    story.lay_out()
-    story.metainfo(0, 1, 2)
-    assert story.quiet(2 * STALL)[-1] == ConnectToAllPeers()
-    progress(story.scheduler, 0)
-    assert story.quiet(STALL - 0.25) == []
-    assert story.quiet(0.25) == [RequestPlan(parent_failed=True)]
+    scenario = Scenario()
+    scenario.lay_out()
+    scenario.metainfo(0, 1, 2)
+    assert scenario.quiet(2 * STALL)[-1] == ConnectToAllPeers()
+    progress(scenario.scheduler, 0)
+    assert scenario.quiet(STALL - 0.25) == []
+    assert scenario.quiet(0.25) == [RequestPlan(parent_failed=True)]
 
 
 def test_a_source_that_sends_a_few_bytes_now_and_then_is_given_up() -> None:
     """Its readers would wait for minutes until a segment is whole."""
-    story = Story(segments=2, seeders=1)
-    story.lay_out()
-    story.metainfo(0, 1)
+    scenario = Scenario(segments=2, seeders=1)
+    scenario.lay_out()
+    scenario.metainfo(0, 1)
     actions: list[Action] = []
     for _ in range(8):
-        story.scheduler.bytes_arrived(0, 16 << 10)
-        actions += story.quiet(STALL / 2)
+        scenario.scheduler.bytes_arrived(0, 16 << 10)
+        actions += scenario.quiet(STALL / 2)
     assert actions[-1] == FallBackToOrigin("the swarm makes no progress")
 
 
 def test_seeder_messages_are_no_progress_while_the_parent_stalls() -> None:
-    story = Story()
-    story.lay_out()
-    story.metainfo(0, 1)
+    scenario = Scenario()
+    scenario.lay_out()
+    scenario.metainfo(0, 1)
     actions: list[Action] = []
     for index in range(2, 8):
-        actions += story.wait(STALL / 4).scheduler.metainfo_arrived(index)
-        story.failover.heartbeat(index << 20)
-        actions += story.scheduler.tick([])
+        actions += scenario.wait(STALL / 4).scheduler.metainfo_arrived(index)
+        scenario.failover.heartbeat(index << 20)
+        actions += scenario.scheduler.tick([])
     assert RequestPlan(parent_failed=True) in actions
 
 
 def test_a_seeder_that_fetches_is_waited_for() -> None:
     """While no segment is ready, its progress at the origin counts as progress."""
-    story = Story()
-    story.lay_out()
+    scenario = Scenario()
+    scenario.lay_out()
     for received in range(1, 20):
-        story.failover.heartbeat(received << 20)
-        assert story.quiet(STALL) == []
+        scenario.failover.heartbeat(received << 20)
+        assert scenario.quiet(STALL) == []
     actions = []
     for _ in range(4):
-        story.failover.heartbeat(1)
-        actions += story.quiet(STALL)
+        scenario.failover.heartbeat(1)
+        actions += scenario.quiet(STALL)
     assert OpenStream(B) in actions
 
 
 def test_a_seeder_that_is_queued_at_the_origin_is_alive() -> None:
-    story = Story()
-    story.lay_out()
+    scenario = Scenario()
+    scenario.lay_out()
     for _ in range(20):
-        story.failover.heartbeat(0, waiting=True)
-        assert story.quiet(STALL) == []
+        scenario.failover.heartbeat(0, waiting=True)
+        assert scenario.quiet(STALL) == []
 
 
 def test_a_parent_without_data_gets_more_time_and_no_complaint() -> None:
     """The fault is further up the chain, where the faulty node's own child reports it."""
-    story = Story()
-    story.lay_out()
-    story.metainfo(0, 1)
-    story.scheduler.bytes_arrived(0)
-    assert story.quiet(STALL, ParentState.NOTHING_NEW) == []
-    assert story.quiet(STALL, ParentState.NOTHING_NEW) == [
+    scenario = Scenario()
+    scenario.lay_out()
+    scenario.metainfo(0, 1)
+    scenario.scheduler.bytes_arrived(0)
+    assert scenario.quiet(STALL, ParentState.NOTHING_NEW) == []
+    assert scenario.quiet(STALL, ParentState.NOTHING_NEW) == [
         RequestPlan(parent_failed=False),
         ConnectToAllPeers(),
     ]
@@ -247,20 +247,20 @@ def test_a_parent_without_data_gets_more_time_and_no_complaint() -> None:
 
 def test_a_parent_is_not_blamed_for_the_time_in_which_it_had_nothing() -> None:
     """With many layers, the end of a chain waits for seconds before its parent has data."""
-    story = Story()
-    story.lay_out()
-    story.metainfo(0, 1)
-    assert story.quiet(1.5 * STALL, ParentState.NOTHING_NEW) == []
-    assert story.quiet(0.25, ParentState.STALLED) == []
-    assert RequestPlan(parent_failed=True) in story.quiet(STALL, ParentState.STALLED)
+    scenario = Scenario()
+    scenario.lay_out()
+    scenario.metainfo(0, 1)
+    assert scenario.quiet(1.5 * STALL, ParentState.NOTHING_NEW) == []
+    assert scenario.quiet(0.25, ParentState.STALLED) == []
+    assert RequestPlan(parent_failed=True) in scenario.quiet(STALL, ParentState.STALLED)
 
 
 def test_the_end_of_a_long_chain_waits_longer_for_its_first_byte() -> None:
-    story = Story()
-    story.lay_out()
-    story.metainfo(0, 1)
-    assert story.quiet(4 * STALL, ParentState.NOTHING_NEW) == []
-    assert story.quiet(STALL, ParentState.NOTHING_NEW) == [
+    scenario = Scenario()
+    scenario.lay_out()
+    scenario.metainfo(0, 1)
+    assert scenario.quiet(4 * STALL, ParentState.NOTHING_NEW) == []
+    assert scenario.quiet(STALL, ParentState.NOTHING_NEW) == [
         RequestPlan(parent_failed=False),
         ConnectToAllPeers(),
     ]
@@ -268,122 +268,122 @@ def test_the_end_of_a_long_chain_waits_longer_for_its_first_byte() -> None:
 
 def test_a_parent_that_is_gone_is_replaced_at_once() -> None:
     """Its closed connections cause one probe. If that is refused, a new plan is requested."""
-    story = Story(window=2)
-    story.lay_out()
-    assert started(story.metainfo(0, 1, 2, 3)) == [0, 1]
-    assert story.wait(0.5).scheduler.parent_lost(0) == [ProbeParent(0, PROBE_S)]
-    assert story.wait(PROBE_S / 2).scheduler.parent_lost(0) == []
-    assert story.scheduler.parent_gone(0) == [RequestPlan(parent_failed=True, gone=True)]
-    assert story.scheduler.parent_gone(0) == []
-    assert started(story.scheduler.planned(1)) == [2, 3]
+    scenario = Scenario(window=2)
+    scenario.lay_out()
+    assert started(scenario.metainfo(0, 1, 2, 3)) == [0, 1]
+    assert scenario.wait(0.5).scheduler.parent_lost(0) == [ProbeParent(0, PROBE_S)]
+    assert scenario.wait(PROBE_S / 2).scheduler.parent_lost(0) == []
+    assert scenario.scheduler.parent_gone(0) == [RequestPlan(parent_failed=True, gone=True)]
+    assert scenario.scheduler.parent_gone(0) == []
+    assert started(scenario.scheduler.planned(1)) == [2, 3]
 
 
-def told_everything(seeders: int, *, elected: bool = False) -> Story:
+def with_all_metainfo(seeders: int, *, elected: bool = False) -> Scenario:
     """A download whose seeder has sent all metainfo and is its parent."""
-    story = Story(seeders=seeders, elected=elected)
-    story.lay_out()
-    story.metainfo(*range(8))
-    assert story.scheduler.stream_ended(None) == []
-    return story
+    scenario = Scenario(seeders=seeders, elected=elected)
+    scenario.lay_out()
+    scenario.metainfo(*range(8))
+    assert scenario.scheduler.stream_ended(None) == []
+    return scenario
 
 
 def test_the_next_seeder_is_asked_when_the_seeder_dies_as_a_parent() -> None:
     """All peers have the metainfo, but perhaps none has the rest of the blob."""
-    story = told_everything(2)
-    assert story.scheduler.parent_gone(0)[1:] == [OpenStream(A)]
-    assert story.seeder_gone() == [OpenStream(B)]
+    scenario = with_all_metainfo(2)
+    assert scenario.scheduler.parent_gone(0)[1:] == [OpenStream(A)]
+    assert scenario.seeder_gone() == [OpenStream(B)]
 
 
 def test_a_seeder_that_lives_is_kept_when_another_parent_is_gone() -> None:
     """It sends all metainfo again."""
-    story = told_everything(2)
-    assert story.scheduler.parent_gone(0)[1:] == [OpenStream(A)]
-    assert story.scheduler.stream_ended(None) == []
-    assert OpenStream(B) not in story.scheduler.planned(1)
+    scenario = with_all_metainfo(2)
+    assert scenario.scheduler.parent_gone(0)[1:] == [OpenStream(A)]
+    assert scenario.scheduler.stream_ended(None) == []
+    assert OpenStream(B) not in scenario.scheduler.planned(1)
 
 
 def test_a_successor_is_awaited_for_a_seeder_that_had_sent_all_metainfo() -> None:
     """Its children ask the new seeder, or the old one once it is back."""
-    story = told_everything(1, elected=True)
-    story.scheduler.parent_gone(0)
-    assert story.seeder_gone() == []
-    assert story.quiet(1) == [OpenStream(A)]
-    assert story.seeder_gone() == []
-    assert story.elect(A, B) == [OpenStream(B)]
+    scenario = with_all_metainfo(1, elected=True)
+    scenario.scheduler.parent_gone(0)
+    assert scenario.seeder_gone() == []
+    assert scenario.quiet(1) == [OpenStream(A)]
+    assert scenario.seeder_gone() == []
+    assert scenario.elect(A, B) == [OpenStream(B)]
 
 
 def test_an_empty_plan_falls_back_to_the_origin_after_one_stall() -> None:
-    story = told_everything(1)
-    assert story.quiet(STALL - 0.25, ParentState.NONE) == []
-    actions = story.quiet(0.25, ParentState.NONE)
+    scenario = with_all_metainfo(1)
+    assert scenario.quiet(STALL - 0.25, ParentState.NONE) == []
+    actions = scenario.quiet(0.25, ParentState.NONE)
     assert isinstance(actions[-1], FallBackToOrigin)
 
 
 def test_a_closed_connection_only_causes_a_probe() -> None:
     """Parents close connections for many reasons."""
-    story = Story()
-    story.lay_out()
-    story.metainfo(0)
-    assert story.wait(0.5).scheduler.parent_lost(0) == [ProbeParent(0, PROBE_S)]
-    story.scheduler.bytes_arrived(0)
-    assert story.wait(1).scheduler.parent_lost(0) == [ProbeParent(0, PROBE_S)]
+    scenario = Scenario()
+    scenario.lay_out()
+    scenario.metainfo(0)
+    assert scenario.wait(0.5).scheduler.parent_lost(0) == [ProbeParent(0, PROBE_S)]
+    scenario.scheduler.bytes_arrived(0)
+    assert scenario.wait(1).scheduler.parent_lost(0) == [ProbeParent(0, PROBE_S)]
 
 
 def test_a_parent_that_does_not_know_a_segment_yet_is_retried() -> None:
     """At the start of a wave, a child may be some milliseconds ahead of its parent."""
-    story = Story()
-    story.lay_out()
-    story.metainfo(0)
-    probes = [action for _ in range(7) for action in story.wait(0.4).scheduler.parent_lost(0)]
+    scenario = Scenario()
+    scenario.lay_out()
+    scenario.metainfo(0)
+    probes = [action for _ in range(7) for action in scenario.wait(0.4).scheduler.parent_lost(0)]
     pauses = [PROBE_S * 2**number for number in range(5)]
     assert probes == [ProbeParent(0, pause) for pause in (*pauses, pauses[-1], pauses[-1])]
 
 
 def test_a_quiet_parent_is_probed_every_second() -> None:
     """A frozen process keeps its connections, and looks like one that has nothing to give."""
-    story = Story()
-    story.lay_out()
-    story.metainfo(0, 1)
-    ticks = [story.wait(0.5).scheduler.tick((ParentState.NOTHING_NEW,)) for _ in range(5)]
+    scenario = Scenario()
+    scenario.lay_out()
+    scenario.metainfo(0, 1)
+    ticks = [scenario.wait(0.5).scheduler.tick((ParentState.NOTHING_NEW,)) for _ in range(5)]
     assert ticks == [[], [ProbeParent()], [], [ProbeParent()], []]
 
 
 def test_stripes_fail_over_independently() -> None:
-    story = Story()
-    story.lay_out(planned=False)
-    story.metainfo(*range(8))
-    assert started(story.scheduler.planned(2)) == [0, 1, 2, 3]
+    scenario = Scenario()
+    scenario.lay_out(planned=False)
+    scenario.metainfo(*range(8))
+    assert started(scenario.scheduler.planned(2)) == [0, 1, 2, 3]
     actions: list[Action] = []
     for _ in range(round(STALL)):
-        story.wait(1.0).scheduler.bytes_arrived(2)
-        actions += story.scheduler.tick([])
+        scenario.wait(1.0).scheduler.bytes_arrived(2)
+        actions += scenario.scheduler.tick([])
     asked = [action for action in actions if isinstance(action, RequestPlan)]
     assert asked == [RequestPlan(parent_failed=True, stripe=1)]
 
 
 def test_stripes_that_stall_together_ask_one_more_seeder() -> None:
     """If each stripe asked one, the second of two seeders would be skipped for the origin."""
-    story = Story(seeders=2)
-    story.lay_out(planned=False)
-    story.metainfo(*range(8))
-    story.scheduler.planned(2)
-    story.quiet(2 * STALL)
-    actions = story.quiet(STALL)
+    scenario = Scenario(seeders=2)
+    scenario.lay_out(planned=False)
+    scenario.metainfo(*range(8))
+    scenario.scheduler.planned(2)
+    scenario.quiet(2 * STALL)
+    actions = scenario.quiet(STALL)
     assert [action for action in actions if action != ConnectToAllPeers(0)] == [
         OpenStream(B),
         ConnectToAllPeers(1),
     ]
-    assert story.quiet(STALL - 0.25) == []
-    assert story.quiet(0.25) == [FallBackToOrigin("the swarm makes no progress")]
+    assert scenario.quiet(STALL - 0.25) == []
+    assert scenario.quiet(0.25) == [FallBackToOrigin("the swarm makes no progress")]
 
 
 def test_stripes_have_a_window_each() -> None:
     """A stripe that is quick goes on while the other one waits."""
-    story = Story(segments=12)
-    story.lay_out(planned=False)
-    story.metainfo(*range(12))
-    story.scheduler.planned(2)
-    assert [started(story.scheduler.segment_arrived(index)) for index in (1, 3, 0)] == [
+    scenario = Scenario(segments=12)
+    scenario.lay_out(planned=False)
+    scenario.metainfo(*range(12))
+    scenario.scheduler.planned(2)
+    assert [started(scenario.scheduler.segment_arrived(index)) for index in (1, 3, 0)] == [
         [5],
         [7],
         [4],
@@ -392,60 +392,60 @@ def test_stripes_have_a_window_each() -> None:
 
 def test_a_plan_with_more_stripes_keeps_the_active_segments() -> None:
     """A growing peer group reassigns the segments. None is started twice."""
-    story = Story(window=3)
-    story.lay_out()
-    assert started(story.metainfo(*range(8))) == [0, 1, 2]
-    assert started(story.scheduler.planned(2)) == [3, 4, 5]
+    scenario = Scenario(window=3)
+    scenario.lay_out()
+    assert started(scenario.metainfo(*range(8))) == [0, 1, 2]
+    assert started(scenario.scheduler.planned(2)) == [3, 4, 5]
 
 
 @pytest.mark.parametrize("laid_out", [False, True])
 def test_a_denial_by_the_origin_fails_the_download_at_once(laid_out: bool) -> None:
     """No other source can do better."""
-    story = Story()
+    scenario = Scenario()
     if laid_out:
-        story.lay_out()
-        story.metainfo(0)
-    assert story.scheduler.stream_ended(DENIED) == [Fail(DENIED)]
+        scenario.lay_out()
+        scenario.metainfo(0)
+    assert scenario.scheduler.stream_ended(DENIED) == [Fail(DENIED)]
 
 
 def test_a_digest_mismatch_at_the_seeder_is_handled_at_once() -> None:
     """Received segments are wrong as well. If there are none, the origin is tried."""
-    story = Story()
-    story.lay_out()
-    story.metainfo(*range(8))
-    story.scheduler.segment_arrived(0)
-    assert story.scheduler.stream_ended(WRONG) == [Fail(WRONG)]
-    story = Story()
-    story.lay_out()
-    story.metainfo(*range(8))
-    assert story.scheduler.stream_ended(WRONG) == [FallBackToOrigin("the bytes are others")]
+    scenario = Scenario()
+    scenario.lay_out()
+    scenario.metainfo(*range(8))
+    scenario.scheduler.segment_arrived(0)
+    assert scenario.scheduler.stream_ended(WRONG) == [Fail(WRONG)]
+    scenario = Scenario()
+    scenario.lay_out()
+    scenario.metainfo(*range(8))
+    assert scenario.scheduler.stream_ended(WRONG) == [FallBackToOrigin("the bytes are others")]
 
 
 def test_a_failing_seeder_is_replaced_by_the_next() -> None:
     """The origin replaces the last seeder. The error is logged as the reason."""
-    story = Story(seeders=2)
-    assert story.scheduler.stream_ended(BROKEN) == [OpenStream(B)]
-    assert story.scheduler.stream_ended(BROKEN) == [FallBackToOrigin("the connection broke")]
+    scenario = Scenario(seeders=2)
+    assert scenario.scheduler.stream_ended(BROKEN) == [OpenStream(B)]
+    assert scenario.scheduler.stream_ended(BROKEN) == [FallBackToOrigin("the connection broke")]
 
 
 def test_a_silent_seeder_is_replaced_by_the_next() -> None:
     """It has accepted the call and says nothing."""
-    story = Story(seeders=2)
-    actions = story.quiet(10 * STALL)
+    scenario = Scenario(seeders=2)
+    actions = scenario.quiet(10 * STALL)
     assert actions[0] == OpenStream(B)
     assert isinstance(actions[1], FallBackToOrigin)
 
 
 def test_the_silence_of_a_seeder_counts_from_the_request() -> None:
     """A range reader may want its first segment long after the download has started."""
-    story = Story(seeders=2)
-    story.scheduler.layout_arrived(8, ())
-    story.scheduler.requests_changed((), has_ranges=True)
-    story.scheduler.planned(1)
-    assert story.quiet(20 * STALL) == []
-    story.wait(1).scheduler.requests_changed((3,), has_ranges=True)
-    assert story.quiet(3 * STALL - 0.25) == []
-    assert story.quiet(0.25) == [OpenStream(B)]
+    scenario = Scenario(seeders=2)
+    scenario.scheduler.layout_arrived(8, ())
+    scenario.scheduler.requests_changed((), has_ranges=True)
+    scenario.scheduler.planned(1)
+    assert scenario.quiet(20 * STALL) == []
+    scenario.wait(1).scheduler.requests_changed((3,), has_ranges=True)
+    assert scenario.quiet(3 * STALL - 0.25) == []
+    assert scenario.quiet(0.25) == [OpenStream(B)]
 
 
 @pytest.mark.parametrize("error", [None, BROKEN])
@@ -453,186 +453,186 @@ def test_a_seeder_that_has_sent_all_metainfo_is_no_longer_needed(
     error: EagleError | None,
 ) -> None:
     """If it dies, the peers continue among themselves instead of all using the origin."""
-    story = Story(seeders=1)
-    story.lay_out()
-    story.metainfo(*range(8))
-    assert story.scheduler.stream_ended(error) == []
+    scenario = Scenario(seeders=1)
+    scenario.lay_out()
+    scenario.metainfo(*range(8))
+    assert scenario.scheduler.stream_ended(error) == []
     for index in range(7):
-        story.scheduler.segment_arrived(index)
-    assert story.scheduler.segment_arrived(7) == [Finish()]
+        scenario.scheduler.segment_arrived(index)
+    assert scenario.scheduler.segment_arrived(7) == [Finish()]
 
 
 def test_the_last_seeder_dies_before_it_has_sent_all_metainfo() -> None:
     """The swarm supplies what it has, and the origin the rest."""
-    story = Story(seeders=1)
-    story.lay_out()
-    story.metainfo(0, 1)
-    assert story.scheduler.stream_ended(BROKEN) == []
-    assert story.scheduler.segment_arrived(0) == []
-    assert isinstance(story.scheduler.segment_arrived(1)[0], FallBackToOrigin)
+    scenario = Scenario(seeders=1)
+    scenario.lay_out()
+    scenario.metainfo(0, 1)
+    assert scenario.scheduler.stream_ended(BROKEN) == []
+    assert scenario.scheduler.segment_arrived(0) == []
+    assert isinstance(scenario.scheduler.segment_arrived(1)[0], FallBackToOrigin)
 
 
 def test_a_seeder_that_ends_early_without_an_error_is_replaced() -> None:
-    story = Story(seeders=2)
-    story.lay_out()
-    story.metainfo(0)
-    assert story.scheduler.stream_ended(None) == []
-    assert story.scheduler.segment_arrived(0) == [OpenStream(B)]
+    scenario = Scenario(seeders=2)
+    scenario.lay_out()
+    scenario.metainfo(0)
+    assert scenario.scheduler.stream_ended(None) == []
+    assert scenario.scheduler.segment_arrived(0) == [OpenStream(B)]
 
 
 def test_another_seeder_is_asked_while_the_swarm_goes_on() -> None:
     """Active segments continue. The next seeder sends the missing metainfo."""
-    story = Story(seeders=2)
-    story.lay_out()
-    story.metainfo(0)
-    assert story.scheduler.stream_ended(BROKEN) == [OpenStream(B)]
-    story.scheduler.layout_arrived(8, ())
-    assert started(story.metainfo(0, 1)) == [1]
+    scenario = Scenario(seeders=2)
+    scenario.lay_out()
+    scenario.metainfo(0)
+    assert scenario.scheduler.stream_ended(BROKEN) == [OpenStream(B)]
+    scenario.scheduler.layout_arrived(8, ())
+    assert started(scenario.metainfo(0, 1)) == [1]
 
 
 def test_a_resumed_download_skips_complete_segments() -> None:
-    story = Story(have=[0, 1])
-    story.lay_out()
-    assert started(story.metainfo(0, 1, 2)) == [2]
+    scenario = Scenario(have=[0, 1])
+    scenario.lay_out()
+    assert started(scenario.metainfo(0, 1, 2)) == [2]
 
 
 def test_the_next_seeder_in_line_does_not_wait_for_nodes_that_wait_for_it() -> None:
     """When all seeders before it are gone, it uses the origin despite its active segments."""
     for is_seeder, actions in ((True, [FallBackToOrigin("the connection broke")]), (False, [])):
-        story = Story(seeders=1, is_seeder=is_seeder)
-        story.lay_out()
-        story.metainfo(0, 1)
-        assert story.scheduler.stream_ended(BROKEN) == actions
+        scenario = Scenario(seeders=1, is_seeder=is_seeder)
+        scenario.lay_out()
+        scenario.metainfo(0, 1)
+        assert scenario.scheduler.stream_ended(BROKEN) == actions
 
 
-def bereft(*, laid_out: bool = True) -> Story:
+def after_seeder_death(*, laid_out: bool = True) -> Scenario:
     """A download with two active segments whose only seeder has died."""
-    story = Story(seeders=1, elected=True)
+    scenario = Scenario(seeders=1, elected=True)
     if laid_out:
-        story.lay_out()
-        story.metainfo(0, 1)
-    assert story.seeder_gone() == []
-    return story
+        scenario.lay_out()
+        scenario.metainfo(0, 1)
+    assert scenario.seeder_gone() == []
+    return scenario
 
 
 def test_a_successor_of_the_last_seeder_is_waited_for() -> None:
     """Otherwise all nodes would fall back to the registry at once."""
-    story = bereft()
+    scenario = after_seeder_death()
     for index in (0, 1):
-        assert story.wait(1).scheduler.segment_arrived(index) == []
-    assert story.wait(1).elect(A, B) == [OpenStream(B)]
-    assert started(story.metainfo(2, 3)) == [2, 3]
+        assert scenario.wait(1).scheduler.segment_arrived(index) == []
+    assert scenario.wait(1).elect(A, B) == [OpenStream(B)]
+    assert started(scenario.metainfo(2, 3)) == [2, 3]
 
 
 @pytest.mark.parametrize("laid_out", [True, False])
 def test_a_node_that_is_elected_goes_to_the_origin(laid_out: bool) -> None:
     """The others wait for it."""
-    (action,) = bereft(laid_out=laid_out).wait(2).elect(A, is_seeder=True)
+    (action,) = after_seeder_death(laid_out=laid_out).wait(2).elect(A, is_seeder=True)
     assert isinstance(action, FallBackToOrigin)
 
 
 def test_a_seeder_that_was_elected_first_is_asked_first() -> None:
     """Even by a node whose turn at the origin comes next."""
-    assert bereft().wait(2).elect(A, B, is_seeder=True) == [OpenStream(B)]
+    assert after_seeder_death().wait(2).elect(A, B, is_seeder=True) == [OpenStream(B)]
 
 
 def test_the_wait_for_a_successor_is_bounded() -> None:
     """Without a successor the download falls back to the origin, at once if no data arrives."""
-    story = bereft(laid_out=False)
-    assert story.quiet(ELECTION_S - 1) == [OpenStream(A)]
-    (action,) = story.quiet(2.5)
+    scenario = after_seeder_death(laid_out=False)
+    assert scenario.quiet(ELECTION_S - 1) == [OpenStream(A)]
+    (action,) = scenario.quiet(2.5)
     assert isinstance(action, FallBackToOrigin)
-    story = bereft()
+    scenario = after_seeder_death()
     for index in (0, 1):
-        story.scheduler.segment_arrived(index)
+        scenario.scheduler.segment_arrived(index)
     for _ in range(int(ELECTION_S) - 1):
-        assert story.quiet(1) == [OpenStream(A)]
-        assert story.seeder_gone() == []
-    assert isinstance(story.quiet(1)[0], FallBackToOrigin)
+        assert scenario.quiet(1) == [OpenStream(A)]
+        assert scenario.seeder_gone() == []
+    assert isinstance(scenario.quiet(1)[0], FallBackToOrigin)
 
 
 def test_a_seeder_that_was_restarted_is_asked_again() -> None:
     """It keeps its role, so there is no election."""
-    story = bereft()
+    scenario = after_seeder_death()
     for index in (0, 1):
-        story.scheduler.segment_arrived(index)
-    assert story.quiet(1) == [OpenStream(A)]
-    assert story.seeder_gone() == []
-    assert story.quiet(1) == [OpenStream(A)]
-    assert started(story.metainfo(2, 3)) == [2, 3]
+        scenario.scheduler.segment_arrived(index)
+    assert scenario.quiet(1) == [OpenStream(A)]
+    assert scenario.seeder_gone() == []
+    assert scenario.quiet(1) == [OpenStream(A)]
+    assert started(scenario.metainfo(2, 3)) == [2, 3]
     for index in (2, 3):
-        story.scheduler.segment_arrived(index)
-    assert story.quiet(3 * STALL - 0.25) == []
+        scenario.scheduler.segment_arrived(index)
+    assert scenario.quiet(3 * STALL - 0.25) == []
 
 
 def test_restarted_seeders_are_asked_in_turn() -> None:
     """Only those that have the role."""
-    story = Story(seeders=3, elected=True)
-    story.lay_out()
-    story.elect(A, C)
-    assert [story.seeder_gone() for _ in range(2)] == [[OpenStream(C)], []]
-    asked = [[*story.quiet(1), *story.seeder_gone()] for _ in range(3)]
+    scenario = Scenario(seeders=3, elected=True)
+    scenario.lay_out()
+    scenario.elect(A, C)
+    assert [scenario.seeder_gone() for _ in range(2)] == [[OpenStream(C)], []]
+    asked = [[*scenario.quiet(1), *scenario.seeder_gone()] for _ in range(3)]
     assert asked == [[OpenStream(A)], [OpenStream(C)], [OpenStream(A)]]
 
 
 def test_no_election_is_awaited_if_a_live_seeder_reports_an_error() -> None:
-    story = Story(seeders=1, elected=True)
-    story.lay_out()
-    assert story.scheduler.stream_ended(BROKEN) == [FallBackToOrigin("the connection broke")]
+    scenario = Scenario(seeders=1, elected=True)
+    scenario.lay_out()
+    assert scenario.scheduler.stream_ended(BROKEN) == [FallBackToOrigin("the connection broke")]
 
 
 def test_newly_elected_seeders_are_remembered_for_failover() -> None:
-    story = Story(seeders=1, elected=True)
-    story.lay_out()
-    assert story.elect(A, B) == []
-    assert story.seeder_gone() == [OpenStream(B)]
-    assert story.seeder_gone() == []
-    assert story.elect(A, B, C) == [OpenStream(C)]
+    scenario = Scenario(seeders=1, elected=True)
+    scenario.lay_out()
+    assert scenario.elect(A, B) == []
+    assert scenario.seeder_gone() == [OpenStream(B)]
+    assert scenario.seeder_gone() == []
+    assert scenario.elect(A, B, C) == [OpenStream(C)]
 
 
 def test_a_former_seeder_is_skipped() -> None:
     """It may not have the blob, and would then ask this node in turn."""
-    story = Story(seeders=1, elected=True)
-    story.lay_out()
-    assert story.elect(C) == []
-    assert story.seeder_gone() == [OpenStream(C)]
+    scenario = Scenario(seeders=1, elected=True)
+    scenario.lay_out()
+    assert scenario.elect(C) == []
+    assert scenario.seeder_gone() == [OpenStream(C)]
 
 
 def test_a_skipped_seeder_is_asked_when_it_is_elected_again() -> None:
-    story = Story(seeders=1, elected=True)
-    story.lay_out()
-    story.elect(A, B)
-    story.elect()
-    assert story.seeder_gone() == []
-    assert story.wait(1).elect(B) == [OpenStream(B)]
+    scenario = Scenario(seeders=1, elected=True)
+    scenario.lay_out()
+    scenario.elect(A, B)
+    scenario.elect()
+    assert scenario.seeder_gone() == []
+    assert scenario.wait(1).elect(B) == [OpenStream(B)]
 
 
 @pytest.mark.parametrize("first", [True, False], ids=["this node", "another"])
 def test_a_silent_former_seeder_is_replaced(first: bool) -> None:
     """It waits for its successor: this node, or another seeder that is known."""
-    story = bereft()
-    assert story.elect(B) == [OpenStream(B)]
-    assert (story.elect(is_seeder=True) if first else story.elect(C)) == []
-    assert story.quiet(1.5) == []
-    (action,) = story.quiet(0.5)
+    scenario = after_seeder_death()
+    assert scenario.elect(B) == [OpenStream(B)]
+    assert (scenario.elect(is_seeder=True) if first else scenario.elect(C)) == []
+    assert scenario.quiet(1.5) == []
+    (action,) = scenario.quiet(0.5)
     assert isinstance(action, FallBackToOrigin) if first else action == OpenStream(C)
 
 
 def test_a_former_seeder_that_still_sends_is_kept() -> None:
-    story = bereft()
-    story.elect(B)
-    story.elect(C)
+    scenario = after_seeder_death()
+    scenario.elect(B)
+    scenario.elect(C)
     for received in range(1, 6):
-        assert story.quiet(1.5) == []
-        story.scheduler.bytes_arrived(0)
-        story.failover.heartbeat(received)
+        assert scenario.quiet(1.5) == []
+        scenario.scheduler.bytes_arrived(0)
+        scenario.failover.heartbeat(received)
 
 
 def test_current_seeders_are_asked_for_ranges_first() -> None:
     """Former seeders follow, because they may still have the blob."""
-    story = Story(seeders=2)
-    assert story.failover.order() == [A, B]
-    story.elect(C, B)
-    assert story.failover.order() == [C, B, A]
-    story.elect(is_seeder=True)
-    assert story.failover.order() == [A, B, C]
+    scenario = Scenario(seeders=2)
+    assert scenario.failover.order() == [A, B]
+    scenario.elect(C, B)
+    assert scenario.failover.order() == [C, B, A]
+    scenario.elect(is_seeder=True)
+    assert scenario.failover.order() == [A, B, C]

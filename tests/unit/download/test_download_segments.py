@@ -21,7 +21,7 @@ OLD, NEW = (
 )
 
 
-class Scene:
+class Scenario:
     """A download whose segments 0 and 1 were started with the parent `OLD`."""
 
     def __init__(self) -> None:
@@ -80,77 +80,79 @@ class Scene:
 
 
 @pytest.fixture
-async def scene() -> Scene:
-    made = Scene()
+async def scenario() -> Scenario:
+    made = Scenario()
     await made.plan(OLD)
     await made.start(OLD)
     return made
 
 
-async def test_a_stalled_segment_switches_to_the_planned_parent(scene: Scene) -> None:
+async def test_a_stalled_segment_switches_to_the_planned_parent(scenario: Scenario) -> None:
     """Its old parent may now be a descendant. Segments that make progress do not switch."""
-    await scene.plan(NEW)
-    scene.now = QUIET_S
-    scene.torrents.progressed(1, 16384)
-    scene.torrents.follow_plan()
-    assert scene.announced == [0]
-    assert scene.offers[0] == [NEW]
-    scene.now = 1.9 * QUIET_S
-    scene.torrents.follow_plan()
-    assert scene.announced == [0]
-    scene.now = 2 * QUIET_S
-    scene.torrents.follow_plan()
-    assert scene.announced == [0, 1]
+    await scenario.plan(NEW)
+    scenario.now = QUIET_S
+    scenario.torrents.progressed(1, 16384)
+    scenario.torrents.follow_plan()
+    assert scenario.announced == [0]
+    assert scenario.offers[0] == [NEW]
+    scenario.now = 1.9 * QUIET_S
+    scenario.torrents.follow_plan()
+    assert scenario.announced == [0]
+    scenario.now = 2 * QUIET_S
+    scenario.torrents.follow_plan()
+    assert scenario.announced == [0, 1]
 
 
-async def test_a_segment_that_stalls_at_its_planned_parent_is_not_restarted(scene: Scene) -> None:
+async def test_a_segment_that_stalls_at_its_planned_parent_is_not_restarted(
+    scenario: Scenario,
+) -> None:
     """The parent has no data yet, so asking again would not help."""
-    scene.now = 10 * QUIET_S
-    scene.torrents.follow_plan()
-    assert scene.announced == []
+    scenario.now = 10 * QUIET_S
+    scenario.torrents.follow_plan()
+    assert scenario.announced == []
 
 
-async def test_a_progressing_segment_switches_after_a_grace_period(scene: Scene) -> None:
+async def test_a_progressing_segment_switches_after_a_grace_period(scenario: Scenario) -> None:
     """The plan may have changed because the old parent is slow."""
-    await scene.plan(NEW)
+    await scenario.plan(NEW)
     for moment in (0.0, 0.5, 1.0, 1.5, 2.0):
-        scene.now = moment
-        scene.torrents.progressed(1, 1 + int(moment * 16384))
-        scene.torrents.follow_plan()
-        assert (1 in scene.announced) is (moment >= CHANGE_PARENT_S)
-    assert scene.offers[1] == [NEW]
-    scene.now = 10.0
-    scene.torrents.progressed(1, 1 << 20)
-    scene.torrents.follow_plan()
-    assert scene.announced.count(1) == 1
+        scenario.now = moment
+        scenario.torrents.progressed(1, 1 + int(moment * 16384))
+        scenario.torrents.follow_plan()
+        assert (1 in scenario.announced) is (moment >= CHANGE_PARENT_S)
+    assert scenario.offers[1] == [NEW]
+    scenario.now = 10.0
+    scenario.torrents.progressed(1, 1 << 20)
+    scenario.torrents.follow_plan()
+    assert scenario.announced.count(1) == 1
 
 
-async def test_a_plan_that_changes_back_switches_no_segment(scene: Scene) -> None:
+async def test_a_plan_that_changes_back_switches_no_segment(scenario: Scenario) -> None:
     """Each change restarts the grace period."""
     for moment, parent in ((0.0, NEW), (1.5, OLD), (1.6, NEW), (3.0, NEW)):
-        scene.now = moment
-        await scene.plan(parent)
+        scenario.now = moment
+        await scenario.plan(parent)
         for index in (0, 1):
-            scene.torrents.progressed(index, 1 + int(moment * 16384))
-        scene.torrents.follow_plan()
-    assert scene.announced == []
+            scenario.torrents.progressed(index, 1 + int(moment * 16384))
+        scenario.torrents.follow_plan()
+    assert scenario.announced == []
 
 
 async def test_a_segment_started_without_a_parent_switches_to_the_planned_one() -> None:
     """No peer was dialled for it, and later segments would hide the stall."""
-    scene = Scene()
-    await scene.plan(OLD)
-    await scene.plan()
-    await scene.start()
-    scene.torrents.follow_plan()
-    await scene.plan(NEW)
-    scene.torrents.follow_plan()
-    assert scene.offers == {0: [NEW], 1: [NEW]}
+    scenario = Scenario()
+    await scenario.plan(OLD)
+    await scenario.plan()
+    await scenario.start()
+    scenario.torrents.follow_plan()
+    await scenario.plan(NEW)
+    scenario.torrents.follow_plan()
+    assert scenario.offers == {0: [NEW], 1: [NEW]}
 
 
-async def test_a_dead_parent_is_dropped_even_without_a_replacement(scene: Scene) -> None:
+async def test_a_dead_parent_is_dropped_even_without_a_replacement(scenario: Scenario) -> None:
     """Otherwise each failed probe would restart the timeout."""
-    assert scene.torrents.parent_of(0) == OLD
-    scene.torrents.parent_gone(OLD)
-    await scene.plan()
-    assert scene.torrents.parent_of(0) is None
+    assert scenario.torrents.parent_of(0) == OLD
+    scenario.torrents.parent_gone(OLD)
+    await scenario.plan()
+    assert scenario.torrents.parent_of(0) is None

@@ -23,7 +23,7 @@ from eagle_node.registry.credentials import (
 )
 from eagle_node.registry.names import BlobRef, Repository
 from tests.integration.seeder.clients import RIGHT, Checker, authorizations_by, refusal
-from tests.integration.torrent.rig import Rig, Script, own_node, rig, showing
+from tests.integration.torrent.rig import Rig, Script, origin_sending, own_node, rig
 from tests.unit.cache.builders import MIB, content, ingest
 
 SIZE = 3 * MIB + 9
@@ -48,11 +48,11 @@ class Client:
         """Use another authorization cache."""
         self.peer = DownloadManager(
             cache=self.node.cache,
-            downloads=self.node.transfers,
+            downloads=self.node.downloads,
             authorizations=authorizations,
             context=None,
             origin=lambda blob, who: self.source(who),
-            origin_checks=lambda blob, who: showing(self.shown),
+            origin_checks=lambda blob, who: origin_sending(self.shown),
         )
 
     async def open(
@@ -151,15 +151,15 @@ async def test_a_denial_reaches_only_the_client_that_started_the_download(client
     refusing = Script(b"", error=refusal())
     refusing.may_begin.clear()
     client.source = lambda who: client.script if who == RIGHT else refusing
-    stranger = asyncio.create_task(client.body(WRONG))
+    denied = asyncio.create_task(client.body(WRONG))
     await refusing.called.wait()
-    friend = asyncio.create_task(client.body())
+    allowed = asyncio.create_task(client.body())
     await client.checker.was_asked.wait()
     await asyncio.sleep(0.02)
     refusing.may_begin.set()
     with pytest.raises(Denied):
-        await stranger
-    assert await friend == DATA
+        await denied
+    assert await allowed == DATA
 
 
 async def test_a_cancelled_client_does_not_affect_the_others(client: Client) -> None:
@@ -174,9 +174,9 @@ async def test_a_cancelled_client_does_not_affect_the_others(client: Client) -> 
     results = await asyncio.gather(*clients, return_exceptions=True)
     assert [type(result) for result in results[:3]] == [asyncio.CancelledError] * 3
     assert results[3:] == [DATA, DATA]
-    transfer = client.node.transfers.get(BLOB.digest)
-    if transfer is not None:
-        await transfer.wait_finished()
+    download = client.node.downloads.get(BLOB.digest)
+    if download is not None:
+        await download.wait_finished()
     assert await client.node.cache.drop(BLOB.digest)
 
 
@@ -197,7 +197,7 @@ async def test_errors_come_before_the_first_byte(client: Client, error: Exceptio
     client.script = Script(b"", error=error)
     with pytest.raises(type(error)):
         await client.open()
-    assert not client.node.transfers.running()
+    assert not client.node.downloads.running()
 
 
 async def test_asking_for_the_size_downloads_nothing(client: Client) -> None:

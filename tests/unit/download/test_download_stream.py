@@ -24,7 +24,7 @@ from eagle_node.torrent.bandwidth import ReceiveWindow
 from eagle_node.torrent.peers import LocalTracker
 from eagle_node.tracker.client import TrackerClient
 from tests.integration.seeder.clients import RIGHT, Checker
-from tests.integration.torrent.rig import Rig, Script, own_node, rig, showing
+from tests.integration.torrent.rig import Rig, Script, origin_sending, own_node, rig
 from tests.unit.rpc.examples import Handler, serving
 
 DATA = b"a small blob"
@@ -94,14 +94,14 @@ async def test_an_authorization_from_a_seeder_keeps_its_age(
     ):
         manager = DownloadManager(
             cache=node.cache,
-            downloads=node.transfers,
+            downloads=node.downloads,
             authorizations=authorizations,
             context=context(node, seeder, client, http, sealed=sealed),
             origin=lambda blob, who: Script(DATA),
-            origin_checks=lambda blob, who: showing(b""),
+            origin_checks=lambda blob, who: origin_sending(b""),
         )
-        transfer, _ = await manager.join(BLOB, RIGHT, whole=True)
-        assert transfer is not None
-        await transfer.wait_opened()
+        download, _ = await manager.join(BLOB, RIGHT, whole=True)
+        assert download is not None
+        await download.wait_opened()
         grant = await authorizations.check(BLOB, RIGHT)
     assert TOLD_S <= grant.age_s < TOLD_S + 60 if sealed else grant.age_s == 0

@@ -45,14 +45,14 @@ async def simulate(
     """
     clock = asyncio.get_running_loop().time
     shares: list[int] = []
-    governor = BandwidthLimiter(Limits(upload=LIMIT), lambda up, _: shares.append(up), clock=clock)
-    governor.start()
+    limiter = BandwidthLimiter(Limits(upload=LIMIT), lambda up, _: shares.append(up), clock=clock)
+    limiter.start()
     taken = 0
 
     async def take() -> None:
         nonlocal taken
         while True:
-            await governor.upload.take(CHUNK)
+            await limiter.upload.take(CHUNK)
             taken += CHUNK
             await asyncio.sleep(taker_pause_s)
 
@@ -63,7 +63,7 @@ async def simulate(
         held_back += shares[-1] * ADJUST_INTERVAL_S * obeys(interval)
         if interval % at_once == at_once - 1:
             sent, held_back = sent + held_back, 0.0
-        governor.on_traffic(traffic(int(sent)))
+        limiter.on_traffic(traffic(int(sent)))
     for task in tasks:
         task.cancel()
     return Outcome(
@@ -128,13 +128,13 @@ def test_an_idle_hour_does_not_earn_a_burst() -> None:
     async def scenario() -> None:
         clock = asyncio.get_running_loop().time
         shares: list[int] = []
-        governor = BandwidthLimiter(
+        limiter = BandwidthLimiter(
             Limits(upload=LIMIT), lambda up, _: shares.append(up), clock=clock
         )
-        governor.start()
+        limiter.start()
         for _ in range(100):
             await asyncio.sleep(36)
-            governor.on_traffic(traffic(0))
+            limiter.on_traffic(traffic(0))
         assert max(shares) <= 1.25 * LIMIT
 
     run_virtually(scenario())
@@ -144,13 +144,13 @@ def test_without_limits_libtorrent_is_set_to_unlimited_once() -> None:
 
     async def scenario() -> None:
         calls: list[tuple[int, int]] = []
-        governor = BandwidthLimiter(Limits(), lambda up, down: calls.append((up, down)))
-        governor.start()
+        limiter = BandwidthLimiter(Limits(), lambda up, down: calls.append((up, down)))
+        limiter.start()
         for step in range(10):
-            governor.on_traffic(traffic(step * 10**9, step * 10**9))
-        await governor.upload.take(10**12)
+            limiter.on_traffic(traffic(step * 10**9, step * 10**9))
+        await limiter.upload.take(10**12)
         assert calls == [(0, 0)]
-        assert not governor.active
+        assert not limiter.active
 
     run_virtually(scenario())
 
@@ -161,14 +161,14 @@ def test_upload_and_download_limits_are_independent() -> None:
         calls: list[tuple[int, int]] = []
         clock = asyncio.get_running_loop().time
         limits = Limits(upload=LIMIT)
-        governor = BandwidthLimiter(limits, lambda up, down: calls.append((up, down)), clock=clock)
-        governor.start()
+        limiter = BandwidthLimiter(limits, lambda up, down: calls.append((up, down)), clock=clock)
+        limiter.start()
         await asyncio.sleep(1)
-        governor.on_traffic(traffic(3 * LIMIT, 10**9))
-        assert governor.active
+        limiter.on_traffic(traffic(3 * LIMIT, 10**9))
+        assert limiter.active
         assert calls[0] == (LIMIT, 0)
         assert calls[-1][0] < LIMIT
         assert calls[-1][1] == 0
-        await governor.download.take(10**12)
+        await limiter.download.take(10**12)
 
     run_virtually(scenario())

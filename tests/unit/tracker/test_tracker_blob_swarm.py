@@ -32,7 +32,7 @@ def many(numbers: Iterable[int], zone: str = "a", upload_rate: int = 0) -> list[
     return [node(number, zone=zone, upload_rate=upload_rate) for number in numbers]
 
 
-def feeders(cluster: Cluster, infos: Iterable[NodeInfo]) -> set[int | None]:
+def parents_of(cluster: Cluster, infos: Iterable[NodeInfo]) -> set[int | None]:
     """The parents of all ``infos``."""
     return {parent for info in infos for parent in cluster.parents(info)}
 
@@ -134,7 +134,7 @@ def test_successive_peer_groups_form_a_chain() -> None:
         infos = many(range(100 * generation + 2, 100 * generation + 9))
         for info in infos:
             cluster.joins(info)
-        outside = feeders(cluster, infos) - numbers(infos)
+        outside = parents_of(cluster, infos) - numbers(infos)
         assert outside <= numbers(before)
         before = infos
         everybody += infos
@@ -150,7 +150,7 @@ def test_a_peer_group_closes_when_a_member_finishes() -> None:
     assert [cluster.parents(info)[0] for info in infos[1:]] == [
         stripes[0] for stripes in before[1:]
     ]
-    assert 9 not in feeders(cluster, infos)
+    assert 9 not in parents_of(cluster, infos)
 
 
 @pytest.mark.parametrize("order", ["aabbcc", "abcabcabc", "cbabcacbb", "ccccba", "bcbcbcaa"])
@@ -193,7 +193,7 @@ def test_slow_nodes_upload_only_to_slow_nodes() -> None:
     slow = [info for info in infos if info.upload_rate < FAST]
     usual = [info for info in infos if info.upload_rate == FAST]
     cluster = cold(*infos)
-    assert not feeders(cluster, usual) & numbers(slow)
+    assert not parents_of(cluster, usual) & numbers(slow)
     outside = loads(cluster, slow)
     assert sorted(outside[number] for number in numbers(usual))[-2:] == [
         0,
@@ -205,10 +205,10 @@ def test_a_node_that_turns_out_slow_is_moved() -> None:
     """It announces a low rate during the download, and loses its fast children."""
     infos = many(range(2, 12), upload_rate=FAST)
     cluster = cold(*infos)
-    assert feeders(cluster, infos) & {2}
+    assert parents_of(cluster, infos) & {2}
     slow = node(2, zone="a", upload_rate=1_000_000)
     cluster.announce(Announcement(node=slow))
-    assert not feeders(cluster, infos[1:]) & {2}
+    assert not parents_of(cluster, infos[1:]) & {2}
     assert set(cluster.parents(slow)) <= numbers(infos[1:])
 
 
@@ -220,7 +220,7 @@ def test_one_complaint_puts_a_node_behind_its_peer_group() -> None:
     peers = cluster.joins(complainant, 2)
     assert not any(2 in stripe for stripe in peers)
     assert cluster.parents(complainant) == [1]
-    assert not feeders(cluster, infos) & {2}
+    assert not parents_of(cluster, infos) & {2}
     assert cluster.parents(infos[0]) != [1]
 
 
@@ -230,7 +230,7 @@ def test_complaints_from_two_nodes_demote_a_node() -> None:
     cluster = cold(*infos)
     for complainant in (6, 7):
         cluster.joins(node(complainant, zone="a"), 2)
-    assert not feeders(cluster, infos) & {2}
+    assert not parents_of(cluster, infos) & {2}
     assert set(cluster.parents(infos[0])) <= numbers(infos[1:])
     assert not any(2 in stripe for stripe in cluster.joins(infos[5]))
 
@@ -277,7 +277,7 @@ def test_a_partial_reader_has_no_children() -> None:
     for info in many(range(20, 24)):
         cluster.joins(info)
     others = infos + many(range(10, 14)) + many(range(20, 24))
-    assert not feeders(cluster, others) & {9}
+    assert not parents_of(cluster, others) & {9}
     assert set(cluster.parents(reader)) <= numbers(others)
 
 
@@ -289,7 +289,7 @@ def test_a_partial_reader_joins_a_peer_group_when_it_wants_the_whole_blob() -> N
     infos = many(range(3, 9))
     for info in infos:
         cluster.joins(info)
-    assert feeders(cluster, infos) & {2}
+    assert parents_of(cluster, infos) & {2}
 
 
 def test_a_finished_node_has_no_parent_and_keeps_its_children() -> None:
@@ -309,7 +309,7 @@ def test_a_dead_members_place_is_filled(dead: int, size: int) -> None:
     cluster = cold(*infos)
     left = [info for info in infos if info.node_id != node_id(dead)]
     cluster.joins(left[-1], gone=[dead])
-    assert dead not in feeders(cluster, left)
+    assert dead not in parents_of(cluster, left)
     fed = loads(cluster, left)
     assert max(fed.values()) == fed[1] == 1
     assert cluster.parents(node(dead, zone="a")) == []
@@ -349,7 +349,7 @@ def test_a_peer_group_outlives_the_peer_group_it_downloads_from() -> None:
     for info in late:
         cluster.joins(info)
     cluster.joins(late[0], gone=[2, 3, 4, 5])
-    assert feeders(cluster, late) <= {1, *numbers(late)}
+    assert parents_of(cluster, late) <= {1, *numbers(late)}
     assert loads(cluster, late)[1] == 1
 
 
@@ -361,15 +361,15 @@ def test_the_seeders_death_leaves_the_roots_without_a_parent() -> None:
     cluster.announce(Announcement(node=ORIGIN, dropped=(BLOB,)))
     orphaned = [[None if p == 1 else p for p in parents] for parents in before]
     assert [cluster.parents(info) for info in infos] == orphaned
-    heir = node(40, zone="a", seeder=True)
+    next_seeder = node(40, zone="a", seeder=True)
     cluster.now = 50.0
-    for info in [heir, *infos]:
+    for info in [next_seeder, *infos]:
         cluster.announce(Announcement(node=info))
     cluster.now = 70.0
     assert cluster.machine.expire(cluster.now) == [ORIGIN.node_id]
     cluster.joins(infos[-1])
     assert loads(cluster, infos)[40] == 1
-    assert None not in feeders(cluster, infos)
+    assert None not in parents_of(cluster, infos)
 
 
 def test_only_nodes_with_changed_parents_are_notified() -> None:

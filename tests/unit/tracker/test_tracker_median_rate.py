@@ -10,7 +10,7 @@ from eagle_node.tracker.trees import DEFAULT_RATE
 from tests.unit.tracker.builders import node, node_id
 
 
-def pace(*rates: int) -> tuple[MedianRate, set[NodeId]]:
+def median_of(*rates: int) -> tuple[MedianRate, set[NodeId]]:
     """The median of nodes 0 and up, which have announced these rates."""
     known = MedianRate()
     for number, rate in enumerate(rates):
@@ -21,12 +21,12 @@ def pace(*rates: int) -> tuple[MedianRate, set[NodeId]]:
 
 
 def test_the_default_rate_is_100_mbit() -> None:
-    assert pace()[0].median == DEFAULT_RATE == 12_500_000
+    assert median_of()[0].median == DEFAULT_RATE == 12_500_000
 
 
 def test_an_unknown_rate_is_ignored() -> None:
-    assert pace(0, 0)[0].median == DEFAULT_RATE
-    assert pace(0, 500, 0)[0].median == 500
+    assert median_of(0, 0)[0].median == DEFAULT_RATE
+    assert median_of(0, 500, 0)[0].median == 500
 
 
 @pytest.mark.parametrize(
@@ -34,12 +34,12 @@ def test_an_unknown_rate_is_ignored() -> None:
 )
 def test_outliers_do_not_shift_the_median(rates: tuple[int, ...], usual: int) -> None:
     """With two nodes, the faster one counts."""
-    assert pace(*rates)[0].median == usual
+    assert median_of(*rates)[0].median == usual
 
 
 def test_a_node_that_is_forgotten_counts_no_more() -> None:
     """Each node removes only one of several equal rates. Without nodes the default applies."""
-    known, nodes = pace(5, 5, 9)
+    known, nodes = median_of(5, 5, 9)
     for number, usual in ((0, 9), (1, 9), (2, DEFAULT_RATE)):
         known.forget(node_id(number))
         nodes.remove(node_id(number))
@@ -49,7 +49,7 @@ def test_a_node_that_is_forgotten_counts_no_more() -> None:
 
 def test_forgetting_an_unknown_node_is_harmless() -> None:
     """So is forgetting a node without a rate."""
-    known, nodes = pace(0, 5)
+    known, nodes = median_of(0, 5)
     known.forget(node_id(0))
     known.forget(node_id(77))
     known.check(nodes)

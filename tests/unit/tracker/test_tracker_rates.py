@@ -13,7 +13,7 @@ from eagle_node.tracker.state import SLOW_NODE_DELAY_S
 from eagle_node.tracker.trees import fan_out
 from tests.unit.tracker.builders import BLOB, MIB, NOTHING, SEGMENTS, SIZE, Cluster, node, node_id
 
-FAST, LAME = 2_500_000, 625_000
+FAST, SLOW = 2_500_000, 625_000
 """Bytes/s."""
 
 
@@ -37,13 +37,13 @@ class Measured(Cluster):
 
     def rate(self, *ends: int) -> int:
         """The slower of two links."""
-        return LAME if self.slow & set(ends) else FAST
+        return SLOW if self.slow & set(ends) else FAST
 
-    def told(self, info: NodeInfo) -> list[int]:
+    def targets(self, info: NodeInfo) -> list[int]:
         """The nodes that the tracker wants this node to probe."""
         return [number(p.node_id) for p in self.machine.probe_targets(info.node_id, self.now)]
 
-    def tell(self, info: NodeInfo, others: Iterable[int], rate: int | None = None) -> None:
+    def report(self, info: NodeInfo, others: Iterable[int], rate: int | None = None) -> None:
         """Report the results of a node's probes."""
         measured = tuple(
             MeasuredRate(
@@ -56,11 +56,11 @@ class Measured(Cluster):
 
     def measure(self) -> None:
         """Run probes until the tracker requests no more."""
-        while any(told := [(info, self.told(info)) for info in self.nodes]) and any(
-            others for _, others in told
+        while any(targets := [(info, self.targets(info)) for info in self.nodes]) and any(
+            others for _, others in targets
         ):
-            for info, others in told:
-                self.tell(info, others)
+            for info, others in targets:
+                self.report(info, others)
 
     def pull(self, *infos: NodeInfo) -> None:
         """Nodes ask for the blob, one right after the other."""
@@ -68,7 +68,7 @@ class Measured(Cluster):
         for info in infos:
             self.joins(info)
 
-    def feeders(self, infos: Sequence[NodeInfo]) -> set[int | None]:
+    def parents_of(self, infos: Sequence[NodeInfo]) -> set[int | None]:
         """The parents of all ``infos``."""
         return {parent for info in infos for parent in self.parents(info)}
 
@@ -96,15 +96,15 @@ def test_a_ring_has_the_nodes_of_a_zone() -> None:
 def test_every_node_measures_against_two_others() -> None:
     """It probes the same nodes again when the results are old."""
     cluster = Measured(6)
-    assert cluster.told(cluster.nodes[4]) == [4, 3]
-    cluster.tell(cluster.nodes[4], [4])
-    assert cluster.told(cluster.nodes[4]) == [3]
+    assert cluster.targets(cluster.nodes[4]) == [4, 3]
+    cluster.report(cluster.nodes[4], [4])
+    assert cluster.targets(cluster.nodes[4]) == [3]
     cluster.measure()
-    assert not any(cluster.told(info) for info in cluster.nodes)
+    assert not any(cluster.targets(info) for info in cluster.nodes)
     cluster.now += MEASUREMENT_TTL_S
     for info in cluster.nodes:
         cluster.announce(Announcement(node=info))
-    assert cluster.told(cluster.nodes[4]) == [4, 3]
+    assert cluster.targets(cluster.nodes[4]) == [4, 3]
 
 
 def test_a_node_that_seems_slow_is_measured_against_faster_ones() -> None:
@@ -114,22 +114,22 @@ def test_a_node_that_seems_slow_is_measured_against_faster_ones() -> None:
     cluster.pull(*cluster.nodes)
     fast, slow = cluster.by_speed()
     assert node(5).node_id in {info.node_id for info in fast}
-    assert not cluster.feeders(fast) & cluster.slow
-    assert len(cluster.feeders(slow) - cluster.slow) == 1
+    assert not cluster.parents_of(fast) & cluster.slow
+    assert len(cluster.parents_of(slow) - cluster.slow) == 1
 
 
 def test_downloading_nodes_take_no_part_in_probes() -> None:
     cluster = Measured(6)
     cluster.pull(cluster.nodes[3])
-    assert cluster.told(cluster.nodes[3]) == []
-    assert cluster.told(cluster.nodes[4]) == [3, 2]
+    assert cluster.targets(cluster.nodes[3]) == []
+    assert cluster.targets(cluster.nodes[4]) == [3, 2]
 
 
 def test_nodes_on_the_same_host_do_not_probe_each_other() -> None:
     cluster = Measured(6)
     beside = node(7, host=cluster.nodes[4].host)
     cluster.announce(Announcement(node=beside))
-    assert cluster.told(beside) == [6, 4]
+    assert cluster.targets(beside) == [6, 4]
 
 
 def test_a_failed_probe_marks_no_node_as_slow() -> None:
@@ -137,10 +137,10 @@ def test_a_failed_probe_marks_no_node_as_slow() -> None:
     cluster = Measured(8)
     cluster.measure()
     cluster.now += MEASUREMENT_TTL_S / 2
-    cluster.tell(cluster.nodes[4], [4, 3], rate=0)
-    assert cluster.told(cluster.nodes[4]) == [2, 1]
+    cluster.report(cluster.nodes[4], [4, 3], rate=0)
+    assert cluster.targets(cluster.nodes[4]) == [2, 1]
     cluster.pull(*cluster.nodes)
-    assert 5 in cluster.feeders([*cluster.nodes])
+    assert 5 in cluster.parents_of([*cluster.nodes])
 
 
 def test_probes_of_another_group_or_of_the_node_itself_are_ignored() -> None:
@@ -148,10 +148,10 @@ def test_probes_of_another_group_or_of_the_node_itself_are_ignored() -> None:
     for number_ in (8, 9):
         other = node(number_, group="g")
         cluster.announce(Announcement(node=other))
-        cluster.tell(other, [3, 77], rate=1)
-    cluster.tell(cluster.nodes[2], [3, 77], rate=1)
+        cluster.report(other, [3, 77], rate=1)
+    cluster.report(cluster.nodes[2], [3, 77], rate=1)
     cluster.pull(*cluster.nodes)
-    assert 3 in cluster.feeders(cluster.nodes)
+    assert 3 in cluster.parents_of(cluster.nodes)
 
 
 @pytest.mark.parametrize("at_once", [True, False])
@@ -162,13 +162,13 @@ def test_probe_results_apply_to_new_and_running_waves(at_once: bool) -> None:
         cluster.measure()
         cluster.pull(*cluster.nodes)
     else:
-        told = [(info, cluster.told(info)) for info in cluster.nodes]
+        targets = [(info, cluster.targets(info)) for info in cluster.nodes]
         cluster.pull(*cluster.nodes)
-        for info, others in told:
-            cluster.tell(info, others)
+        for info, others in targets:
+            cluster.report(info, others)
     fast, slow = cluster.by_speed()
-    assert not cluster.feeders(fast) & cluster.slow
-    assert cluster.feeders(slow) - cluster.slow <= {number(info.node_id) for info in fast}
+    assert not cluster.parents_of(fast) & cluster.slow
+    assert cluster.parents_of(slow) - cluster.slow <= {number(info.node_id) for info in fast}
 
 
 def test_one_fast_probe_overrides_all_slow_ones() -> None:
@@ -176,8 +176,8 @@ def test_one_fast_probe_overrides_all_slow_ones() -> None:
     cluster.measure()
     cluster.pull(*cluster.nodes)
     fast, (misjudged,) = cluster.by_speed()
-    assert 7 not in cluster.feeders(fast)
-    cluster.tell(misjudged, [2], rate=FAST)
+    assert 7 not in cluster.parents_of(fast)
+    cluster.report(misjudged, [2], rate=FAST)
     late = node(13)
     cluster.joins(late)
     assert cluster.parents(late) == [7]
@@ -186,22 +186,22 @@ def test_one_fast_probe_overrides_all_slow_ones() -> None:
 def test_a_limit_caps_the_measured_rate() -> None:
     cluster = Measured(12)
     cluster.measure()
-    bounded = node(7, host=cluster.nodes[6].host, upload_rate=LAME)
+    bounded = node(7, host=cluster.nodes[6].host, upload_rate=SLOW)
     infos = [*cluster.nodes[:6], bounded, *cluster.nodes[7:]]
     cluster.pull(*infos)
-    assert 7 not in cluster.feeders(infos)
+    assert 7 not in cluster.parents_of(infos)
 
 
 def test_slow_nodes_form_parallel_groups() -> None:
     """Three groups at a quarter of the rate share the spare uplink of the last fast node."""
-    assert fan_out(LAME, FAST) == 3
+    assert fan_out(SLOW, FAST) == 3
     assert fan_out(1, FAST) == 4, "however slow"
     cluster = Measured(16, slow=(2, 3, 4, 5))
     cluster.measure()
     cluster.pull(*cluster.nodes)
     fast, slow = cluster.by_speed()
-    (feeder,) = cluster.feeders(slow) - cluster.slow
-    assert feeder not in cluster.feeders(fast)
+    (feeder,) = cluster.parents_of(slow) - cluster.slow
+    assert feeder not in cluster.parents_of(fast)
     assert [cluster.parents(info) for info in slow].count([feeder]) == 3
 
 
@@ -231,33 +231,33 @@ def test_the_first_plan_of_a_slow_node_is_delayed() -> None:
     cluster.measure()
     cluster.load("", BLOB)
 
-    def lets(which: int, size: int = SIZE) -> bool:
+    def is_delayed(which: int, size: int = SIZE) -> bool:
         request = PlanRequest(node=cluster.nodes[which - 1], digest=BLOB, size=size)
         return cluster.machine.should_delay(request)
 
     assert SLOW_NODE_DELAY_S < 1.0
-    assert lets(7)
-    assert not lets(8)
-    assert not lets(7, size=MIB)
+    assert is_delayed(7)
+    assert not is_delayed(8)
+    assert not is_delayed(7, size=MIB)
     cluster.joins(cluster.nodes[6])
-    assert not lets(7), "once it downloads it is answered at once"
+    assert not is_delayed(7), "once it downloads it is answered at once"
 
 
 def test_a_single_probe_marks_no_node_as_slow() -> None:
     """It does not show which of the two links is slow."""
     known = NodeRecord(node(1), 0.0)
     for is_inbound in (True, False):
-        known.record_rate(node_id(2), LAME, 0.0, is_inbound=is_inbound)
+        known.record_rate(node_id(2), SLOW, 0.0, is_inbound=is_inbound)
     assert known.rated == known.info
-    known.record_rate(node_id(3), LAME, 0.0, is_inbound=False)
-    assert known.rated.upload_rate == LAME
+    known.record_rate(node_id(3), SLOW, 0.0, is_inbound=False)
+    assert known.rated.upload_rate == SLOW
     known.record_rate(node_id(4), FAST, 0.0, is_inbound=True)
     assert known.rated.upload_rate == FAST
-    known.record_rate(node_id(5), LAME, MEASUREMENT_TTL_S, is_inbound=True)
+    known.record_rate(node_id(5), SLOW, MEASUREMENT_TTL_S, is_inbound=True)
     assert known.rated == known.info, "what is old counts no more"
 
 
-@pytest.mark.parametrize(("rate", "feeds"), [(LAME, False), (FAST, True)])
+@pytest.mark.parametrize(("rate", "feeds"), [(SLOW, False), (FAST, True)])
 def test_fast_progress_overrides_a_slow_probe(rate: int, feeds: bool) -> None:
     """The node announces its progress during the wave. Later nodes download from it."""
     cluster = Measured(12, slow=(7,))
@@ -269,7 +269,7 @@ def test_fast_progress_overrides_a_slow_probe(rate: int, feeds: bool) -> None:
         cluster.holds(misjudged, have=pack(got(second * rate), SEGMENTS))
     late = node(13)
     cluster.joins(late)
-    assert (7 in cluster.feeders([late])) is feeds
+    assert (7 in cluster.parents_of([late])) is feeds
 
 
 def got(size: float) -> list[int]:

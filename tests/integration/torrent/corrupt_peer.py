@@ -16,27 +16,29 @@ _PAUSE_S = 0.2
 
 
 @asynccontextmanager
-async def lie(torrent: SegmentTorrent, host: str, port: int) -> AsyncIterator[None]:
+async def connect_corrupt_peer(
+    torrent: SegmentTorrent, host: str, port: int
+) -> AsyncIterator[None]:
     """Connect to a session as a peer that answers each request with zeros."""
-    lying = asyncio.create_task(_insist(torrent, host, port))
+    task = asyncio.create_task(_reconnect(torrent, host, port))
     try:
         yield
     finally:
-        lying.cancel()
-        await asyncio.wait([lying])
+        task.cancel()
+        await asyncio.wait([task])
 
 
-async def _insist(torrent: SegmentTorrent, host: str, port: int) -> None:
+async def _reconnect(torrent: SegmentTorrent, host: str, port: int) -> None:
     """Reconnect forever: a session may close connections until its torrent is ready."""
     while True:
         with suppress(ConnectionError):
             reader, writer = await asyncio.open_connection(host, port)
             with closing(writer):
-                await _talk(torrent, reader, writer)
+                await _serve(torrent, reader, writer)
         await asyncio.sleep(_PAUSE_S)
 
 
-async def _talk(
+async def _serve(
     torrent: SegmentTorrent, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
 ) -> None:
     writer.write(b"\x13BitTorrent protocol" + _V2 + torrent.info_hash + b"-LIAR00-123456789012")

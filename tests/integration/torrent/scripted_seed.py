@@ -17,34 +17,34 @@ Answer = Callable[[int, int, int], bytes | None]
 
 
 @dataclass(slots=True)
-class Claimant:
+class ScriptedSeed:
     """The settings and counters of a running seed."""
 
     answer: Answer
     pieces: int
     """The number of pieces in each torrent."""
     address: Address = field(default_factory=lambda: Address("127.0.0.1", 0))
-    hang_ups: int = 0
+    disconnects: int = 0
     """Connections to close first, as libtorrent does while it adds a torrent."""
-    asked: int = 0
+    requests: int = 0
     """Requests so far."""
 
-    async def talk(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Serve one peer, for any info-hash."""
         with suppress(asyncio.IncompleteReadError, ConnectionError):
-            shaken = await reader.readexactly(68)
-            if self.hang_ups:
-                self.hang_ups -= 1
+            handshake = await reader.readexactly(68)
+            if self.disconnects:
+                self.disconnects -= 1
                 writer.close()
                 return
-            writer.write(shaken[:48] + b"-CLAIM0-123456789012")
+            writer.write(handshake[:48] + b"-CLAIM0-123456789012")
             bits = ((1 << self.pieces) - 1) << (-self.pieces % 8)
             writer.write(_message(_BITFIELD, bits.to_bytes((self.pieces + 7) // 8, "big")))
             writer.write(_message(_UNCHOKE, b""))
             while True:
                 body = await reader.readexactly(int.from_bytes(await reader.readexactly(4), "big"))
                 if body[:1] == bytes([_REQUEST]):
-                    self.asked += 1
+                    self.requests += 1
                     piece, begin, length = struct.unpack(">III", body[1:13])
                     block = self.answer(piece, begin, length)
                     if block is not None:
@@ -53,15 +53,15 @@ class Claimant:
 
 
 @asynccontextmanager
-async def claiming(
-    answer: Answer, *, pieces: int = 64, hang_ups: int = 0
-) -> AsyncIterator[Claimant]:
+async def scripted_seed(
+    answer: Answer, *, pieces: int = 64, disconnects: int = 0
+) -> AsyncIterator[ScriptedSeed]:
     """Listen on loopback."""
-    claimant = Claimant(answer, pieces, hang_ups=hang_ups)
-    server = await asyncio.start_server(claimant.talk, "127.0.0.1", 0)
-    claimant.address = Address(*server.sockets[0].getsockname()[:2])
+    seed = ScriptedSeed(answer, pieces, disconnects=disconnects)
+    server = await asyncio.start_server(seed.serve, "127.0.0.1", 0)
+    seed.address = Address(*server.sockets[0].getsockname()[:2])
     async with server:
-        yield claimant
+        yield seed
 
 
 def _message(kind: int, payload: bytes) -> bytes:
