@@ -1,4 +1,7 @@
-"""Chooses the seeder that a download asks, and its replacement when it fails. No I/O."""
+"""Chooses the seeder that a download asks, and its replacement when it fails. No I/O.
+
+`SeederClient.fetch` in ``rpc/client.py`` detects a dead seeder and raises `Unreachable`.
+"""
 
 from __future__ import annotations
 
@@ -57,13 +60,13 @@ class SeederFailover:
         self._elected = elected
         self._clock = clock
         self._seeders = list(self._order.before)
-        """All that have had the role so far."""
+        """The current and former seeders."""
         self._asked = 0
         """Index of the seeder that is asked; the number of seeders: nobody is left."""
         self._gone = False
         """The seeder that was asked last is gone."""
         self._waiting_since: float | None = None
-        """Since when there has been no seeder to ask; None: there is, or none is waited for."""
+        """When the wait for an election began; None if the download is not waiting."""
         self._retried: int | None = None
         """The index of the seeder that was retried last."""
         self._retried_at = 0.0
@@ -88,7 +91,7 @@ class SeederFailover:
         return [*before, *(each for each in self._seeders if each not in before)]
 
     def start(self) -> OpenStream:
-        """Begin with the first one."""
+        """Ask the first seeder."""
         self.refresh()
         self.heard_at = self._clock()
         return self._open(self._next_from(0) or 0)
@@ -155,7 +158,7 @@ class SeederFailover:
         self._gone = gone
 
     def next(self, reason: str) -> NextStep:
-        """Ask another seeder, wait for one to be elected, or do without."""
+        """Ask another seeder, wait for one to be elected, or fall back to the registry."""
         if self._waiting_since is not None:
             if self._clock() - self._waiting_since < ELECTION_S:
                 return None

@@ -113,7 +113,13 @@ class HttpTransport:
             if verified == torrent.segment.length:
                 self._observer(TorrentFinished(torrent.info_hash))
                 continue
-            log.debug("%s: segment %d requested from %s", torrent.digest, index, peer.host)
+            log.debug(
+                "%s: segment %d requested over HTTP from node %s:%d",
+                torrent.digest,
+                index,
+                peer.host,
+                peer.port,
+            )
             parent = self._parents.get(peer) or self._open(peer)
             path = download.partial_blob.directory.range_file(index)
             parent.requests[index] = SegmentRequest(torrent, path, verified)
