@@ -30,7 +30,7 @@ from eagle_node.app.parts import (
     open_base,
     open_content,
     open_registries,
-    open_transfers,
+    open_sharing,
     source_of,
     torrent_host,
 )
@@ -107,43 +107,43 @@ async def build(config: Config, stack: AsyncExitStack) -> Base:
     base = await open_base(config, stack)
     content = await open_content(base)
     registries = await open_registries(base, content)
-    transfers = await open_transfers(base, content, registries)
+    sharing = await open_sharing(base, content, registries)
     if config.measure_bandwidth:
-        measure_bandwidth(base, registries, transfers)
-    await serve_nodes(base, content, transfers)
-    seeder = await start_seeder(base, content, registries, transfers)
-    await join_cluster(base, transfers)
-    preheater = await start_preheating(base, content, registries, transfers)
+        measure_bandwidth(base, registries, sharing)
+    await serve_nodes(base, content, sharing)
+    seeder = await start_seeder(base, content, registries, sharing)
+    await join_cluster(base, sharing)
+    preheater = await start_preheating(base, content, registries, sharing)
     reports = PullReports(base.events)
-    await start_proxy(base, content, registries, transfers, seeder, reports)
-    await start_api(base, content, registries, transfers, preheater, reports)
+    await start_proxy(base, content, registries, sharing, seeder, reports)
+    await start_api(base, content, registries, sharing, preheater, reports)
     await start_webhooks(base, preheater)
     if not config.advertise:
         base.work["address"] = partial(
             follow_address,
             *(config, base.own.host, base.own.other_hosts),
-            partial(move, base, content, transfers),
+            partial(move, base, content, sharing),
         )
     return base
 
 
-def measure_bandwidth(base: Base, registries: Registries, transfers: Sharing) -> None:
+def measure_bandwidth(base: Base, registries: Registries, sharing: Sharing) -> None:
     """Measure this node's link against others, for the trackers and for the choice of seeders."""
     probe = BandwidthProbe(
         own_node=base.own,
-        segments=transfers.context.segments,
-        is_idle=lambda: not transfers.downloads.running(),
+        segments=sharing.context.segments,
+        is_idle=lambda: not sharing.downloads.running(),
         metrics=base.metrics,
     )
     registries.origins.scheduler.link_rate = lambda: probe.rate
     if base.own.cluster is not None:
         probe.on_rate.append(base.own.cluster.note_link_rate)
-    transfers.announcer.measured = lambda: probe.results
-    transfers.announcer.on_probe_targets.append(probe.measure)
+    sharing.announcer.measured = lambda: probe.results
+    sharing.announcer.on_probe_targets.append(probe.measure)
     base.work["links"] = probe.run
 
 
-async def serve_nodes(base: Base, content: Content, transfers: Sharing) -> None:
+async def serve_nodes(base: Base, content: Content, sharing: Sharing) -> None:
     """Send segments over HTTP and, where the node may be a tracker, answer as one."""
     config, listener = base.config, base.listeners.http
     on_loopback = is_loopback(bound_address(listener).host)
@@ -159,10 +159,10 @@ async def serve_nodes(base: Base, content: Content, transfers: Sharing) -> None:
             await add_forwarded_api(base, app)
     segments = SegmentServer(
         content.cache,
-        transfers.downloads,
+        sharing.downloads,
         upload=content.limiter.upload,
         slots=config.unchoke_slots,
-        traffic=transfers.context.segments.traffic,
+        traffic=sharing.context.segments.traffic,
     )
     segments.add_to(app)
     tls = base.identity.ssl_context(server=True) if base.identity is not None else None
@@ -170,7 +170,7 @@ async def serve_nodes(base: Base, content: Content, transfers: Sharing) -> None:
 
 
 async def start_seeder(
-    base: Base, content: Content, registries: Registries, transfers: Sharing
+    base: Base, content: Content, registries: Registries, sharing: Sharing
 ) -> SeederService | None:
     """Start the gRPC services if this node can become a seeder."""
     server = base.listeners.seeder
@@ -178,7 +178,7 @@ async def start_seeder(
         return None
     from eagle_node.rpc.server import add_services
 
-    config, downloads, origins = base.config, transfers.downloads, registries.origins
+    config, downloads, origins = base.config, sharing.downloads, registries.origins
     manager = DownloadManager(
         cache=content.cache,
         downloads=downloads,
@@ -205,49 +205,49 @@ async def start_seeder(
         scheduler=origins.scheduler,
         registry_at=lambda url: names.get(url, url.authority),
         announce_urls=base.own.announce_urls,
-        report=transfers.announcer.report_soon,
+        report=sharing.announcer.report_soon,
         upload=content.limiter.upload,
         bittorrent_port=content.session.port,
         node_id=base.own.node_id,
         metrics=base.metrics,
     )
-    add_services(server, service, registries.gateway, transfers.files, base.tracer)
+    add_services(server, service, registries.gateway, sharing.files, base.tracer)
     await server.start()
     base.stack.push_async_callback(server.stop, 1.0)
     return service
 
 
-async def join_cluster(base: Base, transfers: Sharing) -> None:
+async def join_cluster(base: Base, sharing: Sharing) -> None:
     """Join the cluster. The services for other nodes must be running."""
     own = base.own
     if own.cluster is not None:
         await base.open(own.cluster)
         own.ports.update(own.cluster.ports)
-        own.cluster.on_change.append(lambda _: transfers.announcer.roles_changed())
+        own.cluster.on_change.append(lambda _: sharing.announcer.roles_changed())
         base.work["cluster"] = own.cluster.run
 
 
 async def start_preheating(
-    base: Base, content: Content, registries: Registries, transfers: Sharing
+    base: Base, content: Content, registries: Registries, sharing: Sharing
 ) -> PreheatService:
     """Start this node's preheat jobs, and the worker for preheat tasks."""
     worker = await base.open(
         PreheatWorker(
             node_id=base.own.node_id,
-            tracker=transfers.context.tracker,
-            fetch=transfers.manager.fetch,
+            tracker=sharing.context.tracker,
+            fetch=sharing.manager.fetch,
             cached_bytes=content.held,
             on_image=content.images.record_manifest,
         )
     )
-    transfers.announcer.on_preheat_tasks.append(worker.check_trackers)
+    sharing.announcer.on_preheat_tasks.append(worker.check_trackers)
     base.work["preheat_tasks"] = worker.run
     store = await base.open(JobStore(base.config.data_dir / "preheat.sqlite"))
     return await base.open(
         PreheatService(
             store=store,
             registry_client=registries.client,
-            tracker=transfers.context.tracker,
+            tracker=sharing.context.tracker,
             node=base.own.info,
             default_registry=base.config.default_registry,
             is_encrypted=base.identity is not None,
@@ -261,7 +261,7 @@ async def start_proxy(
     base: Base,
     content: Content,
     registries: Registries,
-    transfers: Sharing,
+    sharing: Sharing,
     seeder: SeederService | None,
     reports: PullReports,
 ) -> None:
@@ -270,19 +270,19 @@ async def start_proxy(
     if listener is None:
         return
     config, metrics = base.config, base.metrics
-    manager, seeders = transfers.manager, registries.seeders
+    manager, seeders = sharing.manager, registries.seeders
     prefetch = PrefetchNotifier(
         order=base.own.owners,
         notify=partial(_prefetch, registries, seeder),
-        has_blob=transfers.downloads.has,
+        has_blob=sharing.downloads.has,
         memory=registries.memory,
     )
     base.stack.push_async_callback(prefetch.aclose)
     files_via_seeder = FilesViaSeeder(
-        transfers.files,
+        sharing.files,
         registries.client.own_login,
         order=seeders.owners,
-        resolver_at=partial(seeders.at, transfers.files),
+        resolver_at=partial(seeders.at, sharing.files),
         trust=seeders.trust,
     )
     pulls = Pulls(metrics, reports.publish)
@@ -345,9 +345,9 @@ def _record_manifest(
         registries.client.remember_size(blob.digest, blob.size)
 
 
-async def move(base: Base, content: Content, transfers: Sharing, host: str) -> None:
+async def move(base: Base, content: Content, sharing: Sharing, host: str) -> None:
     """Change the advertised address to ``host``. Running downloads continue."""
-    session, tracker = content.session, transfers.context.announces
+    session, tracker = content.session, sharing.context.announces
     base.own.move(host)
     session.move(host, listen_host=torrent_host(base.config, host))
     before = tracker.url
@@ -356,7 +356,7 @@ async def move(base: Base, content: Content, transfers: Sharing, host: str) -> N
     await asyncio.to_thread(end_lost_connections)
     if base.own.cluster is not None:
         base.own.cluster.move(host)
-    transfers.announcer.roles_changed()
+    sharing.announcer.roles_changed()
 
 
 def _log_start(own: OwnNode, ports: NodePorts, *, is_encrypted: bool) -> None:

@@ -416,7 +416,7 @@ class Sharing(Struct, frozen=True, kw_only=True):
     """Opens blobs for this node's clients: from other nodes, else from the registry."""
 
 
-async def open_transfers(base: Base, content: Content, registries: Registries) -> Sharing:
+async def open_sharing(base: Base, content: Content, registries: Registries) -> Sharing:
     config, own, cache = base.config, base.own, content.cache
     downloads = await base.open(
         Downloads(cache, content.session, base.metrics, max_torrents=config.max_torrents)

@@ -386,8 +386,7 @@ class BlobCache:
         byte_range = ByteRange(segment.start, segment.stop)
         partial_blob.segment_done(index)
         partial_blob.reserved_ranges.discard(byte_range)
-        with contextlib.suppress(OSError):
-            partial_blob.directory.range_file(index).unlink()
+        partial_blob.directory.remove_range_file(index)
         if partial_blob not in self._unrecorded:
             self._tasks.spawn(self._record_later(partial_blob), name="record-segments")
         self._unrecorded.setdefault(partial_blob, set()).add(index)

@@ -18,6 +18,7 @@ import os
 import shutil
 import tempfile
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
 from typing import BinaryIO, cast
@@ -49,6 +50,11 @@ class BlobDirectory(Struct, frozen=True):
     def range_file(self, index: int) -> Path:
         """The sparse file with the downloaded ranges of segment ``index``."""
         return _joined(self.path, f"{segment_name(self.digest, index)}.parts")
+
+    def remove_range_file(self, index: int) -> None:
+        """Delete it, if that is possible."""
+        with suppress(OSError):
+            self.range_file(index).unlink()
 
     @property
     def torrents(self) -> Path:

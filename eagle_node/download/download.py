@@ -175,8 +175,17 @@ class Download:
             partial.readable, start = partial.verified, partial.torrent.segment.start
             self.partial_blob.range_written(ByteRange(start, start + partial.readable))
 
+    def discard_pieces(self) -> None:
+        """Drop the pieces of unfinished segments: a later download may get other hashes."""
+        while self.partial_segments:
+            segment = self.partial_segments.popitem()[1].torrent.segment
+            self.partial_blob.ranges.discard(ByteRange(segment.start, segment.stop))
+
     def promote(self, index: int) -> SegmentTorrent | None:
         """If all pieces of a segment are verified, rename its range file and return its torrent."""
+        if index in self.seeded:  # ranges have completed it meanwhile
+            self.partial_blob.directory.remove_range_file(index)
+            return self.seeded[index]
         partial = self.partial_segments.get(index)
         if partial is None or partial.verified < partial.torrent.segment.length:
             return None

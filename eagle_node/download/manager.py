@@ -226,6 +226,7 @@ class Downloads:
             download.opened.set_exception(error)
         if download.has_partial_blob:
             download.partial_blob.fail(error)
+            download.discard_pieces()
             if isinstance(error, DigestMismatch):
                 self._metrics.digest_mismatches.labels(download.partial_blob.source).inc()
             await self._cache.suspend(download.partial_blob)

@@ -369,6 +369,7 @@ class OriginSource:
                 note({"eagle.source": "registry"})
                 registry = _RegistryBlob(self._upstream, blob, credentials)
                 await self._wait_for_turn(download, registry)
+                log.debug("%s: fetching it from %s", blob.digest, blob.repository.registry)
                 await self._fill(registry, download)
 
         return fill

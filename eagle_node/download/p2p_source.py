@@ -71,8 +71,6 @@ log = logging.getLogger(__name__)
 _TICK_S = 0.25
 _RATE_EACH = 1_000_000
 """Bytes/s of a download limit for each segment that downloads at the same time."""
-_ALL_PEERS = 8
-"""Peers to dial when the plan's parents make no progress."""
 _FIRST_PLAN_S = 1.0
 """How long the first plan may take: then the seeder itself is the parent."""
 _URGENT_SEGMENTS = 16
@@ -184,7 +182,7 @@ class P2PRun:
                     self._spawn(self._probe_parent(stripe, pause_s), name="download-probe")
                 case ConnectToAllPeers(stripe):
                     self._context.metrics.fallbacks.labels("mesh").inc()
-                    self._transfers.dial(stripe, self._plan.planned(stripe)[:_ALL_PEERS])
+                    self._transfers.dial_all(stripe)
                 case Finish() | Fail() | FallBackToOrigin():
                     self._ending.set_result(action)
 
@@ -248,7 +246,7 @@ class P2PRun:
         stalled = action.parent_failed and not action.gone
         await self._plan.request(self._download.partial_blob, parent_failed=stalled)
         if action.parent_failed:
-            self._transfers.dial(stripe, self._plan.planned(stripe)[:1])
+            self._transfers.redial(stripe)
         self._perform(self._scheduler.planned(self._plan.stripes))
         await self._plan.measure_round_trips()
 
@@ -259,7 +257,7 @@ class P2PRun:
         if parent is None:
             return
         if await self._transfers.is_alive(parent):
-            self._transfers.dial(stripe, (parent,))
+            self._transfers.dial(stripe, parent)
         elif parent == self._transfers.parent_of(stripe):
             self._perform(self._scheduler.parent_gone(stripe))
 
@@ -270,8 +268,8 @@ class P2PRun:
             match event:
                 case TorrentFinished() if index is not None:
                     self._segment_finished(index)
-                case TorrentProgressed(done=done) if index is not None:
-                    if more := self._transfers.progressed(index, done):
+                case TorrentProgressed() if index is not None:
+                    if more := self._transfers.progressed(index, event):
                         self._bytes_arrived(index, more)
                 case TorrentFailed(reason=reason):
                     is_full = event.disk_full
@@ -426,7 +424,7 @@ class P2PRun:
             is_http_only=layout.is_http_only,
         )
         self._plan.use_seeder(peer)
-        self._transfers.dial(0, (peer,))
+        self._transfers.dial(0, peer)
         self._perform(self._scheduler.planned(self._plan.stripes))
 
     def _add_torrent(self, index: int, root: bytes) -> None:

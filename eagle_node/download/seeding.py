@@ -72,7 +72,7 @@ class Seeding:
             return self._seeded.get(digest, ())
         return self.external_seeder.offered().get(digest, ())
 
-    def is_downloaded(self, digest: Digest) -> bool:
+    def is_uploading(self, digest: Digest) -> bool:
         """Whether a peer is downloading this blob now."""
         hashes = [torrent.info_hash for torrent in self._seeded.get(digest, ())]
         if digest in self._whole:

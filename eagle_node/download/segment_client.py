@@ -42,7 +42,7 @@ _BUFFER = 256 << 10
 _CONNECT_S = 1.5
 """Allows for one lost SYN (RFC 6298), and leaves time to try BitTorrent."""
 _STEP = (16 << 10, 4 << 20)
-"""Bounds of the bytes that are sent at a time: an eighth of a second's under an upload limit."""
+"""Bounds of `step_size`."""
 
 
 def segment_path(digest: Digest, index: int, info_hash: InfoHash) -> str:
@@ -51,9 +51,10 @@ def segment_path(digest: Digest, index: int, info_hash: InfoHash) -> str:
 
 
 def step_size(limit: RateLimit) -> int:
-    """Bytes to send or receive at a time."""
+    """Bytes to send or receive at a time: under a limit, all connections share 1/8 second."""
     minimum, maximum = _STEP
-    return min(maximum, max(minimum, limit.rate // 8)) if limit.rate else maximum
+    share = limit.rate // 8 // (limit.waiting + 1)
+    return min(maximum, max(minimum, share)) if limit.rate else maximum
 
 
 class HttpTraffic:

@@ -31,7 +31,7 @@ from eagle_node.download.seeder_failover import (
 
 
 class PrepareSegment(Struct, frozen=True):
-    """Add the segment's torrent, so that a child that dials finds it; dial nobody yet."""
+    """Reserve space for a segment, and let children connect for it. Dial nobody yet."""
 
     index: int
 

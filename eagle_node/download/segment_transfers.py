@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Sequence
 from contextlib import suppress
 from typing import Self
 
@@ -23,7 +22,7 @@ from eagle_node.download.segment_scheduler import ParentState
 from eagle_node.download.transports import HttpTransport, TorrentTransport
 from eagle_node.torrent.metainfo import SegmentTorrent
 from eagle_node.torrent.peers import PROBE_TIMEOUT_S, is_alive
-from eagle_node.torrent.session import TorrentEvent
+from eagle_node.torrent.session import TorrentEvent, TorrentProgressed
 from eagle_node.tracker.messages import PeerAddress
 
 log = logging.getLogger(__name__)
@@ -32,14 +31,15 @@ QUIET_S = 0.75
 CHANGE_PARENT_S = 2.0
 """How long a torrent may stay with its parent after the plan has changed."""
 _HTTP_PROBE_S = 0.3
+_MAX_PEERS = 8
 
 
 class _Transfer(Struct):
     """An active segment."""
 
     progress_at: float
-    done: int = 0
-    """The most bytes that it has had."""
+    done: dict[type[TorrentProgressed], int] = {}
+    """The most bytes that each transport has had."""
     parent: PeerAddress | None = None
     replanned_at: float | None = None
     """Since when the parent has differed from the plan."""
@@ -55,7 +55,7 @@ class SegmentTransfers:
         self.events: asyncio.Queue[TorrentEvent] = asyncio.Queue()
         """The events of both transports."""
         self._active: dict[int, _Transfer] = {}
-        self._http = HttpTransport(context, download, self.events.put_nowait)
+        self._http = HttpTransport(context, download, plan, self.events.put_nowait)
         self._torrents = TorrentTransport(context, download, self.events.put_nowait)
 
     async def __aenter__(self) -> Self:
@@ -79,12 +79,27 @@ class SegmentTransfers:
     def start(self, index: int) -> None:
         """Request a segment from its planned parent."""
         self._active[index] = _Transfer(self._context.clock())
-        self._connect(index, self._plan.planned(index)[:1])
+        if planned := self._plan.planned(index):
+            self._connect(index, planned[0])
 
-    def dial(self, stripe: int, peers: Sequence[PeerAddress]) -> None:
-        """Request the active segments of a stripe from ``peers``."""
+    def dial(self, stripe: int, parent: PeerAddress) -> None:
+        """Request the active segments of a stripe from ``parent``."""
         for index in self._active_of(stripe):
-            self._connect(index, peers)
+            self._connect(index, parent)
+
+    def redial(self, stripe: int) -> None:
+        """Dial the planned parent, or else the same one again: only the connection may be dead."""
+        if parent := next(iter(self._plan.planned(stripe)), self.parent_of(stripe)):
+            for index in self._active_of(stripe):
+                self._http.cancel(index)
+            self.dial(stripe, parent)
+
+    def dial_all(self, stripe: int) -> None:
+        """Request the active segments of a stripe from all peers at once, by BitTorrent."""
+        peers = self._plan.planned(stripe)[:_MAX_PEERS] or [self.parent_of(stripe)]
+        swarm = [peer for peer in peers if peer is not None and not peer.is_http_only]
+        for index in self._active_of(stripe) if swarm else ():
+            self._torrents.dial(index, swarm)
 
     def tick(self) -> None:
         """Report progress, and follow the plan. Call it a few times a second."""
@@ -107,7 +122,7 @@ class SegmentTransfers:
                 transfer.replanned_at = now
             due = min(transfer.progress_at + QUIET_S, transfer.replanned_at + CHANGE_PARENT_S)
             if transfer.parent is None or index not in self._torrents or now >= due:
-                self._connect(index, planned)
+                self._connect(index, planned[0])
 
     def index_of(self, info_hash: InfoHash) -> int | None:
         """The segment of a torrent; None once it has finished."""
@@ -124,15 +139,15 @@ class SegmentTransfers:
         log.debug("%s: segment %d finished", torrent.digest, index)
         return torrent
 
-    def progressed(self, index: int, done: int) -> int:
-        """By how much ``done`` bytes of a segment are more than it ever had.
+    def progressed(self, index: int, event: TorrentProgressed) -> int:
+        """How many more bytes of a segment the transport has than ever before.
 
         A segment that gets wrong bytes again and again makes no progress.
         """
         transfer = self._active.get(index)
-        if transfer is None or done <= transfer.done:
+        if transfer is None or (more := event.done - transfer.done.get(type(event), 0)) <= 0:
             return 0
-        more, transfer.done = done - transfer.done, done
+        transfer.done[type(event)] = event.done
         transfer.progress_at = self._context.clock()
         return more
 
@@ -182,18 +197,13 @@ class SegmentTransfers:
         stripes = self._plan.stripes
         return [index for index in self._active if index % stripes == stripe % stripes]
 
-    def _connect(self, index: int, peers: Sequence[PeerAddress]) -> None:
-        """Request a segment from one of ``peers`` over HTTP, and from the others by BitTorrent."""
-        if not peers:
-            return
-        self._active[index].parent = peers[0]
-        over_http = next(filter(self._uses_http, peers), None)
-        if over_http is None:
-            self._http.cancel(index)
+    def _connect(self, index: int, parent: PeerAddress) -> None:
+        self._active[index].parent = parent
+        if self._uses_http(parent):
+            self._http.request(index, parent)
         else:
-            self._http.request(index, over_http)
-        if others := [peer for peer in peers if peer != over_http and not peer.is_http_only]:
-            self._torrents.dial(index, others)
+            self._http.cancel(index)
+            self._torrents.dial(index, [parent])
 
     def _uses_http(self, peer: PeerAddress) -> bool:
         context = self._context

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import Counter
 from collections.abc import Collection, Sequence
 from functools import partial
 
@@ -18,6 +19,7 @@ from eagle_node.common.net import Address, error_text
 from eagle_node.common.tasks import TaskSet
 from eagle_node.download.context import DownloadContext
 from eagle_node.download.download import Download
+from eagle_node.download.plan_follower import PlanFollower
 from eagle_node.download.segment_connection import SegmentConnection, SegmentRequest
 from eagle_node.torrent.metainfo import SegmentTorrent
 from eagle_node.torrent.session import (
@@ -35,31 +37,44 @@ _SLOW_SEGMENT_S = 0.5
 """Clients get the pieces of a segment that takes longer. Others they get whole."""
 
 
-class _Parent(Struct):
-    """The connection to one peer."""
+class HttpProgressed(TorrentProgressed, frozen=True):
+    """The progress of a segment over HTTP, which is independent of its torrent's."""
 
+
+class _Pipeline(Struct, eq=False):
+    """A connection and its requests."""
+
+    peer: PeerAddress
     connection: SegmentConnection
-    task: asyncio.Task[None]
     requests: dict[int, SegmentRequest] = {}
     """The unfinished ones by segment, in the order of their responses."""
 
+    def accepts(self, index: int, stripes: int) -> bool:
+        """Whether the peer gets this segment after the requested ones, so that none blocks it."""
+        return all(each < index and (index - each) % stripes == 0 for each in self.requests)
+
 
 class HttpTransport:
-    """One connection to each parent. After a change of parent, verified pieces are kept."""
+    """Usually one connection for each stripe. A new parent continues after the verified pieces."""
 
-    def __init__(self, context: DownloadContext, download: Download, observer: Observer) -> None:
+    def __init__(
+        self, context: DownloadContext, download: Download, plan: PlanFollower, observer: Observer
+    ) -> None:
         self._context = context
         self._download = download
+        self._plan = plan
         self._observer = observer
         self._tasks = TaskSet()
-        self._parents: dict[PeerAddress, _Parent] = {}
+        self._pipelines: dict[_Pipeline, asyncio.Task[None]] = {}
         self._sources: dict[int, PeerAddress] = {}
         """The peer of each requested segment, also while the connection is lost."""
+        self._missed: Counter[PeerAddress] = Counter()
+        """How many of a peer's segments have come by BitTorrent instead, since its last piece."""
         self._finished_at = context.clock()
 
     async def aclose(self) -> None:
         """Close all connections."""
-        self._parents.clear()
+        self._pipelines.clear()
         await self._tasks.cancel()
 
     def request(self, index: int, peer: PeerAddress) -> None:
@@ -67,27 +82,33 @@ class HttpTransport:
         if self._sources.get(index) != peer:
             self.cancel(index)
             self._sources[index] = peer
-        self._send_requests(peer)
+        if self._pipeline_of(index) is None:
+            self._send(index, peer)
 
     def cancel(self, index: int) -> None:
         """Withdraw a request. In HTTP/1.1 this takes a new connection for the other requests."""
-        peer = self._sources.pop(index, None)
-        if peer in self._parents and index in self._parents[peer].requests:
-            self._parents.pop(peer).task.cancel()
-            self._send_requests(peer)
+        self._sources.pop(index, None)
+        if (pipeline := self._pipeline_of(index)) is not None:
+            self._pipelines.pop(pipeline).cancel()
+            for other in sorted(pipeline.requests.keys() - {index}):
+                self._send(other, pipeline.peer)
 
     def finish(self, index: int) -> SegmentTorrent | None:
-        """Forget a whole segment. Returns its torrent if it came over HTTP."""
-        self.cancel(index)
+        """Forget a whole segment. Returns its torrent, unless it came by BitTorrent."""
         self._finished_at = self._context.clock()
+        if (peer := self._sources.get(index)) is not None:
+            self._missed[peer] += 1
+            if self._missed[peer] >= self._context.config.parallel_segments:
+                self._context.failed_holders.avoid(peer, self._finished_at)
+        self.cancel(index)
         return self._download.promote(index)
 
     def offers(self, indices: Collection[int]) -> list[bool]:
-        """For each parent of these segments: whether it has bytes that it has not sent."""
+        """For each connection of these segments: whether its peer has unsent bytes."""
         current = (
-            next(iter(parent.requests.values()))
-            for parent in self._parents.values()
-            if not parent.requests.keys().isdisjoint(indices)
+            next(iter(pipeline.requests.values()))
+            for pipeline in self._pipelines
+            if not pipeline.requests.keys().isdisjoint(indices)
         )
         return [
             each.available is None or each.available > max(each.received, each.verified)
@@ -97,68 +118,63 @@ class HttpTransport:
     def report_progress(self) -> None:
         """Report the bytes of unfinished segments. Clients may read those of slow ones."""
         is_slow = self._context.clock() - self._finished_at >= _SLOW_SEGMENT_S
-        for parent in self._parents.values():
-            for index, request in parent.requests.items():
+        for pipeline in self._pipelines:
+            for index, request in pipeline.requests.items():
                 if request.received:
-                    self._observer(TorrentProgressed(request.torrent.info_hash, request.received))
+                    self._observer(HttpProgressed(request.torrent.info_hash, request.received))
                 if is_slow:
                     self._download.make_pieces_readable(index)
 
-    def _send_requests(self, peer: PeerAddress) -> None:
+    def _pipeline_of(self, index: int) -> _Pipeline | None:
+        return next((each for each in self._pipelines if index in each.requests), None)
+
+    def _send(self, index: int, peer: PeerAddress) -> None:
         download = self._download
-        for index in [index for index, source in self._sources.items() if source == peer]:
-            if peer in self._parents and index in self._parents[peer].requests:
-                continue
-            torrent, verified = download.announced[index], download.verified_bytes(index)
-            if verified == torrent.segment.length:
-                self._observer(TorrentFinished(torrent.info_hash))
-                continue
-            log.debug(
-                "%s: segment %d requested over HTTP from node %s:%d",
-                torrent.digest,
-                index,
-                peer.host,
-                peer.port,
-            )
-            parent = self._parents.get(peer) or self._open(peer)
-            path = download.partial_blob.directory.range_file(index)
-            parent.requests[index] = SegmentRequest(torrent, path, verified)
-            parent.connection.request(parent.requests[index])
+        torrent, verified = download.announced[index], download.verified_bytes(index)
+        if verified == torrent.segment.length:
+            self._observer(TorrentFinished(torrent.info_hash))
+            return
+        node = Address(peer.host, peer.port)
+        log.debug("%s: segment %d requested over HTTP from node %s", torrent.digest, index, node)
+        stripes = self._plan.stripes
+        usable = [p for p in self._pipelines if p.peer == peer and p.accepts(index, stripes)]
+        pipeline = max(usable, key=lambda each: len(each.requests)) if usable else self._open(peer)
+        path = download.partial_blob.directory.range_file(index)
+        pipeline.requests[index] = SegmentRequest(torrent, path, verified)
+        pipeline.connection.request(pipeline.requests[index])
 
-    def _open(self, peer: PeerAddress) -> _Parent:
-        address = Address(peer.host, peer.http_port)
-        connection = SegmentConnection(
-            address,
-            self._download.partial_blob.layout.size,
-            self._context.download,
-            partial(self._on_verified, peer, address),
+    def _open(self, peer: PeerAddress) -> _Pipeline:
+        address, size = Address(peer.host, peer.http_port), self._download.partial_blob.layout.size
+        on_verified = partial(self._on_verified, address)
+        pipeline = _Pipeline(
+            peer, SegmentConnection(address, size, self._context.download, on_verified)
         )
-        task = self._tasks.spawn(self._run(peer, connection), name="segment-connection")
-        self._parents[peer] = _Parent(connection, task)
-        return self._parents[peer]
+        self._pipelines[pipeline] = self._tasks.spawn(self._run(pipeline), name="segments")
+        return pipeline
 
-    def _on_verified(
-        self, peer: PeerAddress, address: Address, request: SegmentRequest, count: int
-    ) -> None:
+    def _on_verified(self, address: Address, request: SegmentRequest, count: int) -> None:
         torrent, verified, index = request.torrent, request.verified, request.torrent.segment.index
         self._context.segments.traffic.count_received(torrent.digest, address, count)
-        parent = self._parents.get(peer)
-        if parent is None or parent.requests.get(index) is not request:
+        pipeline = self._pipeline_of(index)
+        if pipeline is None or pipeline.requests[index] is not request:
             return
+        self._missed.pop(pipeline.peer, None)
         self._download.pieces_verified(torrent, verified)
         if verified == torrent.segment.length:
-            del parent.requests[index], self._sources[index]
+            del pipeline.requests[index], self._sources[index]
             self._observer(TorrentFinished(torrent.info_hash))
 
-    async def _run(self, peer: PeerAddress, connection: SegmentConnection) -> None:
+    async def _run(self, pipeline: _Pipeline) -> None:
         try:
-            with await self._context.segments.connect(peer) as connected:
-                await connection.run(connected)
+            with await self._context.segments.connect(pipeline.peer) as connected:
+                await pipeline.connection.run(connected)
         except (OSError, EagleError) as error:
-            if (parent := self._parents.get(peer)) and parent.connection is connection:
-                del self._parents[peer]
-                if parent.requests:
-                    self._report_failure(peer, next(iter(parent.requests.values())), error)
+            if self._pipelines.pop(pipeline, None) and pipeline.requests:
+                self._report_failure(pipeline.peer, next(iter(pipeline.requests.values())), error)
+        finally:
+            # The thread may have created a range file after another source finished the segment.
+            for index in pipeline.requests.keys() & self._download.seeded:
+                self._download.partial_blob.directory.remove_range_file(index)
 
     def _report_failure(self, peer: PeerAddress, request: SegmentRequest, error: Exception) -> None:
         torrent = request.torrent

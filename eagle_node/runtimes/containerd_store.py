@@ -286,7 +286,7 @@ class Deduplication:
             cache.is_pinned(digest)
             or cache.is_in_use(digest)
             or downloads.get(digest) is not None
-            or downloads.seeding.is_downloaded(digest)
+            or downloads.seeding.is_uploading(digest)
         )
 
     async def _drop(self, digest: Digest) -> None:

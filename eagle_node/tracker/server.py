@@ -270,7 +270,7 @@ class TrackerServer:
             " / ".join(
                 ", ".join(f"{peer.host}:{peer.port}" for peer in peers) for peers in plan.stripes
             )
-            or "nobody",
+            or ("nobody" if plan.stripes else "it has finished"),
             f", {len(asked.failed)} failed" if asked.failed else "",
         )
         self._metrics.tracker_plans.inc()

@@ -11,14 +11,14 @@ from pathlib import Path
 import pytest
 from aiohttp import web
 
-from eagle_node.common.layout import layout_of
+from eagle_node.common.layout import Segment, layout_of
 from eagle_node.common.values import Digest, NodeId
 from eagle_node.download.segment_client import AVAILABLE, PIECE_LAYER
 from eagle_node.security.cluster_key import create_key_file
 from eagle_node.torrent.metainfo import leaf_hashes, piece_layer
 from eagle_node.tracker.client import TrackerClient
 from eagle_node.tracker.messages import Announcement, HeldBlob, NodeInfo
-from tests.integration.torrent.test_torrent_http import answering, serving
+from tests.integration.torrent.test_torrent_http import Answer, serving
 from tests.support import http
 from tests.support.images import random_image
 from tests.support.node import Node
@@ -32,20 +32,34 @@ GOOD = 16 << 10
 FLAGS = ("--measure-bandwidth=false", "--source-timeout=1")
 
 
+def headers_of(data: bytes, segment: Segment) -> dict[str, str]:
+    leaves = leaf_hashes(memoryview(data)[segment.start : segment.stop])
+    layer = base64.b64encode(piece_layer(leaves, segment.piece_length)).decode()
+    return {PIECE_LAYER: layer, AVAILABLE: str(segment.length)}
+
+
 @asynccontextmanager
-async def faulty_parent(
-    seeder: Node, digest: Digest, data: bytes, fault: str
+async def scripted_parent(
+    seeder: Node, digest: Digest, size: int, answer: Answer
 ) -> AsyncIterator[None]:
-    """A holder that the tracker prefers to the seeder. It fails after the blob's first piece."""
+    """A holder without BitTorrent, which the tracker prefers to the seeder."""
+    app = web.Application(handler_args={"handler_cancellation": True})
+    app.router.add_get("/v1/segments/{digest}/{index}/{info_hash}", answer)
+    async with serving(app) as at, TrackerClient(lambda: [seeder.tracker_url]) as tracker:
+        node = NodeInfo(node_id=NodeId("1" * 32), host=at.host, port=1, http_port=at.http_port)
+        held = HeldBlob(digest=digest, size=size)
+        await tracker.announce(Announcement(node=node, full=True, held=(held,)))
+        yield
+
+
+def failing(data: bytes, fault: str) -> Answer:
+    """Fails after the blob's first piece."""
     segment = layout_of(len(data)).segments[0]
-    layer = piece_layer(leaf_hashes(memoryview(data)[: segment.stop]), segment.piece_length)
-    headers = {PIECE_LAYER: base64.b64encode(layer).decode(), AVAILABLE: str(segment.length)}
-    ended = asyncio.Event()
 
     async def answer(request: web.Request) -> web.StreamResponse:
-        if "/0/" not in request.path or request.http_range.start:
+        if request.match_info["index"] != "0" or request.http_range.start:
             raise web.HTTPNotFound
-        response = web.StreamResponse(status=206, headers=headers)
+        response = web.StreamResponse(status=206, headers=headers_of(data, segment))
         response.content_length = segment.length
         response.force_close()
         await response.prepare(request)
@@ -53,20 +67,10 @@ async def faulty_parent(
         if fault == "sends zeros":
             await response.write(bytes(segment.length - GOOD))
         if fault != "disconnects":
-            await ended.wait()
+            await asyncio.Event().wait()
         return response
 
-    async with (
-        serving(answering(answer)) as at,
-        TrackerClient(lambda: [seeder.tracker_url]) as tracker,
-    ):
-        node = NodeInfo(node_id=NodeId("1" * 32), host=at.host, port=1, http_port=at.http_port)
-        held = HeldBlob(digest=digest, size=len(data))
-        await tracker.announce(Announcement(node=node, full=True, held=(held,)))
-        try:
-            yield
-        finally:
-            ended.set()
+    return answer
 
 
 @pytest.mark.parametrize("fault", ["stalls", "disconnects", "sends zeros"])
@@ -77,7 +81,9 @@ async def test_the_next_parent_continues_after_the_verified_pieces(
     async with pair(tmp_path, *FLAGS) as here:
         digest = here.origin.add_random(SIZE)
         await pull_blob(here.seeder, digest)
-        async with faulty_parent(here.seeder, digest, here.origin.content(digest), fault):
+        async with scripted_parent(
+            here.seeder, digest, SIZE, failing(here.origin.content(digest), fault)
+        ):
             await pull_blob(here.child, digest)
         assert (await traffic(here.seeder))["peer_upload_bytes"] == SIZE - GOOD
         assert here.origin.sent(digest) == SIZE
@@ -93,7 +99,7 @@ async def test_a_client_that_has_read_a_piece_gets_the_rest_from_the_registry(
         data = here.origin.content(digest)
         await pull_blob(here.seeder, digest)
         async with (
-            faulty_parent(here.seeder, digest, data, "stalls"),
+            scripted_parent(here.seeder, digest, SIZE, failing(data, "stalls")),
             http.client() as session,
             session.get(blob_url(here.child, digest)) as response,
         ):
@@ -101,6 +107,54 @@ async def test_a_client_that_has_read_a_piece_gets_the_rest_from_the_registry(
             await here.seeder.kill()
             assert first + await response.content.read() == data
         assert (await traffic(here.child))["registry_bytes"] == SIZE
+
+
+async def test_a_segment_that_the_parent_gets_last_blocks_no_other(tmp_path: Path) -> None:
+    """One client reads the whole blob, another one its end."""
+    size = 12 << 20
+    segments = layout_of(size).segments
+    asked, has_tail_reader, has_last = asyncio.Event(), asyncio.Event(), asyncio.Event()
+
+    async def answer(request: web.Request) -> web.Response:
+        segment = segments[int(request.match_info["index"])]
+        asked.set()
+        await (has_last if segment == segments[-1] else has_tail_reader).wait()
+        if segment == segments[-2]:
+            has_last.set()
+        body = data[segment.start : segment.stop]
+        return web.Response(status=206, headers=headers_of(data, segment), body=body)
+
+    async with pair(tmp_path, "--measure-bandwidth=false", "--source-timeout=20") as here:
+        digest = here.origin.add_random(size)
+        data, url = here.origin.content(digest), blob_url(here.child, digest)
+        await pull_blob(here.seeder, digest)
+        async with scripted_parent(here.seeder, digest, size, answer), http.client() as session:
+            whole = asyncio.create_task(pull_blob(here.child, digest))
+            await asked.wait()
+            async with session.get(url, headers={"Range": "bytes=-100"}) as tail:
+                has_tail_reader.set()
+                assert await tail.read() == data[-100:]
+            await whole
+        assert (await traffic(here.seeder))["peer_upload_bytes"] == 0
+
+
+async def test_a_parent_that_always_waits_for_its_own_parent_is_replaced(tmp_path: Path) -> None:
+    """Other peers send the first segments by BitTorrent, which shows that the bytes exist."""
+    size = 8 << 20
+
+    async def answer(request: web.Request) -> web.Response:
+        assert request.transport is not None
+        request.transport.write(b"HTTP/1.1 102 Processing\r\n\r\n")
+        await asyncio.Event().wait()
+        raise web.HTTPNotFound
+
+    async with pair(tmp_path, "--measure-bandwidth=false", "--source-timeout=1.5") as here:
+        digest = here.origin.add_random(size)
+        await pull_blob(here.seeder, digest)
+        async with scripted_parent(here.seeder, digest, size, answer):
+            await pull_blob(here.child, digest)
+        assert " from 127.0.0.1:1\n" in here.child.log()
+        assert here.origin.sent(digest) == size
 
 
 @pytest.mark.parametrize("has_key", [False, True], ids=["plain", "cluster key"])

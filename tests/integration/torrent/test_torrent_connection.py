@@ -11,11 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from eagle_node.common.errors import DigestMismatch, NoSpace
+from eagle_node.common.errors import DigestMismatch, NoSpace, Unavailable
 from eagle_node.common.layout import layout_of
 from eagle_node.common.net import Address
 from eagle_node.common.tasks import RateLimit, background
 from eagle_node.common.values import digest_of
+from eagle_node.download.download import Download
 from eagle_node.download.segment_connection import BadResponse, SegmentConnection, SegmentRequest
 from eagle_node.torrent.metainfo import (
     leaf_hashes,
@@ -33,6 +34,7 @@ DATA = content(200_000)
 PIECE = SEGMENT.piece_length
 LAYER = piece_layer(leaf_hashes(memoryview(DATA)), PIECE)
 TORRENT = torrent_from_piece_layer(LAYER, digest_of(DATA), SEGMENT)
+OTHER = torrent_from_piece_layer(LAYER[::-1], TORRENT.digest, SEGMENT)
 ANNOUNCED = torrent_from_root(TORRENT.root, TORRENT.digest, SEGMENT)
 
 
@@ -139,9 +141,41 @@ async def test_a_download_fails_if_clients_have_read_pieces_of_other_bytes(tmp_p
         download = await node.downloads.start(TORRENT.digest, source, whole=True)
         assert download is not None
         await download.wait_opened()
-        other = torrent_from_piece_layer(LAYER[::-1], TORRENT.digest, SEGMENT)
-        download.pieces_verified(other, PIECE)
+        download.pieces_verified(OTHER, PIECE)
         download.make_pieces_readable(0)
         source.may_write.set()
         with pytest.raises(DigestMismatch, match="differ in segment 0"):
             await download.wait_finished()
+
+
+async def test_pieces_of_a_failed_download_are_not_resumed(tmp_path: Path) -> None:
+    """Their hashes may have been wrong, and the next download could not tell."""
+
+    async def fail(download: Download) -> None:
+        (await download.begin(len(DATA))).directory.range_file(0).write_bytes(bytes(PIECE))
+        download.pieces_verified(OTHER, PIECE)
+        download.make_pieces_readable(0)
+        raise Unavailable("no source is left")
+
+    async with rig(tmp_path) as node:
+        download = await node.downloads.start(TORRENT.digest, fail, whole=True)
+        assert download is not None
+        with pytest.raises(Unavailable):
+            await download.wait_finished()
+        assert not (await node.cache.begin(TORRENT.digest, len(DATA))).ranges.total
+
+
+async def test_a_segment_may_finish_over_http_after_another_source_has_completed_it(
+    tmp_path: Path,
+) -> None:
+    """Its range file is gone by then."""
+
+    async def twice(download: Download) -> None:
+        await Script(DATA)(download)
+        download.pieces_verified(TORRENT, len(DATA))
+        assert download.promote(0) == TORRENT
+
+    async with rig(tmp_path) as node:
+        download = await node.downloads.start(TORRENT.digest, twice, whole=True)
+        assert download is not None
+        await download.wait_finished()

@@ -8,12 +8,13 @@ from typing import Any, cast
 
 import pytest
 
-from eagle_node.common.values import NodeId
+from eagle_node.common.values import InfoHash, NodeId
 from eagle_node.config.config import Config
 from eagle_node.download.context import FailedHolders
 from eagle_node.download.download import Download
 from eagle_node.download.plan_follower import PlanFollower
 from eagle_node.download.segment_transfers import CHANGE_PARENT_S, QUIET_S, SegmentTransfers
+from eagle_node.torrent.session import TorrentProgressed
 from eagle_node.tracker.messages import PeerAddress, Plan, PlanRequest
 
 OLD, NEW = (
@@ -91,7 +92,7 @@ async def test_a_stalled_segment_switches_to_the_planned_parent(scenario: Scenar
     """Its old parent may now be a descendant. Segments that make progress do not switch."""
     await scenario.plan(NEW)
     scenario.now = QUIET_S
-    scenario.torrents.progressed(1, 16384)
+    scenario.torrents.progressed(1, TorrentProgressed(InfoHash(b""), 16384))
     scenario.torrents.follow_plan()
     assert scenario.announced == [0]
     assert scenario.offers[0] == [NEW]
@@ -117,12 +118,12 @@ async def test_a_progressing_segment_switches_after_a_grace_period(scenario: Sce
     await scenario.plan(NEW)
     for moment in (0.0, 0.5, 1.0, 1.5, 2.0):
         scenario.now = moment
-        scenario.torrents.progressed(1, 1 + int(moment * 16384))
+        scenario.torrents.progressed(1, TorrentProgressed(InfoHash(b""), 1 + int(moment * 16384)))
         scenario.torrents.follow_plan()
         assert (1 in scenario.announced) is (moment >= CHANGE_PARENT_S)
     assert scenario.offers[1] == [NEW]
     scenario.now = 10.0
-    scenario.torrents.progressed(1, 1 << 20)
+    scenario.torrents.progressed(1, TorrentProgressed(InfoHash(b""), 1 << 20))
     scenario.torrents.follow_plan()
     assert scenario.announced.count(1) == 1
 
@@ -133,7 +134,9 @@ async def test_a_plan_that_changes_back_switches_no_segment(scenario: Scenario) 
         scenario.now = moment
         await scenario.plan(parent)
         for index in (0, 1):
-            scenario.torrents.progressed(index, 1 + int(moment * 16384))
+            scenario.torrents.progressed(
+                index, TorrentProgressed(InfoHash(b""), 1 + int(moment * 16384))
+            )
         scenario.torrents.follow_plan()
     assert scenario.announced == []
 
