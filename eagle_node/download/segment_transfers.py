@@ -96,7 +96,7 @@ class SegmentTransfers:
 
     def dial_all(self, stripe: int) -> None:
         """Request the active segments of a stripe from all peers at once, by BitTorrent."""
-        peers = self._plan.planned(stripe)[:_MAX_PEERS] or [self.parent_of(stripe)]
+        peers = self._plan.planned(stripe)[:_MAX_PEERS] or (self.parent_of(stripe),)
         swarm = [peer for peer in peers if peer is not None and not peer.is_http_only]
         for index in self._active_of(stripe) if swarm else ():
             self._torrents.dial(index, swarm)
