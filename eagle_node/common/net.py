@@ -76,12 +76,20 @@ def parse_address(text: str, *, default_port: int | None = None) -> Address:
     return Address(host, int(port))
 
 
+def parse_url(text: str, *, encoded: bool = False) -> URL:
+    """Parse an untrusted URL. Raises `ValueError`, also where `yarl` raises `IndexError`."""
+    try:
+        return URL(text, encoded=encoded)
+    except IndexError as error:
+        raise ValueError("it has no host") from error
+
+
 def raw_url(text: str) -> URL:
     """Parse a URL without re-encoding it. Raises `ValueError`.
 
     `yarl` accepts a non-ASCII host here and fails later, so it is checked now.
     """
-    url = URL(text, encoded=True)
+    url = parse_url(text, encoded=True)
     if not (url.raw_host or "").isascii():
         raise ValueError("its host has characters beyond ASCII")
     return url

@@ -245,8 +245,8 @@ class P2PRun:
                 self._transfers.parent_gone(parent)
         stalled = action.parent_failed and not action.gone
         await self._plan.request(self._download.partial_blob, parent_failed=stalled)
-        if action.parent_failed:
-            self._transfers.redial(stripe)
+        if action.parent_failed and (planned := self._plan.planned(stripe)):
+            self._transfers.dial(stripe, planned[0])
         self._perform(self._scheduler.planned(self._plan.stripes))
         await self._plan.measure_round_trips()
 

@@ -135,7 +135,7 @@ class SegmentClient:
         wanted = {"Range": f"bytes={run.start}-{run.stop - 1}"}
         async with self.get(holder, path, wanted) as answer:
             if answer.status != 206 or answer.content_length != run.length:
-                raise Unavailable(f"node {holder.host} does not send {path}: {answer.status}")
+                raise Unavailable(f"node {holder.host} does not send the range: {answer.status}")
             for start in range(run.start, run.stop, step):
                 data = await answer.content.readexactly(min(step, run.stop - start))
                 await self.download.take(len(data))

@@ -16,10 +16,7 @@ import socket
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, closing, suppress
 
-from aiohttp import (
-    hdrs,
-    web,
-)
+from aiohttp import hdrs, web
 
 from eagle_node.cache.cache import BlobCache
 from eagle_node.cache.reader import FileSlice
@@ -98,7 +95,7 @@ class SegmentServer:
             await response.prepare(request)
             await self._send_slices(request, response, torrent.digest, slices)
         except (EagleError, OSError) as error:
-            log.debug("%s: a node gets no more of it: %s", torrent.digest, error)
+            log.debug("%s: an upload ended early: %s", torrent.digest, error)
             if request.transport is not None:
                 request.transport.abort()
         return response
@@ -158,7 +155,7 @@ class SegmentServer:
                     offset += count
 
     async def _send_probe(self, request: web.Request) -> web.StreamResponse:
-        """Bytes that nobody needs, and that do not count as a blob's."""
+        """Send zeros for a bandwidth probe. They do not count as uploaded bytes."""
         response = web.StreamResponse()
         response.content_length = PROBE_SIZE
         await response.prepare(request)

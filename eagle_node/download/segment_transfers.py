@@ -24,6 +24,7 @@ from eagle_node.torrent.metainfo import SegmentTorrent
 from eagle_node.torrent.peers import PROBE_TIMEOUT_S, is_alive
 from eagle_node.torrent.session import TorrentEvent, TorrentProgressed
 from eagle_node.tracker.messages import PeerAddress
+from eagle_node.tracker.trees import MAX_PEERS
 
 log = logging.getLogger(__name__)
 QUIET_S = 0.75
@@ -31,7 +32,7 @@ QUIET_S = 0.75
 CHANGE_PARENT_S = 2.0
 """How long a torrent may stay with its parent after the plan has changed."""
 _HTTP_PROBE_S = 0.3
-_MAX_PEERS = 8
+"""The part of `PROBE_TIMEOUT_S` that the HTTP port gets."""
 
 
 class _Transfer(Struct):
@@ -87,17 +88,9 @@ class SegmentTransfers:
         for index in self._active_of(stripe):
             self._connect(index, parent)
 
-    def redial(self, stripe: int) -> None:
-        """Dial the planned parent, or else the same one again: only the connection may be dead."""
-        if parent := next(iter(self._plan.planned(stripe)), self.parent_of(stripe)):
-            for index in self._active_of(stripe):
-                self._http.cancel(index)
-            self.dial(stripe, parent)
-
     def dial_all(self, stripe: int) -> None:
         """Request the active segments of a stripe from all peers at once, by BitTorrent."""
-        peers = self._plan.planned(stripe)[:_MAX_PEERS] or (self.parent_of(stripe),)
-        swarm = [peer for peer in peers if peer is not None and not peer.is_http_only]
+        swarm = [peer for peer in self._plan.planned(stripe)[:MAX_PEERS] if not peer.is_http_only]
         for index in self._active_of(stripe) if swarm else ():
             self._torrents.dial(index, swarm)
 

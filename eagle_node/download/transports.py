@@ -34,7 +34,7 @@ from eagle_node.tracker.messages import PeerAddress
 
 log = logging.getLogger(__name__)
 _SLOW_SEGMENT_S = 0.5
-"""Clients get the pieces of a segment that takes longer. Others they get whole."""
+"""If a segment takes longer, clients may read its pieces before it is whole."""
 
 
 class HttpProgressed(TorrentProgressed, frozen=True):

@@ -23,13 +23,12 @@ from typing import Any
 
 from aiohttp import hdrs, web
 from msgspec import Struct
-from yarl import URL
 
 from eagle_node.api.schema import PreheatJob, PreheatRequest, PreheatTarget
 from eagle_node.api.server import ApiError, Handler, add_request_ids, problems
 from eagle_node.common.errors import BadDigest, UsageError
 from eagle_node.common.http_server import csrf_error, is_json
-from eagle_node.common.net import raw_url
+from eagle_node.common.net import parse_url, raw_url
 from eagle_node.common.tasks import Clock, monotonic
 from eagle_node.config.values import RegistryConfig
 from eagle_node.preheat.jobs import PreheatService
@@ -126,7 +125,7 @@ def _push_event(event: Mapping[str, Any], *, check_media_type: bool) -> Iterator
 
 def _authority(url: str) -> str:
     try:
-        return authority_of(URL(url))
+        return authority_of(parse_url(url))
     except ValueError:
         return ""
 

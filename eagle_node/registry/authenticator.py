@@ -21,6 +21,7 @@ from yarl import URL
 
 from eagle_node.common.dial import NamedBy
 from eagle_node.common.errors import Denied, EagleError, NoResponse, Unavailable
+from eagle_node.common.net import parse_url
 from eagle_node.common.tasks import Clock, SingleFlight, monotonic
 from eagle_node.common.values import BoundedDict
 from eagle_node.registry.credentials import (
@@ -248,7 +249,7 @@ def _request(
 
 def _realm(challenge: BearerChallenge, endpoint: RegistryEndpoint) -> URL:
     try:
-        realm = URL(challenge.realm)
+        realm = parse_url(challenge.realm)
         check_redirect(endpoint.base, realm)
     except ValueError as error:
         raise Unavailable(

@@ -22,7 +22,7 @@ from eagle_node.common.dial import (
     numeric_address,
 )
 from eagle_node.common.errors import Denied, Unavailable, UsageError
-from eagle_node.common.net import Address, error_text, is_host_local, is_of_this_host
+from eagle_node.common.net import Address, error_text, is_host_local, is_of_this_host, parse_url
 from eagle_node.common.text import register_secret
 from eagle_node.common.values import BoundedDict
 from eagle_node.config import values
@@ -238,7 +238,7 @@ class OutboundProxies:
     def _parsed(self, text: str) -> OutboundProxy | None:
         if text in ("", values.NO_PROXY):
             return None
-        url = URL(text)
+        url = parse_url(text)
         headers = {}
         if url.user:
             register_secret(url.password or "")

@@ -20,6 +20,7 @@ from multidict import CIMultiDict, CIMultiDictProxy, MultiMapping
 from yarl import URL
 
 from eagle_node.common.errors import Unavailable
+from eagle_node.common.net import parse_url
 from eagle_node.config.values import RegistryConfig
 
 
@@ -216,7 +217,7 @@ def next_url(seen: Sequence[URL], location: str, *, may_leave_tls: bool = False)
     try:
         if not location.isascii() or not location.isprintable() or " " in location:
             raise ValueError
-        target = current.join(URL(location, encoded=True)).with_fragment(None)
+        target = current.join(parse_url(location, encoded=True)).with_fragment(None)
         target = target.with_user(None) if target.raw_user is not None else target
         check_redirect(target if may_leave_tls else current, target, _STORAGE_HINT)
     except ValueError:

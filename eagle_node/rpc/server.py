@@ -10,12 +10,18 @@ from typing import TYPE_CHECKING, Any, NoReturn, Protocol, Self
 from urllib.parse import unquote
 
 from msgspec import Struct
-from yarl import URL
 
 from eagle_node.common.errors import EagleError, StartError, Unavailable
 from eagle_node.common.http_server import LISTENER_CONNECTIONS, LISTENER_FILES, file_limit_share
 from eagle_node.common.layout import LAYOUT_VERSION
-from eagle_node.common.net import Address, is_host_local, is_of_this_host, listen_tcp, parse_address
+from eagle_node.common.net import (
+    Address,
+    is_host_local,
+    is_of_this_host,
+    listen_tcp,
+    parse_address,
+    parse_url,
+)
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tracing import (
     TRACE_HEADERS,
@@ -169,7 +175,7 @@ class _Handlers:
         }
 
     async def _get_metainfo(self, request: Any, caller: RpcCaller) -> Replies:
-        caller.registry(URL(request.url).authority)
+        caller.registry(parse_url(request.url).authority)
         yield message("MetaInfoReply", metainfo=await self._seeder.get_metainfo(request.url))
 
     async def _fetch(self, request: Any, caller: RpcCaller) -> Replies:

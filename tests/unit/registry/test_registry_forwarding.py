@@ -134,6 +134,7 @@ def test_a_relative_target_stays_at_its_server() -> None:
         "file:///etc/passwd",
         "https://host:99999/",
         "https://a b/",
+        "https://[user]@",
         "\x00",
     ],
 )
