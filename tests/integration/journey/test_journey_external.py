@@ -27,7 +27,7 @@ RATE = 20_000_000
 READER = ("--log-level", "debug", "--source-timeout", "15", "--transport", "bittorrent")
 """Debug logs, and a timeout long enough that a busy machine causes no fallback. Even this
 transport uses HTTP for containerd's files."""
-OVER_HTTP = "requested from"
+OVER_HTTP = "requested over HTTP from node"
 
 
 def _store(root: Path, digest: str, data: bytes) -> tuple[str, ...]:

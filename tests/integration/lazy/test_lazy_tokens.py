@@ -10,6 +10,7 @@ from pathlib import Path
 import aiohttp
 
 from eagle_node.common.values import digest_of
+from eagle_node.download.manager import LINGER_S
 from tests.integration.lazy.reader import SeekableBlob
 from tests.integration.registry.token_service import token_registry, token_service
 from tests.support import http
@@ -23,8 +24,8 @@ MIB = 1 << 20
 LIFE_S = 300
 LEEWAY_S = 60
 """Seconds for which docker-registry accepts a token that has expired."""
-LEFT_S = 20
-"""Seconds for the first reads; a busy machine needs many."""
+LEFT_S = int(LINGER_S) // 2
+"""Seconds for the first reads. The token must expire before their download is suspended."""
 OWNER, READER = "owner", "reader"
 
 
