@@ -21,7 +21,7 @@ from yarl import URL
 
 from eagle_node.app.activity import JobEvents, PullReports
 from eagle_node.app.api import add_forwarded_api, serve, start_api, start_webhooks
-from eagle_node.app.identity import NodePorts, follow_address, lock_data_dir, port_label
+from eagle_node.app.identity import NodePorts, follow_address, lock_data_dir
 from eagle_node.app.parts import (
     Base,
     Content,
@@ -87,7 +87,7 @@ async def run_node(config: Config, *, ready: Callable[[NodePorts], None] | None 
         stack.callback(ports_file.unlink, missing_ok=True)
         write_atomically(ports_file, json.dumps(asdict(ports)).encode())
         _log_start(base.own, ports, is_encrypted=base.identity is not None)
-        _spare_collector()
+        _freeze_gc()
         if ready is not None:
             ready(ports)
         try:
@@ -323,12 +323,12 @@ async def _prefetch(
     """Ask a seeder, which may be this node, to prefetch blobs."""
     registry, seeders = repository.registry, registries.seeders
     if own is not None and seeders.own.is_self(seeder):
-        whose = await registries.client.effective_credentials(registry, credentials)
-        own.prefetch(repository, blobs, whose)
+        effective = await registries.client.effective_credentials(registry, credentials)
+        own.prefetch(repository, blobs, effective)
     elif seeders.own.shares(registry):
-        reader = await registries.forwarding.forwardable(registry, credentials)
-        shown = registries.forwarding.for_node(reader, seeder)
-        await seeders.client.prefetch(seeder, repository, blobs, shown)
+        forwardable = await registries.forwarding.forwardable(registry, credentials)
+        forwarded = registries.forwarding.for_node(forwardable, seeder)
+        await seeders.client.prefetch(seeder, repository, blobs, forwarded)
 
 
 def _record_manifest(
@@ -347,7 +347,7 @@ def _record_manifest(
 
 async def move(base: Base, content: Content, sharing: Sharing, host: str) -> None:
     """Change the advertised address to ``host``. Running downloads continue."""
-    session, tracker = content.session, sharing.context.announces
+    session, tracker = content.session, sharing.context.local_tracker
     base.own.move(host)
     session.move(host, listen_host=torrent_host(base.config, host))
     before = tracker.url
@@ -360,7 +360,7 @@ async def move(base: Base, content: Content, sharing: Sharing, host: str) -> Non
 
 
 def _log_start(own: OwnNode, ports: NodePorts, *, is_encrypted: bool) -> None:
-    listed = " ".join(f"{port_label(key)}={port}" for key, port in asdict(ports).items() if port)
+    listed = " ".join(f"{key}={port}" for key, port in asdict(ports).items() if port)
     log.info("advertising %s; ports: %s", own.host, listed)
     if not is_encrypted and len(own.seeders()) + len(own.trackers()) > 2:
         log.warning(
@@ -369,7 +369,7 @@ def _log_start(own: OwnNode, ports: NodePorts, *, is_encrypted: bool) -> None:
         )
 
 
-def _spare_collector() -> None:
+def _freeze_gc() -> None:
     """Exclude the objects created at start-up from garbage collection.
 
     A full garbage collection stops the event loop: for 90 ms of CPU in a node that joins 4,000

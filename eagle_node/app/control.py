@@ -77,7 +77,7 @@ class Problems:
 
     def _check(self) -> Iterator[Finding]:
         for name, why in self._failed.items():
-            yield error("node", f"a part has stopped: {name}: {why}", "restart the node")
+            yield error("node", f"a background task failed: {name}: {why}", "restart the node")
         try:
             self._cache.check_space()
         except NoSpace as full:

@@ -216,22 +216,14 @@ def _source(target: Address) -> str:
 
 
 class NodePorts(Struct, frozen=True, kw_only=True):
-    """The content of ``ports.json``; 0 means not listening.
-
-    ``swarm`` is the torrent port and ``metainfo`` the seeder port.
-    """
+    """The content of ``ports.json``; 0 means not listening."""
 
     proxy: int
     api: int
-    swarm: int
-    metainfo: int
+    torrent: int
+    seeder: int
     tracker: int
     gossip: int
     raft: int
     webhook: int
     http: int
-
-
-def port_label(key: str) -> str:
-    """A key of ``ports.json`` as the options name it."""
-    return {"swarm": "torrent", "metainfo": "seeder"}.get(key, key)

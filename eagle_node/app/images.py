@@ -406,17 +406,16 @@ class CachedImages:
             nodes=None if counted is None else max(counted[0], int(is_complete)),
         )
 
-    def _resident(self, image: KnownImage) -> list[Digest]:
+    def _cached_blobs(self, image: KnownImage) -> list[Digest]:
         """The image's blobs in the cache directory, without those only in containerd's store."""
         return [blob.digest for blob in image.blobs if self._cache.has_own_copy(blob.digest)]
 
     def _is_pinned(self, image: KnownImage) -> bool:
-        resident = self._resident(image)
-        return bool(resident) and all(map(self._cache.is_pinned, resident))
+        cached = self._cached_blobs(image)
+        return bool(cached) and all(map(self._cache.is_pinned, cached))
 
     async def _pin(self, image: KnownImage) -> str:
-        resident = self._resident_or_refuse(image)
-        for digest in resident:
+        for digest in self._require_cached_blobs(image):
             await self._cache.pin(digest, pinned=True)
         cached = sum(blob.digest in self._cache for blob in image.blobs)
         if cached < len(image.blobs):
@@ -428,19 +427,19 @@ class CachedImages:
 
     async def _unpin(self, image: KnownImage) -> str:
         """Unpin the blobs that no other pinned image needs. Tags of one image share their pin."""
-        resident = self._resident_or_refuse(image)
+        cached = self._require_cached_blobs(image)
         others = [
             each
             for each in self._present()
-            if self._is_pinned(each) and set(self._resident(each)) != set(resident)
+            if self._is_pinned(each) and set(self._cached_blobs(each)) != set(cached)
         ]
         needed = {blob.digest: each.name for each in others for blob in each.blobs}
-        if all(digest in needed for digest in resident):
+        if all(digest in needed for digest in cached):
             raise ApiError(
-                f"{needed[resident[0]]} has the same blobs and is pinned; unpin it first",
+                f"{needed[cached[0]]} has the same blobs and is pinned; unpin it first",
                 status=409,
             )
-        for digest in resident:
+        for digest in cached:
             if digest not in needed:
                 await self._cache.pin(digest, pinned=False)
         return "may be evicted"
@@ -452,7 +451,7 @@ class CachedImages:
         others = [each for each in self._present() if each is not image]
         needed = {blob.digest for each in others for blob in each.blobs}
         freed = busy = shared = 0
-        for digest in self._resident_or_refuse(image):
+        for digest in self._require_cached_blobs(image):
             if digest in needed or self._cache.is_pinned(digest):
                 shared += 1
                 continue
@@ -469,9 +468,9 @@ class CachedImages:
         stay = f"; {shared} blobs stay, as other images need them" if shared else ""
         return f"evicted, {format_size(freed)} freed{stay}"
 
-    def _resident_or_refuse(self, image: KnownImage) -> list[Digest]:
-        if resident := self._resident(image):
-            return resident
+    def _require_cached_blobs(self, image: KnownImage) -> list[Digest]:
+        if cached := self._cached_blobs(image):
+            return cached
         raise ApiError(
             f"{image.name} is only in containerd's store, which containerd manages",
             status=409,

@@ -176,7 +176,7 @@ def _listen(
 
         address = config.listen_address(config.seeder_port)
         certificates = identity.grpc_server_credentials() if identity is not None else None
-        seeder, ports["metainfo"] = open_server(address, certificates, flag="--seeder-port")
+        seeder, ports["seeder"] = open_server(address, certificates, flag="--seeder-port")
         stack.push_async_callback(seeder.stop, 1.0)
     api = listen("api", config.api_listen, "--api-listen")
     proxy, webhook = None, None
@@ -245,7 +245,7 @@ async def open_content(base: Base) -> Content:
             own_host=base.own.host,
         )
     )
-    base.own.ports["swarm"] = session.port
+    base.own.ports["torrent"] = session.port
     limiter = BandwidthLimiter(
         Limits(upload=config.upload_limit, download=config.download_limit),
         lambda upload, download: session.limit(upload=upload, download=download),
@@ -476,15 +476,15 @@ async def _open_context(
         session=session,
         seeder_client=registries.seeders.client,
         tracker=tracker,
-        announces=await base.open(LocalTracker(session.host)),
+        local_tracker=await base.open(LocalTracker(session.host)),
         segments=segments,
         config=config,
         metrics=base.metrics,
         credential_forwarding=registries.forwarding,
-        download=content.limiter.download,
-        window=window,
+        download_limit=content.limiter.download,
+        receive_window=window,
         clock=monotonic,
-        report=announcer.report_soon,
+        announce_now=announcer.report_soon,
     )
 
 

@@ -17,7 +17,6 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from eagle_node.app.identity import port_label
 from eagle_node.common.errors import EagleError
 from eagle_node.common.findings import Finding, error, ok, warning
 from eagle_node.common.net import Address, bind_address, is_of_this_host
@@ -256,7 +255,7 @@ def listeners(config: Config) -> Sequence[Listener]:
     flag = "--torrent-tls-port" if config.cluster_key_file else "--torrent-port"
     found = [
         Listener(name="api", flag="--api-listen", address=config.api_listen),
-        Listener(name="swarm", flag=flag, address=Address(config.bind or "0.0.0.0", port)),
+        Listener(name="torrent", flag=flag, address=Address(config.bind or "0.0.0.0", port)),
     ]
     if Role.PROXY in roles:
         found.append(Listener(name="proxy", flag="--proxy-listen", address=config.proxy_listen))
@@ -266,7 +265,7 @@ def listeners(config: Config) -> Sequence[Listener]:
         )
     if Role.SEEDER in roles:
         address = config.listen_address(config.seeder_port)
-        found.append(Listener(name="metainfo", flag="--seeder-port", address=address))
+        found.append(Listener(name="seeder", flag="--seeder-port", address=address))
     if Role.TRACKER in roles:
         address = config.listen_address(config.tracker_port)
         found.append(Listener(name="tracker", flag="--tracker-port", address=address))
@@ -289,7 +288,7 @@ def check_ports(config: Config, running: RunningNode | None) -> list[Finding]:
     for listener in wanted:
         reason, port = (
             _bind_error(listener),
-            f"{listener.address.port} ({port_label(listener.name)})",
+            f"{listener.address.port} ({listener.name})",
         )
         pid = None if reason is None else _process_at(listener.address.port)
         if reason is None:
@@ -348,14 +347,12 @@ def _running_ports(wanted: Sequence[Listener], running: RunningNode) -> list[Fin
     if not running.ports:
         text = f"the node{pid} runs and does not listen yet"
         return [warning("ports", text, "wait a moment; if it stays so, read its log")]
-    where = ", ".join(
-        f"{port} ({port_label(name)})" for name, port in running.ports.items() if port
-    )
+    where = ", ".join(f"{port} ({name})" for name, port in running.ports.items() if port)
     findings = [ok("ports", f"the node{pid} listens on {where}")]
     for listener in wanted:
         port = running.ports.get(listener.name, 0)
         if listener.address.port not in (0, port) and port:
-            name = port_label(listener.name)
+            name = listener.name
             text = f"the running node has {name} on {port}, not {listener.address.port}"
             remedy = (
                 f"give doctor the node's own --config and flags, or restart it ({listener.flag})"
@@ -366,7 +363,7 @@ def _running_ports(wanted: Sequence[Listener], running: RunningNode) -> list[Fin
 
 def _taken(listener: Listener, reason: str, pid: int | None) -> Finding:
     by = "" if pid is None else f", which {_name_of(pid)} (process {pid}) uses"
-    text = f"cannot listen on {listener.address} ({port_label(listener.name)}){by}: {reason}"
+    text = f"cannot listen on {listener.address} ({listener.name}){by}: {reason}"
     return error("ports", text, f"stop what uses it, or choose another with {listener.flag}")
 
 

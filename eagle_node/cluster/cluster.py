@@ -148,7 +148,7 @@ def node_metadata(
         roles=tuple(sorted(config.roles | frozenset(roles))),
         excluded_roles=tuple(sorted(excluded_roles)),
         fixed_roles=tuple(sorted(config.roles & ELECTABLE)),
-        seeder_port=ports.get("metainfo", 0),
+        seeder_port=ports.get("seeder", 0),
         tracker_port=ports.get("tracker", 0),
         raft_port=ports.get("raft", 0),
         zone=config.zone,

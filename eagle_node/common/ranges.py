@@ -188,11 +188,6 @@ class IntervalSet:
         """Whether all of ``run`` is in the set."""
         return self.end_of(run.start) >= run.stop
 
-    def intersects(self, run: ByteRange) -> bool:
-        """Whether any of ``run`` is in the set."""
-        after = bisect.bisect_right(self._stops, run.start)
-        return after < len(self._starts) and max(run.start, self._starts[after]) < run.stop
-
     def gaps(self, run: ByteRange) -> Iterator[ByteRange]:
         """The parts of ``run`` that are not in the set, in order."""
         offset = run.start

@@ -369,7 +369,7 @@ class Config:
     )
     unchoke_slots: int = option(
         values.count(minimum=1),
-        "Peers that may download from this node at the same time",
+        "Maximum number of concurrent uploads, for each transport",
         default="64",
     )
     measure_bandwidth: bool = option(

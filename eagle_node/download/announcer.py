@@ -112,8 +112,8 @@ class Announcer:
                 partial = held.keys() & self._downloads.running()
                 held |= {digest: self._without_progress(held[digest]) for digest in partial}
             announcement = self._announcement(held, full=full)
-            news = announcement.held or announcement.dropped or announcement.measured
-            if full or news or announcement.gone or now >= self._keepalive_due:
+            news = announcement.blobs or announcement.removed or announcement.measured_rates
+            if full or news or announcement.unreachable or now >= self._keepalive_due:
                 announcement = replace(
                     announcement, checksum=checksum_of(held), summary=self.summary(), resync=resync
                 )
@@ -133,7 +133,7 @@ class Announcer:
         return held_blobs({}, running) | self._whole
 
     def _note_sent(self, announcement: Announcement, now: float) -> None:
-        self._announced = announcement.measured or self._announced
+        self._announced = announcement.measured_rates or self._announced
         self._checksum = announcement.checksum
         interval_s = self._tracker.interval_s() or self._interval_s
         self._keepalive_due = now + interval_s * random.uniform(0.7, 0.9)
@@ -143,13 +143,13 @@ class Announcer:
     def _without_progress(self, now: HeldBlob) -> HeldBlob:
         """What was announced before, if there are only more segments since."""
         before = self._sent.get(now.digest)
-        if before is None or before.have is None or now.have is None:
+        if before is None or before.segments is None or now.segments is None:
             return now
-        return before if replace(now, have=before.have) == before else now
+        return before if replace(now, segments=before.segments) == before else now
 
     async def _announce_nothing(self) -> None:
         """Withdraw all blobs. A tracker that misses this lets the node expire."""
-        announcement = Announcement(node=self._node(), full=True, held=(), dropped=())
+        announcement = Announcement(node=self._node(), replaces_all=True, blobs=(), removed=())
         try:
             async with asyncio.timeout(_LAST_ANNOUNCEMENT_S):
                 await self._tracker.announce(announcement)
@@ -163,12 +163,12 @@ class Announcer:
         measured = self.measured()
         return Announcement(
             node=self._node(),
-            full=full,
-            held=tuple(changed),
-            dropped=dropped,
+            replaces_all=full,
+            blobs=tuple(changed),
+            removed=dropped,
             previous=self._checksum,
-            gone=self._tracker.take_unreachable(),
-            measured=measured if full or measured != self._announced else (),
+            unreachable=self._tracker.take_unreachable(),
+            measured_rates=measured if full or measured != self._announced else (),
         )
 
     async def _send(self, announcement: Announcement) -> bool:
@@ -232,4 +232,4 @@ def _partial(digest: Digest, download: Download) -> HeldBlob:
         bitmap[index // 8] |= 0x80 >> index % 8
     partial_blob = download.partial_blob
     fetching = partial_blob.source == "registry" and partial_blob.all_requested
-    return HeldBlob(digest=digest, size=size, have=bytes(bitmap), fetching=fetching)
+    return HeldBlob(digest=digest, size=size, segments=bytes(bitmap), from_registry=fetching)

@@ -49,7 +49,7 @@ async def measure_bandwidth(
     minimum, maximum = _MEASURE_S
     async with client.get(other, PROBE_PATH) as answer:
         if answer.status != 200 or answer.connection is None or answer.connection.transport is None:
-            raise Unavailable(f"node {other.host} sends nothing to measure with: {answer.status}")
+            raise Unavailable(f"node {other.host} answered the probe with status {answer.status}")
         wire = answer.connection.transport.get_extra_info("socket")
         begun, before = clock(), _received(wire)
         async for data in answer.content.iter_any():

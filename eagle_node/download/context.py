@@ -51,15 +51,15 @@ class DownloadContext(Struct, frozen=True, kw_only=True):
     session: TorrentSession
     seeder_client: SeederClient
     tracker: TrackerClient
-    announces: LocalTracker
+    local_tracker: LocalTracker
     segments: SegmentClient
     failed_holders: FailedHolders = field(default_factory=FailedHolders)
     config: Config
     metrics: Metrics
     credential_forwarding: CredentialForwarding
-    download: RateLimit
+    download_limit: RateLimit
     """The download limit for all traffic outside of libtorrent."""
-    window: ReceiveWindow
+    receive_window: ReceiveWindow
     clock: Clock
-    report: Callable[[], Coroutine[Any, Any, None]]
+    announce_now: Callable[[], Coroutine[Any, Any, None]]
     """Announces changes at once."""

@@ -77,7 +77,7 @@ class Download:
         self.finished.add_done_callback(_retrieved)
         self.finished.add_done_callback(lambda _: self.publish())
         self.requested: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        """Done once somebody wants the blob; until then it is fetched ahead of demand."""
+        """Done once somebody wants the blob; until then it is prefetched."""
         self.authorized_at = math.inf
         """When (`monotonic`) an origin allowed the blob to the client that started this."""
         self._sources: OrderedDict[Hashable, Source] = OrderedDict()

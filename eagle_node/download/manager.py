@@ -38,7 +38,7 @@ from eagle_node.download.context import DownloadContext
 from eagle_node.download.download import Download, Source
 from eagle_node.download.p2p_source import P2PSource, SeederOriginCheck
 from eagle_node.download.range_source import read_from_seeders
-from eagle_node.download.seeder_failover import SeederFailover, SeederOrder
+from eagle_node.download.seeder_failover import MAX_SEEDERS, SeederFailover, SeederOrder
 from eagle_node.download.seeding import Seeding
 from eagle_node.registry.authorization import AuthorizationCache, BlobPermission
 from eagle_node.registry.credentials import Credentials
@@ -136,7 +136,7 @@ class Downloads:
             self._running[digest] = download
             for listener in self.on_start:
                 listener(download)
-            self._tasks.spawn(self._run(download), name=f"transfer-{digest[7:19]}")
+            self._tasks.spawn(self._run(download), name=f"download-{digest[7:19]}")
         else:
             download.add_credentials(credentials, source)
         if whole:
@@ -233,7 +233,7 @@ class Downloads:
 
     async def _abandon(self, download: Download) -> None:
         """Fail the readers of a download that was cancelled, or hit a bug."""
-        error = Unavailable(f"the transfer of {download.digest} was given up")
+        error = Unavailable(f"the download of {download.digest} was cancelled")
         try:
             await self._close(download, error)
         finally:
@@ -287,8 +287,6 @@ class UncachedBlob(Struct, frozen=True, kw_only=True):
         return read_from_seeders(self.context, self.seeders, self.blob, forwarded, run)
 
 
-_MAX_SEEDERS = 2
-"""Seeders that are tried for a blob that does not fit into the cache."""
 _OWN_DOWNLOAD_TIMEOUT_S = 15.0
 """How long a client's own download is waited for, before the registry is asked beside it."""
 OriginSources = Callable[[BlobRef, Credentials], Source]
@@ -480,32 +478,32 @@ class DownloadManager:
     async def open_uncached(self, blob: BlobRef, credentials: Credentials) -> UncachedBlob | None:
         """A reader that streams from other seeders, without the cache; None if there are none."""
         credentials = await self._authorizations.effective_credentials(blob, credentials)
-        grant = await self.authorize(blob, credentials)
-        if self._context is None or not grant.size:
+        permission = await self.authorize(blob, credentials)
+        if self._context is None or not permission.size:
             return None
         own_node, forwarding = self._context.own_node, self._context.credential_forwarding
-        shown = await forwarding.forwardable(blob.repository.registry, credentials)
+        forwardable = await forwarding.forwardable(blob.repository.registry, credentials)
         others = [
             each
             for each in _owners(self._context, blob)
-            if not own_node.is_self(each) and not forwarding.would_hide(shown, each)
+            if not own_node.is_self(each) and not forwarding.would_hide(forwardable, each)
         ]
         if not others:
             return None
         return UncachedBlob(
             context=self._context,
             blob=blob,
-            credentials=shown,
-            seeders=others[:_MAX_SEEDERS],
-            size=grant.size,
+            credentials=forwardable,
+            seeders=others[:MAX_SEEDERS],
+            size=permission.size,
         )
 
     async def size(self, blob: BlobRef, credentials: Credentials) -> int | None:
         """The blob's size for a client whom the registry would serve, without moving it."""
         credentials = await self._authorizations.effective_credentials(blob, credentials)
-        grant = await self.authorize(blob, credentials)
-        if grant.size is not None or not self.has_same_origin(blob):
-            return grant.size
+        permission = await self.authorize(blob, credentials)
+        if permission.size is not None or not self.has_same_origin(blob):
+            return permission.size
         if (reader := self._cache.open(blob.digest)) is None:
             return None
         reader.close()

@@ -310,13 +310,13 @@ _KEEPALIVE_S = 10.0
 class _RegistryBlob(Struct, frozen=True):
     """A blob at its registry as a `ByteSource`, read with one client's credentials."""
 
-    upstream: RegistryClient
+    registry_client: RegistryClient
     blob: BlobRef
     credentials: Credentials
 
     @asynccontextmanager
     async def open(self, start: int, stop: int | None) -> AsyncIterator[ByteStream]:
-        opened = self.upstream.open_blob(
+        opened = self.registry_client.open_blob(
             self.blob, start=start, stop=stop, credentials=self.credentials
         )
         async with opened as stream:
@@ -325,7 +325,7 @@ class _RegistryBlob(Struct, frozen=True):
     async def size(self) -> int | None:
         """The size from a HEAD request, or None. Raises `Denied` if the client has no access."""
         try:
-            return (await self.upstream.check_blob(self.blob, self.credentials)).size
+            return (await self.registry_client.check_blob(self.blob, self.credentials)).size
         except (Denied, Unavailable) as error:
             if isinstance(error, Denied) and error.status in DENIAL_STATUSES:
                 raise
@@ -338,12 +338,12 @@ class OriginSource:
 
     def __init__(
         self,
-        upstream: RegistryClient,
+        registry_client: RegistryClient,
         authorizations: AuthorizationCache,
         config: Config,
         blob_store: BlobStore | None,
     ) -> None:
-        self._upstream = upstream
+        self._registry_client = registry_client
         self._authorizations = authorizations
         self._config = config
         self._blob_store = blob_store
@@ -367,7 +367,7 @@ class OriginSource:
                     note({"eagle.source": "storage"})
                     return
                 note({"eagle.source": "registry"})
-                registry = _RegistryBlob(self._upstream, blob, credentials)
+                registry = _RegistryBlob(self._registry_client, blob, credentials)
                 await self._wait_for_turn(download, registry)
                 log.debug("%s: fetching it from %s", blob.digest, blob.repository.registry)
                 await self._fill(registry, download)
@@ -380,7 +380,7 @@ class OriginSource:
         async def compare(check: OriginCheck) -> None:
             log.info("%s is cached from elsewhere: comparing it with the registry's copy", blob)
             chunks = resumed(
-                _RegistryBlob(self._upstream, blob, credentials),
+                _RegistryBlob(self._registry_client, blob, credentials),
                 check.matched,
                 check.size,
                 size=check.size,
@@ -424,8 +424,8 @@ class OriginSource:
         stored = await blob_store.find(blob.digest, self._authorizations.origins(blob))
         if stored is None:
             return False
-        grant = await self._authorizations.check(blob, credentials)
-        download.set_authorized(grant.age_s)
+        permission = await self._authorizations.check(blob, credentials)
+        download.set_authorized(permission.age_s)
         download.finished.add_done_callback(
             lambda ended: self._forget_if_wrong(blob_store, ended, blob)
         )
@@ -434,7 +434,9 @@ class OriginSource:
         except NoSpace:
             raise
         except (BlobNotFound, Unavailable) as error:
-            log.warning("the blob store broke off at %s, going to the registry: %s", blob, error)
+            log.warning(
+                "blob %s: the blob store failed; falling back to the registry: %s", blob, error
+            )
             return False
         return True
 

@@ -42,7 +42,7 @@ class OwnNode:
         self.ports = ports
         self.cluster = cluster
         self.own_seeders: set[Address] = set()
-        if port := ports["metainfo"]:
+        if port := ports["seeder"]:
             self.own_seeders = own_among(config.seeder, port) or {Address(host, port)}
         self.own_trackers: set[str] = set()
         if port := ports["tracker"]:
@@ -70,7 +70,7 @@ class OwnNode:
         return NodeInfo(
             node_id=self.node_id,
             host=self.host,
-            port=self.ports["swarm"],
+            port=self.ports["torrent"],
             zone=config.zone,
             rack=config.rack,
             group=config.isolation_group,

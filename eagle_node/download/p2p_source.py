@@ -28,9 +28,14 @@ from eagle_node.common.tasks import TaskSet, background, run_in_thread
 from eagle_node.common.tracing import peer_attributes, span
 from eagle_node.download.context import DownloadContext
 from eagle_node.download.download import Download, Source
-from eagle_node.download.plan_follower import UNKNOWN, PlanFollower
+from eagle_node.download.plan_follower import UNKNOWN_NODE, PlanFollower
 from eagle_node.download.range_source import RangeSource
-from eagle_node.download.seeder_failover import FallBackToOrigin, OpenStream, SeederFailover
+from eagle_node.download.seeder_failover import (
+    MAX_SEEDERS,
+    FallBackToOrigin,
+    OpenStream,
+    SeederFailover,
+)
 from eagle_node.download.seeding import Seeding
 from eagle_node.download.segment_scheduler import (
     Action,
@@ -114,11 +119,11 @@ class P2PRun:
         self._forwarded = forwarded
         window = context.config.parallel_segments
         if context.config.transport == "bittorrent":
-            window = window_within(context.download.rate, window)
+            window = window_within(context.download_limit.rate, window)
         self._scheduler = SegmentScheduler(
             failover,
             window=window,
-            stall_s=context.config.source_timeout,
+            source_timeout_s=context.config.source_timeout,
             clock=context.clock,
         )
         self._transfers = SegmentTransfers(context, download, plan)
@@ -181,7 +186,7 @@ class P2PRun:
                 case ProbeParent(stripe, pause_s):
                     self._spawn(self._probe_parent(stripe, pause_s), name="download-probe")
                 case ConnectToAllPeers(stripe):
-                    self._context.metrics.fallbacks.labels("mesh").inc()
+                    self._context.metrics.fallbacks.labels("all_peers").inc()
                     self._transfers.dial_all(stripe)
                 case Finish() | Fail() | FallBackToOrigin():
                     self._ending.set_result(action)
@@ -288,10 +293,10 @@ class P2PRun:
 
         A slow link is not the fault of a source; under a low download limit any byte is progress.
         """
-        if 0 < self._context.download.rate < _RATE_EACH:
+        if 0 < self._context.download_limit.rate < _RATE_EACH:
             self._scheduler.bytes_arrived(index)
         else:
-            share = max(1, self._context.window.downloads)
+            share = max(1, self._context.receive_window.downloads)
             self._scheduler.bytes_arrived(index, count * share)
 
     def _segment_finished(self, index: int) -> None:
@@ -324,8 +329,7 @@ class P2PRun:
                 if str(seeder) not in reason:
                     reason = f"seeder {seeder}: {reason}"
                 log.info("%s: %s", self._blob.digest, reason)
-        gone = isinstance(error, Unreachable)
-        self._perform(self._scheduler.stream_ended(error, gone=gone))
+        self._perform(self._scheduler.stream_ended(error, gone=isinstance(error, Unreachable)))
 
     async def _read_until_more_is_wanted(self, seeder: Address) -> bool:
         """Get metainfo from a seeder; whether it was that of the whole blob, and all of it came."""
@@ -384,8 +388,8 @@ class P2PRun:
                 self._set_authorized(seeder, age_ms)
                 await self._begin(len(data), has_torrents=False)
                 await self._write_inline(data)
-            case HeartbeatEvent(received=received, queued=waiting):
-                self._failover.heartbeat(received, waiting=waiting)
+            case HeartbeatEvent(received=received, queued=queued):
+                self._failover.heartbeat(received, queued=queued)
 
     def _set_authorized(self, seeder: Address, age_ms: int) -> None:
         """The registry allowed this client the blob ``age_ms`` ago, as the seeder says.
@@ -417,7 +421,7 @@ class P2PRun:
         except ValueError:
             return
         peer = PeerAddress(
-            node_id=UNKNOWN,
+            node_id=UNKNOWN_NODE,
             host=host,
             port=layout.bittorrent_port,
             http_port=layout.http_port,
@@ -473,7 +477,7 @@ class P2PSource:
         self._credentials = credentials
         self._failover = failover
         self._origin = origin
-        self._shown: Credentials = ANONYMOUS
+        self._forwardable: Credentials = ANONYMOUS
         self._is_private = False
         """Seeders were refused what this node may have: they were not shown its credentials."""
         self._plan = PlanFollower(context)
@@ -481,7 +485,7 @@ class P2PSource:
 
     async def __call__(self, download: Download) -> None:
         registry = self._blob.repository.registry
-        self._shown = await self._context.credential_forwarding.forwardable(
+        self._forwardable = await self._context.credential_forwarding.forwardable(
             registry, self._credentials
         )
         try:
@@ -496,12 +500,14 @@ class P2PSource:
         await self._fetch_from_origin(download)
 
     def _forwarded(self, seeder: Address) -> Credentials:
-        return self._context.credential_forwarding.for_node(self._shown, seeder)
+        return self._context.credential_forwarding.for_node(self._forwardable, seeder)
 
     def _would_hide_credentials(self) -> bool:
         """Whether a seeder may have been refused for want of credentials that are here."""
         forwarding = self._context.credential_forwarding
-        return any(forwarding.would_hide(self._shown, each) for each in self._failover.order())
+        return any(
+            forwarding.would_hide(self._forwardable, each) for each in self._failover.order()
+        )
 
     async def _fetch_from_peers(self, download: Download) -> None:
         only_ranges = download.has_begun and not download.partial_blob.missing()
@@ -553,7 +559,7 @@ class P2PSource:
         async with TaskSet() as tasks:
             if download.has_begun:
                 download.partial_blob.source = "registry"
-                tasks.spawn(self._context.report(), name="download-report")
+                tasks.spawn(self._context.announce_now(), name="download-report")
             await self._origin(download)
 
 
@@ -563,8 +569,6 @@ async def _segment_is_missing(partial_blob: PartialBlob) -> None:
         await partial_blob.wait_changed()
 
 
-_MAX_SEEDERS = 2
-"""Seeders that are asked before the registry itself."""
 _FIRST_REPLY_S = 15.0
 """For a seeder's first reply; afterwards it sends a heartbeat each second."""
 
@@ -585,7 +589,7 @@ class SeederOriginCheck(Struct, frozen=True, kw_only=True):
 
     async def __call__(self, origin_check: OriginCheck) -> None:
         torrents = await self.seeding.torrents_of(origin_check.digest)
-        for seeder in self.context.seeder_client.live_first(self.seeders)[:_MAX_SEEDERS]:
+        for seeder in self.context.seeder_client.live_first(self.seeders)[:MAX_SEEDERS]:
             try:
                 await self._ask(seeder, origin_check, torrents)
             except NoSpace:
@@ -603,9 +607,9 @@ class SeederOriginCheck(Struct, frozen=True, kw_only=True):
             self.blob.repository.registry,
             self.context.credential_forwarding,
         )
-        reader = await credential_forwarding.forwardable(registry, self.credentials)
-        shown = credential_forwarding.for_node(reader, seeder)
-        request = FetchRequest(blob=self.blob, credentials=shown)
+        forwardable = await credential_forwarding.forwardable(registry, self.credentials)
+        forwarded = credential_forwarding.for_node(forwardable, seeder)
+        request = FetchRequest(blob=self.blob, credentials=forwarded)
         matched: set[int] = set()
         async with aclosing(self.context.seeder_client.fetch(seeder, request)) as replies:
             try:

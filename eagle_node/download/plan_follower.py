@@ -16,7 +16,7 @@ from eagle_node.tracker.nodes import COMPLAINT_TTL_S
 
 log = logging.getLogger(__name__)
 
-UNKNOWN = NodeId("")
+UNKNOWN_NODE = NodeId("")
 """Of a seeder that no tracker has named."""
 _REPLAN_S = 0.5
 """Until the trackers are asked again when none answers."""
@@ -57,7 +57,7 @@ class PlanFollower:
         """
         if gone:
             self._stripes = [[p for p in peers if p != parent] for peers in self._stripes]
-        if parent.node_id != UNKNOWN:
+        if parent.node_id != UNKNOWN_NODE:
             (self._gone if gone else self._failed)[parent.node_id] = self._context.clock()
             if gone:
                 self._context.tracker.report_unreachable(parent.node_id)
@@ -95,14 +95,14 @@ class PlanFollower:
     async def measure_round_trips(self) -> None:
         """Measure the round-trip time to new parents, for libtorrent's receive window."""
         parents = {peers[0].host: peers[0] for peers in self._stripes if peers}
-        unknown = self._context.window.downloads_from(self, parents)
+        unknown = self._context.receive_window.downloads_from(self, parents)
         for host in unknown if self._context.config.transport == "bittorrent" else ():
             if (found := await measure_round_trip(parents[host])) is not None:
-                self._context.window.measured(host, found)
+                self._context.receive_window.measured(host, found)
 
     def release(self) -> None:
         """Nothing is downloaded from the parents for now."""
-        self._context.window.released(self)
+        self._context.receive_window.released(self)
 
     def _apply(self, partial_blob: PartialBlob, plan: Plan) -> None:
         """Segments that are started from here on have the plan's parents."""
@@ -114,7 +114,7 @@ class PlanFollower:
             self.known.set()
         parents = {f"{peers[0].host}:{peers[0].port}" for peers in self._stripes if peers}
         named = ", ".join(sorted(parents)) or "nobody"
-        log.debug("%s: planned to come from %s", partial_blob.digest, named)
+        log.debug("%s: parents: %s", partial_blob.digest, named)
 
     def _request(self, partial_blob: PartialBlob, *, after: str = "") -> PlanRequest:
         now = self._context.clock()
@@ -122,16 +122,16 @@ class PlanFollower:
             node=self._context.own_node.info(),
             digest=partial_blob.digest,
             size=partial_blob.layout.size,
-            failed=tuple(
+            stalled=tuple(
                 each for each, when in self._failed.items() if now - when < COMPLAINT_TTL_S
             ),
-            gone=tuple(
+            unreachable=tuple(
                 UnreachablePeer(node_id=each, ago_s=now - when)
                 for each, when in self._gone.items()
                 if now - when < COMPLAINT_TTL_S
             ),
-            done=len(partial_blob.have),
-            partial=not partial_blob.all_requested,
+            segments_done=len(partial_blob.have),
+            ranges_only=not partial_blob.all_requested,
             seeder=self.seeder,
-            after=after,
+            known_revision=after,
         )

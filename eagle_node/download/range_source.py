@@ -23,7 +23,7 @@ from eagle_node.common.tasks import first_error
 from eagle_node.common.tracing import peer_attributes, span
 from eagle_node.download.context import DownloadContext
 from eagle_node.download.download import Download
-from eagle_node.download.seeder_failover import SeederFailover
+from eagle_node.download.seeder_failover import MAX_SEEDERS, SeederFailover
 from eagle_node.download.segment_client import segment_path
 from eagle_node.registry.names import BlobRef
 from eagle_node.rpc.client import Forwarded
@@ -51,7 +51,7 @@ class RangeFetches:
         for run in download.partial_blob.missing_ranges():
             if len(self._runs) < MAX_PARALLEL and not self._is_coming(run):
                 self._runs.add(run)
-                group.create_task(self._fetch(download, run), name="part")
+                group.create_task(self._fetch(download, run), name="range")
 
     def _is_coming(self, run: ByteRange) -> bool:
         """Whether an active fetch overlaps ``run``. The rest of ``run`` is fetched later."""
@@ -71,8 +71,6 @@ _FRESH_S = 5.0
 """How long to cache the list of holders, and the fact that no seeder has a segment's hashes."""
 _MAX_HOLDERS = 3
 """Holders that are tried for a range before the seeders."""
-_MAX_SEEDERS = 2
-"""Seeders that are asked for hashes: the blob's current seeder and its previous one."""
 _ALLOWED_STALLS = 3
 """Stall timeouts to wait for a seeder's next byte, which may have to come from the origin."""
 
@@ -92,7 +90,7 @@ async def read_from_seeders(
     chunks = context.seeder_client.read(seeders, blob, forwarded, run, read_timeout_s=silence_s)
     async with aclosing(chunks):
         async for chunk in chunks:
-            await context.download.take(len(chunk))
+            await context.download_limit.take(len(chunk))
             context.metrics.peer_download_bytes.inc(len(chunk))
             yield chunk
 
@@ -189,7 +187,7 @@ class RangeSource:
         return [
             each.peer
             for each in self._holders
-            if (each.have is None or contains(each.have, segment.index))
+            if (each.segments is None or contains(each.segments, segment.index))
             and each.peer.node_id not in (own, owner)
             and not context.failed_holders.is_avoided(each.peer, now)
         ]
@@ -197,7 +195,7 @@ class RangeSource:
     async def _hashes(self, run: ByteRange) -> HashesReply | None:
         """The block hashes, from a seeder that has the segment."""
         client = self._context.seeder_client
-        for seeder in self._seeders()[:_MAX_SEEDERS]:
+        for seeder in self._seeders()[:MAX_SEEDERS]:
             try:
                 reply = await client.hashes(seeder, self._blob, self._forwarded(seeder), run)
             except Unavailable as error:
@@ -236,7 +234,7 @@ class RangeSource:
         except NoSpace:
             raise
         except Unavailable as error:
-            log.info("part of %s: %s", self._blob.digest, error)
+            log.info("%s: a range failed: %s", self._blob.digest, error)
             self._context.failed_holders.avoid(holder, self._context.clock())
             if isinstance(error, Unreachable):
                 self._context.tracker.report_unreachable(holder.node_id)

@@ -12,6 +12,8 @@ from msgspec import Struct
 from eagle_node.common.net import Address
 from eagle_node.common.tasks import Clock, monotonic
 
+MAX_SEEDERS = 2
+"""Seeders that are tried for a single request: the blob's current seeder and its previous one."""
 ELECTION_S = 8.0
 """How long a download waits for a new seeder. An election takes 3 s, and 6 s without a leader."""
 _RETRY_S = 1.0
@@ -107,16 +109,16 @@ class SeederFailover:
         if (following := self._next_from(self._asked)) is not None:
             return self._open(following)
         if self._order.is_seeder:
-            return FallBackToOrigin("this node is the seeder in the place of one that is gone")
+            return FallBackToOrigin("this node is now the seeder")
         return None
 
-    def heartbeat(self, received: int, *, waiting: bool = False) -> None:
+    def heartbeat(self, received: int, *, queued: bool = False) -> None:
         """The seeder lives and has fetched ``received`` bytes of the blob.
 
-        ``waiting``: for its turn at the origin.
+        ``queued``: the blob waits for its turn at the registry.
         """
         self._retry_succeeded()
-        if received > self._fetched or waiting:
+        if received > self._fetched or queued:
             self._fetched = received
             self.heard_at = self._clock()
 
@@ -162,7 +164,7 @@ class SeederFailover:
         if self._waiting_since is not None:
             if self._clock() - self._waiting_since < ELECTION_S:
                 return None
-            return FallBackToOrigin(f"{reason}; nobody took the seeder's place")
+            return FallBackToOrigin(f"{reason}; no new seeder was elected")
         self._asked += 1
         if (following := self._next_from(self._asked)) is not None:
             return self._open(following)

@@ -84,10 +84,10 @@ class Seeding:
         if self.external_seeder is not None and not self._cache.has_own_copy(digest):
             return await self.external_seeder.torrents_of(digest)
         if digest not in self._seeded:
-            resident = self._cache.blobs().get(digest)
-            if resident is None:
+            cached = self._cache.blobs().get(digest)
+            if cached is None:
                 raise Unavailable(f"{digest} is not in the cache")
-            torrents = await asyncio.to_thread(self._load, digest, resident.size)
+            torrents = await asyncio.to_thread(self._load, digest, cached.size)
             if not self._cache.has_own_copy(digest):
                 return await self.torrents_of(digest)
             self._offer(digest, torrents)
@@ -96,10 +96,10 @@ class Seeding:
     async def whole_torrent(self, digest: Digest, trackers: Sequence[str]) -> bytes:
         """Metainfo of a whole committed blob, for other BitTorrent clients; seeded from now on."""
         directory = self._cache.directory(digest)
-        resident = self._cache.blobs().get(digest)
-        if resident is None:
+        cached = self._cache.blobs().get(digest)
+        if cached is None:
             raise Unavailable(f"{digest} is not in the cache")
-        layout = layout_of(resident.size)
+        layout = layout_of(cached.size)
         info_hash, metainfo = await asyncio.to_thread(
             make_whole_torrent,
             directory,
@@ -115,8 +115,8 @@ class Seeding:
 
     async def seed_cache(self) -> None:
         """Offer what the cache holds, most recently used first, up to the torrent limit."""
-        for digest, resident in reversed(self._cache.blobs().items()):
-            if len(self._session) + len(layout_of(resident.size).segments) > self._max_torrents:
+        for digest, cached in reversed(self._cache.blobs().items()):
+            if len(self._session) + len(layout_of(cached.size).segments) > self._max_torrents:
                 log.info("seeding %d torrents; older blobs wait for use", len(self._session))
                 return
             try:

@@ -5,8 +5,8 @@ its parent) -> DONE. Each stripe has a parent and up to ``window`` ACTIVE segmen
 segments are prepared. When a parent is gone, its ACTIVE segments become WITHOUT_PARENT and leave
 the window, since the next parent may not know them.
 
-A stripe that gets less than `_PROGRESS` bytes in ``stall_s`` goes to the next `Fallback`. After
-progress it returns to the planned parent.
+A stripe that gets less than `_PROGRESS` bytes in ``source_timeout_s`` goes to the next `Fallback`.
+After progress it returns to the planned parent.
 """
 
 from __future__ import annotations
@@ -108,7 +108,7 @@ class ParentState(enum.Enum):
 _PROBE_S = (0.02, 0.32)
 """Pause before a parent is probed: its connections end together, and in a wave that forms it may
 learn of a segment some milliseconds after its child. Doubles with each fruitless probe."""
-_QUIET_S = 1.0
+_PROBE_AFTER_S = 1.0
 """A parent is probed after so much silence: a frozen process keeps its connections."""
 _ALLOWED_STALLS_WITHOUT_DATA = 2
 """Timeouts allowed to a parent that has nothing new. The faulty ancestor is replaced first."""
@@ -169,8 +169,8 @@ class StripeState(Struct):
         return pause_s
 
     def should_probe(self, quiet_s: float, now: float) -> bool:
-        """Whether to probe a parent that is merely quiet: once per `_QUIET_S`."""
-        if min(quiet_s, now - self._probe_at) < _QUIET_S:
+        """Whether to probe a parent that is merely quiet: once per `_PROBE_AFTER_S`."""
+        if min(quiet_s, now - self._probe_at) < _PROBE_AFTER_S:
             return False
         self._probe_at = now
         return True
@@ -244,14 +244,14 @@ class SegmentScheduler:
         failover: SeederFailover,
         *,
         window: int,
-        stall_s: float,
+        source_timeout_s: float,
         clock: Clock = monotonic,
     ) -> None:
         self._failover = failover
         self._window = window
         self._clock = clock
         self._has_ranges = False
-        self._stall_s = stall_s
+        self._source_timeout_s = source_timeout_s
         self._segments: dict[SegmentState, set[int]] = {state: set() for state in SegmentState}
         self._wanted: tuple[int, ...] | None = None
         self._has_layout = False
@@ -432,7 +432,7 @@ class SegmentScheduler:
         starting.sort(key=self._wanted.index)
         self._move(starting, SegmentState.ACTIVE)
         if not held and not preparing and not self._failover.is_open:
-            return _actions(self._failover.next("the seeder did not tell of all segments"))
+            return _actions(self._failover.next("the seeder did not announce all segments"))
         return [*map(PrepareSegment, preparing), *map(StartSegment, starting)]
 
     def _starting(self, stripe: int) -> Sequence[int]:
@@ -472,11 +472,13 @@ class SegmentScheduler:
                 actions += self._degrade(stripe, parent)
             elif self._awaits_seeder(stripe) and now > self._failover.heard_at:
                 self._failover.heard_at = now
-                actions += _actions(self._failover.next("nothing new comes from the seeder"))
+                actions += _actions(self._failover.next("the seeder makes no progress"))
         return actions
 
     def _allowed_stall_s(self, state: StripeState, parent: ParentState, *, busy: bool) -> float:
-        return self._stall_s * (state.allowed_stalls(parent) if busy else _ALLOWED_SEEDER_STALLS)
+        return self._source_timeout_s * (
+            state.allowed_stalls(parent) if busy else _ALLOWED_SEEDER_STALLS
+        )
 
     def _awaits_seeder(self, stripe: int) -> bool:
         """Whether a stripe without active segments still lacks some."""

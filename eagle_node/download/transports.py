@@ -147,7 +147,7 @@ class HttpTransport:
         address, size = Address(peer.host, peer.http_port), self._download.partial_blob.layout.size
         on_verified = partial(self._on_verified, address)
         pipeline = _Pipeline(
-            peer, SegmentConnection(address, size, self._context.download, on_verified)
+            peer, SegmentConnection(address, size, self._context.download_limit, on_verified)
         )
         self._pipelines[pipeline] = self._tasks.spawn(self._run(pipeline), name="segments")
         return pipeline
@@ -219,20 +219,20 @@ class TorrentTransport:
         """Connect a segment's torrent to ``peers`` as well."""
         self.add(index)
         context, info_hash = self._context, self._download.announced[index].info_hash
-        context.announces.add(info_hash, peers)
+        context.local_tracker.add(info_hash, peers)
         if self._dialled[index]:
             context.session.announce(info_hash)
         else:
             short = info_hash.hex()[:6]  # as in libtorrent's own lines
             log.debug("%s: segment %d started, torrent %s", self._download.digest, index, short)
-            context.session.start(info_hash, [context.announces.url])
+            context.session.start(info_hash, [context.local_tracker.url])
         self._dialled[index].update((peer.host, peer.port) for peer in peers)
 
     def finish(self, index: int) -> SegmentTorrent:
         """Stop dialling for a torrent, which stays in libtorrent."""
         torrent = self._download.announced[index]
         del self._dialled[index]
-        self._context.announces.remove(torrent.info_hash)
+        self._context.local_tracker.remove(torrent.info_hash)
         return torrent
 
     def remove(self, index: int) -> None:

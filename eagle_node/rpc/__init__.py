@@ -2,7 +2,8 @@
 
 ``client``           calls to seeders
 ``server``           a seeder's methods
-``messages``         the messages as values; ``schema`` is the contract in ``metainfo.proto``
+``messages``         the messages as values
+``schema``           loads the contract, ``metainfo.proto``
 ``errors``           encodes and decodes errors
 ``remote_registry``  asks a registry through the seeder that owns the repository
 """

@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     import grpc
 
 _OPTIONS: tuple[tuple[str, int | str], ...] = (
-    # A dead host is detected after keep-alive time plus timeout.
+    # Keep-alive covers calls without heartbeats; see `HEARTBEAT_TIMEOUT_S` for the others.
     ("grpc.keepalive_time_ms", 10_000),
     # Bandwidth estimation costs the seeder a packet per message and node.
     ("grpc.http2.bdp_probe", 0),

@@ -190,7 +190,7 @@ class _Handlers:
             urgent_segments=tuple(request.urgent_segments),
             only_urgent=request.only_urgent,
         )
-        log.debug("node %s wants %s", caller.node_id, wanted.blob)
+        log.debug("node %s requests %s", caller.node_id, wanted.blob)
         async with aclosing(self._seeder.fetch(wanted)) as replies:
             async for event in replies:
                 yield message_of("FetchReply", event)
@@ -258,8 +258,8 @@ def open_server(
     import grpc.aio
 
     listen_tcp(address, flag=flag).close()
-    most = file_limit_share(LISTENER_FILES, maximum=LISTENER_CONNECTIONS)
-    limit = ("grpc.max_allowed_incoming_connections", most)
+    max_connections = file_limit_share(LISTENER_FILES, maximum=LISTENER_CONNECTIONS)
+    limit = ("grpc.max_allowed_incoming_connections", max_connections)
     server = grpc.aio.server(options=[*_OPTIONS, limit])
     try:
         if credentials is None:

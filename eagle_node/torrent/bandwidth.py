@@ -26,19 +26,19 @@ ADJUST_INTERVAL_S = 0.25
 _SETTLE_S = 2.0
 """Seconds over which libtorrent's deviation from its limit is corrected; it reaches 10 %."""
 _CREDIT_S = 0.25
-"""Seconds of unused bandwidth that carry over while the swarm is idle."""
+"""Seconds of unused bandwidth that carry over while libtorrent is idle."""
 _BUSY_CREDIT_S = 2.0
-"""The same while the swarm is busy.
+"""The same while libtorrent is busy.
 
 Under a download limit libtorrent reads in bursts, 2 to 3 s apart. With this value it uses 91 % of
 the limit; with 0.25 s only 74 % of 100 kB/s and 84 % of 300 kB/s.
 """
 _BUSY_S = 5.0
-"""How long the swarm is busy after it has last used half of the limit."""
+"""How long libtorrent is busy after it has last used half of the limit."""
 _RECEIVED = 0.97
 """The target as a share of the download limit. Bytes in flight add up to 5 %."""
 _MIN_SHARE = 8
-"""The part of the limit that the swarm may always have."""
+"""The part of the limit that libtorrent may always have."""
 
 
 class _Direction(Struct):
@@ -47,22 +47,22 @@ class _Direction(Struct):
     limit: int
     """The target rate in bytes/s; 0: unlimited."""
     budget: RateLimit
-    swarm_total: int = 0
+    libtorrent_total: int = 0
     other_total: int = 0
     other_rate: float = 0.0
     credit: float = 0.0
     """Recently unused bytes; negative after an overshoot.
 
-    There is no credit while other traffic waits: it uses whatever the swarm leaves.
+    There is no credit while other traffic waits: it uses whatever libtorrent leaves.
     """
     idle_s: float = math.inf
-    """Seconds since the swarm has last used half of the limit."""
+    """Seconds since libtorrent has last used half of the limit."""
 
-    def share(self, swarm_total: int, elapsed_s: float) -> int:
-        """Count the swarm's traffic; return its next limit in bytes/s (0: unlimited)."""
-        session = swarm_total - self.swarm_total
+    def share(self, libtorrent_total: int, elapsed_s: float) -> int:
+        """Count libtorrent's traffic; return its next limit in bytes/s (0: unlimited)."""
+        session = libtorrent_total - self.libtorrent_total
         self.budget.charge(session)
-        self.swarm_total = swarm_total
+        self.libtorrent_total = libtorrent_total
         taken = self.budget.taken
         earned = self.limit * elapsed_s - session - (taken - self.other_total)
         is_fast = 2 * session > self.limit * elapsed_s
@@ -89,7 +89,7 @@ class Limits(Struct, frozen=True, kw_only=True):
 
 
 class BandwidthLimiter:
-    """Applies `Limits`; ``apply(upload, download)`` sets the swarm's own limits."""
+    """Applies `Limits`; ``apply(upload, download)`` sets libtorrent's own limits."""
 
     def __init__(
         self,

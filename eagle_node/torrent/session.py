@@ -327,7 +327,7 @@ class TorrentSession:
         self.host = config.bind or "127.0.0.1"
         """An address of this machine that the session's own sockets can dial."""
         self.port = 0
-        """Where the swarm listens."""
+        """The port on which libtorrent listens."""
 
     async def __aenter__(self) -> Self:
         loop = asyncio.get_running_loop()
@@ -356,10 +356,10 @@ class TorrentSession:
             wanted = self._config.torrent_tls_port if self._identity else self._config.torrent_port
             flag = "--torrent-tls-port" if self._identity else "--torrent-port"
             raise StartError(
-                f"the swarm cannot listen on port {wanted}: {error or 'no answer'}; stop what uses "
-                f"it or choose another with {flag}"
+                f"BitTorrent cannot listen on port {wanted}: {error or 'no answer'}; stop what "
+                f"uses it or choose another with {flag}"
             ) from error
-        self._tasks.spawn(self._tick(), name="swarm statistics", essential=True)
+        self._tasks.spawn(self._tick(), name="torrent statistics", essential=True)
         return self
 
     def move(self, own_host: str, *, listen_host: str) -> None:
@@ -652,7 +652,7 @@ class TorrentSession:
         """IPv6 may be missing on this machine; the first address may not."""
         message = alert.error.message()
         if self._listening is None or self._listening.done():
-            log.error("the swarm cannot listen on %s: %s", alert.address, message)
+            log.error("BitTorrent cannot listen on %s: %s", alert.address, message)
             return
         if ":" in str(alert.address) and not self._config.bind:
             return

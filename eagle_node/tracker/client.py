@@ -71,7 +71,7 @@ class _TrackerStatus(Struct):
     """Calls in a row that failed."""
     retry_at: float = 0.0
     """Until then it gets no announcements, and is asked last for plans."""
-    wants_full: bool = False
+    resend_all: bool = False
     preheat_tasks: bool = False
     """A preheat task waits there for this node."""
     interval_s: float = 0.0
@@ -136,13 +136,13 @@ class TrackerClient:
     async def plan(self, request: PlanRequest, *, done: Callable[[], int] | None = None) -> Plan:
         """The plan for a blob; `Unavailable` when no tracker answers.
 
-        With ``after`` it waits up to `LONG_POLL_S` for a change, and may move to another tracker.
-        ``done`` gives the current number of segments, by which that tracker orders the swarm.
+        With ``known_revision`` it waits up to `LONG_POLL_S` for a change, and may move to another
+        tracker. ``done`` gives the number of segments, by which that tracker orders the swarm.
         """
         errors: dict[str, str] = {}
         for url in self._planners(request.digest):
             if done is not None:
-                request = replace(request, done=done())
+                request = replace(request, segments_done=done())
             try:
                 answer = await self._request_plan(url, request, errors)
                 if answer is None:
@@ -164,7 +164,7 @@ class TrackerClient:
         now, body, urls = self._clock(), encode(announcement), self._urls()
         available = {url for url in urls if self._is_available(url, now)}
         # Trackers may disagree on their list: that must not cause endless full announcements.
-        may_add = not (announcement.full and any(self._listed.values()))
+        may_add = not (announcement.replaces_all and any(self._listed.values()))
         errors = await asyncio.gather(
             *(self._announce_to(url, announcement, body) for url in available)
         )
@@ -175,7 +175,7 @@ class TrackerClient:
             )
             raise Unavailable(f"no tracker takes announcements: {reasons}")
         return any(
-            (may_add and url not in urls) or self._status(url).wants_full for url in self._urls()
+            (may_add and url not in urls) or self._status(url).resend_all for url in self._urls()
         )
 
     def report_unreachable(self, node_id: NodeId) -> None:
@@ -270,7 +270,7 @@ class TrackerClient:
     ) -> bytes | None:
         """One tracker's answer; None if another one, not in ``before``, has become responsible."""
         body = encode(request)
-        if not request.after:
+        if not request.known_revision:
             return await self._call(url, "/v1/plan", body)
         call = self._call(url, "/v1/plan", body, self._timeout_s + LONG_POLL_S)
         answer = asyncio.create_task(call, name="held plan")
@@ -309,9 +309,9 @@ class TrackerClient:
         try:
             reply = decode(await self._call(url, "/v1/announce", body), AnnounceReply)
         except (Unavailable, Malformed) as error:
-            status.wants_full = False
+            status.resend_all = False
             return str(error)
-        status.wants_full = reply.want_full and not announcement.full
+        status.resend_all = reply.resend_all and not announcement.replaces_all
         listed = frozenset(
             f"{url.partition(':')[0]}://{Address(each.host, each.port)}"
             for each in reply.trackers
@@ -320,7 +320,7 @@ class TrackerClient:
         for configured, before in self._listed.items():
             if url == configured or (listed and url in before):
                 self._listed[configured] = listed
-        status.preheat_tasks = reply.preheat_tasks
+        status.preheat_tasks = reply.has_preheat_tasks
         status.interval_s = reply.interval_s
         status.probe_targets = _dialable(reply.probe_targets, announcement.node)
         return None

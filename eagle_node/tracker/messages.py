@@ -65,7 +65,7 @@ def decode(body: bytes, kind: type[T]) -> T:
 
 
 class PeerAddress(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
-    """Where a peer's swarm listener is."""
+    """Where a peer's BitTorrent listener is."""
 
     node_id: CheckedNodeId
     host: str
@@ -87,7 +87,7 @@ class NodeInfo(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     host: str
     """IP address, canonical text."""
     port: Port
-    """TCP port of its swarm listener."""
+    """TCP port of its BitTorrent listener."""
     zone: Text = ""
     rack: Text = ""
     group: Text = ""
@@ -107,16 +107,16 @@ class HeldBlob(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
 
     digest: Annotated[Digest, Meta(min_length=71, max_length=71)]
     size: Size
-    have: bytes | None = None
+    segments: bytes | None = None
     """None: all of it, verified; else a bitmap of verified segments."""
-    fetching: bool = False
+    from_registry: bool = False
     """It gets the rest from the blob's origin, not from other nodes."""
     port: OptionalPort = 0
     """TCP port of its HTTP server, if the node offers this blob only there; else 0."""
 
     def __post_init__(self) -> None:
-        if self.have is not None and not fits(self.have, segment_count(self.size)):
-            raise ValueError(f"`have` is no bitmap over the segments of {self.size} bytes")
+        if self.segments is not None and not fits(self.segments, segment_count(self.size)):
+            raise ValueError(f"`segments` is not a bitmap for a blob of {self.size} bytes")
 
 
 class UnreachablePeer(Struct, frozen=True, kw_only=True):
@@ -133,16 +133,16 @@ class PlanRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
     node: NodeInfo
     digest: CheckedDigest
     size: Size
-    failed: tuple[CheckedNodeId, ...] = ()
+    stalled: tuple[CheckedNodeId, ...] = ()
     """Peers that gave it no progress."""
-    gone: tuple[UnreachablePeer, ...] = ()
-    partial: bool = False
+    unreachable: tuple[UnreachablePeer, ...] = ()
+    ranges_only: bool = False
     """It wants only parts of the blob, so it cannot be a parent."""
-    done: Size = 0
+    segments_done: Size = 0
     """Segments that it has."""
     seeder: Text = ""
     """The id of the seeder that has answered this node. It has the blob, or is fetching it."""
-    after: Text = ""
+    known_revision: Text = ""
     """Answer once the plan has another revision than this, or after a while."""
 
 
@@ -167,30 +167,30 @@ class MeasuredRate(Struct, frozen=True, kw_only=True):
 
 
 class Announcement(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Changes of what a node holds, or with ``full`` all of it. An empty one is a keepalive."""
+    """What a node holds: the changes, or all of it. An empty announcement is a keepalive."""
 
     node: NodeInfo
-    full: bool = False
+    replaces_all: bool = False
     resync: bool = False
-    """With ``full``: write all holdings even if the checksum is the stored one."""
-    held: tuple[HeldBlob, ...] = ()
-    dropped: tuple[CheckedDigest, ...] = ()
+    """With ``replaces_all``: write all holdings even if the checksum is the stored one."""
+    blobs: tuple[HeldBlob, ...] = ()
+    removed: tuple[CheckedDigest, ...] = ()
     checksum: Checksum = 0
     """Of all that the node holds (`checksum_of`). A tracker that has stored another one asks for a
     full announcement."""
     previous: Checksum = 0
     """The checksum before these changes. They are stored only on top of it."""
-    gone: Annotated[tuple[UnreachablePeer, ...], Meta(max_length=MAX_UNREACHABLE)] = ()
-    measured: Annotated[tuple[MeasuredRate, ...], Meta(max_length=MAX_MEASURED)] = ()
+    unreachable: Annotated[tuple[UnreachablePeer, ...], Meta(max_length=MAX_UNREACHABLE)] = ()
+    measured_rates: Annotated[tuple[MeasuredRate, ...], Meta(max_length=MAX_MEASURED)] = ()
     """Its recent bandwidth probes."""
     summary: Annotated[str, Meta(max_length=MAX_SUMMARY)] = ""
     """Its traffic and health, for the dashboard. Trackers do not parse it."""
 
     def __post_init__(self) -> None:
         """Check all digests at once: an announcement may have thousands."""
-        hex_digits = "".join([held.digest.removeprefix("sha256:") for held in self.held])
-        if len(hex_digits) != 64 * len(self.held) or bytes.fromhex(hex_digits).hex() != hex_digits:
-            raise ValueError("`held` has a digest that is none")
+        hex_digits = "".join([blob.digest.removeprefix("sha256:") for blob in self.blobs])
+        if len(hex_digits) != 64 * len(self.blobs) or bytes.fromhex(hex_digits).hex() != hex_digits:
+            raise ValueError("`blobs` has an invalid digest")
 
 
 def checksum_of(held: Mapping[Digest, HeldBlob]) -> int:
@@ -212,9 +212,9 @@ class TrackerAddress(Struct, frozen=True):
 class AnnounceReply(Struct, frozen=True, kw_only=True):
     """The answer to an announcement."""
 
-    want_full: bool
+    resend_all: bool
     """The tracker asks for a full announcement."""
-    preheat_tasks: bool = False
+    has_preheat_tasks: bool = False
     """A `PreheatTask` waits for the node."""
     probe_targets: tuple[PeerAddress, ...] = ()
     """The peers with which the node should measure its bandwidth when it is idle."""
@@ -236,7 +236,7 @@ class Holder(Struct, frozen=True, kw_only=True):
     """A node that has a blob or part of it."""
 
     peer: PeerAddress
-    have: bytes | None = None
+    segments: bytes | None = None
 
 
 class CountRequest(Struct, frozen=True, kw_only=True):

@@ -14,10 +14,10 @@ from eagle_node.tracker.nodes import MedianRate, NodeRecord, ThroughputHistory, 
 from eagle_node.tracker.trees import (
     CHAIN,
     GroupCapacity,
+    GroupSource,
+    GroupSourceKind,
     StripedTrees,
     TreeShape,
-    Upstream,
-    UpstreamKind,
     fan_out,
     is_slow,
     open_for_s,
@@ -464,7 +464,7 @@ class GroupScheduler:
         group.attach(best[1] if best else None)
         self._refresh(group, group.trees.roots())
 
-    def _candidates(self, group: PeerGroup) -> Iterator[tuple[Upstream, PeerGroup | NodeId]]:
+    def _candidates(self, group: PeerGroup) -> Iterator[tuple[GroupSource, PeerGroup | NodeId]]:
         sample = self._members[next(iter(group.trees))].info
         for node_id in islice(self._holders.near(sample), _MAX_CANDIDATES):
             if node_id not in group.trees:
@@ -474,8 +474,8 @@ class GroupScheduler:
         earlier = (c for c in reversed(self._groups) if c.order < group.order and not c.is_partial)
         for other in islice(earlier, _MAX_CANDIDATES):
             yield (
-                Upstream(
-                    kind=UpstreamKind.GROUP,
+                GroupSource(
+                    kind=GroupSourceKind.GROUP,
                     near=other.zone == group.zone,
                     load=_fast_downstream(other),
                     is_slow=other.is_slow and not group.is_slow,
@@ -485,9 +485,9 @@ class GroupScheduler:
                 other,
             )
 
-    def _holder(self, peer: SwarmMember, group: PeerGroup, sample: NodeInfo) -> Upstream:
-        return Upstream(
-            kind=UpstreamKind.SEEDER if peer.seeder else UpstreamKind.COMPLETE,
+    def _holder(self, peer: SwarmMember, group: PeerGroup, sample: NodeInfo) -> GroupSource:
+        return GroupSource(
+            kind=GroupSourceKind.SEEDER if peer.seeder else GroupSourceKind.COMPLETE,
             near=peer.info.zone == group.zone,
             load=peer.load,
             complaint_count=len(peer.record.complaints),

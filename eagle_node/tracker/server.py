@@ -215,7 +215,7 @@ class TrackerServer:
         return app
 
     async def plan(self, request: PlanRequest) -> Plan:
-        """The plan of a downloader. With ``after``, it waits up to `LONG_POLL_S` for a change."""
+        """The plan of a downloader. With ``known_revision`` it waits `LONG_POLL_S` for a change."""
         self._state.check_limits(request.node)
         key = key_of(request)
         holdings = await self._stored_holders(request)
@@ -225,7 +225,7 @@ class TrackerServer:
             self._state.load(key, (), self._clock())
         plan = self._state.plan(request, self._clock())
         self._wake(exclude=(key, request.node.node_id))
-        if plan.revision == request.after:
+        if plan.revision == request.known_revision:
             await self._changes((key, request.node.node_id))
             plan = self._state.current_plan(request, self._clock())
         return plan
@@ -233,11 +233,11 @@ class TrackerServer:
     async def announce(self, announcement: Announcement) -> bool:
         """Apply an announcement; whether the node should send a full one."""
         self._state.check_limits(announcement.node)
-        want_full = self._state.announce(announcement, self._clock())
+        resend_all = self._state.announce(announcement, self._clock())
         if announcement.summary:
             self._summaries[announcement.node.node_id] = announcement.summary, self._clock()
         self._wake()
-        return await self._storage.apply(announcement) or want_full
+        return await self._storage.apply(announcement) or resend_all
 
     async def holders(self, digest: Digest, group: str, near: str = "") -> list[Raw]:
         """The live holders of a blob in ``group``, nearest to the node ``near``, as JSON."""
@@ -271,7 +271,7 @@ class TrackerServer:
                 ", ".join(f"{peer.host}:{peer.port}" for peer in peers) for peers in plan.stripes
             )
             or ("nobody" if plan.stripes else "it has finished"),
-            f", {len(asked.failed)} failed" if asked.failed else "",
+            f", {len(asked.stalled)} stalled" if asked.stalled else "",
         )
         self._metrics.tracker_plans.inc()
         return _json(plan)
@@ -285,7 +285,7 @@ class TrackerServer:
             node := self._with_checked_address(announcement.node, request)
         ) is not announcement.node:
             announcement = replace(announcement, node=node)
-        want_full = await self.announce(announcement)
+        resend_all = await self.announce(announcement)
         now = self._clock()
         until = now + _MISSED_INTERVALS * self._state.interval_s
         self._callers.announced(announcement.node.node_id, Caller.of(request), now, until)
@@ -293,14 +293,14 @@ class TrackerServer:
         probe_targets = self._state.probe_targets(announcement.node.node_id, self._clock())
         response = _json(
             AnnounceReply(
-                want_full=want_full,
-                preheat_tasks=preheat_tasks,
+                resend_all=resend_all,
+                has_preheat_tasks=preheat_tasks,
                 probe_targets=probe_targets,
                 interval_s=self._state.interval_s,
                 trackers=self._trackers,
             )
         )
-        if self._state.interval_s > _IDLE_S and not (announcement.held or want_full):
+        if self._state.interval_s > _IDLE_S and not (announcement.blobs or resend_all):
             response.force_close()
         return response
 

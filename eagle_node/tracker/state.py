@@ -84,7 +84,7 @@ class TrackerState:
         self._shape = shape
         self._nodes: dict[NodeId, NodeRecord] = {}
         self._addresses: dict[tuple[str, int], NodeId] = {}
-        """Swarm listeners of the nodes."""
+        """BitTorrent listeners of the nodes."""
         self._hosts: Counter[str] = Counter()
         """Nodes by address."""
         self.unreachable: set[NodeId] = set()
@@ -163,7 +163,7 @@ class TrackerState:
         record.called = now
         key = key_of(request)
         swarm = self._swarms[key]
-        gone = self._still_gone(request.node, request.gone, now)
+        gone = self._still_gone(request.node, request.unreachable, now)
         for node_id in gone:
             self._report_gone(record, node_id, now)
             if node_id in swarm:
@@ -171,8 +171,10 @@ class TrackerState:
         if not swarm.has_seeder_for(request.node.node_id):
             self._expect_seeder(key, record, request.seeder, exclude=gone)
         self._swarms_of[request.node.node_id][key] = None
-        failed = frozenset((*request.failed, *gone))
-        changed = swarm.join(record, failed, now, partial=request.partial, done=request.done)
+        failed = frozenset((*request.stalled, *gone))
+        changed = swarm.join(
+            record, failed, now, partial=request.ranges_only, done=request.segments_done
+        )
         self._note_changes(key, changed)
         return self._plan(swarm, request.node.node_id, now)
 
@@ -199,23 +201,23 @@ class TrackerState:
         """Apply an announcement; whether the node should send a full one."""
         record = self._register(announcement.node, now)
         is_new, record.has_announced, record.called = not record.has_announced, True, now
-        for unreachable in self._still_gone(announcement.node, announcement.gone, now):
+        for unreachable in self._still_gone(announcement.node, announcement.unreachable, now):
             self._report_gone(record, unreachable, now)
-        for each in announcement.measured:
+        for each in announcement.measured_rates:
             for one in self._bandwidth.add_result(record, each, now):
                 for key in list(self._swarms_of[one.info.node_id]):
                     self._describe(key, one, now)
         node_id, group = announcement.node.node_id, announcement.node.group
-        dropped = set(announcement.dropped)
+        dropped = set(announcement.removed)
         stalled_since = now - _STALLED_INTERVALS * self.interval_s
         gone = {
             key
             for key in self._swarms_of[node_id]
             if key[1] in dropped or self._swarms[key].is_stalled(node_id, stalled_since)
         }
-        if announcement.full and self._swarms_of[node_id]:
+        if announcement.replaces_all and self._swarms_of[node_id]:
             recent = now - self.interval_s
-            named = {(group, held.digest, held.size) for held in announcement.held}
+            named = {(group, held.digest, held.size) for held in announcement.blobs}
             gone |= {
                 key
                 for key in self._swarms_of[node_id].keys() - named
@@ -223,10 +225,12 @@ class TrackerState:
             }
         for key in gone:
             self._drop(key, node_id)
-        for held in announcement.held:
+        for held in announcement.blobs:
             if (key := (group, held.digest, held.size)) in self._swarms:
-                self._hold(key, record, held.have, now, fetching=held.fetching, port=held.port)
-        return is_new and not announcement.full
+                self._hold(
+                    key, record, held.segments, now, fetching=held.from_registry, port=held.port
+                )
+        return is_new and not announcement.replaces_all
 
     def probe_targets(self, node_id: NodeId, now: float) -> tuple[PeerAddress, ...]:
         """The peers with which a node should measure its bandwidth."""
@@ -236,7 +240,7 @@ class TrackerState:
         return tuple(map(address_of, self._bandwidth.targets(record, now)))
 
     def is_node(self, host: str, port: int) -> bool:
-        """Whether a live node has its swarm listener there."""
+        """Whether a live node has its BitTorrent listener there."""
         return (host, port) in self._addresses
 
     def nodes(self) -> list[NodeInfo]:

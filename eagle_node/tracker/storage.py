@@ -100,8 +100,8 @@ class HolderStorage:
         is_short = self.queued < _SHORT_QUEUE
         node, has_changed = self._register(announcement.node)
         is_current = node.checksum == announcement.checksum
-        has_blobs = announcement.full or announcement.held or announcement.dropped
-        applies = announcement.full or announcement.previous == node.checksum
+        has_blobs = announcement.replaces_all or announcement.blobs or announcement.removed
+        applies = announcement.replaces_all or announcement.previous == node.checksum
         if self.queued >= self._max_queued:
             return False
         is_stored = is_current and node.checksum and not announcement.resync
@@ -189,7 +189,7 @@ class HolderStorage:
             port=int(port),
             group=info.group,
             location=location_of(info) | SEEDER_BIT * info.seeder,
-            holder=Raw(encode(Holder(peer=address_of(info, int(port)), have=have))),
+            holder=Raw(encode(Holder(peer=address_of(info, int(port)), segments=have))),
         )
         if have is None and holding.port in (0, info.http_port):
             self._parsed[text] = holding

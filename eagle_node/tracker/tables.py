@@ -151,12 +151,12 @@ class Update(Struct, frozen=True, gc=False):
     @classmethod
     def of(cls, announcement: Announcement) -> Self:
         digests: dict[tuple[int, bytes | None], list[Digest]] = defaultdict(list)
-        for held in announcement.held[:MAX_HELD]:
-            digests[held.port, held.have].append(held.digest)
+        for held in announcement.blobs[:MAX_HELD]:
+            digests[held.port, held.segments].append(held.digest)
         blobs = {(port, (have or b"").hex()): blob_keys(d) for (port, have), d in digests.items()}
-        dropped = blob_keys(announcement.dropped[:MAX_HELD])
+        dropped = blob_keys(announcement.removed[:MAX_HELD])
         size = sum(OVERHEAD + len(have) // 8 + len(keys) for (_, have), keys in blobs.items())
-        previous = None if announcement.full else announcement.previous
+        previous = None if announcement.replaces_all else announcement.previous
         size += OVERHEAD + len(dropped)
         return cls(previous, announcement.checksum, blobs, dropped, size, announcement.resync)
 

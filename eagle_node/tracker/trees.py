@@ -87,7 +87,7 @@ def fan_out(rate: int, median_rate: int) -> int:
     return min(_MAX_FAN_OUT, max(1, int(_UPLINK_SHARE * median_rate / rate))) if rate else 1
 
 
-class UpstreamKind(enum.IntEnum):
+class GroupSourceKind(enum.IntEnum):
     """Kinds of sources, best first."""
 
     COMPLETE = 0
@@ -106,10 +106,10 @@ class GroupCapacity(enum.IntEnum):
     """They would take bandwidth from other nodes."""
 
 
-class Upstream(Struct, frozen=True, kw_only=True):
+class GroupSource(Struct, frozen=True, kw_only=True):
     """A possible source of a peer group."""
 
-    kind: UpstreamKind
+    kind: GroupSourceKind
     near: bool
     """It is in the group's zone."""
     load: int
@@ -125,18 +125,18 @@ class Upstream(Struct, frozen=True, kw_only=True):
     """A group's position in the chain. The last group is preferred."""
 
 
-def rank(upstream: Upstream) -> tuple[object, ...]:
+def rank(source: GroupSource) -> tuple[object, ...]:
     """Sort key, best first; the first element that differs decides."""
     return (
-        upstream.complaint_count,
-        upstream.is_slow,
-        not upstream.near,
-        upstream.capacity,
-        upstream.load > 0,
-        upstream.kind,
-        upstream.load,
-        upstream.distance,
-        -upstream.number,
+        source.complaint_count,
+        source.is_slow,
+        not source.near,
+        source.capacity,
+        source.load > 0,
+        source.kind,
+        source.load,
+        source.distance,
+        -source.number,
     )
 
 

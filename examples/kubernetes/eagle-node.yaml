@@ -133,7 +133,7 @@ spec:
                 fieldRef:
                   fieldPath: metadata.labels['topology.kubernetes.io/zone']
           ports:
-            - {name: swarm, containerPort: 61008, hostPort: 61008, protocol: TCP}
+            - {name: torrent, containerPort: 61008, hostPort: 61008, protocol: TCP}
             - {name: metainfo, containerPort: 55008, hostPort: 55008, protocol: TCP}
             - {name: tracker, containerPort: 6969, hostPort: 6969, protocol: TCP}
             - {name: gossip, containerPort: 7946, hostPort: 7946, protocol: TCP}

@@ -23,7 +23,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} has discarded pieces with a wrong hash from other nodes"
-          description: "No client got them; pulls may take longer. A node's disk or memory is bad, or somebody lies to the swarm: --log-level debug names the peers."
+          description: "No client got them; pulls may take longer. A node's disk or memory is bad, or a peer sends wrong bytes on purpose: --log-level debug names the peers."
       - alert: EagleFetchesFail
         expr: sum by (instance, cause) (rate(eagle_blob_fetch_failures_total[10m])) > 0.05
         for: 10m
@@ -31,7 +31,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} cannot fetch blobs: {{ $labels.cause }}"
-          description: "Clients get errors and fall back to their registry. eagle-node status names registries in trouble."
+          description: "Clients get errors and fall back to their registry. eagle-node status names unavailable registries."
       - alert: EagleProxyErrors
         expr: sum by (instance) (rate(eagle_proxy_requests_total{status=~"5.."}[10m])) / sum by (instance) (rate(eagle_proxy_requests_total[10m])) > 0.05
         for: 10m

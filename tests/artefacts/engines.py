@@ -20,7 +20,7 @@ from tests.support.waiting import until
 ROOT = Path(__file__).parents[2]
 COMPOSE = ROOT / "examples" / "compose" / "compose.yaml"
 READY = "http://127.0.0.1:43003/readyz"
-PATIENCE_S = 90.0
+TIMEOUT_S = 90.0
 
 
 async def start(dist: Dist, directory: Path) -> None:
@@ -86,7 +86,7 @@ async def _is_ready(namespace: str) -> None:
     async def answers() -> bool:
         return await http.answers(READY, namespace=namespace)
 
-    await until(answers, what="readiness in the container", timeout=PATIENCE_S)
+    await until(answers, what="readiness in the container", timeout=TIMEOUT_S)
 
 
 def _limits(directory: Path) -> Path:

@@ -26,7 +26,7 @@ NAME = "eagle-node"
 CONFIG = "etc/eagle-node/config.toml"
 READY = "http://127.0.0.1:43003/readyz"
 ADDRESS = "10.77.200.1"
-PATIENCE_S = 90.0
+TIMEOUT_S = 90.0
 MOST_EXPOSED = 2.0
 """Of ten, by systemd's own judgement (``systemd-analyze security``)."""
 
@@ -113,7 +113,7 @@ async def _pulls(host: Machine, net: Network, directory: Path) -> None:
             names = {path.name for path in (host.root / "var/lib/eagle-node/store").rglob("*")}
             return names >= {blob.digest.removeprefix("sha256:") for blob in image.layers}
 
-        await until(are_stored, what="the layers in the blob store", timeout=PATIENCE_S)
+        await until(are_stored, what="the layers in the blob store", timeout=TIMEOUT_S)
 
 
 async def _comes_back(host: Machine, namespace: str) -> None:
@@ -128,7 +128,7 @@ async def _comes_back(host: Machine, namespace: str) -> None:
             now = await host.shows(NAME, "MainPID")
             return now not in ("0", old) and await http.answers(READY, namespace=namespace)
 
-        await until(is_another, what=f"a node after {signal}", timeout=PATIENCE_S, interval=0.2)
+        await until(is_another, what=f"a node after {signal}", timeout=TIMEOUT_S, interval=0.2)
         assert await host.shows(NAME, "NRestarts") == str(count)
         journal = await host.run("journalctl", "--unit", NAME)
         assert told in journal, journal
@@ -158,14 +158,14 @@ async def _carries_the_address(host: Machine, namespace: str) -> None:
     async def is_told() -> bool:
         return "with CAP_NET_ADMIN" in await host.run("journalctl", "--unit", NAME)
 
-    await until(is_told, what="the missing capability's name", timeout=PATIENCE_S, interval=0.2)
+    await until(is_told, what="the missing capability's name", timeout=TIMEOUT_S, interval=0.2)
     _drop_in(host, "vip.conf", (DROP_INS / "vip.conf").read_text())
     await _restarts(host, namespace)
 
     async def has_address() -> bool:
         return ADDRESS in await _addresses(namespace)
 
-    await until(has_address, what=f"{ADDRESS} on eth0", timeout=PATIENCE_S)
+    await until(has_address, what=f"{ADDRESS} on eth0", timeout=TIMEOUT_S)
     await _has_capabilities(host, 1 << 12 | 1 << 13)
     await host.run("systemctl", "stop", NAME)
     assert not await has_address(), f"{ADDRESS} outlives its node"
@@ -188,7 +188,7 @@ async def _tells_a_mistake(host: Machine, namespace: str) -> None:
     async def has_failed() -> bool:
         return await host.shows(NAME, "ActiveState") == "failed"
 
-    await until(has_failed, what="the service's failure", timeout=PATIENCE_S, interval=0.2)
+    await until(has_failed, what="the service's failure", timeout=TIMEOUT_S, interval=0.2)
     assert await host.shows(NAME, "ExecMainStatus") == "2"
     assert await host.shows(NAME, "NRestarts") == "0"
     journal = await host.run("journalctl", "--unit", NAME, "--lines", "10")
@@ -246,7 +246,7 @@ async def _is_ready(namespace: str) -> None:
     async def answers() -> bool:
         return await http.answers(READY, namespace=namespace)
 
-    await until(answers, what="readiness under systemd", timeout=PATIENCE_S, interval=0.2)
+    await until(answers, what="readiness under systemd", timeout=TIMEOUT_S, interval=0.2)
 
 
 async def _has_capabilities(host: Machine, mask: int) -> None:

@@ -88,7 +88,9 @@ class Site:
 
     def full(self, number: int) -> bytes:
         self._checksums[number] = 1
-        return self._post(number, full=True, held=[self._images[n] for n in self._held(number)])
+        return self._post(
+            number, replaces_all=True, blobs=[self._images[n] for n in self._held(number)]
+        )
 
     def keepalive(self) -> bytes:
         return self._post(self.any_node())
@@ -98,13 +100,13 @@ class Site:
         self._checksums[number] += 1
         evicted = _layer(self._held(number)[1], previous % LAYERS)
         held = [_held(self.any_blob())]
-        return self._post(number, previous=previous, held=held, dropped=[evicted])
+        return self._post(number, previous=previous, blobs=held, removed=[evicted])
 
     def churn(self) -> Iterator[bytes]:
         """In turns, a node stops and a new one starts."""
         for number in itertools.count():
             self._checksums[number] = 0
-            yield self._post(number, full=True)
+            yield self._post(number, replaces_all=True)
             yield self.full(self.nodes + number)
 
     def _held(self, number: int) -> list[int]:

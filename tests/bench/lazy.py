@@ -95,7 +95,7 @@ async def _beside_a_holder(
         async def is_known() -> bool:
             """Whether the tracker knows the holder to have all of it."""
             found = await http.get_json(f"{seeder.tracker_url}/v1/holders/{digest}")
-            return len([each for each in found if each["have"] is None]) > 1
+            return len([each for each in found if each["segments"] is None]) > 1
 
         await until(is_known, what="the tracker to know of the holder")
         way = "beside a holder"

@@ -27,7 +27,7 @@ from tests.support import http
 from tests.support.images import push, random_image
 
 _LOOK_S = 0.25
-_PATIENCE_S = 300.0
+_TIMEOUT_S = 300.0
 _TAG = "preheated"
 
 
@@ -62,7 +62,7 @@ async def _preheat(wave: Wave) -> Preheated:
     begun: dict[str, float] = {}
     done: dict[str, float] = {}
     body = {"image": f"{REGISTRY}/{REPOSITORY}:{_TAG}"}
-    async with asyncio.timeout(_PATIENCE_S), http.client(namespace=node.namespace) as session:
+    async with asyncio.timeout(_TIMEOUT_S), http.client(namespace=node.namespace) as session:
         async with session.post(url, json=body) as answer:
             job: dict[str, Any] = await answer.json()
         while job["state"] not in ("succeeded", "failed", "cancelled"):

@@ -18,7 +18,7 @@ from tests.bench.wave_scenario import Scenario
 from tests.support import http
 from tests.support.node import Node
 
-METAINFO_PORT = 55008
+SEEDER_PORT = 55008
 TRACKER_PORT = 6969
 """Where nodes that may be elected listen: the hash that picks among holders is of addresses."""
 LOOK_S = 0.1
@@ -42,7 +42,7 @@ class Act(enum.Enum):
 
 
 _OF_HOLDERS: Mapping[Act, tuple[str, str]] = {
-    Act.KILL_SEEDER: ("seeder", f"{{}}:{METAINFO_PORT}"),
+    Act.KILL_SEEDER: ("seeder", f"{{}}:{SEEDER_PORT}"),
     Act.KILL_TRACKER: ("tracker", f"http://{{}}:{TRACKER_PORT}"),
 }
 """Acts upon who has a role, and how the hash that picks among its holders names them."""

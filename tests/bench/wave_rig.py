@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
 from tests.bench.wave_clients import REGISTRY, REPOSITORY, Client, Place, client
-from tests.bench.wave_disturbance import METAINFO_PORT, TRACKER_PORT
+from tests.bench.wave_disturbance import SEEDER_PORT, TRACKER_PORT
 from tests.bench.wave_run import Wave
 from tests.bench.wave_scenario import MBIT, Scenario
 from tests.support.fleet import is_whole
@@ -91,7 +91,7 @@ async def _start_nodes(
         )
 
     if scenario.elected:
-        ports = ("--seeder-port", str(METAINFO_PORT), "--tracker-port", str(TRACKER_PORT))
+        ports = ("--seeder-port", str(SEEDER_PORT), "--tracker-port", str(TRACKER_PORT))
         others = ("--role", "auto", "--join", f"{net['n0'].address}:7946", *ports)
         nodes.append(await start(0, *others))
     elif scenario.kill_tracker:

@@ -23,7 +23,7 @@ from tests.support.registry import Registry
 
 ANNOUNCED_S = 2.5
 """Seconds after which a holder is known to the tracker."""
-PATIENCE = 5
+MAX_DIRECT_TIMES = 5
 """Times the direct download after which a pull is given up; beside half a minute."""
 
 
@@ -119,7 +119,7 @@ class Wave:
         scenario, started = self.scenario, time.monotonic()
         pulls = [Pull(node=f"n{index}") for index in range(scenario.nodes)]
         late = scenario.nodes - scenario.late_from
-        patience = 30 + PATIENCE * direct_s * (SLOWNESS if scenario.slow else 1)
+        timeout_s = 30 + MAX_DIRECT_TIMES * direct_s * (SLOWNESS if scenario.slow else 1)
         async with asyncio.TaskGroup() as group:
             for index, pull in enumerate(pulls):
                 delay = scenario.spread * index / max(1, scenario.nodes - 1)
@@ -127,22 +127,22 @@ class Wave:
                     delay = direct_s * (0.5 + 0.3 * (index - scenario.late_from) / late)
                 if scenario.warm and index == 0:
                     pull.fate = "warm"
-                work = self._pull(pull, self.clients[index], started + delay, started, patience)
+                work = self._pull(pull, self.clients[index], started + delay, started, timeout_s)
                 self._tasks.append(group.create_task(work))
             group.create_task(self._disturb(pulls, direct_s))
         return pulls
 
     async def _pull(
-        self, pull: Pull, puller: Client, at: float, started: float, patience: float
+        self, pull: Pull, puller: Client, at: float, started: float, timeout_s: float
     ) -> None:
         if not pull.counts:
             return
         await asyncio.sleep(at - time.monotonic())
         try:
-            async with asyncio.timeout(patience):
+            async with asyncio.timeout(timeout_s):
                 await _timed(pull, puller, started)
         except TimeoutError:
-            pull.error = f"not done after {patience:.0f} s"
+            pull.error = f"not done after {timeout_s:.0f} s"
         except PullFailed as error:
             pull.error = str(error)
 

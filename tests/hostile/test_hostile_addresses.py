@@ -112,7 +112,7 @@ async def test_a_tracker_replaces_a_false_address_with_the_source_address(tmp_pa
             for number, address in enumerate(named):
                 sender = {"node_id": f"{number:032x}", "host": address, "port": 22}
                 held = [{"digest": DIGEST, "size": 5}]
-                announcement = {"node": sender, "full": True, "held": held}
+                announcement = {"node": sender, "replaces_all": True, "blobs": held}
                 async with session.post(
                     f"{node.tracker_url}/v1/announce", json=announcement
                 ) as answer:

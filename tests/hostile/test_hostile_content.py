@@ -38,7 +38,7 @@ async def test_trackers_never_learn_an_info_hash(tmp_path: Path) -> None:
 
     async def take(request: web.Request) -> web.Response:
         reported.append(request.raw_path + await request.text())
-        return web.json_response({"want_full": False})
+        return web.json_response({"resend_all": False})
 
     async with (
         scripted_origin() as origin,

@@ -35,7 +35,6 @@ def test_an_interval_set_equals_a_set_of_integers(
     gaps = list(held.gaps(asked))
     assert [n for run in gaps for n in range(run.start, run.stop)] == sorted(wanted - model)
     assert held.covers(asked) == (wanted <= model)
-    assert held.intersects(asked) == bool(wanted & model)
     end = held.end_of(asked.start)
     assert set(range(asked.start, end)) <= model
     assert end not in model

@@ -69,7 +69,7 @@ class History:
         self.turn = SeederOrder(before=SEEDERS[:2], is_seeder=False)
         self.failover = SeederFailover(lambda: self.turn, elected=elected, clock=lambda: self.now)
         self.scheduler = SegmentScheduler(
-            self.failover, window=WINDOW, stall_s=3.0, clock=lambda: self.now
+            self.failover, window=WINDOW, source_timeout_s=3.0, clock=lambda: self.now
         )
         self.ending: Action | None = None
         assert self.failover.start() == OpenStream(SEEDERS[0])

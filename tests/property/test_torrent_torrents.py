@@ -1,4 +1,4 @@
-"""Laws of metainfo that comes from strangers."""
+"""Laws of metainfo that comes from untrusted peers."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def honest() -> SegmentTorrent:
 
 @given(st.data())
 def test_changed_bytes_are_refused_or_harmless(data: st.DataObject) -> None:
-    """What parses has the segment's form to the letter, whichever byte a stranger changes.
+    """What parses has the segment's form to the letter, whichever byte a peer changes.
 
     The hash may be another one: then its content never arrives, or fails the blob's digest.
     """

@@ -61,8 +61,8 @@ def holdings(draw: st.DrawFn) -> HeldBlob:
     return HeldBlob(
         digest=draw(digests),
         size=size,
-        have=have,
-        fetching=draw(st.booleans()),
+        segments=have,
+        from_registry=draw(st.booleans()),
     )
 
 

@@ -91,9 +91,9 @@ class Trackers(RuleBasedStateMachine):
             node=info,
             digest=digest,
             size=size,
-            failed=accused,
-            gone=tuple(UnreachablePeer(node_id=each) for each in dead),
-            partial=partial,
+            stalled=accused,
+            unreachable=tuple(UnreachablePeer(node_id=each) for each in dead),
+            ranges_only=partial,
         )
         plan = self.machine.plan(request, self.now)
         assert 1 <= len(plan.stripes) <= 2
@@ -111,8 +111,8 @@ class Trackers(RuleBasedStateMachine):
     ) -> None:
         """A node advertises a blob, perhaps as all that it has; it may ask the origin for more."""
         info = self.info(number)
-        held = HeldBlob(digest=digest, size=SIZE, have=have, fetching=fetching)
-        self.machine.announce(Announcement(node=info, full=full, held=(held,)), self.now)
+        held = HeldBlob(digest=digest, size=SIZE, segments=have, from_registry=fetching)
+        self.machine.announce(Announcement(node=info, replaces_all=full, blobs=(held,)), self.now)
         self.stored.setdefault((info.group, digest), {})[info.node_id] = have
 
     @rule(number=numbers, others=st.dictionaries(numbers, rates, max_size=3))
@@ -123,7 +123,7 @@ class Trackers(RuleBasedStateMachine):
             MeasuredRate(node_id=NodeId(f"{other:032x}"), rate=rate)
             for other, rate in others.items()
         )
-        self.machine.announce(Announcement(node=info, measured=measured), self.now)
+        self.machine.announce(Announcement(node=info, measured_rates=measured), self.now)
         for peer in self.machine.probe_targets(info.node_id, self.now):
             other = self.info(int(peer.node_id, 16))
             assert peer.node_id != info.node_id
@@ -133,7 +133,7 @@ class Trackers(RuleBasedStateMachine):
     def drops(self, number: int, digest: Digest) -> None:
         """A node loses a blob."""
         info = self.info(number)
-        self.machine.announce(Announcement(node=info, dropped=(digest,)), self.now)
+        self.machine.announce(Announcement(node=info, removed=(digest,)), self.now)
         self.stored.get((info.group, digest), {}).pop(info.node_id, None)
 
     @rule(number=numbers)

@@ -44,7 +44,7 @@ _CALL_S = 15.0
 """Seconds between a node's keepalives."""
 _SUSPICIOUS_S = 0.75
 """Seconds without data after which active segments switch to a new parent, as in a real node."""
-_PATIENCE_S = 2.0
+_TIMEOUT_S = 2.0
 """Seconds after which they switch in any case."""
 _NOBODY = -1
 _STRIPES = 2
@@ -225,7 +225,7 @@ class Simulation:
         """Switch to the new parent wherever the active segment has ended."""
         due = (self.coming >= 0) & (self.have >= self.until - EPSILON)
         due |= (self.coming >= 0) & (now - self.moved >= _SUSPICIOUS_S)
-        due |= (self.coming >= 0) & (now - self.heard >= _PATIENCE_S)
+        due |= (self.coming >= 0) & (now - self.heard >= _TIMEOUT_S)
         self.parent[due] = self.coming[due]
         self.coming[due] = _NOBODY
         self.since[due] = self.moved[due] = now
@@ -307,15 +307,15 @@ class Simulation:
             node=self.hosts[at].info,
             digest=BLOB,
             size=self.network.size,
-            failed=tuple(sorted(self.failed[at])),
-            gone=tuple(UnreachablePeer(node_id=each) for each in sorted(self.gone[at])),
+            stalled=tuple(sorted(self.failed[at])),
+            unreachable=tuple(UnreachablePeer(node_id=each) for each in sorted(self.gone[at])),
         )
 
     def _advertise(
         self, at: int, *, have: bytes | None, now: float, fetching: bool = False
     ) -> None:
-        held = HeldBlob(digest=BLOB, size=self.network.size, have=have, fetching=fetching)
-        self.machine.announce(Announcement(node=self.hosts[at].info, held=(held,)), now)
+        held = HeldBlob(digest=BLOB, size=self.network.size, segments=have, from_registry=fetching)
+        self.machine.announce(Announcement(node=self.hosts[at].info, blobs=(held,)), now)
         self._note_changes(now, besides=_NOBODY)
 
     def _probe_all(self) -> None:
@@ -331,7 +331,7 @@ class Simulation:
             MeasuredRate(node_id=other.node_id, rate=self._measured(at, self.index[other.node_id]))
             for other in self.machine.probe_targets(node.node_id, now)
         )
-        self.machine.announce(Announcement(node=node, measured=measured), now)
+        self.machine.announce(Announcement(node=node, measured_rates=measured), now)
         self._note_changes(now, besides=at)
 
     def _measured(self, at: int, other: int) -> int:

@@ -13,7 +13,7 @@ import aiohttp
 
 from tests.support.process import running
 
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 
 _ADDRESS = re.compile(r"open (http://[^/]+)/\?token=(\S+)")
 
@@ -25,7 +25,7 @@ async def served(argv: Sequence[str], *, log: Path) -> AsyncIterator[tuple[str, 
     async def told() -> bool:
         return _ADDRESS.search(_text(log)) is not None
 
-    async with running(argv, log=log, ready=told, timeout=PATIENCE_S) as process:
+    async with running(argv, log=log, ready=told, timeout=TIMEOUT_S) as process:
         found = _ADDRESS.search(process.log())
         assert found is not None, process.log()
         yield found[1], found[2]
@@ -47,7 +47,7 @@ async def page_shows(browser: aiohttp.ClientSession, url: str, text: str) -> Non
     """Wait until the process behind the page's socket has drawn ``text``."""
     drawn = ""
     socket_url = f"{url}/ws?width=80&height=24"
-    async with asyncio.timeout(PATIENCE_S), browser.ws_connect(socket_url) as socket:
+    async with asyncio.timeout(TIMEOUT_S), browser.ws_connect(socket_url) as socket:
         async for message in socket:
             if message.type is aiohttp.WSMsgType.BINARY:
                 drawn += message.data.decode(errors="replace")

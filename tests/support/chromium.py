@@ -13,7 +13,7 @@ import aiohttp
 from tests.support.process import running
 from tests.support.waiting import until
 
-_PATIENCE_S = 60.0
+_TIMEOUT_S = 60.0
 
 
 class Tab:
@@ -43,7 +43,7 @@ class Tab:
         async def is_true() -> bool:
             return await self.value(expression) is True
 
-        await until(is_true, what=expression, timeout=_PATIENCE_S)
+        await until(is_true, what=expression, timeout=_TIMEOUT_S)
 
     async def press(self, key: str) -> None:
         """Type one character."""
@@ -63,7 +63,7 @@ async def tab(url: str, directory: Path, *, width: int, height: int) -> AsyncIte
         return port.exists() and len(port.read_text().split()) == 2
 
     async with (
-        running(argv, log=directory / "chromium.log", ready=is_ready, timeout=_PATIENCE_S),
+        running(argv, log=directory / "chromium.log", ready=is_ready, timeout=_TIMEOUT_S),
         aiohttp.ClientSession(f"http://127.0.0.1:{port.read_text().split()[0]}") as client,
     ):
         async with client.get("/json/list") as answer:

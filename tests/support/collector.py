@@ -12,7 +12,7 @@ from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTrace
 
 from tests.support.http import web_server
 
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -58,7 +58,7 @@ class Collector:
                 and (not node or each.node == node)
             ]
 
-        async with self._changed, asyncio.timeout(PATIENCE_S):
+        async with self._changed, asyncio.timeout(TIMEOUT_S):
             await self._changed.wait_for(lambda: len(found()) >= count)
         return found()
 

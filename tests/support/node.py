@@ -66,7 +66,7 @@ class Node:
     @property
     def metainfo(self) -> str:
         """``host:port`` of the seeder's metainfo service, as ``--seeder`` takes it."""
-        return f"{self.host}:{self._ports['metainfo']}"
+        return f"{self.host}:{self._ports['seeder']}"
 
     @property
     def tracker_url(self) -> str:
@@ -78,9 +78,9 @@ class Node:
         return self._ports[name]
 
     @property
-    def swarm_port(self) -> int:
+    def torrent_port(self) -> int:
         """Where other nodes get blobs."""
-        return self._ports["swarm"]
+        return self._ports["torrent"]
 
     @property
     def pins(self) -> tuple[str, ...]:

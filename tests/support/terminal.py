@@ -10,7 +10,7 @@ from pathlib import Path
 from tests.support.process import run
 from tests.support.waiting import until
 
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 
 
 class Terminal:
@@ -38,7 +38,7 @@ class Terminal:
             screen = (await run([*self._tmux, "capture-pane", "-p"])).stdout
             return all(text in screen for text in texts)
 
-        await until(there, timeout=PATIENCE_S, what=f"{texts} on the screen")
+        await until(there, timeout=TIMEOUT_S, what=f"{texts} on the screen")
         return screen
 
     async def stop(self) -> None:

@@ -20,7 +20,7 @@ from eagle_node.api.server import AskNode, build_api
 from eagle_node.common.metrics import Metrics
 from tests.tui.fleet import Fleet, events
 
-PATIENCE_S = 30.0
+TIMEOUT_S = 30.0
 
 
 class Clock:
@@ -83,7 +83,7 @@ class Stage:
 
     async def until(self, is_so: Callable[[], bool]) -> None:
         """Wait until the dashboard has come to know something, and shows it."""
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while not is_so():
                 await self.pilot.pause(0.01)
         await self.shown()

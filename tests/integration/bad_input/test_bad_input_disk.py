@@ -110,7 +110,7 @@ def _fill(path: Path) -> None:
 
 
 async def test_a_child_with_a_full_disk(tmp_path: Path) -> None:
-    """It takes the blob from the origin, unstored; its parent is none the worse."""
+    """It serves the blob without caching it; its parent is not affected."""
     async with small_disk(tmp_path / "disk") as disk, scripted_origin() as origin:
         digest = origin.add_random(3 * MIB)
         async with (

@@ -14,7 +14,7 @@ from tests.support.origin import scripted_origin
 from tests.support.pulls import pull_blob, traffic
 
 MIB = 1 << 20
-PORTS = ("proxy", "api", "metainfo", "tracker", "swarm")
+PORTS = ("proxy", "api", "seeder", "tracker", "torrent")
 
 
 def _garbage() -> list[bytes]:

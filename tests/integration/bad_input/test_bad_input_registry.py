@@ -27,7 +27,7 @@ QUICK = (
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def here(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Pair]:
-    """Nodes that lose patience quickly; each test has blobs of its own, and leaves them well."""
+    """Nodes with short timeouts; each test has blobs of its own, and leaves them well."""
     async with pair(tmp_path_factory.mktemp("pair"), *QUICK) as made:
         yield made
 

@@ -114,8 +114,8 @@ async def test_clients_pull_with_their_own_credentials(
         code = await site.curl("--user", WHO, "--output", str(target), url)
         assert code == ""
         assert f"sha256:{hashlib.sha256(target.read_bytes()).hexdigest()}" == blob.digest
-        for stranger in ([], ["--user", "mallory:guess"]):
-            asked = ["--output", os.devnull, "--write-out", "%{http_code}", *stranger, url]
+        for login in ([], ["--user", "mallory:guess"]):
+            asked = ["--output", os.devnull, "--write-out", "%{http_code}", *login, url]
             assert await site.curl(*asked) == "401"
     requests, sent = await site.registry.blob_requests(), await site.registry.blob_bytes()
     for blob in image.blobs:

@@ -40,7 +40,7 @@ async def test_a_leader_with_a_slow_link_gives_its_roles_to_others(tmp_path: Pat
                 trust=None,
                 keys=None,
                 metrics=Metrics(),
-                ports={"swarm": 1, "metainfo": 2, "tracker": 3, "api": 4},
+                ports={"torrent": 1, "seeder": 2, "tracker": 3, "api": 4},
             )
             await stack.enter_async_context(member)
             await stack.enter_async_context(background(member.run(), name="cluster"))

@@ -32,7 +32,7 @@ def _key(path: Path) -> tuple[str, str]:
 async def _gets_handshake(node: Node, digest: Digest) -> bool:
     """Whether a plain BitTorrent client is answered that asks for a segment of the blob."""
     data = node.directory / "data"
-    port = json.loads((data / "ports.json").read_text())["swarm"]
+    port = json.loads((data / "ports.json").read_text())["torrent"]
     kept = blob_directory(data / "cache", digest).torrents
     first = unpack_torrents(kept.read_bytes())[0]
     info_hash = lt.load_torrent_buffer(first).info_hashes.get_best().to_bytes()[:20]

@@ -39,7 +39,7 @@ async def test_a_parent_that_sends_corrupt_data_is_replaced(tmp_path: Path) -> N
             at = corrupt_peer.address
             node = NodeInfo(node_id=NodeId("1" * 32), host=at.host, port=at.port)
             held = HeldBlob(digest=digest, size=SIZE)
-            await tracker.announce(Announcement(node=node, full=True, held=(held,)))
+            await tracker.announce(Announcement(node=node, replaces_all=True, blobs=(held,)))
             await pull_blob(reader, digest)
             assert corrupt_peer.requests
             assert "sent a wrong piece" in reader.log()
@@ -62,7 +62,7 @@ async def test_a_corrupt_peer_beside_a_good_parent_does_not_stall_the_download(
         await pull_blob(seeder, digest)
         for torrent in torrents:
             await stack.enter_async_context(
-                connect_corrupt_peer(torrent, "127.0.0.1", reader.swarm_port)
+                connect_corrupt_peer(torrent, "127.0.0.1", reader.torrent_port)
             )
         await pull_blob(reader, digest)
         assert "sent a wrong piece" in reader.log()

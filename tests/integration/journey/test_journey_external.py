@@ -101,7 +101,7 @@ async def test_the_seeder_replaces_a_peer_that_dies_midway(tmp_path: Path, is_fr
 
         async def are_known() -> bool:
             found = await http.get_json(holders, namespace=seeder.namespace)
-            return [each["have"] for each in found] == [None, None]
+            return [each["segments"] for each in found] == [None, None]
 
         await until(are_known, what="the tracker to know who has the blob")
         pull = asyncio.create_task(pull_blob(reader, layer.digest))

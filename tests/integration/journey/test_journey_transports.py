@@ -48,7 +48,7 @@ async def scripted_parent(
     async with serving(app) as at, TrackerClient(lambda: [seeder.tracker_url]) as tracker:
         node = NodeInfo(node_id=NodeId("1" * 32), host=at.host, port=1, http_port=at.http_port)
         held = HeldBlob(digest=digest, size=size)
-        await tracker.announce(Announcement(node=node, full=True, held=(held,)))
+        await tracker.announce(Announcement(node=node, replaces_all=True, blobs=(held,)))
         yield
 
 

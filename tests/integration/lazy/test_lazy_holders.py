@@ -82,7 +82,7 @@ async def _until_two_holders(here: Cluster, key: Path | None) -> None:
             http.client() as session,
             session.get(f"{url}/v1/holders/{here.digest}", ssl=tls or True) as answer,
         ):
-            return [each["have"] for each in await answer.json()] == [None, None]
+            return [each["segments"] for each in await answer.json()] == [None, None]
 
     await until(are_announced, what="the tracker to know both holders")
 
@@ -146,7 +146,7 @@ async def test_a_corrupt_range_from_a_peer_is_replaced_by_the_seeders(tmp_path: 
             http_port=corrupt_peer.http_port,
         )
         held = HeldBlob(digest=here.digest, size=SIZE)
-        await tracker.announce(Announcement(node=node, full=True, held=(held,)))
+        await tracker.announce(Announcement(node=node, replaces_all=True, blobs=(held,)))
         await here.read()
         assert asked
         log = here.reader.log()

@@ -34,13 +34,13 @@ def swarm_config(port: int = 0) -> Config:
     return Config(torrent_port=port, torrent_tls_port=port, bind=LOOPBACK, transport="bittorrent")
 
 
-def own_node(*seeders: Address, swarm_port: int = 1) -> OwnNode:
+def own_node(*seeders: Address, torrent_port: int = 1) -> OwnNode:
     """A node on loopback that knows ``seeders``."""
     return OwnNode(
         Config(seeder=seeders),
         node_id=NodeId("0" * 32),
         host=LOOPBACK,
-        ports={"swarm": swarm_port, "http": 0, "metainfo": 0, "tracker": 0},
+        ports={"torrent": torrent_port, "http": 0, "seeder": 0, "tracker": 0},
         cluster=None,
     )
 

@@ -67,8 +67,8 @@ class Listener(TrackerClient):
 
     async def announce(self, announcement: Announcement) -> bool:
         """Record an announcement."""
-        for held in announcement.held:
-            self.heard.put_nowait(None if held.have is None else len(unpack(held.have)))
+        for held in announcement.blobs:
+            self.heard.put_nowait(None if held.segments is None else len(unpack(held.segments)))
         return False
 
 

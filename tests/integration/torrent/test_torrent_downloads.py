@@ -360,7 +360,7 @@ async def test_an_evicted_blob_is_not_offered_any_more(tmp_path: Path) -> None:
 
 async def drop_own_copy(node: Rig, directory: Path) -> None:
     """Delete the cache's copy of a blob that is also in an external store."""
-    path = directory / "lent"
+    path = directory / "external"
     path.write_bytes(DATA)
     node.cache.add_external(
         ExternalBlob(digest=DIGEST, path=path, identity=FileIdentity.of(path.stat()))

@@ -38,7 +38,7 @@ from tests.support.waiting import until
 from tests.unit.tracker.builders import BLOB, SEGMENTS, SIZE, blob, holds, info_hash, node, node_id
 
 NOWHERE = "http://127.0.0.1:9"
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 """The timeout of each call. A node's default is too short for a busy machine."""
 
 
@@ -65,7 +65,7 @@ async def clients(*urls: Sequence[str]) -> AsyncIterator[list[TrackerClient]]:
             await stack.enter_async_context(
                 TrackerClient(
                     lambda known=known: known,  # type: ignore[misc]
-                    timeout_s=PATIENCE_S,
+                    timeout_s=TIMEOUT_S,
                     clock=lambda: 0.0,
                 )
             )
@@ -132,7 +132,7 @@ async def test_holders_are_listed() -> None:
         await client.announce(holds(node(2), BLOB, have=pack([3], SEGMENTS)))
         await client.announce(holds(node(3, group="g"), BLOB))
         _, body, _ = await get(server, f"/v1/holders/{BLOB}")
-        found = {holder.peer.node_id: holder.have for holder in decode(body, list[Holder])}
+        found = {holder.peer.node_id: holder.segments for holder in decode(body, list[Holder])}
         assert found == {node_id(1): None, node_id(2): pack([3], SEGMENTS)}
         _, body, _ = await get(server, f"/v1/holders/{BLOB}?group=g")
         assert [holder.peer.node_id for holder in decode(body, list[Holder])] == [node_id(3)]
@@ -145,7 +145,7 @@ async def test_the_nearest_holders_are_listed_first() -> None:
     """The order is rack, zone, others. Seeders come last at each distance. The list is short."""
     async with tracker() as server, clients([server.url]) as (client,):
         asker = node(1, zone="a", rack="r1")
-        await client.announce(Announcement(node=asker, full=True))
+        await client.announce(Announcement(node=asker, replaces_all=True))
         await client.announce(holds(node(2, zone="b"), BLOB))
         await client.announce(holds(node(3, zone="a", rack="r1"), BLOB))
         await client.announce(holds(node(4, zone="a", rack="r2"), BLOB))
@@ -165,7 +165,7 @@ async def test_an_unreachable_node_leaves_the_answers_of_all_trackers() -> None:
         for number in range(1, 6):
             await client.announce(holds(node(number), *digests))
             client.report_unreachable(node_id(number))
-        await client.announce(Announcement(node=node(9), gone=client.take_unreachable()))
+        await client.announce(Announcement(node=node(9), unreachable=client.take_unreachable()))
         await client.announce(Announcement(node=node(1)))
         for digest in digests:
             found = {holder.peer.node_id for holder in await client.holders(digest, node(9))}
@@ -353,7 +353,7 @@ async def test_nodes_agree_on_one_of_several_newly_elected_trackers() -> None:
             digest = next(d for d in map(str, range(99)) if ranked(blob(d), both)[0] == second.url)
             await client.announce(holds(node(2), blob(digest)))
             plan = await client.plan(request(1, digest=digest))
-            held = replace(request(1, digest=digest), after=plan.revision)
+            held = replace(request(1, digest=digest), known_revision=plan.revision)
             asked: list[str] = []
 
             def done() -> int:

@@ -33,7 +33,9 @@ ANSWER_S = LONG_POLL_S / 2
 def request(number: int, *, gone: tuple[int, ...] = (), after: str = "") -> PlanRequest:
     """The ``number``-th node asks for a plan."""
     dead = tuple(UnreachablePeer(node_id=node_id(other)) for other in gone)
-    return PlanRequest(node=node(number), digest=BLOB, size=SIZE, gone=dead, after=after)
+    return PlanRequest(
+        node=node(number), digest=BLOB, size=SIZE, unreachable=dead, known_revision=after
+    )
 
 
 def parent(plan: Plan) -> int:
@@ -74,7 +76,7 @@ async def held(opened: TrackerServer, tasks: TaskSet, number: int) -> asyncio.Ta
 async def test_a_long_poll_returns_a_new_parent_when_the_old_one_leaves() -> None:
     async with chain(3) as (client, revisions), asyncio.timeout(ANSWER_S), asyncio.TaskGroup() as g:
         waiting = g.create_task(client.plan(request(4, after=revisions[4])))
-        await client.announce(Announcement(node=node(3), dropped=(BLOB,)))
+        await client.announce(Announcement(node=node(3), removed=(BLOB,)))
         plan = await waiting
         assert parent(plan) == 2
         assert plan.revision not in ("", revisions[4])
@@ -118,11 +120,11 @@ async def test_a_long_poll_ignores_changes_for_other_nodes() -> None:
         bystander = await held(opened, tasks, 3)
         child = await held(opened, tasks, 5)
         async with asyncio.timeout(ANSWER_S):
-            await opened.announce(Announcement(node=node(4), dropped=(BLOB,)))
+            await opened.announce(Announcement(node=node(4), removed=(BLOB,)))
             assert parent(await child) == 3
         assert not bystander.done()
         async with asyncio.timeout(ANSWER_S):
-            await opened.announce(Announcement(node=node(2), dropped=(BLOB,)))
+            await opened.announce(Announcement(node=node(2), removed=(BLOB,)))
             assert parent(await bystander) == 1
 
 
@@ -130,7 +132,7 @@ async def test_all_requests_of_one_node_are_answered() -> None:
     async with directory(node(2), node(3)) as (opened, tasks):
         waiting = [await held(opened, tasks, 3) for _ in range(2)]
         async with asyncio.timeout(ANSWER_S):
-            await opened.announce(Announcement(node=node(2), dropped=(BLOB,)))
+            await opened.announce(Announcement(node=node(2), removed=(BLOB,)))
             assert [parent(await task) for task in waiting] == [1, 1]
 
 
@@ -140,6 +142,6 @@ async def test_a_long_poll_ignores_changes_for_other_blobs() -> None:
         await opened.announce(holds(node(2), blob("other")))
         waiting = await held(opened, tasks, 3)
         assert parent(await opened.plan(other)) == 2
-        await opened.announce(Announcement(node=node(2), dropped=(blob("other"),)))
+        await opened.announce(Announcement(node=node(2), removed=(blob("other"),)))
         await asyncio.sleep(0)
         assert not waiting.done()

@@ -34,7 +34,7 @@ DONE = TaskReport(preheat_task=JOB.id, blobs=1, have_bytes=5, ended=True)
 CLAIM = encode(TaskClaim(node_id=TARGET, reports=(DONE,)))
 
 
-class Upstream:
+class Host:
     """Calls the tracker from one address."""
 
     def __init__(self, session: aiohttp.ClientSession) -> None:
@@ -50,19 +50,21 @@ class Upstream:
     async def external_announce(self, node: NodeId) -> None:
         """Announce a node."""
         info = NodeInfo(node_id=node, host="127.0.0.1", port=7000)
-        status, _ = await self.post("/v1/announce", encode(Announcement(node=info, full=True)))
+        status, _ = await self.post(
+            "/v1/announce", encode(Announcement(node=info, replaces_all=True))
+        )
         assert status == 200
 
 
 @asynccontextmanager
-async def host(url: str, address: str) -> AsyncIterator[Upstream]:
+async def host(url: str, address: str) -> AsyncIterator[Host]:
     """A client that calls from ``address``."""
     connector = aiohttp.TCPConnector(local_addr=(address, 0))
     async with aiohttp.ClientSession(url, connector=connector) as session:
-        yield Upstream(session)
+        yield Host(session)
 
 
-async def reports(owner: Upstream) -> Mapping[NodeId, TaskReport]:
+async def reports(owner: Host) -> Mapping[NodeId, TaskReport]:
     """The reports that the job's owner receives."""
     status, body = await owner.post("/v1/preheat-tasks", encode(JOB))
     assert status == 200

@@ -117,26 +117,26 @@ async def test_holdings_survive_a_restart(tmp_path: Path) -> None:
 
 async def test_trackers_that_share_a_database_agree(server: Postgres, tmp_path: Path) -> None:
     """Both get the same changes, and each misses some. Two keepalives repair the table."""
-    url, chance = await server.make_database(tmp_path.name), random.Random(1)
+    url, rng = await server.make_database(tmp_path.name), random.Random(1)
     digests = [blob(str(number)) for number in range(8)]
     held: dict[int, dict[Digest, HeldBlob]] = {number: {} for number in range(10)}
 
     async def send(table: HolderStorage, number: int, announcement: Announcement) -> None:
         if await table.apply(announcement):
             blobs = tuple(held[number].values())
-            await table.apply(replace(announcement, full=True, held=blobs, dropped=()))
+            await table.apply(replace(announcement, replaces_all=True, blobs=blobs, removed=()))
 
     async def live(number: int) -> None:
         for _ in range(20):
-            added, dropped = chance.sample(digests, 2)
-            info = node(number, rack=chance.choice("aaab"))
-            change = holds(info, added, have=chance.choice([None, pack([1], SEGMENTS)]))
+            added, dropped = rng.sample(digests, 2)
+            info = node(number, rack=rng.choice("aaab"))
+            change = holds(info, added, have=rng.choice([None, pack([1], SEGMENTS)]))
             previous = checksum_of(held[number])
             held[number].pop(dropped, None)
-            held[number][added] = change.held[0]
+            held[number][added] = change.blobs[0]
             checksum = checksum_of(held[number])
-            change = replace(change, dropped=(dropped,), previous=previous, checksum=checksum)
-            await asyncio.gather(*(send(t, number, change) for t in both if chance.random() < 0.7))
+            change = replace(change, removed=(dropped,), previous=previous, checksum=checksum)
+            await asyncio.gather(*(send(t, number, change) for t in both if rng.random() < 0.7))
         for table in both * 2:
             await send(table, number, Announcement(node=info, checksum=checksum))
             await table.flush()
@@ -145,7 +145,7 @@ async def test_trackers_that_share_a_database_agree(server: Postgres, tmp_path: 
     async with both[0], both[1]:
         await asyncio.gather(*map(live, held))
         for digest in digests:
-            right = {n: blobs[digest].have for n, blobs in held.items() if digest in blobs}
+            right = {n: blobs[digest].segments for n, blobs in held.items() if digest in blobs}
             assert [await holders(table, digest) for table in both] == [right, right]
         assert [table.queued for table in both] == [0, 0]
 
@@ -216,9 +216,9 @@ async def test_a_database_that_comes_back_is_used_again(server: Postgres, tmp_pa
 
 async def test_the_port_of_a_holding_is_the_latest(table: HolderStorage) -> None:
     """Also when nothing but the port has changed."""
-    (held,) = holds(node(1), blob()).held
+    (held,) = holds(node(1), blob()).blobs
     for port in (0, 61009, 0):
-        await table.apply(Announcement(node=node(1), held=(replace(held, port=port),)))
+        await table.apply(Announcement(node=node(1), blobs=(replace(held, port=port),)))
         await table.flush()
         (row,) = await table.holders(blob(), node(2))
         assert (row.have, row.port) == (None, port)

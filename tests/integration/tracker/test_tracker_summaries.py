@@ -52,7 +52,7 @@ def summaries(
 def announcement(node_id: NodeId, summary: str) -> Announcement:
     """A keepalive with a summary."""
     node = NodeInfo(node_id=node_id, host="127.0.0.1", port=7000)
-    return Announcement(node=node, full=True, summary=summary)
+    return Announcement(node=node, replaces_all=True, summary=summary)
 
 
 async def test_a_node_gets_the_summaries_of_all_others(tmp_path: Path) -> None:

@@ -83,20 +83,20 @@ def test_a_port_in_use_names_the_process_and_the_flag(tmp_path: Path, kind: int)
 def test_the_configuration_decides_which_ports_are_checked(tmp_path: Path) -> None:
     base = config(tmp_path)
     lean = replace(base, roles=frozenset({Role.PROXY, Role.PEER}))
-    assert {each.name for each in listeners(lean)} == {"proxy", "api", "swarm"}
+    assert {each.name for each in listeners(lean)} == {"proxy", "api", "torrent"}
     elected = replace(lean, in_cluster=True, elected=frozenset({Role.SEEDER}))
     names = {each.name for each in listeners(elected)}
-    assert names == {"proxy", "api", "swarm", "metainfo", "gossip", "raft"}
+    assert names == {"proxy", "api", "torrent", "seeder", "gossip", "raft"}
     with_webhooks = replace(lean, webhook_listen=Address("127.0.0.1", 43004))
     assert "webhook" in {each.name for each in listeners(with_webhooks)}
 
 
 def test_the_ports_of_a_running_node_are_compared_with_the_configuration(tmp_path: Path) -> None:
     with lock_data_dir(tmp_path):
-        (tmp_path / "ports.json").write_text('{"proxy": 4711, "api": 4712, "swarm": 0}')
+        (tmp_path / "ports.json").write_text('{"proxy": 4711, "api": 4712, "torrent": 0}')
         running = running_node(tmp_path)
         assert running == RunningNode(
-            pid=os.getpid(), ports={"proxy": 4711, "api": 4712, "swarm": 0}
+            pid=os.getpid(), ports={"proxy": 4711, "api": 4712, "torrent": 0}
         )
         other = replace(config(tmp_path), proxy_listen=Address("127.0.0.1", 43002))
         first, second = check_ports(other, running)

@@ -13,8 +13,8 @@ import pytest
 
 from eagle_node.cli.run import ServiceManager
 
-PATIENCE_S = 0.06
-USEC = str(round(PATIENCE_S * 1e6))
+TIMEOUT_S = 0.06
+USEC = str(round(TIMEOUT_S * 1e6))
 
 
 @pytest.fixture
@@ -38,7 +38,7 @@ def received(systemd: socket.socket) -> list[str]:
 
 def stand_still() -> None:
     """Block for longer than the watchdog timeout."""
-    time.sleep(2 * PATIENCE_S)
+    time.sleep(2 * TIMEOUT_S)
 
 
 async def next_message(systemd: socket.socket) -> str:

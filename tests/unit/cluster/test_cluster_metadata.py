@@ -15,7 +15,7 @@ from eagle_node.config.config import Config
 from eagle_node.config.load import assemble, from_flags
 from eagle_node.config.values import Role
 
-PORTS = {"proxy": 43002, "swarm": 61007, "metainfo": 55008, "tracker": 6969, "raft": 7947}
+PORTS = {"proxy": 43002, "torrent": 61007, "seeder": 55008, "tracker": 6969, "raft": 7947}
 
 
 def config(**flags: str) -> Config:

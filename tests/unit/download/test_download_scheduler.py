@@ -55,7 +55,7 @@ class Scenario:
         self.turn = SeederOrder(before=(A, B, C)[:seeders], is_seeder=is_seeder)
         self.failover = SeederFailover(lambda: self.turn, elected=elected, clock=lambda: self.now)
         self.scheduler = SegmentScheduler(
-            self.failover, window=window, stall_s=STALL, clock=lambda: self.now
+            self.failover, window=window, source_timeout_s=STALL, clock=lambda: self.now
         )
         self.segments = segments
         self.have = frozenset(have)
@@ -228,7 +228,7 @@ def test_a_seeder_that_is_queued_at_the_origin_is_alive() -> None:
     scenario = Scenario()
     scenario.lay_out()
     for _ in range(20):
-        scenario.failover.heartbeat(0, waiting=True)
+        scenario.failover.heartbeat(0, queued=True)
         assert scenario.quiet(STALL) == []
 
 

@@ -40,7 +40,7 @@ class Scenario:
                 start=lambda *_: None,
                 announce=lambda info_hash: self.announced.append(info_hash[0]),
             ),
-            announces=SimpleNamespace(
+            local_tracker=SimpleNamespace(
                 url="", add=lambda info_hash, peers: self.offers.update({info_hash[0]: peers})
             ),
             tracker=SimpleNamespace(plan=self._plan),

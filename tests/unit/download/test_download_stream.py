@@ -43,14 +43,14 @@ def context(
     async def report() -> None:
         pass
 
-    own = own_node(seeder, swarm_port=node.swarm.port)
+    own = own_node(seeder, torrent_port=node.swarm.port)
     unlimited = RateLimit(0)
     return DownloadContext(
         own_node=own,
         session=node.swarm,
         seeder_client=client,
         tracker=TrackerClient(tuple),
-        announces=LocalTracker(),
+        local_tracker=LocalTracker(),
         segments=SegmentClient(
             http,
             own_node=own,
@@ -62,10 +62,10 @@ def context(
         config=Config(),
         metrics=node.metrics,
         credential_forwarding=CredentialForwarding(no_login, SeederTrust(is_encrypted=sealed)),
-        download=unlimited,
-        window=ReceiveWindow(lambda size: None),
+        download_limit=unlimited,
+        receive_window=ReceiveWindow(lambda size: None),
         clock=monotonic,
-        report=report,
+        announce_now=report,
     )
 
 

@@ -75,8 +75,10 @@ def holds(
     fetching: bool = False,
 ) -> Announcement:
     """An announcement that ``info`` holds ``digests``."""
-    held = tuple(HeldBlob(digest=d, size=size, have=have, fetching=fetching) for d in digests)
-    return Announcement(node=info, full=full, held=held)
+    held = tuple(
+        HeldBlob(digest=d, size=size, segments=have, from_registry=fetching) for d in digests
+    )
+    return Announcement(node=info, replaces_all=full, blobs=held)
 
 
 class Cluster:
@@ -121,10 +123,10 @@ class Cluster:
             node=info,
             digest=digest,
             size=size,
-            failed=tuple(node_id(n) for n in failed),
-            gone=tuple(UnreachablePeer(node_id=node_id(n), ago_s=ago_s) for n in gone),
-            partial=partial,
-            done=done,
+            stalled=tuple(node_id(n) for n in failed),
+            unreachable=tuple(UnreachablePeer(node_id=node_id(n), ago_s=ago_s) for n in gone),
+            ranges_only=partial,
+            segments_done=done,
         )
         stripes = self.machine.plan(request, self.now).stripes
         self.machine.check()

@@ -335,9 +335,9 @@ def test_a_peer_group_replaces_a_dead_source() -> None:
     (host,) = set(cluster.parents(first))
     other = {50, 51} - {host}
     assert host is not None
-    cluster.announce(Announcement(node=node(host, zone="a"), dropped=(BLOB,)))
+    cluster.announce(Announcement(node=node(host, zone="a"), removed=(BLOB,)))
     assert set(cluster.parents(first)) == other
-    cluster.announce(Announcement(node=node(other.pop(), zone="a"), dropped=(BLOB,)))
+    cluster.announce(Announcement(node=node(other.pop(), zone="a"), removed=(BLOB,)))
     assert set(cluster.parents(first)) == {1}
 
 
@@ -358,7 +358,7 @@ def test_the_seeders_death_leaves_the_roots_without_a_parent() -> None:
     infos = many(range(2, 10))
     cluster = cold(*infos)
     before = [cluster.parents(info) for info in infos]
-    cluster.announce(Announcement(node=ORIGIN, dropped=(BLOB,)))
+    cluster.announce(Announcement(node=ORIGIN, removed=(BLOB,)))
     orphaned = [[None if p == 1 else p for p in parents] for parents in before]
     assert [cluster.parents(info) for info in infos] == orphaned
     next_seeder = node(40, zone="a", seeder=True)

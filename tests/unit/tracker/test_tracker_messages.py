@@ -27,9 +27,9 @@ DIGEST = "sha256:" + "0" * 64
         ({"size": -1}, "size"),
         ({"size": True}, "size"),
         ({"size": 1 << 50}, "size"),
-        ({"failed": "x"}, "failed"),
-        ({"failed": ["x"]}, "failed[0]"),
-        ({"failed": [3]}, "failed[0]"),
+        ({"stalled": "x"}, "stalled"),
+        ({"stalled": ["x"]}, "stalled[0]"),
+        ({"stalled": [3]}, "stalled[0]"),
         ({"node": None}, "node"),
         ({"node": NODE | {"port": 0}}, "node.port"),
         ({"node": NODE | {"host": "example.org"}}, "node"),
@@ -52,18 +52,18 @@ def test_a_wrong_field_is_named(change: dict[str, Any], complaint: str) -> None:
 @pytest.mark.parametrize(
     ("held", "complaint"),
     [
-        ({"have": "!"}, "held[0].have"),
-        ({"have": 5}, "held[0].have"),
-        ({"have": "AAA="}, "held[0]"),
-        ({"have": "fw=="}, "held[0]"),
-        ({"size": None}, "held[0].size"),
+        ({"segments": "!"}, "blobs[0].segments"),
+        ({"segments": 5}, "blobs[0].segments"),
+        ({"segments": "AAA="}, "blobs[0]"),
+        ({"segments": "fw=="}, "blobs[0]"),
+        ({"size": None}, "blobs[0].size"),
     ],
 )
 def test_a_wrong_holding_is_named(held: dict[str, Any], complaint: str) -> None:
     """Bitmaps must cover the segments of the size, with spare bits zero."""
-    row = {"digest": DIGEST, "size": 1, "have": "gA=="} | held
+    row = {"digest": DIGEST, "size": 1, "segments": "gA=="} | held
     with pytest.raises(Malformed) as caught:
-        decode(json.dumps({"node": NODE, "held": [row]}).encode(), Announcement)
+        decode(json.dumps({"node": NODE, "blobs": [row]}).encode(), Announcement)
     assert str(caught.value).endswith(f"`$.{complaint}`")
 
 

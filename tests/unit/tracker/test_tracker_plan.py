@@ -13,8 +13,8 @@ from eagle_node.tracker.trees import (
     SLOW,
     STRIPED,
     TREE,
-    Upstream,
-    UpstreamKind,
+    GroupSource,
+    GroupSourceKind,
     is_slow,
     open_for_s,
     order,
@@ -23,9 +23,9 @@ from eagle_node.tracker.trees import (
 )
 from tests.unit.tracker.builders import MIB, SIZE, node, node_id
 
-COMPLETE = Upstream(kind=UpstreamKind.COMPLETE, near=True, load=0)
-GROUP = Upstream(kind=UpstreamKind.GROUP, near=True, load=0, number=1)
-SEEDER = Upstream(kind=UpstreamKind.SEEDER, near=True, load=0)
+COMPLETE = GroupSource(kind=GroupSourceKind.COMPLETE, near=True, load=0)
+GROUP = GroupSource(kind=GroupSourceKind.GROUP, near=True, load=0, number=1)
+SEEDER = GroupSource(kind=GroupSourceKind.SEEDER, near=True, load=0)
 
 
 def numbers(ancestors: range, others: range, *failed: int) -> list[int]:
@@ -126,7 +126,7 @@ def test_a_node_below_half_of_the_median_rate_is_slow(rate: int, slow: bool) -> 
         pytest.param(replace(GROUP, number=2), GROUP, id="the last of the line of equals"),
     ],
 )
-def test_the_better_host_comes_first(better: Upstream, worse: Upstream) -> None:
+def test_the_better_host_comes_first(better: GroupSource, worse: GroupSource) -> None:
     """The first difference decides, in the order of complaints, speed, zone, load, kind, place."""
     assert rank(better) < rank(worse)
 

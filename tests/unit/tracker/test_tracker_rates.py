@@ -52,7 +52,7 @@ class Measured(Cluster):
             )
             for other in others
         )
-        self.announce(Announcement(node=info, measured=measured))
+        self.announce(Announcement(node=info, measured_rates=measured))
 
     def measure(self) -> None:
         """Run probes until the tracker requests no more."""

@@ -150,7 +150,7 @@ def test_a_node_that_drops_the_blob_loses_its_children() -> None:
     for info in others:
         cluster.joins(info)
     assert any(3 in cluster.parents(info) for info in others)
-    cluster.announce(Announcement(node=node(3), dropped=(BLOB,)))
+    cluster.announce(Announcement(node=node(3), removed=(BLOB,)))
     assert not any(3 in cluster.parents(info) for info in others)
     assert cluster.parents(node(3)) == []
 
@@ -300,7 +300,7 @@ def test_an_unknown_node_is_asked_for_a_full_announcement() -> None:
     assert cluster.announce(Announcement(node=node(1)))
     assert not cluster.announce(Announcement(node=node(1)))
     assert cluster.announce(Announcement(node=node(1, zone="b")))
-    assert not cluster.announce(Announcement(node=node(2), full=True))
+    assert not cluster.announce(Announcement(node=node(2), replaces_all=True))
 
 
 def test_a_plan_request_does_not_replace_the_full_announcement() -> None:
@@ -321,9 +321,9 @@ def test_nodes_with_another_blob_size_form_a_separate_swarm() -> None:
     assert cluster.joins(node(2)) == [[1]]
     assert cluster.joins(node(3)) == [[2, 1]]
     cluster.holds(node(2), have=pack([SEGMENTS - 1], SEGMENTS))
-    cluster.announce(Announcement(node=node(8), dropped=(BLOB,)))
+    cluster.announce(Announcement(node=node(8), removed=(BLOB,)))
     assert cluster.parents(node(8)) == []
-    cluster.announce(Announcement(node=node(2), dropped=(BLOB,)))
+    cluster.announce(Announcement(node=node(2), removed=(BLOB,)))
     assert cluster.parents(node(3)) == [1]
 
 
@@ -340,7 +340,7 @@ def test_a_full_announcement_does_not_end_a_download() -> None:
     cluster.holds(node(1, seeder=True))
     cluster.joins(node(2))
     cluster.now = 1.0
-    cluster.announce(Announcement(node=node(2), full=True))
+    cluster.announce(Announcement(node=node(2), replaces_all=True))
     assert cluster.parents(node(2)) == [1]
 
 
@@ -382,8 +382,8 @@ def test_a_blob_may_be_offered_over_http_only() -> None:
     before = _parent(cluster, 2)
     assert not is_http_only()
     cluster.machine.take_changed()
-    (held,) = holds(node(1), BLOB).held
-    announced = Announcement(node=node(1), held=(structs.replace(held, port=6969),))
+    (held,) = holds(node(1), BLOB).blobs
+    announced = Announcement(node=node(1), blobs=(structs.replace(held, port=6969),))
     cluster.announce(announced)
     assert cluster.machine.take_changed() == {(("", BLOB, SIZE), node(2).node_id)}
     assert is_http_only()
