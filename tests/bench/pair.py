@@ -160,7 +160,7 @@ async def _through_nodes(rig: Rig, *, hashed: bool) -> Sample:
     async with eagle_node(
         directory, *(*_registry_flags(rig.registry), *rig.holder.pins), on=host
     ) as node:
-        await asyncio.to_thread(_touch_memory, rig.directory / "touched", rig.blob.size)
+        await asyncio.to_thread(_touch_memory, rig.directory / "touched", 2 * rig.blob.size)
         groups = {"holder": rig.holder.process.pid, "reader": node.process.pid}
         before = {name: group_cpu_seconds(pid) for name, pid in groups.items()}
         url = node.proxy_url + _path(rig.blob)
