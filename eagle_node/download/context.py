@@ -8,9 +8,7 @@ from typing import Any
 from msgspec import Struct, field
 
 from eagle_node.common.metrics import Metrics
-from eagle_node.common.net import Address
 from eagle_node.common.tasks import Clock, RateLimit
-from eagle_node.common.values import NodeId
 from eagle_node.config.config import Config
 from eagle_node.download.own_node import OwnNode
 from eagle_node.download.segment_client import SegmentClient
@@ -29,8 +27,6 @@ _AVOIDED_S = 30.0
 class FailedHolders(Struct):
     """Which nodes have failed to send bytes over HTTP."""
 
-    seeders: dict[Address, NodeId] = {}
-    """The node id of each seeder."""
     avoided: dict[PeerAddress, float] = {}
     """Failed holders, and until when they are skipped."""
 

@@ -1,34 +1,34 @@
 """Fetches ranges that are too small for a torrent: from holders, else from the seeders.
 
-A seeder that has the segment authorizes the client and sends the block hashes, 32 bytes for 16 KiB.
-The bytes come from the nearest holder that the tracker knows. Each of these blocks is verified
-before a client reads it.
+A seeder authorizes the client and sends the roots of the segments, once for the blob. Then each
+range is one request to the nearest holder. It sends the hashes that lead from its bytes to the
+root.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import AsyncGenerator, Callable, Coroutine, Sequence
 from contextlib import aclosing
 from typing import Any
 
-from eagle_node.cache.partial_blob import BLOCK
 from eagle_node.cache.writers import RangeWriter
-from eagle_node.common.errors import NoSpace, Unavailable, Unreachable
+from eagle_node.common.errors import DigestMismatch, NoSpace, Unavailable, Unreachable
 from eagle_node.common.layout import Segment
 from eagle_node.common.net import Address
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import first_error
 from eagle_node.common.tracing import peer_attributes, span
+from eagle_node.common.values import NodeId
 from eagle_node.download.context import DownloadContext
 from eagle_node.download.download import Download
 from eagle_node.download.seeder_failover import MAX_SEEDERS, SeederFailover
-from eagle_node.download.segment_client import segment_path
 from eagle_node.registry.names import BlobRef
 from eagle_node.rpc.client import Forwarded
-from eagle_node.rpc.messages import HashesReply
-from eagle_node.torrent.metainfo import leaf_hashes
+from eagle_node.rpc.messages import RootsReply
+from eagle_node.torrent.metainfo import SegmentTorrent, piece_edges, torrent_from_root
 from eagle_node.tracker.messages import Holder, PeerAddress, contains
 
 log = logging.getLogger(__name__)
@@ -65,10 +65,8 @@ class RangeFetches:
             download.partial_blob.notify()
 
 
-_BATCH = 8 * BLOCK
-"""Bytes from a holder that are verified and written at a time."""
 _FRESH_S = 5.0
-"""How long to cache the list of holders, and the fact that no seeder has a segment's hashes."""
+"""How long the list of holders, and an incomplete list of roots, are used."""
 _MAX_HOLDERS = 3
 """Holders that are tried for a range before the seeders."""
 _ALLOWED_STALLS = 3
@@ -110,10 +108,9 @@ class RangeSource:
         self._failover = failover
         self._forwarded = forwarded
         self._holders: Sequence[Holder] = ()
-        self._asked_at = float("-inf")
-        self._asking = asyncio.Lock()
-        self._hashless: dict[int, float] = {}
-        """Segments whose hashes no seeder has, with the time at which to ask again."""
+        self._roots = RootsReply(roots={}, node_id=NodeId(""))
+        self._refreshed_at = -math.inf
+        self._refreshing = asyncio.Lock()
 
     async def fetch(self, download: Download) -> None:
         """Fetch missing ranges until none is wanted. Raises the last seeder's error.
@@ -132,9 +129,10 @@ class RangeSource:
             raise first_error(errors) from errors
 
     async def _fetch(self, download: Download, run: ByteRange) -> None:
-        segment = download.partial_blob.layout.at(run.start)
+        layout = download.partial_blob.layout
+        await self._refresh(len(layout.segments))
         with download.write_range(run) as writer:
-            if not await self._fetch_from_holders(writer, segment, run):
+            if not await self._fetch_from_holders(writer, layout.at(run.start), run):
                 with span("seeder read", "client", self._blob.attributes):
                     await self._fetch_from_seeders(writer, ByteRange(writer.offset, run.stop))
         await download.range_written(run)
@@ -152,97 +150,81 @@ class RangeSource:
                 if not writer.wanted:
                     return
 
-    async def _fetch_from_holders(
-        self, writer: RangeWriter, segment: Segment, run: ByteRange
-    ) -> bool:
-        """Write the wanted part of ``run``, and return whether that succeeded.
-
-        Raises `Denied` if the client has no access, and `NoSpace`.
-        """
-        holders = await self._holders_of(segment)
-        if not holders or self._hashless.get(segment.index, 0.0) > self._context.clock():
-            return False
-        reply = await self._hashes(run)
-        if reply is None:
-            self._hashless[segment.index] = self._context.clock() + _FRESH_S
-            return False
-        for holder in [each for each in holders if each.node_id != reply.node_id][:_MAX_HOLDERS]:
-            if await self._fetch_blocks(holder, reply, writer, segment, run):
-                return True
-        return False
-
-    async def _holders_of(self, segment: Segment) -> list[PeerAddress]:
-        """The holders of ``segment``, except this node and the blob's seeder."""
+    async def _refresh(self, segments: int) -> None:
+        """Ask for the holders, and for the roots that are missing. Raises `Denied`."""
         context, digest = self._context, self._blob.digest
-        async with self._asking:
-            if context.clock() - self._asked_at >= _FRESH_S:
-                try:
-                    self._holders = await context.tracker.holders(digest, context.own_node.info())
-                except Unavailable as error:
-                    log.debug("holders of %s are not known: %s", digest, error)
-                self._asked_at = context.clock()
-            now = context.clock()
-        own = context.own_node.node_id
-        owner = next(map(context.failed_holders.seeders.get, self._seeders()), None)
-        return [
-            each.peer
-            for each in self._holders
-            if (each.segments is None or contains(each.segments, segment.index))
-            and each.peer.node_id not in (own, owner)
-            and not context.failed_holders.is_avoided(each.peer, now)
-        ]
+        async with self._refreshing:
+            if context.clock() - self._refreshed_at < _FRESH_S:
+                return
+            try:
+                self._holders = await context.tracker.holders(digest, context.own_node.info())
+            except Unavailable as error:
+                log.debug("%s: its holders are unknown: %s", digest, error)
+            has_others = any(h.peer.node_id != context.own_node.node_id for h in self._holders)
+            if has_others and len(self._roots.roots) < segments:
+                await self._fetch_roots()
+            self._refreshed_at = context.clock()
 
-    async def _hashes(self, run: ByteRange) -> HashesReply | None:
-        """The block hashes, from a seeder that has the segment."""
+    async def _fetch_roots(self) -> None:
         client = self._context.seeder_client
         for seeder in self._seeders()[:MAX_SEEDERS]:
             try:
-                reply = await client.hashes(seeder, self._blob, self._forwarded(seeder), run)
+                self._roots = await client.roots(seeder, self._blob, self._forwarded(seeder))
+                return
             except Unavailable as error:
-                log.debug("no hashes of %s: %s", self._blob.digest, error)
-                continue
-            self._context.failed_holders.seeders[seeder] = reply.node_id
-            return reply
-        return None
+                log.debug("%s: its roots are unknown: %s", self._blob.digest, error)
+
+    async def _fetch_from_holders(
+        self, writer: RangeWriter, segment: Segment, run: ByteRange
+    ) -> bool:
+        """Write the wanted part of ``run``, and return whether that succeeded. Raises `NoSpace`."""
+        context, digest = self._context, self._blob.digest
+        root, certificate = self._roots.roots.get(segment.index), context.session.root_certificate
+        try:
+            torrent = torrent_from_root(root or b"", digest, segment, root_certificate=certificate)
+        except DigestMismatch:
+            return False  # no seeder has the segment
+        for holder in self._holders_of(segment)[:_MAX_HOLDERS]:
+            try:
+                await self._fetch_blocks(holder, torrent, writer, run)
+                return True
+            except NoSpace:
+                raise
+            except DigestMismatch as error:
+                log.warning("%s: node %s sent a wrong range: %s", digest, holder.host, error)
+            except Unavailable as error:
+                log.info("%s: a range failed: %s", digest, error)
+                if isinstance(error, Unreachable):
+                    context.tracker.report_unreachable(holder.node_id)
+            context.failed_holders.avoid(holder, context.clock())
+        return False
+
+    def _holders_of(self, segment: Segment) -> list[PeerAddress]:
+        """The other holders of ``segment``: the nearest first, the blob's seeder last."""
+        context = self._context
+        peers = [
+            each.peer
+            for each in self._holders
+            if (each.segments is None or contains(each.segments, segment.index))
+            and each.peer.node_id != context.own_node.node_id
+            and not context.failed_holders.is_avoided(each.peer, context.clock())
+        ]
+        return sorted(peers, key=lambda peer: peer.node_id == self._roots.node_id)
 
     async def _fetch_blocks(
-        self,
-        holder: PeerAddress,
-        reply: HashesReply,
-        writer: RangeWriter,
-        segment: Segment,
-        run: ByteRange,
-    ) -> bool:
-        """Verify and write the blocks that one holder sends."""
-        path = segment_path(self._blob.digest, segment.index, reply.info_hash)
-        # The hashes start at the run's first block, even if that has arrived since.
-        first = (run.start - segment.start) // BLOCK
-        wanted = ByteRange(writer.offset - segment.start, run.stop - segment.start)
-        begin = wanted.start // BLOCK * BLOCK
-        blocks = ByteRange(begin, min(-(-wanted.stop // BLOCK) * BLOCK, segment.length))
-        chunks = self._context.segments.read(holder, path, blocks, _BATCH)
-        try:
-            about = peer_attributes(Address(holder.host, holder.http_port))
-            with span("holder blocks", "client", about):
-                async with aclosing(chunks):
-                    async for data in chunks:
-                        self._verify(data, reply.hashes[begin // BLOCK - first :])
-                        await writer.write(data[writer.offset - segment.start - begin :])
-                        begin += len(data)
-                        if not writer.wanted:
-                            return True
-        except NoSpace:
-            raise
-        except Unavailable as error:
-            log.info("%s: a range failed: %s", self._blob.digest, error)
-            self._context.failed_holders.avoid(holder, self._context.clock())
-            if isinstance(error, Unreachable):
-                self._context.tracker.report_unreachable(holder.node_id)
-            return False
-        return writer.offset >= run.stop
-
-    def _verify(self, data: bytes, expected: Sequence[bytes]) -> None:
-        found = leaf_hashes(memoryview(data))
-        if found != list(expected[: len(found)]):
-            log.warning("%s: a node sent a wrong block", self._blob.digest)
-            raise Unavailable("a block is not what the seeder says that it is")
+        self, holder: PeerAddress, torrent: SegmentTorrent, writer: RangeWriter, run: ByteRange
+    ) -> None:
+        """Write the rest of ``run`` from one holder, while it is wanted."""
+        start = torrent.segment.start
+        wanted = ByteRange(writer.offset - start, run.stop - start)
+        before, after = piece_edges(torrent.segment, wanted)
+        skipped = wanted.start - before.stop
+        chunks = self._context.segments.read(holder, torrent, ByteRange(before.stop, after.start))
+        about = peer_attributes(Address(holder.host, holder.http_port))
+        with span("holder blocks", "client", about):
+            async with aclosing(chunks):
+                async for data in chunks:
+                    await writer.write(data[skipped:])
+                    skipped = 0
+                    if not writer.wanted:
+                        return

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 import socket
 import ssl
 from collections import Counter
@@ -20,13 +21,21 @@ from aiohttp import (
 from yarl import URL
 
 from eagle_node.common.dial import is_peer
-from eagle_node.common.errors import Unavailable, Unreachable
+from eagle_node.common.errors import DigestMismatch, Unavailable, Unreachable
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import Address, error_text
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import RateLimit
 from eagle_node.common.values import Digest, InfoHash
 from eagle_node.download.own_node import OwnNode
+from eagle_node.torrent.metainfo import (
+    SegmentTorrent,
+    add_piece_layer,
+    leaf_hashes,
+    piece_edges,
+    split_leaves,
+    verify_piece,
+)
 from eagle_node.torrent.peers import PeerConnection
 from eagle_node.tracker.messages import PeerAddress
 
@@ -34,7 +43,9 @@ PROBE_SIZE = 2 << 20
 """Bytes that every node sends to whoever measures its link."""
 PROBE_PATH = "/v1/bandwidth-probe"
 PIECE_LAYER = "Piece-Layer"
-"""Response header, unless the range has an end: the segment's piece hashes (BEP 52) in base64."""
+"""Response header: the segment's piece hashes (BEP 52) in base64."""
+LEAF_HASHES = "Leaf-Hashes"
+"""Response header: the hashes of the range's `piece_edges` in base64, 5,376 characters at most."""
 AVAILABLE = "Available-Bytes"
 """Response header: how many bytes from the segment's start this node has."""
 _BUFFER = 256 << 10
@@ -126,20 +137,31 @@ class SegmentClient:
             return self._tls.wrap_socket(connecting, do_handshake_on_connect=False)
 
     async def read(
-        self, holder: PeerAddress, path: str, run: ByteRange, step: int
+        self, holder: PeerAddress, torrent: SegmentTorrent, blocks: ByteRange
     ) -> AsyncGenerator[bytes, None]:
-        """The bytes ``run`` of a segment (`segment_path`), unverified, ``step`` at a time.
+        """Yield whole blocks of a segment, verified against its root, at most a piece at a time.
 
-        `Unavailable` when the holder does not send all of them.
+        Raises `DigestMismatch` for wrong bytes, and `Unavailable` if the holder sends too few.
         """
-        wanted = {"Range": f"bytes={run.start}-{run.stop - 1}"}
-        async with self.get(holder, path, wanted) as answer:
-            if answer.status != 206 or answer.content_length != run.length:
+        segment, headers = torrent.segment, {"Range": f"bytes={blocks.start}-{blocks.stop - 1}"}
+        path = segment_path(torrent.digest, segment.index, torrent.info_hash)
+        async with self.get(holder, path, headers) as answer:
+            if answer.status != 206 or answer.content_length != blocks.length:
                 raise Unavailable(f"node {holder.host} does not send the range: {answer.status}")
-            for start in range(run.start, run.stop, step):
-                data = await answer.content.readexactly(min(step, run.stop - start))
+            torrent = add_piece_layer(torrent, _hashes_in(answer, PIECE_LAYER))
+            edges = piece_edges(segment, blocks)
+            before, after = split_leaves(edges, _hashes_in(answer, LEAF_HASHES))
+            for start in range(edges[0].start, blocks.stop, segment.piece_length):
+                stop = min(start + segment.piece_length, blocks.stop)
+                data = await answer.content.readexactly(stop - max(start, blocks.start))
                 await self.download.take(len(data))
                 self.traffic.metrics.peer_download_bytes.inc(len(data))
+                leaves = [
+                    *(before if start <= blocks.start else ()),
+                    *leaf_hashes(memoryview(data)),
+                    *(after if stop == blocks.stop else ()),
+                ]
+                verify_piece(torrent, start // segment.piece_length, leaves)
                 yield data
 
     @asynccontextmanager
@@ -167,3 +189,10 @@ class SegmentClient:
         if not holder.http_port or not is_peer(holder.host, self._own_node.host):
             raise Unreachable(f"no node can be at {at}")
         return at
+
+
+def _hashes_in(answer: ClientResponse, header: str) -> bytes:
+    try:
+        return base64.b64decode(answer.headers.get(header, ""))
+    except ValueError as error:
+        raise DigestMismatch(f"its header {header} is not base64") from error

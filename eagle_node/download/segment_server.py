@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import logging
+import os
 import socket
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, closing, suppress
@@ -24,19 +25,20 @@ from eagle_node.common.errors import EagleError, Unavailable
 from eagle_node.common.http_server import send_slice
 from eagle_node.common.net import Address
 from eagle_node.common.ranges import ByteRange, Unsatisfiable, content_range, resolve_range
-from eagle_node.common.tasks import RateLimit
+from eagle_node.common.tasks import RateLimit, run_in_thread
 from eagle_node.common.values import Digest
 from eagle_node.download.download import Download
 from eagle_node.download.manager import Downloads
 from eagle_node.download.segment_client import (
     AVAILABLE,
+    LEAF_HASHES,
     PIECE_LAYER,
     PROBE_PATH,
     PROBE_SIZE,
     HttpTraffic,
     step_size,
 )
-from eagle_node.torrent.metainfo import SegmentTorrent
+from eagle_node.torrent.metainfo import SegmentTorrent, leaf_hashes, piece_edges
 
 log = logging.getLogger(__name__)
 _WAIT_S = 1.0
@@ -82,17 +84,16 @@ class SegmentServer:
         response.content_length = wanted.length
         response.headers[hdrs.CONTENT_RANGE] = content_range(wanted, segment.length)
         try:
-            if header is None or header.endswith("-"):
-                directory = self._cache.directory(torrent.digest)
-                layer = (await self._downloads.seeding.complete(torrent, directory)).layer
-                response.headers[PIECE_LAYER] = base64.b64encode(layer).decode()
-            if (download := self._downloads.get(torrent.digest)) is not None:
-                available = download.verified_bytes(segment.index)
-                slices = _arriving(download, segment.index, wanted)
-            else:
-                available, slices = segment.length, self._cached(torrent, wanted)
+            directory = self._cache.directory(torrent.digest)
+            layer = (await self._downloads.seeding.complete(torrent, directory)).layer
+            response.headers[PIECE_LAYER] = base64.b64encode(layer).decode()
+            if leaves := await self._edge_hashes(torrent, wanted):
+                response.headers[LEAF_HASHES] = base64.b64encode(leaves).decode()
+            download = self._downloads.get(torrent.digest)
+            available = download.verified_bytes(segment.index) if download else segment.length
             response.headers[AVAILABLE] = str(available)
             await response.prepare(request)
+            slices = self._slices(torrent, wanted)
             await self._send_slices(request, response, torrent.digest, slices)
         except (EagleError, OSError) as error:
             log.debug("%s: an upload ended early: %s", torrent.digest, error)
@@ -115,6 +116,25 @@ class SegmentServer:
         if torrent is None or torrent.info_hash != info_hash:
             raise web.HTTPNotFound
         return torrent
+
+    async def _edge_hashes(self, torrent: SegmentTorrent, wanted: ByteRange) -> bytes:
+        """The value of `LEAF_HASHES`; empty for whole pieces."""
+        data = b""
+        for edge in piece_edges(torrent.segment, wanted):
+            if edge.length:
+                async with aclosing(self._slices(torrent, edge)) as slices:
+                    async for part in slices:
+                        file = part.file.fileno()
+                        data += await run_in_thread(os.pread, file, part.length, part.offset)
+        return b"".join(await asyncio.to_thread(leaf_hashes, memoryview(data))) if data else b""
+
+    def _slices(
+        self, torrent: SegmentTorrent, wanted: ByteRange
+    ) -> AsyncGenerator[FileSlice, None]:
+        """A range of a segment, from its download or from the cache."""
+        if (download := self._downloads.get(torrent.digest)) is not None:
+            return _arriving(download, torrent.segment.index, wanted)
+        return self._cached(torrent, wanted)
 
     async def _cached(
         self, torrent: SegmentTorrent, wanted: ByteRange

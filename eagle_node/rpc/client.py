@@ -17,7 +17,7 @@ from eagle_node.common.net import Address
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import Clock, monotonic
 from eagle_node.common.tracing import peer_attributes, request_id, span, trace_headers
-from eagle_node.common.values import InfoHash, NodeId, parse_digest
+from eagle_node.common.values import NodeId, parse_digest
 from eagle_node.registry.authorization import BlobPermission
 from eagle_node.registry.credentials import Credentials, authorization_of
 from eagle_node.registry.files import FileRef
@@ -28,14 +28,12 @@ from eagle_node.registry.responses import Manifest, registry_warnings
 from eagle_node.rpc.errors import TRAILER, RpcStatus, decode_error
 from eagle_node.rpc.messages import (
     AUTHORIZATION,
-    HASH_SIZE,
-    INFO_HASH_SIZE,
     NODE_ID,
     REQUEST_ID,
     FetchReply,
     FetchRequest,
-    HashesReply,
     ResolveFileReply,
+    RootsReply,
     event_of,
 )
 from eagle_node.rpc.schema import message, methods, parsed, serialized
@@ -240,23 +238,11 @@ class SeederClient:
                 failure = error
         raise failure
 
-    async def hashes(
-        self, seeder: Address, blob: BlobRef, credentials: Credentials, byte_range: ByteRange
-    ) -> HashesReply:
-        """The block hashes of a range. Raises `Unavailable` if the seeder has not cached it."""
-        request = message(
-            "ReadRequest", blob=_blob(blob), start=byte_range.start, stop=byte_range.stop
-        )
-        reply = await self._unary(seeder, "Hashes", request, credentials)
-        if len(reply.hashes) % HASH_SIZE or len(reply.info_hash) != INFO_HASH_SIZE:
-            raise Unavailable(f"seeder {seeder} sent hashes of an invalid length")
-        return HashesReply(
-            hashes=tuple(
-                reply.hashes[at : at + HASH_SIZE] for at in range(0, len(reply.hashes), HASH_SIZE)
-            ),
-            info_hash=InfoHash(reply.info_hash),
-            node_id=NodeId(reply.node_id),
-        )
+    async def roots(self, seeder: Address, blob: BlobRef, credentials: Credentials) -> RootsReply:
+        """The segments that a seeder has. Raises `Unavailable` if it has not cached the blob."""
+        reply = await self._unary(seeder, "Roots", message("Blob", **_blob(blob)), credentials)
+        roots = {each.index: each.root for each in reply.segments}
+        return RootsReply(roots=roots, node_id=NodeId(reply.node_id))
 
     async def prefetch(
         self,

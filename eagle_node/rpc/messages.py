@@ -10,7 +10,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from eagle_node.common.values import InfoHash, NodeId, parse_digest
+from eagle_node.common.values import NodeId, parse_digest
 from eagle_node.registry.credentials import Credentials
 from eagle_node.registry.files import FileDigest
 from eagle_node.registry.names import BlobRef
@@ -19,10 +19,6 @@ from eagle_node.rpc.schema import message
 AUTHORIZATION = "authorization-bin"
 NODE_ID = "node-id"
 REQUEST_ID = "request-id"
-HASH_SIZE = 32
-"""Bytes of a SHA-256 hash."""
-INFO_HASH_SIZE = 20
-"""Bytes of an info-hash as BitTorrent's protocol has it (BEP 52)."""
 
 
 class FetchRequest(Struct, frozen=True, kw_only=True):
@@ -96,13 +92,11 @@ _EVENTS: Mapping[str, type[Struct]] = {
 """The class for each ``oneof`` field. Class and message have the same fields."""
 
 
-class HashesReply(Struct, frozen=True, kw_only=True):
-    """The hashes of the blocks that hold the bytes asked for."""
+class RootsReply(Struct, frozen=True, kw_only=True):
+    """The segments of a blob that a seeder has."""
 
-    hashes: tuple[bytes, ...]
-    """One for each block (`cache.partial_blob.BLOCK`), in their order."""
-    info_hash: InfoHash
-    """The info-hash of the segment's torrent."""
+    roots: Mapping[int, bytes]
+    """The root of each segment's hash tree, by the segment's index."""
     node_id: NodeId
     """The seeder."""
 

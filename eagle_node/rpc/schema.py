@@ -29,8 +29,6 @@ MAX_LENGTH = {
     "code": 255,
     "data": 1 << 20,
     "digest": 71,
-    "hashes": 1 << 20,
-    "info_hash": 20,
     "kind": 64,
     "media_type": 255,
     "metainfo": 64 << 20,
@@ -45,7 +43,13 @@ MAX_LENGTH = {
     "warnings": 258,
 }
 """The maximum length of string and bytes fields, by field name."""
-_MAX_COUNT = {"accept": 64, "blobs": 256, "urgent_segments": 16_384, "warnings": 4}
+_MAX_COUNT = {
+    "accept": 64,
+    "blobs": 256,
+    "segments": 17_000,
+    "urgent_segments": 16_384,
+    "warnings": 4,
+}
 """The maximum number of values of repeated fields."""
 
 

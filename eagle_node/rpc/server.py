@@ -53,7 +53,7 @@ from eagle_node.rpc.messages import (
     REQUEST_ID,
     FetchReply,
     FetchRequest,
-    HashesReply,
+    RootsReply,
     message_of,
 )
 from eagle_node.rpc.remote_registry import FileResolverApi
@@ -98,10 +98,8 @@ class SeederHandler(Protocol):
         """The bytes asked for, in order; closed when the client goes away."""
         ...
 
-    async def hashes(
-        self, blob: BlobRef, credentials: Credentials, byte_range: ByteRange
-    ) -> HashesReply:
-        """The block hashes of a range. Raises `Unavailable` if it is not cached."""
+    async def roots(self, blob: BlobRef, credentials: Credentials) -> RootsReply:
+        """The segments that are here. Raises `Unavailable` if the blob is not cached."""
         ...
 
 
@@ -168,7 +166,7 @@ class _Handlers:
             "Fetch": self._fetch,
             "Prefetch": self._prefetch,
             "Read": self._read,
-            "Hashes": self._hashes,
+            "Roots": self._roots,
             "Manifest": self._manifest,
             "CheckBlob": self._check,
             "ResolveFile": self._resolve,
@@ -210,15 +208,10 @@ class _Handlers:
             async for data in sent:
                 yield message("ReadReply", data=data)
 
-    async def _hashes(self, request: Any, caller: RpcCaller) -> Replies:
-        byte_range = ByteRange(request.start, request.stop)
-        reply = await self._seeder.hashes(caller.blob(request.blob), caller.credentials, byte_range)
-        yield message(
-            "HashesReply",
-            hashes=b"".join(reply.hashes),
-            info_hash=reply.info_hash,
-            node_id=reply.node_id,
-        )
+    async def _roots(self, request: Any, caller: RpcCaller) -> Replies:
+        reply = await self._seeder.roots(caller.blob(request), caller.credentials)
+        segments = [{"index": index, "root": root} for index, root in reply.roots.items()]
+        yield message("RootsReply", segments=segments, node_id=reply.node_id)
 
     async def _manifest(self, request: Any, caller: RpcCaller) -> Replies:
         found = await self._registries.manifest(

@@ -10,6 +10,7 @@ from collections.abc import (
     AsyncIterator,
     Awaitable,
     Callable,
+    Iterable,
     Iterator,
     Sequence,
 )
@@ -20,10 +21,10 @@ from msgspec.structs import replace
 from yarl import URL
 
 from eagle_node.cache.cache import BlobCache
-from eagle_node.cache.partial_blob import BLOCK, requesting
+from eagle_node.cache.partial_blob import requesting
 from eagle_node.cache.reader import BlobReader, OriginCheck, UnverifiedOrigin
 from eagle_node.common.errors import Denied, Unavailable
-from eagle_node.common.layout import LAYOUT_VERSION, Segment, layout_of
+from eagle_node.common.layout import LAYOUT_VERSION
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import raw_url
 from eagle_node.common.ranges import ByteRange
@@ -45,13 +46,13 @@ from eagle_node.registry.names import (
 from eagle_node.rpc.messages import (
     FetchReply,
     FetchRequest,
-    HashesReply,
     HeartbeatEvent,
     InlineEvent,
     LayoutEvent,
+    RootsReply,
     SegmentEvent,
 )
-from eagle_node.torrent.metainfo import SegmentTorrent, leaf_hashes
+from eagle_node.torrent.metainfo import SegmentTorrent
 
 log = logging.getLogger(__name__)
 
@@ -165,51 +166,18 @@ class SeederService:
         finally:
             reader.close()
 
-    async def hashes(
-        self, blob: BlobRef, credentials: Credentials, byte_range: ByteRange
-    ) -> HashesReply:
-        """The block hashes of a cached range, for a peer that fetches it from other nodes."""
+    async def roots(self, blob: BlobRef, credentials: Credentials) -> RootsReply:
+        """The roots of the segments that are here, for a peer that fetches ranges of them."""
         if not self._downloads.has(blob.digest):
             raise Unavailable(f"{blob.digest} is not cached")
         await self._manager.authorize(blob, credentials)
         self._require_origin(blob)
-        segment, torrent = await self._segment_of(blob.digest, byte_range)
-        reader = self._cache.open(blob.digest)
-        if reader is None:
-            raise Unavailable(f"{blob.digest} was evicted meanwhile")
-        first = segment.start + (byte_range.start - segment.start) // BLOCK * BLOCK
-        last = segment.start - (segment.start - byte_range.stop) // BLOCK * BLOCK
-        try:
-            async with aclosing(
-                reader.chunks(ByteRange(first, min(last, segment.stop)), _CHUNK_SIZE)
-            ) as chunks:
-                data = b"".join([chunk async for chunk in chunks])
-        finally:
-            reader.close()
-        hashes = await asyncio.to_thread(leaf_hashes, memoryview(data))
-        return HashesReply(hashes=tuple(hashes), info_hash=torrent.info_hash, node_id=self._node_id)
-
-    async def _segment_of(
-        self, digest: Digest, byte_range: ByteRange
-    ) -> tuple[Segment, SegmentTorrent]:
-        """The segment that contains the whole range, and its torrent."""
-        download, torrents = self._downloads.get(digest), {}
-        if digest in self._cache:
-            torrents = dict(enumerate(await self._downloads.seeding.torrents_of(digest)))
-            size = self._cache.size(digest)
-        elif download is not None and download.has_begun:
-            torrents, size = download.seeded, download.partial_blob.layout.size
+        if (download := self._downloads.get(blob.digest)) is not None:
+            torrents: Iterable[SegmentTorrent] = download.seeded.values()
         else:
-            raise Unavailable(f"{digest} is not cached")
-        if not 0 <= byte_range.start < byte_range.stop <= size:
-            raise BadName(f"{digest} has no bytes {byte_range.start} to {byte_range.stop}")
-        segment = layout_of(size).at(byte_range.start)
-        torrent = torrents.get(segment.index)
-        if torrent is None or byte_range.stop > segment.stop:
-            raise Unavailable(
-                f"bytes {byte_range.start} to {byte_range.stop} of {digest} are not cached"
-            )
-        return segment, torrent
+            torrents = await self._downloads.seeding.torrents_of(blob.digest)
+        roots = {torrent.segment.index: torrent.root for torrent in torrents}
+        return RootsReply(roots=roots, node_id=self._node_id)
 
     def _require_origin(self, blob: BlobRef) -> None:
         """Raise `UnverifiedOrigin` unless the cached copy came from the origin of ``blob``."""

@@ -18,6 +18,7 @@ from msgspec import Struct
 from eagle_node.cache.files import BlobDirectory, segment_name
 from eagle_node.common.errors import DigestMismatch, Unavailable
 from eagle_node.common.layout import Layout, Segment, layout_of
+from eagle_node.common.ranges import ByteRange
 from eagle_node.common.values import Digest, InfoHash
 
 BLOCK = 16 << 10
@@ -202,14 +203,43 @@ def verify_pieces(torrent: SegmentTorrent, offset: int, data: memoryview) -> Non
     """Compare the whole pieces at ``offset`` of a segment with its layer; `DigestMismatch`."""
     size = torrent.segment.piece_length
     for number, start in enumerate(range(0, len(data), size), offset // size):
-        found = _piece_hash(torrent.segment, data[start : start + size])
-        if not torrent.layer.startswith(found, _HASH * number):
-            raise DigestMismatch(f"piece {number} of segment {torrent.segment.index} is wrong")
+        verify_piece(torrent, number, leaf_hashes(data[start : start + size]))
 
 
-def _piece_hash(segment: Segment, piece: memoryview) -> bytes:
+def verify_piece(torrent: SegmentTorrent, number: int, leaves: list[bytes]) -> None:
+    """Compare all leaf hashes of a piece with the segment's layer; `DigestMismatch`."""
+    if not torrent.layer.startswith(_piece_hash(torrent.segment, leaves), _HASH * number):
+        raise DigestMismatch(f"piece {number} of segment {torrent.segment.index} is wrong")
+
+
+def _piece_hash(segment: Segment, leaves: list[bytes]) -> bytes:
     blocks = -(-min(segment.length, segment.piece_length) // BLOCK)
-    return _root(leaf_hashes(piece), 1 << (blocks - 1).bit_length())
+    return _root(leaves, 1 << (blocks - 1).bit_length())
+
+
+def piece_edges(segment: Segment, wanted: ByteRange) -> tuple[ByteRange, ByteRange]:
+    """The blocks before ``wanted`` in its first piece, and those after it in its last piece.
+
+    Offsets count from the segment's start. A range is verified with the hashes of these blocks.
+    """
+
+    def floor(size: int) -> int:
+        return wanted.start // size * size
+
+    def ceiling(size: int) -> int:
+        return min(segment.length, -(-wanted.stop // size) * size)
+
+    piece = segment.piece_length
+    return ByteRange(floor(piece), floor(BLOCK)), ByteRange(ceiling(BLOCK), ceiling(piece))
+
+
+def split_leaves(edges: tuple[ByteRange, ByteRange], data: bytes) -> list[list[bytes]]:
+    """The leaf hashes of each of the `piece_edges`; `DigestMismatch` if their number is wrong."""
+    before, after = (-(-edge.length // BLOCK) for edge in edges)
+    if len(data) != _HASH * (before + after):
+        raise DigestMismatch(f"{len(data)} bytes are not the hashes of {before + after} blocks")
+    leaves = [data[at : at + _HASH] for at in range(0, len(data), _HASH)]
+    return [leaves[:before], leaves[before:]]
 
 
 def torrent_from_piece_layer(
@@ -382,7 +412,7 @@ class BlobHasher:
                 if len(piece) != length:
                     raise EOFError(f"it ended before its {self._size} bytes")
                 self._digest.update(piece)
-                self._layers.append(_piece_hash(segment, memoryview(piece)))
+                self._layers.append(_piece_hash(segment, leaf_hashes(memoryview(piece))))
                 yield length
 
     def result(self) -> BlobHashes:

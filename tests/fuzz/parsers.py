@@ -185,8 +185,6 @@ def _fill(made: Any) -> None:
     texts: dict[str, object] = {
         "digest": _DIGEST,
         "node_id": "ab" * 16,
-        "info_hash": bytes(20),
-        "hashes": bytes(32),
     }
     for field in made.DESCRIPTOR.fields:
         values = getattr(made, field.name)

@@ -53,8 +53,8 @@ async def test_trackers_never_learn_an_info_hash(tmp_path: Path) -> None:
 
         await until(is_announced, what="the blob to be announced")
         segment = layout_of(SIZE).segments[0]
-        certificates = leaf_hashes(memoryview(origin.content(digest))[: segment.length])
-        layer = piece_layer(certificates, segment.piece_length)
+        leaves = leaf_hashes(memoryview(origin.content(digest))[: segment.length])
+        layer = piece_layer(leaves, segment.piece_length)
         info_hash = torrent_from_piece_layer(layer, digest, segment).info_hash
         at = f"http://127.0.0.1:{node.port('http')}"
         known = at + segment_path(digest, 0, info_hash)

@@ -13,7 +13,6 @@ from aiohttp import web
 
 from eagle_node.cache.partial_blob import BLOCK
 from eagle_node.common.values import Digest
-from eagle_node.rpc.messages import HASH_SIZE
 from eagle_node.security.certificates import node_identity
 from eagle_node.security.cluster_key import ClusterKeyFile, create_key_file
 from eagle_node.tracker.client import TrackerClient
@@ -44,14 +43,14 @@ class Cluster:
     seeder: Node
     reader: Node
 
-    async def read(self) -> None:
+    async def read(self, places: Sequence[int] = PLACES) -> None:
         """Ranges here and there, the right bytes."""
         content = self.origin.content(self.digest)
         async with http.client() as session:
             blob = SeekableBlob(
                 session=session, url=blob_url(self.reader, self.digest), size=len(content)
             )
-            for start in PLACES:
+            for start in places:
                 assert await blob.span(start, start + LENGTH) == content[start : start + LENGTH]
 
 
@@ -100,7 +99,7 @@ def _key(directory: Path) -> Sequence[str]:
     ],
 )
 async def test_ranges_come_from_a_node_that_has_them(tmp_path: Path, sealed: bool) -> None:
-    """The seeder sends their hashes, a five-hundredth of the bytes; the registry nothing."""
+    """The seeder and the registry send none of the bytes."""
     flags = _key(tmp_path) if sealed else ()
     async with cluster(tmp_path, *flags) as here:
         at = (*here.origin.flags, *flags, *here.seeder.pins)
@@ -121,8 +120,22 @@ async def test_ranges_come_from_a_node_that_has_them(tmp_path: Path, sealed: boo
                 return await _uploaded(holder) - before[1] >= ASKED
 
             await until(has_sent, what="the holder to count what it has sent")
-            assert await _uploaded(here.seeder) - before[0] <= ASKED // BLOCK * HASH_SIZE + LENGTH
+            assert await _uploaded(here.seeder) - before[0] == 0
             assert here.origin.sent(here.digest) == sent
+
+
+async def test_only_the_first_range_needs_the_seeder(tmp_path: Path) -> None:
+    """Each later range is one request to a holder."""
+    async with (
+        cluster(tmp_path) as here,
+        eagle_node(tmp_path / "holder", *here.origin.flags, *here.seeder.pins) as holder,
+    ):
+        await pull_blob(holder, here.digest)
+        await _until_two_holders(here, None)
+        await here.read(PLACES[:2])
+        await here.seeder.kill()
+        await here.read()
+        assert here.origin.sent(here.digest) == SIZE
 
 
 async def test_a_corrupt_range_from_a_peer_is_replaced_by_the_seeders(tmp_path: Path) -> None:
@@ -150,7 +163,7 @@ async def test_a_corrupt_range_from_a_peer_is_replaced_by_the_seeders(tmp_path: 
         await here.read()
         assert asked
         log = here.reader.log()
-        assert log.count("sent a wrong block") == 1
+        assert log.count("sent a wrong range") == 1
 
 
 @pytest.mark.slow

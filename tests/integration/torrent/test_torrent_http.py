@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 import socket
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -14,12 +16,18 @@ from aiohttp import ClientSession, TCPConnector, web
 
 from eagle_node.cache.partial_blob import BLOCK
 from eagle_node.cache.reader import ExternalBlob, FileIdentity
-from eagle_node.common.errors import Unavailable
+from eagle_node.common.errors import DigestMismatch, Unavailable
 from eagle_node.common.metrics import Metrics, total
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import RateLimit
 from eagle_node.common.values import Digest, InfoHash, NodeId, digest_of
-from eagle_node.download.segment_client import HttpTraffic, SegmentClient, segment_path
+from eagle_node.download.segment_client import (
+    LEAF_HASHES,
+    PIECE_LAYER,
+    HttpTraffic,
+    SegmentClient,
+    segment_path,
+)
 from eagle_node.download.segment_server import SegmentServer
 from eagle_node.security.certificates import node_identity
 from eagle_node.security.cluster_key import new_key
@@ -96,9 +104,8 @@ async def reading(
 async def read(
     client: SegmentClient, holder: PeerAddress, torrent: SegmentTorrent, run: ByteRange
 ) -> bytes:
-    """Bytes of a segment."""
-    path = segment_path(torrent.digest, torrent.segment.index, torrent.info_hash)
-    return b"".join([data async for data in client.read(holder, path, run, BLOCK)])
+    """Blocks of a segment."""
+    return b"".join([data async for data in client.read(holder, torrent, run)])
 
 
 @pytest.mark.parametrize("limit", [0, 20_000_000], ids=["unlimited", "limited"])
@@ -113,13 +120,43 @@ async def test_a_holder_sends_segments_and_ranges_of_them(tmp_path: Path, limit:
                 expected = DATA[segment.start : segment.stop]
                 for run in (
                     ByteRange(0, segment.length),
-                    ByteRange(5, 6),
-                    ByteRange(7, segment.length - 3),
+                    ByteRange(0, min(BLOCK, segment.length)),
+                    ByteRange((segment.length - 1) // BLOCK * BLOCK, segment.length),
                 ):
                     assert await read(client, at, torrent, run) == expected[run.start : run.stop]
 
             await asyncio.gather(*map(check, torrents))
         assert total(holder.metrics.peer_upload_bytes) > len(DATA)
+
+
+@pytest.mark.parametrize("fault", ["", "block", "position", "leaves", "layer", "base64"])
+async def test_a_range_is_verified_against_the_root_alone(tmp_path: Path, fault: str) -> None:
+    """The range begins and ends within pieces. The holder's hashes lead from it to the root."""
+    data, blocks = content(100 * MIB), ByteRange(5 * BLOCK, 11 * BLOCK)
+    async with rig(tmp_path) as holder, reading() as client:
+        torrent = max(await torrents_of(holder, data), key=lambda each: each.segment.length)
+        segment = torrent.segment
+        assert segment.piece_length == 4 * BLOCK
+        async with serving(service(holder)) as honest:
+
+            async def tamper(request: web.Request) -> web.Response:
+                start = blocks.start - (BLOCK if fault == "position" else 0)
+                wanted = {"Range": f"bytes={start}-{start + blocks.length - 1}"}
+                async with client.get(honest, request.path, wanted) as answer:
+                    body = bytearray(await answer.read())
+                headers = {name: answer.headers[name] for name in (PIECE_LAYER, LEAF_HASHES)}
+                body[-1] ^= fault == "block"
+                headers |= {
+                    "leaves": {LEAF_HASHES: ""},
+                    "layer": {PIECE_LAYER: headers[PIECE_LAYER].swapcase()},
+                    "base64": {LEAF_HASHES: "A"},
+                }.get(fault, {})
+                return web.Response(status=206, body=body, headers=headers)
+
+            async with serving(answering(tamper)) as at:
+                with pytest.raises(DigestMismatch) if fault else nullcontext():
+                    found = await read(client, at, replace(torrent, layer=b""), blocks)
+                    assert found == data[segment.start :][blocks.start : blocks.stop]
 
 
 async def test_only_a_node_that_knows_the_info_hash_gets_a_segment(tmp_path: Path) -> None:
@@ -173,24 +210,25 @@ async def test_a_segment_of_a_modified_file_is_never_completed(tmp_path: Path) -
         holder.cache.add_external(file)
         holder.downloads.seeding.add_committed(digest, torrents)
         async with serving(service(holder)) as at:
-            start, stop = torrents[1].segment.start, torrents[1].segment.stop
-            whole = ByteRange(0, stop - start)
-            assert await read(client, at, torrents[1], whole) == DATA[start:stop]
+            torrent = max(torrents, key=lambda each: each.segment.piece_length)
+            start, blocks = torrent.segment.start, ByteRange(BLOCK, 3 * BLOCK)
+            assert await read(client, at, torrent, blocks) == DATA[start:][BLOCK : 3 * BLOCK]
             path.write_bytes(bytes(len(DATA)))
             with pytest.raises(Unavailable):
-                await read(client, at, torrents[1], whole)
+                await read(client, at, torrent, blocks)
 
 
 async def test_a_request_fails_if_the_peer_disconnects_or_stalls(tmp_path: Path) -> None:
     """A missing or short segment fails at once."""
     ended = asyncio.Event()
-    run = ByteRange(0, MIB)
+    run = ByteRange(0, 4 * BLOCK)
 
     async def send_half(request: web.Request) -> web.StreamResponse:
-        response = web.StreamResponse(status=206)
+        layer = base64.b64encode(torrent.layer).decode()
+        response = web.StreamResponse(status=206, headers={PIECE_LAYER: layer})
         response.content_length = run.length
         await response.prepare(request)
-        await response.write(bytes(run.length // 2))
+        await response.write(DATA[: run.length // 2])
         return response
 
     async def hang_up(request: web.Request) -> web.StreamResponse:

@@ -12,7 +12,7 @@ import grpc.aio
 from eagle_node.common.errors import EagleError
 from eagle_node.common.net import Address
 from eagle_node.common.ranges import ByteRange
-from eagle_node.common.values import InfoHash, NodeId, digest_of
+from eagle_node.common.values import NodeId, digest_of
 from eagle_node.registry.authorization import BlobPermission, RegistryApi
 from eagle_node.registry.credentials import ClientCredentials, Credentials
 from eagle_node.registry.files import FileDigest, FileRef
@@ -23,11 +23,11 @@ from eagle_node.registry.responses import Manifest
 from eagle_node.rpc.messages import (
     FetchReply,
     FetchRequest,
-    HashesReply,
     HeartbeatEvent,
     InlineEvent,
     LayoutEvent,
     ResolveFileReply,
+    RootsReply,
     SegmentEvent,
 )
 from eagle_node.rpc.server import add_services, open_server
@@ -65,11 +65,7 @@ PERMISSION = BlobPermission(size=1 << 33, age_s=0.007, stale=True, rate_limited=
 RUN = ByteRange(1 << 33, (1 << 33) + 5)
 BYTES = (b"ab", b"cde")
 """The bytes of `RUN`, as they are sent."""
-HASHES = HashesReply(
-    hashes=(bytes(range(32)), bytes(32)),
-    info_hash=InfoHash(bytes(range(20))),
-    node_id=NodeId("5" * 32),
-)
+ROOTS = RootsReply(roots={0: bytes(range(32)), 7: b"7" * 32}, node_id=NodeId("5" * 32))
 FILE = FileRef("files.example:8000", "/a.bin?x=1")
 FOUND = FileDigest(digest=digest_of(b"file"), size=1 << 33)
 REPLIES: tuple[FetchReply, ...] = (
@@ -118,8 +114,8 @@ class Handler(RegistryApi):
         async for data in self._stream(BYTES, blob, credentials, run):
             yield data
 
-    async def hashes(self, blob: BlobRef, credentials: Credentials, run: ByteRange) -> HashesReply:
-        return await self._answer(HASHES, blob, credentials, run)
+    async def roots(self, blob: BlobRef, credentials: Credentials) -> RootsReply:
+        return await self._answer(ROOTS, blob, credentials)
 
     async def manifest(self, query: ManifestQuery) -> Manifest:
         return await self._answer(MANIFEST, query)

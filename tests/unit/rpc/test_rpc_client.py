@@ -34,7 +34,6 @@ from tests.unit.rpc.examples import (
     BYTES,
     FILE,
     FOUND,
-    HASHES,
     LAYERS,
     MANIFEST,
     PERMISSION,
@@ -43,6 +42,7 @@ from tests.unit.rpc.examples import (
     REPOSITORY,
     REQUEST,
     RIGHT,
+    ROOTS,
     RUN,
     Handler,
     serving,
@@ -270,14 +270,14 @@ async def test_requests_and_replies_arrive_unchanged() -> None:
     async with serving(handler) as seeder, SeederClient() as client:
         assert await client.manifest(seeder, QUERY) == replace(MANIFEST, source="peers")
         assert await client.check_blob(seeder, BLOB, RIGHT) == PERMISSION
-        assert await client.hashes(seeder, BLOB, ANONYMOUS, RUN) == HASHES
+        assert await client.roots(seeder, BLOB, ANONYMOUS) == ROOTS
         await client.prefetch(seeder, REPOSITORY, LAYERS, RIGHT)
         replies = client.resolve(seeder, FILE, RIGHT)
         assert [reply async for reply in replies] == [HeartbeatEvent(received=0), FOUND]
     assert handler.asked == [
         QUERY,
         (BLOB, RIGHT),
-        (BLOB, ANONYMOUS, RUN),
+        (BLOB, ANONYMOUS),
         (REPOSITORY, LAYERS, RIGHT),
         (FILE, RIGHT),
     ]

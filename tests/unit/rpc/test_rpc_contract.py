@@ -29,7 +29,6 @@ from tests.unit.rpc.examples import (
     REPLIES,
     REPOSITORY,
     REQUEST,
-    RUN,
     Handler,
     serving,
 )
@@ -116,8 +115,8 @@ async def test_generated_servers_are_understood(generated: tuple[ModuleType, Mod
         yield messages.FetchReply()  # an event of a later release
         yield messages.FetchReply(segment=messages.Segment(root=request.blob.digest[-32:].encode()))
 
-    async def hashes(request: Any, context: Any) -> None:
-        await context.abort(grpc.StatusCode.NOT_FOUND, request.blob.repository)
+    async def roots(request: Any, context: Any) -> None:
+        await context.abort(grpc.StatusCode.NOT_FOUND, request.repository)
 
     server = grpc.aio.server()
     stubs.add_SeederServicer_to_server(
@@ -125,7 +124,7 @@ async def test_generated_servers_are_understood(generated: tuple[ModuleType, Mod
             Fetch=fetch,
             Prefetch=None,
             Read=None,
-            Hashes=hashes,
+            Roots=roots,
             Manifest=None,
             CheckBlob=None,
             ResolveFile=None,
@@ -140,7 +139,7 @@ async def test_generated_servers_are_understood(generated: tuple[ModuleType, Mod
             SegmentEvent(index=0, root=BLOB.digest[-32:].encode()),
         ]
         with pytest.raises(Denied, match=REPOSITORY.name) as raised:
-            await client.hashes(seeder, BLOB, ANONYMOUS, RUN)
+            await client.roots(seeder, BLOB, ANONYMOUS)
     assert raised.value.status == 404
     await server.stop(None)
 

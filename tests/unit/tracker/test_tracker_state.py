@@ -177,7 +177,7 @@ def test_the_revision_of_a_plan_depends_on_its_parents() -> None:
     revision = cluster.machine.plan(request, 0.0).revision
     assert revision == cluster.machine.plan(request, 1.0).revision
     failed = structs.replace(
-        request, failed=(cluster.machine.plan(request, 1.0).stripes[0][0].node_id,)
+        request, stalled=(cluster.machine.plan(request, 1.0).stripes[0][0].node_id,)
     )
     assert revision != cluster.machine.plan(failed, 1.0).revision
 
