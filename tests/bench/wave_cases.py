@@ -105,6 +105,11 @@ CASES: Mapping[str, Case] = {
         scenario=Scenario(rate=10, warm=True),
         bars={Figure.LAST: 1.1, Figure.ORIGIN: 0.0},
     ),
+    "warm-14": Case(
+        what="14 layers from one node to another, 1 Gbit/s",
+        scenario=Scenario(nodes=2, rate=1000, sizes=LIKE_A_REAL_IMAGE, warm=True),
+        bars={Figure.LAST: 1.2, Figure.ORIGIN: 0.0},
+    ),
     "one-node": Case(
         what="one node, cold",
         scenario=Scenario(nodes=1),
