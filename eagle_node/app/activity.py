@@ -6,13 +6,13 @@ import asyncio
 import math
 from collections import defaultdict, deque
 from collections.abc import Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from eagle_node.api import schema
 from eagle_node.api.events import EventLog
-from eagle_node.app.cluster_view import ClusterReport
 from eagle_node.app.images import KnownImages
 from eagle_node.cache.partial_blob import Phase
 from eagle_node.common.metrics import Metrics, by_label, total
@@ -26,6 +26,9 @@ from eagle_node.preheat.jobs import ENDED
 from eagle_node.proxy.pulls import CLIENT_GONE, NODE_STOPPED, pull_summary
 from eagle_node.torrent.peers import PeerConnection
 from eagle_node.torrent.session import TorrentSession, Traffic
+
+if TYPE_CHECKING:
+    from eagle_node.app.cluster_view import ClusterReport
 
 SMOOTH_S = 3.0
 """Time constant of the moving average."""

@@ -11,17 +11,16 @@ import logging
 import socket
 import ssl
 from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
 from aiohttp import ClientSession, DummyCookieJar, TCPConnector, hdrs, web
 from yarl import URL
 
 from eagle_node.api.server import VIA, ApiError, Forwarder, build_api, read_token
 from eagle_node.app.activity import PullReports, TransferRates
-from eagle_node.app.cluster_view import ClusterReport
 from eagle_node.app.control import NodeControl, Problems, Summaries
 from eagle_node.app.parts import Base, Content, Registries, Sharing
 from eagle_node.app.settings import NodeSettings
-from eagle_node.cluster.swim.messages import Member
 from eagle_node.common.errors import UsageError
 from eagle_node.common.http_server import (
     LISTENER_CONNECTIONS,
@@ -36,6 +35,9 @@ from eagle_node.common.tasks import TaskSet
 from eagle_node.common.text import printable
 from eagle_node.config.config import Config
 from eagle_node.preheat.jobs import PreheatService
+
+if TYPE_CHECKING:
+    from eagle_node.cluster.swim.messages import Member
 
 log = logging.getLogger(__name__)
 
@@ -193,7 +195,11 @@ async def start_api(
 ) -> None:
     """Serve the control API."""
     own, events, tracker = base.own, base.events, transfers.context.tracker
-    view = ClusterReport(base.config, own.cluster, events) if own.cluster is not None else None
+    view = None
+    if own.cluster is not None:
+        from eagle_node.app.cluster_view import ClusterReport
+
+        view = ClusterReport(base.config, own.cluster, events)
     problems = Problems(
         data_dir=base.config.data_dir,
         host=lambda: own.host,

@@ -14,13 +14,11 @@ from eagle_node.api import schema
 from eagle_node.api.routes import BlobQuery, ImageQuery
 from eagle_node.api.server import ApiError
 from eagle_node.app.activity import TransferRates
-from eagle_node.app.cluster_view import ClusterReport
 from eagle_node.app.identity import missing_family
 from eagle_node.app.images import CachedImages
 from eagle_node.app.parts import Base, Content, Registries, Sharing
 from eagle_node.app.settings import NodeSettings
 from eagle_node.cache.cache import BlobCache
-from eagle_node.cluster.cluster import Cluster
 from eagle_node.common.errors import NoSpace, Unavailable
 from eagle_node.common.findings import Finding, Level, error, warning
 from eagle_node.common.metrics import by_label, total
@@ -34,6 +32,8 @@ from eagle_node.tracker.client import TrackerClient
 from eagle_node.tracker.messages import MAX_SUMMARY, Summary
 
 if TYPE_CHECKING:
+    from eagle_node.app.cluster_view import ClusterReport
+    from eagle_node.cluster.cluster import Cluster
     from eagle_node.runtimes.containerd_store import ContainerdStore
 
 

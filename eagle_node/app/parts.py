@@ -20,7 +20,6 @@ from eagle_node.app.activity import TrafficCounter
 from eagle_node.app.identity import NodePorts, advertised_host, node_id
 from eagle_node.app.images import KnownImages, SavedState
 from eagle_node.cache.cache import BlobCache
-from eagle_node.cluster.cluster import Cluster
 from eagle_node.common.dial import DialPolicy
 from eagle_node.common.errors import StartError, UsageError
 from eagle_node.common.metrics import Metrics
@@ -53,7 +52,7 @@ from eagle_node.rpc.remote_registry import RegistryViaSeeder, RemoteSeeder
 from eagle_node.security.certificates import SERVER_NAME, NodeIdentity, node_identity
 from eagle_node.security.cluster_key import ClusterKeyFile
 from eagle_node.seeder.gateway import FileResolver, RegistryGateway
-from eagle_node.torrent.bandwidth import ADJUST_INTERVAL_S, BandwidthLimiter, Limits, ReceiveWindow
+from eagle_node.torrent.bandwidth import ADJUST_INTERVAL_S, BandwidthLimiter, Limits
 from eagle_node.torrent.peers import LocalTracker
 from eagle_node.torrent.session import TorrentSession
 from eagle_node.tracker.client import TrackerClient
@@ -125,6 +124,8 @@ async def open_base(config: Config, stack: AsyncExitStack) -> Base:
     listeners, ports = _listen(config, stack, identity)
     cluster = None
     if config.in_cluster:
+        from eagle_node.cluster.cluster import Cluster
+
         cluster = Cluster(
             config,
             node_id=identifier,
@@ -461,8 +462,6 @@ async def _open_context(
     announcer: Announcer,
 ) -> DownloadContext:
     config, own, session = base.config, base.own, content.session
-    window = ReceiveWindow(session.limit_window)
-    session.on_traffic.append(window.on_traffic)
     segments = SegmentClient(
         await base.open(base.node_session()),
         own_node=own,
@@ -482,7 +481,6 @@ async def _open_context(
         metrics=base.metrics,
         credential_forwarding=registries.forwarding,
         download_limit=content.limiter.download,
-        receive_window=window,
         clock=monotonic,
         announce_now=announcer.report_soon,
     )

@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
 from eagle_node.api.schema import Setting
 from eagle_node.api.server import ApiError
-from eagle_node.app.cluster_view import ClusterReport
 from eagle_node.app.parts import Content
 from eagle_node.cluster.lease_store import RoleCounts
 from eagle_node.common.errors import NoSpace, UsageError
 from eagle_node.common.text import format_exact_size, parse_size
 from eagle_node.config.config import OPTIONS
 from eagle_node.config.values import did_you_mean
+
+if TYPE_CHECKING:
+    from eagle_node.app.cluster_view import ClusterReport
 
 log = logging.getLogger(__name__)
 

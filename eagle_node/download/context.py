@@ -10,11 +10,11 @@ from msgspec import Struct, field
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.tasks import Clock, RateLimit
 from eagle_node.config.config import Config
+from eagle_node.download.download import Download
 from eagle_node.download.own_node import OwnNode
 from eagle_node.download.segment_client import SegmentClient
 from eagle_node.registry.credentials import CredentialForwarding
 from eagle_node.rpc.client import SeederClient
-from eagle_node.torrent.bandwidth import ReceiveWindow
 from eagle_node.torrent.peers import LocalTracker
 from eagle_node.torrent.session import TorrentSession
 from eagle_node.tracker.client import TrackerClient
@@ -55,7 +55,8 @@ class DownloadContext(Struct, frozen=True, kw_only=True):
     credential_forwarding: CredentialForwarding
     download_limit: RateLimit
     """The download limit for all traffic outside of libtorrent."""
-    receive_window: ReceiveWindow
+    receiving: set[Download] = set()
+    """The downloads that have a plan, and share this node's link."""
     clock: Clock
     announce_now: Callable[[], Coroutine[Any, Any, None]]
     """Announces changes at once."""

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Sequence, Set
+from typing import TYPE_CHECKING
 
 from yarl import URL
 
-from eagle_node.cluster.cluster import Cluster
 from eagle_node.common.net import (
     Address,
     is_host_local,
@@ -19,6 +19,9 @@ from eagle_node.common.values import NodeId, ranked
 from eagle_node.config.config import Config
 from eagle_node.config.values import Role
 from eagle_node.tracker.messages import NodeInfo, TrackerAddress
+
+if TYPE_CHECKING:
+    from eagle_node.cluster.cluster import Cluster
 
 
 class OwnNode:

@@ -149,7 +149,7 @@ class P2PRun:
         finally:
             if self._wrong_pieces > 1:
                 log.warning("%s: peers sent %d wrong pieces", self._blob.digest, self._wrong_pieces)
-            self._plan.release()
+            self._context.receiving.discard(self._download)
             if self._download.has_begun:
                 self._download.partial_blob.notify()
 
@@ -236,11 +236,11 @@ class P2PRun:
         async for _ in self._plan.changes(self._download.partial_blob):
             self._transfers.follow_plan()
             self._perform(self._scheduler.planned(self._plan.stripes))
-            await self._plan.measure_round_trips()
 
     async def _request_plan(self, action: RequestPlan) -> None:
         """Ask the tracker whom to connect to, and dial for what is active already."""
         stripe = action.stripe
+        self._context.receiving.add(self._download)
         if action.parent_failed and (parent := self._transfers.parent_of(stripe)) is not None:
             self._context.metrics.fallbacks.labels("parent").inc()
             what = "no answer from" if action.gone else "no progress from"
@@ -253,7 +253,6 @@ class P2PRun:
         if action.parent_failed and (planned := self._plan.planned(stripe)):
             self._transfers.dial(stripe, planned[0])
         self._perform(self._scheduler.planned(self._plan.stripes))
-        await self._plan.measure_round_trips()
 
     async def _probe_parent(self, stripe: int, pause_s: float) -> None:
         """Tell a parent that is gone or frozen from one that has nothing, or hung up once."""
@@ -296,7 +295,7 @@ class P2PRun:
         if 0 < self._context.download_limit.rate < _RATE_EACH:
             self._scheduler.bytes_arrived(index)
         else:
-            share = max(1, self._context.receive_window.downloads)
+            share = max(1, len(self._context.receiving))
             self._scheduler.bytes_arrived(index, count * share)
 
     def _segment_finished(self, index: int) -> None:

@@ -10,7 +10,6 @@ from eagle_node.cache.partial_blob import PartialBlob
 from eagle_node.common.errors import Unavailable
 from eagle_node.common.values import NodeId
 from eagle_node.download.context import DownloadContext
-from eagle_node.torrent.peers import measure_round_trip
 from eagle_node.tracker.messages import PeerAddress, Plan, PlanRequest, UnreachablePeer
 from eagle_node.tracker.nodes import COMPLAINT_TTL_S
 
@@ -91,18 +90,6 @@ class PlanFollower:
         """Without a plan the seeder is the only parent."""
         self._stripes = ((seeder,),)
         self.known.set()
-
-    async def measure_round_trips(self) -> None:
-        """Measure the round-trip time to new parents, for libtorrent's receive window."""
-        parents = {peers[0].host: peers[0] for peers in self._stripes if peers}
-        unknown = self._context.receive_window.downloads_from(self, parents)
-        for host in unknown if self._context.config.transport == "bittorrent" else ():
-            if (found := await measure_round_trip(parents[host])) is not None:
-                self._context.receive_window.measured(host, found)
-
-    def release(self) -> None:
-        """Nothing is downloaded from the parents for now."""
-        self._context.receive_window.released(self)
 
     def _apply(self, partial_blob: PartialBlob, plan: Plan) -> None:
         """Segments that are started from here on have the plan's parents."""

@@ -3,5 +3,5 @@
 ``session``    torrents in, events out; libtorrent's settings
 ``metainfo``   a segment's metainfo and hash tree
 ``peers``      whom libtorrent dials, who is connected
-``bandwidth``  one limit for all traffic; the receive window on slow links
+``bandwidth``  one limit for all traffic
 """

@@ -1,24 +1,18 @@
-"""One bandwidth limit for libtorrent and all other traffic; the receive window on slow links.
+"""One bandwidth limit for libtorrent and all other traffic.
 
 libtorrent limits itself, and a `RateLimit` limits the rest. `BandwidthLimiter` divides the limit
 between them a few times a second. Either may use all of it; when both have traffic, libtorrent gets
 at least half.
-
-A TCP sender fills the queue of its uplink. Its own acknowledgements wait in that queue, which slows
-its download and all of its descendants. So a receiver limits its window to the round trip plus
-`_QUEUE_S`. Too small a window leaves the parent's uplink idle. Twenty nodes at 10 Mbit/s take 1.13
-direct downloads with 28 ms, 1.11 with 65 ms and 1.12 with 120 ms.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 
 from msgspec import Struct
 
 from eagle_node.common.tasks import Clock, RateLimit, monotonic
-from eagle_node.common.values import BoundedDict
 from eagle_node.torrent.session import Traffic
 
 ADJUST_INTERVAL_S = 0.25
@@ -155,92 +149,3 @@ class BandwidthLimiter:
 
 def _target(download: int) -> int:
     return max(1, int(download * _RECEIVED)) if download else 0
-
-
-_QUEUE_S = 0.06
-"""The allowed queueing delay of a connection. Concurrent downloads share it."""
-_MIN_WINDOW = 20 << 10
-"""Bytes: a block of 16 KiB (BEP 3) plus overhead."""
-_MIN_WINDOW_ALONE = 32 << 10
-"""The minimum for a single download.
-
-At 5 Mbit/s, 20 KiB used only 80 % of the parent's uplink while the receiver uploaded as much.
-"""
-_MAX_WINDOW = 192 << 10
-"""Bytes. The kernel caps a requested window at ``net.core.rmem_max``, 208 KiB."""
-_MEASURE_S = 0.9
-"""The minimum duration of a rate sample."""
-_ACTIVE = 64 << 10
-"""Below this rate in bytes/s a download is idle, and says nothing about the link."""
-_DECAY = 0.99
-"""The peak rate shrinks by this factor in each slower second.
-
-The decay is slow, because a smaller window would keep the rate low.
-"""
-_MAX_HOSTS = 256
-_MIN_CHANGE = 1.1
-"""A new window is applied only if it differs by this factor."""
-
-
-class ReceiveWindow:
-    """Sizes the TCP receive window. ``apply(size)`` sets it in bytes; 0: the kernel's default."""
-
-    def __init__(self, apply: Callable[[int], None], *, clock: Clock = monotonic) -> None:
-        self._apply = apply
-        self._clock = clock
-        self._sampled_at = clock()
-        self._received = 0
-        self._rate = 0.0
-        self._round_trips: BoundedDict[str, float] = BoundedDict(_MAX_HOSTS)
-        """The shortest round trip to each host in seconds; the latest measured host is last."""
-        self._users: dict[int, frozenset[str]] = {}
-        self.size = 0
-        """Bytes; 0: the kernel's default."""
-
-    @property
-    def downloads(self) -> int:
-        """The number of downloads that share this node's link."""
-        return len(self._users)
-
-    def on_traffic(self, traffic: Traffic) -> None:
-        """Update the download rate. Calls may be less than a second apart."""
-        now = self._clock()
-        elapsed_s = now - self._sampled_at
-        if elapsed_s < _MEASURE_S:
-            return
-        rate = (traffic.received - self._received) / elapsed_s
-        self._sampled_at, self._received = now, traffic.received
-        if rate >= _ACTIVE:
-            self._rate = max(rate, self._rate * _DECAY)
-            self._update()
-
-    def measured(self, host: str, round_trip_s: float) -> None:
-        """Record a round trip to ``host``. The minimum counts, because queues only add to it."""
-        self._round_trips[host] = min(round_trip_s, self._round_trips.get(host, round_trip_s))
-        self._update()
-
-    def downloads_from(self, user: object, hosts: Iterable[str]) -> frozenset[str]:
-        """Record that ``user`` downloads from ``hosts``; return the unmeasured hosts."""
-        named = frozenset(hosts)
-        self._users[id(user)] = named
-        return named - self._round_trips.keys()
-
-    def released(self, user: object) -> None:
-        """Record that ``user`` has stopped downloading."""
-        self._users.pop(id(user), None)
-
-    def _update(self) -> None:
-        size = self._wanted()
-        if size != self.size and not 1 / _MIN_CHANGE < (size or 1) / (self.size or 1) < _MIN_CHANGE:
-            self.size = size
-            self._apply(size)
-
-    def _wanted(self) -> int:
-        """The window for twice the longest round trip, so that it never limits the rate."""
-        hosts = frozenset[str]().union(*self._users.values())
-        if not hosts or not self._rate or hosts - self._round_trips.keys():
-            return 0
-        longest_s = max(self._round_trips[host] for host in hosts)
-        size = int(self._rate * (2 * longest_s + _QUEUE_S / len(self._users)))
-        smallest = _MIN_WINDOW if len(self._users) > 1 else _MIN_WINDOW_ALONE
-        return max(smallest, size) if size <= _MAX_WINDOW else 0

@@ -1,4 +1,4 @@
-"""The peers of this node's torrents: dialling, connections, liveness and round-trip times.
+"""The peers of this node's torrents: dialling, connections and liveness.
 
 libtorrent dials a peer from an announce reply at once, but one from ``connect_peer()`` only at its
 next one-second tick. So the node is its own tracker (BEP 3, 7, 23). The cluster's trackers never
@@ -10,8 +10,6 @@ from __future__ import annotations
 import asyncio
 import ipaddress
 import re
-import socket
-import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Any, Self
@@ -167,8 +165,6 @@ def _answer(peers: Sequence[PeerAddress]) -> bytes:
 PROBE_TIMEOUT_S = 1.5
 _HANDSHAKE = b"\x13BitTorrent protocol" + bytes(48)
 """A BEP 3 handshake for a torrent that does not exist."""
-_RTT = slice(68, 72)
-"""The field ``tcpi_rtt`` of ``struct tcp_info`` (linux/tcp.h), in microseconds."""
 
 
 async def is_alive(peer: PeerAddress, timeout_s: float = PROBE_TIMEOUT_S) -> bool:
@@ -190,22 +186,6 @@ async def is_alive(peer: PeerAddress, timeout_s: float = PROBE_TIMEOUT_S) -> boo
         if writer is not None:
             writer.close()
     return True
-
-
-async def measure_round_trip(peer: PeerAddress) -> float | None:
-    """The round trip of a TCP handshake in seconds, as the kernel measures it; None: no answer."""
-    writer = None
-    try:
-        async with asyncio.timeout(PROBE_TIMEOUT_S):
-            _, writer = await asyncio.open_connection(peer.host, peer.port)
-            wire = writer.get_extra_info("socket")
-            info = wire.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _RTT.stop)
-            return int.from_bytes(info[_RTT], sys.byteorder) / 1e6
-    except (OSError, TimeoutError):
-        return None
-    finally:
-        if writer is not None:
-            writer.close()
 
 
 _PENDING = lt.peer_info.connecting | lt.peer_info.handshake

@@ -507,10 +507,6 @@ class TorrentSession:
         upload, download = (0 if rate > _MAX_RATE else rate for rate in (upload, download))
         self._session.apply_settings({"upload_rate_limit": upload, "download_rate_limit": download})
 
-    def limit_window(self, size: int) -> None:
-        """Bound what is under way to this node on new connections; 0: as the kernel does."""
-        self._session.apply_settings({"recv_socket_buffer_size": size})
-
     def watch_traffic(self, interval_s: float) -> None:
         """Report traffic this often while there are torrents."""
         self._traffic_wanted_s = interval_s

@@ -31,7 +31,7 @@ PRELOADED = (
     *("eagle_node.cli.run", "eagle_node.cli.status", "eagle_node.cli.doctor", "eagle_node.cli.get"),
     *("eagle_node.app.app", "eagle_node.rpc.server", "google.protobuf.descriptor_pb2"),
     *("google.protobuf.message_factory", "grpc._utilities", "importlib.metadata", "encodings.idna"),
-    *("grpc.aio", "sqlite_utils", __name__),
+    *("eagle_node.app.cluster_view", "grpc.aio", "sqlite_utils", __name__),
 )
 PR_SET_PDEATHSIG = 1
 """prctl(2)."""

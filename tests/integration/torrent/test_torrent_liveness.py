@@ -5,7 +5,7 @@ from __future__ import annotations
 import socket
 
 from eagle_node.common.values import NodeId
-from eagle_node.torrent.peers import is_alive, measure_round_trip
+from eagle_node.torrent.peers import is_alive
 from eagle_node.torrent.session import TorrentSession
 from eagle_node.tracker.messages import PeerAddress
 from tests.integration.torrent.rig import LOOPBACK, swarm_config
@@ -15,12 +15,9 @@ def peer(port: int) -> PeerAddress:
     return PeerAddress(node_id=NodeId("a"), host=LOOPBACK, port=port)
 
 
-async def test_a_running_session_is_alive_and_has_a_short_round_trip() -> None:
+async def test_a_running_session_is_alive() -> None:
     async with TorrentSession(swarm_config()) as swarm:
         assert await is_alive(peer(swarm.port))
-        near = await measure_round_trip(peer(swarm.port))
-    assert near is not None
-    assert 0 < near < 0.5
 
 
 async def test_a_stopped_process_is_not_alive() -> None:
@@ -34,4 +31,3 @@ async def test_a_probe_finds_out_whether_a_peer_is_alive() -> None:
     with socket.create_server((LOOPBACK, 0)) as gone:
         port = gone.getsockname()[1]
     assert not await is_alive(peer(port))
-    assert await measure_round_trip(peer(port)) is None

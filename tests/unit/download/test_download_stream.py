@@ -20,7 +20,6 @@ from eagle_node.registry.credentials import CredentialForwarding, SeederTrust
 from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.rpc.client import SeederClient
 from eagle_node.rpc.messages import FetchReply, InlineEvent, LayoutEvent
-from eagle_node.torrent.bandwidth import ReceiveWindow
 from eagle_node.torrent.peers import LocalTracker
 from eagle_node.tracker.client import TrackerClient
 from tests.integration.seeder.clients import RIGHT, Checker
@@ -63,7 +62,6 @@ def context(
         metrics=node.metrics,
         credential_forwarding=CredentialForwarding(no_login, SeederTrust(is_encrypted=sealed)),
         download_limit=unlimited,
-        receive_window=ReceiveWindow(lambda size: None),
         clock=monotonic,
         announce_now=report,
     )
