@@ -400,7 +400,7 @@ def _received_bytes(download: Download) -> int:
     """Bytes received, including those of incomplete segments."""
     partial_blob = download.partial_blob
     whole = sum(partial_blob.layout.segments[index].length for index in partial_blob.have)
-    pieces = sum(each.verified - each.readable for each in download.partial_segments.values())
+    pieces = sum(each.verified for each in download.partial_segments.values())
     return min(partial_blob.layout.size, whole + partial_blob.unfinished + pieces)
 
 

@@ -161,7 +161,6 @@ async def serve_nodes(base: Base, content: Content, sharing: Sharing) -> None:
         content.cache,
         sharing.downloads,
         upload=content.limiter.upload,
-        slots=config.unchoke_slots,
         traffic=sharing.context.segments.traffic,
     )
     segments.add_to(app)

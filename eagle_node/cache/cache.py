@@ -361,16 +361,14 @@ class BlobCache:
             self._quota.temporary_bytes -= size
             self._update_metrics()
 
-    def promote(self, partial_blob: PartialBlob, index: int) -> None:
-        """Rename a range file that covers its whole segment to the segment file."""
+    def promote(self, partial_blob: PartialBlob, index: int, file: Path) -> None:
+        """Rename a range file or piece file that has its whole segment to the segment file."""
         segment = partial_blob.layout.segments[index]
         byte_range = ByteRange(segment.start, segment.stop)
         partial_blob.reserved_ranges.discard(byte_range)
         self.reserve(partial_blob, [index])
         try:
-            os.replace(
-                partial_blob.directory.range_file(index), partial_blob.directory.segment(index)
-            )
+            os.replace(file, partial_blob.directory.segment(index))
         except OSError as error:
             raise Unavailable(
                 f"cannot use {partial_blob.directory.path}: {error.strerror}"
@@ -386,7 +384,7 @@ class BlobCache:
         byte_range = ByteRange(segment.start, segment.stop)
         partial_blob.segment_done(index)
         partial_blob.reserved_ranges.discard(byte_range)
-        partial_blob.directory.remove_range_file(index)
+        partial_blob.directory.remove_partial_files(index)
         if partial_blob not in self._unrecorded:
             self._tasks.spawn(self._record_later(partial_blob), name="record-segments")
         self._unrecorded.setdefault(partial_blob, set()).add(index)

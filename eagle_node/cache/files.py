@@ -49,12 +49,17 @@ class BlobDirectory(Struct, frozen=True):
 
     def range_file(self, index: int) -> Path:
         """The sparse file with the downloaded ranges of segment ``index``."""
-        return _joined(self.path, f"{segment_name(self.digest, index)}.parts")
+        return _joined(self.path, f"{segment_name(self.digest, index)}.ranges")
 
-    def remove_range_file(self, index: int) -> None:
-        """Delete it, if that is possible."""
-        with suppress(OSError):
-            self.range_file(index).unlink()
+    def piece_file(self, index: int) -> Path:
+        """The file with the first pieces of segment ``index``. They are verified, unlike ranges."""
+        return _joined(self.path, f"{segment_name(self.digest, index)}.pieces")
+
+    def remove_partial_files(self, index: int) -> None:
+        """Delete the range file and the piece file of a segment, if that is possible."""
+        for path in (self.range_file(index), self.piece_file(index)):
+            with suppress(OSError):
+                path.unlink()
 
     @property
     def torrents(self) -> Path:

@@ -153,6 +153,8 @@ class PartialBlob:
         self.requests: dict[object, ReadRequest] = {}
         self.ranges = IntervalSet(ranges)
         """The bytes in range files."""
+        self.readable_pieces: dict[int, int] = {}
+        """The bytes of each piece file that readers may get."""
         self.reserved = set(have)
         """Segments with reserved space."""
         self.reserved_ranges = self.ranges.copy()
@@ -299,6 +301,7 @@ class PartialBlob:
         self.writing.discard(index)
         self.ranges.discard(ByteRange(segment.start, segment.stop))
         self._written.pop(index, None)
+        self.readable_pieces.pop(index, None)
         self.notify()
 
     def range_written(self, byte_range: ByteRange) -> None:
@@ -329,6 +332,8 @@ class PartialBlob:
         segment = self.layout.at(offset)
         if segment.index in self.have or offset < self._written_to(segment):
             return self.directory.segment(segment.index)
+        if offset < self._pieces_to(segment):
+            return self.directory.piece_file(segment.index)
         return self.directory.range_file(segment.index)
 
     def fail(self, error: EagleError) -> None:
@@ -363,8 +368,8 @@ class PartialBlob:
         while True:
             end = segment.stop
             if segment.index not in self.have:
-                written = self._written_to(segment)
-                end = written if offset < written else self.ranges.end_of(offset)
+                ends = self._written_to(segment), self._pieces_to(segment)
+                end = next((each for each in ends if offset < each), self.ranges.end_of(offset))
                 end = min(end, segment.stop)
             if self.all_requested and self.phase is not Phase.VERIFIED:
                 end = min(end, self.layout.size - _WITHHELD_BYTES)
@@ -417,6 +422,9 @@ class PartialBlob:
 
     def _written_to(self, segment: Segment) -> int:
         return segment.start + self._written.get(segment.index, 0)
+
+    def _pieces_to(self, segment: Segment) -> int:
+        return segment.start + self.readable_pieces.get(segment.index, 0)
 
     def _hash(self, indices: Sequence[int], digest: hashlib._Hash, chunk: memoryview) -> None:
         try:

@@ -369,7 +369,7 @@ class Config:
     )
     unchoke_slots: int = option(
         values.count(minimum=1),
-        "Maximum number of concurrent uploads, for each transport",
+        "Peers that may download from this node by BitTorrent at the same time",
         default="64",
     )
     measure_bandwidth: bool = option(

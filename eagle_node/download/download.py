@@ -34,12 +34,10 @@ _MAX_SOURCES = 8
 
 
 class PartialSegment(Struct):
-    """A segment that arrives over HTTP. Its range file has the first ``verified`` bytes."""
+    """A segment that arrives over HTTP. Its piece file has the first ``verified`` bytes."""
 
     torrent: SegmentTorrent
     verified: int = 0
-    readable: int = 0
-    """How many of them clients may have read."""
 
     def require_same(self, other: SegmentTorrent) -> None:
         """Raise `DigestMismatch` if ``other`` has other bytes for this segment."""
@@ -163,33 +161,32 @@ class Download:
         return self.partial_segments[index].verified if index in self.partial_segments else 0
 
     def pieces_verified(self, torrent: SegmentTorrent, count: int) -> None:
-        """The first ``count`` bytes of a segment are in its range file."""
+        """The first ``count`` bytes of a segment are in its piece file."""
         partial = self.partial_segments.setdefault(torrent.segment.index, PartialSegment(torrent))
         partial.verified = count
         self._wake_uploads()
 
     def make_pieces_readable(self, index: int) -> None:
         """Let clients read the verified pieces of a segment."""
-        partial = self.partial_segments.get(index)
-        if partial is not None and partial.readable < partial.verified:
-            partial.readable, start = partial.verified, partial.torrent.segment.start
-            self.partial_blob.range_written(ByteRange(start, start + partial.readable))
+        partial, readable = self.partial_segments.get(index), self.partial_blob.readable_pieces
+        if partial is not None and readable.get(index) != partial.verified:
+            readable[index] = partial.verified
+            self.partial_blob.notify()
 
     def discard_pieces(self) -> None:
         """Drop the pieces of unfinished segments: a later download may get other hashes."""
-        while self.partial_segments:
-            segment = self.partial_segments.popitem()[1].torrent.segment
-            self.partial_blob.ranges.discard(ByteRange(segment.start, segment.stop))
+        self.partial_segments.clear()
+        self.partial_blob.readable_pieces.clear()
 
     def promote(self, index: int) -> SegmentTorrent | None:
-        """If all pieces of a segment are verified, rename its range file and return its torrent."""
+        """If all pieces of a segment are verified, rename its piece file and return its torrent."""
         if index in self.seeded:  # ranges have completed it meanwhile
-            self.partial_blob.directory.remove_range_file(index)
+            self.partial_blob.directory.remove_partial_files(index)
             return self.seeded[index]
         partial = self.partial_segments.get(index)
         if partial is None or partial.verified < partial.torrent.segment.length:
             return None
-        self._cache.promote(self.partial_blob, index)
+        self._cache.promote(self.partial_blob, index, self.partial_blob.directory.piece_file(index))
         return replace(partial.torrent, hashed_here=True)
 
     @property
@@ -292,7 +289,8 @@ class Download:
         index = self.partial_blob.layout.at(run.start).index
         if self.partial_blob.ranges_cover(index):
             self.partial_blob.writing.add(index)
-            self._cache.promote(self.partial_blob, index)
+            ranges = self.partial_blob.directory.range_file(index)
+            self._cache.promote(self.partial_blob, index, ranges)
             await self.segment_written(index)
 
     async def _written(self, index: int) -> None:
@@ -316,7 +314,7 @@ class Download:
     def _offer(self, torrent: SegmentTorrent) -> None:
         index = torrent.segment.index
         partial = self.partial_segments.pop(index, None)
-        if partial is not None and partial.readable:
+        if partial is not None and index in self.partial_blob.readable_pieces:
             partial.require_same(torrent)
         self._session.seed(torrent, self.partial_blob.directory.path)
         self.seeded[index] = torrent

@@ -275,11 +275,7 @@ class P2PRun:
                 case TorrentProgressed() if index is not None:
                     if more := self._transfers.progressed(index, event):
                         self._bytes_arrived(index, more)
-                case TorrentFailed(reason=reason):
-                    is_full = event.disk_full
-                    error = (
-                        NoSpace(f"the disk is full: {reason}") if is_full else Unavailable(reason)
-                    )
+                case TorrentFailed(error=error):
                     self._perform([Fail(error)])
                 case PeerDisconnected(host=host, port=port):
                     for stripe in self._transfers.stripes_from(host, port):
@@ -547,7 +543,7 @@ class P2PSource:
         except EagleError as error:
             await self._fall_back_to_origin(download, str(error))
             return True
-        return not partial_blob.wants_more()
+        return not partial_blob.missing()
 
     async def _fall_back_to_origin(self, download: Download, reason: str) -> None:
         log.warning("%s: %s; falling back to the registry", self._blob.digest, reason)

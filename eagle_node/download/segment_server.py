@@ -14,8 +14,8 @@ import base64
 import logging
 import os
 import socket
-from collections.abc import AsyncGenerator
-from contextlib import aclosing, closing, suppress
+from collections.abc import AsyncGenerator, Iterator
+from contextlib import aclosing, closing, contextmanager, suppress
 
 from aiohttp import hdrs, web
 
@@ -44,6 +44,10 @@ log = logging.getLogger(__name__)
 _WAIT_S = 1.0
 """How long a request waits without any response. A child may hear of a segment before its
 parent."""
+_MAX_PROBES = 16
+"""Bandwidth probes that are sent at a time. Without a cluster key, anybody may request one."""
+_PROBE_STEP = 64 << 10
+"""Bytes of a probe that are written at a time. They stay in memory until the client reads."""
 
 
 class SegmentServer:
@@ -55,16 +59,15 @@ class SegmentServer:
         downloads: Downloads,
         *,
         upload: RateLimit,
-        slots: int,
         traffic: HttpTraffic,
         timeout_s: float = 600.0,
     ) -> None:
-        """``slots``: uploads at a time. ``timeout_s``: for a client that reads nothing."""
+        """``timeout_s``: for a client that reads nothing."""
         self._timeout_s = timeout_s
         self._cache = cache
         self._downloads = downloads
         self._upload = upload
-        self._slots = asyncio.Semaphore(slots)
+        self._probes = asyncio.Semaphore(_MAX_PROBES)
         self._traffic = traffic
 
     def add_to(self, app: web.Application) -> None:
@@ -74,6 +77,10 @@ class SegmentServer:
         app.router.add_get(PROBE_PATH, self._send_probe, allow_head=False)
 
     async def _send(self, request: web.Request) -> web.StreamResponse:
+        with _cancel_on_disconnect(request):
+            return await self._send_segment(request)
+
+    async def _send_segment(self, request: web.Request) -> web.StreamResponse:
         torrent = await self._find(request)
         segment, header = torrent.segment, request.headers.get(hdrs.RANGE)
         try:
@@ -93,8 +100,7 @@ class SegmentServer:
             available = download.verified_bytes(segment.index) if download else segment.length
             response.headers[AVAILABLE] = str(available)
             await response.prepare(request)
-            slices = self._slices(torrent, wanted)
-            await self._send_slices(request, response, torrent.digest, slices)
+            await self._send_body(request, response, torrent, wanted)
         except (EagleError, OSError) as error:
             log.debug("%s: an upload ended early: %s", torrent.digest, error)
             if request.transport is not None:
@@ -107,11 +113,11 @@ class SegmentServer:
         digest, index = Digest(asked["digest"]), int(asked["index"])
         info_hash = bytes.fromhex(asked["info_hash"])
         download = self._downloads.get(digest)
-        if download is not None and not await _wait_for_piece(request, download, index, _WAIT_S):
+        if download is not None and not await _wait_for_piece(download, index, _WAIT_S):
             announced = download.announced.get(index)
             if announced is not None and announced.info_hash == info_hash and request.transport:
                 request.transport.write(b"HTTP/1.1 102 Processing\r\n\r\n")
-                await _wait_for_piece(request, download, index, self._timeout_s)
+                await _wait_for_piece(download, index, self._timeout_s)
         torrent = self._downloads.torrent_of(digest, index)
         if torrent is None or torrent.info_hash != info_hash:
             raise web.HTTPNotFound
@@ -128,13 +134,22 @@ class SegmentServer:
                         data += await run_in_thread(os.pread, file, part.length, part.offset)
         return b"".join(await asyncio.to_thread(leaf_hashes, memoryview(data))) if data else b""
 
-    def _slices(
+    async def _slices(
         self, torrent: SegmentTorrent, wanted: ByteRange
     ) -> AsyncGenerator[FileSlice, None]:
-        """A range of a segment, from its download or from the cache."""
-        if (download := self._downloads.get(torrent.digest)) is not None:
-            return _arriving(download, torrent.segment.index, wanted)
-        return self._cached(torrent, wanted)
+        """A range of a segment, from its download or from the cache.
+
+        It ends if other bytes replace the segment: the client has not shown their info-hash.
+        """
+        digest, index = torrent.digest, torrent.segment.index
+        download = self._downloads.get(digest)
+        slices = _arriving(download, index, wanted) if download else self._cached(torrent, wanted)
+        async with aclosing(slices):
+            async for part in slices:
+                current = self._downloads.torrent_of(digest, index)
+                if current is None or current.info_hash != torrent.info_hash:
+                    raise Unavailable(f"segment {index} was removed or replaced")
+                yield part
 
     async def _cached(
         self, torrent: SegmentTorrent, wanted: ByteRange
@@ -148,55 +163,81 @@ class SegmentServer:
                 async for part in slices:
                     yield part
 
-    async def _send_slices(
+    async def _send_body(
         self,
         request: web.Request,
         response: web.StreamResponse,
-        digest: Digest,
-        slices: AsyncGenerator[FileSlice, None],
+        torrent: SegmentTorrent,
+        wanted: ByteRange,
     ) -> None:
-        transport = request.transport
-        if transport is None:
-            raise ConnectionResetError("the client has gone")
+        transport = self._set_timeout(request)
         peer = Address(*transport.get_extra_info("peername")[:2])
-        # The kernel closes the connection if the client reads nothing (tcp(7)).
-        transport.get_extra_info("socket").setsockopt(
-            socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(1000 * self._timeout_s)
-        )
-        async with aclosing(slices):
+        async with aclosing(self._slices(torrent, wanted)) as slices:
             async for part in slices:
                 offset, stop = part.offset, part.offset + part.length
                 while count := min(stop - offset, step_size(self._upload)):
-                    async with self._slots:
-                        await self._upload.take(count)
-                        if await send_slice(transport, response, part.file, offset, count) < count:
-                            raise Unavailable(f"{part.file.name} became shorter")
-                    self._traffic.count_sent(digest, peer, count)
+                    await self._upload.take(count)
+                    if await send_slice(transport, response, part.file, offset, count) < count:
+                        raise Unavailable(f"{part.file.name} became shorter")
+                    self._traffic.count_sent(torrent.digest, peer, count)
                     offset += count
 
     async def _send_probe(self, request: web.Request) -> web.StreamResponse:
         """Send zeros for a bandwidth probe. They do not count as uploaded bytes."""
+        if self._probes.locked():
+            raise web.HTTPTooManyRequests
         response = web.StreamResponse()
         response.content_length = PROBE_SIZE
-        await response.prepare(request)
-        part = bytes(min(PROBE_SIZE, step_size(self._upload)))
-        for _ in range(PROBE_SIZE // len(part)):
-            await self._upload.take(len(part))
-            await response.write(part)
-        await response.write(bytes(PROBE_SIZE % len(part)))
+        part = bytes(min(_PROBE_STEP, step_size(self._upload)))
+        async with self._probes:
+            with suppress(OSError), _cancel_on_disconnect(request):
+                self._set_timeout(request)
+                await response.prepare(request)
+                for sent in range(0, PROBE_SIZE, len(part)):
+                    await self._upload.take(len(part))
+                    await response.write(part[: PROBE_SIZE - sent])
         return response
 
+    def _set_timeout(self, request: web.Request) -> asyncio.Transport:
+        """Have the kernel close the connection if the client reads nothing (tcp(7))."""
+        if (transport := request.transport) is None:
+            raise ConnectionResetError("the client has gone")
+        transport.get_extra_info("socket").setsockopt(
+            socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(1000 * self._timeout_s)
+        )
+        return transport
 
-async def _wait_for_piece(
-    request: web.Request, download: Download, index: int, timeout_s: float
-) -> bool:
+
+@contextmanager
+def _cancel_on_disconnect(request: web.Request) -> Iterator[None]:
+    """Cancel this handler within `_WAIT_S` after its client has gone.
+
+    aiohttp's ``handler_cancellation`` would also cancel the tracker's handlers on this port.
+    """
+    loop, handler = asyncio.get_running_loop(), asyncio.current_task()
+    assert handler is not None
+    timer: asyncio.TimerHandle
+
+    def check() -> None:
+        nonlocal timer
+        if request.transport is None:
+            handler.cancel()
+        else:
+            timer = loop.call_later(_WAIT_S, check)
+
+    timer = loop.call_later(_WAIT_S, check)
+    try:
+        yield
+    finally:
+        timer.cancel()
+
+
+async def _wait_for_piece(download: Download, index: int, timeout_s: float) -> bool:
     """Whether a segment has its first verified piece within ``timeout_s``."""
     if not download.verified_bytes(index):
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
-                while request.transport and not (
-                    download.verified_bytes(index) or download.finished.done()
-                ):
+                while not (download.verified_bytes(index) or download.finished.done()):
                     await download.wait_progress()
     return download.verified_bytes(index) > 0
 
@@ -207,7 +248,7 @@ async def _arriving(
     """A range of a segment, as its pieces are verified."""
     directory, offset = download.partial_blob.directory, wanted.start
     if index not in download.seeded:
-        with directory.range_file(index).open("rb", buffering=0) as file:
+        with directory.piece_file(index).open("rb", buffering=0) as file:
             while offset < wanted.stop and index not in download.seeded:
                 if (stop := min(wanted.stop, download.verified_bytes(index))) > offset:
                     yield FileSlice(file, offset, stop - offset)

@@ -1,6 +1,6 @@
 """The two ways in which the segments of a download come from other nodes: HTTP and BitTorrent.
 
-Both can work on the same segment. libtorrent writes the segment's file. HTTP writes its range file,
+Both can work on the same segment. libtorrent writes the segment's file. HTTP writes its piece file,
 which replaces the segment's file once it is whole.
 """
 
@@ -14,7 +14,7 @@ from functools import partial
 
 from msgspec import Struct
 
-from eagle_node.common.errors import DigestMismatch, EagleError, NoSpace, Unreachable
+from eagle_node.common.errors import DigestMismatch, EagleError, Unreachable
 from eagle_node.common.net import Address, error_text
 from eagle_node.common.tasks import TaskSet
 from eagle_node.download.context import DownloadContext
@@ -139,7 +139,7 @@ class HttpTransport:
         stripes = self._plan.stripes
         usable = [p for p in self._pipelines if p.peer == peer and p.accepts(index, stripes)]
         pipeline = max(usable, key=lambda each: len(each.requests)) if usable else self._open(peer)
-        path = download.partial_blob.directory.range_file(index)
+        path = download.partial_blob.directory.piece_file(index)
         pipeline.requests[index] = SegmentRequest(torrent, path, verified)
         pipeline.connection.request(pipeline.requests[index])
 
@@ -172,11 +172,13 @@ class HttpTransport:
             if self._pipelines.pop(pipeline, None) and pipeline.requests:
                 self._report_failure(pipeline.peer, next(iter(pipeline.requests.values())), error)
         finally:
-            # The thread may have created a range file after another source finished the segment.
+            # The thread may have created a piece file after another source finished the segment.
             for index in pipeline.requests.keys() & self._download.seeded:
-                self._download.partial_blob.directory.remove_range_file(index)
+                self._download.partial_blob.directory.remove_partial_files(index)
 
-    def _report_failure(self, peer: PeerAddress, request: SegmentRequest, error: Exception) -> None:
+    def _report_failure(
+        self, peer: PeerAddress, request: SegmentRequest, error: OSError | EagleError
+    ) -> None:
         torrent = request.torrent
         if isinstance(error, OSError):
             log.debug("%s: node %s: %s", torrent.digest, peer.host, error_text(error))
@@ -189,7 +191,7 @@ class HttpTransport:
             piece = request.verified // torrent.segment.piece_length
             self._observer(PieceRejected(torrent.info_hash, piece))
         else:
-            self._observer(TorrentFailed(torrent.info_hash, str(error), isinstance(error, NoSpace)))
+            self._observer(TorrentFailed(torrent.info_hash, error))
             return
         self._observer(PeerDisconnected(torrent.info_hash, peer.host, peer.port))
 

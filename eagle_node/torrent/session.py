@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import logging
 import math
 import os
@@ -15,7 +16,7 @@ import libtorrent as lt
 from msgspec import Struct
 
 from eagle_node.common.dial import peer_filter
-from eagle_node.common.errors import StartError
+from eagle_node.common.errors import EagleError, NoSpace, StartError, Unavailable
 from eagle_node.common.http_server import file_limit_share
 from eagle_node.common.net import Address, bound_address, listen_tcp
 from eagle_node.common.tasks import TaskSet, monotonic, run_in_thread
@@ -46,8 +47,7 @@ class TorrentFailed(Struct, frozen=True):
     """A torrent stopped: disk full, file taken away, metainfo refused."""
 
     info_hash: InfoHash
-    reason: str
-    disk_full: bool
+    error: EagleError
 
 
 class PieceRejected(Struct, frozen=True):
@@ -182,7 +182,6 @@ def _bracketed(host: str) -> str:
 
 
 Observer = Callable[[TorrentEvent], None]
-_ENOSPC = 28
 
 
 class TorrentProgress:
@@ -248,7 +247,9 @@ class TorrentProgress:
 
     def failed(self, info_hash: InfoHash, error: Any, message: str) -> None:
         """A torrent has stopped."""
-        self._tell(TorrentFailed(info_hash, message, error.value() == _ENOSPC))
+        is_full = error.value() == errno.ENOSPC
+        failure = NoSpace(f"the disk is full: {message}") if is_full else Unavailable(message)
+        self._tell(TorrentFailed(info_hash, failure))
 
     def rejected(self, info_hash: InfoHash, piece: int) -> None:
         """A piece had another hash."""
@@ -259,7 +260,7 @@ class TorrentProgress:
         if observer is not None:
             observer(event)
         elif isinstance(event, TorrentFailed):
-            log.warning("torrent %s: %s", event.info_hash.hex(), event.reason)
+            log.warning("torrent %s: %s", event.info_hash.hex(), event.error)
 
 
 def hash_of(info_hashes: Any) -> InfoHash:

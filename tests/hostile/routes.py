@@ -50,7 +50,6 @@ def routes() -> Iterator[HttpRoute]:
         cast(BlobCache, None),
         cast(Downloads, None),
         upload=RateLimit(0),
-        slots=1,
         traffic=HttpTraffic(Metrics()),
     ).add_to(segments)
     apps: dict[str, web.Application] = {

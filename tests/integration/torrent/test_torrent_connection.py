@@ -10,13 +10,16 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
+from aiohttp import ClientPayloadError
 
 from eagle_node.common.errors import DigestMismatch, NoSpace, Unavailable
 from eagle_node.common.layout import layout_of
 from eagle_node.common.net import Address
+from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import RateLimit, background
 from eagle_node.common.values import digest_of
 from eagle_node.download.download import Download
+from eagle_node.download.segment_client import segment_path
 from eagle_node.download.segment_connection import BadResponse, SegmentConnection, SegmentRequest
 from eagle_node.torrent.metainfo import (
     leaf_hashes,
@@ -125,7 +128,7 @@ async def test_a_parent_passes_on_pieces_as_it_verifies_them(tmp_path: Path) -> 
         download.add_announced(ANNOUNCED)
         async with reading() as client, downloading(await client.connect(at), request):
             await until(lambda: has(0, 0), what="102 Processing")
-            directory.range_file(0).write_bytes(DATA[:PIECE] + bytes(PIECE))
+            directory.piece_file(0).write_bytes(DATA[:PIECE] + bytes(PIECE))
             download.pieces_verified(TORRENT, PIECE)
             await until(lambda: has(PIECE, PIECE), what="the first piece")
             source.may_write.set()
@@ -152,7 +155,7 @@ async def test_pieces_of_a_failed_download_are_not_resumed(tmp_path: Path) -> No
     """Their hashes may have been wrong, and the next download could not tell."""
 
     async def fail(download: Download) -> None:
-        (await download.begin(len(DATA))).directory.range_file(0).write_bytes(bytes(PIECE))
+        (await download.begin(len(DATA))).directory.piece_file(0).write_bytes(bytes(PIECE))
         download.pieces_verified(OTHER, PIECE)
         download.make_pieces_readable(0)
         raise Unavailable("no source is left")
@@ -162,13 +165,15 @@ async def test_pieces_of_a_failed_download_are_not_resumed(tmp_path: Path) -> No
         assert download is not None
         with pytest.raises(Unavailable):
             await download.wait_finished()
-        assert not (await node.cache.begin(TORRENT.digest, len(DATA))).ranges.total
+        assert not list(
+            (await node.cache.begin(TORRENT.digest, len(DATA))).directory.path.iterdir()
+        )
 
 
 async def test_a_segment_may_finish_over_http_after_another_source_has_completed_it(
     tmp_path: Path,
 ) -> None:
-    """Its range file is gone by then."""
+    """Its piece file is gone by then."""
 
     async def twice(download: Download) -> None:
         await Script(DATA)(download)
@@ -179,3 +184,42 @@ async def test_a_segment_may_finish_over_http_after_another_source_has_completed
         download = await node.downloads.start(TORRENT.digest, twice, whole=True)
         assert download is not None
         await download.wait_finished()
+
+
+async def test_a_child_gets_no_bytes_of_a_segment_with_another_info_hash(tmp_path: Path) -> None:
+    """A seeder has announced other bytes. The registry then sends a range, and the segment."""
+    source = Script(DATA)
+    source.may_write.clear()
+    path = segment_path(OTHER.digest, 0, OTHER.info_hash)
+    async with rig(tmp_path) as parent, serving(service(parent)) as at, reading() as client:
+        download = await parent.downloads.start(TORRENT.digest, source, whole=True)
+        assert download is not None
+        (await download.wait_opened()).directory.piece_file(0).write_bytes(bytes(PIECE))
+        download.pieces_verified(OTHER, PIECE)
+        with download.write_range(ByteRange(0, PIECE)) as writer:
+            await writer.write(DATA)
+        async with client.get(at, path) as answer:
+            assert await answer.content.readexactly(PIECE) == bytes(PIECE)
+            source.may_write.set()
+            with pytest.raises(ClientPayloadError):
+                await answer.content.readany()
+
+
+async def test_a_late_range_does_not_change_a_complete_segment(tmp_path: Path) -> None:
+    """Its writer is still open when the pieces of the segment are complete."""
+
+    async def overtake(download: Download) -> None:
+        partial_blob = await download.begin(len(DATA))
+        with download.write_range(ByteRange(0, PIECE)) as writer:
+            partial_blob.directory.piece_file(0).write_bytes(DATA)
+            download.pieces_verified(TORRENT, len(DATA))
+            assert download.promote(0) == TORRENT
+            download.segment_verified(TORRENT)
+            await partial_blob.wait_readable(len(DATA) - 1, len(DATA))  # the digest is verified
+            await writer.write(bytes(PIECE))
+
+    async with rig(tmp_path) as node:
+        download = await node.downloads.start(TORRENT.digest, overtake, whole=True)
+        assert download is not None
+        await download.wait_finished()
+        assert await node.cache.verify(TORRENT.digest)

@@ -102,7 +102,7 @@ async def test_an_unexpected_exception_fails_all_clients_and_the_next_download_w
 ) -> None:
     broken = Script(DATA, error=ZeroDivisionError("a bug"))
     download = await begin(node, broken)
-    with pytest.raises(Unavailable, match="given up"):
+    with pytest.raises(Unavailable, match="cancelled"):
         await read_whole(node, download)
     assert await read_whole(node, await begin(node, Script(DATA))) == DATA
     assert "a bug" in caplog.text
@@ -451,7 +451,7 @@ async def test_stopping_wakes_all_clients_and_keeps_complete_segments(tmp_path: 
         waiting = asyncio.create_task(download.wait_finished())
         await node.downloads.__aexit__()
         for task in (reading, waiting):
-            with pytest.raises(Unavailable, match="given up"):
+            with pytest.raises(Unavailable, match="cancelled"):
                 await task
     async with rig(tmp_path) as node:
         assert node.cache.resumable(DIGEST) == SIZE

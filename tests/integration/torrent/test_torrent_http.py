@@ -7,7 +7,7 @@ import base64
 import socket
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
 from dataclasses import replace
 from pathlib import Path
 
@@ -24,6 +24,7 @@ from eagle_node.common.values import Digest, InfoHash, NodeId, digest_of
 from eagle_node.download.segment_client import (
     LEAF_HASHES,
     PIECE_LAYER,
+    PROBE_PATH,
     HttpTraffic,
     SegmentClient,
     segment_path,
@@ -34,6 +35,7 @@ from eagle_node.security.cluster_key import new_key
 from eagle_node.torrent.metainfo import SegmentTorrent
 from eagle_node.tracker.messages import PeerAddress
 from tests.integration.torrent.rig import LOOPBACK, Rig, own_node, rig, torrents_of
+from tests.support.waiting import until
 from tests.unit.cache.builders import MIB, content
 
 DATA = content(5 * MIB + 777)
@@ -62,16 +64,13 @@ async def serving(
         await runner.cleanup()
 
 
-def service(
-    holder: Rig, *, upload: int = 0, slots: int = 4, timeout_s: float = 60.0
-) -> web.Application:
+def service(holder: Rig, *, upload: int = 0, timeout_s: float = 60.0) -> web.Application:
     """The segment server of a node."""
     app = web.Application()
     SegmentServer(
         holder.cache,
         holder.downloads,
         upload=RateLimit(upload),
-        slots=slots,
         traffic=HttpTraffic(holder.metrics),
         timeout_s=timeout_s,
     ).add_to(app)
@@ -182,21 +181,77 @@ async def test_only_a_node_that_knows_the_info_hash_gets_a_segment(tmp_path: Pat
             assert await status(right) == 404
 
 
-async def test_a_client_that_does_not_read_loses_its_upload_slot(tmp_path: Path) -> None:
-    async with rig(tmp_path / "cache") as holder, reading() as client:
-        torrent = (await torrents_of(holder, DATA))[0]
-        with socket.socket() as listener, socket.socket() as silent:
-            for each, option in ((listener, socket.SO_SNDBUF), (silent, socket.SO_RCVBUF)):
-                each.setsockopt(socket.SOL_SOCKET, option, 4096)  # its socket buffer is full
-            listener.bind((LOOPBACK, 0))
-            port = listener.getsockname()[1]
-            async with serving(service(holder, slots=1, timeout_s=0.5), listener=listener) as at:
-                silent.connect((LOOPBACK, port))
-                path = segment_path(torrent.digest, 0, torrent.info_hash)
+@asynccontextmanager
+async def not_reading(
+    app: web.Application, path: str
+) -> AsyncIterator[tuple[PeerAddress, socket.socket]]:
+    """Serve ``app`` to a client that requests ``path``, and reads only the status."""
+    with socket.socket() as listener, socket.socket() as silent:
+        for each, option in ((listener, socket.SO_SNDBUF), (silent, socket.SO_RCVBUF)):
+            each.setsockopt(socket.SOL_SOCKET, option, 4096)  # its socket buffer is full
+        listener.bind((LOOPBACK, 0))
+        async with serving(app, listener=listener) as at, asyncio.timeout(5):
+            with silent:  # the server waits for its handlers when it stops
+                silent.connect((LOOPBACK, at.http_port))
                 silent.sendall(f"GET {path} HTTP/1.1\r\nHost: {LOOPBACK}\r\n\r\n".encode())
-                assert await asyncio.to_thread(silent.recv, 12) == b"HTTP/1.1 206"
-                whole = ByteRange(0, torrent.segment.length)
-                assert await read(client, at, torrent, whole) == DATA[: whole.stop]
+                assert await asyncio.to_thread(silent.recv, 11) == b"HTTP/1.1 20"
+                yield at, silent
+
+
+async def test_a_client_that_does_not_read_blocks_no_other(tmp_path: Path) -> None:
+    async with rig(tmp_path) as holder, reading() as client:
+        torrent = (await torrents_of(holder, DATA))[0]
+        path = segment_path(torrent.digest, 0, torrent.info_hash)
+        async with not_reading(service(holder), path) as (at, _):
+            whole = ByteRange(0, torrent.segment.length)
+            assert await read(client, at, torrent, whole) == DATA[: whole.stop]
+
+
+async def test_an_upload_ends_when_its_client_closes_the_connection(tmp_path: Path) -> None:
+    """The listener counts it no longer, so nothing else would limit its open files."""
+    async with rig(tmp_path) as holder:
+        torrent = (await torrents_of(holder, DATA))[0]
+        path = segment_path(torrent.digest, 0, torrent.info_hash)
+
+        async def is_released() -> bool:
+            return not holder.cache.is_in_use(torrent.digest)
+
+        async with not_reading(service(holder), path) as (_, silent):
+            assert not await is_released()
+            silent.shutdown(socket.SHUT_WR)
+            await until(is_released, what="the upload to end")
+
+
+async def test_a_probe_that_nobody_reads_takes_little_memory_and_ends(tmp_path: Path) -> None:
+    """Anybody may request one."""
+    transports: list[asyncio.Transport | None] = []
+
+    async def note(request: web.Request, _: web.StreamResponse) -> None:
+        transports.append(request.transport)
+
+    async with rig(tmp_path) as holder:
+        app = service(holder, timeout_s=0.5)
+        app.on_response_prepare.append(note)
+        async with not_reading(app, PROBE_PATH):
+            (transport,) = transports
+            assert transport is not None
+            assert transport.get_write_buffer_size() < MIB // 4
+
+            async def is_closed() -> bool:
+                return transport.is_closing()
+
+            await until(is_closed, what="the connection to close")
+
+
+async def test_only_a_few_probes_are_sent_at_a_time(tmp_path: Path) -> None:
+    async with (
+        rig(tmp_path) as holder,
+        serving(service(holder, upload=1)) as at,
+        AsyncExitStack() as stack,
+    ):
+        client = await stack.enter_async_context(reading())
+        answers = [await stack.enter_async_context(client.get(at, PROBE_PATH)) for _ in range(17)]
+        assert [each.status for each in answers] == [200] * 16 + [429]
 
 
 async def test_a_segment_of_a_modified_file_is_never_completed(tmp_path: Path) -> None:

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from eagle_node.cache.files import blob_directory
-from eagle_node.common.errors import StartError
+from eagle_node.common.errors import NoSpace, StartError
 from eagle_node.torrent.bandwidth import ADJUST_INTERVAL_S, BandwidthLimiter, Limits
 from eagle_node.torrent.metainfo import (
     SegmentTorrent,
@@ -271,7 +271,7 @@ async def test_a_file_that_cannot_be_written_fails_the_torrent(
     _, events = fetch(endpoint, swarm, [torrent], tmp_path, holder.swarm.port)
     failed = await events.until(TorrentFailed)
     assert isinstance(failed, TorrentFailed)
-    assert not failed.disk_full
+    assert not isinstance(failed.error, NoSpace)
 
 
 async def test_a_port_in_use_names_the_flag() -> None:

@@ -187,7 +187,7 @@ async def test_ranges_that_cover_a_segment_become_the_segment_unless_it_has_a_wr
     assert not partial_blob.ranges_cover(BIG.index)
     partial_blob.writing.remove(BIG.index)
     assert partial_blob.ranges_cover(BIG.index)
-    cache.promote(partial_blob, BIG.index)
+    cache.promote(partial_blob, BIG.index, partial_blob.directory.range_file(BIG.index))
     assert await reading(cache, BIG.start, BIG.stop) == DATA[BIG.start : BIG.stop]
     cache.segment_done(partial_blob, BIG.index)
     assert partial_blob.directory.segment(BIG.index).read_bytes() == DATA[BIG.start : BIG.stop]
