@@ -11,9 +11,10 @@ import gc
 import json
 import logging
 import resource
-from collections.abc import Callable, Sequence
-from contextlib import AsyncExitStack
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AsyncExitStack, contextmanager
 from functools import partial
+from time import thread_time
 
 from aiohttp import web
 from msgspec.structs import asdict
@@ -68,6 +69,8 @@ from eagle_node.tracker.server import TrackerServer
 
 log = logging.getLogger(__name__)
 __all__ = ["NodePorts", "run_node"]
+_GC_DELAY = 4000
+"""Young garbage collections that are added before the next full one, for each second it takes."""
 
 
 async def run_node(config: Config, *, ready: Callable[[NodePorts], None] | None = None) -> None:
@@ -87,7 +90,7 @@ async def run_node(config: Config, *, ready: Callable[[NodePorts], None] | None 
         stack.callback(ports_file.unlink, missing_ok=True)
         write_atomically(ports_file, json.dumps(asdict(ports)).encode())
         _log_start(base.own, ports, is_encrypted=base.identity is not None)
-        _freeze_gc()
+        stack.enter_context(_short_collections())
         if ready is not None:
             ready(ports)
         try:
@@ -368,15 +371,31 @@ def _log_start(own: OwnNode, ports: NodePorts, *, is_encrypted: bool) -> None:
         )
 
 
-def _freeze_gc() -> None:
-    """Exclude the objects created at start-up from garbage collection.
+@contextmanager
+def _short_collections() -> Iterator[None]:
+    """Keep full garbage collections short and rare, because they stop the event loop.
 
-    A full garbage collection stops the event loop: for 90 ms of CPU in a node that joins 4,000
-    others, and for 40 ms without these objects.
+    They skip the objects of the start, which would double their time. And the longer one takes, the
+    later is the next: it takes 100 ms in a tracker with 100,000 nodes.
     """
+    young, middle, old = gc.get_threshold()
+    began = 0.0
+
+    def pace(phase: str, collection: dict[str, int]) -> None:
+        nonlocal began
+        if collection["generation"] == 2:
+            if phase == "stop":
+                gc.set_threshold(young, middle, old + int((thread_time() - began) * _GC_DELAY))
+            began = thread_time()
+
     gc.collect()
     gc.freeze()
     gc.enable()
+    gc.callbacks.append(pace)
+    try:
+        yield
+    finally:
+        gc.callbacks.remove(pace)
 
 
 def _raise_file_limit() -> None:

@@ -34,7 +34,7 @@ OVERHEAD = 32
 """What an update, and each offer in it, takes beside its blobs; in holdings."""
 _MAX_ROWS = 1000
 """Rows of one statement: SQLite takes 32,766 values."""
-_NODES_PER_STEP = 16
+_NODES_PER_STEP = 32
 """Nodes whose updates are merged between two statements, while the thread holds the GIL."""
 
 SCHEMA = (
@@ -322,12 +322,14 @@ class SqliteEngine:
     def _prepare(self, connection: sqlite3.Connection) -> None:
         """Have large batches sorted in the data directory: a container may have no other.
 
-        Sorting in memory takes twice as long, and 300 bytes for each holding.
+        Sorting in memory takes twice as long, and 300 bytes for each holding. Two more threads save
+        a third of the time.
         """
         if self._path is not None:
             directory = str(self._path.parent).replace("'", "''")
             with suppress(UnicodeEncodeError):
                 connection.execute(f"PRAGMA temp_store_directory = '{directory}'")
+        connection.execute("PRAGMA threads = 2")
         connection.execute(f"PRAGMA journal_size_limit = {16 << 20}")
         connection.execute("CREATE TEMP TABLE staged (blobs, location, node, port, have)")
 
