@@ -22,6 +22,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import os
+import shlex
 import shutil
 import statistics
 import sys
@@ -80,13 +81,16 @@ class Rig:
     files: Server
     holder: Node
     reader: Host
+    flags: tuple[str, ...]
+    """Of both nodes."""
 
 
 async def measure(options: argparse.Namespace, directory: Path) -> Report:
     """All rounds of all servers."""
     link = int(options.rate * MBIT) or None
     samples: dict[str, list[Sample]] = {REGISTRY: [], FILES: [], OURS: []}
-    async with _rig(directory, options.size * MIB, link) as rig:
+    flags = tuple(shlex.split(options.flags))
+    async with _rig(directory, options.size * MIB, link, flags) as rig:
         servers = {
             REGISTRY: Server(url=rig.registry.url, process=rig.registry.process),
             FILES: rig.files,
@@ -101,12 +105,15 @@ async def measure(options: argparse.Namespace, directory: Path) -> Report:
         "rounds": options.rounds,
         "link_bits_per_s": link,
         "client_hashes": options.hash,
+        "flags": flags,
     }
     return _report(parameters, samples)
 
 
 @asynccontextmanager
-async def _rig(directory: Path, size: int, link: int | None) -> AsyncIterator[Rig]:
+async def _rig(
+    directory: Path, size: int, link: int | None, flags: tuple[str, ...]
+) -> AsyncIterator[Rig]:
     """Registry, file server and a warm holder in one namespace, nothing in the other one."""
     image = await asyncio.to_thread(random_image, directory / "image", [size])
     blob = image.layers[0]
@@ -116,9 +123,8 @@ async def _rig(directory: Path, size: int, link: int | None) -> AsyncIterator[Ri
         registry = await stack.enter_async_context(docker_registry(directory / "registry", on=host))
         await push(image, registry, REPOSITORY)
         files = await stack.enter_async_context(_file_server(directory, host, image.content(blob)))
-        holder = await stack.enter_async_context(
-            eagle_node(directory / "holder", *_registry_flags(registry), on=host)
-        )
+        flags = (*registry.flags, "--default-registry", NAME, *flags)
+        holder = await stack.enter_async_context(eagle_node(directory / "holder", *flags, on=host))
         url = holder.proxy_url + _path(blob)
         await http.download(url, digest=blob.digest, namespace=host.namespace)
         yield Rig(
@@ -128,6 +134,7 @@ async def _rig(directory: Path, size: int, link: int | None) -> AsyncIterator[Ri
             files=files,
             holder=holder,
             reader=net["reader"],
+            flags=flags,
         )
 
 
@@ -157,9 +164,7 @@ async def _plain(rig: Rig, server: Server) -> Sample:
 async def _through_nodes(rig: Rig, *, hashed: bool) -> Sample:
     """A download through a fresh node; what it then serves from its cache is checked, untimed."""
     directory, host = rig.directory / "reader", rig.reader
-    async with eagle_node(
-        directory, *(*_registry_flags(rig.registry), *rig.holder.pins), on=host
-    ) as node:
+    async with eagle_node(directory, *rig.flags, *rig.holder.pins, on=host) as node:
         await asyncio.to_thread(_touch_memory, rig.directory / "touched", 2 * rig.blob.size)
         groups = {"holder": rig.holder.process.pid, "reader": node.process.pid}
         before = {name: group_cpu_seconds(pid) for name, pid in groups.items()}
@@ -187,10 +192,6 @@ def _touch_memory(path: Path, size: int) -> None:
 def _check(fetched: Fetched, blob: Descriptor) -> None:
     if fetched.digest != blob.digest:
         raise http.BadAnswer(f"the bytes of {fetched.digest}, not of {blob.digest}")
-
-
-def _registry_flags(registry: Registry) -> tuple[str, ...]:
-    return (*registry.flags, "--default-registry", NAME)
 
 
 def _path(blob: Descriptor) -> str:
@@ -270,5 +271,6 @@ if __name__ == "__main__":
         size=(2048, "MiB of the blob"),
         rounds=(3, ""),
         rate=(RATE, "Mbit/s of the link; 0: unshaped"),
+        flags=("", "further ones for both nodes, such as --cluster-key-file"),
         hash=(False, "our client hashes as well"),
     )

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from ipaddress import IPv4Address, IPv6Address
 from types import SimpleNamespace
@@ -77,7 +77,12 @@ from eagle_node.rpc.schema import methods, parsed, serialized
 from eagle_node.runtimes import containerd, docker, rancher
 from eagle_node.runtimes.mirrors import install
 from eagle_node.runtimes.system_files import Mirror, Runtime
-from eagle_node.torrent.metainfo import parse_torrent, torrent_from_piece_layer, unpack_torrents
+from eagle_node.torrent.metainfo import (
+    add_piece_layer,
+    parse_torrent,
+    torrent_from_piece_layer,
+    unpack_torrents,
+)
 from eagle_node.tracker import messages as tracker_messages
 from eagle_node.tracker.bittorrent import parse_announce, parse_scrape
 from eagle_node.tracker.messages import Holder, NodeInfo, Summary
@@ -96,6 +101,7 @@ _MDNS = AsyncServiceInfo(
     addresses=[IPv4Address("192.0.2.7").packed],
 )
 _SEGMENT = layout_of(1 << 10).segments[0]
+_TORRENT = torrent_from_piece_layer(b"7" * 32 * 13, _DIGEST, layout_of(200 << 10).segments[0])
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -390,6 +396,9 @@ _WIRE: Mapping[str, Parser] = {
     "segment-response": Parser(
         read=_segment_response,
         seeds=(b"HTTP/1.1 206 OK\r\nContent-Length: 7\r\nAvailable-Bytes: 3\r\nPiece-Layer: AAAA",),
+    ),
+    "piece-layer": Parser(
+        read=partial(add_piece_layer, replace(_TORRENT, layer=b"")), seeds=(_TORRENT.layer,)
     ),
     "gossip": Parser(read=gossip.one_input, seeds=gossip.SEEDS),
     "raft": Parser(read=leases.one_input, seeds=leases.SEEDS),
