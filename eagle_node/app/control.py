@@ -19,8 +19,7 @@ from eagle_node.app.images import CachedImages
 from eagle_node.app.parts import Base, Content, Registries, Sharing
 from eagle_node.app.settings import NodeSettings
 from eagle_node.cache.cache import BlobCache
-from eagle_node.common.errors import NoSpace, Unavailable
-from eagle_node.common.findings import Finding, Level, error, warning
+from eagle_node.common.errors import Finding, Level, NoSpace, Unavailable, error, warning
 from eagle_node.common.metrics import by_label, total
 from eagle_node.common.net import interface_addresses, is_loopback, is_of_this_host
 from eagle_node.common.tasks import failed_tasks, monotonic

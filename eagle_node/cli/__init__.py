@@ -1,7 +1,7 @@
 """The command line.
 
 ``main``            entry point; maps errors to exit codes
-``arguments``       the parsers; ``help_texts`` has descriptions and examples
+``arguments``       the parsers, ``completion`` and ``man``; ``help_texts`` has descriptions
 ``run``             ``run``; signals, systemd notification, log format
 ``status``          ``status`` and ``tui``; ``screens`` renders ``status``
 ``images``          ``images`` and ``preheat``
@@ -10,7 +10,6 @@
 ``mirror``          configuration of container runtimes
 ``doctor``          ``doctor``; ``doctor_host`` has the checks of the local host
 ``demo``            three nodes on this machine; ``demo_registry`` is their registry
-``completion``      scripts for shells, and the manual page
 ``node_api``        which node a command talks to
 ``output``          exit codes and findings
 

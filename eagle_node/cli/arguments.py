@@ -1,4 +1,4 @@
-"""The parsers of all commands, made from the table of options."""
+"""The parsers of all commands, made from the table of options; completions and the manual page."""
 
 from __future__ import annotations
 
@@ -6,16 +6,17 @@ import argparse
 import shutil
 import sys
 import textwrap
-from collections.abc import Generator, Sequence
+from collections.abc import Generator, Iterator, Sequence
+from itertools import chain
 from typing import Any, NoReturn
 
 from eagle_node import __version__
 from eagle_node.cli import help_texts
-from eagle_node.cli.completion import SHELLS
+from eagle_node.cli.output import Exit
 from eagle_node.common.errors import UsageError
 from eagle_node.common.text import parse_size
 from eagle_node.config import values as kinds
-from eagle_node.config.config import OPTIONS, Option, groups
+from eagle_node.config.config import ENVIRONMENT_PREFIX, OPTIONS, Option, groups
 from eagle_node.config.load import FILE_VARIABLE, SERVICE_FILE
 from eagle_node.config.values import did_you_mean
 from eagle_node.runtimes.system_files import Runtime
@@ -25,6 +26,7 @@ TOKEN_VARIABLE = OPTIONS["api-token-file"].variable
 PROXY_VARIABLE = "EAGLE_NODE_PROXY"
 DEFAULT_PROXY = "http://127.0.0.1:43002"
 DEFAULT_API = "http://127.0.0.1:43003"
+SHELLS = ("bash", "zsh", "fish")
 DEFAULT_WEB = "127.0.0.1:43080"
 _SERVICE_DEFAULT = f"{SERVICE_FILE} if it exists"
 _JSON = "Print JSON"
@@ -529,3 +531,46 @@ def _add_mirror(action: argparse.ArgumentParser, name: str) -> None:
         metavar="URL",
         help=f"Proxy of the node (default: that of the last install, or {DEFAULT_PROXY})",
     )
+
+
+_FILES = ("FILE", "PATH", "DIR")
+"""Metavars that complete to file names."""
+_ENVIRONMENT = f"""\
+{FILE_VARIABLE}   The configuration file, when --config does not name one.
+{ENVIRONMENT_PREFIX}OPTION   Each option of run: --upload-limit is {ENVIRONMENT_PREFIX}UPLOAD_LIMIT.
+A flag overrides the variable, and the variable overrides the file.
+"""
+
+
+def completion(arguments: argparse.Namespace) -> Exit:
+    """Print the script of ``arguments.shell``."""
+    import shtab
+
+    parser = build_parser()
+    for action in chain.from_iterable(each._actions for each in _parsers(parser)):  # noqa: SLF001
+        if action.metavar in _FILES:
+            action.complete = shtab.FILE  # type: ignore[attr-defined]
+    print(shtab.complete(parser, shell=arguments.shell))
+    return Exit.OK
+
+
+def _parsers(parser: argparse.ArgumentParser) -> Iterator[argparse.ArgumentParser]:
+    """The parser and all its subparsers; argparse has no public API for this."""
+    yield parser
+    for action in parser._actions:  # noqa: SLF001
+        if isinstance(action, argparse._SubParsersAction):  # noqa: SLF001
+            for below in action.choices.values():
+                yield from _parsers(below)
+
+
+def man(_: argparse.Namespace) -> Exit:
+    """Print ``eagle-node(1)``: the help of all commands, one after the other (man(7))."""
+    print(f'.TH EAGLE-NODE 1 "" "eagle-node {__version__}" "User Commands"')
+    print(".SH NAME\neagle-node \\- peer-to-peer registry mirror")
+    for parser in _parsers(build_parser()):
+        print(f'.SH "{parser.prog}"\n.nf')
+        for line in parser.format_help().replace("…", "...").splitlines():
+            print("\\&" + line.replace("\\", "\\e").replace("-", "\\-"))
+        print(".fi")
+    print(f".SH ENVIRONMENT\n.nf\n{_ENVIRONMENT}.fi")
+    return Exit.OK

@@ -32,8 +32,7 @@ from eagle_node.cli.doctor_host import (
 )
 from eagle_node.cli.output import Exit, report
 from eagle_node.common.dial import DialPolicy, NamedBy
-from eagle_node.common.errors import EagleError, Unavailable
-from eagle_node.common.findings import Finding, Level, error, ok, warning
+from eagle_node.common.errors import EagleError, Finding, Level, Unavailable, error, ok, warning
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import Address, error_text
 from eagle_node.common.tasks import RateLimit

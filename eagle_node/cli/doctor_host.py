@@ -17,8 +17,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from eagle_node.common.errors import EagleError
-from eagle_node.common.findings import Finding, error, ok, warning
+from eagle_node.common.errors import EagleError, Finding, error, ok, warning
 from eagle_node.common.net import Address, bind_address, is_of_this_host
 from eagle_node.common.text import format_size
 from eagle_node.config.config import Config

@@ -58,8 +58,8 @@ _COMMANDS = {
     "preheat": "images.preheat",
     "keys": "keys.keys",
     "ca": "keys.ca",
-    "completion": "completion.completion",
-    "man": "completion.man",
+    "completion": "arguments.completion",
+    "man": "arguments.man",
     "doctor": "doctor.doctor",
     "mirror": "mirror.mirror",
 }

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import to_builtins
 
-from eagle_node.common.findings import Finding, Level
+from eagle_node.common.errors import Finding, Level
 
 if TYPE_CHECKING:
     from rich.console import Console

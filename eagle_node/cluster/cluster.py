@@ -39,8 +39,7 @@ from eagle_node.cluster.swim.members import Change, MemberJoined
 from eagle_node.cluster.swim.messages import Member, NodeMetadata
 from eagle_node.cluster.swim.service import JoinFailure, Membership, next_incarnation
 from eagle_node.cluster.virtual_ip import VirtualIp, follow_lease
-from eagle_node.common.errors import NoSpace, Unavailable
-from eagle_node.common.findings import Finding, error, warning
+from eagle_node.common.errors import Finding, NoSpace, Unavailable, error, warning
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import Address, bound_address, listen_tcp
 from eagle_node.common.tasks import TaskSet, background, monotonic

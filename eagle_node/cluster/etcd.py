@@ -30,8 +30,7 @@ from eagle_node.cluster.lease_store import (
     uptime,
 )
 from eagle_node.cluster.raft.messages import ClusterSetting, ClusterState, LeaseRecord
-from eagle_node.common.errors import StartError, Unavailable
-from eagle_node.common.findings import Finding, warning
+from eagle_node.common.errors import Finding, StartError, Unavailable, warning
 from eagle_node.common.net import error_text, read_body
 from eagle_node.common.tasks import Clock, TaskSet
 from eagle_node.common.text import printable

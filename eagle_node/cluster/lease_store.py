@@ -16,8 +16,7 @@ from typing import Self
 from msgspec import Struct, field
 
 from eagle_node.cluster.raft.messages import MAX_TEXT, ClusterId, ClusterState, LeaseRecord
-from eagle_node.common.errors import UsageError
-from eagle_node.common.findings import Finding
+from eagle_node.common.errors import Finding, UsageError
 from eagle_node.common.net import Address
 from eagle_node.common.tasks import Clock
 from eagle_node.common.values import NodeId

@@ -3,8 +3,7 @@
 ``values``       digests, ids, rendezvous hashing
 ``layout``       how a blob is cut into segments
 ``ranges``       byte ranges and sets of bytes
-``errors``       errors that more than one package handles
-``findings``     results of checks
+``errors``       errors that several packages handle; results of checks
 ``files``        atomic file writes
 ``json``         typed messages from other hosts
 ``text``         size formats, masking of secrets

@@ -1,6 +1,10 @@
-"""Errors that more than one package handles."""
+"""Errors that several packages handle, and the results of checks."""
 
 from __future__ import annotations
+
+import enum
+
+from msgspec import Struct
 
 from eagle_node.common.text import without_secrets
 
@@ -88,3 +92,35 @@ class Unverifiable(EagleError):
 
 class NoSpace(Unavailable):
     """The cache limit or the disk reserve leaves no room for a blob."""
+
+
+class Level(enum.StrEnum):
+    """Severity."""
+
+    OK = "ok"
+    WARNING = "warning"
+    """It works, but needs attention."""
+    ERROR = "error"
+    """It does not work."""
+
+
+class Finding(Struct, frozen=True, kw_only=True):
+    """The result of one check, with a remedy if it failed."""
+
+    level: Level
+    subject: str
+    """A runtime, ``node``, ``ports`` …"""
+    text: str
+    remedy: str = ""
+
+
+def ok(subject: str, text: str) -> Finding:
+    return Finding(level=Level.OK, subject=subject, text=text)
+
+
+def warning(subject: str, text: str, remedy: str) -> Finding:
+    return Finding(level=Level.WARNING, subject=subject, text=text, remedy=remedy)
+
+
+def error(subject: str, text: str, remedy: str) -> Finding:
+    return Finding(level=Level.ERROR, subject=subject, text=text, remedy=remedy)

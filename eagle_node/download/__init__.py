@@ -4,13 +4,12 @@
 ``download``           one blob's download
 ``p2p_source``         other nodes: segments, from the parents that the trackers plan
 ``segment_scheduler``  which segments are fetched, what is tried next (no IO)
-``segment_transfers``  the parent and the transport of each active segment
-``transports``         segments over HTTP, and by BitTorrent
+``transports``         moves each active segment from its parent, over HTTP or by BitTorrent
 ``seeder_failover``    which seeder is asked (no IO)
 ``plan_follower``      asks the trackers for parents
-``segment_server``     sends segments over HTTP; ``segment_client`` connects to it
-``segment_connection`` receives, verifies and writes the segments from one parent
-``range_source``       ranges that are too small for a torrent
+``segment_server``     sends segments over HTTP
+``segment_client``     receives, verifies and writes them
+``range_source``       small ranges of segments
 ``origin_source``      blob store and registry
 ``origin_scheduler``   which downloads may use the link to the registry now
 ``prefetcher``         blobs that a manifest names, before they are asked for

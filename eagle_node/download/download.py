@@ -1,6 +1,4 @@
-"""One blob's download: a partial blob for readers, torrents for other nodes, and the source
-in use.
-"""
+"""One blob's download: its partial blob, its torrents and its source."""
 
 from __future__ import annotations
 
@@ -27,7 +25,7 @@ from eagle_node.torrent.session import TorrentSession
 log = logging.getLogger(__name__)
 
 INLINE_LIMIT = 128 << 10
-"""Blobs up to this many bytes travel whole with the seeder's answer: no swarm is as quick."""
+"""Blobs up to this many bytes come in the seeder's answer, which saves a plan and a connection."""
 
 _MAX_SOURCES = 8
 """Credentials that a download remembers. Clients renew their tokens every few minutes."""
@@ -54,19 +52,19 @@ class Download:
     ) -> None:
         self.digest = digest
         self.origin = origin
-        """Where all of its sources get the blob from, themselves or through other nodes."""
+        """The registry that its bytes come from, directly or through other nodes."""
         self._cache = cache
         self._session = session
         self._partial_blob: PartialBlob | None = None
         self._whole = False
         self.closing = False
-        """It will not deliver any more; a new one may start once it has finished."""
+        """It is ending. A new download may start once it has finished."""
         self.seeded: dict[int, SegmentTorrent] = {}
-        """Of the segments that are here, seeded."""
+        """The torrents of the complete segments."""
         self.announced: dict[int, SegmentTorrent] = {}
-        """Of segments that a seeder has announced, here or not."""
+        """The torrents that a seeder has announced."""
         self.downloading: dict[InfoHash, int] = {}
-        """Segments that come from the swarm now, by their torrents."""
+        """The indices of the segments that peers are sending, by info-hash."""
         self.partial_segments: dict[int, PartialSegment] = {}
         self._progressed = asyncio.Event()
         self.opened: asyncio.Future[PartialBlob] = asyncio.get_running_loop().create_future()
@@ -86,7 +84,7 @@ class Download:
         self._beginning = asyncio.Lock()
 
     async def wait_opened(self) -> PartialBlob:
-        """The result of ``opened``; a caller that is cancelled leaves it to the others."""
+        """The result of ``opened``. Cancelling one caller does not affect the others."""
         return await asyncio.shield(self.opened)
 
     async def wait_finished(self) -> None:
@@ -103,7 +101,7 @@ class Download:
         return monotonic() - self.authorized_at
 
     def set_authorized(self, age_s: float) -> None:
-        """An origin allowed the blob ``age_s`` ago, and does not send it itself."""
+        """Record a permission that the registry gave ``age_s`` ago."""
         if not self.opened.done():
             self.authorized_at = min(self.authorized_at, monotonic() - age_s)
 
@@ -120,12 +118,12 @@ class Download:
 
     @property
     def has_partial_blob(self) -> bool:
-        """Whether there is a partial blob, be it one that has found no room."""
+        """Whether there is a partial blob, with or without reserved space."""
         return self._partial_blob is not None
 
     @property
-    def is_partial(self) -> bool:
-        """Whether less than the whole has to come: some is here already, or some is wanted."""
+    def needs_only_some_segments(self) -> bool:
+        """Whether only some segments are needed: they are resumed, or ranges are requested."""
         return not self._whole or (self._cache.resumable(self.digest, self.origin) is not None)
 
     def add_announced(self, torrent: SegmentTorrent) -> None:
@@ -230,9 +228,9 @@ class Download:
             self._partial_blob.request_ranges_only()
 
     async def begin(self, size: int) -> PartialBlob:
-        """The source has learnt the blob's size; harmless when repeated with the same size.
+        """Set the blob's size, and reserve space. It may be repeated with the same size.
 
-        One that was cancelled, or found no room, is taken up again by the next.
+        After a cancellation or `NoSpace`, the next call tries again.
         """
         async with self._beginning:
             if self._partial_blob is None:
@@ -253,9 +251,9 @@ class Download:
         return partial_blob
 
     async def offer_resumed(self) -> None:
-        """Offer the segments that were here at the start; those that cannot be read come again.
+        """Hash and offer the resumed segments. Unreadable ones are downloaded again.
 
-        Readers may have them before: to hash them takes as long as to read them from the disk.
+        Readers do not wait for this.
         """
         for index in sorted(self.partial_blob.resumed - self.seeded.keys()):
             try:
@@ -285,7 +283,7 @@ class Download:
         return RangeWriter(self._cache, self.partial_blob, run)
 
     async def range_written(self, run: ByteRange) -> None:
-        """Bytes of a part are here; a segment that they complete is offered like any other."""
+        """A range is on disk. If it completes its segment, the segment is offered."""
         index = self.partial_blob.layout.at(run.start).index
         if self.partial_blob.ranges_cover(index):
             self.partial_blob.writing.add(index)
@@ -323,7 +321,7 @@ class Download:
 
 Source = Callable[[Download], Awaitable[None]]
 """Fills a download: calls `begin`, then `segment_written` for each segment that is missing, and
-`range_written` for each missing part.
+`range_written` for each missing range.
 
 Returns when nothing that is wanted is missing, raises an `EagleError` when it cannot go on.
 """

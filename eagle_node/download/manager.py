@@ -50,12 +50,11 @@ log = logging.getLogger(__name__)
 LINGER_S = 20.0
 """How long a partly filled download waits for another range before it is suspended."""
 _COMPLETED_TOGETHER = 16
-"""Torrents that get their hashes at the same time. Until all have them, the blob is not in the
-cache, and cannot make room for the next one."""
+"""Torrents whose piece hashes are read from libtorrent at a time. The commit waits for all."""
 
 
 class Downloads:
-    """All downloads of this node; an async context. ``seeding`` offers what they bring to peers."""
+    """All downloads of this node; an async context. ``seeding`` offers their blobs to peers."""
 
     def __init__(
         self,
@@ -220,7 +219,7 @@ class Downloads:
             self.seeding.add_committed(download.digest, torrents)
 
     async def _close(self, download: Download, error: EagleError) -> None:
-        """Tell everybody who waits that no more bytes come; keep what may be resumed."""
+        """Fail all waiting readers, and keep the segments that can be resumed."""
         download.closing = True
         if not download.opened.done():
             download.opened.set_exception(error)
@@ -343,7 +342,7 @@ class DownloadManager:
         return await self._with_origin_check(reader, blob, credentials, whole=whole)
 
     async def fetch(self, blob: BlobRef, credentials: Credentials) -> None:
-        """Have a blob in the cache; nobody is given it, so one that is there is not asked about."""
+        """Download a blob into the cache. A cached one needs no permission: nobody reads it."""
         if blob.digest in self._cache:
             return
         credentials = await self._authorizations.effective_credentials(blob, credentials)
@@ -373,8 +372,8 @@ class DownloadManager:
     ) -> tuple[Download | None, float]:
         """The download of ``blob`` for a client who may read it; None: the blob is here.
 
-        With it comes when (`monotonic`) the registry allowed it: infinity for a download that
-        starts in this client's name, which finds it out.
+        It also returns when (`monotonic`) the registry gave the permission. That is infinity for
+        a new download, which gets the permission with this client's credentials.
         """
         digest, origins = blob.digest, self._authorizations.origins(blob)
         await self._downloads.ready(digest)
@@ -423,7 +422,7 @@ class DownloadManager:
         return monotonic() - (await self.authorize(blob, credentials)).age_s
 
     def has_same_origin(self, blob: BlobRef) -> bool:
-        """Whether what is here of ``blob`` comes from the registry that it is asked of."""
+        """Whether the local copy of ``blob`` comes from the registry in its name."""
         origins, download = self._authorizations.origins(blob), self._downloads.get(blob.digest)
         is_coming = download is not None and download.origin in origins
         return is_coming or self._cache.came_from(blob.digest, origins)
@@ -499,7 +498,7 @@ class DownloadManager:
         )
 
     async def size(self, blob: BlobRef, credentials: Credentials) -> int | None:
-        """The blob's size for a client whom the registry would serve, without moving it."""
+        """The blob's size for an authorized client. It starts no download."""
         credentials = await self._authorizations.effective_credentials(blob, credentials)
         permission = await self.authorize(blob, credentials)
         if permission.size is not None or not self.has_same_origin(blob):
@@ -510,7 +509,7 @@ class DownloadManager:
         return reader.size
 
     def _source(self, blob: BlobRef, credentials: Credentials) -> Source:
-        """Other nodes through the seeders that own the digest, up to this node's own turn."""
+        """Other nodes, or the registry if this node is the blob's first seeder."""
         origin, context = self._origin(blob, credentials), self._context
         if context is None:
             return origin

@@ -221,7 +221,7 @@ class _OriginConnection:
             if self._writer is None and not self._choose():
                 return False
             stop = self._stop_of_run()
-        elif download.is_partial:
+        elif download.needs_only_some_segments:
             stop = _PROBE
         start = self.offset
         if not self._fill.ranges:
@@ -398,7 +398,7 @@ class OriginSource:
 
     async def _wait_for_turn(self, download: Download, registry: _RegistryBlob) -> None:
         """Queue behind other downloads, after the readers have got the size."""
-        if download.has_begun or download.is_partial or not download.requested.done():
+        if download.has_begun or download.needs_only_some_segments or not download.requested.done():
             return
         if not self.scheduler.must_wait(download):
             return

@@ -57,7 +57,7 @@ class OwnNode:
             }
 
     def move(self, host: str) -> None:
-        """This node, its own seeder and its own tracker are reached at ``host`` from here on."""
+        """Advertise ``host`` for this node, its seeder and its tracker."""
         before, self.host = self.host, host
         self.own_seeders = {
             Address(host, each.port) if each.host == before else each for each in self.own_seeders
@@ -94,13 +94,13 @@ class OwnNode:
         return self._config.roles | elected
 
     def other_hosts(self) -> Set[str]:
-        """IP addresses of the other nodes; of fixed roles, the configuration tells."""
+        """IP addresses of the other members; empty without a cluster."""
         return self.cluster.other_hosts() if self.cluster is not None else frozenset()
 
     def shares(self, registry: str) -> bool:
-        """Whether ``registry`` is the same one for the other nodes, which may ask it for this one.
+        """Whether the name ``registry`` means the same registry on other nodes.
 
-        A node that others reach on loopback has them all on its own host.
+        It always does if this node advertises loopback: then all nodes are on one host.
         """
         return is_loopback(self.host) or not is_host_local(registry)
 

@@ -50,7 +50,7 @@ from eagle_node.download.segment_scheduler import (
     SegmentScheduler,
     StartSegment,
 )
-from eagle_node.download.segment_transfers import QUIET_S, SegmentTransfers
+from eagle_node.download.transports import QUIET_S, SegmentTransfers
 from eagle_node.registry.credentials import ANONYMOUS, Credentials
 from eagle_node.registry.names import BlobRef
 from eagle_node.rpc.client import Forwarded
@@ -79,12 +79,11 @@ _RATE_EACH = 1_000_000
 _FIRST_PLAN_S = 1.0
 """How long the first plan may take: then the seeder itself is the parent."""
 _URGENT_SEGMENTS = 16
-"""Segments that a seeder is asked to announce first, of all."""
+"""Segments that a seeder is asked to announce first."""
 
 
 def window_within(limit: int, maximum: int) -> int:
-    """Segments to download at a time under a download limit in bytes/s (0: none): at most
-    ``maximum``.
+    """How many torrents may download at a time under ``limit`` in bytes/s (0: none).
 
     libtorrent reads nothing from a connection until it may read all that it has asked for there. At
     300 kB/s six segments at a time are silent for up to 7.9 s, as a dead parent is; one at a time
@@ -94,9 +93,9 @@ def window_within(limit: int, maximum: int) -> int:
 
 
 class P2PRun:
-    """Downloads what is wanted of a blob from other nodes, once.
+    """One attempt to download the requested parts of a blob from other nodes.
 
-    Its tasks tell the scheduler what happens, and do what it says.
+    Its tasks report events to the scheduler, and perform the actions that it returns.
     """
 
     def __init__(
@@ -136,7 +135,7 @@ class P2PRun:
         self._ending: asyncio.Future[Ending] = asyncio.get_running_loop().create_future()
 
     async def run(self) -> Ending:
-        """Until the scheduler ends it."""
+        """Run until the scheduler returns an `Ending`."""
         try:
             async with self._transfers, self._tasks:
                 self._perform([self._failover.start()])
@@ -154,7 +153,7 @@ class P2PRun:
                 self._download.partial_blob.notify()
 
     def _spawn(self, work: Coroutine[Any, Any, None], *, name: str) -> asyncio.Task[None]:
-        """A task of this run, whose failure ends it."""
+        """Start a task. Its failure ends the run."""
         task = self._tasks.spawn(work, name=name)
         task.add_done_callback(self._pass_on_failure)
         return task
@@ -211,7 +210,7 @@ class P2PRun:
             await self._download.partial_blob.wait_changed()
 
     def _tell_requests(self) -> None:
-        """Pass on what readers want that is not here."""
+        """Tell the scheduler which requested segments are missing."""
         partial_blob = self._download.partial_blob
         requests = tuple(partial_blob.missing()), bool(partial_blob.missing_ranges())
         if requests != self._requests:
@@ -219,7 +218,7 @@ class P2PRun:
             self._perform(self._scheduler.requests_changed(missing, has_ranges=has_ranges))
 
     async def _fetch_ranges(self) -> None:
-        """Beside the segments."""
+        """Fetch requested ranges while the segments download."""
         await asyncio.wait([self._download.opened])
         while self._download.has_begun:
             try:
@@ -231,14 +230,14 @@ class P2PRun:
             await self._download.partial_blob.wait_changed()
 
     async def _follow_plan(self) -> None:
-        """Follow what the tracker changes while the download runs."""
+        """Apply the tracker's changes of the plan."""
         await self._plan.known.wait()
         async for _ in self._plan.changes(self._download.partial_blob):
             self._transfers.follow_plan()
             self._perform(self._scheduler.planned(self._plan.stripes))
 
     async def _request_plan(self, action: RequestPlan) -> None:
-        """Ask the tracker whom to connect to, and dial for what is active already."""
+        """Get a plan, and request the active segments from the new parent."""
         stripe = action.stripe
         self._context.receiving.add(self._download)
         if action.parent_failed and (parent := self._transfers.parent_of(stripe)) is not None:
@@ -255,7 +254,7 @@ class P2PRun:
         self._perform(self._scheduler.planned(self._plan.stripes))
 
     async def _probe_parent(self, stripe: int, pause_s: float) -> None:
-        """Tell a parent that is gone or frozen from one that has nothing, or hung up once."""
+        """Redial a parent that is alive. Report one that is dead or frozen."""
         await asyncio.sleep(pause_s)
         parent = self._transfers.parent_of(stripe)
         if parent is None:
@@ -284,9 +283,9 @@ class P2PRun:
                     self._reject(piece)
 
     def _bytes_arrived(self, index: int, count: int) -> None:
-        """Tell how much has come, as if this download had the link to itself.
+        """Report progress, multiplied by the number of downloads that share the link.
 
-        A slow link is not the fault of a source; under a low download limit any byte is progress.
+        So a slow link does not count against a parent. Under a low limit any byte is progress.
         """
         if 0 < self._context.download_limit.rate < _RATE_EACH:
             self._scheduler.bytes_arrived(index)
@@ -303,14 +302,14 @@ class P2PRun:
             self._perform(self._scheduler.segment_arrived(index))
 
     def _reject(self, piece: int) -> None:
-        """Say so once for a blob: a peer that insists is seen in the metrics, and at the end."""
+        """Count a wrong piece. Only a blob's first one is logged at once."""
         self._context.metrics.piece_hash_failures.inc()
         self._wrong_pieces += 1
         if self._wrong_pieces == 1:
             log.warning("%s: a peer sent a wrong piece %d", self._blob.digest, piece)
 
     async def _read_seeder(self, seeder: Address) -> None:
-        """Get the metainfo of what is wanted, and again when more is wanted."""
+        """Stream the metainfo of the requested segments; again when more are requested."""
         log.debug("%s: asking seeder %s", self._blob.digest, seeder)
         error: EagleError | None = None
         try:
@@ -319,7 +318,7 @@ class P2PRun:
                 is_whole = await self._read_until_more_is_wanted(seeder)
         except EagleError as failure:
             error = failure
-            if not isinstance(error, NoSpace):  # which is on this host: the download says so
+            if not isinstance(error, NoSpace):  # this host's disk; the download logs it
                 reason = str(error)
                 if str(seeder) not in reason:
                     reason = f"seeder {seeder}: {reason}"
@@ -327,8 +326,12 @@ class P2PRun:
         self._perform(self._scheduler.stream_ended(error, gone=isinstance(error, Unreachable)))
 
     async def _read_until_more_is_wanted(self, seeder: Address) -> bool:
-        """Get metainfo from a seeder; whether it was that of the whole blob, and all of it came."""
-        download, whole, wanted = self._download, not self._download.is_partial, tuple[int, ...]()
+        """Stream metainfo. Returns True after that of the whole blob has arrived."""
+        download, whole, wanted = (
+            self._download,
+            not self._download.needs_only_some_segments,
+            tuple[int, ...](),
+        )
         if download.has_begun:
             whole, wanted = (
                 download.partial_blob.all_requested,
@@ -387,9 +390,9 @@ class P2PRun:
                 self._failover.heartbeat(received, queued=queued)
 
     def _set_authorized(self, seeder: Address, age_ms: int) -> None:
-        """The registry allowed this client the blob ``age_ms`` ago, as the seeder says.
+        """Record the client's permission, which is ``age_ms`` old.
 
-        From a seeder that may not say so the permission is infinitely old.
+        A permission from an untrusted seeder counts as expired.
         """
         trusted = self._context.credential_forwarding.trust.may_authorize(seeder)
         self._download.set_authorized(age_ms / 1000 if trusted else math.inf)
@@ -404,10 +407,7 @@ class P2PRun:
         self._tell_requests()
 
     async def _use_seeder(self, seeder: Address, layout: LayoutEvent) -> None:
-        """Where no plan comes the seeder itself is the parent.
-
-        A seeder that is known by name only is left to the plan: announces name addresses.
-        """
+        """Use the seeder as the parent if no plan arrives, and its IP address is known."""
         await asyncio.sleep(_FIRST_PLAN_S)
         if self._plan.known.is_set() or not layout.bittorrent_port:
             return
@@ -457,7 +457,7 @@ class P2PRun:
 
 
 class P2PSource:
-    """Downloads one blob as one client; callable as its source, whenever more of it is wanted."""
+    """A download's `Source` for one client. Each call fetches what is requested and missing."""
 
     def __init__(
         self,
@@ -474,7 +474,7 @@ class P2PSource:
         self._origin = origin
         self._forwardable: Credentials = ANONYMOUS
         self._is_private = False
-        """Seeders were refused what this node may have: they were not shown its credentials."""
+        """The registry denied the blob to seeders, which did not get this client's credentials."""
         self._plan = PlanFollower(context)
         self._ranges = RangeSource(context, blob, failover, self._forwarded)
 
@@ -498,7 +498,7 @@ class P2PSource:
         return self._context.credential_forwarding.for_node(self._forwardable, seeder)
 
     def _would_hide_credentials(self) -> bool:
-        """Whether a seeder may have been refused for want of credentials that are here."""
+        """Whether some seeder does not get this client's credentials."""
         forwarding = self._context.credential_forwarding
         return any(
             forwarding.would_hide(self._forwardable, each) for each in self._failover.order()
@@ -521,12 +521,12 @@ class P2PSource:
             case Fail(error):
                 raise error
             case FallBackToOrigin(reason):
-                # What has led nowhere, or to other bytes, is not taken up again.
+                # The metainfo may be wrong, so a later attempt gets it again.
                 download.announced.clear()
                 await self._fall_back_to_origin(download, reason)
 
     async def _ranges_suffice(self, download: Download) -> bool:
-        """Fetch what is wanted while that is only ranges of segments; whether that was all."""
+        """Fetch the requested ranges. Returns False as soon as a whole segment is requested."""
         partial_blob = download.partial_blob
         partial_blob.source = "peers"
         async with (

@@ -16,11 +16,11 @@ from eagle_node.tracker.nodes import COMPLAINT_TTL_S
 log = logging.getLogger(__name__)
 
 UNKNOWN_NODE = NodeId("")
-"""Of a seeder that no tracker has named."""
+"""The id of a seeder that no tracker has named."""
 _REPLAN_S = 0.5
-"""Until the trackers are asked again when none answers."""
+"""Seconds between attempts while no tracker answers."""
 _REPLAN_PAUSE_S = 0.1
-"""Between two changes of a plan, at the least: a wave that forms changes it often."""
+"""Minimum seconds between two changes of a plan, which are frequent at the start of a wave."""
 
 
 class PlanFollower:
@@ -29,15 +29,15 @@ class PlanFollower:
     def __init__(self, context: DownloadContext) -> None:
         self._context = context
         self.known = asyncio.Event()
-        """Set once there is somebody to download from."""
+        """Set once a parent is known."""
         self.seeder = ""
         """The id of the seeder that sends the metainfo."""
         self._revision = ""
         self._stripes: Sequence[Sequence[PeerAddress]] = ((),)
         """By stripe: the parent, then fallbacks."""
-        self._failed: dict[NodeId, float] = {}
+        self._stalled: dict[NodeId, float] = {}
         """Parents that stalled, and when."""
-        self._gone: dict[NodeId, float] = {}
+        self._unreachable: dict[NodeId, float] = {}
         """Parents that were unreachable, and when."""
 
     @property
@@ -50,19 +50,19 @@ class PlanFollower:
         return self._stripes[index % len(self._stripes)]
 
     def mark_failed(self, parent: PeerAddress, *, gone: bool) -> None:
-        """Have the trackers know for `COMPLAINT_TTL_S` that a parent has failed.
+        """Report a failed parent in all plan requests within `COMPLAINT_TTL_S`.
 
-        One that is gone leaves the plan: no tracker may be there to name another.
+        An unreachable one leaves the plan at once, because the trackers may be down too.
         """
         if gone:
             self._stripes = [[p for p in peers if p != parent] for peers in self._stripes]
         if parent.node_id != UNKNOWN_NODE:
-            (self._gone if gone else self._failed)[parent.node_id] = self._context.clock()
+            (self._unreachable if gone else self._stalled)[parent.node_id] = self._context.clock()
             if gone:
                 self._context.tracker.report_unreachable(parent.node_id)
 
     async def request(self, partial_blob: PartialBlob, *, parent_failed: bool) -> None:
-        """Ask for a plan; where no tracker answers, a parent that failed gives way to the next."""
+        """Ask for a plan. If no tracker answers, the next peer replaces a failed parent."""
         try:
             self._apply(partial_blob, await self._context.tracker.plan(self._request(partial_blob)))
         except Unavailable as error:
@@ -71,7 +71,7 @@ class PlanFollower:
                 self._stripes = [(*peers[1:], *peers[:1]) for peers in self._stripes]
 
     async def changes(self, partial_blob: PartialBlob) -> AsyncIterator[None]:
-        """Take over what a tracker changes in the plan; yields after each change."""
+        """Apply the tracker's changes of the plan, and yield after each."""
         while True:
             before = self._revision
             try:
@@ -92,7 +92,7 @@ class PlanFollower:
         self.known.set()
 
     def _apply(self, partial_blob: PartialBlob, plan: Plan) -> None:
-        """Segments that are started from here on have the plan's parents."""
+        """Use a plan for the segments that start from now on."""
         own = self._context.own_node.node_id
         if plan.stripes:
             self._stripes = [[p for p in peers if p.node_id != own] for peers in plan.stripes]
@@ -110,11 +110,11 @@ class PlanFollower:
             digest=partial_blob.digest,
             size=partial_blob.layout.size,
             stalled=tuple(
-                each for each, when in self._failed.items() if now - when < COMPLAINT_TTL_S
+                each for each, when in self._stalled.items() if now - when < COMPLAINT_TTL_S
             ),
             unreachable=tuple(
                 UnreachablePeer(node_id=each, ago_s=now - when)
-                for each, when in self._gone.items()
+                for each, when in self._unreachable.items()
                 if now - when < COMPLAINT_TTL_S
             ),
             segments_done=len(partial_blob.have),

@@ -142,9 +142,9 @@ class SeederFailover:
         return OpenStream(self._seeders[following])
 
     def recheck(self) -> OpenStream | None:
-        """Ask the seeder again that has sent all metainfo: it may be the parent that is gone.
+        """Ask the current seeder again after a parent has died, because it may be that parent.
 
-        The next seeder has to fetch the blob then, since perhaps no peer has the rest of it.
+        If so, the next seeder must fetch the blob: perhaps no peer has the rest of it.
         """
         following = self._next_from(self._asked)
         if self.is_open or self._waiting_since is not None or following is None:

@@ -74,7 +74,7 @@ class Finish(Struct, frozen=True):
 
 
 class Fail(Struct, frozen=True):
-    """No source can do better: the origin has refused, there is no room, or what came is wrong."""
+    """No other source can help: access is denied, the disk is full, or the digest is wrong."""
 
     error: EagleError
 
@@ -93,16 +93,16 @@ Action = (
 
 
 class ParentState(enum.Enum):
-    """What the peers that a quiet stripe is connected to could do for it."""
+    """The state of the peers of a stripe without progress."""
 
     NONE = enum.auto()
     """Nobody is connected, and the tracker knows nobody."""
     DISCONNECTED = enum.auto()
     """Nobody is connected."""
     NOTHING_NEW = enum.auto()
-    """They have nothing that is missing here: the fault lies above them."""
+    """They have no missing piece: one of their ancestors is at fault."""
     STALLED = enum.auto()
-    """One has what is missing and does not send it."""
+    """One has a missing piece and does not send it."""
 
 
 _PROBE_S = (0.02, 0.32)
@@ -116,8 +116,7 @@ _ALLOWED_FIRST_STALLS = 5
 """Timeouts allowed before the first byte, which may pass through a long chain."""
 
 _PROGRESS = 48 << 10
-"""Bytes that are progress. At 10 kB/s a segment takes a minute, in which its readers get nothing:
-a source that sends a piece now and then would never be given up."""
+"""Minimum bytes that count as progress. Otherwise a parent that sends 10 kB/s is never replaced."""
 
 
 class Fallback(enum.IntEnum):
@@ -140,16 +139,16 @@ class StripeState(Struct):
     _probe_at: float = -math.inf
     """When the latest probe of the parent is, or was, due."""
     _probes: int = 0
-    """Of the parent, since there was progress."""
+    """Probes of the parent since the last progress."""
     _received: int = 0
     """Bytes since `progress_at`."""
     _has_progressed: bool = False
-    """Something of it has come from the swarm."""
+    """Whether any bytes have arrived."""
     _nothing_new_at: float = -math.inf
     """When its parent last had nothing to give."""
 
     def progressed(self, now: float, count: int) -> None:
-        """``count`` bytes of it have come; all is well if they are enough."""
+        """Count arrived bytes. Enough of them restart the timeout."""
         self._probes = 0
         self._has_progressed = True
         self._received += count
@@ -233,9 +232,9 @@ _FETCHABLE = (
 
 
 class SegmentScheduler:
-    """One download from other nodes: for what happens it returns what is to be done, in order.
+    """Schedules one download from other nodes. Each event returns the actions to perform.
 
-    The caller tells ``failover``, which has been started, of seeders' heartbeats and elections.
+    The caller starts ``failover``, and reports heartbeats and elections to it.
     Invariant: at most ``window`` segments of a stripe are ACTIVE.
     """
 
@@ -286,7 +285,7 @@ class SegmentScheduler:
         self._wanted = tuple(indices)
         self._has_ranges = has_ranges
         if self._lacks_metainfo() and not lacked:
-            self._failover.heard_at = self._clock()  # nobody was waited for till now
+            self._failover.heard_at = self._clock()  # the wait for the seeder starts now
         return self._fill_window()
 
     def ranges_failed(self, error: EagleError) -> list[Action]:
@@ -352,8 +351,8 @@ class SegmentScheduler:
         if isinstance(error, Denied | NoSpace):
             return [Fail(error)]
         if isinstance(error, DigestMismatch) and self._has_layout:
-            # All segments that the seeder has announced are of the same wrong bytes. No source can
-            # repair what is here already; without any of it the origin may do better.
+            # The announced segments belong to a wrong blob. Clients may have read the complete
+            # ones, so the registry can take over only if there are none.
             return [Fail(error) if self._in(SegmentState.DONE) else FallBackToOrigin(str(error))]
         if error is None or not self._needs_seeder():
             return self._fill_window()
@@ -448,7 +447,7 @@ class SegmentScheduler:
         return starting
 
     def _lacks_metainfo(self) -> bool:
-        """Whether a seeder has yet to tell of something that is wanted."""
+        """Whether the layout, or the metainfo of a wanted segment, is missing."""
         waiting = self._segments[SegmentState.WAITING]
         return not self._has_layout or not waiting.isdisjoint(self._wanted or ())
 
@@ -457,7 +456,7 @@ class SegmentScheduler:
         return self._lacks_metainfo() or self._failover.is_rechecked
 
     def _degrade_quiet(self, parents: Sequence[ParentState]) -> list[Action]:
-        """What is to be done about the stripes that make no progress."""
+        """The actions for the stripes that make no progress."""
         actions: list[Action] = []
         now = self._clock()
         for stripe, quiet_s in enumerate(self.quiet_s()):
@@ -489,7 +488,7 @@ class SegmentScheduler:
         return any(index % stripes == stripe for index in missing)
 
     def _degrade(self, stripe: int, parent: ParentState) -> list[Action]:
-        """A stripe without progress for a while: the next stage that can help."""
+        """The actions of the next fallback of a stalled stripe."""
         failed = parent is not ParentState.NOTHING_NEW
         match self._stripes[stripe].next_fallback(parent, self._clock()):
             case Fallback.NEXT_PARENT if failed:
@@ -498,9 +497,7 @@ class SegmentScheduler:
                 return [RequestPlan(parent_failed=failed, stripe=stripe), ConnectToAllPeers(stripe)]
             case Fallback.NEXT_SEEDER:
                 if sum(each.fallback is Fallback.NEXT_SEEDER for each in self._stripes) > 1:
-                    return [
-                        ConnectToAllPeers(stripe),
-                    ]  # it is asked for the other stripe already
+                    return [ConnectToAllPeers(stripe)]  # another stripe has asked the next seeder
                 step = self._failover.next("the swarm makes no progress")
                 return [ConnectToAllPeers(stripe), *_actions(step)]
             case _:

@@ -51,7 +51,7 @@ _PROBE_STEP = 64 << 10
 
 
 class SegmentServer:
-    """Sends the segments of cached blobs, of containerd's, and of running downloads."""
+    """Sends segments from the cache, from containerd's content store and from running downloads."""
 
     def __init__(
         self,
@@ -71,7 +71,7 @@ class SegmentServer:
         self._traffic = traffic
 
     def add_to(self, app: web.Application) -> None:
-        """Have ``app`` serve them."""
+        """Add the routes to ``app``."""
         path = r"/v1/segments/{digest}/{index:\d{1,9}}/{info_hash:[0-9a-f]{40}}"
         app.router.add_get(path, self._send, allow_head=False)
         app.router.add_get(PROBE_PATH, self._send_probe, allow_head=False)

@@ -2,8 +2,7 @@
 
 ``client``           calls to seeders
 ``server``           a seeder's methods
-``messages``         the messages as values
+``messages``         the messages and errors as values
 ``schema``           loads the contract, ``metainfo.proto``
-``errors``           encodes and decodes errors
 ``remote_registry``  asks a registry through the seeder that owns the repository
 """

@@ -25,15 +25,17 @@ from eagle_node.registry.images import BlobDescriptor
 from eagle_node.registry.manifests import ManifestQuery, verify_manifest
 from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.registry.responses import Manifest, registry_warnings
-from eagle_node.rpc.errors import TRAILER, RpcStatus, decode_error
 from eagle_node.rpc.messages import (
     AUTHORIZATION,
     NODE_ID,
     REQUEST_ID,
+    TRAILER,
     FetchReply,
     FetchRequest,
     ResolveFileReply,
     RootsReply,
+    RpcStatus,
+    decode_error,
     event_of,
 )
 from eagle_node.rpc.schema import message, methods, parsed, serialized

@@ -46,14 +46,16 @@ from eagle_node.registry.names import (
     parse_repository_name,
 )
 from eagle_node.registry.responses import Manifest
-from eagle_node.rpc.errors import TRAILER, RpcStatus, encode_error
 from eagle_node.rpc.messages import (
     AUTHORIZATION,
     NODE_ID,
     REQUEST_ID,
+    TRAILER,
     FetchReply,
     FetchRequest,
     RootsReply,
+    RpcStatus,
+    encode_error,
     message_of,
 )
 from eagle_node.rpc.remote_registry import FileResolverApi

@@ -21,8 +21,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from eagle_node.common.check_image import PLACEHOLDER_REGISTRY, REPOSITORY
-from eagle_node.common.errors import EagleError
-from eagle_node.common.findings import Finding, error, ok, warning
+from eagle_node.common.errors import EagleError, Finding, error, ok, warning
 from eagle_node.common.net import error_text
 from eagle_node.runtimes import containerd, docker, node_tables, rancher, registries_conf
 from eagle_node.runtimes.containerd import CERTS, read_configuration

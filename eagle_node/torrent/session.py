@@ -1,4 +1,4 @@
-"""libtorrent behind asyncio: its settings, each with its reason, and what happens to torrents."""
+"""libtorrent behind asyncio: its settings with their reasons, and the events of torrents."""
 
 from __future__ import annotations
 
@@ -150,7 +150,7 @@ _ALWAYS: dict[str, int | bool | str] = {
     "aio_threads": 2,
     "hashing_threads": 1,
     "file_pool_size": 256,
-    # Our LAN is the place whose bandwidth is to be shared fairly.
+    # Limits apply to the bytes on the wire.
     "rate_limit_ip_overhead": True,
     "active_limit": -1,
     "alert_queue_size": 20_000,
@@ -185,7 +185,7 @@ Observer = Callable[[TorrentEvent], None]
 
 
 class TorrentProgress:
-    """Downloads among the torrents ``handles``, from their start until their file is whole."""
+    """Follows the downloading torrents in ``handles`` until their files are complete."""
 
     def __init__(self, handles: Mapping[InfoHash, Any]) -> None:
         self._handles = handles
@@ -209,7 +209,7 @@ class TorrentProgress:
         self._active.add(info_hash)
 
     def end(self, info_hash: InfoHash) -> None:
-        """A torrent is let go, whole or not."""
+        """A torrent is removed, complete or not."""
         self._observers.pop(info_hash, None)
         self._active.discard(info_hash)
         self._flushing.discard(info_hash)
@@ -231,7 +231,7 @@ class TorrentProgress:
             self._tell(TorrentFinished(info_hash))
 
     def updated(self, status: Any) -> None:
-        """libtorrent tells the state of a torrent."""
+        """Handle a torrent's status."""
         info_hash = hash_of(status.info_hashes)
         if info_hash not in self._active:
             return
@@ -278,7 +278,7 @@ _IN_USE_S = 60.0
 _QUIET_S = 10.0
 """All idle connections are closed when there has been no new one for so long."""
 _STEPS = 3
-"""Answers of a session that is to end, one more than was ever needed."""
+"""Statistics to wait for while a session closes; two were the most ever needed."""
 _ANSWER_MS = 1000
 """How long one may take."""
 _LOGGED_ALERTS = int(
@@ -466,20 +466,8 @@ class TorrentSession:
             handle.replace_trackers(tiers)
             handle.force_reannounce(0, -1, lt.reannounce_flags_t.ignore_min_interval)
 
-    def download(
-        self,
-        torrent: SegmentTorrent,
-        directory: Path,
-        *,
-        trackers: Sequence[str],
-        observer: Observer,
-    ) -> None:
-        """Fetch a segment now: `prepare` and `start`."""
-        self.prepare(torrent, directory, observer=observer)
-        self.start(torrent.info_hash, trackers)
-
     def announce(self, info_hash: InfoHash) -> None:
-        """Ask the first tracker again: whom it names is dialled at once.
+        """Announce to the first tracker again. libtorrent dials the peers in its reply at once.
 
         A peer that is handed over (``connect_peer()``) would wait for libtorrent's next one-second
         tick. ``torrent_connect_boost`` bounds how often a torrent can do this.
@@ -488,7 +476,7 @@ class TorrentSession:
             handle.force_reannounce(0, 0, lt.reannounce_flags_t.ignore_min_interval)
 
     def remove(self, info_hash: InfoHash) -> None:
-        """Let go of a torrent; its file stays."""
+        """Remove a torrent; its file stays."""
         handle = self._handles.pop(info_hash, None)
         self._deferred.pop(info_hash, None)
         self._progress.end(info_hash)
@@ -520,7 +508,7 @@ class TorrentSession:
         await asyncio.wait([self._refreshed], timeout=_REFRESH_S)
 
     def _is_needed(self, info_hash: InfoHash) -> bool:
-        """Whether a torrent's connections are not to be closed: it comes, or others announce it."""
+        """Whether idle connections stay open: the torrent downloads, or is a whole blob's."""
         return info_hash in self._whole or self._progress.is_coming(info_hash)
 
     def _parameters(self, metainfo: bytes, directory: Path) -> Any:
@@ -561,7 +549,7 @@ class TorrentSession:
         self._session.set_peer_class_filter(everybody)
 
     def _filter_addresses(self) -> None:
-        """Whoever names peers, no connection is made to where none can be."""
+        """Block the addresses at which no peer can be."""
         peers = lt.ip_filter()
         for first, last, allowed in peer_filter(self._own_host):
             peers.add_rule(first, last, 0 if allowed else _BLOCKED)
@@ -657,7 +645,7 @@ class TorrentSession:
 
 
 def _with_port(config: Config) -> Config:
-    """Port 0 made definite: libtorrent would take another free one for each interface."""
+    """Replace port 0 with a free port: libtorrent would take another one for each interface."""
     if config.torrent_port and config.torrent_tls_port:
         return config
     with listen_tcp(Address(config.bind or "0.0.0.0", 0), flag="--bind") as probe:

@@ -37,7 +37,7 @@ from eagle_node.common.metrics import Metrics, accepts_gzip, choose_format
 from eagle_node.common.ranges import TooManyRanges, Unsatisfiable, resolve_ranges
 from eagle_node.common.text import printable, without_secrets
 from eagle_node.common.values import Digest, parse_digest
-from eagle_node.download.segment_connection import BadResponse, parse_response_head
+from eagle_node.download.segment_client import BadResponse, parse_response_head
 from eagle_node.preheat.jobs import parse_selection
 from eagle_node.preheat.webhooks import (
     parse_distribution,
@@ -71,7 +71,7 @@ from eagle_node.registry.responses import (
     registry_warnings,
     whole_size,
 )
-from eagle_node.rpc.errors import RpcStatus, decode_error
+from eagle_node.rpc.messages import RpcStatus, decode_error
 from eagle_node.rpc.schema import message as message_of
 from eagle_node.rpc.schema import methods, parsed, serialized
 from eagle_node.runtimes import containerd, docker, rancher

@@ -17,13 +17,15 @@ from eagle_node.common.errors import (
     NoSpace,
     Unavailable,
 )
-from eagle_node.rpc.errors import RpcStatus, decode_error, encode_error
 from eagle_node.rpc.messages import (
     FetchReply,
     HeartbeatEvent,
     InlineEvent,
     LayoutEvent,
+    RpcStatus,
     SegmentEvent,
+    decode_error,
+    encode_error,
     event_of,
     message_of,
 )

@@ -48,8 +48,7 @@ from eagle_node.cluster.raft.messages import (
 from eagle_node.cluster.raft.node import RaftNode
 from eagle_node.cluster.raft.storage import RaftStorage
 from eagle_node.cluster.raft.timing import RaftTiming
-from eagle_node.common.errors import NoSpace, StartError, Unavailable, UsageError
-from eagle_node.common.findings import Finding, warning
+from eagle_node.common.errors import Finding, NoSpace, StartError, Unavailable, UsageError, warning
 from eagle_node.common.net import Address
 from eagle_node.common.tasks import Clock, TaskSet
 from eagle_node.common.values import NodeId

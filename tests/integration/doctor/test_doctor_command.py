@@ -15,7 +15,7 @@ from aiohttp import web
 from eagle_node.api.schema import NodeProblem, Readiness
 from eagle_node.cli.doctor import check_nodes, check_registries, check_status
 from eagle_node.cli.doctor_host import RunningNode
-from eagle_node.common.findings import Level, error, warning
+from eagle_node.common.errors import Level, error, warning
 from eagle_node.common.net import Address
 from eagle_node.config.config import Config
 from eagle_node.config.values import RegistryConfig

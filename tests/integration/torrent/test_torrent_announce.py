@@ -64,12 +64,9 @@ async def test_a_session_dials_the_peers_of_an_announce_reply_at_once(
         events, took = Events(), []
         for attempt in range(30):
             begun = asyncio.get_running_loop().time()
-            swarm.download(
-                torrent,
-                directory_for(tmp_path / str(attempt), torrent.digest),
-                trackers=[endpoint.url],
-                observer=events,
-            )
+            directory = directory_for(tmp_path / str(attempt), torrent.digest)
+            swarm.prepare(torrent, directory, observer=events)
+            swarm.start(torrent.info_hash, [endpoint.url])
             await events.finished([torrent.info_hash])
             took.append(asyncio.get_running_loop().time() - begun)
             swarm.remove(torrent.info_hash)
@@ -157,7 +154,8 @@ async def test_a_node_with_an_external_address_dials_no_loopback_peers(
         endpoint.add(torrent.info_hash, named)
         for number, swarm in enumerate((elsewhere, near)):
             directory = directory_for(tmp_path / str(number), torrent.digest)
-            swarm.download(torrent, directory, trackers=[endpoint.url], observer=Events())
+            swarm.prepare(torrent, directory, observer=Events())
+            swarm.start(torrent.info_hash, [endpoint.url])
             if swarm is elsewhere:
                 await until(has_announced, what="the announce")
                 assert dialled.empty()

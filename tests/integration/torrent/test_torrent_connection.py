@@ -19,8 +19,12 @@ from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import RateLimit, background
 from eagle_node.common.values import digest_of
 from eagle_node.download.download import Download
-from eagle_node.download.segment_client import segment_path
-from eagle_node.download.segment_connection import BadResponse, SegmentConnection, SegmentRequest
+from eagle_node.download.segment_client import (
+    BadResponse,
+    SegmentConnection,
+    SegmentRequest,
+    segment_path,
+)
 from eagle_node.torrent.metainfo import (
     leaf_hashes,
     piece_layer,

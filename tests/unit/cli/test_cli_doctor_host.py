@@ -24,7 +24,7 @@ from eagle_node.cli.doctor_host import (
     listeners,
     running_node,
 )
-from eagle_node.common.findings import Finding, Level
+from eagle_node.common.errors import Finding, Level
 from eagle_node.common.net import Address
 from eagle_node.config.config import Config
 from eagle_node.config.values import ContainerdStoreOption, RegistryConfig, Role

@@ -13,7 +13,7 @@ from eagle_node.config.config import Config
 from eagle_node.download.context import FailedHolders
 from eagle_node.download.download import Download
 from eagle_node.download.plan_follower import PlanFollower
-from eagle_node.download.segment_transfers import CHANGE_PARENT_S, QUIET_S, SegmentTransfers
+from eagle_node.download.transports import CHANGE_PARENT_S, QUIET_S, SegmentTransfers
 from eagle_node.torrent.session import TorrentProgressed
 from eagle_node.tracker.messages import PeerAddress, Plan, PlanRequest
 

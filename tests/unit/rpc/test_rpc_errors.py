@@ -14,7 +14,7 @@ from eagle_node.common.errors import (
     StartError,
     Unavailable,
 )
-from eagle_node.rpc.errors import RpcStatus, decode_error, encode_error
+from eagle_node.rpc.messages import RpcStatus, decode_error, encode_error
 from eagle_node.rpc.schema import message, serialized
 
 

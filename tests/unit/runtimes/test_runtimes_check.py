@@ -12,7 +12,7 @@ import pytest
 from aiohttp import web
 from yarl import URL
 
-from eagle_node.common.findings import Level
+from eagle_node.common.errors import Level
 from eagle_node.runtimes.check import (
     check_upstream,
     image_per_registry,
