@@ -24,13 +24,13 @@ ARTEFACTS = ("wheel", "pex", "pyz", "executable", "deb", "image", "sbom")
 
 
 class Build:
-    """One run: what several artefacts are made of is made once."""
+    """One build run. It builds shared inputs once."""
 
     def __init__(self, place: Place) -> None:
         self.place = place
 
     def make(self, artefact: str) -> list[Path]:
-        """Build one; the files that it consists of."""
+        """Build one artefact and return its files."""
         match artefact:
             case "wheel":
                 return list(self.project)
@@ -66,7 +66,7 @@ class Build:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Build what is named, and tell sizes and hashes."""
+    """Build the named artefacts and print their sizes and hashes."""
     arguments = _parse(argv)
     place = Place(
         root=arguments.root,

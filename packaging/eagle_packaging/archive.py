@@ -1,4 +1,4 @@
-"""Archives whose bytes follow from names and content: sorted, one date, one owner, two modes."""
+"""Reproducible archives: sorted members, one date, one owner, two modes."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def tree(directory: Path, prefix: str = "") -> Iterator[tuple[str, Path]]:
 def write_zip(
     target: Path, files: Mapping[str, Path | bytes], *, epoch: int, head: bytes = b""
 ) -> None:
-    """A zip file of ``files`` behind ``head``, which may be a script's first line."""
+    """Write ``head``, such as a shebang line, followed by a zip file of ``files``."""
     date = time.gmtime(max(epoch, 315532800))[:6]
     with target.open("wb") as out:
         out.write(head)
@@ -44,9 +44,9 @@ def write_tar(
     epoch: int,
     owned: Mapping[str, int] = MappingProxyType({}),
 ) -> bytes:
-    """A tar archive with the directories that ``files`` need; a text makes a symbolic link.
+    """A tar archive of ``files`` and their parent directories. A string value is a symbolic link.
 
-    A name that ends in a slash is a directory; ``owned`` gives some of them to another user.
+    A name that ends in a slash is a directory. ``owned`` assigns some of them to another user.
     """
     out = io.BytesIO()
     made: set[str] = set()
@@ -73,7 +73,7 @@ def write_tar(
 
 
 def gzipped(content: bytes) -> bytes:
-    """``content`` compressed, with no name and no date inside."""
+    """Compress ``content`` without a name or date in the header."""
     return gzip.compress(content, compresslevel=9, mtime=0)
 
 
@@ -83,7 +83,7 @@ def _mode(source: Path | bytes) -> int:
 
 
 def _directories(name: str) -> list[str]:
-    """The directories that ``name`` needs, outermost first; itself if it ends in a slash."""
+    """The parents of ``name``, outermost first, and ``name`` itself if it ends in a slash."""
     above = [str(each) for each in reversed(PurePosixPath(name).parents[:-1])]
     return [*above, name.rstrip("/")] if name.endswith("/") else above
 

@@ -1,8 +1,8 @@
 """The ``__main__`` of eagle-node.pyz: unpack once into a cache directory, then start.
 
-Native libraries cannot be loaded out of a zip file, so everything is unpacked: into a directory
-that only this user can write, named by the content's hash, made whole under another name first.
-It parses with Python 3.6 as well, so that an old one can be told what is missing.
+Native libraries cannot be loaded from a zip file, so everything is unpacked. The directory is named
+by the content's hash, writable only by this user, and renamed into place when complete. This file
+also parses with Python 3.6, so that an old Python gets a clear error.
 """
 
 import json
@@ -19,7 +19,7 @@ ROOT_CACHE = "/var/cache/eagle-node"
 
 
 def main() -> int:
-    """Start the program that the archive around this file holds."""
+    """Start the program in the enclosing archive."""
     with zipfile.ZipFile(os.path.dirname(os.path.abspath(__file__))) as archive:
         build = json.loads(archive.read("build.json").decode())
         check_machine(build)
@@ -34,7 +34,7 @@ def main() -> int:
 
 
 def check_machine(build: Any) -> None:
-    """End unless this is a Python and a machine that the archive was built for."""
+    """Exit unless the archive was built for this Python and platform."""
     version = f"{sys.version_info[0]}.{sys.version_info[1]}"
     if version not in build["pythons"] or sys.implementation.name != "cpython":
         known = ", ".join(build["pythons"])
@@ -50,7 +50,7 @@ def check_machine(build: Any) -> None:
 
 
 def unpack_root() -> str:
-    """A directory that belongs to this user and that nobody else can write."""
+    """A directory that only this user owns and can write."""
     path = os.environ.get(UNPACK_VARIABLE, "")
     if not path and os.geteuid() == 0:
         path = ROOT_CACHE
@@ -71,7 +71,7 @@ def unpack_root() -> str:
 
 
 def unpack(archive: zipfile.ZipFile, directory: str, parts: Any) -> None:
-    """Make ``directory`` of the archive's ``parts``; whole, or not at all."""
+    """Unpack the archive's ``parts`` into ``directory`` atomically."""
     new = tempfile.mkdtemp(prefix=".part-", dir=os.path.dirname(directory))
     try:
         for info in archive.infolist():
@@ -86,7 +86,7 @@ def unpack(archive: zipfile.ZipFile, directory: str, parts: Any) -> None:
         except OSError:
             if not os.path.isdir(directory):
                 raise
-            # Another process was quicker, with the same content.
+            # Another process unpacked the same content first.
     except OSError as error:
         stop(f"cannot unpack into {directory} ({error.strerror}); {UNPACK_VARIABLE} moves it")
     finally:
@@ -94,7 +94,7 @@ def unpack(archive: zipfile.ZipFile, directory: str, parts: Any) -> None:
 
 
 def stop(message: str) -> NoReturn:
-    """End with a sentence."""
+    """Exit with an error message."""
     sys.stderr.write(f"eagle-node.pyz: {message}\n")
     sys.exit(1)
 

@@ -1,7 +1,7 @@
-"""eagle-node_VERSION_ARCH.deb: the program with its Python inside, its unit, its documents.
+"""eagle-node_VERSION_ARCH.deb: the program with Python, the systemd unit and the documentation.
 
-Written by dpkg-deb out of a directory; no debhelper, no source package. What a maintainer writes by
-hand is in ``packaging/debian``.
+dpkg-deb builds it from a directory, without debhelper or a source package. The hand-written files
+are in ``packaging/debian``.
 """
 
 from __future__ import annotations
@@ -104,7 +104,7 @@ def _files(place: Place, program: Path) -> dict[str, bytes]:
 
 
 def examples(directory: Path, prefix: str) -> dict[str, bytes]:
-    """The examples, without what trying them has left there: caches, and builds of the plug-in."""
+    """The examples, without caches and plug-in builds."""
     return {
         name: path.read_bytes()
         for name, path in tree(directory, prefix)
@@ -122,7 +122,7 @@ def _changelog(place: Place) -> bytes:
 
 
 def _settle(root: Path, epoch: int) -> None:
-    """Modes and dates that do not depend on who builds, and when."""
+    """Normalise modes and dates."""
     for path in sorted(root.rglob("*"), reverse=True):
         if not path.is_symlink():
             is_program = path.is_dir() or path.parent == root / "usr/lib/eagle-node"

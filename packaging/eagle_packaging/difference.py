@@ -1,4 +1,4 @@
-"""Where two builds of an artefact differ, told by the names of what is inside."""
+"""Lists the archive members in which two builds of an artefact differ."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 MOST_LINES = 12
-"""Of a difference; one cause mostly shows in many files."""
+"""Lines per difference. One cause usually affects many files."""
 
 
 def difference(one: Path, another: Path) -> str:
-    """Nothing if both files are the same bytes; else lines that tell where they differ."""
+    """Lines that describe the differences; empty if the files are identical."""
     if not another.exists():
         return "was built once only"
     first, second = one.read_bytes(), another.read_bytes()
@@ -27,7 +27,7 @@ def difference(one: Path, another: Path) -> str:
 
 
 def _lines(one: Path, another: Path) -> Iterator[str]:
-    """A line for each member that one alone has, or that differs."""
+    """One line for each member that differs or is in only one archive."""
     first, second = _members(one), _members(another)
     for name in sorted(first.keys() | second.keys()):
         if first.get(name) != second.get(name):
@@ -38,7 +38,7 @@ def _lines(one: Path, another: Path) -> Iterator[str]:
 
 
 def _members(path: Path) -> dict[str, tuple[object, ...]]:
-    """What describes each member of an archive, by name; empty for other files."""
+    """The metadata of each archive member, by name; empty for other files."""
     if path.suffix == ".deb":
         listed = subprocess.run(["dpkg-deb", "--fsys-tarfile", path], capture_output=True)
         return _tar_members(listed.stdout)

@@ -1,4 +1,4 @@
-"""Which shared libraries of the building system a packed directory needs."""
+"""Finds the system libraries that a packed directory needs."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ ELF = b"\x7fELF"
 def foreign_libraries(directory: Path) -> dict[str, Path]:
     """Libraries that files below ``directory`` load from outside, by absolute name.
 
-    The programs at its top load all of theirs from outside: they run before they know of ``lib``.
+    Top-level programs load all their libraries from outside, because they do not search ``lib``.
     """
     found: dict[str, Path] = {}
     below = {path.name for path in directory.rglob("*")}
@@ -26,7 +26,7 @@ def foreign_libraries(directory: Path) -> dict[str, Path]:
 
 
 def needed_glibc(directory: Path) -> str:
-    """The newest version of glibc's symbols that files below ``directory`` ask for."""
+    """The newest glibc symbol version that files below ``directory`` require."""
     newest = (2, 0)
     for path in elf_files(directory):
         for major, minor in re.findall(rb"GLIBC_(\d+)\.(\d+)", path.read_bytes()):

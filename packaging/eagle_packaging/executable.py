@@ -1,4 +1,4 @@
-"""The program with its Python inside, by PyInstaller: one file, and a directory for packages."""
+"""Packs the program and Python with PyInstaller, as one file and as a directory for packages."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ HERE = Path(__file__).parent
 
 
 def build_executable(place: Place, wheel: Path) -> tuple[Path, Path]:
-    """``dist/eagle-node``, and the directory that the .deb and the image are made of."""
+    """Build ``dist/eagle-node`` and the directory for the .deb and the image."""
     place.make_native("the single executable")
     python = f"{sys.version_info.major}.{sys.version_info.minor}"
     if python not in PYTHONS:
@@ -41,7 +41,7 @@ def build_executable(place: Place, wheel: Path) -> tuple[Path, Path]:
 
 
 def excluded_but_needed(warnings: str) -> list[str]:
-    """Modules that the specification excludes and others cannot be imported without, with those.
+    """Modules that the spec file excludes but other modules require, with their importers.
 
     ``warnings`` is PyInstaller's list of missing modules.
     """
@@ -50,12 +50,12 @@ def excluded_but_needed(warnings: str) -> list[str]:
         f"{name} by {importer}"
         for name, importers in lines
         for importer in re.findall(r"(\S+) \(top-level\)", importers)
-        if not name.startswith("_")  # the interpreter's own, always there
+        if not name.startswith("_")  # built in, always present
     ]
 
 
 def _site(place: Place, wheels: list[Path]) -> Path:
-    """A directory as pip would install the wheels into."""
+    """Unpack the wheels into a directory, as pip would install them."""
     site = place.work / "site"
     shutil.rmtree(site, ignore_errors=True)
     for wheel in wheels:

@@ -1,11 +1,11 @@
-"""Runs first in PyInstaller's artefacts: give the host back what a packed Python hides from it.
+"""PyInstaller runtime hook: restores the host's library path and CA certificates.
 
-The bootloader points ``LD_LIBRARY_PATH`` at its own libraries, which other programs (credential
-helpers) must not load; the dynamic linker has read it already. This program, started once more,
-then has to set out from the beginning, which a variable of the bootloader's says.
+The bootloader points ``LD_LIBRARY_PATH`` at the bundled libraries, which other programs (credential
+helpers) must not load. The dynamic linker has already read the variable. A bootloader variable
+makes a new instance of this program start from scratch.
 
-The packed OpenSSL looks for certificate authorities where the system that built it keeps them;
-other systems keep them elsewhere (the list is that of Go's crypto/x509, root_linux.go).
+The bundled OpenSSL looks for CA certificates at the build system's path. Other systems use other
+paths (the list is from Go's crypto/x509, root_linux.go).
 """
 
 import os

@@ -1,7 +1,7 @@
 """eagle-node.oci.tar: an OCI image (image-spec 1.1) written without a container engine.
 
-Two layers: the C library and what else the program loads from its system, which changes seldom, and
-the program. There is no shell, no package manager and no Python to call in it.
+The image has two layers: the system libraries, which seldom change, and the program. It has no
+shell, package manager or Python command.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from eagle_packaging.elf import foreign_libraries
 from eagle_packaging.place import BuildError, Place
 
 USER = 65532
-"""A number that no distribution gives to a user of its own; ``nonroot`` in many small images."""
+"""A uid that no distribution assigns; ``nonroot`` in many small images."""
 
 DATA = "var/lib/eagle-node"
 
@@ -46,7 +46,7 @@ def build_image(place: Place, program: Path) -> Path:
 
 
 def base_files(program: Path) -> dict[str, Path | bytes | str]:
-    """What the program needs of a system: the C library, authorities, a user, ``/tmp``."""
+    """The system files that the program needs: C library, CA certificates, a user, ``/tmp``."""
     if not AUTHORITIES.exists():
         raise BuildError(f"{AUTHORITIES} is missing; install ca-certificates")
     files: dict[str, Path | bytes | str] = {
@@ -68,7 +68,7 @@ def base_files(program: Path) -> dict[str, Path | bytes | str]:
 
 
 def program_files(program: Path, root: Path) -> dict[str, Path | bytes | str]:
-    """The program, its licence, and the link that names it."""
+    """The program, its licence, and a symbolic link to it."""
     files: dict[str, Path | bytes | str] = dict(tree(program, "usr/lib/eagle-node/"))
     files["usr/bin/eagle-node"] = "../lib/eagle-node/eagle-node"
     files["usr/share/doc/eagle-node/LICENSE"] = root / "LICENSE"
@@ -77,7 +77,7 @@ def program_files(program: Path, root: Path) -> dict[str, Path | bytes | str]:
 
 
 def layout(place: Place, layers: list[bytes]) -> bytes:
-    """An OCI layout with one image, as a tar archive, which ``docker load`` takes as well."""
+    """A tar archive of an OCI layout with one image. ``docker load`` also accepts it."""
     blobs: dict[str, bytes] = {}
 
     def add(media_type: str, content: bytes, **more: Any) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""The packages that every artefact holds beside the project: ``requirements.lock``, parsed."""
+"""Parses ``requirements.lock``: the dependencies in every artefact."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 LOCK = "requirements.lock"
-"""What a node runs with: the project's dependencies and its extra ``otel``."""
+"""The runtime dependencies, including the extra ``otel``."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -15,12 +15,12 @@ class Pin:
     """One package of the lock."""
 
     name: str
-    """As PyPI normalises it (PEP 503)."""
+    """Normalised (PEP 503)."""
     version: str
     hashes: tuple[str, ...]
-    """``sha256:`` and hex: of every file of that version."""
+    """The ``sha256:HEX`` digest of every file of this version."""
     via: frozenset[str]
-    """Who asked for it (uv notes it: ``# via``), normalised."""
+    """Normalised names of the packages that require it (uv's ``# via``)."""
 
 
 def normalized(name: str) -> str:
@@ -34,7 +34,7 @@ def parse_lock(text: str) -> list[Pin]:
 
 
 def runtime_pins(root: Path) -> list[Pin]:
-    """What the artefacts hold beside the project, sorted by name."""
+    """The runtime dependencies, sorted by name."""
     return parse_lock((root / LOCK).read_text())
 
 

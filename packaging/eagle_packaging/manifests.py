@@ -1,7 +1,7 @@
-"""``python -m eagle_packaging.manifests FILE …``: Kubernetes manifests against the API's schemas.
+"""``python -m eagle_packaging.manifests FILE …``: validate Kubernetes manifests.
 
-Strict: a field that a release does not know is an error. The schemas come with the package
-kubernetes-validate, so nothing is downloaded.
+An unknown field is an error. The API schemas come with the package kubernetes-validate, so nothing
+is downloaded.
 """
 
 from __future__ import annotations
@@ -11,14 +11,14 @@ from collections.abc import Sequence
 from pathlib import Path
 
 RELEASES = ("1.27", "1.31", "1.37")
-"""The oldest and newest that the example is for, and one between."""
+"""The oldest and newest supported releases, and one between."""
 
 FOREIGN = ("monitoring.coreos.com/v1",)
-"""APIs of others, which have no schemas here."""
+"""Third-party APIs, which have no schemas here."""
 
 
 def main(paths: Sequence[str]) -> int:
-    """Check every document of every file with every release; 1 if one is wrong."""
+    """Validate every document against every release. Return 1 if one is invalid."""
     import kubernetes_validate
     import yaml
 

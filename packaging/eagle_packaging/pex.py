@@ -1,7 +1,7 @@
 """eagle-node.pex: the wheels of all versions, packed by pex.
 
-pex asks no index: the wheels are those of the lock, and its loader takes those that fit the Python
-that it runs on.
+pex uses no index: the wheels come from the lock file. Its loader selects those that match the
+running Python.
 """
 
 from __future__ import annotations
@@ -44,7 +44,8 @@ def pinned(wheel: Path) -> str:
 
 
 def platform(python: str, arch: str) -> dict[str, Any]:
-    """What a Python of that version on Linux is to pex (``pex3 interpreter inspect --markers``)."""
+    """pex's description of that Python version on Linux (``pex3 interpreter inspect --markers``).
+    """
     from packaging.tags import compatible_tags, cpython_tags
 
     version = tuple(map(int, python.split(".")))

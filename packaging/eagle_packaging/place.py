@@ -1,4 +1,4 @@
-"""Where a build reads and writes, and the date that it stamps."""
+"""The directories and the timestamp of a build."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ PYTHONS = ("3.11", "3.12", "3.13")
 """Versions that eagle-node.pex and eagle-node.pyz run on: those that libtorrent has wheels for."""
 
 DEBIAN_ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
-"""Debian's names, which are Go's and so OCI's too, for the kernel's."""
+"""Maps kernel architecture names to those of Debian, Go and OCI."""
 
 
 class BuildError(Exception):
@@ -33,7 +33,7 @@ class Place:
     root: Path
     """The project."""
     work: Path
-    """For what may be thrown away."""
+    """For temporary files."""
     dist: Path
     """For artefacts."""
     epoch: int
@@ -59,7 +59,7 @@ class Place:
         return DEBIAN_ARCHITECTURES[self.arch]
 
     def make_native(self, artefact: str) -> None:
-        """Refuse to build for another machine what only a machine of its own kind can build."""
+        """Refuse to cross-build an artefact that needs a native build."""
         if self.arch != platform.machine():
             raise BuildError(
                 f"{artefact} for {self.arch} is built on {self.arch}: PyInstaller packs the Python "
@@ -78,7 +78,7 @@ def epoch_of(root: Path, environment: Mapping[str, str]) -> int:
 
 
 def run(argv: Sequence[str | Path], *, epoch: int, cwd: Path | None = None) -> str:
-    """Run a tool with the build's date and seeded hashes; its output, or `BuildError`."""
+    """Run a tool with the build's date and hash seed. Return its output or raise `BuildError`."""
     environment = {
         **{name: value for name, value in os.environ.items() if not name.startswith("PYTHON")},
         "SOURCE_DATE_EPOCH": str(epoch),

@@ -1,7 +1,7 @@
-"""eagle-node.cdx.json: what the artefacts hold, as CycloneDX 1.6 (ECMA-424).
+"""eagle-node.cdx.json: the bill of materials, as CycloneDX 1.6 (ECMA-424).
 
-Names, versions and hashes come from the lock, licences from the wheels' own metadata. The document
-has no random serial: it is named by its content.
+Names, versions and hashes come from the lock file, licences from the wheels' metadata. The serial
+number is derived from the content.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ def describe(
     *,
     epoch: int,
 ) -> dict[str, Any]:
-    """The document; ``licences`` holds what is known of the pins, by name."""
+    """Build the document. ``licences`` maps package names to their known licences."""
     pins = list(pins)
     root = _purl(NAME, version)
     names = {NAME: root} | {pin.name: _purl(pin.name, pin.version) for pin in pins}
@@ -88,7 +88,7 @@ def metadata(wheel: Path) -> Message:
 
 
 def licence_of(described: Message) -> str | None:
-    """An SPDX expression, or the licence's name in the author's words; None if neither is told."""
+    """An SPDX expression, else the licence's free-text name, else None."""
     if expression := described.get("License-Expression"):
         return str(expression)
     classifiers = [

@@ -1,9 +1,9 @@
-"""``python -m eagle_packaging.twice ARTEFACT …``: two builds that have little in common, compared.
+"""``python -m eagle_packaging.twice ARTEFACT …``: check that the build is reproducible.
 
-One is made here, as ``make package`` does. The other is made from a copy of the project, in a
-directory of another name and depth, with another umask, time zone, language, hash seed and home,
-and nothing fetched before; the date is the same, as it is for all who build that commit. A table
-says which artefacts are the same bytes, and of the others where they differ.
+The first build runs here, like ``make package``. The second uses a copy of the project at another
+path and depth, with another umask, time zone, language, hash seed and home, and no earlier
+downloads. Both use the same date. A table shows which artefacts are identical and where the others
+differ.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ NOT_SOURCE = shutil.ignore_patterns(
 )
 
 ELSEWHERE = Path("another of", "some", "depth")
-"""With a space, which every shell line of a build has to stand."""
+"""Contains a space, to test the build's shell quoting."""
 
 UMASK = 0o077
 
@@ -38,7 +38,7 @@ VARIABLES = {"TZ": "Pacific/Chatham", "LC_ALL": "C", "PYTHONHASHSEED": "2"}
 
 
 def main(argv: Sequence[str]) -> int:
-    """Build twice, compare, tell; 1 if anything differs, or what a build ends with if it fails."""
+    """Build twice and compare. Return 1 on a difference, or the status of a failed build."""
     parser = argparse.ArgumentParser(prog="python -m eagle_packaging.twice")
     parser.add_argument("--dist", type=Path, default=ROOT / "dist", help="of the build made here")
     parser.add_argument("--arch", choices=DEBIAN_ARCHITECTURES, default=platform.machine())
@@ -63,7 +63,7 @@ def main(argv: Sequence[str]) -> int:
 
 
 def table(differences: Mapping[Path, str]) -> str:
-    """One line for each file: same or not, size, hash, name; below it what differs."""
+    """One line per file (verdict, size, hash, name), followed by its differences."""
     lines = []
     for path, told in differences.items():
         digest = hashlib.sha256(path.read_bytes()).hexdigest()
@@ -74,7 +74,7 @@ def table(differences: Mapping[Path, str]) -> str:
 
 
 def _build(root: Path, dist: Path, wanted: Sequence[str], environment: Mapping[str, str]) -> int:
-    """Build what is ``wanted`` of ``root`` by a process of its own; the exit status."""
+    """Build the ``wanted`` artefacts of ``root`` in a subprocess. Return its exit status."""
     around = {
         **environment,
         "PYTHONPATH": str(root / "packaging"),
@@ -87,7 +87,7 @@ def _build(root: Path, dist: Path, wanted: Sequence[str], environment: Mapping[s
 
 
 def _other_environment(root: Path) -> dict[str, str]:
-    """The path and pip's settings are this environment's, the rest is not."""
+    """A different environment that keeps only the path and pip's settings."""
     home = root.parent / "home"
     home.mkdir()
     kept = {name: value for name, value in os.environ.items() if name.startswith("PIP_")}

@@ -1,4 +1,4 @@
-"""The project's own wheel and sdist, and the wheels that it needs, checked against the lock."""
+"""The project's wheel and sdist, and its dependencies' wheels, checked against the lock file."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from eagle_packaging.lock import LOCK
 from eagle_packaging.place import PYTHONS, BuildError, Place, run
 
 SOURCES = ("pyproject.toml", "README.md", "LICENSE", "eagle_node", "tui")
-"""What the project's wheel is made of."""
+"""The inputs of the project's wheel."""
 
 OLDEST_GLIBC, NEWEST_GLIBC = 17, 28
-"""Wheels are taken that run with glibc 2.28 (Debian 10, RHEL 8) or older (PEP 600)."""
+"""Wheels must run with glibc 2.28 (Debian 10, RHEL 8) or older (PEP 600)."""
 
 
 def build_project(place: Place) -> tuple[Path, Path]:
-    """Wheel and sdist, in ``dist``; built from a clean copy, so that nothing stale gets in."""
+    """Build wheel and sdist into ``dist``, from a clean copy without stale files."""
     source = place.work / "source"
     shutil.rmtree(source, ignore_errors=True)
     source.mkdir(parents=True)
@@ -44,7 +44,7 @@ def build_project(place: Place) -> tuple[Path, Path]:
 def fetch_wheels(place: Place, python: str) -> list[Path]:
     """The wheels that a node needs on ``python`` and the build's architecture, sorted by name.
 
-    pip checks each against the lock's hashes, and takes no source.
+    pip checks each against the lock file's hashes and accepts no sdist.
     """
     target = place.work / "wheels" / f"{python}-{place.arch}"
     requirements = place.root / LOCK
@@ -80,7 +80,7 @@ def fetch_all(place: Place) -> dict[str, list[Path]]:
 def unpack(wheel: Path) -> dict[str, bytes]:
     """The files that installing a wheel puts into ``site-packages``, by name.
 
-    Headers, scripts and data for other places are left out: nothing of ours uses them.
+    Headers, scripts and other data are skipped, because the program does not use them.
     """
     files: dict[str, bytes] = {}
     with zipfile.ZipFile(wheel) as archive:
@@ -99,7 +99,7 @@ def unpack(wheel: Path) -> dict[str, bytes]:
 
 
 def _settle_sdist(path: Path, epoch: int) -> None:
-    """setuptools leaves the files' own dates and owners in an sdist; set them."""
+    """Normalise the dates and owners that setuptools leaves in an sdist."""
     out = io.BytesIO()
     with (
         tarfile.open(path) as old,

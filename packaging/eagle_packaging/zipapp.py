@@ -1,7 +1,7 @@
 """eagle-node.pyz: one file with the wheels of several Python versions, run by any of them.
 
-``common/`` holds what all versions share (pure and stable-ABI wheels), ``cp311/`` and so on what
-only one can load.
+``common/`` holds the shared wheels (pure and stable-ABI). ``cp311/`` and so on hold the
+version-specific ones.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ def build_zipapp(place: Place, wheel: Path) -> Path:
 
 
 def contents(wheels: dict[str, list[Path]]) -> dict[str, Path | bytes]:
-    """The archive's files but its two own: a wheel that all versions use goes in once."""
+    """The wheels' files by archive path. A wheel that all versions use is stored once."""
     files: dict[str, Path | bytes] = {}
     everywhere = set.intersection(*({path.name for path in paths} for paths in wheels.values()))
     for python, paths in wheels.items():
@@ -41,7 +41,7 @@ def contents(wheels: dict[str, list[Path]]) -> dict[str, Path | bytes]:
 
 
 def _identity(files: dict[str, Path | bytes]) -> str:
-    """A name for this content: the directory that it is unpacked to."""
+    """A hash of the content, which names the unpack directory."""
     total = hashlib.sha256()
     for name in sorted(files):
         content = files[name]

@@ -25,7 +25,7 @@ NAMES = (*ARTEFACTS, "engines", "systemd", "hosts")
 
 
 async def main(argv: Sequence[str]) -> int:
-    """Prove each named artefact; 1 if one fails."""
+    """Test each named artefact. Return 1 if one fails."""
     arguments = _parse(argv)
     if os.geteuid() != 0:
         print("error: mounts and roots of its own need root; run it as root", file=sys.stderr)
@@ -41,7 +41,7 @@ async def main(argv: Sequence[str]) -> int:
 def _proofs(
     names: Sequence[str], arch: str, dist: starts.Dist
 ) -> Iterator[tuple[str, OriginCheck, str]]:
-    """Label, what to do in an empty directory, and what has been shown when it does not fail."""
+    """The tests: a label, a function that takes an empty directory, and a success message."""
     for name in names:
         if name == "hosts":
             yield (
@@ -68,7 +68,7 @@ async def _travel(way: Way, directory: Path) -> None:
 
 
 async def _told(label: str, proof: Awaitable[None], success: str) -> bool:
-    """Whether ``proof`` succeeds; says so."""
+    """Run ``proof``, print the result, and return whether it passed."""
     try:
         await proof
     except (AssertionError, CommandFailed, TimedOut) as error:

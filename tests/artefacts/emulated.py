@@ -1,8 +1,7 @@
-"""A portable artefact built for another architecture, run by that one's Python under qemu.
+"""Runs a portable artefact for another architecture under qemu.
 
-The Python is Debian's, unpacked but not set up, since none of its programs runs here by itself.
-What starts it again has to start qemu: ``/usr/local/bin/python3`` does, and is what
-`sys.executable` names there.
+Debian's Python is unpacked but not configured, because its programs cannot run natively.
+Subprocesses must also use qemu, so `sys.executable` is the wrapper ``/usr/local/bin/python3``.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from tests.artefacts.starts import CHROOT, MAKE_ROOT_S, RELEASE, bare, mounted
 from tests.support.process import run
 
 ARCHITECTURES = {"aarch64": "arm64", "x86_64": "amd64"}
-"""Debian's names for the kernel's."""
+"""Maps kernel architecture names to Debian's."""
 
 PACKAGES = "ca-certificates,python3"
 PYTHON = "/usr/local/bin/python3"
@@ -67,7 +66,7 @@ async def _debian(arch: str, work: Path) -> Path:
         certificates = part / "etc" / "ssl" / "certs"
         certificates.mkdir(parents=True, exist_ok=True)
         (certificates / "ca-certificates.crt").write_text("".join(known))
-        if (part / "proc").is_symlink():  # debootstrap's way in a container
+        if (part / "proc").is_symlink():  # debootstrap does this in a container
             (part / "proc").unlink()
             (part / "proc").mkdir()
         part.rename(root)

@@ -1,6 +1,6 @@
 """The OCI image under container engines: the compose example under dockerd, and podman.
 
-Hosts are network namespaces, where the image listens on its own ports and sends its multicast.
+Hosts are network namespaces, which isolate the image's ports and multicast traffic.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ TIMEOUT_S = 90.0
 
 
 async def start(dist: Dist, directory: Path) -> None:
-    """It gets ready under each engine with nothing that it may write but its volume, and stops."""
+    """Check that the image starts and stops under each engine, with only its volume writable."""
     image = dist.file("eagle-node.oci.tar")
     async with network(["docker", "podman"]) as net:
         await _compose(image, f"eagle-node:{dist.version}", net["docker"].namespace, directory)
@@ -90,7 +90,7 @@ async def _is_ready(namespace: str) -> None:
 
 
 def _limits(directory: Path) -> Path:
-    """The example's limit of open files, where this machine cannot give as many."""
+    """Lower the example's open file limit if this machine cannot grant it."""
     path = directory / "limits.json"
     limits = {"nofile": _most_files()}
     path.write_text(json.dumps({"services": {"eagle-node": {"ulimits": limits}}}))
@@ -98,5 +98,5 @@ def _limits(directory: Path) -> Path:
 
 
 def _most_files() -> int:
-    """Open files that a process here may have without CAP_SYS_RESOURCE."""
+    """The highest open file limit available without CAP_SYS_RESOURCE."""
     return resource.getrlimit(resource.RLIMIT_NOFILE)[1]

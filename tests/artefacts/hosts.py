@@ -1,6 +1,6 @@
-"""The installer over ssh, with three hosts that are namespaces with a Debian and systemd each.
+"""Tests the ssh installer on three hosts: namespaces that run Debian with systemd.
 
-``REMOTE`` stands where ``ssh`` does.
+``REMOTE`` replaces ``ssh``.
 """
 
 from __future__ import annotations

@@ -1,9 +1,4 @@
-"""The same journey for every artefact: it uses each native library that has to be in it.
-
-libtorrent over TLS carries the layers, gRPC their metainfo, obstore writes them to a bucket,
-cryptography makes the certificates, aiohttp serves the client, SQLite keeps the index,
-OpenTelemetry's exporter sends traces, Textual draws the dashboard in a terminal and a browser.
-"""
+"""The end-to-end test of every artefact. It uses each bundled native library."""
 
 from __future__ import annotations
 
@@ -30,14 +25,14 @@ from tests.support.terminal import terminal
 LAYERS = (4 << 20, 1 << 20, 64 << 10)
 NAME = "registry.example"
 FIRST_START_S = 60.0
-"""Seconds that a first start may take: a portable artefact unpacks itself, on a busy machine."""
+"""Timeout of a first start, in which a portable artefact unpacks itself on a busy machine."""
 
 
 async def travel(program: Sequence[str], version: str, directory: Path, *, user: int = 0) -> None:
-    """Let ``program`` do all that it is for; `AssertionError` or `CommandFailed` tells what not.
+    """Test ``program`` end to end. Raise `AssertionError` or `CommandFailed` on failure.
 
-    ``directory`` is empty, and is under the same name in ``program``'s file system, where it runs
-    as ``user``.
+    ``directory`` is empty and has the same path in the file system of ``program``, which runs as
+    ``user``.
     """
     told = (await run([*program, "version"], timeout=FIRST_START_S)).stdout
     assert told.split() == ["eagle-node", version], told
@@ -93,7 +88,7 @@ async def _status_says_so(program: Sequence[str], node: Node) -> None:
 
 
 async def _dashboard_shows_it(program: Sequence[str], node: Node, directory: Path) -> None:
-    """In a terminal, and in a browser, where each page is a process that the program starts."""
+    """Check the dashboard in a terminal and in a browser, where each page is a subprocess."""
     dashboard = [*program, "tui", "--api", node.api_url]
     async with terminal(directory, dashboard) as screen:
         await screen.shows("● connected", "last pull")
@@ -109,7 +104,7 @@ async def _node_id(node: Node) -> str:
 
 
 async def _schemes_are_known(program: Sequence[str], data: Path) -> None:
-    """Storage drivers are found by name, and this is all of them."""
+    """Check that every storage driver is found by name."""
     listen = ("--proxy-listen", "127.0.0.1:0", "--api-listen", "127.0.0.1:0", *ANY_PORT)
     said = ""
     try:
@@ -126,7 +121,7 @@ async def _schemes_are_known(program: Sequence[str], data: Path) -> None:
 @contextlib.contextmanager
 def _bucket() -> Iterator[str]:
     """A storage URL of a bucket in a server on loopback."""
-    logging.getLogger("werkzeug").setLevel(logging.ERROR)  # which tells of every request
+    logging.getLogger("werkzeug").setLevel(logging.ERROR)  # it logs every request
     moto = ThreadedMotoServer(ip_address="127.0.0.1", port=0, verbose=False)
     moto.start()
     host, port = moto.get_host_and_port()
@@ -148,7 +143,7 @@ def _is_in(storage: str, image: Image) -> None:
 
 
 def variables() -> dict[str, str]:
-    """What the program needs in its environment: the bucket's keys, traces without much delay."""
+    """The program's environment: the bucket's keys and a short trace export delay."""
     return {
         "AWS_ACCESS_KEY_ID": "eagle",
         "AWS_SECRET_ACCESS_KEY": "secret",

@@ -1,9 +1,8 @@
-"""A Debian that systemd runs: processes, mounts, host name, control groups and network of its own.
+"""A Debian booted by systemd, in its own PID, mount, UTS, cgroup and network namespaces.
 
-systemd wants to be the first process. It is the first of a namespace of processes, below a control
-group that is removed with everything in it, in a root directory that keeps changes to itself
-(overlayfs); `boot.sh` makes what it finds there. The kernel is shared, so it has neither the right
-to load modules nor to set the clock, and reads the kernel's settings only.
+systemd runs as PID 1 on an overlayfs root, in a control group that is removed with its processes.
+`boot.sh` prepares the mounts. The kernel is shared, so the system cannot load modules, set the
+clock or change kernel settings.
 """
 
 from __future__ import annotations
@@ -27,9 +26,10 @@ BOOT_S = 120.0
 PATH = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 PACKAGES = ("dbus", "iproute2", "systemd-sysv")
-"""Beside a minimal Debian: what makes it a machine that can be logged in to and looked at."""
+"""Packages added to a minimal Debian for login and inspection."""
 KEPT_DEBS = ("adduser", "ca-certificates")
-"""What eagle-node depends on: not installed, but at hand for apt, which has no network there."""
+"""eagle-node's dependencies. They are downloaded but not installed, because apt is offline there.
+"""
 
 _sequence = itertools.count()
 
@@ -39,12 +39,12 @@ class Machine:
 
     def __init__(self, root: Path, init: int) -> None:
         self.root = root
-        """Its files, as its own first process sees them but for what is mounted there."""
+        """Its root directory, without its mounts."""
         self.enter = ["nsenter", f"--target={init}", "--all", "--wd=/", "env", "-i", PATH]
-        """Words before those of a command that is to run in it, as root."""
+        """The command prefix that runs a command in it as root."""
 
     async def run(self, *argv: str, timeout: float = 120.0) -> str:
-        """What a command prints; `CommandFailed` if it fails."""
+        """Return a command's output, or raise `CommandFailed`."""
         return (await self.done(*argv, timeout=timeout)).stdout
 
     async def done(self, *argv: str, timeout: float = 120.0) -> Completed:
@@ -52,7 +52,7 @@ class Machine:
         return await run([*self.enter, "LC_ALL=C.UTF-8", "SYSTEMD_PAGER=", *argv], timeout=timeout)
 
     async def refuses(self, *argv: str) -> str:
-        """What a command says that has to fail."""
+        """Run a command that must fail and return its output."""
         try:
             told = await self.run(*argv)
         except CommandFailed as error:
@@ -66,7 +66,7 @@ class Machine:
 
 @asynccontextmanager
 async def machine(root: Path, *, namespace: str, log: Path) -> AsyncIterator[Machine]:
-    """Boot the system in ``root``, in that network namespace; it is off at the end."""
+    """Boot the system in ``root`` in that network namespace, and shut it down on exit."""
     async with _control_group() as group:
         unshare = ["unshare", "-pmuiC", "--fork", "--kill-child", str(BOOT), str(root)]
         argv = ["sh", "-c", 'echo 0 >"$0/cgroup.procs"; exec "$@"', str(group), *unshare]
@@ -83,7 +83,7 @@ async def machine(root: Path, *, namespace: str, log: Path) -> AsyncIterator[Mac
 
 @contextmanager
 def root_over(base: Path, directory: Path) -> Iterator[Path]:
-    """A root directory that begins as ``base``, and keeps its changes in ``directory``."""
+    """An overlay of ``base`` that stores its changes in ``directory``."""
     root, changes, scratch = (directory / name for name in ("root", "changes", "scratch"))
     for path in (root, changes, scratch):
         path.mkdir(parents=True)
@@ -96,7 +96,7 @@ def root_over(base: Path, directory: Path) -> Iterator[Path]:
 
 
 async def debian_with_systemd(work: Path) -> Path:
-    """A minimal Debian with systemd; made once; it holds packages that it has yet to install."""
+    """A minimal Debian with systemd and downloaded dependencies, built once."""
     root = work / f"machine-{RELEASE}"
     if not root.exists():
         part = root.with_suffix(".part")
@@ -115,7 +115,7 @@ async def debian_with_systemd(work: Path) -> Path:
 
 @asynccontextmanager
 async def _control_group() -> AsyncIterator[Path]:
-    """A control group (version 2); what still runs in it at the end is killed."""
+    """A cgroup v2. Its remaining processes are killed on exit."""
     group = _hierarchy() / f"eagle-machine-{os.getpid()}-{next(_sequence)}"
     group.mkdir()
     try:
@@ -133,7 +133,7 @@ async def _control_group() -> AsyncIterator[Path]:
 
 
 def _hierarchy() -> Path:
-    """Where control groups of version 2 are mounted: alone, or beside those of version 1."""
+    """The cgroup v2 mount point, in the unified or the hybrid layout."""
     mounts = [line.split() for line in Path("/proc/self/mountinfo").read_text().splitlines()]
     found = [Path(words[4]) for words in mounts if words[words.index("-") + 1] == "cgroup2"]
     assert found, "no control groups of version 2 are mounted on this machine"
@@ -141,7 +141,7 @@ def _hierarchy() -> Path:
 
 
 async def _first_child(process: Process) -> int:
-    """The first process of the new namespace, once it is there."""
+    """Wait for PID 1 of the new namespace."""
     pid = process.pid
 
     async def is_there() -> bool:
@@ -156,7 +156,7 @@ def _children(pid: int) -> list[int]:
 
 
 async def _until_booted(booted: Machine, process: Process) -> None:
-    """Wait until systemd has started all that there is, and nothing of it has failed."""
+    """Wait until systemd has started all units and none has failed."""
     state = ""
 
     async def is_settled() -> bool:

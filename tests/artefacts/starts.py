@@ -1,7 +1,7 @@
-"""How each artefact is started in an environment that holds nothing else.
+"""Starts each artefact in a bare environment.
 
-Each is an async context manager that yields the words that start the program; ``directory`` is
-where the journey keeps its files, and has the same name inside.
+Each async context manager yields the command that starts the program. ``directory`` holds the
+test's files and has the same path inside.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ from tests.artefacts.journey import variables
 from tests.support.process import run
 
 PYTHONS = ("3.11", "3.12", "3.13")
-"""Versions that the portable artefacts promise; those that are on this machine are tried."""
+"""Versions that the portable artefacts support. The installed ones are tested."""
 
 RELEASE = platform.freedesktop_os_release().get("VERSION_CODENAME", "stable")
-"""The Debian that packages are tried in: this machine's, whose C library they are built for."""
+"""This machine's Debian release. Packages are built for its C library and tested on it."""
 MAKE_ROOT_S = 1200.0
 
 IMAGE_USER = 65532
@@ -37,7 +37,7 @@ PURGED = ("usr/lib/eagle-node", "usr/bin/eagle-node", "etc/eagle-node", "var/lib
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Dist:
-    """Where ``make package`` has put things."""
+    """The output directory of ``make package``."""
 
     dist: Path
     work: Path
@@ -51,7 +51,7 @@ class Dist:
 
 
 def bare(home: Path, *more: str) -> list[str]:
-    """``env`` with an empty home, the system's path, and what the journey needs; nothing else."""
+    """An ``env`` prefix with only an empty home, the system path and the test's variables."""
     home.mkdir(parents=True, exist_ok=True)
     needed = {"HOME": str(home), "PATH": "/usr/bin:/bin", **variables()}
     return ["env", "-i", *(f"{name}={value}" for name, value in needed.items()), *more]
@@ -92,7 +92,7 @@ async def installed_wheel(
 
 @asynccontextmanager
 async def alone(dist: Dist, directory: Path) -> AsyncIterator[Sequence[str]]:
-    """The single executable in a root with the C library and nothing else: no Python, no shell."""
+    """The single executable in a root with only the C library: no Python, no shell."""
     root = directory / "root"
     _unpack_layer(dist.file("eagle-node.oci.tar"), 0, root)
     (root / "usr" / "bin").mkdir(parents=True, exist_ok=True)
@@ -103,7 +103,7 @@ async def alone(dist: Dist, directory: Path) -> AsyncIterator[Sequence[str]]:
 
 @asynccontextmanager
 async def image(dist: Dist, directory: Path) -> AsyncIterator[Sequence[str]]:
-    """The image's own file system and user; skopeo has read and checked the image before."""
+    """Run with the image's file system and user, after skopeo has checked the image."""
     archive = f"oci-archive:{dist.file('eagle-node.oci.tar')}"
     copied = f"oci:{directory / 'copied'}:image"
     await run(["skopeo", "--insecure-policy", "copy", "--quiet", archive, copied], timeout=300)
@@ -119,7 +119,7 @@ async def image(dist: Dist, directory: Path) -> AsyncIterator[Sequence[str]]:
 async def package(dist: Dist, directory: Path) -> AsyncIterator[Sequence[str]]:
     """The Debian package, installed by dpkg into a fresh minimal system, and purged at the end.
 
-    The program runs as the package's user; what its unit forbids is for `systemd` to show.
+    The program runs as the package's user. `systemd` tests the unit's restrictions.
     """
     root = directory / "root"
     await run(["cp", "-a", str(await debian(dist.work)), str(root)], timeout=300)
@@ -135,7 +135,7 @@ async def package(dist: Dist, directory: Path) -> AsyncIterator[Sequence[str]]:
 
 
 async def _remove(root: Path, inside: Sequence[str], deb: str) -> None:
-    """Install over what is there, remove, purge: what is the host's own goes last."""
+    """Reinstall, remove and purge. Only the purge deletes the host's data."""
     config, data = root / "etc/eagle-node/config.toml", root / "var/lib/eagle-node"
     edited = config.read_text() + "\nzone = 'edited'\n"
     config.write_text(edited)
@@ -188,7 +188,7 @@ def _unpack_layer(archive: Path, number: int, root: Path) -> None:
         manifest = json.loads(_blob(layout, index["manifests"][0]["digest"]).read())
         layer = _blob(layout, manifest["layers"][number]["digest"])
         with tarfile.open(fileobj=layer, mode="r:gz") as content:
-            # Python 3.11.2, which Debian 12 has, knows no `filter`.
+            # Debian 12's Python 3.11.2 has no `filter`.
             content.extraction_filter = lambda member, path: member
             content.extractall(root)
 
@@ -204,7 +204,7 @@ def _member(layout: tarfile.TarFile, name: str) -> IO[bytes]:
 
 
 def _candidates(version: str) -> Iterator[str]:
-    """Paths that may be a Python of that version: the system's, pyenv's, whatever is named so."""
+    """Possible paths of that Python version: the system's, pyenv's, or any of that name."""
     yield f"/usr/bin/python{version}"
     pyenv = Path(os.environ.get("PYENV_ROOT", Path.home() / ".pyenv"))
     yield from map(str, sorted(pyenv.glob(f"versions/{version}*/bin/python{version}")))

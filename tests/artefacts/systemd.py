@@ -1,7 +1,6 @@
-"""The Debian package under systemd itself, installed by apt: a service's whole life.
+"""Tests the lifecycle of the Debian package under systemd, installed by apt.
 
-What systemd makes of the unit: its user, its capabilities, what it sees and may write, how it is
-started, started again, stopped, and taken away.
+It covers the unit's user, capabilities and sandbox, and start, restart, stop and removal.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ READY = "http://127.0.0.1:43003/readyz"
 ADDRESS = "10.77.200.1"
 TIMEOUT_S = 90.0
 MOST_EXPOSED = 2.0
-"""Of ten, by systemd's own judgement (``systemd-analyze security``)."""
+"""The highest accepted score of ``systemd-analyze security``, out of ten."""
 
 PROBE = """\
 [Service]
@@ -37,7 +36,7 @@ ExecStartPre=/bin/sh -c 'exec >%S/eagle-node/seen 2>&1; id -un; \\
     ls /home /root; ls -d /proc/[0-9]* | wc -l; ls /tmp; \\
     touch %S/eagle-node/mine && echo wrote mine'
 """
-"""Tries, as the service in the service's own surroundings, what it must not be able to do."""
+"""Attempts forbidden operations inside the service's sandbox."""
 
 SEEN = re.compile(
     r"eagle-node\n"
@@ -71,7 +70,7 @@ async def live(dist: Dist, directory: Path) -> None:
 
 
 async def _installs(host: Machine, deb: Path) -> None:
-    """apt brings what the package depends on; nothing is started or enabled by that."""
+    """apt installs the dependencies. The service is neither started nor enabled."""
     shutil.copy(deb, host.root / "root")
     await host.run("apt-get", "install", "--yes", f"/root/{deb.name}", timeout=300)
     for package in (NAME, "adduser", "ca-certificates"):
@@ -117,11 +116,11 @@ async def _pulls(host: Machine, net: Network, directory: Path) -> None:
 
 
 async def _comes_back(host: Machine, namespace: str) -> None:
-    """Killed or frozen, it is started again; what it has cached is still there."""
+    """systemd restarts a killed or frozen node, and the cache survives."""
     ends = (("KILL", "code=killed, status=9/KILL"), ("STOP", "Watchdog timeout"))
     for count, (signal, told) in enumerate(ends, 1):
         old = await host.shows(NAME, "MainPID")
-        # All its processes: the single executable's first one is but a loader.
+        # Signal all processes, because the single executable's first one is only a loader.
         await host.run("systemctl", "kill", f"--signal={signal}", NAME)
 
         async def is_another(old: str = old) -> bool:
@@ -137,7 +136,7 @@ async def _comes_back(host: Machine, namespace: str) -> None:
 
 
 async def _is_shut_in(host: Machine, namespace: str) -> None:
-    """It has no capability, sees its own processes only, and writes its own directory only."""
+    """The service has no capabilities, sees only its processes, and writes only its directory."""
     _drop_in(host, "probe.conf", PROBE)
     await _restarts(host, namespace)
     seen = (host.root / "var/lib/eagle-node/seen").read_text()
@@ -151,7 +150,7 @@ async def _is_shut_in(host: Machine, namespace: str) -> None:
 
 
 async def _carries_the_address(host: Machine, namespace: str) -> None:
-    """With a drop-in it has the two capabilities of the virtual address, without it is told so."""
+    """A drop-in grants the virtual IP's two capabilities. Without it, the node reports an error."""
     old = _configure(host, f'vip = "{ADDRESS}/16@eth0"\n', first=True)
     await host.refuses("systemctl", "restart", NAME)
 
@@ -181,7 +180,7 @@ async def _carries_the_address(host: Machine, namespace: str) -> None:
 
 
 async def _tells_a_mistake(host: Machine, namespace: str) -> None:
-    """A wrong configuration is told with its line, and systemd does not try it again."""
+    """The node reports the line of a configuration error, and systemd does not restart it."""
     old = _configure(host, "cache-sise = 1\n", first=True)
     await host.refuses("systemctl", "restart", NAME)
 
@@ -199,7 +198,7 @@ async def _tells_a_mistake(host: Machine, namespace: str) -> None:
 
 
 async def _is_upgraded(host: Machine, namespace: str, deb: Path) -> None:
-    """Installed over itself the running node is a new process, with the host's configuration."""
+    """An upgrade restarts the node and keeps the host's configuration."""
     old, config = await host.shows(NAME, "MainPID"), (host.root / CONFIG).read_text()
     argv = ["apt-get", "install", "--yes", "--reinstall", f"/root/{deb.name}"]
     await host.run(*argv, timeout=300)
@@ -209,7 +208,7 @@ async def _is_upgraded(host: Machine, namespace: str, deb: Path) -> None:
 
 
 async def _stops(host: Machine) -> None:
-    """In order, and at once started again."""
+    """The node stops cleanly and can restart at once."""
     await host.run("systemctl", "stop", NAME)
     assert await host.shows(NAME, "Result") == "success"
     assert await host.shows(NAME, "ExecMainStatus") == "0"
@@ -250,7 +249,7 @@ async def _is_ready(namespace: str) -> None:
 
 
 async def _has_capabilities(host: Machine, mask: int) -> None:
-    """Those and no others, none to be had, and a filter of system calls."""
+    """Check for exactly these capabilities, no way to gain more, and a system call filter."""
     pid = await host.shows(NAME, "MainPID")
     state = await host.run("cat", f"/proc/{pid}/status")
     held = f"{mask:016x}"
@@ -264,7 +263,7 @@ async def _addresses(namespace: str) -> list[str]:
 
 
 def _configure(host: Machine, text: str, *, first: bool = False) -> str:
-    """Add to the configuration, at its beginning or its end; what it was."""
+    """Prepend or append to the configuration. Return the previous content."""
     path = host.root / CONFIG
     old = path.read_text()
     path.write_text(text + old if first else f"{old}\n{text}")
@@ -272,7 +271,7 @@ def _configure(host: Machine, text: str, *, first: bool = False) -> str:
 
 
 def _drop_in(host: Machine, name: str, text: str | None) -> None:
-    """Install a drop-in, or take it away."""
+    """Install or remove a drop-in."""
     path = host.root / "etc/systemd/system/eagle-node.service.d" / name
     path.parent.mkdir(exist_ok=True)
     if text is None:

@@ -1,4 +1,4 @@
-"""Every way that an artefact is run: a name, how it starts, and as whom."""
+"""The test environments of each artefact: name, start command and user."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from tests.artefacts import emulated, starts
 ARTEFACTS = ("wheel", "pex", "pyz", "executable", "deb", "image")
 
 PORTABLE = ("pex", "pyz")
-"""Those that are built on any machine for any architecture."""
+"""Artefacts that any machine can build for any architecture."""
 
 Start = Callable[[Path], AbstractAsyncContextManager[Sequence[str]]]
-"""Takes a directory for its files; gives the words that start the program."""
+"""Takes a working directory and yields the command that starts the program."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -28,17 +28,17 @@ class Way:
     label: str
     start: Start
     user: int | None = 0
-    """Who runs it; None: whom its installation made."""
+    """The uid that runs it. None means the user that the installation created."""
 
     def user_in(self, directory: Path) -> int:
-        """The user's number, once it has been started there."""
+        """The uid, available after the start in that directory."""
         if self.user is not None:
             return self.user
         return (directory / "root" / "var/lib/eagle-node").stat().st_uid
 
 
 def ways(name: str, dist: starts.Dist) -> list[Way]:
-    """All ways of one of `ARTEFACTS`, the oldest Python's first."""
+    """The environments of one of `ARTEFACTS`, oldest Python first."""
     match name:
         case "wheel":
             return [
@@ -66,7 +66,7 @@ def ways(name: str, dist: starts.Dist) -> list[Way]:
 
 
 def foreign_ways(name: str, arch: str, dist: starts.Dist) -> list[Way]:
-    """Ways of an artefact that was built for another architecture."""
+    """The environments of an artefact built for another architecture."""
     assert name in PORTABLE, f"{name} for {arch} is proven on {arch}"
     start = partial(emulated.portable, dist.file(f"eagle-node.{name}"), arch, dist.work)
     return [Way(label=f"{name}, {arch} under qemu", start=start)]

@@ -1,11 +1,11 @@
-"""What each artefact in dist/ costs: its size, its way to readiness, its memory at rest.
+"""The size, start-up time and idle memory of each artefact in dist/.
 
     python -m tests.bench.artefacts --rounds 5
     python -m tests.bench.artefacts --names pex pyz
 
-Each runs in the bare environment of ``tests.artefacts``, all files in the page cache, one node with
-every role and no traffic. A first start has nothing unpacked yet; a second finds what the first has
-left. The baseline is the same program in the project's virtual environment, not packed at all.
+Each runs as one idle node with every role, in the bare environment of ``tests.artefacts``, with a
+warm page cache. The first start unpacks the artefact, and the second reuses the files. The baseline
+is the unpackaged program in the project's virtual environment.
 """
 
 from __future__ import annotations
@@ -38,15 +38,15 @@ FILES = {
     "image": "eagle-node.oci.tar",
 }
 REST_S = 2.0
-"""Time that a node is left alone before its memory is read."""
+"""Idle time before a node's memory is read."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Cost:
-    """Of one artefact; seconds are medians, from the start of the process to ``/readyz``."""
+    """One artefact's results. Times are medians, from process start to ``/readyz``."""
 
     size_mb: float
-    """10**6 bytes of the file."""
+    """File size in 10**6 bytes."""
     first_ready_s: float
     second_ready_s: float
     worst_ready_s: float
@@ -56,7 +56,7 @@ class Cost:
 
 
 async def measure(options: argparse.Namespace, directory: Path) -> Report:
-    """The program itself, then each artefact."""
+    """Measure the unpackaged program, then each artefact."""
     if os.geteuid() != 0:
         sys.exit("error: mounts and roots of its own need root; run it as root")
     dist, rounds = Dist(dist=options.dist, work=options.work, version=__version__), options.rounds
@@ -97,7 +97,7 @@ class _Round:
 
 
 async def _artefact(name: str, dist: Dist, rounds: int) -> Cost:
-    """With the oldest Python, where there are several ways."""
+    """Measure one artefact, with the oldest Python if there are several."""
     way = ways(name, dist)[0]
     size = dist.file(FILES[name]).stat().st_size
     done: list[_Round] = []
@@ -131,7 +131,7 @@ async def _round(program: Sequence[str], directory: Path, user: int) -> _Round:
 async def _start(
     program: Sequence[str], directory: Path, user: int, *, rest: float = 0.0
 ) -> tuple[float, float]:
-    """Seconds to readiness, and after ``rest`` seconds more the memory, MiB."""
+    """Return the seconds to readiness, and the memory in MiB ``rest`` seconds later."""
     os.mkdir(directory)
     os.chown(directory, user, user)
     roles = ("--role", "proxy,peer,seeder,tracker")

@@ -1,9 +1,8 @@
 """How long the dashboard takes for a frame, with 1,000 members and 200 transfers.
 
-A real control API on loopback, the dashboard without a terminal. A frame is everything from changed
-documents to cells: `show` and the compositor's update. The baseline is the same dashboard with 20
-members and 5 transfers. Also measured: how long a page change takes, and the share of a processor
-that the dashboard needs while it asks once a second and events pour in.
+The dashboard runs headless against a real control API on loopback. A frame covers `show` and the
+compositor's update. The baseline has 20 members and 5 transfers. The benchmark also measures page
+changes, and CPU use while the dashboard polls once a second and receives events.
 """
 
 from __future__ import annotations
@@ -25,12 +24,12 @@ from tests.tui.fleet import Fleet
 from tests.tui.stage import Stage, stage
 
 FRAME_LIMIT_MS = 100.0
-"""What people take for at once (Card, Robertson and Mackinlay 1991)."""
+"""The delay that people perceive as instant (Card, Robertson and Mackinlay 1991)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Sample:
-    """Milliseconds for frames and for changes of the page; processor seconds per second."""
+    """Frame and page change times in milliseconds, and CPU seconds per second."""
 
     frames_ms: list[float]
     pages_ms: list[float]
@@ -79,7 +78,7 @@ async def _measure(members: int, transfers: int, arguments: argparse.Namespace) 
 
 
 async def _page(ready: Stage, number: int) -> float:
-    """From what a page's key does until the page has been drawn."""
+    """Time a page change, from the key's action until the page is drawn."""
     drawn = asyncio.Event()
     begun = time.perf_counter()
     ready.app.action_page_at(number)
@@ -89,7 +88,7 @@ async def _page(ready: Stage, number: int) -> float:
 
 
 async def _frame(ready: Stage, n: int) -> float:
-    """One with every member's load and every transfer's bytes changed."""
+    """Time a frame in which every member's load and every transfer's bytes change."""
     _stir(ready, n)
     begun = time.perf_counter()
     ready.app.show()
@@ -111,7 +110,7 @@ def _stir(ready: Stage, n: int) -> None:
 
 
 async def _share(ready: Stage, seconds: float) -> float:
-    """Processor time of the whole process, the made-up node in it included, per second."""
+    """CPU seconds per second of the whole process, including the fake node."""
     before, begun = time.process_time(), time.perf_counter()
     await asyncio.sleep(seconds)
     return (time.process_time() - before) / (time.perf_counter() - begun)

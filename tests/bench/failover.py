@@ -68,7 +68,7 @@ async def measure(options: argparse.Namespace, directory: Path) -> Report:
 
 
 async def _round(nodes: Fleet, kind: str, digest: str) -> tuple[float, float]:
-    """Kill a holder in the middle of a pull; seconds to the next holder, and the longest stall."""
+    """Kill a holder during a pull. Return the failover time and the longest stall, in seconds."""
     victim = await _holder(nodes, kind)
     lost = (await victim.status())["node"]["id"]
     others = [node for node in nodes.nodes.values() if node is not victim]

@@ -1,4 +1,4 @@
-"""Fetches by a client process of its own, so that its work is not the measuring process's."""
+"""Fetches in a separate client process, so that the measuring process does not do the work."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ class Fetched:
     """A body that was read to its end."""
 
     seconds: float
-    """From the request to the last byte; the client was up before."""
+    """From the request to the last byte, without the client's start-up."""
     cpu_s: float
-    """Of the client meanwhile."""
+    """The client's CPU time during the fetch."""
     digest: str | None
-    """``sha256:`` and hex, when it was asked for."""
+    """``sha256:HEX``, if requested."""
 
 
 async def fetch(url: str, *, hashed: bool, namespace: str | None = None) -> Fetched:

@@ -1,7 +1,6 @@
 """A plain file server: answers every GET with one file, by sendfile(2).
 
-Run as ``python -m tests.bench.file_server ADDRESS PORT FILE``: one client at a time, which is what
-a benchmark has.
+Run as ``python -m tests.bench.file_server ADDRESS PORT FILE``. It serves one client at a time.
 """
 
 from __future__ import annotations

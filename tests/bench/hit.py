@@ -2,8 +2,8 @@
 
     python -m tests.bench.hit --size 256 --rounds 5
 
-Rounds alternate between the two, with one client and with eight, each a process that costs next to
-nothing. The ratio is the worst over the numbers of clients: registry's throughput to ours.
+Rounds alternate between the two servers, with one and with eight lightweight client processes. The
+ratio is the registry's throughput divided by ours, for the worse client count.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ OURS, THEIRS = "eagle-node", "docker-registry"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Server:
-    """Something that serves the blob."""
+    """A server of the blob."""
 
     url: str
     pid: int
@@ -44,7 +44,7 @@ class Sample:
     seconds: float
     """From the first request to the last byte."""
     cpu_s: float
-    """Of the server's process."""
+    """The server's CPU time."""
 
 
 async def measure(options: argparse.Namespace, directory: Path) -> Report:
@@ -80,7 +80,7 @@ async def _rounds(
 
 
 async def _fetch(server: Server, clients: int, size: int) -> Sample:
-    """Start the clients, let them go at once, and take the time between first and last."""
+    """Release all clients at once, and measure from the first request to the last byte."""
     argv = command_in(None, [sys.executable, "-m", "tests.bench.sink", server.url])
     pipe = asyncio.subprocess.PIPE
     sinks = [
@@ -100,7 +100,7 @@ async def _fetch(server: Server, clients: int, size: int) -> Sample:
 
 
 def _throughput(samples: list[Sample]) -> float:
-    """The median round's, bytes/s."""
+    """The median round's throughput in bytes/s."""
     return statistics.median(sample.bytes / sample.seconds for sample in samples)
 
 

@@ -1,4 +1,4 @@
-"""Memory and CPU of a node that has nothing to do.
+"""Memory and CPU of an idle node.
 
     python -m tests.bench.idle --seconds 20
     python -m tests.bench.idle --nodes 9
@@ -30,7 +30,7 @@ from tests.support.waiting import until
 
 BARE = "import aiohttp.web, libtorrent, signal, grpc.aio; print('up', flush=True); signal.pause()"
 VIRTUAL = "10.77.1.200/24"
-"""In the network that namespaces get (`tests.support.netns`)."""
+"""An address in the namespaces' subnet (`tests.support.netns`)."""
 
 
 async def measure(options: argparse.Namespace, directory: Path) -> Report:

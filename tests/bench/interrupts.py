@@ -1,6 +1,6 @@
-"""Benchmarks that can be interrupted: a signal ends them as an exception would, and all is tidied.
+"""Cancels a benchmark on a signal, so that it cleans up.
 
-Without this, SIGTERM would end the process at once: its children and namespaces would go as well
+By default SIGTERM ends the process at once. That removes its children and namespaces
 (`tests.support`), but not its temporary files.
 """
 
@@ -20,7 +20,7 @@ T = TypeVar("T")
 def run(work: Coroutine[Any, Any, T]) -> T:
     """The result of ``work``; one of `SIGNALS` cancels it and exits with 128 + its number.
 
-    Further signals are ignored while the work tidies up.
+    Further signals are ignored during cleanup.
     """
     caught: list[signal.Signals] = []
 

@@ -1,11 +1,10 @@
-"""A lazy puller: reads some of a cold blob, here and there; how many bytes move for each asked.
+"""Read amplification of a lazy pull: bytes transferred per byte requested from a cold blob.
 
     python -m tests.bench.lazy --size 1024 --share 5 --read 1024
 
-A reader asks a node for ranges at random places until it has asked for the share of the blob. Once
-the node fetches from the registry itself, once it is a peer of a seeder that has nothing either,
-once of a seeder that has the blob, beside another node that has it too.
-The limit is one byte moved for each byte asked; segments that are fetched whole are the baseline.
+A reader requests random ranges from a node until it has read the given share of the blob. The node
+fetches from the registry, from a cold seeder, or from a warm seeder and another holder. The limit
+is one byte transferred per byte requested. The baseline fetches whole segments.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ MIB = 1 << 20
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Outcome:
-    """What one reader has cost."""
+    """The traffic that one reader caused."""
 
     way: str
     asked: int
@@ -42,11 +41,11 @@ class Outcome:
     seeder: int
     """Bytes of blobs that the seeder sent to other nodes."""
     median_s: float
-    """Until a range was there."""
+    """The median latency of a range."""
 
     @property
     def ratio(self) -> float:
-        """Bytes moved to bytes asked, on the dearer of both legs."""
+        """Bytes transferred per byte requested, on the more expensive of the two hops."""
         return max(self.origin, self.swarm) / self.asked
 
 
@@ -93,7 +92,7 @@ async def _beside_a_holder(
         await pull_blob(holder, digest)
 
         async def is_known() -> bool:
-            """Whether the tracker knows the holder to have all of it."""
+            """Whether the tracker lists the holder as complete."""
             found = await http.get_json(f"{seeder.tracker_url}/v1/holders/{digest}")
             return len([each for each in found if each["segments"] is None]) > 1
 

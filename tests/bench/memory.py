@@ -1,10 +1,10 @@
-"""Memory that a large cold blob costs a node.
+"""A node's memory use for a large cold blob.
 
     python -m tests.bench.memory --size 2048
 
-A client fetches the blob through one node from docker-registry. The peak is the kernel's own
-(``VmHWM``, reset before), above what was resident when the node was idle; cached pages of files
-count only where the node has them mapped, and the part without those is told as well.
+A client fetches the blob from docker-registry through one node. The result is the peak resident
+memory (``VmHWM``, reset first) above idle. The page cache counts only where the node maps it.
+Anonymous memory is also reported.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from tests.support.registry import docker_registry
 MIB = 1 << 20
 ALLOWED_MIB = 64.0
 LOOK_S = 0.05
-"""Seconds between two looks at the memory that no file backs."""
+"""Seconds between samples of anonymous memory."""
 NAME, REPOSITORY = "origin.test", "memory/image"
 
 
@@ -43,16 +43,16 @@ class Sample:
     blob_bytes: int
     seconds: float
     cpu_s: float
-    """Of the node."""
+    """The node's CPU time."""
     idle_mib: float
     peak_mib: float
     idle_anonymous_mib: float
     peak_anonymous_mib: float
-    """As seen every `LOOK_S`."""
+    """Sampled every `LOOK_S`."""
 
     @property
     def above_idle_mib(self) -> float:
-        """What the blob cost."""
+        """Peak memory minus idle memory."""
         return self.peak_mib - self.idle_mib
 
 
@@ -73,7 +73,7 @@ async def measure(options: argparse.Namespace, directory: Path) -> Report:
 
 
 async def _watched(pid: int, url: str, size: int) -> tuple[Sample, Fetched]:
-    """Fetch, and look at the node meanwhile."""
+    """Fetch the blob while sampling the node's memory."""
     reset_peak_rss(pid)
     idle, cpu_before = memory_mib(pid), group_cpu_seconds(pid)
     anonymous = idle["RssAnon"]

@@ -1,20 +1,21 @@
-"""Two nodes on one link: a warm holder's blob to the other node's client.
+"""Throughput between two nodes on one link, from a warm holder to the other node's client.
 
     python -m tests.bench.pair --size 2048 --rounds 3
     python -m tests.bench.pair --size 2048 --rate 0
 
-The baseline is a plain HTTP download over the same link by a client that also computes the sha256,
-from docker-registry and from a plain file server: the faster one counts. Every round downloads from
-both and then through a fresh node, whose client drops the body (the node has checked it), unless
-``--hash`` has it compute the sha256 too. The ratio is baseline throughput to ours. What was written
-before a round is on the disk when it begins: who writes meanwhile would be made to wait for it. And
-the memory that our download is about to fill was used just before: a virtual machine's host takes
-back what rests for some seconds, and supplies it again at the cost of up to five times the write;
-the baseline writes nothing. All processes share the machine's cores, which two hosts would not: the
-table says how many of them are in use.
+The baseline is a plain HTTP download over the same link by a client that computes the sha256. The
+faster of docker-registry and a plain file server counts. Every round downloads from both, then
+through a fresh node. That node verifies the blob, so its client discards the body unless ``--hash``
+is given. The ratio is baseline throughput divided by ours.
 
-The bar is 0.4 of the baseline, the aim 0.6. The link is shaped to what two cores carry for both
-hosts, so that the design is measured and not the machine; ``--rate 0`` leaves it as it is.
+Each round starts after a sync, so earlier writes do not slow it. Our download writes to memory that
+was touched just before: a hypervisor reclaims memory that is idle for some seconds, and faulting it
+back in costs up to five times the write. The baseline writes nothing. Unlike two real hosts, all
+processes share the cores. The table shows how many are in use.
+
+The minimum is 0.4 of the baseline, and the target is 0.6. The link is shaped to a rate that two
+cores sustain for both hosts, so the machine does not limit the result. ``--rate 0`` disables
+shaping.
 """
 
 from __future__ import annotations
@@ -44,11 +45,11 @@ from tests.support.registry import Registry, docker_registry
 MIB = 1 << 20
 MBIT = 1_000_000
 RATE = 2500.0
-"""Mbit/s: what two cores carry for two hosts and their clients, with some to spare."""
+"""Mbit/s that two cores sustain for two hosts and their clients, with headroom."""
 NAME, REPOSITORY = "origin.test", "pair/image"
 OURS, REGISTRY, FILES = "two nodes", "docker-registry", "file server"
 FILES_PORT = 8000
-"""In a namespace where nothing else listens but docker-registry and the holder."""
+"""Only docker-registry and the holder also listen in that namespace."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -59,7 +60,7 @@ class Sample:
     cpu_s: Mapping[str, float]
     """By process."""
     origin_bytes: int = 0
-    """That the reading node took from the origin."""
+    """Bytes that the reading node fetched from the origin."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -73,7 +74,7 @@ class Server:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rig:
-    """Everything that is up while rounds are run."""
+    """The servers and hosts that all rounds share."""
 
     directory: Path
     blob: Descriptor
@@ -82,7 +83,7 @@ class Rig:
     holder: Node
     reader: Host
     flags: tuple[str, ...]
-    """Of both nodes."""
+    """Flags for both nodes."""
 
 
 async def measure(options: argparse.Namespace, directory: Path) -> Report:
@@ -162,7 +163,7 @@ async def _plain(rig: Rig, server: Server) -> Sample:
 
 
 async def _through_nodes(rig: Rig, *, hashed: bool) -> Sample:
-    """A download through a fresh node; what it then serves from its cache is checked, untimed."""
+    """Download through a fresh node, then verify its cached copy outside the timing."""
     directory, host = rig.directory / "reader", rig.reader
     async with eagle_node(directory, *rig.flags, *rig.holder.pins, on=host) as node:
         await asyncio.to_thread(_touch_memory, rig.directory / "touched", 2 * rig.blob.size)
@@ -182,7 +183,7 @@ async def _through_nodes(rig: Rig, *, hashed: bool) -> Sample:
 
 
 def _touch_memory(path: Path, size: int) -> None:
-    """Have ``size`` bytes of the page cache used, and free again."""
+    """Fill ``size`` bytes of the page cache, then free them."""
     with path.open("wb") as file:
         for _ in range(size // MIB):
             file.write(bytes(MIB))
@@ -204,7 +205,7 @@ def _rate(size: int, samples: Sequence[Sample]) -> float:
 
 
 def _by_process(size: int, samples: Sequence[Sample]) -> dict[str, float]:
-    """CPU seconds per GB of each process, the median round's."""
+    """CPU seconds per GB of each process in the median round."""
     return {
         name: statistics.median(sample.cpu_s[name] for sample in samples) / size * 1e9
         for name in samples[0].cpu_s

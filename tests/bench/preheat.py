@@ -1,10 +1,10 @@
-"""Preheat of an image to all nodes, against the cold wave of one like it.
+"""Preheat of an image to all nodes, against a cold wave of a similar image.
 
     python -m tests.bench.preheat --nodes 20 --rate 20
 
-Both in one run on the rig of `tests.bench.wave`: first all nodes pull an image at once, then a job
-brings another one of the same sizes to all of them. A job is told to nodes with their next sign of
-life, ``--announce-interval`` apart: how long that took is told beside the rest.
+Both run on the same `tests.bench.wave` setup. First all nodes pull an image at once. Then a job
+preheats another image of the same sizes. Nodes receive the job with their next announce, every
+``--announce-interval``. That delay is reported separately.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _TAG = "preheated"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Preheated:
-    """When, after the job was given, each node had begun and had everything; seconds."""
+    """Each node's start and finish time, in seconds after the job was submitted."""
 
     begun: list[float]
     done: list[float]
@@ -56,7 +56,7 @@ async def measure(options: argparse.Namespace, directory: Path) -> Report:
 
 
 async def _preheat(wave: Wave) -> Preheated:
-    """Give the job to a node that holds no role, and look at it until it has ended."""
+    """Submit the job to a node without a role, and poll until the job ends."""
     node, before = wave.nodes[-1], sum((await wave.registry.blob_bytes()).values())
     url, started = f"{node.api_url}/v1/preheat", time.monotonic()
     begun: dict[str, float] = {}

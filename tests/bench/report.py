@@ -20,7 +20,7 @@ from tests.bench import interrupts
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limit:
-    """What could not be done better, measured in the same run."""
+    """The best possible result, measured in the same run."""
 
     what: str
     value: float
@@ -49,14 +49,14 @@ class Report:
 
 
 Measure = Callable[[argparse.Namespace, Path], Coroutine[Any, Any, Report]]
-"""A benchmark: measures as its options say, in a directory that is removed afterwards."""
+"""A benchmark function. It takes the options and a temporary directory."""
 
 
 def bench(measure: Measure, **options: tuple[Any, str]) -> None:
-    """Run a benchmark as a program: print its table, unless only JSON is wanted, and the object.
+    """Run a benchmark as a program. Print its table, unless only JSON is wanted, then the JSON.
 
-    Each of the ``options`` is a default and a help text. The default says what it takes: a list
-    several values, False makes it a switch.
+    Each of the ``options`` is a default and a help text. A list default accepts several values, and
+    False makes a switch.
     """
     program = sys.modules["__main__"]
     parser = argparse.ArgumentParser(description=(program.__doc__ or "").partition("\n")[0])
@@ -89,7 +89,7 @@ def cpu_seconds(pid: int) -> float:
 
 
 def group_cpu_seconds(leader: int) -> float:
-    """The same of every process in a process group, and of those that it has reaped."""
+    """CPU time of all processes in a process group, including reaped children."""
     ticks = 0
     for stat in Path("/proc").glob("[0-9]*/stat"):
         try:
@@ -112,12 +112,12 @@ def memory_mib(pid: int) -> Mapping[str, float]:
 
 
 def peak_rss_mib(pid: int) -> float:
-    """The most memory that was resident since the start or `reset_peak_rss`, MiB."""
+    """Peak resident memory in MiB since the start or `reset_peak_rss`."""
     return memory_mib(pid)["VmHWM"]
 
 
 def reset_peak_rss(pid: int) -> None:
-    """Let the peak start anew from what is resident now (proc(5), ``clear_refs``)."""
+    """Reset the peak to the current resident memory (proc(5), ``clear_refs``)."""
     Path(f"/proc/{pid}/clear_refs").write_text("5")
 
 

@@ -1,12 +1,11 @@
-"""What asking a registry costs: per warm hit of a private blob, and in waves of nodes.
+"""The cost of authorization checks at the registry, per cache hit and per wave of pulls.
 
     python -m tests.bench.rights --hits 1000 --nodes 5 20
 
-Hits are one after the other, of a small blob that is in the cache, by a client with a password:
-with the registry's yes remembered as by default, and with none remembered. The baseline is the
-registry itself. A wave is a pull by every node at once, as containerd and podman ask; what the
-registry was asked for is counted. The ratio is the wave of most nodes to that of fewest, in
-requests.
+A client with a password requests a small cached private blob repeatedly, with and without the
+authorization cache. The baseline is the registry itself. In a wave, all nodes pull at once, with
+the requests of containerd and podman. The ratio is the number of registry requests in the largest
+wave divided by that in the smallest.
 """
 
 from __future__ import annotations
@@ -80,7 +79,7 @@ async def _hits(directory: Path, count: int) -> dict[str, dict[str, float]]:
 async def _timed(
     registry: Registry, server: Process, url: str, headers: Mapping[str, str], count: int
 ) -> dict[str, float]:
-    """The median hit on one connection, and what the registry was asked meanwhile."""
+    """The median hit time on one connection, and the registry requests during the hits."""
     asked, times = len(await registry.accesses()), []
     cpu_before_s = cpu_seconds(server.pid)
     async with http.client() as session:
@@ -118,7 +117,7 @@ async def _waves(directory: Path, sizes: Sequence[int]) -> dict[int, int]:
 
 
 def _stock(origin: Origin, size: int) -> tuple[str, list[str]]:
-    """An image for the wave of this size: its manifest's digest and its blobs'."""
+    """Create the image for a wave of this size. Return its manifest and blob digests."""
     blobs = [origin.add_random(n * 40 * KIB + 1, seed=size) for n in range(1, LAYERS + 1)]
     layers: list[dict[str, Any]] = [
         {"mediaType": "layer", "digest": blob, "size": len(origin.content(blob))} for blob in blobs

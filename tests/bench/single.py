@@ -3,7 +3,7 @@
     python -m tests.bench.single --rate 100 --size 64 --rounds 5
 
 Every round downloads the blob straight from the registry and then through a fresh node on the same
-host; the ratio is that of the median times. Nobody else holds the blob, so the node can only lose.
+host. The ratio compares the median times. No peer holds the blob, so the node only adds overhead.
 """
 
 from __future__ import annotations

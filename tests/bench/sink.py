@@ -1,8 +1,8 @@
-"""The cheapest client: a process that asks for a URL when told to and drops the body in the kernel.
+"""A minimal HTTP client that discards the body in the kernel.
 
-Run as ``python -m tests.bench.sink [--sha256] URL``. It writes ``ready``, waits for a line on its
-standard input, fetches, and writes the monotonic times of the request and of the last byte, the CPU
-seconds between them, and with ``--sha256`` the body's digest, which it then reads and hashes.
+Run as ``python -m tests.bench.sink [--sha256] URL``. It prints ``ready``, waits for a line on
+standard input, and fetches. It then prints the monotonic times of the request and the last byte,
+and the CPU seconds between them. With ``--sha256`` it reads the body and also prints its digest.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from urllib.parse import urlsplit
 
 CHUNK = 4 << 20
 HASHED_CHUNK = 1 << 20
-"""Bytes that are hashed at a time: they stay in the processor's caches."""
+"""Bytes hashed at a time; small enough for the CPU caches."""
 
 
 def main() -> None:

@@ -19,11 +19,11 @@ from tests.support.site import site
 
 SIZE = 600 << 10
 SETTLE_S = 22.0
-"""Until nodes have closed their idle connections."""
+"""Time for nodes to close their idle connections."""
 
 
 async def measure(options: argparse.Namespace, directory: Path) -> Report:
-    """All nodes pull the same blobs in a cycle, which their caches are too small for."""
+    """All nodes pull the same blobs in a cycle. The blobs exceed their caches."""
     image = await asyncio.to_thread(random_image, directory / "image", [SIZE] * options.blobs)
     cache_size = str(options.blobs * SIZE * 2 // 3)
     async with site(directory, "--cache-size", cache_size, image=image) as here:

@@ -5,9 +5,9 @@
     python -m tests.bench.wave --cases cold-20,zones --runs 3
     python -m tests.bench.wave --cases all --runs 3
 
-The limit is one direct download on the idle rig by the same client, measured in the same run;
-nobody can be quicker than that on links of the same rate. Cases are those of
-`tests.bench.wave_cases`, each with its own sizes and bars.
+The limit is one direct download by the same client on the idle network, measured in the same run.
+No node can be faster on links of the same rate. `tests.bench.wave_cases` defines the cases with
+their sizes and thresholds.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ LINK_OVERHEAD = 1.08
 """Link bytes per payload byte of one direct download (Ethernet, IP, TCP headers and acks), measured
 on this rig; used where a direct baseline is computed."""
 BROKEN = (AssertionError, ExceptionGroup, OSError, aiohttp.ClientError, PullFailed)
-"""What a run that the rig could not carry out raises (`tests.support` fails with assertions)."""
+"""Exceptions that mean the test setup failed (`tests.support` fails with assertions)."""
 WAVE = {
     "nodes": "",
     "rate": "Mbit/s of every node's link, each way",
@@ -58,11 +58,11 @@ RIG = {
     "runtime": "the nodes' clients: http or containerd",
     "congestion_control": "all hosts'",
 }
-"""Those that cases have as well."""
+"""Options that also apply to cases."""
 
 
 async def measure(options: argparse.Namespace, directory: Path) -> Report:
-    """One scenario of the options, or cases of the table."""
+    """Run the scenario that the options describe, or the named cases."""
     clients = {name: getattr(options, name) for name in RIG}
     clients["flags"] = tuple(shlex.split(options.flags))
     if options.cases:
@@ -87,7 +87,7 @@ async def _once(scenario: Scenario, directory: Path) -> Outcome:
 
 
 async def _case(name: str, scenario: Scenario, runs: int, directory: Path) -> Measured:
-    """Run a case several times; a run that the rig could not carry out is written down."""
+    """Run a case several times, and record runs whose setup failed."""
     outcomes, broken = [], []
     for number in range(1, runs + 1):
         try:

@@ -32,11 +32,11 @@ class Client(Protocol):
     """Pulls the image once."""
 
     async def pull(self) -> float | None:
-        """All layers, or `PullFailed`; when the first byte came, if the client tells."""
+        """Pull all layers or raise `PullFailed`. Return the time of the first byte, if known."""
         ...
 
     async def verify(self) -> None:
-        """Look at what is held after a pull, outside of measured time; `PullFailed`."""
+        """Verify the stored content outside the timing, or raise `PullFailed`."""
         ...
 
 
@@ -82,7 +82,7 @@ class HttpClient:
                 fetch.cancel()
 
     async def verify(self) -> None:
-        """Nothing is held: digests were checked as the bytes came."""
+        """Do nothing: the pull verified the digests and stored no content."""
 
     async def _fetch(self, digest: str) -> float:
         hasher, url, first_byte = hashlib.sha256(), f"{self._base}/{digest}", 0.0

@@ -1,4 +1,4 @@
-"""What happens to nodes on the way: kills and a freeze, evenly between 0.2 and 0.6 of D."""
+"""Fault injection: kills and a freeze, spread evenly between 0.2 and 0.6 of D."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ from tests.support.node import Node
 
 SEEDER_PORT = 55008
 TRACKER_PORT = 6969
-"""Where nodes that may be elected listen: the hash that picks among holders is of addresses."""
+"""The fixed port of electable nodes. The hash that selects a holder uses addresses."""
 LOOK_S = 0.1
-"""Seconds between two looks for who takes over."""
+"""Seconds between polls for a successor."""
 ANSWER_S = 2.0
-"""Seconds that a node has to tell who holds what, before the next is asked."""
+"""Seconds to wait for a node's list of role holders before asking the next node."""
 
 
 class Act(enum.Enum):
-    """What is done to whom; the text is the victim's fate."""
+    """A fault and its target. The value labels the affected node in reports."""
 
     KILL = "killed"
     KILL_SEEDER = "killed, the seeder"
@@ -37,7 +37,7 @@ class Act(enum.Enum):
 
     @property
     def number(self) -> signal.Signals:
-        """The signal that does it."""
+        """The signal number."""
         return signal.SIGSTOP if self is Act.FREEZE else signal.SIGKILL
 
 
@@ -45,11 +45,11 @@ _OF_HOLDERS: Mapping[Act, tuple[str, str]] = {
     Act.KILL_SEEDER: ("seeder", f"{{}}:{SEEDER_PORT}"),
     Act.KILL_TRACKER: ("tracker", f"http://{{}}:{TRACKER_PORT}"),
 }
-"""Acts upon who has a role, and how the hash that picks among its holders names them."""
+"""Faults that target a role holder, and the holder's name in the selection hash."""
 
 
 def script(scenario: Scenario) -> list[Act]:
-    """The acts of a scenario, in their order."""
+    """A scenario's faults, in order."""
     return [
         *[Act.KILL] * scenario.killed_nodes,
         *[Act.KILL_SEEDER] * scenario.kill_seeder,
@@ -60,16 +60,16 @@ def script(scenario: Scenario) -> list[Act]:
 
 @dataclass(slots=True, kw_only=True)
 class Disturbance:
-    """The acts of one wave."""
+    """The faults of one wave."""
 
     scenario: Scenario
     nodes: Sequence[Node]
     digest: str
-    """Of the blob whose seeder and tracker are meant."""
+    """The blob whose seeder and tracker are the targets."""
     _hit: set[int] = field(default_factory=set)
 
     async def run(self, direct_s: float) -> AsyncIterator[tuple[Act, int]]:
-        """Each act when it is due, and the index of the node that it is for."""
+        """Yield each fault when it is due, with the index of its target node."""
         acts = script(self.scenario)
         order = list(range(self.scenario.nodes))
         random.Random(7).shuffle(order)
@@ -87,7 +87,7 @@ class Disturbance:
             yield act, index
 
     async def _holders(self) -> dict[Act, int]:
-        """The blob's seeder and tracker at this moment; neither while only dead ones are known."""
+        """The blob's current seeder and tracker; neither while only dead ones are known."""
         if not self.scenario.elected:
             return {Act.KILL_SEEDER: 0, Act.KILL_TRACKER: 1}
         cluster = await self._cluster()
@@ -106,7 +106,7 @@ class Disturbance:
         return holders
 
     async def _cluster(self) -> dict[str, Any]:
-        """The cluster, as the first node that answers tells of it."""
+        """The cluster state from the first node that answers."""
         for index, node in enumerate(self.nodes):
             if index in self._hit:
                 continue

@@ -1,7 +1,7 @@
-"""The figures that a wave is judged by; lower is better, and every ratio is to the same run's D.
+"""The metrics of a wave. Lower is better, and ratios are relative to the same run's D.
 
-D is one direct download by the same client on the idle rig: `Outcome.direct_s`. A figure is None
-where the run cannot tell, which meets no bar.
+D is one direct download by the same client on the idle network: `Outcome.direct_s`. A metric is
+None if the run cannot measure it. None fails every threshold.
 """
 
 from __future__ import annotations
@@ -13,15 +13,15 @@ from collections.abc import Callable, Iterable, Mapping
 from tests.bench.wave_scenario import SLOWNESS, Outcome, Pull, Scenario
 
 OWN_D = 1.2
-"""Times D that a node may take from its own arrival, however many others are there."""
+"""The multiple of D that a node may take after its arrival, at any cluster size."""
 WAVE_END = 1.1
-"""Times the wave's end at which a node may be done, if that is later."""
+"""A node may instead finish by this multiple of the wave's end, if that is later."""
 AT_THE_START = 0.05
-"""Times D within which a node's arrival is the wave's start."""
+"""A node that arrives within this fraction of D counts as present from the start."""
 
 
 class Figure(enum.Enum):
-    """What is judged; the text goes into tables."""
+    """A metric. The value is its label in tables."""
 
     LAST = "last node / D"
     MEDIAN = "median node / D"
@@ -35,7 +35,7 @@ class Figure(enum.Enum):
 
 
 def judge(figure: Figure, scenario: Scenario, outcome: Outcome) -> float | None:
-    """A run's figure; None where it cannot be told, as when nobody finished."""
+    """A run's metric; None if it cannot be measured, as when no node finished."""
     if not outcome.survivors:
         return None
     return _JUDGES[figure](scenario, outcome)
@@ -65,14 +65,14 @@ def _seeder(_: Scenario, outcome: Outcome) -> float | None:
 
 
 def _border(_: Scenario, outcome: Outcome) -> float | None:
-    """Payload of TCP: the image, metainfo, plans, gossip; not packets' headers."""
+    """TCP payload (image, metainfo, plans, gossip), without packet headers."""
     return max(outcome.zone_copies.values(), default=None)
 
 
 def _arrivals(_: Scenario, outcome: Outcome) -> float | None:
-    """The wave's end is that of the nodes that were there at its start; they have `OWN_D` alone.
+    """Only nodes present at the start define the wave's end, and only `OWN_D` applies to them.
 
-    A later node's own time could otherwise excuse itself.
+    Otherwise a late node would extend its own deadline.
     """
     start = AT_THE_START * outcome.direct_s
     first = [pull for pull in outcome.survivors if pull.started <= start]
@@ -93,7 +93,7 @@ def _fast(scenario: Scenario, outcome: Outcome) -> float | None:
 
 
 def _slow(scenario: Scenario, outcome: Outcome) -> float | None:
-    """A slow link's direct download is `SLOWNESS` times D: measuring it would take minutes."""
+    """Compute a slow link's direct download as `SLOWNESS` times D. Measuring takes minutes."""
     pulls = (p for i, p in enumerate(outcome.pulls) if i >= scenario.slow_from)
     return _worst(pulls, outcome.direct_s * SLOWNESS)
 

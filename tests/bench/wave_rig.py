@@ -1,4 +1,4 @@
-"""The rig of the cold wave: real nodes in network namespaces with shaped links, a real origin."""
+"""The cold wave's setup: real nodes and a real origin in network namespaces with shaped links."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ from tests.support.registry import Registry, docker_registry
 from tests.support.waiting import until
 
 AT_ONCE = 4
-"""Processes that are started at a time: two cores start more of them no sooner."""
+"""Processes started at a time. More is no faster on two cores."""
 
 
 @asynccontextmanager
 async def rig(scenario: Scenario, directory: Path) -> AsyncIterator[Wave]:
     """The network, the origin with the image, nodes and clients, all ready.
 
-    Links have their rates before nodes start, as they have in the world.
+    Links are shaped before the nodes start, as in production.
     """
     async with AsyncExitStack() as stack:
         made = network(_zones(scenario), congestion_control=scenario.congestion_control)
@@ -51,7 +51,8 @@ async def rig(scenario: Scenario, directory: Path) -> AsyncIterator[Wave]:
 
 
 async def _stop(nodes: Sequence[Node]) -> None:
-    """Kill all nodes at once: their data is thrown away, and a frozen one hears nothing else."""
+    """Kill all nodes at once. Their data is discarded, and a frozen node responds only to SIGKILL.
+    """
     await asyncio.gather(*(node.kill() for node in nodes))
 
 
@@ -75,8 +76,10 @@ def _zones(scenario: Scenario) -> Mapping[str, Sequence[str]]:
 async def _start_nodes(
     scenario: Scenario, net: Network, registry: Registry, directory: Path, stack: AsyncExitStack
 ) -> list[Node]:
-    """Unless roles are elected, the first node is the seeder; it is the tracker too, or the second
-    is when there is one to be killed.
+    """Start the nodes.
+
+    Without elections, the first node is seeder and tracker. The second node is the tracker if the
+    scenario kills the tracker.
     """
     registries = ("--registry", f"{REGISTRY}={registry.url}", "--default-registry", REGISTRY)
     common = (*registries, *scenario.flags)

@@ -1,4 +1,4 @@
-"""One wave on a rig that is up: the direct download, the pulls, the disturbances, the account."""
+"""Runs one wave: the direct download, the pulls, the faults and the traffic counts."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.support.registry import Registry
 ANNOUNCED_S = 2.5
 """Seconds after which a holder is known to the tracker."""
 MAX_DIRECT_TIMES = 5
-"""Times the direct download after which a pull is given up; beside half a minute."""
+"""A pull times out after this multiple of the direct download plus 30 seconds."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -34,14 +34,14 @@ class _Account:
     received: dict[str, int]
     """Bytes of TCP's payload into each zone."""
     origin: tuple[int, int]
-    """Bytes of blobs, and requests."""
+    """Blob bytes and request count."""
     uploaded: int | None
     cpu_s: float
 
 
 @dataclass(slots=True, kw_only=True)
 class Wave:
-    """A rig with its nodes up, ready for one wave."""
+    """Running nodes, ready for one wave."""
 
     scenario: Scenario
     directory: Path
@@ -51,9 +51,9 @@ class Wave:
     nodes: Sequence[Node]
     clients: Sequence[Client]
     _ended_cpu_s: float = 0.0
-    """Of nodes that were killed, until then."""
+    """CPU time that killed nodes had used."""
     _tasks: list[asyncio.Task[None]] = field(default_factory=list)
-    """A pull each, by node."""
+    """One pull per node."""
 
     async def run(self) -> Outcome:
         """One wave."""
@@ -87,7 +87,7 @@ class Wave:
         )
 
     async def _direct(self) -> Pull:
-        """One download straight from the origin with the same client; its failure is the rig's."""
+        """Download directly from the origin with the same client. A failure is a setup error."""
         host = self.net["n1"] if self.scenario.nodes > 1 else self.net["n0"]
         place = Place(
             directory=self.directory / "direct",
@@ -101,7 +101,7 @@ class Wave:
         return pull
 
     async def _warm_up(self) -> None:
-        """Bring the image to the first node with its link and the origin's unshaped."""
+        """Pull the image to the first node, with its link and the origin's unshaped."""
         scenario = self.scenario
         await self.net.shape("n0", None)
         await self.net.shape("origin", None)
@@ -111,7 +111,7 @@ class Wave:
         await self.net.shape("origin", int((scenario.origin_rate or scenario.rate) * MBIT))
 
     async def _slow_down(self) -> None:
-        """Give slow nodes their rate, which nobody knows yet."""
+        """Reduce the slow nodes' link rate before any node can measure it."""
         for index in range(self.scenario.slow_from, self.scenario.nodes):
             await self.net.shape(f"n{index}", int(self.scenario.rate_of(index) * MBIT))
 
@@ -155,7 +155,7 @@ class Wave:
                     pull.finished, pull.error = None, str(error)
 
     async def _disturb(self, pulls: Sequence[Pull], direct_s: float) -> None:
-        """Kill and freeze on the way."""
+        """Kill and freeze nodes during the wave."""
         disturbance = Disturbance(
             scenario=self.scenario, nodes=self.nodes, digest=self.image.layers[0].digest
         )
@@ -185,7 +185,7 @@ class Wave:
         )
 
     async def _uploaded(self) -> int | None:
-        """Bytes that the seeder has sent to peers; None when it is dead, or elected: any node."""
+        """Bytes that the seeder sent to peers; None if it is dead or elected."""
         if self.scenario.elected:
             return None
         try:
@@ -197,7 +197,7 @@ class Wave:
 
 
 async def _timed(pull: Pull, puller: Client, started: float) -> None:
-    """Pull, and write down when; ``started`` is the wave's start."""
+    """Pull and record the times. ``started`` is the wave's start."""
     begun = time.monotonic()
     pull.started = begun - started
     first_byte = await puller.pull()

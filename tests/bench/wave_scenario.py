@@ -1,4 +1,4 @@
-"""What a wave is, and what came out of it; a scenario that contradicts itself is refused."""
+"""The parameters and results of a wave. Contradictory parameters are rejected."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ SLOWNESS = 4
 
 
 class Contradiction(ValueError):
-    """Parameters that cannot be had together; the text says which, and the way out."""
+    """Conflicting parameters. The message names them and the fix."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -26,12 +26,12 @@ class Scenario:
     nodes: int = 20
     rate: float = 20.0
     origin_rate: float = 0.0
-    """Of the origin's link; 0: as the nodes'."""
+    """The origin's link rate; 0 uses the nodes' rate."""
     sizes: tuple[int, ...] = (64 * MIB,)
     """Bytes of each layer; all are pulled at once."""
     zones: int = 1
     border: float = 0.0
-    """Of each zone's uplink; 0: not shaped."""
+    """Each zone's uplink rate; 0 disables shaping."""
     spread: float = 0.0
     """Nodes start within this time, evenly."""
     late: float = 0.0
@@ -39,13 +39,13 @@ class Scenario:
     slow: float = 0.0
     """Share of nodes whose links are `SLOWNESS` times slower."""
     sudden: bool = False
-    """They become so when the wave begins: nobody can have measured it."""
+    """The links slow down when the wave begins, so no node has measured them."""
     killed: float = 0.0
-    """Share of nodes that are killed on the way, beside seeder and tracker."""
+    """Share of nodes killed during the wave, besides seeder and tracker."""
     kill_seeder: bool = False
     kill_tracker: bool = False
     freeze: bool = False
-    """Stop one node (SIGSTOP) on the way."""
+    """Stop one node (SIGSTOP) during the wave."""
     elected: bool = False
     """Seeders and trackers are elected; else the first node is both, and no other is."""
     warm: bool = False
@@ -53,7 +53,7 @@ class Scenario:
     runtime: str = "http"
     """The nodes' clients: a name of `wave_clients.RUNTIMES`."""
     congestion_control: str = CONGESTION_CONTROL
-    """Of all hosts, the origin's too: its name in the kernel."""
+    """The kernel's name of the algorithm for all hosts, including the origin."""
     flags: tuple[str, ...] = ()
     """Further flags for every node."""
 
@@ -79,7 +79,7 @@ class Scenario:
 
     @property
     def killed_nodes(self) -> int:
-        """Nodes killed on the way, beside seeder and tracker."""
+        """Nodes killed during the wave, besides seeder and tracker."""
         return round(self.killed * self.nodes)
 
     def rate_of(self, index: int) -> float:
@@ -87,7 +87,7 @@ class Scenario:
         return self.rate / SLOWNESS if index >= self.slow_from else self.rate
 
     def zone_of(self, index: int) -> int:
-        """The zone of a node: equal runs of nodes."""
+        """The zone of a node. Zones are equal ranges of consecutive nodes."""
         return index * self.zones // self.nodes
 
     def _contradictions(self) -> list[tuple[bool, str]]:
@@ -134,12 +134,12 @@ class Pull:
     started: float = 0.0
     """Seconds after the wave's start."""
     first_byte: float | None = None
-    """Seconds from its start to the first byte, where the client tells."""
+    """Seconds from its start to the first byte, if the client reports it."""
     finished: float | None = None
     """Seconds after the wave's start."""
     error: str = ""
     fate: str = ""
-    """Why it does not count: what was done to it, or ``warm``; empty for those that do."""
+    """Why the pull is excluded: the injected fault, or ``warm``. Empty if it counts."""
 
     @property
     def counts(self) -> bool:
@@ -154,10 +154,10 @@ class Pull:
 
 @dataclass(slots=True, kw_only=True)
 class Outcome:
-    """What a wave did."""
+    """The results of a wave."""
 
     direct_s: float
-    """One direct download on the idle rig by the same client, all layers at once."""
+    """One direct download on the idle network by the same client, all layers at once."""
     direct_first_byte_s: float | None
     pulls: list[Pull]
     origin_copies: float
@@ -165,7 +165,7 @@ class Outcome:
     seeder_copies: float | None
     """None when the seeder was killed, or was elected."""
     zone_copies: dict[str, float]
-    """Bytes of TCP's payload into each zone / the image's."""
+    """TCP payload into each zone, divided by the image size."""
     cpu_s: float
     peak_rss_mib: float
 
@@ -191,5 +191,5 @@ class Outcome:
 
     @property
     def rank(self) -> tuple[int, float]:
-        """Outcomes sort by this, the best one first."""
+        """The sort key; the best outcome comes first."""
         return self.failed, self.last_s / self.direct_s

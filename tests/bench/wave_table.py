@@ -1,4 +1,4 @@
-"""The acceptance table: several runs of each case, medians against their bars."""
+"""The acceptance table: the medians of each case's runs against their thresholds."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.bench.wave_scenario import Outcome, Scenario
 
 
 def median_run(outcomes: Sequence[Outcome]) -> Outcome:
-    """The run in the middle; those where a node failed are the worst."""
+    """The median run. Runs with a failed node rank worst."""
     return sorted(outcomes, key=lambda each: each.rank)[len(outcomes) // 2]
 
 
@@ -24,11 +24,11 @@ class Measured:
     scenario: Scenario
     outcomes: Sequence[Outcome]
     broken: Sequence[str]
-    """Why runs came to nothing."""
+    """The errors of aborted runs."""
 
     @property
     def failed(self) -> int:
-        """Nodes, of all runs, that did not get the image."""
+        """Nodes that did not get the image, over all runs."""
         return sum(outcome.failed for outcome in self.outcomes)
 
     def values(self, figure: Figure) -> list[float | None]:
@@ -36,14 +36,14 @@ class Measured:
         return [judge(figure, self.scenario, outcome) for outcome in self.outcomes]
 
     def median(self, figure: Figure) -> float | None:
-        """None when a run could not tell."""
+        """None if a run could not measure it."""
         values = self.values(figure)
         known = [value for value in values if value is not None]
         return statistics.median(known) if known and len(known) == len(values) else None
 
     @property
     def missed(self) -> list[Figure]:
-        """Bars that the median is above; all of them when a node failed or a run broke."""
+        """Thresholds that the median exceeds; all of them if a node failed or a run aborted."""
         medians = {figure: self.median(figure) for figure in self.bars}
         return [
             figure
@@ -53,7 +53,7 @@ class Measured:
 
 
 def table_report(cases: Mapping[str, Measured]) -> Report:
-    """A row for each bar; the ratio is the worst one's, median to bar."""
+    """One row per threshold. The ratio is the worst median divided by its threshold."""
     ratios, rows = [0.0], []
     for name, measured in cases.items():
         for figure, bar in measured.bars.items():

@@ -1,4 +1,4 @@
-"""The Helm chart and what is made of it.
+"""Tests of the Helm chart and its rendered manifests.
 
 manifests   rendered manifests, against the program's own commands and options
 __main__    the chart through Helm itself: `make chart`

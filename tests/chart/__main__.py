@@ -1,7 +1,7 @@
 """``python -m tests.chart DIRECTORY``: the chart through Helm itself (`make chart`).
 
-Builds Helm, lints the chart, renders it with each of `VARIANTS` into the directory, and writes the
-manifests in examples/kubernetes anew. The exit status tells whether something is wrong.
+Builds Helm, lints the chart, renders each of `VARIANTS` into the directory, and regenerates the
+manifests in examples/kubernetes. The exit status is non-zero on failure.
 """
 
 from __future__ import annotations
@@ -41,11 +41,11 @@ VARIANTS: Mapping[str, Mapping[str, object]] = {
     "uninstall": {"mirror": {"action": "uninstall"}},
     "none": {"mirror": {"action": "none"}, "priorityClassName": "", "tolerations": []},
 }
-"""Values by the name of the file that is made with them."""
+"""Chart values by output file name."""
 
 
 def main(directory: Path) -> int:
-    """Exit status."""
+    """Check the chart and return the exit status."""
     program = _program()
     directory.mkdir(parents=True, exist_ok=True)
     _helm(program, ["lint", "--strict", str(CHART)], IMAGE)

@@ -24,14 +24,14 @@ Document = dict[str, Any]
 
 
 def digest() -> str:
-    """Of the files that `EXAMPLE` is made of."""
+    """The digest of the chart files that `EXAMPLE` is rendered from."""
     paths = [VALUES, *sorted(path for path in CHART.rglob("*") if path.is_file())]
     content = b"".join(b"%s\0%s\0" % (path.name.encode(), path.read_bytes()) for path in paths)
     return hashlib.sha256(content).hexdigest()
 
 
 def commands(node: object) -> Iterator[list[str]]:
-    """Arguments of the program: of each container, and of those in patches (JSON in a string)."""
+    """The program's arguments in each container, including those in patches (JSON in a string)."""
     if isinstance(node, dict):
         if "args" in node:
             yield node["args"]
@@ -44,7 +44,7 @@ def commands(node: object) -> Iterator[list[str]]:
 
 
 def configuration(document: Document) -> Config:
-    """What a node makes of the file in a config map; `UsageError` if it refuses it."""
+    """Parse the configuration file in a ConfigMap; `UsageError` if it is invalid."""
     with tempfile.TemporaryDirectory() as directory:
         path = Path(directory) / "config.toml"
         path.write_text(document["data"]["config.toml"])
@@ -52,7 +52,7 @@ def configuration(document: Document) -> Config:
 
 
 def complaints(documents: Iterable[Document]) -> list[str]:
-    """What the program would refuse: arguments, runtimes, variables, the configuration file."""
+    """The arguments, runtimes, variables and configuration that the program would reject."""
     found = []
     variables = {option.variable for option in OPTIONS.values()}
     for document in documents:

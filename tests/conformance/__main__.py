@@ -1,9 +1,9 @@
-"""``python -m tests.conformance [REGISTRY …]``: what a node changes of registries' conformance.
+"""``python -m tests.conformance [REGISTRY …]``: OCI conformance with and without a node.
 
-The OCI distribution-spec's own suite pushes, pulls and deletes at each registry: directly, by the
-node's mirror address, and through the node as HTTP proxy. A test that passes directly and fails
-through the node is named. The suite and the registries are built from Go modules
-(`tests.support.go_program`); what cannot be had is said, and left out.
+The distribution-spec suite pushes, pulls and deletes at each registry: directly, through the node's
+mirror address, and through the node as HTTP proxy. The output lists tests that fail only through
+the node. The suite and the registries are built from Go modules (`tests.support.go_program`).
+Unavailable ones are reported and skipped.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ SUITE_S = 3600.0
 START_S = 300.0
 
 RESULTS = {"passed": "passed", "skipped": "skipped", "disabled": "skipped"}
-"""By the suite's words; all others are failures."""
+"""Maps the suite's result names. All other results are failures."""
 
 Serve = Callable[[Path, Host], AbstractAsyncContextManager[str]]
 """Runs a registry in a directory, on a host; gives its ``host:port``."""
@@ -54,13 +54,13 @@ Serve = Callable[[Path, Host], AbstractAsyncContextManager[str]]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Missing:
-    """A registry that cannot be had here."""
+    """A registry that is unavailable here."""
 
     why: str
 
 
 async def main(argv: Sequence[str]) -> int:
-    """Print a table; 1 if a test fails through the node alone."""
+    """Print a table. Return 1 if a test fails only through the node."""
     parser = argparse.ArgumentParser(prog="python -m tests.conformance")
     known: Mapping[str, Callable[[], Serve | Missing]] = {
         "docker-registry": _debians,
@@ -129,7 +129,7 @@ async def _results(
 ) -> Mapping[str, Counter[str]]:
     """How many of the tests of each name are ``passed``, ``failed`` and ``skipped``.
 
-    Tests of several tags have one name, and take them in any order.
+    Tests of several tags share one name and run in any order.
     """
     repository = directory.name.lower()
     settings = {
@@ -193,7 +193,7 @@ def _configure_olareg(directory: Path, address: str) -> Sequence[str]:
 
 
 def _built(program: GoProgram, configure: Callable[[Path, str], Sequence[str]]) -> Serve | Missing:
-    """``configure``: the program's arguments for a directory and an address."""
+    """Run a built registry. ``configure`` returns its arguments for a directory and an address."""
     path = _program(program)
     if isinstance(path, Missing):
         return path

@@ -1,8 +1,8 @@
 """``python -m tests.fresh [--release NAME …] TARGET …``: ``make TARGET`` on bare Debians.
 
-Each release gets a root directory by debootstrap, with git and make, and a fresh clone of the last
-commit. It reaches Debian's and Python's packages as this host does (mirror, proxy, certificates).
-Processes and mounts live in namespaces of their own: they end with the command, whatever happens.
+Each release gets a debootstrap root with git, make and a fresh clone of the last commit. It uses
+this host's package mirror, proxy and certificates. Processes and mounts have their own namespaces,
+so they always end with the command.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 RELEASES = ("bookworm", "trixie")
 PROOFS = {"demo": "verified blobs", "test": " passed"}
-"""What the output of a target has to hold."""
+"""Text that each target's output must contain."""
 
 CLONE = "root/eagle-node"
 CERTIFICATES = "/etc/ssl/host-certificates.crt"
 PACKAGE_SETTINGS = r"(?i)(pip|uv)_(?!find_links)\w+|(https?|no|all)_proxy"
-"""Names in the environment that say how packages are reached."""
+"""Environment variables that configure package downloads."""
 
 ENTER = """
 mount --bind "$0" "$0"
@@ -81,7 +81,7 @@ def bare_debian(release: str) -> Iterator[Path]:
 
 
 def succeeds(root: Path, target: str) -> bool:
-    """Whether ``make target`` ends well there, and prints what it should."""
+    """Whether ``make target`` succeeds there and prints the expected text."""
     print(f"== make {target}", flush=True)
     began = time.monotonic()
     enter = ["unshare", "--mount", "--pid", "--fork", "--kill-child", "sh", "-ec", ENTER, str(root)]
@@ -103,14 +103,14 @@ def succeeds(root: Path, target: str) -> bool:
 
 
 def _mirror() -> list[str]:
-    """Where this host gets Debian's packages from; nothing if it is no Debian."""
+    """This host's Debian mirror; nothing if the host is not Debian."""
     command = ["apt-get", "indextargets", "--format", "$(REPO_URI)", "Origin: Debian"]
     found = subprocess.run(command, check=True, capture_output=True, text=True).stdout.split()
     return found[:1]
 
 
 def _hand_over_settings(root: Path) -> None:
-    """What says how packages are reached, beside `_environment`."""
+    """Copy the package download settings that `_environment` does not cover."""
     apt = subprocess.run(["apt-config", "dump"], check=True, capture_output=True, text=True).stdout
     lines = re.findall(r"^Acquire::(?:https?|Check-).*\n", apt, re.MULTILINE)
     (root / "etc/apt/apt.conf.d/90host").write_text("".join(lines))

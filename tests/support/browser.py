@@ -1,4 +1,4 @@
-"""``eagle-node tui --web``, and what a browser does with it."""
+"""Runs ``eagle-node tui --web`` and accesses it as a browser would."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _ADDRESS = re.compile(r"open (http://[^/]+)/\?token=(\S+)")
 
 @asynccontextmanager
 async def served(argv: Sequence[str], *, log: Path) -> AsyncIterator[tuple[str, str]]:
-    """Base URL and token that ``argv``, a ``tui --web``, prints; it runs while the block lasts."""
+    """Run ``argv``, a ``tui --web`` command, and yield the base URL and token that it prints."""
 
     async def told() -> bool:
         return _ADDRESS.search(_text(log)) is not None
@@ -33,7 +33,7 @@ async def served(argv: Sequence[str], *, log: Path) -> AsyncIterator[tuple[str, 
 
 @asynccontextmanager
 async def admitted(url: str, token: str) -> AsyncIterator[tuple[aiohttp.ClientSession, str]]:
-    """A browser that has opened the printed address, and the page that it got."""
+    """Open the printed address. Yield the session and the page."""
     jar = aiohttp.CookieJar(unsafe=True)  # cookies of IP addresses
     async with aiohttp.ClientSession(cookie_jar=jar) as browser:
         async with browser.get(f"{url}/?token={token}") as answer:

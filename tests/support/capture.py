@@ -1,4 +1,4 @@
-"""What goes over a host's link, as the kernel hands it to a packet socket."""
+"""Packet capture on a host's link."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Capture:
         self.frames: list[bytes] = []
 
     def add(self, frame: bytes) -> None:
-        """Keep a frame that is the other host's."""
+        """Keep a frame if it is to or from the other host."""
         if self._other in (frame[_ADDRESSES][:4], frame[_ADDRESSES][4:]):
             self.frames.append(frame)
 
@@ -38,7 +38,7 @@ class Capture:
 
 @asynccontextmanager
 async def capture(host: Host, *, other: Host) -> AsyncIterator[Capture]:
-    """All that passes between ``host`` and ``other`` while the block lasts."""
+    """Capture all traffic between ``host`` and ``other`` during the block."""
     with http.entered(host.namespace):
         link = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(_ALL))
     with link:

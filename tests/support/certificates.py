@@ -1,4 +1,4 @@
-"""A certificate authority of the test's own, for servers on IP addresses; and a node's."""
+"""Test certificate authorities, for servers on IP addresses and for nodes."""
 
 from __future__ import annotations
 
@@ -37,9 +37,9 @@ def issue(
     expired: bool = False,
     early: bool = False,
 ) -> TlsFiles:
-    """A fresh authority in ``directory``, and a certificate by it for an address and host names.
+    """Create a CA in ``directory`` and issue a certificate for an address and host names.
 
-    It is valid for days, unless it has ``expired`` or it is too ``early`` for it.
+    The certificate is valid for days. ``expired`` makes it expired, and ``early`` not yet valid.
     """
     directory.mkdir(parents=True, exist_ok=True)
     root_key = ec.generate_private_key(ec.SECP256R1())
@@ -108,7 +108,7 @@ def _builder(
 
 
 async def trusted_ca(config: Path, data: Path) -> Path:
-    """Make the local CA of a node that has not started yet, by hand; its certificate."""
+    """Create a node's local CA before the node starts. Return its certificate."""
     ca = [sys.executable, "-m", "eagle_node", "ca"]
     at = ("--config", str(config), "--data-dir", str(data))
     await run([*ca, "init", *at])

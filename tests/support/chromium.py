@@ -1,4 +1,4 @@
-"""Chromium without a window, steered through its DevTools protocol."""
+"""Headless Chromium, controlled through the DevTools protocol."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _TIMEOUT_S = 60.0
 
 
 class Tab:
-    """One page: what it says, and what a person does with it."""
+    """One browser page."""
 
     def __init__(self, socket: aiohttp.ClientWebSocketResponse) -> None:
         self._socket = socket
@@ -53,7 +53,7 @@ class Tab:
 
 @asynccontextmanager
 async def tab(url: str, directory: Path, *, width: int, height: int) -> AsyncIterator[Tab]:
-    """``url`` in a Chromium of its own; narrow ones are phones with a touch screen."""
+    """Open ``url`` in a new Chromium. A narrow window emulates a phone with a touch screen."""
     profile = directory / "chromium"
     port = profile / "DevToolsActivePort"
     argv = ["chromium", "--headless=new", "--no-sandbox", "--disable-gpu", "--no-first-run"]

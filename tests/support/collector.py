@@ -1,4 +1,4 @@
-"""A small trace collector: takes spans over OTLP/HTTP and tells of each."""
+"""A small trace collector that receives and records spans over OTLP/HTTP."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ class Told:
     span: str
     """16 hex digits."""
     parent: str
-    """16 hex digits; empty: the trace begins here."""
+    """16 hex digits; empty for a root span."""
     kind: int
     failed: bool
     attributes: dict[str, str]
 
 
 class Collector:
-    """All spans so far, and the bytes that they came in."""
+    """All received spans and their raw bytes."""
 
     def __init__(self) -> None:
         self.url = ""
@@ -41,7 +41,7 @@ class Collector:
         self.spans: list[Told] = []
         self.raw: list[bytes] = []
         self.headers: list[dict[str, str]] = []
-        """Of each request."""
+        """The headers of each request."""
         self._changed = asyncio.Condition()
 
     async def wait(

@@ -95,7 +95,7 @@ class Member:
 
     @property
     def held(self) -> dict[str, int]:
-        """Leases and epochs as last heard."""
+        """The last reported leases and epochs."""
         return dict(self.state["held"]) if self.state is not None else {}
 
     def log(self) -> str:
@@ -135,7 +135,8 @@ class Group:
         return self.members[number - 1]
 
     async def until(self, fact: Any, *, timeout: float = 60.0) -> float:
-        """Seconds until ``fact(self)`` holds, asked after each change."""
+        """Wait until ``fact(self)`` holds, checking after each change. Return the seconds waited.
+        """
         begun = time.monotonic()
         try:
             async with asyncio.timeout(timeout):

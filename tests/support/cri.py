@@ -1,4 +1,4 @@
-"""The kubelet's call for an image, with the pull secret that goes with it (CRI ``runtime.v1``)."""
+"""The kubelet's image pull call, with a pull secret (CRI ``runtime.v1``)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A real DNS server (dnsmasq) that knows the records it was given, and nothing else."""
+"""A real DNS server (dnsmasq) that serves only the given records."""
 
 from __future__ import annotations
 

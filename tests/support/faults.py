@@ -1,4 +1,4 @@
-"""A link to a server that can be broken in every way that networks and load balancers know."""
+"""A TCP relay that injects network and load balancer faults."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ _RESET = struct.pack("ii", 1, 0)
 
 
 class Fault(enum.Enum):
-    """What becomes of connections, old and new."""
+    """The fault applied to existing and new connections."""
 
     NONE = "none"
-    """They are passed on."""
+    """Connections are forwarded."""
     SILENT = "silent"
-    """They are accepted, and nothing comes back."""
+    """Connections are accepted but get no response."""
     RESET = "reset"
-    """They are reset, new ones at the first byte."""
+    """Connections are reset, new ones at the first byte."""
     DOWN = "down"
-    """They are ended, and nobody listens."""
+    """Connections are closed, and the port stops listening."""
 
 
 class Link:
@@ -40,7 +40,7 @@ class Link:
         self.connections = 0
         """Accepted so far."""
         self.delay_s = 0.0
-        """Before each chunk that goes back."""
+        """The delay before each response chunk."""
 
     @property
     def url(self) -> str:
@@ -48,7 +48,7 @@ class Link:
         return f"http://127.0.0.1:{self.port}"
 
     async def set(self, fault: Fault) -> None:
-        """From now on."""
+        """Apply the fault from now on."""
         self._fault = fault
         self._changed.set()
         self._changed = asyncio.Event()
@@ -65,14 +65,14 @@ class Link:
             self.port = self._server.sockets[0].getsockname()[1]
 
     async def flap(self, period_s: float) -> None:
-        """Up and down by turns, for ever."""
+        """Alternate between up and down until cancelled."""
         while True:
             for fault in (Fault.DOWN, Fault.NONE):
                 await self.set(fault)
                 await asyncio.sleep(period_s)
 
     async def aclose(self) -> None:
-        """End it all."""
+        """Close the listener and all connections."""
         await self.set(Fault.DOWN)
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -132,7 +132,7 @@ class Link:
 
 @asynccontextmanager
 async def link(port: int) -> AsyncIterator[Link]:
-    """A link to a port on loopback, whole at first."""
+    """A link to a loopback port, initially without a fault."""
     made = Link(port)
     await made.set(Fault.NONE)
     try:

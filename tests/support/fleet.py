@@ -1,4 +1,4 @@
-"""Nodes with elected roles, each in a network namespace, before a real registry in one more."""
+"""Nodes with elected roles and a real registry, each in its own network namespace."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ TRACKERS, SEEDERS = 3, 2
 
 
 class Fleet:
-    """Nodes by name, and what they say of their cluster."""
+    """Nodes by name, and their cluster status."""
 
     def __init__(self, net: Network, registry: Registry, image: Image, nodes: dict[str, Node]):
         self.net = net
@@ -35,14 +35,14 @@ class Fleet:
         """Digests of blobs that nobody has pulled."""
         self.nodes = nodes
         self.prepared_s = 0.0
-        """Seconds that all but the nodes took to start."""
+        """Setup time in seconds, without the nodes' start."""
 
     def host(self, node: Node) -> Host:
         """Where a node runs."""
         return next(host for host in self.net.hosts if host.namespace == node.namespace)
 
     async def statuses(self, nodes: Sequence[Node] | None = None) -> list[dict[str, Any]]:
-        """What nodes say, in their order."""
+        """The nodes' status documents, in order."""
         asked = list(self.nodes.values()) if nodes is None else nodes
         return await asyncio.gather(*(node.status() for node in asked))
 
@@ -70,7 +70,7 @@ class Fleet:
         return await self.named(lambda each: each["node"]["id"] == status["cluster"]["leader"])
 
     async def holder(self, role: str, *, but: Sequence[Node] = ()) -> Node:
-        """A node with an elected role; rather one that does not lead."""
+        """A node with an elected role, preferably not the leader."""
         (status, *_) = await self.agreed()
         led = status["cluster"]["leader"]
         return await self.named(
@@ -80,7 +80,7 @@ class Fleet:
     async def named(
         self, fact: Callable[[dict[str, Any]], bool], *, but: Sequence[Node] = ()
     ) -> Node:
-        """Wait for a node but ``but`` of whose status ``fact`` holds; the first one."""
+        """Wait for the first node, other than ``but``, whose status satisfies ``fact``."""
         nodes = [node for node in self.nodes.values() if node not in but]
         found: list[Node] = []
 
@@ -124,10 +124,10 @@ async def fleet(
     more: Sequence[str] = (),
     own_flags: Callable[[Host, Network], Sequence[str]] = lambda host, net: (),
 ) -> AsyncIterator[Fleet]:
-    """``count`` nodes that have started at once with ``--role auto``; each is ready.
+    """Start ``count`` nodes at once with ``--role auto`` and wait until they are ready.
 
-    ``more`` are hosts without a node. Links have their rates only from then on, so they are not
-    measured: nodes would lose their roles for links that they do not have.
+    ``more`` are hosts without a node. Links are shaped only after the start, so nodes do not
+    measure the low rates and lose their roles.
     """
     names = [f"n{number}" for number in range(1, count + 1)]
     begun = time.monotonic()
@@ -170,7 +170,7 @@ async def set_to(node: Node, key: str, value: str) -> tuple[int, dict[str, Any]]
 
 
 async def cut(host: Host) -> None:
-    """Drop all that comes to and leaves a host's link."""
+    """Drop all packets on a host's link, in both directions."""
     await _filter(host, "-I")
 
 

@@ -1,10 +1,10 @@
-"""eagle-node in processes that are forked from one that has imported it.
+"""Starts eagle-node processes from a fork server.
 
-Most of what a start costs is importing modules. Each process that runs tests has one server that
-has done so (``multiprocessing``'s fork server) and forks a process per command: the same module
-with the same arguments, and signals, exit status and output as of any child.
+Imports dominate start-up time. Each test process has one ``multiprocessing`` fork server that
+imports the modules once and forks per command. Arguments, signals, exit status and output work as
+for any child.
 
-Benchmarks that run by themselves do without: memory that nodes share would falsify their figures.
+Standalone benchmarks do not use it, because shared memory would distort their figures.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ from tests.support import http
 
 PYTHON = (sys.executable, "-m")
 MODULES = ("eagle_node", "tests.integration.")
-"""Beginnings of the modules whose commands are forked; benchmarks want a process of their own."""
+"""Prefixes of the modules whose commands are forked. Benchmarks need a separate process."""
 PRELOADED = (
-    "__main__",  # each child imports the test run's own otherwise
+    "__main__",  # otherwise each child imports it again
     *("eagle_node.cli.run", "eagle_node.cli.status", "eagle_node.cli.doctor", "eagle_node.cli.get"),
     *("eagle_node.app.app", "eagle_node.rpc.server", "google.protobuf.descriptor_pb2"),
     *("google.protobuf.message_factory", "grpc._utilities", "importlib.metadata", "encodings.idna"),
@@ -44,13 +44,13 @@ _context.set_forkserver_preload(list(PRELOADED))
 
 
 def takes(argv: Sequence[str]) -> bool:
-    """Whether `fork` is to run this command: one of ours, in a process that pytest has started."""
+    """Whether `fork` handles this command: one of our modules, run under pytest."""
     ours = tuple(argv[:2]) == PYTHON and argv[2].startswith(MODULES)
     return "PYTEST_VERSION" in os.environ and ours
 
 
 class ForkedChild:
-    """A running command, with what is used of `asyncio.subprocess.Process`."""
+    """A running command, with a subset of the `asyncio.subprocess.Process` interface."""
 
     def __init__(self, process: ForkServerProcess) -> None:
         assert process.pid is not None
@@ -104,7 +104,7 @@ def _main(
     env: Mapping[str, str],
     etc: Path | None,
 ) -> None:
-    gc.freeze()  # what all forks share: the collector would copy every page of it
+    gc.freeze()  # or the GC would copy every shared page in each fork
     os.setsid()
     libc = ctypes.CDLL(None)
     libc.prctl(PR_SET_PDEATHSIG, signal.SIGKILL)

@@ -1,4 +1,4 @@
-"""A company's HTTP proxy: it alone knows the names of the world outside."""
+"""A corporate HTTP proxy. Only the proxy resolves external names."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _HEAD = re.compile(r"([A-Z]+) (?:http://)?([^/ ]+)\S* HTTP/1\.1\r\n")
 
 @dataclass(slots=True, kw_only=True)
 class ForwardProxy:
-    """``places``: where its names lead; ``authorization``: what clients have to show, if any."""
+    """``places`` maps names to addresses. ``authorization`` is the required credential, if any."""
 
     places: Mapping[str, str]
     authorization: str = ""
@@ -28,7 +28,7 @@ class ForwardProxy:
     """Method and target of each connection's first request."""
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """One connection, which leads to one server."""
+        """Relay one connection to one server."""
         head = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1")
         match = _HEAD.match(head)
         assert match is not None, head

@@ -1,7 +1,7 @@
 """Programs built from Go modules: releases that the distribution does not have.
 
 Tests have no network (`tests.support.isolation`), so ``python -m tests.support.go_program`` builds
-containerd's releases before, into the user's cache directory, and says what is not to be had.
+containerd's releases beforehand into the user's cache directory. It reports unavailable releases.
 """
 
 from __future__ import annotations
@@ -28,21 +28,22 @@ class GoProgram:
     version: str
     tags: str = ""
     stamp: str = ""
-    """The variable that holds the version it tells."""
+    """The Go variable that holds the reported version."""
     module: str = ""
-    """Names the module where Go finds it by that only."""
+    """The module path, if Go cannot derive it from the package."""
 
     @property
     def path(self) -> Path:
-        """Where it is once it has been built."""
+        """The path of the built program."""
         name = self.package.rpartition("/")[2]
         return _CACHE / f"{name}-{self.version}" / name
 
     def build(self) -> Path:
         """The program, built if it is not there yet; `OSError` or `CalledProcessError`.
 
-        In a module of its own: ``go install`` refuses modules with exclude directives. Go fetches
-        a newer release of itself for a module that needs one, unless ``GOTOOLCHAIN`` is set.
+        The build uses a separate module, because ``go install`` refuses modules with exclude
+        directives. Go fetches a newer release of itself for a module that needs one, unless
+        ``GOTOOLCHAIN`` is set.
         """
         if self.path.exists():
             return self.path
@@ -98,7 +99,7 @@ def containerd(version: str) -> Path:
 
 
 def main() -> None:
-    """Build what is missing; what fails is told, and the tests that need it fail."""
+    """Build missing programs and report failures. Tests that need a missing program fail."""
     for version, program in CONTAINERDS.items():
         try:
             program.build()

@@ -116,7 +116,7 @@ async def get_json(url: str, *, namespace: str | None = None) -> Any:
 
 
 async def answers(url: str, *, namespace: str | None = None, status: int = 200) -> bool:
-    """Whether a GET is answered with ``status`` now; refused connections are a no."""
+    """Whether a GET returns ``status`` now; False if the connection is refused."""
     try:
         async with client(namespace=namespace) as session, session.get(url) as answer:
             return answer.status == status

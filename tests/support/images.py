@@ -22,7 +22,7 @@ LAYER_TYPE = "application/vnd.oci.image.layer.v1.tar+gzip"
 PLAIN_LAYER_TYPE = "application/vnd.oci.image.layer.v1.tar"
 
 ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
-"""Go's names (OCI image-spec, config.md) for the kernel's."""
+"""Maps kernel architecture names to Go's (OCI image-spec, config.md)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -1,14 +1,14 @@
-"""What a machine has and runs must not matter to the tests, nor they to it.
+"""Isolates the tests from the machine.
 
-As root, `isolate` gives the calling process, and all that it starts from then on, namespaces of
-its own (namespaces(7)): mounts, network, host name and System V IPC. In there
+As root, `isolate` moves the calling process and its future children into new mount, network, UTS
+and IPC namespaces (namespaces(7)). Inside them:
 
 - the network is loopback alone, so every port is free, IPv6 works and the internet is out of reach;
 - ``/etc`` is a copy without any container runtime's configuration, where no name resolves;
 - ``/run``, ``/dev/shm``, the home directory and the runtimes' state in ``/var/lib`` are empty;
 - the machine's administrator has added no certificate authority.
 
-All of it is gone with the last of these processes. Without root, only the environment is cleaned.
+The namespaces end with their last process. Without root, only the environment is cleaned.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ CLONE_NEWNET = 0x40000000
 """unshare(2)."""
 
 KEPT = ("PATH", "TERM")
-"""Variables of the environment that tests and what they start may see, besides pytest's own."""
+"""Environment variables that tests and their children keep, besides pytest's own."""
 
 SYSTEM_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
@@ -57,7 +57,7 @@ ip link set lo up
 
 
 def isolate() -> None:
-    """Once per process, before it starts threads: those that run already stay outside."""
+    """Isolate this process. Call it once, before threads start: running threads stay outside."""
     _clean_environment()
     if os.geteuid() != 0:
         return
@@ -72,7 +72,7 @@ def isolate() -> None:
 
 
 def _clean_environment() -> None:
-    """Keep what is needed; temporary files go where there is most room."""
+    """Keep only the needed variables. Put temporary files where most space is free."""
     for name in os.environ.keys() - KEPT:
         if not name.startswith("PYTEST_"):
             del os.environ[name]

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 SOURCES = (Path("/usr/share"), Path("/usr/lib"), Path("/usr/bin"))
-"""Trees whose regular files fill layers, in this order, again from the start when they run out."""
+"""Directories whose regular files fill layers, in this order and repeated as needed."""
 MIN_FILE = 64 << 10
 """Bytes; smaller files are left out: some runtimes copy every file once for each layer above it."""
 MAX_FILE = 16 << 20
@@ -31,7 +31,7 @@ SMALLEST_LAYER = 4 * tarfile.BLOCKSIZE
 AT_ONCE = 64 << 20
 """Bytes of random content that are made at a time."""
 TURNED_BLOCK, TURN = 1 << 16, 40_503
-"""Bytes; the second has no divisor in common with the first."""
+"""Sizes in bytes. The two are coprime."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -39,7 +39,7 @@ class Layer:
     """A written layer."""
 
     digest: str
-    """Of the compressed bytes."""
+    """Digest of the compressed bytes."""
     size: int
     """Compressed bytes."""
     diff_id: str
@@ -101,7 +101,7 @@ def write_random_layer(blobs: Path, *, size: int, seed: str) -> Layer:
 def random_bytes(size: int, seed: int | str = 0) -> bytes:
     """``size`` random bytes, the same for the same ``seed``; each block differs from all others.
 
-    Quick to make: it is one random block, turned further each time.
+    For speed, it rotates one random block by a growing offset.
     """
     block = random.Random(seed).randbytes(TURNED_BLOCK) * 2
     turns = (number * TURN % TURNED_BLOCK for number in range(-(-size // TURNED_BLOCK)))

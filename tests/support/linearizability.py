@@ -1,4 +1,4 @@
-"""Whether a history of reads and writes of one register could have happened one after another.
+"""Checks whether a history of reads and writes of one register is linearizable.
 
 The search of Wing and Gong ("Testing and verifying concurrent objects", 1993), with the memory of
 failed states that Lowe added ("Testing for linearizability", 2017).
@@ -16,7 +16,7 @@ class Operation:
 
     start: float
     end: float | None
-    """None: nobody knows whether it happened, or when; reads of that kind are left out."""
+    """None if the outcome is unknown. Such reads are ignored."""
     wrote: str | None
     read: str | None
 

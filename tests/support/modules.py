@@ -1,4 +1,4 @@
-"""Modules from files that are on no path."""
+"""Imports modules from files outside ``sys.path``."""
 
 from __future__ import annotations
 

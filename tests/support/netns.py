@@ -2,9 +2,9 @@
 
     host eth0 ──veth── port in the switch namespace ──bridge of its zone ──veth── core bridge
 
-Addresses are 10.77.0.0/16 and exist inside the namespaces only; the machine's own interfaces are
-not touched. A janitor process removes the namespaces when this process ends, however it ends: it
-reads a pipe whose other end nobody else holds.
+Addresses are in 10.77.0.0/16 and exist only inside the namespaces. The machine's interfaces are not
+changed. A cleanup process waits for EOF on a pipe from this process and then removes the
+namespaces, even after a crash.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ from pathlib import Path
 from tests.support.process import CommandFailed, run
 
 BURST_S = 0.005
-"""Seconds of rate that a tbf bucket holds: above the kernel's timer resolution, below notice."""
+"""The tbf bucket size in seconds: above the kernel's timer resolution, but negligible."""
 MIN_BURST = 96 << 10
 """Bytes: tbf needs room for whole packets at low rates."""
 QUEUE_LATENCY = "50ms"
 """How long a packet may wait in a shaper before it is dropped (tc-tbf(8) ``latency``)."""
 
 CONGESTION_CONTROL = "cubic"
-"""Linux's default. What a wave takes must not depend on what the machine of the rig prefers."""
+"""Linux's default. It is fixed so that results do not depend on the machine's setting."""
 
 _NETWORK = "10.77.0.0/16"
 _HEADERS = 66
@@ -67,11 +67,11 @@ class Traffic:
     sent: int
     received: int
     received_payload: int
-    """Without the headers of TCP over IPv4: interfaces count merged packets, that share headers."""
+    """Without TCP and IPv4 headers. Interfaces count merged packets, which share headers."""
 
 
 class Network:
-    """Hosts by name, what their links carried, and their shapers."""
+    """Hosts by name, with their traffic counters and shapers."""
 
     def __init__(self, switch: str, hosts: Iterable[Host], ports: Mapping[str, str]) -> None:
         self._switch = switch
@@ -125,8 +125,8 @@ async def network(
 ) -> AsyncIterator[Network]:
     """Hosts by zone (or only their names: one zone), every host's link shaped to ``rate`` bits/s.
 
-    Zones' uplinks are not shaped unless `Network.shape` is told to; CAP_NET_ADMIN is required.
-    ``congestion_control`` is that of all connections between hosts: its name in the kernel.
+    Zone uplinks are unshaped until `Network.shape` is called. CAP_NET_ADMIN is required.
+    ``congestion_control`` is the kernel's name of the algorithm for all connections between hosts.
     """
     by_zone = zones if isinstance(zones, Mapping) else {"": zones}
     prefix = f"eagle-{os.getpid()}-{next(_sequence)}"
@@ -157,8 +157,8 @@ async def _wire(
 ) -> dict[str, str]:
     """Make namespaces, bridges and veth pairs; the switch-side port of each host and zone.
 
-    Congestion control is a matter of the hosts' routes: a namespace may not choose any other
-    default than the kernel allows to everybody (``net.ipv4.tcp_allowed_congestion_control``).
+    Congestion control is set per route, because a namespace's default is restricted to
+    ``net.ipv4.tcp_allowed_congestion_control``.
     """
     for namespace in [switch, *(host.namespace for host in hosts)]:
         await run(["ip", "netns", "add", namespace])
@@ -225,12 +225,12 @@ async def _janitor(namespaces: Sequence[str]) -> AsyncIterator[None]:
 
 
 async def _sweep() -> None:
-    """Remove namespaces whose owner's janitor was killed too."""
+    """Remove namespaces whose owner and cleanup process were both killed."""
     listed = await run(["ip", "netns", "list"])
     for line in listed.stdout.splitlines():
         name = line.partition(" ")[0]
         if _is_orphan(name):
-            with contextlib.suppress(CommandFailed):  # another process sweeps as well
+            with contextlib.suppress(CommandFailed):  # another process may remove it first
                 await run(["ip", "netns", "del", name])
 
 
@@ -242,7 +242,7 @@ def _is_orphan(namespace: str) -> bool:
 def _allow_neighbours() -> None:
     """Raise the neighbour table's limits where they are lower: n hosts know n * n neighbours.
 
-    Only the machine's own network namespace has them. The few hosts of a test need no more.
+    The limits exist only in the initial network namespace. Small tests fit the defaults.
     """
     for number in (3, 2, 1):
         limit = Path(f"/proc/sys/net/ipv4/neigh/default/gc_thresh{number}")

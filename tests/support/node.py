@@ -79,7 +79,7 @@ class Node:
 
     @property
     def torrent_port(self) -> int:
-        """Where other nodes get blobs."""
+        """The port that serves blobs to other nodes."""
         return self._ports["torrent"]
 
     @property
@@ -100,7 +100,7 @@ class Node:
         return document
 
     async def start(self, *, timeout: float = 60.0) -> None:
-        """Start the process and wait until ``/readyz`` says yes."""
+        """Start the process and wait until ``/readyz`` succeeds."""
         ports = self.directory / "data" / "ports.json"
         ports.unlink(missing_ok=True)
 
@@ -151,12 +151,12 @@ async def eagle_node(
     advertise: bool = True,
     timeout: float = 60.0,
 ) -> AsyncIterator[Node]:
-    """Run ``eagle-node run`` with ``flags`` while the block lasts, ready at its start.
+    """Run ``eagle-node run`` with ``flags`` during the block. The node is ready on entry.
 
-    ``on`` a host of a test's network it has that host's address and namespace. ``host`` is the
-    address that its peers use; it is told that, unless ``advertise`` is false. The proxy and the
-    API stay on loopback (of ``namespace``, when given). ``program`` starts eagle-node where it is
-    packaged. ``env`` is added to its environment. ``timeout``: seconds until it has to be ready.
+    ``on`` selects a test network host's address and namespace. ``host`` is the address that peers
+    use, and the node advertises it unless ``advertise`` is false. The proxy and the API stay on
+    loopback (of ``namespace``, if given). ``program`` starts a packaged eagle-node. ``env`` is
+    added to the environment. ``timeout`` is the readiness timeout in seconds.
     """
     if on is not None:
         host, namespace = on.address, on.namespace

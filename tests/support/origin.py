@@ -1,4 +1,4 @@
-"""A scripted origin: a registry that answers as a test tells it to, and keeps account."""
+"""A scripted origin: a registry that sends the responses a test specifies and records requests."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _RANGE = re.compile(r"bytes=(\d+)-(\d*)\Z")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Behaviour:
-    """How a GET is answered; the default is: honestly, with ranges, at once."""
+    """How a GET is answered. The default is correct content, with range support and no delay."""
 
     cut: int | None = None
     """Close the connection after this many bytes of the body."""
@@ -37,7 +37,7 @@ class Behaviour:
     wrong: bool = False
     """Send other bytes, as many as promised."""
     ranges: bool = True
-    """Whether ranges are honoured; without, a range is answered with the whole."""
+    """Whether ranges are honoured. If not, the response has the whole body."""
     page: bool = False
     """Answer 200 with a web page."""
     status: int = 200
@@ -68,7 +68,7 @@ class Seen:
 
 
 class Origin:
-    """A running server of blobs; ``host:port`` and all that it was asked."""
+    """A running blob server, with its ``host:port`` and request log."""
 
     def __init__(self) -> None:
         self.url = ""
@@ -82,26 +82,26 @@ class Origin:
 
     @property
     def flags(self) -> tuple[str, str]:
-        """What tells a node about this origin."""
+        """Node flags that configure this origin."""
         return "--registry", f"{NAME}={self.url}"
 
     def add(self, content: bytes) -> Digest:
-        """Have a blob."""
+        """Add a blob."""
         digest = digest_of(content)
         self._blobs[digest] = content
         return digest
 
     def add_random(self, size: int, *, seed: int | str = 0) -> Digest:
-        """Have a blob of pseudo-random bytes; the same seed and size give the same."""
+        """Add a pseudo-random blob, determined by seed and size."""
         return self.add(random_bytes(size, seed))
 
     def add_manifest(self, reference: str, content: bytes) -> Digest:
-        """Have a manifest under a tag (or under a digest that need not be its own)."""
+        """Add a manifest under a tag, or under a digest that need not match."""
         self._manifests[reference] = content
         return digest_of(content)
 
     def remove(self, digest: str) -> None:
-        """Have a blob no more."""
+        """Remove a blob."""
         del self._blobs[digest]
 
     def content(self, digest: str) -> bytes:
@@ -113,11 +113,11 @@ class Origin:
         self._next[name].extend(behaviours)
 
     def always(self, name: str, behaviour: Behaviour) -> None:
-        """Answer GETs like this once the script is over; a ``status`` goes for HEAD too."""
+        """Set the behaviour of GETs after the script ends. A ``status`` also applies to HEAD."""
         self._always[name] = behaviour
 
     def forget_script(self, name: str) -> None:
-        """Go on with what is always answered."""
+        """Discard the script and use the default behaviour."""
         self._next[name].clear()
 
     def gets(self, digest: str) -> list[Seen]:
@@ -198,7 +198,7 @@ class Origin:
 
 
 def _media_type(path: str, content: bytes) -> str:
-    """What a manifest says of itself, if it does."""
+    """The media type that a manifest declares, if any."""
     told: object = None
     if "/manifests/" in path and content.startswith(b"{"):
         told = json.loads(content).get("mediaType")

@@ -25,7 +25,7 @@ class Postgres:
     port: int
 
     def url(self, database: str = "postgres", password: str = "secret") -> str:
-        """What ``--tracker-store`` takes."""
+        """The URL for ``--tracker-store``."""
         return f"postgresql://postgres:{password}@127.0.0.1:{self.port}/{database}"
 
     async def make_database(self, name: str) -> str:
@@ -34,7 +34,7 @@ class Postgres:
         return self.url(name)
 
     async def execute(self, statement: str) -> None:
-        """Run a statement as the owner of it all."""
+        """Run a statement as the superuser."""
         await run([str(PROGRAMS / "psql"), self.url(), "--command", statement])
 
 

@@ -23,14 +23,14 @@ class CommandFailed(AssertionError):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Completed:
-    """What a command left behind, with status 0."""
+    """The output of a successful command."""
 
     stdout: str
     stderr: str
 
 
 class Child(Protocol):
-    """A started command, as `asyncio.subprocess.Process` has it."""
+    """A started command, with the interface of `asyncio.subprocess.Process`."""
 
     @property
     def pid(self) -> int:
@@ -102,8 +102,8 @@ class Process:
 def command_in(namespace: str | None, argv: Sequence[str], *, etc: Path | None = None) -> list[str]:
     """``argv`` so that the kernel kills it when its parent dies, in a network namespace if named.
 
-    ``etc`` is what it sees as ``/etc``. SIGINT has its default meaning, which a shell takes from
-    what it runs in the background. All wrappers exec, so the pid is the command's own.
+    The command sees ``etc`` as ``/etc``. SIGINT is reset to its default, because shells ignore it
+    in background jobs. All wrappers exec, so the pid is the command's own.
     """
     enter = ["nsenter", f"--net=/run/netns/{namespace}", "--"] if namespace else []
     if etc is not None:
@@ -127,9 +127,9 @@ async def running(
 ) -> AsyncIterator[Process]:
     """Run ``argv`` while the block lasts; its output is appended to ``log``.
 
-    ``ready`` is asked until it says yes; a child that ends before, or is not ready within
-    ``timeout`` seconds, fails with the end of its log. ``env`` is added to the environment, ``etc``
-    is what the child sees as ``/etc``.
+    ``ready`` is polled until it is true. If the child exits first or exceeds ``timeout`` seconds,
+    the error includes the end of its log. ``env`` is added to the environment. The child sees
+    ``etc`` as ``/etc``.
     """
     log.parent.mkdir(parents=True, exist_ok=True)
     child = await _start(argv, outputs=(log, log), namespace=namespace, env=env, etc=etc)

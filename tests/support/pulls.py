@@ -34,7 +34,7 @@ def manifest_url(
 async def pull_blob(
     node: Node, digest: str, *, headers: Mapping[str, str] | None = None
 ) -> http.Download:
-    """The whole of a blob, with the right digest."""
+    """Pull a whole blob and verify its digest."""
     return await http.download(
         blob_url(node, digest), digest=digest, headers=headers, namespace=node.namespace
     )

@@ -24,13 +24,14 @@ WebUI\\Enabled=false
 """
 """Peers come from the tracker only."""
 _ONLY_INSTANCE = {"TMPDIR": "/run"}
-"""qBittorrent hands its torrents to an instance that runs already, and looks for the other's socket
-there (QDir::tempPath)."""
+"""qBittorrent passes its torrents to a running instance if it finds that instance's socket in this
+directory (QDir::tempPath).
+"""
 
 
 @asynccontextmanager
 async def qbittorrent(torrent: Path, down: Path, home: Path) -> AsyncIterator[None]:
-    """Have it download ``torrent`` into ``down`` while the block lasts."""
+    """Download ``torrent`` into ``down`` during the block."""
     profile = home / "profile"
     _write_settings(profile)
     where = [f"--profile={profile}", f"--save-path={down}", "--skip-dialog=true"]

@@ -1,5 +1,7 @@
-"""A small registry in memory that knows referrers (OCI distribution-spec 1.1), which Debian's
-does not: their list by filter and by page, and the subject of what is pushed."""
+"""An in-memory registry with the referrers API (OCI distribution-spec 1.1).
+
+It supports filters, pagination and the subject of pushed manifests. Debian's registry does not.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,7 @@ _INDEX = "application/vnd.oci.image.index.v1+json"
 
 
 class ReferrersRegistry:
-    """A running registry; whoever asks may read and write."""
+    """A running registry without authentication."""
 
     def __init__(self, *, referrers: bool) -> None:
         self.url = ""
@@ -31,7 +33,7 @@ class ReferrersRegistry:
         """Paths and queries of requests for referrers."""
 
     def routes(self) -> list[web.RouteDef]:
-        """What it answers."""
+        """The HTTP routes."""
         name = "/v2/{name:.+}"
         return [
             web.get("/v2/", self._ping),

@@ -1,4 +1,4 @@
-"""Debian's docker-registry (distribution 2.8) as the origin, with an account of what it sent."""
+"""Debian's docker-registry (distribution 2.8) as the origin, with its access log."""
 
 from __future__ import annotations
 
@@ -45,13 +45,13 @@ ACCESS = re.compile(
 """A line of Apache's combined log, as distribution writes them: after the answer is complete."""
 
 _QUIET_S = 0.1
-"""Seconds after which a registry has written of what it answered."""
+"""Seconds within which a registry logs an answered request."""
 
 FIXED_PORTS = range(10_000, 32_768)
 """Below Linux's ``net.ipv4.ip_local_port_range``."""
 
 BCRYPT_SALT = b"$2b$04$abcdefghijklmnopqrstuu"
-"""The cheapest cost that bcrypt knows, and a salt: these passwords guard nothing."""
+"""bcrypt's lowest cost and a fixed salt. The passwords are only for tests."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -78,7 +78,7 @@ class TlsFiles:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Notify:
-    """Whom a registry tells of pushes and pulls."""
+    """The endpoint that a registry notifies of pushes and pulls."""
 
     url: str
     authorization: str
@@ -124,14 +124,15 @@ class Registry:
 
     @property
     def flags(self) -> tuple[str, str]:
-        """What tells a node about this registry, as `NAME`."""
+        """Node flags that configure this registry as `NAME`."""
         return "--registry", f"{NAME}={self.url}"
 
     async def accesses(self) -> list[Access]:
         """Every request that was answered before this call.
 
-        A marker is asked for first and waited for, since lines are written after the last byte;
-        then a moment in which none comes: another connection's line may follow the marker's.
+        The registry logs a request after its last byte. This method therefore sends a marker
+        request and waits for its line. It then waits for a quiet period, because another
+        connection's line may follow.
         """
         marker = f"/v2/marker-{secrets.token_hex(8)}"
         await _responds(self.url + marker, self.namespace)
@@ -193,9 +194,9 @@ async def docker_registry(
 ) -> AsyncIterator[Registry]:
     """Run a registry whose blobs live in ``directory``; port 0 picks a free one.
 
-    With the same ``directory`` and ``port`` again it is the same registry after a restart; its
-    access log goes on. Basic authentication asks for ``auth`` on every request. ``on`` a host of a
-    test's network it has that host's address and namespace.
+    The same ``directory`` and ``port`` restart the same registry and continue its access log.
+    ``auth`` enables basic authentication on every request. ``on`` selects a test network host's
+    address and namespace.
     """
     if on is not None:
         host, namespace = on.address, on.namespace
@@ -218,7 +219,7 @@ async def docker_registry(
 def free_port(host: str = "127.0.0.1", namespace: str | None = None) -> int:
     """A TCP port that nobody listens on at this moment, for servers that cannot report theirs.
 
-    It is none that the kernel gives to connections and to servers on any port meanwhile.
+    The port is outside the kernel's ephemeral range.
     """
     while True:
         with http.entered(namespace):

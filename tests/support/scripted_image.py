@@ -33,19 +33,19 @@ class ScriptedImage:
 
     @property
     def names(self) -> list[str]:
-        """All that the origin may be asked for."""
+        """All references that the origin may be asked for."""
         return [self.tag, self.digest, *self.blobs]
 
     async def manifest(
         self, node: Node, reference: str, headers: Mapping[str, str] | None = None
     ) -> http.Download:
-        """Through a node; the digest is checked."""
+        """Fetch the manifest through a node and verify its digest."""
         return await http.download(
             manifest_url(node, reference), digest=self.digest, headers=headers
         )
 
     async def pull(self, node: Node) -> list[str | None]:
-        """By tag, by digest, then the blobs; the ``Warning`` of both manifests."""
+        """Pull by tag, by digest, then the blobs. Return both manifests' ``Warning`` headers."""
         manifests = [await self.manifest(node, each) for each in (self.tag, self.digest)]
         await asyncio.gather(*(pull_blob(node, blob) for blob in self.blobs))
         return [each.headers.get("Warning") for each in manifests]

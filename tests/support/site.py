@@ -1,4 +1,4 @@
-"""A registry, and nodes before it: on loopback, or each on a host of its own."""
+"""A registry and its mirror nodes, on loopback or on separate hosts."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ R = TypeVar("R", bound=Registry | Origin)
 
 
 class Site(Generic[R]):
-    """A registry and all that a test starts before it; everything ends with the site."""
+    """A registry and the nodes that a test starts. All stop when the site closes."""
 
     def __init__(
         self,
@@ -33,7 +33,7 @@ class Site(Generic[R]):
         self.directory = directory
         self.registry: R = registry
         self.flags = (*registry.flags, *flags)
-        """Of every node."""
+        """Flags for every node."""
         self.stack = stack
         self._net = net
 
@@ -63,7 +63,7 @@ async def site(
 ) -> AsyncIterator[Site[Registry]]:
     """A real registry with ``image`` in it; `docker_registry` has the options.
 
-    With ``hosts`` there is a network of these and of ``origin``, which is the registry's.
+    ``hosts`` creates a network of these hosts and ``origin``, which runs the registry.
     """
     async with AsyncExitStack() as stack:
         net = await stack.enter_async_context(network([*hosts, "origin"])) if hosts else None
@@ -77,7 +77,7 @@ async def site(
 
 @asynccontextmanager
 async def scripted_site(directory: Path, *flags: str) -> AsyncIterator[Site[Origin]]:
-    """A registry that answers as a test tells it to, and has nothing yet."""
+    """A site with an empty scripted registry."""
     async with AsyncExitStack() as stack:
         origin = await stack.enter_async_context(scripted_origin())
         yield Site(directory, origin, flags, stack)

@@ -1,4 +1,4 @@
-"""Blobs and manifests into a registry, byte by byte as they are given."""
+"""Uploads blobs and manifests to a registry unchanged."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.support.registry import Registry
 async def upload_blob(
     registry: Registry, repository: str, data: bytes, *, digest: str | None = None
 ) -> Digest:
-    """Upload in one piece; ``digest`` when it is not to be the sha256."""
+    """Upload a blob in one request. ``digest`` overrides the sha256."""
     named = Digest(digest or digest_of(data))
     async with http.client() as session:
         start = f"{registry.url}/v2/{repository}/blobs/uploads/"

@@ -1,4 +1,4 @@
-"""Waiting for a fact about another process: ask often, give up with a sentence."""
+"""Polls for a condition in another process, with a timeout."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ MAX_INTERVAL_S = 0.5
 
 
 class TimedOut(AssertionError):
-    """Something that should have happened by now has not."""
+    """A condition did not become true in time."""
 
 
 async def until(
@@ -20,13 +20,12 @@ async def until(
     timeout: float = 30.0,
     interval: float = 0.02,
 ) -> None:
-    """Return as soon as ``fact`` holds; `TimedOut` names it.
+    """Return as soon as ``fact`` holds, or raise `TimedOut` with its description.
 
-    It is asked every ``interval`` seconds, and less often the longer it takes: each question costs
-    this process and the one that answers, and many tests run side by side.
+    Polling starts every ``interval`` seconds and backs off, because many tests run in parallel.
 
-    For facts that another process makes true and announces to nobody; inside one process, wait for
-    an event instead.
+    Use it for conditions that another process does not signal. Within one process, wait for an
+    event.
     """
     begun = time.monotonic()
     try:

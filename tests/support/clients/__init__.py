@@ -1,8 +1,8 @@
-"""Real container clients, each on roots and state of its own and without a service manager.
+"""Real container clients, each with its own state directories and no service manager.
 
-All four are used alike: ``async with containerd(directory, route) as client`` and then
-``await client.pull("docker.io/library/name:tag")``, which returns the digest of the manifest that
-the client believes in. Clients check the digests of what they pull; nothing here weakens that.
+All four have one interface: ``async with containerd(directory, route) as client``, then
+``await client.pull("docker.io/library/name:tag")``, which returns the manifest digest. The clients
+verify digests as usual.
 """
 
 from tests.support.clients.containerd import containerd

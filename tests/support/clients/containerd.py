@@ -82,7 +82,7 @@ class Containerd:
         return self._store / "blobs" / "sha256" / digest.removeprefix("sha256:")
 
     def configure(self, name: str, text: str) -> None:
-        """Write ``hosts.toml`` of the hosts directory's directory ``name``; it is read at once."""
+        """Write ``hosts.toml`` for the registry ``name``. It takes effect at once."""
         file = self._hosts / name / "hosts.toml"
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text(text)

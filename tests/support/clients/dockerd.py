@@ -80,7 +80,7 @@ async def dockerd(
 ) -> AsyncIterator[Dockerd]:
     """Run dockerd, which starts a containerd of its own; no bridge, no firewall rules.
 
-    ``env`` holds the proxies that it uses for registries: a node's forward proxy goes there.
+    ``env`` holds its proxy settings, such as a node's forward proxy.
     """
     with short_directory() as sockets:
         config = _write_config(directory, routes)
@@ -101,7 +101,7 @@ async def dockerd(
             grace=20.0,
         ):
             yield client
-        for place in _mounts_below(sockets):  # of containers on the host's network
+        for place in _mounts_below(sockets):  # left by host-network containers
             await run(["umount", place])
 
 
@@ -112,7 +112,7 @@ def _mounts_below(directory: Path) -> list[str]:
 
 
 def _auth(user: str) -> str:
-    """The header with a registry's ``user:password``, as the Engine API wants it."""
+    """The Engine API's authentication header for ``user:password``."""
     name, _, password = user.partition(":")
     document = json.dumps({"username": name, "password": password})
     return base64.urlsafe_b64encode(document.encode()).decode()

@@ -9,11 +9,11 @@ from pathlib import Path
 from tests.support.clients.route import Route
 
 PERMISSIVE = {"default": [{"type": "insecureAcceptAnything"}]}
-"""A signature policy that asks for none, as distributions install it."""
+"""A policy that requires no signatures, as distributions install it."""
 
 
 def write_registries_conf(directory: Path, routes: Sequence[Route]) -> Path:
-    """The file's path; mirrors get the registry's name as the first part of the path."""
+    """Write the file and return its path. Mirror paths start with the registry's name."""
     lines = ["unqualified-search-registries = []"]
     for route in routes:
         lines += ["[[registry]]", f'prefix = "{route.name}"']
@@ -25,7 +25,7 @@ def write_registries_conf(directory: Path, routes: Sequence[Route]) -> Path:
 
 
 def write_policy(directory: Path) -> Path:
-    """A signature policy that asks for none, whatever the machine's own says."""
+    """Write a policy that requires no signatures, overriding the machine's."""
     return _write(directory / "policy.json", json.dumps(PERMISSIVE))
 
 

@@ -1,4 +1,4 @@
-"""How a client is told to reach registries, and what all clients have in common."""
+"""Registry routes and the interface of all clients."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ OFFLINE = {
     "HTTPS_PROXY": NOWHERE,
     "NO_PROXY": "localhost,127.0.0.0/8,10.77.0.0/16",
 }
-"""Environment of every client: loopback and test networks are reached, the internet never is."""
+"""The environment of every client. It allows loopback and test networks and blocks the internet."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -53,9 +53,9 @@ class ClientFactory(Protocol):
         namespace: str | None = None,
         env: Mapping[str, str] = OFFLINE,
     ) -> AbstractAsyncContextManager[Client]:
-        """The client lives, and its processes run, while the block lasts.
+        """Run the client during the block.
 
-        ``env`` is added to their environment: proxies, and whom they trust (``SSL_CERT_FILE``).
+        ``env`` is added to its environment: proxies and trusted CAs (``SSL_CERT_FILE``).
         """
         ...
 
