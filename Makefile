@@ -1,5 +1,5 @@
 # make demo | test | check | bench | package ... on Debian or Ubuntu with Python 3.11, 3.12 or 3.13.
-# Every target does its own set-up; a second run finds it done.
+# Every target does its own set-up, once.
 
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
@@ -35,7 +35,7 @@ demo: $(RUN_TIME) ## a registry and three nodes on this machine, one image pulle
 
 .PHONY: test
 test: $(STAMP) test-tools ## all tests but the slow ones, or those of ONLY=PATH or ONLY=WORD (root)
-	@# At first all modules are compiled: once, and not by each worker.
+	@# Compile all modules once, before the workers start.
 	@[ -d tests/__pycache__ ] || $(PYTEST) --collect-only -qq $(if $(ONLY),$(PART)) >/dev/null || true
 	$(PYTEST) -m "not slow" $(SIDE_BY_SIDE) --durations=10 --durations-min=1 $(if $(ONLY),$(PART))
 
@@ -64,12 +64,12 @@ format: $(STAMP) ## format the sources
 	$(BIN)/ruff check --fix .
 
 .PHONY: screenshots
-screenshots: $(STAMP) ## pictures of the dashboard, SVG and text, into build/screenshots; the README's anew
+screenshots: $(STAMP) ## regenerate the dashboard screenshots (build/screenshots, README)
 	$(BIN)/python -m tests.tui.pictures build/screenshots
 	$(BIN)/python -m tests.tui.pictures --goldens
 
 .PHONY: docs
-docs: $(STAMP) ## write docs/options.md and examples/config/reference.toml anew, from the options
+docs: $(STAMP) ## regenerate docs/options.md and examples/config/reference.toml from the options
 	$(BIN)/python -m eagle_node.config.documents
 
 .PHONY: bench
@@ -85,7 +85,7 @@ LOCK := $(BIN)/uv pip compile --quiet --generate-hashes --no-strip-extras --pyth
 	--custom-compile-command "make lock"
 
 .PHONY: lock
-lock: | $(BIN)/uv ## the lock files anew, after a change of dependencies (newest releases: LOCK_FLAGS=--upgrade)
+lock: | $(BIN)/uv ## regenerate the lock files (newest releases: LOCK_FLAGS=--upgrade)
 	for tools in .ci packaging tests/chart tests/fuzz; do \
 		$(LOCK) $(LOCK_FLAGS) $$tools/requirements.in --output-file $$tools/requirements.txt; done
 	$(LOCK) $(LOCK_FLAGS) pyproject.toml --extra otel --output-file requirements.lock
@@ -115,7 +115,7 @@ endif
 EAGLE_PACKAGING = PYTHONPATH=packaging $(PACK)/bin/python -m eagle_packaging --arch $(ARCH) --dist $(DIST)
 
 .PHONY: package
-package: $(PACK_STAMP) package-check ## all artefacts (that can be built here for ARCH), each proven (root)
+package: $(PACK_STAMP) package-check ## build and test the artefacts for ARCH (root)
 	$(EAGLE_PACKAGING) $(ARTEFACTS)
 	$(MAKE) package-test
 
@@ -124,7 +124,7 @@ $(KINDS:%=package-%): package-%: $(PACK_STAMP)
 	$(EAGLE_PACKAGING) $*
 
 .PHONY: package-test
-package-test: $(STAMP) test-tools ## a real image through each artefact in dist/, in a bare environment (root)
+package-test: $(STAMP) test-tools ## pull a real image through each artefact in dist/ (root)
 	@.ci/apt-install $(shell sed 's/\#.*//' $(PROOF_TOOLS))
 	@command -v docker >/dev/null || .ci/apt-install docker-cli
 	$(AS_ROOT) $(BIN)/python -m tests.artefacts --arch $(ARCH) --dist $(DIST) $(PROVEN)
@@ -135,17 +135,17 @@ package-bench: $(STAMP) test-tools ## size, start-up time and memory of each art
 	$(AS_ROOT) $(BIN)/python -m tests.bench.artefacts --dist $(DIST)
 
 .PHONY: package-check
-package-check: $(PACK_STAMP) ## the Kubernetes example against the schemas of several releases
+package-check: $(PACK_STAMP) ## validate the Kubernetes example against several releases
 	PYTHONPATH=packaging $(PACK)/bin/python -m eagle_packaging.manifests examples/kubernetes/eagle-node.yaml
 
 .PHONY: chart
-chart: $(STAMP) $(PACK_STAMP) ## lint and render the Helm chart; write examples/kubernetes anew (builds Helm: minutes)
+chart: $(STAMP) $(PACK_STAMP) ## lint the Helm chart, regenerate examples/kubernetes (takes minutes)
 	@.ci/install $(VENV) tests/chart/requirements.txt 300
 	PATH="$(CURDIR)/$(BIN):$$PATH" $(BIN)/python -m tests.chart build/chart
 	PYTHONPATH=packaging $(PACK)/bin/python -m eagle_packaging.manifests build/chart/*.yaml
 
 .PHONY: package-twice
-package-twice: $(PACK_STAMP) ## all artefacts into dist/ and once more elsewhere, bytes compared
+package-twice: $(PACK_STAMP) ## build all artefacts twice and compare the bytes
 	PYTHONPATH=packaging $(PACK)/bin/python -m eagle_packaging.twice --arch $(ARCH) --dist $(DIST) $(ARTEFACTS)
 
 $(PACK_STAMP): packaging/requirements.txt .ci/requirements.txt
@@ -156,7 +156,7 @@ $(PACK_STAMP): packaging/requirements.txt .ci/requirements.txt
 	@touch $@
 
 .PHONY: clean
-clean: ## remove everything that make has made
+clean: ## remove all generated files
 	rm -rf $(VENV) build dist *.egg-info tui/*.egg-info
 	rm -rf .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
 	find eagle_node tui tests -name __pycache__ -type d -prune -exec rm -rf {} +
@@ -164,7 +164,7 @@ clean: ## remove everything that make has made
 $(BIN)/uv:
 	@.ci/install $(VENV) .ci/requirements.txt 100
 
-# What a node needs; then, for everything but the demo, what its developers need as well.
+# The demo needs only the runtime dependencies. Other targets also need the development ones.
 $(RUN_TIME): requirements.lock .ci/requirements.txt pyproject.toml
 	@.ci/install $(VENV) requirements.lock 200
 	@$(BIN)/uv pip install --quiet --python $(VENV) --no-deps --no-build-isolation --editable .

@@ -1,6 +1,6 @@
 # `make chart` makes this file of the Helm chart f62b594aad4381fe7d188ad0718079d95de6e028717542449fe4b99fc432274f.
 ---
-# The node asks nothing of the API server.
+# The node does not use the Kubernetes API.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -39,7 +39,7 @@ metadata:
     app.kubernetes.io/instance: eagle-node
 spec:
   clusterIP: None
-  # A node that starts must find others that start.
+  # Nodes must find each other before they are ready.
   publishNotReadyAddresses: true
   selector:
     app.kubernetes.io/name: eagle-node
@@ -48,7 +48,7 @@ spec:
     - name: gossip
       port: 7946
       protocol: TCP
-    # The name makes the SRV record that nodes ask for first.
+    # The port name defines the SRV record that nodes query first.
     - name: eagle-node
       port: 7946
       protocol: UDP
@@ -81,7 +81,7 @@ spec:
     spec:
       serviceAccountName: eagle-node
       automountServiceAccountToken: false
-      # Variables for services would be read as options of the same names.
+      # The node would read service link variables as options.
       enableServiceLinks: false
       # containerd reaches the node of its host at 127.0.0.1, and hosts reach each other directly.
       hostNetwork: true
@@ -93,12 +93,12 @@ spec:
       nodeSelector:
         kubernetes.io/os: linux
       securityContext:
-        # The files on the host belong to root; no capability is left to it.
+        # The host's files belong to root. All capabilities are dropped.
         runAsUser: 0
         runAsGroup: 0
         seccompProfile: {type: RuntimeDefault}
       initContainers:
-        # Stays in force when the pod stops: the runtime then pulls from the registries.
+        # The configuration persists when the pod stops. Pulls then go to the registries.
         - name: mirror
           image: registry.example/eagle-node:0.1.0
           imagePullPolicy: IfNotPresent
@@ -139,7 +139,7 @@ spec:
             - {name: gossip, containerPort: 7946, hostPort: 7946, protocol: TCP}
             - {name: gossip-udp, containerPort: 7946, hostPort: 7946, protocol: UDP}
             - {name: raft, containerPort: 7947, hostPort: 7947, protocol: TCP}
-          # On the host's network the kubelet asks the host's own loopback.
+          # With hostNetwork, the kubelet probes the host's loopback address.
           startupProbe:
             httpGet: {host: 127.0.0.1, port: 43003, path: /healthz}
             periodSeconds: 2

@@ -44,7 +44,7 @@ def write_tar(
     epoch: int,
     owned: Mapping[str, int] = MappingProxyType({}),
 ) -> bytes:
-    """A tar archive of ``files`` and their parent directories. A string value is a symbolic link.
+    """A tar archive of ``files`` and their directories. A string value is a symbolic link.
 
     A name that ends in a slash is a directory. ``owned`` assigns some of them to another user.
     """

@@ -40,7 +40,7 @@ def check_machine(build: Any) -> None:
         known = ", ".join(build["pythons"])
         stop(
             f"this is {sys.implementation.name} {version}; it needs CPython {known}: "
-            "name one, python3.x eagle-node.pyz"
+            "run python3.x eagle-node.pyz"
         )
     if platform.machine() != build["arch"] or not sys.platform.startswith("linux"):
         stop(
@@ -61,11 +61,10 @@ def unpack_root() -> str:
         os.makedirs(path, mode=0o700, exist_ok=True)
         state = os.stat(path)
     except OSError as error:
-        stop(f"cannot make {path} ({error.strerror}); name another place with {UNPACK_VARIABLE}")
+        stop(f"cannot make {path} ({error.strerror}); set {UNPACK_VARIABLE}")
     if state.st_uid != os.geteuid() or state.st_mode & 0o022:
         stop(
-            f"{path} is not this user's alone; fix its owner and mode, or name another place with "
-            f"{UNPACK_VARIABLE}"
+            f"{path} is not private to this user; fix its owner and mode, or set {UNPACK_VARIABLE}"
         )
     return path
 
@@ -88,7 +87,7 @@ def unpack(archive: zipfile.ZipFile, directory: str, parts: Any) -> None:
                 raise
             # Another process unpacked the same content first.
     except OSError as error:
-        stop(f"cannot unpack into {directory} ({error.strerror}); {UNPACK_VARIABLE} moves it")
+        stop(f"cannot unpack into {directory} ({error.strerror}); set {UNPACK_VARIABLE}")
     finally:
         shutil.rmtree(new, ignore_errors=True)
 

@@ -69,7 +69,7 @@ def build_deb(place: Place, program: Path) -> Path:
         target.write_bytes(content)
     (root / "usr/bin").mkdir(parents=True)
     (root / "usr/bin" / NAME).symlink_to("../lib/eagle-node/eagle-node")
-    _settle(root, place.epoch)
+    _normalise(root, place.epoch)
     _write_control(place, root, needed_glibc(program))
     target = place.dist / f"{NAME}_{place.version}_{place.debian_arch}.deb"
     argv: list[str | Path] = [
@@ -121,7 +121,7 @@ def _changelog(place: Place) -> bytes:
     return text.encode()
 
 
-def _settle(root: Path, epoch: int) -> None:
+def _normalise(root: Path, epoch: int) -> None:
     """Normalise modes and dates."""
     for path in sorted(root.rglob("*"), reverse=True):
         if not path.is_symlink():

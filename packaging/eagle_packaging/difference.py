@@ -34,7 +34,7 @@ def _lines(one: Path, another: Path) -> Iterator[str]:
             alone = "" if name in first and name in second else " (in one build only)"
             yield f"{name}{alone}"
     if first == second and list(first) != list(second):
-        yield "the order of what is inside"
+        yield "the order of the members"
 
 
 def _members(path: Path) -> dict[str, tuple[object, ...]]:

@@ -7,7 +7,7 @@ from PyInstaller.utils.hooks import collect_data_files, collect_submodules, copy
 here = SPECPATH
 site = os.environ["EAGLE_PACKAGING_SITE"]
 
-# What is imported by name at run time: storage drivers, lazily loaded widgets and link kinds.
+# Modules imported by name at run time: storage drivers, lazily loaded widgets and link kinds.
 hidden = [
     name
     for package in ("eagle_node", "eagle_tui", "textual", "pyroute2", "zeroconf", "textual_serve")

@@ -34,7 +34,7 @@ def build_executable(place: Place, wheel: Path) -> tuple[Path, Path]:
     run(argv, epoch=place.epoch)
     warnings = (work / NAME / f"warn-{NAME}.txt").read_text()
     if missing := excluded_but_needed(warnings):
-        raise BuildError(f"eagle-node.spec excludes what is imported: {'; '.join(missing)}")
+        raise BuildError(f"eagle-node.spec excludes imported modules: {'; '.join(missing)}")
     target = place.dist / NAME
     shutil.copy2(out / NAME, target)
     return target, out / "tree"

@@ -44,8 +44,7 @@ def pinned(wheel: Path) -> str:
 
 
 def platform(python: str, arch: str) -> dict[str, Any]:
-    """pex's description of that Python version on Linux (``pex3 interpreter inspect --markers``).
-    """
+    """pex's platform for that Python on Linux (``pex3 interpreter inspect --markers``)."""
     from packaging.tags import compatible_tags, cpython_tags
 
     version = tuple(map(int, python.split(".")))

@@ -51,7 +51,7 @@ class Place:
                     targets=[ast.Name(id="__version__")], value=ast.Constant(value=str(version))
                 ):
                     return version
-        raise BuildError("eagle_node/__init__.py assigns no __version__")
+        raise BuildError("eagle_node/__init__.py does not set __version__")
 
     @property
     def debian_arch(self) -> str:

@@ -40,7 +40,7 @@ VARIABLES = {"TZ": "Pacific/Chatham", "LC_ALL": "C", "PYTHONHASHSEED": "2"}
 def main(argv: Sequence[str]) -> int:
     """Build twice and compare. Return 1 on a difference, or the status of a failed build."""
     parser = argparse.ArgumentParser(prog="python -m eagle_packaging.twice")
-    parser.add_argument("--dist", type=Path, default=ROOT / "dist", help="of the build made here")
+    parser.add_argument("--dist", type=Path, default=ROOT / "dist", help="first build's output")
     parser.add_argument("--arch", choices=DEBIAN_ARCHITECTURES, default=platform.machine())
     parser.add_argument("artefacts", nargs="+", choices=ARTEFACTS)
     arguments = parser.parse_args(argv)
@@ -65,11 +65,11 @@ def main(argv: Sequence[str]) -> int:
 def table(differences: Mapping[Path, str]) -> str:
     """One line per file (verdict, size, hash, name), followed by its differences."""
     lines = []
-    for path, told in differences.items():
+    for path, details in differences.items():
         digest = hashlib.sha256(path.read_bytes()).hexdigest()
-        word = "different" if told else "identical"
+        word = "different" if details else "identical"
         lines.append(f"{word}  {path.stat().st_size:>11,}  {digest[:16]}  {path.name}")
-        lines += [f"           {line}" for line in told.splitlines()]
+        lines += [f"           {line}" for line in details.splitlines()]
     return "\n".join(lines)
 
 

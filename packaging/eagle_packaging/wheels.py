@@ -36,7 +36,7 @@ def build_project(place: Place) -> tuple[Path, Path]:
     argv = [sys.executable, "-m", "build", "--no-isolation", "--outdir", str(out), str(source)]
     run(argv, epoch=place.epoch)
     (wheel,), (sdist,) = out.glob("*.whl"), out.glob("*.tar.gz")
-    _settle_sdist(sdist, place.epoch)
+    _normalise_sdist(sdist, place.epoch)
     place.dist.mkdir(parents=True, exist_ok=True)
     return Path(shutil.copy(wheel, place.dist)), Path(shutil.copy(sdist, place.dist))
 
@@ -98,7 +98,7 @@ def unpack(wheel: Path) -> dict[str, bytes]:
     return files
 
 
-def _settle_sdist(path: Path, epoch: int) -> None:
+def _normalise_sdist(path: Path, epoch: int) -> None:
     """Normalise the dates and owners that setuptools leaves in an sdist."""
     out = io.BytesIO()
     with (

@@ -36,7 +36,7 @@ clusterKey:
 clusterDomain: cluster.local
 
 metrics:
-  # Open the control API, which has /metrics, on the host's address. It then asks for the entry
+  # Open the control API, which has /metrics, on the host's address. It then requires the entry
   # api-token of the Secret.
   enabled: false
   serviceMonitor:
@@ -44,7 +44,7 @@ metrics:
     labels: {}
     interval: 30s
 
-# A node takes about 100 MiB at rest; trackers and seeders of large clusters take more.
+# An idle node uses about 100 MiB. Trackers and seeders of large clusters use more.
 resources:
   requests: {cpu: 100m, memory: 128Mi}
   limits: {memory: 1Gi}
@@ -74,6 +74,6 @@ extraVolumeMounts: []
 # For example {type: spc_t}, on hosts that enforce SELinux
 seLinuxOptions: {}
 
-# Runs while "helm uninstall" waits for each host to get its old configuration back
+# Runs while "helm uninstall" waits until each host's configuration is restored
 kubectl:
   image: registry.k8s.io/kubectl:v1.34.0

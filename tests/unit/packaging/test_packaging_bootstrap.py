@@ -64,7 +64,7 @@ def test_a_directory_that_others_can_write_is_refused(archive: Path, tmp_path: P
     (tmp_path / "open").chmod(0o777)
     done = started(archive, tmp_path / "open")
     assert done.returncode == 1
-    assert "not this user's alone" in done.stderr
+    assert "not private to this user" in done.stderr
     assert list((tmp_path / "open").iterdir()) == []
 
 

@@ -21,7 +21,7 @@ app.kubernetes.io/instance: {{ .Release.Name }}
 {{ toJson $arguments }}
 {{- end }}
 
-{{- /* Where people configure the runtime, and what k3s and RKE2 make of that for their containerd. */ -}}
+{{- /* The runtime's configuration path, and the containerd files that k3s and RKE2 generate. */ -}}
 {{- define "eagle-node.runtimePath" -}}
 {{- if eq .Values.mirror.runtime "containerd" }}/etc/containerd{{ else }}/etc/rancher/{{ .Values.mirror.runtime }}{{ end -}}
 {{- end }}

@@ -28,7 +28,7 @@ spec:
       imagePullSecrets:
         {{- toYaml . | nindent 8 }}
       {{- end }}
-      # Variables for services would be read as options of the same names.
+      # The node would read service link variables as options.
       enableServiceLinks: false
       # containerd reaches the node of its host at 127.0.0.1, and hosts reach each other directly.
       hostNetwork: true
@@ -50,7 +50,7 @@ spec:
         {{- toYaml . | nindent 8 }}
       {{- end }}
       securityContext:
-        # The files on the host belong to root; no capability is left to it.
+        # The host's files belong to root. All capabilities are dropped.
         runAsUser: 0
         runAsGroup: 0
         seccompProfile: {type: RuntimeDefault}
@@ -60,7 +60,7 @@ spec:
         {{- end }}
       {{- if ne .Values.mirror.action "none" }}
       initContainers:
-        # Stays in force when the pod stops: the runtime then pulls from the registries.
+        # The configuration persists when the pod stops. Pulls then go to the registries.
         - name: mirror
           image: {{ include "eagle-node.image" . }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
@@ -112,7 +112,7 @@ spec:
             {{- if .Values.metrics.enabled }}
             - {name: api, containerPort: 43003, hostPort: 43003, protocol: TCP}
             {{- end }}
-          # On the host's network the kubelet asks the host's own loopback.
+          # With hostNetwork, the kubelet probes the host's loopback address.
           startupProbe:
             httpGet: {host: 127.0.0.1, port: 43003, path: /healthz}
             periodSeconds: 2

@@ -1,5 +1,5 @@
 {{- if not .Values.clusterKey.existingSecret }}
-{{- /* Without a cluster to ask (helm template), each call makes another key. */}}
+{{- /* Without a cluster (helm template), each call generates a new key. */}}
 {{- $present := (lookup "v1" "Secret" .Release.Namespace .Release.Name).data | default dict }}
 apiVersion: v1
 kind: Secret

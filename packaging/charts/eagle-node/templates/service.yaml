@@ -8,7 +8,7 @@ metadata:
     {{- include "eagle-node.selector" . | nindent 4 }}
 spec:
   clusterIP: None
-  # A node that starts must find others that start.
+  # Nodes must find each other before they are ready.
   publishNotReadyAddresses: true
   selector:
     {{- include "eagle-node.selector" . | nindent 4 }}
@@ -16,7 +16,7 @@ spec:
     - name: gossip
       port: 7946
       protocol: TCP
-    # The name makes the SRV record that nodes ask for first.
+    # The port name defines the SRV record that nodes query first.
     - name: eagle-node
       port: 7946
       protocol: UDP

@@ -1,4 +1,4 @@
-# The node asks nothing of the API server.
+# The node does not use the Kubernetes API.
 apiVersion: v1
 kind: ServiceAccount
 metadata:

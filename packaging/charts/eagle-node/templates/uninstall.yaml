@@ -1,4 +1,4 @@
-{{- /* Before the DaemonSet goes, its pods start once more and take the runtime's configuration back. */}}
+{{- /* On uninstall, the DaemonSet's pods restart and restore the runtime's configuration. */}}
 {{- if eq .Values.mirror.action "install" }}
 {{- $name := printf "%s-uninstall" .Release.Name }}
 {{- $mirror := dict "name" "mirror" "args" (include "eagle-node.mirror" (dict "action" "uninstall" "root" .) | fromJsonArray) }}
