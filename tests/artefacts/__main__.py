@@ -28,49 +28,49 @@ async def main(argv: Sequence[str]) -> int:
     """Test each named artefact. Return 1 if one fails."""
     arguments = _parse(argv)
     if os.geteuid() != 0:
-        print("error: mounts and roots of its own need root; run it as root", file=sys.stderr)
+        print("error: mount and chroot need root; run this as root", file=sys.stderr)
         return 1
     dist = starts.Dist(dist=arguments.dist, work=arguments.work, version=__version__)
     passed = True
-    for label, proof, told in _proofs(arguments.names, arguments.arch, dist):
+    for label, check, message in _checks(arguments.names, arguments.arch, dist):
         with scratch() as directory:
-            passed &= await _told(label, proof(directory), told)
+            passed &= await _run_check(label, check(directory), message)
     return int(not passed)
 
 
-def _proofs(
+def _checks(
     names: Sequence[str], arch: str, dist: starts.Dist
 ) -> Iterator[tuple[str, OriginCheck, str]]:
     """The tests: a label, a function that takes an empty directory, and a success message."""
     for name in names:
         if name == "hosts":
             yield (
-                "hosts, three of them",
+                "hosts, three machines",
                 partial(hosts.install, dist),
                 "installed twice, one cluster",
             )
         elif name == "systemd":
-            told = "installed by apt, started, killed, shut in, upgraded, booted, purged"
-            yield "systemd, a booted Debian", partial(systemd.live, dist), told
+            message = "installed by apt, started, killed, sandboxed, upgraded, booted, purged"
+            yield "systemd, a booted Debian", partial(systemd.live, dist), message
         elif name == "engines":
-            told = "the image is ready, shut in, and stops"
-            yield "engines, docker-compose and podman", partial(engines.start, dist), told
+            message = "the image starts, is sandboxed, and stops"
+            yield "engines, docker-compose and podman", partial(engines.start, dist), message
         else:
             native = arch == platform.machine()
             for way in ways(name, dist) if native else foreign_ways(name, arch, dist):
-                told = "a real image came through two nodes of it"
-                yield way.label, partial(_travel, way), told
+                message = "pulled a real image through two nodes"
+                yield way.label, partial(_run_end_to_end, way), message
 
 
-async def _travel(way: Way, directory: Path) -> None:
+async def _run_end_to_end(way: Way, directory: Path) -> None:
     async with way.start(directory) as program:
         await journey.travel(program, __version__, directory, user=way.user_in(directory))
 
 
-async def _told(label: str, proof: Awaitable[None], success: str) -> bool:
-    """Run ``proof``, print the result, and return whether it passed."""
+async def _run_check(label: str, check: Awaitable[None], success: str) -> bool:
+    """Run ``check``, print the result, and return whether it passed."""
     try:
-        await proof
+        await check
     except (AssertionError, CommandFailed, TimedOut) as error:
         print(f"{label}: FAILED: {error}", flush=True)
         return False

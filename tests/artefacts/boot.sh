@@ -1,9 +1,8 @@
 #!/bin/sh
-# boot.sh ROOT CGROUP: be the first process of a system of its own, with ROOT as its files.
+# boot.sh ROOT CGROUP: boot the system in ROOT as PID 1.
 #
-# For a shell that has entered new namespaces of processes, mounts, host name, IPC and control groups
-# (unshare -pmuiC --fork); the network is the caller's. The kernel's settings, devices and modules stay
-# out of its reach: it is the machine that tests run on.
+# Run it in new PID, mount, UTS, IPC and cgroup namespaces (unshare -pmuiC --fork). It uses the
+# caller's network. It cannot change the test machine's kernel settings, devices or modules.
 set -eu
 root=$1
 

@@ -35,8 +35,8 @@ async def _compose(archive: Path, image: str, namespace: str, directory: Path) -
     """``docker load`` and ``docker-compose up``, as the example says."""
     async with dockerd(directory / "docker", namespace=namespace) as engine:
         env = {"DOCKER_HOST": engine.url}
-        told = await run(["docker", "load", "--input", str(archive)], env=env, timeout=300)
-        assert f"Loaded image: {image}" in told.stdout, told.stdout
+        loaded = await run(["docker", "load", "--input", str(archive)], env=env, timeout=300)
+        assert f"Loaded image: {image}" in loaded.stdout, loaded.stdout
         compose = ["docker-compose", "--project-name", "eagle", "--file", str(COMPOSE)]
         compose += ["--file", str(_limits(directory))]
         await run([*compose, "up", "--detach"], env=env, timeout=300)
@@ -67,7 +67,7 @@ async def _podman(archive: Path, image: str, namespace: str, directory: Path) ->
         place += ["--tmpdir", str(run_root / "tmp"), "--storage-driver", "vfs"]
         podman = ["podman", *place, "--cgroup-manager", "cgroupfs", "--events-backend", "file"]
         await run([*podman, "load", "--input", str(archive)], timeout=300)
-        most = str(_most_files())
+        most = str(_max_open_files())
         flags = ["--network", "host", "--read-only", "--cap-drop", "all", "--tmpfs", "/tmp"]
         flags += ["--security-opt", "no-new-privileges", "--volume", "data:/var/lib/eagle-node"]
         flags += ["--ulimit", f"nofile={most}:{most}", "--ulimit", "nproc=4096:4096"]
@@ -92,11 +92,11 @@ async def _is_ready(namespace: str) -> None:
 def _limits(directory: Path) -> Path:
     """Lower the example's open file limit if this machine cannot grant it."""
     path = directory / "limits.json"
-    limits = {"nofile": _most_files()}
+    limits = {"nofile": _max_open_files()}
     path.write_text(json.dumps({"services": {"eagle-node": {"ulimits": limits}}}))
     return path
 
 
-def _most_files() -> int:
+def _max_open_files() -> int:
     """The highest open file limit available without CAP_SYS_RESOURCE."""
     return resource.getrlimit(resource.RLIMIT_NOFILE)[1]

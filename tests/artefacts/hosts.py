@@ -35,8 +35,8 @@ async def install(dist: Dist, directory: Path) -> None:
         remote.chmod(0o755)
         argv = ["env", f"REMOTE={remote}", f"DEB={dist.file('eagle-node_*.deb')}"]
         for _ in range(2):
-            told = (await run([*argv, str(INSTALLER), *hosts], timeout=600)).stdout
-            assert told.count("== ") == len(hosts) + 1, told
+            output = (await run([*argv, str(INSTALLER), *hosts], timeout=600)).stdout
+            assert output.count("== ") == len(hosts) + 1, output
 
         async def are_one_cluster() -> bool:
             counts = [await _members(host) for host in hosts.values()]
@@ -48,10 +48,10 @@ async def install(dist: Dist, directory: Path) -> None:
 async def _members(host: Machine) -> int:
     """How many live members the node of a host knows."""
     try:
-        told = await host.run("eagle-node", "status", "--json")
+        output = await host.run("eagle-node", "status", "--json")
     except CommandFailed:
         return 0
-    members = json.loads(told)["cluster"]["members"]
+    members = json.loads(output)["cluster"]["members"]
     return sum(member["state"] == "alive" for member in members)
 
 

@@ -34,8 +34,8 @@ async def travel(program: Sequence[str], version: str, directory: Path, *, user:
     ``directory`` is empty and has the same path in the file system of ``program``, which runs as
     ``user``.
     """
-    told = (await run([*program, "version"], timeout=FIRST_START_S)).stdout
-    assert told.split() == ["eagle-node", version], told
+    output = (await run([*program, "version"], timeout=FIRST_START_S)).stdout
+    assert output.split() == ["eagle-node", version], output
     image = files_image(directory / "image", LAYERS)
     key = directory / "cluster.key"
     key.write_text(base64.b64encode(bytes(range(32))).decode() + "\n")
@@ -44,7 +44,7 @@ async def travel(program: Sequence[str], version: str, directory: Path, *, user:
         if path != key:
             path.mkdir()
         os.chown(path, user, user)
-    await _schemes_are_known(program, directory / "one" / "other")
+    await _check_schemes(program, directory / "one" / "other")
     with _bucket() as storage:
         async with docker_registry(directory / "registry") as registry, collector() as traces:
             await push(image, registry, "library/app")
@@ -59,10 +59,10 @@ async def travel(program: Sequence[str], version: str, directory: Path, *, user:
                 ) as two,
             ):
                 await _pull(two, image, directory / "client")
-                await _came_through_the_swarm(two, image, registry)
+                await _check_swarm_traffic(two, image, registry)
                 await traces.wait("client request", node=await _node_id(two))
-                await _status_says_so(program, two)
-                await _dashboard_shows_it(program, two, directory)
+                await _check_status(program, two)
+                await _check_dashboard(program, two, directory)
                 assert await one.terminate() == 0, one.process.log_tail()
         _is_in(storage, image)
     await run([*program, "demo", "--nodes", "2", "--size", "2M"], timeout=180)
@@ -73,7 +73,7 @@ async def _pull(node: Node, image: Image, directory: Path) -> None:
         assert await client.pull(f"{NAME}/library/app:latest") == image.digest
 
 
-async def _came_through_the_swarm(node: Node, image: Image, registry: Registry) -> None:
+async def _check_swarm_traffic(node: Node, image: Image, registry: Registry) -> None:
     traffic = (await node.status())["traffic"]
     layers = sum(blob.size for blob in image.layers)
     assert traffic["peer_download_bytes"] >= layers, traffic
@@ -82,12 +82,12 @@ async def _came_through_the_swarm(node: Node, image: Image, registry: Registry) 
     assert {sent[blob.digest] for blob in image.layers} == {1}, sent
 
 
-async def _status_says_so(program: Sequence[str], node: Node) -> None:
-    told = (await run([*program, "status", "--api", node.api_url], timeout=60)).stdout
-    assert (await _node_id(node))[:8] in told, told
+async def _check_status(program: Sequence[str], node: Node) -> None:
+    output = (await run([*program, "status", "--api", node.api_url], timeout=60)).stdout
+    assert (await _node_id(node))[:8] in output, output
 
 
-async def _dashboard_shows_it(program: Sequence[str], node: Node, directory: Path) -> None:
+async def _check_dashboard(program: Sequence[str], node: Node, directory: Path) -> None:
     """Check the dashboard in a terminal and in a browser, where each page is a subprocess."""
     dashboard = [*program, "tui", "--api", node.api_url]
     async with terminal(directory, dashboard) as screen:
@@ -103,19 +103,19 @@ async def _node_id(node: Node) -> str:
     return str((await node.status())["node"]["id"])
 
 
-async def _schemes_are_known(program: Sequence[str], data: Path) -> None:
+async def _check_schemes(program: Sequence[str], data: Path) -> None:
     """Check that every storage driver is found by name."""
     listen = ("--proxy-listen", "127.0.0.1:0", "--api-listen", "127.0.0.1:0", *ANY_PORT)
-    said = ""
+    message = ""
     try:
         await run(
             [*program, "run", *listen, "--blob-store", "nowhere://x", "--data-dir", str(data)]
         )
     except CommandFailed as error:
-        said = str(error)
-    assert "there is no driver for nowhere://" in said, said
+        message = str(error)
+    assert "there is no driver for nowhere://" in message, message
     for scheme in ("az", "file", "gs", "memory", "s3"):
-        assert f"{scheme}://" in said, said
+        assert f"{scheme}://" in message, message
 
 
 @contextlib.contextmanager

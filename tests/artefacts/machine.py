@@ -28,8 +28,7 @@ PATH = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 PACKAGES = ("dbus", "iproute2", "systemd-sysv")
 """Packages added to a minimal Debian for login and inspection."""
 KEPT_DEBS = ("adduser", "ca-certificates")
-"""eagle-node's dependencies. They are downloaded but not installed, because apt is offline there.
-"""
+"""eagle-node's dependencies, downloaded but not installed, because apt is offline there."""
 
 _sequence = itertools.count()
 
@@ -54,10 +53,10 @@ class Machine:
     async def refuses(self, *argv: str) -> str:
         """Run a command that must fail and return its output."""
         try:
-            told = await self.run(*argv)
+            output = await self.run(*argv)
         except CommandFailed as error:
             return str(error)
-        raise AssertionError(f"{' '.join(argv)} succeeds: {told}")
+        raise AssertionError(f"{' '.join(argv)} succeeds: {output}")
 
     async def shows(self, unit: str, key: str) -> str:
         """One property of a unit (``systemctl show``)."""
@@ -136,7 +135,7 @@ def _hierarchy() -> Path:
     """The cgroup v2 mount point, in the unified or the hybrid layout."""
     mounts = [line.split() for line in Path("/proc/self/mountinfo").read_text().splitlines()]
     found = [Path(words[4]) for words in mounts if words[words.index("-") + 1] == "cgroup2"]
-    assert found, "no control groups of version 2 are mounted on this machine"
+    assert found, "cgroup v2 is not mounted on this machine"
     return found[0]
 
 

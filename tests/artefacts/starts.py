@@ -142,7 +142,7 @@ async def _remove(root: Path, inside: Sequence[str], deb: str) -> None:
     await run([*inside, "dpkg", "--install", deb], timeout=300)
     await run([*inside, "dpkg", "--remove", "eagle-node"], timeout=300)
     assert config.read_text() == edited, "a new package overwrites the configuration"
-    assert data.exists(), "a removal takes the cache"
+    assert data.exists(), "a removal deletes the cache"
     assert not (root / "usr/bin/eagle-node").is_symlink()
     await run([*inside, "dpkg", "--purge", "eagle-node"], timeout=300)
     left = [path for path in PURGED if (root / path).exists()]
@@ -199,7 +199,7 @@ def _blob(layout: tarfile.TarFile, digest: str) -> IO[bytes]:
 
 def _member(layout: tarfile.TarFile, name: str) -> IO[bytes]:
     file = layout.extractfile(name)
-    assert file is not None, f"{name} is no file"
+    assert file is not None, f"{name} is not a file"
     return file
 
 

@@ -58,15 +58,15 @@ async def live(dist: Dist, directory: Path) -> None:
                 await _installs(host, deb)
                 await _starts(host, namespace)
                 await _pulls(host, net, directory)
-                await _comes_back(host, namespace)
-                await _is_shut_in(host, namespace)
-                await _carries_the_address(host, namespace)
-                await _tells_a_mistake(host, namespace)
+                await _check_restart(host, namespace)
+                await _check_sandbox(host, namespace)
+                await _check_virtual_ip(host, namespace)
+                await _check_config_error(host, namespace)
                 await _is_upgraded(host, namespace, deb)
             async with machine(root, namespace=namespace, log=directory / "boot.log") as host:
                 await _is_ready(namespace)  # enabled: it starts with the machine
                 await _stops(host)
-                await _leaves(host, deb, namespace)
+                await _check_removal(host, deb, namespace)
 
 
 async def _installs(host: Machine, deb: Path) -> None:
@@ -83,9 +83,9 @@ async def _installs(host: Machine, deb: Path) -> None:
 async def _starts(host: Machine, namespace: str) -> None:
     await host.run("systemctl", "enable", "--now", NAME)
     await _is_ready(namespace)
-    told = await host.run("systemctl", "status", NAME)
-    assert "Active: active (running)" in told, told
-    assert " enabled; " in told, told
+    text = await host.run("systemctl", "status", NAME)
+    assert "Active: active (running)" in text, text
+    assert " enabled; " in text, text
     journal = await host.run("journalctl", "--unit", NAME, "--output", "cat")
     assert "advertising " in journal, journal
     await host.run("eagle-node", "status")
@@ -115,10 +115,10 @@ async def _pulls(host: Machine, net: Network, directory: Path) -> None:
         await until(are_stored, what="the layers in the blob store", timeout=TIMEOUT_S)
 
 
-async def _comes_back(host: Machine, namespace: str) -> None:
+async def _check_restart(host: Machine, namespace: str) -> None:
     """systemd restarts a killed or frozen node, and the cache survives."""
     ends = (("KILL", "code=killed, status=9/KILL"), ("STOP", "Watchdog timeout"))
-    for count, (signal, told) in enumerate(ends, 1):
+    for count, (signal, text) in enumerate(ends, 1):
         old = await host.shows(NAME, "MainPID")
         # Signal all processes, because the single executable's first one is only a loader.
         await host.run("systemctl", "kill", f"--signal={signal}", NAME)
@@ -130,26 +130,26 @@ async def _comes_back(host: Machine, namespace: str) -> None:
         await until(is_another, what=f"a node after {signal}", timeout=TIMEOUT_S, interval=0.2)
         assert await host.shows(NAME, "NRestarts") == str(count)
         journal = await host.run("journalctl", "--unit", NAME)
-        assert told in journal, journal
+        assert text in journal, journal
     blobs = json.loads(await host.run("eagle-node", "status", "--json"))["cache"]["blobs"]
     assert blobs > 0
 
 
-async def _is_shut_in(host: Machine, namespace: str) -> None:
+async def _check_sandbox(host: Machine, namespace: str) -> None:
     """The service has no capabilities, sees only its processes, and writes only its directory."""
     _drop_in(host, "probe.conf", PROBE)
     await _restarts(host, namespace)
     seen = (host.root / "var/lib/eagle-node/seen").read_text()
     assert SEEN.fullmatch(seen), seen
     await _has_capabilities(host, 0)
-    told = await host.run("systemd-analyze", "security", "--no-pager", NAME)
-    level = re.search(r"exposure level for eagle-node.service: ([\d.]+)", told)
-    assert level is not None, told
-    assert float(level[1]) <= MOST_EXPOSED, told
+    text = await host.run("systemd-analyze", "security", "--no-pager", NAME)
+    level = re.search(r"exposure level for eagle-node.service: ([\d.]+)", text)
+    assert level is not None, text
+    assert float(level[1]) <= MOST_EXPOSED, text
     _drop_in(host, "probe.conf", None)
 
 
-async def _carries_the_address(host: Machine, namespace: str) -> None:
+async def _check_virtual_ip(host: Machine, namespace: str) -> None:
     """A drop-in grants the virtual IP's two capabilities. Without it, the node reports an error."""
     old = _configure(host, f'vip = "{ADDRESS}/16@eth0"\n', first=True)
     await host.refuses("systemctl", "restart", NAME)
@@ -179,7 +179,7 @@ async def _carries_the_address(host: Machine, namespace: str) -> None:
     await _restarts(host, namespace)
 
 
-async def _tells_a_mistake(host: Machine, namespace: str) -> None:
+async def _check_config_error(host: Machine, namespace: str) -> None:
     """The node reports the line of a configuration error, and systemd does not restart it."""
     old = _configure(host, "cache-sise = 1\n", first=True)
     await host.refuses("systemctl", "restart", NAME)
@@ -217,7 +217,7 @@ async def _stops(host: Machine) -> None:
     await host.run("systemctl", "start", NAME)
 
 
-async def _leaves(host: Machine, deb: Path, namespace: str) -> None:
+async def _check_removal(host: Machine, deb: Path, namespace: str) -> None:
     """A removal stops it and leaves configuration and cache; a purge leaves nothing."""
     await _is_ready(namespace)
     await host.run("apt-get", "remove", "--yes", NAME, timeout=300)
@@ -258,8 +258,8 @@ async def _has_capabilities(host: Machine, mask: int) -> None:
 
 
 async def _addresses(namespace: str) -> list[str]:
-    told = (await run(["ip", "-n", namespace, "-j", "address", "show", "eth0"])).stdout
-    return [each["local"] for link in json.loads(told) for each in link["addr_info"]]
+    text = (await run(["ip", "-n", namespace, "-j", "address", "show", "eth0"])).stdout
+    return [each["local"] for link in json.loads(text) for each in link["addr_info"]]
 
 
 def _configure(host: Machine, text: str, *, first: bool = False) -> str:

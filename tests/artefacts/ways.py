@@ -67,7 +67,7 @@ def ways(name: str, dist: starts.Dist) -> list[Way]:
 
 def foreign_ways(name: str, arch: str, dist: starts.Dist) -> list[Way]:
     """The environments of an artefact built for another architecture."""
-    assert name in PORTABLE, f"{name} for {arch} is proven on {arch}"
+    assert name in PORTABLE, f"{name} for {arch} must be tested on {arch}"
     start = partial(emulated.portable, dist.file(f"eagle-node.{name}"), arch, dist.work)
     return [Way(label=f"{name}, {arch} under qemu", start=start)]
 

@@ -58,7 +58,7 @@ class Cost:
 async def measure(options: argparse.Namespace, directory: Path) -> Report:
     """Measure the unpackaged program, then each artefact."""
     if os.geteuid() != 0:
-        sys.exit("error: mounts and roots of its own need root; run it as root")
+        sys.exit("error: mount and chroot need root; run this as root")
     dist, rounds = Dist(dist=options.dist, work=options.work, version=__version__), options.rounds
     kept = [f"PYTHONPATH={path}" for path in [os.environ.get("PYTHONPATH", "")] if path]
     program = [*bare(directory / "home", *kept), sys.executable, "-m", "eagle_node"]
@@ -164,6 +164,6 @@ if __name__ == "__main__":
         measure,
         dist=(ROOT / "dist", ""),
         work=(ROOT / "build" / "packaging", ""),
-        rounds=(5, "of two starts each"),
+        rounds=(5, "rounds of two starts each"),
         names=(list(ARTEFACTS), ""),
     )

@@ -39,12 +39,14 @@ class Sample:
 async def measure(options: argparse.Namespace, _: Path) -> Report:
     """The small fleet and the large one."""
     gc.freeze()  # as the command does
-    small = _told(await _measure(20, 5, options))
-    large = _told(await _measure(options.members, options.transfers, options))
+    small = _summary(await _measure(20, 5, options))
+    large = _summary(await _measure(options.members, options.transfers, options))
     return Report(
         bench="dashboard",
         parameters={"members": options.members, "transfers": options.transfers},
-        limit=Limit(what="a frame that people take for at once", value=FRAME_LIMIT_MS, unit="ms"),
+        limit=Limit(
+            what="a frame time that people perceive as instant", value=FRAME_LIMIT_MS, unit="ms"
+        ),
         baseline={"what": "20 members, 5 transfers", **small},
         result=large,
         ratio=large["frame_median_ms"] / FRAME_LIMIT_MS,
@@ -89,14 +91,14 @@ async def _page(ready: Stage, number: int) -> float:
 
 async def _frame(ready: Stage, n: int) -> float:
     """Time a frame in which every member's load and every transfer's bytes change."""
-    _stir(ready, n)
+    _change_data(ready, n)
     begun = time.perf_counter()
     ready.app.show()
     ready.app.screen._on_timer_update()  # noqa: SLF001 - what the library's frame timer calls
     return (time.perf_counter() - begun) * 1000
 
 
-def _stir(ready: Stage, n: int) -> None:
+def _change_data(ready: Stage, n: int) -> None:
     model = ready.app.model
     assert model.status is not None
     members = tuple(
@@ -116,7 +118,7 @@ async def _share(ready: Stage, seconds: float) -> float:
     return (time.process_time() - before) / (time.perf_counter() - begun)
 
 
-def _told(sample: Sample) -> Mapping[str, float]:
+def _summary(sample: Sample) -> Mapping[str, float]:
     return {
         "frame_median_ms": statistics.median(sample.frames_ms),
         "frame_worst_ms": max(sample.frames_ms),
@@ -131,6 +133,6 @@ if __name__ == "__main__":
         measure,
         members=(1000, ""),
         transfers=(200, ""),
-        frames=(15, "of each page"),
+        frames=(15, "frames per page"),
         watch=(6.0, "seconds"),
     )

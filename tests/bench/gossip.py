@@ -176,6 +176,6 @@ if __name__ == "__main__":
         nodes=([5, 20], "real members; 0: none"),
         simulated=([1000, 5000], "simulated members; 0: none"),
         loss=(0.0, "share of the simulated datagrams that are lost"),
-        seed=(1, "of the simulation"),
+        seed=(1, "random seed of the simulation"),
         burn=(False, "load the machine meanwhile"),
     )

@@ -37,7 +37,7 @@ async def measure(options: argparse.Namespace, directory: Path) -> Report:
     """Measure each node. The result has the largest figures."""
     bare_mib = await _bare_mib(directory)
     async with _nodes(options, directory) as nodes:
-        duties = [_duties(await node.status()) for node in nodes]
+        roles = [_roles(await node.status()) for node in nodes]
         pids = [node.process.pid for node in nodes]
         await asyncio.sleep(options.settle)
         started, before = time.monotonic(), [_usage(pid) for pid in pids]
@@ -48,11 +48,11 @@ async def measure(options: argparse.Namespace, directory: Path) -> Report:
         threads = max(thread_count(pid) for pid in pids)
     cpu = [60 * (b[0] - a[0]) / passed_s for a, b in zip(before, after, strict=True)]
     wake_ups = [(b[1] - a[1]) / passed_s for a, b in zip(before, after, strict=True)]
-    rows = sorted(zip(cpu, wake_ups, memory, duties, strict=True), reverse=True)
+    rows = sorted(zip(cpu, wake_ups, memory, roles, strict=True), reverse=True)
     result = {"rss_mib": max(memory), "cpu_percent": max(cpu) * 100 / 60, "threads": threads}
     result["private_mib"] = private
     if len(rows) > 1:
-        others = [cpu_s for cpu_s, *_, duty in rows if "leader" not in duty]
+        others = [cpu_s for cpu_s, *_, label in rows if "leader" not in label]
         result["leader_cpu_s_per_minute"] = sum(cpu) - sum(others)
         result["others_median_cpu_s_per_minute"] = statistics.median(others)
         result["others_max_cpu_s_per_minute"] = max(others)
@@ -75,17 +75,17 @@ async def measure(options: argparse.Namespace, directory: Path) -> Report:
         columns=["", "RSS MiB", "CPU s/minute", "wake-ups/s"],
         rows=[
             ["libraries alone", f"{bare_mib:.1f}", "", ""],
-            *([duty, f"{mib:.1f}", f"{s:.3f}", f"{n:.1f}"] for s, n, mib, duty in rows),
+            *([label, f"{mib:.1f}", f"{s:.3f}", f"{n:.1f}"] for s, n, mib, label in rows),
         ],
     )
 
 
-def _duties(status: Mapping[str, Any]) -> str:
+def _roles(status: Mapping[str, Any]) -> str:
     node, cluster = status["node"], status["cluster"]
-    duties = [role for role in node["roles"] if role in ("seeder", "tracker")]
+    roles = [role for role in node["roles"] if role in ("seeder", "tracker")]
     if node["id"] in cluster.get("voters", ()):
-        duties.insert(0, "leader" if node["id"] == cluster["leader"] else "voter")
-    return ", ".join(duties) or "peer"
+        roles.insert(0, "leader" if node["id"] == cluster["leader"] else "voter")
+    return ", ".join(roles) or "peer"
 
 
 def _usage(pid: int) -> tuple[float, int]:
@@ -134,7 +134,7 @@ if __name__ == "__main__":
     bench(
         measure,
         seconds=(20.0, "how long to watch"),
-        settle=(5.0, "seconds to wait before"),
+        settle=(5.0, "seconds to wait before measuring"),
         nodes=(1, "more than one: a cluster with elected roles"),
         everything=(False, "three nodes with elected roles and all options"),
     )

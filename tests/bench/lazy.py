@@ -148,7 +148,7 @@ def _report(size: int, ranges: Sequence[ByteRange], outcomes: Sequence[Outcome])
             "reads": len(ranges),
             "asked_bytes": asked,
         },
-        limit=Limit(what="a byte moved for each byte asked", value=1.0, unit="bytes/byte"),
+        limit=Limit(what="one byte transferred per byte requested", value=1.0, unit="bytes/byte"),
         baseline={"whole_segments": whole_segments(size, ranges) / asked},
         result={
             each.way.replace(" ", "_"): {

@@ -59,4 +59,4 @@ async def _download(
 
 
 if __name__ == "__main__":
-    bench(measure, limit=(300_000, "bytes/s"), seconds=(20, "that the blob takes at the limit"))
+    bench(measure, limit=(300_000, "bytes/s"), seconds=(20, "download time at the limit"))

@@ -105,9 +105,7 @@ def _report(sample: Sample, settle: float) -> Report:
     return Report(
         bench="memory",
         parameters={"blob_bytes": sample.blob_bytes, "settle_s": settle},
-        limit=Limit(
-            what="peak resident memory above idle that is allowed", value=ALLOWED_MIB, unit="MiB"
-        ),
+        limit=Limit(what="allowed peak resident memory above idle", value=ALLOWED_MIB, unit="MiB"),
         baseline={"what": "the same node, idle", "rss_mib": sample.idle_mib},
         result={
             "peak_rss_mib": sample.peak_mib,
@@ -120,10 +118,10 @@ def _report(sample: Sample, settle: float) -> Report:
         columns=["", "idle MiB", "peak MiB", "above idle MiB", "at most"],
         rows=[
             _row("resident", sample.idle_mib, sample.peak_mib, f"{ALLOWED_MIB:g}"),
-            _row("backed by no file", sample.idle_anonymous_mib, sample.peak_anonymous_mib, ""),
+            _row("anonymous", sample.idle_anonymous_mib, sample.peak_anonymous_mib, ""),
         ],
     )
 
 
 if __name__ == "__main__":
-    bench(measure, size=(2048, "MiB of the blob"), settle=(5.0, "seconds to wait before"))
+    bench(measure, size=(2048, "MiB of the blob"), settle=(5.0, "seconds to wait before measuring"))

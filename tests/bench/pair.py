@@ -272,6 +272,6 @@ if __name__ == "__main__":
         size=(2048, "MiB of the blob"),
         rounds=(3, ""),
         rate=(RATE, "Mbit/s of the link; 0: unshaped"),
-        flags=("", "further ones for both nodes, such as --cluster-key-file"),
+        flags=("", "extra flags for both nodes, such as --cluster-key-file"),
         hash=(False, "our client hashes as well"),
     )

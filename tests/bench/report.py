@@ -44,8 +44,10 @@ class Report:
 
     def to_json(self) -> str:
         """One line; floats with four digits after the point."""
-        told = {key: each for key, each in asdict(self).items() if key not in ("columns", "rows")}
-        return json.dumps(_rounded(told))
+        document = {
+            key: each for key, each in asdict(self).items() if key not in ("columns", "rows")
+        }
+        return json.dumps(_rounded(document))
 
 
 Measure = Callable[[argparse.Namespace, Path], Coroutine[Any, Any, Report]]
@@ -67,8 +69,8 @@ def bench(measure: Measure, **options: tuple[Any, str]) -> None:
             parser.add_argument(flag, action="store_true", help=text)
             continue
         first, several = (default[0], "+") if isinstance(default, list) else (default, None)
-        told = f"{text} (default: {default})".strip()
-        parser.add_argument(flag, type=type(first), nargs=several, default=default, help=told)
+        help_text = f"{text} (default: {default})".strip()
+        parser.add_argument(flag, type=type(first), nargs=several, default=default, help=help_text)
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix=f"eagle-{Path(str(program.__file__)).stem}-") as name:
         report = interrupts.run(measure(arguments, Path(name)))

@@ -39,7 +39,7 @@ async def measure(options: argparse.Namespace, directory: Path) -> Report:
     hits = await _hits(directory, options.hits)
     waves = await _waves(directory, sorted(options.nodes))
     fewest, most = waves[min(waves)], waves[max(waves)]
-    shown = [
+    hit_rows = [
         [name, f"{each['ms']:.2f}", f"{each['cpu_ms']:.2f}", f"{each['per_1000']:.1f}"]
         for name, each in hits.items()
     ]
@@ -51,27 +51,27 @@ async def measure(options: argparse.Namespace, directory: Path) -> Report:
         result={"hits": hits, "wave_requests": {str(size): n for size, n in waves.items()}},
         ratio=most / fewest,
         columns=["", "ms per hit", "CPU ms", "requests"],
-        rows=[*shown, *([f"wave of {size}", "", "", str(n)] for size, n in waves.items())],
+        rows=[*hit_rows, *([f"wave of {size}", "", "", str(n)] for size, n in waves.items())],
     )
 
 
 async def _hits(directory: Path, count: int) -> dict[str, dict[str, float]]:
     image = files_image(directory / "image", [4 * KIB])
-    shown = {"Authorization": AUTH.header}
+    headers = {"Authorization": AUTH.header}
     blob = image.layers[0].digest
     async with docker_registry(directory / "registry", auth=AUTH) as registry:
         await push(image, registry, REPOSITORY)
         direct = f"{registry.url}/v2/{REPOSITORY}/blobs/{blob}"
-        found = {"registry": await _timed(registry, registry.process, direct, shown, count)}
+        found = {"registry": await _timed(registry, registry.process, direct, headers, count)}
         for what, flags in (
             ("remembered", ()),
             ("asked each time", ("--authorization-ttl", "0.000001")),
         ):
             at = (*registry.flags, *flags)
             async with eagle_node(directory / what.replace(" ", "-"), *at) as node:
-                await pull_blob(node, blob, headers=shown)
+                await pull_blob(node, blob, headers=headers)
                 found[what] = await _timed(
-                    registry, node.process, blob_url(node, blob), shown, count
+                    registry, node.process, blob_url(node, blob), headers, count
                 )
     return found
 
@@ -108,7 +108,7 @@ async def _waves(directory: Path, sizes: Sequence[int]) -> dict[int, int]:
         )
         counts = {}
         for size in sizes:
-            digest, blobs = _stock(origin, size)
+            digest, blobs = _add_image(origin, size)
             before = len(origin.requests)
             tag = f"wave-{size}"
             await asyncio.gather(*(_pull(node, tag, digest, blobs) for node in nodes[-size:]))
@@ -116,7 +116,7 @@ async def _waves(directory: Path, sizes: Sequence[int]) -> dict[int, int]:
         return counts
 
 
-def _stock(origin: Origin, size: int) -> tuple[str, list[str]]:
+def _add_image(origin: Origin, size: int) -> tuple[str, list[str]]:
     """Create the image for a wave of this size. Return its manifest and blob digests."""
     blobs = [origin.add_random(n * 40 * KIB + 1, seed=size) for n in range(1, LAYERS + 1)]
     layers: list[dict[str, Any]] = [
@@ -125,8 +125,8 @@ def _stock(origin: Origin, size: int) -> tuple[str, list[str]]:
     manifest = json.dumps({"mediaType": MANIFEST_TYPE, "layers": layers}).encode()
     digest = origin.add_manifest(f"wave-{size}", manifest)
     origin.add_manifest(digest, manifest)
-    told = Behaviour(headers={"Docker-Content-Digest": digest})
-    origin.always(f"wave-{size}", told)
+    behaviour = Behaviour(headers={"Docker-Content-Digest": digest})
+    origin.always(f"wave-{size}", behaviour)
     return digest, [str(blob) for blob in blobs]
 
 
@@ -139,4 +139,4 @@ async def _pull(node: Node, tag: str, digest: str, blobs: Sequence[str]) -> None
 
 
 if __name__ == "__main__":
-    bench(measure, hits=(1000, ""), nodes=([5, 20], "of the waves"))
+    bench(measure, hits=(1000, ""), nodes=([5, 20], "node counts of the waves"))

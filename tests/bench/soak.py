@@ -61,4 +61,4 @@ def _sockets(pid: int) -> int:
 
 
 if __name__ == "__main__":
-    bench(measure, pulls=(300, "by each node"), blobs=(300, "different ones, of 600 KiB"))
+    bench(measure, pulls=(300, "pulls per node"), blobs=(300, "distinct blobs of 600 KiB"))

@@ -45,11 +45,11 @@ WAVE = {
     "spread": "seconds over which nodes arrive",
     "late": "share of nodes that arrive after half the wave",
     "slow": "share of nodes at a quarter of the rate",
-    "sudden": "these become slow when the wave begins",
-    "killed": "share of nodes killed on the way",
+    "sudden": "slow nodes become slow only when the wave begins",
+    "killed": "share of nodes killed during the wave",
     "kill_seeder": "",
     "kill_tracker": "",
-    "freeze": "stop one node on the way",
+    "freeze": "stop one node during the wave",
     "elected": "nodes elect seeders and trackers",
     "warm": "the first node holds the image already",
 }
@@ -93,17 +93,17 @@ async def _case(name: str, scenario: Scenario, runs: int, directory: Path) -> Me
         try:
             outcome = await _once(scenario, directory)
         except BROKEN as error:
-            broken.append(_words(error))
-            told = broken[-1]
+            broken.append(_first_line(error))
+            summary = broken[-1]
         else:
             outcomes.append(outcome)
             ratio = outcome.last_s / outcome.direct_s
-            told = f"D {outcome.direct_s:.2f} s, last / D {ratio:.3f}, failed {outcome.failed}"
-        print(f"{name} {number}/{runs}: {told}", file=sys.stderr, flush=True)
+            summary = f"D {outcome.direct_s:.2f} s, last / D {ratio:.3f}, failed {outcome.failed}"
+        print(f"{name} {number}/{runs}: {summary}", file=sys.stderr, flush=True)
     return Measured(bars=CASES[name].bars, scenario=scenario, outcomes=outcomes, broken=broken)
 
 
-def _words(error: BaseException) -> str:
+def _first_line(error: BaseException) -> str:
     """The first line of an error, or of the first one in a group."""
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
@@ -170,8 +170,8 @@ if __name__ == "__main__":
         measure,
         **{name: (getattr(Scenario(), name), text) for name, text in {**WAVE, **RIG}.items()},
         size=(64.0, "MiB of all layers together"),
-        layers=(1, "equal ones, pulled at once"),
-        flags=("", "further ones for every node, as a shell reads them"),
+        layers=(1, "equal layers, pulled at once"),
+        flags=("", "extra flags for every node, in shell syntax"),
         cases=("", f"all, or some of {', '.join(CASES)}; instead of one wave of these options"),
         runs=(1, "the median is reported"),
     )

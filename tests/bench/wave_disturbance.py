@@ -116,7 +116,7 @@ class Disturbance:
                     return cluster
             except (TimeoutError, OSError, aiohttp.ClientError, http.BadAnswer):
                 continue
-        raise AssertionError("no node tells who holds what")
+        raise AssertionError("no node reports the role holders")
 
     def _index(self, address: str) -> int:
         return next(index for index, node in enumerate(self.nodes) if node.host == address)

@@ -51,8 +51,7 @@ async def rig(scenario: Scenario, directory: Path) -> AsyncIterator[Wave]:
 
 
 async def _stop(nodes: Sequence[Node]) -> None:
-    """Kill all nodes at once. Their data is discarded, and a frozen node responds only to SIGKILL.
-    """
+    """Kill all nodes at once. Their data is discarded, and frozen nodes need SIGKILL."""
     await asyncio.gather(*(node.kill() for node in nodes))
 
 

@@ -28,7 +28,7 @@ MAX_DIRECT_TIMES = 5
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class _Account:
+class _Counters:
     """Counters before or after a wave."""
 
     received: dict[str, int]
@@ -169,11 +169,11 @@ class Wave:
             if act.number is signal.SIGKILL:
                 await node.process.wait()
 
-    async def _account(self) -> _Account:
+    async def _account(self) -> _Counters:
         traffic = await self.net.traffic()
         sent = await self.registry.blob_bytes()
         alive = [node for node in self.nodes if node.process.status is None]
-        return _Account(
+        return _Counters(
             received={
                 name: each.received_payload
                 for name, each in traffic.items()

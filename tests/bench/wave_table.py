@@ -64,8 +64,8 @@ def table_report(cases: Mapping[str, Measured]) -> Report:
             words += [f"{measured.failed} node(s) failed"] * bool(measured.failed)
             words += [f"a run broke: {why}" for why in measured.broken[:1]]
             values = map(_number, measured.values(figure))
-            told = [f"{bar:g}", _number(median), " ".join(values), ", ".join(words)]
-            rows.append([f"{name}: {figure.value}", *told])
+            cells = [f"{bar:g}", _number(median), " ".join(values), ", ".join(words)]
+            rows.append([f"{name}: {figure.value}", *cells])
     return Report(
         bench="wave",
         parameters={name: asdict(measured.scenario) for name, measured in cases.items()},

@@ -57,7 +57,7 @@ def main(directory: Path) -> int:
         found += [f"{name}: {complaint}" for complaint in complaints(documents)]
     text = _rendered(program, ["--no-hooks"], yaml.safe_load(VALUES.read_text()))
     EXAMPLE.write_text(f"# `make chart` makes this file of the Helm chart {digest()}.\n{text}")
-    print("\n".join(found) or f"{len(VARIANTS)} variants are right; {EXAMPLE.name} is written")
+    print("\n".join(found) or f"{len(VARIANTS)} variants are valid; {EXAMPLE.name} is written")
     return bool(found)
 
 

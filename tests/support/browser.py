@@ -22,10 +22,10 @@ _ADDRESS = re.compile(r"open (http://[^/]+)/\?token=(\S+)")
 async def served(argv: Sequence[str], *, log: Path) -> AsyncIterator[tuple[str, str]]:
     """Run ``argv``, a ``tui --web`` command, and yield the base URL and token that it prints."""
 
-    async def told() -> bool:
+    async def has_printed() -> bool:
         return _ADDRESS.search(_text(log)) is not None
 
-    async with running(argv, log=log, ready=told, timeout=TIMEOUT_S) as process:
+    async with running(argv, log=log, ready=has_printed, timeout=TIMEOUT_S) as process:
         found = _ADDRESS.search(process.log())
         assert found is not None, process.log()
         yield found[1], found[2]

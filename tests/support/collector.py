@@ -99,8 +99,8 @@ async def collector(port: int = 0) -> AsyncIterator[Collector]:
 
 def _attributes(pairs: object) -> dict[str, str]:
     """Values as text."""
-    told: dict[str, str] = {}
+    values: dict[str, str] = {}
     for pair in pairs:  # type: ignore[attr-defined]
         kind = pair.value.WhichOneof("value")
-        told[pair.key] = str(getattr(pair.value, kind)) if kind else ""
-    return told
+        values[pair.key] = str(getattr(pair.value, kind)) if kind else ""
+    return values

@@ -135,8 +135,7 @@ class Group:
         return self.members[number - 1]
 
     async def until(self, fact: Any, *, timeout: float = 60.0) -> float:
-        """Wait until ``fact(self)`` holds, checking after each change. Return the seconds waited.
-        """
+        """Wait until ``fact(self)`` holds after a change. Return the seconds waited."""
         begun = time.monotonic()
         try:
             async with asyncio.timeout(timeout):

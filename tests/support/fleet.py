@@ -89,7 +89,7 @@ class Fleet:
             found[:] = [n for n, status in zip(nodes, statuses, strict=True) if fact(status)]
             return bool(found)
 
-        await until(is_there, what="a node that is wanted", timeout=60)
+        await until(is_there, what="a matching node", timeout=60)
         return found[0]
 
     async def pull(self, nodes: Sequence[Node], digest: str) -> None:

@@ -123,7 +123,7 @@ async def network(
     rate: int | None = None,
     congestion_control: str = CONGESTION_CONTROL,
 ) -> AsyncIterator[Network]:
-    """Hosts by zone (or only their names: one zone), every host's link shaped to ``rate`` bits/s.
+    """Create hosts by zone, or by name in one zone. Each link is shaped to ``rate`` bits/s.
 
     Zone uplinks are unshaped until `Network.shape` is called. CAP_NET_ADMIN is required.
     ``congestion_control`` is the kernel's name of the algorithm for all connections between hosts.
@@ -143,7 +143,7 @@ async def network(
     switch = f"{prefix}-switch"
     await _sweep()
     _allow_neighbours()
-    async with _janitor([switch, *(host.namespace for host in hosts)]):
+    async with _cleanup_process([switch, *(host.namespace for host in hosts)]):
         ports = await _wire(switch, hosts, list(by_zone), congestion_control)
         made = Network(switch, hosts, ports)
         if rate is not None:
@@ -210,9 +210,9 @@ async def _shape(namespace: str, device: str, rate: int | None) -> None:
 
 
 @asynccontextmanager
-async def _janitor(namespaces: Sequence[str]) -> AsyncIterator[None]:
+async def _cleanup_process(namespaces: Sequence[str]) -> AsyncIterator[None]:
     """Remove ``namespaces`` at the end of the block or of this process, whichever comes first."""
-    janitor = await asyncio.create_subprocess_exec(
+    cleaner = await asyncio.create_subprocess_exec(
         *["sh", "-c", JANITOR, "sh", *namespaces],
         stdin=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.DEVNULL,
@@ -221,7 +221,7 @@ async def _janitor(namespaces: Sequence[str]) -> AsyncIterator[None]:
     try:
         yield
     finally:
-        await asyncio.shield(janitor.communicate(b""))
+        await asyncio.shield(cleaner.communicate(b""))
 
 
 async def _sweep() -> None:

@@ -199,10 +199,10 @@ class Origin:
 
 def _media_type(path: str, content: bytes) -> str:
     """The media type that a manifest declares, if any."""
-    told: object = None
+    declared: object = None
     if "/manifests/" in path and content.startswith(b"{"):
-        told = json.loads(content).get("mediaType")
-    return told if isinstance(told, str) and "/" in told else "application/octet-stream"
+        declared = json.loads(content).get("mediaType")
+    return declared if isinstance(declared, str) and "/" in declared else "application/octet-stream"
 
 
 @asynccontextmanager

@@ -100,7 +100,7 @@ class Process:
 
 
 def command_in(namespace: str | None, argv: Sequence[str], *, etc: Path | None = None) -> list[str]:
-    """``argv`` so that the kernel kills it when its parent dies, in a network namespace if named.
+    """Wrap ``argv`` so that it dies with its parent and runs in ``namespace``, if given.
 
     The command sees ``etc`` as ``/etc``. SIGINT is reset to its default, because shells ignore it
     in background jobs. All wrappers exec, so the pid is the command's own.

@@ -24,9 +24,7 @@ WebUI\\Enabled=false
 """
 """Peers come from the tracker only."""
 _ONLY_INSTANCE = {"TMPDIR": "/run"}
-"""qBittorrent passes its torrents to a running instance if it finds that instance's socket in this
-directory (QDir::tempPath).
-"""
+"""qBittorrent passes torrents to a running instance whose socket is here (QDir::tempPath)."""
 
 
 @asynccontextmanager

@@ -21,9 +21,9 @@ class Terminal:
 
     async def start(self, argv: Sequence[str], *, columns: int, rows: int) -> None:
         """Run ``argv`` in the window; its status follows in brackets once it has ended."""
-        shown = f"{shlex.join(argv)}; echo [$?]; exec sleep 600"
+        command = f"{shlex.join(argv)}; echo [$?]; exec sleep 600"
         size = ["-x", str(columns), "-y", str(rows)]
-        await run([*self._tmux, "new-session", "-d", *size, f"TERM=xterm-256color; {shown}"])
+        await run([*self._tmux, "new-session", "-d", *size, f"TERM=xterm-256color; {command}"])
 
     async def type(self, *keys: str) -> None:
         """Press keys, by tmux's names."""

@@ -50,7 +50,7 @@ class Dockerd:
         for line in reversed(progress):
             if line.get("status", "").startswith("Digest: "):
                 return str(line["status"].removeprefix("Digest: "))
-        raise CommandFailed(f"dockerd does not tell the digest of {reference}: {progress[-3:]}")
+        raise CommandFailed(f"dockerd does not report the digest of {reference}: {progress[-3:]}")
 
     async def push(self, reference: str, target: str, *, user: str = "") -> None:
         """Push an image that was pulled as ``reference`` to ``registry/repository:tag``."""
