@@ -213,6 +213,8 @@ class NodeIdentity:
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         context.check_hostname = False
         context.verify_mode = ssl.CERT_REQUIRED
+        if server:
+            context.num_tickets = 0  # no node resumes a session; tickets cost 15 % of a handshake
         context.load_verify_locations(cadata=self.trusted.decode())
         load_chain(context, key=self.key, chain=self.certificate)
         return context

@@ -1,11 +1,7 @@
-"""The acceptance table of the cold wave: named scenarios, and the bar of each figure.
+"""Named scenarios of the wave benchmark, and the limit of each figure.
 
-Rates are what two cores carry, on which all nodes, their clients and the kernel's network run.
-Twenty nodes at 20 Mbit/s leave 20 to 40 % of them idle, and a packet, a segment or a reader waits
-for a core often enough to be seen: five nodes at that rate are 4 % quicker, and so are twenty at
-half of it. Several layers leave 0 to 2 % idle, since a segment costs the same whatever its size and
-small blobs have small ones, and so do 40 nodes at 10 Mbit/s (5 to 15 %). So these have half the
-rate, and their bars are what they were; the other cases have fewer nodes or wider bars.
+All nodes, their clients and the kernel's network share two cores. The rates are low enough that the
+links are the limit.
 
 Measured elsewhere: 2 GiB through one node (`tests.bench.memory`), two nodes (`tests.bench.pair`),
 1,000 nodes (``tests/sim``).
@@ -41,7 +37,7 @@ CASES: Mapping[str, Case] = {
     "cold-20": Case(
         what="20 nodes, 10 Mbit/s, 64 MiB cold",
         scenario=Scenario(rate=10),
-        bars={Figure.LAST: 1.12, Figure.MEDIAN: 1.08, Figure.ORIGIN: 1.01, Figure.SEEDER: 1.05},
+        bars={Figure.LAST: 1.06, Figure.MEDIAN: 1.05, Figure.ORIGIN: 1.01, Figure.SEEDER: 1.05},
     ),
     "layers-3": Case(
         what="the same in 3 layers at once",
@@ -103,7 +99,7 @@ CASES: Mapping[str, Case] = {
     "warm": Case(
         what="one node holds the image, 19 join, 10 Mbit/s",
         scenario=Scenario(rate=10, warm=True),
-        bars={Figure.LAST: 1.1, Figure.ORIGIN: 0.0},
+        bars={Figure.LAST: 1.05, Figure.ORIGIN: 0.0},
     ),
     "warm-14": Case(
         what="14 layers from one node to another, 1 Gbit/s",
