@@ -6,10 +6,10 @@ import asyncio
 import contextlib
 import logging
 import os
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from functools import partial
 from pathlib import Path
-from typing import Any, BinaryIO, Self
+from typing import BinaryIO, Self
 
 from eagle_node.cache import files
 from eagle_node.cache.files import MAX_ORIGINS, CacheIndex, PartialRow, has_digest, recovery_scan
@@ -60,7 +60,8 @@ class BlobCache:
         self._metrics = metrics
         self._recency_flush_s = recency_flush_s
         self._recency = OptionalStore("when blobs were last used")
-        self._resuming = OptionalStore("which segments are complete")
+        self._optional = OptionalStore("the cache index")
+        """For writes whose loss the next start repairs, from the files on disk."""
         self._unrecorded: dict[PartialBlob, set[int]] = {}
         self._index = CacheIndex(root / "index.sqlite")
         self._blobs = CachedBlobs()
@@ -396,7 +397,7 @@ class BlobCache:
     async def _record_segments(self, partial_blob: PartialBlob) -> None:
         digest, indices = partial_blob.digest, self._unrecorded.pop(partial_blob)
         if self._partial_blobs.get(digest) is partial_blob and partial_blob.error is None:
-            await self._resuming.attempt(
+            await self._optional.attempt(
                 self._index.segments_verified(digest, indices & partial_blob.have)
             )
 
@@ -407,7 +408,7 @@ class BlobCache:
         with contextlib.suppress(OSError):
             partial_blob.directory.segment(index).unlink(missing_ok=True)
         partial_blob.segment_lost(index)
-        await self._index.segments_lost(partial_blob.digest, [index])
+        await self._optional.attempt(self._index.segments_lost(partial_blob.digest, [index]))
 
     async def commit(self, partial_blob: PartialBlob, torrents: bytes) -> None:
         """Make a VERIFIED partial blob visible: marker by atomic rename, then the index.
@@ -452,7 +453,7 @@ class BlobCache:
                 partial_blob.have,
                 partial_blob.segments_with_ranges(),
             )
-            await self._index.segments_verified(digest, partial_blob.have)
+            await self._optional.attempt(self._index.segments_verified(digest, partial_blob.have))
         except OSError as error:
             log.warning("cannot clean up %s: %s", partial_blob.directory.path, error)
         finally:
@@ -467,7 +468,7 @@ class BlobCache:
             listener(partial_blob.digest)
         try:
             await run_in_thread(partial_blob.directory.remove)
-            await self._index.lost([partial_blob.digest])
+            await self._optional.attempt(self._index.lost([partial_blob.digest]))
         finally:
             self._forget_partial(partial_blob.digest)
 
@@ -563,7 +564,7 @@ class BlobCache:
             if shortfall <= 0:
                 return
             shortfall -= _resumable_bytes(self._resumable.pop(digest))
-            self._delete(digest, self._index.lost([digest]))
+            self._delete(digest, partial(self._index.lost, [digest]))
 
     def _drop_now(self, digest: Digest, *, is_duplicate: bool = False) -> None:
         done = "dropped the copy of" if is_duplicate else "evicted"
@@ -573,15 +574,19 @@ class BlobCache:
             self._metrics.cache_evictions.inc()
         for listener in self.on_drop:
             listener(digest)
-        self._delete(digest, self._index.forget(digest))
+        self._delete(digest, partial(self._index.forget, digest))
         self._update_metrics()
 
-    def _delete(self, digest: Digest, forget: Coroutine[Any, Any, None]) -> None:
+    def _delete(self, digest: Digest, forget: Callable[[], Awaitable[None]]) -> None:
         """Delete the files at once, so that the space is free. The index follows later."""
         directory = self.directory(digest)
         with contextlib.suppress(OSError):
             directory.remove()
-        self._tasks.spawn(forget, name=f"forget-{digest[7:19]}")
+
+        async def update_index() -> None:
+            await self._optional.attempt(forget())
+
+        self._tasks.spawn(update_index(), name=f"forget-{digest[7:19]}")
 
     def _update_metrics(self) -> None:
         self._metrics.cache_used_bytes.set(self.used)
@@ -596,7 +601,7 @@ class BlobCache:
             if digest in self._blobs:
                 log.warning("cannot flush %s to disk: %s", digest, error)
             return
-        await self._index.flushed(digest)
+        await self._optional.attempt(self._index.flushed(digest))
 
     async def _flush_recency(self) -> None:
         while True:

@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
+from aiohttp import ClientPayloadError
 
 from eagle_node.cache.files import blob_directory
 from eagle_node.common.errors import StartError
@@ -15,11 +16,12 @@ from eagle_node.common.sqlite import Database
 from eagle_node.common.values import Digest
 from eagle_node.tracker.client import TrackerClient
 from tests.integration.tracker.support import tracker
+from tests.support import http
 from tests.support.images import files_image, push
 from tests.support.node import Node, eagle_node
 from tests.support.origin import scripted_origin
 from tests.support.process import run
-from tests.support.pulls import REPOSITORY, pull_blob, pull_image, traffic
+from tests.support.pulls import REPOSITORY, blob_url, pull_blob, pull_image, traffic
 from tests.support.registry import docker_registry
 from tests.support.waiting import until
 from tests.unit.tracker.builders import blob, holds, node
@@ -120,6 +122,23 @@ async def test_a_child_with_a_full_disk(tmp_path: Path) -> None:
             _fill(disk / "filler")
             await pull_blob(child, digest)
             await pull_blob(parent, digest)
+            assert "Traceback" not in child.log()
+
+
+async def test_a_disk_that_fills_up_during_a_download(tmp_path: Path) -> None:
+    """The client gets an error, and its next request succeeds without the cache."""
+    async with small_disk(tmp_path / "disk") as disk, scripted_origin() as origin:
+        digest = origin.add_random(4 * MIB)
+        async with (
+            eagle_node(tmp_path / "a", *origin.flags, "--upload-limit", "2MB") as parent,
+            eagle_node(disk / "b", *origin.flags, *parent.pins, "--cache-reserve", "0") as child,
+        ):
+            async with http.client() as session, session.get(blob_url(child, digest)) as answer:
+                await answer.content.readexactly(MIB // 4)
+                _fill(disk / "filler")
+                with pytest.raises(ClientPayloadError):
+                    await answer.read()
+            await pull_blob(child, digest)
             assert "Traceback" not in child.log()
 
 
