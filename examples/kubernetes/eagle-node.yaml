@@ -1,4 +1,4 @@
-# `make chart` makes this file of the Helm chart f62b594aad4381fe7d188ad0718079d95de6e028717542449fe4b99fc432274f.
+# `make chart` makes this file of the Helm chart 7fb1b6f0f19d2f39e60179ebd34cef7f24a2969088c095ea5cd05e048594b25f.
 ---
 # The node does not use the Kubernetes API.
 apiVersion: v1
