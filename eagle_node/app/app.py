@@ -69,8 +69,10 @@ from eagle_node.tracker.server import TrackerServer
 
 log = logging.getLogger(__name__)
 __all__ = ["NodePorts", "run_node"]
-_GC_DELAY = 4000
-"""Young garbage collections that are added before the next full one, for each second it takes."""
+_SHORT_GC_S = 0.02
+"""A full garbage collection that takes longer delays the next one ..."""
+_GC_DELAY = 5000
+"""... by this many collections of the middle generation for each further second."""
 
 
 async def run_node(config: Config, *, ready: Callable[[NodePorts], None] | None = None) -> None:
@@ -385,7 +387,8 @@ def _short_collections() -> Iterator[None]:
         nonlocal began
         if collection["generation"] == 2:
             if phase == "stop":
-                gc.set_threshold(young, middle, old + int((thread_time() - began) * _GC_DELAY))
+                excess_s = max(0.0, thread_time() - began - _SHORT_GC_S)
+                gc.set_threshold(young, middle, old + int(excess_s * _GC_DELAY))
             began = thread_time()
 
     gc.collect()
