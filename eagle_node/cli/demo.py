@@ -85,7 +85,7 @@ async def running_node(name: str, directory: Path, *flags: str) -> AsyncIterator
             proxy_url=f"http://127.0.0.1:{ports['proxy']}",
             api_url=f"http://127.0.0.1:{ports['api']}",
             peer_flags=(
-                *("--role", "proxy,peer", "--seeder", f"127.0.0.1:{ports['metainfo']}"),
+                *("--role", "proxy,peer", "--seeder", f"127.0.0.1:{ports['seeder']}"),
                 *("--tracker", f"http://127.0.0.1:{ports['tracker']}"),
             ),
         )

@@ -72,12 +72,12 @@ MESSAGES: dict[type, st.SearchStrategy[Any]] = {
         node=nodes,
         digest=digests,
         size=sizes,
-        failed=st.lists(node_ids, max_size=5).map(tuple),
-        gone=st.lists(
+        stalled=st.lists(node_ids, max_size=5).map(tuple),
+        unreachable=st.lists(
             st.builds(UnreachablePeer, node_id=node_ids, ago_s=st.floats(0, 1e6)), max_size=5
         ).map(tuple),
-        partial=st.booleans(),
-        after=labels,
+        ranges_only=st.booleans(),
+        known_revision=labels,
     ),
     Plan: st.builds(
         Plan,
@@ -88,10 +88,10 @@ MESSAGES: dict[type, st.SearchStrategy[Any]] = {
     Announcement: st.builds(
         Announcement,
         node=nodes,
-        full=st.booleans(),
-        held=st.lists(holdings(), max_size=3).map(tuple),
-        dropped=st.lists(digests, max_size=3).map(tuple),
-        measured=st.lists(
+        replaces_all=st.booleans(),
+        blobs=st.lists(holdings(), max_size=3).map(tuple),
+        removed=st.lists(digests, max_size=3).map(tuple),
+        measured_rates=st.lists(
             st.builds(MeasuredRate, node_id=node_ids, rate=st.integers(0, 1 << 40)),
             max_size=MAX_MEASURED,
         ).map(tuple),
@@ -99,11 +99,11 @@ MESSAGES: dict[type, st.SearchStrategy[Any]] = {
     ),
     AnnounceReply: st.builds(
         AnnounceReply,
-        want_full=st.booleans(),
-        preheat_tasks=st.booleans(),
+        resend_all=st.booleans(),
+        has_preheat_tasks=st.booleans(),
         probe_targets=st.lists(peers, max_size=4).map(tuple),
     ),
-    Holder: st.builds(Holder, peer=peers, have=st.none() | st.binary(max_size=9)),
+    Holder: st.builds(Holder, peer=peers, segments=st.none() | st.binary(max_size=9)),
 }
 
 
