@@ -40,6 +40,7 @@ from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import RateLimit, monotonic, wait_to_end
 from eagle_node.common.values import Digest, InfoHash
 from eagle_node.download.own_node import OwnNode
+from eagle_node.download.segment_scheduler import MIN_PROGRESS
 from eagle_node.torrent.metainfo import (
     SegmentTorrent,
     add_piece_layer,
@@ -130,6 +131,7 @@ class SegmentClient:
         self._tls = tls
         self._scheme = "http" if tls is None else "https"
         self.download = download
+        self._silence_s = silence_s
         self._timeout = ClientTimeout(total=None, sock_connect=silence_s, sock_read=silence_s)
         self.traffic = traffic
 
@@ -166,7 +168,7 @@ class SegmentClient:
             before, after = split_leaves(edges, _hashes_in(answer, LEAF_HASHES))
             for start in range(edges[0].start, blocks.stop, segment.piece_length):
                 stop = min(start + segment.piece_length, blocks.stop)
-                data = await answer.content.readexactly(stop - max(start, blocks.start))
+                data = await self._read_exactly(answer, stop - max(start, blocks.start))
                 await self.download.take(len(data))
                 self.traffic.metrics.peer_download_bytes.inc(len(data))
                 leaves = [
@@ -184,18 +186,28 @@ class SegmentClient:
         """The answer of another node; `Unavailable` when it fails, also within the block."""
         at = self._address_of(holder)
         try:
-            async with self._session.get(
-                URL(f"{self._scheme}://{at}{path}"),
-                headers=headers,
-                timeout=self._timeout,
-                allow_redirects=False,
-                read_bufsize=_BUFFER,
-            ) as answer:
+            async with asyncio.timeout(2 * self._silence_s):  # to connect, and for the headers
+                answer = await self._session.get(
+                    URL(f"{self._scheme}://{at}{path}"),
+                    headers=headers,
+                    timeout=self._timeout,
+                    allow_redirects=False,
+                    read_bufsize=_BUFFER,
+                )
+            async with answer:
                 yield answer
         except (ClientConnectorError, ConnectionTimeoutError) as error:
             raise Unreachable(f"node {at} does not answer: {error_text(error)}") from error
         except (ClientError, OSError, TimeoutError, asyncio.IncompleteReadError) as error:
             raise Unavailable(f"node {at} sends no more: {error_text(error)}") from error
+
+    async def _read_exactly(self, answer: ClientResponse, count: int) -> bytes:
+        """`TimeoutError` if the node sends less than `MIN_PROGRESS` bytes in ``silence_s``."""
+        chunks = []
+        for start in range(0, count, MIN_PROGRESS):
+            async with asyncio.timeout(self._silence_s):
+                chunks.append(await answer.content.readexactly(min(MIN_PROGRESS, count - start)))
+        return b"".join(chunks)
 
     def _address_of(self, holder: PeerAddress) -> Address:
         at = Address(holder.host, holder.http_port)

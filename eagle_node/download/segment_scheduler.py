@@ -5,8 +5,8 @@ its parent) -> DONE. Each stripe has a parent and up to ``window`` ACTIVE segmen
 segments are prepared. When a parent is gone, its ACTIVE segments become WITHOUT_PARENT and leave
 the window, since the next parent may not know them.
 
-A stripe that gets less than `_PROGRESS` bytes in ``source_timeout_s`` goes to the next `Fallback`.
-After progress it returns to the planned parent.
+A stripe that gets less than `MIN_PROGRESS` bytes in ``source_timeout_s`` goes to the next
+`Fallback`. After progress it returns to the planned parent.
 """
 
 from __future__ import annotations
@@ -115,7 +115,7 @@ _ALLOWED_STALLS_WITHOUT_DATA = 2
 _ALLOWED_FIRST_STALLS = 5
 """Timeouts allowed before the first byte, which may pass through a long chain."""
 
-_PROGRESS = 48 << 10
+MIN_PROGRESS = 48 << 10
 """Minimum bytes that count as progress. Otherwise a parent that sends 10 kB/s is never replaced."""
 
 
@@ -152,7 +152,7 @@ class StripeState(Struct):
         self._probes = 0
         self._has_progressed = True
         self._received += count
-        if self._received >= _PROGRESS:
+        if self._received >= MIN_PROGRESS:
             self.progress_at = now
             self._received = 0
             self.fallback = Fallback.PLANNED
@@ -307,7 +307,7 @@ class SegmentScheduler:
         self._move([index], SegmentState.DONE)
         return self._fill_window()
 
-    def bytes_arrived(self, index: int, count: int = _PROGRESS) -> None:
+    def bytes_arrived(self, index: int, count: int = MIN_PROGRESS) -> None:
         """``count`` bytes of a segment have come; by default enough to be progress."""
         self._stripe_of(index).progressed(self._clock(), count)
 

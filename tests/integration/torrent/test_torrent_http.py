@@ -297,6 +297,13 @@ async def test_a_request_fails_if_the_peer_disconnects_or_stalls(tmp_path: Path)
         await ended.wait()
         return response
 
+    async def trickle(request: web.Request) -> web.StreamResponse:
+        response = await send_half(request)
+        while request.transport is not None:
+            await response.write(b"0")
+            await asyncio.sleep(0.1)
+        return response
+
     async def refuse(_: web.Request) -> web.Response:
         raise web.HTTPNotFound
 
@@ -305,7 +312,7 @@ async def test_a_request_fails_if_the_peer_disconnects_or_stalls(tmp_path: Path)
 
     async with rig(tmp_path) as holder:
         torrent = (await torrents_of(holder, DATA))[0]
-        for answer in (hang_up, stall, refuse, send_less):
+        for answer in (hang_up, stall, trickle, refuse, send_less):
             async with serving(answering(answer)) as at, reading(silence_s=0.5) as client:
                 with pytest.raises(Unavailable):
                     await read(client, at, torrent, run)
