@@ -91,8 +91,8 @@ async def test_ten_mixed_hosts_pull_an_image_together(tmp_path: Path) -> None:
             return time.monotonic() - began
 
         took = dict(zip(HOSTS, await asyncio.gather(*map(wait, HOSTS)), strict=True))
-        blobs = {blob.digest for image in images.values() for blob in image.blobs}
-        assert await registry.blob_requests() == dict.fromkeys(blobs, 1), took
+        sizes = {blob.digest: blob.size for image in images.values() for blob in image.blobs}
+        assert await registry.blob_bytes() == sizes, took
         own_s = images["amd64"].size * 8 / SLOW_RATE
         assert took.pop("slow") <= MAX_SLOWDOWN * own_s, took
         assert max(took.values()) <= MAX_SLOWDOWN * min(took.values()), took
@@ -126,7 +126,7 @@ async def start_all(
     directory: Path, net: Network, stack: AsyncExitStack
 ) -> tuple[Registry, Mapping[str, Node]]:
     """The registry, the company's proxy, and a node on each host, which find each other."""
-    origin, leader_state = net["origin"], net["office"]
+    origin, office = net["origin"], net["office"]
     tls = issue(directory / "authority", origin.ipv6, PROXIED)
     registry = await stack.enter_async_context(
         docker_registry(directory / "registry", host="::", namespace=origin.namespace, tls=tls)
@@ -134,7 +134,7 @@ async def start_all(
     port = registry.address.rpartition(":")[2]
     places = {PROXIED: f"{origin.address}:{port}"}
     proxy = await stack.enter_async_context(
-        forward_proxy(places, host=leader_state.address, namespace=leader_state.namespace)
+        forward_proxy(places, host=office.address, namespace=office.namespace)
     )
     await ip(net["late"], "address", "flush", "dev", "eth0")
     await ip(net["ipv6"], "-4", "address", "flush", "dev", "eth0")
