@@ -246,6 +246,8 @@ def check_old_tables(configuration: ContainerdConfig) -> None:
     """Refuse the deprecated registry tables: CRI does not start with them and ``config_path``."""
     for file in configuration.files:
         configs = file.registry.get("configs") or {}
+        if not isinstance(configs, dict) or not all(isinstance(c, dict) for c in configs.values()):
+            raise MirrorError(f"{file.path}: `registry.configs` is not a table of tables; fix it")
         old = [f"registry.configs.{name}.tls" for name, each in configs.items() if "tls" in each]
         old += ["registry.mirrors"] if file.registry.get("mirrors") else []
         if old:

@@ -255,6 +255,8 @@ def test_registries_with_a_directory_of_their_own_use_the_node_as_well() -> None
             "registry.configs.r.tls",
         ),
         ({CONFIG: f'version = 2\nplugins = {{"{V2}" = {{}}}}\n'}, "not written as a table"),
+        ({CONFIG: f'version = 2\n[plugins."{V2}".registry]\nconfigs = ["a"]\n'}, "not a table"),
+        ({CONFIG: f'version = 2\n[plugins."{V2}".registry]\nconfigs.a = 1\n'}, "not a table"),
         ({CONFIG: "version = = 2"}, f"{CONFIG} is not TOML"),
         ({DEFAULT: "host = 1"}, "`host` is not a table"),
         (
