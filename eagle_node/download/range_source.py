@@ -1,4 +1,4 @@
-"""Fetches ranges that are too small for a torrent: from holders, else from the seeders.
+"""Fetches small ranges of segments: from holders, else from the seeders.
 
 A seeder authorizes the client and sends the roots of the segments, once for the blob. Then each
 range is one request to the nearest holder. It sends the hashes that lead from its bytes to the
