@@ -44,7 +44,7 @@ test-slow: $(STAMP) test-tools ## the tests that take minutes each
 	@.ci/apt-install chromium || echo "without a browser, its tests are skipped"
 	$(AS_ROOT) $(BIN)/python -m tests.support.go_program
 	$(PYTEST) -m slow
-	$(PYTEST) -m "not slow" --hypothesis-profile=search $(SIDE_BY_SIDE) tests/property
+	$(PYTEST) -m "hypothesis and not slow" --hypothesis-profile=search $(SIDE_BY_SIDE)
 
 .PHONY: test-fresh
 test-fresh: ## the README's first commands on a bare Debian 12 and 13 (root; slow)

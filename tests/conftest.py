@@ -26,7 +26,7 @@ settings.register_profile("same", BUSY, max_examples=40, derandomize=True)
 settings.register_profile("search", BUSY, max_examples=400)
 settings.load_profile("same")
 
-ORDER = ("unit", "property", "sim", "tui", "integration", "hostile")
+ORDER = ("unit", "sim", "tui", "integration", "hostile")
 """Directories of tests, from instant to slow."""
 WAITING = ("integration", "hostile")
 """Those whose tests wait for other processes most of the time."""

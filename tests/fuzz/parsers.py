@@ -1,7 +1,7 @@
 """Every parser of what comes from the network, with what it may raise and what it reads well.
 
 A parser that is added here is fuzzed (`make fuzz`), and must take time in proportion to the length
-of its input (`tests/property/test_parsers.py`).
+of its input (`tests/unit/test_parsers.py`).
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from eagle_node.cluster.swim.messages import encode
 from tests.fuzz.gossip import one_input
-from tests.property.test_swim_codecs import packets, push_pulls
+from tests.unit.cluster.swim.test_codecs_properties import packets, push_pulls
 
 
 @given(st.one_of(st.binary(max_size=200), packets.map(encode)))

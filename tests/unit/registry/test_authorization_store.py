@@ -25,7 +25,7 @@ from eagle_node.registry.credentials import (
     Credentials,
 )
 from eagle_node.registry.names import BlobRef, Repository
-from tests.unit.registry.test_registry_authorization import DOWN, Origin
+from tests.unit.registry.test_authorization import DOWN, Origin
 
 BLOB = BlobRef(Repository("r.test", "team/app"), digest_of(b"blob"))
 ELSEWHERE = replace(BLOB, repository=Repository("r.test", "team/other"))

@@ -32,7 +32,7 @@ from eagle_node.torrent.metainfo import (
     torrent_from_root,
 )
 from tests.integration.torrent.rig import LOOPBACK, Script, rig
-from tests.integration.torrent.test_torrent_http import reading, service, serving
+from tests.integration.torrent.test_http import reading, service, serving
 from tests.support.waiting import until
 from tests.unit.cache.builders import content
 

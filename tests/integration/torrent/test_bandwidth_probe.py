@@ -13,7 +13,7 @@ from eagle_node.common.metrics import Metrics, total
 from eagle_node.download.bandwidth_probe import MAX_RATE, BandwidthProbe, measure_bandwidth
 from eagle_node.tracker.messages import PeerAddress
 from tests.integration.torrent.rig import LOOPBACK, own_node, rig
-from tests.integration.torrent.test_torrent_http import answering, reading, service, serving
+from tests.integration.torrent.test_http import answering, reading, service, serving
 from tests.unit.tracker.builders import node_id
 
 ELSEWHERE = "127.0.0.2"

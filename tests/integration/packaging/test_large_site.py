@@ -12,7 +12,7 @@ import pytest
 from eagle_node.common.values import Digest
 from eagle_node.tracker.postgres import PostgresEngine
 from eagle_node.tracker.storage import HolderStorage
-from tests.integration.packaging.test_packaging_fleets import EXAMPLES, installed
+from tests.integration.packaging.test_fleets import EXAMPLES, installed
 from tests.support.etcd import etcd
 from tests.support.faults import Fault, link
 from tests.support.images import files_image, push

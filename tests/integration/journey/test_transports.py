@@ -18,7 +18,7 @@ from eagle_node.security.cluster_key import create_key_file
 from eagle_node.torrent.metainfo import leaf_hashes, piece_layer
 from eagle_node.tracker.client import TrackerClient
 from eagle_node.tracker.messages import Announcement, HeldBlob, NodeInfo
-from tests.integration.torrent.test_torrent_http import Answer, serving
+from tests.integration.torrent.test_http import Answer, serving
 from tests.support import http
 from tests.support.images import random_image
 from tests.support.node import Node

@@ -12,7 +12,7 @@ from eagle_node.config.load import parse_toml
 from eagle_node.runtimes.mirrors import install, uninstall
 from eagle_node.runtimes.node_tables import CONFIG, table_of, upstream_of
 from eagle_node.runtimes.system_files import DEFAULT_PROXY, HostFiles, Mirror, Runtime, read_backup
-from tests.unit.runtimes.test_runtimes_mirrors import installed, tree, uninstalled, write
+from tests.unit.runtimes.test_mirrors import installed, tree, uninstalled, write
 
 SOURCE = "/etc/containerd/certs.d/r.example/hosts.toml"
 THEIRS = 'role = "auto"\n\n[[registry]]\nname = "old.example"\nurl = "http://old.example"\n'

@@ -18,7 +18,7 @@ from eagle_node.security.cluster_key import ClusterKeyFile, create_key_file
 from eagle_node.tracker.client import TrackerClient
 from eagle_node.tracker.messages import Announcement, HeldBlob, NodeInfo
 from tests.integration.lazy.reader import SeekableBlob
-from tests.integration.torrent.test_torrent_http import answering, serving
+from tests.integration.torrent.test_http import answering, serving
 from tests.support import http
 from tests.support.node import Node, eagle_node
 from tests.support.origin import Origin, scripted_origin
