@@ -11,7 +11,7 @@ from tests.bench.wave_clients import REGISTRY, REPOSITORY, Client, Place, client
 from tests.bench.wave_disturbance import SEEDER_PORT, TRACKER_PORT
 from tests.bench.wave_run import Wave
 from tests.bench.wave_scenario import MBIT, Scenario
-from tests.support.fleet import is_whole
+from tests.support.fleet import is_converged
 from tests.support.images import Image, push, random_image
 from tests.support.netns import Network, network
 from tests.support.node import Node, eagle_node
@@ -119,7 +119,7 @@ async def _start_nodes(
 
 async def _agree(nodes: Sequence[Node]) -> bool:
     """Whether all know each other and one leader, and every role is held."""
-    return is_whole(await asyncio.gather(*(node.status() for node in nodes)))
+    return is_converged(await asyncio.gather(*(node.status() for node in nodes)))
 
 
 async def _start_clients(

@@ -4,10 +4,13 @@ Everything is an async context manager that owns what it starts. A process start
 outlive the test process (``PR_SET_PDEATHSIG``), and neither can a network namespace (a cleanup
 process holds the other end of a pipe). All traffic stays on loopback or inside such namespaces.
 
-- `process`: child processes, their logs, and commands that run to their end
-- `netns`: shaped network namespaces joined by bridges, with byte counters
-- `http`: a plain client that checks digests
-- `images`: deterministic images from real files; `registry`: Debian's docker-registry
-- `node`: a real eagle-node process; `clients`: containerd, dockerd, podman and skopeo
+- `site`: a registry with nodes before it; `fleet`: the same with elected roles. Start here.
+- `node`: a real eagle-node process; `pulls`: what a container client asks it
+- `registry`: Debian's docker-registry; `origin`: a scripted one; `images`: what they hold
+- `clients`: containerd, dockerd, podman and skopeo; `http`: a plain client and a server
+- `process`: child processes and their logs; `waiting`: polls for a condition
+- `netns`: shaped network namespaces with byte counters; `faults`: a TCP relay that breaks
 - `terminal`: tmux; `browser`: a client of the web dashboard; `collector`: receives traces
 """
+
+KIB, MIB, GIB = 1 << 10, 1 << 20, 1 << 30

@@ -16,7 +16,7 @@ TIMEOUT_S = 60.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Told:
+class Span:
     """One span, and the node that it is from."""
 
     name: str
@@ -38,7 +38,7 @@ class Collector:
     def __init__(self) -> None:
         self.url = ""
         """Base URL, as ``--otlp-endpoint`` takes it."""
-        self.spans: list[Told] = []
+        self.spans: list[Span] = []
         self.raw: list[bytes] = []
         self.headers: list[dict[str, str]] = []
         """The headers of each request."""
@@ -46,10 +46,10 @@ class Collector:
 
     async def wait(
         self, name: str, *, trace: str = "", node: str = "", count: int = 1
-    ) -> list[Told]:
+    ) -> list[Span]:
         """The spans of this name (and trace, and node), once there are ``count``."""
 
-        def found() -> list[Told]:
+        def found() -> list[Span]:
             return [
                 each
                 for each in self.spans
@@ -73,7 +73,7 @@ class Collector:
                 about = _attributes(resource.resource.attributes)
                 for scope in resource.scope_spans:
                     self.spans += [
-                        Told(
+                        Span(
                             name=each.name,
                             node=about["service.instance.id"],
                             trace=each.trace_id.hex(),

@@ -54,7 +54,7 @@ class Fleet:
         async def is_settled() -> bool:
             nonlocal found
             found = await self.statuses(asked)
-            return is_whole(found)
+            return is_converged(found)
 
         try:
             await until(is_settled, what="the nodes to agree", timeout=60)
@@ -97,7 +97,7 @@ class Fleet:
         await asyncio.gather(*(pull_blob(node, digest) for node in nodes))
 
 
-def is_whole(statuses: Sequence[dict[str, Any]]) -> bool:
+def is_converged(statuses: Sequence[dict[str, Any]]) -> bool:
     """Whether nodes see each other and no others, one leader among them, and enough holders."""
     ids = {status["node"]["id"] for status in statuses}
     seen = [
@@ -160,7 +160,7 @@ async def fleet(
         yield made
 
 
-async def set_to(node: Node, key: str, value: str) -> tuple[int, dict[str, Any]]:
+async def change_setting(node: Node, key: str, value: str) -> tuple[int, dict[str, Any]]:
     """Change a setting through a node's control API; status and document of the answer."""
     async with (
         http.client(namespace=node.namespace) as session,
@@ -174,7 +174,7 @@ async def cut(host: Host) -> None:
     await _filter(host, "-I")
 
 
-async def mend(host: Host) -> None:
+async def heal(host: Host) -> None:
     """Undo `cut`."""
     await _filter(host, "-D")
 

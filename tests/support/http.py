@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import hashlib
+import json
 import os
 import socket
 import ssl
@@ -16,6 +17,7 @@ from typing import Any
 
 import aiohttp
 from aiohttp import web
+from yarl import URL
 
 CLONE_NEWNET = 0x40000000
 """setns(2): the descriptor is a network namespace."""
@@ -38,6 +40,24 @@ class Download:
     """64 hex digits."""
     status: int
     headers: Mapping[str, str]
+
+
+@dataclass(frozen=True, slots=True)
+class Response:
+    """A whole answer of any status."""
+
+    status: int
+    headers: Mapping[str, str]
+    body: bytes
+
+    @property
+    def text(self) -> str:
+        """The body as UTF-8."""
+        return self.body.decode(errors="replace")
+
+    def json(self) -> Any:
+        """The decoded body."""
+        return json.loads(self.body)
 
 
 @asynccontextmanager
@@ -64,6 +84,22 @@ async def client(
         read_bufsize=1 << 20,
     ) as session:
         yield session
+
+
+async def request(
+    method: str, url: str | URL, *, namespace: str | None = None, **options: Any
+) -> Response:
+    """One request on a connection of its own; `aiohttp.ClientSession.request` has the options."""
+    async with (
+        client(namespace=namespace) as session,
+        session.request(method, url, **options) as got,
+    ):
+        return Response(got.status, got.headers, await got.read())
+
+
+async def get(url: str | URL, **options: Any) -> Response:
+    """A GET; `request` has the options."""
+    return await request("GET", url, **options)
 
 
 async def download(

@@ -35,7 +35,7 @@ _NETWORK = "10.77.0.0/16"
 _HEADERS = 66
 """Bytes of a packet: Ethernet 14, IPv4 20, TCP 20 and its timestamps 12."""
 
-JANITOR = 'trap "" INT TERM HUP; read -r _; for n in "$@"; do ip netns del "$n"; done'
+CLEANUP = 'trap "" INT TERM HUP; read -r _; for n in "$@"; do ip netns del "$n"; done'
 
 NEIGHBOURS = 1 << 15
 """Entries of the kernel's neighbour table, which all namespaces share (default: 1024)."""
@@ -213,7 +213,7 @@ async def _shape(namespace: str, device: str, rate: int | None) -> None:
 async def _cleanup_process(namespaces: Sequence[str]) -> AsyncIterator[None]:
     """Remove ``namespaces`` at the end of the block or of this process, whichever comes first."""
     cleaner = await asyncio.create_subprocess_exec(
-        *["sh", "-c", JANITOR, "sh", *namespaces],
+        *["sh", "-c", CLEANUP, "sh", *namespaces],
         stdin=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.DEVNULL,
         start_new_session=True,

@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any
 
+from eagle_node.security.cluster_key import create_key_file
 from tests.support import http
 from tests.support.netns import Host
 from tests.support.process import Process, running
+from tests.support.waiting import until_value
 
+EAGLE_NODE = (sys.executable, "-m", "eagle_node")
+"""The command."""
 ANY_PORT = (
     *("--torrent-port", "0", "--torrent-tls-port", "0"),
     *("--seeder-port", "0", "--tracker-port", "0"),
@@ -92,12 +96,27 @@ class Node:
         """All output of all starts."""
         return self.process.log()
 
+    async def until_logged(self, text: str, *, count: int = 1, timeout: float = 30.0) -> None:
+        """Wait until the log has ``text``, ``count`` times."""
+        await self.process.until_logged(text, count=count, timeout=timeout)
+
+    async def api(self, path: str) -> Any:
+        """The document at a path of the control API."""
+        return await http.get_json(self.api_url + path, namespace=self.namespace)
+
     async def status(self) -> dict[str, Any]:
         """The document of ``/v1/status``."""
-        document: dict[str, Any] = await http.get_json(
-            f"{self.api_url}/v1/status", namespace=self.namespace
-        )
-        return document
+        return dict(await self.api("/v1/status"))
+
+    async def until_status(
+        self, fact: Callable[[dict[str, Any]], object], *, timeout: float = 30.0
+    ) -> dict[str, Any]:
+        """The first status that satisfies ``fact``."""
+        return await until_value(self.status, fact, timeout=timeout)
+
+    async def until_cached(self, count: int) -> None:
+        """Wait until the cache has exactly ``count`` blobs."""
+        await self.until_status(lambda status: status["cache"]["blobs"] == count)
 
     async def start(self, *, timeout: float = 60.0) -> None:
         """Start the process and wait until ``/readyz`` succeeds."""
@@ -146,7 +165,7 @@ async def eagle_node(
     on: Host | None = None,
     host: str = "127.0.0.1",
     namespace: str | None = None,
-    program: Sequence[str] = (sys.executable, "-m", "eagle_node"),
+    program: Sequence[str] = EAGLE_NODE,
     env: Mapping[str, str] | None = None,
     advertise: bool = True,
     timeout: float = 60.0,
@@ -173,6 +192,12 @@ async def eagle_node(
         yield node
     finally:
         await node.aclose()
+
+
+def cluster_key(path: Path) -> tuple[str, str]:
+    """Create a cluster key at ``path``; the flags of a node that has it."""
+    create_key_file(path)
+    return "--cluster-key-file", str(path)
 
 
 def _read_ports(path: Path) -> dict[str, int]:

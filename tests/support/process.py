@@ -7,7 +7,7 @@ import contextlib
 import os
 import signal
 import tempfile
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -71,6 +71,13 @@ class Process:
         tail = "\n".join(self.log().splitlines()[-lines:])
         return f"--- {self.name} (pid {self.pid}, status {self.status}) ---\n{tail}"
 
+    async def until_logged(self, text: str, *, count: int = 1, timeout: float = 30.0) -> None:
+        """Wait until the output has ``text``, ``count`` times."""
+        try:
+            await until(lambda: self.log().count(text) >= count, what=repr(text), timeout=timeout)
+        except TimedOut as error:
+            raise TimedOut(f"{error}\n{self.log_tail()}") from None
+
     def signal(self, number: signal.Signals) -> None:
         """Send a signal to the whole group; nothing happens once the leader has been reaped."""
         if self.status is None:
@@ -121,7 +128,7 @@ async def running(
     namespace: str | None = None,
     env: Mapping[str, str] | None = None,
     etc: Path | None = None,
-    ready: Callable[[], Awaitable[bool]] | None = None,
+    ready: Callable[[], object] | None = None,
     timeout: float = 60.0,
     grace: float = 10.0,
 ) -> AsyncIterator[Process]:
@@ -195,14 +202,10 @@ def _text(path: Path) -> str:
     return path.read_text(errors="replace") if path.exists() else ""
 
 
-async def _until_ready(
-    process: Process, ready: Callable[[], Awaitable[bool]], timeout: float
-) -> None:
-    async def settled() -> bool:
-        return process.status is not None or await ready()
-
+async def _until_ready(process: Process, ready: Callable[[], object], timeout: float) -> None:
+    what = f"{process.name} to be ready"
     try:
-        await until(settled, what=f"{process.name} to be ready", timeout=timeout)
+        await until(lambda: process.status is not None or ready(), what=what, timeout=timeout)
     except TimedOut as error:
         raise TimedOut(f"{error}\n{process.log_tail()}") from None
     if process.status is not None:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.fleet import Fleet, fleet, is_whole, set_to
+from tests.support.fleet import Fleet, change_setting, fleet, is_converged
 from tests.support.netns import Host, Network, network
 from tests.support.node import Node, eagle_node
 from tests.support.process import CommandFailed, run
@@ -129,7 +129,7 @@ async def test_a_clock_in_the_past(late: int, net: Network, tmp_path: Path) -> N
     ):
 
         async def are_one() -> bool:
-            return is_whole([await each.status() for each in (first, second)])
+            return is_converged([await each.status() for each in (first, second)])
 
         await until(are_one, what="the two to agree", timeout=60)
         old = second if late else first
@@ -189,7 +189,7 @@ async def test_two_clusters_that_meet_become_one(tmp_path: Path) -> None:
         async with node(tmp_path / "c", net["c"], *also, join=net["a"]) as third:
 
             async def are_one() -> bool:
-                return is_whole([await each.status() for each in (first, second, third)])
+                return is_converged([await each.status() for each in (first, second, third)])
 
             await until(are_one, what="the clusters to be one", timeout=60)
 
@@ -216,8 +216,8 @@ async def test_a_leader_whose_disk_is_full_steps_down(tmp_path: Path) -> None:
         fill(filler)
 
         async def has_stepped_down() -> bool:
-            await set_to(others[0], "seeders", "1")
-            await set_to(others[0], "seeders", "2")
+            await change_setting(others[0], "seeders", "1")
+            await change_setting(others[0], "seeders", "2")
             return "does not vote, lead or hold leases" in leader.log()
 
         await until(has_stepped_down, what="the leader to notice", timeout=60)
@@ -228,7 +228,7 @@ async def test_a_leader_whose_disk_is_full_steps_down(tmp_path: Path) -> None:
             return len(led) == 1 and led <= {status["node"]["id"] for status in found}
 
         await until(others_continue, what="another leader", timeout=60)
-        assert (await set_to(others[0], "seeders", ""))[0] == 200
+        assert (await change_setting(others[0], "seeders", ""))[0] == 200
         filler.unlink()
         await says(leader, "this node votes")
         await nodes.agreed()

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.fleet import BLOB, SEEDERS, Fleet, cut, fleet, mend
+from tests.support.fleet import BLOB, SEEDERS, Fleet, cut, fleet, heal
 from tests.support.node import Node
 from tests.support.pulls import traffic
 from tests.support.waiting import until
@@ -78,7 +78,7 @@ async def test_pulls_continue_when_a_node_fails(how: str, who: str, tmp_path: Pa
         elif how == "freeze":
             victim.process.signal(signal.SIGCONT)
         else:
-            await mend(nodes.host(victim))
+            await heal(nodes.host(victim))
         await nodes.agreed()
         await nodes.pull(list(nodes.nodes.values()), third)
 

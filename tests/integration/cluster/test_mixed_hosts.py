@@ -16,7 +16,7 @@ import pytest
 from tests.support import http
 from tests.support.certificates import issue
 from tests.support.clients.containerd import Containerd, containerd
-from tests.support.fleet import is_whole
+from tests.support.fleet import is_converged
 from tests.support.forward_proxy import forward_proxy
 from tests.support.images import MANIFEST_TYPE, Image, push, random_image
 from tests.support.netns import Host, Network, network
@@ -197,7 +197,7 @@ async def agree(nodes: Mapping[str, Node]) -> None:
         nonlocal found
         found = await asyncio.gather(*(node.status() for node in nodes.values()))
         reported = [status["node"]["address"] for status in found]
-        return reported == list(nodes) and is_whole(found)
+        return reported == list(nodes) and is_converged(found)
 
     try:
         await until(is_whole_now, what="the nodes to agree", timeout=START_S, interval=0.5)

@@ -9,7 +9,7 @@ import pytest
 from aiohttp import ClientSession
 
 from tests.support import http
-from tests.support.fleet import Fleet, fleet, set_to
+from tests.support.fleet import Fleet, change_setting, fleet
 from tests.support.node import Node
 from tests.support.waiting import until
 
@@ -29,15 +29,15 @@ async def test_the_number_of_holders_changes_at_run_time(tmp_path: Path) -> None
     async with fleet(tmp_path, 3, blobs=2) as nodes:
         await nodes.agreed()
         first, second, _ = nodes.nodes.values()
-        assert (await set_to(first, "trackers", "1"))[0] == 200
-        assert (await set_to(second, "seeders", "3"))[0] == 200
+        assert (await change_setting(first, "trackers", "1"))[0] == 200
+        assert (await change_setting(second, "seeders", "3"))[0] == 200
         await held(nodes, "tracker", 1)
         await held(nodes, "seeder", 3)
         await nodes.pull(list(nodes.nodes.values()), nodes.blobs[0])
         for key in ("trackers", "seeders"):
-            assert (await set_to(first, key, ""))[0] == 200
+            assert (await change_setting(first, key, ""))[0] == 200
         await nodes.agreed()
-        status, problem = await set_to(first, "seeders", "many")
+        status, problem = await change_setting(first, "seeders", "many")
         assert status == 400
         assert "'many' is not a number" in problem["detail"]
         await _assert_no_forwarding(first, second)

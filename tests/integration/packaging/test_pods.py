@@ -16,7 +16,7 @@ from tests.chart.manifests import EXAMPLE
 from tests.integration.runtimes.host import Host, containerd_config, host
 from tests.support import http, netns
 from tests.support.dns import dns_server
-from tests.support.fleet import is_whole
+from tests.support.fleet import is_converged
 from tests.support.go_program import CONTAINERDS, containerd
 from tests.support.images import files_image, push
 from tests.support.process import Process, run, running
@@ -123,7 +123,7 @@ async def test_two_hosts_pull_through_their_pods(tmp_path: Path, version: str) -
             await enter(pod.machine.containerd())
 
         async def have_roles() -> bool:
-            return is_whole([await pod.status() for pod in pods])
+            return is_converged([await pod.status() for pod in pods])
 
         await until(have_roles, what="the nodes to find each other", timeout=60)
         for pod in pods:

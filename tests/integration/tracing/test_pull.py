@@ -6,7 +6,7 @@ import base64
 from pathlib import Path
 
 from tests.support import http
-from tests.support.collector import Collector, Told, collector
+from tests.support.collector import Collector, Span, collector
 from tests.support.node import Node, eagle_node
 from tests.support.origin import Behaviour, scripted_origin
 from tests.support.pulls import blob_url, pull_blob
@@ -25,7 +25,7 @@ async def node_id(node: Node) -> str:
     return str((await node.status())["node"]["id"])
 
 
-def below(child: Told, parent: Told) -> bool:
+def below(child: Span, parent: Span) -> bool:
     """Whether ``child`` is part of ``parent``."""
     return (child.trace, child.parent) == (parent.trace, parent.span)
 
