@@ -227,7 +227,8 @@ async def join_cluster(base: Base, sharing: Sharing) -> None:
     if own.cluster is not None:
         await base.open(own.cluster)
         own.ports.update(own.cluster.ports)
-        own.cluster.on_change.append(lambda _: sharing.announcer.roles_changed())
+        own.cluster.on_change.append(lambda _: _roles_changed(own, sharing))
+        sharing.context.tracker.trackers = own.trackers()
         base.work["cluster"] = own.cluster.run
 
 
@@ -360,6 +361,11 @@ async def move(base: Base, content: Content, sharing: Sharing, host: str) -> Non
     await asyncio.to_thread(end_lost_connections)
     if base.own.cluster is not None:
         base.own.cluster.move(host)
+    _roles_changed(base.own, sharing)
+
+
+def _roles_changed(own: OwnNode, sharing: Sharing) -> None:
+    sharing.context.tracker.trackers = own.trackers()
     sharing.announcer.roles_changed()
 
 

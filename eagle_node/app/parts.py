@@ -424,7 +424,7 @@ async def open_sharing(base: Base, content: Content, registries: Registries) -> 
     )
     downloads.seeding.http_port = own.ports["http"]
     base.work["seed-cache"] = downloads.seeding.seed_cache
-    tracker = await base.open(TrackerClient(own.trackers, open_session=base.node_session))
+    tracker = await base.open(TrackerClient(own.trackers(), open_session=base.node_session))
     announcer = Announcer(own.info, tracker, downloads, config.announce_interval)
     base.work["announcer"] = announcer.run
     context = await _open_context(base, content, registries, tracker, announcer)

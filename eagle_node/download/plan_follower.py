@@ -76,7 +76,7 @@ class PlanFollower:
             before = self._revision
             try:
                 plan = await self._context.tracker.plan(
-                    self._request(partial_blob, after=before), done=lambda: len(partial_blob.have)
+                    self._request(partial_blob, after=before), segments=partial_blob.have
                 )
             except Unavailable:
                 await asyncio.sleep(_REPLAN_S)

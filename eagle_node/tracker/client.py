@@ -6,7 +6,7 @@ import asyncio
 import io
 import logging
 import random
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence, Sized
 from typing import TYPE_CHECKING, Self, TypeVar
 from urllib.parse import urlencode
 
@@ -93,7 +93,7 @@ class _TrackerStatus(Struct):
 
 
 class TrackerClient:
-    """Calls the trackers whose base URLs ``trackers`` gives at the time; ``async with`` closes it.
+    """Calls the trackers; an async context manager.
 
     ``open_session`` makes the HTTP session (TLS, connection limits); its connections are kept.
     Every call to one tracker has ``timeout_s`` seconds.
@@ -101,13 +101,14 @@ class TrackerClient:
 
     def __init__(
         self,
-        trackers: Callable[[], Sequence[str]],
+        trackers: Sequence[str],
         *,
         open_session: Callable[[], ClientSession] | None = None,
         timeout_s: float = 2.0,
         clock: Clock = monotonic,
     ) -> None:
-        self._trackers = trackers
+        self.trackers = trackers
+        """Their base URLs. The owner sets them again when roles change."""
         self._open_session = open_session or _open_session
         self._timeout_s = timeout_s
         self._clock = clock
@@ -133,20 +134,20 @@ class TrackerClient:
         now = self._clock()
         return sorted(ranked(key, self._urls()), key=lambda url: self._status(url).retry_at > now)
 
-    async def plan(self, request: PlanRequest, *, done: Callable[[], int] | None = None) -> Plan:
+    async def plan(self, request: PlanRequest, *, segments: Sized | None = None) -> Plan:
         """The plan for a blob; `Unavailable` when no tracker answers.
 
         With ``known_revision`` it waits up to `LONG_POLL_S` for a change, and may move to another
-        tracker. ``done`` gives the number of segments, by which that tracker orders the swarm.
+        tracker. That one orders the swarm by the current number of complete ``segments``.
         """
         errors: dict[str, str] = {}
         for url in self._planners(request.digest):
-            if done is not None:
-                request = replace(request, segments_done=done())
+            if segments is not None:
+                request = replace(request, segments_done=len(segments))
             try:
                 answer = await self._request_plan(url, request, errors)
                 if answer is None:
-                    return await self.plan(request, done=done)
+                    return await self.plan(request, segments=segments)
                 plan = decode(answer, Plan)
                 self._stick_to(url, request.digest)
                 stripes = tuple(_dialable(peers, request.node) for peers in plan.stripes)
@@ -368,7 +369,7 @@ class TrackerClient:
 
     def _urls(self) -> set[str]:
         """The trackers to call. A configured URL is used while none of its listed ones answers."""
-        configured = (url.rstrip("/") for url in self._trackers())
+        configured = (url.rstrip("/") for url in self.trackers)
         self._listed = {url: self._listed.get(url, frozenset()) for url in configured}
         urls: set[str] = set()
         for url, listed in self._listed.items():

@@ -90,7 +90,7 @@ async def test_a_tracker_with_a_full_disk(tmp_path: Path, caplog: pytest.LogCapt
     async with small_disk(tmp_path / "disk") as disk, tracker(disk / "tracker.sqlite") as server:
         _fill(disk / "filler")
         announcement = holds(node(1), *(blob(str(number)) for number in range(3000)), full=True)
-        async with TrackerClient(lambda: [server.url], timeout_s=60) as client:
+        async with TrackerClient([server.url], timeout_s=60) as client:
 
             async def is_logged() -> bool:
                 return "the disk is full: cannot write" in caplog.text

@@ -150,7 +150,7 @@ async def test_a_corrupt_range_from_a_peer_is_replaced_by_the_seeders(tmp_path: 
     async with (
         cluster(tmp_path) as here,
         serving(answering(send_corrupt)) as corrupt_peer,
-        TrackerClient(lambda: [here.seeder.tracker_url]) as tracker,
+        TrackerClient([here.seeder.tracker_url]) as tracker,
     ):
         node = NodeInfo(
             node_id=corrupt_peer.node_id,

@@ -33,7 +33,7 @@ async def test_a_parent_that_sends_corrupt_data_is_replaced(tmp_path: Path) -> N
             eagle_node(tmp_path / "seeder", *origin.flags) as seeder,
             eagle_node(tmp_path / "reader", *origin.flags, *seeder.pins) as reader,
             scripted_seed(lambda _, __, length: bytes(length), pieces=PIECES) as corrupt_peer,
-            TrackerClient(lambda: [seeder.tracker_url]) as tracker,
+            TrackerClient([seeder.tracker_url]) as tracker,
         ):
             await pull_blob(seeder, digest)
             at = corrupt_peer.address

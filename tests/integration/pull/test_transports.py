@@ -45,7 +45,7 @@ async def scripted_parent(
     """A holder without BitTorrent, which the tracker prefers to the seeder."""
     app = web.Application(handler_args={"handler_cancellation": True})
     app.router.add_get("/v1/segments/{digest}/{index}/{info_hash}", answer)
-    async with serving(app) as at, TrackerClient(lambda: [seeder.tracker_url]) as tracker:
+    async with serving(app) as at, TrackerClient([seeder.tracker_url]) as tracker:
         node = NodeInfo(node_id=NodeId("1" * 32), host=at.host, port=1, http_port=at.http_port)
         held = HeldBlob(digest=digest, size=size)
         await tracker.announce(Announcement(node=node, replaces_all=True, blobs=(held,)))

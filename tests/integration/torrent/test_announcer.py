@@ -33,7 +33,7 @@ async def test_a_node_that_stops_is_in_no_plan_any_more(tmp_path: Path) -> None:
     async with (
         rig(tmp_path) as holder,
         tracker() as server,
-        TrackerClient(lambda: [server.url]) as client,
+        TrackerClient([server.url]) as client,
     ):
         await torrents_of(holder, DATA)
         announcing = Announcer(lambda: node(1), client, holder.downloads, 30.0)
@@ -48,7 +48,7 @@ async def test_a_node_that_stops_is_in_no_plan_any_more(tmp_path: Path) -> None:
 async def test_stopping_does_not_wait_for_trackers_that_are_gone(tmp_path: Path) -> None:
     async with (
         rig(tmp_path) as holder,
-        TrackerClient(lambda: ["http://127.0.0.1:9"]) as client,
+        TrackerClient(["http://127.0.0.1:9"]) as client,
     ):
         announcing = Announcer(lambda: node(1), client, holder.downloads, 30.0)
         running = asyncio.create_task(announcing.run(), name="announcing")
@@ -62,7 +62,7 @@ class Listener(TrackerClient):
     """Records how many segments of its only blob a node announces; None: all."""
 
     def __init__(self) -> None:
-        super().__init__(list)
+        super().__init__([])
         self.heard: asyncio.Queue[int | None] = asyncio.Queue()
 
     async def announce(self, announcement: Announcement) -> bool:

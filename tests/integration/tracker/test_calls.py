@@ -64,7 +64,7 @@ async def clients(*urls: Sequence[str]) -> AsyncIterator[list[TrackerClient]]:
         yield [
             await stack.enter_async_context(
                 TrackerClient(
-                    lambda known=known: known,  # type: ignore[misc]
+                    known,
                     timeout_s=TIMEOUT_S,
                     clock=lambda: 0.0,
                 )
@@ -329,7 +329,7 @@ async def test_a_blob_stays_with_the_tracker_that_plans_it() -> None:
     """A newly elected tracker does not know the swarm. It is asked when the first one is gone."""
     async with tracker() as server, tracker() as late:
         urls, now = [server.url], [0.0]
-        async with TrackerClient(lambda: urls, clock=lambda: now[0]) as client:
+        async with TrackerClient(urls, clock=lambda: now[0]) as client:
             blobs = [str(number) for number in range(20)]
             for each in blobs:
                 await client.plan(request(1, digest=each))
@@ -348,7 +348,7 @@ async def test_nodes_agree_on_one_of_several_newly_elected_trackers() -> None:
     """A node that knew only one of them switches to the one that ranks first."""
     async with tracker() as first, tracker() as second:
         urls = [first.url]
-        async with TrackerClient(lambda: urls, clock=lambda: 0.0) as client:
+        async with TrackerClient(urls, clock=lambda: 0.0) as client:
             both = [first.url, second.url]
             digest = next(d for d in map(str, range(99)) if ranked(blob(d), both)[0] == second.url)
             await client.announce(holds(node(2), blob(digest)))
@@ -356,12 +356,13 @@ async def test_nodes_agree_on_one_of_several_newly_elected_trackers() -> None:
             held = replace(request(1, digest=digest), known_revision=plan.revision)
             asked: list[str] = []
 
-            def done() -> int:
-                asked.append(urls[-1])
-                return 0
+            class Segments:
+                def __len__(self) -> int:
+                    asked.append(urls[-1])
+                    return 0
 
             async with asyncio.timeout(LONG_POLL_S / 2), asyncio.TaskGroup() as group:
-                group.create_task(client.plan(held, done=done))
+                group.create_task(client.plan(held, segments=Segments()))
                 await asyncio.sleep(0)
                 urls.append(second.url)
             assert total(second.metrics.tracker_plans) == 1
@@ -372,7 +373,7 @@ async def test_a_reelected_tracker_counts_as_new() -> None:
     """A starting node is briefly its own tracker. If elected later, it must not prefer itself."""
     async with tracker() as first, tracker() as second:
         urls, now = [first.url], [0.0]
-        async with TrackerClient(lambda: urls, clock=lambda: now[0]) as client:
+        async with TrackerClient(urls, clock=lambda: now[0]) as client:
             both = [first.url, second.url]
             digest = next(d for d in map(str, range(99)) if ranked(blob(d), both)[0] == second.url)
             await client.announce(holds(node(2), blob(digest)))
@@ -399,7 +400,7 @@ async def test_a_tracker_that_missed_changes_gets_a_full_announcement() -> None:
     now = [0.0]
     async with tracker() as server, tracker() as other:
         urls = [server.url]
-        async with TrackerClient(lambda: urls, clock=lambda: now[0]) as client:
+        async with TrackerClient(urls, clock=lambda: now[0]) as client:
             assert not await client.announce(holds(node(1), BLOB, full=True))
             urls.append(other.url)
             assert await client.announce(holds(node(1), blob("b")))
@@ -413,7 +414,7 @@ async def test_a_failed_tracker_is_left_out_and_then_caught_up() -> None:
         async with tracker() as away:
             address = parse_address(away.url.removeprefix("http://"))
         urls = [server.url, away.url]
-        async with TrackerClient(lambda: urls, clock=lambda: now[0]) as client:
+        async with TrackerClient(urls, clock=lambda: now[0]) as client:
             assert not await client.announce(holds(node(1), BLOB, full=True))
             async with tracker(address=address) as back:
                 assert not await client.announce(holds(node(1), blob("b")))

@@ -46,7 +46,7 @@ def parent(plan: Plan) -> int:
 @asynccontextmanager
 async def chain(length: int) -> AsyncIterator[tuple[TrackerClient, list[str]]]:
     """Build a chain of nodes 2 and up; return the revisions of their plans."""
-    async with tracker() as server, TrackerClient(lambda: [server.url]) as client:
+    async with tracker() as server, TrackerClient([server.url]) as client:
         await client.announce(holds(SEEDER, BLOB, have=pack([], SEGMENTS)))
         plans = [await client.plan(request(number)) for number in range(2, 2 + length)]
         assert [parent(plan) for plan in plans] == list(range(1, 1 + length))

@@ -61,7 +61,7 @@ async def test_a_node_gets_the_summaries_of_all_others(tmp_path: Path) -> None:
     async with (
         make_cache(tmp_path) as cache,
         tracker() as running,
-        TrackerClient(lambda: [running.url]) as client,
+        TrackerClient([running.url]) as client,
     ):
         text = summaries(OWN, client, cache, full).text()
         assert len(text) <= MAX_SUMMARY
@@ -81,6 +81,6 @@ async def test_a_node_gets_the_summaries_of_all_others(tmp_path: Path) -> None:
 
 async def test_missing_summaries_have_a_reason(tmp_path: Path) -> None:
     """There is no cluster key, or no tracker that answers."""
-    async with make_cache(tmp_path) as cache, TrackerClient(list[str]) as client:
+    async with make_cache(tmp_path) as cache, TrackerClient([]) as client:
         assert "cluster key" in (await summaries(OWN, None, cache).all()).error
         assert "no tracker answers" in (await summaries(OWN, client, cache).all()).error

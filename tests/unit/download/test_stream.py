@@ -48,7 +48,7 @@ def context(
         own_node=own,
         session=node.swarm,
         seeder_client=client,
-        tracker=TrackerClient(tuple),
+        tracker=TrackerClient([]),
         local_tracker=LocalTracker(),
         segments=SegmentClient(
             http,
