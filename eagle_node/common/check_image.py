@@ -7,11 +7,10 @@ config that contains the tag), so a runtime cannot answer from its own cache.
 from __future__ import annotations
 
 import gzip
-import json
 import platform
 import re
 
-from msgspec import Struct
+from msgspec import Struct, json
 
 from eagle_node.common.values import Digest, digest_of
 
@@ -20,7 +19,6 @@ MANIFEST_TYPE = "application/vnd.oci.image.manifest.v1+json"
 PLACEHOLDER_REGISTRY = "mirror-check.eagle-node.invalid"
 """A registry that cannot exist (RFC 6761 6.4), for runtimes that mirror all registries."""
 
-_TAG = re.compile(r"check-[0-9a-f]{16}\Z")
 _EMPTY_TAR = bytes(1024)
 """The end-of-archive mark (POSIX pax): two blocks of zeros."""
 _ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64", "armv7l": "arm", "i686": "386"}
@@ -42,14 +40,14 @@ class CheckImage(Struct, frozen=True, kw_only=True):
 
 def is_check_tag(tag: str) -> bool:
     """Whether ``tag`` is ``check-`` followed by 16 hex digits."""
-    return bool(_TAG.match(tag))
+    return bool(re.fullmatch("check-[0-9a-f]{16}", tag))
 
 
 def check_image(tag: str) -> CheckImage:
     """The image of a tag, for this machine's architecture."""
     machine = platform.machine()
     layer = gzip.compress(_EMPTY_TAR, mtime=0)
-    config = _json(
+    config = json.encode(
         {
             "architecture": _ARCHITECTURES.get(machine, machine),
             "os": "linux",
@@ -58,7 +56,7 @@ def check_image(tag: str) -> CheckImage:
             "rootfs": {"type": "layers", "diff_ids": [digest_of(_EMPTY_TAR)]},
         }
     )
-    manifest = _json(
+    manifest = json.encode(
         {
             "schemaVersion": 2,
             "mediaType": MANIFEST_TYPE,
@@ -71,7 +69,3 @@ def check_image(tag: str) -> CheckImage:
 
 def _descriptor(media_type: str, content: bytes) -> dict[str, object]:
     return {"mediaType": media_type, "digest": digest_of(content), "size": len(content)}
-
-
-def _json(document: dict[str, object]) -> bytes:
-    return json.dumps(document, separators=(",", ":")).encode()

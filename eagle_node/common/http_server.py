@@ -15,6 +15,7 @@ import asyncio
 import ipaddress
 import logging
 import os
+import re
 import resource
 import socket
 import ssl
@@ -24,15 +25,12 @@ from contextlib import suppress
 from functools import lru_cache, partial
 from typing import Any, BinaryIO
 
-from aiohttp import web
-from aiohttp.typedefs import Middleware
-from msgspec import Struct
+from aiohttp import typedefs, web
 
+from eagle_node.common.net import parse_ip
 from eagle_node.common.tasks import TaskSet
 
 log = logging.getLogger(__name__)
-IDLE_TIMEOUT_S = 60.0
-"""Time for a complete request to arrive on a new or idle connection."""
 LISTENER_FILES = 8
 """A listener may use 1/N of the open file limit."""
 LISTENER_CONNECTIONS = 16_384
@@ -43,8 +41,6 @@ _LINGER_S = 60.0
 """Time for a client to read the rest of its last response."""
 _IDLE_AFTER_S = 0.2
 """Time without requests after which a listener is idle."""
-_ACCEPT_RETRY_S = 1.0
-"""Delay after accept(2) fails, usually for lack of file descriptors."""
 Handler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
 
 
@@ -52,12 +48,6 @@ def file_limit_share(part: int, *, maximum: int) -> int:
     """1/``part`` of the open file limit, at most ``maximum``, so that no listener uses it up."""
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     return maximum if limit == resource.RLIM_INFINITY else max(8, min(maximum, limit // part))
-
-
-class _Connection(Struct):
-    host: str
-    close: Callable[[], object]
-    since: float = 0.0
 
 
 class Connections:
@@ -68,46 +58,43 @@ class Connections:
     is closed. Active connections are never closed.
     """
 
-    def __init__(self, maximum: int, *, wait_s: float = IDLE_TIMEOUT_S) -> None:
+    def __init__(self, maximum: int, *, wait_s: float = 60.0) -> None:
         self._maximum = maximum
         self._wait_s = wait_s
-        self._all: dict[Hashable, _Connection] = {}
-        self._idle: dict[Hashable, _Connection] = {}
-        """Idle connections, oldest first."""
-        self._hosts: Counter[str] = Counter()
+        self._hosts: dict[Hashable, str] = {}
+        """The remote host of every connection."""
+        self._per_host: Counter[str] = Counter()
+        self._idle: dict[Hashable, tuple[float, Callable[[], object]]] = {}
+        """Idle connections, oldest first: their deadline, and how to close them."""
         self._all_idle = asyncio.Event()
-        """Set when the last request has been answered."""
         self._timer: asyncio.TimerHandle | None = None
-
-    def __len__(self) -> int:
-        return len(self._all)
 
     def opened(self, key: Hashable, host: str, close: Callable[[], object]) -> None:
         """A connection was made; ``close`` ends it."""
-        self._all[key] = _Connection(host, close)
-        self._hosts[host] += 1
+        self._hosts[key] = host
+        self._per_host[host] += 1
         self.mark_idle(key, close)
-        if len(self._all) > self._maximum:
-            self._close(self._to_close(host))
+        if len(self._hosts) > self._maximum:
+            has_many = self._per_host[host] * _HOST_SHARE > self._maximum
+            self._close(next(k for k in self._idle if not has_many or self._hosts[k] == host))
 
     def closed(self, key: Hashable) -> None:
         """Stop tracking a connection."""
         self._idle.pop(key, None)
-        if (connection := self._all.pop(key, None)) is not None:
-            self._hosts[connection.host] -= 1
-            if not self._hosts[connection.host]:
-                del self._hosts[connection.host]
+        if (host := self._hosts.pop(key, None)) is not None:
+            self._per_host[host] -= 1
+            if not self._per_host[host]:
+                del self._per_host[host]
         self._notify_if_idle()
 
     def mark_idle(self, key: Hashable, close: Callable[[], object]) -> None:
         """The connection waits for its next request."""
-        connection = self._all.get(key)
-        if connection is not None:
-            connection.close, connection.since = close, asyncio.get_running_loop().time()
+        if key in self._hosts:
+            loop = asyncio.get_running_loop()
             self._idle.pop(key, None)
-            self._idle[key] = connection
+            self._idle[key] = loop.time() + self._wait_s, close
             self._notify_if_idle()
-            self._start_timer()
+            self._timer = self._timer or loop.call_later(self._wait_s, self._expire)
 
     def mark_active(self, key: Hashable) -> None:
         """A complete request has arrived."""
@@ -118,18 +105,10 @@ class Connections:
 
         Waits `_IDLE_AFTER_S` for a further request: a client may open one connection per range.
         """
-        while self._is_busy:
+        while len(self._hosts) > len(self._idle):
             self._all_idle.clear()
             await self._all_idle.wait()
             await asyncio.sleep(_IDLE_AFTER_S)
-
-    def _notify_if_idle(self) -> None:
-        if not self._is_busy:
-            self._all_idle.set()
-
-    @property
-    def _is_busy(self) -> bool:
-        return len(self._all) > len(self._idle)
 
     def close_waiting(self) -> None:
         """Close all idle connections, at shutdown."""
@@ -138,30 +117,23 @@ class Connections:
         if self._timer is not None:
             self._timer.cancel()
 
-    def _to_close(self, host: str) -> Hashable:
-        if self._hosts[host] * _HOST_SHARE > self._maximum:
-            return next(key for key, each in self._idle.items() if each.host == host)
-        return next(iter(self._idle))
+    def _notify_if_idle(self) -> None:
+        if len(self._hosts) == len(self._idle):
+            self._all_idle.set()
 
     def _close(self, key: Hashable) -> None:
-        connection = self._idle[key]
+        _, close = self._idle[key]
         self.closed(key)
-        connection.close()
-
-    def _start_timer(self) -> None:
-        if self._timer is None and self._idle:
-            due = next(iter(self._idle.values())).since + self._wait_s
-            self._timer = asyncio.get_running_loop().call_at(due, self._expire)
+        close()
 
     def _expire(self) -> None:
-        self._timer = None
-        before = asyncio.get_running_loop().time() - self._wait_s
+        loop, self._timer = asyncio.get_running_loop(), None
         while self._idle:
-            key, connection = next(iter(self._idle.items()))
-            if connection.since > before:
-                break
+            key, (deadline, _) = next(iter(self._idle.items()))
+            if deadline > loop.time():
+                self._timer = loop.call_at(deadline, self._expire)
+                return
             self._close(key)
-        self._start_timer()
 
 
 class HttpServer(web.Server):
@@ -223,31 +195,26 @@ async def accept(
 ) -> None:
     """Serve what connects to ``listener`` until cancelled; TLS handshakes count as connections."""
     loop = asyncio.get_running_loop()
+
+    async def connect(accepted: socket.socket) -> None:
+        try:
+            with suppress(OSError):  # the TLS handshake has failed
+                await loop.connect_accepted_socket(server, accepted, ssl=tls)
+        except asyncio.CancelledError:
+            accepted.close()
+            raise
+
     async with TaskSet() as handshakes:
         while True:
             try:
                 accepted, peer = await loop.sock_accept(listener)
-            except OSError as error:
-                log.warning(
-                    "no connection is accepted for %g s: %s", _ACCEPT_RETRY_S, error.strerror
-                )
-                await asyncio.sleep(_ACCEPT_RETRY_S)
+            except OSError as error:  # usually for lack of file descriptors
+                log.warning("no connection is accepted for 1 s: %s", error.strerror)
+                await asyncio.sleep(1)
                 continue
-            handshake = handshakes.spawn(_handshake(accepted, server, tls), name="connection")
+            handshake = handshakes.spawn(connect(accepted), name="connection")
             connections.opened(handshake, str(peer[0]), handshake.cancel)
             handshake.add_done_callback(connections.closed)
-
-
-async def _handshake(
-    accepted: socket.socket, server: HttpServer, tls: ssl.SSLContext | None
-) -> None:
-    """Run the TLS handshake, if any, and pass the socket to ``server``. Failures are ignored."""
-    try:
-        with suppress(OSError):
-            await asyncio.get_running_loop().connect_accepted_socket(server, accepted, ssl=tls)
-    except asyncio.CancelledError:
-        accepted.close()
-        raise
 
 
 _MAX_SEND_BYTES = 4 << 20
@@ -274,10 +241,8 @@ async def send_slice(
         return await send_file(transport, file, offset, length)
     sent = 0
     while sent < length:
-        chunk = await asyncio.to_thread(
-            os.pread, file.fileno(), min(_CHUNK, length - sent), offset + sent
-        )
-        if not chunk:
+        count = min(_CHUNK, length - sent)
+        if not (chunk := await asyncio.to_thread(os.pread, file.fileno(), count, offset + sent)):
             break
         await response.write(chunk)
         sent += len(chunk)
@@ -301,56 +266,32 @@ async def send_file(transport: asyncio.Transport, file: BinaryIO, offset: int, l
         if length > _MAX_INLINE_BYTES:
             await asyncio.sleep(0)
         return sent
-    sender = _FileSender(transport, file.fileno(), offset + sent, length - sent)
-    try:
-        return sent + await sender.result
-    finally:
-        sender.close()
+    loop = asyncio.get_running_loop()
+    done: asyncio.Future[int] = loop.create_future()
+    duplicate = os.dup(client.fileno())  # asyncio refuses to watch the descriptor of a transport
 
-
-class _FileSender:
-    """Sends one range whenever the socket is writable.
-
-    asyncio refuses to watch the descriptor of a transport; it watches a duplicate.
-    """
-
-    def __init__(self, transport: asyncio.Transport, file: int, offset: int, length: int) -> None:
-        client: socket.socket = transport.get_extra_info("socket")
-        self._loop = asyncio.get_running_loop()
-        self._transport = transport
-        self._file = file
-        self._offset, self._stop, self._start = offset, offset + length, offset
-        self.result: asyncio.Future[int] = self._loop.create_future()
-        self._socket = os.dup(client.fileno())
-        self._loop.add_writer(self._socket, self._on_writable)
-
-    def close(self) -> None:
-        """Leave the socket to its transport."""
-        self._loop.remove_writer(self._socket)
-        os.close(self._socket)
-
-    def _on_writable(self) -> None:
-        if self.result.done():
+    def on_writable() -> None:
+        nonlocal sent
+        if done.done():
             return
-        if self._transport.is_closing():
-            self.result.set_exception(ConnectionResetError("the client has gone"))
-            return
-        wanted = min(_MAX_SEND_BYTES, self._stop - self._offset)
         try:
-            sent = os.sendfile(self._socket, self._file, self._offset, wanted)
+            if transport.is_closing():
+                raise ConnectionResetError("the client has gone")
+            wanted = min(_MAX_SEND_BYTES, length - sent)
+            sent += (count := os.sendfile(duplicate, file.fileno(), offset + sent, wanted))
+            if not count or sent == length:
+                done.set_result(sent)
         except (BlockingIOError, InterruptedError):
-            return
+            pass
         except OSError as error:
-            self.result.set_exception(error)
-            return
-        self._offset += sent
-        if not sent or self._offset == self._stop:
-            self.result.set_result(self._offset - self._start)
+            done.set_exception(error)
 
-
-_OTHER_SITES = ("cross-site", "same-site")
-"""Values of ``Sec-Fetch-Site``; "same-site" is another port of the same host, for example."""
-_SAFE_METHODS = ("GET", "HEAD")
+    loop.add_writer(duplicate, on_writable)
+    try:
+        return await done
+    finally:
+        loop.remove_writer(duplicate)
+        os.close(duplicate)
 
 
 def csrf_error(
@@ -372,26 +313,25 @@ def csrf_error(
             f"this server is not called {host[:100]!r}: on loopback it answers to localhost and "
             "loopback addresses only"
         )
-    if names is None and not has_pages and "Accept-Language" in headers and not _is_ip(host or ""):
+    is_browser = names is None and not has_pages and "Accept-Language" in headers
+    if is_browser and not parse_ip(_host_of(host or "")):  # an address rules out DNS rebinding
         return "browsers may use this server by its IP address only, not by a name"
     followed = (headers.get("Sec-Fetch-Mode"), headers.get("Sec-Fetch-Dest"))
-    if has_pages and method in _SAFE_METHODS and followed == ("navigate", "document"):
+    if has_pages and method in ("GET", "HEAD") and followed == ("navigate", "document"):
         return ""
     origin = headers.get("Origin")
     if origin is not None and not (has_pages and origin.partition("://")[2] == host):
         return f"pages of {origin[:100]!r} may not use this server"
-    if headers.get("Sec-Fetch-Site") in _OTHER_SITES:
+    if headers.get("Sec-Fetch-Site") in ("cross-site", "same-site"):  # the latter: another port
         return "pages of other sites may not use this server"
     return ""
 
 
-def csrf_middleware(names: tuple[str, ...] | None) -> Middleware:
+def csrf_middleware(names: tuple[str, ...] | None) -> typedefs.Middleware:
     """Apply `csrf_error` to a port that serves no pages."""
 
     @web.middleware
-    async def guard(
-        request: web.Request, handler: Callable[[web.Request], Awaitable[web.StreamResponse]]
-    ) -> web.StreamResponse:
+    async def guard(request: web.Request, handler: typedefs.Handler) -> web.StreamResponse:
         if why := csrf_error(request.method, request.headers, names=names):
             raise web.HTTPForbidden(text=why)
         if request.method == "POST" and not is_json(request.content_type):
@@ -404,9 +344,7 @@ def csrf_middleware(names: tuple[str, ...] | None) -> Middleware:
 def is_json(content_type: str) -> bool:
     """Whether a media type is JSON (RFC 6839 section 3.1), which needs a CORS preflight."""
     kind = content_type.partition(";")[0].strip().lower()
-    return kind == "application/json" or (
-        kind.startswith("application/") and kind.endswith("+json")
-    )
+    return bool(re.fullmatch(r"application/(.*\+)?json", kind))
 
 
 @lru_cache(maxsize=256)
@@ -417,19 +355,10 @@ def _is_allowed_host(header: str, names: tuple[str, ...]) -> bool:
     (RFC 6761 section 6.3).
     """
     host = _host_of(header)
-    if _is_ip(header):
+    if parse_ip(host):
         return ipaddress.ip_address(host).is_loopback or host in names
     name = host.removesuffix(".")
     return name == "localhost" or name.endswith(".localhost") or name in names
-
-
-def _is_ip(header: str) -> bool:
-    """Whether a ``Host`` field is an IP address, which rules out DNS rebinding."""
-    try:
-        ipaddress.ip_address(_host_of(header))
-    except ValueError:
-        return False
-    return True
 
 
 def _host_of(header: str) -> str:

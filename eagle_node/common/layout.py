@@ -49,7 +49,6 @@ class Segment(Struct, frozen=True):
 
     @property
     def length(self) -> int:
-        """Bytes in the segment."""
         return self.stop - self.start
 
     @property

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import datetime
 import errno
 import fcntl
 import ipaddress
@@ -13,10 +12,10 @@ import re
 import socket
 import ssl
 import struct
+import time
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import cache, lru_cache
-from ipaddress import IPv6Address
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
@@ -24,6 +23,8 @@ from msgspec import Struct
 from yarl import URL
 
 from eagle_node.common.errors import StartError
+from eagle_node.common.tasks import wait_for_event
+from eagle_node.common.text import printable
 
 if TYPE_CHECKING:
     from aiohttp import ClientResponse
@@ -31,15 +32,11 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 _HOST = re.compile(r"[A-Za-z0-9_](?:[A-Za-z0-9_.-]*[A-Za-z0-9_.])?\Z")
 """The syntax of a host name or an IPv4 literal."""
-_ACCEPT_ITERATIONS = 3
-"""Event loop iterations until an accepted connection reaches its protocol."""
 _PORT = re.compile(r"[0-9]{1,5}\Z")
 _LOOPBACK_NAMES = (
     *("localhost", "localhost4", "localhost6", "ip6-localhost", "ip6-loopback"),
     *("localhost.localdomain", "localhost4.localdomain4", "localhost6.localdomain6"),
 )
-_NOT_YET_VALID = 9
-"""OpenSSL's ``X509_V_ERR_CERT_NOT_YET_VALID``."""
 _MAX_ERROR_LENGTH = 300
 
 
@@ -95,20 +92,22 @@ def raw_url(text: str) -> URL:
     return url
 
 
+def parse_ip(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
+    """An IP literal, with mapped IPv4 (of a dual-stack listener) unwrapped; None for a name."""
+    try:
+        ip = ipaddress.ip_address(host)
+    except ValueError:
+        return None
+    return getattr(ip, "ipv4_mapped", None) or ip
+
+
 @lru_cache(1024)
 def is_loopback(host: str) -> bool:
     """Whether only this machine can reach a listener bound to ``host``."""
     try:  # a fast path for IPv4: `/readyz` checks every member of the cluster
         return socket.inet_pton(socket.AF_INET, host)[0] == 127
     except (OSError, ValueError):
-        pass
-    try:
-        ip = ipaddress.ip_address(host)
-    except ValueError:
-        return host == "localhost"
-    if isinstance(ip, ipaddress.IPv6Address) and ip.ipv4_mapped is not None:
-        ip = ip.ipv4_mapped  # IPv4 client of a dual-stack listener
-    return ip.is_loopback
+        return ip.is_loopback if (ip := parse_ip(host)) else host == "localhost"
 
 
 @lru_cache(1024)
@@ -122,14 +121,9 @@ def is_host_local(authority: str) -> bool:
         host = parse_address(authority.lower(), default_port=0).host
     except ValueError:
         return False
-    try:
-        ip = ipaddress.ip_address(host)
-    except ValueError:
-        name = host.rstrip(".")
-        return name.endswith(".localhost") or name in _LOOPBACK_NAMES
-    if isinstance(ip, ipaddress.IPv6Address) and ip.ipv4_mapped is not None:
-        ip = ip.ipv4_mapped
-    return ip.is_loopback or ip.is_unspecified
+    if ip := parse_ip(host):
+        return ip.is_loopback or ip.is_unspecified
+    return host.rstrip(".").endswith(".localhost") or host.rstrip(".") in _LOOPBACK_NAMES
 
 
 def peer_address(peername: tuple[Any, ...] | None) -> Address | None:
@@ -173,24 +167,25 @@ def listen_tcp(address: Address, *, flag: str) -> socket.socket:
         listener.setblocking(False)
     except OSError as error:
         listener.close()
-        raise StartError(f"cannot listen on {address}: {_remedy(error, address, flag)}") from error
+        reason = {
+            errno.EADDRNOTAVAIL: f"this host has no address {address.host};",
+            errno.EACCES: f"{error.strerror}; ports below 1024 need root,",
+        }.get(error.errno or 0, f"{error.strerror}; stop what uses it or")
+        raise StartError(
+            f"cannot listen on {address}: {reason} choose another with {flag}"
+        ) from error
     return listener
-
-
-def _remedy(error: OSError, address: Address, flag: str) -> str:
-    match error.errno:
-        case errno.EADDRNOTAVAIL:
-            return f"this host has no address {address.host}; choose another with {flag}"
-        case errno.EACCES:
-            return f"{error.strerror}; ports below 1024 need root, choose another with {flag}"
-    return f"{error.strerror}; stop what uses it or choose another with {flag}"
 
 
 def error_text(error: Exception) -> str:
     """A short reason for a failed connection, without the library's wrapping."""
     inner = getattr(error, "os_error", error)  # aiohttp.ClientConnectorError
     if isinstance(inner, ssl.SSLCertVerificationError):
-        return f"its TLS certificate is not trusted: {inner.verify_message}{_clock_hint(inner)}"
+        text = f"its TLS certificate is not trusted: {inner.verify_message}"
+        if inner.verify_code == 9:  # OpenSSL's X509_V_ERR_CERT_NOT_YET_VALID
+            now = time.strftime("%Y-%m-%d %H:%M", time.gmtime())
+            text += f"; this host's clock says {now} UTC, is that right?"
+        return text
     if isinstance(inner, ssl.SSLError):  # its errno is not a system errno
         return f"TLS failed: {(inner.reason or str(inner)).lower().replace('_', ' ')}"
     if isinstance(inner, OSError) and inner.errno is not None:
@@ -213,25 +208,15 @@ async def read_body(response: ClientResponse, max_bytes: int) -> bytes:
     return bytes(body)
 
 
-def _clock_hint(error: ssl.SSLCertVerificationError) -> str:
-    """A hint at this host's clock if a certificate is not valid yet."""
-    if error.verify_code != _NOT_YET_VALID:
-        return ""
-    now = datetime.datetime.now(datetime.UTC)
-    return f"; this host's clock says {now:%Y-%m-%d %H:%M} UTC, is that right?"
-
-
 def first_line(text: str) -> str:
     """The first line of a library's message, truncated: it may quote untrusted input."""
-    line = next(iter(text.splitlines()), "").strip().rstrip(":")
-    line = "".join(each if each.isprintable() else "�" for each in line)
+    line = printable(next(iter(text.splitlines()), "").strip().rstrip(":"))
     return line if len(line) <= _MAX_ERROR_LENGTH else f"{line[:_MAX_ERROR_LENGTH]}…"
 
 
 def bound_address(listener: socket.socket) -> Address:
     """Where a listener really listens (port 0 resolved)."""
-    host, port = listener.getsockname()[:2]
-    return Address(host, port)
+    return Address(*listener.getsockname()[:2])
 
 
 def route_source(target: Address) -> str:
@@ -262,7 +247,7 @@ async def stop_accepting(server: asyncio.Server) -> None:
     loop = asyncio.get_running_loop()
     for listener in server.sockets:
         loop.remove_reader(listener.fileno())
-    for _ in range(_ACCEPT_ITERATIONS):
+    for _ in range(3):  # loop iterations until an accepted connection reaches its protocol
         await asyncio.sleep(0)
     server.close()
 
@@ -273,41 +258,32 @@ _IFF_UP, _IFF_LOOPBACK = 0x1, 0x8
 _GROUPS = 0x1 | 0x10 | 0x40 | 0x100 | 0x400
 """RTMGRP_LINK, and _IFADDR and _ROUTE of IPv4 and of IPv6 (``linux/rtnetlink.h``)."""
 _INTERNET = (socket.AF_INET, socket.AF_INET6)
-_IF_INET6 = Path("/proc/self/net/if_inet6")
-_GLOBAL = "00"
-"""Scope of an address in that file."""
 
 
 class InterfaceWatch:
     """Watches links, addresses and routes through netlink. Under gVisor it reports nothing."""
 
-    def __init__(self) -> None:
-        self._changed = asyncio.Event()
-        self._socket: socket.socket | None = None
-
     def __enter__(self) -> Self:
+        self._changed = asyncio.Event()
+        self._stack = ExitStack()
         try:
-            self._socket = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE)
-            self._socket.setblocking(False)
-            self._socket.bind((0, _GROUPS))
+            source = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE)
+            self._stack.enter_context(source).setblocking(False)
+            source.bind((0, _GROUPS))
         except OSError as error:
             log.debug("cannot watch network interfaces: %s", error)
-            self._close()
         else:
-            asyncio.get_running_loop().add_reader(self._socket, self._drain, self._socket)
+            loop = asyncio.get_running_loop()
+            loop.add_reader(source, self._drain, source)
+            self._stack.callback(loop.remove_reader, source)
         return self
 
     def __exit__(self, *_: object) -> None:
-        if self._socket is not None:
-            asyncio.get_running_loop().remove_reader(self._socket)
-        self._close()
+        self._stack.close()
 
     async def wait(self, timeout_s: float) -> bool:
         """Whether something has changed since the last call, or does so within ``timeout_s``."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
-                await self._changed.wait()
-        changed = self._changed.is_set()
+        changed = await wait_for_event(self._changed, timeout_s)
         self._changed.clear()
         return changed
 
@@ -318,18 +294,13 @@ class InterfaceWatch:
             while True:
                 source.recv(1 << 16)
 
-    def _close(self) -> None:
-        if self._socket is not None:
-            self._socket.close()
-            self._socket = None
-
 
 def end_lost_connections() -> None:
     """End this process's TCP connections from addresses that the host does not have any more.
 
     Otherwise each of them would hang until its timeout.
     """
-    known: dict[str, bool] = {}
+    is_ours = cache(is_of_this_host)
     for number in os.listdir("/proc/self/fd"):
         with suppress(OSError):  # closed meanwhile, or a listener: it has no other end
             if not os.readlink(f"/proc/self/fd/{number}").startswith("socket:"):
@@ -338,10 +309,7 @@ def end_lost_connections() -> None:
                 if each.type != socket.SOCK_STREAM or each.family not in _INTERNET:
                     continue
                 each.getpeername()
-                host = str(each.getsockname()[0]).removeprefix("::ffff:")
-                if host not in known:
-                    known[host] = is_of_this_host(host)
-                if not known[host]:
+                if not is_ours(str(each.getsockname()[0]).removeprefix("::ffff:")):
                     each.shutdown(socket.SHUT_RDWR)
 
 
@@ -357,10 +325,8 @@ def interface_addresses() -> Iterator[str]:
                 continue
             if flags & _IFF_UP and not flags & _IFF_LOOPBACK:
                 yield socket.inet_ntoa(address)
-    try:
-        lines = _IF_INET6.read_text(encoding="ascii").splitlines()
-    except OSError:  # a kernel without IPv6
-        return
-    for digits, _, _, scope, *_ in map(str.split, lines):
-        if scope == _GLOBAL:
-            yield str(IPv6Address(bytes.fromhex(digits)))
+    with suppress(OSError):  # a kernel without IPv6
+        lines = Path("/proc/self/net/if_inet6").read_text(encoding="ascii").splitlines()
+        for digits, _, _, scope, *_ in map(str.split, lines):
+            if scope == "00":  # global
+                yield str(ipaddress.IPv6Address(bytes.fromhex(digits)))

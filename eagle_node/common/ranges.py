@@ -10,8 +10,6 @@ from msgspec import Struct
 
 _UNIT = re.compile(r"bytes[ \t]*=(.*)\Z", re.IGNORECASE)
 _RANGE = re.compile(r"([0-9]*)[ \t]*-[ \t]*([0-9]*)\Z")
-_MAX_OFFSET = 1 << 63
-"""Replaces larger numbers; no blob is this large."""
 MAX_RANGES = 256
 """Ranges that one request may name. Each costs a part's header of about 120 bytes and a seek;
 lazy pullers that are refused ask for one range at a time."""
@@ -54,12 +52,13 @@ def resolve_ranges(header: str | None, size: int) -> tuple[ByteRange, ...] | Non
         raise TooManyRanges
     wanted: list[ByteRange] = []
     for member in members:
-        try:
-            wanted.append(_resolve(member, size))
-        except Unsatisfiable:
-            continue
-        except ValueError:
+        if (match := _RANGE.match(member)) is None or match.groups() == ("", ""):
             return None
+        first, last = map(_number, match.groups())
+        start = first if match[1] else max(0, size - last)
+        stop = min(last + 1, size) if match[1] and match[2] else size
+        if start < stop:
+            wanted.append(ByteRange(start, stop))
     if members and not wanted:
         raise Unsatisfiable
     return _merge_overlapping(wanted) or None
@@ -101,27 +100,9 @@ def _merge_overlapping(ranges: Sequence[ByteRange]) -> tuple[ByteRange, ...]:
     return tuple(each for _, each in sorted(found, key=lambda each: each[0]))
 
 
-def _resolve(member: str, size: int) -> ByteRange:
-    """Parse one range. Raises `ValueError` or `Unsatisfiable`."""
-    match = _RANGE.match(member)
-    if match is None or match.groups() == ("", ""):
-        raise ValueError(f"{member[:80]!r} is not a range")
-    first, last = (_number(digits) for digits in match.groups())
-    if first is None:
-        if not last:
-            raise Unsatisfiable
-        return ByteRange(max(0, size - last), size)
-    if first >= size or (last is not None and last < first):
-        raise Unsatisfiable
-    return ByteRange(first, size if last is None else min(last + 1, size))
-
-
-def _number(digits: str) -> int | None:
-    """The value of ``digits``, capped at `_MAX_OFFSET`; None if empty."""
-    significant = digits.lstrip("0")
-    if len(significant) > 18:
-        return _MAX_OFFSET
-    return int(significant or "0") if digits else None
+def _number(digits: str) -> int:
+    """The value of ``digits``, of which 20 count: no blob is that large."""
+    return int(digits.lstrip("0")[:20] or "0")
 
 
 class IntervalSet:
@@ -167,17 +148,11 @@ class IntervalSet:
         """Remove a range."""
         if run.stop <= run.start:
             return
-        kept = [
-            ByteRange(start, stop)
-            for each in self
-            for start, stop in (
-                (each.start, min(each.stop, run.start)),
-                (max(each.start, run.stop), each.stop),
-            )
-            if start < stop
-        ]
-        self._starts = [each.start for each in kept]
-        self._stops = [each.stop for each in kept]
+        self.add(run)
+        at = bisect.bisect_right(self._starts, run.start) - 1
+        start, stop = self._starts.pop(at), self._stops.pop(at)
+        self.add(ByteRange(start, run.start))
+        self.add(ByteRange(run.stop, stop))
 
     def end_of(self, offset: int) -> int:
         """Where the run that holds ``offset`` ends; ``offset`` itself when none does."""
@@ -191,11 +166,8 @@ class IntervalSet:
     def gaps(self, run: ByteRange) -> Iterator[ByteRange]:
         """The parts of ``run`` that are not in the set, in order."""
         offset = run.start
-        while offset < run.stop:
-            offset = self.end_of(offset)
+        while (offset := self.end_of(offset)) < run.stop:
             after = bisect.bisect_left(self._starts, offset)
-            stop = self._starts[after] if after < len(self._starts) else run.stop
-            stop = min(stop, run.stop)
-            if offset < stop:
-                yield ByteRange(offset, stop)
+            stop = min([run.stop, *self._starts[after : after + 1]])
+            yield ByteRange(offset, stop)
             offset = stop

@@ -6,9 +6,9 @@ import asyncio
 import logging
 import shutil
 import sqlite3
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Self, TypeVar
 
@@ -48,15 +48,15 @@ class Database:
     def __init__(
         self, path: Path | None, migrations: Sequence[Migration], *, durable: bool = False
     ) -> None:
-        self._path = path
+        self._name = ":memory:" if path is None else str(path)
         self._durable = durable
         self._migrations = migrations
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="sqlite")
-        self._connection: sqlite3.Connection | None = None
+        self._connection: sqlite3.Connection
 
     async def __aenter__(self) -> Self:
         try:
-            await self._submit(self._open)
+            await self._in_thread(self._open)
         except BaseException:
             self._thread.shutdown()
             raise
@@ -64,114 +64,70 @@ class Database:
 
     async def __aexit__(self, *_: object) -> None:
         try:
-            await self._submit(self._close)
+            await self._in_thread(self._connection.close)
         finally:
             self._thread.shutdown()
 
     async def write(self, work: Callable[[sqlite3.Connection], T]) -> T:
         """Run ``work`` in a ``BEGIN IMMEDIATE`` transaction, rolled back if it raises."""
-        return await self._submit(lambda: self._write(work))
+
+        def transaction(connection: sqlite3.Connection) -> T:
+            with connection:
+                connection.execute("BEGIN IMMEDIATE")
+                return work(connection)
+
+        return await self.read(transaction)
 
     async def read(self, work: Callable[[sqlite3.Connection], T]) -> T:
         """Run ``work``, which only reads."""
-        return await self._submit(lambda: self._read(work))
-
-    async def _submit(self, work: Callable[[], T]) -> T:
-        return await asyncio.get_running_loop().run_in_executor(self._thread, work)
-
-    @property
-    def _name(self) -> str:
-        return ":memory:" if self._path is None else str(self._path)
-
-    def _read(self, work: Callable[[sqlite3.Connection], T]) -> T:
-        with self._translated():
-            return work(self._opened())
-
-    def _opened(self) -> sqlite3.Connection:
-        assert self._connection is not None, "used outside of its `async with`"
-        return self._connection
-
-    def _write(self, work: Callable[[sqlite3.Connection], T]) -> T:
-        with self._transaction() as connection:
-            return work(connection)
-
-    @contextmanager
-    def _transaction(self) -> Iterator[sqlite3.Connection]:
-        connection = self._opened()
-        with self._translated():
-            connection.execute("BEGIN IMMEDIATE")
-            try:
-                yield connection
-                connection.execute("COMMIT")
-            except BaseException:
-                if connection.in_transaction:
-                    connection.execute("ROLLBACK")
-                raise
-
-    @contextmanager
-    def _translated(self) -> Iterator[None]:
         try:
-            yield
+            return await self._in_thread(lambda: work(self._connection))
         except sqlite3.Error as error:
             if getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_FULL:
                 raise NoSpace(f"the disk is full: cannot write {self._name}") from error
             raise Unavailable(f"{self._name}: {error}") from error
 
+    def _in_thread(self, work: Callable[[], T]) -> Awaitable[T]:
+        return asyncio.get_running_loop().run_in_executor(self._thread, work)
+
     def _open(self) -> None:
         try:
             with ExitStack() as stack:
-                connection = sqlite3.connect(
+                self._connection = sqlite3.connect(
                     self._name, isolation_level=None, check_same_thread=False
                 )
-                stack.callback(connection.close)
-                if self._durable:
-                    # Without shared memory, which a full disk could not back.
-                    connection.execute("PRAGMA locking_mode = EXCLUSIVE")
-                version = int(connection.execute("PRAGMA user_version").fetchone()[0])
-                self._refuse_newer(version)
-                connection.execute("PRAGMA journal_mode = WAL")
-                connection.execute(f"PRAGMA synchronous = {'FULL' if self._durable else 'NORMAL'}")
-                if self._durable:
-                    self._check_pages(connection)
-                self._connection = connection
-                self._migrate(version)
+                stack.callback(self._connection.close)
+                self._prepare(self._connection.execute)
                 stack.pop_all()
-        except (sqlite3.Error, Unavailable) as error:
-            self._connection = None
+        except sqlite3.Error as error:
+            remedy = "if it is damaged, remove it"
+            with suppress(OSError):  # SQLite reports a full disk as an I/O error here
+                if shutil.disk_usage(Path(self._name).parent).free < _MIN_FREE_BYTES:
+                    remedy = "its disk is full: make room there,"
             code = getattr(error, "sqlite_errorcode", 0) & _PRIMARY_CODE
             raise (Damaged if code in _DAMAGED else StartError)(
-                f"cannot use the database {self._name}: {error}; {self._remedy()}"
+                f"cannot use the database {self._name}: {error}; {remedy} or choose another "
+                "--data-dir"
             ) from error
 
-    def _remedy(self) -> str:
-        """SQLite reports a full disk as an I/O error while it opens a file."""
-        with suppress(OSError):
-            if shutil.disk_usage(Path(self._name).parent).free < _MIN_FREE_BYTES:
-                return "its disk is full: make room there, or choose another --data-dir"
-        return "if it is damaged, remove it or choose another --data-dir"
-
-    def _check_pages(self, connection: sqlite3.Connection) -> None:
-        found = str(connection.execute("PRAGMA quick_check(1)").fetchone()[0])
-        if found != "ok":
-            raise Damaged(f"the database {self._name} is damaged: {found}")
-
-    def _refuse_newer(self, version: int) -> None:
+    def _prepare(self, execute: Callable[[str], sqlite3.Cursor]) -> None:
+        """Check the file and migrate it."""
+        if self._durable:  # without shared memory, which a full disk could not back
+            execute("PRAGMA locking_mode = EXCLUSIVE")
+        (version,) = execute("PRAGMA user_version").fetchone()
         if version > len(self._migrations):
             raise StartError(
                 f"{self._name} was written by a newer eagle-node (schema {version}, this one knows "
                 f"{len(self._migrations)}); upgrade, or choose another --data-dir"
             )
-
-    def _migrate(self, version: int) -> None:
+        execute("PRAGMA journal_mode = WAL")
+        execute(f"PRAGMA synchronous = {'FULL' if self._durable else 'NORMAL'}")
+        if self._durable and (found := execute("PRAGMA quick_check(1)").fetchone()[0]) != "ok":
+            raise Damaged(f"the database {self._name} is damaged: {found}")
         for number, statements in enumerate(self._migrations[version:], version + 1):
-            with self._transaction() as connection:
-                for statement in (*statements, f"PRAGMA user_version = {number}"):
-                    connection.execute(statement)
-
-    def _close(self) -> None:
-        if self._connection is not None:
-            self._connection.close()
-            self._connection = None
+            with self._connection:
+                for each in ("BEGIN IMMEDIATE", *statements, f"PRAGMA user_version = {number}"):
+                    execute(each)
 
 
 def tables(connection: sqlite3.Connection) -> Tables:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import threading
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Hashable
 from contextlib import asynccontextmanager, suppress
@@ -13,6 +14,11 @@ from typing import Any, Generic, ParamSpec, Self, TypeVar
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
+K = TypeVar("K", bound=Hashable)
+P = ParamSpec("P")
+Clock = Callable[[], float]
+"""Returns monotonic seconds."""
+monotonic: Clock = time.monotonic
 failed_tasks: ContextVar[dict[str, str]] = ContextVar("failed_tasks")
 """The error of each failed essential task of this node, by task name."""
 
@@ -44,11 +50,9 @@ class TaskSet:
         ``essential``: the owner does not work without it. Its failure is noted in `failed_tasks`,
         and the node is not ready from then on.
         """
-        task = asyncio.get_running_loop().create_task(work, name=name)
+        task = asyncio.create_task(work, name=name)
         self._tasks.add(task)
-        task.add_done_callback(self._finished)
-        if essential:
-            task.add_done_callback(_record_failure)
+        task.add_done_callback(partial(self._finished, essential=essential))
         return task
 
     async def cancel(self) -> None:
@@ -60,21 +64,17 @@ class TaskSet:
             await asyncio.gather(*tasks, return_exceptions=True)
             self._tasks.difference_update(tasks)
 
-    def _finished(self, task: asyncio.Task[Any]) -> None:
+    def _finished(self, task: asyncio.Task[Any], *, essential: bool) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
             log.error("background task %s failed", task.get_name(), exc_info=error)
-
-
-def _record_failure(task: asyncio.Task[Any]) -> None:
-    failed = failed_tasks.get(None)
-    if failed is not None and not task.cancelled() and (error := task.exception()) is not None:
-        failed[task.get_name()] = f"{type(error).__name__}: {error}"
+            if essential:
+                failed_tasks.get({})[task.get_name()] = f"{type(error).__name__}: {error}"
 
 
 async def run_to_end(work: Coroutine[Any, Any, T], *, name: str) -> T:
     """The result of ``work``; a caller that is cancelled waits until it has ended."""
-    task = asyncio.get_running_loop().create_task(work, name=name)
+    task = asyncio.create_task(work, name=name)
     try:
         return await wait_to_end(task)
     except asyncio.CancelledError:
@@ -99,7 +99,7 @@ async def wait_to_end(running: asyncio.Future[T]) -> T:
 @asynccontextmanager
 async def background(work: Coroutine[Any, Any, T], *, name: str) -> AsyncIterator[asyncio.Task[T]]:
     """Run ``work`` as a task until the block ends. Await the task to get its result or error."""
-    task = asyncio.get_running_loop().create_task(work, name=name)
+    task = asyncio.create_task(work, name=name)
     try:
         yield task
     finally:
@@ -107,15 +107,19 @@ async def background(work: Coroutine[Any, Any, T], *, name: str) -> AsyncIterato
         await asyncio.gather(task, return_exceptions=True)
 
 
-def first_error(group: BaseExceptionGroup[BaseException]) -> BaseException:
+async def wait_for_event(event: asyncio.Event, timeout_s: float | None) -> bool:
+    """Whether ``event`` is set within ``timeout_s``."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            await event.wait()
+    return event.is_set()
+
+
+def first_error(error: BaseException) -> BaseException:
     """The first leaf of an exception group."""
-    error: BaseException = group
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     return error
-
-
-P = ParamSpec("P")
 
 
 async def run_in_thread(work: Callable[P, T], /, *arguments: P.args, **named: P.kwargs) -> T:
@@ -125,15 +129,27 @@ async def run_in_thread(work: Callable[P, T], /, *arguments: P.args, **named: P.
     descriptor.
     """
     loop = asyncio.get_running_loop()
-    running = loop.run_in_executor(None, partial(work, *arguments, **named))
-    return await wait_to_end(running)
+    return await wait_to_end(loop.run_in_executor(None, partial(work, *arguments, **named)))
 
 
-K = TypeVar("K", bound=Hashable)
-V = TypeVar("V")
+def start_daemon_thread(work: Callable[[], T], *, name: str) -> asyncio.Future[T]:
+    """Start ``work``, which may hang but does not raise. The process can exit without it.
+
+    Wait for the result with `asyncio.wait`: it must not be cancelled.
+    """
+    loop = asyncio.get_running_loop()
+    result: asyncio.Future[T] = loop.create_future()
+
+    def run() -> None:
+        value = work()
+        with suppress(RuntimeError):  # the loop has ended meanwhile
+            loop.call_soon_threadsafe(result.set_result, value)
+
+    threading.Thread(target=run, name=name, daemon=True).start()
+    return result
 
 
-class SingleFlight(Generic[K, V]):
+class SingleFlight(Generic[K, T]):
     """Concurrent calls with the same key share one execution, like Go's singleflight.
 
     The work is cancelled when its last caller is. Results are not cached.
@@ -141,43 +157,28 @@ class SingleFlight(Generic[K, V]):
 
     def __init__(self, name: str) -> None:
         self._name = name
-        self._flights: dict[K, asyncio.Task[V]] = {}
-        self._waiting: dict[asyncio.Task[V], int] = {}
+        self._flights: dict[K, asyncio.Future[T]] = {}
+        self._callers: dict[asyncio.Future[T], int] = {}
 
-    async def run(self, key: K, work: Callable[[], Awaitable[V]]) -> V:
+    async def run(self, key: K, work: Callable[[], Awaitable[T]]) -> T:
         """The result of ``work()``, or of the call that is already running for ``key``."""
+
+        async def execute() -> T:
+            return await work()
+
         flight = self._flights.get(key)
-        if flight is None:
-            loop = asyncio.get_running_loop()
-            flight = loop.create_task(self._execute(key, work), name=self._name)
-            self._flights[key] = flight
-            self._waiting[flight] = 0
-        self._waiting[flight] += 1
+        if flight is None or flight.done():
+            flight = self._flights[key] = asyncio.create_task(execute(), name=self._name)
+        self._callers[flight] = self._callers.get(flight, 0) + 1
         try:
             return await asyncio.shield(flight)
         finally:
-            self._waiting[flight] -= 1
-            if not self._waiting[flight]:
-                del self._waiting[flight]
-                self._forget(key, flight)
+            self._callers[flight] -= 1
+            if not self._callers[flight]:
+                del self._callers[flight]
                 flight.cancel()
-
-    async def _execute(self, key: K, work: Callable[[], Awaitable[V]]) -> V:
-        flight = asyncio.current_task()
-        try:
-            return await work()
-        finally:
-            if self._flights.get(key) is flight:
-                del self._flights[key]
-
-    def _forget(self, key: K, flight: asyncio.Task[V]) -> None:
-        if self._flights.get(key) is flight:
-            del self._flights[key]
-
-
-Clock = Callable[[], float]
-"""Returns monotonic seconds."""
-monotonic: Clock = time.monotonic
+                if self._flights.get(key) is flight:
+                    del self._flights[key]
 
 
 class RateLimit:

@@ -6,17 +6,18 @@ child spans. Without a tracer these functions do nothing.
 
 from __future__ import annotations
 
-import logging
 import re
 import secrets
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
-from typing import Literal, Protocol
+from typing import TYPE_CHECKING, Literal, Protocol
 
 from eagle_node.common.net import Address
 
-log = logging.getLogger(__name__)
+if TYPE_CHECKING:
+    from eagle_node.common.otel import Span
+
 REQUEST_ID_HEADER = "X-Request-Id"
 _REQUEST_ID = re.compile(r"[A-Za-z0-9._:@/+=-]{1,64}\Z")
 request_id: ContextVar[str] = ContextVar("request_id", default="")
@@ -35,65 +36,36 @@ TRACE_HEADERS = ("traceparent", "tracestate")
 """W3C Trace Context."""
 
 
-class Span(Protocol):
-    """An operation that is recorded until `end`."""
-
-    def child(self, name: str, kind: SpanKind, attributes: Attributes) -> Span:
-        """A span below this one, which may have ended."""
-        ...
-
-    def note(self, attributes: Attributes) -> None:
-        """Set attributes."""
-        ...
-
-    def fail(self, error: BaseException) -> None:
-        """Record an error. Cancellation is recorded, but not as an error."""
-        ...
-
-    def headers(self) -> Mapping[str, str]:
-        """`TRACE_HEADERS` for a request that belongs to it."""
-        ...
-
-    def end(self) -> None:
-        """The work is done."""
-        ...
-
-
 class Tracer(Protocol):
-    """Records spans."""
+    """Records spans; `otel` has the implementation, which needs an extra."""
 
     def serve(self, name: str, headers: Mapping[str, str], attributes: Attributes) -> Span:
         """A span for a request with these headers, in its sender's trace or in a new one."""
-        ...
 
 
 _current: ContextVar[Span | None] = ContextVar("span", default=None)
 
 
-@contextmanager
 def serving(
     tracer: Tracer | None, name: str, headers: Mapping[str, str], attributes: Attributes
-) -> Iterator[None]:
+) -> AbstractContextManager[None]:
     """Run the block in the root span of a request."""
-    with _open(tracer.serve(name, headers, attributes) if tracer is not None else None):
-        yield
+    return _within(tracer.serve(name, headers, attributes)) if tracer else nullcontext()
 
 
-@contextmanager
-def span(name: str, kind: SpanKind, attributes: Attributes) -> Iterator[None]:
+def span(name: str, kind: SpanKind, attributes: Attributes) -> AbstractContextManager[None]:
     """The block is a span below the current one, if there is one.
 
     Not for blocks that yield to a caller: an asynchronous generator shares its caller's context.
     """
     parent = _current.get()
-    with _open(parent.child(name, kind, attributes) if parent is not None else None):
-        yield
+    return _within(parent.child(name, kind, attributes)) if parent else nullcontext()
 
 
 def note(attributes: Attributes) -> None:
     """Set attributes on the current span."""
     if (current := _current.get()) is not None:
-        current.note(attributes)
+        current.recorded.set_attributes(attributes)
 
 
 def note_failure(error: BaseException) -> None:
@@ -109,15 +81,11 @@ def peer_attributes(address: Address) -> Attributes:
 
 def trace_headers() -> Mapping[str, str]:
     """Headers that propagate the current span, if there is one."""
-    current = _current.get()
-    return current.headers() if current is not None else {}
+    return current.headers() if (current := _current.get()) else {}
 
 
 @contextmanager
-def _open(made: Span | None) -> Iterator[None]:
-    if made is None:
-        yield
-        return
+def _within(made: Span) -> Iterator[None]:
     token = _current.set(made)
     try:
         yield
@@ -126,4 +94,4 @@ def _open(made: Span | None) -> Iterator[None]:
         raise
     finally:
         _current.reset(token)
-        made.end()
+        made.recorded.end()

@@ -41,12 +41,10 @@ def is_of_other_algorithm(text: str) -> bool:
 
 
 def digest_hex(digest: Digest) -> str:
-    """The 64 hex digits."""
     return digest[7:]
 
 
 def digest_of(data: bytes) -> Digest:
-    """The digest of ``data``."""
     return Digest("sha256:" + hashlib.sha256(data).hexdigest())
 
 
@@ -62,11 +60,11 @@ UNKNOWN = Origin("")
 
 
 def new_node_id() -> NodeId:
-    """A fresh random node id."""
     return NodeId(secrets.token_hex(16))
 
 
 T = TypeVar("T")
+V = TypeVar("V")
 
 
 def rendezvous(key: str, nodes: Iterable[T], *, name: Callable[[T], str] = str) -> list[T]:
@@ -88,11 +86,7 @@ def ranked(key: str, names: Iterable[str]) -> list[str]:
     return rendezvous(key, set(names))
 
 
-K = TypeVar("K")
-V = TypeVar("V")
-
-
-class BoundedDict(OrderedDict[K, V]):
+class BoundedDict(OrderedDict[T, V]):
     """A mapping of up to ``max_size`` entries that evicts the oldest write.
 
     Call ``move_to_end`` on reads to make it an LRU cache.
@@ -102,7 +96,7 @@ class BoundedDict(OrderedDict[K, V]):
         super().__init__()
         self._max_size = max_size
 
-    def __setitem__(self, key: K, value: V) -> None:
+    def __setitem__(self, key: T, value: V) -> None:
         super().__setitem__(key, value)
         self.move_to_end(key)
         while len(self) > self._max_size:

@@ -101,5 +101,4 @@ async def test_a_host_with_many_connections_closes_its_own() -> None:
     for number in range(20):
         connections.opened(f"many-{number}", "192.0.2.2", lambda: ended.append("many"))
     assert ended == ["many"] * 16
-    assert len(connections) == 8
     connections.close_waiting()

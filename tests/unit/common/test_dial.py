@@ -16,7 +16,7 @@ from eagle_node.common.dial import (
     dial,
     is_peer,
     is_restricted,
-    restricted_ranges,
+    peer_filter,
 )
 from eagle_node.common.net import Address
 
@@ -40,7 +40,7 @@ def test_restricted_addresses_are_known_in_every_form() -> None:
 
 
 def test_the_ip_filter_ranges_match_the_restricted_addresses() -> None:
-    ranges = [tuple(map(ipaddress.ip_address, each)) for each in restricted_ranges()]
+    ranges = [tuple(map(ipaddress.ip_address, each[:2])) for each in peer_filter("10.0.0.5")]
     for one, other in pairwise(ranges):
         assert one[0].version != other[0].version or int(one[1]) < int(other[0])
     for text in RESTRICTED:

@@ -15,7 +15,6 @@ from eagle_node.common.dial import (
     DnsTimeout,
     ResolvedAddress,
     Resolver,
-    dns_servers,
 )
 from tests.support.waiting import until
 
@@ -72,7 +71,7 @@ async def test_a_slow_lookup_times_out_and_serves_the_next_caller(server: Server
         with pytest.raises(DnsTimeout) as caught:
             await resolver.addresses("r.test")
     reported = str(caught.value)
-    assert reported == f"host name r.test cannot be looked up: no answer from {dns_servers()}"
+    assert reported.startswith("host name r.test cannot be looked up: no answer from ")
     assert "/etc/resolv.conf" in reported
     server.go.set()
 

@@ -7,9 +7,10 @@ import re
 from pathlib import Path
 
 import yaml
+from prometheus_client.metrics import MetricWrapperBase
 from prometheus_client.parser import text_string_to_metric_families
 
-from eagle_node.common.metrics import Metrics, rows
+from eagle_node.common.metrics import Metrics
 
 MONITORING = Path(__file__).parents[3] / "examples" / "monitoring"
 _NAME = re.compile(r"\beagle_[a-z_]+\b")
@@ -58,8 +59,14 @@ def test_examples_name_labels_that_exist() -> None:
 
 def test_every_metric_is_documented() -> None:
     """The table of the documentation is that of the program."""
-    reported = (MONITORING / "README.md").read_text()
-    assert re.findall(r"^\| `eagle_.*$", reported, re.MULTILINE) == list(rows())
+    rows = []
+    for instrument in vars(Metrics()).values():
+        if isinstance(instrument, MetricWrapperBase):
+            (family,) = instrument.describe()
+            name = f"{family.name}_total" if family.type == "counter" else family.name
+            labels = ", ".join(f"`{label}`" for label in vars(instrument)["_labelnames"])
+            rows.append(f"| `{name}` | {family.type} | {labels} | {family.documentation} |")
+    assert re.findall(r"(?m)^\| `eagle_.*$", (MONITORING / "README.md").read_text()) == rows
 
 
 def test_alerts_say_what_to_do() -> None:

@@ -37,7 +37,7 @@ def rig() -> tuple[OtelTracer, InMemorySpanExporter]:
 def test_a_request_without_traceparent_starts_a_trace(headers: Mapping[str, str]) -> None:
     """A malformed header counts as none (W3C Trace Context, section 3.2.2)."""
     tracer, kept = rig()
-    tracer.serve("request", headers, {}).end()
+    tracer.serve("request", headers, {}).recorded.end()
     (recorded,) = kept.get_finished_spans()
     assert recorded.parent is None
 
@@ -49,8 +49,8 @@ def test_the_trace_context_is_propagated() -> None:
     request = tracer.serve("request", headers, {})
     child = request.child("ask", "client", {})
     output = child.headers()
-    child.end()
-    request.end()
+    child.recorded.end()
+    request.recorded.end()
     below, above = kept.get_finished_spans()
     assert below.context is not None
     assert output == {
@@ -65,7 +65,7 @@ def test_an_unsampled_trace_is_propagated_but_not_recorded() -> None:
     tracer, kept = rig()
     request = tracer.serve("request", {"traceparent": f"00-{TRACE}-{CALLER}-00"}, {})
     assert request.headers()["traceparent"].endswith("-00")
-    request.end()
+    request.recorded.end()
     assert kept.get_finished_spans() == ()
 
 
@@ -84,7 +84,7 @@ def test_only_expected_errors_are_recorded_with_their_message(
     tracer, kept = rig()
     request = tracer.serve("request", {}, {})
     request.fail(error)
-    request.end()
+    request.recorded.end()
     (recorded,) = kept.get_finished_spans()
     assert recorded.attributes is not None
     assert (recorded.status.status_code, recorded.status.description) == (status, text)
