@@ -1,4 +1,4 @@
-"""A blob that is being downloaded: which bytes are on disk, and which are requested.
+"""A blob that is being downloaded: which bytes are on disk, reserved and requested; its writers.
 
 Segments arrive in any order, and readers wait for the bytes that they need. The digest is computed
 as the blob grows. The last byte is readable only after the digest is verified, so a client never
@@ -19,27 +19,39 @@ import bisect
 import enum
 import hashlib
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence, Set
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Iterator, Sequence, Set
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from itertools import filterfalse, islice, takewhile
 from pathlib import Path
 
 from msgspec import Struct
 
-from eagle_node.cache.files import BlobDirectory
-from eagle_node.common.errors import DigestMismatch, EagleError, Unavailable
-from eagle_node.common.layout import Layout, Segment
+from eagle_node.cache.files import (
+    BlobDirectory,
+    SuspendedBlob,
+    open_for_writing,
+    write_at,
+    write_errors,
+)
+from eagle_node.common.errors import DigestMismatch, EagleError
+from eagle_node.common.layout import Layout, Segment, layout_of
 from eagle_node.common.metrics import Source
 from eagle_node.common.ranges import ByteRange, IntervalSet, joined
-from eagle_node.common.values import UNKNOWN, Digest, Origin
+from eagle_node.common.tasks import run_in_thread
 
 BLOCK = 16 << 10
-"""Ranges are aligned to this size within their segment.
+"""Ranges are aligned to this size. Segments start at multiples of it.
 
 It is BitTorrent's block (BEP 52) and the largest TLS record (RFC 8446 section 5.1).
 """
 _RANGE_SHARE = 2
 """A request for less than the segment's length divided by this is fetched as a range."""
+_RESERVE_STEP = 1 << 20
+"""Space for a range is reserved in steps of this size, because its reader may leave early."""
+_HASH_BATCH = 8
+"""Segments that are hashed in one call of a thread, at most."""
+_URGENT_SEGMENTS = 2
+"""This many of each reader's next segments are urgent."""
 
 
 class ReadRequest(Struct):
@@ -48,72 +60,13 @@ class ReadRequest(Struct):
     wanted: ByteRange
     offset: int
 
-    @property
-    def left(self) -> ByteRange:
-        """The range that is not read yet."""
-        return ByteRange(self.offset, self.wanted.stop)
-
-    def of(self, segment: Segment) -> ByteRange:
-        """The bytes of ``segment`` that were asked for, read or not."""
-        start, stop = max(segment.start, self.wanted.start), min(segment.stop, self.wanted.stop)
-        return ByteRange(start, max(start, stop))
-
     def is_small(self, segment: Segment) -> bool:
-        """Whether only a range of ``segment`` is fetched for this request.
-
-        It does not change while the reader proceeds.
-        """
-        return self.of(segment).length * _RANGE_SHARE < segment.length
+        """Whether only a range of ``segment`` is fetched. It does not depend on the offset."""
+        return _bytes_in(segment, self.wanted) * _RANGE_SHARE < segment.length
 
     def blocks(self, segment: Segment) -> ByteRange:
         """The blocks of ``segment`` that contain the unread bytes."""
-        wanted = self.of(segment)
-        first = max(wanted.start, self.offset) - segment.start
-        last = wanted.stop - segment.start
-        start = segment.start + first // BLOCK * BLOCK
-        stop = segment.start + -(-last // BLOCK) * BLOCK
-        return ByteRange(start, min(stop, segment.stop))
-
-
-def read_request(wanted: ByteRange) -> ReadRequest:
-    """A request that starts at the beginning of ``wanted``."""
-    return ReadRequest(wanted, wanted.start)
-
-
-def ranges_to_fetch(layout: Layout, ranges: Sequence[ByteRange]) -> list[ByteRange]:
-    """The range to fetch for each of the non-empty ``ranges``.
-
-    Results are aligned to blocks, or to segments if at least half of a segment is requested in
-    total. Any two results are equal or disjoint.
-    """
-    blocks = joined(
-        ByteRange(each.start // BLOCK * BLOCK, min(layout.size, -(-each.stop // BLOCK) * BLOCK))
-        for each in ranges
-    )
-    wanted: Counter[Segment] = Counter()
-    for byte_range in blocks:
-        for segment in layout.covering(byte_range.start, byte_range.stop):
-            wanted[segment] += min(byte_range.stop, segment.stop) - max(
-                byte_range.start, segment.start
-            )
-    whole = (
-        ByteRange(segment.start, segment.stop)
-        for segment, length in wanted.items()
-        if length * _RANGE_SHARE >= segment.length
-    )
-    merged = joined([*blocks, *whole])
-    starts = [byte_range.start for byte_range in merged]
-    return [merged[bisect.bisect_right(starts, each.start) - 1] for each in ranges]
-
-
-_WITHHELD_BYTES = 1
-"""Bytes at the end of a blob that are readable only after the digest is verified."""
-_HASH_CHUNK = 256 << 10
-"""Bytes that are read and hashed at a time: they stay in a core's second-level cache."""
-_HASH_BATCH = 8
-"""Segments that are hashed in one call of a thread, at most."""
-_URGENT_SEGMENTS = 2
-"""This many of each reader's next segments are urgent."""
+        return _aligned(max(self.offset, segment.start), self.wanted.stop, limit=segment.stop)
 
 
 class Phase(enum.Enum):
@@ -127,221 +80,72 @@ class Phase(enum.Enum):
 class PartialBlob:
     """State of one partial blob; used from the event loop only.
 
-    Invariants: ``have`` holds the segments whose files are complete; ``requests`` maps each
-    live reader to what it waits for; ``ranges`` holds bytes of segments that are not in ``have``,
-    none of segments that are; ``error`` is set exactly in phase FAILED.
+    It starts with the bytes of ``resumed``. ``make_space`` evicts for so many further bytes, or
+    raises `NoSpace`.
     """
 
     def __init__(
-        self,
-        directory: BlobDirectory,
-        layout: Layout,
-        have: Iterable[int] = (),
-        ranges: Iterable[ByteRange] = (),
-        origin: Origin = UNKNOWN,
+        self, directory: BlobDirectory, resumed: SuspendedBlob, make_space: Callable[[int], None]
     ) -> None:
         self.directory = directory
-        self.origin = origin
+        self.digest = directory.digest
+        self.layout = layout_of(resumed.size)
+        self.origin = resumed.origin
         """The origin of all of its bytes, also of those from peers; empty if unknown."""
-        self.layout = layout
-        self.have = set(have)
-        self.resumed = frozenset(self.have)
         self.phase = Phase.DOWNLOADING
         self.error: EagleError | None = None
+        """Set exactly in phase FAILED."""
         self.source: Source = "registry"
-        self.all_requested = False
-        self.requests: dict[object, ReadRequest] = {}
-        self.ranges = IntervalSet(ranges)
-        """The bytes in range files."""
-        self.readable_pieces: dict[int, int] = {}
-        """The bytes of each piece file that readers may get."""
-        self.reserved = set(have)
-        """Segments with reserved space."""
-        self.reserved_ranges = self.ranges.copy()
-        """Ranges of other segments with reserved space."""
         self.accepts_ranges = True
         """Whether the source can send ranges. Otherwise whole segments are fetched."""
+        self.received = 0
+
+        self.have = set(resumed.segments)
+        """The segments whose files are complete."""
+        self.resumed = resumed.segments
+        self.ranges = IntervalSet(resumed.ranges)
+        """The bytes in range files. None of them belongs to a complete segment."""
+        self.readable_pieces: dict[int, int] = {}
+        """The bytes of each piece file that readers may get."""
         self.writing: set[int] = set()
         """Segments that have an open writer."""
+        self.rewrites: Counter[int] = Counter()
+        """How often readable bytes of each segment were discarded."""
+        self._written: dict[int, int] = {}
+        """The readable bytes of each incomplete segment file."""
+
+        self._make_space = make_space
+        self._reserved = set(resumed.segments)
+        self._reserved_ranges = self.ranges.copy()
+
+        self.all_requested = False
+        self.requests: dict[object, ReadRequest] = {}
         self.readers = 0
         """Open readers, whether they wait for bytes or not."""
-        self.received = 0
-        self._written: dict[int, int] = {}
-        self._rewrites: Counter[int] = Counter()
         self._changed = asyncio.Event()
 
-    @property
-    def digest(self) -> Digest:
-        return self.directory.digest
+    def notify(self) -> None:
+        """Wake all callers of `wait_changed`."""
+        self._changed.set()
+        self._changed.clear()
 
-    @property
-    def complete(self) -> bool:
-        """Whether all segments are on disk. The digest may not be verified yet."""
-        return len(self.have) == len(self.layout.segments)
+    async def wait_changed(self) -> None:
+        """Wait for the next change of any kind."""
+        await self._changed.wait()
 
-    @property
-    def reserved_size(self) -> int:
-        """Reserved bytes, written or not."""
-        return self._length_of(self.reserved) + self.reserved_ranges.total
+    # Requests
 
-    @property
-    def outstanding(self) -> int:
-        """Bytes of reserved segments that are not complete yet."""
-        return self._length_of(self.reserved - self.have)
-
-    @property
-    def unfinished(self) -> int:
-        """Bytes on disk that belong to incomplete segments."""
-        return sum(self._written.values()) + self.ranges.total
-
-    def missing(self) -> list[int]:
-        """The requested segments that are missing, most urgent first.
-
-        The next segments of all readers come first. Segments that are fetched as ranges are
-        excluded.
-        """
-        with_ranges = self._fetched_as_ranges()
-        order = dict.fromkeys(self._urgent(with_ranges))
-        for request in self.requests.values():
-            order.update(dict.fromkeys(self._absent(request.left, with_ranges)))
-        if self.all_requested:
-            order.update(dict.fromkeys(self._absent(ByteRange(0, self.layout.size))))
-        return list(order)
-
-    def urgent(self) -> list[int]:
-        """The missing segments that readers need next."""
-        return self._urgent(self._fetched_as_ranges())
-
-    def missing_ranges(self) -> list[ByteRange]:
-        """The missing ranges of the segments that are fetched as ranges.
-
-        They are disjoint and in request order. Each is within one segment.
-        """
-        with_ranges = self._fetched_as_ranges()
-        if not with_ranges:
-            return []
-        here = self.ranges.copy()
-        found: list[ByteRange] = []
-        for request in self.requests.values():
-            for segment in self.layout.covering(request.left.start, request.left.stop):
-                if segment.index in with_ranges:
-                    wanted = request.blocks(segment)
-                    found.extend(here.gaps(wanted))
-                    here.add(wanted)
-        return found
-
-    def wants_byte(self, offset: int) -> bool:
-        """Whether a reader still waits for the block at ``offset``."""
-        segment = self.layout.at(offset)
-        return any(
-            request.offset < segment.stop
-            and request.blocks(segment).start <= offset < request.blocks(segment).stop
-            for request in self.requests.values()
-        )
-
-    def wants_more(self) -> bool:
-        """Whether any requested bytes are missing."""
-        return bool(self.missing() or self.missing_ranges())
-
-    def _length_of(self, indices: Iterable[int]) -> int:
-        return sum(self.layout.segments[index].length for index in indices)
-
-    def _fetched_as_ranges(self) -> set[int]:
-        """The missing segments that have only small requests."""
-        if self.all_requested or not self.accepts_ranges:
-            return set()
-        with_ranges: set[int] = set()
-        entire: set[int] = set()
-        for request in self.requests.values():
-            for segment in self.layout.covering(request.left.start, request.left.stop):
-                if segment.index not in self.have:
-                    (with_ranges if request.is_small(segment) else entire).add(segment.index)
-        return with_ranges - entire
-
-    def _urgent(self, with_ranges: Set[int]) -> list[int]:
-        order: dict[int, None] = {}
-        for request in self.requests.values():
-            order.update(
-                dict.fromkeys(islice(self._absent(request.left, with_ranges), _URGENT_SEGMENTS))
-            )
-        return list(order)
-
-    def bytes_written(self, index: int, count: int) -> None:
-        """Make the first ``count`` bytes of segment ``index`` readable."""
-        self._written[index] = count
+    @contextmanager
+    def requesting(self, wanted: ByteRange) -> Iterator[ReadRequest]:
+        """Request ``wanted`` during the block. The reader advances the request's offset."""
+        key = object()
+        self.requests[key] = ReadRequest(wanted, wanted.start)
         self.notify()
-
-    def write_aborted(self, index: int) -> None:
-        """Discard the bytes of an incomplete segment."""
-        self.writing.discard(index)
-        if self._written.pop(index, 0):
-            self._rewrites[index] += 1
-
-    def rewrites(self, index: int) -> int:
-        """How often readable bytes of a segment were discarded."""
-        return self._rewrites[index]
-
-    def resume_only(self, intact: Iterable[int]) -> None:
-        """Resume only the ``intact`` segments. Call it before any reader opens."""
-        self.have.intersection_update(intact)
-        self.reserved.intersection_update(intact)
-        self.resumed = frozenset(self.have)
-
-    def segment_lost(self, index: int) -> None:
-        """Mark a complete segment as missing again."""
-        self.have.discard(index)
-        self.resumed -= {index}
-        self._rewrites[index] += 1
-        self.notify()
-
-    def segment_done(self, index: int) -> None:
-        """Segment ``index`` is whole."""
-        segment = self.layout.segments[index]
-        self.have.add(index)
-        self.writing.discard(index)
-        self.ranges.discard(ByteRange(segment.start, segment.stop))
-        self._written.pop(index, None)
-        self.readable_pieces.pop(index, None)
-        self.notify()
-
-    def range_written(self, byte_range: ByteRange) -> None:
-        """Make bytes in a range file readable."""
-        if self.layout.at(byte_range.start).index not in self.have:
-            self.ranges.add(byte_range)
+        try:
+            yield self.requests[key]
+        finally:
+            del self.requests[key]
             self.notify()
-
-    def ranges_cover(self, index: int) -> bool:
-        """Whether ranges cover a segment that is neither complete nor being written."""
-        segment = self.layout.segments[index]
-        return (
-            index not in self.have
-            and index not in self.writing
-            and self.ranges.covers(ByteRange(segment.start, segment.stop))
-        )
-
-    def segments_with_ranges(self) -> set[int]:
-        """Segments that have a range file."""
-        return {
-            segment.index
-            for byte_range in self.ranges
-            for segment in self.layout.covering(byte_range.start, byte_range.stop)
-        }
-
-    def path_of(self, offset: int) -> Path:
-        """The file that contains the readable byte ``offset``."""
-        segment = self.layout.at(offset)
-        if segment.index in self.have or offset < self._written_to(segment):
-            return self.directory.segment(segment.index)
-        if offset < self._pieces_to(segment):
-            return self.directory.piece_file(segment.index)
-        return self.directory.range_file(segment.index)
-
-    def fail(self, error: EagleError) -> None:
-        """No more bytes will come; readers get ``error``."""
-        if self.phase is Phase.DOWNLOADING:
-            self.phase = Phase.FAILED
-            self.error = error
-        self.notify()
 
     def request_all(self) -> None:
         """Request the whole blob. Its last byte is then readable only after verification."""
@@ -355,90 +159,305 @@ class PartialBlob:
             self.all_requested = False
             self.notify()
 
-    async def wait_changed(self) -> None:
-        """Wait for the next change of any kind."""
-        await self._changed.wait()
+    def missing(self) -> list[int]:
+        """The requested segments that are missing, the `urgent` ones first.
 
-    async def wait_readable(self, offset: int, stop: int) -> ByteRange:
-        """Wait until ``offset`` is readable. Returns a non-empty range within one file.
+        Segments that are fetched as ranges are excluded.
+        """
+        with_ranges = self._fetched_as_ranges()
+        order = self._requested(with_ranges, _URGENT_SEGMENTS) + self._requested(with_ranges)
+        if self.all_requested:
+            order += filterfalse(self.have.__contains__, range(len(self.layout.segments)))
+        return list(dict.fromkeys(order))
+
+    def urgent(self) -> list[int]:
+        """The missing segments that readers need next."""
+        return list(dict.fromkeys(self._requested(self._fetched_as_ranges(), _URGENT_SEGMENTS)))
+
+    def missing_ranges(self) -> list[ByteRange]:
+        """The missing ranges of the segments that are fetched as ranges.
+
+        They are disjoint and in request order. Each is within one segment.
+        """
+        with_ranges = self._fetched_as_ranges()
+        if not with_ranges:
+            return []
+        here = self.ranges.copy()
+        found: list[ByteRange] = []
+        for request in self.requests.values():
+            for segment in self._unread(request):
+                if segment.index in with_ranges:
+                    wanted = request.blocks(segment)
+                    found.extend(here.gaps(wanted))
+                    here.add(wanted)
+        return found
+
+    def wants_byte(self, offset: int) -> bool:
+        """Whether a reader still waits for the block at ``offset``."""
+        segment = self.layout.at(offset)
+        wanted = (each.blocks(segment) for each in self.requests.values())
+        return any(blocks.start <= offset < blocks.stop for blocks in wanted)
+
+    def wants_more(self) -> bool:
+        """Whether any requested bytes are missing."""
+        return bool(self.missing() or self.missing_ranges())
+
+    def _unread(self, request: ReadRequest) -> Sequence[Segment]:
+        return self.layout.covering(request.offset, request.wanted.stop)
+
+    def _fetched_as_ranges(self) -> set[int]:
+        """The missing segments that have only small requests."""
+        if self.all_requested or not self.accepts_ranges:
+            return set()
+        with_ranges: set[int] = set()
+        entire: set[int] = set()
+        for request in self.requests.values():
+            for segment in self._unread(request):
+                if segment.index not in self.have:
+                    (with_ranges if request.is_small(segment) else entire).add(segment.index)
+        return with_ranges - entire
+
+    def _requested(self, excluded: Set[int], max_count: int | None = None) -> list[int]:
+        """The first ``max_count`` missing segments of each request. They may repeat."""
+        found: list[int] = []
+        for request in self.requests.values():
+            if unread := self._unread(request):
+                indices = range(unread[0].index, unread[-1].index + 1)
+                absent = filterfalse(self.have.__contains__, indices)
+                found += islice(filterfalse(excluded.__contains__, absent), max_count)
+        return found
+
+    # Space
+
+    @property
+    def reserved_size(self) -> int:
+        """Reserved bytes, written or not."""
+        return self._length_of(self._reserved) + self._reserved_ranges.total
+
+    @property
+    def outstanding(self) -> int:
+        """Bytes of reserved segments that are not complete yet."""
+        return self._length_of(self._reserved - self.have)
+
+    def reserve(self, indices: Iterable[int]) -> None:
+        """Reserve space for segments before they are written. Raises `NoSpace`."""
+        if wanted := set(indices) - self._reserved:
+            self._make_space(self._length_of(wanted))
+            self._reserved |= wanted
+
+    def reserve_range(self, byte_range: ByteRange) -> None:
+        """Reserve space for a range within one segment. Raises `NoSpace`."""
+        needed = sum(gap.length for gap in self._reserved_ranges.gaps(byte_range))
+        if needed and self.layout.at(byte_range.start).index not in self._reserved:
+            self._make_space(needed)
+            self._reserved_ranges.add(byte_range)
+
+    def _length_of(self, indices: Iterable[int]) -> int:
+        return sum(self.layout.segments[index].length for index in indices)
+
+    # Bytes on disk
+
+    @property
+    def complete(self) -> bool:
+        """Whether all segments are on disk. The digest may not be verified yet."""
+        return len(self.have) == len(self.layout.segments)
+
+    @property
+    def unfinished(self) -> int:
+        """Bytes on disk that belong to incomplete segments."""
+        return sum(self._written.values()) + self.ranges.total
+
+    def resume_only(self, intact: frozenset[int]) -> None:
+        """Resume only the ``intact`` segments. Call it before any reader opens."""
+        self.resumed, self.have, self._reserved = intact, set(intact), set(intact)
+
+    def bytes_written(self, index: int, count: int) -> None:
+        """Make the first ``count`` bytes of segment ``index`` readable."""
+        self._written[index] = count
+        self.notify()
+
+    def write_aborted(self, index: int) -> None:
+        """Discard the bytes of an incomplete segment."""
+        self.writing.discard(index)
+        if self._written.pop(index, 0):
+            self.rewrites[index] += 1
+
+    def range_written(self, byte_range: ByteRange) -> None:
+        """Make bytes in a range file readable."""
+        if self.layout.at(byte_range.start).index not in self.have:
+            self.ranges.add(byte_range)
+            self.notify()
+
+    def ranges_cover(self, index: int) -> bool:
+        """Whether ranges cover a segment that is not being written."""
+        return index not in self.writing and self.ranges.covers(self._range_of(index))
+
+    def promote(self, index: int, file: Path) -> None:
+        """Rename a range file or piece file that has its whole segment to the segment file."""
+        byte_range, path = self._range_of(index), self.directory.segment(index)
+        self._reserved_ranges.discard(byte_range)
+        self.reserve([index])
+        with write_errors(path):
+            file.replace(path)
+        self.ranges.discard(byte_range)
+        self.bytes_written(index, byte_range.length)
+
+    def segment_done(self, index: int) -> None:
+        """Mark a segment as complete. `BlobCache.segment_done` also records it."""
+        self.have.add(index)
+        self.writing.discard(index)
+        self.ranges.discard(self._range_of(index))
+        self._reserved_ranges.discard(self._range_of(index))
+        self._written.pop(index, None)
+        self.readable_pieces.pop(index, None)
+        self.directory.remove_partial_files(index)
+        self.notify()
+
+    def segment_lost(self, index: int) -> None:
+        """Mark a complete segment as missing again."""
+        self.have.discard(index)
+        self.resumed -= {index}
+        self.rewrites[index] += 1
+        self.notify()
+
+    def fail(self, error: EagleError) -> None:
+        """No more bytes will come; readers get ``error``."""
+        if self.phase is Phase.DOWNLOADING:
+            self.phase, self.error = Phase.FAILED, error
+        self.notify()
+
+    async def verify(self) -> None:
+        """Hash the blob as it becomes contiguous; ends when it is VERIFIED or FAILED."""
+        hashed, count = hashlib.sha256(), 0
+        while count < len(self.layout.segments) and self.phase is Phase.DOWNLOADING:
+            if ready := list(takewhile(self.have.__contains__, range(count, count + _HASH_BATCH))):
+                await asyncio.to_thread(self.directory.hash_segments, ready, hashed)
+                count += len(ready)
+            else:
+                await self.wait_changed()
+        if (found := f"sha256:{hashed.hexdigest()}") != self.digest:
+            why = f"asked for {self.digest} but the bytes are {found}; discarded"
+            self.fail(DigestMismatch(why))
+        elif self.phase is Phase.DOWNLOADING:
+            self.phase = Phase.VERIFIED
+            self.notify()
+
+    async def wait_readable(self, offset: int, stop: int) -> tuple[Path, int]:
+        """Wait until ``offset`` is readable. Returns its file, and the end of the readable bytes.
 
         After a failure, bytes on disk stay readable, and missing ones raise the error.
         """
         segment = self.layout.at(offset)
         while True:
-            end = segment.stop
-            if segment.index not in self.have:
-                ends = self._written_to(segment), self._pieces_to(segment)
-                end = next((each for each in ends if offset < each), self.ranges.end_of(offset))
-                end = min(end, segment.stop)
+            file_of, end = self._locate(segment, offset)
             if self.all_requested and self.phase is not Phase.VERIFIED:
-                end = min(end, self.layout.size - _WITHHELD_BYTES)
-            end = min(end, stop)
+                end = min(end, self.layout.size - 1)
             if end > offset and not isinstance(self.error, DigestMismatch):
-                return ByteRange(offset, end)
+                return file_of(segment.index), min(end, stop)
             if self.error is not None:
                 raise self.error
             await self.wait_changed()
 
-    async def verify(self) -> None:
-        """Hash the blob as it becomes contiguous; ends when it is VERIFIED or FAILED."""
-        digest = hashlib.sha256()
-        chunk = memoryview(bytearray(_HASH_CHUNK))
-        hashed = 0
-        while hashed < len(self.layout.segments) and self.phase is Phase.DOWNLOADING:
-            if ready := list(
-                takewhile(self.have.__contains__, range(hashed, hashed + _HASH_BATCH))
-            ):
-                await asyncio.to_thread(self._hash, ready, digest, chunk)
-                hashed += len(ready)
-            else:
-                await self.wait_changed()
-        found = f"sha256:{digest.hexdigest()}"
-        if self.phase is not Phase.DOWNLOADING:
-            return
-        if found != self.digest:
-            self.fail(
-                DigestMismatch(f"asked for {self.digest} but the bytes are {found}; discarded")
-            )
-            return
-        self.phase = Phase.VERIFIED
-        self.notify()
+    def _locate(self, segment: Segment, offset: int) -> tuple[Callable[[int], Path], int]:
+        """The kind of file that has ``offset``, and the end of its bytes (``offset`` if none)."""
+        index = segment.index
+        written = segment.length if index in self.have else self._written.get(index, 0)
+        if offset < (end := segment.start + written):
+            return self.directory.segment, end
+        if offset < (end := segment.start + self.readable_pieces.get(index, 0)):
+            return self.directory.piece_file, end
+        return self.directory.range_file, min(self.ranges.end_of(offset), segment.stop)
+
+    def _range_of(self, index: int) -> ByteRange:
+        segment = self.layout.segments[index]
+        return ByteRange(segment.start, segment.stop)
 
     def check(self) -> None:
         """Assert the invariants."""
         assert (self.phase is Phase.FAILED) == (self.error is not None)
-        assert not self.have & self._written.keys()
         assert all(0 <= index < len(self.layout.segments) for index in self.have)
-        assert not self.have & self.writing
-        for byte_range in self.ranges:
-            assert not self.have & {
-                each.index for each in self.layout.covering(byte_range.start, byte_range.stop)
-            }
+        assert self.have.isdisjoint([*self._written, *self.writing])
+        for each in self.ranges:
+            assert self.have.isdisjoint(
+                s.index for s in self.layout.covering(each.start, each.stop)
+            )
 
-    def _absent(self, wanted: ByteRange, with_ranges: Set[int] = frozenset()) -> Iterator[int]:
-        segments = self.layout.covering(wanted.start, wanted.stop)
-        indices = range(segments[0].index, segments[-1].index + 1) if segments else ()
-        return filterfalse(with_ranges.__contains__, filterfalse(self.have.__contains__, indices))
 
-    def _written_to(self, segment: Segment) -> int:
-        return segment.start + self._written.get(segment.index, 0)
+class SegmentWriter(AbstractContextManager["SegmentWriter"]):
+    """Writes one segment from its start. Raises `NoSpace` or `Unavailable`.
 
-    def _pieces_to(self, segment: Segment) -> int:
-        return segment.start + self.readable_pieces.get(segment.index, 0)
+    Bytes are readable as soon as they are written. Once the segment `is_whole`, and the file
+    closed, the next call is `BlobCache.segment_done`.
+    """
 
-    def _hash(self, indices: Sequence[int], digest: hashlib._Hash, chunk: memoryview) -> None:
-        try:
-            for index in indices:
-                with self.directory.segment(index).open("rb", buffering=0) as file:
-                    while count := file.readinto(chunk):
-                        digest.update(chunk[:count])
-        except OSError as error:
-            raise Unavailable(f"cannot read back {self.directory.path}: {error}") from error
+    def __init__(self, partial_blob: PartialBlob, index: int) -> None:
+        partial_blob.reserve([index])
+        self._partial_blob = partial_blob
+        self._segment = partial_blob.layout.segments[index]
+        self._written = 0
+        path = partial_blob.directory.segment(index)
+        with write_errors(path):
+            path.unlink(missing_ok=True)  # another writer may still have it open
+        self._file = open_for_writing(path)
+        partial_blob.writing.add(index)
 
-    def notify(self) -> None:
-        """Wake all callers of `wait_changed`."""
-        self._changed.set()
-        self._changed.clear()
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Close the file. An incomplete segment is discarded."""
+        self._file.close()
+        if not self.is_whole:
+            self._partial_blob.write_aborted(self._segment.index)
+
+    @property
+    def is_whole(self) -> bool:
+        return self._written == self._segment.length
+
+    async def write(self, data: bytes) -> bytes:
+        """Append; returns what is beyond the segment's end."""
+        count = min(len(data), self._segment.length - self._written)
+        await run_in_thread(write_at, self._file, memoryview(data)[:count], self._written)
+        self._written += count
+        if not self.is_whole:
+            self._partial_blob.bytes_written(self._segment.index, self._written)
+        return data[count:]
+
+
+class RangeWriter(AbstractContextManager["RangeWriter"]):
+    """Writes one range into a segment's range file. Raises `NoSpace` or `Unavailable`."""
+
+    def __init__(self, partial_blob: PartialBlob, byte_range: ByteRange) -> None:
+        self._partial_blob = partial_blob
+        self._segment = partial_blob.layout.at(byte_range.start)
+        self._file = open_for_writing(partial_blob.directory.range_file(self._segment.index))
+        self._reserved_to, self._stop = byte_range.start, byte_range.stop
+        self.offset = byte_range.start
+        """Where the next byte goes."""
+
+    def __exit__(self, *_: object) -> None:
+        self._file.close()
+
+    @property
+    def wanted(self) -> bool:
+        """Whether a reader still waits for the next byte of the range.
+
+        The last block is always read, so that the connection can be reused.
+        """
+        left = self._stop - self.offset
+        return left > 0 and (left <= BLOCK or self._partial_blob.wants_byte(self.offset))
+
+    async def write(self, data: bytes) -> None:
+        """Append, ignoring bytes beyond the range."""
+        data = data[: self._stop - self.offset]
+        stop = self.offset + len(data)
+        if stop > self._reserved_to:
+            reserve_to = min(self._stop, max(stop, self.offset + _RESERVE_STEP))
+            self._partial_blob.reserve_range(ByteRange(self.offset, reserve_to))
+            self._reserved_to = reserve_to
+        await run_in_thread(write_at, self._file, data, self.offset - self._segment.start)
+        self._partial_blob.range_written(ByteRange(self.offset, stop))
+        self.offset = stop
 
 
 @contextmanager
@@ -447,31 +466,41 @@ def requesting(partial_blob: PartialBlob, indices: Iterable[int]) -> Iterator[No
 
     Even without indices this prevents suspension, so peers can continue to download the segments.
     """
-    wanted = {
-        object(): read_request(byte_range)
-        for byte_range in segment_ranges(partial_blob.layout, indices)
-    }
-    partial_blob.readers += 1
-    partial_blob.requests.update(wanted)
-    partial_blob.notify()
-    try:
-        yield
-    finally:
-        partial_blob.readers -= 1
-        for key in wanted:
-            del partial_blob.requests[key]
+    segments = partial_blob.layout.segments
+    wanted = (segments[index] for index in indices if 0 <= index < len(segments))
+    with ExitStack() as requests:
+        for byte_range in joined(ByteRange(each.start, each.stop) for each in wanted):
+            requests.enter_context(partial_blob.requesting(byte_range))
+        partial_blob.readers += 1
         partial_blob.notify()
+        try:
+            yield
+        finally:
+            partial_blob.readers -= 1
+            partial_blob.notify()
 
 
-def segment_ranges(layout: Layout, indices: Iterable[int]) -> list[ByteRange]:
-    """The byte ranges of segments; adjacent ones are merged."""
-    found: list[ByteRange] = []
-    for index in sorted(set(indices)):
-        if not 0 <= index < len(layout.segments):
-            continue
-        segment = layout.segments[index]
-        if found and found[-1].stop == segment.start:
-            found[-1] = ByteRange(found[-1].start, segment.stop)
-        else:
-            found.append(ByteRange(segment.start, segment.stop))
-    return found
+def ranges_to_fetch(layout: Layout, ranges: Sequence[ByteRange]) -> list[ByteRange]:
+    """The range to fetch for each of the non-empty ``ranges``.
+
+    Results are aligned to blocks, or to segments if at least half of a segment is requested in
+    total. Any two results are equal or disjoint.
+    """
+    blocks = joined(_aligned(each.start, each.stop, limit=layout.size) for each in ranges)
+    wanted: Counter[Segment] = Counter()
+    for byte_range in blocks:
+        for segment in layout.covering(byte_range.start, byte_range.stop):
+            wanted[segment] += _bytes_in(segment, byte_range)
+    whole = (each for each, length in wanted.items() if length * _RANGE_SHARE >= each.length)
+    merged = joined([*blocks, *(ByteRange(each.start, each.stop) for each in whole)])
+    starts = [byte_range.start for byte_range in merged]
+    return [merged[bisect.bisect_right(starts, each.start) - 1] for each in ranges]
+
+
+def _bytes_in(segment: Segment, byte_range: ByteRange) -> int:
+    return min(segment.stop, byte_range.stop) - max(segment.start, byte_range.start)
+
+
+def _aligned(start: int, stop: int, *, limit: int) -> ByteRange:
+    """The blocks that contain these bytes, up to offset ``limit``."""
+    return ByteRange(start - start % BLOCK, min(stop + -stop % BLOCK, limit))

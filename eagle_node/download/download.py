@@ -13,8 +13,7 @@ from typing import Any
 from msgspec import Struct
 
 from eagle_node.cache.cache import BlobCache
-from eagle_node.cache.partial_blob import PartialBlob
-from eagle_node.cache.writers import RangeWriter, SegmentWriter
+from eagle_node.cache.partial_blob import PartialBlob, RangeWriter, SegmentWriter
 from eagle_node.common.errors import DigestMismatch, Unavailable
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import monotonic, run_to_end
@@ -184,7 +183,7 @@ class Download:
         partial = self.partial_segments.get(index)
         if partial is None or partial.verified < partial.torrent.segment.length:
             return None
-        self._cache.promote(self.partial_blob, index, self.partial_blob.directory.piece_file(index))
+        self.partial_blob.promote(index, self.partial_blob.directory.piece_file(index))
         return replace(partial.torrent, hashed_here=True)
 
     @property
@@ -245,7 +244,7 @@ class Download:
             if not self.opened.done():
                 if self._whole:
                     partial_blob.request_all()
-                    self._cache.reserve(partial_blob, range(len(partial_blob.layout.segments)))
+                    partial_blob.reserve(range(len(partial_blob.layout.segments)))
                 self.set_authorized(0.0)
                 self.opened.set_result(partial_blob)
         return partial_blob
@@ -263,7 +262,7 @@ class Download:
                 await self._cache.segment_lost(self.partial_blob, index)
 
     def reserve(self, *indices: int) -> None:
-        self._cache.reserve(self.partial_blob, indices)
+        self.partial_blob.reserve(indices)
 
     async def segment_written(self, index: int) -> None:
         """Hash a complete segment, then as `segment_verified`. Finishes when cancelled."""
@@ -276,11 +275,11 @@ class Download:
 
     def write_segment(self, index: int) -> SegmentWriter:
         """A writer of one segment; `segment_written` follows."""
-        return SegmentWriter(self._cache, self.partial_blob, index)
+        return SegmentWriter(self.partial_blob, index)
 
     def write_range(self, run: ByteRange) -> RangeWriter:
         """A writer of bytes of one segment; `range_written` follows."""
-        return RangeWriter(self._cache, self.partial_blob, run)
+        return RangeWriter(self.partial_blob, run)
 
     async def range_written(self, run: ByteRange) -> None:
         """A range is on disk. If it completes its segment, the segment is offered."""
@@ -288,7 +287,7 @@ class Download:
         if self.partial_blob.ranges_cover(index):
             self.partial_blob.writing.add(index)
             ranges = self.partial_blob.directory.range_file(index)
-            self._cache.promote(self.partial_blob, index, ranges)
+            self.partial_blob.promote(index, ranges)
             await self.segment_written(index)
 
     async def _written(self, index: int) -> None:

@@ -465,7 +465,7 @@ class DownloadManager:
             raise
         if origin_check is None:
             return reader
-        checked = OriginCheckReader(reader, origin_check, self._cache.directory(blob.digest))
+        checked = OriginCheckReader(reader, origin_check)
         try:
             if checked.size:
                 await origin_check.wait_beyond(0)

@@ -14,8 +14,8 @@ from contextlib import aclosing, asynccontextmanager
 
 from msgspec import Struct
 
+from eagle_node.cache.partial_blob import SegmentWriter
 from eagle_node.cache.reader import CompareWithOrigin, OriginCheck
-from eagle_node.cache.writers import SegmentWriter
 from eagle_node.common.errors import Denied, DigestMismatch, NoSpace, Unavailable
 from eagle_node.common.layout import Segment
 from eagle_node.common.ranges import ByteRange

@@ -14,7 +14,7 @@ from collections.abc import AsyncGenerator, Callable, Coroutine, Sequence
 from contextlib import aclosing
 from typing import Any
 
-from eagle_node.cache.writers import RangeWriter
+from eagle_node.cache.partial_blob import RangeWriter
 from eagle_node.common.errors import DigestMismatch, NoSpace, Unavailable, Unreachable
 from eagle_node.common.layout import Segment
 from eagle_node.common.net import Address

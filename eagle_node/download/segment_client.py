@@ -31,7 +31,7 @@ from aiohttp import (
 from msgspec import Struct
 from yarl import URL
 
-from eagle_node.cache.writers import open_for_writing, write_at
+from eagle_node.cache.files import open_for_writing, write_at
 from eagle_node.common.dial import is_peer
 from eagle_node.common.errors import DigestMismatch, EagleError, Unavailable, Unreachable
 from eagle_node.common.metrics import Metrics

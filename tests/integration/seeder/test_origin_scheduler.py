@@ -11,7 +11,7 @@ from typing import cast
 
 import pytest
 
-from eagle_node.cache.partial_blob import read_request
+from eagle_node.cache.partial_blob import ReadRequest
 from eagle_node.common.errors import Denied, EagleError, Unavailable
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.values import Digest, digest_of
@@ -219,7 +219,7 @@ async def test_a_range_request_is_not_queued(seeder: Seeder) -> None:
     first, fills = await seeder.start_download(1)
     second, now = await seeder.ask(2)
     partial_blob = await second.wait_opened()
-    partial_blob.requests[object()] = read_request(ByteRange(2 * MIB, SIZE))
+    partial_blob.requests[object()] = ReadRequest(ByteRange(2 * MIB, SIZE), 2 * MIB)
     await now.until(lambda source: source.live > 0)
     await finish((fills, now), (first, second))
 

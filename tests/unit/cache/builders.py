@@ -10,6 +10,7 @@ from pathlib import Path
 from eagle_node.cache.cache import BlobCache
 from eagle_node.cache.partial_blob import PartialBlob
 from eagle_node.cache.reader import BlobReader
+from eagle_node.common.errors import NoSpace
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.values import Digest, Origin, digest_of
@@ -51,7 +52,7 @@ async def add_segments(
     wanted = range(len(partial_blob.layout.segments)) if indices is None else indices
     for index in wanted:
         if index not in partial_blob.have:
-            cache.reserve(partial_blob, [index])
+            partial_blob.reserve([index])
             write_segment(partial_blob, data, index)
             cache.segment_done(partial_blob, index)
 
@@ -61,10 +62,11 @@ async def ingest(cache: BlobCache, data: bytes, origin: Origin = ORIGIN) -> Dige
     digest = digest_of(data)
     partial_blob = await cache.begin(digest, len(data), origin)
     try:
-        await add_segments(cache, partial_blob, data)
-    except BaseException:
-        await cache.discard(partial_blob)
+        partial_blob.reserve(range(len(partial_blob.layout.segments)))
+    except NoSpace:
+        await cache.suspend(partial_blob)
         raise
+    await add_segments(cache, partial_blob, data)
     await partial_blob.verify()
     await cache.commit(partial_blob, b"le")
     return digest

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from eagle_node.cache.cache import BlobCache
-from eagle_node.cache.files import BlobDirectory, blob_directory
+from eagle_node.cache.files import BlobDirectory, blob_directory, boot_and_layout
 from eagle_node.cache.partial_blob import Phase
 from eagle_node.common.errors import DigestMismatch, NoSpace, StartError, Unavailable
 from eagle_node.common.layout import LAYOUT_VERSION, layout_of
@@ -46,11 +46,11 @@ def segment_files(root: Path, digest: Digest) -> list[str]:
     return sorted(path.name[-4:] for path in directory.path.glob("*.????"))
 
 
-def age(root: Path) -> None:
+def age(root: Path, boot: str = "an earlier one") -> None:
     """Make the index one that an earlier boot of this machine has written."""
     connection = sqlite3.connect(root / "index.sqlite")
     for table in ("committed", "arriving"):
-        connection.execute(f"UPDATE {table} SET boot = 'an earlier one'")
+        connection.execute(f"UPDATE {table} SET boot = ?", [boot])
     connection.commit()
     connection.close()
 
@@ -133,13 +133,13 @@ async def test_a_reservation_counts_before_its_bytes_are_there(root: Path) -> No
     """Two downloads cannot reserve the same space."""
     async with make_cache(root, limit=4 * MIB) as cache:
         one = await cache.begin(DIGEST, 3 * MIB)
-        cache.reserve(one, ALL)
+        one.reserve(ALL)
         other = await cache.begin(digest_of(b"other"), 3 * MIB)
-        cache.reserve(other, [0])
+        other.reserve([0])
         with pytest.raises(NoSpace):
-            cache.reserve(other, ALL)
-        await cache.discard(one)
-        cache.reserve(other, ALL)
+            other.reserve(ALL)
+        await cache.suspend(one)
+        other.reserve(ALL)
         cache.check()
 
 
@@ -177,7 +177,7 @@ async def test_a_suspended_blob_resumes_with_its_complete_segments(root: Path) -
     async with make_cache(root) as cache:
         partial_blob = await cache.begin(DIGEST, len(DATA))
         await add_segments(cache, partial_blob, DATA, [0, 2])
-        cache.reserve(partial_blob, [1])
+        partial_blob.reserve([1])
         overwrite(partial_blob.directory.segment(1), b"half")
         await cache.suspend(partial_blob)
         assert segment_files(root, DIGEST) == ["0000", "0002"]
@@ -202,11 +202,14 @@ async def test_a_restart_in_the_same_boot_resumes(root: Path) -> None:
         assert (await cache.begin(DIGEST, len(DATA))).resumed == {1}
 
 
-async def test_a_restart_after_a_boot_does_not_resume(root: Path) -> None:
-    """Unflushed data may be lost, so partial blobs are deleted."""
+@pytest.mark.parametrize(
+    "boot", ["an earlier one", boot_and_layout(LAYOUT_VERSION - 1)], ids=["boot", "layout"]
+)
+async def test_segments_of_another_boot_or_layout_are_not_resumed(root: Path, boot: str) -> None:
+    """Unflushed data may be lost, and equal segment numbers may name other bytes."""
     async with make_cache(root) as cache:
         await add_segments(cache, await cache.begin(DIGEST, len(DATA)), DATA, [0])
-    age(root)
+    age(root, boot)
     async with make_cache(root) as cache:
         assert cache.resumable(DIGEST) is None
         assert bytes_on_disk(root) == 0
@@ -476,7 +479,7 @@ async def test_a_deleted_cache_directory_is_no_space(root: Path) -> None:
         partial_blob = await cache.begin(DIGEST, len(DATA))
         shutil.rmtree(root)
         with pytest.raises(NoSpace, match="cannot use"):
-            cache.reserve(partial_blob, [0])
+            partial_blob.reserve([0])
 
 
 async def test_a_file_in_the_place_of_the_cache_is_a_start_error(root: Path) -> None:
@@ -553,7 +556,7 @@ async def test_a_pin_outlives_a_blob_of_another_layout(root: Path) -> None:
     outdate(root, DIGEST)
     async with make_cache(root) as cache:
         assert not cache.is_pinned(DIGEST)
-        await cache.discard(await cache.begin(DIGEST, len(DATA)))
+        await cache.suspend(await cache.begin(DIGEST, len(DATA)))
     async with make_cache(root) as cache:
         await ingest(cache, DATA)
         assert cache.is_pinned(DIGEST)

@@ -60,7 +60,7 @@ class CacheMachine(RuleBasedStateMachine):
         self.directory.cleanup()
 
     async def reserve(self, partial_blob: PartialBlob, indices: set[int]) -> None:
-        self.cache.reserve(partial_blob, indices)
+        partial_blob.reserve(indices)
 
     def partial(self, pick: int) -> PartialBlob:
         partials = list(self.cache.partial_blobs().values())

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from eagle_node.cache.files import BlobDirectory, blob_directory
+from eagle_node.cache.files import BlobDirectory, SuspendedBlob, blob_directory
 from eagle_node.common.layout import LAYOUT_VERSION, layout_of
-from eagle_node.common.values import Digest, digest_hex, digest_of
+from eagle_node.common.values import UNKNOWN, Digest, digest_hex, digest_of
 from tests.unit.cache.builders import MIB, content
 
 SIZE = 2 * MIB + 5
@@ -64,7 +64,7 @@ def test_pruning_leaves_the_intact_segments_that_were_named(directory: BlobDirec
     directory.commit(SIZE, b"le")
     (directory.path / "strange").mkdir()
     directory.segment(1).write_bytes(b"short")
-    assert directory.prune(SIZE, [0, 1, 99]) == {0}
+    assert directory.prune(SuspendedBlob(SIZE, UNKNOWN, frozenset([0, 1, 99]))) == {0}
     assert names(directory) == {directory.segment(0).name}
 
 

@@ -14,12 +14,11 @@ from eagle_node.cache.cache import BlobCache
 from eagle_node.cache.partial_blob import (
     BLOCK,
     PartialBlob,
+    RangeWriter,
     ReadRequest,
     ranges_to_fetch,
-    read_request,
 )
 from eagle_node.cache.reader import BlobReader
-from eagle_node.cache.writers import RangeWriter
 from eagle_node.common.errors import NoSpace, Unavailable
 from eagle_node.common.layout import layout_of
 from eagle_node.common.ranges import ByteRange
@@ -49,7 +48,7 @@ async def partial_blob(cache: BlobCache) -> PartialBlob:
 async def write(cache: BlobCache, partial_blob: PartialBlob, start: int, stop: int) -> None:
     """Write a range in two steps."""
     half = (start + stop) // 2
-    with RangeWriter(cache, partial_blob, ByteRange(start, stop)) as writer:
+    with RangeWriter(partial_blob, ByteRange(start, stop)) as writer:
         await writer.write(DATA[start:half])
         await writer.write(DATA[half:stop])
 
@@ -80,15 +79,13 @@ def test_missing_ranges_and_segments_cover_every_request_with_few_extra_blocks(
 ) -> None:
     wanted = ByteRange(start, min(SIZE, start + length))
     demand = ReadRequest(wanted, min(wanted.stop, wanted.start + come))
-    for segment in layout_of(SIZE).covering(demand.left.start, demand.left.stop):
-        needed = ByteRange(
-            max(segment.start, demand.left.start), min(segment.stop, demand.left.stop)
-        )
+    for segment in layout_of(SIZE).covering(demand.offset, wanted.stop):
+        needed = ByteRange(max(segment.start, demand.offset), min(segment.stop, wanted.stop))
         blocks = demand.blocks(segment)
         assert segment.start <= blocks.start <= needed.start
         assert needed.stop <= blocks.stop <= segment.stop
         assert blocks.length < needed.length + 2 * BLOCK
-        assert demand.is_small(segment) == read_request(wanted).is_small(segment)
+        assert demand.is_small(segment) == ReadRequest(wanted, start).is_small(segment)
         if needed.length == segment.length:
             assert not demand.is_small(segment)
 
@@ -169,7 +166,7 @@ async def test_a_reader_switches_from_a_range_file_to_the_complete_segment(
 async def test_a_range_is_readable_while_its_segment_is_being_written(
     cache: BlobCache, partial_blob: PartialBlob
 ) -> None:
-    cache.reserve(partial_blob, [BIG.index])
+    partial_blob.reserve([BIG.index])
     write_segment(partial_blob, DATA, BIG.index, count=100)
     partial_blob.bytes_written(BIG.index, 100)
     await write(cache, partial_blob, BIG.start, BIG.start + 2 * BLOCK)
@@ -187,7 +184,7 @@ async def test_ranges_that_cover_a_segment_become_the_segment_unless_it_has_a_wr
     assert not partial_blob.ranges_cover(BIG.index)
     partial_blob.writing.remove(BIG.index)
     assert partial_blob.ranges_cover(BIG.index)
-    cache.promote(partial_blob, BIG.index, partial_blob.directory.range_file(BIG.index))
+    partial_blob.promote(BIG.index, partial_blob.directory.range_file(BIG.index))
     assert await reading(cache, BIG.start, BIG.stop) == DATA[BIG.start : BIG.stop]
     cache.segment_done(partial_blob, BIG.index)
     assert partial_blob.directory.segment(BIG.index).read_bytes() == DATA[BIG.start : BIG.stop]
@@ -244,7 +241,7 @@ async def test_a_range_without_readers_is_abandoned_except_for_its_last_block(
     client = reading(cache, BIG.start, stop)
     await requested(partial_blob)
     wanted = []
-    with RangeWriter(cache, partial_blob, ByteRange(BIG.start, stop)) as writer:
+    with RangeWriter(partial_blob, ByteRange(BIG.start, stop)) as writer:
         await writer.write(DATA[BIG.start : BIG.start + BLOCK])
         wanted.append(writer.wanted)
         client.cancel()

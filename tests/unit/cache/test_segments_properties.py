@@ -5,7 +5,8 @@ from __future__ import annotations
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from eagle_node.cache.quota import CachedBlob, CachedBlobs
+from eagle_node.cache.cache import blobs_to_evict
+from eagle_node.cache.files import CachedBlob
 from eagle_node.common.layout import layout_of
 from eagle_node.common.values import Digest
 
@@ -87,11 +88,8 @@ def test_evicting_frees_enough_from_the_oldest_on_and_spares_the_pinned(
     """Enough is freed, or all that may go; no victim is pinned; none is younger than a survivor."""
     pinned = {Digest(f"sha256:{n:064x}") for n in pins}
     free = {digest: each for digest, each in blobs.items() if digest not in pinned}
-    cached = CachedBlobs()
-    for digest, blob in blobs.items():
-        cached.restore(digest, blob)
-    cached.pin(pinned, pinned=True)
-    chosen = cached.blobs_to_evict(needed)
+    by_use = dict(sorted(blobs.items(), key=lambda item: item[1].used))
+    chosen = blobs_to_evict(by_use, needed, pinned.__contains__)
     assert len(set(chosen)) == len(chosen)
     assert set(chosen) <= free.keys()
     if sum(blobs[digest].size for digest in chosen) < max(0, needed):
