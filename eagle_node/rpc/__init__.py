@@ -2,7 +2,6 @@
 
 ``client``           calls to seeders
 ``server``           a seeder's methods
-``messages``         the messages and errors as values
-``schema``           loads the contract, ``metainfo.proto``
+``messages``         the contract, ``metainfo.proto``; its messages and errors as values
 ``remote_registry``  asks a registry through the seeder that owns the repository
 """

@@ -1,14 +1,11 @@
-"""The gRPC client for seeders: connections, timeouts, errors.
-
-Each seeder has one channel with keep-alive and a short connect timeout.
-"""
+"""The gRPC client for seeders: connections, timeouts, errors."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
-from contextlib import aclosing, contextmanager
+from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequence
+from contextlib import aclosing, contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Self
 
 from eagle_node.common.errors import EagleError, NoSpace, Unavailable, Unreachable
@@ -34,15 +31,28 @@ from eagle_node.rpc.messages import (
     FetchRequest,
     ResolveFileReply,
     RootsReply,
-    RpcStatus,
     decode_error,
     event_of,
+    message,
+    methods,
+    parsed,
+    serialized,
 )
-from eagle_node.rpc.schema import message, methods, parsed, serialized
 
 if TYPE_CHECKING:
     import grpc
 
+log = logging.getLogger(__name__)
+AVOID_S = 5.0
+"""An unreachable seeder is tried last for this long."""
+HEARTBEAT_TIMEOUT_S = 4.0
+"""Seconds without a message after which a seeder counts as dead; it sends one each second."""
+_FILE_HEARTBEAT_TIMEOUT_S = 20.0
+"""The same for a seeder that resolves a file."""
+ACK_TIMEOUT_S = 5.0
+"""Time for a seeder to acknowledge a call with its initial metadata."""
+CALL_TIMEOUT_S = 40.0
+"""Deadline of a unary call. It is longer than the registry timeout."""
 _OPTIONS: tuple[tuple[str, int | str], ...] = (
     # Keep-alive covers calls without heartbeats; see `HEARTBEAT_TIMEOUT_S` for the others.
     ("grpc.keepalive_time_ms", 10_000),
@@ -55,100 +65,12 @@ _OPTIONS: tuple[tuple[str, int | str], ...] = (
     ("grpc.max_receive_message_length", 64 << 20),
     ("grpc.max_metadata_size", 32 << 10),
 )
-
-
-log = logging.getLogger(__name__)
 Forwarded = Callable[[Address], Credentials]
 """Returns the credentials that may be sent to a seeder."""
 
 
-class Channels:
-    """Connected channels by address; `close` ends them and the calls on them."""
-
-    def __init__(
-        self,
-        *,
-        credentials: grpc.ChannelCredentials | None,
-        server_name: str | None,
-        connect_timeout_s: float,
-    ) -> None:
-        self._credentials = credentials
-        self._server_name = server_name
-        self._connect_timeout_s = connect_timeout_s
-        self._channels: dict[Address, Any] = {}
-
-    async def connected(self, address: Address) -> Any:
-        """A connected channel. Raises `Unreachable` after the connect timeout.
-
-        gRPC would wait 20 s for a dead host, and then back off. So a failed channel is discarded,
-        and the next call opens a new one.
-        """
-        channel = self._channels.get(address)
-        if channel is None:
-            channel = self._channels[address] = self._open(address)
-        try:
-            async with asyncio.timeout(self._connect_timeout_s):
-                ready = await _ready(channel)
-        except TimeoutError:
-            ready = False
-        if not ready:
-            await self._discard(address, channel)
-            raise Unreachable(f"seeder {address} does not accept connections")
-        return channel
-
-    async def close(self) -> None:
-        while self._channels:
-            _, channel = self._channels.popitem()
-            await channel.close()
-
-    def _open(self, address: Address) -> Any:
-        import grpc.aio
-
-        if self._credentials is None:
-            return grpc.aio.insecure_channel(str(address), options=_OPTIONS)
-        options = _OPTIONS
-        if self._server_name is not None:
-            options += (("grpc.ssl_target_name_override", self._server_name),)
-        return grpc.aio.secure_channel(str(address), self._credentials, options=options)
-
-    async def _discard(self, address: Address, channel: Any) -> None:
-        if address in self._channels and self._channels[address] is channel:
-            del self._channels[address]
-            await channel.close()
-
-
-async def _ready(channel: Any) -> bool:
-    """Connect if necessary, and return whether the attempt succeeded."""
-    import grpc
-
-    state = channel.get_state(try_to_connect=True)
-    while state is not grpc.ChannelConnectivity.READY:
-        if state in (
-            grpc.ChannelConnectivity.TRANSIENT_FAILURE,
-            grpc.ChannelConnectivity.SHUTDOWN,
-        ):
-            return False
-        await channel.wait_for_state_change(state)
-        state = channel.get_state(try_to_connect=True)
-    return True
-
-
-AVOID_S = 5.0
-"""An unreachable seeder is tried last for this long."""
-HEARTBEAT_TIMEOUT_S = 4.0
-"""Seconds without a message after which a seeder counts as dead; it sends one each second."""
-_FILE_HEARTBEAT_TIMEOUT_S = 20.0
-"""The same for a seeder that resolves a file."""
-_CONNECTION_LOST = ("UNAVAILABLE", "CANCELLED")
-"""gRPC's statuses for a lost connection. A seeder's own errors have a trailer."""
-ACK_TIMEOUT_S = 5.0
-"""Time for a seeder to acknowledge a call with its initial metadata."""
-CALL_TIMEOUT_S = 40.0
-"""Deadline of a unary call. It is longer than the registry timeout."""
-
-
 class SeederClient:
-    """Calls to seeders; an async context manager.
+    """Calls to seeders, over one channel each; an async context manager.
 
     ``server_name`` is the name in seeders' certificates. The caller passes only credentials that
     the seeder may see. A call raises the seeder's error, `Unreachable` if the connection fails or
@@ -166,18 +88,22 @@ class SeederClient:
         clock: Clock = monotonic,
     ) -> None:
         self._node_id = node_id
+        self._credentials = credentials
+        self._options = _OPTIONS
+        if server_name is not None:
+            self._options += (("grpc.ssl_target_name_override", server_name),)
+        self._connect_timeout_s = connect_timeout_s
         self._heartbeat_timeout_s = heartbeat_timeout_s
         self._clock = clock
-        self._channels = Channels(
-            credentials=credentials, server_name=server_name, connect_timeout_s=connect_timeout_s
-        )
+        self._channels: dict[Address, Any] = {}
         self._failed_at: dict[Address, float] = {}
 
     async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        await self._channels.close()
+        while self._channels:
+            await self._channels.popitem()[1].close()
 
     async def prepare(self) -> None:
         """Import gRPC and protobuf now, which saves the first client tens of milliseconds."""
@@ -197,16 +123,14 @@ class SeederClient:
         The caller limits the time until the first reply: the seeder may have to ask a registry, or
         to hash what it holds.
         """
-        proto = message(
-            "FetchRequest",
-            blob=_blob(request.blob),
-            layout_version=LAYOUT_VERSION,
-            urgent_segments=request.urgent_segments,
-            only_urgent=request.only_urgent,
-        )
-        return self._events(
-            seeder, "Fetch", proto, request.credentials, None, self._heartbeat_timeout_s
-        )
+        fields = {
+            "blob": _blob_fields(request.blob),
+            "layout_version": LAYOUT_VERSION,
+            "urgent_segments": request.urgent_segments,
+            "only_urgent": request.only_urgent,
+        }
+        timeouts_s = (None, self._heartbeat_timeout_s)
+        return self._stream(seeder, "Fetch", fields, request.credentials, timeouts_s, event_of)
 
     async def read(
         self,
@@ -222,16 +146,17 @@ class SeederClient:
         Raises `Denied` at once, or the last seeder's `Unavailable`.
         """
         offset, failure = byte_range.start, Unavailable("no seeder is known")
+        timeouts_s = (read_timeout_s, read_timeout_s)
         for seeder in seeders:
-            request = message("ReadRequest", blob=_blob(blob), start=offset, stop=byte_range.stop)
-            replies = self._stream(
-                seeder, "Read", request, forwarded(seeder), read_timeout_s, read_timeout_s
+            fields = {"blob": _blob_fields(blob), "start": offset, "stop": byte_range.stop}
+            chunks = self._stream(
+                seeder, "Read", fields, forwarded(seeder), timeouts_s, lambda reply: reply.data
             )
             try:
-                async with aclosing(replies):
-                    async for reply in replies:
-                        offset += len(reply.data)
-                        yield reply.data
+                async with aclosing(chunks):
+                    async for chunk in chunks:
+                        offset += len(chunk)
+                        yield chunk
                 if offset == byte_range.stop:
                     return
                 raise Unavailable(f"seeder {seeder} ended early")
@@ -242,7 +167,7 @@ class SeederClient:
 
     async def roots(self, seeder: Address, blob: BlobRef, credentials: Credentials) -> RootsReply:
         """The segments that a seeder has. Raises `Unavailable` if it has not cached the blob."""
-        reply = await self._unary(seeder, "Roots", message("Blob", **_blob(blob)), credentials)
+        reply = await self._unary(seeder, "Roots", _blob_fields(blob), credentials)
         roots = {each.index: each.root for each in reply.segments}
         return RootsReply(roots=roots, node_id=NodeId(reply.node_id))
 
@@ -254,35 +179,29 @@ class SeederClient:
         credentials: Credentials,
     ) -> None:
         """Ask a seeder to prefetch blobs. It replies before it fetches them."""
-        request = message(
-            "PrefetchRequest",
-            registry=repository.registry,
-            repository=repository.name,
-            blobs=[{"digest": each.digest, "size": each.size} for each in blobs],
-        )
-        await self._unary(seeder, "Prefetch", request, credentials)
+        wanted = [{"digest": each.digest, "size": each.size} for each in blobs]
+        fields = {"registry": repository.registry, "repository": repository.name, "blobs": wanted}
+        await self._unary(seeder, "Prefetch", fields, credentials)
 
     async def manifest(self, seeder: Address, query: ManifestQuery) -> Manifest:
         """Fetch a manifest through a seeder, and verify its digest."""
-        request = message(
-            "ManifestRequest",
-            registry=query.repository.registry,
-            repository=query.repository.name,
-            reference=query.reference,
-            head=query.method == "HEAD",
-            accept=query.accept,
-            no_cache=query.no_cache,
+        fields = {
+            "registry": query.repository.registry,
+            "repository": query.repository.name,
+            "reference": query.reference,
+            "head": query.method == "HEAD",
+            "accept": query.accept,
+            "no_cache": query.no_cache,
+        }
+        reply = await self._unary(seeder, "Manifest", fields, query.credentials)
+        manifest = Manifest(
+            digest=parse_digest(reply.digest) if reply.digest else None,
+            media_type=reply.media_type,
+            body=reply.body,
+            warnings=registry_warnings(reply.warnings),
+            source="peers",
+            **_permission_fields(reply.permission),
         )
-        reply = await self._unary(seeder, "Manifest", request, query.credentials)
-        with _translated(seeder):
-            manifest = Manifest(
-                digest=parse_digest(reply.digest) if reply.digest else None,
-                media_type=reply.media_type,
-                body=reply.body,
-                warnings=registry_warnings(reply.warnings),
-                source="peers",
-                **_permission_fields(reply.permission),
-            )
         verify_manifest(query, manifest)
         return manifest
 
@@ -290,50 +209,31 @@ class SeederClient:
         self, seeder: Address, blob: BlobRef, credentials: Credentials
     ) -> BlobPermission:
         """Check through a seeder that ``credentials`` may read ``blob``. Raises `Denied`."""
-        reply = await self._unary(seeder, "CheckBlob", message("Blob", **_blob(blob)), credentials)
+        reply = await self._unary(seeder, "CheckBlob", _blob_fields(blob), credentials)
         return BlobPermission(**_permission_fields(reply))
 
     def resolve(
         self, seeder: Address, file: FileRef, credentials: Credentials
     ) -> AsyncGenerator[ResolveFileReply, None]:
         """Stream heartbeats, then the file's digest."""
-        request = message("ResolveRequest", registry=file.registry, url_path=file.url_path)
-        return self._events(
-            seeder,
-            "ResolveFile",
-            request,
-            credentials,
-            _FILE_HEARTBEAT_TIMEOUT_S,
-            _FILE_HEARTBEAT_TIMEOUT_S,
-        )
-
-    async def _events(self, seeder: Address, *call: Any) -> AsyncGenerator[Any, None]:
-        """The events in the replies of a `_stream`."""
-        async with aclosing(self._stream(seeder, *call)) as replies:
-            async for reply in replies:
-                with _translated(seeder):
-                    event = event_of(reply)
-                if event is not None:
-                    yield event
+        fields = {"registry": file.registry, "url_path": file.url_path}
+        timeouts_s = (_FILE_HEARTBEAT_TIMEOUT_S, _FILE_HEARTBEAT_TIMEOUT_S)
+        return self._stream(seeder, "ResolveFile", fields, credentials, timeouts_s, event_of)
 
     async def _unary(
-        self, seeder: Address, name: str, request: Any, credentials: Credentials
+        self, seeder: Address, name: str, fields: Mapping[str, Any], credentials: Credentials
     ) -> Any:
         """Make a unary call. A seeder that does not acknowledge it in time is `Unreachable`."""
-        method, channel = methods()[name], await self._connected(seeder)
-        call = channel.unary_unary(method.path)(
-            serialized(request), timeout=CALL_TIMEOUT_S, metadata=self._metadata(credentials)
-        )
+        call = await self._start(seeder, name, fields, credentials)
+        timed_out = f"did not acknowledge a call within {ACK_TIMEOUT_S:g} s"
         try:
-            with span(f"seeder {name}", "client", peer_attributes(seeder)), _translated(seeder):
+            with (
+                span(f"seeder {name}", "client", peer_attributes(seeder)),
+                self._translated(seeder, timed_out),
+            ):
                 async with asyncio.timeout(ACK_TIMEOUT_S):
                     await call.initial_metadata()
-                return parsed(method.reply, await call)
-        except TimeoutError:
-            self._failed_at[seeder] = self._clock()
-            raise Unreachable(
-                f"seeder {seeder} did not acknowledge a call within {ACK_TIMEOUT_S:g} s"
-            ) from None
+                return parsed(methods()[name].reply, await call)
         finally:
             call.cancel()
 
@@ -341,60 +241,113 @@ class SeederClient:
         self,
         seeder: Address,
         name: str,
-        request: Any,
+        fields: Mapping[str, Any],
         credentials: Credentials,
-        first_s: float | None,
-        read_timeout_s: float,
+        timeouts_s: tuple[float | None, float],
+        value_of: Callable[[Any], Any],
     ) -> AsyncGenerator[Any, None]:
-        """Make a streaming call. Closing the generator cancels it.
+        """Make a streaming call, and yield the replies' values unless they are None.
 
-        Raises `Unreachable` after ``first_s`` without a first reply, or ``read_timeout_s`` without
-        the next.
+        ``timeouts_s`` are for the first reply and for each further one. Closing the generator
+        cancels the call.
         """
-        method, channel = methods()[name], await self._connected(seeder)
-        call = channel.unary_stream(method.path)(
-            serialized(request), metadata=self._metadata(credentials)
-        )
-        replies, timeout_s = aiter(call), first_s
+        call = await self._start(seeder, name, fields, credentials)
+        replies, (timeout_s, further_s) = aiter(call), timeouts_s
         try:
             while True:
-                with _translated(seeder):
-                    try:
-                        async with asyncio.timeout(timeout_s):
-                            raw = await anext(replies)
-                    except TimeoutError as error:
-                        raise Unreachable(f"seeder {seeder} is silent") from error
-                    except StopAsyncIteration:
+                with self._translated(seeder, "is silent"):
+                    async with asyncio.timeout(timeout_s):
+                        raw = await anext(replies, None)
+                    if raw is None:
                         return
-                    reply = parsed(method.reply, raw)
-                yield reply
-                timeout_s = read_timeout_s
-        except Unreachable:
-            self._failed_at[seeder] = self._clock()
-            raise
+                    value = value_of(parsed(methods()[name].reply, raw))
+                if value is not None:
+                    yield value
+                timeout_s = further_s
         finally:
             call.cancel()
 
-    def _metadata(self, credentials: Credentials) -> tuple[tuple[str, str | bytes], ...]:
-        authorization = authorization_of(credentials).encode("utf-8", "surrogateescape")
-        return (
-            (AUTHORIZATION, authorization),
+    async def _start(
+        self, seeder: Address, name: str, fields: Mapping[str, Any], credentials: Credentials
+    ) -> Any:
+        """Connect, and start a call whose request has ``fields``."""
+        method, channel = methods()[name], await self._connected(seeder)
+        request = serialized(message(method.request, **fields))
+        metadata = (
+            (AUTHORIZATION, authorization_of(credentials).encode("utf-8", "surrogateescape")),
             (NODE_ID, self._node_id),
             (REQUEST_ID, request_id.get()),
             *trace_headers().items(),
         )
+        if method.streams:
+            return channel.unary_stream(method.path)(request, metadata=metadata)
+        return channel.unary_unary(method.path)(request, metadata=metadata, timeout=CALL_TIMEOUT_S)
 
-    async def _connected(self, address: Address) -> Any:
+    async def _connected(self, seeder: Address) -> Any:
+        """A connected channel. Raises `Unreachable` after the connect timeout.
+
+        gRPC would wait 20 s for a dead host, and then back off. So a failed channel is discarded,
+        and the next call opens a new one.
+        """
+        if (channel := self._channels.get(seeder)) is None:
+            channel = self._channels[seeder] = self._open_channel(seeder)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(self._connect_timeout_s):
+                state = channel.get_state(try_to_connect=True)
+                while state.name in ("IDLE", "CONNECTING"):
+                    await channel.wait_for_state_change(state)
+                    state = channel.get_state(try_to_connect=True)
+            if state.name == "READY":
+                self._failed_at.pop(seeder, None)
+                return channel
+        if self._channels.get(seeder) is channel:
+            await self._channels.pop(seeder).close()
+        raise self._unreachable(seeder, f"seeder {seeder} does not accept connections")
+
+    def _open_channel(self, seeder: Address) -> Any:
+        import grpc.aio
+
+        if self._credentials is None:
+            return grpc.aio.insecure_channel(str(seeder), options=_OPTIONS)
+        return grpc.aio.secure_channel(str(seeder), self._credentials, options=self._options)
+
+    def _unreachable(self, seeder: Address, text: str) -> Unreachable:
+        self._failed_at[seeder] = self._clock()
+        return Unreachable(text)
+
+    @contextmanager
+    def _translated(self, seeder: Address, timed_out: str) -> Iterator[None]:
+        """Translate gRPC errors, timeouts and malformed replies to `EagleError`."""
+        import grpc.aio
+
         try:
-            channel = await self._channels.connected(address)
-        except Unavailable:
-            self._failed_at[address] = self._clock()
-            raise
-        self._failed_at.pop(address, None)
-        return channel
+            yield
+        except grpc.aio.AioRpcError as error:
+            raise self._error_of(seeder, error) from error
+        except TimeoutError:
+            raise self._unreachable(seeder, f"seeder {seeder} {timed_out}") from None
+        except ValueError as error:
+            raise Unavailable(f"seeder {seeder} sent a broken reply: {error}") from error
+        except asyncio.CancelledError as error:
+            if (task := asyncio.current_task()) is not None and task.cancelling():
+                raise
+            closed = f"the connection to seeder {seeder} was closed"
+            raise self._unreachable(seeder, closed) from error
+
+    def _error_of(self, seeder: Address, error: Any) -> EagleError:
+        trailer = dict(iter(error.trailing_metadata() or ())).get(TRAILER, b"")
+        status, text = error.code().name, error.details()
+        if not (trailer and text):
+            text = f"seeder {seeder}: {text or status}"
+        if not trailer and status in ("UNAVAILABLE", "CANCELLED"):  # the connection is lost
+            return self._unreachable(seeder, text)
+        failure = decode_error(status, text, trailer)
+        if isinstance(failure, NoSpace):  # the seeder's cache is full, not this node's
+            return Unavailable(f"seeder {seeder}: {failure}")
+        return failure
 
 
-def _blob(blob: BlobRef) -> dict[str, str]:
+def _blob_fields(blob: BlobRef) -> dict[str, str]:
     """The fields of ``metainfo.Blob``."""
     return {
         "registry": blob.repository.registry,
@@ -419,34 +372,3 @@ def _load() -> None:
 
     methods()
     message("FetchRequest")
-
-
-@contextmanager
-def _translated(address: Address) -> Iterator[None]:
-    """Translate gRPC errors and malformed replies to `EagleError`."""
-    import grpc.aio
-
-    try:
-        yield
-    except grpc.aio.AioRpcError as error:
-        raise _error_of(error, address) from error
-    except ValueError as error:
-        raise Unavailable(f"seeder {address} sent a broken reply: {error}") from error
-    except asyncio.CancelledError as error:
-        task = asyncio.current_task()
-        if task is not None and task.cancelling():
-            raise
-        raise Unreachable(f"the connection to seeder {address} was closed") from error
-
-
-def _error_of(error: Any, address: Address) -> EagleError:
-    trailer = next((value for key, value in error.trailing_metadata() or () if key == TRAILER), b"")
-    message = error.details() or f"seeder {address}: {error.code().name}"
-    if not trailer:
-        message = f"seeder {address}: {message}"
-        if error.code().name in _CONNECTION_LOST:
-            return Unreachable(message)
-    failure = decode_error(RpcStatus(status=error.code().name, message=message, trailer=trailer))
-    if isinstance(failure, NoSpace):  # the seeder's cache is full, not this node's
-        return Unavailable(f"seeder {address}: {failure}")
-    return failure

@@ -27,10 +27,7 @@ from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.credentials import (
     ANONYMOUS,
     NODE_CREDENTIALS,
-    Anonymous,
-    ClientCredentials,
     Credentials,
-    NodeCredentials,
     OwnLogin,
     SeederTrust,
     forwardable,
@@ -51,8 +48,7 @@ CHANGED_S = 30.0
 
 It is longer than they cache tags and denials (``--tag-ttl``, ``--denial-ttl``).
 """
-_MAX_CHANGED = 1024
-_MAX_FAILING = 1024
+_MAX_REMEMBERED = 1024
 
 
 class FileResolverApi(Protocol):
@@ -62,7 +58,6 @@ class FileResolverApi(Protocol):
         self, file: FileRef, credentials: Credentials
     ) -> AsyncGenerator[ResolveFileReply, None]:
         """Yield heartbeats, then the file's digest. Raises `Denied` or `Unavailable`."""
-        ...
 
 
 class RegistryViaSeeder(RegistryApi):
@@ -83,7 +78,7 @@ class RegistryViaSeeder(RegistryApi):
         registry_client: RegistryClient,
         *,
         order: Callable[[str], Sequence[Address]],
-        gateway_at: Callable[[Address], RegistryApi | None],
+        gateway_at: Callable[[Address], RegistryApi],
         trust: SeederTrust,
         tags: bool,
         metrics: Metrics,
@@ -96,96 +91,84 @@ class RegistryViaSeeder(RegistryApi):
         self._tags = tags
         self._metrics = metrics
         self._clock = clock
-        self._failing: BoundedDict[tuple[Address, str], bool] = BoundedDict(_MAX_FAILING)
-        self._written: BoundedDict[Repository, float] = BoundedDict(_MAX_CHANGED)
+        self._failing: BoundedDict[tuple[Address, str], bool] = BoundedDict(_MAX_REMEMBERED)
+        self._changed_until: BoundedDict[Repository, float] = BoundedDict(_MAX_REMEMBERED)
 
     async def effective_credentials(self, registry: str, credentials: Credentials) -> Credentials:
         return await self._registry_client.effective_credentials(registry, credentials)
 
     def repository_changed(self, repository: Repository) -> None:
         """Bypass the seeders for a while, because they may have cached the old state."""
-        self._written[repository] = self._clock() + CHANGED_S
+        self._changed_until[repository] = self._clock() + CHANGED_S
 
     async def check_blob(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
-
-        async def request(api: RegistryApi, forwarded: Credentials) -> BlobPermission:
-            return await api.check_blob(blob, forwarded)
-
-        if blob.url_path or self._is_written(blob.repository):
-            return await request(self._registry_client, credentials)
-        return await self._request(blob.repository, credentials, request, self._trust.may_authorize)
+        seeders = [] if blob.url_path else self._seeders(blob.repository)
+        return await self._request(
+            list(filter(self._trust.may_authorize, seeders)),
+            blob.repository.registry,
+            credentials,
+            lambda api, sent: api.check_blob(blob, sent),
+        )
 
     async def manifest(self, query: ManifestQuery) -> Manifest:
+        return await self._request(
+            self._seeders(query.repository) if self._tags or query.is_digest else [],
+            query.repository.registry,
+            query.credentials,
+            lambda api, sent: api.manifest(replace(query, credentials=sent)),
+        )
 
-        async def request(api: RegistryApi, forwarded: Credentials) -> Manifest:
-            return await api.manifest(replace(query, credentials=forwarded))
-
-        if not (self._tags or query.is_digest) or self._is_written(query.repository):
-            return await request(self._registry_client, query.credentials)
-        return await self._request(query.repository, query.credentials, request)
+    def _seeders(self, repository: Repository) -> Sequence[Address]:
+        is_changed = self._changed_until.get(repository, 0.0) > self._clock()
+        return [] if is_changed else self._order(str(repository))[:MAX_SEEDERS]
 
     async def _request(
         self,
-        repository: Repository,
+        seeders: Sequence[Address],
+        registry: str,
         credentials: Credentials,
         request: Callable[[RegistryApi, Credentials], Awaitable[T]],
-        may_use: Callable[[Address], bool] = lambda _: True,
     ) -> T:
-        registry = repository.registry
-        forwarded = await self._forwardable(registry, credentials)
-        if forwarded is None:
-            return await request(self._registry_client, credentials)
+        client, trust = self._registry_client, self._trust
+        if not seeders:
+            return await request(client, credentials)
+        forwarded = await forwardable(client.own_login, registry, credentials)
+        if forwarded == NODE_CREDENTIALS or not (forwarded == ANONYMOUS or trust.is_encrypted):
+            return await request(client, credentials)
         stale: T | None = None
-        for seeder in self._order(str(repository))[:MAX_SEEDERS]:
-            gateway = self._gateway_at(seeder) if may_use(seeder) else None
-            if gateway is None:
-                continue
+        for seeder in seeders:
             try:
-                response = await request(gateway, forwarded)
+                response = await request(self._gateway_at(seeder), forwarded)
             except (Denied, Unverifiable) as error:
-                self._record(
-                    seeder, registry, "refused" if isinstance(error, Denied) else "answered"
-                )
-                is_rate_limit = isinstance(error, Denied) and error.status == 429
-                if is_rate_limit or self._trust.may_authorize(seeder):
+                outcome = "refused" if isinstance(error, Denied) else "answered"
+                self._record(seeder, registry, outcome)
+                if _is_rate_limit(error) or trust.may_authorize(seeder):
                     raise
                 break
             except NoResponse as error:
                 self._record(seeder, registry, "silent", error)
-                if self._trust.is_own(seeder):  # this node has just waited for the registry
+                if trust.is_own(seeder):  # this node has just waited for the registry
                     if stale is None:
                         raise
                     return stale
-                self._registry_client.reported_silent(registry)
-                continue
+                client.reported_silent(registry)
             except EagleError as error:
-                is_seeder = isinstance(error, Unreachable)
-                self._record(seeder, registry, "unreachable" if is_seeder else "failed", error)
-                continue
-            self._record(seeder, registry, "stale" if response.stale else "answered")
-            if not response.stale:
-                self._registry_client.reported_alive(registry, response.age_s)
-            if not response.stale or response.rate_limited:
-                return response
-            self._registry_client.reported_silent(registry)
-            stale = stale or response
+                outcome = "unreachable" if isinstance(error, Unreachable) else "failed"
+                self._record(seeder, registry, outcome, error)
+            else:
+                self._record(seeder, registry, "stale" if response.stale else "answered")
+                if not response.stale:
+                    client.reported_alive(registry, response.age_s)
+                if not response.stale or response.rate_limited:
+                    return response
+                client.reported_silent(registry)
+                stale = stale or response
         try:
-            return await request(self._registry_client, credentials)
-        except (Unavailable, Denied) as error:
-            if stale is None or (isinstance(error, Denied) and error.status != 429):
-                raise
-            return stale
-
-    def _is_written(self, repository: Repository) -> bool:
-        return self._written.get(repository, 0.0) > self._clock()
-
-    async def _forwardable(self, registry: str, credentials: Credentials) -> Credentials | None:
-        """The credentials to send to a seeder. None: seeders must be bypassed."""
-        forwarded = await forwardable(self._registry_client.own_login, registry, credentials)
-        is_allowed = forwarded == ANONYMOUS or (
-            forwarded != NODE_CREDENTIALS and self._trust.is_encrypted
-        )
-        return forwarded if is_allowed else None
+            return await request(client, credentials)
+        except EagleError as error:
+            if stale is not None and (isinstance(error, Unavailable) or _is_rate_limit(error)):
+                return stale
+            raise
 
     def _record(
         self, seeder: Address, registry: str, outcome: str, error: EagleError | None = None
@@ -203,6 +186,10 @@ class RegistryViaSeeder(RegistryApi):
             )
 
 
+def _is_rate_limit(error: EagleError) -> bool:
+    return isinstance(error, Denied) and error.status == 429
+
+
 class FilesViaSeeder:
     """Resolves a file on the seeder that owns its name, or else on this node.
 
@@ -215,7 +202,7 @@ class FilesViaSeeder:
         own_login: OwnLogin,
         *,
         order: Callable[[str], Sequence[Address]],
-        resolver_at: Callable[[Address], FileResolverApi | None],
+        resolver_at: Callable[[Address], FileResolverApi],
         trust: SeederTrust,
     ) -> None:
         self._own = own
@@ -245,19 +232,16 @@ class FilesViaSeeder:
 
     async def _others(self, file: FileRef, credentials: Credentials) -> list[FileResolverApi]:
         """The usable seeders that rank before this node."""
-        match credentials:
-            case Anonymous():
-                secret = False
-            case NodeCredentials():
-                secret = await self._own_login(file.registry) is not None
-            case ClientCredentials():
-                secret = not self._trust.is_encrypted
+        if credentials == NODE_CREDENTIALS:
+            is_secret = await self._own_login(file.registry) is not None
+        else:
+            is_secret = credentials != ANONYMOUS and not self._trust.is_encrypted
         others: list[FileResolverApi] = []
-        for seeder in self._order(file.name)[:MAX_SEEDERS] if not secret else ():
+        for seeder in () if is_secret else self._order(file.name)[:MAX_SEEDERS]:
             resolver = self._resolver_at(seeder)
             if resolver is self._own:
                 break
-            if resolver is not None and self._trust.may_see_url(seeder, file.url_path):
+            if self._trust.may_see_url(seeder, file.url_path):
                 others.append(resolver)
         return others
 

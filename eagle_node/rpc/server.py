@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import aclosing
-from typing import TYPE_CHECKING, Any, NoReturn, Protocol, Self
+from typing import TYPE_CHECKING, Any, Protocol, Self
 from urllib.parse import unquote
 
 from msgspec import Struct
@@ -54,12 +54,14 @@ from eagle_node.rpc.messages import (
     FetchReply,
     FetchRequest,
     RootsReply,
-    RpcStatus,
     encode_error,
-    message_of,
+    event_fields,
+    message,
+    methods,
+    parsed,
+    serialized,
 )
 from eagle_node.rpc.remote_registry import FileResolverApi
-from eagle_node.rpc.schema import Method, message, methods, parsed, serialized
 
 if TYPE_CHECKING:
     import grpc.aio
@@ -82,27 +84,22 @@ class SeederHandler(Protocol):
 
     async def get_metainfo(self, url: str) -> bytes:
         """The bencoded torrent of the blob at ``url``, once the blob is whole here."""
-        ...
 
     def fetch(self, request: FetchRequest) -> AsyncGenerator[FetchReply, None]:
         """Layout, then segments as they become ready; closed when the client goes away."""
-        ...
 
     def prefetch(
         self, repository: Repository, blobs: Sequence[BlobDescriptor], credentials: Credentials
     ) -> None:
         """Queue blobs for prefetching."""
-        ...
 
     def read(
         self, blob: BlobRef, credentials: Credentials, byte_range: ByteRange
     ) -> AsyncGenerator[bytes, None]:
         """The bytes asked for, in order; closed when the client goes away."""
-        ...
 
     async def roots(self, blob: BlobRef, credentials: Credentials) -> RootsReply:
         """The segments that are here. Raises `Unavailable` if the blob is not cached."""
-        ...
 
 
 class RpcCaller(Struct, frozen=True):
@@ -114,13 +111,12 @@ class RpcCaller(Struct, frozen=True):
     node_id: str = ""
 
     @classmethod
-    def of(cls, context: Any) -> Self:
-        """Read the peer address and metadata of a call. Raises ValueError if they are too long."""
-        metadata = dict(context.invocation_metadata())
+    def of(cls, peer: str, metadata: Mapping[str, Any]) -> Self:
+        """Parse a call's peer and metadata. Raises ValueError if the credentials are too long."""
         authorization = metadata.get(AUTHORIZATION, b"")
         if len(authorization) > _MAX_AUTHORIZATION:
             raise ValueError(f"{AUTHORIZATION}: longer than {_MAX_AUTHORIZATION}")
-        address = unquote(context.peer()).partition(":")[2]  # "ipv4:192.0.2.1:50000"
+        address = unquote(peer).partition(":")[2]  # "ipv4:192.0.2.1:50000"
         return cls(
             parse_address(address).host,
             forwarded_credentials(authorization.decode("utf-8", "surrogateescape")),
@@ -151,34 +147,22 @@ class RpcCaller(Struct, frozen=True):
         return BlobRef(self.repository(proto), digest)
 
 
-Replies = AsyncGenerator[Any, None]
+Replies = AsyncGenerator[Mapping[str, Any], None]
+"""The fields of each reply of a call."""
 
 
-class _Handlers:
+class _Handlers(Struct):
     """The handler of each method."""
 
-    def __init__(
-        self, seeder: SeederHandler, registries: RegistryApi, files: FileResolverApi
-    ) -> None:
-        self._seeder = seeder
-        self._registries = registries
-        self._files = files
-        self.by_method: Mapping[str, Callable[[Any, RpcCaller], Replies]] = {
-            "GetMetaInfo": self._get_metainfo,
-            "Fetch": self._fetch,
-            "Prefetch": self._prefetch,
-            "Read": self._read,
-            "Roots": self._roots,
-            "Manifest": self._manifest,
-            "CheckBlob": self._check,
-            "ResolveFile": self._resolve,
-        }
+    seeder: SeederHandler
+    registries: RegistryApi
+    files: FileResolverApi
 
-    async def _get_metainfo(self, request: Any, caller: RpcCaller) -> Replies:
+    async def get_metainfo(self, request: Any, caller: RpcCaller) -> Replies:
         caller.registry(parse_url(request.url).authority)
-        yield message("MetaInfoReply", metainfo=await self._seeder.get_metainfo(request.url))
+        yield {"metainfo": await self.seeder.get_metainfo(request.url)}
 
-    async def _fetch(self, request: Any, caller: RpcCaller) -> Replies:
+    async def fetch(self, request: Any, caller: RpcCaller) -> Replies:
         if request.layout_version != LAYOUT_VERSION:
             raise Unavailable(
                 f"layout version {request.layout_version} is not supported; this seeder uses "
@@ -191,59 +175,62 @@ class _Handlers:
             only_urgent=request.only_urgent,
         )
         log.debug("node %s requests %s", caller.node_id, wanted.blob)
-        async with aclosing(self._seeder.fetch(wanted)) as replies:
-            async for event in replies:
-                yield message_of("FetchReply", event)
+        async with aclosing(self.seeder.fetch(wanted)) as events:
+            async for event in events:
+                yield event_fields(event)
 
-    async def _prefetch(self, request: Any, caller: RpcCaller) -> Replies:
-        blobs = [
-            BlobDescriptor(digest=parse_digest(each.digest), size=each.size)
-            for each in request.blobs
-        ]
-        self._seeder.prefetch(caller.repository(request), blobs, caller.credentials)
-        yield message("PrefetchReply")
+    async def prefetch(self, request: Any, caller: RpcCaller) -> Replies:
+        blobs = [BlobDescriptor(digest=parse_digest(b.digest), size=b.size) for b in request.blobs]
+        self.seeder.prefetch(caller.repository(request), blobs, caller.credentials)
+        yield {}
 
-    async def _read(self, request: Any, caller: RpcCaller) -> Replies:
-        byte_range = ByteRange(request.start, request.stop)
-        sent = self._seeder.read(caller.blob(request.blob), caller.credentials, byte_range)
-        async with aclosing(sent):
-            async for data in sent:
-                yield message("ReadReply", data=data)
+    async def read(self, request: Any, caller: RpcCaller) -> Replies:
+        blob, byte_range = caller.blob(request.blob), ByteRange(request.start, request.stop)
+        async with aclosing(self.seeder.read(blob, caller.credentials, byte_range)) as chunks:
+            async for chunk in chunks:
+                yield {"data": chunk}
 
-    async def _roots(self, request: Any, caller: RpcCaller) -> Replies:
-        reply = await self._seeder.roots(caller.blob(request), caller.credentials)
-        segments = [{"index": index, "root": root} for index, root in reply.roots.items()]
-        yield message("RootsReply", segments=segments, node_id=reply.node_id)
+    async def roots(self, request: Any, caller: RpcCaller) -> Replies:
+        found = await self.seeder.roots(caller.blob(request), caller.credentials)
+        segments = [{"index": index, "root": root} for index, root in found.roots.items()]
+        yield {"segments": segments, "node_id": found.node_id}
 
-    async def _manifest(self, request: Any, caller: RpcCaller) -> Replies:
-        found = await self._registries.manifest(
-            ManifestQuery(
-                repository=caller.repository(request),
-                reference=parse_reference(request.reference),
-                method="HEAD" if request.head else "GET",
-                accept=tuple(request.accept),
-                credentials=caller.credentials,
-                no_cache=request.no_cache,
-            )
+    async def manifest(self, request: Any, caller: RpcCaller) -> Replies:
+        query = ManifestQuery(
+            repository=caller.repository(request),
+            reference=parse_reference(request.reference),
+            method="HEAD" if request.head else "GET",
+            accept=tuple(request.accept),
+            credentials=caller.credentials,
+            no_cache=request.no_cache,
         )
-        yield message(
-            "ManifestReply",
-            digest=found.digest or "",
-            media_type=found.media_type,
-            permission=_check_reply(found),
-            body=b"" if request.head else found.body,
-            warnings=found.warnings,
-        )
+        found = await self.registries.manifest(query)
+        yield {
+            "digest": found.digest,
+            "media_type": found.media_type,
+            "permission": _check_reply(found),
+            "body": b"" if request.head else found.body,
+            "warnings": found.warnings,
+        }
 
-    async def _check(self, request: Any, caller: RpcCaller) -> Replies:
-        found = await self._registries.check_blob(caller.blob(request), caller.credentials)
+    async def check_blob(self, request: Any, caller: RpcCaller) -> Replies:
+        found = await self.registries.check_blob(caller.blob(request), caller.credentials)
         yield _check_reply(found)
 
-    async def _resolve(self, request: Any, caller: RpcCaller) -> Replies:
-        found = self._files.resolve(caller.file(request), caller.credentials)
-        async with aclosing(found) as replies:
-            async for event in replies:
-                yield message_of("ResolveReply", event)
+    async def resolve_file(self, request: Any, caller: RpcCaller) -> Replies:
+        async with aclosing(self.files.resolve(caller.file(request), caller.credentials)) as events:
+            async for event in events:
+                yield event_fields(event)
+
+
+def _check_reply(found: BlobPermission | Manifest) -> dict[str, Any]:
+    return {
+        "has_size": found.size is not None,
+        "size": found.size,
+        "age_ms": int(found.age_s * 1000),
+        "stale": found.stale,
+        "rate_limited": found.rate_limited,
+    }
 
 
 def open_server(
@@ -272,27 +259,29 @@ def add_services(
     tracer: Tracer | None = None,
 ) -> None:
     """Let ``server`` answer all methods of ``metainfo.proto``."""
-    import grpc
 
-    handlers = _Handlers(seeder, registries, files).by_method
-    for name, method in methods().items():
-        service, _, _ = method.path.strip("/").partition("/")
-        of_kind = (
-            grpc.unary_stream_rpc_method_handler
-            if method.streams
-            else grpc.unary_unary_rpc_method_handler
-        )
-        handler = of_kind(_call(method, handlers[name], tracer))
-        server.add_generic_rpc_handlers(
-            [grpc.method_handlers_generic_handler(service, {name: handler})]
-        )
+    handlers = _Handlers(seeder, registries, files)
+    for name, handle in {
+        "GetMetaInfo": handlers.get_metainfo,
+        "Fetch": handlers.fetch,
+        "Prefetch": handlers.prefetch,
+        "Read": handlers.read,
+        "Roots": handlers.roots,
+        "Manifest": handlers.manifest,
+        "CheckBlob": handlers.check_blob,
+        "ResolveFile": handlers.resolve_file,
+    }.items():
+        server.add_generic_rpc_handlers([_grpc_handler(name, handle, tracer)])
 
 
-def _call(
-    method: Method, handle: Callable[[Any, RpcCaller], Replies], tracer: Tracer | None
-) -> Callable[[bytes, Any], Any]:
-    """The method over raw bytes, so that malformed requests get our error."""
-    service, name = method.path.strip("/").split("/")
+def _grpc_handler(
+    name: str, handle: Callable[[Any, RpcCaller], Replies], tracer: Tracer | None
+) -> grpc.GenericRpcHandler:
+    """Serves one method over raw bytes, so that malformed requests get our error."""
+    import grpc.aio
+
+    method = methods()[name]
+    service = method.path.split("/")[1]
     attributes = {"rpc.system": "grpc", "rpc.service": service, "rpc.method": name}
 
     async def call(raw: bytes, context: Any) -> bytes | None:
@@ -301,23 +290,26 @@ def _call(
         headers = {key: metadata[key] for key in TRACE_HEADERS if key in metadata}
         try:
             with serving(tracer, f"seeder {name}", headers, attributes):
-                caller = RpcCaller.of(context)
+                caller = RpcCaller.of(context.peer(), metadata)
                 note({"eagle.request_id": request_id.get(), "eagle.node": caller.node_id})
                 if not method.streams:  # acknowledge the call at once
                     await context.send_initial_metadata(())
                 async with aclosing(handle(parsed(method.request, raw), caller)) as replies:
-                    async for reply in replies:
+                    async for fields in replies:
+                        reply = serialized(message(method.reply, **fields))
                         if not method.streams:
-                            return serialized(reply)
-                        await _write(context, serialized(reply))
+                            return reply
+                        await _write(context, reply)
         except EagleError as error:
-            await _abort(context, encode_error(error))
+            status, text, trailer = encode_error(error)
+            await context.abort(grpc.StatusCode[status], text, ((TRAILER, trailer),))
         except ValueError as error:
-            status = RpcStatus(status="INVALID_ARGUMENT", message=str(error), trailer=b"")
-            await _abort(context, status)
+            await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
         return None
 
-    return call
+    unary, stream = grpc.unary_unary_rpc_method_handler, grpc.unary_stream_rpc_method_handler
+    handler = stream(call) if method.streams else unary(call)
+    return grpc.method_handlers_generic_handler(service, {name: handler})
 
 
 async def _write(context: Any, reply: bytes) -> None:
@@ -331,23 +323,3 @@ async def _write(context: Any, reply: bytes) -> None:
         await context.write(reply)
     except grpc.aio.InternalError as gone:
         raise asyncio.CancelledError("the caller has disconnected") from gone
-
-
-async def _abort(context: Any, failed: RpcStatus) -> NoReturn:
-    """End a call with an error status."""
-    import grpc
-
-    trailer = ((TRAILER, failed.trailer),) if failed.trailer else ()
-    await context.abort(grpc.StatusCode[failed.status], failed.message, trailer)
-    raise AssertionError("abort() raises")
-
-
-def _check_reply(found: BlobPermission | Manifest) -> Any:
-    return message(
-        "CheckReply",
-        has_size=found.size is not None,
-        size=found.size or 0,
-        age_ms=int(found.age_s * 1000),
-        stale=found.stale,
-        rate_limited=found.rate_limited,
-    )

@@ -71,9 +71,8 @@ from eagle_node.registry.responses import (
     registry_warnings,
     whole_size,
 )
-from eagle_node.rpc.messages import RpcStatus, decode_error
-from eagle_node.rpc.schema import message as message_of
-from eagle_node.rpc.schema import methods, parsed, serialized
+from eagle_node.rpc.messages import decode_error, methods, parsed, serialized
+from eagle_node.rpc.messages import message as message_of
 from eagle_node.runtimes import containerd, docker, rancher
 from eagle_node.runtimes.mirrors import install
 from eagle_node.runtimes.system_files import Mirror, Runtime
@@ -428,7 +427,7 @@ def _metainfo() -> Mapping[str, Parser]:
     """
     kinds = {kind for method in methods().values() for kind in (method.request, method.reply)}
     error = Parser(
-        read=lambda data: decode_error(RpcStatus(status="UNKNOWN", message="", trailer=data)),
+        read=lambda data: decode_error("UNKNOWN", "", data),
         seeds=(_filled("Error"),),
     )
     return {"Error": error} | {

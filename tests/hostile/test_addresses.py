@@ -16,7 +16,7 @@ import grpc.aio
 
 from eagle_node.common.layout import LAYOUT_VERSION
 from eagle_node.common.values import digest_of
-from eagle_node.rpc.schema import message, methods
+from eagle_node.rpc.messages import message, methods
 from tests.support import http
 from tests.support.netns import Host, network
 from tests.support.node import eagle_node

@@ -22,14 +22,17 @@ from eagle_node.rpc.messages import (
     HeartbeatEvent,
     InlineEvent,
     LayoutEvent,
-    RpcStatus,
     SegmentEvent,
     decode_error,
     encode_error,
+    event_fields,
     event_of,
-    message_of,
+    file_descriptor,
+    message,
+    methods,
+    parsed,
+    serialized,
 )
-from eagle_node.rpc.schema import file_descriptor, message, methods, parsed, serialized
 
 _u32 = st.integers(0, 2**32 - 1)
 _u64 = st.integers(0, 2**64 - 1)
@@ -62,7 +65,7 @@ _errors: st.SearchStrategy[EagleError] = st.one_of(
 @given(_events)
 def test_events_survive_the_wire(event: FetchReply) -> None:
     """A peer reads exactly what a seeder sends, including zero values."""
-    raw = serialized(message_of("FetchReply", event))
+    raw = serialized(message("FetchReply", **event_fields(event)))
     assert event_of(parsed("FetchReply", raw)) == event
 
 
@@ -76,7 +79,7 @@ def test_malformed_bytes_are_value_errors(name: str, data: bytes) -> None:
 @given(_errors)
 def test_errors_survive_the_wire(error: EagleError) -> None:
     """A peer raises the error that the seeder raised: same class, same text, same fields."""
-    arrived = decode_error(encode_error(error))
+    arrived = decode_error(*encode_error(error))
     assert type(arrived) is type(error)
     assert str(arrived) == str(error)
     assert vars(arrived) == vars(error)
@@ -84,15 +87,15 @@ def test_errors_survive_the_wire(error: EagleError) -> None:
 
 @given(st.sampled_from(["UNKNOWN", "NOT_FOUND", "CANCELLED"]), st.text(), st.binary(max_size=100))
 def test_any_trailer_decodes_to_an_error(status: str, message: str, trailer: bytes) -> None:
-    failed = RpcStatus(status=status, message=message, trailer=trailer)
-    assert isinstance(decode_error(failed), EagleError)
+    failed = status, message, trailer
+    assert isinstance(decode_error(*failed), EagleError)
 
 
 @pytest.mark.parametrize("index", [-1, 2**32])
 def test_a_value_out_of_range_is_refused_before_it_is_sent(index: int) -> None:
     """An index that the field cannot hold is a ValueError on the sender's side."""
     with pytest.raises(ValueError, match="out of range"):
-        message_of("FetchReply", SegmentEvent(index=index, root=b""))
+        message("Segment", index=index)
 
 
 @pytest.mark.parametrize(

@@ -20,8 +20,14 @@ from eagle_node.common.layout import LAYOUT_VERSION
 from eagle_node.common.net import Address
 from eagle_node.registry.credentials import ANONYMOUS
 from eagle_node.rpc.client import SeederClient
-from eagle_node.rpc.messages import FetchRequest, LayoutEvent, SegmentEvent
-from eagle_node.rpc.schema import Method, file_descriptor, methods
+from eagle_node.rpc.messages import (
+    FetchRequest,
+    LayoutEvent,
+    Method,
+    SegmentEvent,
+    file_descriptor,
+    methods,
+)
 from tests.support.modules import load_module
 from tests.unit.rpc.examples import (
     BLOB,

@@ -14,8 +14,7 @@ from eagle_node.common.errors import (
     StartError,
     Unavailable,
 )
-from eagle_node.rpc.messages import RpcStatus, decode_error, encode_error
-from eagle_node.rpc.schema import message, serialized
+from eagle_node.rpc.messages import decode_error, encode_error, message, serialized
 
 
 class _BadNameError(EagleError):
@@ -47,7 +46,7 @@ class _BadNameError(EagleError):
 )
 def test_each_error_has_a_status(error: EagleError, status: str) -> None:
     """Clients that do not read our trailer learn what happened from the status."""
-    assert encode_error(error).status == status
+    assert encode_error(error)[0] == status
 
 
 @pytest.mark.parametrize(
@@ -55,26 +54,26 @@ def test_each_error_has_a_status(error: EagleError, status: str) -> None:
     [("UNAUTHENTICATED", 401), ("PERMISSION_DENIED", 403), ("NOT_FOUND", 404)],
 )
 def test_a_denial_status_without_a_trailer_is_denied(status: str, http: int) -> None:
-    error = decode_error(RpcStatus(status=status, message="no", trailer=b""))
+    error = decode_error(status, "no", b"")
     assert isinstance(error, Denied)
     assert error.status == http
 
 
 @pytest.mark.parametrize("status", ["UNAVAILABLE", "RESOURCE_EXHAUSTED", "INTERNAL", "UNKNOWN"])
 def test_another_status_without_a_trailer_is_unavailable(status: str) -> None:
-    error = decode_error(RpcStatus(status=status, message="", trailer=b""))
+    error = decode_error(status, "", b"")
     assert type(error) is Unavailable
 
 
 def test_an_error_with_an_http_status_arrives_as_a_denial() -> None:
-    error = decode_error(encode_error(_BadNameError("A/B is no name")))
+    error = decode_error(*encode_error(_BadNameError("A/B is no name")))
     assert isinstance(error, Denied)
     assert (error.status, error.code, str(error)) == (400, "NAME_INVALID", "A/B is no name")
 
 
 def test_a_trailer_with_an_invalid_http_status_is_ignored() -> None:
     trailer = serialized(message("Error", kind="denied", status=200, code="OK"))
-    error = decode_error(RpcStatus(status="UNAVAILABLE", message="?", trailer=trailer))
+    error = decode_error("UNAVAILABLE", "?", trailer)
     assert type(error) is Unavailable
 
 
@@ -82,12 +81,12 @@ def test_a_long_challenge_is_left_out_rather_than_cut() -> None:
     """Errors fit into gRPC's metadata whatever the origin sent."""
     sent = Denied("x" * 10_000, status=401, code="UNAUTHORIZED", challenge="c" * 10_000)
     encoded = encode_error(sent)
-    assert len(encoded.message) + len(encoded.trailer) < 8_000
-    error = decode_error(encoded)
+    assert len(encoded[1]) + len(encoded[2]) < 8_000
+    error = decode_error(*encoded)
     assert isinstance(error, Denied)
     assert error.challenge is None
 
 
 def test_text_with_surrogates_can_be_sent() -> None:
     """File names with undecodable bytes, for one, end up in messages."""
-    assert encode_error(Unavailable("bad \udcff name")).message == "bad ? name"
+    assert encode_error(Unavailable("bad \udcff name"))[1] == "bad ? name"

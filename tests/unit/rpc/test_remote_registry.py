@@ -106,7 +106,7 @@ class Setup:
         self.via_seeder = RegistryViaSeeder(
             cast(RegistryClient, self.registry),
             order=self._order,
-            gateway_at=self.gateways.get,
+            gateway_at=self.gateways.__getitem__,
             trust=SeederTrust(is_encrypted=private, named=named, is_own=own.__contains__),
             tags=tags,
             metrics=self.metrics,
@@ -350,7 +350,7 @@ def resolver_of(
         own,
         own_login,
         order=lambda name: list(at),
-        resolver_at=at.get,
+        resolver_at=at.__getitem__,
         trust=SeederTrust(is_encrypted=private),
     )
 

@@ -8,8 +8,7 @@ import pytest
 from eagle_node.common.errors import Unavailable
 from eagle_node.common.layout import LAYOUT_VERSION
 from eagle_node.registry.credentials import ANONYMOUS
-from eagle_node.rpc.messages import AUTHORIZATION
-from eagle_node.rpc.schema import message, methods
+from eagle_node.rpc.messages import AUTHORIZATION, message, methods
 from eagle_node.rpc.server import RpcCaller
 from tests.unit.rpc.examples import BLOB, Handler, serving
 
