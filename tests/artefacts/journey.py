@@ -14,7 +14,7 @@ from moto.server import ThreadedMotoServer
 
 from tests.support.browser import admitted, page_shows, served
 from tests.support.clients import Route
-from tests.support.clients.skopeo import skopeo
+from tests.support.clients.podman import skopeo
 from tests.support.collector import collector
 from tests.support.images import Image, files_image, push
 from tests.support.node import ANY_PORT, Node, eagle_node

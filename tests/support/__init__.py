@@ -13,4 +13,15 @@ process holds the other end of a pipe). All traffic stays on loopback or inside 
 - `terminal`: tmux; `browser`: a client of the web dashboard; `collector`: receives traces
 """
 
+from pathlib import Path
+
+ROOT = Path(__file__).parents[2]
+"""The repository."""
 KIB, MIB, GIB = 1 << 10, 1 << 20, 1 << 30
+
+
+def write(path: Path, text: str) -> Path:
+    """Write a file, and the directories above it."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(text)
+    return path

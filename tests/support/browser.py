@@ -21,14 +21,8 @@ _ADDRESS = re.compile(r"open (http://[^/]+)/\?token=(\S+)")
 @asynccontextmanager
 async def served(argv: Sequence[str], *, log: Path) -> AsyncIterator[tuple[str, str]]:
     """Run ``argv``, a ``tui --web`` command, and yield the base URL and token that it prints."""
-
-    async def has_printed() -> bool:
-        return _ADDRESS.search(_text(log)) is not None
-
-    async with running(argv, log=log, ready=has_printed, timeout=TIMEOUT_S) as process:
-        found = _ADDRESS.search(process.log())
-        assert found is not None, process.log()
-        yield found[1], found[2]
+    async with running(argv, log=log, ready=lambda: _ADDRESS.search(log.read_text())) as process:
+        yield _ADDRESS.findall(process.log())[0]
 
 
 @asynccontextmanager
@@ -56,7 +50,3 @@ async def page_shows(browser: aiohttp.ClientSession, url: str, text: str) -> Non
             elif message.type is aiohttp.WSMsgType.TEXT:
                 json.loads(message.data)
     raise AssertionError(f"the socket ended without {text}: {drawn[-500:]}")
-
-
-def _text(log: Path) -> str:
-    return log.read_text() if log.exists() else ""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 
 from tests.support import http
 from tests.support.netns import Host
@@ -48,11 +48,9 @@ async def capture(host: Host, *, other: Host) -> AsyncIterator[Capture]:
         found, loop = Capture(other), asyncio.get_running_loop()
 
         def read() -> None:
-            while True:
-                try:
+            with suppress(BlockingIOError):
+                while True:
                     found.add(link.recv(_LARGEST))
-                except BlockingIOError:
-                    return
 
         loop.add_reader(link.fileno(), read)
         try:

@@ -11,7 +11,7 @@ from typing import Any
 import aiohttp
 
 from tests.support.process import running
-from tests.support.waiting import until
+from tests.support.waiting import until_value
 
 _TIMEOUT_S = 60.0
 
@@ -39,11 +39,7 @@ class Tab:
 
     async def shows(self, expression: str) -> None:
         """Wait until a JavaScript expression is true."""
-
-        async def is_true() -> bool:
-            return await self.value(expression) is True
-
-        await until(is_true, what=expression, timeout=_TIMEOUT_S)
+        await until_value(lambda: self.value(expression), lambda it: it is True, timeout=_TIMEOUT_S)
 
     async def press(self, key: str) -> None:
         """Type one character."""
@@ -59,7 +55,7 @@ async def tab(url: str, directory: Path, *, width: int, height: int) -> AsyncIte
     argv = ["chromium", "--headless=new", "--no-sandbox", "--disable-gpu", "--no-first-run"]
     argv += ["--remote-debugging-port=0", f"--user-data-dir={profile}", "about:blank"]
 
-    async def is_ready() -> bool:
+    def is_ready() -> bool:
         return port.exists() and len(port.read_text().split()) == 2
 
     async with (

@@ -50,13 +50,8 @@ class Collector:
         """The spans of this name (and trace, and node), once there are ``count``."""
 
         def found() -> list[Span]:
-            return [
-                each
-                for each in self.spans
-                if each.name == name
-                and (not trace or each.trace == trace)
-                and (not node or each.node == node)
-            ]
+            named = (each for each in self.spans if each.name == name)
+            return [each for each in named if trace in ("", each.trace) and node in ("", each.node)]
 
         async with self._changed, asyncio.timeout(TIMEOUT_S):
             await self._changed.wait_for(lambda: len(found()) >= count)

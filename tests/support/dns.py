@@ -21,14 +21,8 @@ async def dns_server(
     argv = ["dnsmasq", "--keep-in-foreground", "--log-facility=-", "--conf-file=/dev/null"]
     argv += ["--no-resolv", "--no-hosts", "--local=/#/", "--local-ttl=1", "--bind-interfaces"]
     argv += [f"--listen-address={host}", f"--port={port}", "--pid-file=", "--user=root"]
-
-    async def is_ready() -> bool:
-        return READY in log.read_text()[before:]
-
+    argv += [f"--{record}" for record in records]
     async with running(
-        [*argv, *(f"--{record}" for record in records)],
-        log=log,
-        namespace=namespace,
-        ready=is_ready,
+        argv, log=log, namespace=namespace, ready=lambda: READY in log.read_text()[before:]
     ) as process:
         yield process

@@ -5,18 +5,20 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from tests.support import http
-from tests.support.images import Image, push, random_image
-from tests.support.netns import Host, Network, network
-from tests.support.node import Node, eagle_node
+from tests.support.images import random_image
+from tests.support.netns import Host, Network
+from tests.support.node import Node
 from tests.support.process import run
-from tests.support.pulls import REPOSITORY, pull_blob
-from tests.support.registry import Registry, docker_registry
-from tests.support.waiting import until
+from tests.support.pulls import pull_blob
+from tests.support.registry import Registry
+from tests.support.site import site
+from tests.support.waiting import until_value
 
 MIB = 1 << 20
 RATE = 20_000_000
@@ -25,17 +27,17 @@ BLOB = 4 * MIB
 TRACKERS, SEEDERS = 3, 2
 
 
+@dataclass
 class Fleet:
     """Nodes by name, and their cluster status."""
 
-    def __init__(self, net: Network, registry: Registry, image: Image, nodes: dict[str, Node]):
-        self.net = net
-        self.registry = registry
-        self.blobs = [layer.digest for layer in image.layers]
-        """Digests of blobs that nobody has pulled."""
-        self.nodes = nodes
-        self.prepared_s = 0.0
-        """Setup time in seconds, without the nodes' start."""
+    net: Network
+    registry: Registry
+    blobs: list[str]
+    """Digests of blobs that nobody has pulled."""
+    nodes: dict[str, Node]
+    prepared_s: float
+    """Setup time in seconds, without the nodes' start."""
 
     def host(self, node: Node) -> Host:
         """Where a node runs."""
@@ -49,20 +51,11 @@ class Fleet:
     async def agreed(self, nodes: Sequence[Node] | None = None) -> list[dict[str, Any]]:
         """Wait until ``nodes`` (all) see exactly each other, one leader and every role held."""
         asked = list(self.nodes.values()) if nodes is None else nodes
-        found: list[dict[str, Any]] = []
-
-        async def is_settled() -> bool:
-            nonlocal found
-            found = await self.statuses(asked)
-            return is_converged(found)
-
         try:
-            await until(is_settled, what="the nodes to agree", timeout=60)
+            return await until_value(lambda: self.statuses(asked), is_converged, timeout=60)
         except Exception:
             print("\n".join(f"--- {node.host}\n{node.process.log_tail(30)}" for node in asked))
-            print(*(status["cluster"] for status in found), sep="\n")
             raise
-        return found
 
     async def leader(self) -> Node:
         """The node that leads."""
@@ -82,15 +75,10 @@ class Fleet:
     ) -> Node:
         """Wait for the first node, other than ``but``, whose status satisfies ``fact``."""
         nodes = [node for node in self.nodes.values() if node not in but]
-        found: list[Node] = []
-
-        async def is_there() -> bool:
-            statuses = await self.statuses(nodes)
-            found[:] = [n for n, status in zip(nodes, statuses, strict=True) if fact(status)]
-            return bool(found)
-
-        await until(is_there, what="a matching node", timeout=60)
-        return found[0]
+        statuses = await until_value(
+            lambda: self.statuses(nodes), lambda found: any(map(fact, found)), timeout=60
+        )
+        return next(node for node, status in zip(nodes, statuses, strict=True) if fact(status))
 
     async def pull(self, nodes: Sequence[Node], digest: str) -> None:
         """All of ``nodes`` pull a blob at once; wrong or short bytes fail."""
@@ -132,41 +120,21 @@ async def fleet(
     names = [f"n{number}" for number in range(1, count + 1)]
     begun = time.monotonic()
     image = random_image(directory / "image", [BLOB] * blobs)
-    async with network([*names, "origin", *more]) as net, AsyncExitStack() as stack:
-        origin = net["origin"]
-        registry = await stack.enter_async_context(
-            docker_registry(directory / "registry", on=origin)
-        )
-        await push(image, registry, REPOSITORY)
-
-        async def start(name: str) -> Node:
-            host = net[name]
-            node = eagle_node(
-                directory / name,
-                *("--role", "auto", *registry.flags),
-                *("--measure-bandwidth", "false"),
-                *flags,
-                *own_flags(host, net),
-                on=host,
-            )
-            return await stack.enter_async_context(node)
-
-        prepared_s = time.monotonic() - begun
-        nodes = dict(zip(names, await asyncio.gather(*map(start, names)), strict=True))
+    flags = ("--role", "auto", "--measure-bandwidth", "false", *flags)
+    async with site(directory, *flags, image=image, hosts=[*names, *more]) as here:
+        net, prepared_s = here.net, time.monotonic() - begun
+        starts = (here.node(name, *own_flags(net[name], net)) for name in names)
+        nodes = dict(zip(names, await asyncio.gather(*starts), strict=True))
         for name in names:
             await net.shape(name, RATE)
-        made = Fleet(net, registry, image, nodes)
-        made.prepared_s = prepared_s
-        yield made
+        yield Fleet(net, here.registry, [each.digest for each in image.layers], nodes, prepared_s)
 
 
 async def change_setting(node: Node, key: str, value: str) -> tuple[int, dict[str, Any]]:
     """Change a setting through a node's control API; status and document of the answer."""
-    async with (
-        http.client(namespace=node.namespace) as session,
-        session.post(f"{node.api_url}/v1/settings", json={"key": key, "value": value}) as answer,
-    ):
-        return answer.status, await answer.json(content_type=None)
+    url, body = f"{node.api_url}/v1/settings", {"key": key, "value": value}
+    answer = await http.request("POST", url, json=body, namespace=node.namespace)
+    return answer.status, answer.json()
 
 
 async def cut(host: Host) -> None:

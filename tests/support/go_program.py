@@ -51,22 +51,10 @@ class GoProgram:
         flags = f"-s -w -X {self.stamp}={self.version}" if self.stamp else "-s -w"
         environment = {"GOTOOLCHAIN": "auto", **os.environ, "CGO_ENABLED": "0"}
         with tempfile.TemporaryDirectory() as place:
-            for command in (
-                ["mod", "init", "tests"],
-                ["get", f"{self.module or self.package}@{self.version}"],
-                [
-                    "build",
-                    "-mod",
-                    "mod",
-                    "-tags",
-                    self.tags,
-                    "-ldflags",
-                    flags,
-                    "-o",
-                    self.path,
-                    self.package,
-                ],
-            ):
+            get = ["get", f"{self.module or self.package}@{self.version}"]
+            build = ["build", "-mod", "mod", "-tags", self.tags, "-ldflags", flags]
+            build += ["-o", str(self.path), self.package]
+            for command in (["mod", "init", "tests"], get, build):
                 subprocess.run(["go", "-C", place, *command], env=environment, check=True)
         return self.path
 

@@ -145,10 +145,10 @@ async def download(
 
 async def get_json(url: str, *, namespace: str | None = None) -> Any:
     """The decoded JSON of a 200; `BadAnswer` otherwise."""
-    async with client(namespace=namespace) as session, session.get(url) as answer:
-        if answer.status != 200:
-            raise BadAnswer(f"GET {url}: {answer.status}: {await answer.text()}")
-        return await answer.json(content_type=None)
+    answer = await get(url, namespace=namespace)
+    if answer.status != 200:
+        raise BadAnswer(f"GET {url}: {answer.status}: {answer.text}")
+    return answer.json()
 
 
 async def answers(url: str, *, namespace: str | None = None, status: int = 200) -> bool:
@@ -185,19 +185,15 @@ def entered(namespace: str | None) -> Iterator[None]:
     if namespace is None:
         yield
         return
-    home = os.open("/proc/thread-self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        there = os.open(f"/run/netns/{namespace}", os.O_RDONLY | os.O_CLOEXEC)
-        try:
-            _setns(there)
-        finally:
-            os.close(there)
+    with (
+        open("/proc/thread-self/ns/net", "rb") as home,
+        open(f"/run/netns/{namespace}", "rb") as to,
+    ):
+        _setns(to.fileno())
         try:
             yield
         finally:
-            _setns(home)
-    finally:
-        os.close(home)
+            _setns(home.fileno())
 
 
 def _setns(descriptor: int) -> None:

@@ -53,6 +53,11 @@ class Image:
         return self.manifest.digest
 
     @property
+    def source(self) -> str:
+        """Its name for skopeo."""
+        return f"oci:{self.layout}:image"
+
+    @property
     def blobs(self) -> tuple[Descriptor, ...]:
         """Config and layers: what a pull fetches from ``/blobs/``."""
         return (self.config, *self.layers)
@@ -124,50 +129,35 @@ def runnable_image(layout: Path) -> Image:
 async def push(image: Image, registry: Registry, repository: str, tag: str = "latest") -> str:
     """Push with skopeo and return the reference, ``host:port/repository:tag``; digests stay."""
     reference = f"{registry.address}/{repository}:{tag}"
-    auth = registry.auth
-    credentials = ["--dest-creds", f"{auth.user}:{auth.password}"] if auth else []
-    await run(
-        [
-            *["skopeo", "--insecure-policy", "copy", "--quiet", "--preserve-digests"],
-            *["--dest-tls-verify=false", *credentials],
-            *[f"oci:{image.layout}:image", f"docker://{reference}"],
-        ],
-        namespace=registry.namespace,
-        timeout=300,
-    )
+    login = ["--dest-creds", registry.auth.login] if registry.auth else []
+    await copy_image(image.source, f"docker://{reference}", *login, namespace=registry.namespace)
     return reference
+
+
+async def copy_image(source: str, target: str, *flags: str, **options: Any) -> None:
+    """``skopeo copy`` that keeps digests and trusts any server; `run` has the options."""
+    insecure = ["--insecure-policy", "--src-tls-verify=false", "--dest-tls-verify=false"]
+    argv = ["skopeo", "copy", "--quiet", "--preserve-digests", *insecure, *flags, source, target]
+    await run(argv, timeout=300, **options)
 
 
 def _write_image(layout: Path, layers: Sequence[Layer], *, layer_type: str = LAYER_TYPE) -> Image:
     """Config, manifest and index over ``layers`` that are in the layout already."""
-    config = _write_json(
-        layout,
-        CONFIG_TYPE,
-        {
-            "architecture": ARCHITECTURES[platform.machine()],
-            "os": "linux",
-            "created": "1970-01-01T00:00:00Z",
-            "config": {"Cmd": ["/bin/true"]},
-            "rootfs": {"type": "layers", "diff_ids": [layer.diff_id for layer in layers]},
-        },
-    )
+    settings = {
+        "architecture": ARCHITECTURES[platform.machine()],
+        "os": "linux",
+        "created": "1970-01-01T00:00:00Z",
+        "config": {"Cmd": ["/bin/true"]},
+        "rootfs": {"type": "layers", "diff_ids": [layer.diff_id for layer in layers]},
+    }
+    config = _write_json(layout, CONFIG_TYPE, settings)
     descriptors = tuple(
         Descriptor(media_type=layer_type, digest=layer.digest, size=layer.size) for layer in layers
     )
-    manifest = _write_json(
-        layout,
-        MANIFEST_TYPE,
-        {
-            "schemaVersion": 2,
-            "mediaType": MANIFEST_TYPE,
-            "config": config.to_json(),
-            "layers": [layer.to_json() for layer in descriptors],
-        },
-    )
-    named = {
-        **manifest.to_json(),
-        "annotations": {"org.opencontainers.image.ref.name": "image"},
-    }
+    document = {"schemaVersion": 2, "mediaType": MANIFEST_TYPE, "config": config.to_json()}
+    document["layers"] = [layer.to_json() for layer in descriptors]
+    manifest = _write_json(layout, MANIFEST_TYPE, document)
+    named = {**manifest.to_json(), "annotations": {"org.opencontainers.image.ref.name": "image"}}
     (layout / "index.json").write_text(json.dumps({"schemaVersion": 2, "manifests": [named]}))
     (layout / "oci-layout").write_text(json.dumps({"imageLayoutVersion": "1.0.0"}))
     return Image(layout=layout, manifest=manifest, config=config, layers=descriptors)

@@ -11,7 +11,6 @@ import zlib
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import BinaryIO
 
 SOURCES = (Path("/usr/share"), Path("/usr/lib"), Path("/usr/bin"))
 """Directories whose regular files fill layers, in this order and repeated as needed."""
@@ -30,7 +29,7 @@ SMALLEST_LAYER = 4 * tarfile.BLOCKSIZE
 """Bytes: a header, a block of content, the end."""
 AT_ONCE = 64 << 20
 """Bytes of random content that are made at a time."""
-TURNED_BLOCK, TURN = 1 << 16, 40_503
+ROTATED_BLOCK, ROTATION = 1 << 16, 40_503
 """Sizes in bytes. The two are coprime."""
 
 
@@ -59,21 +58,17 @@ def write_layer(
     compression: int = 1,
 ) -> Layer:
     """Pack files under the given names into ``blobs`` until ``size`` compressed bytes (or all)."""
-    partial = blobs / "partial"
-    with partial.open("wb") as file:
-        sink = _GzipSink(file, compression)
+    compressor, plain = zlib.compressobj(compression, zlib.DEFLATED, GZIP), hashlib.sha256()
+    with (blobs / "partial").open("wb") as file:
         for name, path in entries:
-            sink.write(_entry(name, path))
-            if size is not None and sink.written >= size:
+            plain.update(entry := _entry(name, path))
+            file.write(compressor.compress(entry))
+            if size is not None and file.tell() >= size:
                 break
-        sink.write(END_OF_ARCHIVE)
-        sink.finish()
-    partial.rename(blobs / sink.packed.hexdigest())
-    return Layer(
-        digest=f"sha256:{sink.packed.hexdigest()}",
-        size=sink.written,
-        diff_id=f"sha256:{sink.plain.hexdigest()}",
-    )
+        plain.update(END_OF_ARCHIVE)
+        file.write(compressor.compress(END_OF_ARCHIVE) + compressor.flush())
+        written = file.tell()
+    return Layer(digest=_commit(blobs), size=written, diff_id=f"sha256:{plain.hexdigest()}")
 
 
 def write_random_layer(blobs: Path, *, size: int, seed: str) -> Layer:
@@ -82,19 +77,12 @@ def write_random_layer(blobs: Path, *, size: int, seed: str) -> Layer:
         raise ValueError(f"a layer of {size} bytes: not whole tar blocks, or under four of them")
     header = tarfile.TarInfo(f"opt/{seed}")
     header.size = missing = size - SMALLEST_LAYER + tarfile.BLOCKSIZE
-    hasher, partial = hashlib.sha256(), blobs / "partial"
-    with partial.open("wb") as file:
-
-        def write(data: bytes) -> None:
-            hasher.update(data)
-            file.write(data)
-
-        write(header.tobuf(tarfile.PAX_FORMAT))
+    with (blobs / "partial").open("wb") as file:
+        file.write(header.tobuf(tarfile.PAX_FORMAT))
         for start in range(0, missing, AT_ONCE):
-            write(random_bytes(min(AT_ONCE, missing - start), f"{seed}-{start}"))
-        write(END_OF_ARCHIVE)
-    partial.rename(blobs / hasher.hexdigest())
-    digest = f"sha256:{hasher.hexdigest()}"
+            file.write(random_bytes(min(AT_ONCE, missing - start), f"{seed}-{start}"))
+        file.write(END_OF_ARCHIVE)
+    digest = _commit(blobs)
     return Layer(digest=digest, size=size, diff_id=digest)
 
 
@@ -103,32 +91,17 @@ def random_bytes(size: int, seed: int | str = 0) -> bytes:
 
     For speed, it rotates one random block by a growing offset.
     """
-    block = random.Random(seed).randbytes(TURNED_BLOCK) * 2
-    turns = (number * TURN % TURNED_BLOCK for number in range(-(-size // TURNED_BLOCK)))
-    return b"".join(block[turn : turn + TURNED_BLOCK] for turn in turns)[:size]
+    block = random.Random(seed).randbytes(ROTATED_BLOCK) * 2
+    offsets = (number * ROTATION % ROTATED_BLOCK for number in range(-(-size // ROTATED_BLOCK)))
+    return b"".join(block[at : at + ROTATED_BLOCK] for at in offsets)[:size]
 
 
-class _GzipSink:
-    """Compresses into a file; counts what it writes and hashes both sides."""
-
-    def __init__(self, file: BinaryIO, compression: int) -> None:
-        self._file = file
-        self._compressor = zlib.compressobj(compression, zlib.DEFLATED, GZIP)
-        self.plain = hashlib.sha256()
-        self.packed = hashlib.sha256()
-        self.written = 0
-        """Compressed bytes so far."""
-
-    def write(self, data: bytes) -> None:
-        self.plain.update(data)
-        self._put(self._compressor.compress(data))
-
-    def finish(self) -> None:
-        self._put(self._compressor.flush())
-
-    def _put(self, data: bytes) -> None:
-        self.packed.update(data)
-        self.written += self._file.write(data)
+def _commit(blobs: Path) -> str:
+    """Name the file ``partial`` by its digest."""
+    with (blobs / "partial").open("rb") as file:
+        name = hashlib.file_digest(file, "sha256").hexdigest()
+    (blobs / "partial").rename(blobs / name)
+    return f"sha256:{name}"
 
 
 def _walk(directory: Path) -> Iterator[Path]:

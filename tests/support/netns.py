@@ -43,7 +43,7 @@ NEIGHBOURS = 1 << 15
 _sequence = itertools.count()
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class Host:
     """One host of a network."""
 
@@ -89,8 +89,7 @@ class Network:
     async def add_ipv6(self) -> None:
         """Give each host an IPv6 address as well."""
         for host in self.hosts:
-            line = f"addr add {host.ipv6}/64 dev eth0 nodad"
-            await _ip_batch(host.namespace, [line])
+            await _ip_batch(host.namespace, [f"addr add {host.ipv6}/64 dev eth0 nodad"])
 
     async def shape(self, name: str, rate: int | None) -> None:
         """Limit a host's link, or ``zone:NAME``'s, to ``rate`` bits/s each way; None: no limit."""
@@ -132,16 +131,11 @@ async def network(
     prefix = f"eagle-{os.getpid()}-{next(_sequence)}"
     pairs = [(zone, name) for zone, names in by_zone.items() for name in names]
     hosts = [
-        Host(
-            name=name,
-            namespace=f"{prefix}-{name}",
-            address=f"10.77.{1 + index // 250}.{1 + index % 250}",
-            zone=zone,
-        )
+        Host(name, f"{prefix}-{name}", f"10.77.{1 + index // 250}.{1 + index % 250}", zone)
         for index, (zone, name) in enumerate(pairs)
     ]
     switch = f"{prefix}-switch"
-    await _sweep()
+    await _remove_orphans()
     _allow_neighbours()
     async with _cleanup_process([switch, *(host.namespace for host in hosts)]):
         ports = await _wire(switch, hosts, list(by_zone), congestion_control)
@@ -181,16 +175,9 @@ async def _wire(
         ports[host.name] = f"p{number}"
     await _ip_batch(switch, lines)
     for host in hosts:
-        await _ip_batch(
-            host.namespace,
-            [
-                f"addr add {host.address}/16 dev eth0 noprefixroute",
-                "link set eth0 up",
-                "link set lo up",
-                f"route add {_NETWORK} dev eth0 scope link src {host.address} "
-                f"congctl {congestion_control}",
-            ],
-        )
+        route = f"{_NETWORK} dev eth0 scope link src {host.address} congctl {congestion_control}"
+        lines = [f"addr add {host.address}/16 dev eth0 noprefixroute", "link set eth0 up"]
+        await _ip_batch(host.namespace, [*lines, "link set lo up", f"route add {route}"])
     return ports
 
 
@@ -224,7 +211,7 @@ async def _cleanup_process(namespaces: Sequence[str]) -> AsyncIterator[None]:
         await asyncio.shield(cleaner.communicate(b""))
 
 
-async def _sweep() -> None:
+async def _remove_orphans() -> None:
     """Remove namespaces whose owner and cleanup process were both killed."""
     listed = await run(["ip", "netns", "list"])
     for line in listed.stdout.splitlines():

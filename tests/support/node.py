@@ -6,6 +6,7 @@ import json
 import sys
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -23,34 +24,21 @@ ANY_PORT = (
 )
 
 
+@dataclass(eq=False)
 class Node:
     """A node that runs, and can be killed and started again on the same data directory."""
 
-    def __init__(
-        self,
-        directory: Path,
-        argv: Sequence[str],
-        *,
-        host: str,
-        namespace: str | None,
-        env: Mapping[str, str] | None = None,
-    ) -> None:
-        self.directory = directory
-        """Holds ``data`` (the data directory) and the log."""
-        self.host = host
-        """Address that other nodes reach it at."""
-        self.namespace = namespace
-        self._argv = argv
-        self._env = env
-        self._run = AsyncExitStack()
-        self._process: Process | None = None
-        self._ports: dict[str, int] = {}
-
-    @property
-    def process(self) -> Process:
-        """The process of the latest start."""
-        assert self._process is not None, "the node was never started"
-        return self._process
+    directory: Path
+    """Holds ``data`` (the data directory) and the log."""
+    argv: Sequence[str]
+    host: str
+    """Address that other nodes reach it at."""
+    namespace: str | None
+    env: Mapping[str, str] | None = None
+    process: Process = field(init=False)
+    """The process of the latest start."""
+    _run: AsyncExitStack = field(default_factory=AsyncExitStack)
+    _ports: dict[str, int] = field(default_factory=dict)
 
     @property
     def proxy_address(self) -> str:
@@ -129,16 +117,16 @@ class Node:
                 f"{self.api_url}/readyz", namespace=self.namespace
             )
 
-        self._process = await self._run.enter_async_context(
-            running(
-                self._argv,
-                log=self.directory / "node.log",
-                namespace=self.namespace,
-                env=self._env,
-                ready=is_ready,
-                timeout=timeout,
-            )
+        log = self.directory / "node.log"
+        process = running(
+            self.argv,
+            log=log,
+            namespace=self.namespace,
+            env=self.env,
+            ready=is_ready,
+            timeout=timeout,
         )
+        self.process = await self._run.enter_async_context(process)
 
     async def terminate(self) -> int:
         """SIGTERM; the exit status."""
@@ -202,7 +190,6 @@ def cluster_key(path: Path) -> tuple[str, str]:
 
 def _read_ports(path: Path) -> dict[str, int]:
     try:
-        ports: dict[str, int] = json.loads(path.read_text())
+        return dict(json.loads(path.read_text()))
     except (FileNotFoundError, json.JSONDecodeError):
         return {}
-    return ports

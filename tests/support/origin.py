@@ -48,11 +48,8 @@ class Behaviour:
     """Base URL of the server to redirect to, by a 307."""
 
 
-HONEST = Behaviour()
-
-
 @dataclass(slots=True, kw_only=True)
-class Seen:
+class Exchange:
     """A request, and how much of its answer's body has been sent."""
 
     method: str
@@ -73,12 +70,17 @@ class Origin:
     def __init__(self) -> None:
         self.url = ""
         """Base URL without a trailing slash."""
-        self.requests: list[Seen] = []
+        self.requests: list[Exchange] = []
         self._blobs: dict[str, bytes] = {}
         self._manifests: dict[str, bytes] = {}
-        self._always: dict[str, Behaviour] = defaultdict(lambda: HONEST)
+        self._always: dict[str, Behaviour] = defaultdict(Behaviour)
         self._next: dict[str, deque[Behaviour]] = defaultdict(deque)
         self.closing = asyncio.Event()
+
+    @property
+    def port(self) -> int:
+        """The port on loopback."""
+        return int(self.url.rpartition(":")[2])
 
     @property
     def flags(self) -> tuple[str, str]:
@@ -120,13 +122,10 @@ class Origin:
         """Discard the script and use the default behaviour."""
         self._next[name].clear()
 
-    def gets(self, digest: str) -> list[Seen]:
+    def gets(self, digest: str) -> list[Exchange]:
         """The GETs of a blob or manifest so far."""
-        return [
-            each
-            for each in self.requests
-            if each.method == "GET" and each.path.endswith(f"/{digest}")
-        ]
+        gets = (each for each in self.requests if each.method == "GET")
+        return [each for each in gets if each.path.endswith(f"/{digest}")]
 
     def sent(self, digest: str) -> int:
         """Body bytes of a blob so far."""
@@ -140,8 +139,10 @@ class Origin:
             return web.Response(status=499)
 
     async def _answer(self, request: web.Request) -> web.StreamResponse:
-        seen = Seen(method=request.method, path=request.raw_path, headers=request.headers.copy())
-        self.requests.append(seen)
+        exchange = Exchange(
+            method=request.method, path=request.raw_path, headers=request.headers.copy()
+        )
+        self.requests.append(exchange)
         kind, _, name = request.path.rpartition("/")
         if request.path == "/v2/":
             return web.json_response({})
@@ -158,10 +159,10 @@ class Origin:
         content = (self._manifests if kind.endswith("/manifests") else self._blobs).get(name)
         if content is None:
             return web.Response(status=404, headers=behaviour.headers)
-        return await self._send(request, content, behaviour, seen)
+        return await self._send(request, content, behaviour, exchange)
 
     async def _send(
-        self, request: web.Request, content: bytes, behaviour: Behaviour, seen: Seen
+        self, request: web.Request, content: bytes, behaviour: Behaviour, exchange: Exchange
     ) -> web.StreamResponse:
         response = web.StreamResponse(headers=dict(behaviour.headers))
         response.content_type = _media_type(request.path, content)
@@ -179,7 +180,7 @@ class Origin:
         end = min(
             each for each in (behaviour.cut, behaviour.stall, stop - first) if each is not None
         )
-        await self._write(response, memoryview(body)[first : first + end], behaviour.rate, seen)
+        await self._write(response, memoryview(body)[first : first + end], behaviour.rate, exchange)
         if behaviour.stall is not None:
             await self.closing.wait()
         if end < stop - first and request.transport is not None:
@@ -187,12 +188,12 @@ class Origin:
         return response
 
     async def _write(
-        self, response: web.StreamResponse, body: memoryview, rate: int, seen: Seen
+        self, response: web.StreamResponse, body: memoryview, rate: int, exchange: Exchange
     ) -> None:
         for start in range(0, len(body), _CHUNK):
             chunk = bytes(body[start : start + _CHUNK])
             await response.write(chunk)
-            seen.sent += len(chunk)
+            exchange.sent += len(chunk)
             if rate:
                 await asyncio.sleep(len(chunk) / rate)
 

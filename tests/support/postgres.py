@@ -12,7 +12,6 @@ from pathlib import Path
 
 from tests.support.process import Process, run, running
 from tests.support.registry import free_port
-from tests.support.waiting import until
 
 PROGRAMS = max(Path("/usr/lib/postgresql").glob("*/bin"), default=Path("/usr/lib/postgresql"))
 
@@ -56,13 +55,8 @@ async def postgres(*settings: str, port: int = 0) -> AsyncIterator[Postgres]:
         wanted.append(f"unix_socket_directories={directory}")
         argv = _as_postgres("postgres", "-D", str(data), *(f"--{each}" for each in wanted))
         async with running(argv, log=directory / "log") as process:
-            server = Postgres(process=process, port=port)
-
-            async def is_up() -> bool:
-                return "ready to accept connections" in process.log()
-
-            await until(is_up, what="PostgreSQL to be ready")
-            yield server
+            await process.until_logged("ready to accept connections")
+            yield Postgres(process=process, port=port)
     finally:
         shutil.rmtree(directory)
 

@@ -11,7 +11,6 @@ from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Protocol
 
 from tests.support import forked
 from tests.support.waiting import TimedOut, until
@@ -29,19 +28,7 @@ class Completed:
     stderr: str
 
 
-class Child(Protocol):
-    """A started command, with the interface of `asyncio.subprocess.Process`."""
-
-    @property
-    def pid(self) -> int:
-        """Process id."""
-
-    @property
-    def returncode(self) -> int | None:
-        """Exit status (negative: killed by that signal), None while it runs."""
-
-    async def wait(self) -> int:
-        """The exit status."""
+Child = asyncio.subprocess.Process | forked.ForkedChild
 
 
 class Process:

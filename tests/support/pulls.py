@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from yarl import URL
@@ -59,18 +58,35 @@ async def pull_image(
             group.create_task(pull(blob.digest))
 
 
+async def resolve_and_pull(
+    node: Node,
+    tag: str,
+    digest: str,
+    blobs: Sequence[str],
+    headers: Mapping[str, str] | None = None,
+) -> None:
+    """Pull like containerd and podman: HEAD the tag, then GET tag, digest and all blobs."""
+    head = await http.request("HEAD", manifest_url(node, tag), headers=headers)
+    assert (head.status, head.headers["Docker-Content-Digest"]) == (200, digest)
+    for reference in (tag, digest):
+        await http.download(manifest_url(node, reference), digest=digest, headers=headers)
+    await asyncio.gather(*(pull_blob(node, blob, headers=headers) for blob in blobs))
+
+
 async def traffic(node: Node) -> dict[str, Any]:
     """The traffic part of a node's status."""
-    document: dict[str, Any] = (await node.status())["traffic"]
-    return document
+    return dict((await node.status())["traffic"])
+
+
+async def until_traffic(node: Node, counter: str, count: int) -> None:
+    """Wait until a counter of `traffic` has reached ``count`` bytes."""
+    await node.until_status(lambda status: status["traffic"][counter] >= count)
 
 
 async def refusal(url: str | URL, *, status: int, headers: Mapping[str, str] | None = None) -> str:
     """The message of an OCI error answer with this status; anything else fails."""
-    async with http.client() as session, session.get(url, headers=headers) as answer:
-        text = await answer.text()
-        assert answer.status == status, f"{url}: {answer.status}, not {status}: {text[:300]}"
-    errors = json.loads(text)["errors"]
-    assert errors[0]["code"].isupper()
-    message: str = errors[0]["message"]
-    return message
+    answer = await http.get(url, headers=headers)
+    assert answer.status == status, f"{url}: {answer.status}, not {status}: {answer.text[:300]}"
+    error = answer.json()["errors"][0]
+    assert error["code"].isupper()
+    return str(error["message"])

@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
+from tests.support import write
 from tests.support.process import running
 
 _SETTINGS = """[LegalNotice]
@@ -31,15 +32,9 @@ _ONLY_INSTANCE = {"TMPDIR": "/run"}
 async def qbittorrent(torrent: Path, down: Path, home: Path) -> AsyncIterator[None]:
     """Download ``torrent`` into ``down`` during the block."""
     profile = home / "profile"
-    _write_settings(profile)
+    write(profile / "qBittorrent" / "config" / "qBittorrent.conf", _SETTINGS)
     where = [f"--profile={profile}", f"--save-path={down}", "--skip-dialog=true"]
     env = {"HOME": str(home), **_ONLY_INSTANCE}
     argv = ["qbittorrent-nox", *where, str(torrent)]
     async with running(argv, log=home / "client.log", env=env):
         yield
-
-
-def _write_settings(profile: Path) -> None:
-    directory = profile / "qBittorrent" / "config"
-    directory.mkdir(parents=True)
-    (directory / "qBittorrent.conf").write_text(_SETTINGS)

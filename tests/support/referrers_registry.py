@@ -76,14 +76,8 @@ class ReferrersRegistry:
         if subject and self._knows_referrers:
             headers["OCI-Subject"] = subject
             known = self._referrers.setdefault((name, subject), [])
-            known.append(
-                {
-                    "mediaType": media_type,
-                    "digest": digest,
-                    "size": len(content),
-                    "artifactType": document.get("artifactType", ""),
-                }
-            )
+            described = {"mediaType": media_type, "digest": digest, "size": len(content)}
+            known.append(described | {"artifactType": document.get("artifactType", "")})
             known.sort(key=lambda each: str(each["digest"]))
         return web.Response(status=201, headers=headers)
 

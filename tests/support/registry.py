@@ -19,11 +19,10 @@ from pathlib import Path
 import aiohttp
 
 from eagle_node.common.net import Address
-from tests.support import http
+from tests.support import http, write
 from tests.support.netns import Host
 from tests.support.origin import NAME
 from tests.support.process import Process, running
-from tests.support.waiting import until
 
 CONFIG = """\
 version: 0.1
@@ -37,10 +36,8 @@ http:
   secret: tests
 {tls}{auth}{notify}"""
 
-ACCESS = re.compile(
-    r'^\S+ \S+ (?P<user>\S+) \[[^]]*\] "(?P<method>\S+) (?P<path>[^ ?]*)\S* HTTP/[\d.]+" '
-    r'(?P<status>\d{3}) (?P<bytes>\d+) "(?P<referer>[^"]*)" "(?P<agent>[^"]*)"',
-    re.MULTILINE,
+_ACCESS = re.compile(
+    r'(?m)^\S+ \S+ \S+ \[[^]]*\] "(\S+) ([^ ?]*)\S* HTTP/[\d.]+" (\d{3}) (\d+) "[^"]*" "([^"]*)"'
 )
 """A line of Apache's combined log, as distribution writes them: after the answer is complete."""
 
@@ -62,9 +59,14 @@ class Credentials:
     password: str
 
     @property
+    def login(self) -> str:
+        """``user:password``, as clients take it."""
+        return f"{self.user}:{self.password}"
+
+    @property
     def header(self) -> str:
         """The value of an ``Authorization`` header (RFC 7617)."""
-        return "Basic " + base64.b64encode(f"{self.user}:{self.password}".encode()).decode()
+        return "Basic " + base64.b64encode(self.login.encode()).decode()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -85,7 +87,7 @@ class Notify:
     """The header to send; empty: none."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class Access:
     """One answered request."""
 
@@ -98,24 +100,16 @@ class Access:
     """The ``User-Agent``."""
 
 
+@dataclass(frozen=True, slots=True)
 class Registry:
     """A running registry."""
 
-    def __init__(
-        self,
-        process: Process,
-        *,
-        address: str,
-        namespace: str | None,
-        auth: Credentials | None,
-        tls: TlsFiles | None,
-    ) -> None:
-        self.process = process
-        self.address = address
-        """``host:port``: also the registry's name in image references."""
-        self.namespace = namespace
-        self.auth = auth
-        self.tls = tls
+    process: Process
+    address: str
+    """``host:port``: also the registry's name in image references."""
+    namespace: str | None
+    auth: Credentials | None
+    tls: TlsFiles | None
 
     @property
     def url(self) -> str:
@@ -127,6 +121,11 @@ class Registry:
         """Node flags that configure this registry as `NAME`."""
         return "--registry", f"{NAME}={self.url}"
 
+    def table(self, name: str = NAME) -> str:
+        """The table of a node's configuration file for this registry and its CA."""
+        ca = f'ca-file = "{self.tls.authority}"\n' if self.tls else ""
+        return f'[[registry]]\nname = "{name}"\nurl = "{self.url}"\n{ca}'
+
     async def accesses(self) -> list[Access]:
         """Every request that was answered before this call.
 
@@ -136,48 +135,38 @@ class Registry:
         """
         marker = f"/v2/marker-{secrets.token_hex(8)}"
         await _responds(self.url + marker, self.namespace)
-        await until(lambda: self._has_logged(marker), what="the registry's access log")
+        await self.process.until_logged(marker)
         before, log = "", self.process.log()
         while log != before:
             await asyncio.sleep(_QUIET_S)
             before, log = log, self.process.log()
-        return [line for line in self._lines() if not line.path.startswith("/v2/marker-")]
+        return [each for each in parse_accesses(log) if not each.path.startswith("/v2/marker-")]
 
     async def blob_requests(self) -> Mapping[str, int]:
         """GETs of blobs that were answered with content, by digest."""
-        counts: Counter[str] = Counter()
-        for access in await self._blob_gets():
-            counts[_digest(access)] += 1
-        return counts
+        return Counter(digest for digest, _ in await self._blobs_sent())
 
     async def blob_bytes(self) -> Mapping[str, int]:
         """Bytes of blobs that were sent, by digest."""
         counts: Counter[str] = Counter()
-        for access in await self._blob_gets():
-            counts[_digest(access)] += access.bytes
+        for digest, size in await self._blobs_sent():
+            counts[digest] += size
         return counts
 
-    async def _blob_gets(self) -> list[Access]:
+    async def _blobs_sent(self) -> list[tuple[str, int]]:
         return [
-            access
+            (access.path.rpartition("/")[2], access.bytes)
             for access in await self.accesses()
             if access.method == "GET" and "/blobs/sha256:" in access.path and access.status < 300
         ]
 
-    async def _has_logged(self, path: str) -> bool:
-        return path in self.process.log()
 
-    def _lines(self) -> list[Access]:
-        return [
-            Access(
-                method=match["method"],
-                path=match["path"],
-                status=int(match["status"]),
-                bytes=int(match["bytes"]),
-                agent=match["agent"],
-            )
-            for match in ACCESS.finditer(self.process.log())
-        ]
+def parse_accesses(log: str) -> list[Access]:
+    """The requests in a registry's log."""
+    return [
+        Access(method, path, int(status), int(size), agent)
+        for method, path, status, size, agent in _ACCESS.findall(log)
+    ]
 
 
 @asynccontextmanager
@@ -201,19 +190,21 @@ async def docker_registry(
     if on is not None:
         host, namespace = on.address, on.namespace
     address = str(Address(host, port or free_port(host, namespace)))
-    config = _write_config(directory, address, auth, tls, notify)
-
-    async def is_up() -> bool:
-        return await _responds(f"{'https' if tls else 'http'}://{address}/v2/", namespace)
-
+    text = CONFIG.format(
+        root=directory / "blobs",
+        address=address,
+        tls=f"  tls: {{certificate: {tls.certificate}, key: {tls.key}}}\n" if tls else "",
+        auth=_htpasswd(directory, auth) if auth else "",
+        notify=_notifications(notify) if notify else "",
+    )
     async with running(
-        ["docker-registry", "serve", str(config)],
+        ["docker-registry", "serve", str(write(directory / "config.yml", text))],
         log=directory / "registry.log",
         namespace=namespace,
-        ready=is_up,
+        ready=lambda: _responds(f"{'https' if tls else 'http'}://{address}/v2/", namespace),
         grace=1.0,
     ) as process:
-        yield Registry(process, address=address, namespace=namespace, auth=auth, tls=tls)
+        yield Registry(process, address, namespace, auth, tls)
 
 
 def free_port(host: str = "127.0.0.1", namespace: str | None = None) -> int:
@@ -238,34 +229,12 @@ async def _responds(url: str, namespace: str | None) -> bool:
         return False
 
 
-def _write_config(
-    directory: Path,
-    address: str,
-    auth: Credentials | None,
-    tls: TlsFiles | None,
-    notify: Notify | None,
-) -> Path:
-    directory.mkdir(parents=True, exist_ok=True)
-    config = directory / "config.yml"
-    config.write_text(
-        CONFIG.format(
-            root=directory / "blobs",
-            address=address,
-            tls=f"  tls: {{certificate: {tls.certificate}, key: {tls.key}}}\n" if tls else "",
-            auth=_htpasswd(directory, auth) if auth else "",
-            notify=_notifications(notify) if notify else "",
-        )
-    )
-    return config
-
-
 def _htpasswd(directory: Path, auth: Credentials) -> str:
     """The configuration of basic authentication; distribution takes bcrypt hashes only."""
     crypt = ctypes.CDLL("libcrypt.so.1").crypt
     crypt.restype = ctypes.c_char_p
     hashed = crypt(auth.password.encode(), BCRYPT_SALT).decode()
-    path = directory / "htpasswd"
-    path.write_text(f"{auth.user}:{hashed}\n")
+    path = write(directory / "htpasswd", f"{auth.user}:{hashed}\n")
     return f"auth: {{htpasswd: {{realm: tests, path: {path}}}}}\n"
 
 
@@ -276,7 +245,3 @@ def _notifications(notify: Notify) -> str:
         f"notifications: {{endpoints: [{{name: node, url: '{notify.url}', timeout: 3s, "
         f"threshold: 3, backoff: 1s{headers if notify.authorization else ''}}}]}}\n"
     )
-
-
-def _digest(access: Access) -> str:
-    return access.path.rpartition("/")[2]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Generic, TypeVar
@@ -17,6 +17,7 @@ from tests.support.pulls import REPOSITORY
 from tests.support.registry import Registry, docker_registry
 
 R = TypeVar("R", bound=Registry | Origin)
+T = TypeVar("T")
 
 
 class Site(Generic[R]):
@@ -32,7 +33,7 @@ class Site(Generic[R]):
     ) -> None:
         self.directory = directory
         self.registry: R = registry
-        self.flags = (*registry.flags, *flags)
+        self.flags: Sequence[str] = (*registry.flags, *flags)
         """Flags for every node."""
         self.stack = stack
         self._net = net
@@ -43,11 +44,14 @@ class Site(Generic[R]):
         assert self._net is not None, "this site is on loopback"
         return self._net
 
+    async def enter(self, context: AbstractAsyncContextManager[T]) -> T:
+        """Start something that runs until the site closes."""
+        return await self.stack.enter_async_context(context)
+
     async def node(self, name: str, *flags: str, **options: Any) -> Node:
         """Start a node, on the host of this name if there is one; `eagle_node` has the options."""
-        on = self._net[name] if self._net else None
-        node = eagle_node(self.directory / name, *self.flags, *flags, on=on, **options)
-        return await self.stack.enter_async_context(node)
+        flags, on = (*self.flags, *flags), self._net[name] if self._net else None
+        return await self.enter(eagle_node(self.directory / name, *flags, on=on, **options))
 
     async def nodes(self, *names: str, flags: Sequence[str] = ()) -> list[Node]:
         """Start a node with every role, then at once others that use it."""
@@ -59,27 +63,32 @@ class Site(Generic[R]):
 
 @asynccontextmanager
 async def site(
-    directory: Path, *flags: str, image: Image, hosts: Sequence[str] = (), **options: Any
+    directory: Path,
+    *flags: str,
+    image: Image | None = None,
+    hosts: Sequence[str] = (),
+    rate: int | None = None,
+    **options: Any,
 ) -> AsyncIterator[Site[Registry]]:
-    """A real registry with ``image`` in it; `docker_registry` has the options.
+    """A real registry with ``image`` in `REPOSITORY`; `docker_registry` has the options.
 
-    ``hosts`` creates a network of these hosts and ``origin``, which runs the registry.
+    ``hosts`` creates a network of these hosts and ``origin``, which runs the registry. Its links
+    have ``rate`` bits/s.
     """
     async with AsyncExitStack() as stack:
-        net = await stack.enter_async_context(network([*hosts, "origin"])) if hosts else None
+        enter = stack.enter_async_context
+        net = await enter(network([*hosts, "origin"], rate=rate)) if hosts else None
         on = net["origin"] if net else None
-        registry = await stack.enter_async_context(
-            docker_registry(directory / "registry", on=on, **options)
-        )
-        await push(image, registry, REPOSITORY)
+        registry = await enter(docker_registry(directory / "registry", on=on, **options))
+        if image:
+            await push(image, registry, REPOSITORY)
         yield Site(directory, registry, flags, stack, net)
 
 
 @asynccontextmanager
 async def scripted_site(directory: Path, *flags: str) -> AsyncIterator[Site[Origin]]:
     """A site with an empty scripted registry."""
-    async with AsyncExitStack() as stack:
-        origin = await stack.enter_async_context(scripted_origin())
+    async with scripted_origin() as origin, AsyncExitStack() as stack:
         yield Site(directory, origin, flags, stack)
 
 

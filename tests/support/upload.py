@@ -14,14 +14,11 @@ async def upload_blob(
 ) -> Digest:
     """Upload a blob in one request. ``digest`` overrides the sha256."""
     named = Digest(digest or digest_of(data))
-    async with http.client() as session:
-        start = f"{registry.url}/v2/{repository}/blobs/uploads/"
-        async with session.post(start) as answer:
-            location = answer.headers["Location"]
-        joint = "&" if "?" in location else "?"
-        url = f"{location}{joint}digest={named}"
-        async with session.put(url, data=io.BytesIO(data)) as answer:
-            assert answer.status == 201, await answer.text()
+    begun = await http.request("POST", f"{registry.url}/v2/{repository}/blobs/uploads/")
+    location = begun.headers["Location"]
+    url = f"{location}{'&' if '?' in location else '?'}digest={named}"
+    answer = await http.request("PUT", url, data=io.BytesIO(data))
+    assert answer.status == 201, answer.text
     return named
 
 
@@ -31,7 +28,6 @@ async def upload_manifest(
     """Put a manifest under a tag, or under its digest."""
     digest = digest_of(document)
     url = f"{registry.url}/v2/{repository}/manifests/{reference or digest}"
-    headers = {"Content-Type": media_type}
-    async with http.client() as session, session.put(url, data=document, headers=headers) as answer:
-        assert answer.status == 201, await answer.text()
+    answer = await http.request("PUT", url, data=document, headers={"Content-Type": media_type})
+    assert answer.status == 201, answer.text
     return digest

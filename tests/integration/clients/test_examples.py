@@ -7,8 +7,7 @@ import shutil
 from pathlib import Path
 
 from tests.support.clients import Route, containerd, dockerd
-from tests.support.clients.podman import podman
-from tests.support.clients.skopeo import skopeo
+from tests.support.clients.podman import podman, skopeo
 from tests.support.images import files_image, push
 from tests.support.netns import network
 from tests.support.node import eagle_node

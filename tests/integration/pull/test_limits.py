@@ -1,74 +1,126 @@
-"""Rate limits hold over all of a node's traffic, as its network interface counts it."""
+"""Limits of the cache and of rates, and clients that go away."""
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from pathlib import Path
 
 import pytest
 
+from tests.support import MIB, http
 from tests.support.images import random_image
-from tests.support.pulls import pull_blob
-from tests.support.site import site
+from tests.support.origin import Behaviour
+from tests.support.pulls import blob_url, pull_blob, traffic
+from tests.support.site import scripted_site, site
+from tests.support.waiting import until
 
 LIMIT = 2_000_000
 """Bytes/s."""
-SECONDS = 6.0
 MIN_RATIO, MAX_RATIO = 0.85, 1.05
 """The allowed average, as a fraction of the limit.
 
 libtorrent counts headers for packets of 1500 bytes, but these links carry packets of 64 KiB.
 """
-SIZE = 19 << 20
-"""The size of both blobs. Even one alone is more than the limit allows in the test's time."""
+
+
+async def test_concurrent_pulls_succeed_in_a_cache_that_is_too_small(tmp_path: Path) -> None:
+    """The limit holds. A blob larger than the cache is served uncached, and evicts nothing."""
+    async with scripted_site(tmp_path) as here:
+        node, origin = await here.node("a", "--cache-size", "8MiB"), here.registry
+        digests = [origin.add_random(6 * MIB, seed=seed) for seed in range(2)]
+        for digest in digests:
+            origin.always(digest, Behaviour(rate=8 * MIB))
+        await asyncio.gather(*(pull_blob(node, digest) for digest in digests))
+        cache = (await node.status())["cache"]
+        assert cache["used_bytes"] <= cache["limit_bytes"] == 8 * MIB
+        assert cache["blobs"] == 1
+        assert "--cache-size" in node.log()
+        small, large = origin.add_random(MIB), origin.add_random(12 * MIB)
+        for digest in (small, large, small):
+            await pull_blob(node, digest)
+        assert (await node.status())["cache"]["blobs"] == 2
+        assert len(origin.gets(small)) == 1
+
+
+async def test_evicted_and_oversized_blobs_come_from_other_nodes(tmp_path: Path) -> None:
+    async with scripted_site(tmp_path) as here:
+        seeder, origin = await here.node("a"), here.registry
+        child = await here.node("b", *seeder.pins, "--cache-size", "7MiB")
+        digests = [origin.add_random(3 * MIB, seed=seed) for seed in range(4)]
+        for digest in (*digests, *digests):
+            await pull_blob(child, digest)
+        assert (await child.status())["cache"]["used_bytes"] <= 7 * MIB
+        large = origin.add_random(8 * MIB)
+        before, kept = await traffic(child), (await child.status())["cache"]["blobs"]
+        for _ in range(2):
+            await pull_blob(child, large)
+        after = await traffic(child)
+        assert after["served_from"]["peers"] - before["served_from"]["peers"] == 2 * 8 * MIB
+        assert after["registry_bytes"] == 0
+        assert (await child.status())["cache"]["blobs"] == kept
+        assert (await seeder.status())["cache"]["blobs"] == len(digests) + 1
+        assert all(len(origin.gets(digest)) == 1 for digest in (*digests, large))
+
+
+async def test_a_disconnect_stops_its_range_and_harms_no_other_client(tmp_path: Path) -> None:
+    """containerd's parallel fetches request an open range, and disconnect after their chunk."""
+
+    async def leave_early(digest: str, **headers: str) -> None:
+        origin.always(digest, Behaviour(rate=16 * MIB))
+        async with (
+            http.client() as client,
+            client.get(blob_url(node, digest), headers=headers) as got,
+        ):
+            await got.content.readexactly(MIB)
+            got.close()
+
+    async def has_stopped() -> bool:
+        before = origin.sent(tail)
+        await asyncio.sleep(0.5)
+        return origin.sent(tail) == before
+
+    async with scripted_site(tmp_path) as here:
+        node, origin = await here.node("a"), here.registry
+        whole, tail = origin.add_random(16 * MIB), origin.add_random(64 * MIB, seed=1)
+        await leave_early(whole)
+        await pull_blob(node, whole)
+        assert origin.sent(whole) <= 20 * MIB
+        await leave_early(tail, Range=f"bytes={8 * MIB}-")
+        await until(has_stopped)
+        assert origin.sent(tail) <= 32 * MIB
+        assert "Traceback" not in node.log()
 
 
 @pytest.mark.alone
 @pytest.mark.parametrize("transport", ["http", "bittorrent"])
-async def test_limits_cover_all_that_a_node_receives_and_sends(
-    tmp_path: Path, transport: str
-) -> None:
-    """Download and upload are measured at the same time, on separate links.
+async def test_rate_limits_cover_all_traffic_of_a_node(tmp_path: Path, transport: str) -> None:
+    """Download and upload are counted at the same time, at separate network interfaces.
 
     Download: one blob from a peer, and an uncached one from the registry. Upload: two children pull
     different blobs from the only holder. Bandwidth measurement is off, because it would run before
     the test starts to count.
     """
-    image = random_image(tmp_path / "image", [SIZE, SIZE])
+    size = 19 * MIB  # more than the limit allows in the test's time
+    image = random_image(tmp_path / "image", [size, size])
     first, second = (layer.digest for layer in image.layers)
     hosts = ("holder", "down", "up", "one", "two")
-    async with site(
-        tmp_path,
-        f"--transport={transport}",
-        "--measure-bandwidth",
-        "false",
-        image=image,
-        hosts=hosts,
-    ) as here:
-        holder = await here.node("holder")
-        up = await here.node("up", "--upload-limit", f"{LIMIT}")
-        await pull_blob(holder, first)
-        for digest in (first, second):
-            await pull_blob(up, digest)
-        small = ("--cache-size", f"{SIZE * 3 // 2}")
-        down = await here.node("down", *holder.pins, "--download-limit", f"{LIMIT}", *small)
+    flags = (f"--transport={transport}", "--measure-bandwidth=false")
+    async with site(tmp_path, *flags, image=image, hosts=hosts) as here:
+        holder, up = await here.node("holder"), await here.node("up", f"--upload-limit={LIMIT}")
+        for node, digest in ((holder, first), (up, first), (up, second)):
+            await pull_blob(node, digest)
+        limits = (f"--download-limit={LIMIT}", f"--cache-size={size * 3 // 2}")
+        down = await here.node("down", *holder.pins, *limits)
         one, two = [await here.node(name, *up.pins) for name in ("one", "two")]
-        pulls = [
-            asyncio.create_task(pull_blob(node, digest))
-            for node, digest in ((down, first), (down, second), (one, first), (two, second))
-        ]
+        wanted = ((down, first), (down, second), (one, first), (two, second))
+        pulls = [asyncio.create_task(pull_blob(*each)) for each in wanted]
         loop = asyncio.get_running_loop()
         await asyncio.sleep(1.0)
         before, started = await here.net.traffic(), loop.time()
-        await asyncio.sleep(SECONDS)
-        after, elapsed = await here.net.traffic(), loop.time() - started
-        assert not any(pull.done() for pull in pulls), "the pulls ended too early to measure"
+        await asyncio.sleep(6.0)
+        after, allowed = await here.net.traffic(), (loop.time() - started) * LIMIT
         for pull in pulls:
-            pull.cancel()
-        with contextlib.suppress(asyncio.CancelledError):
-            await asyncio.gather(*pulls)
-    received = (after["down"].received - before["down"].received) / elapsed
-    sent = (after["up"].sent - before["up"].sent) / elapsed
-    assert MIN_RATIO <= received / LIMIT <= MAX_RATIO
-    assert MIN_RATIO <= sent / LIMIT <= MAX_RATIO
+            assert pull.cancel(), "the pull ended too early to measure"
+        await asyncio.wait(pulls)
+    assert MIN_RATIO <= (after["down"].received - before["down"].received) / allowed <= MAX_RATIO
+    assert MIN_RATIO <= (after["up"].sent - before["up"].sent) / allowed <= MAX_RATIO

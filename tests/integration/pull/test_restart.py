@@ -1,4 +1,4 @@
-"""What survives the end of a node's process, orderly or not."""
+"""What survives the end of a node's process, orderly or not: the cache and the blob store."""
 
 from __future__ import annotations
 
@@ -10,113 +10,81 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from tests.support import http
+from tests.support import MIB, http
 from tests.support.node import Node, eagle_node
 from tests.support.origin import Behaviour, scripted_origin
-from tests.support.pulls import blob_url, pull_blob, traffic
+from tests.support.pulls import blob_url, pull_blob, refusal, traffic
 from tests.support.site import scripted_site
-from tests.support.waiting import until
+from tests.support.waiting import until, until_value
 
-MIB = 1 << 20
-
-
-async def _have_bytes(node: Node, digest: str) -> int:
-    """Bytes of whole segments of a blob that a node has."""
-    document = await http.get_json(f"{node.api_url}/v1/blobs")
-    rows = [row for row in document["blobs"] if row["digest"] == digest]
-    return int(rows[0]["have_bytes"]) if rows else 0
+SIZE = 12 * MIB
+STORED = 5 * MIB
 
 
-async def _abandoned(node: Node, digest: str) -> None:
-    """Pull while the node is killed."""
+async def _crash_during_pull(node: Node, digest: str, size: int) -> int:
+    """Kill a node that has ``size`` bytes of whole segments, and start it; the bytes it had."""
+
+    async def have_bytes() -> int:
+        return sum(row["have_bytes"] for row in (await node.api("/v1/blobs"))["blobs"])
+
+    pull = asyncio.create_task(pull_blob(node, digest))
+    have = await until_value(have_bytes, lambda count: count >= size)
+    await node.kill()
     with suppress(aiohttp.ClientError):
-        await http.download(blob_url(node, digest))
+        await pull
+    await node.start()
+    return have
 
 
 async def test_the_cache_survives_the_process(tmp_path: Path) -> None:
     """After a stop and after a crash pulls are local, and a new node gets all of it from there."""
     async with scripted_site(tmp_path) as here:
-        origin = here.registry
-        digests = [origin.add_random(size, seed=size) for size in (5 * MIB, 100_000, 1)]
-        first = await here.node("a")
-        for digest in digests:
-            await pull_blob(first, digest)
+        digests = [here.registry.add_random(size, seed=size) for size in (5 * MIB, 100_000, 1)]
 
-        async def has_all() -> bool:
-            return bool((await first.status())["cache"]["blobs"] == len(digests))
+        async def pull_all(node: Node) -> None:
+            for digest in digests:
+                await pull_blob(node, digest)
 
-        await until(has_all, what="the blobs to be committed")
+        await pull_all(first := await here.node("a"))
+        await first.until_cached(len(digests))
         for end in (first.terminate, first.kill):
             await end()
             await first.start()
-            for digest in digests:
-                await pull_blob(first, digest)
-        second = await here.node("b", *first.pins)
-        for digest in digests:
-            await pull_blob(second, digest)
-        assert (await traffic(second))["registry_bytes"] == 0
-        account = await traffic(first)
-        assert account["registry_bytes"] == 0
-        assert account["served_from"]["cache"] == account["served_bytes"]
-        assert all(len(origin.gets(digest)) == 1 for digest in digests)
+            await pull_all(first)
+        await pull_all(second := await here.node("b", *first.pins))
+        counters = await traffic(first)
+        assert counters["registry_bytes"] == (await traffic(second))["registry_bytes"] == 0
+        assert counters["served_from"]["cache"] == counters["served_bytes"]
+        assert all(len(here.registry.gets(digest)) == 1 for digest in digests)
 
 
 async def test_a_killed_seeder_resumes_at_the_origin(tmp_path: Path) -> None:
     """Segments that were whole are not fetched again, except those of the last half second."""
-    size = 12 * MIB
-    async with scripted_origin() as origin:
-        digest = origin.add_random(size)
-        origin.script(digest, Behaviour(rate=2 * MIB))
-        async with eagle_node(tmp_path / "a", *origin.flags) as node:
-            pull = asyncio.create_task(_abandoned(node, digest))
-
-            async def has_some() -> bool:
-                return await _have_bytes(node, digest) >= 5 * MIB
-
-            await until(has_some, what="some segments")
-            have = MIB
-            await node.kill()
-            await pull
-            await node.start()
-            await pull_blob(node, digest)
-            assert (await traffic(node))["registry_bytes"] <= size - have
-        *_, resumed = origin.gets(digest)
-        assert resumed.first >= have
-        assert resumed.sent <= size - have
+    async with scripted_site(tmp_path) as here:
+        node, digest = await here.node("a"), here.registry.add_random(SIZE)
+        here.registry.script(digest, Behaviour(rate=2 * MIB))
+        await _crash_during_pull(node, digest, 5 * MIB)
+        await pull_blob(node, digest)
+        assert (await traffic(node))["registry_bytes"] <= SIZE - MIB
+        assert here.registry.gets(digest)[-1].first >= MIB
 
 
 async def test_a_killed_peer_resumes_in_the_swarm(tmp_path: Path) -> None:
     """Peers send a restarted node what it had not; the origin sends nothing again."""
-    size = 12 * MIB
-    async with scripted_origin() as origin:
-        digest = origin.add_random(size)
-        origin.script(digest, Behaviour(rate=6 * MIB))
-        async with (
-            eagle_node(tmp_path / "a", *origin.flags) as first,
-            eagle_node(tmp_path / "b", *origin.flags, *first.pins) as second,
-        ):
-            pull = asyncio.create_task(_abandoned(second, digest))
-
-            async def has_some() -> bool:
-                return await _have_bytes(second, digest) >= 3 * MIB
-
-            await until(has_some, what="three segments")
-            have = await _have_bytes(second, digest)
-            await second.kill()
-            await pull
-            await second.start()
-            await pull_blob(second, digest)
-            account = await traffic(second)
-            assert account["registry_bytes"] == 0
-            assert account["peer_download_bytes"] <= size - have + MIB
-        assert len(origin.gets(digest)) == 1
+    async with scripted_site(tmp_path) as here:
+        (_, node), digest = await here.nodes("a", "b"), here.registry.add_random(SIZE)
+        here.registry.script(digest, Behaviour(rate=6 * MIB))
+        have = await _crash_during_pull(node, digest, 3 * MIB)
+        await pull_blob(node, digest)
+        assert (await traffic(node))["registry_bytes"] == 0
+        assert (await traffic(node))["peer_download_bytes"] <= SIZE - have + MIB
+        assert len(here.registry.gets(digest)) == 1
 
 
 async def test_a_stopping_node_refuses_no_connection_while_it_answers(tmp_path: Path) -> None:
     """A client that reads a layer in parallel ranges goes on, or sees all of them break at once."""
-    size = 32 * MIB  # more than sockets keep for clients that do not read
     async with scripted_origin() as origin, eagle_node(tmp_path, *origin.flags) as node:
-        digest = origin.add_random(size)
+        digest = origin.add_random(32 * MIB)  # more than sockets keep for clients that do not read
         await pull_blob(node, digest)
         url, answered, part = blob_url(node, digest), 0, {"Range": "bytes=0-1023"}
         async with http.client() as client, client.get(url) as first, client.get(url) as second:
@@ -132,3 +100,65 @@ async def test_a_stopping_node_refuses_no_connection_while_it_answers(tmp_path: 
         assert "pull failed" in node.log()
         assert "this node was stopped" in node.log()
         assert "Traceback" not in node.log()
+
+
+@pytest.fixture
+def store(tmp_path: Path) -> Path:
+    """The directory of an empty blob store."""
+    (tmp_path / "store").mkdir()
+    return tmp_path / "store"
+
+
+async def _until_stored(store: Path, digest: str) -> Path:
+    name = digest.removeprefix("sha256:")
+    path = store / "sha256" / name[:2] / name
+    await until(lambda: path.exists() and path.stat().st_size == STORED)
+    return path
+
+
+async def test_a_fresh_seeder_finds_blobs_in_the_store(tmp_path: Path, store: Path) -> None:
+    """If the registry allows the request, another node reads the blob from the store.
+
+    A blob that the registry has deleted is a 404. A corrupt stored copy aborts the response and is
+    deleted, and the next pull uses the registry.
+    """
+    async with scripted_site(tmp_path, f"--blob-store=file://{store}") as here:
+        origin, first = here.registry, await here.node("a")
+        kept, deleted, altered = (origin.add_random(STORED, seed=seed) for seed in range(3))
+        for digest in (kept, deleted, altered):
+            await pull_blob(first, digest)
+            path = await _until_stored(store, digest)
+        await first.terminate()
+
+        fresh, child = await here.nodes("b", "c")
+        await asyncio.wait_for(pull_blob(child, kept), 8)  # less than the timeout for a seeder
+        assert (await traffic(fresh))["registry_bytes"] == 0
+        await pull_blob(fresh, kept)
+        assert len(origin.gets(kept)) == 1
+
+        origin.remove(deleted)
+        assert "404" in await refusal(blob_url(fresh, deleted), status=404)
+
+        path.write_bytes(bytes(STORED))
+        with pytest.raises((aiohttp.ClientError, AssertionError)):
+            await pull_blob(fresh, altered)
+        await until(lambda: not path.exists())
+        await pull_blob(fresh, altered)
+        assert len(origin.gets(altered)) == 2
+
+
+async def test_the_store_bypasses_no_permission_in_an_outage(tmp_path: Path, store: Path) -> None:
+    """Only clients with a stale permission are served. Others get 502."""
+    known, unknown = ({"Authorization": f"Basic {each}"} for each in ("cmVhZGVyOnB3", "eDp5"))
+    flags = ("--authorization-ttl=0.001", f"--blob-store=file://{store}")
+    async with scripted_site(tmp_path, *flags) as here:
+        async with scripted_origin() as origin:
+            here.flags = (*origin.flags, *flags)
+            node, digest = await here.node("a"), origin.add_random(STORED)
+            await pull_blob(node, digest, headers=known)
+            await _until_stored(store, digest)
+        await pull_blob(node, digest, headers=known)
+        for headers in (unknown, None):
+            await refusal(blob_url(node, digest), status=502, headers=headers)
+        url = blob_url(await here.node("fresh"), digest)
+        assert "cannot connect" in await refusal(url, status=502, headers=known)

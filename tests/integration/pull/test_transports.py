@@ -1,35 +1,45 @@
-"""Segments come over HTTP, and by BitTorrent where HTTP fails."""
+"""Segments come over HTTP or by BitTorrent, also from containerd's files and despite bad peers."""
 
 from __future__ import annotations
 
 import asyncio
 import base64
+import signal
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
+from typing import Any
 
 import pytest
 from aiohttp import web
 
+from eagle_node.cache.files import blob_directory
 from eagle_node.common.layout import Segment, layout_of
 from eagle_node.common.values import Digest, NodeId
 from eagle_node.download.segment_client import AVAILABLE, PIECE_LAYER
-from eagle_node.security.cluster_key import create_key_file
-from eagle_node.torrent.metainfo import leaf_hashes, piece_layer
+from eagle_node.runtimes.containerd_store import STORE
+from eagle_node.torrent.metainfo import leaf_hashes, make_torrent, piece_layer
 from eagle_node.tracker.client import TrackerClient
 from eagle_node.tracker.messages import Announcement, HeldBlob, NodeInfo
+from tests.integration.torrent.corrupt_peer import connect_corrupt_peer
+from tests.integration.torrent.scripted_seed import scripted_seed
 from tests.integration.torrent.test_http import Answer, serving
-from tests.support import http
+from tests.support import KIB, MIB, http
 from tests.support.images import random_image
-from tests.support.node import Node
+from tests.support.node import Node, cluster_key
 from tests.support.process import run
 from tests.support.pulls import blob_url, pull_blob, traffic
-from tests.support.site import pair, site
+from tests.support.site import pair, scripted_site, site
+from tests.support.waiting import until_value
 
-SIZE = 3 << 20
-GOOD = 16 << 10
+SIZE = 3 * MIB
+GOOD = 16 * KIB
 """The first piece."""
-FLAGS = ("--measure-bandwidth=false", "--source-timeout=1")
+UNMEASURED = "--measure-bandwidth=false"
+READER = ("--log-level=debug", "--source-timeout=15", "--transport=bittorrent")
+"""Debug logs, and a timeout long enough that a busy machine causes no fallback. Even this
+transport uses HTTP for containerd's files."""
+OVER_HTTP = "requested over HTTP from node"
 
 
 def headers_of(data: bytes, segment: Segment) -> dict[str, str]:
@@ -45,8 +55,15 @@ async def scripted_parent(
     """A holder without BitTorrent, which the tracker prefers to the seeder."""
     app = web.Application(handler_args={"handler_cancellation": True})
     app.router.add_get("/v1/segments/{digest}/{index}/{info_hash}", answer)
-    async with serving(app) as at, TrackerClient([seeder.tracker_url]) as tracker:
-        node = NodeInfo(node_id=NodeId("1" * 32), host=at.host, port=1, http_port=at.http_port)
+    async with serving(app) as at, announced(seeder, digest, size, port=1, http_port=at.http_port):
+        yield
+
+
+@asynccontextmanager
+async def announced(seeder: Node, digest: Digest, size: int, **ports: Any) -> AsyncIterator[None]:
+    """Make the tracker believe that a node on loopback has the blob."""
+    async with TrackerClient([seeder.tracker_url]) as tracker:
+        node = NodeInfo(node_id=NodeId("1" * 32), host="127.0.0.1", **ports)
         held = HeldBlob(digest=digest, size=size)
         await tracker.announce(Announcement(node=node, replaces_all=True, blobs=(held,)))
         yield
@@ -78,23 +95,20 @@ async def test_the_next_parent_continues_after_the_verified_pieces(
     tmp_path: Path, fault: str
 ) -> None:
     """The client gets one unbroken response, and the registry is not asked again."""
-    async with pair(tmp_path, *FLAGS) as here:
+    async with pair(tmp_path, UNMEASURED, "--source-timeout=1") as here:
         digest = here.origin.add_random(SIZE)
         await pull_blob(here.seeder, digest)
-        async with scripted_parent(
-            here.seeder, digest, SIZE, failing(here.origin.content(digest), fault)
-        ):
+        answer = failing(here.origin.content(digest), fault)
+        async with scripted_parent(here.seeder, digest, SIZE, answer):
             await pull_blob(here.child, digest)
         assert (await traffic(here.seeder))["peer_upload_bytes"] == SIZE - GOOD
         assert here.origin.sent(digest) == SIZE
         assert ("sent a wrong piece 1" in here.child.log()) == (fault == "sends zeros")
 
 
-async def test_a_client_that_has_read_a_piece_gets_the_rest_from_the_registry(
-    tmp_path: Path,
-) -> None:
+async def test_a_client_that_has_a_piece_gets_the_rest_from_the_registry(tmp_path: Path) -> None:
     """Its parent stalls within a segment, and the seeder dies."""
-    async with pair(tmp_path, "--measure-bandwidth=false", "--source-timeout=2") as here:
+    async with pair(tmp_path, UNMEASURED, "--source-timeout=2") as here:
         digest = here.origin.add_random(SIZE)
         data = here.origin.content(digest)
         await pull_blob(here.seeder, digest)
@@ -111,7 +125,7 @@ async def test_a_client_that_has_read_a_piece_gets_the_rest_from_the_registry(
 
 async def test_a_segment_that_the_parent_gets_last_blocks_no_other(tmp_path: Path) -> None:
     """One client reads the whole blob, another one its end."""
-    size = 12 << 20
+    size = 12 * MIB
     segments = layout_of(size).segments
     asked, has_tail_reader, has_last = asyncio.Event(), asyncio.Event(), asyncio.Event()
 
@@ -124,7 +138,7 @@ async def test_a_segment_that_the_parent_gets_last_blocks_no_other(tmp_path: Pat
         body = data[segment.start : segment.stop]
         return web.Response(status=206, headers=headers_of(data, segment), body=body)
 
-    async with pair(tmp_path, "--measure-bandwidth=false", "--source-timeout=20") as here:
+    async with pair(tmp_path, UNMEASURED, "--source-timeout=20") as here:
         digest = here.origin.add_random(size)
         data, url = here.origin.content(digest), blob_url(here.child, digest)
         await pull_blob(here.seeder, digest)
@@ -140,7 +154,7 @@ async def test_a_segment_that_the_parent_gets_last_blocks_no_other(tmp_path: Pat
 
 async def test_a_parent_that_always_waits_for_its_own_parent_is_replaced(tmp_path: Path) -> None:
     """Other peers send the first segments by BitTorrent, which shows that the bytes exist."""
-    size = 8 << 20
+    size = 8 * MIB
 
     async def answer(request: web.Request) -> web.Response:
         assert request.transport is not None
@@ -148,7 +162,7 @@ async def test_a_parent_that_always_waits_for_its_own_parent_is_replaced(tmp_pat
         await asyncio.Event().wait()
         raise web.HTTPNotFound
 
-    async with pair(tmp_path, "--measure-bandwidth=false", "--source-timeout=1.5") as here:
+    async with pair(tmp_path, UNMEASURED, "--source-timeout=1.5") as here:
         digest = here.origin.add_random(size)
         await pull_blob(here.seeder, digest)
         async with scripted_parent(here.seeder, digest, size, answer):
@@ -163,10 +177,8 @@ async def test_a_parent_with_a_blocked_http_port_sends_by_bittorrent(
 ) -> None:
     """The parent has got the blob over HTTP, so libtorrent does not have its torrents at first."""
     image = random_image(tmp_path / "image", [SIZE])
-    digest, flags = image.layers[0].digest, ["--measure-bandwidth=false", "--source-timeout=20"]
-    if has_key:
-        create_key_file(tmp_path / "key")
-        flags.append(f"--cluster-key-file={tmp_path / 'key'}")
+    digest, key = image.layers[0].digest, cluster_key(tmp_path / "key") if has_key else ()
+    flags = (UNMEASURED, "--source-timeout=20", *key)
     async with site(tmp_path, *flags, image=image, hosts=("a", "b", "c")) as here:
         _, parent, child = await here.nodes("a", "b", "c")
         await pull_blob(parent, digest)
@@ -176,3 +188,88 @@ async def test_a_parent_with_a_blocked_http_port_sends_by_bittorrent(
         await pull_blob(child, digest)
         assert f"{parent.host}:{port} does not answer" in child.log()
         assert (await traffic(parent))["peer_upload_bytes"] >= SIZE
+
+
+async def test_a_parent_that_sends_corrupt_pieces_is_replaced(tmp_path: Path) -> None:
+    """The tracker believes that it has everything; the registry is not asked again."""
+    size = 8 * MIB
+    async with (
+        pair(tmp_path) as here,
+        scripted_seed(lambda _, __, length: bytes(length), pieces=16) as corrupt,
+    ):
+        digest = here.origin.add_random(size)
+        await pull_blob(here.seeder, digest)
+        async with announced(here.seeder, digest, size, port=corrupt.address.port):
+            await pull_blob(here.child, digest)
+        assert corrupt.requests
+        assert "sent a wrong piece" in here.child.log()
+        assert here.origin.sent(digest) == size
+
+
+async def test_a_corrupt_peer_beside_a_good_parent_does_not_stall_a_pull(tmp_path: Path) -> None:
+    """Repeated bad pieces are not progress, so the affected segments come from the registry."""
+    size = 8 * MIB
+    async with scripted_site(tmp_path) as here:
+        digest = here.registry.add_random(size)
+        seeder = await here.node("seeder", "--upload-limit=4MB")  # slower than the corrupt peer
+        reader = await here.node("reader", *seeder.pins, "--transport=bittorrent")
+        await pull_blob(seeder, digest)
+        data, known = here.registry.content(digest), blob_directory(tmp_path / "known", digest)
+        known.path.mkdir(parents=True)
+        for segment in layout_of(size).segments:
+            known.segment(segment.index).write_bytes(data[segment.start : segment.stop])
+            torrent = make_torrent(known, segment)
+            await here.enter(connect_corrupt_peer(torrent, "127.0.0.1", reader.torrent_port))
+        await pull_blob(reader, digest)
+        assert "sent a wrong piece" in reader.log()
+        assert size <= here.registry.sent(digest) <= 2 * size
+
+
+def _containerd_store(root: Path, digest: str, data: bytes) -> str:
+    """The flag of a node beside a containerd that has a blob."""
+    directory = root / STORE / "blobs" / "sha256"
+    directory.mkdir(parents=True)
+    (directory / digest.removeprefix("sha256:")).write_bytes(data)
+    return f"--containerd-store={root}"
+
+
+@pytest.mark.parametrize("has_key", [False, True], ids=["plain", "cluster key"])
+async def test_segments_come_out_of_containerds_files(tmp_path: Path, has_key: bool) -> None:
+    """Each end counts the bytes once."""
+    size, key = 12 * MIB, cluster_key(tmp_path / "key") if has_key else ()
+    async with scripted_site(tmp_path, *key) as here:
+        digest = here.registry.add_random(size)
+        store = _containerd_store(tmp_path / "root", digest, here.registry.content(digest))
+        holder = await here.node("a", store)
+        reader = await here.node("b", *holder.pins, *READER)
+        await holder.until_status(lambda status: status["containerd"]["blobs"] == 1)
+        await pull_blob(reader, digest)
+        assert (await traffic(reader))["registry_bytes"] == 0
+        assert size <= (await traffic(reader))["peer_download_bytes"] < 1.5 * size
+        assert size <= (await traffic(holder))["peer_upload_bytes"] < 1.5 * size
+        assert OVER_HTTP in reader.log()
+
+
+@pytest.mark.parametrize("end", [signal.SIGKILL, signal.SIGSTOP], ids=lambda end: end.name)
+async def test_the_seeder_replaces_a_holder_that_ends(tmp_path: Path, end: signal.Signals) -> None:
+    """The holder has the blob in containerd's files. The blob takes 5 s on these links."""
+    image = random_image(tmp_path / "image", [12 * MIB])
+    digest, data = image.layers[0].digest, image.content(image.layers[0]).read_bytes()
+    async with site(tmp_path, image=image, hosts=("a", "b", "c"), rate=20_000_000) as here:
+        seeder = await here.node("a")
+        store = _containerd_store(tmp_path / "root", digest, data)
+        holder = await here.node("b", *seeder.pins, store)
+        reader = await here.node("c", *seeder.pins, *READER)
+        await holder.until_status(lambda status: status["containerd"]["blobs"] == 1)
+        await pull_blob(seeder, digest)
+        url = f"{seeder.tracker_url}/v1/holders/{digest}"
+        await until_value(
+            lambda: http.get_json(url, namespace=seeder.namespace),
+            lambda holders: [each["segments"] for each in holders] == [None, None],
+        )
+        pull = asyncio.create_task(pull_blob(reader, digest))
+        await reader.until_logged(f"{OVER_HTTP} {holder.host}")
+        holder.process.signal(end)
+        await asyncio.wait_for(pull, 60)
+        assert (await traffic(reader))["registry_bytes"] == 0
+        await holder.kill()

@@ -7,9 +7,8 @@ verify digests as usual.
 
 from tests.support.clients.containerd import containerd
 from tests.support.clients.dockerd import dockerd
-from tests.support.clients.podman import podman
+from tests.support.clients.podman import podman, skopeo
 from tests.support.clients.route import Client, ClientFactory, Route
-from tests.support.clients.skopeo import skopeo
 
 CLIENTS: dict[str, ClientFactory] = {
     "containerd": containerd,
@@ -19,13 +18,4 @@ CLIENTS: dict[str, ClientFactory] = {
 }
 """Every client by name, for parametrized tests."""
 
-__all__ = [
-    "CLIENTS",
-    "Client",
-    "ClientFactory",
-    "Route",
-    "containerd",
-    "dockerd",
-    "podman",
-    "skopeo",
-]
+__all__ = ["CLIENTS", "Client", "Route", "containerd", "dockerd", "podman", "skopeo"]

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from pathlib import Path
 
+from tests.support import write
 from tests.support.clients.route import OFFLINE, Route, short_directory
 from tests.support.process import CommandFailed, run, running
 
@@ -83,17 +84,11 @@ class Containerd:
 
     def configure(self, name: str, text: str) -> None:
         """Write ``hosts.toml`` for the registry ``name``. It takes effect at once."""
-        file = self._hosts / name / "hosts.toml"
-        file.parent.mkdir(parents=True, exist_ok=True)
-        file.write_text(text)
+        write(self._hosts / name / "hosts.toml", text)
 
     async def labels(self) -> str:
         """All content with its labels, as ``ctr content ls`` prints them."""
         return await self._ctr("content", "ls")
-
-    async def content(self) -> frozenset[str]:
-        """Digests of all blobs and manifests in the content store."""
-        return frozenset((await self._ctr("content", "ls", "--quiet")).split())
 
     async def run(self, reference: str) -> None:
         """Run the command of a pulled image in a container to its end; fails unless status 0."""
@@ -107,38 +102,20 @@ class Containerd:
 
 @asynccontextmanager
 async def containerd(
-    directory: Path,
-    *routes: Route,
-    namespace: str | None = None,
-    env: Mapping[str, str] = OFFLINE,
+    directory: Path, *routes: Route, namespace: str | None = None, env: Mapping[str, str] = OFFLINE
 ) -> AsyncIterator[Containerd]:
     """Run containerd; ``ctr`` resolves and fetches, so it runs in the same namespace."""
     with short_directory() as sockets:
         socket = sockets / "containerd.sock"
-        config = _write_config(directory, socket, routes)
+        config = write(directory / "config.toml", CONFIG.format(directory=directory, socket=socket))
         client = Containerd(directory, socket, namespace, env)
-        async with running(
-            ["containerd", "--config", str(config)],
-            log=directory / "containerd.log",
-            namespace=namespace,
-            env=env,
-            ready=client.is_up,
-        ):
+        for route in routes:
+            server = f'server = "http://{route.origin}"\n' if route.origin else ""
+            mirror = f'[host."http://{route.mirror}"]\ncapabilities = ["pull", "resolve"]\n'
+            client.configure(route.name, server + (mirror if route.mirror else ""))
+        argv, log = ["containerd", "--config", str(config)], directory / "containerd.log"
+        async with running(argv, log=log, namespace=namespace, env=env, ready=client.is_up):
             yield client
-
-
-def _write_config(directory: Path, socket: Path, routes: Sequence[Route]) -> Path:
-    directory.mkdir(parents=True, exist_ok=True)
-    for route in routes:
-        hosts = directory / "hosts" / route.name / "hosts.toml"
-        hosts.parent.mkdir(parents=True)
-        lines = [f'server = "http://{route.origin}"'] if route.origin else []
-        if route.mirror:
-            lines += [f'[host."http://{route.mirror}"]', 'capabilities = ["pull", "resolve"]']
-        hosts.write_text("\n".join([*lines, ""]))
-    config = directory / "config.toml"
-    config.write_text(CONFIG.format(directory=directory, socket=socket))
-    return config
 
 
 def _size(path: Path) -> int:

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import base64
 import json
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from pathlib import Path
+from typing import Any
 
 import aiohttp
-from yarl import URL
 
-from tests.support import http
+from tests.support import http, write
 from tests.support.clients.route import OFFLINE, Route, short_directory
 from tests.support.process import CommandFailed, run, running
 
@@ -40,13 +40,7 @@ class Dockerd:
     async def pull(self, reference: str, *, user: str = "") -> str:
         """Pull and unpack; the digest of the manifest."""
         name, _, tag = reference.rpartition(":")
-        url = URL("http://docker/images/create").with_query(fromImage=name, tag=tag)
-        headers = {"X-Registry-Auth": _auth(user)} if user else None
-        async with self._api() as session, session.post(url, headers=headers) as answer:
-            progress = [json.loads(line) async for line in answer.content]
-        for line in progress:
-            if "error" in line or "message" in line:
-                raise CommandFailed(f"dockerd cannot pull {reference}: {line}")
+        progress = await self._post("images/create", user, fromImage=name, tag=tag)
         for line in reversed(progress):
             if line.get("status", "").startswith("Digest: "):
                 return str(line["status"].removeprefix("Digest: "))
@@ -55,17 +49,18 @@ class Dockerd:
     async def push(self, reference: str, target: str, *, user: str = "") -> None:
         """Push an image that was pulled as ``reference`` to ``registry/repository:tag``."""
         name, _, tag = target.rpartition(":")
-        image = f"http://docker/images/{reference}/tag"
-        async with self._api() as session:
-            async with session.post(URL(image).with_query(repo=name, tag=tag)) as answer:
-                if answer.status != 201:
-                    raise CommandFailed(f"dockerd cannot tag {target}: {await answer.text()}")
-            url = URL(f"http://docker/images/{name}/push").with_query(tag=tag)
-            async with session.post(url, headers={"X-Registry-Auth": _auth(user)}) as answer:
-                progress = [json.loads(line) async for line in answer.content]
-        for line in progress:
+        await self._post(f"images/{reference}/tag", "", repo=name, tag=tag)
+        await self._post(f"images/{name}/push", user or ":", tag=tag)
+
+    async def _post(self, path: str, user: str, **query: str) -> list[dict[str, Any]]:
+        """The lines of the answer; `CommandFailed` if one is an error."""
+        url, headers = f"http://docker/{path}", {"X-Registry-Auth": _auth(user)} if user else None
+        async with self._api() as api, api.post(url, params=query, headers=headers) as answer:
+            lines = [json.loads(line) async for line in answer.content]
+        for line in lines:
             if "error" in line or "message" in line:
-                raise CommandFailed(f"dockerd cannot push {target}: {line}")
+                raise CommandFailed(f"dockerd: {path} {query}: {line}")
+        return lines
 
     def _api(self) -> AbstractAsyncContextManager[aiohttp.ClientSession]:
         return http.client(unix_socket=self._socket)
@@ -73,41 +68,35 @@ class Dockerd:
 
 @asynccontextmanager
 async def dockerd(
-    directory: Path,
-    *routes: Route,
-    namespace: str | None = None,
-    env: Mapping[str, str] = OFFLINE,
+    directory: Path, *routes: Route, namespace: str | None = None, env: Mapping[str, str] = OFFLINE
 ) -> AsyncIterator[Dockerd]:
     """Run dockerd, which starts a containerd of its own; no bridge, no firewall rules.
 
     ``env`` holds its proxy settings, such as a node's forward proxy.
     """
+    mirrors = [
+        f"http://{each.mirror}" for each in routes if each.name == DOCKER_HUB and each.mirror
+    ]
+    insecure = [each.name for each in routes if each.name != DOCKER_HUB]
+    settings = {"registry-mirrors": mirrors, "insecure-registries": insecure}
+    config, log = write(directory / "daemon.json", json.dumps(settings)), directory / "dockerd.log"
     with short_directory() as sockets:
-        config = _write_config(directory, routes)
         client = Dockerd(sockets / "docker.sock")
+        argv = ["dockerd", f"--config-file={config}", f"--host={client.url}", "--bridge=none"]
+        argv += [f"--data-root={directory}/data", f"--exec-root={sockets}/exec"]
+        argv += [f"--pidfile={directory}/docker.pid", "--iptables=false", "--ip6tables=false"]
+        argv += ["--ip-forward=false"]
         async with running(
-            [
-                *["dockerd", "--config-file", str(config)],
-                *["--host", f"unix://{sockets / 'docker.sock'}"],
-                *["--data-root", str(directory / "data"), "--exec-root", str(sockets / "exec")],
-                *["--pidfile", str(directory / "docker.pid"), "--bridge=none"],
-                *["--iptables=false", "--ip6tables=false", "--ip-forward=false"],
-            ],
-            log=directory / "dockerd.log",
-            namespace=namespace,
-            env=env,
-            ready=client.is_up,
-            timeout=60.0,
-            grace=20.0,
+            argv, log=log, namespace=namespace, env=env, ready=client.is_up, grace=20
         ):
             yield client
-        for place in _mounts_below(sockets):  # left by host-network containers
+        for place in mounts_below(sockets):  # left by host-network containers
             await run(["umount", place])
 
 
-def _mounts_below(directory: Path) -> list[str]:
-    lines = Path("/proc/self/mountinfo").read_text().splitlines()
-    places = [line.split()[4] for line in lines]
+def mounts_below(directory: Path) -> list[str]:
+    """The mount points in ``directory``."""
+    places = [line.split()[4] for line in Path("/proc/self/mountinfo").read_text().splitlines()]
     return [place for place in places if Path(place).is_relative_to(directory)]
 
 
@@ -116,14 +105,3 @@ def _auth(user: str) -> str:
     name, _, password = user.partition(":")
     document = json.dumps({"username": name, "password": password})
     return base64.urlsafe_b64encode(document.encode()).decode()
-
-
-def _write_config(directory: Path, routes: Sequence[Route]) -> Path:
-    directory.mkdir(parents=True, exist_ok=True)
-    mirrors = [
-        f"http://{route.mirror}" for route in routes if route.name == DOCKER_HUB and route.mirror
-    ]
-    insecure = [route.name for route in routes if route.name != DOCKER_HUB]
-    config = directory / "daemon.json"
-    config.write_text(json.dumps({"registry-mirrors": mirrors, "insecure-registries": insecure}))
-    return config

@@ -6,6 +6,7 @@ import json
 from collections.abc import Sequence
 from pathlib import Path
 
+from tests.support import write
 from tests.support.clients.route import Route
 
 PERMISSIVE = {"default": [{"type": "insecureAcceptAnything"}]}
@@ -21,15 +22,9 @@ def write_registries_conf(directory: Path, routes: Sequence[Route]) -> Path:
         if route.mirror:
             lines += ["[[registry.mirror]]", f'location = "{route.mirror}/{route.name}"']
             lines += ["insecure = true"]
-    return _write(directory / "registries.conf", "\n".join([*lines, ""]))
+    return write(directory / "registries.conf", "\n".join([*lines, ""]))
 
 
 def write_policy(directory: Path) -> Path:
     """Write a policy that requires no signatures, overriding the machine's."""
-    return _write(directory / "policy.json", json.dumps(PERMISSIVE))
-
-
-def _write(path: Path, text: str) -> Path:
-    path.parent.mkdir(parents=True, exist_ok=True)
-    path.write_text(text)
-    return path
+    return write(directory / "policy.json", json.dumps(PERMISSIVE))

@@ -40,7 +40,6 @@ class Client(Protocol):
 
         ``user`` is ``name:password`` at the registry.
         """
-        ...
 
 
 class ClientFactory(Protocol):
@@ -57,7 +56,6 @@ class ClientFactory(Protocol):
 
         ``env`` is added to its environment: proxies and trusted CAs (``SSL_CERT_FILE``).
         """
-        ...
 
 
 @contextmanager
