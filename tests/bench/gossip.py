@@ -148,17 +148,17 @@ def _simulate(count: int, options: argparse.Namespace) -> dict[str, float]:
             return member is not None and member.state.live == is_live
 
         began = net.now
-        assert net.run(90, lambda: all(knows(host.running.member(node_id)) for host in hosts))
+        assert net.run(90, lambda: all(knows(host.swim.member(node_id)) for host in hosts))
         return net.now - began
 
     newcomer = net.add()
     net.start(newcomer, hosts[:1], meta=META)
     join_s = seconds_until_all_know(newcomer.node_id, is_live=True)
-    net.freeze(hosts[1], _PAUSE_S)
+    net.pause(hosts[1], _PAUSE_S)
     net.crash(newcomer)
     dead_s = seconds_until_all_know(newcomer.node_id, is_live=False)
     net.run(2)
-    gone = {c.member.id for host in hosts for _, c in host.changes if isinstance(c, MemberGone)}
+    gone = {node_id for host in hosts for node_id in host.deaths}
     changing_s = net.now - options.seconds
     return {
         "bytes_per_s": 2 * idle_bytes / options.seconds / count,

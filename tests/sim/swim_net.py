@@ -13,12 +13,14 @@ import itertools
 import math
 import random
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from functools import partial
 
-from msgspec.structs import replace
+from msgspec import Struct
 
-from eagle_node.cluster.swim.members import Change, Table
+from eagle_node.cluster.swim.members import Change, MemberGone, MemberList
 from eagle_node.cluster.swim.messages import (
+    Alive,
+    Left,
     Member,
     MemberState,
     NodeMetadata,
@@ -30,30 +32,21 @@ from eagle_node.cluster.swim.messages import (
 )
 from eagle_node.cluster.swim.node import (
     CheckProcess,
-    ConnectionRefused,
-    Event,
-    JoinAddressesSet,
-    LeaveRequested,
-    MetadataSet,
-    Notify,
-    PacketArrived,
-    PushPullArrived,
-    PushPullFailed,
+    DuplicateId,
+    Effect,
     SendDatagram,
     StartPushPull,
     SwimNode,
-    TimerExpired,
 )
 from eagle_node.cluster.swim.timing import SwimTiming
 from eagle_node.cluster.swim.transport import OVERHEAD
 from eagle_node.common.net import Address
 
-_DIAL_S = 2.0
-"""The timeout of a dial."""
+Call = Callable[[float], Sequence[Effect] | None]
+"""A method of a `SwimNode` that still needs the time."""
 
 
-@dataclass(slots=True, kw_only=True)
-class Faults:
+class Faults(Struct, kw_only=True):
     """The faults of the network. They may be changed at any time."""
 
     loss: float = 0.0
@@ -67,31 +60,33 @@ class Faults:
     """Whether the host of a crashed process refuses connections."""
 
 
-@dataclass(slots=True)
-class Host:
+class Host(Struct, eq=False):
     """One process at a time, on one address."""
 
     number: int
     node_id: RawId
     address: Address
-    swim: SwimNode | None = None
-    frozen: bool = False
-    waiting: list[Event] = field(default_factory=list)
-    tick_at: float = float("inf")
+    process: SwimNode | None = None
+    waiting: list[Call] | None = None
+    """While the process is paused: what has arrived for it."""
+    tick_at: float = math.inf
     starts: int = 0
-    past: dict[RawId, tuple[int, int]] = field(default_factory=dict)
-    changes: list[tuple[float, Change]] = field(default_factory=list)
+    past: dict[RawId, tuple[int, int]] = {}
+    changes: list[Change | DuplicateId] = []
 
     @property
-    def running(self) -> SwimNode:
-        """Its process."""
-        assert self.swim is not None
-        return self.swim
+    def swim(self) -> SwimNode:
+        """The running process."""
+        assert self.process is not None
+        return self.process
 
-    def live_view(self) -> dict[RawId, Member]:
-        """Its live members."""
-        members = self.running.members().items()
-        return {node_id: member for node_id, member in members if member.state.live}
+    @property
+    def deaths(self) -> list[RawId]:
+        """The members that it has seen die or leave."""
+        return [change.member.id for change in self.changes if isinstance(change, MemberGone)]
+
+    def live_members(self) -> set[Member]:
+        return {member for member in self.swim.members().values() if member.state.live}
 
 
 class Net:
@@ -105,26 +100,24 @@ class Net:
         self.faults = Faults()
         self.now = 0.0
         self.hosts: list[Host] = []
-        self.cut: set[tuple[int, int]] = set()
-        """Pairs of host numbers: nothing of the first reaches the second."""
         self.trace: list[str] = []
-        self.sent_bytes = 0
         self.measure = False
+        self.sent_bytes = 0
         self._checked = checked
+        self._cut: set[tuple[Host, Host]] = set()
+        """Nothing of the first host reaches the second."""
         self._queue: list[tuple[float, int, Callable[[], None]]] = []
         self._sequence = itertools.count()
         self._at: dict[Address, Host] = {}
-        self._recorded: list[SendDatagram] = []
-
-    # Actions of tests
+        self._recorded: list[Packet] = []
+        self._left: set[RawId] = set()
 
     def add(self, *, node_id: RawId | None = None) -> Host:
         """Add a host without a process."""
         number = len(self.hosts)
         address = Address(f"10.0.{number >> 8}.{number & 255}", 7946)
-        host = Host(number, node_id or RawId((number + 1).to_bytes(16)), address)
+        host = self._at[address] = Host(number, node_id or RawId(number.to_bytes(16)), address)
         self.hosts.append(host)
-        self._at[address] = host
         return host
 
     def start(
@@ -143,100 +136,63 @@ class Net:
             incarnation=host.starts << 32 if counted else 0,
             meta=meta or NodeMetadata(version=f"1.{host.starts}"),
         )
-        host.swim = SwimNode(
-            own,
-            timing=self.timing,
-            rng=random.Random(self.rng.getrandbits(64)),
-            instance=self.rng.getrandbits(64),
-            now=self.now,
-        )
-        host.past.clear()
-        host.frozen, host.tick_at = False, float("inf")
-        self._record_for(host, f"starts, joins {[each.number for each in joins]}")
-        self.step(host, JoinAddressesSet(frozenset(each.address for each in joins)))
+        rng, instance = random.Random(self.rng.getrandbits(64)), self.rng.getrandbits(64)
+        host.process = SwimNode(own, timing=self.timing, rng=rng, instance=instance, now=self.now)
+        host.waiting, host.tick_at, host.past = None, math.inf, {}
+        self.record(f"{host.number} starts, joins {[each.number for each in joins]}")
+        self.step(host, partial(host.swim.set_join_addresses, frozenset(j.address for j in joins)))
 
     def start_cluster(self, count: int, meta: NodeMetadata | None = None) -> list[Host]:
         """Start ``count`` hosts that already know each other.
 
-        They get copies of one table, because 5,000 real joins would take minutes.
+        They get copies of one list, because 5,000 real joins would take minutes.
         """
-        hosts, table = [self.add() for _ in range(count)], Table(self.rng)
+        hosts, members = [self.add() for _ in range(count)], MemberList(self.timing, self.rng)
         for host in hosts:
             self.start(host, meta=meta)
-            table.put(host.running.own, self.now)
+            members.apply(Alive(host.swim.own), self.now)
         for host in hosts:
-            members = host.running._member_list  # noqa: SLF001
-            copied = {key: copy.copy(each) for key, each in vars(table).items() if key != "_rng"}
-            vars(members.table).update(copied)
-            members.table.put(replace(members.own, state=MemberState.LEFT), self.now)
-            members.table.forget(math.inf)
-            members.broadcasts.drop(host.node_id)
-            host.running._alone = False  # noqa: SLF001
+            others = host.swim.others
+            vars(others).update({k: copy.copy(v) for k, v in vars(members).items() if k != "_rng"})
+            others.apply(Left(host.node_id, host.swim.own.incarnation), self.now)
+            others.forget(math.inf)
+            host.swim.broadcasts.drop(host.node_id)
         return hosts
 
     def crash(self, host: Host) -> None:
         """Kill its process."""
-        self._record_for(host, "crashes")
-        host.swim = None
-        host.waiting.clear()
+        self.record(f"{host.number} crashes")
+        host.process = host.waiting = None
 
-    def leave(self, host: Host, after_s: float = 0.6) -> None:
+    def leave(self, host: Host) -> None:
         """Let its process leave the cluster and exit."""
-        self._record_for(host, "leaves")
-        self.step(host, LeaveRequested())
-        swim = host.swim
+        self.record(f"{host.number} leaves")
+        self._left.add(host.node_id)
+        self.step(host, host.swim.leave)
+        self._later(host, 0.6, partial(self.crash, host))
 
-        def end() -> None:
-            if host.swim is swim:
-                self.crash(host)
-
-        self.after(after_s, end)
-
-    def freeze(self, host: Host, seconds: float) -> None:
-        """Pause its process. Incoming events are queued."""
-        if host.frozen:
-            return
-        self._record_for(host, f"pauses for {seconds:.2f} s")
-        host.frozen = True
-        swim = host.swim
-
-        def resume() -> None:
-            if host.swim is swim and host.frozen:
-                self.resume(host)
-
-        self.after(seconds, resume)
-
-    def resume(self, host: Host) -> None:
-        """Resume its process. Queued events come before timers."""
-        self._record_for(host, "resumes")
-        host.frozen = False
-        waiting, host.waiting = host.waiting, []
-        for event in waiting:
-            self.step(host, event)
-        self._arm(host)
-
-    def set_metadata(self, host: Host, meta: NodeMetadata) -> None:
-        """Change its metadata."""
-        self._record_for(host, f"sets its zone: {meta.zone}")
-        self.step(host, MetadataSet(meta))
+    def pause(self, host: Host, seconds: float) -> None:
+        """Pause its process. What arrives meanwhile comes before its timers."""
+        if host.waiting is None:
+            self.record(f"{host.number} pauses for {seconds:.2f} s")
+            host.waiting = []
+            self._later(host, seconds, partial(self._resume, host))
 
     def partition(
         self, some: Sequence[Host], others: Sequence[Host], *, one_way: bool = False
     ) -> None:
         """Drop the packets from ``some`` to ``others``, and the reverse unless ``one_way``."""
-        one, two = [host.number for host in some], [host.number for host in others]
-        self.record(f"cut {one} {'-' if one_way else '<'}-> {two}")
-        self.cut |= set(itertools.product(one, two))
+        self.record(f"cut from {[h.number for h in some]} to {[h.number for h in others]}")
+        self._cut.update(itertools.product(some, others))
         if not one_way:
-            self.cut |= set(itertools.product(two, one))
+            self.partition(others, some, one_way=True)
 
     def heal(self) -> None:
         """End all partitions and pauses."""
         self.record("heals")
-        self.cut.clear()
+        self._cut.clear()
         for host in self.hosts:
-            if host.frozen and host.swim is not None:
-                self.resume(host)
+            self._resume(host)
 
     def after(self, seconds: float, do: Callable[[], None]) -> None:
         """Schedule a call."""
@@ -245,158 +201,121 @@ class Net:
     def run(self, seconds: float, until: Callable[[], bool] | None = None) -> bool:
         """Let time pass; ends early, with True, once ``until`` holds, asked 20 times a second."""
         end = self.now + seconds
-        ask = self.now if until else end
-        while self.now < end:
-            if until is not None and self.now >= ask:
-                if until():
-                    return True
-                ask += 0.05
-            limit = min(end, ask) if until else end
+        while not (holds := until is not None and until()) and self.now < end:
+            limit = min(end, self.now + 0.05) if until else end
             while self._queue and self._queue[0][0] <= limit:
                 self.now, _, do = heapq.heappop(self._queue)
                 do()
             self.now = limit
-        return until() if until else True
+        return holds
 
     def converged(self) -> bool:
         """Whether the live members of each running host are exactly the running hosts."""
-        running = [host for host in self.hosts if host.swim is not None]
-        truth = {host.node_id: host.running.own for host in running}
-        return all(host.live_view() == truth for host in running)
+        running = [host for host in self.hosts if host.process is not None]
+        truth = {host.swim.own for host in running}
+        return all(host.live_members() == truth for host in running)
 
-    def step(self, host: Host, event: Event) -> None:
-        """Let a host's process handle an event, and perform the effects."""
-        swim = host.swim
-        if swim is None:
+    def step(self, host: Host, call: Call) -> None:
+        """Call a host's process, and perform the effects."""
+        if host.waiting is not None:
+            host.waiting.append(call)
             return
-        if host.frozen:
-            host.waiting.append(event)
-            return
-        effects = swim.handle(event, self.now)
-        if self._checked:
-            self._check(host, swim)
-        for effect in effects:
+        for effect in call(self.now) or ():
             match effect:
-                case SendDatagram():
-                    self._send(host, effect)
+                case SendDatagram(to, packet):
+                    self._send(host, self._at.get(to), packet)
                 case StartPushPull(address, is_full):
-                    self._push_pull(host, address, is_full=is_full)
+                    self._dial(host, self._at[address], is_full=is_full)
                 case CheckProcess(member):
                     self._check_process(host, member)
-                case Notify(change):
-                    host.changes.append((self.now, change))
+                case change:
+                    host.changes.append(change)
                     if self._checked:
-                        self._record_for(host, _brief(change))
-        self._arm(host)
+                        self.record(f"{host.number} sees {change}")
+        if self._checked:
+            self._check(host)
+        if (due := max(self.now, host.swim.due)) < host.tick_at:
+            host.tick_at = due
+            self._later(host, due - self.now, partial(self._tick, host, due))
 
     def record(self, what: str) -> None:
         """Add a line to the trace."""
         self.trace.append(f"{self.now:8.3f}  {what}")
 
-    # The network
+    def _later(self, host: Host, seconds: float, do: Callable[[], None]) -> None:
+        """Schedule a call that is void once the host's process has ended."""
+        process = host.process
+        self.after(seconds, lambda: do() if host.process is process else None)
 
-    def _record_for(self, host: Host, what: str) -> None:
-        self.trace.append(f"{self.now:8.3f}  {host.number}: {what}")
-
-    def _arm(self, host: Host) -> None:
-        if host.swim is None or host.frozen:
-            return
-        due = max(self.now, host.swim.due)
-        if due < host.tick_at:
-            host.tick_at = due
-            self.after(due - self.now, lambda: self._tick(host, due))
+    def _resume(self, host: Host) -> None:
+        waiting, host.waiting = host.waiting, None
+        for call in waiting or ():
+            self.step(host, call)
 
     def _tick(self, host: Host, due: float) -> None:
-        if host.tick_at != due:
-            return
-        host.tick_at = float("inf")
-        if host.swim is None or host.frozen:
-            return
-        if host.swim.due <= self.now + 1e-9:
-            self.step(host, TimerExpired())
-        else:
-            self._arm(host)
+        if host.tick_at == due:
+            host.tick_at = math.inf
+            if host.waiting is None:
+                self.step(host, host.swim.tick)
+            else:
+                host.waiting.append(lambda _: None)  # sets the timer again
 
-    def _send(self, host: Host, send: SendDatagram) -> None:
+    def _send(self, host: Host, target: Host | None, packet: Packet) -> None:
         faults, rng = self.faults, self.rng
-        self._count(send.packet)
+        self._count(packet)
         if faults.replay and rng.random() < faults.replay:
-            self._recorded.append(send)
+            self._recorded.append(packet)
         if self._recorded and rng.random() < faults.replay:
-            old = rng.choice(self._recorded)
-            self._transmit(rng.choice(self.hosts), old.packet, host.address)
-        target = self._at.get(send.to)
-        if target is None or (host.number, target.number) in self.cut:
+            self._transmit(host, rng.choice(self._recorded), rng.choice(self.hosts))
+        if target is None or (host, target) in self._cut:
             return
-        packet = send.packet
         if faults.encode:
             packet = decode(encode(packet), Packet)
-        copies = 1 + (rng.random() < faults.duplication)
-        for _ in range(copies):
+        for _ in range(1 + (rng.random() < faults.duplication)):
             if rng.random() >= faults.loss:
-                self._transmit(target, packet, host.address)
+                self._transmit(host, packet, target)
+
+    def _transmit(self, host: Host, packet: Packet, target: Host) -> None:
+        def arrive() -> None:
+            if target.process is not None:
+                self.step(target, partial(target.swim.receive, packet, host.address))
+
+        self.after(self.rng.uniform(*self.faults.delay_s), arrive)
 
     def _count(self, message: Packet | PushPull) -> None:
         if self.measure:
             self.sent_bytes += len(encode(message)) + OVERHEAD
 
-    def _transmit(self, target: Host, packet: Packet, source: Address) -> None:
-        delay_s = self.rng.uniform(*self.faults.delay_s)
-        self.after(delay_s, lambda: self.step(target, PacketArrived(packet, source)))
+    def _is_cut(self, one: Host, other: Host) -> bool:
+        return (one, other) in self._cut or (other, one) in self._cut
 
     def _check_process(self, host: Host, member: Member) -> None:
-        target, client = self._at.get(member.address), host.swim
-        if not self.faults.refusals or target is None or target.swim is not None:
-            return
-        pair = host.number, target.number
-        if pair not in self.cut and pair[::-1] not in self.cut:
-            delay_s = 2 * self.rng.uniform(*self.faults.delay_s)
-            self.after(delay_s, lambda: self._answer(host, client, ConnectionRefused(member)))
+        target = self._at[member.address]
+        if self.faults.refusals and target.process is None and not self._is_cut(host, target):
+            refused = partial(self.step, host, partial(host.swim.connection_refused, member))
+            self._later(host, 2 * self.rng.uniform(*self.faults.delay_s), refused)
 
-    def _push_pull(self, host: Host, address: Address, *, is_full: bool) -> None:
-        target, client = self._at.get(address), host.swim
-        pair = (host.number, target.number) if target else (0, 0)
-        broken = pair in self.cut or pair[::-1] in self.cut
-        if target is None or target.swim is None or broken:
-            self.after(_DIAL_S, lambda: self._answer(host, client, PushPullFailed(address)))
+    def _dial(self, host: Host, target: Host, *, is_full: bool) -> None:
+        if target.process is None or self._is_cut(host, target):
             return
-        assert client is not None
-        offer = client.push_pull_request(is_full=is_full)
-        self._count(offer)
+        client, request = host.swim, host.swim.push_pull_request(is_full=is_full)
+        self._count(request)
         delay_s = self.rng.uniform(*self.faults.delay_s)
 
         def arrive() -> None:
-            server = target.swim
-            if server is None or target.frozen:
-                self.after(_DIAL_S, lambda: self._answer(host, client, PushPullFailed(address)))
-                return
-            self.step(target, PushPullArrived(offer, None))
-            reply = PushPullArrived(server.push_pull_reply(offer), address)
-            self._count(reply.push_pull)
-            self.after(delay_s, lambda: self._answer(host, client, reply))
+            if target.process is not None and target.waiting is None:
+                self.step(target, partial(target.swim.merge, request, None))
+                self._count(reply := target.swim.push_pull_reply(request))
+                if host.process is client:
+                    merge = partial(client.merge, reply, target.address)
+                    self._later(host, delay_s, partial(self.step, host, merge))
 
         self.after(2 * delay_s, arrive)
 
-    def _answer(self, host: Host, client: SwimNode | None, event: Event) -> None:
-        if host.swim is client:
-            self.step(host, event)
-
-    def _check(self, host: Host, swim: SwimNode) -> None:
-        swim.check()
-        members = swim.members()
-        for node_id, member in members.items():
-            before = host.past.get(node_id)
-            assert before is None or member.precedence >= before, f"{host.number} forgot a node"
-            if member.state is MemberState.LEFT and node_id != host.node_id:
-                owner = next(each for each in self.hosts if each.node_id == node_id)
-                assert any("leaves" in line for line in self.trace), f"{owner.number} never left"
-        host.past = {node_id: member.precedence for node_id, member in members.items()}
-
-
-def _brief(change: Change) -> str:
-    match change:
-        case _ if hasattr(change, "member"):
-            member = change.member
-            number = int.from_bytes(member.id) - 1
-            return f"{type(change).__name__} {number} {member.state.name} {member.incarnation:#x}"
-    return str(change)
+    def _check(self, host: Host) -> None:
+        host.swim.check()
+        members = host.swim.members().values()
+        for member in members:
+            assert member.precedence >= host.past.get(member.id, (0, 0)), f"{member} is older"
+            assert member.state is not MemberState.LEFT or member.id in self._left
+        host.past = {member.id: member.precedence for member in members}

@@ -12,7 +12,6 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from eagle_node.cluster.swim.members import MemberGone
 from eagle_node.cluster.swim.timing import SwimTiming
 from tests.sim.swim_net import Faults, Host, Net
 
@@ -20,128 +19,93 @@ _FAULTS_S = 8.0
 """The duration of the faults."""
 _SETTLE_S = 60.0
 """All running hosts must converge within this time after the faults."""
+_MILD_FAULTS = ("pause", "metadata", "restart")
+_ALL_FAULTS = ("crash", "leave", "pause", "metadata", "partition", "heal", "restart")
 
 
-class ScenarioFailed(AssertionError):
-    """A scenario failed. The text is its trace and the command to repeat it."""
-
-
-def run_scenario(seed: int, *, verbose: bool = False) -> Net:
-    """Run the scenario of a seed; raises `ScenarioFailed`."""
+def run_scenario(seed: int) -> Net:
+    """Run the scenario of a seed. A failure has the trace and the command to repeat it."""
     rng = random.Random(f"story {seed}")
-    timing = replace(SwimTiming(), reconnect_interval_s=4.0, push_pull_interval_s=6.0)
-    net = Net(seed, timing=timing)
+    net = Net(seed, timing=SwimTiming(reconnect_interval_s=4.0, push_pull_interval_s=6.0))
     try:
-        mild = rng.random() < 0.4
-        _begin(net, rng, mild=mild)
+        is_mild = rng.random() < 0.4
+        _begin(net, rng, is_mild=is_mild)
         net.faults.refusals = seed % 2 == 1
-        _inject_faults(net, rng, mild=mild)
+        _inject_faults(net, rng, is_mild=is_mild)
         net.heal()
         net.faults = Faults(encode=net.faults.encode)
         assert net.run(_SETTLE_S, until=net.converged), "no agreement"
-        if mild:
-            _assert_no_false_death(net)
+        assert not (is_mild and any(host.deaths for host in net.hosts)), "a false death"
     except AssertionError as error:
-        net.record(f"FAILS: {error}")
-        again = f"python -m tests.sim.swim_sim {seed}"
-        raise ScenarioFailed("\n".join([f"seed {seed}", *net.trace, again])) from error
-    if verbose:
-        print("\n".join(net.trace))
+        error.add_note("\n".join([*net.trace, f"python -m tests.sim.swim_sim {seed}"]))
+        raise
     return net
 
 
-def _begin(net: Net, rng: random.Random, *, mild: bool) -> None:
+def _begin(net: Net, rng: random.Random, *, is_mild: bool) -> None:
     net.faults = Faults(
-        loss=rng.choice((0.0, 0.02, 0.05) if mild else (0.0, 0.05, 0.2, 0.4)),
+        loss=rng.choice((0.0, 0.02, 0.05) if is_mild else (0.0, 0.05, 0.2, 0.4)),
         duplication=rng.choice((0.0, 0.1)),
-        delay_s=(0.0005, rng.choice((0.001, 0.05, 0.15) if mild else (0.001, 0.05, 0.4))),
+        delay_s=(0.0005, rng.choice((0.001, 0.05, 0.15) if is_mild else (0.001, 0.05, 0.4))),
         replay=rng.choice((0.0, 0.1)),
         encode=rng.random() < 0.1,
     )
     hosts = [net.add() for _ in range(rng.randint(2, 5))]
-    first = rng.choice(hosts)
-    net.start(first)
+    net.start(first := rng.choice(hosts))
     for host in hosts:
         if host is not first:
-            others = [each for each in hosts if each is not host]
-            joins = {first.number: first, **{each.number: each for each in others[:1]}}
-            net.after(rng.uniform(0, 1.0), partial(net.start, host, [*joins.values()]))
+            other = next(each for each in hosts if each is not host)
+            net.after(rng.uniform(0, 1.0), partial(net.start, host, [first, other]))
 
 
-def _inject_faults(net: Net, rng: random.Random, *, mild: bool) -> None:
+def _inject_faults(net: Net, rng: random.Random, *, is_mild: bool) -> None:
     net.run(1.2)
     end = net.now + _FAULTS_S
     for _ in range(rng.randint(1, 5)):
         net.run(rng.uniform(0, (end - net.now) / 2))
-        _inject_fault(net, rng, rng.choice(net.hosts), mild=mild)
+        host = rng.choice(net.hosts)
+        if host.process is None:
+            _restart(net, rng, host)
+        elif host.swim.own.state.live:
+            _inject_fault(net, rng, host, is_mild=is_mild)
     net.run(rng.uniform(0, max(0.0, end - net.now)))
     for host in net.hosts:
-        if host.swim is None and rng.random() < 0.5:
+        if host.process is None and rng.random() < 0.5:
             _restart(net, rng, host)
-    if all(host.swim is None for host in net.hosts):
+    if all(host.process is None for host in net.hosts):
         _restart(net, rng, net.hosts[0])
 
 
-def _inject_fault(net: Net, rng: random.Random, host: Host, *, mild: bool) -> None:
-    if host.swim is None:
-        _restart(net, rng, host)
-        return
-    if host.running.own.state != 0:
-        return
-    what = rng.choice(
-        ("stall", "describe", "restart")
-        if mild
-        else ("crash", "leave", "stall", "describe", "part", "heal", "restart")
-    )
-    match what:
+def _inject_fault(net: Net, rng: random.Random, host: Host, *, is_mild: bool) -> None:
+    match rng.choice(_MILD_FAULTS if is_mild else _ALL_FAULTS):
         case "crash":
             net.crash(host)
         case "restart":
-            net.crash(host)
             _restart(net, rng, host)
-        case "leave":
-            if not host.frozen:
-                net.leave(host)
-        case "stall":
-            net.freeze(host, rng.uniform(0.3, 2.0 if mild else 12.0))
-        case "describe":
-            meta = replace(host.running.own.meta, zone=f"z{rng.randint(0, 99)}")
-            net.set_metadata(host, meta)
-        case "part":
+        case "leave" if host.waiting is None:
+            net.leave(host)
+        case "pause":
+            net.pause(host, rng.uniform(0.3, 2.0 if is_mild else 12.0))
+        case "metadata":
+            meta = replace(host.swim.own.meta, zone=f"z{rng.randint(0, 99)}")
+            net.record(f"{host.number} sets its zone to {meta.zone}")
+            net.step(host, partial(host.swim.set_metadata, meta))
+        case "partition":
             some = rng.sample(net.hosts, rng.randint(1, len(net.hosts) - 1))
             others = [each for each in net.hosts if each not in some]
             net.partition(some, others, one_way=rng.random() < 0.4)
-        case _:
+        case "heal":
             net.heal()
 
 
 def _restart(net: Net, rng: random.Random, host: Host) -> None:
     """Restart a host at the same address, with all others as join addresses."""
-    others = [each for each in net.hosts if each is not host]
-    net.start(host, others, counted=rng.random() < 0.5)
-
-
-def _assert_no_false_death(net: Net) -> None:
-    for host in net.hosts:
-        for at, change in host.changes:
-            assert not isinstance(change, MemberGone), (
-                f"{host.number} declared a live member dead at {at:.3f}"
-            )
-
-
-def main() -> None:
-    """Run one seed and print its trace, or run many."""
-    seeds = [int(text) for text in sys.argv[1:]]
-    if len(seeds) == 2:
-        for seed in range(*seeds):
-            run_scenario(seed)
-        print(f"{seeds[1] - seeds[0]} scenarios passed")
-        return
-    run_scenario(seeds[0], verbose=True)
+    net.start(host, [each for each in net.hosts if each is not host], counted=rng.random() < 0.5)
 
 
 if __name__ == "__main__":
-    try:
-        main()
-    except ScenarioFailed as failed:
-        sys.exit(str(failed))
+    if len(sys.argv) == 2:
+        print("\n".join(run_scenario(int(sys.argv[1])).trace))
+    else:
+        for each in range(int(sys.argv[1]), int(sys.argv[2])):
+            run_scenario(each)

@@ -6,10 +6,9 @@ Awareness for More Accurate Failure Detection", 2018).
 
 ::
 
-    service ─┬► transport            UDP and TCP on one port, encrypted
-             └► node                 events and time in, effects out; no I/O
-                  ├► failure_detector   direct and indirect probes
-                  ├► members            the member list and the queued updates
+    service ─┬► transport      UDP and TCP on one port, encrypted
+             └► node           probes, gossip and push-pulls; no I/O
+                  ├► members      the member list and the queued updates
                   └► messages, timing
 
 Each member has an (incarnation, state) pair. The greater pair wins, so the order of updates does

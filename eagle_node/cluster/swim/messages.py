@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import enum
 import socket
-from typing import Annotated, NewType, TypeVar
+from typing import Annotated, ClassVar, NewType, TypeVar
 
 import msgspec
 from msgspec import Meta, Struct
@@ -43,11 +43,7 @@ Port = Annotated[int, Meta(ge=0, le=65535)]
 Text = Annotated[str, Meta(max_length=255)]
 Roles = tuple[Annotated[str, Meta(pattern=r"\A[a-z-]{1,32}\Z")], ...]
 T = TypeVar("T")
-
-
-def encode(message: Struct) -> bytes:
-    """``message`` as bytes."""
-    return msgspec.msgpack.encode(message)
+encode = msgspec.msgpack.encode
 
 
 def decode(data: bytes, kind: type[T]) -> T:
@@ -156,6 +152,7 @@ class Member(Struct, frozen=True, kw_only=True, array_like=True, gc=False):
 class Alive(Struct, frozen=True, array_like=True, tag=1):
     """A member is alive, with this address and metadata."""
 
+    state: ClassVar = MemberState.ALIVE
     member: Member
 
     def __post_init__(self) -> None:
@@ -164,13 +161,17 @@ class Alive(Struct, frozen=True, array_like=True, tag=1):
 
     @property
     def id(self) -> RawId:
-        """The id of the member."""
         return self.member.id
+
+    @property
+    def incarnation(self) -> int:
+        return self.member.incarnation
 
 
 class Suspect(Struct, frozen=True, array_like=True, tag=2):
     """Probes of a member have failed."""
 
+    state: ClassVar = MemberState.SUSPECT
     id: CheckedId
     incarnation: Incarnation
     accusers: Annotated[tuple[CheckedId, ...], Meta(min_length=1, max_length=MAX_ACCUSERS)]
@@ -180,6 +181,7 @@ class Suspect(Struct, frozen=True, array_like=True, tag=2):
 class Dead(Struct, frozen=True, array_like=True, tag=3):
     """A suspect did not refute in time."""
 
+    state: ClassVar = MemberState.DEAD
     id: CheckedId
     incarnation: Incarnation
 
@@ -187,6 +189,7 @@ class Dead(Struct, frozen=True, array_like=True, tag=3):
 class Left(Struct, frozen=True, array_like=True, tag=4):
     """A member has left."""
 
+    state: ClassVar = MemberState.LEFT
     id: CheckedId
     incarnation: Incarnation
 
@@ -195,7 +198,7 @@ Update = Alive | Suspect | Dead | Left
 
 
 class Ping(Struct, frozen=True, array_like=True, tag=1):
-    """A probe of ``target``. The ack repeats ``nonce``."""
+    """A probe. Another node at the address of ``target`` does not answer it."""
 
     nonce: int
     target: CheckedId

@@ -1,35 +1,25 @@
 """One member, without I/O: SWIM's failure detector and dissemination, with Lifeguard.
 
-``handle(event, now)`` is the only way to change the state. It returns what is to be done.
+Each method that changes the state takes the time, and returns the effects to perform, in order.
 """
 
 from __future__ import annotations
 
 import enum
-import heapq
-import itertools
-import math
 import random
 from collections import deque
-from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Sequence
-from typing import Generic, TypeVar, assert_never
+from itertools import islice
 
 from msgspec import Struct
+from msgspec.structs import replace
 
-from eagle_node.cluster.swim.failure_detector import Deadline, FailureDetector
-from eagle_node.cluster.swim.members import (
-    Alone,
-    Change,
-    ClusterFound,
-    DuplicateId,
-    MemberList,
-    PendingChanges,
-    Table,
-)
+from eagle_node.cluster.swim.members import BroadcastQueue, Change, MemberList, change_of
 from eagle_node.cluster.swim.messages import (
     MAX_DATAGRAM,
     Ack,
+    Alive,
     Dead,
+    Left,
     Member,
     MemberState,
     Message,
@@ -40,208 +30,27 @@ from eagle_node.cluster.swim.messages import (
     PingReq,
     PushPull,
     RawId,
+    Suspect,
+    Update,
     encode,
 )
-from eagle_node.cluster.swim.timing import LocalHealth, SwimTiming
+from eagle_node.cluster.swim.timing import SwimTiming, Timers
 from eagle_node.cluster.swim.transport import OVERHEAD
 from eagle_node.common.net import Address
 
-
-class PacketArrived(Struct, frozen=True):
-    """A datagram of this cluster came from ``source``."""
-
-    packet: Packet
-    source: Address
-
-
-class PushPullArrived(Struct, frozen=True):
-    """The other side of a push-pull has sent its members.
-
-    ``dialled`` is the address that this side dialled; None if the other side dialled.
-    """
-
-    push_pull: PushPull
-    dialled: Address | None
-    is_joining: bool = False
-    """Whether this node was alone when the push-pull began. A long list arrives in batches."""
-
-
-class PushPullFailed(Struct, frozen=True):
-    """No node of this cluster answered at a dialled address."""
-
-    address: Address
-
-
-class ConnectionRefused(Struct, frozen=True):
-    """A member's host refused a connection, so its process has ended."""
-
-    member: Member
-
-
-class TimerExpired(Struct, frozen=True):
-    """The time `SwimNode.due` has been reached."""
-
-
-class MetadataSet(Struct, frozen=True):
-    """This node has new metadata."""
-
-    meta: NodeMetadata
-
-
-class JoinAddressesSet(Struct, frozen=True):
-    """The join addresses have changed."""
-
-    addresses: frozenset[Address]
-
-
-class LeaveRequested(Struct, frozen=True):
-    """This node is about to stop, and should gossip that it leaves."""
-
-
-Event = (
-    PacketArrived
-    | PushPullArrived
-    | PushPullFailed
-    | ConnectionRefused
-    | TimerExpired
-    | MetadataSet
-    | JoinAddressesSet
-    | LeaveRequested
-)
-
-
-class SendDatagram(Struct, frozen=True):
-    """Send a datagram."""
-
-    to: Address
-    packet: Packet
-
-
-class StartPushPull(Struct, frozen=True):
-    """Dial an address for a push-pull; the outcome comes back as an event."""
-
-    address: Address
-    is_full: bool = True
-    """False: both sides probably know the same members, so checksums are enough."""
-
-
-class CheckProcess(Struct, frozen=True):
-    """Connect to a member by TCP. Only a refused connection causes an event."""
-
-    member: Member
-
-
-class Notify(Struct, frozen=True):
-    """Report a change to the rest of the program."""
-
-    change: Change
-
-
-Effect = SendDatagram | StartPushPull | CheckProcess | Notify
-K = TypeVar("K", bound=Hashable)
-
-
-class Timers(Generic[K]):
-    """At most one deadline for each key.
-
-    Invariant: every entry of ``_due`` is in ``_heap``; other entries of the heap are void.
-    """
-
-    def __init__(self) -> None:
-        self._due: dict[K, tuple[float, int]] = {}
-        self._heap: list[tuple[float, int, K]] = []
-        self._sequence = 0
-
-    def __contains__(self, key: K) -> bool:
-        return key in self._due
-
-    @property
-    def next(self) -> float:
-        """The earliest deadline; infinity when there is none."""
-        while self._heap and self._due.get(self._heap[0][2]) != self._heap[0][:2]:
-            heapq.heappop(self._heap)
-        return self._heap[0][0] if self._heap else math.inf
-
-    def set(self, key: K, due: float) -> None:
-        """Set or replace the deadline of ``key``."""
-        self._sequence += 1
-        self._due[key] = due, self._sequence
-        heapq.heappush(self._heap, (due, self._sequence, key))
-
-    def cancel(self, key: K) -> None:
-        """Forget a deadline, if there is one."""
-        self._due.pop(key, None)
-
-    def pop_due(self, now: float) -> Iterator[K]:
-        """Remove and yield the keys whose deadlines have passed, earliest first."""
-        while self.next <= now:
-            key = heapq.heappop(self._heap)[2]
-            del self._due[key]
-            yield key
-
-    def delay(self, by: float, which: Callable[[K], bool]) -> None:
-        """Move the deadlines of some keys."""
-        for key, (due, _) in list(self._due.items()):
-            if which(key):
-                self.set(key, due + by)
-
-
+START_SHIFT = 32
+"""The low bits of an incarnation count changes within one process. The high bits count starts."""
+MAX_STARTS = 1 << 20
+_MAX_AHEAD = MAX_STARTS << (START_SHIFT + 1)
+"""By how much an incarnation may exceed the known one: the maximum could not be refuted."""
+_NACK_SHARE = 0.8
+"""A helper sends its nack after this fraction of the ack timeout (Lifeguard, section 4.A)."""
+_MAX_RELAYS = 10_000
+"""Concurrent pings on behalf of other members."""
+_MAX_DUPLICATES = 64
+"""Remembered addresses that claim this node's id. Any member can report any number of them."""
 _MAX_DIALS = 8
 """Addresses that a node dials per attempt while it is alone."""
-
-
-class JoinAddresses:
-    """The join addresses, and the back-off between attempts.
-
-    The addresses in ``own`` lead to this node, and are not dialled again.
-    """
-
-    def __init__(self, rng: random.Random, *, first_s: float, usual_s: float) -> None:
-        self._rng = rng
-        self._first_s = first_s
-        self._usual_s = usual_s
-        self._pause_s = first_s
-        self.addresses: frozenset[Address] = frozenset()
-        self.own: set[Address] = set()
-        self.is_logged_alone = False
-
-    def set(self, addresses: frozenset[Address]) -> None:
-        """Replace the addresses. A new address resets the back-off."""
-        if addresses - self.addresses:
-            self._pause_s = self._first_s
-        self.addresses = addresses
-
-    def choose(self, table: Table) -> list[Address]:
-        """The addresses to dial now.
-
-        A node that is alone dials several. Any other node dials at most one, with a probability
-        that falls with the cluster size. So the whole cluster makes only a few attempts.
-        """
-        dead, live = table.dead, table.live_count
-        joins = self._non_members(self.addresses, table.addresses()) if self.addresses else []
-        if not live:
-            candidates = [*joins, *self._non_members((member.address for member in dead), ())]
-            return self._rng.sample(candidates, min(_MAX_DIALS, len(candidates)))
-        lost = [*joins, *(member.address for member in dead)]
-        if not lost or self._rng.random() > (len(lost) + 1) / (len(lost) + live):
-            return []
-        return [self._rng.choice(lost)]
-
-    def pause_s(self, *, alone: bool) -> float:
-        """Seconds until the next attempt."""
-        if not alone:
-            self._pause_s = self._first_s
-            return self._usual_s * self._rng.uniform(0.8, 1.2)
-        pause = self._pause_s
-        self._pause_s = min(2 * pause, self._usual_s)
-        return pause * self._rng.uniform(0.8, 1.2)
-
-    def _non_members(
-        self, addresses: Iterable[Address], live: Collection[Address]
-    ) -> list[Address]:
-        return sorted({*addresses} - {*live} - self.own, key=str)
-
-
 _UNKNOWN_SENDER_PAUSE_S = 1.0
 """Minimum interval between push-pulls with unknown senders of datagrams."""
 _MAX_REFUTATIONS = 5
@@ -253,30 +62,63 @@ _MAX_PAYLOAD = MAX_DATAGRAM - OVERHEAD - 2
 """Bytes for the message and the updates. Two bytes are reserved for the number of updates."""
 
 
-class PeriodicTask(enum.Enum):
-    """The periodic timers."""
+class SendDatagram(Struct, frozen=True):
+    to: Address
+    packet: Packet
 
+
+class StartPushPull(Struct, frozen=True):
+    """Dial an address, send `SwimNode.push_pull_request`, and merge the reply."""
+
+    address: Address
+    is_full: bool
+    """False: both sides probably know the same members, so checksums are enough."""
+
+
+class CheckProcess(Struct, frozen=True):
+    """Connect to a member by TCP, and call `SwimNode.connection_refused` if its host refuses."""
+
+    member: Member
+
+
+class DuplicateId(Struct, frozen=True):
+    """The process at ``address`` uses this node's id: a data directory was copied.
+
+    Other members know one of the two only; which one may differ between them.
+    """
+
+    address: Address
+
+
+Effect = SendDatagram | StartPushPull | CheckProcess | DuplicateId | Change
+
+
+class _Probe(Struct):
+    """A target that has not answered yet."""
+
+    target: RawId
+    is_indirect: bool = False
+    helpers: frozenset[RawId] = frozenset()
+    """The members that were sent a ping-req."""
+    nacks: set[RawId] = set()
+    """The helpers that have sent a nack."""
+
+
+class _Periodic(enum.Enum):
     PROBE = enum.auto()
     GOSSIP = enum.auto()
     PUSH_PULL = enum.auto()
     RECONNECT = enum.auto()
 
 
-class FinalPing(Struct, frozen=True):
+class _FinalPing(Struct, frozen=True):
     """The timer of the last ping before a suspect is declared dead."""
 
     suspect: RawId
 
 
-Timer = PeriodicTask | Deadline | FinalPing | RawId
-"""A node id is the timer of that member's suspicion."""
-
-
 class SwimNode:
-    """One member.
-
-    Invariants: each waiting ping and each suspicion has a timer; own state is ALIVE or LEFT.
-    """
+    """One member. ``instance`` is random for each process."""
 
     def __init__(
         self, own: Member, *, timing: SwimTiming, rng: random.Random, instance: int, now: float
@@ -285,62 +127,44 @@ class SwimNode:
         self._rng = rng
         self._instance = instance
         self._now = now
-        self._timers: Timers[Timer] = Timers()
-        self._health = LocalHealth(timing.max_health)
-        self._member_list = MemberList(own, timing=timing, rng=rng)
-        self._detector = FailureDetector(
-            self._member_list,
-            self._health,
-            timing=timing,
-            rng=rng,
-            send=self._send,
-            check_process=self._check_process,
-            deadline=self._set_deadline,
-        )
-        self._join_addresses = JoinAddresses(
-            rng, first_s=timing.first_join_delay_s, usual_s=timing.reconnect_interval_s
-        )
+        self.own = own
+        """This node's entry: alive or left. Its incarnation never falls."""
+        self.others = MemberList(timing, rng)
+        self.broadcasts = BroadcastQueue()
+        self.health = 0
+        """Lifeguard's local health multiplier: signs that this process or its network is at fault.
+        It lengthens the probe interval and the probe timeouts."""
+        self.join_addresses: frozenset[Address] = frozenset()
+        self._own_addresses: set[Address] = set()
+        """Join addresses that lead to this node. They are not dialled again."""
+        self._join_delay_s = timing.first_join_delay_s
         self._unknown_sender_due = now
-        self._alone = True
         self._refuted_at: deque[float] = deque(maxlen=_MAX_REFUTATIONS)
-        """The times of this node's last refutations."""
-        self._out: list[Effect] = []
-        self._timers.set(PeriodicTask.PROBE, now + rng.random() * timing.probe_interval_s)
-        self._timers.set(PeriodicTask.PUSH_PULL, now + rng.random() * timing.push_pull_interval_s)
-        self._timers.set(PeriodicTask.RECONNECT, now)
+        # Unanswered pings, by their nonces.
+        self._probes: dict[int, _Probe] = {}
+        self._relays: dict[int, tuple[PingReq, Address]] = {}
+        self._duplicate_checks: dict[int, Address] = {}
+        self._duplicates: set[Address] = set()
+        self._effects: list[Effect] = []
+        self._timers: Timers[_Periodic | _FinalPing | int | RawId] = Timers()
+        """A nonce is the timer of a ping, a member's id that of its suspicion."""
+        self._timers.set(_Periodic.PROBE, now + rng.random() * timing.probe_interval_s)
+        self._timers.set(_Periodic.PUSH_PULL, now + rng.random() * timing.push_pull_interval_s)
+        self._timers.set(_Periodic.RECONNECT, now)
+        self._broadcast(Alive(own))
 
     @property
     def due(self) -> float:
-        """When the node needs the next `TimerExpired`."""
+        """When the node needs the next `tick`."""
         return self._timers.next
-
-    @property
-    def own(self) -> Member:
-        """This node's own entry."""
-        return self._member_list.own
-
-    @property
-    def health(self) -> int:
-        """The local health multiplier; 0 is healthy."""
-        return self._health.score
 
     def members(self) -> dict[RawId, Member]:
         """All known members, including this node and the departed ones."""
-        return {self.own.id: self.own, **self._member_list.table.by_id}
+        return {self.own.id: self.own, **self.others.by_id}
 
     def member(self, node_id: RawId) -> Member | None:
         """The member with this id, if it is known."""
-        return self.own if node_id == self.own.id else self._member_list.table.get(node_id)
-
-    @property
-    def live_count(self) -> int:
-        """The number of other members that are alive or suspect."""
-        return self._member_list.table.live_count
-
-    @property
-    def suspect_count(self) -> int:
-        """The number of suspects."""
-        return len(self._member_list.suspicions)
+        return self.own if node_id == self.own.id else self.others.by_id.get(node_id)
 
     def is_unreachable(self, now: float) -> bool:
         """Whether this node is suspected so often that its address must be unreachable."""
@@ -349,246 +173,375 @@ class SwimNode:
 
     def push_pull_request(self, *, is_full: bool = True) -> PushPull:
         """What this node sends when it starts a push-pull. For ``is_full`` see `StartPushPull`."""
-        table = self._member_list.table
-        if is_full or table.live_count < _MAX_FULL_MEMBERS:
-            return PushPull(self.own.id, self._instance, self._member_list.own_table())
-        return PushPull(self.own.id, self._instance, (self.own,), table.checksums(self.own))
+        if is_full or len(self.others.live) < _MAX_FULL_MEMBERS:
+            return PushPull(self.own.id, self._instance, self.others.for_push_pull(self.own))
+        return PushPull(self.own.id, self._instance, (self.own,), self.others.checksums(self.own))
 
     def push_pull_reply(self, request: PushPull) -> PushPull:
         """What this node replies, after it has merged ``request``."""
-        return PushPull(self.own.id, self._instance, self._member_list.own_table(request.checksums))
+        members = self.others.for_push_pull(self.own, request.checksums)
+        return PushPull(self.own.id, self._instance, members)
 
-    def handle(self, event: Event, now: float) -> Sequence[Effect]:
-        """The effects of ``event``, to be performed in order."""
+    def receive(self, packet: Packet, source: Address, now: float) -> list[Effect]:
+        """Handle a datagram of this cluster."""
+        self._now, sender = now, packet.sender
+        if sender == self.own.id:
+            self._on_own_id(packet.message, source)
+            return self._take_effects()
+        for update in packet.updates:
+            self._apply(update)
+        match packet.message:
+            case Ping(nonce, target) if target == self.own.id:
+                self._send(source, Ack(nonce), sender)
+            case Ack(nonce):
+                self._on_ack(nonce, sender)
+            case PingReq():
+                self._relay(packet.message, source)
+            case Nack(nonce) if (probe := self._probes.get(nonce)) and sender in probe.helpers:
+                probe.nacks.add(sender)
+        if sender not in self.others.by_id and now >= self._unknown_sender_due:
+            self._unknown_sender_due = now + _UNKNOWN_SENDER_PAUSE_S
+            self._connect(StartPushPull(source, is_full=False))
+        return self._take_effects()
+
+    def merge(
+        self, push_pull: PushPull, dialled: Address | None, now: float, *, is_joining: bool = False
+    ) -> list[Effect]:
+        """Merge the other side of a push-pull, or a batch of its members.
+
+        ``dialled`` is None if the other side dialled. ``is_joining``: this node was alone before
+        the first batch. It does not gossip the members then: the cluster knows them already.
+        """
+        self._now, is_joining = now, is_joining or not self.others.live
+        if push_pull.sender != self.own.id:
+            for member in push_pull.members:
+                self._merge_member(member, push_pull.sender)
+                if is_joining and member.id != self.own.id:
+                    self.broadcasts.drop(member.id)
+        elif push_pull.instance != self._instance:
+            for member in push_pull.members:
+                if member.id == self.own.id:
+                    self._report_duplicate(member.address)
+        elif dialled is not None:
+            self._own_addresses.add(dialled)
+        return self._take_effects()
+
+    def connection_refused(self, member: Member, now: float) -> list[Effect]:
+        """A member's process has ended. It is dead, unless it has a newer incarnation."""
+        self._now, known = now, self.others.by_id.get(member.id)
+        if known is not None and known.state.live and known.address == member.address:
+            self._apply(Dead(member.id, member.incarnation))
+        return self._take_effects()
+
+    def tick(self, now: float) -> list[Effect]:
+        """Handle the timers that are due."""
+        self._now, late_s = now, now - self._timers.next
+        if late_s > self._timing.stall_s:
+            self._extend_deadlines(late_s)
+        for timer in self._timers.pop_due(now):
+            match timer:
+                case _Periodic.PROBE:
+                    self._probe()
+                case _Periodic.GOSSIP:
+                    self._gossip()
+                case _Periodic.PUSH_PULL:
+                    self._push_pull()
+                case _Periodic.RECONNECT:
+                    self._reconnect()
+                case int(nonce):
+                    self._on_ping_timeout(nonce)
+                case _FinalPing(suspect):
+                    # This node may have missed the refutation. The ack carries it.
+                    ping = Ping(self._rng.getrandbits(64), suspect)
+                    self._send(self.others.by_id[suspect].address, ping, suspect)
+                case bytes():
+                    self._apply(Dead(timer, self.others.by_id[timer].incarnation))
+        return self._take_effects()
+
+    def set_metadata(self, meta: NodeMetadata, now: float) -> None:
+        """Gossip new metadata of this node, from the next `tick` on."""
         self._now = now
-        match event:
-            case PacketArrived():
-                self._on_packet(event.packet, event.source)
-            case PushPullArrived():
-                self._on_push_pull(event)
-            case PushPullFailed():
-                self._unreachable(event.address)
-            case ConnectionRefused():
-                self._member_list.process_ended(event.member, now)
-            case TimerExpired():
-                self._tick()
-            case MetadataSet():
-                self._member_list.set_metadata(event.meta)
-            case JoinAddressesSet():
-                if event.addresses != self._join_addresses.addresses:
-                    self._join_addresses.set(event.addresses)
-                    self._timers.set(PeriodicTask.RECONNECT, now)
-            case LeaveRequested():
-                self._member_list.leave()
-                self._timers.set(PeriodicTask.GOSSIP, now)
-            case _:
-                assert_never(event)
-        self._advance()
-        effects, self._out = self._out, []
-        return effects
+        if meta != self.own.meta and self.own.state.live:
+            self.own = replace(self.own, incarnation=self.own.incarnation + 1, meta=meta)
+            self._broadcast(Alive(self.own))
+
+    def set_join_addresses(self, addresses: frozenset[Address], now: float) -> None:
+        """Dial other addresses, from the next `tick` on. A new one resets the back-off."""
+        if addresses - self.join_addresses:
+            self._join_delay_s = self._timing.first_join_delay_s
+        if addresses != self.join_addresses:
+            self.join_addresses = addresses
+            self._timers.set(_Periodic.RECONNECT, now)
+
+    def leave(self, now: float) -> None:
+        """Gossip that this node leaves, from the next `tick` on."""
+        self.own = replace(self.own, state=MemberState.LEFT)
+        self.broadcasts.put(Left(self.own.id, self.own.incarnation))
+        self._timers.set(_Periodic.GOSSIP, now)
 
     def check(self) -> None:
-        """Assert the invariants."""
-        self._member_list.check()
-        for deadlines in self._detector.waiting():
-            assert any(deadline in self._timers for deadline in deadlines)
-        assert all(node_id in self._timers for node_id in self._member_list.suspicions)
+        """Assert the invariants. Each unanswered ping and each suspicion has a timer."""
+        self.others.check()
+        self.broadcasts.check()
+        for waiting in (self._probes, self._relays, self._duplicate_checks, self.others.suspicions):
+            assert all(key in self._timers for key in waiting)
+        assert self.own.id not in self.others.by_id
         assert self.own.state in (MemberState.ALIVE, MemberState.LEFT)
-        assert 0 <= self._health.score <= self._timing.max_health
+        assert 0 <= self.health <= self._timing.max_health
 
-    # Input
+    # Updates (SWIM, section 4.2)
 
-    def _on_packet(self, packet: Packet, source: Address) -> None:
-        own_id = self.own.id
-        if packet.sender == own_id:
-            self._report_duplicate(self._detector.handle_own_id(packet.message, source))
+    def _apply(self, update: Update) -> None:
+        """Apply an update, and gossip it if it is new."""
+        node_id, others = update.id, self.others
+        before, was_alone = self.member(node_id), not others.live
+        if update.incarnation > (before.incarnation if before else 0) + _MAX_AHEAD:
             return
-        for update in packet.updates:
-            self._member_list.apply_update(update, self._now)
-        match packet.message:
-            case Ping(nonce, target):
-                if target == own_id:
-                    self._send(source, Ack(nonce), packet.sender)
-            case PingReq():
-                self._detector.relay(packet.message, source)
-            case Ack(nonce):
-                self._detector.acked(nonce, packet.sender)
-            case Nack(nonce):
-                self._detector.nacked(nonce, packet.sender)
-            case None:
-                pass
-            case _:
-                assert_never(packet.message)
-        if (
-            self._member_list.table.get(packet.sender) is None
-            and self._now >= self._unknown_sender_due
-        ):
-            self._unknown_sender_due = self._now + _UNKNOWN_SENDER_PAUSE_S
-            self._start_push_pull(source, is_full=False)
+        if before is self.own:
+            self._refute(update)
+        elif (news := others.apply(update, self._now)) is not None:
+            self._broadcast(news)
+            self._set_suspicion_timers(node_id)
+            if (change := change_of(before, others.by_id[node_id])) is not None:
+                self._effects.append(change)
+            if was_alone != (not others.live):
+                self._schedule_reconnect()
 
-    def _on_push_pull(self, event: PushPullArrived) -> None:
-        push_pull, dialled = event.push_pull, event.dialled
-        if push_pull.sender != self.own.id:
-            self._member_list.merge(push_pull, self._now, is_joining=event.is_joining)
-        elif push_pull.instance == self._instance:
-            if dialled is not None:
-                self._join_addresses.own.add(dialled)
-        else:
-            theirs = (each for each in push_pull.members if each.id == push_pull.sender)
-            for duplicate in theirs:
-                self._report_duplicate(self._detector.duplicate(duplicate.address))
+    def _refute(self, update: Update) -> None:
+        """Handle an update about this node. A wrong one is refuted with a higher incarnation."""
+        own = self.own
+        if not own.state.live or update == Alive(own):
+            return
+        if isinstance(update, Alive) and update.member.address != own.address:
+            if update.member.address not in self._own_addresses:
+                self._check_duplicate(update.member.address)
+        elif update.incarnation >= own.incarnation:
+            self.own = replace(own, incarnation=update.incarnation + 1)
+            self._broadcast(Alive(self.own))
+            if isinstance(update, Suspect):
+                self._change_health(+1)
+                self._refuted_at.append(self._now)
+        elif not isinstance(update, Alive):
+            self._broadcast(Alive(own))
 
-    def _unreachable(self, address: Address) -> None:
-        join_addresses = self._join_addresses
-        if (
-            self._alone
-            and address in join_addresses.addresses
-            and not join_addresses.is_logged_alone
-        ):
-            join_addresses.is_logged_alone = True
-            self._out.append(Notify(Alone(join_addresses.addresses - join_addresses.own)))
+    def _merge_member(self, member: Member, sender: RawId) -> None:
+        """A live member that is reported dead is only suspected, so that it can refute.
 
-    # Time
-
-    def _tick(self) -> None:
-        late_s = self._now - self._timers.next
-        if late_s > self._timing.stall_s:
-            self._extend_deadlines(late_s + self._timing.ack_timeout_s)
-        for timer in self._timers.pop_due(self._now):
-            self._on_timer(timer)
-            self._advance()
-
-    def _extend_deadlines(self, seconds: float) -> None:
-        """Extend all deadlines after a stall of this process.
-
-        ``seconds`` includes one ack timeout, because acks may still wait in the socket buffer.
+        After a partition each side has declared the other dead.
         """
-        self._health.worsen()
-        self._timers.delay(seconds, lambda timer: not isinstance(timer, PeriodicTask))
-        for suspicion in self._member_list.suspicions.values():
-            suspicion.delay(seconds)
+        known, state = self.member(member.id), member.state
+        if state is MemberState.ALIVE:
+            self._apply(Alive(member))
+        elif known is None and not state.live:
+            if member.incarnation <= _MAX_AHEAD:
+                self.others.add_departed(member, self._now)
+        elif state is MemberState.LEFT:
+            self._apply(Left(member.id, member.incarnation))
+        elif state is MemberState.DEAD and known is not None and not known.state.live:
+            self._apply(Dead(member.id, member.incarnation))
+        else:
+            if known is None:
+                self._apply(Alive(replace(member, state=MemberState.ALIVE)))
+            elif state is MemberState.DEAD and known is not self.own:
+                self._connect(CheckProcess(known))
+            self._apply(Suspect(member.id, member.incarnation, (sender,)))
 
-    def _on_timer(self, timer: Timer) -> None:
-        match timer:
-            case PeriodicTask.PROBE:
-                self._probe()
-            case PeriodicTask.GOSSIP:
-                self._gossip()
-            case PeriodicTask.PUSH_PULL:
-                pause_s = self._timing.push_pull_interval_s
-                self._timers.set(timer, self._now + pause_s * self._rng.uniform(0.8, 1.2))
-                self._member_list.table.forget(self._now - self._timing.retain_s)
-                for member in self._member_list.table.sample(1):
-                    self._start_push_pull(member.address, is_full=False)
-            case PeriodicTask.RECONNECT:
-                self._timers.set(timer, self._now + self._join_addresses.pause_s(alone=self._alone))
-                for address in self._join_addresses.choose(self._member_list.table):
-                    self._start_push_pull(address)
-            case tuple():
-                self._detector.expired(timer, self._now)
-            case FinalPing(suspect):
-                # This node may have missed the refutation. The ack carries it.
-                address = self._member_list.table.by_id[suspect].address
-                self._send(address, Ping(self._rng.getrandbits(64), suspect), suspect)
-            case bytes():
-                self._member_list.suspicion_expired(timer, self._now)
-            case _:
-                assert_never(timer)
+    def _set_suspicion_timers(self, node_id: RawId) -> None:
+        if (suspicion := self.others.suspicions.get(node_id)) is not None:
+            # A late confirmation can move the end of a suspicion into the past.
+            ping_at = max(self._now, suspicion.due - self._timing.final_ping_s)
+            self._timers.set(_FinalPing(node_id), ping_at)
+            self._timers.set(node_id, max(suspicion.due, ping_at + self._timing.ack_timeout_s))
+        elif node_id in self._timers:
+            self._timers.cancel(node_id)
+            self._timers.cancel(_FinalPing(node_id))
+
+    def _extend_deadlines(self, stall_s: float) -> None:
+        """After a stall of this process. Acks may still wait in the socket buffer."""
+        self._change_health(+1)
+        seconds = stall_s + self._timing.ack_timeout_s
+        self._timers.delay(seconds, lambda timer: not isinstance(timer, _Periodic))
+        for suspicion in self.others.suspicions.values():
+            suspicion.started += seconds
+
+    # Probes (SWIM, section 3.1; Lifeguard, section 4.A)
 
     def _probe(self) -> None:
-        """Ping the next member of the round (SWIM, section 3.1)."""
-        pause_s = self._timing.probe_interval_s * self._health.factor
-        self._timers.set(PeriodicTask.PROBE, self._now + pause_s)
-        if not self._member_list.has_left and (target := self._member_list.table.next_target()):
-            self._detector.probe(target)
+        """Ping the next member of the round."""
+        timing, factor = self._timing, self.health + 1
+        self._timers.set(_Periodic.PROBE, self._now + timing.probe_interval_s * factor)
+        if self.own.state.live and self.others.live:
+            target = self.others.next_target()
+            nonce = self._ping(target.address, target.id, timing.ack_timeout_s * factor)
+            self._probes[nonce] = _Probe(target.id)
+
+    def _relay(self, request: PingReq, requester: Address) -> None:
+        """Ping a target on behalf of another member."""
+        if request.target == self.own.id:
+            self._send(requester, Ack(request.nonce))
+        elif len(self._relays) < _MAX_RELAYS:
+            timeout_s = _NACK_SHARE * self._timing.ack_timeout_s
+            nonce = self._ping(request.address, request.target, timeout_s)
+            self._relays[nonce] = request, requester
+
+    def _on_ack(self, nonce: int, sender: RawId) -> None:
+        """An ack counts only if it comes from the target or from a helper."""
+        probe = self._probes.get(nonce)
+        if probe is not None and (sender == probe.target or sender in probe.helpers):
+            del self._probes[nonce]
+            self._timers.cancel(nonce)
+            self._change_health(-1)
+        elif nonce in self._relays and sender == self._relays[nonce][0].target:
+            request, requester = self._relays.pop(nonce)
+            self._timers.cancel(nonce)
+            self._send(requester, Ack(request.nonce))
+
+    def _on_ping_timeout(self, nonce: int) -> None:
+        if nonce in self._relays:
+            request, requester = self._relays.pop(nonce)
+            self._send(requester, Nack(request.nonce))
+        elif (probe := self._probes.get(nonce)) is None:
+            self._duplicate_checks.pop(nonce, None)
+        elif not probe.is_indirect:
+            self._probe_indirectly(nonce, probe)
+        else:
+            del self._probes[nonce]
+            # Silent helpers suggest a fault of this node.
+            self._change_health(len(probe.helpers - probe.nacks) if probe.helpers else 1)
+            target = self.others.by_id.get(probe.target)
+            if target is not None and self.own.state.live:
+                self._apply(Suspect(target.id, target.incarnation, (self.own.id,)))
+
+    def _probe_indirectly(self, nonce: int, probe: _Probe) -> None:
+        """Ping through k members, because the direct path may be broken.
+
+        A TCP connection also checks whether the process has ended.
+        """
+        probe.is_indirect, timing = True, self._timing
+        rest_s = (timing.probe_timeout_s - timing.ack_timeout_s) * (self.health + 1)
+        self._timers.set(nonce, self._now + rest_s)
+        target = self.others.by_id.get(probe.target)
+        if target is not None and target.state.live:
+            helpers = self.others.sample(timing.helpers, but=target.id)
+            probe.helpers = frozenset(helper.id for helper in helpers)
+            for helper in helpers:
+                self._send(helper.address, PingReq(nonce, target.id, target.address), helper.id)
+            self._connect(CheckProcess(target))
+
+    def _change_health(self, by: int) -> None:
+        self.health = min(max(0, self.health + by), self._timing.max_health)
+
+    # Duplicate ids
+
+    def _on_own_id(self, message: Message | None, source: Address) -> None:
+        """A datagram with this node's id as sender comes from another process, or is a replay."""
+        checks = self._duplicate_checks
+        match message:
+            case Ping(nonce, target) if target == self.own.id and nonce not in checks:
+                self._send(source, Ack(nonce))
+                self._check_duplicate(source)
+            case Ack(nonce) if nonce in checks:
+                self._report_duplicate(checks.pop(nonce))
+
+    def _check_duplicate(self, address: Address) -> None:
+        """The report may be old or replayed. Only an ack with a fresh nonce proves it."""
+        checks = self._duplicate_checks
+        is_known = address in self._duplicates or address in checks.values()
+        if not is_known and len(checks) < _MAX_DUPLICATES:
+            checks[self._ping(address, self.own.id, self._timing.probe_timeout_s)] = address
+
+    def _report_duplicate(self, address: Address) -> None:
+        if address not in self._duplicates and len(self._duplicates) < _MAX_DUPLICATES:
+            self._duplicates.add(address)
+            self._effects.append(DuplicateId(address))
+
+    # Gossip and push-pulls
 
     def _gossip(self) -> None:
         """Send updates to random members (SWIM, section 4.1), and let a dead member refute."""
-        if not self._member_list.broadcasts:
+        if not self.broadcasts:
             return
-        self._timers.set(PeriodicTask.GOSSIP, self._now + self._timing.gossip_interval_s)
-        table = self._member_list.table
-        targets = table.sample(self._timing.gossip_fanout)
-        since = self._now - self._timing.gossip_to_dead_s
-        for member in itertools.islice(table.recently_dead(since), 1):
+        self._timers.set(_Periodic.GOSSIP, self._now + self._timing.gossip_interval_s)
+        for member in islice(self.others.dead(self._now - self._timing.gossip_to_dead_s), 1):
             # No queued updates: each would lose one of its transmissions.
             packet = Packet(self.own.id, None, (Dead(member.id, member.incarnation),))
-            self._out.append(SendDatagram(member.address, packet))
+            self._effects.append(SendDatagram(member.address, packet))
+        targets = self.others.sample(self._timing.gossip_fanout)
         if not targets:
-            self._member_list.broadcasts.take(_MAX_PAYLOAD, self._transmissions)
+            self._take_updates(_MAX_PAYLOAD)
         for member in targets:
             self._send(member.address, None, member.id)
 
-    def _advance(self) -> None:
-        """Turn the changes of the member list into effects and timers."""
-        if (pending := self._member_list.take_pending()) is not None:
-            self._handle_changes(pending)
-        if self._member_list.broadcasts and PeriodicTask.GOSSIP not in self._timers:
-            self._timers.set(PeriodicTask.GOSSIP, self._now)
+    def _push_pull(self) -> None:
+        self._set_jittered(_Periodic.PUSH_PULL, self._timing.push_pull_interval_s)
+        self.others.forget(self._now - self._timing.retain_s)
+        for member in self.others.sample(1):
+            self._connect(StartPushPull(member.address, is_full=False))
 
-    def _handle_changes(self, pending: PendingChanges) -> None:
-        self._out += map(Notify, pending.changes)
-        for node_id in pending.suspicions:
-            suspicion = self._member_list.suspicions.get(node_id)
-            if suspicion is None:
-                self._timers.cancel(node_id)
-                self._timers.cancel(FinalPing(node_id))
-            else:
-                # A late confirmation can move the end of a suspicion into the past.
-                ping_at = max(self._now, suspicion.due - self._timing.final_ping_s)
-                self._timers.set(FinalPing(node_id), ping_at)
-                self._timers.set(node_id, max(suspicion.due, ping_at + self._timing.ack_timeout_s))
-        self._health.worsen(pending.refutations)
-        self._refuted_at.extend([self._now] * pending.refutations)
-        for member in pending.reported_dead:
-            self._check_process(member)
-        for address in pending.conflicting_addresses:
-            if address not in self._join_addresses.own:
-                self._detector.check_duplicate(address)
-        alone = not self._member_list.table.live_count
-        if alone != self._alone:
-            self._alone = alone
-            self._alone_changed()
+    def _reconnect(self) -> None:
+        """Dial join addresses that belong to no member, and dead members.
 
-    def _alone_changed(self) -> None:
-        """The first other member was found, or the last one lost."""
-        self._timers.set(
-            PeriodicTask.RECONNECT, self._now + self._join_addresses.pause_s(alone=self._alone)
-        )
-        for member in self._member_list.table.sample(1):
-            self._out.append(Notify(ClusterFound(member)))
-            self._join_addresses.is_logged_alone = False
+        A node that is alone dials several. Any other node dials at most one, with a probability
+        that falls with the cluster size. So the whole cluster makes only a few attempts.
+        """
+        self._schedule_reconnect()
+        joins = self.join_addresses - self.others.addresses() if self.join_addresses else ()
+        lost = [*sorted(joins, key=str), *(member.address for member in self.others.dead())]
+        lost = [address for address in lost if address not in self._own_addresses]
+        count = _MAX_DIALS
+        if live := len(self.others.live):
+            count = int(self._rng.random() <= (len(lost) + 1) / (len(lost) + live))
+        for address in self._rng.sample(lost, min(count, len(lost))):
+            self._connect(StartPushPull(address, is_full=True))
+
+    def _schedule_reconnect(self) -> None:
+        """A node that is alone starts with a short delay, and doubles it each time."""
+        delay_s = usual_s = self._timing.reconnect_interval_s
+        if self.others.live:
+            self._join_delay_s = self._timing.first_join_delay_s
+        else:
+            delay_s, self._join_delay_s = self._join_delay_s, min(2 * self._join_delay_s, usual_s)
+        self._set_jittered(_Periodic.RECONNECT, delay_s)
+
+    def _set_jittered(self, timer: _Periodic, delay_s: float) -> None:
+        self._timers.set(timer, self._now + delay_s * self._rng.uniform(0.8, 1.2))
 
     # Output
 
-    @property
-    def _transmissions(self) -> int:
-        return self._timing.transmissions(self._member_list.size)
+    def _ping(self, address: Address, target: RawId, timeout_s: float) -> int:
+        """Send a ping and set its timer. The nonce is random, so that old acks match no ping."""
+        nonce = self._rng.getrandbits(64)
+        self._timers.set(nonce, self._now + timeout_s)
+        self._send(address, Ping(nonce, target), target)
+        return nonce
 
-    def _set_deadline(self, deadline: Deadline, seconds: float | None) -> None:
-        if seconds is None:
-            self._timers.cancel(deadline)
-        else:
-            self._timers.set(deadline, self._now + seconds)
+    def _send(self, to: Address, message: Message | None, receiver: RawId | None = None) -> None:
+        """Send a packet with as many updates as fit.
 
-    def _start_push_pull(self, address: Address, *, is_full: bool = True) -> None:
-        if not self._member_list.has_left:
-            self._out.append(StartPushPull(address, is_full))
-
-    def _check_process(self, member: Member) -> None:
-        if not self._member_list.has_left:
-            self._out.append(CheckProcess(member))
-
-    def _report_duplicate(self, theirs: Address | None) -> None:
-        if theirs is not None:
-            self._out.append(Notify(DuplicateId(self.own.node_id, self.own.address, theirs)))
-
-    def _send(self, to: Address, message: Message | None, receiver: RawId | None) -> None:
-        """Send a packet with as many updates as fit. An update about the receiver comes first."""
-        about = self._member_list.about(receiver) if receiver is not None else None
-        packet = Packet(self.own.id, message, () if about is None else (about,))
-        if broadcasts := self._member_list.broadcasts:
-            queued = broadcasts.take(_MAX_PAYLOAD - len(encode(packet)), self._transmissions)
-            updates = (*packet.updates, *(each for each in queued if each != about))
+        An update that the receiver may need to refute comes first (Lifeguard, section 4.C).
+        """
+        first = self.others.accusation(receiver) if receiver is not None else None
+        packet = Packet(self.own.id, message, () if first is None else (first,))
+        if self.broadcasts:
+            queued = self._take_updates(_MAX_PAYLOAD - len(encode(packet)))
+            updates = (*packet.updates, *(each for each in queued if each != first))
             packet = Packet(self.own.id, message, updates)
-        self._out.append(SendDatagram(to, packet))
+        self._effects.append(SendDatagram(to, packet))
+
+    def _take_updates(self, free_bytes: int) -> list[Update]:
+        transmissions = self._timing.transmissions(len(self.others.live) + 1)
+        return self.broadcasts.take(free_bytes, transmissions)
+
+    def _broadcast(self, update: Update) -> None:
+        self.broadcasts.put(update)
+        if _Periodic.GOSSIP not in self._timers:
+            self._timers.set(_Periodic.GOSSIP, self._now)
+
+    def _connect(self, effect: StartPushPull | CheckProcess) -> None:
+        """A node that has left opens no connections."""
+        if self.own.state.live:
+            self._effects.append(effect)
+
+    def _take_effects(self) -> list[Effect]:
+        effects, self._effects = self._effects, []
+        return effects

@@ -6,12 +6,17 @@ within ten seconds.
 
 from __future__ import annotations
 
+import heapq
+import itertools
 import math
-from collections.abc import Iterable
+from collections.abc import Callable, Hashable, Iterable, Iterator
+from typing import Generic, TypeVar
 
 from msgspec import Struct
 
-from eagle_node.cluster.swim.messages import RawId
+from eagle_node.cluster.swim.messages import MAX_ACCUSERS, RawId
+
+K = TypeVar("K", bound=Hashable)
 
 
 class SwimTiming(Struct, frozen=True, kw_only=True):
@@ -35,8 +40,6 @@ class SwimTiming(Struct, frozen=True, kw_only=True):
     unconfirmed_factor: float = 3.0
     """An unconfirmed suspicion lasts this many times longer, without that bound (Lifeguard's
     beta)."""
-    confirmations: int = 3
-    """This many further accusers reduce the timeout to its minimum (Lifeguard's K)."""
     max_health: int = 8
     """Upper end of the local health multiplier (Lifeguard's S)."""
     gossip_interval_s: float = 0.2
@@ -46,7 +49,7 @@ class SwimTiming(Struct, frozen=True, kw_only=True):
     gossip_factor: float = 4.0
     """An update is sent this often times log10 of the members (SWIM's lambda)."""
     gossip_to_dead_s: float = 30.0
-    """For this long a dead member is told of its death, so that it can refute."""
+    """For this long a dead member gets the update about its death, so that it can refute."""
     push_pull_interval_s: float = 30.0
     """Interval of push-pulls with a random member."""
     reconnect_interval_s: float = 10.0
@@ -58,72 +61,78 @@ class SwimTiming(Struct, frozen=True, kw_only=True):
     stall_s: float = 0.25
     """A timer that is later than this means that this process stalled."""
 
-    def suspicion_bounds(self, members: int) -> tuple[float, float]:
-        """The minimum and the maximum suspicion timeout (Lifeguard, section 4.B)."""
-        minimum = self.suspicion_s * max(1.0, math.log10(max(1, members)))
-        return min(minimum, self.max_confirmed_suspicion_s), minimum * self.unconfirmed_factor
-
     def transmissions(self, members: int) -> int:
         """How often one member sends one update (SWIM, section 4.1)."""
         return math.ceil(self.gossip_factor * math.log10(members + 1))
 
 
-class LocalHealth:
-    """Lifeguard's local health multiplier, from 0 (healthy) to ``maximum``.
-
-    Each answered probe lowers it. Missing nacks, refuted suspicions and late timers raise it.
-    """
-
-    def __init__(self, maximum: int) -> None:
-        self._maximum = maximum
-        self.score = 0
-
-    @property
-    def factor(self) -> int:
-        """The factor for the probe interval and the probe timeouts."""
-        return self.score + 1
-
-    def improve(self) -> None:
-        """A probe was answered."""
-        self.score = max(0, self.score - 1)
-
-    def worsen(self, by: int = 1) -> None:
-        """Record a sign that this process or its network is at fault."""
-        self.score = min(self._maximum, self.score + by)
-
-
 class Suspicion:
-    """The timeout of a suspect. It is long with one accuser, because the accuser may be at fault.
+    """The timeout of a suspect in a cluster of ``members`` (Lifeguard, section 4.B).
 
-    Each confirmation shortens it, down to ``min_s`` with ``wanted`` confirmations.
+    It is long with one accuser, because the accuser may be at fault. Each confirmation shortens it.
+    A small cluster needs fewer confirmations for the minimum.
     """
 
-    def __init__(
-        self, *, wanted: int, min_s: float, max_s: float, accusers: Iterable[RawId], now: float
-    ) -> None:
-        self._wanted = wanted
-        self._min_s = min_s
-        self._max_s = max_s
-        self._started = now
-        self.accusers = tuple(dict.fromkeys(accusers))[: wanted + 1]
+    def __init__(self, timing: SwimTiming, members: int, now: float) -> None:
+        scaled_s = timing.suspicion_s * max(1.0, math.log10(members))
+        self._min_s = min(scaled_s, timing.max_confirmed_suspicion_s)
+        self._max_s = scaled_s * timing.unconfirmed_factor
+        self._max_accusers = max(1, min(MAX_ACCUSERS, members - 1))
+        self.started = now
+        self.accusers: tuple[RawId, ...] = ()
 
     @property
     def due(self) -> float:
         """When the suspect is dead unless it refutes."""
-        if self._wanted <= 0:
-            return self._started + self._min_s
-        confirmed = max(0, len(self.accusers) - 1)
-        share = math.log(confirmed + 1) / math.log(self._wanted + 1)
-        timeout_s = self._max_s - (self._max_s - self._min_s) * share
-        return self._started + max(self._min_s, timeout_s)
+        if len(self.accusers) == self._max_accusers:
+            return self.started + self._min_s
+        share = math.log(len(self.accusers)) / math.log(self._max_accusers)
+        return self.started + (self._max_s - (self._max_s - self._min_s) * share)
 
-    def confirm(self, accusers: Iterable[RawId]) -> bool:
+    def accuse(self, accusers: Iterable[RawId]) -> bool:
         """Add accusers; returns whether a new one was counted."""
-        merged = tuple(dict.fromkeys((*self.accusers, *accusers)))[: self._wanted + 1]
-        grown = len(merged) > len(self.accusers)
-        self.accusers = merged
-        return grown
+        before = self.accusers
+        self.accusers = tuple(dict.fromkeys((*before, *accusers)))[: self._max_accusers]
+        return self.accusers != before
 
-    def delay(self, by: float) -> None:
-        """Extend the timeout after this process has stalled for ``by`` seconds."""
-        self._started += by
+
+class Timers(Generic[K]):
+    """At most one deadline for each key."""
+
+    def __init__(self) -> None:
+        self._entries: dict[K, tuple[float, int, K]] = {}
+        self._heap: list[tuple[float, int, K]] = []
+        """All entries, and cancelled ones that have not reached the top yet."""
+        self._sequence = itertools.count()
+
+    def __contains__(self, key: K) -> bool:
+        return key in self._entries
+
+    @property
+    def next(self) -> float:
+        """The earliest deadline; infinity when there is none."""
+        while self._heap and self._entries.get(self._heap[0][2]) is not self._heap[0]:
+            heapq.heappop(self._heap)
+        return self._heap[0][0] if self._heap else math.inf
+
+    def set(self, key: K, due: float) -> None:
+        """Set or replace the deadline of ``key``."""
+        self._entries[key] = entry = due, next(self._sequence), key
+        heapq.heappush(self._heap, entry)
+
+    def cancel(self, key: K) -> None:
+        """Forget a deadline, if there is one."""
+        self._entries.pop(key, None)
+
+    def pop_due(self, now: float) -> Iterator[K]:
+        """Remove and yield the keys whose deadlines have passed, earliest first."""
+        while self.next <= now:
+            key = heapq.heappop(self._heap)[2]
+            del self._entries[key]
+            yield key
+
+    def delay(self, by: float, which: Callable[[K], bool]) -> None:
+        """Move the deadlines of some keys."""
+        for due, _, key in list(self._entries.values()):
+            if which(key):
+                self.set(key, due + by)

@@ -29,23 +29,17 @@ rejected node gets an empty message, whose header shows how the two clusters dif
 from __future__ import annotations
 
 import asyncio
-import enum
 import errno
 import hashlib
 import secrets
 import socket
 from asyncio import StreamReader, StreamWriter
 from collections.abc import Awaitable, Callable
-from contextlib import nullcontext
+from contextlib import closing, nullcontext
 from functools import lru_cache
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal
 
-from eagle_node.cluster.swim.messages import (
-    MAX_PUSH_PULL,
-    PushPull,
-    decode,
-    encode,
-)
+from eagle_node.cluster.swim.messages import MAX_PUSH_PULL, PushPull, decode, encode
 from eagle_node.common.errors import EagleError, Malformed, StartError, Unavailable
 from eagle_node.common.net import Address, bound_address, error_text, listen_tcp
 from eagle_node.security.cluster_key import KeyRing
@@ -61,26 +55,10 @@ _CLEAR_HEAD, _SEALED_HEAD = 6, 28
 _TAG = 16
 _CIPHERS = 4096
 """Cached derived keys of other processes. A larger cluster derives some of them again."""
-
-
-class RejectReason(enum.StrEnum):
-    """Why a packet is rejected. The value is the metric's label."""
-
-    GARBAGE = "garbage"
-    """It is not a gossip message."""
-    VERSION = "version"
-    CLUSTER = "cluster"
-    """It has another cluster name."""
-    KEY = "key"
-    """It is encrypted with a key that is not in the key ring."""
-    CLEAR = "clear"
-    """It is not encrypted, but this node has a key."""
-    SEALED = "sealed"
-    """It is encrypted, but this node has no key."""
-    FORGED = "forged"
-    """It names a known key, but fails authentication."""
-    MALFORMED = "malformed"
-    """It belongs to this cluster, but cannot be decoded."""
+RejectReason = Literal[
+    "garbage", "version", "cluster", "key", "clear", "sealed", "forged", "malformed"
+]
+"""Why a packet is rejected, as the metric's label. `service` explains each to the operator."""
 
 
 class RejectedPacket(EagleError):
@@ -99,15 +77,12 @@ class PacketCipher:
         self._tag = hashlib.sha256(self._name).digest()[:4]
         self._salt = secrets.token_bytes(12)
         self._counter = 0
-        self._keys: dict[bytes, bytes] = {}
-        self._primary = b""
         self.use(keys)
 
     def use(self, keys: KeyRing | None) -> None:
         """Encrypt with the primary key from now on, and decrypt with any key."""
         ids = keys.derive_all("gossip id", 4) if keys else ()
-        secrets_ = keys.derive_all("gossip") if keys else ()
-        self._keys = dict(zip(ids, secrets_, strict=True))
+        self._keys = dict(zip(ids, keys.derive_all("gossip") if keys else (), strict=True))
         self._primary = ids[0] if ids else b""
 
     def seal(self, content: bytes, use: bytes) -> bytes:
@@ -123,34 +98,34 @@ class PacketCipher:
     def open(self, data: bytes, use: bytes) -> bytes:
         """Decrypt a packet of this cluster; raises `RejectedPacket`."""
         if len(data) < _CLEAR_HEAD or data[1] not in (_CLEAR, _SEALED):
-            raise RejectedPacket(RejectReason.GARBAGE)
+            raise RejectedPacket("garbage")
         if data[0] != VERSION:
-            raise RejectedPacket(RejectReason.VERSION)
+            raise RejectedPacket("version")
         if data[2:_CLEAR_HEAD] != self._tag:
-            raise RejectedPacket(RejectReason.CLUSTER)
+            raise RejectedPacket("cluster")
         if data[1] == _CLEAR:
             if self._keys:
-                raise RejectedPacket(RejectReason.CLEAR)
+                raise RejectedPacket("clear")
             return data[_CLEAR_HEAD:]
         if not self._keys:
-            raise RejectedPacket(RejectReason.SEALED)
+            raise RejectedPacket("sealed")
         return self._unsealed(data, use)
 
     def _unsealed(self, data: bytes, use: bytes) -> bytes:
         from cryptography.exceptions import InvalidTag
 
         if len(data) < _SEALED_HEAD + _TAG:
-            raise RejectedPacket(RejectReason.GARBAGE)
+            raise RejectedPacket("garbage")
         key = self._keys.get(data[6:10])
         if key is None:
-            raise RejectedPacket(RejectReason.KEY)
+            raise RejectedPacket("key")
         head, content = data[:_SEALED_HEAD], data[_SEALED_HEAD:]
         try:
             return _cipher(key, data[10:22]).decrypt(
                 _nonce(head), content, self._associated(head, use)
             )
         except InvalidTag as error:
-            raise RejectedPacket(RejectReason.FORGED) from error
+            raise RejectedPacket("forged") from error
 
     def _associated(self, head: bytes, use: bytes) -> bytes:
         return head + len(self._name).to_bytes(2) + self._name + use
@@ -178,33 +153,33 @@ _RECEIVE_BUFFER = 1 << 20
 """The requested socket buffer. It holds the datagrams that arrive during a stall."""
 _PORT_ATTEMPTS = 20
 _MAPPED = "::ffff:"
-Receiver = Callable[[bytes, Address], None]
+_FLAG = "--gossip-port"
 
 
 class Endpoint:
-    """A UDP socket and a TCP listener on the same port."""
+    """A UDP socket and a TCP listener on the same port; `StartError` if it cannot be bound."""
 
-    def __init__(self, listen: Address, *, flag: str) -> None:
-        """Bind both sockets. `StartError` names the address, the reason and ``flag``."""
-        for attempt in range(_PORT_ATTEMPTS):
-            self.listener = listen_tcp(listen, flag=flag)
-            self.address = bound_address(self.listener)
+    def __init__(self, listen: Address, on_datagram: Callable[[bytes, Address], None]) -> None:
+        self._on_datagram = on_datagram
+        for attempts_left in reversed(range(_PORT_ATTEMPTS if listen.port == 0 else 1)):
+            self._listener = listen_tcp(listen, flag=_FLAG)
+            self.address = bound_address(self._listener)
+            self._datagrams = socket.socket(self._listener.family, socket.SOCK_DGRAM)
             try:
-                self._datagrams = self._bind_datagrams()
+                self._bind_datagrams()
+                return
             except OSError as error:
-                self.listener.close()
-                free = listen.port == 0 and attempt + 1 < _PORT_ATTEMPTS
-                if free and error.errno == errno.EADDRINUSE:
-                    continue
-                raise StartError(
-                    f"cannot listen on {self.address} (UDP): {error.strerror}; stop what uses it "
-                    f"or choose another with {flag}"
-                ) from error
-            return
+                self._datagrams.close()
+                self._listener.close()
+                if not attempts_left or error.errno != errno.EADDRINUSE:
+                    raise StartError(
+                        f"cannot listen on {self.address} (UDP): {error.strerror}; stop what uses "
+                        f"it or choose another with {_FLAG}"
+                    ) from error
 
-    def start(self, receiver: Receiver) -> None:
-        """Hand each datagram, with its source, to ``receiver``."""
-        self._receiver = receiver
+    async def start(self, on_connection: Callable[[StreamReader, StreamWriter], None]) -> None:
+        """Accept connections, and read datagrams."""
+        self._server = await asyncio.start_server(on_connection, sock=self._listener)
         asyncio.get_running_loop().add_reader(self._datagrams, self.drain)
 
     def drain(self) -> None:
@@ -217,7 +192,7 @@ class Endpoint:
             except OSError:
                 continue  # This is an ICMP error for an earlier datagram.
             host = source[0].removeprefix(_MAPPED) if "." in source[0] else source[0]
-            self._receiver(data, Address(host, source[1]))
+            self._on_datagram(data, Address(host, source[1]))
 
     def send(self, to: Address, data: bytes) -> bool:
         """Send a datagram; returns False if the kernel rejects it. SWIM tolerates the loss."""
@@ -232,24 +207,18 @@ class Endpoint:
 
     def close(self) -> None:
         """Free the port."""
-        loop = asyncio.get_running_loop()
-        loop.remove_reader(self._datagrams)
+        asyncio.get_running_loop().remove_reader(self._datagrams)
         self._datagrams.close()
-        self.listener.close()
+        self._server.close()
 
-    def _bind_datagrams(self) -> socket.socket:
-        made = socket.socket(self.listener.family, socket.SOCK_DGRAM)
-        try:
-            made.setblocking(False)
-            made.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _RECEIVE_BUFFER)
-            if made.family == socket.AF_INET6:
-                both = self.listener.getsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY)
-                made.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, both)
-            made.bind(self.listener.getsockname())
-        except OSError:
-            made.close()
-            raise
-        return made
+    def _bind_datagrams(self) -> None:
+        udp = self._datagrams
+        udp.setblocking(False)
+        udp.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _RECEIVE_BUFFER)
+        if udp.family == socket.AF_INET6:
+            is_v6_only = self._listener.getsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY)
+            udp.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, is_v6_only)
+        udp.bind(self._listener.getsockname())
 
 
 _CHALLENGE = 16
@@ -264,23 +233,19 @@ Count = Callable[[str, int], None]
 """A callback with the direction (``sent`` or ``received``) and the number of bytes."""
 
 
-async def dial(address: Address, request: PushPull, seal: PacketCipher, count: Count) -> PushPull:
+async def dial(address: Address, request: PushPull, cipher: PacketCipher, count: Count) -> PushPull:
     """Send a push-pull and return the reply; raises `Unavailable` or `RejectedPacket`."""
     try:
         async with asyncio.timeout(_TIMEOUT_S):
             reader, writer = await asyncio.open_connection(address.host, address.port)
-            try:
+            with closing(writer):
                 theirs = await reader.readexactly(_CHALLENGE)
                 ours = secrets.token_bytes(_CHALLENGE)
-                encoded = encode(request)
-                sealed = seal.seal(ours + encoded, _ASK + theirs)
-                await _write(writer, sealed, count)
-                return await _decoded(seal.open(await _read(reader, count), _ANSWER + ours))
-            finally:
-                writer.close()
+                await _write(writer, cipher.seal(ours + encode(request), _ASK + theirs), count)
+                return await _decoded(cipher.open(await _read(reader, count), _ANSWER + ours))
     except EOFError as error:
         raise Unavailable("it closes the connection: is it an eagle-node?") from error
-    except (OSError, TimeoutError, UnicodeError) as error:
+    except (OSError, UnicodeError) as error:
         reason = error_text(error) if str(error) else f"no reply for {_TIMEOUT_S:g} s"
         raise Unavailable(reason) from error
 
@@ -288,7 +253,7 @@ async def dial(address: Address, request: PushPull, seal: PacketCipher, count: C
 async def answer(
     reader: StreamReader,
     writer: StreamWriter,
-    seal: PacketCipher,
+    cipher: PacketCipher,
     count: Count,
     on_push_pull: Callable[[PushPull], Awaitable[PushPull]],
     large: asyncio.Semaphore,
@@ -303,18 +268,14 @@ async def answer(
             writer.write(ours)
             received = await _read(reader, count, large)
             try:
-                asked = seal.open(received, _ASK + ours)
+                asked = cipher.open(received, _ASK + ours)
             except RejectedPacket:
-                await _write(writer, seal.seal(b"", _REFUSAL), count)
+                await _write(writer, cipher.seal(b"", _REFUSAL), count)
                 raise
-        if len(asked) < _CHALLENGE:
-            raise RejectedPacket(RejectReason.MALFORMED)
-        reply = await on_push_pull(await _decoded(asked[_CHALLENGE:]))
-        encoded = encode(reply)
+        reply = encode(await on_push_pull(await _decoded(asked[_CHALLENGE:])))
         async with asyncio.timeout(_TIMEOUT_S):
-            sealed = seal.seal(encoded, _ANSWER + asked[:_CHALLENGE])
-            await _write(writer, sealed, count)
-    except (OSError, EOFError, TimeoutError) as error:
+            await _write(writer, cipher.seal(reply, _ANSWER + asked[:_CHALLENGE]), count)
+    except (OSError, EOFError) as error:
         raise Unavailable(f"a push-pull was interrupted: {error}") from error
 
 
@@ -325,7 +286,7 @@ async def _decoded(content: bytes) -> PushPull:
             return decode(content, PushPull)
         return await asyncio.to_thread(decode, content, PushPull)
     except Malformed as error:
-        raise RejectedPacket(RejectReason.MALFORMED) from error
+        raise RejectedPacket("malformed") from error
 
 
 async def _read(
@@ -333,7 +294,7 @@ async def _read(
 ) -> bytes:
     length = int.from_bytes(await reader.readexactly(4))
     if not 0 < length <= MAX_PUSH_PULL + OVERHEAD + _CHALLENGE:
-        raise RejectedPacket(RejectReason.GARBAGE)
+        raise RejectedPacket("garbage")
     async with large if large is not None and length > _LARGE else nullcontext():
         data = await reader.readexactly(length)
     count("received", 4 + length)

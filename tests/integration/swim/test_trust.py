@@ -11,13 +11,13 @@ from pathlib import Path
 
 import pytest
 
-from eagle_node.cluster.swim.members import Alone, Change, DuplicateId, MemberGone
+from eagle_node.cluster.swim.members import Change, MemberGone
 from eagle_node.cluster.swim.messages import MemberState
 from eagle_node.cluster.swim.service import Membership
 from eagle_node.common.metrics import by_label
 from eagle_node.common.net import Address
 from eagle_node.security.cluster_key import KeyRing, create_key_file, load_key_file, new_key
-from tests.integration.swim.rig import member, node_id, seen, together
+from tests.integration.swim.rig import member, node_id, together
 from tests.support.waiting import until
 
 
@@ -37,6 +37,13 @@ async def _ignored(membership: Membership, reason: str) -> None:
         return reasons(membership).get(reason, 0) > 0
 
     await until(counted, what=f"{reason} to be counted")
+
+
+async def _logged(caplog: pytest.LogCaptureFixture, text: str) -> None:
+    async def has_line() -> bool:
+        return text in caplog.text
+
+    await until(has_line, what=text)
 
 
 @contextmanager
@@ -95,11 +102,8 @@ async def test_nodes_of_other_clusters_are_ignored_and_counted(
     async with member(1, key_file=ours) as one, member(2, one.address, key_file=ours) as two:
         await together(one, two)
         async with member(3, one.address, key_file=theirs, cluster=cluster) as three:
-            reported: list[Change] = []
-            three.on_change.append(reported.append)
             await _ignored(one, expected)
-            await seen(three, lambda: bool(reported))
-            assert [type(change) for change in reported] == [Alone]
+            await _logged(caplog, "alone: no other node answers")
             assert [why.reason for why in three.join_failures.values()] == [seen_as]
             assert set(three.members()) == {node_id(3)}
             assert len(one.members()) == 2
@@ -179,22 +183,16 @@ async def test_replayed_datagrams_do_not_revive_a_member(tmp_path: Path) -> None
         assert reasons(one) == {}
 
 
-async def test_a_copied_data_directory_is_reported() -> None:
+async def test_a_copied_data_directory_is_reported(caplog: pytest.LogCaptureFixture) -> None:
     """Two processes of one id: each names both addresses, and the others keep the first."""
     async with (
         member(1) as one,
         member(2, one.address) as two,
     ):
         await together(one, two)
-        reported: list[Change] = []
-        two.on_change.append(reported.append)
         async with member(2, one.address) as clone:
-            others: list[Change] = []
-            clone.on_change.append(others.append)
-            await seen(clone, lambda: any(isinstance(each, DuplicateId) for each in others))
-            await seen(two, lambda: any(isinstance(each, DuplicateId) for each in reported))
-            assert DuplicateId(node_id(2), two.address, clone.address) in reported
-            assert DuplicateId(node_id(2), clone.address, two.address) in others
+            await _logged(caplog, f"here at {two.address} and also at {clone.address}")
+            await _logged(caplog, f"here at {clone.address} and also at {two.address}")
             assert one.members()[node_id(2)].address == two.address
 
 
@@ -205,7 +203,7 @@ async def test_a_join_is_retried_until_a_node_answers(
     caplog.set_level(logging.INFO)
     there = Address("127.0.0.1", unused_tcp_port)
     async with member(1, there) as one:
-        await seen(one, lambda: "still trying" in caplog.text)
+        await _logged(caplog, "still trying")
         async with member(2, port=unused_tcp_port) as two:
             await together(one, two)
     assert caplog.text.count("still trying") == 1

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import Sequence
 
-from eagle_node.cluster.swim.members import Change
+from eagle_node.cluster.swim.members import Change, MemberGone, MemberJoined, MemberUpdated
 from eagle_node.cluster.swim.messages import (
     Alive,
     Member,
@@ -19,13 +19,9 @@ from eagle_node.cluster.swim.messages import (
 )
 from eagle_node.cluster.swim.node import (
     Effect,
-    Notify,
-    PacketArrived,
-    PushPullArrived,
     SendDatagram,
     StartPushPull,
     SwimNode,
-    TimerExpired,
 )
 from eagle_node.cluster.swim.timing import SwimTiming
 from eagle_node.common.net import Address
@@ -73,9 +69,7 @@ class Driver:
         self.dialled: list[Address] = []
         others = tuple(make_member(number) for number in range(1, members + 1))
         if others:
-            self.perform(
-                self.swim.handle(PushPullArrived(PushPull(node_id(1), 8, others), None), 100.0)
-            )
+            self.perform(self.swim.merge(PushPull(node_id(1), 8, others), None, 100.0))
             self.changes.clear()
 
     def perform(self, effects: Sequence[Effect]) -> None:
@@ -85,33 +79,33 @@ class Driver:
             match effect:
                 case SendDatagram():
                     self.sent.append((self.now, effect))
-                case Notify(change):
-                    self.changes.append(change)
+                case MemberJoined() | MemberUpdated() | MemberGone():
+                    self.changes.append(effect)
                 case StartPushPull(where):
                     self.dialled.append(where)
 
     def apply_update(self, sender: int, *updates: Update, message: Message | None = None) -> None:
         """A packet from the ``sender``-th node arrives."""
         packet = Packet(node_id(sender), message, updates)
-        self.perform(self.swim.handle(PacketArrived(packet, address(sender)), self.now))
+        self.perform(self.swim.receive(packet, address(sender), self.now))
 
     def push_pull(self, sender: int, *members: Member) -> None:
         """A push-pull with the ``sender``-th node."""
         reported = PushPull(node_id(sender), 8, members)
-        self.perform(self.swim.handle(PushPullArrived(reported, None), self.now))
+        self.perform(self.swim.merge(reported, None, self.now))
 
     def run(self, seconds: float) -> None:
         """Let time pass, without a stall."""
         end = self.now + seconds
         while self.swim.due <= end:
             self.now = max(self.now, self.swim.due)
-            self.perform(self.swim.handle(TimerExpired(), self.now))
+            self.perform(self.swim.tick(self.now))
         self.now = end
 
     def stall(self, seconds: float) -> None:
         """Advance the clock while the process is stalled."""
         self.now += seconds
-        self.perform(self.swim.handle(TimerExpired(), self.now))
+        self.perform(self.swim.tick(self.now))
 
     def messages(self, kind: type[Message], since: float = 0.0) -> list[tuple[float, SendDatagram]]:
         """The sent messages of one kind."""

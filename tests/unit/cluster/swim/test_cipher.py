@@ -23,42 +23,40 @@ def reason(receiver: PacketCipher, data: bytes, use: bytes = USE) -> RejectReaso
 @pytest.mark.parametrize(
     ("sender", "expected"),
     [
-        (PacketCipher("other", OLD), RejectReason.CLUSTER),
-        (PacketCipher("other", None), RejectReason.CLUSTER),
-        (PacketCipher("one", NEW), RejectReason.KEY),
-        (PacketCipher("one", None), RejectReason.CLEAR),
+        (PacketCipher("other", OLD), "cluster"),
+        (PacketCipher("other", None), "cluster"),
+        (PacketCipher("one", NEW), "key"),
+        (PacketCipher("one", None), "clear"),
     ],
 )
 def test_each_misconfiguration_has_its_own_reason(
     sender: PacketCipher, expected: RejectReason
 ) -> None:
     """Another cluster, another key and no key are different faults of an operator."""
-    assert reason(PacketCipher("one", OLD), sender.seal(b"hello", USE)) is expected
+    assert reason(PacketCipher("one", OLD), sender.seal(b"hello", USE)) == expected
 
 
 def test_a_node_without_a_key_rejects_encrypted_packets() -> None:
     """It lacks the key."""
     assert (
-        reason(PacketCipher("one", None), PacketCipher("one", OLD).seal(b"hello", USE))
-        is RejectReason.SEALED
+        reason(PacketCipher("one", None), PacketCipher("one", OLD).seal(b"hello", USE)) == "sealed"
     )
 
 
 def test_a_packet_is_bound_to_its_use() -> None:
     """A datagram cannot be passed off as a push-pull."""
     assert (
-        reason(PacketCipher("one", OLD), PacketCipher("one", OLD).seal(b"hello", b"x"))
-        is RejectReason.FORGED
+        reason(PacketCipher("one", OLD), PacketCipher("one", OLD).seal(b"hello", b"x")) == "forged"
     )
 
 
 def test_other_versions_and_garbage() -> None:
     """Each has its own reason."""
     sealed = PacketCipher("one", OLD).seal(b"hello", USE)
-    assert reason(PacketCipher("one", OLD), b"\xff" + sealed[1:]) is RejectReason.VERSION
-    assert reason(PacketCipher("one", OLD), b"d1:ad2:id20:") is RejectReason.GARBAGE
-    assert reason(PacketCipher("one", OLD), b"") is RejectReason.GARBAGE
-    assert reason(PacketCipher("one", OLD), sealed[:20]) is RejectReason.GARBAGE
+    assert reason(PacketCipher("one", OLD), b"\xff" + sealed[1:]) == "version"
+    assert reason(PacketCipher("one", OLD), b"d1:ad2:id20:") == "garbage"
+    assert reason(PacketCipher("one", OLD), b"") == "garbage"
+    assert reason(PacketCipher("one", OLD), sealed[:20]) == "garbage"
 
 
 def test_no_two_datagrams_share_a_nonce() -> None:
@@ -83,4 +81,4 @@ def test_a_key_is_changed_without_an_outage() -> None:
         assert before.open(after.seal(b"hello", USE), USE) == b"hello"
         assert after.open(before.seal(b"hello", USE), USE) == b"hello"
         before.use(step)
-    assert reason(after, PacketCipher("one", OLD).seal(b"hello", USE)) is RejectReason.KEY
+    assert reason(after, PacketCipher("one", OLD).seal(b"hello", USE)) == "key"

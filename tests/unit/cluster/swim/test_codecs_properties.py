@@ -121,7 +121,7 @@ def test_a_datagram_fits(message: Message | None, reported: list[Alive]) -> None
         broadcasts.put(update)
     empty = Packet(RawId(bytes(16)), message)
     room = MAX_DATAGRAM - OVERHEAD - len(encode(empty)) - 2
-    packet = replace(empty, updates=broadcasts.take(room, 5))
+    packet = replace(empty, updates=tuple(broadcasts.take(room, 5)))
     broadcasts.check()
     assert len(PacketCipher("c" * 255, KEYS).seal(encode(packet), b"use")) <= MAX_DATAGRAM
     assert bool(packet.updates) == bool(reported)

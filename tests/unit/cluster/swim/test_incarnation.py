@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from eagle_node.cluster.swim.members import START_SHIFT
+from eagle_node.cluster.swim.node import START_SHIFT
 from eagle_node.cluster.swim.service import next_incarnation
 from eagle_node.common.errors import StartError
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from eagle_node.cluster.swim.messages import Ack, MemberState, Nack, Ping, PingReq, Suspect
-from eagle_node.cluster.swim.timing import LocalHealth, Suspicion, SwimTiming
+from eagle_node.cluster.swim.timing import Suspicion, SwimTiming
 from tests.unit.cluster.swim.builders import OWN, Driver, address, alive, node_id
 
 QUICK = SwimTiming(probe_interval_s=1.0, ack_timeout_s=0.5, probe_timeout_s=1.5)
@@ -13,7 +13,9 @@ QUICK = SwimTiming(probe_interval_s=1.0, ack_timeout_s=0.5, probe_timeout_s=1.5)
 
 def suspicion(wanted: int) -> Suspicion:
     """A suspicion with one accuser and a timeout from 3 to 9 s."""
-    return Suspicion(wanted=wanted, min_s=3.0, max_s=9.0, accusers=[node_id(1)], now=0.0)
+    made = Suspicion(SwimTiming(), wanted + 2, 0.0)
+    made.accuse([node_id(1)])
+    return made
 
 
 # Section 4.A: local health aware probes
@@ -21,11 +23,9 @@ def suspicion(wanted: int) -> Suspicion:
 
 def test_the_multiplier_has_bounds() -> None:
     """4.A: the local health multiplier stays between 0 and S."""
-    health = LocalHealth(3)
-    health.improve()
-    assert (health.score, health.factor) == (0, 1)
-    health.worsen(9)
-    assert (health.score, health.factor) == (3, 4)
+    driver = Driver(1, timing=SwimTiming(max_health=3))
+    driver.apply_update(1, *(Suspect(OWN, each, (node_id(2),)) for each in range(1, 9)))
+    assert driver.swim.health == 3
 
 
 def test_a_helper_without_an_answer_sends_a_nack() -> None:
@@ -98,20 +98,20 @@ def test_the_timeout_shrinks_with_each_independent_accuser() -> None:
     """4.B: max - (max - min) log(C + 1) / log(K + 1), from the start of the suspicion."""
     one = suspicion(3)
     assert one.due == pytest.approx(9.0)
-    assert one.confirm([node_id(2)])
+    assert one.accuse([node_id(2)])
     assert one.due == pytest.approx(6.0)
-    assert one.confirm([node_id(3)])
+    assert one.accuse([node_id(3)])
     assert one.due == pytest.approx(9 - 6 * 0.7925, abs=1e-3)
-    assert one.confirm([node_id(4)])
+    assert one.accuse([node_id(4)])
     assert one.due == pytest.approx(3.0)
 
 
 def test_an_accuser_counts_once_and_k_are_enough() -> None:
     """4.B: the same accuser again, or one more than K, changes nothing and is not spread on."""
     one = suspicion(1)
-    assert not one.confirm([node_id(1)])
-    assert one.confirm([node_id(2)])
-    assert not one.confirm([node_id(3)])
+    assert not one.accuse([node_id(1)])
+    assert one.accuse([node_id(2)])
+    assert not one.accuse([node_id(3)])
 
 
 def test_without_members_to_confirm_the_minimum_timeout_applies() -> None:

@@ -21,7 +21,6 @@ from eagle_node.cluster.swim.messages import (
     Suspect,
     Update,
 )
-from eagle_node.cluster.swim.node import LeaveRequested, MetadataSet
 from eagle_node.cluster.swim.timing import SwimTiming
 from tests.unit.cluster.swim.builders import OWN, Driver, address, alive, make_member, node_id
 
@@ -328,7 +327,7 @@ def test_new_metadata_has_a_new_incarnation() -> None:
     """So it replaces the old metadata at all members."""
     driver = Driver(1)
     driver.run(0.01)
-    driver.perform(driver.swim.handle(MetadataSet(NodeMetadata(zone="b")), driver.now))
+    driver.swim.set_metadata(NodeMetadata(zone="b"), driver.now)
     driver.run(0.5)
     assert driver.swim.own.incarnation == 2
     assert Alive(driver.swim.own) in driver.updates()
@@ -340,7 +339,7 @@ def test_a_leaving_member_gossips_that_and_stops_probing() -> None:
     """It also stops refuting."""
     driver = Driver(3)
     driver.run(0.1)
-    driver.perform(driver.swim.handle(LeaveRequested(), driver.now))
+    driver.swim.leave(driver.now)
     driver.sent.clear()
     driver.run(2)
     assert Left(OWN, 1) in driver.updates()
