@@ -57,7 +57,7 @@ from eagle_node.proxy.pulls import Pulls
 from eagle_node.proxy.reverse_proxy import ReverseProxy
 from eagle_node.proxy.server import Proxy
 from eagle_node.registry.credentials import Credentials
-from eagle_node.registry.forwarding import registries_by_origin
+from eagle_node.registry.endpoints import registries_by_origin
 from eagle_node.registry.images import BlobDescriptor, ManifestContent
 from eagle_node.registry.manifests import ManifestCache
 from eagle_node.registry.names import Repository
@@ -311,7 +311,7 @@ async def start_proxy(
             metrics=metrics,
             ca=LocalCaFile(config.data_dir / LOCAL_CA),
             targets=registries.targets,
-            proxy_to=registries.client.proxy_to,
+            proxy_to=registries.client.endpoints.proxy_to,
             tracer=base.tracer,
         )
     )

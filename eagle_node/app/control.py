@@ -85,13 +85,13 @@ class Problems:
         if self._cluster is not None:
             yield from self._cluster.problems()
             yield from self._check_address(self._cluster)
-        for failure in self._upstream.failures():
+        for failure in self._upstream.health.failures():
             remedy = (
                 "correct the configuration, or check that this host reaches it (curl -v); cached "
                 "images are served meanwhile"
             )
             yield warning(f"registry {failure.registry}", failure.reason, remedy)
-        for quota in self._upstream.quotas():
+        for quota in self._upstream.pull_limits.now():
             if quota.is_low:
                 yield warning(
                     f"registry {quota.registry}",
@@ -309,7 +309,7 @@ class NodeControl:
                     since_s=round(each.for_s, 3),
                     retry_in_s=round(each.retry_in_s, 3),
                 )
-                for each in self._registries.failures()
+                for each in self._registries.health.failures()
             ),
             quotas=tuple(
                 schema.PullQuota(
@@ -319,10 +319,10 @@ class NodeControl:
                     window_s=each.window_s,
                     age_s=round(each.age_s, 3),
                 )
-                for each in self._registries.quotas()
+                for each in self._registries.pull_limits.now()
             ),
             stale_responses=total(self._base.metrics.stale_responses),
-            proxies=self._registries.proxies(),
+            proxies=self._registries.endpoints.proxies(),
         )
 
     async def problems(self) -> Sequence[schema.NodeProblem]:

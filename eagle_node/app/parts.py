@@ -334,7 +334,9 @@ async def open_registries(base: Base, content: Content) -> Registries:
     memory = AuthorizationMemory(
         config.authorization_ttl, config.denial_ttl, config.stale_if_error, store=permissions
     )
-    authorizations = AuthorizationCache(via_seeder, memory, base.metrics, aliases=client.aliases)
+    authorizations = AuthorizationCache(
+        via_seeder, memory, base.metrics, aliases=client.endpoints.aliases
+    )
     return Registries(
         client=client,
         targets=targets,

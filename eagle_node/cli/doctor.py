@@ -40,7 +40,7 @@ from eagle_node.common.text import format_size
 from eagle_node.config.config import Config
 from eagle_node.config.load import load, service_file
 from eagle_node.config.values import Role
-from eagle_node.registry.endpoints import Endpoints, OutboundProxies, RegistryEndpoint
+from eagle_node.registry.endpoints import Endpoints, RegistryEndpoint
 from eagle_node.registry.transport import RegistryRequest, Transport
 from eagle_node.runtimes.check import check
 from eagle_node.runtimes.mirrors import installed_runtimes
@@ -57,18 +57,17 @@ async def check_registries(config: Config) -> list[Finding]:
     if not config.only_configured_registries:
         names.append(config.default_registry)
     endpoints = Endpoints(config)
-    proxies = OutboundProxies(config)
     transport = Transport(
         metrics=Metrics(),
         download=RateLimit(0),
         timeout_s=_TIMEOUT_S,
         user_agent=f"eagle-node/{__version__}",
         targets=DialPolicy(),
-        proxies=proxies,
+        endpoints=endpoints,
     )
     async with transport:
         found = await asyncio.gather(
-            *(_registry(endpoints.of(name), transport, proxies) for name in dict.fromkeys(names))
+            *(_registry(endpoints.of(name), transport, endpoints) for name in dict.fromkeys(names))
         )
     return [finding for findings in found for finding in findings]
 
@@ -81,13 +80,13 @@ async def check_nodes(config: Config) -> list[Finding]:
 
 
 async def _registry(
-    endpoint: RegistryEndpoint, transport: Transport, proxies: OutboundProxies
+    endpoint: RegistryEndpoint, transport: Transport, endpoints: Endpoints
 ) -> list[Finding]:
     subject, url = f"registry {endpoint.name}", endpoint.url("/v2/")
     request = RegistryRequest(
         endpoint=endpoint, method="GET", url=url, follow=False, named_by=NamedBy.THIS_HOST
     )
-    proxy = proxies.of(endpoint, url)
+    proxy = endpoints.proxy_to(url, endpoint)
     where = str(url.origin()) if proxy is None else f"{url.origin()} through proxy {proxy}"
     try:
         async with transport.send(request) as reply:

@@ -1,4 +1,4 @@
-"""Atomic file writes."""
+"""Atomic file writes, and noticing that a file has changed."""
 
 from __future__ import annotations
 
@@ -37,3 +37,12 @@ def write_atomically(
         with suppress(OSError):
             part.unlink()
         raise
+
+
+def file_version(path: Path | None) -> tuple[int, ...] | None:
+    """A value that changes with a file's content, owner or mode. None: it cannot be found."""
+    try:
+        status = path.stat() if path is not None else None
+    except OSError:
+        return None
+    return status and (status.st_ino, status.st_mtime_ns, status.st_ctime_ns, status.st_size)

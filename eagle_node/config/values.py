@@ -179,7 +179,7 @@ class RegistryConfig:
     name: str
     """The name in image references, ``host`` or ``host:port``."""
     url: str
-    """Base URL, ``http://…`` for a plain-HTTP registry; `registry.forwarding` has its forms."""
+    """Base URL, ``http://…`` for a plain-HTTP registry; `registry.endpoints` has its forms."""
     ca_file: Path | None = None
     """PEM bundle that signs the registry's certificate, instead of the system's."""
     client_cert_file: Path | None = None

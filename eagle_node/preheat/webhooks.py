@@ -33,7 +33,7 @@ from eagle_node.common.tasks import Clock, monotonic
 from eagle_node.config.values import RegistryConfig
 from eagle_node.preheat.jobs import PreheatService
 from eagle_node.registry.credentials import NODE_CREDENTIALS, Credentials, client_credentials
-from eagle_node.registry.forwarding import registries_by_origin
+from eagle_node.registry.endpoints import registries_by_origin
 from eagle_node.registry.images import ImageReference
 from eagle_node.registry.names import (
     BadName,

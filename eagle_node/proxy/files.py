@@ -31,8 +31,8 @@ from eagle_node.common.values import parse_digest
 from eagle_node.config.values import RegistryConfig
 from eagle_node.proxy.reverse_proxy import credentials_of
 from eagle_node.registry.credentials import Credentials
+from eagle_node.registry.endpoints import registries_by_origin
 from eagle_node.registry.files import FileDigest, FileRef, FileStore, TrustedDigest
-from eagle_node.registry.forwarding import registries_by_origin
 from eagle_node.registry.names import BadName, BlobRef, authority_of, oci_error, parse_registry
 from eagle_node.rpc.messages import HeartbeatEvent
 from eagle_node.rpc.remote_registry import FileResolverApi

@@ -23,7 +23,7 @@ from eagle_node.proxy.blobs import BlobHandler
 from eagle_node.proxy.manifests import ManifestHandler
 from eagle_node.proxy.reverse_proxy import Forward, ReverseProxy, client_location
 from eagle_node.proxy.tls_intercept import InterceptedHost
-from eagle_node.registry.forwarding import registries_by_origin
+from eagle_node.registry.endpoints import registries_by_origin
 from eagle_node.registry.names import (
     READ_METHODS,
     BadName,

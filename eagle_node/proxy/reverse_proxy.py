@@ -23,7 +23,7 @@ from eagle_node.common.metrics import Metrics
 from eagle_node.proxy.tls_intercept import InterceptedHost
 from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.credentials import Credentials, client_credentials
-from eagle_node.registry.forwarding import to_registry, with_mount_source, with_moved_links
+from eagle_node.registry.endpoints import to_registry, with_mount_source, with_moved_links
 from eagle_node.registry.names import (
     READ_METHODS,
     BlobRef,

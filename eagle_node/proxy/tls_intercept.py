@@ -44,8 +44,7 @@ from eagle_node.config.values import (
     parse_target,
 )
 from eagle_node.proxy.connections import ESTABLISHED, IDLE_S, ProtocolDetector, Tunnel
-from eagle_node.registry.endpoints import OutboundProxy, connect_through
-from eagle_node.registry.forwarding import registries_by_origin
+from eagle_node.registry.endpoints import OutboundProxy, connect_through, registries_by_origin
 from eagle_node.registry.names import BadName, parse_registry
 from eagle_node.security.local_ca import CannotIntercept, HostCertificates, LocalCaFile
 
@@ -153,7 +152,7 @@ class InterceptedHost(Struct, frozen=True, kw_only=True):
     registry: str | None
     """Its name in image references. None: it is not treated as a registry."""
     base: URL
-    """Its base URL; see `registry.forwarding`."""
+    """Its base URL; see `registry.endpoints`."""
 
     @property
     def origin(self) -> URL:

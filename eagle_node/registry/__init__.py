@@ -3,8 +3,7 @@
 ``names``          registries, repositories, blobs; what a request path means; errors as OCI JSON
 ``images``         from an image's name to its blobs
 ``credentials``    docker's ``config.json``, and which credentials other nodes may see
-``forwarding``     URLs and headers of forwarded requests
-``endpoints``      the URL and HTTP proxy of each registry
+``endpoints``      the URL and HTTP proxy of each registry; links that lead back to the mirror
 ``transport``      one HTTP request: DNS, TLS, redirects
 ``responses``      parses and validates responses
 ``authenticator``  answers a 401; bearer tokens

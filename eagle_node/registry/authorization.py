@@ -14,33 +14,31 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import math
-import os
 import secrets
 import sqlite3
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NewType, Self
+from typing import TYPE_CHECKING, NewType, Protocol, Self
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from eagle_node.common.errors import Denied, StartError, Unavailable
+from eagle_node.common.files import write_atomically
 from eagle_node.common.metrics import Metrics
-from eagle_node.common.sqlite import Database, OptionalStore
+from eagle_node.common.sqlite import OptionalStore, TableStore
 from eagle_node.common.tasks import Clock, SingleFlight, TaskSet, monotonic
 from eagle_node.common.tracing import span
 from eagle_node.common.values import BoundedDict, Origin
 from eagle_node.registry.credentials import (
     ANONYMOUS,
     NODE_CREDENTIALS,
-    Anonymous,
     ClientCredentials,
     Credentials,
-    NodeCredentials,
     identity_of,
 )
-from eagle_node.registry.files import origin_of
 from eagle_node.registry.names import BlobRef, Repository
 
 if TYPE_CHECKING:
@@ -49,237 +47,15 @@ if TYPE_CHECKING:
 
 DENIAL_STATUSES = frozenset({401, 403, 404})
 """Statuses that deny the request. Other errors say nothing about permissions."""
-REPOSITORY_DENIALS = frozenset({401, 403})
+_REPOSITORY_DENIALS = frozenset({401, 403})
 """Statuses that deny access to the whole repository."""
-CLOCK_SLACK_S = 300.0
-"""A stored permission is invalid if its time is further in the future than this."""
-_BATCH_S = 1.0
-_RENEW_S = 60.0
-"""A permission is written to disk at most once in this time."""
 _MAX_PERMISSIONS = 65536
-_MAX_PASSWORD_HASHES = 1024
-_KEY_SIZE = 32
-_SCRYPT = {"n": 1 << 14, "r": 8, "p": 1, "maxmem": 64 << 20}
-"""RFC 7914: 16 MiB and some 50 ms for each guess."""
-_Subject = tuple[BlobRef | Repository, Credentials]
-
-
-class StoredPermission(Struct, frozen=True, kw_only=True):
-    """A permission that was read from disk."""
-
-    size: int | None
-    """Size of the blob, if known."""
-    age_s: float
-
-
-class _StoredDecision(Struct, frozen=True):
-    """A pending write. For a blob, the time of the permission, or None to delete it.
-
-    For a repository, the time of the denial.
-    """
-
-    decided_at: float | None
-    size: int | None = None
-
-
-_CREATE = (
-    "CREATE TABLE word (name BLOB PRIMARY KEY, said_at REAL NOT NULL, size INTEGER) WITHOUT ROWID",
-    "CREATE INDEX word_said ON word (said_at)",
-)
-
-
-_ADD_REFUSALS = (
-    "CREATE TABLE refusal (name BLOB PRIMARY KEY, said_at REAL NOT NULL) WITHOUT ROWID",
-)
-
-
-_RENAME = (
-    "ALTER TABLE word RENAME TO permission",
-    "ALTER TABLE permission RENAME COLUMN said_at TO decided_at",
-    "ALTER TABLE refusal RENAME COLUMN said_at TO decided_at",
-)
-
-
-class AuthorizationStore:
-    """Stores permissions in ``directory``; an async context manager.
-
-    It is only a cache. Times are wall-clock, because they outlive the process. Entries older than
-    ``limit_s`` are deleted.
-    """
-
-    def __init__(self, directory: Path, limit_s: float, clock: Clock = time.time) -> None:
-        self._directory = directory
-        self._limit_s = limit_s
-        self._clock = clock
-        self._database = Database(directory / "rights.sqlite", (_CREATE, _ADD_REFUSALS, _RENAME))
-        self._secret = b""
-        self._pending: dict[_Subject, _StoredDecision] = {}
-        self._written_at: BoundedDict[_Subject, float] = BoundedDict(_MAX_PERMISSIONS)
-        self._denied: BoundedDict[tuple[Repository, Credentials], float] = BoundedDict(
-            _MAX_PERMISSIONS
-        )
-        self._password_hashes: BoundedDict[str, bytes] = BoundedDict(_MAX_PASSWORD_HASHES)
-        """scrypt hashes of passwords. Only the database thread uses them."""
-        self._wake = asyncio.Event()
-        self._memory = OptionalStore("registry permissions")
-        self._tasks = TaskSet()
-
-    async def __aenter__(self) -> Self:
-        self._secret = await asyncio.to_thread(_load_secret, self._directory / "rights.key")
-        await self._database.__aenter__()
-        self._tasks.spawn(self._flush_periodically(), name="authorization-store", essential=True)
-        return self
-
-    async def __aexit__(self, *error: object) -> None:
-        await self._tasks.cancel()
-        await self._flush()
-        await self._database.__aexit__(*error)
-
-    def allowed(
-        self, blob: BlobRef, credentials: Credentials, size: int | None = None, age_s: float = 0.0
-    ) -> None:
-        """Record that the registry allowed ``credentials`` to read ``blob``, ``age_s`` ago."""
-        subject, decided_at = (blob, credentials), self._clock() - age_s
-        written_at = self._written_at.get(subject, -math.inf)
-        denied_at = self._denied.get((blob.repository, credentials), -math.inf)
-        if decided_at < denied_at or (
-            written_at > denied_at and decided_at < written_at + _RENEW_S
-        ):
-            return
-        self._written_at[subject] = decided_at
-        self._queue(subject, _StoredDecision(decided_at, size))
-
-    def revoked(self, blob: BlobRef, credentials: Credentials) -> None:
-        """Delete a permission."""
-        self._written_at.pop((blob, credentials), None)
-        self._queue((blob, credentials), _StoredDecision(None))
-
-    def denied(self, blob: BlobRef, credentials: Credentials, status: int) -> None:
-        """Record a denial. It revokes permissions as `AuthorizationMemory.revoke` does."""
-        if status in DENIAL_STATUSES:
-            self.revoked(blob, credentials)
-        if status in REPOSITORY_DENIALS and not blob.url_path:
-            now = self._clock()
-            self._denied[blob.repository, credentials] = now
-            self._queue((blob.repository, credentials), _StoredDecision(now))
-
-    async def get(self, blob: BlobRef, *identities: Credentials) -> StoredPermission | None:
-        """The first unexpired permission of any of ``identities``."""
-        await self._flush()
-
-        def work(connection: sqlite3.Connection) -> StoredPermission | None:
-            for identity in identities:
-                row: Any = connection.execute(
-                    "SELECT decided_at, size FROM permission WHERE name = ? AND decided_at >="
-                    " coalesce((SELECT decided_at FROM refusal WHERE name = ?), 0)",
-                    (self._row_key(blob, identity), self._row_key(blob.repository, identity)),
-                ).fetchone()
-                if row is None:
-                    continue
-                age_s = self._clock() - row[0]
-                if -CLOCK_SLACK_S <= age_s < self._limit_s:
-                    return StoredPermission(size=row[1], age_s=max(0.0, age_s))
-            return None
-
-        return await self._memory.attempt(self._database.read(work))
-
-    def _queue(self, subject: _Subject, decision: _StoredDecision) -> None:
-        self._pending[subject] = decision
-        self._wake.set()
-
-    async def _flush_periodically(self) -> None:
-        while True:
-            await self._wake.wait()
-            await asyncio.sleep(_BATCH_S)
-            await self._flush()
-
-    async def _flush(self) -> None:
-        self._wake.clear()
-        pending, self._pending = self._pending, {}
-        if not pending:
-            return
-
-        def work(connection: sqlite3.Connection) -> None:
-            for (resource, identity), decision in pending.items():
-                name = self._row_key(resource, identity)
-                if isinstance(resource, Repository):
-                    row = (name, decision.decided_at)
-                    connection.execute("INSERT OR REPLACE INTO refusal VALUES (?, ?)", row)
-                    continue
-                if decision.decided_at is None:
-                    connection.execute("DELETE FROM permission WHERE name = ?", (name,))
-                    continue
-                connection.execute(
-                    "INSERT INTO permission VALUES (?, ?, ?) ON CONFLICT (name) DO UPDATE SET"
-                    " decided_at = excluded.decided_at, size = coalesce(excluded.size, size)",
-                    (name, decision.decided_at, decision.size),
-                )
-            connection.execute(
-                "DELETE FROM permission WHERE decided_at < ? OR name IN"
-                " (SELECT name FROM permission ORDER BY decided_at DESC LIMIT -1 OFFSET ?)",
-                (self._clock() - self._limit_s, _MAX_PERMISSIONS),
-            )
-            connection.execute(
-                "DELETE FROM refusal WHERE decided_at < ?", (self._clock() - self._limit_s,)
-            )
-
-        await self._memory.attempt(self._database.write(work))
-
-    def _row_key(self, resource: BlobRef | Repository, identity: Credentials) -> bytes:
-        parts = (
-            (resource.registry, resource.name)
-            if isinstance(resource, Repository)
-            else resource.permission_key
-        )
-        text = "\0".join(parts).encode("utf-8", "surrogateescape")
-        subject = hashlib.blake2b(text, key=self._secret)
-        subject.update(self._identity(identity))
-        return subject.digest()[:_KEY_SIZE]
-
-    def _identity(self, identity: Credentials) -> bytes:
-        """A stable identifier of credentials. Tokens cannot be guessed, so they skip scrypt."""
-        match identity:
-            case Anonymous():
-                return b"\0anybody"
-            case NodeCredentials():
-                return b"\0this node"
-            case ClientCredentials(authorization):
-                return self._hashed(authorization)
-
-    def _hashed(self, authorization: str) -> bytes:
-        raw = authorization.encode("utf-8", "surrogateescape")
-        if authorization[:7].lower() == "bearer ":
-            return b"\0" + hashlib.blake2b(raw, key=self._secret).digest()
-        if authorization not in self._password_hashes:
-            self._password_hashes[authorization] = hashlib.scrypt(raw, salt=self._secret, **_SCRYPT)
-        return b"\0" + self._password_hashes[authorization]
-
-
-def _load_secret(path: Path) -> bytes:
-    """Read the key from ``path``, or create a random one that only this user can read."""
-    try:
-        found = path.read_bytes()
-        if len(found) == _KEY_SIZE:
-            return found
-        path.unlink()
-    except FileNotFoundError:
-        pass
-    except OSError as error:
-        raise StartError(f"cannot read {path}: {error.strerror}") from error
-    secret = secrets.token_bytes(_KEY_SIZE)
-    try:
-        file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-        with os.fdopen(file, "wb") as opened:
-            opened.write(secret)
-    except OSError as error:
-        raise StartError(f"cannot write {path}: {error.strerror}") from error
-    return secret
-
-
 AuthorizationKey = NewType("AuthorizationKey", bytes)
 """A salted hash of credentials and repository, followed by one that includes the digest."""
-_GROUP_SIZE = 16
-"""Length of the key prefix that identifies credentials and repository."""
+_GROUP = slice(16)
+"""The part of a key that identifies credentials and repository."""
+_NEVER = (-math.inf, 0)
+_Subject = tuple[BlobRef | Repository, Credentials]
 
 
 class BlobPermission(Struct, frozen=True, kw_only=True):
@@ -295,6 +71,95 @@ class BlobPermission(Struct, frozen=True, kw_only=True):
     """Whether it is stale because of a rate limit. Other nodes should not retry then."""
 
 
+class RegistryApi(Protocol):
+    """Access to registries, directly or through a seeder."""
+
+    async def check_blob(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
+        """Check that ``credentials`` may read ``blob``. Raises `Denied` or `Unavailable`."""
+
+    async def manifest(self, query: ManifestQuery) -> Manifest:
+        """Fetch a manifest. Raises `Denied` or `Unavailable`."""
+
+    async def effective_credentials(self, registry: str, credentials: Credentials) -> Credentials:
+        """The credentials that the registry will see: a node without a login is anonymous."""
+        return ANONYMOUS if credentials == NODE_CREDENTIALS else credentials
+
+    def repository_changed(self, repository: Repository) -> None:
+        """A client of this node has changed something in ``repository``."""
+        return
+
+
+class AuthorizationCache:
+    """Asks the registry whether a client may read a blob, and caches the decision."""
+
+    def __init__(
+        self,
+        source: RegistryApi,
+        memory: AuthorizationMemory,
+        metrics: Metrics | None = None,
+        *,
+        aliases: Callable[[str], Sequence[str]] = lambda registry: (registry,),
+    ) -> None:
+        """``aliases`` returns all names of a registry, starting with its argument."""
+        self._source = source
+        self._aliases = aliases
+        self._metrics = metrics
+        self._memory = memory
+        self._in_flight = SingleFlight[_Subject, BlobPermission]("authorization check")
+        self.get = memory.get
+        self.put_allowed = memory.put_allowed
+
+    def origins(self, blob: BlobRef) -> tuple[Origin, ...]:
+        """All names of the blob's origin.
+
+        The origin's permission is valid for a cached copy that came from one of them.
+        """
+        return tuple(map(blob.origin, self._aliases(blob.repository.registry)))
+
+    async def effective_credentials(self, blob: BlobRef, credentials: Credentials) -> Credentials:
+        """The credentials that the registry will see. Decisions are cached under them."""
+        return await self._source.effective_credentials(blob.repository.registry, credentials)
+
+    async def check(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
+        """The client's permission to read ``blob``. Raises `Denied` if the registry denies it.
+
+        While the registry is down or rate-limits, a stale permission is returned. Without one,
+        `Unavailable` or `Denied` with 429 is raised.
+        """
+        with span("authorization check", "internal", blob.attributes):
+            credentials = await self.effective_credentials(blob, credentials)
+            if (known := self._memory.get(blob, credentials)) is not None:
+                return known
+            subject = (blob, credentials)
+            return await self._in_flight.run(subject, lambda: self._ask(*subject))
+
+    def forget(self, blob: BlobRef, credentials: Credentials) -> None:
+        """Invalidate the decision after this client has pushed or deleted ``blob``.
+
+        Seeders may have cached the old decision, so they are bypassed for a while.
+        """
+        for identity in {credentials, ANONYMOUS}:
+            self._memory.forget(blob, identity)
+        self._source.repository_changed(blob.repository)
+
+    async def _ask(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
+        try:
+            found = await self._source.check_blob(blob, credentials)
+            self._memory.put_allowed(blob, credentials, found.size, age_s=found.age_s)
+        except (Denied, Unavailable) as error:
+            if isinstance(error, Denied):
+                self._memory.put_denied(blob, credentials, error)
+                if error.status != 429:
+                    raise
+            stale = await self._memory.get_stale(blob, credentials)
+            if stale is None:
+                raise
+            found = replace(stale, rate_limited=isinstance(error, Denied))
+        if found.stale and self._metrics is not None:
+            self._metrics.stale_responses.labels("blob").inc()
+        return found
+
+
 class _Decision(Struct, frozen=True, kw_only=True):
     """The registry's last decision: a denial, or else a permission."""
 
@@ -303,14 +168,6 @@ class _Decision(Struct, frozen=True, kw_only=True):
     denial: Denied | None = None
     denials: int = 0
     """Number of earlier denials for these credentials in this repository."""
-
-
-_NEVER = (-math.inf, 0)
-
-
-def _group(key: AuthorizationKey) -> bytes:
-    """The prefix that all keys of the same credentials and repository share."""
-    return key[:_GROUP_SIZE]
 
 
 class AuthorizationMemory:
@@ -328,7 +185,7 @@ class AuthorizationMemory:
         stale_limit_s: float,
         clock: Clock = monotonic,
         *,
-        limit: int = 65536,
+        limit: int = _MAX_PERMISSIONS,
         store: AuthorizationStore | None = None,
     ) -> None:
         self._allow_ttl_s = allow_ttl_s
@@ -337,39 +194,28 @@ class AuthorizationMemory:
         self._clock = clock
         self._store = store
         self._salt = secrets.token_bytes(16)
-        self._decisions: BoundedDict[AuthorizationKey, _Decision] = BoundedDict(limit)
-        self._denied: BoundedDict[bytes, tuple[float, int]] = BoundedDict(limit)
-        """Time of the last denial and number of denials, by `_group`."""
-
-    def __len__(self) -> int:
-        return len(self._decisions)
+        self._decisions = BoundedDict[AuthorizationKey, _Decision](limit)
+        self._denied = BoundedDict[bytes, tuple[float, int]](limit)
+        """Time of the last denial and number of denials, by `_GROUP`."""
 
     def key(self, blob: BlobRef, credentials: Credentials) -> AuthorizationKey:
-        """The cache key for ``blob`` and ``credentials``.
-
-        A signed URL is a credential too, so its query is included.
-        """
-        # Each file URL has its own permissions.
+        """The cache key. A signed URL is a credential too, so its query is included."""
         names = blob.permission_key
-        scope = names if blob.url_path else names[:2]
-        hashed = self._hashed(*scope, credentials=credentials)
-        group = hashed.digest()[:_GROUP_SIZE]
+        scope = names if blob.url_path else names[:2]  # each file URL has its own permissions
+        hashed = self.salted(*scope, credentials=credentials)
+        group = hashed.digest()[_GROUP]
         hashed.update(names[2].encode())
         return AuthorizationKey(group + hashed.digest())
 
-    def fingerprint(self, *parts: str, credentials: Credentials) -> AuthorizationKey:
+    def salted(self, *parts: str, credentials: Credentials) -> hashlib.blake2b:
         """A salted hash of ``parts`` and ``credentials``."""
-        return AuthorizationKey(self._hashed(*parts, credentials=credentials).digest())
-
-    def _hashed(self, *parts: str, credentials: Credentials) -> hashlib.blake2b:
         text = "\0".join((*parts, identity_of(credentials)))
         return hashlib.blake2b(text.encode("utf-8", "surrogateescape"), key=self._salt)
 
     def get(self, blob: BlobRef, credentials: Credentials) -> BlobPermission | None:
         """The unexpired permission, or None on a cache miss. A cached denial raises `Denied`."""
         key = self.key(blob, credentials)
-        decision = self._last(key)
-        if decision is None:
+        if (decision := self._last(key)) is None:
             return None
         age_s = self._clock() - decision.decided_at
         if age_s >= (self._allow_ttl_s if decision.denial is None else self._deny_ttl_s):
@@ -390,31 +236,19 @@ class AuthorizationMemory:
             decision = self._last(self.key(blob, identity))
             if decision is None or decision.denial is not None:
                 continue
-            age_s = self._clock() - decision.decided_at
-            if age_s < self._stale_limit_s:
+            if (age_s := self._clock() - decision.decided_at) < self._stale_limit_s:
                 return BlobPermission(size=decision.size, age_s=age_s, stale=True)
-        stored = await self._store.get(blob, *identities) if self._store is not None else None
-        if stored is None:
-            return None
-        return BlobPermission(size=stored.size, age_s=stored.age_s, stale=True)
+        return await self._store.get(blob, *identities) if self._store is not None else None
 
     def put_allowed(
-        self,
-        blob: BlobRef,
-        credentials: Credentials,
-        size: int | None = None,
-        *,
-        age_s: float = 0.0,
+        self, blob: BlobRef, credentials: Credentials, size: int | None = None, age_s: float = 0.0
     ) -> None:
-        """Cache a permission that is ``age_s`` old.
-
-        It does not replace a newer decision, or erase a known size.
-        """
+        """Cache a permission that is ``age_s`` old. A newer decision and a known size stay."""
         if self._store is not None:
             self._store.allowed(blob, credentials, size, age_s)
         key, decided_at = self.key(blob, credentials), self._clock() - age_s
         known = self._decisions.get(key)
-        denied_at, denials = self._denied.get(_group(key), _NEVER)
+        denied_at, denials = self._denied.get(key[_GROUP], _NEVER)
         if denied_at > decided_at or (known is not None and known.decided_at > decided_at):
             return
         if size is None and known is not None:
@@ -425,14 +259,13 @@ class AuthorizationMemory:
         """Invalidate the cached decision."""
         self._decisions.pop(self.key(blob, credentials), None)
         if self._store is not None:
-            self._store.revoked(blob, credentials)
+            self._store.revoke(blob, credentials)
 
     def put_denied(self, blob: BlobRef, credentials: Credentials, denial: Denied) -> None:
         """Cache a denial if its status is 401, 403 or 404."""
         if denial.status in DENIAL_STATUSES:
-            self._decisions[self.key(blob, credentials)] = _Decision(
-                decided_at=self._clock(), denial=denial.copy()
-            )
+            decision = _Decision(decided_at=self._clock(), denial=denial.copy())
+            self._decisions[self.key(blob, credentials)] = decision
             self.revoke(blob, credentials, denial)
 
     def revoke(self, blob: BlobRef, credentials: Credentials, denial: Denied) -> None:
@@ -443,11 +276,11 @@ class AuthorizationMemory:
         if denial.status not in DENIAL_STATUSES:
             return
         if self._store is not None:
-            self._store.denied(blob, credentials, denial.status)
+            self._store.revoke(blob, credentials, denial.status)
         key = self.key(blob, credentials)
-        if denial.status in REPOSITORY_DENIALS:
-            _, denials = self._denied.get(_group(key), _NEVER)
-            self._denied[_group(key)] = self._clock(), denials + 1
+        if denial.status in _REPOSITORY_DENIALS:
+            _, denials = self._denied.get(key[_GROUP], _NEVER)
+            self._denied[key[_GROUP]] = self._clock(), denials + 1
         if (decision := self._decisions.get(key)) and decision.denial is None:
             del self._decisions[key]
 
@@ -456,101 +289,168 @@ class AuthorizationMemory:
         decision = self._decisions.get(key)
         if decision is None or decision.denial is not None:
             return decision
-        _, denials = self._denied.get(_group(key), _NEVER)
+        _, denials = self._denied.get(key[_GROUP], _NEVER)
         return decision if decision.denials == denials else None
 
 
-class RegistryApi:
-    """Access to registries, directly or through a seeder."""
+CLOCK_SLACK_S = 300.0
+"""A stored permission is invalid if its time is further in the future than this."""
+_BATCH_S = 1.0
+_RENEW_S = 60.0
+"""A permission is written to disk at most once in this time."""
+_KEY_SIZE = 32
+_SCRYPT = {"n": 1 << 14, "r": 8, "p": 1, "maxmem": 64 << 20}
+"""RFC 7914: 16 MiB and some 50 ms for each guess."""
+_CREATE = (
+    "CREATE TABLE word (name BLOB PRIMARY KEY, said_at REAL NOT NULL, size INTEGER) WITHOUT ROWID",
+    "CREATE INDEX word_said ON word (said_at)",
+)
+_ADD_REFUSALS = (
+    "CREATE TABLE refusal (name BLOB PRIMARY KEY, said_at REAL NOT NULL) WITHOUT ROWID",
+)
+_RENAME = (
+    "ALTER TABLE word RENAME TO permission",
+    "ALTER TABLE permission RENAME COLUMN said_at TO decided_at",
+    "ALTER TABLE refusal RENAME COLUMN said_at TO decided_at",
+)
 
-    async def check_blob(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
-        """Check that ``credentials`` may read ``blob``. Raises `Denied` or `Unavailable`."""
-        raise NotImplementedError
 
-    async def manifest(self, query: ManifestQuery) -> Manifest:
-        """Fetch a manifest. Raises `Denied` or `Unavailable`."""
-        raise NotImplementedError
+class AuthorizationStore(TableStore):
+    """Stores permissions in ``directory``.
 
-    async def effective_credentials(self, registry: str, credentials: Credentials) -> Credentials:
-        """The credentials that the registry will see: a node without a login is anonymous."""
-        return ANONYMOUS if credentials == NODE_CREDENTIALS else credentials
+    It is only a cache. Times are wall-clock, because they outlive the process. Entries older than
+    ``limit_s`` are deleted.
+    """
 
-    def repository_changed(self, repository: Repository) -> None:
-        """A client of this node has changed something in ``repository``."""
+    MIGRATIONS = (_CREATE, _ADD_REFUSALS, _RENAME)
 
+    def __init__(self, directory: Path, limit_s: float, clock: Clock = time.time) -> None:
+        super().__init__(directory / "rights.sqlite")
+        self._secret_file = directory / "rights.key"
+        self._limit_s = limit_s
+        self._clock = clock
+        self._secret = b""
+        self._pending: dict[_Subject, tuple[float | None, int | None]] = {}
+        """For a blob: time and size of its permission, or no time to delete it. For a repository:
+        the time of its denial."""
+        self._decided_at = BoundedDict[_Subject, float](_MAX_PERMISSIONS)
+        """The time of each permission that was written."""
+        self._denied_at = BoundedDict[_Subject, float](_MAX_PERMISSIONS)
+        self._password_hashes = BoundedDict[bytes, bytes](1024)
+        """Only the database thread uses them."""
+        self._wake = asyncio.Event()
+        self._optional = OptionalStore("registry permissions")
+        self._tasks = TaskSet()
 
-class AuthorizationCache:
-    """Asks the registry whether a client may read a blob, and caches the decision."""
+    async def __aenter__(self) -> Self:
+        self._secret = await asyncio.to_thread(_load_secret, self._secret_file)
+        await super().__aenter__()
+        self._tasks.spawn(self._flush_periodically(), name="authorization-store", essential=True)
+        return self
 
-    def __init__(
-        self,
-        registry_client: RegistryApi,
-        memory: AuthorizationMemory,
-        metrics: Metrics | None = None,
-        *,
-        aliases: Callable[[str], Sequence[str]] = lambda registry: (registry,),
+    async def __aexit__(self, *error: object) -> None:
+        await self._tasks.cancel()
+        await self._flush()
+        await super().__aexit__(*error)
+
+    def allowed(
+        self, blob: BlobRef, credentials: Credentials, size: int | None = None, age_s: float = 0.0
     ) -> None:
-        """``aliases`` returns all names of a registry, starting with its argument."""
-        self._registry_client = registry_client
-        self._aliases = aliases
-        self._metrics = metrics
-        self._memory = memory
-        self._in_flight: SingleFlight[tuple[BlobRef, Credentials], BlobPermission] = SingleFlight(
-            "authorization check"
-        )
-        self.get = memory.get
-        self.put_allowed = memory.put_allowed
+        """Record that the registry allowed ``credentials`` to read ``blob``, ``age_s`` ago."""
+        subject, decided_at = (blob, credentials), self._clock() - age_s
+        previous = self._decided_at.get(subject, -math.inf)
+        denied_at = self._denied_at.get((blob.repository, credentials), -math.inf)
+        is_written = previous > denied_at and decided_at < previous + _RENEW_S
+        if decided_at >= denied_at and not is_written:
+            self._decided_at[subject] = decided_at
+            self._pending[subject] = decided_at, size
+            self._wake.set()
 
-    def origins(self, blob: BlobRef) -> tuple[Origin, ...]:
-        """All names of the blob's origin.
+    def revoke(self, blob: BlobRef, credentials: Credentials, status: int = 404) -> None:
+        """Delete a permission. A 401 or 403 revokes all earlier ones in the repository too."""
+        self._decided_at.pop((blob, credentials), None)
+        self._pending[blob, credentials] = None, None
+        if status in _REPOSITORY_DENIALS and not blob.url_path:
+            now = self._denied_at[blob.repository, credentials] = self._clock()
+            self._pending[blob.repository, credentials] = now, None
+        self._wake.set()
 
-        The origin's permission is valid for a cached copy that came from one of them.
-        """
-        return tuple(origin_of(blob, each) for each in self._aliases(blob.repository.registry))
+    async def get(self, blob: BlobRef, *identities: Credentials) -> BlobPermission | None:
+        """The first unexpired permission of any of ``identities``. It is always stale."""
+        await self._flush()
 
-    async def effective_credentials(self, blob: BlobRef, credentials: Credentials) -> Credentials:
-        """The credentials that the registry will see. Decisions are cached under them."""
-        return await self._registry_client.effective_credentials(
-            blob.repository.registry, credentials
-        )
+        def work(connection: sqlite3.Connection) -> BlobPermission | None:
+            for identity in identities:
+                for decided_at, size in connection.execute(
+                    "SELECT decided_at, size FROM permission WHERE name = ? AND decided_at >="
+                    " coalesce((SELECT decided_at FROM refusal WHERE name = ?), 0)",
+                    (self._row_key(blob, identity), self._row_key(blob.repository, identity)),
+                ).fetchall():
+                    if -CLOCK_SLACK_S <= (age_s := self._clock() - decided_at) < self._limit_s:
+                        return BlobPermission(size=size, age_s=max(0.0, age_s), stale=True)
+            return None
 
-    async def check(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
-        """The client's permission to read ``blob``. Raises `Denied` if the registry denies it.
+        return await self._optional.attempt(self._database.read(work))
 
-        While the registry is down or rate-limits, a stale permission is returned. Without one,
-        `Unavailable` or `Denied` with 429 is raised.
-        """
-        with span("authorization check", "internal", blob.attributes):
-            credentials = await self.effective_credentials(blob, credentials)
-            if (known := self._memory.get(blob, credentials)) is not None:
-                return known
-            key = (blob, credentials)
-            return await self._in_flight.run(
-                key, lambda: self._check_at_registry(blob, credentials)
+    async def _flush_periodically(self) -> None:
+        while True:
+            await self._wake.wait()
+            await asyncio.sleep(_BATCH_S)
+            await self._flush()
+
+    async def _flush(self) -> None:
+        self._wake.clear()
+        pending, self._pending = self._pending, {}
+
+        def work(connection: sqlite3.Connection) -> None:
+            for (resource, identity), (at, size) in pending.items():
+                name = self._row_key(resource, identity)
+                if isinstance(resource, Repository):
+                    connection.execute("INSERT OR REPLACE INTO refusal VALUES (?, ?)", (name, at))
+                elif at is None:
+                    connection.execute("DELETE FROM permission WHERE name = ?", (name,))
+                else:
+                    connection.execute(
+                        "INSERT INTO permission VALUES (?, ?, ?) ON CONFLICT (name) DO UPDATE SET"
+                        " decided_at = excluded.decided_at, size = coalesce(excluded.size, size)",
+                        (name, at, size),
+                    )
+            oldest = self._clock() - self._limit_s
+            connection.execute(
+                "DELETE FROM permission WHERE decided_at < ? OR name IN"
+                " (SELECT name FROM permission ORDER BY decided_at DESC LIMIT -1 OFFSET ?)",
+                (oldest, _MAX_PERMISSIONS),
             )
+            connection.execute("DELETE FROM refusal WHERE decided_at < ?", (oldest,))
 
-    def forget(self, blob: BlobRef, credentials: Credentials) -> None:
-        """Invalidate the decision after this client has pushed or deleted ``blob``.
+        if pending:
+            await self._optional.attempt(self._database.write(work))
 
-        Seeders may have cached the old decision, so they are bypassed for a while.
-        """
-        for identity in {credentials, ANONYMOUS}:
-            self._memory.forget(blob, identity)
-        self._registry_client.repository_changed(blob.repository)
+    def _row_key(self, resource: BlobRef | Repository, identity: Credentials) -> bytes:
+        text = "\0".join(resource.permission_key).encode("utf-8", "surrogateescape")
+        keyed = hashlib.blake2b(text + b"\0" + self._identity(identity), key=self._secret)
+        return keyed.digest()[:_KEY_SIZE]
 
-    async def _check_at_registry(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
-        try:
-            found = await self._registry_client.check_blob(blob, credentials)
-            self._memory.put_allowed(blob, credentials, found.size, age_s=found.age_s)
-        except (Denied, Unavailable) as error:
-            if isinstance(error, Denied):
-                self._memory.put_denied(blob, credentials, error)
-                if error.status != 429:
-                    raise
-            stale = await self._memory.get_stale(blob, credentials)
-            if stale is None:
-                raise
-            found = replace(stale, rate_limited=isinstance(error, Denied))
-        if found.stale and self._metrics is not None:
-            self._metrics.stale_responses.labels("blob").inc()
-        return found
+    def _identity(self, identity: Credentials) -> bytes:
+        """A stable identifier of credentials. Tokens cannot be guessed, so they skip scrypt."""
+        if not isinstance(identity, ClientCredentials):
+            return b"anybody" if identity == ANONYMOUS else b"this node"
+        raw = identity.authorization.encode("utf-8", "surrogateescape")
+        if raw[:7].lower() == b"bearer ":
+            return hashlib.blake2b(raw, key=self._secret).digest()
+        if raw not in self._password_hashes:
+            self._password_hashes[raw] = hashlib.scrypt(raw, salt=self._secret, **_SCRYPT)
+        return self._password_hashes[raw]
+
+
+def _load_secret(path: Path) -> bytes:
+    """Read the key from ``path``, or create a random one that only this user can read."""
+    try:
+        with suppress(FileNotFoundError):
+            if len(found := path.read_bytes()) == _KEY_SIZE:
+                return found
+        secret = secrets.token_bytes(_KEY_SIZE)
+        write_atomically(path, secret, mode=0o600)
+    except OSError as error:
+        raise StartError(f"cannot use {path}: {error.strerror}") from error
+    return secret

@@ -2,48 +2,35 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
-from collections.abc import AsyncIterable, AsyncIterator, Mapping
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
-from typing import Self
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Mapping
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from typing import NoReturn, Self
 
 from msgspec import Struct
-from multidict import CIMultiDict
+from msgspec.structs import replace
 from yarl import URL
 
 from eagle_node.common.dial import DialPolicy, NamedBy
-from eagle_node.common.errors import Unavailable, Unverifiable
+from eagle_node.common.errors import EagleError, NoResponse, Unavailable, Unverifiable
 from eagle_node.common.metrics import Metrics
-from eagle_node.common.tasks import Clock, RateLimit, monotonic
+from eagle_node.common.tasks import Clock, RateLimit, SingleFlight, monotonic
 from eagle_node.common.values import BoundedDict, Digest
 from eagle_node.config.config import Config
-from eagle_node.registry.authenticator import PING_AFTER_S, Authenticator, TokenService
+from eagle_node.registry.authenticator import Authenticator
 from eagle_node.registry.authorization import BlobPermission, RegistryApi
 from eagle_node.registry.credentials import (
     NODE_CREDENTIALS,
     Credentials,
     DockerCredentials,
-    RegistryLogin,
     forwarded_credentials,
 )
-from eagle_node.registry.endpoints import (
-    Endpoints,
-    OutboundProxies,
-    OutboundProxy,
-    RegistryEndpoint,
-)
-from eagle_node.registry.files import FileRef, FileState, validator_of
-from eagle_node.registry.forwarding import (
-    Headers,
-    end_to_end,
-    forwarded_headers,
-    parse_length,
-    with_mirror_links,
-    without_ns,
-)
-from eagle_node.registry.health import PullLimit, PullLimits, RegistryFailure, RegistryHealth
+from eagle_node.registry.endpoints import Endpoints, with_mirror_links, without_ns
+from eagle_node.registry.files import FileRef, FileState
+from eagle_node.registry.health import PullLimits, RegistryHealth
 from eagle_node.registry.manifests import ManifestQuery
-from eagle_node.registry.names import BlobRef, Repository
+from eagle_node.registry.names import READ_METHODS, BlobRef, Repository
 from eagle_node.registry.responses import (
     MAX_ERROR_BODY,
     MAX_MANIFEST,
@@ -54,24 +41,48 @@ from eagle_node.registry.responses import (
     RequestedRange,
     WrongSize,
     check_content_type,
-    check_size,
     content_coding,
+    content_length,
     decoded,
     error_for_status,
     manifest_response,
     registry_warnings,
+    validator_of,
     whole_size,
 )
-from eagle_node.registry.transport import RegistryRequest, Reply, Transport
+from eagle_node.registry.transport import RegistryRequest, Reply, Transport, end_to_end
 
 log = logging.getLogger(__name__)
+PING_AFTER_S = 2.0
+"""The registry is pinged if a response takes longer than this.
 
+The ping's timeout is twice as long, so the sum leaves time to try a second name server (after 5 s,
+resolv.conf(5)).
+"""
 _HEAD_NOT_SIGNED = frozenset({400, 403, 405, 501})
 """Statuses of a HEAD on a URL that is signed for GET: S3 and GCS sign the method too."""
-
-
 _MAX_SIZES = 65536
-"""Number of blob sizes that are cached from manifests."""
+_NOT_FORWARDED = ("host", "expect")
+
+
+class _Resource(Struct, frozen=True):
+    """A blob, file or manifest on a server, and the credentials to read it with."""
+
+    repository: Repository
+    path: str
+    subject: str
+    """Its name in messages."""
+    credentials: Credentials
+    digest: str = ""
+    is_client_url: bool = False
+    """Whether a client supplied the URL, which may be signed for GET only."""
+
+    @classmethod
+    def of(cls, ref: BlobRef | FileRef, credentials: Credentials) -> _Resource:
+        if isinstance(ref, FileRef):
+            return cls(ref.repository, ref.url_path, f"file {ref}", credentials, is_client_url=True)
+        is_url = bool(ref.url_path)
+        return cls(ref.repository, ref.path, f"blob {ref}", credentials, ref.digest, is_url)
 
 
 class RegistryClient(RegistryApi):
@@ -94,106 +105,69 @@ class RegistryClient(RegistryApi):
         ping_after_s: float = PING_AFTER_S,
         clock: Clock = monotonic,
     ) -> None:
-        self._endpoints = Endpoints(config)
-        self._proxies = OutboundProxies(config)
+        self.endpoints = Endpoints(config)
+        self.health = RegistryHealth(clock)
+        self.pull_limits = PullLimits(metrics.pulls_remaining, clock)
+        self._logins = DockerCredentials(config.docker_config, clock=clock)
         self._transport = Transport(
             metrics=metrics,
             download=download,
             timeout_s=timeout_s,
             user_agent=user_agent,
             targets=targets or DialPolicy(),
-            proxies=self._proxies,
+            endpoints=self.endpoints,
         )
-        self._health = RegistryHealth(clock)
-        self._quotas = PullLimits(metrics.pulls_remaining, clock)
-        credentials = DockerCredentials(config.docker_config, clock=clock)
-        self._authenticator = Authenticator(
-            self._transport,
-            tokens=TokenService(self._transport, clock=clock),
-            credentials=credentials,
-            health=self._health,
-            ping_after_s=ping_after_s,
-        )
-        self._credentials = credentials
-        self._sizes: BoundedDict[str, int] = BoundedDict(_MAX_SIZES)
-        self._resources = AsyncExitStack()
+        self._authenticator = Authenticator(self._transport, self._logins, clock)
+        self._ping_after_s = ping_after_s
+        self._pings = SingleFlight[str, None]("registry ping")
+        self._sizes = BoundedDict[str, int](_MAX_SIZES)
+        self.own_login = self._logins.get
+        self.reported_silent = self.health.reported_silent
+        self.reported_alive = self.health.reported_alive
 
     async def __aenter__(self) -> Self:
-        await self._resources.enter_async_context(self._transport)
-        self._credentials.check_config()
-        if proxies := self.proxies():
+        await self._transport.__aenter__()
+        self._logins.check_config()
+        if proxies := self.endpoints.proxies():
             log.info("registries are asked through %s", ", ".join(proxies))
         return self
 
-    async def __aexit__(self, *_: object) -> None:
-        await self._resources.aclose()
-
-    def base_url(self, registry: str) -> URL:
-        """The base URL of ``registry``. Raises `Denied` with 404 if it is not allowed."""
-        return self._endpoints.of(registry).base
-
-    def proxies(self) -> tuple[str, ...]:
-        return self._proxies.in_use(self._endpoints.configured())
-
-    def proxy_to(self, url: URL) -> OutboundProxy | None:
-        """The HTTP proxy for ``url``, or None for a direct connection."""
-        return self._proxies.of(self._endpoints.at(url), url)
-
-    def aliases(self, registry: str) -> tuple[str, ...]:
-        """All registry names with the same base URL, starting with ``registry``."""
-        return self._endpoints.aliases(registry)
+    async def __aexit__(self, *error: object) -> None:
+        await self._transport.__aexit__(*error)
 
     def remember_size(self, digest: Digest, size: int) -> None:
         """Cache a blob's size from a manifest. Some registries send no Content-Length."""
         self._sizes[digest] = size
 
-    def failures(self) -> list[RegistryFailure]:
-        return self._health.failures()
-
-    def quotas(self) -> list[PullLimit]:
-        return self._quotas.now()
-
-    def reported_silent(self, registry: str) -> None:
-        self._health.reported_silent(registry)
-
-    def reported_alive(self, registry: str, age_s: float) -> None:
-        self._health.reported_alive(registry, age_s)
-
     async def effective_credentials(self, registry: str, credentials: Credentials) -> Credentials:
-        return await self._authenticator.effective_credentials(registry, credentials)
-
-    async def own_login(self, registry: str) -> RegistryLogin | None:
-        """This node's login for ``registry``, used for clients without credentials."""
-        return await self._credentials.get(registry)
+        return await self._logins.effective(registry, credentials)
 
     async def manifest(self, query: ManifestQuery) -> Manifest:
         """GET or HEAD a manifest. Raises `DigestMismatch` if the digest does not match."""
         path = f"/v2/{query.repository.name}/manifests/{query.reference}"
+        subject = f"manifest {query}"
+        resource = _Resource(query.repository, path, subject, query.credentials)
         accept = {"Accept": ", ".join(query.accept) or "*/*"}
-        request = self._request(query.repository, query.method, path, accept)
-        async with self._send(request, query.repository, query.credentials) as reply:
-            self._quotas.record(query.repository.registry, reply.headers)
+        async with self._read(query.method, resource, accept) as reply:
+            self.pull_limits.record(query.repository.registry, reply.headers)
             if reply.status != 200:
-                await _raise_for_status(reply, f"manifest {query}", "MANIFEST_UNKNOWN")
-            check_content_type(reply.headers, source=reply.name, subject=f"manifest {query}")
-            size = check_size(reply.headers, source=reply.name, subject=str(query))
+                await _raise_for_status(reply, subject, "MANIFEST_UNKNOWN")
+            check_content_type(reply, subject)
+            if (size := content_length(reply.headers) or 0) > MAX_MANIFEST:
+                raise Unverifiable(
+                    f"{reply.name} sent {size} bytes for {subject}; manifests have at most "
+                    f"{MAX_MANIFEST}"
+                )
             is_head = query.method == "HEAD"
-            return manifest_response(
-                reply.headers,
-                None if is_head else await reply.read(MAX_MANIFEST, too_long=Unverifiable),
-                reference=query.reference,
-                size=size,
-                source=reply.name,
-                warnings=registry_warnings(reply.headers.getall("Warning", ())),
-            )
+            body = None if is_head else await reply.read(MAX_MANIFEST, too_long=Unverifiable)
+        found = manifest_response(reply.headers, body, reference=query.reference, source=reply.name)
+        return replace(found, warnings=registry_warnings(reply.headers.getall("Warning", ())))
 
     async def check_blob(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
-        """Check with a HEAD that ``credentials`` may read ``blob``."""
-        state = await self._state(_Resource.of_blob(blob), credentials)
-        return BlobPermission(size=state.size)
+        return BlobPermission(size=(await self._state(_Resource.of(blob, credentials))).size)
 
     async def file_state(self, file: FileRef, credentials: Credentials) -> FileState:
-        return await self._state(_Resource.of_file(file), credentials)
+        return await self._state(_Resource.of(file, credentials))
 
     def open_blob(
         self,
@@ -207,17 +181,13 @@ class RegistryClient(RegistryApi):
 
         Entering the context raises if the registry refuses, or sends another range.
         """
-        return self._open(
-            _Resource.of_blob(blob), RequestedRange(start=start, stop=stop), credentials
-        )
+        return self._open(_Resource.of(blob, credentials), RequestedRange(start, stop))
 
     def open_file(
         self, file: FileRef, *, start: int, credentials: Credentials
     ) -> AbstractAsyncContextManager[BlobStream]:
         """The bytes of a file from ``start`` on; as for `open_blob`."""
-        return self._open(
-            _Resource.of_file(file), RequestedRange(start=start, stop=None), credentials
-        )
+        return self._open(_Resource.of(file, credentials), RequestedRange(start))
 
     @asynccontextmanager
     async def forward(
@@ -225,7 +195,7 @@ class RegistryClient(RegistryApi):
         method: str,
         registry: str,
         path_and_query: str,
-        headers: Headers,
+        headers: Mapping[str, str],
         body: AsyncIterable[bytes] | None,
         credentials: Credentials,
         *,
@@ -238,29 +208,21 @@ class RegistryClient(RegistryApi):
         mirror (`with_mirror_links`). Challenges are answered unless the request has a body, which
         can be sent only once.
         """
-        endpoint = self._endpoints.of(registry)
+        endpoint = self.endpoints.of(registry)
         path, _, query = path_and_query.partition("?")
-        request = RegistryRequest(
-            endpoint=endpoint,
-            method=method,
-            url=endpoint.url(path, without_ns(query)),
-            headers=forwarded_headers(headers),
-            body=body,
-            follow=False,
-            named_by=named_by,
-        )
-        async with self._authenticator.send(
-            request, protection_space=path, credentials=credentials
-        ) as reply:
-            rewritten = with_mirror_links(reply.headers, base=endpoint.base, registry=registry)
-            yield ForwardedResponse(reply, rewritten)
+        url, headers = endpoint.url(path, without_ns(query)), end_to_end(headers, *_NOT_FORWARDED)
+        request = RegistryRequest(endpoint, method, url, headers, body, named_by, follow=False)
+        async with self._send(request, credentials, protection_space=path) as reply:
+            received = end_to_end(reply.headers)
+            rewritten = with_mirror_links(received, base=endpoint.base, registry=registry)
+            yield ForwardedResponse(reply.status, rewritten, reply.chunks)
 
     @asynccontextmanager
     async def forward_url(
         self,
         method: str,
         url: URL,
-        headers: Headers,
+        headers: Mapping[str, str],
         body: AsyncIterable[bytes] | None,
         *,
         named_by: NamedBy = NamedBy.ANOTHER_HOST,
@@ -269,97 +231,71 @@ class RegistryClient(RegistryApi):
 
         Requests to configured registries go through the circuit breaker.
         """
-        endpoint = self._endpoints.at(url)
+        endpoint = self.endpoints.at(url)
         credentials = forwarded_credentials(headers.get("Authorization", ""))
-        request = RegistryRequest(
-            endpoint=endpoint,
-            method=method,
-            url=url,
-            headers=forwarded_headers(headers),
-            body=body,
-            follow=False,
-            named_by=named_by,
-        )
-        if not self._endpoints.is_configured(endpoint.name) or "/v2/" not in url.path:
-            async with self._transport.send(request) as reply:
-                yield ForwardedResponse(reply, end_to_end(reply.headers))
-            return
-        async with self._authenticator.send_as_is(request, credentials=credentials) as reply:
-            yield ForwardedResponse(reply, end_to_end(reply.headers))
+        headers = end_to_end(headers, *_NOT_FORWARDED)
+        request = RegistryRequest(endpoint, method, url, headers, body, named_by, follow=False)
+        if endpoint.name in self.endpoints.configured and "/v2/" in url.path:
+            sending = self._send(request, credentials, protection_space=None)
+        else:
+            sending = self._transport.send(request)
+        async with sending as reply:
+            yield ForwardedResponse(reply.status, end_to_end(reply.headers), reply.chunks)
 
-    async def _state(self, resource: _Resource, credentials: Credentials) -> FileState:
+    async def _state(self, resource: _Resource) -> FileState:
         """Size and validator from a HEAD, or from a one-byte GET if the URL is signed for GET."""
-        request = self._request(resource.repository, "HEAD", resource.path, {"Accept": "*/*"})
-        async with self._send(request, resource.repository, credentials) as reply:
+        async with self._read("HEAD", resource, {}) as reply:
             if 200 <= reply.status < 300:
-                encoded = content_coding(reply.headers)
-                size = None if encoded else parse_length(reply.headers.get("Content-Length"))
+                size = None if content_coding(reply.headers) else content_length(reply.headers)
                 self._refuse_web_page(resource, reply, size)
                 return FileState(size=size, validator=validator_of(reply.headers))
-            storage = reply.was_redirected or resource.is_client_url
-            if not storage or reply.status not in _HEAD_NOT_SIGNED:
+            may_be_signed = reply.was_redirected or resource.is_client_url
+            if not may_be_signed or reply.status not in _HEAD_NOT_SIGNED:
                 await _raise_for_status(reply, resource.subject, "BLOB_UNKNOWN")
-        async with self._get(resource, RequestedRange(start=0, stop=1), credentials) as (
-            reply,
-            size,
-        ):
+        first_byte = RequestedRange(0, 1)
+        async with self._read("GET", resource, first_byte.headers()) as reply:
+            size = await self._checked_size(resource, first_byte, reply)
             return FileState(size=size, validator=validator_of(reply.headers))
 
     @asynccontextmanager
-    async def _open(
-        self, resource: _Resource, query: RequestedRange, credentials: Credentials
-    ) -> AsyncIterator[BlobStream]:
-        """Open the requested range, or the whole blob if the server ignores ``Range``."""
-        async with self._get(resource, query, credentials) as (reply, size):
-            chunks, size = await self._body(resource, reply, size, credentials)
+    async def _open(self, resource: _Resource, wanted: RequestedRange) -> AsyncIterator[BlobStream]:
+        """Open the range ``wanted``, or the whole blob if the server ignores ``Range``."""
+        subject = resource.subject
+        async with self._read("GET", resource, wanted.headers()) as reply:
+            size, chunks = await self._checked_size(resource, wanted, reply), reply.chunks()
+            known, coding = self._sizes.get(resource.digest), content_coding(reply.headers)
+            if coding and (size is None or size != known):  # else the header is there by mistake
+                if reply.status == 206:
+                    raise RangesNotSupported(f"{reply.name} sends ranges of {subject} encoded")
+                size, chunks = known, decoded(reply, coding, subject)
+            elif size is None:
+                size = known if known is not None else (await self._state(resource)).size
             if size is not None:
-                about = {"source": reply.name, "subject": resource.subject}
-                validator = validator_of(reply.headers)
                 try:
-                    yield BlobStream(chunks, query, reply.status, size, validator, **about)
+                    yield BlobStream(reply, chunks, wanted, size, subject)
                 except WrongSize:
                     self._sizes.pop(resource.digest, None)
                     raise
                 return
             if not resource.digest:
-                raise Unavailable(f"{reply.name} does not report the size of {resource.subject}")
-            log.info(
-                "%s does not report the size of %s: reading it twice", reply.name, resource.subject
-            )
+                raise Unavailable(f"{reply.name} does not report the size of {subject}")
+            log.info("%s does not report the size of %s: reading it twice", reply.name, subject)
             self._sizes[resource.digest] = sum([len(chunk) async for chunk in chunks])
-        async with self._open(resource, query, credentials) as stream:
+        async with self._open(resource, wanted) as stream:
             yield stream
 
-    async def _body(
-        self, resource: _Resource, reply: Reply, size: int | None, credentials: Credentials
-    ) -> tuple[AsyncIterator[bytes], int | None]:
-        """The decoded body of ``reply``, and the size of the whole blob, if known."""
-        known = self._sizes.get(resource.digest)
-        coding = content_coding(reply.headers)
-        if coding and (size is None or size != known):  # else the header is there by mistake
-            if reply.status == 206:
-                raise RangesNotSupported(f"{reply.name} sends ranges of {resource.subject} encoded")
-            return decoded(reply, coding, resource.subject), known
-        if size is None:
-            size = known if known is not None else (await self._state(resource, credentials)).size
-        return reply.chunks(), size
-
-    @asynccontextmanager
-    async def _get(
-        self, resource: _Resource, query: RequestedRange, credentials: Credentials
-    ) -> AsyncIterator[tuple[Reply, int | None]]:
-        """GET a range. Yields the response and the size of the whole blob, if known."""
-        headers = {"Accept": "*/*"}
-        if (wanted := query.header()) is not None:
-            headers["Range"] = wanted
-        request = self._request(resource.repository, "GET", resource.path, headers)
-        async with self._send(request, resource.repository, credentials) as reply:
-            about = {"source": reply.name, "subject": resource.subject}
-            if reply.status not in (200, 206):
-                await _raise_for_status(reply, resource.subject, "BLOB_UNKNOWN")
-            size = whole_size(query, reply.status, reply.headers, **about)
-            self._refuse_web_page(resource, reply, size)
-            yield reply, size
+    async def _checked_size(
+        self, resource: _Resource, wanted: RequestedRange, reply: Reply
+    ) -> int | None:
+        """Validate the response to a GET. Returns the size of the whole blob, if it is known."""
+        if reply.status == 200:
+            size = content_length(reply.headers)
+        elif reply.status == 206:
+            size = whole_size(wanted, reply.headers, source=reply.name, subject=resource.subject)
+        else:
+            await _raise_for_status(reply, resource.subject, "BLOB_UNKNOWN")
+        self._refuse_web_page(resource, reply, size)
+        return size
 
     def _refuse_web_page(self, resource: _Resource, reply: Reply, size: int | None) -> None:
         """Refuse an HTML response, unless its size matches a manifest's descriptor.
@@ -367,54 +303,95 @@ class RegistryClient(RegistryApi):
         Some servers send all blobs as text/html, but a login page must not count as a permission.
         """
         if size is None or self._sizes.get(resource.digest) != size:
-            check_content_type(reply.headers, source=reply.name, subject=resource.subject)
+            check_content_type(reply, resource.subject)
 
-    def _request(
-        self, repository: Repository, method: str, path: str, headers: Mapping[str, str]
-    ) -> RegistryRequest:
-        endpoint: RegistryEndpoint = self._endpoints.of(repository.registry)
-        return RegistryRequest(
-            endpoint=endpoint,
-            method=method,
-            url=endpoint.url(path),
-            headers=CIMultiDict({**headers, "Accept-Encoding": "identity"}),
-            named_by=repository.named_by,
-        )
-
-    def _send(
-        self, request: RegistryRequest, repository: Repository, credentials: Credentials
+    def _read(
+        self, method: str, resource: _Resource, headers: Mapping[str, str]
     ) -> AbstractAsyncContextManager[Reply]:
-        return self._authenticator.send(
-            request, protection_space=repository.name, credentials=credentials
-        )
+        repository = resource.repository
+        endpoint = self.endpoints.of(repository.registry)
+        url = endpoint.url(resource.path)
+        headers = {"Accept": "*/*", **headers, "Accept-Encoding": "identity"}
+        request = RegistryRequest(endpoint, method, url, headers, named_by=repository.named_by)
+        return self._send(request, resource.credentials, protection_space=repository.name)
+
+    @asynccontextmanager
+    async def _send(
+        self, request: RegistryRequest, credentials: Credentials, *, protection_space: str | None
+    ) -> AsyncIterator[Reply]:
+        """Send the request if `RegistryHealth` admits it, and record the result there.
+
+        Without ``protection_space`` the request's headers already contain ``credentials``.
+        """
+        registry, is_read = request.endpoint.name, request.method in READ_METHODS
+        effective = await self._logins.effective(registry, credentials)
+        permit = self.health.admit(registry, effective) if is_read else self.health.begin()
+        request = replace(request, timeout_s=permit.timeout_s)
+        if protection_space is None:
+            opening = self._transport.open(request)
+        else:
+            opening = self._authenticator.open(request, credentials, protection_space)
+        try:
+            may_ping = is_read and permit.timeout_s is None
+            reply = await (self._with_ping(request, opening) if may_ping else opening)
+        except BaseException as error:
+            self.health.failed(registry, effective, error, permit)
+            raise
+        try:
+            status = 307 if reply.was_redirected else reply.status
+            self.health.answered(registry, effective, status, reply.headers)
+            yield reply
+        except NoResponse as error:
+            self.health.failed(registry, effective, error, permit)
+            raise
+        finally:
+            reply.close()
+
+    async def _with_ping(self, request: RegistryRequest, opening: Awaitable[Reply]) -> Reply:
+        """Await a response, and ping the registry if it is late.
+
+        If the ping times out, its `NoResponse` is raised before the request's own timeout.
+        """
+        limit = asyncio.timeout(None)
+        pinging: asyncio.Task[NoResponse | None] | None = None
+
+        async def expire_if_silent() -> NoResponse | None:
+            try:
+                await self._pings.run(request.endpoint.name, lambda: self._ping(request))
+            except NoResponse as error:
+                limit.reschedule(0)
+                return error
+            except EagleError:
+                pass  # not a timeout: the request reports its own error
+            return None
+
+        def start_ping() -> None:
+            nonlocal pinging
+            pinging = asyncio.create_task(expire_if_silent())
+
+        # A timer is cheaper than a task, and most responses come in time.
+        timer = asyncio.get_running_loop().call_later(self._ping_after_s, start_ping)
+        try:
+            async with limit:
+                return await opening
+        except TimeoutError as error:
+            raise (pinging and await pinging) or error from None
+        finally:
+            timer.cancel()
+            if pinging is not None:
+                pinging.cancel()
+
+    async def _ping(self, request: RegistryRequest) -> None:
+        """Send ``GET /v2/`` to the request's registry. Any response is a success."""
+        ping = replace(request, method="GET", url=request.endpoint.url("/v2/"), headers={})
+        ping = replace(ping, follow=False, timeout_s=2 * self._ping_after_s)
+        (await self._transport.open(ping)).close()
 
 
-class _Resource(Struct, frozen=True):
-    """A blob or file on a server. ``subject`` is its name in messages."""
-
-    repository: Repository
-    path: str
-    subject: str
-    digest: str
-    """Empty if unknown."""
-    is_client_url: bool
-    """Whether a client supplied the URL, which may be signed for GET only."""
-
-    @classmethod
-    def of_blob(cls, blob: BlobRef) -> _Resource:
-        return cls(blob.repository, blob.path, f"blob {blob}", blob.digest, bool(blob.url_path))
-
-    @classmethod
-    def of_file(cls, file: FileRef) -> _Resource:
-        return cls(file.repository, file.url_path, f"file {file}", "", True)
-
-
-async def _raise_for_status(reply: Reply, subject: str, not_found: str) -> None:
-    """Raise the error for an unsuccessful ``reply``."""
-    try:
+async def _raise_for_status(reply: Reply, subject: str, not_found: str) -> NoReturn:
+    body = b""
+    with suppress(Unavailable):
         body = await reply.read(MAX_ERROR_BODY)
-    except Unavailable:
-        body = b""
     error = error_for_status(
         reply.status,
         reply.headers,

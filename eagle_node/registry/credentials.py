@@ -4,19 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import base64
-import binascii
 import fnmatch
-import json
 import logging
+import math
 import re
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
+from subprocess import DEVNULL, PIPE
 from typing import Any
 
+import msgspec
 from msgspec import Struct
 
 from eagle_node.common.errors import Unavailable
+from eagle_node.common.files import file_version
 from eagle_node.common.net import Address, is_loopback
 from eagle_node.common.tasks import Clock, SingleFlight, monotonic
 from eagle_node.common.text import is_signed
@@ -71,12 +74,11 @@ def identity_of(credentials: Credentials) -> str:
             return f"client {authorization}"
 
 
-HUB_SERVER = "https://index.docker.io/v1/"
-"""docker's own key for Docker Hub, from the days of the v1 protocol."""
-TOKEN_USER = "<token>"
-"""User name by which a credential helper says that its secret is an identity token."""
+HELPER_TTL_S = 60.0
+"""A helper's result is cached this long, because a process per blob is too expensive."""
+_HUB_SERVER = "https://index.docker.io/v1/"
+"""The name that credential helpers know Docker Hub by, from the days of the v1 protocol."""
 _HELPER = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*\Z")
-_OWN_PATHS = ("", "v1", "v2")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -93,83 +95,77 @@ class RegistryLogin:
             raise ValueError("a credential is either Basic or an identity token")
 
 
-class DockerConfig(Struct, frozen=True, kw_only=True):
-    """The relevant content of ``config.json``, by normalized registry name."""
-
-    logins: Mapping[str, RegistryLogin] = {}
-    patterns: Mapping[str, RegistryLogin] = {}
-    """For all registries that match ``*.example[:port]``, as kubelet reads pull secrets."""
-    unused_keys: Sequence[str] = ()
-    """Keys with a repository path, which podman supports. They are ignored here."""
-    helpers: Mapping[str, str] = {}
-    """Helper by registry."""
-    default_helper: str = ""
-    """Helper of the registries that have none of their own."""
-
-    def login(self, registry: str) -> RegistryLogin | None:
-        found = self.logins.get(registry)
-        matching = (each for key, each in self.patterns.items() if _matches(registry, key))
-        return found if found is not None else next(matching, None)
-
-    def helper(self, registry: str) -> str:
-        return self.helpers.get(registry, self.default_helper)
-
-
 def basic(user: str, password: str) -> RegistryLogin:
     """The credential of a user name and password (RFC 7617, UTF-8)."""
     encoded = base64.b64encode(f"{user}:{password}".encode()).decode()
     return RegistryLogin(authorization=f"Basic {encoded}")
 
 
-def helper_server(registry: str) -> str:
-    """The server name that credential helpers know ``registry`` by."""
-    return HUB_SERVER if registry == DOCKER_HUB else registry
+class DockerConfig(Struct):
+    """The relevant content of ``config.json``, by normalized registry name."""
+
+    logins: dict[str, RegistryLogin] = {}
+    patterns: dict[str, RegistryLogin] = {}
+    """For all registries that match ``*.example[:port]``, as kubelet reads pull secrets."""
+    unused_keys: list[str] = []
+    """Keys with a repository path, which podman supports. They are ignored here."""
+    helpers: dict[str, str] = {}
+    default_helper: str = ""
+
+    def login(self, registry: str) -> RegistryLogin | None:
+        matching = (each for key, each in self.patterns.items() if _matches(registry, key))
+        return self.logins.get(registry) or next(matching, None)
+
+
+class _ConfigJson(Struct, rename="camel"):
+    auths: dict[str, Any] | None = None
+    cred_helpers: dict[str, Any] | None = None
+    creds_store: str | None = None
+
+
+class _AuthEntry(Struct):
+    auth: str | None = None
+    username: str | None = None
+    password: str | None = None
+    identitytoken: str | None = None
+
+
+class _HelperReply(Struct, rename="pascal"):
+    username: str
+    secret: str
 
 
 def parse_docker_config(text: str) -> DockerConfig:
     """Parse ``config.json``. Raises ValueError, whose message contains no secret."""
     try:
-        tree = json.loads(text)
-    except (ValueError, RecursionError):
-        raise ValueError("it is not JSON") from None
-    tree = _table(tree, "it")
-    logins, patterns, unused = {}, {}, []
-    for key, entry in sorted(_table(tree.get("auths"), "auths").items(), reverse=True):
-        registry = _registry_of(key)
-        login = _login(key, _table(entry, f"auths[{key!r}]"))
-        if login is None:
+        file = msgspec.json.decode(text, type=_ConfigJson)
+    except (msgspec.DecodeError, RecursionError) as error:
+        raise ValueError(str(error)) from None
+    config = DockerConfig(default_helper=_helper_name(file.creds_store) if file.creds_store else "")
+    for key, entry in sorted((file.auths or {}).items(), reverse=True):
+        if entry is None or (login := _login(key, entry)) is None:
             continue
-        if registry is not None:
-            logins[registry] = login
+        if (registry := _registry_of(key)) is not None:
+            config.logins[registry] = login
         elif "*" in key and "/" not in key:
-            patterns[key.lower()] = login
+            config.patterns[key.lower()] = login
         else:
-            unused.append(key)
-    helpers = {}
-    for key, name in _table(tree.get("credHelpers"), "credHelpers").items():
-        registry = _registry_of(key)
-        if registry is not None:
-            helpers[registry] = _helper_name(name)
-    store = tree.get("credsStore") or ""
-    return DockerConfig(
-        logins=logins,
-        patterns=patterns,
-        unused_keys=unused,
-        helpers=helpers,
-        default_helper=_helper_name(store) if store else "",
-    )
+            config.unused_keys.append(key)
+    for key, name in (file.cred_helpers or {}).items():
+        if (registry := _registry_of(key)) is not None:
+            config.helpers[registry] = _helper_name(name)
+    return config
 
 
 def parse_helper_reply(text: str) -> RegistryLogin:
-    """The credential in a helper's answer to ``get`` (docker/docker-credential-helpers)."""
-    try:
-        tree = _table(json.loads(text), "it")
-        user, secret = tree["Username"], tree["Secret"]
-    except (ValueError, KeyError, RecursionError):
-        raise ValueError("its output is not a credential") from None
-    if not isinstance(user, str) or not isinstance(secret, str) or not secret:
-        raise ValueError("its output is not a credential")
-    return RegistryLogin(identity_token=secret) if user == TOKEN_USER else basic(user, secret)
+    """The login in a helper's answer to ``get`` (docker-credential-helpers); else ValueError."""
+    with suppress(msgspec.DecodeError, RecursionError):
+        reply = msgspec.json.decode(text, type=_HelperReply)
+        if reply.secret and reply.username == "<token>":
+            return RegistryLogin(identity_token=reply.secret)
+        if reply.secret:
+            return basic(reply.username, reply.secret)
+    raise ValueError("its output is not a credential")
 
 
 def _matches(registry: str, pattern: str) -> bool:
@@ -181,62 +177,32 @@ def _matches(registry: str, pattern: str) -> bool:
 def _registry_of(key: str) -> str | None:
     """The registry of a key (``host`` or a URL). None if the key is not a whole registry."""
     host, _, path = key.removeprefix("https://").removeprefix("http://").partition("/")
-    if path.strip("/") not in _OWN_PATHS:
-        return None
     try:
-        return parse_registry(host)
+        return parse_registry(host) if path.strip("/") in ("", "v1", "v2") else None
     except BadName:
         return None
 
 
-def _login(key: str, entry: Mapping[str, Any]) -> RegistryLogin | None:
-    identity_token = entry.get("identitytoken") or ""
-    if isinstance(identity_token, str) and identity_token:
-        return RegistryLogin(identity_token=identity_token)
-    user, password = entry.get("username") or "", entry.get("password") or ""
-    encoded = entry.get("auth") or ""
-    if encoded:
-        user, password = _decoded(key, encoded)
-    if not isinstance(user, str) or not isinstance(password, str):
-        raise ValueError(f"auths[{key!r}] has a user name or password that is not a string")
-    return basic(user, password) if user else None
-
-
-def _decoded(key: str, encoded: object) -> tuple[str, str]:
+def _login(key: str, value: object) -> RegistryLogin | None:
     try:
-        text = base64.b64decode(str(encoded), validate=True).decode()
-    except (binascii.Error, UnicodeDecodeError):
-        raise ValueError(f"auths[{key!r}].auth is not base64") from None
-    user, colon, password = text.partition(":")
-    if not colon:
-        raise ValueError(f"auths[{key!r}].auth holds no user:password")
-    return user, password.rstrip("\0")
+        entry = msgspec.convert(value, _AuthEntry)
+    except msgspec.ValidationError as error:
+        raise ValueError(f"auths[{key!r}]: {error}") from None
+    if entry.identitytoken:
+        return RegistryLogin(identity_token=entry.identitytoken)
+    if not entry.auth:
+        return basic(entry.username, entry.password or "") if entry.username else None
+    try:
+        user, password = base64.b64decode(entry.auth, validate=True).decode().split(":", 1)
+    except ValueError:
+        raise ValueError(f"auths[{key!r}].auth is not user:password in base64") from None
+    return basic(user, password.rstrip("\0")) if user else None
 
 
 def _helper_name(name: object) -> str:
     if not isinstance(name, str) or not _HELPER.match(name):
         raise ValueError("a credential helper's name is not a plain word")
     return name
-
-
-def _table(value: object, name: str) -> Mapping[str, Any]:
-    if value is None:
-        return {}
-    if not isinstance(value, dict):
-        raise ValueError(f"{name} is not an object")
-    return value
-
-
-HELPER_TTL_S = 60.0
-"""A helper's result is cached this long, because a process per blob is too expensive."""
-_NOT_FOUND = b"credentials not found"
-"""How a helper says that it has none (docker-credential-helpers, credentials/error.go)."""
-_Version = tuple[int, int, int]
-
-
-class _CachedLogin(Struct, frozen=True):
-    login: RegistryLogin | None
-    until: float
 
 
 class DockerCredentials:
@@ -248,20 +214,17 @@ class DockerCredentials:
     """
 
     def __init__(
-        self,
-        path: Path | None,
-        *,
-        helper_timeout_s: float = 10.0,
-        clock: Clock = monotonic,
+        self, path: Path | None, *, helper_timeout_s: float = 10.0, clock: Clock = monotonic
     ) -> None:
         self._path = path
         self._helper_timeout_s = helper_timeout_s
         self._clock = clock
-        self._version: _Version | None = None
+        self._version: object = None
         self._config = DockerConfig()
         self._is_missing = False
-        self._helper_results: dict[str, _CachedLogin] = {}
-        self._in_flight: SingleFlight[str, RegistryLogin | None] = SingleFlight("credential helper")
+        self._helper_results: dict[str, tuple[RegistryLogin | None, float]] = {}
+        """Each registry's login from its helper, and when it expires."""
+        self._in_flight = SingleFlight[str, RegistryLogin | None]("credential helper")
 
     def check_config(self) -> None:
         """Log problems with the file at start-up."""
@@ -271,75 +234,60 @@ class DockerCredentials:
             log.warning("%s (--docker-config)", error)
 
     async def get(self, registry: str) -> RegistryLogin | None:
-        """The node's credential for ``registry``; None: it has none."""
-        config = self._current()
-        helper = config.helper(registry)
-        if helper:
-            login = await self._from_helper(helper, registry)
-            if login is not None:
-                return login
-        return config.login(registry)
+        """The node's login for ``registry``, used for clients without credentials."""
+        config, login = self._current(), None
+        if helper := config.helpers.get(registry, config.default_helper):
+            login, until = self._helper_results.get(registry, (None, -math.inf))
+            if until <= self._clock():
+                login = await self._in_flight.run(registry, lambda: self._run(helper, registry))
+                self._helper_results[registry] = login, self._clock() + HELPER_TTL_S
+        return login or config.login(registry)
+
+    async def effective(self, registry: str, credentials: Credentials) -> Credentials:
+        """The credentials that the registry will see: a node without a login is anonymous."""
+        try:
+            is_anonymous = credentials == NODE_CREDENTIALS and await self.get(registry) is None
+        except Unavailable:
+            return credentials  # the error is raised when the login is used
+        return ANONYMOUS if is_anonymous else credentials
 
     def _current(self) -> DockerConfig:
-        if self._path is None:
+        path, version = self._path, file_version(self._path)
+        if path is None or (version is not None and version == self._version):
             return self._config
         try:
-            status = self._path.stat()
-            version = (status.st_mtime_ns, status.st_ino, status.st_size)
-            if version != self._version:
-                self._config = parse_docker_config(self._path.read_text("utf-8"))
-                self._helper_results.clear()
-                self._version = version
-                for key in self._config.unused_keys:
-                    log.warning(
-                        "%s (--docker-config): %s is not used: write credentials for the whole "
-                        "registry, under its host name",
-                        self._path,
-                        key,
-                    )
-            self._log_missing(False)
+            self._config = parse_docker_config(path.read_text("utf-8"))
         except FileNotFoundError:
-            self._config, self._version = DockerConfig(), None
-            self._log_missing(True)
+            if not self._is_missing:
+                result = "clients without credentials pull anonymously"
+                log.warning("there is no %s (--docker-config): %s", path, result)
+            self._config, self._version, self._is_missing = DockerConfig(), None, True
+            return self._config
         except OSError as error:
-            raise Unavailable(f"cannot read credentials {self._path}: {error.strerror}") from error
+            raise Unavailable(f"cannot read credentials {path}: {error.strerror}") from error
         except ValueError as error:
-            raise Unavailable(f"malformed credentials file {self._path}: {error}") from None
+            raise Unavailable(f"malformed credentials file {path}: {error}") from None
+        for key in self._config.unused_keys:
+            remedy = "write credentials for the whole registry, under its host name"
+            log.warning("%s (--docker-config): %s is not used: %s", path, key, remedy)
+        if self._is_missing:
+            log.info("%s (--docker-config) exists now", path)
+        self._version, self._is_missing = version, False
+        self._helper_results.clear()
         return self._config
 
-    def _log_missing(self, missing: bool) -> None:
-        if missing and not self._is_missing:
-            log.warning(
-                "there is no %s (--docker-config): clients without credentials pull anonymously",
-                self._path,
-            )
-        elif self._is_missing and not missing:
-            log.info("%s (--docker-config) exists now", self._path)
-        self._is_missing = missing
-
-    async def _from_helper(self, helper: str, registry: str) -> RegistryLogin | None:
-        known = self._helper_results.get(registry)
-        if known is not None and self._clock() < known.until:
-            return known.login
-        login = await self._in_flight.run(registry, lambda: self._run_helper(helper, registry))
-        self._helper_results[registry] = _CachedLogin(login, self._clock() + HELPER_TTL_S)
-        return login
-
-    async def _run_helper(self, helper: str, registry: str) -> RegistryLogin | None:
+    async def _run(self, helper: str, registry: str) -> RegistryLogin | None:
         program = f"docker-credential-{helper}"
+        server = _HUB_SERVER if registry == DOCKER_HUB else registry
         try:
             process = await asyncio.create_subprocess_exec(
-                program,
-                "get",
-                stdin=asyncio.subprocess.PIPE,
-                stdout=asyncio.subprocess.PIPE,
-                stderr=asyncio.subprocess.DEVNULL,
+                program, "get", stdin=PIPE, stdout=PIPE, stderr=DEVNULL
             )
         except OSError as error:
             raise Unavailable(f"cannot run {program}: {error.strerror}") from error
         try:
             async with asyncio.timeout(self._helper_timeout_s):
-                output, _ = await process.communicate(helper_server(registry).encode())
+                output, _ = await process.communicate(server.encode())
         except TimeoutError:
             raise Unavailable(
                 f"{program} gave no answer for {registry} within {self._helper_timeout_s:g} s"
@@ -349,7 +297,7 @@ class DockerCredentials:
                 process.kill()
                 await process.wait()
         if process.returncode != 0:
-            if _NOT_FOUND in output:
+            if b"credentials not found" in output:  # docker-credential-helpers, error.go
                 return None
             raise Unavailable(f"{program} failed for {registry} (status {process.returncode})")
         try:

@@ -1,4 +1,12 @@
-"""The base URL and the HTTP proxy of each registry."""
+"""The base URL and the HTTP proxy of each registry, and the links that lead back to the mirror.
+
+A registry's API is found below its base URL:
+
+* ``https://host``: ``/v2/NAME/…``.
+* ``https://host/PATH``: ``/PATH/v2/NAME/…``, as of Nexus, Artifactory, distribution's http.prefix.
+* ``https://host/v2/PREFIX``: ``/v2/PREFIX/NAME/…``, as of a project of Harbor or ECR that caches
+  another registry; containerd's hosts.toml has this with ``override_path``.
+"""
 
 from __future__ import annotations
 
@@ -7,10 +15,14 @@ import ipaddress
 import logging
 import re
 import socket
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import cache, lru_cache
 from pathlib import Path
+from urllib.parse import quote, unquote
 
+from multidict import CIMultiDict
 from yarl import URL
 
 from eagle_node.common.dial import (
@@ -24,32 +36,34 @@ from eagle_node.common.dial import (
 from eagle_node.common.errors import Denied, Unavailable, UsageError
 from eagle_node.common.net import Address, error_text, is_host_local, is_of_this_host, parse_url
 from eagle_node.common.text import register_secret
-from eagle_node.common.values import BoundedDict
-from eagle_node.config import values
 from eagle_node.config.config import Config
-from eagle_node.config.values import RegistryConfig
+from eagle_node.config.values import NO_PROXY, RegistryConfig
 from eagle_node.registry.credentials import basic
-from eagle_node.registry.forwarding import same_origin, to_registry
 from eagle_node.registry.names import DOCKER_HUB, BadName, authority_of, parse_registry
 
 log = logging.getLogger(__name__)
-HUB_URL = URL("https://registry-1.docker.io")
-"""Docker Hub's registry; its name in references, docker.io, is a web site."""
+_HOST_PORT = re.compile(r"(\[[^\]]*\]|[^:]*)(?::([0-9]{1,5}))?\Z")
+_LINK_TARGET = re.compile(r"<([^<>]*)>")
+"""RFC 8288 section 3. A URI contains neither bracket, so the search takes linear time."""
+_MAX_LINKS_LENGTH = 16 << 10
+"""Characters of all ``Link`` lines together; registries send one link, to the next page."""
+_MAX_HEAD = 16 << 10
+"""Bytes of a proxy's response to a ``CONNECT``."""
+_TUNNEL_S = 20.0
+"""Time for a proxy to connect to a host. Clients wait 30 s (Go's default)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RegistryEndpoint:
+    """A registry's name in references, its base URL, and the rest of its `RegistryConfig`."""
+
     name: str
-    """The registry's name in references."""
     base: URL
-    """Its base URL; see `registry.forwarding`."""
     ca_file: Path | None = None
     client_cert_file: Path | None = None
     client_key_file: Path | None = None
     proxy: str = field(default="", repr=False)
-    """As `RegistryConfig.proxy`."""
     plain_http_storage: bool = False
-    """Whether it may redirect from HTTPS to plain HTTP."""
     is_configured: bool = False
     """Whether it comes from ``--registry``."""
 
@@ -60,82 +74,101 @@ class RegistryEndpoint:
         return URL(to_registry(self.base, f"{path}?{query}" if query else path), encoded=True)
 
 
+@dataclass(frozen=True, slots=True)
+class OutboundProxy:
+    """An HTTP proxy. Its string form is the URL without credentials."""
+
+    url: URL
+    headers: Mapping[str, str] = field(default_factory=dict, repr=False)
+    """``Proxy-Authorization``, if its URL holds a user."""
+
+    @property
+    def address(self) -> Address:
+        return Address(self.url.host or "", self.url.port or 80)
+
+    def __str__(self) -> str:
+        return str(self.url)
+
+
 class Endpoints:
-    """The endpoint of each registry name; raises `UsageError` when the configuration is wrong."""
+    """The endpoint and proxy of each registry. Raises `UsageError` for a malformed one."""
 
     def __init__(self, config: Config) -> None:
-        self._only_configured = config.only_configured_registries
-        self._configured = {e.name: e for e in map(_endpoint, config.registry)}
+        self._config = config
+        self.configured = {each.name: each for each in map(_endpoint, config.registry)}
+        self._by_scheme = {"https": config.https_proxy, "http": config.http_proxy}
         self._names: dict[str, list[str]] = {}
         """The names of the configured registries, by base URL."""
-        for each in self._configured.values():
-            self._names.setdefault(_normalized(each.base), []).append(each.name)
-            own = _unconfigured_name(each.base)
-            if own is not None and own not in self._configured:
-                self._names[_normalized(each.base)].append(own)
-
-        self._aliases: BoundedDict[str, tuple[str, ...]] = BoundedDict(1024)
-        """Cached, because every request needs them."""
+        for each in self.configured.values():
+            base_url = self._base_url(each.name)
+            self._names.setdefault(base_url, []).append(each.name)
+            with suppress(BadName):
+                own = parse_registry(authority_of(each.base))
+                if self._base_url(own) == base_url:
+                    self._names[base_url].append(own)
+        self.aliases = lru_cache(1024)(self._aliases)
+        self._proxy = cache(self._parse_proxy)
 
     def of(self, registry: str) -> RegistryEndpoint:
         """The endpoint of ``registry``. Raises `Denied` with 404 if it is not allowed."""
-        known = self._configured.get(registry)
-        if known is not None:
+        if (known := self.configured.get(registry)) is not None:
             return known
-        if self._only_configured:
-            raise Denied(
-                f"registry {registry} is not configured on this node (--registry {registry}=URL)",
-                status=404,
-                code="NAME_UNKNOWN",
-            )
-        return RegistryEndpoint(name=registry, base=URL(_default_url(registry)))
-
-    def configured(self) -> Collection[RegistryEndpoint]:
-        return self._configured.values()
-
-    def is_configured(self, registry: str) -> bool:
-        return registry in self._configured
-
-    def aliases(self, registry: str) -> tuple[str, ...]:
-        """All registry names with the same base URL, starting with ``registry``."""
-        found = self._aliases.get(registry)
-        if found is None:
-            known = self._configured.get(registry)
-            base_url = _normalized(known.base) if known is not None else _default_url(registry)
-            found = tuple(dict.fromkeys((registry, *self._names.get(base_url, ()))))
-            self._aliases[registry] = found
-        return found
+        if self._config.only_configured_registries:
+            message = f"registry {registry} is not configured on this node"
+            raise Denied(f"{message} (--registry {registry}=URL)", status=404, code="NAME_UNKNOWN")
+        return RegistryEndpoint(name=registry, base=URL(self._base_url(registry)))
 
     def at(self, url: URL) -> RegistryEndpoint:
         """The configured endpoint with the origin of ``url``, or else a default one."""
-        for endpoint in self._configured.values():
-            if same_origin(endpoint.base, url):
-                return endpoint
-        return RegistryEndpoint(name=url.authority, base=url.origin())
+        found = (each for each in self.configured.values() if same_origin(each.base, url))
+        return next(found, None) or RegistryEndpoint(name=url.authority, base=url.origin())
 
+    def proxy_to(self, url: URL, endpoint: RegistryEndpoint | None = None) -> OutboundProxy | None:
+        """The proxy for a request of ``endpoint`` to ``url``; None for a direct connection.
 
-def _unconfigured_name(base: URL) -> str | None:
-    """The registry name whose default URL is ``base``, if there is one."""
-    try:
-        name = parse_registry(authority_of(base))
-    except BadName:
-        return None
-    return name if _default_url(name) == _normalized(base) else None
+        Localhost and restricted addresses (`common.dial`) are reached directly, because they mean
+        another machine at the proxy.
+        """
+        own, host = (endpoint or self.at(url)).proxy, url.host or ""
+        proxy = self._proxy(own or self._by_scheme.get(url.scheme, ""))
+        if proxy is None:
+            return None
+        address = numeric_address(host)
+        if is_host_local(host) if address is None else is_restricted(address):
+            return None
+        return proxy if own or not in_no_proxy(self._config.no_proxy, host, url.port) else None
 
+    def proxies(self) -> tuple[str, ...]:
+        """The URLs of all proxies, without credentials."""
+        texts = (*self._by_scheme.values(), *(each.proxy for each in self.configured.values()))
+        return tuple(dict.fromkeys(str(found) for text in texts if (found := self._proxy(text))))
 
-def _normalized(base: URL) -> str:
-    return str(base).rstrip("/")
+    def _aliases(self, registry: str) -> tuple[str, ...]:
+        """All registry names with the same base URL, starting with ``registry``."""
+        return tuple(dict.fromkeys((registry, *self._names.get(self._base_url(registry), ()))))
 
+    def _base_url(self, registry: str) -> str:
+        """Unconfigured registries on localhost use plain HTTP, as in container runtimes."""
+        if (known := self.configured.get(registry)) is not None:
+            return str(known.base).rstrip("/")
+        if registry == DOCKER_HUB:
+            return "https://registry-1.docker.io"  # docker.io is a web site
+        is_plain = is_host_local(registry) and not registry.endswith(":443")
+        return f"http://{registry}" if is_plain else f"https://{registry}"
 
-def _default_url(registry: str) -> str:
-    """The base URL of a registry that is not configured.
-
-    Registries on localhost use plain HTTP, as in container runtimes.
-    """
-    if registry == DOCKER_HUB:
-        return _normalized(HUB_URL)
-    is_plain = is_host_local(registry) and not registry.endswith(":443")
-    return f"http://{registry}" if is_plain else f"https://{registry}"
+    def _parse_proxy(self, text: str) -> OutboundProxy | None:
+        """This node is ignored: ``HTTPS_PROXY`` may point to it for all programs of the host."""
+        if text in ("", NO_PROXY):
+            return None
+        url, headers, own = parse_url(text), {}, self._config.proxy_listen
+        if url.user:
+            register_secret(url.password or "")
+            headers["Proxy-Authorization"] = basic(url.user, url.password or "").authorization
+        proxy = OutboundProxy(url.origin(), headers)
+        if own is not None and proxy.address.port == own.port and _is_own(proxy.address.host):
+            log.warning("proxy %s is this node itself: registries are asked directly", proxy)
+            return None
+        return proxy
 
 
 def _endpoint(config: RegistryConfig) -> RegistryEndpoint:
@@ -160,95 +193,143 @@ def _endpoint(config: RegistryConfig) -> RegistryEndpoint:
     )
 
 
-_HOST_PORT = re.compile(r"(\[[^\]]*\]|[^:]*)(?::([0-9]{1,5}))?\Z")
-_MAX_HEAD = 16 << 10
-"""Bytes of a proxy's response to a ``CONNECT``."""
-_TUNNEL_S = 20.0
-"""Time for a proxy to connect to a host. Clients wait 30 s (Go's default)."""
+def registries_by_origin(registries: Iterable[RegistryConfig]) -> dict[URL, str]:
+    """The names of the registries whose base URL has no path, by origin.
+
+    Registries with a path may share a server, so the origin does not identify them.
+    """
+    urls = ((URL(each.url), each.name) for each in registries)
+    return {url.origin(): name for url, name in urls if not url.raw_path.strip("/")}
 
 
-@dataclass(frozen=True, slots=True)
-class OutboundProxy:
-    """An HTTP proxy. Its string form is the URL without credentials."""
-
-    url: URL
-    headers: Mapping[str, str] = field(default_factory=dict, repr=False)
-    """``Proxy-Authorization``, if its URL holds a user."""
-
-    @property
-    def address(self) -> Address:
-        return Address(self.url.host or "", self.url.port or 80)
-
-    def __str__(self) -> str:
-        return str(self.url)
+def same_origin(one: URL, other: URL) -> bool:
+    """Whether scheme, host and port are equal, so that both may get the same credentials."""
+    is_same_host = (one.host or "").lower() == (other.host or "").lower()
+    return is_same_host and (one.scheme, one.port) == (other.scheme, other.port)
 
 
-class NoProxy:
-    """A ``NO_PROXY`` list, as curl and Go's net/http read it.
+def to_registry(base: URL, path: str) -> str:
+    """The registry URL for a client's path and query, which starts with ``/``."""
+    root, prefix = _split_base(base)
+    rest = path.removeprefix("/v2/")
+    if prefix and rest != path and _has_name(rest):
+        rest, _, query = rest.partition("?")
+        query = with_mount_source(query, lambda name: prefix + name)
+        path = f"/v2/{prefix}{rest}?{query}" if query else f"/v2/{prefix}{rest}"
+    return f"{base.origin()}{root}{path}"
+
+
+def _from_registry(base: URL, path: str) -> str | None:
+    """The client's path for ``path`` at the registry, if there is one."""
+    root, prefix = _split_base(base)
+    rest = path.removeprefix(f"{root}/v2/")
+    prefix = prefix if _has_name(rest) else ""
+    return f"/v2/{rest.removeprefix(prefix)}" if rest != path and rest.startswith(prefix) else None
+
+
+@lru_cache(maxsize=256)
+def _split_base(base: URL) -> tuple[str, str]:
+    """The path before ``/v2``, and the prefix of repository names."""
+    root, _, prefix = f"{base.raw_path.rstrip('/')}/".partition("/v2/")
+    return root.rstrip("/"), prefix
+
+
+def _has_name(rest: str) -> bool:
+    """Whether what follows ``/v2/`` begins with the name of a repository."""
+    return rest.partition("?")[0] not in ("", "_catalog")
+
+
+def with_mount_source(query: str, rewrite: Callable[[str], str]) -> str:
+    """Rewrite ``from``, the source repository of a blob mount, in a raw query string."""
+    parts = (part.partition("=") for part in query.split("&"))
+    return "&".join(
+        f"{key}={quote(rewrite(unquote(value)))}" if key == "from" else f"{key}{equals}{value}"
+        for key, equals, value in parts
+    )
+
+
+def without_ns(query: str) -> str:
+    """A raw query string without ``ns``, which is meant only for mirrors."""
+    return "&".join(part for part in query.split("&") if part.partition("=")[0] != "ns")
+
+
+def with_mirror_links(headers: Mapping[str, str], *, base: URL, registry: str) -> CIMultiDict[str]:
+    """A response's headers, with links that point to this mirror.
+
+    A ``Location`` or ``Link`` target at the registry becomes ``/v2/…?ns=<registry>``, which the
+    client resolves against this node. Other targets (blob storage) are unchanged. CORS headers are
+    dropped, because the response may have been fetched with the node's login.
+    """
+    origin, plain_origin = str(base.origin()), str(base.with_scheme("http").origin())
+
+    def rewrite(target: str) -> str:
+        path = _from_registry(base, target.removeprefix(origin).removeprefix(plain_origin))
+        if path is None:
+            return target
+        path, _, query = path.partition("?")
+        query = without_ns(query)
+        return f"{path}?{query}&ns={registry}" if query else f"{path}?ns={registry}"
+
+    kept = (each for each in headers.items() if not each[0].lower().startswith("access-control-"))
+    return _with_links(CIMultiDict(kept), rewrite)
+
+
+def with_moved_links(headers: Mapping[str, str], *, base: URL, to: URL) -> CIMultiDict[str]:
+    """A response's headers, with links to ``base`` rewritten to ``to``.
+
+    Clients may know a registry under another origin than its configured URL.
+    """
+
+    def rewrite(target: str) -> str:
+        path = target.removeprefix(str(base.origin()))
+        if not path.startswith("/"):
+            return target
+        path = _from_registry(base, path) or path
+        return path if target.startswith("/") else f"{to.origin()}{path}"
+
+    return _with_links(CIMultiDict(headers), rewrite)
+
+
+def _with_links(headers: CIMultiDict[str], rewrite: Callable[[str], str]) -> CIMultiDict[str]:
+    """Rewrite the targets of ``Location`` and ``Link``. An oversized ``Link`` is dropped."""
+    if "Location" in headers:
+        headers["Location"] = rewrite(headers["Location"])
+    links = ", ".join(headers.popall("Link", ()))
+    if links and len(links) <= _MAX_LINKS_LENGTH:
+        headers["Link"] = _LINK_TARGET.sub(lambda match: f"<{rewrite(match[1])}>", links)
+    return headers
+
+
+def in_no_proxy(entries: str, host: str, port: int | None) -> bool:
+    """Whether a ``NO_PROXY`` list has ``host`` (IPv6 without brackets), as curl and Go read it.
 
     Entries are separated by commas or blanks: a host (with all names below it, a leading ``.`` or
     ``*.`` makes no difference), an IP address, a network (``10.0.0.0/8``), or ``*`` for all. A
     host or address may bear a port, and then means this port only.
     """
+    host = host.lower().rstrip(".")
+    address = numeric_address(host)
 
-    def __init__(self, text: str) -> None:
-        self._entries = text.lower().replace(",", " ").split()
+    def covers(entry: str) -> bool:
+        match = _HOST_PORT.match(entry)
+        name, wanted = match.groups() if match else (entry, None)
+        if wanted is not None and int(wanted) != port:
+            return False
+        if address is None:
+            name = name.removeprefix("*").strip(".")
+            return bool(name) and f".{host}".endswith(f".{name}")
+        try:
+            return ipaddress.ip_address(address) in ipaddress.ip_network(name.strip("[]"), False)
+        except ValueError:
+            return False
 
-    def has(self, host: str, port: int) -> bool:
-        """Whether ``host``, an IPv6 address without brackets, is reached directly."""
-        host = host.lower().rstrip(".")
-        return any(_covers(entry, host, port) for entry in self._entries)
+    return any(each == "*" or covers(each) for each in entries.lower().replace(",", " ").split())
 
 
-class OutboundProxies:
-    """Chooses the HTTP proxy for a URL.
-
-    Localhost and restricted addresses (`common.dial`) are reached directly, because they mean
-    another machine at the proxy. A proxy that is this node is ignored: ``HTTPS_PROXY`` may point to
-    the node for all programs of the host.
-    """
-
-    def __init__(self, config: Config) -> None:
-        self._own = config.proxy_listen
-        self._by_scheme = {"https": config.https_proxy, "http": config.http_proxy}
-        self._no_proxy = NoProxy(config.no_proxy)
-        self._proxies: dict[str, OutboundProxy | None] = {}
-
-    def of(self, endpoint: RegistryEndpoint, url: URL) -> OutboundProxy | None:
-        """The proxy for a request of ``endpoint`` to ``url``; None for a direct connection."""
-        host = url.host or ""
-        proxy = self._proxy(endpoint.proxy or self._by_scheme.get(url.scheme, ""))
-        if proxy is None or _is_local(host):
-            return None
-        if not endpoint.proxy and self._no_proxy.has(host, url.port or 0):
-            return None
-        return proxy
-
-    def in_use(self, endpoints: Iterable[RegistryEndpoint]) -> tuple[str, ...]:
-        """The URLs of all proxies, those of ``endpoints`` included, without credentials."""
-        texts = (*self._by_scheme.values(), *(each.proxy for each in endpoints))
-        return tuple(dict.fromkeys(str(found) for text in texts if (found := self._proxy(text))))
-
-    def _proxy(self, text: str) -> OutboundProxy | None:
-        """The proxy for a configured URL, parsed once."""
-        if text not in self._proxies:
-            self._proxies[text] = self._parsed(text)
-        return self._proxies[text]
-
-    def _parsed(self, text: str) -> OutboundProxy | None:
-        if text in ("", values.NO_PROXY):
-            return None
-        url = parse_url(text)
-        headers = {}
-        if url.user:
-            register_secret(url.password or "")
-            credential = basic(url.user, url.password or "")
-            headers["Proxy-Authorization"] = credential.authorization
-        proxy = OutboundProxy(url.origin(), headers)
-        if self._own is not None and _is_at(proxy.address, self._own):
-            log.warning("proxy %s is this node itself: registries are asked directly", proxy)
-            return None
-        return proxy
+def _is_own(host: str) -> bool:
+    if (address := numeric_address(host)) is not None:
+        return is_of_this_host(address)
+    return host.lower() in ("localhost", socket.gethostname().lower())
 
 
 async def connect_through(
@@ -275,47 +356,11 @@ async def _connect(sock: socket.socket, target: Address, proxy: OutboundProxy) -
     lines = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
     await loop.sock_sendall(sock, f"CONNECT {target} HTTP/1.1\r\n{lines}\r\n".encode("ascii"))
     head = bytearray()
-    while not head.endswith(b"\r\n\r\n") and len(head) < _MAX_HEAD:
-        byte = await loop.sock_recv(sock, 1)
-        if not byte:
-            break
+    while not head.endswith(b"\r\n\r\n"):
+        if len(head) >= _MAX_HEAD or not (byte := await loop.sock_recv(sock, 1)):
+            raise OSError("its response is not HTTP")
         head += byte
-    status = re.match(rb"HTTP/1\.[01] ([0-9]{3})[ \r]", head)
-    if status is None or not head.endswith(b"\r\n\r\n"):
+    if (status := re.match(rb"HTTP/1\.[01] ([0-9]{3})[ \r]", head)) is None:
         raise OSError("its response is not HTTP")
     if not status[1].startswith(b"2"):
         raise OSError(f"it answers {int(status[1])}")
-
-
-def _is_local(host: str) -> bool:
-    """Whether ``host`` is this machine or a link-local address."""
-    address = numeric_address(host)
-    return is_host_local(host) if address is None else is_restricted(address)
-
-
-def _is_at(proxy: Address, own: Address) -> bool:
-    """Whether ``proxy`` is this node's own listener."""
-    if proxy.port != own.port:
-        return False
-    address = numeric_address(proxy.host)
-    if address is not None:
-        return is_of_this_host(address)
-    return proxy.host.lower() in ("localhost", socket.gethostname().lower())
-
-
-def _covers(entry: str, host: str, port: int) -> bool:
-    """Whether an entry of a ``NO_PROXY`` list means ``host``, in lower case, at ``port``."""
-    if entry == "*":
-        return True
-    match = _HOST_PORT.match(entry)
-    name, wanted = match.groups() if match else (entry, None)
-    if wanted is not None and int(wanted) != port:
-        return False
-    address = numeric_address(host)
-    if address is None:
-        name = name.removeprefix("*").strip(".")
-        return bool(name) and (host == name or host.endswith(f".{name}"))
-    try:
-        return ipaddress.ip_address(address) in ipaddress.ip_network(name.strip("[]"), strict=False)
-    except ValueError:
-        return False

@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
-import hashlib
-from collections.abc import Mapping
 from dataclasses import dataclass, field
-from urllib.parse import parse_qsl
 
 from msgspec import Struct
 from yarl import URL
 
 from eagle_node.common.dial import NamedBy
 from eagle_node.common.sqlite import TableStore
-from eagle_node.common.text import is_secret_parameter
-from eagle_node.common.values import Digest, Origin, digest_hex
-from eagle_node.registry.names import BlobRef, Repository
+from eagle_node.common.values import Digest
+from eagle_node.registry.names import BlobRef, Repository, file_name
 
-_ID_DIGITS = 16
+_MAX_SEEN = 20_000
+"""Number of fetches that are recorded; the oldest is deleted first. Trusted digests stay."""
+_CREATE = (
+    "CREATE TABLE seen (name TEXT PRIMARY KEY, digest TEXT NOT NULL, size INTEGER NOT NULL,"
+    " validator TEXT NOT NULL)",
+    "CREATE TABLE trusted (name TEXT PRIMARY KEY, digest TEXT NOT NULL, size INTEGER NOT NULL,"
+    " at TEXT NOT NULL) WITHOUT ROWID",
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,20 +44,7 @@ class FileRef:
 
     @property
     def name(self) -> str:
-        """Its identifier: server, path, and a hash of the query parameters that are not secret.
-
-        Two signed URLs of one file have the same name.
-        """
-        query = self.url_path.partition("?")[2]
-        public = [
-            f"{key}={value}"
-            for key, value in parse_qsl(query, keep_blank_values=True)
-            if not is_secret_parameter(key)
-        ]
-        if not public:
-            return self.registry + self.path
-        hashed = hashlib.sha256("&".join(public).encode("utf-8", "surrogateescape")).hexdigest()
-        return f"{self.registry}{self.path}?{hashed[:_ID_DIGITS]}"
+        return file_name(self.registry, self.url_path)
 
     def blob(self, digest: Digest) -> BlobRef:
         """The file as a blob, once its digest is known."""
@@ -67,20 +57,6 @@ class FileRef:
 
     def __str__(self) -> str:
         return self.name
-
-
-def origin_of(blob: BlobRef, registry: str) -> Origin:
-    """The origin of ``blob`` when it is fetched from ``registry``.
-
-    For a registry blob it is the registry, whatever the repository. A web server may have files of
-    many owners, so there it is the single file. The query is ignored if the path contains the
-    digest.
-    """
-    if not blob.url_path:
-        return Origin(registry)
-    file = FileRef(registry, blob.url_path)
-    named = registry + file.path if digest_hex(blob.digest) in file.path else file.name
-    return Origin("url:" + hashlib.sha256(named.encode("utf-8", "surrogateescape")).hexdigest())
 
 
 class FileState(Struct, frozen=True, kw_only=True):
@@ -99,14 +75,6 @@ class FileDigest(Struct, frozen=True, kw_only=True):
     size: int
 
 
-def validator_of(headers: Mapping[str, str]) -> str:
-    return headers.get("ETag", "").strip() or headers.get("Last-Modified", "").strip()
-
-
-_MAX_SEEN = 20_000
-"""Number of fetches that are recorded; the oldest is deleted first. Trusted digests stay."""
-
-
 class TrustedDigest(Struct, frozen=True, kw_only=True):
     """The digest that a file must have, recorded at its first fetch."""
 
@@ -114,14 +82,6 @@ class TrustedDigest(Struct, frozen=True, kw_only=True):
     size: int
     at: str
     """When it was recorded, in UTC, for messages."""
-
-
-_CREATE = (
-    "CREATE TABLE seen (name TEXT PRIMARY KEY, digest TEXT NOT NULL, size INTEGER NOT NULL,"
-    " validator TEXT NOT NULL)",
-    "CREATE TABLE trusted (name TEXT PRIMARY KEY, digest TEXT NOT NULL, size INTEGER NOT NULL,"
-    " at TEXT NOT NULL) WITHOUT ROWID",
-)
 
 
 class FileStore(TableStore):
@@ -141,14 +101,10 @@ class FileStore(TableStore):
         return FileDigest(digest=Digest(digest), size=size) if same else None
 
     async def record_fetch(self, name: str, found: FileDigest, validator: str) -> None:
-        """Record the file's digest with its ``validator``."""
         row = (name, found.digest, found.size, validator)
         await self._execute(
             ("INSERT OR REPLACE INTO seen VALUES (?, ?, ?, ?)", [row]),
-            (
-                "DELETE FROM seen WHERE rowid <= (SELECT max(rowid) FROM seen) - ?",
-                [(_MAX_SEEN,)],
-            ),
+            ("DELETE FROM seen WHERE rowid <= (SELECT max(rowid) FROM seen) - ?", [(_MAX_SEEN,)]),
         )
 
     async def trusted(self, name: str) -> TrustedDigest | None:
@@ -157,6 +113,5 @@ class FileStore(TableStore):
         return None if row is None else TrustedDigest(digest=Digest(row[0]), size=row[1], at=row[2])
 
     async def trust(self, name: str, trusted: TrustedDigest) -> None:
-        """Set the file's trusted digest."""
         row = (name, trusted.digest, trusted.size, trusted.at)
         await self._execute(("INSERT OR REPLACE INTO trusted VALUES (?, ?, ?, ?)", [row]))

@@ -19,7 +19,7 @@ import re
 import secrets
 from collections.abc import Mapping
 
-from msgspec import Struct, field
+from msgspec import Struct
 from msgspec.structs import replace
 from prometheus_client import Gauge
 
@@ -35,7 +35,15 @@ MAX_PAUSE_S = 30.0
 """The longest pause between probes."""
 FIRST_TIMEOUT_S = 3.0
 """Timeout for a suspect registry. It exceeds TCP's first retransmission after 1 s (RFC 6298)."""
-_MAX_FAILURES = 10
+MAX_WAIT_S = 3600.0
+"""Limits ``Retry-After``, so that one header cannot block a registry for days."""
+FORGET_S = 600.0
+"""A failure is reported for this long, so that a mistyped name disappears from the status."""
+SUSPECT_S = 30.0
+"""A registry is suspect for this long after another node has reported a timeout."""
+_MAX_TIMEOUTS = 10
+_MAX_REGISTRIES = 256
+_MAX_LIMITS = 4096
 
 
 class Permit(Struct, frozen=True, kw_only=True):
@@ -48,76 +56,53 @@ class Permit(Struct, frozen=True, kw_only=True):
     """Whether it is the single request of a half-open breaker."""
 
 
-class CircuitBreaker:
-    """The breaker of one registry. At most one probe is active, and only while it is open."""
+class CircuitBreaker(Struct):
+    """The breaker of a failing registry. At most one probe is active, and only while it is open."""
 
-    def __init__(self) -> None:
-        self._failures = 0
-        """Consecutive timeouts. 0: closed, 1: suspect, more: open."""
-        self._failed_at = 0.0
-        self._until = 0.0
-        self._probing = False
+    failing_since: float = 0.0
+    failed_at: float = 0.0
+    reason: str = ""
+    _timeouts: int = 0
+    """Consecutive timeouts. 0: closed, 1: suspect, more: open."""
+    _timed_out_at: float = 0.0
+    _is_probing: bool = False
 
     def wait_s(self, now: float) -> float:
         """Seconds until the next probe is allowed."""
-        return max(0.0, self._until - now) if self._is_open else 0.0
+        pause_s = min(MAX_PAUSE_S, FIRST_PAUSE_S * 2.0 ** (self._timeouts - 2))
+        return max(0.0, pause_s - (now - self._timed_out_at)) if self._timeouts > 1 else 0.0
 
     def request_permit(self, now: float) -> Permit | None:
         """A permit, or None during the pause and while another probe is active."""
-        if not self._is_open:
-            return Permit(issued_at=now, timeout_s=FIRST_TIMEOUT_S if self._failures else None)
-        if self._probing or now < self._until:
+        if self._timeouts <= 1:
+            return Permit(issued_at=now, timeout_s=FIRST_TIMEOUT_S if self._timeouts else None)
+        if self._is_probing or self.wait_s(now):
             return None
-        self._probing = True
-        timeout_s = FIRST_TIMEOUT_S * 2 ** (self._failures - 2)
+        self._is_probing = True
+        timeout_s = FIRST_TIMEOUT_S * 2 ** (self._timeouts - 2)
         return Permit(issued_at=now, timeout_s=timeout_s, is_probe=True)
 
     def timed_out(self, permit: Permit, now: float) -> None:
         """Record a timeout. Concurrent requests count as one."""
-        if (self._is_open and not permit.is_probe) or (
-            self._failures == 1 and permit.issued_at < self._failed_at
-        ):
+        is_concurrent = self._timeouts == 1 and permit.issued_at < self._timed_out_at
+        if is_concurrent or (self._timeouts > 1 and not permit.is_probe):
             return
-        self._probing = False
-        self._failures = min(self._failures + 1, _MAX_FAILURES)
-        self._failed_at = now
-        if self._is_open:
-            pause_s = FIRST_PAUSE_S * 2 ** (self._failures - 2)
-            self._until = now + min(MAX_PAUSE_S, pause_s)
+        self._timeouts = min(self._timeouts + 1, _MAX_TIMEOUTS)
+        self._timed_out_at, self._is_probing = now, False
 
     def cancelled(self, permit: Permit) -> None:
         """The request was cancelled, so the next one may probe."""
         if permit.is_probe:
-            self._probing = False
+            self._is_probing = False
 
     def answered(self) -> None:
-        self._failures = 0
-        self._probing = False
-        self._until = 0.0
+        self._timeouts, self._is_probing = 0, False
 
     def check(self) -> None:
-        assert self._is_open or not self._probing
-
-    @property
-    def _is_open(self) -> bool:
-        return self._failures > 1
+        assert self._timeouts > 1 or not self._is_probing
 
 
-MAX_WAIT_S = 3600.0
-"""Limits ``Retry-After``, so that one header cannot block a registry for days."""
-FORGET_S = 600.0
-"""A registry's failure is reported for this long after the last failed request.
-
-So a mistyped name disappears from the status.
-"""
-SUSPECT_S = 30.0
-"""A registry is suspect for this long after another node has reported a timeout."""
-_MAX_REGISTRIES = 256
-_MAX_LIMITS = 4096
-_LIMITING = frozenset({429, 503})
-
-
-class RegistryFailure(Struct, frozen=True, kw_only=True):
+class RegistryFailure(Struct, frozen=True):
     """A registry that is unavailable or rate-limits."""
 
     registry: str
@@ -126,19 +111,6 @@ class RegistryFailure(Struct, frozen=True, kw_only=True):
     """Seconds since the first failure."""
     retry_in_s: float
     """Seconds until the next attempt. 0: requests are not blocked."""
-
-
-class _Failure(Struct):
-    since: float
-    reason: str
-    last: float
-    """When the last request failed."""
-    breaker: CircuitBreaker = field(default_factory=CircuitBreaker)
-
-
-class _Limit(Struct, frozen=True):
-    until: float
-    denial: EagleError
 
 
 class RegistryHealth:
@@ -152,143 +124,115 @@ class RegistryHealth:
     def __init__(self, clock: Clock = monotonic) -> None:
         self._clock = clock
         self._salt = secrets.token_bytes(16)
-        self._limits: BoundedDict[tuple[str, bytes], _Limit] = BoundedDict(_MAX_LIMITS)
-        self._failing: BoundedDict[str, _Failure] = BoundedDict(_MAX_REGISTRIES)
+        self._limits = BoundedDict[tuple[str, bytes], tuple[float, EagleError]](_MAX_LIMITS)
+        """The end of each rate limit and its error, by registry and hashed credentials."""
+        self._failing = BoundedDict[str, CircuitBreaker](_MAX_REGISTRIES)
         """Ordered by the time of the last failure."""
-        self._suspects: BoundedDict[str, float] = BoundedDict(_MAX_REGISTRIES)
-        """When another node's report expires."""
-        self._answered_at: BoundedDict[str, float] = BoundedDict(_MAX_REGISTRIES)
-        """The time of each registry's last response."""
+        self._suspect_until = BoundedDict[str, float](_MAX_REGISTRIES)
+        self._answered_at = BoundedDict[str, float](_MAX_REGISTRIES)
 
     def admit(self, registry: str, credentials: Credentials) -> Permit:
         """A permit for one request. Raises if a rate limit or the breaker blocks it.
 
-        The caller reports the result with `answered`, `failed` or `cancelled`.
+        The caller reports the result with `answered` or `failed`.
         """
         now = self._clock()
-        limit = self._limits.get(self._key(registry, credentials))
-        if limit is not None and now < limit.until:
-            left = math.ceil(limit.until - now)
-            raise _rate_limit_error(limit.denial, f"next attempt in {left} s", str(left))
-        is_suspect = now < self._suspects.get(registry, 0.0)
-        failure = self._failing.get(registry)
-        if failure is None:
-            return Permit(issued_at=now, timeout_s=FIRST_TIMEOUT_S if is_suspect else None)
-        permit = failure.breaker.request_permit(now)
-        if permit is None:
-            left = math.ceil(failure.breaker.wait_s(now))
+        until, error = self._limits.get(self._key(registry, credentials), (now, None))
+        if (left := math.ceil(until - now)) > 0:
+            message = f"{error}; next attempt in {left} s"
+            if isinstance(error, Denied):
+                raise Denied(message, status=error.status, code=error.code, retry_after=str(left))
+            raise Unavailable(message)
+        breaker = self._failing.get(registry) or CircuitBreaker()
+        if (permit := breaker.request_permit(now)) is None:
+            left = math.ceil(breaker.wait_s(now))
             when = f"next attempt in {left} s" if left else "an attempt is in progress"
-            raise NoResponse(f"{failure.reason}; {when}")
+            raise NoResponse(f"{breaker.reason}; {when}")
+        is_suspect = now < self._suspect_until.get(registry, 0.0)
         return replace(permit, timeout_s=FIRST_TIMEOUT_S) if is_suspect else permit
 
     def begin(self) -> Permit:
+        """A permit for a request that is never blocked."""
         return Permit(issued_at=self._clock())
 
     def answered(
         self, registry: str, credentials: Credentials, status: int, headers: Mapping[str, str]
     ) -> None:
         self._record_response(registry)
-        if status in _LIMITING:
-            wait_s = retry_after_s(headers)
-            message = f"registry {registry} answered {status}"
-            denial = (
-                Denied(message, status=429, code="TOOMANYREQUESTS")
-                if status == 429
-                else Unavailable(message)
-            )
-            self._limit(registry, credentials, wait_s, denial)
-        if status >= 500 or status == 429:
-            self._record_failure(
-                registry, f"registry {registry} answers {status}"
-            ).breaker.answered()
-        else:
+        if status < 500 and status != 429:
             self._failing.pop(registry, None)
+            return
+        self._record_failure(registry, f"registry {registry} answers {status}").answered()
+        message = f"registry {registry} answered {status}"
+        if status == 429:
+            denial = Denied(message, status=429, code="TOOMANYREQUESTS")
+            self._limit(registry, credentials, headers, denial)
+        elif status == 503:
+            self._limit(registry, credentials, headers, Unavailable(message))
 
     def failed(
-        self, registry: str, credentials: Credentials, error: EagleError, permit: Permit
+        self, registry: str, credentials: Credentials, error: BaseException, permit: Permit
     ) -> None:
-        """Record a request without a response, or a denial by the token service."""
+        """Record a request that has no response, was cancelled, or was denied a token."""
+        breaker = self._failing.get(registry) or CircuitBreaker()
         match error:
-            case RefusedAddress():  # caused by the client, not by the registry
-                self.cancelled(registry, permit)
             case NoResponse():
-                failure = self._record_failure(registry, str(error))
+                breaker = self._record_failure(registry, str(error))
                 if self._answered_at.get(registry, -math.inf) < permit.issued_at:
-                    failure.breaker.timed_out(permit, self._clock())
-            case Unavailable():
-                self._record_failure(registry, str(error)).breaker.answered()
-            case Denied():
+                    breaker.timed_out(permit, self._clock())
+            case Unavailable() if not isinstance(error, RefusedAddress):  # the client's fault
+                self._record_failure(registry, str(error)).answered()
+            case Denied(status=status, retry_after=retry_after):
                 self._record_response(registry)
-                if registry in self._failing:
-                    self._failing[registry].breaker.answered()
+                breaker.answered()
+                if status == 429:
+                    self._limit(registry, credentials, {"Retry-After": retry_after or ""}, error)
             case _:
-                self.cancelled(registry, permit)
-        if isinstance(error, Denied) and error.status == 429:
-            wait_s = retry_after_s({"Retry-After": error.retry_after or ""})
-            self._limit(registry, credentials, wait_s, error)
-
-    def cancelled(self, registry: str, permit: Permit) -> None:
-        """Record a request that was cancelled before its response."""
-        if (failure := self._failing.get(registry)) is not None:
-            failure.breaker.cancelled(permit)
+                breaker.cancelled(permit)
 
     def reported_silent(self, registry: str) -> None:
         """Another node reports a timeout: use short timeouts for a while."""
-        self._suspects[registry] = self._clock() + SUSPECT_S
+        self._suspect_until[registry] = self._clock() + SUSPECT_S
 
     def reported_alive(self, registry: str, age_s: float) -> None:
         """Another node got a response ``age_s`` ago: forget older failures."""
-        self._suspects.pop(registry, None)
-        failure = self._failing.get(registry)
-        if failure is not None and self._clock() - age_s > failure.last:
+        self._suspect_until.pop(registry, None)
+        breaker = self._failing.get(registry)
+        if breaker is not None and self._clock() - age_s > breaker.failed_at:
             del self._failing[registry]
 
     def failures(self) -> list[RegistryFailure]:
         """The current failures, for the status."""
         now = self._clock()
-        self._forget(now)
-        waits = dict.fromkeys(self._failing, 0.0)
-        for (registry, _), limit in self._limits.items():
-            if registry in waits:
-                waits[registry] = max(waits[registry], limit.until - now)
+        self._forget_old(now)
+        waits = {registry: breaker.wait_s(now) for registry, breaker in self._failing.items()}
+        for (registry, _), (until, _) in self._limits.items():
+            waits[registry] = max(waits.get(registry, 0.0), until - now)
         return [
-            RegistryFailure(
-                registry=registry,
-                reason=failure.reason,
-                for_s=now - failure.since,
-                retry_in_s=max(0.0, waits[registry], failure.breaker.wait_s(now)),
-            )
-            for registry, failure in self._failing.items()
+            RegistryFailure(registry, breaker.reason, now - breaker.failing_since, waits[registry])
+            for registry, breaker in self._failing.items()
         ]
 
-    def check(self) -> None:
-        for failure in self._failing.values():
-            failure.breaker.check()
-
     def _record_response(self, registry: str) -> None:
-        self._suspects.pop(registry, None)
+        self._suspect_until.pop(registry, None)
         self._answered_at[registry] = self._clock()
 
-    def _record_failure(self, registry: str, reason: str) -> _Failure:
+    def _record_failure(self, registry: str, reason: str) -> CircuitBreaker:
         now = self._clock()
-        self._forget(now)
-        failure = self._failing.get(registry) or _Failure(now, reason, now)
-        failure.reason, failure.last = reason, now
-        self._failing[registry] = failure
-        return failure
+        self._forget_old(now)
+        breaker = self._failing[registry] = self._failing.get(registry) or CircuitBreaker(now)
+        breaker.reason, breaker.failed_at = reason, now
+        return breaker
 
-    def _forget(self, now: float) -> None:
-        """Delete failures that are older than `FORGET_S`."""
-        while self._failing and next(iter(self._failing.values())).last + FORGET_S <= now:
+    def _forget_old(self, now: float) -> None:
+        while self._failing and next(iter(self._failing.values())).failed_at + FORGET_S <= now:
             self._failing.popitem(last=False)
 
     def _limit(
-        self, registry: str, credentials: Credentials, wait_s: float, denial: EagleError
+        self, registry: str, credentials: Credentials, headers: Mapping[str, str], error: EagleError
     ) -> None:
-        if wait_s <= 0:
-            return
-        key = self._key(registry, credentials)
-        self._limits[key] = _Limit(self._clock() + wait_s, denial)
+        if (wait_s := retry_after_s(headers)) > 0:
+            self._limits[self._key(registry, credentials)] = self._clock() + wait_s, error
 
     def _key(self, registry: str, credentials: Credentials) -> tuple[str, bytes]:
         identity = identity_of(credentials).encode("utf-8", "surrogateescape")
@@ -309,19 +253,10 @@ def retry_after_s(headers: Mapping[str, str]) -> float:
     return min(max(wait_s, 0.0), MAX_WAIT_S)
 
 
-def _rate_limit_error(denial: EagleError, addition: str, retry_after: str) -> EagleError:
-    message = f"{denial}; {addition}"
-    if isinstance(denial, Denied):
-        return Denied(message, status=denial.status, code=denial.code, retry_after=retry_after)
-    return Unavailable(message)
-
-
 _VALUE = re.compile(r"\s*([0-9]{1,9})(?:\D.*?\bw=([0-9]{1,9}))?")
 _WINDOW_S = 3600.0
 """The window of limits that specify none."""
 _MAX_WINDOW_S = 30 * 86400.0
-_LOW = 10
-"""The remaining pulls are low below the limit divided by this."""
 _MAX_QUOTAS = 64
 """Number of registries whose limits are tracked."""
 
@@ -339,8 +274,8 @@ class PullLimit(Struct, frozen=True, kw_only=True):
 
     @property
     def is_low(self) -> bool:
-        """Whether pulls may fail soon."""
-        return self.remaining * _LOW < self.limit
+        """Whether less than a tenth remains."""
+        return self.remaining * 10 < self.limit
 
 
 class PullLimits:
@@ -375,9 +310,7 @@ class PullLimits:
         for registry, (answered_at, quota) in list(self._limits.items()):
             if now - answered_at >= quota.window_s:
                 self._forget(registry)
-        return [
-            replace(quota, age_s=now - answered_at) for answered_at, quota in self._limits.values()
-        ]
+        return [replace(quota, age_s=now - at) for at, quota in self._limits.values()]
 
     def _forget(self, registry: str) -> None:
         del self._limits[registry]

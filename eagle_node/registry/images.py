@@ -11,11 +11,11 @@ import asyncio
 import json
 import platform
 import re
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
 from typing import Any, Generic, Protocol, TypeVar
 
 from msgspec import Struct
-from msgspec.structs import replace
 
 from eagle_node.common.errors import BadDigest, Denied, DigestMismatch, Unavailable, UsageError
 from eagle_node.common.layout import MAX_SIZE
@@ -116,17 +116,10 @@ def manifest_content(body: bytes) -> ManifestContent:
         return ManifestContent()
     match document := _document(body):
         case {"layers": list(layers)}:
-            configs = [
-                replace(each, is_config=True) for each in _descriptors([document.get("config")])
-            ]
-            found: dict[Digest, BlobDescriptor] = {}
-            for blob in (*configs, *_descriptors(layers)):
-                found.setdefault(blob.digest, blob)
-            return ManifestContent(blobs=list(found.values())[:_MAX_BLOBS])
+            return ManifestContent(blobs=_blobs(document.get("config"), layers)[:_MAX_BLOBS])
         case {"manifests": list(manifests)}:
-            return ManifestContent(
-                manifests=[each.digest for each in _descriptors(manifests)][:_MAX_BLOBS]
-            )
+            digests = [each.digest for each in map(_blob, manifests) if each is not None]
+            return ManifestContent(manifests=digests[:_MAX_BLOBS])
     return ManifestContent()
 
 
@@ -142,28 +135,20 @@ def all_image_blobs(body: bytes, *, image: str) -> Sequence[BlobDescriptor]:
     """
     match _document(body):
         case {"layers": list(layers), "config": dict(config)}:
-            pass
-        case _:
-            raise Unavailable(f"{image} is not an image: its manifest names no config and layers")
-    found: dict[Digest, BlobDescriptor] = {}
-    for descriptor in (config, *layers):
-        if _is_foreign(descriptor):
-            continue
-        blob = _blob(descriptor)
-        if blob is None:
-            raise Unavailable(
-                f"{image} names a layer that cannot be fetched: {json.dumps(descriptor)[:200]}"
-            )
-        found.setdefault(blob.digest, replace(blob, is_config=descriptor is config))
-    return list(found.values())
+            for each in (config, *layers):
+                if _blob(each) is None and not _is_foreign(each):
+                    shown = json.dumps(each)[:200]
+                    raise Unavailable(f"{image} names a layer that cannot be fetched: {shown}")
+            return _blobs(config, layers)
+    raise Unavailable(f"{image} is not an image: its manifest names no config and layers")
 
 
 def image_config(body: bytes) -> BlobDescriptor | None:
     """The config descriptor of an image manifest. None if it is missing or too large."""
-    if not isinstance(document := _document(body), dict):
-        return None
-    found = next(_descriptors([document.get("config")]), None)
-    return found if found is not None and found.size <= _MAX_CONFIG_SIZE else None
+    match _document(body):
+        case {"config": config} if (found := _blob(config)) and found.size <= _MAX_CONFIG_SIZE:
+            return found
+    return None
 
 
 def _document(body: bytes) -> Any:
@@ -174,28 +159,25 @@ def _document(body: bytes) -> Any:
         return None
 
 
-def _descriptors(descriptors: Sequence[object]) -> Iterator[BlobDescriptor]:
-    for descriptor in descriptors:
-        blob = None if _is_foreign(descriptor) else _blob(descriptor)
-        if blob is not None:
-            yield blob
+def _blobs(config: object, layers: Iterable[object]) -> list[BlobDescriptor]:
+    found: dict[Digest, BlobDescriptor] = {}
+    for blob in filter(None, (_blob(config, is_config=True), *map(_blob, layers))):
+        found.setdefault(blob.digest, blob)
+    return list(found.values())
 
 
 def _is_foreign(descriptor: object) -> bool:
-    match descriptor:
-        case {"mediaType": str(media_type)}:
-            return any(word in media_type for word in _FOREIGN)
-    return False
+    media_type = descriptor.get("mediaType") if isinstance(descriptor, dict) else None
+    return isinstance(media_type, str) and any(word in media_type for word in _FOREIGN)
 
 
-def _blob(descriptor: object) -> BlobDescriptor | None:
-    """Parse a descriptor. Returns None if it is malformed or its digest is not SHA-256."""
+def _blob(descriptor: object, is_config: bool = False) -> BlobDescriptor | None:
+    """Parse a descriptor. None if it is foreign or malformed, or its digest is not SHA-256."""
     match descriptor:
         case {"mediaType": str(), "digest": str(text), "size": int(size)} if 0 <= size <= MAX_SIZE:
-            try:
-                return BlobDescriptor(digest=parse_digest(text), size=size)
-            except BadDigest:
-                return None
+            with suppress(BadDigest):
+                blob = BlobDescriptor(digest=parse_digest(text), size=size, is_config=is_config)
+                return None if _is_foreign(descriptor) else blob
     return None
 
 
@@ -219,18 +201,13 @@ _ATTESTATION_PLATFORM = "unknown/unknown"
 """The platform of attestations beside images, as BuildKit writes it."""
 
 
-class IndexEntry(Struct, frozen=True, kw_only=True):
+class IndexEntry(Struct, frozen=True):
     """A manifest that an index names."""
 
     digest: Digest
     platform: str
     """As `normalized`; empty: it has none."""
     is_index: bool = False
-
-    @property
-    def is_runnable(self) -> bool:
-        """Whether it can be an image that runs."""
-        return self.platform != _ATTESTATION_PLATFORM
 
 
 def normalized(text: str) -> str:
@@ -262,9 +239,7 @@ def index_entries(body: bytes) -> list[IndexEntry] | None:
     if not isinstance(document := _document(body), dict):
         raise Unavailable("the registry sent a manifest that is not a JSON object")
     manifests = document.get("manifests")
-    if not isinstance(manifests, list):
-        return None
-    return [_entry(each) for each in manifests]
+    return [_entry(each) for each in manifests] if isinstance(manifests, list) else None
 
 
 def best_platform(wanted: str, known: Iterable[str]) -> str | None:
@@ -285,9 +260,8 @@ def no_such_platform(image: str, wanted: str, known: Iterable[str]) -> Unavailab
     """An error that lists the available platforms."""
     names = ", ".join(sorted({*known} - {"", _ATTESTATION_PLATFORM}))
     if not names:
-        return Unavailable(
-            f"{image} names no platform, so it is not a runnable image; ask for platform all"
-        )
+        remedy = "ask for platform all"
+        return Unavailable(f"{image} names no platform, so it is not a runnable image; {remedy}")
     return Unavailable(f"{image} is not made for {wanted}, but for {names}")
 
 
@@ -305,17 +279,14 @@ def _split(text: str) -> tuple[str, int]:
 
 
 def _entry(descriptor: Any) -> IndexEntry:
-    match descriptor:
-        case {"digest": str(text), **others}:
-            try:
-                return IndexEntry(
-                    digest=parse_digest(text),
-                    platform=_platform(others.get("platform")),
-                    is_index=others.get("mediaType") in (OCI_INDEX, DOCKER_LIST),
-                )
-            except BadDigest as error:
-                raise Unavailable(f"the registry sent a broken index: {error}") from error
-    raise Unavailable("the registry sent a broken index: a manifest without a digest")
+    if not isinstance(descriptor, dict) or not isinstance(descriptor.get("digest"), str):
+        raise Unavailable("the registry sent a broken index: a manifest without a digest")
+    try:
+        digest = parse_digest(descriptor["digest"])
+    except BadDigest as error:
+        raise Unavailable(f"the registry sent a broken index: {error}") from error
+    is_index = descriptor.get("mediaType") in (OCI_INDEX, DOCKER_LIST)
+    return IndexEntry(digest, _platform(descriptor.get("platform")), is_index)
 
 
 def _platform(value: Any) -> str:
@@ -376,16 +347,16 @@ class ManifestSelector(Struct, Generic[M], kw_only=True):
             return SelectedManifests(images=[top])
         self._indexes.append(top)
         if platform == ALL:
-            every = [digest for digest, _ in await self._flatten(entries, with_platforms=False)]
-            return SelectedManifests(images=await self._manifests(every), indexes=self._indexes)
+            every = await self._flatten(entries, with_platforms=False)
+            return await self._selected(digest for digest, _ in every)
         platforms = [(each.digest, each.platform) for each in entries if not each.is_index]
         if platform not in {name for _, name in platforms}:
-            platforms = await self._flatten([each for each in entries if each.is_runnable])
+            runnable = [each for each in entries if each.platform != _ATTESTATION_PLATFORM]
+            platforms = await self._flatten(runnable)
         best = best_platform(platform, {name for _, name in platforms if name})
         if best is None:
             raise no_such_platform(self.image, platform, [name for _, name in platforms])
-        wanted = [digest for digest, name in platforms if name == best]
-        return SelectedManifests(images=await self._manifests(wanted), indexes=self._indexes)
+        return await self._selected(digest for digest, name in platforms if name == best)
 
     async def _flatten(
         self, entries: Sequence[IndexEntry], *, with_platforms: bool = True
@@ -405,14 +376,14 @@ class ManifestSelector(Struct, Generic[M], kw_only=True):
                     raise Unavailable(f"{self.image} has more than {_MAX_INDEXES} indexes")
                 self._indexes.append(manifest)
                 found += await self._flatten(inner, with_platforms=with_platforms)
-            elif with_platforms:
-                found.append((entry.digest, config_platform(await self.read_config(manifest))))
             else:
-                found.append((entry.digest, ""))
+                config = await self.read_config(manifest) if with_platforms else b""
+                found.append((entry.digest, config_platform(config)))
         return found
 
-    async def _manifests(self, digests: Sequence[Digest]) -> list[M]:
-        return [await self._manifest(each) for each in dict.fromkeys(digests)]
+    async def _selected(self, digests: Iterable[Digest]) -> SelectedManifests[M]:
+        images = [await self._manifest(each) for each in dict.fromkeys(digests)]
+        return SelectedManifests(images=images, indexes=self._indexes)
 
     async def _manifest(self, digest: Digest) -> M:
         if digest not in self._known:
@@ -422,9 +393,8 @@ class ManifestSelector(Struct, Generic[M], kw_only=True):
         return self._known[digest]
 
 
-_FIRST_PAUSE_S = 0.1
-_ATTEMPTS = 7
-"""Attempts for a manifest that was just pushed: 6.3 seconds with exponential backoff."""
+_RETRY_PAUSES_S = (0.1, 0.2, 0.4, 0.8, 1.6, 3.2)
+"""Pauses between the attempts for a manifest that was just pushed."""
 
 
 class ResolvedImage(Struct, frozen=True, kw_only=True):
@@ -446,36 +416,39 @@ async def resolve_image(
 ) -> ResolvedImage:
     """The blobs of ``image`` for ``platform``, each once; `Denied` or `Unavailable` otherwise.
 
-    ``just_pushed`` means that the image was just pushed, so a 404 is retried. With ``strict``, the
-    config of an image without an index must match ``platform``.
+    With ``just_pushed`` a 404 is retried. With ``strict``, the config of an image without an index
+    must match ``platform``.
     """
     repository = image.repository
-    attempts, pause_s = _ATTEMPTS if just_pushed else 1, _FIRST_PAUSE_S
 
-    async def manifest(reference: str) -> Manifest:
-        query = ManifestQuery(
-            repository=repository,
-            reference=parse_reference(reference),
-            method="GET",
-            accept=MANIFESTS,
-            credentials=credentials,
-        )
+    async def read(reference: Reference) -> Manifest:
+        query = ManifestQuery(repository, reference, "GET", MANIFESTS, credentials)
         return await registry_client.manifest(query)
 
-    async def config(manifest: Manifest) -> bytes:
-        return await _config(registry_client, image, manifest.body, credentials)
+    async def read_config(manifest: Manifest) -> bytes:
+        if (named := image_config(manifest.body)) is None:
+            return b""
+        blob = BlobRef(repository, named.digest)
+        async with registry_client.open_blob(blob, credentials=credentials) as stream:
+            if stream.size > named.size:
+                raise Unavailable(
+                    f"{blob} has {stream.size} bytes, but its descriptor says {named.size}"
+                )
+            content = b"".join([chunk async for chunk in stream.chunks()])
+        if digest_of(content) != named.digest:
+            raise DigestMismatch(f"{repository.registry} sent other bytes than {blob}")
+        return content
 
+    pauses = list(_RETRY_PAUSES_S if just_pushed else ())
     while True:
         try:
-            top = await manifest(image.reference)
+            top = await read(parse_reference(image.reference))
             break
         except Denied as error:
-            attempts -= 1
-            if error.status != 404 or attempts == 0:
+            if error.status != 404 or not pauses:
                 raise
-        await asyncio.sleep(pause_s)
-        pause_s *= 2
-    selector = ManifestSelector(image=str(image), read=manifest, read_config=config)
+        await asyncio.sleep(pauses.pop(0))
+    selector = ManifestSelector(image=str(image), read=read, read_config=read_config)
     chosen = await selector.select(top, platform, strict=strict)
     found = {
         blob.digest: blob
@@ -483,24 +456,3 @@ async def resolve_image(
         for blob in all_image_blobs(each.body, image=str(image))
     }
     return ResolvedImage(digest=digest_of(top.body), blobs=tuple(found.values()))
-
-
-async def _config(
-    registry_client: RegistryClient,
-    image: ImageReference,
-    manifest: bytes,
-    credentials: Credentials,
-) -> bytes:
-    named = image_config(manifest)
-    if named is None:
-        return b""
-    blob = BlobRef(image.repository, named.digest)
-    async with registry_client.open_blob(blob, credentials=credentials) as stream:
-        if stream.size > named.size:
-            raise Unavailable(
-                f"{blob} has {stream.size} bytes, but its descriptor says {named.size}"
-            )
-        content = b"".join([chunk async for chunk in stream.chunks()])
-    if digest_of(content) != named.digest:
-        raise DigestMismatch(f"{image.repository.registry} sent other bytes than {blob}")
-    return content

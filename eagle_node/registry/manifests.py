@@ -5,27 +5,21 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from eagle_node.common.errors import Denied, DigestMismatch, EagleError, Unavailable
+from eagle_node.common.errors import Denied, DigestMismatch, Unavailable
 from eagle_node.common.sqlite import OptionalStore, TableStore
 from eagle_node.common.tasks import Clock, SingleFlight, monotonic
 from eagle_node.common.values import BoundedDict, Digest, digest_of, looks_like_digest, parse_digest
-from eagle_node.registry.authorization import (
-    AuthorizationKey,
-    AuthorizationMemory,
-    BlobPermission,
-    RegistryApi,
-)
+from eagle_node.registry.authorization import AuthorizationMemory, BlobPermission, RegistryApi
 from eagle_node.registry.credentials import NODE_CREDENTIALS, Credentials
 from eagle_node.registry.names import BlobRef, Reference, Repository
 from eagle_node.registry.responses import Manifest, accepted, is_same_response
 
 
-class ManifestQuery(Struct, frozen=True, kw_only=True):
+class ManifestQuery(Struct, frozen=True):
     """A client's request for a manifest."""
 
     repository: Repository
@@ -49,34 +43,23 @@ class ManifestQuery(Struct, frozen=True, kw_only=True):
 MAX_BYTES = 256 << 20
 """Total size of the stored manifests. Most have a few KiB."""
 _MIN_BYTES = 16 << 20
-_SHARE = 16
-"""Manifests may use the cache's limit divided by this."""
 _MAX_TAGS = 50_000
 _MAX_RESPONSES = 32
 """Stored responses that are read per tag. Runtimes send different ``Accept`` headers."""
 
 
 def manifest_bytes(cache_limit: int) -> int:
-    """The share of ``cache_limit`` for manifests. A limit of 0 means unlimited."""
-    if not cache_limit:
-        return MAX_BYTES
-    return min(cache_limit, MAX_BYTES, max(_MIN_BYTES, cache_limit // _SHARE))
+    """The share of ``cache_limit`` for manifests, a sixteenth. A limit of 0 means unlimited."""
+    share = max(_MIN_BYTES, cache_limit // 16)
+    return min(cache_limit, MAX_BYTES, share) if cache_limit else MAX_BYTES
 
 
-class TagResponse(Struct, frozen=True, kw_only=True):
+class TagResponse(Struct, frozen=True):
     digest: Digest
     media_type: str
     """Empty if the registry sent none."""
     accepts: frozenset[str]
     """The media types that were accepted: see `responses.accepted`."""
-
-
-class StoredManifest(Struct, frozen=True, kw_only=True):
-    """A manifest whose bytes have been verified."""
-
-    digest: Digest
-    media_type: str
-    body: bytes
 
 
 _CREATE = (
@@ -86,16 +69,12 @@ _CREATE = (
     "CREATE TABLE tag (registry TEXT, repository TEXT, tag TEXT, digest TEXT NOT NULL,"
     " PRIMARY KEY (registry, repository, tag)) WITHOUT ROWID",
 )
-
-
 _ADD_ORIGINS = (
     "CREATE TABLE came_from (digest TEXT, registry TEXT, PRIMARY KEY (digest, registry))"
     " WITHOUT ROWID",
     "CREATE TRIGGER forget_origins AFTER DELETE ON manifest"
     " BEGIN DELETE FROM came_from WHERE digest = old.digest; END",
 )
-
-
 _ADD_SIZES = (
     "ALTER TABLE manifest ADD COLUMN size INTEGER NOT NULL DEFAULT 0",
     "UPDATE manifest SET size = length(body)",
@@ -105,8 +84,6 @@ _ADD_SIZES = (
     "CREATE INDEX tag_used ON tag (used)",
 )
 """Sizes can be summed without reading the bodies, and tags get an LRU order."""
-
-
 _ADD_ACCEPTED = (
     "CREATE TABLE tag_answer (registry TEXT, repository TEXT, tag TEXT, accepts TEXT,"
     " digest TEXT NOT NULL, media_type TEXT NOT NULL, used INTEGER NOT NULL,"
@@ -130,26 +107,30 @@ class ManifestStore(TableStore):
     def __init__(self, path: Path | None, *, max_bytes: int = MAX_BYTES) -> None:
         super().__init__(path)
         self._max_bytes = max_bytes
-        self._memory = OptionalStore("manifests")
+        self._optional = OptionalStore("manifests")
         self.on_size: list[Callable[[int], None]] = []
         """Called with the total size after a manifest was stored."""
 
-    async def get(self, digest: Digest, registry: str) -> StoredManifest | None:
+    async def get(self, digest: Digest, registry: str) -> Manifest | None:
         """A manifest by digest; None as well if ``registry`` has never sent it."""
 
-        def work(connection: sqlite3.Connection) -> StoredManifest | None:
-            row: Any = connection.execute(
+        def work(connection: sqlite3.Connection) -> Manifest | None:
+            row = connection.execute(
                 "UPDATE manifest SET used = (SELECT max(used) + 1 FROM manifest) WHERE digest = ?"
                 " AND EXISTS (SELECT 1 FROM came_from WHERE digest = manifest.digest"
                 " AND registry = ?) RETURNING media_type, body",
                 (digest, registry),
             ).fetchone()
-            return row and StoredManifest(digest=digest, media_type=row[0], body=row[1])
+            if row is None:
+                return None
+            media_type, body = row
+            found = Manifest(digest=digest, media_type=media_type, size=len(body), body=body)
+            return replace(found, source="cache")
 
-        return await self._memory.attempt(self._database.write(work))
+        return await self._optional.attempt(self._database.write(work))
 
-    async def put(self, manifest: StoredManifest, registry: str) -> None:
-        """Store a manifest from ``registry``, and evict others if the limit is exceeded."""
+    async def put(self, manifest: Manifest, registry: str) -> None:
+        """Store a verified manifest from ``registry``, and evict others above the limit."""
         if len(manifest.body) > self._max_bytes:
             return
 
@@ -171,43 +152,31 @@ class ManifestStore(TableStore):
                 total -= size
             return int(total)
 
-        total = await self._memory.attempt(self._database.write(work))
-        for callback in self.on_size if total is not None else ():
-            callback(total or 0)
+        if (total := await self._optional.attempt(self._database.write(work))) is not None:
+            for callback in self.on_size:
+                callback(total)
 
     async def tag(self, repository: Repository, tag: str, result: TagResponse) -> None:
         """Store a tag's digest for one set of accepted media types."""
         accepts = " ".join(sorted(result.accepts))
         row = (repository.registry, repository.name, tag, accepts, result.digest, result.media_type)
-        await self._memory.attempt(
-            self._execute(
-                (
-                    "INSERT OR REPLACE INTO tag_answer"
-                    " SELECT ?, ?, ?, ?, ?, ?, coalesce(max(used), 0) + 1 FROM tag_answer",
-                    [row],
-                ),
-                (
-                    "DELETE FROM tag_answer WHERE used <= (SELECT max(used) FROM tag_answer) - ?",
-                    [(_MAX_TAGS,)],
-                ),
-            )
+        insert = (
+            "INSERT OR REPLACE INTO tag_answer"
+            " SELECT ?, ?, ?, ?, ?, ?, coalesce(max(used), 0) + 1 FROM tag_answer"
         )
+        evict = "DELETE FROM tag_answer WHERE used <= (SELECT max(used) FROM tag_answer) - ?"
+        await self._optional.attempt(self._execute((insert, [row]), (evict, [(_MAX_TAGS,)])))
 
     async def tagged(self, repository: Repository, tag: str) -> list[TagResponse]:
         """The last response for a tag per set of accepted media types, newest first."""
-
-        rows = await self._memory.attempt(
-            self._rows(
-                "SELECT digest, media_type, accepts FROM tag_answer"
-                " WHERE registry = ? AND repository = ? AND tag = ? ORDER BY used DESC LIMIT ?",
-                *(repository.registry, repository.name, tag, _MAX_RESPONSES),
-            )
+        reading = self._rows(
+            "SELECT digest, media_type, accepts FROM tag_answer"
+            " WHERE registry = ? AND repository = ? AND tag = ? ORDER BY used DESC LIMIT ?",
+            *(repository.registry, repository.name, tag, _MAX_RESPONSES),
         )
         return [
-            TagResponse(
-                digest=Digest(digest), media_type=media_type, accepts=frozenset(text.split())
-            )
-            for digest, media_type, text in rows or ()
+            TagResponse(digest, media_type, frozenset(accepts.split()))
+            for digest, media_type, accepts in await self._optional.attempt(reading) or ()
         ]
 
 
@@ -218,11 +187,6 @@ _CHANGED_S = 600.0
 
 It is longer than the default ``--authorization-ttl``.
 """
-
-
-class _Recent(Struct, frozen=True):
-    until: float
-    outcome: Manifest | Denied
 
 
 class ManifestCache:
@@ -248,11 +212,10 @@ class ManifestCache:
         self._memory = memory
         self._tag_ttl_s = tag_ttl_s
         self._clock = clock
-        self._recent: BoundedDict[AuthorizationKey, _Recent] = BoundedDict(_MAX_RECENT)
-        self._in_flight: SingleFlight[tuple[AuthorizationKey, str, bool], Manifest] = SingleFlight(
-            "manifest"
-        )
-        self._written: BoundedDict[tuple[Repository, str], float] = BoundedDict(_MAX_RECENT)
+        self._recent = BoundedDict[bytes, tuple[float, Manifest | Denied]](_MAX_RECENT)
+        """The source's last responses, each with its time."""
+        self._in_flight = SingleFlight[tuple[bytes, str, bool], Manifest]("manifest")
+        self._written = BoundedDict[tuple[Repository, str], float](_MAX_RECENT)
 
     def invalidate(self, repository: Repository, reference: str) -> None:
         self._source.repository_changed(repository)
@@ -260,37 +223,41 @@ class ManifestCache:
 
     async def get(self, query: ManifestQuery) -> Manifest:
         """The manifest. Raises `Denied`, `Unavailable`, or `DigestMismatch` for a wrong digest."""
+        repository, reference = query.repository, query.reference
         credentials = await self._source.effective_credentials(
-            query.repository.registry, query.credentials
+            repository.registry, query.credentials
         )
-        query = replace(query, credentials=credentials)
-        if self._written.get((query.repository, query.reference), 0.0) > self._clock():
-            query = replace(query, no_cache=True)
+        is_written = self._written.get((repository, reference), 0.0) > self._clock()
+        query = replace(query, credentials=credentials, no_cache=query.no_cache or is_written)
         if query.is_digest and not query.no_cache:
-            digest = parse_digest(query.reference)
-            permission = self._memory.get(_blob(query, digest), query.credentials)
-            cached = await self._stored(query, digest, permission)
-            if cached is not None:
-                return cached
-        key = self._key(query)
-        if not query.no_cache and (recent := self._get_recent(key)) is not None:
-            found = await self._with_body(query, recent)
-            if found is not None:
+            blob = _blob(query, parse_digest(reference))
+            if found := await self._stored(blob, self._memory.get(blob, credentials)):
                 return found
+        parts = (repository.registry, repository.name, reference, *sorted(accepted(query.accept)))
+        key = self._memory.salted(*parts, credentials=credentials).digest()
+        recent = None if query.no_cache else self._get_recent(key)
+        if recent is not None and (found := await self._with_body(query, recent)):
+            return found
         flight = (key, query.method, query.no_cache)
         return await self._in_flight.run(flight, lambda: self._fetch(key, query))
 
-    async def _fetch(self, key: AuthorizationKey, query: ManifestQuery) -> Manifest:
+    async def _fetch(self, key: bytes, query: ManifestQuery) -> Manifest:
         try:
             result = await self._revalidate(query) or await self._source.manifest(query)
         except (Unavailable, Denied) as error:
             if isinstance(error, Denied) and error.status != 429:
-                self._put_recent(key, error)
+                self._put_recent(key, error.copy())
                 await self._revoke(query, error)
                 raise
-            return await self._stale(query, error)
+            for digest in await self._last_digests(query):
+                blob = _blob(query, digest)
+                permission = await self._memory.get_stale(blob, query.credentials)
+                if found := await self._stored(blob, permission):
+                    return replace(found, stale=True, rate_limited=isinstance(error, Denied))
+            raise
         verify_manifest(query, result)
-        await self._save(query, result)
+        if result.digest is not None:
+            await self._save(query, result, result.digest)
         if not result.stale:
             self._put_recent(key, result)
         return result
@@ -300,21 +267,20 @@ class ManifestCache:
 
         A denied HEAD is repeated as GET, whose body contains the reason.
         """
-        if query.method == "HEAD":
-            return None
-        for digest in await self._last_digests(query):
+        for digest in await self._last_digests(query) if query.method != "HEAD" else ():
             if await self._store.get(digest, query.repository.registry) is not None:
                 break
         else:
             return None
+        head = replace(query, method="HEAD")
         try:
-            head = await self._source.manifest(replace(query, method="HEAD"))
+            result = await self._source.manifest(head)
         except Denied as error:
             if error.status == 429:
                 raise
             return None
-        verify_manifest(replace(query, method="HEAD"), head)
-        return await self._with_body(query, head)
+        verify_manifest(head, result)
+        return await self._with_body(query, result)
 
     async def _with_body(self, query: ManifestQuery, result: Manifest) -> Manifest | None:
         """Add the stored body to ``result`` if ``query`` needs one. None: it is not stored."""
@@ -323,28 +289,24 @@ class ManifestCache:
         if result.digest is None or not result.authorizes:
             return None
         stored = await self._store.get(result.digest, query.repository.registry)
-        if stored is None:
-            return None
-        return replace(
-            result,
-            media_type=stored.media_type,
-            size=len(stored.body),
-            body=stored.body,
-            source="cache",
+        return stored and replace(
+            result, media_type=stored.media_type, size=stored.size, body=stored.body, source="cache"
         )
+
+    async def _stored(self, blob: BlobRef, permission: BlobPermission | None) -> Manifest | None:
+        """The stored manifest, if there is a permission and it came from this registry."""
+        if permission is None:
+            return None
+        stored = await self._store.get(blob.digest, blob.repository.registry)
+        return stored and replace(stored, age_s=permission.age_s)
 
     async def _revoke(self, query: ManifestQuery, denial: Denied) -> None:
         """Revoke the client's permissions for the digest, or for all digests of the tag."""
-        if query.is_digest:
-            digests = [parse_digest(query.reference)]
-        else:
-            tagged = await self._store.tagged(query.repository, query.reference)
-            digests = [each.digest for each in tagged]
         # The denial of the repository is recorded even if no digest is known.
-        for digest in digests or [digest_of(b"")]:
+        for digest in await self._last_digests(query, any_accept=True) or [digest_of(b"")]:
             self._memory.revoke(_blob(query, digest), query.credentials, denial)
 
-    async def _last_digests(self, query: ManifestQuery) -> list[Digest]:
+    async def _last_digests(self, query: ManifestQuery, any_accept: bool = False) -> list[Digest]:
         """The requested digest, or the tag's stored digests that match ``Accept``, newest first."""
         if query.is_digest:
             return [parse_digest(query.reference)]
@@ -352,81 +314,31 @@ class ManifestCache:
         return [
             each.digest
             for each in await self._store.tagged(query.repository, query.reference)
-            if is_same_response(accepts, media_type=each.media_type, accepted_then=each.accepts)
+            if any_accept or is_same_response(accepts, each.media_type, each.accepts)
         ]
 
-    async def _save(self, query: ManifestQuery, result: Manifest) -> None:
-        if result.digest is None:
-            return
+    async def _save(self, query: ManifestQuery, result: Manifest, digest: Digest) -> None:
         if result.body and result.source != "cache":
-            await self._store.put(
-                StoredManifest(
-                    digest=result.digest, media_type=result.media_type, body=result.body
-                ),
-                query.repository.registry,
-            )
+            await self._store.put(result, query.repository.registry)
         if result.authorizes:
-            self._memory.put_allowed(
-                _blob(query, result.digest), query.credentials, age_s=result.age_s
-            )
+            self._memory.put_allowed(_blob(query, digest), query.credentials, age_s=result.age_s)
         if not query.is_digest:
-            response = TagResponse(
-                digest=result.digest,
-                media_type=result.media_type,
-                accepts=accepted(query.accept),
-            )
+            response = TagResponse(digest, result.media_type, accepted(query.accept))
             await self._store.tag(query.repository, query.reference, response)
 
-    async def _stale(self, query: ManifestQuery, error: EagleError) -> Manifest:
-        """The stale manifest. Raises ``error`` if there is none that the client may read."""
-        for digest in await self._last_digests(query):
-            permission = await self._memory.get_stale(_blob(query, digest), query.credentials)
-            cached = await self._stored(query, digest, permission)
-            if cached is not None:
-                return replace(cached, stale=True, rate_limited=isinstance(error, Denied))
-        raise error
-
-    async def _stored(
-        self, query: ManifestQuery, digest: Digest, permission: BlobPermission | None
-    ) -> Manifest | None:
-        """The stored manifest, if there is a permission and it came from this registry."""
-        if permission is None:
+    def _get_recent(self, key: bytes) -> Manifest | None:
+        answered_at, outcome = self._recent.get(key, (0.0, None))
+        if outcome is None or (age_s := self._clock() - answered_at) >= self._tag_ttl_s:
             return None
-        stored = await self._store.get(digest, query.repository.registry)
-        if stored is None:
-            return None
-        return Manifest(
-            digest=digest,
-            media_type=stored.media_type,
-            size=len(stored.body),
-            body=stored.body,
-            age_s=permission.age_s,
-            source="cache",
-        )
+        if isinstance(outcome, Denied):
+            raise outcome.copy()
+        return replace(outcome, age_s=outcome.age_s + age_s)
 
-    def _get_recent(self, key: AuthorizationKey) -> Manifest | None:
-        recent = self._recent.get(key)
-        if recent is None or recent.until <= self._clock():
-            return None
-        if isinstance(recent.outcome, Denied):
-            raise recent.outcome.copy()
-        age_s = self._tag_ttl_s - (recent.until - self._clock())
-        return replace(recent.outcome, age_s=recent.outcome.age_s + age_s)
-
-    def _put_recent(self, key: AuthorizationKey, outcome: Manifest | Denied) -> None:
-        if self._tag_ttl_s <= 0:
-            return
+    def _put_recent(self, key: bytes, outcome: Manifest | Denied) -> None:
         now = self._clock()
-        cached = outcome.copy() if isinstance(outcome, Denied) else outcome
-        self._recent[key] = _Recent(now + self._tag_ttl_s, cached)
-        while next(iter(self._recent.values())).until <= now:
+        self._recent[key] = now, outcome
+        while self._recent and next(iter(self._recent.values()))[0] + self._tag_ttl_s <= now:
             self._recent.popitem(last=False)
-
-    def _key(self, query: ManifestQuery) -> AuthorizationKey:
-        where = (query.repository.registry, query.repository.name, query.reference)
-        return self._memory.fingerprint(
-            *where, *sorted(accepted(query.accept)), credentials=query.credentials
-        )
 
 
 def _blob(query: ManifestQuery, digest: Digest) -> BlobRef:

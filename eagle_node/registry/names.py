@@ -5,13 +5,15 @@ See the OCI distribution-spec, "Pulling", "Endpoints" and "Error codes". No I/O.
 
 from __future__ import annotations
 
+import hashlib
 import ipaddress
 import json
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import ClassVar, NewType
+from urllib.parse import parse_qsl
 
 from msgspec import Struct
 from yarl import URL
@@ -25,7 +27,15 @@ from eagle_node.common.errors import (
     Unavailable,
     Unverifiable,
 )
-from eagle_node.common.values import Digest, is_of_other_algorithm, looks_like_digest, parse_digest
+from eagle_node.common.text import is_secret_parameter
+from eagle_node.common.values import (
+    Digest,
+    Origin,
+    digest_hex,
+    is_of_other_algorithm,
+    looks_like_digest,
+    parse_digest,
+)
 
 Tag = NewType("Tag", str)
 Reference = Tag | Digest
@@ -63,6 +73,10 @@ class Repository:
     name: str
     named_by: NamedBy = field(default=NamedBy.ANOTHER_HOST, compare=False, repr=False)
     """Where the requesting client runs. It limits the addresses of unconfigured registries."""
+
+    @property
+    def permission_key(self) -> tuple[str, ...]:
+        return self.registry, self.name
 
     @property
     def attributes(self) -> Mapping[str, str]:
@@ -104,8 +118,36 @@ class BlobRef:
     def attributes(self) -> Mapping[str, str]:
         return {**self.repository.attributes, "oci.digest": self.digest}
 
+    def origin(self, registry: str) -> Origin:
+        """Its origin when it is fetched from ``registry``, which is an alias of its own.
+
+        For a registry blob it is the registry, whatever the repository. A web server may have files
+        of many owners, so there it is the single file. The query is ignored if the path contains
+        the digest.
+        """
+        if not self.url_path:
+            return Origin(registry)
+        path = self.url_path.partition("?")[0]
+        name = file_name(registry, path if digest_hex(self.digest) in path else self.url_path)
+        return Origin(f"url:{_sha256(name)}")
+
     def __str__(self) -> str:
         return f"{self.repository}@{self.digest}"
+
+
+def file_name(server: str, url_path: str) -> str:
+    """A file's identifier: server, path, and a hash of the query parameters that are not secret.
+
+    Two signed URLs of one file have the same name.
+    """
+    path, _, query = url_path.partition("?")
+    parameters = parse_qsl(query, keep_blank_values=True)
+    public = "&".join(f"{key}={value}" for key, value in parameters if not is_secret_parameter(key))
+    return f"{server}{path}?{_sha256(public)[:16]}" if public else server + path
+
+
+def _sha256(text: str) -> str:
+    return hashlib.sha256(text.encode("utf-8", "surrogateescape")).hexdigest()
 
 
 @lru_cache(maxsize=256)
@@ -115,16 +157,17 @@ def parse_registry(text: str) -> str:
     The host is a DNS name, ``localhost``, an IPv4 address or an IPv6 address in brackets; a scheme,
     a path, user information or a zone id make it `BadName`.
     """
-    lowered = text.lower() if text.isascii() else text
-    match = _HOST_PORT.match(lowered)
+    match = _HOST_PORT.match(text.lower() if text.isascii() else text)
     if match is None:
         raise BadName(f"{text[:80]!r} is not a registry name; expected host or host:port")
     host, port = match.groups()
     if port is not None and not 0 < int(port) <= 65535:
         raise BadName(f"registry name {text[:80]!r} has a port out of range")
-    host = _canonical_ipv6(host) if host.startswith("[") else host
-    if not host.startswith("[") and not _is_host(host):
-        raise BadName(f"{text[:80]!r} is not a registry name: {host[:80]!r} is not a host")
+    try:
+        host = _canonical_host(host)
+    except ValueError:
+        reason = f"{host[:80]!r} is not a host"
+        raise BadName(f"{text[:80]!r} is not a registry name: {reason}") from None
     name = host if port is None else f"{host}:{int(port)}"
     return _ALIASES.get(name, name)
 
@@ -162,24 +205,14 @@ def parse_reference(text: str) -> Reference:
     return Tag(text)
 
 
-def _canonical_ipv6(bracketed: str) -> str:
-    try:
-        return f"[{ipaddress.IPv6Address(bracketed[1:-1])}]"
-    except ValueError as error:
-        raise BadName(f"{bracketed!r} is not an IPv6 address") from error
-
-
-def _is_host(host: str) -> bool:
+def _canonical_host(host: str) -> str:
+    """Raises `ValueError` unless ``host`` is a DNS name or an IP address."""
+    if host.startswith("["):
+        return f"[{ipaddress.IPv6Address(host[1:-1])}]"
     labels = host.split(".")
-    if len(host) > _MAX_HOST or not all(_LABEL.match(label) for label in labels):
-        return False
-    if not labels[-1].isdecimal():
-        return True
-    try:
-        ipaddress.IPv4Address(host)
-    except ValueError:
-        return False
-    return True
+    if len(host) > _MAX_HOST or not all(map(_LABEL.match, labels)):
+        raise ValueError
+    return str(ipaddress.IPv4Address(host)) if labels[-1].isdecimal() else host
 
 
 MAX_PATH = 2048
@@ -277,15 +310,11 @@ Route = (
     | CatalogRoute
     | OtherDigestRoute
 )
-_METHODS: dict[type[Route], frozenset[str]] = {
-    PingRoute: READ_METHODS,
-    ManifestRoute: READ_METHODS | {"PUT", "DELETE"},
-    BlobRoute: READ_METHODS | {"DELETE"},
-    TagsRoute: READ_METHODS,
-    ReferrersRoute: READ_METHODS,
-    UploadRoute: READ_METHODS | {"POST", "PUT", "PATCH", "DELETE"},
-    CatalogRoute: READ_METHODS,
-    OtherDigestRoute: READ_METHODS | {"PUT", "DELETE"},
+_WRITE_METHODS: dict[type[Route], tuple[str, ...]] = {
+    ManifestRoute: ("PUT", "DELETE"),
+    BlobRoute: ("DELETE",),
+    UploadRoute: ("POST", "PUT", "PATCH", "DELETE"),
+    OtherDigestRoute: ("PUT", "DELETE"),
 }
 
 
@@ -310,12 +339,8 @@ def parse_route(
     path = raw_path.partition("?")[0]
     elements = _elements(path)
     named = parse_registry(query["ns"]) if "ns" in query else None
-
-    def repository(elements: list[str]) -> Repository:
-        return _repository(elements, named, default_registry, named_by)
-
-    route = _endpoint(elements, named, default_registry, repository)
-    if method not in _METHODS[type(route)]:
+    route = _route(elements, named, default_registry, named_by)
+    if method not in READ_METHODS and method not in _WRITE_METHODS.get(type(route), ()):
         raise BadName(f"{method[:20]} is not a method of {path}", code="UNSUPPORTED", status=405)
     return route
 
@@ -343,12 +368,15 @@ def _elements(path: str) -> list[str]:
     return elements
 
 
-def _endpoint(
-    elements: list[str],
-    named: str | None,
-    default: str,
-    repository: Callable[[list[str]], Repository],
-) -> Route:
+def _route(elements: list[str], named: str | None, default: str, named_by: NamedBy) -> Route:
+    def repository(name: list[str]) -> Repository:
+        registry = named or default
+        if named is None and len(name) > 1 and (host := _host(name[0])) is not None:
+            registry, name = parse_registry(host), name[1:]
+        if registry == DOCKER_HUB and len(name) == 1:
+            name = ["library", *name]
+        return Repository(registry, parse_repository_name("/".join(name)), named_by)
+
     match elements:
         case []:
             return PingRoute(named or default)
@@ -373,17 +401,6 @@ def _endpoint(
         case [*name, "referrers", digest]:
             return ReferrersRoute(repository(name), parse_digest(digest))
     raise _unknown("/v2/" + "/".join(elements))
-
-
-def _repository(
-    elements: list[str], named: str | None, default: str, named_by: NamedBy
-) -> Repository:
-    registry = named or default
-    if named is None and len(elements) > 1 and (host := _host(elements[0])) is not None:
-        registry, elements = parse_registry(host), elements[1:]
-    if registry == DOCKER_HUB and len(elements) == 1:
-        elements = ["library", *elements]
-    return Repository(registry, parse_repository_name("/".join(elements)), named_by)
 
 
 def _host(element: str) -> str | None:
@@ -414,11 +431,10 @@ def oci_error(error: EagleError) -> tuple[int, dict[str, str], bytes]:
         "Content-Type": "application/json",
         "Docker-Distribution-Api-Version": "registry/2.0",
     }
-    if isinstance(error, Denied):
-        if error.challenge:
-            headers["WWW-Authenticate"] = error.challenge
-        if error.retry_after:
-            headers["Retry-After"] = error.retry_after
+    if isinstance(error, Denied) and error.challenge:
+        headers["WWW-Authenticate"] = error.challenge
+    if isinstance(error, Denied) and error.retry_after:
+        headers["Retry-After"] = error.retry_after
     body = {"errors": [{"code": code, "message": str(error), "detail": None}]}
     return status, headers, json.dumps(body).encode()
 

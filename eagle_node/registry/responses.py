@@ -9,9 +9,8 @@ from __future__ import annotations
 import json
 import re
 import zlib
-from collections.abc import AsyncIterator, Iterable, Mapping, Set
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Set
 from itertools import islice
-from typing import Any
 
 from msgspec import Struct
 from multidict import CIMultiDict
@@ -26,7 +25,6 @@ from eagle_node.common.errors import (
 )
 from eagle_node.common.metrics import Source
 from eagle_node.common.values import Digest, digest_of, looks_like_digest, parse_digest
-from eagle_node.registry.forwarding import parse_length
 from eagle_node.registry.transport import Reply
 
 OCI_INDEX = "application/vnd.oci.image.index.v1+json"
@@ -61,7 +59,7 @@ def accepted(headers: Iterable[str]) -> frozenset[str]:
     return frozenset(kinds[:_MAX_MEDIA_TYPES] or [ANY])
 
 
-def is_same_response(accepts: Set[str], *, media_type: str, accepted_then: Set[str]) -> bool:
+def is_same_response(accepts: Set[str], media_type: str, accepted_then: Set[str]) -> bool:
     """Whether a registry that has answered ``media_type`` would do so for ``accepts`` as well.
 
     The docker registry sends the linux/amd64 manifest to a client that accepts no index. So a
@@ -75,53 +73,55 @@ def is_same_response(accepts: Set[str], *, media_type: str, accepted_then: Set[s
     return media_type in INDEXES or indexes <= accepted_then
 
 
-class ForwardedResponse:
-    """A response to forward: status, end-to-end headers and body."""
+class ForwardedResponse(Struct, frozen=True):
+    """A response to forward."""
 
-    def __init__(self, reply: Reply, headers: CIMultiDict[str]) -> None:
-        self._reply = reply
-        self.status = reply.status
-        self.headers = headers
-        """May hold a name more than once; ``Content-Length`` is there if the origin sent it."""
-
-    def chunks(self) -> AsyncIterator[bytes]:
-        """Stream the body without decoding it. Raises `Unavailable` if it is aborted."""
-        return self._reply.chunks()
+    status: int
+    headers: CIMultiDict[str]
+    """The end-to-end ones; ``Content-Length`` is there if the origin sent it."""
+    chunks: Callable[[], AsyncIterator[bytes]]
+    """Streams the body without decoding it. Raises `Unavailable` if it is aborted."""
 
 
 _CONTENT_RANGE = re.compile(r"bytes ([0-9]{1,19})-([0-9]{1,19})/([0-9]{1,19})\Z", re.IGNORECASE)
-_WEB_PAGES = frozenset({"text/html", "application/xhtml+xml"})
 
 
 class RangesNotSupported(Unavailable):
     """The server cannot serve range requests."""
 
 
-class RequestedRange(Struct, frozen=True, kw_only=True):
+class RequestedRange(Struct, frozen=True):
     """The interval ``[start, stop)`` of a blob; ``stop`` None is its end."""
 
-    start: int
-    stop: int | None
+    start: int = 0
+    stop: int | None = None
 
     def __post_init__(self) -> None:
         if self.start < 0 or (self.stop is not None and self.stop <= self.start):
             raise ValueError(f"invalid byte range: {self.start} to {self.stop}")
 
-    def header(self) -> str | None:
-        """The ``Range`` value, or None for the whole blob."""
+    def headers(self) -> dict[str, str]:
+        """The ``Range`` header, unless this is the whole blob."""
         if self.start == 0 and self.stop is None:
-            return None
-        return f"bytes={self.start}-{'' if self.stop is None else self.stop - 1}"
+            return {}
+        return {"Range": f"bytes={self.start}-{'' if self.stop is None else self.stop - 1}"}
+
+    def stop_in(self, size: int) -> int:
+        return min(self.stop or size, size)
 
 
-def check_content_type(headers: Mapping[str, str], *, source: str, subject: str) -> None:
+def check_content_type(reply: Reply, subject: str) -> None:
     """Raise `Unavailable` for an HTML response: login pages have status 200 too."""
-    media_type = headers.get("Content-Type", "").partition(";")[0].strip().lower()
-    if media_type in _WEB_PAGES:
+    media_type = _media_type(reply.headers).lower()
+    if media_type in ("text/html", "application/xhtml+xml"):
         raise Unavailable(
-            f"{source} sent a web page ({media_type}) instead of {subject}: is a login page or a "
-            "proxy in between?"
+            f"{reply.name} sent a web page ({media_type}) instead of {subject}: is a login page or "
+            "a proxy in between?"
         )
+
+
+def _media_type(headers: Mapping[str, str]) -> str:
+    return headers.get("Content-Type", "").partition(";")[0].strip()
 
 
 def content_coding(headers: Mapping[str, str]) -> str:
@@ -130,39 +130,37 @@ def content_coding(headers: Mapping[str, str]) -> str:
     return "" if coding == "identity" else coding
 
 
-def whole_size(
-    requested: RequestedRange, status: int, headers: Mapping[str, str], *, source: str, subject: str
-) -> int | None:
-    """The size of the whole blob in a 200 or 206 response, if it reports one.
+def content_length(headers: Mapping[str, str]) -> int | None:
+    """The ``Content-Length``. None if it is missing or malformed."""
+    text = headers.get("Content-Length", "").strip()
+    return int(text) if text.isascii() and text.isdecimal() and len(text) <= 19 else None
 
-    A 200 always has the whole blob. A 206 with the wrong range raises `Unavailable`.
-    """
-    length = parse_length(headers.get("Content-Length"))
-    if status == 200:
-        return length
+
+def validator_of(headers: Mapping[str, str]) -> str:
+    """``ETag`` or ``Last-Modified``; empty if the server sends neither."""
+    return headers.get("ETag", "").strip() or headers.get("Last-Modified", "").strip()
+
+
+def whole_size(
+    requested: RequestedRange, headers: Mapping[str, str], *, source: str, subject: str
+) -> int:
+    """The size of the whole blob in a 206 response. The wrong range raises `Unavailable`."""
     match = _CONTENT_RANGE.match(headers.get("Content-Range", "").strip())
-    if requested.header() is None or match is None:
+    if not requested.headers() or match is None:
         raise Unavailable(f"{source} sent a 206 for {subject} without the requested range")
-    first, last, size = (int(number) for number in match.groups())
-    stop = size if requested.stop is None else min(requested.stop, size)
+    first, last, size = map(int, match.groups())
+    length, stop = content_length(headers), requested.stop_in(size)
     if (first, last + 1) != (requested.start, stop) or length not in (None, stop - first):
         raise Unavailable(
             f"{source} sent bytes {first}-{last} of {size} of {subject} when asked for "
-            f"{requested.header()}"
+            f"{requested.headers()['Range']}"
         )
     return size
 
 
 MAX_ERROR_BODY = 1 << 16
 """Bytes that are read of an error response."""
-_CODES = {
-    401: "UNAUTHORIZED",
-    403: "DENIED",
-    404: "NAME_UNKNOWN",
-    405: "UNSUPPORTED",
-    416: "RANGE_INVALID",
-    429: "TOOMANYREQUESTS",
-}
+_CODES = {401: "UNAUTHORIZED", 403: "DENIED", 416: "RANGE_INVALID", 429: "TOOMANYREQUESTS"}
 _TRANSIENT = frozenset({407, 408, 421, 425})
 """4xx statuses that are about the connection, not about the resource."""
 
@@ -200,12 +198,10 @@ def error_for_status(
 def _first_error(body: bytes) -> tuple[str, str]:
     """Code and message of the first OCI error in ``body``; empty where it has none."""
     try:
-        tree: Any = json.loads(body)
-        error = tree["errors"][0]
-        code, message = error.get("code"), error.get("message")
+        error = json.loads(body)["errors"][0]
+        return _printable(error.get("code"), 64), _printable(error.get("message"), 300)
     except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
         return "", ""
-    return _printable(code, 64), _printable(message, 300)
 
 
 def _printable(value: object, limit: int) -> str:
@@ -250,33 +246,19 @@ def registry_warnings(values: Iterable[str]) -> tuple[str, ...]:
     return tuple(islice(filter(_WARNING.match, values), _MAX_WARNINGS))
 
 
-def check_size(headers: Mapping[str, str], *, source: str, subject: str) -> int | None:
-    size = parse_length(headers.get("Content-Length"))
-    if size is not None and size > MAX_MANIFEST:
-        raise Unverifiable(
-            f"{source} sent {size} bytes for manifest {subject}; manifests have at most "
-            f"{MAX_MANIFEST}"
-        )
-    return size
-
-
 def manifest_response(
-    headers: Mapping[str, str],
-    body: bytes | None,
-    *,
-    reference: str,
-    size: int | None,
-    source: str,
-    warnings: Iterable[str] = (),
+    headers: Mapping[str, str], body: bytes | None, *, reference: str, source: str
 ) -> Manifest:
     """Build a `Manifest` from a response. ``body`` is None for a HEAD.
 
     Raises `DigestMismatch` if body, ``Docker-Content-Digest`` and requested digest differ. The
     header alone is trusted only if there is no body.
     """
-    media_type = headers.get("Content-Type", "").partition(";")[0].strip()
-    named = headers.get("Docker-Content-Digest", "").strip()
-    reported = _digest_header(headers)
+    media_type, named = _media_type(headers), headers.get("Docker-Content-Digest", "").strip()
+    try:
+        reported = parse_digest(named)
+    except BadDigest:
+        reported = None
     is_pinned = looks_like_digest(reference)
     if media_type.lower() in SCHEMA_1 or (looks_like_digest(named) and not (reported or is_pinned)):
         raise Unverifiable(f"{source} sent manifest {named[:200]} as {media_type[:100]}")
@@ -285,27 +267,13 @@ def manifest_response(
     for other in (expected, reported):
         if other is not None and digest is not None and other != digest:
             raise DigestMismatch(f"{source} sent manifest {digest} when {other} was expected")
-    return Manifest(
-        digest=digest or expected,
-        media_type=media_type,
-        size=size if body is None else len(body),
-        body=body or b"",
-        warnings=tuple(warnings),
-    )
+    size = content_length(headers) if body is None else len(body)
+    return Manifest(digest=digest or expected, media_type=media_type, size=size, body=body or b"")
 
 
-def _digest_header(headers: Mapping[str, str]) -> Digest | None:
-    try:
-        return parse_digest(headers.get("Docker-Content-Digest", ""))
-    except BadDigest:
-        return None
-
-
-_CODINGS = frozenset({"gzip", "x-gzip", "deflate"})
 _DETECT_HEADER = zlib.MAX_WBITS | 32
 """zlib's window size that reads gzip and deflate alike."""
 _MAX_DECODED_CHUNK = 1 << 18
-"""Bytes of a decompressed chunk."""
 
 
 class WrongSize(Unavailable):
@@ -316,32 +284,17 @@ class BlobStream:
     """The bytes ``[start, stop)`` of a blob of ``size`` bytes. It can be read once."""
 
     def __init__(
-        self,
-        chunks: AsyncIterator[bytes],
-        requested: RequestedRange,
-        status: int,
-        size: int,
-        validator: str,
-        *,
-        source: str,
-        subject: str,
+        self, reply: Reply, body: AsyncIterator[bytes], wanted: RequestedRange, size: int, name: str
     ) -> None:
-        """``chunks`` and ``status`` belong to the response for ``requested``."""
-        self._chunks = chunks
-        self._source = source
-        self._subject = subject
+        self._chunks = body
+        self._source = reply.name
+        self._subject = name
         self.size = size
-        """Bytes of the whole blob."""
-        self.ignores_range = status == 200 and requested.header() is not None
+        self.validator = validator_of(reply.headers)
+        self.ignores_range = reply.status == 200 and bool(wanted.headers())
         """Whether the server ignored ``Range`` and sends the whole blob."""
-        self.start = 0 if self.ignores_range else requested.start
-        """Offset in the blob of the first byte."""
-        self.stop = (
-            size if self.ignores_range or requested.stop is None else min(requested.stop, size)
-        )
-        """Offset after the last byte."""
-        self.validator = validator
-        """``ETag`` or ``Last-Modified``; empty if the server sends neither."""
+        self.start = 0 if self.ignores_range else wanted.start
+        self.stop = size if self.ignores_range else wanted.stop_in(size)
 
     async def chunks(self) -> AsyncIterator[bytes]:
         """The bytes in order, exactly ``stop - start`` of them; they are not verified here.
@@ -350,6 +303,7 @@ class BlobStream:
         can resume after the bytes that were yielded.
         """
         wanted, received = self.stop - self.start, 0
+        total = f"{wanted} bytes of {self._subject}"
         try:
             async for chunk in self._chunks:
                 data = chunk[: wanted - received]
@@ -363,19 +317,14 @@ class BlobStream:
         except WrongSize:
             raise
         except Unavailable as error:
-            raise Unavailable(
-                f"{error}; received {received} of {wanted} bytes of {self._subject}"
-            ) from error
+            raise Unavailable(f"{error}; received {received} of {total}") from error
         if received < wanted:
-            raise WrongSize(
-                f"{self._source} ended early; received {received} of {wanted} bytes of "
-                f"{self._subject}"
-            )
+            raise WrongSize(f"{self._source} ended early; received {received} of {total}")
 
 
 async def decoded(reply: Reply, coding: str, subject: str) -> AsyncIterator[bytes]:
     """Decompress the body of ``reply``. Raises `Unavailable` if that fails."""
-    if coding not in _CODINGS:
+    if coding not in ("gzip", "x-gzip", "deflate"):
         raise Unavailable(f"{reply.name} sent {subject} in Content-Encoding {coding[:40]}")
     decoder = zlib.decompressobj(_DETECT_HEADER)
     try:

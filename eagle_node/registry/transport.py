@@ -6,12 +6,12 @@ Library errors become `Unavailable`. TLS verification is never off.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import os
 import socket
 import ssl
-from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterator, Mapping
+from collections.abc import AsyncIterable, AsyncIterator, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 from itertools import chain
 from pathlib import Path
@@ -22,143 +22,34 @@ from aiohttp.abc import AbstractResolver, ResolveResult
 from aiohttp.connector import Connection
 from msgspec import Struct
 from msgspec.structs import replace
-from multidict import CIMultiDict, CIMultiDictProxy
+from multidict import CIMultiDict
 from yarl import URL
 
+from eagle_node.common import tracing
 from eagle_node.common.dial import (
     DNS_TIMEOUT_S,
     DialPolicy,
     DnsTimeout,
     NamedBy,
     RefusedAddress,
-    ResolvedAddress,
     Resolver,
     dns_timeout_text,
 )
 from eagle_node.common.errors import EagleError, NoResponse, Unavailable
+from eagle_node.common.files import file_version
 from eagle_node.common.metrics import Metrics
-from eagle_node.common.net import Address, error_text, first_line
+from eagle_node.common.net import Address, error_text, first_line, parse_url
 from eagle_node.common.tasks import RateLimit
-from eagle_node.common.tracing import (
-    REQUEST_ID_HEADER,
-    TRACE_HEADERS,
-    note,
-    request_id,
-    span,
-    trace_headers,
-    valid_request_id,
-)
 from eagle_node.common.values import BoundedDict
-from eagle_node.registry.endpoints import OutboundProxies, OutboundProxy, RegistryEndpoint
-from eagle_node.registry.forwarding import REDIRECTS, next_url, same_origin
+from eagle_node.registry.endpoints import Endpoints, OutboundProxy, RegistryEndpoint, same_origin
+from eagle_node.registry.names import READ_METHODS, authority_of
 
 log = logging.getLogger(__name__)
-
-
-class AiohttpResolver(AbstractResolver):
-    """Adapts a `Resolver` to aiohttp. It raises `OSError` with a readable reason."""
-
-    def __init__(self, resolver: Resolver) -> None:
-        self._resolver = resolver
-
-    async def resolve(
-        self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_UNSPEC
-    ) -> list[ResolveResult]:
-        """The addresses of ``host``, of one family if one is named."""
-        found = await self._resolver.addresses(host)
-        wanted = [each for each in found if family in (socket.AF_UNSPEC, each[0])]
-        return [_result(host, port, each) for each in wanted]
-
-    async def close(self) -> None:
-        """There is nothing to close: active lookups end on their own."""
-
-
-def _result(host: str, port: int, found: ResolvedAddress) -> ResolveResult:
-    family, where = found
-    scope = f"%{where[3]}" if len(where) == 4 and where[3] else ""
-    return ResolveResult(
-        hostname=host,
-        host=f"{where[0].partition('%')[0]}{scope}",
-        port=port,
-        family=family,
-        proto=0,
-        flags=socket.AI_NUMERICHOST | socket.AI_NUMERICSERV,
-    )
-
-
-_Identity = tuple[Path | None, ...]
-_Versions = tuple[tuple[int, int, int] | None, ...]
-
-
-class TlsContexts:
-    """Caches client TLS contexts until one of their files changes.
-
-    A renewed certificate takes effect with the next connection; those that are open stay.
-    """
-
-    def __init__(self) -> None:
-        self._contexts: dict[_Identity, tuple[_Versions, ssl.SSLContext]] = {}
-
-    async def context(self, endpoint: RegistryEndpoint, *, own: bool) -> ssl.SSLContext:
-        """The TLS context for a request of ``endpoint``. Raises `Unavailable` for bad files.
-
-        The registry's ``own`` host is verified with ``ca_file`` and gets the client certificate. A
-        redirect target gets no client certificate, and the system's CAs are trusted too, because
-        registries with private CAs redirect to public storage.
-        """
-        cert, key = endpoint.client_cert_file, endpoint.client_key_file
-        identity: _Identity = (endpoint.ca_file, cert, key) if own else (endpoint.ca_file,)
-        versions = tuple(map(_version, identity))
-        known = self._contexts.get(identity)
-        if known is None or known[0] != versions:
-            build = _own_context if own else _redirect_context
-            try:
-                known = versions, await asyncio.to_thread(build, endpoint)
-            except OSError as error:
-                files = ", ".join(str(file) for file in identity if file is not None)
-                raise Unavailable(
-                    f"cannot use the TLS files of registry {endpoint.name} ({files}): "
-                    f"{error.strerror or error}"
-                ) from error
-            self._contexts[identity] = known
-        return known[1]
-
-
-def _version(path: Path | None) -> tuple[int, int, int] | None:
-    """A value that changes with the file; None if it is missing."""
-    try:
-        status = path.stat() if path is not None else None
-    except OSError:
-        return None
-    return status and (status.st_mtime_ns, status.st_ino, status.st_size)
-
-
-def _context(cafile: Path | None = None) -> ssl.SSLContext:
-    """Trusts what container runtimes trust.
-
-    From 3.13 on Python refuses certificates that break RFC 5280 in a detail, such as those of
-    private authorities without an Authority Key Identifier; Go accepts them.
-    """
-    context = ssl.create_default_context(cafile=cafile)
-    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-    return context
-
-
-def _own_context(endpoint: RegistryEndpoint) -> ssl.SSLContext:
-    context = _context(cafile=endpoint.ca_file)
-    if endpoint.client_cert_file is not None:
-        context.load_cert_chain(endpoint.client_cert_file, endpoint.client_key_file)
-    return context
-
-
-def _redirect_context(endpoint: RegistryEndpoint) -> ssl.SSLContext:
-    context = _context()
-    if endpoint.ca_file is not None:
-        context.load_verify_locations(cafile=endpoint.ca_file)
-    return context
-
-
-_READ_BUFFER = 1 << 18
+MAX_REDIRECTS = 5
+_REDIRECTS = frozenset({301, 302, 303, 307, 308})
+_STORAGE_HINT = "to allow it: plain-http-storage = true in the [[registry]] table"
+_HOP_BY_HOP = {"connection", "keep-alive", "te", "trailer", "transfer-encoding", "upgrade"}
+_PROXY_HEADERS = {"proxy-authenticate", "proxy-authorization", "proxy-connection"}
 _RECEIVE_WINDOW_S = 0.05
 """The socket's receive buffer holds this many seconds of the download limit."""
 _MIN_RECEIVE_WINDOW = 64 << 10
@@ -168,40 +59,39 @@ _SEGMENT_HEADERS = 66
 """Bytes of a full TCP segment with timestamps in an Ethernet frame; the limit is for the wire."""
 _CONNECT_S = 5.0
 """The longest connect timeout. TCP retransmits a SYN after 1 and 3 s (RFC 6298)."""
-_DNS_SHARE = 0.9
-"""The fraction of the timeout that a DNS lookup may take."""
 _MAX_WARNED = 1024
 _MAX_HEADERS_SIZE = 64 << 10
 """Total bytes of a response's headers. aiohttp limits only their number and each length."""
-_AUTO_HEADERS = ("Accept", "Accept-Encoding", "Content-Type", "User-Agent")
-"""Headers that aiohttp must not add on its own."""
 
 
-class RegistryRequest(Struct, frozen=True, kw_only=True):
+class RegistryRequest(Struct, frozen=True):
     """A request to the registry ``endpoint``, or to its token service."""
 
     endpoint: RegistryEndpoint
     method: str
     url: URL
-    headers: CIMultiDict[str] | Mapping[str, str] = {}
+    headers: Mapping[str, str] = {}
     body: bytes | AsyncIterable[bytes] | None = None
+    named_by: NamedBy = NamedBy.ANOTHER_HOST
+    """Where `url` came from. It limits the addresses of unconfigured servers."""
     follow: bool = True
     """Whether redirects of a GET or HEAD are followed. Other methods never follow them."""
     timeout_s: float | None = None
     """A timeout that is shorter than the default."""
-    named_by: NamedBy = NamedBy.ANOTHER_HOST
-    """Where `url` came from. It limits the addresses of unconfigured servers."""
 
     def __repr__(self) -> str:
         """Omits headers, body and query, which may contain secrets."""
         return f"<{self.method} to {self.name}>"
 
     @property
-    def effective_named_by(self) -> NamedBy:
-        """`named_by`, except that a configured registry may have any address."""
-        if self.endpoint.is_configured and same_origin(self.url, self.endpoint.base):
-            return NamedBy.THIS_HOST
-        return self.named_by
+    def is_at_registry(self) -> bool:
+        return same_origin(self.url, self.endpoint.base)
+
+    @property
+    def name(self) -> str:
+        """The server's name in messages."""
+        via = "" if self.is_at_registry else f" (via {self.url.authority})"
+        return f"registry {self.endpoint.name}{via}"
 
     def authorized(self, authorization: str | None) -> RegistryRequest:
         headers = CIMultiDict(self.headers)
@@ -209,12 +99,6 @@ class RegistryRequest(Struct, frozen=True, kw_only=True):
         if authorization is not None:
             headers["Authorization"] = authorization
         return replace(self, headers=headers)
-
-    @property
-    def name(self) -> str:
-        if same_origin(self.url, self.endpoint.base):
-            return f"registry {self.endpoint.name}"
-        return f"registry {self.endpoint.name} (via {self.url.authority})"
 
 
 class _RegistryResponse(aiohttp.ClientResponse):
@@ -233,39 +117,33 @@ class Reply:
 
     def __init__(
         self,
-        response: _RegistryResponse,
-        *,
-        name: str,
-        was_redirected: bool,
-        timeout_s: float,
         transport: Transport,
+        request: RegistryRequest,
+        response: _RegistryResponse,
+        first: URL,
     ) -> None:
-        self._response = response
-        self._timeout_s = timeout_s
         self._transport = transport
-        self.name = name
-        """The server's name in messages."""
-        self.was_redirected = was_redirected
-        """Whether it comes from another origin, after a redirect."""
+        self._response = response
+        self._timeout_s = transport.timeout_of(request)
+        self.name = request.name
+        self.was_redirected = not same_origin(first, request.url)
+        """Whether it comes from another origin than the ``first`` URL."""
         self.sender = response.sender
-        """Whether the server runs on this host or on another one."""
         self.status = response.status
-        self.headers: CIMultiDictProxy[str] = response.headers
-
-    @property
-    def challenge(self) -> str | None:
-        """The ``WWW-Authenticate`` lines as one value."""
-        return ", ".join(self.headers.getall("WWW-Authenticate", [])) or None
+        self.headers = response.headers
+        self.challenge = ", ".join(self.headers.getall("WWW-Authenticate", [])) or None
 
     async def chunks(self) -> AsyncIterator[bytes]:
         """Stream the body within the download limit. Raises `Unavailable` if it stalls or fails."""
-        while chunk := await self._read():
+        while True:
+            with translated(self.name, self._timeout_s):
+                chunk = await self._response.content.readany()
+            if not chunk:
+                return
             await self._transport.throttle(len(chunk))
             yield chunk
 
-    async def read(
-        self, limit: int, *, too_long: Callable[[str], EagleError] = Unavailable
-    ) -> bytes:
+    async def read(self, limit: int, *, too_long: type[EagleError] = Unavailable) -> bytes:
         """The whole body; ``too_long`` if it is longer than ``limit`` bytes."""
         body = bytearray()
         async for chunk in self.chunks():
@@ -277,10 +155,6 @@ class Reply:
     def close(self) -> None:
         """Release the connection. It is reused if the body was read completely."""
         self._response.release()
-
-    async def _read(self) -> bytes:
-        with translated(self.name, self._timeout_s):
-            return await self._response.content.readany()
 
 
 class Transport:
@@ -300,47 +174,40 @@ class Transport:
         timeout_s: float,
         user_agent: str,
         targets: DialPolicy,
-        proxies: OutboundProxies,
+        endpoints: Endpoints,
     ) -> None:
         self._metrics = metrics
         self._download = download
         self._timeout_s = timeout_s
         self._user_agent = user_agent
-        self._tls = TlsContexts()
         self._targets = targets
-        self._proxies = proxies
+        self._endpoints = endpoints
+        self._tls: dict[tuple[Path | None, ...], tuple[object, ssl.SSLContext]] = {}
+        """The versions of its files and the TLS context, by these files."""
         self._sessions: dict[NamedBy, aiohttp.ClientSession] = {}
         """One connection pool per `NamedBy`, because a reused connection is not checked again."""
-        self._resolver = Resolver()
-        self._unreachable: BoundedDict[str, None] = BoundedDict(_MAX_WARNED)
+        # DNS times out before the connection attempt, so that the error names the cause.
+        self._resolver = Resolver(timeout_s=min(DNS_TIMEOUT_S, 0.9 * timeout_s))
+        self._unreachable = BoundedDict[str, bool](_MAX_WARNED)
 
     async def __aenter__(self) -> Self:
-        # DNS times out before the connection attempt, so that the error names the cause.
-        self._resolver = Resolver(timeout_s=min(DNS_TIMEOUT_S, _DNS_SHARE * self._timeout_s))
-        self._sessions = {each: self._session(each) for each in NamedBy}
+        for named_by in NamedBy:
+            resolver, factory = _AiohttpResolver(self._resolver), partial(self._socket, named_by)
+            self._sessions[named_by] = aiohttp.ClientSession(
+                connector=aiohttp.TCPConnector(limit=0, resolver=resolver, socket_factory=factory),
+                auto_decompress=False,
+                cookie_jar=aiohttp.DummyCookieJar(),
+                read_bufsize=1 << 18,
+                response_class=_RegistryResponse,
+                skip_auto_headers=("Accept", "Accept-Encoding", "Content-Type", "User-Agent"),
+            )
         return self
 
     async def __aexit__(self, *_: object) -> None:
         while self._sessions:
             await self._sessions.popitem()[1].close()
 
-    def _session(self, named_by: NamedBy) -> aiohttp.ClientSession:
-        """A session that connects only to addresses that ``named_by`` may reach."""
-        connector = aiohttp.TCPConnector(
-            limit=0,
-            resolver=AiohttpResolver(self._resolver),
-            socket_factory=partial(self._socket, named_by),
-        )
-        return aiohttp.ClientSession(
-            connector=connector,
-            auto_decompress=False,
-            cookie_jar=aiohttp.DummyCookieJar(),
-            read_bufsize=_READ_BUFFER,
-            response_class=_RegistryResponse,
-            skip_auto_headers=_AUTO_HEADERS,
-        )
-
-    @contextlib.asynccontextmanager
+    @asynccontextmanager
     async def send(self, request: RegistryRequest) -> AsyncIterator[Reply]:
         """The response to ``request``, whatever its status. Raises `Unavailable` without one."""
         reply = await self.open(request)
@@ -351,7 +218,7 @@ class Transport:
 
     async def open(self, request: RegistryRequest) -> Reply:
         """Like `send`, but the caller closes the reply."""
-        seen = [request.url]
+        seen, may_follow = [request.url], request.follow and request.method in READ_METHODS
         while True:
             try:
                 response = await self._exchange(request)
@@ -361,18 +228,10 @@ class Transport:
                 # Only the redirect target timed out. This must not open the registry's breaker.
                 raise Unavailable(str(error)) from error
             location = response.headers.get("Location")
-            may_follow = request.follow and request.method in ("GET", "HEAD")
-            if not may_follow or response.status not in REDIRECTS or location is None:
-                return Reply(
-                    response,
-                    name=request.name,
-                    was_redirected=not same_origin(seen[0], request.url),
-                    timeout_s=self._timeout_of(request),
-                    transport=self,
-                )
+            if not may_follow or response.status not in _REDIRECTS or location is None:
+                return Reply(self, request, response, seen[0])
             response.release()
-            may_leave_tls = request.endpoint.plain_http_storage
-            target = next_url(seen, location, may_leave_tls=may_leave_tls)
+            target = next_url(seen, location, may_leave_tls=request.endpoint.plain_http_storage)
             if not same_origin(request.url, target):
                 request = request.authorized(None)
             request = replace(request, url=target, named_by=response.sender)
@@ -383,14 +242,11 @@ class Transport:
         self._metrics.registry_bytes.inc(count)
         await self._download.take(count + count * _SEGMENT_HEADERS // _SEGMENT_PAYLOAD)
 
-    def _timeout_of(self, request: RegistryRequest) -> float:
+    def timeout_of(self, request: RegistryRequest) -> float:
         return min(self._timeout_s, request.timeout_s or self._timeout_s)
 
     def _socket(self, named_by: NamedBy, info: aiohttp.AddrInfoType) -> socket.socket:
-        """A socket to an address that ``named_by`` may reach; `RefusedAddress` for others.
-
-        Its receive buffer is sized for the download limit, if there is one.
-        """
+        """A socket to an address that ``named_by`` may reach; `RefusedAddress` for others."""
         family, kind, protocol, _, where = info
         self._targets.check(where, named_by)
         sock = socket.socket(family, kind, protocol)
@@ -399,68 +255,55 @@ class Transport:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, window)
         return sock
 
-    def _route(self, request: RegistryRequest) -> tuple[OutboundProxy | None, NamedBy]:
-        """The HTTP proxy, if any, and the connection pool to use."""
-        proxy = self._proxies.of(request.endpoint, request.url)
-        if proxy is None:
-            return None, request.effective_named_by
-        target = Address(request.url.host or "", request.url.port or 0)
-        self._targets.check_named(target, request.effective_named_by)
-        return proxy, NamedBy.THIS_HOST
-
     async def _exchange(self, request: RegistryRequest) -> _RegistryResponse:
-        assert self._sessions, "used outside of its `async with`"
-        proxy, named_by = self._route(request)
-        name = request.name if proxy is None else f"{request.name} through proxy {proxy}"
-        own = same_origin(request.url, request.endpoint.base)
-        context = None
-        if request.url.scheme == "https":
-            context = await self._tls.context(request.endpoint, own=own)
-        headers = CIMultiDict(request.headers)
-        headers.setdefault("User-Agent", self._user_agent)
-        if (identifier := request_id.get()) and own:
-            headers[REQUEST_ID_HEADER] = valid_request_id(identifier)
-        if proxy is not None and context is None:  # for HTTPS they go in the CONNECT only
-            headers.update(proxy.headers)
+        """Send one request, directly or through the HTTP proxy."""
+        url, endpoint, timeout_s = request.url, request.endpoint, self.timeout_of(request)
+        target = Address(url.host or "", url.port or 0)
+        name, named_by = request.name, request.named_by
+        if endpoint.is_configured and request.is_at_registry:
+            named_by = NamedBy.THIS_HOST  # a configured registry may have any address
+        if (proxy := self._endpoints.proxy_to(url, endpoint)) is not None:
+            self._targets.check_named(target, named_by)
+            name, named_by = f"{name} through proxy {proxy}", NamedBy.THIS_HOST
+        context = await self._tls_context(request) if url.scheme == "https" else None
         self._metrics.registry_requests.labels(request.method).inc()
-        timeout_s = self._timeout_of(request)
         attributes: dict[str, str | int] = {
             "http.request.method": request.method,
-            "server.address": request.url.host or "",
-            "server.port": request.url.port or 0,
+            "server.address": target.host,
+            "server.port": target.port,
         }
+        timeout = aiohttp.ClientTimeout(
+            connect=timeout_s, sock_connect=min(_CONNECT_S, timeout_s), sock_read=timeout_s
+        )
         try:
             with (
-                span("registry request", "client", attributes),
-                translated(name, timeout_s, registry=request.endpoint.name),
+                tracing.span("registry request", "client", attributes),
+                translated(name, timeout_s, registry=endpoint.name),
             ):
-                _trace(headers, own=own)
                 response = await self._sessions[named_by].request(
                     request.method,
-                    request.url,
-                    headers=headers,
+                    url,
+                    headers=self._headers(request, proxy),
                     data=request.body,
                     allow_redirects=False,
                     ssl=context or True,
-                    proxy=None if proxy is None else proxy.url,
-                    proxy_headers=None if proxy is None else proxy.headers,
-                    timeout=aiohttp.ClientTimeout(
-                        total=None,
-                        connect=timeout_s,
-                        sock_connect=min(_CONNECT_S, timeout_s),
-                        sock_read=timeout_s,
-                    ),
+                    proxy=proxy.url if proxy else None,
+                    proxy_headers=proxy.headers if proxy else None,
+                    timeout=timeout,
                 )
-                note({"http.response.status_code": response.status})
+                tracing.note({"http.response.status_code": response.status})
         except RefusedAddress:
             raise
         except Unavailable as error:
-            host = (request.url if proxy is None else proxy.url).host or ""
+            host = (proxy.address if proxy else target).host
             if isinstance(error, NoResponse) and self._resolver.is_resolving(host):
                 error = NoResponse(f"{name}: {dns_timeout_text(host)}")
-            self._log_unreachable(request.url.authority, error)
+            if url.authority not in self._unreachable:
+                self._unreachable[url.authority] = True
+                log.warning("%s", error)
             raise error from error.__cause__
-        self._log_reachable(request.url.authority)
+        if self._unreachable.pop(url.authority, False):
+            log.info("%s answers again", url.authority)
         if sum(map(len, chain(*response.raw_headers))) > _MAX_HEADERS_SIZE:
             response.close()
             raise Unavailable(f"{request.name} sent more than {_MAX_HEADERS_SIZE} bytes of headers")
@@ -469,18 +312,131 @@ class Transport:
             response.sender = NamedBy.ANOTHER_HOST  # wherever the proxy itself is
         return response
 
-    def _log_unreachable(self, server: str, error: Unavailable) -> None:
-        if server not in self._unreachable:
-            self._unreachable[server] = None
-            log.warning("%s", error)
+    def _headers(self, request: RegistryRequest, proxy: OutboundProxy | None) -> CIMultiDict[str]:
+        """The headers to send. Only the registry gets request id and trace headers."""
+        headers = CIMultiDict(request.headers)
+        headers.setdefault("User-Agent", self._user_agent)
+        if proxy is not None and request.url.scheme != "https":  # else they go in the CONNECT only
+            headers.update(proxy.headers)
+        if not request.is_at_registry:
+            for name in tracing.TRACE_HEADERS:
+                headers.popall(name, None)
+            return headers
+        if identifier := tracing.request_id.get():
+            headers[tracing.REQUEST_ID_HEADER] = tracing.valid_request_id(identifier)
+        if trace := tracing.trace_headers():
+            headers.popall("tracestate", None)
+            headers.update(trace)
+        return headers
 
-    def _log_reachable(self, server: str) -> None:
-        if server in self._unreachable:
-            del self._unreachable[server]
-            log.info("%s answers again", server)
+    async def _tls_context(self, request: RegistryRequest) -> ssl.SSLContext:
+        """The `tls_context`, cached until one of its files changes. Open connections stay."""
+        endpoint, own = request.endpoint, request.is_at_registry
+        client_files = (endpoint.client_cert_file, endpoint.client_key_file) if own else ()
+        files = (endpoint.ca_file, *client_files)
+        versions = tuple(map(file_version, files))
+        known = self._tls.get(files)
+        if known is None or known[0] != versions:
+            try:
+                known = versions, await asyncio.to_thread(tls_context, endpoint, own=own)
+            except OSError as error:
+                names = ", ".join(str(file) for file in files if file is not None)
+                raise Unavailable(
+                    f"cannot use the TLS files of registry {endpoint.name} ({names}): "
+                    f"{error.strerror or error}"
+                ) from error
+            self._tls[files] = known
+        return known[1]
 
 
-@contextlib.contextmanager
+def tls_context(endpoint: RegistryEndpoint, *, own: bool) -> ssl.SSLContext:
+    """The TLS context for a request of ``endpoint``. Raises `OSError` for bad files.
+
+    The registry's ``own`` host is verified with ``ca_file`` and gets the client certificate. A
+    redirect target gets no client certificate, and the system's CAs are trusted too, because
+    registries with private CAs redirect to public storage.
+    """
+    context = ssl.create_default_context(cafile=endpoint.ca_file if own else None)
+    # From 3.13 on Python refuses certificates that break RFC 5280 in a detail, such as those of
+    # private authorities without an Authority Key Identifier. Container runtimes accept them.
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    if own and endpoint.client_cert_file is not None:
+        context.load_cert_chain(endpoint.client_cert_file, endpoint.client_key_file)
+    if not own and endpoint.ca_file is not None:
+        context.load_verify_locations(cafile=endpoint.ca_file)
+    return context
+
+
+class _AiohttpResolver(AbstractResolver):
+    """Adapts a `Resolver` to aiohttp. It raises `OSError` with a readable reason."""
+
+    def __init__(self, resolver: Resolver) -> None:
+        self._resolver = resolver
+
+    async def resolve(
+        self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_UNSPEC
+    ) -> list[ResolveResult]:
+        results, flags = [], socket.AI_NUMERICHOST | socket.AI_NUMERICSERV
+        for kind, where in await self._resolver.addresses(host):
+            if family in (socket.AF_UNSPEC, kind):
+                scope = f"%{where[3]}" if len(where) == 4 and where[3] else ""
+                ip = where[0].partition("%")[0] + scope
+                results.append(
+                    ResolveResult(
+                        hostname=host, host=ip, port=port, family=kind, proto=0, flags=flags
+                    )
+                )
+        return results
+
+    async def close(self) -> None:
+        """There is nothing to close: active lookups end on their own."""
+
+
+def end_to_end(headers: Mapping[str, str], *others: str) -> CIMultiDict[str]:
+    """``headers`` without the hop-by-hop ones (RFC 9110 7.6.1) and ``others``, in lower case."""
+    named = ",".join(value for key, value in headers.items() if key.lower() == "connection")
+    dropped = {*_HOP_BY_HOP, *_PROXY_HEADERS, *others, *map(str.strip, named.lower().split(","))}
+    return CIMultiDict((key, value) for key, value in headers.items() if key.lower() not in dropped)
+
+
+def next_url(seen: Sequence[URL], location: str, *, may_leave_tls: bool = False) -> URL:
+    """Resolve ``location`` against the last of ``seen``. Raises `Unavailable` if it is refused.
+
+    ``may_leave_tls`` allows a redirect to plain HTTP. The query is preserved exactly, because
+    storage services sign it.
+    """
+    current = seen[-1]
+    try:
+        if not location.isascii() or not location.isprintable() or " " in location:
+            raise ValueError
+        target = current.join(parse_url(location, encoded=True)).with_fragment(None)
+        target = target.with_user(None) if target.raw_user is not None else target
+        check_redirect(target if may_leave_tls else current, target, _STORAGE_HINT)
+    except ValueError:
+        raise Unavailable(f"{current.authority} redirects to no usable URL") from None
+    # Query and user are left out: they may contain secrets.
+    trail = " -> ".join(f"{u.scheme}://{authority_of(u)}{u.raw_path}" for u in [*seen, target])
+    if target in seen:
+        raise Unavailable(f"redirect loop: {trail}")
+    if len(seen) > MAX_REDIRECTS:
+        raise Unavailable(f"more than {MAX_REDIRECTS} redirects: {trail}")
+    return target
+
+
+def check_redirect(source: URL, target: URL, remedy: str = "refused") -> None:
+    """Raise `Unavailable` if ``target`` is not HTTP, or is a downgrade from TLS.
+
+    Its address is checked later, when connecting (`common.dial`).
+    """
+    if target.scheme not in ("http", "https") or not target.host:
+        raise Unavailable(f"{source.authority} leads to a URL that is not HTTP; refused")
+    if (source.scheme, target.scheme) == ("https", "http"):
+        raise Unavailable(
+            f"{source.authority} leads from https to plain http at {target.authority}; {remedy}"
+        )
+
+
+@contextmanager
 def translated(name: str, timeout_s: float, *, registry: str = "NAME") -> Iterator[None]:
     """Translate network and aiohttp errors to `Unavailable`, and timeouts to `NoResponse`.
 
@@ -501,24 +457,13 @@ def translated(name: str, timeout_s: float, *, registry: str = "NAME") -> Iterat
         raise Unavailable(f"{name}: {_reason(error, registry)}") from error
 
 
-def _trace(headers: CIMultiDict[str], *, own: bool) -> None:
-    """Send trace headers to the registry, but not to redirect targets."""
-    if not own:
-        for name in TRACE_HEADERS:
-            headers.popall(name, None)
-    elif trace := trace_headers():
-        headers.popall("tracestate", None)
-        headers.update(trace)
-
-
 def _reason(error: Exception, registry: str) -> str:
     match error:
         case aiohttp.ClientHttpProxyError(status=407):
             return "the proxy requires a user and a password: write them into its URL"
         case aiohttp.ClientHttpProxyError():
-            return (
-                f"the proxy does not connect: it answers {error.status} {first_line(error.message)}"
-            )
+            reason = first_line(error.message)
+            return f"the proxy does not connect: it answers {error.status} {reason}"
         case aiohttp.ClientConnectorCertificateError():
             return error_text(error)
         case aiohttp.ClientConnectorSSLError():

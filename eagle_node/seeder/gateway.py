@@ -99,7 +99,7 @@ class RegistryGateway(RegistryApi):
     def _require_served(self, repository: Repository) -> None:
         """Raise `Unavailable` if this node does not allow the registry. The caller's node may."""
         try:
-            self._registry_client.base_url(repository.registry)
+            self._registry_client.endpoints.of(repository.registry)
         except Denied as error:
             raise Unavailable(str(error)) from error
 

@@ -47,9 +47,9 @@ from eagle_node.preheat.webhooks import (
 )
 from eagle_node.proxy.files import HEADER, parse_url
 from eagle_node.proxy.tls_intercept import parse_head
-from eagle_node.registry.authenticator import parse_challenges, parse_token
+from eagle_node.registry.authenticator import parse_challenge, parse_token
 from eagle_node.registry.credentials import parse_docker_config, parse_helper_reply
-from eagle_node.registry.forwarding import end_to_end, next_url, with_mirror_links
+from eagle_node.registry.endpoints import with_mirror_links
 from eagle_node.registry.health import PullLimits, retry_after_s
 from eagle_node.registry.images import (
     config_platform,
@@ -71,6 +71,7 @@ from eagle_node.registry.responses import (
     registry_warnings,
     whole_size,
 )
+from eagle_node.registry.transport import end_to_end, next_url
 from eagle_node.rpc.messages import decode_error, methods, parsed, serialized
 from eagle_node.rpc.messages import message as message_of
 from eagle_node.runtimes import containerd, docker, rancher
@@ -207,7 +208,7 @@ def _fill(made: Any) -> None:
 
 def _manifest(body: bytes) -> object:
     headers = {"Content-Type": "application/json"}
-    return manifest_response(headers, body, reference="1", size=None, source="a registry")
+    return manifest_response(headers, body, reference="1", source="a registry")
 
 
 _IMAGE = (
@@ -224,13 +225,13 @@ _HEADERS: Mapping[str, Parser] = {
     "location": _answer_header("Location", "/v2/a/blobs/uploads/1?_state=x"),
     "connection": _text(lambda text: end_to_end({"Connection": text, "A": "b"}), "close, X-Hop"),
     "challenge": _text(
-        parse_challenges,
+        parse_challenge,
         'Bearer realm="https://a.test/t",service="a",scope="repository:a/b:pull"',
         'Negotiate, NTLM TlRM==, Basic realm="a \\" b"',
     ),
     "content-range": _text(
         lambda text: whole_size(
-            RequestedRange(start=5, stop=9), 206, {"Content-Range": text}, source="a", subject="b"
+            RequestedRange(start=5, stop=9), {"Content-Range": text}, source="a", subject="b"
         ),
         "bytes 5-8/9",
     ),

@@ -15,8 +15,7 @@ from eagle_node.common.tasks import Clock, RateLimit, monotonic
 from eagle_node.common.values import digest_of
 from eagle_node.config.config import Config
 from eagle_node.config.values import RegistryConfig
-from eagle_node.registry.authenticator import PING_AFTER_S
-from eagle_node.registry.client import RegistryClient
+from eagle_node.registry.client import PING_AFTER_S, RegistryClient
 from eagle_node.registry.credentials import client_credentials
 from eagle_node.registry.names import BlobRef, Repository
 from tests.support.http import web_server

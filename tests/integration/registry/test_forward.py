@@ -155,7 +155,7 @@ async def test_unconfigured_registries_can_be_refused_without_a_connection() -> 
         with pytest.raises(Denied, match=r"origin\.test is not configured"):
             await read(client)
         with pytest.raises(Denied):
-            client.base_url("quay.io")
+            client.endpoints.of("quay.io")
 
 
 async def test_a_manifest_is_verified_against_the_requested_or_reported_digest() -> None:

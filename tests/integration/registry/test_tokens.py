@@ -15,7 +15,7 @@ from eagle_node.common.errors import Denied, Unavailable
 from eagle_node.common.values import digest_of
 from eagle_node.config.config import Config
 from eagle_node.config.values import RegistryConfig
-from eagle_node.registry.authenticator import BearerChallenge, parse_challenges
+from eagle_node.registry.authenticator import BearerChallenge, parse_challenge
 from eagle_node.registry.credentials import NODE_CREDENTIALS, ClientCredentials, basic
 from eagle_node.registry.names import BlobRef, Repository
 from tests.integration.registry.content import push_blob
@@ -82,7 +82,7 @@ async def test_a_password_is_traded_for_a_token(env: Setup) -> None:
         assert caught.value.status == 401
         with pytest.raises(Denied) as caught:
             await client.check_blob(PRIVATE, NODE_CREDENTIALS)
-    [challenge] = parse_challenges(caught.value.challenge or "")
+    challenge = parse_challenge(caught.value.challenge or "")
     assert challenge == BearerChallenge(
         realm=env.service.realm, service="test-registry", scope="repository:private/app:pull"
     )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from typing import NoReturn
 
 from eagle_node.common.errors import Denied
 from eagle_node.registry.authorization import (
@@ -45,6 +46,9 @@ class Checker(RegistryApi):
         if credentials != RIGHT:
             raise refusal()
         return BlobPermission(size=self.size, age_s=self.age_s)
+
+    async def manifest(self, query: object) -> NoReturn:
+        raise AssertionError("only blobs are checked")
 
 
 def authorizations_by(checker: Checker) -> AuthorizationCache:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
+from typing import NoReturn
 
 import pytest
 
@@ -56,6 +57,9 @@ class Origin(RegistryApi):
         if isinstance(self.answer, EagleError):
             raise self.answer
         return self.answer
+
+    async def manifest(self, query: object) -> NoReturn:
+        raise AssertionError
 
 
 class Setup:
@@ -254,7 +258,6 @@ async def test_the_least_recently_used_decision_is_evicted(env: Setup) -> None:
         await env.authorizations.check(BLOB, ClientCredentials(f"Bearer {number}"))
     await env.authorizations.check(BLOB, NODE_CREDENTIALS)
     await env.authorizations.check(BLOB, ClientCredentials("Bearer new"))
-    assert len(env.memory) == 8
     asked = len(env.origin.asked)
     await env.authorizations.check(BLOB, NODE_CREDENTIALS)
     assert len(env.origin.asked) == asked

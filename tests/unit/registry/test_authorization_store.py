@@ -16,7 +16,7 @@ from eagle_node.registry.authorization import (
     AuthorizationCache,
     AuthorizationMemory,
     AuthorizationStore,
-    StoredPermission,
+    BlobPermission,
 )
 from eagle_node.registry.credentials import (
     ANONYMOUS,
@@ -59,11 +59,11 @@ async def test_a_permission_survives_a_restart_with_its_age(
     """It applies to the same credentials, repository and blob, until the limit."""
     async with restarts.permissions() as permissions:
         permissions.allowed(BLOB, reader, 7)
-        assert await permissions.get(BLOB, reader) == StoredPermission(size=7, age_s=0.0)
+        assert await permissions.get(BLOB, reader) == BlobPermission(stale=True, size=7, age_s=0.0)
     restarts.now += LIMIT_S - 1
     async with restarts.permissions() as permissions:
-        assert await permissions.get(BLOB, OTHER, reader) == StoredPermission(
-            size=7, age_s=LIMIT_S - 1
+        assert await permissions.get(BLOB, OTHER, reader) == BlobPermission(
+            stale=True, size=7, age_s=LIMIT_S - 1
         )
         assert await permissions.get(ELSEWHERE, reader) is None
         others: set[Credentials] = {NODE_CREDENTIALS, ANONYMOUS, PASSWORD, TOKEN, OTHER}
@@ -77,7 +77,7 @@ async def test_a_permission_for_a_signed_url_needs_the_same_signature(restarts: 
     async with restarts.permissions() as permissions:
         permissions.allowed(blobs[0], ANONYMOUS, 7)
         known = [await permissions.get(blob, ANONYMOUS) for blob in blobs]
-    assert known == [StoredPermission(size=7, age_s=0.0), None, None]
+    assert known == [BlobPermission(stale=True, size=7, age_s=0.0), None, None]
 
 
 async def test_a_denial_deletes_the_permission_until_it_is_allowed_again(
@@ -85,7 +85,7 @@ async def test_a_denial_deletes_the_permission_until_it_is_allowed_again(
 ) -> None:
     async with restarts.permissions() as permissions:
         permissions.allowed(BLOB, PASSWORD, 7)
-        permissions.revoked(BLOB, PASSWORD)
+        permissions.revoke(BLOB, PASSWORD)
         assert await permissions.get(BLOB, PASSWORD) is None
     async with restarts.permissions() as permissions:
         assert await permissions.get(BLOB, PASSWORD) is None
@@ -93,7 +93,9 @@ async def test_a_denial_deletes_the_permission_until_it_is_allowed_again(
         assert await permissions.get(BLOB, PASSWORD) is not None
         restarts.now += 100
         permissions.allowed(BLOB, PASSWORD)
-        assert await permissions.get(BLOB, PASSWORD) == StoredPermission(size=7, age_s=0.0)
+        assert await permissions.get(BLOB, PASSWORD) == BlobPermission(
+            stale=True, size=7, age_s=0.0
+        )
 
 
 @pytest.mark.parametrize(("back_s", "known"), [(CLOCK_SLACK_S, True), (CLOCK_SLACK_S + 1, False)])
@@ -105,7 +107,7 @@ async def test_a_permission_from_the_near_future_is_valid_and_from_the_far_futur
     restarts.now -= back_s
     async with restarts.permissions() as permissions:
         permission = await permissions.get(BLOB, ANONYMOUS)
-        assert permission == (StoredPermission(size=None, age_s=0.0) if known else None)
+        assert permission == (BlobPermission(stale=True, size=None, age_s=0.0) if known else None)
 
 
 async def test_the_files_contain_no_secrets_or_names(restarts: Restarts) -> None:
@@ -154,7 +156,7 @@ async def test_a_repository_denial_survives_a_restart(restarts: Restarts) -> Non
             permissions.allowed(BLOB, reader)
             permissions.allowed(other, reader)
         restarts.now += 1
-        permissions.denied(BLOB, PASSWORD, 401)
+        permissions.revoke(BLOB, PASSWORD, 401)
     async with restarts.permissions() as permissions:
         assert await permissions.get(other, PASSWORD) is None
         assert await permissions.get(other, TOKEN) is not None

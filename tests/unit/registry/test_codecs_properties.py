@@ -15,13 +15,11 @@ from yarl import URL
 from eagle_node.common.errors import BadDigest, EagleError, Unavailable
 from eagle_node.common.values import digest_of
 from eagle_node.registry.authenticator import (
-    BasicChallenge,
     BearerChallenge,
-    Challenge,
-    parse_challenges,
+    parse_challenge,
 )
 from eagle_node.registry.credentials import parse_docker_config, parse_helper_reply
-from eagle_node.registry.forwarding import next_url, parse_length, with_mirror_links, without_ns
+from eagle_node.registry.endpoints import with_mirror_links, without_ns
 from eagle_node.registry.names import (
     BadName,
     BlobRef,
@@ -40,7 +38,13 @@ from eagle_node.registry.names import (
     parse_repository_name,
     parse_route,
 )
-from eagle_node.registry.responses import RequestedRange, error_for_status, whole_size
+from eagle_node.registry.responses import (
+    RequestedRange,
+    content_length,
+    error_for_status,
+    whole_size,
+)
+from eagle_node.registry.transport import next_url
 
 LABEL = st.from_regex(r"[a-z0-9]([a-z0-9-]{0,10}[a-z0-9])?", fullmatch=True)
 DNS_NAMES = (
@@ -69,8 +73,7 @@ ROUTES: st.SearchStrategy[Route] = st.one_of(
     st.builds(UploadRoute, REPOSITORIES, SESSIONS),
 )
 PRINTABLE = st.text(st.characters(min_codepoint=0x20, max_codepoint=0x7E) | st.just("\t"))
-CHALLENGES: st.SearchStrategy[Challenge] = st.one_of(
-    st.builds(BasicChallenge, realm=PRINTABLE),
+CHALLENGES: st.SearchStrategy[BearerChallenge] = st.one_of(
     st.builds(BearerChallenge, realm=PRINTABLE.filter(bool), service=PRINTABLE, scope=PRINTABLE),
 )
 
@@ -164,10 +167,10 @@ def test_no_request_crashes_the_route_parser(method: str, path: str, ns: str | N
 
 
 @given(st.lists(CHALLENGES, max_size=4))
-def test_challenges_survive_a_header(challenges: list[Challenge]) -> None:
+def test_challenges_survive_a_header(challenges: list[BearerChallenge]) -> None:
     """Several challenges in one header are read as they were rendered."""
     header = ", ".join(challenge.render() for challenge in challenges)
-    assert parse_challenges(header) == tuple(challenges)
+    assert parse_challenge(header) == next(iter(challenges), None)
 
 
 @given(st.text() | st.text('Bearer Basic realm="=,\\\t x', max_size=80))
@@ -176,8 +179,9 @@ def test_challenges_survive_a_header(challenges: list[Challenge]) -> None:
 @example("Negotiate abc==, Basic")
 def test_no_header_crashes_the_challenge_parser(header: str) -> None:
     """Any text yields challenges that render to headers which mean the same."""
-    found = parse_challenges(header)
-    assert parse_challenges(", ".join(challenge.render() for challenge in found)) == found
+    found = parse_challenge(header)
+    if isinstance(found, BearerChallenge):
+        assert parse_challenge(found.render()) == found
 
 
 @given(
@@ -218,13 +222,13 @@ def test_every_error_response_becomes_an_error_with_a_status(
 def test_a_valid_206_gives_the_blob_size(start: int, length: int | None, size: int) -> None:
     assume(start < size)
     asked = RequestedRange(start=start, stop=None if length is None else start + length)
-    assume(asked.header() is not None)
+    assume(asked.headers())
     stop = size if asked.stop is None else min(size, asked.stop)
     headers = {
         "Content-Range": f"bytes {start}-{stop - 1}/{size}",
         "Content-Length": str(stop - start),
     }
-    assert whole_size(asked, 206, headers, source="it", subject="blob") == size
+    assert whole_size(asked, headers, source="it", subject="blob") == size
 
 
 @given(
@@ -242,7 +246,7 @@ def test_another_range_than_the_one_asked_for_is_refused(
     assume((first, last + 1) != (start, min(start + length, size)))
     headers = {"Content-Range": f"bytes {first}-{last}/{size}"}
     with pytest.raises(Unavailable):
-        whole_size(asked, 206, headers, source="it", subject="blob")
+        whole_size(asked, headers, source="it", subject="blob")
 
 
 @given(st.text())
@@ -280,5 +284,5 @@ def test_dropping_ns_leaves_the_other_parameters_as_they_are(parameters: list[st
 @given(st.none() | st.text())
 def test_only_a_number_is_a_length(text: str | None) -> None:
     """Content-Length is decimal digits or nothing."""
-    length = parse_length(text)
+    length = content_length({"Content-Length": text or ""})
     assert length is None or str(length) == (text or "").strip().lstrip("0") or length == 0

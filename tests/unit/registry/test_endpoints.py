@@ -8,7 +8,7 @@ from yarl import URL
 from eagle_node.common.errors import Denied, UsageError
 from eagle_node.config.config import Config
 from eagle_node.config.values import RegistryConfig
-from eagle_node.registry.endpoints import Endpoints, NoProxy, OutboundProxies, RegistryEndpoint
+from eagle_node.registry.endpoints import Endpoints, RegistryEndpoint, in_no_proxy
 
 MAPPED = RegistryConfig(name="GHCR.io", url="http://10.0.0.1:5000/cache/")
 
@@ -125,7 +125,7 @@ ANY = RegistryEndpoint(name="r", base=URL("https://r"))
 
 def through(config: Config, url: str, endpoint: RegistryEndpoint = ANY) -> str | None:
     """The proxy to ask for ``url``."""
-    found = OutboundProxies(config).of(endpoint, URL(url))
+    found = Endpoints(config).proxy_to(URL(url), endpoint)
     return None if found is None else str(found)
 
 
@@ -155,7 +155,7 @@ def test_no_proxy_is_parsed_as_by_curl_and_go(
     entries: str, host: str, port: int, *, direct: bool
 ) -> None:
     """Names with all below them, addresses, networks, ports, and the asterisk."""
-    assert NoProxy(entries).has(host, port) is direct
+    assert in_no_proxy(entries, host, port) is direct
 
 
 def test_each_scheme_has_its_proxy() -> None:
@@ -199,10 +199,10 @@ def test_a_proxy_that_is_the_node_itself_is_ignored(url: str, *, used: bool) -> 
 
 def test_proxy_credentials_appear_only_in_the_header() -> None:
     config = Config(https_proxy="http://me:p%40ss%3Aword@proxy.corp:3128")
-    proxies = OutboundProxies(config)
-    proxy = proxies.of(ANY, URL("https://r.example/"))
+    proxies = Endpoints(config)
+    proxy = proxies.proxy_to(URL("https://r.example/"))
     assert proxy is not None
     assert proxy.headers == {"Proxy-Authorization": "Basic bWU6cEBzczp3b3Jk"}
-    assert proxies.in_use([ANY]) == (PROXY,)
+    assert proxies.proxies() == (PROXY,)
     assert "p%40ss" not in repr(config) + repr(proxy) + str(proxy)
     assert "bWU6" not in repr(proxy)

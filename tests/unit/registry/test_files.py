@@ -14,8 +14,8 @@ from eagle_node.registry.files import (
     FileState,
     FileStore,
     TrustedDigest,
-    validator_of,
 )
+from eagle_node.registry.responses import validator_of
 
 
 def name(text: str) -> str:

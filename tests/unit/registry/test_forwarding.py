@@ -7,16 +7,8 @@ from multidict import CIMultiDict
 from yarl import URL
 
 from eagle_node.common.errors import Unavailable
-from eagle_node.registry.forwarding import (
-    MAX_REDIRECTS,
-    display_url,
-    end_to_end,
-    forwarded_headers,
-    next_url,
-    same_origin,
-    with_mirror_links,
-    with_moved_links,
-)
+from eagle_node.registry.endpoints import same_origin, with_mirror_links, with_moved_links
+from eagle_node.registry.transport import MAX_REDIRECTS, end_to_end, next_url
 
 
 def test_hop_by_hop_headers_are_dropped() -> None:
@@ -41,7 +33,9 @@ def test_hop_by_hop_headers_are_dropped() -> None:
 
 def test_host_and_expect_are_not_forwarded() -> None:
     assert dict(
-        forwarded_headers({"Host": "127.0.0.1:43002", "Expect": "100-continue", "A": "b"})
+        end_to_end(
+            {"Host": "127.0.0.1:43002", "Expect": "100-continue", "A": "b"}, "host", "expect"
+        )
     ) == {"A": "b"}
 
 
@@ -93,11 +87,6 @@ def test_a_registry_below_a_path_is_seen_at_the_root(
         assert rewritten == {"Location": asked, "Link": f'<{asked}>; rel="next"'}
         rewritten = with_moved_links(link, base=URL(base), to=URL("https://r.test"))
         assert rewritten == {"Location": path, "Link": f'<https://r.test{path}>; rel="next"'}
-
-
-def test_urls_are_shown_without_secrets() -> None:
-    """Neither query nor user."""
-    assert display_url(URL("https://u:p@s3.test:9000/b?sig=1")) == "https://s3.test:9000/b"
 
 
 def test_cors_headers_are_dropped() -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -250,7 +252,7 @@ def test_a_timeout_is_ignored_while_other_requests_succeed(env: Setup) -> None:
 def test_a_cancelled_probe_lets_the_next_request_probe(env: Setup) -> None:
     env.silent()
     env.now += FIRST_PAUSE_S
-    env.health.cancelled(NAME, env.health.admit(NAME, BOB))
+    env.health.failed(NAME, BOB, asyncio.CancelledError(), env.health.admit(NAME, BOB))
     assert env.admitted(ALICE)
 
 
@@ -339,7 +341,6 @@ def test_the_recorded_state_is_bounded(env: Setup) -> None:
             f"r{number}", ClientCredentials(f"Basic {number}"), 429, {"Retry-After": "30"}
         )
         env.health.reported_silent(f"r{number}")
-    env.health.check()
     assert not env.admitted(ClientCredentials("Basic 4999"), "r4999")
 
 

@@ -6,6 +6,7 @@ import sqlite3
 from collections.abc import AsyncIterator
 from contextlib import closing
 from pathlib import Path
+from typing import NoReturn
 
 import pytest
 from msgspec.structs import replace
@@ -24,7 +25,6 @@ from eagle_node.registry.manifests import (
     ManifestCache,
     ManifestQuery,
     ManifestStore,
-    StoredManifest,
     TagResponse,
     manifest_bytes,
 )
@@ -49,6 +49,9 @@ class Registry(RegistryApi):
         self.knows_head = True
         self.asked: list[ManifestQuery] = []
         self.changed: list[Repository] = []
+
+    async def check_blob(self, blob: BlobRef, credentials: Credentials) -> NoReturn:
+        raise AssertionError
 
     def repository_changed(self, repository: Repository) -> None:
         self.changed.append(repository)
@@ -332,9 +335,9 @@ REGISTRY = "registry.test"
 REPOSITORY = Repository(REGISTRY, "team/app")
 
 
-def _manifest(number: int, size: int) -> StoredManifest:
+def _manifest(number: int, size: int) -> Manifest:
     body = str(number).encode().ljust(size)
-    return StoredManifest(digest=digest_of(body), media_type="a/b", body=body)
+    return Manifest(digest=digest_of(body), media_type="a/b", size=size, body=body, source="cache")
 
 
 async def test_the_store_evicts_by_lru_and_skips_oversized_manifests(tmp_path: Path) -> None:
@@ -345,11 +348,11 @@ async def test_the_store_evicts_by_lru_and_skips_oversized_manifests(tmp_path: P
         await store.put(first, REGISTRY)
         for number in range(1, 40):
             await store.put(_manifest(number, MIB), REGISTRY)
-            assert await store.get(first.digest, REGISTRY) == first
-        assert await store.get(_manifest(1, MIB).digest, REGISTRY) is None
+            assert await store.get(digest_of(first.body), REGISTRY) == first
+        assert await store.get(digest_of(_manifest(1, MIB).body), REGISTRY) is None
         assert max(sizes) == sizes[-1] == 4 * MIB
         await store.put(_manifest(99, 5 * MIB), REGISTRY)
-        assert await store.get(_manifest(99, 5 * MIB).digest, REGISTRY) is None
+        assert await store.get(digest_of(_manifest(99, 5 * MIB).body), REGISTRY) is None
     assert path.stat().st_size < 8 * MIB
 
 
@@ -367,15 +370,15 @@ async def test_the_store_keeps_manifests_and_tags_over_a_restart(tmp_path: Path)
         for each, accepts in ((b"older", ["a/b", "c/d"]), (b"x", ["a/b"]), (b"y", ["c/d", "a/b"]))
     ]
     async with ManifestStore(path) as store:
-        assert await store.get(stored.digest, REGISTRY) is None
+        assert await store.get(digest_of(stored.body), REGISTRY) is None
         assert await store.tagged(REPOSITORY, "latest") == []
         await store.put(stored, REGISTRY)
         await store.put(stored, REGISTRY)
         for answer in answers:
             await store.tag(REPOSITORY, "latest", answer)
     async with ManifestStore(path) as store:
-        assert await store.get(stored.digest, REGISTRY) == stored
-        assert await store.get(stored.digest, "other.test") is None
+        assert await store.get(digest_of(stored.body), REGISTRY) == stored
+        assert await store.get(digest_of(stored.body), "other.test") is None
         assert await store.tagged(REPOSITORY, "latest") == [answers[2], answers[1]]
         assert await store.tagged(Repository("other.test", "team/app"), "latest") == []
 

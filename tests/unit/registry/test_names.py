@@ -84,7 +84,7 @@ def test_registry_names_have_one_spelling(text: str, name: str) -> None:
 )
 def test_an_invalid_registry_name_is_refused(text: str) -> None:
     """Schemes, paths, users, zones and malformed hosts are refused, and the text says which."""
-    with pytest.raises(BadName, match=r"registry name|IPv6") as caught:
+    with pytest.raises(BadName, match=r"registry name") as caught:
         parse_registry(text)
     assert (caught.value.code, caught.value.status) == ("NAME_INVALID", 400)
 

@@ -12,13 +12,10 @@ from eagle_node.registry.responses import (
     ANY,
     DOCKER_LIST,
     DOCKER_MANIFEST,
-    MAX_MANIFEST,
     OCI_INDEX,
     Manifest,
     RequestedRange,
     accepted,
-    check_content_type,
-    check_size,
     content_coding,
     error_for_status,
     is_same_response,
@@ -30,7 +27,7 @@ from eagle_node.registry.responses import (
 def size_of(asked: RequestedRange, status: int, **headers: str) -> int | None:
     """The blob size in a response."""
     named = {key.replace("_", "-"): value for key, value in headers.items()}
-    return whole_size(asked, status, named, source="it", subject="blob")
+    return whole_size(asked, named, source="it", subject="blob")
 
 
 @pytest.mark.parametrize(
@@ -41,7 +38,7 @@ def test_an_interval_is_asked_for_by_its_last_byte(
     start: int, stop: int | None, header: str | None
 ) -> None:
     """Half-open here, inclusive on the wire; the whole blob needs no range."""
-    assert RequestedRange(start=start, stop=stop).header() == header
+    assert RequestedRange(start=start, stop=stop).headers().get("Range") == header
 
 
 def test_an_empty_interval_cannot_be_asked_for() -> None:
@@ -49,11 +46,6 @@ def test_an_empty_interval_cannot_be_asked_for() -> None:
     for start, stop in ((3, 3), (4, 2), (-1, None)):
         with pytest.raises(ValueError, match="invalid byte range"):
             RequestedRange(start=start, stop=stop)
-
-
-def test_the_size_of_a_200_is_its_content_length_if_any() -> None:
-    assert size_of(RequestedRange(start=5, stop=10), 200, Content_Length="100") == 100
-    assert size_of(RequestedRange(start=0, stop=None), 200) is None
 
 
 @pytest.mark.parametrize(
@@ -84,14 +76,6 @@ def test_a_range_that_reaches_over_the_end_is_clamped() -> None:
     assert size_of(RequestedRange(start=5, stop=99), 206, Content_Range="bytes 5-9/10") == 10
 
 
-@pytest.mark.parametrize("media_type", ["text/html; charset=utf-8", "TEXT/HTML"])
-def test_a_web_page_is_refused(media_type: str) -> None:
-    """Login pages come with status 200 as well."""
-    check_content_type({"Content-Type": "application/octet-stream"}, source="it", subject="blob")
-    with pytest.raises(Unavailable, match="web page"):
-        check_content_type({"Content-Type": media_type}, source="it", subject="blob")
-
-
 def test_identity_is_not_a_content_coding() -> None:
     assert content_coding({}) == ""
     assert content_coding({"Content-Encoding": "Identity"}) == ""
@@ -105,10 +89,13 @@ OTHER = digest_of(b"other")
 
 def made(body: bytes | None, reference: str, reported: str | None = None) -> Manifest:
     """The manifest of a response with the digest header ``reported``."""
-    headers = {"Content-Type": "application/vnd.oci.image.index.v1+json; charset=utf-8"}
+    headers = {
+        "Content-Type": "application/vnd.oci.image.index.v1+json; charset=utf-8",
+        "Content-Length": "9",
+    }
     if reported is not None:
         headers["Docker-Content-Digest"] = reported
-    return manifest_response(headers, body, reference=reference, size=9, source="it")
+    return manifest_response(headers, body, reference=reference, source="it")
 
 
 def test_a_body_has_its_own_digest_and_size() -> None:
@@ -144,14 +131,7 @@ def test_sha512_and_schema_1_manifests_are_unverifiable(body: bytes | None) -> N
     schema_1 = {"Content-Type": "application/vnd.docker.distribution.manifest.v1+prettyjws"}
     for reference in ("v1", OTHER):
         with pytest.raises(Unverifiable, match="prettyjws"):
-            manifest_response(schema_1, body, reference=reference, size=9, source="it")
-
-
-def test_a_manifest_beyond_any_clients_limit_is_not_read() -> None:
-    """4 MiB, and the message says so."""
-    assert check_size({"Content-Length": str(MAX_MANIFEST)}, source="it", subject="a") == 4 << 20
-    with pytest.raises(Unverifiable, match="at most 4194304"):
-        check_size({"Content-Length": str(MAX_MANIFEST + 1)}, source="it", subject="a")
+            manifest_response(schema_1, body, reference=reference, source="it")
 
 
 @pytest.mark.parametrize(

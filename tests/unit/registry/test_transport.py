@@ -12,7 +12,7 @@ from yarl import URL
 
 from eagle_node.common.errors import Unavailable
 from eagle_node.registry.endpoints import RegistryEndpoint
-from eagle_node.registry.transport import TlsContexts, translated
+from eagle_node.registry.transport import tls_context, translated
 
 ASKED = aiohttp.RequestInfo(
     url=URL("http://registry.example/v2/"), method="HEAD", headers=CIMultiDictProxy(CIMultiDict())
@@ -42,7 +42,7 @@ async def test_python_is_not_stricter_than_container_runtimes(
 
     monkeypatch.setattr(ssl, "create_default_context", strict)
     endpoint = RegistryEndpoint(name="r.test", base=URL("https://r.test"))
-    context = await TlsContexts().context(endpoint, own=own)
+    context = tls_context(endpoint, own=own)
     assert not context.verify_flags & ssl.VERIFY_X509_STRICT
     assert context.verify_mode is ssl.CERT_REQUIRED
     assert context.check_hostname
