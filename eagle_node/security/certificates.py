@@ -15,27 +15,18 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
-from msgspec import Struct
-
 from eagle_node.common.errors import StartError
 from eagle_node.security.cluster_key import KeyRing
 
 if TYPE_CHECKING:
     import grpc
-    from cryptography.hazmat.primitives.asymmetric.ec import (
-        EllipticCurvePrivateKey,
-        EllipticCurvePublicKey,
-    )
-    from cryptography.x509 import (
-        Certificate,
-        CertificateBuilder,
-        KeyUsage,
-        Name,
-        ObjectIdentifier,
-    )
+    from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
+    from cryptography.x509 import Certificate, GeneralName, NameConstraints
 
-VALID_FROM = datetime.datetime(2000, 1, 1, tzinfo=datetime.UTC)
-VALID_TO = datetime.datetime(9999, 12, 31, 23, 59, 59, tzinfo=datetime.UTC)
+_VALID = (
+    datetime.datetime(2000, 1, 1, tzinfo=datetime.UTC),
+    datetime.datetime(9999, 12, 31, 23, 59, 59, tzinfo=datetime.UTC),
+)
 """No expiry (RFC 5280 4.1.2.5), so a node with a wrong clock can still connect.
 
 Trust ends when the key is removed from the ring.
@@ -46,13 +37,16 @@ _SCALAR_BYTES = 40
 """64 bits more than the order has, so that the remainder is uniform (FIPS 186-5, A.2.1)."""
 _SERIAL_BYTES = 15
 """Within the 20 octets of RFC 5280 4.1.2.2, and positive."""
+SERVER_AUTH, _CLIENT_AUTH = "1.3.6.1.5.5.7.3.1", "1.3.6.1.5.5.7.3.2"
+"""Extended key usages (RFC 5280 4.2.1.12)."""
 
 
-class Authority(Struct, frozen=True, kw_only=True):
-    """A CA: signs certificates of nodes."""
+@dataclass(frozen=True, slots=True, kw_only=True)
+class KeyPair:
+    """A certificate with its private key."""
 
     certificate: Certificate
-    private_key: EllipticCurvePrivateKey
+    private_key: EllipticCurvePrivateKey = field(repr=False)
 
     @property
     def pem(self) -> bytes:
@@ -61,88 +55,38 @@ class Authority(Struct, frozen=True, kw_only=True):
 
         return self.certificate.public_bytes(Encoding.PEM)
 
+    @property
+    def key_pem(self) -> bytes:
+        from cryptography.hazmat.primitives import serialization
 
-def authority_of(key: KeyRing) -> Authority:
-    """The CA of ``key``'s primary."""
-    from cryptography.exceptions import UnsupportedAlgorithm
+        encoding, layout = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8
+        return self.private_key.private_bytes(encoding, layout, serialization.NoEncryption())
+
+
+def issue(
+    subject: str,
+    valid: tuple[datetime.datetime, datetime.datetime],
+    *,
+    issuer: KeyPair | None = None,
+    private_key: EllipticCurvePrivateKey | None = None,
+    usages: Sequence[str] = (),
+    name: GeneralName | None = None,
+    constraints: NameConstraints | None = None,
+    serial_number: int | None = None,
+) -> KeyPair:
+    """A certificate for ``private_key``, or for a new key. Without an issuer it is a CA.
+
+    ``subject`` is written as in RFC 4514. With a ``serial_number`` the signature is deterministic.
+    """
+    from cryptography import x509
     from cryptography.hazmat.primitives.asymmetric import ec
     from cryptography.hazmat.primitives.hashes import SHA256
 
-    private_key = ec.derive_private_key(_scalar(key), ec.SECP256R1())
-    try:
-        certificate = _builder(key, private_key).sign(
-            private_key, SHA256(), ecdsa_deterministic=True
-        )
-    except UnsupportedAlgorithm as error:
-        raise StartError(
-            "a cluster key needs deterministic signatures (OpenSSL 3.2 or later within the "
-            "cryptography package); install the package from its wheel"
-        ) from error
-    return Authority(certificate=certificate, private_key=private_key)
-
-
-def _scalar(key: KeyRing) -> int:
-    """A number in ``[1, order - 1]``."""
-    return int.from_bytes(key.derive("ca scalar", _SCALAR_BYTES)) % (_ORDER - 1) + 1
-
-
-def _builder(key: KeyRing, private_key: EllipticCurvePrivateKey) -> CertificateBuilder:
-    # Each CA of a key ring has its own name, because verifiers find CAs by name.
-    return certificate_builder(
-        distinguished_name(f"eagle-node cluster {key.derive('ca name', 4).hex()}"),
-        private_key.public_key(),
-        valid=(VALID_FROM, VALID_TO),
-        serial_number=int.from_bytes(key.derive("ca serial", _SERIAL_BYTES)) | 1,
-    )
-
-
-def distinguished_name(common_name: str) -> Name:
-    """A name with nothing but a common name."""
-    from cryptography import x509
-    from cryptography.x509.oid import NameOID
-
-    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
-
-
-def certificate_builder(
-    subject: Name,
-    public_key: EllipticCurvePublicKey,
-    *,
-    valid: tuple[datetime.datetime, datetime.datetime],
-    issuer: Certificate | None = None,
-    usages: Sequence[ObjectIdentifier] = (),
-    serial_number: int | None = None,
-) -> CertificateBuilder:
-    """An unsigned certificate of ``issuer``. Without an issuer it is a self-signed CA."""
-    from cryptography import x509
-
-    is_ca = issuer is None
-    builder = (
-        x509.CertificateBuilder(subject if issuer is None else issuer.subject, subject)
-        .public_key(public_key)
-        .serial_number(serial_number or x509.random_serial_number())
-        .not_valid_before(valid[0])
-        .not_valid_after(valid[1])
-        .add_extension(x509.BasicConstraints(is_ca, 0 if is_ca else None), critical=True)
-        .add_extension(_key_usage(signs_certificates=is_ca), critical=True)
-        .add_extension(x509.SubjectKeyIdentifier.from_public_key(public_key), critical=False)
-    )
-    if usages:
-        builder = builder.add_extension(x509.ExtendedKeyUsage(usages), critical=False)
-    if issuer is not None:
-        identifier = issuer.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
-        link = x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(identifier)
-        builder = builder.add_extension(link, critical=False)
-    return builder
-
-
-def _key_usage(*, signs_certificates: bool) -> KeyUsage:
-    """The extension for a CA, or for a server or client."""
-    from cryptography import x509
-
-    return x509.KeyUsage(
-        digital_signature=not signs_certificates,
-        key_cert_sign=signs_certificates,
+    private_key = private_key or ec.generate_private_key(ec.SECP256R1())
+    is_ca, own_name = issuer is None, x509.Name.from_rfc4514_string(subject)
+    key_usage = x509.KeyUsage(
+        digital_signature=not is_ca,
+        key_cert_sign=is_ca,
         content_commitment=False,
         key_encipherment=False,
         data_encipherment=False,
@@ -151,16 +95,59 @@ def _key_usage(*, signs_certificates: bool) -> KeyUsage:
         encipher_only=False,
         decipher_only=False,
     )
+    builder = (
+        x509.CertificateBuilder(issuer.certificate.subject if issuer else own_name, own_name)
+        .public_key(private_key.public_key())
+        .serial_number(serial_number or x509.random_serial_number())
+        .not_valid_before(valid[0])
+        .not_valid_after(valid[1])
+        .add_extension(x509.BasicConstraints(is_ca, 0 if is_ca else None), critical=True)
+        .add_extension(key_usage, critical=True)
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(private_key.public_key()), False)
+    )
+    if usages:
+        extended = x509.ExtendedKeyUsage(map(x509.ObjectIdentifier, usages))
+        builder = builder.add_extension(extended, critical=False)
+    if issuer is not None:
+        found = issuer.certificate.extensions.get_extension_for_class(x509.SubjectKeyIdentifier)
+        link = x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(found.value)
+        builder = builder.add_extension(link, critical=False)
+    if name is not None:
+        builder = builder.add_extension(x509.SubjectAlternativeName([name]), critical=False)
+    if constraints is not None:
+        builder = builder.add_extension(constraints, critical=True)
+    signer = issuer.private_key if issuer else private_key
+    certificate = builder.sign(signer, SHA256(), ecdsa_deterministic=bool(serial_number) or None)
+    return KeyPair(certificate=certificate, private_key=private_key)
 
 
-def load_chain(context: ssl.SSLContext, *, key: bytes, chain: bytes) -> None:
-    """Load ``key`` and ``chain``, both PEM, into ``context``.
+def authority_of(key: KeyRing) -> KeyPair:
+    """The CA of ``key``'s primary."""
+    from cryptography.exceptions import UnsupportedAlgorithm
+    from cryptography.hazmat.primitives.asymmetric import ec
+
+    scalar = int.from_bytes(key.derive("ca scalar", _SCALAR_BYTES)) % (_ORDER - 1) + 1
+    private_key = ec.derive_private_key(scalar, ec.SECP256R1())
+    serial_number = int.from_bytes(key.derive("ca serial", _SERIAL_BYTES)) | 1
+    # Each CA of a key ring has its own name, because verifiers find CAs by name.
+    subject = f"CN=eagle-node cluster {key.derive('ca name', 4).hex()}"
+    try:
+        return issue(subject, _VALID, private_key=private_key, serial_number=serial_number)
+    except UnsupportedAlgorithm as error:
+        raise StartError(
+            "a cluster key needs deterministic signatures (OpenSSL 3.2 or later within the "
+            "cryptography package); install the package from its wheel"
+        ) from error
+
+
+def load_chain(context: ssl.SSLContext, pem: bytes) -> None:
+    """Load a key and its chain of certificates into ``context``.
 
     The ssl module needs a path. A memfd provides one without writing the key to disk.
     """
     descriptor = os.memfd_create("eagle-node-identity", os.MFD_CLOEXEC)
     with os.fdopen(descriptor, "wb") as file:
-        file.write(key + chain)
+        file.write(pem)
         file.flush()
         context.load_cert_chain(f"/proc/self/fd/{descriptor}")
 
@@ -179,8 +166,8 @@ ssbzSibBsu/6iGtCOGEoXJf//////////wIBAg==
 SERVER_NAME = "eagle-node"
 """The DNS name in every node's certificate. gRPC clients must be told to expect it, by the channel
 option ``grpc.ssl_target_name_override``."""
-_ANY_TORRENT = "*"
-"""Common name that libtorrent takes for any torrent (its manual, "SSL torrents")."""
+_ANY_TORRENT = "CN=*"
+"""The subject that libtorrent takes for any torrent (its manual, "SSL torrents")."""
 
 
 class TorrentFiles(NamedTuple):
@@ -216,28 +203,21 @@ class NodeIdentity:
         if server:
             context.num_tickets = 0  # no node resumes a session; tickets cost 15 % of a handshake
         context.load_verify_locations(cadata=self.trusted.decode())
-        load_chain(context, key=self.key, chain=self.certificate)
+        load_chain(context, self.key + self.certificate)
         return context
 
     def grpc_server_credentials(self) -> grpc.ServerCredentials:
         """For servers that only nodes of this cluster may call."""
         import grpc
 
-        return grpc.ssl_server_credentials(
-            [(self.key, self.certificate)],
-            root_certificates=self.trusted,
-            require_client_auth=True,
-        )
+        pairs = [(self.key, self.certificate)]
+        return grpc.ssl_server_credentials(pairs, self.trusted, require_client_auth=True)
 
     def grpc_channel_credentials(self) -> grpc.ChannelCredentials:
         """For channels to such servers; to be used with `SERVER_NAME`."""
         import grpc
 
-        return grpc.ssl_channel_credentials(
-            root_certificates=self.trusted,
-            private_key=self.key,
-            certificate_chain=self.certificate,
-        )
+        return grpc.ssl_channel_credentials(self.trusted, self.key, self.certificate)
 
     def torrent_identity(self) -> TorrentFiles:
         """For SSL torrents, whose only CA is the primary key's: it is part of their info-hash."""
@@ -246,30 +226,12 @@ class NodeIdentity:
 
 def node_identity(key: KeyRing) -> NodeIdentity:
     """A new private key with a certificate from the cluster's CA."""
-    from cryptography.hazmat.primitives.asymmetric import ec
-    from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+    from cryptography.x509 import DNSName
 
     authorities = [authority_of(each) for each in key.ring()]
-    private_key = ec.generate_private_key(ec.SECP256R1())
-    certificate = _certificate(authorities[0], private_key.public_key())
+    usages, name = (SERVER_AUTH, _CLIENT_AUTH), DNSName(SERVER_NAME)
+    own = issue(_ANY_TORRENT, _VALID, issuer=authorities[0], usages=usages, name=name)
+    trusted = b"".join(each.pem for each in authorities)
     return NodeIdentity(
-        root=authorities[0].pem,
-        trusted=b"".join(authority.pem for authority in authorities),
-        certificate=certificate.public_bytes(Encoding.PEM),
-        key=private_key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()),
+        root=authorities[0].pem, trusted=trusted, certificate=own.pem, key=own.key_pem
     )
-
-
-def _certificate(authority: Authority, public_key: EllipticCurvePublicKey) -> Certificate:
-    from cryptography import x509
-    from cryptography.hazmat.primitives.hashes import SHA256
-    from cryptography.x509.oid import ExtendedKeyUsageOID
-
-    builder = certificate_builder(
-        distinguished_name(_ANY_TORRENT),
-        public_key,
-        valid=(VALID_FROM, VALID_TO),
-        issuer=authority.certificate,
-        usages=[ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH],
-    ).add_extension(x509.SubjectAlternativeName([x509.DNSName(SERVER_NAME)]), critical=False)
-    return builder.sign(authority.private_key, SHA256())

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import base64
-import binascii
 import logging
 import os
 import re
@@ -45,11 +44,15 @@ class KeyRing:
 
         Keys of different labels tell nothing about each other or about the cluster key.
         """
-        return _derived(self.primary, label, length)
+        from cryptography.hazmat.primitives.hashes import SHA256
+        from cryptography.hazmat.primitives.kdf.hkdf import HKDF
+
+        info = _CONTEXT + label.encode()
+        return HKDF(algorithm=SHA256(), length=length, salt=None, info=info).derive(self.primary)
 
     def derive_all(self, label: str, length: int = KEY_BYTES) -> tuple[bytes, ...]:
         """`derive` for each key of the ring, the primary's first."""
-        return tuple(_derived(key, label, length) for key in (self.primary, *self.others))
+        return tuple(key.derive(label, length) for key in self.ring())
 
     def key_id(self) -> str:
         """Eight hex digits that identify the primary key without revealing it."""
@@ -103,19 +106,11 @@ def create_key_file(path: Path) -> KeyRing:
 
 
 def replace_key_file(path: Path, key: KeyRing) -> None:
-    """Replace the key file atomically.
-
-    Owner and mode stay as they are. `UsageError` when it cannot be written.
-    """
+    """Replace the key file atomically; owner and mode stay. Raises `UsageError`."""
     try:
         old = path.stat()
-        write_atomically(
-            path,
-            format_keys(key).encode(),
-            mode=stat.S_IMODE(old.st_mode),
-            owner=old,
-            is_durable=True,
-        )
+        mode = stat.S_IMODE(old.st_mode)
+        write_atomically(path, format_keys(key).encode(), mode=mode, owner=old, is_durable=True)
     except OSError as error:
         raise UsageError(f"cannot write {path} ({_FLAG}): {error.strerror}") from error
 
@@ -125,10 +120,11 @@ def parse_keys(text: str, *, source: str) -> KeyRing:
 
     `UsageError` names ``source`` and the line, never what the line holds.
     """
-    keys: list[bytes] = []
-    for number, line in enumerate(text.splitlines(), 1):
-        if line.strip() and not line.lstrip().startswith("#"):
-            keys.append(_parsed(line.strip(), where=f"{source}, line {number}"))
+    keys = [
+        _parsed(line, where=f"{source}, line {number}")
+        for number, line in enumerate(map(str.strip, text.splitlines()), 1)
+        if line and not line.startswith("#")
+    ]
     if not keys:
         raise UsageError(f"{source} holds no key; make one with: openssl rand -base64 {KEY_BYTES}")
     primary, *others = dict.fromkeys(keys)
@@ -143,24 +139,12 @@ def format_keys(key: KeyRing) -> str:
 def _parsed(line: str, *, where: str) -> bytes:
     try:
         key = bytes.fromhex(line) if _HEX.match(line) else base64.b64decode(line, validate=True)
-    except (binascii.Error, ValueError):
+    except ValueError:
         raise UsageError(f"{where}: neither base64 nor hex") from None
     if len(key) != KEY_BYTES:
         was = "short" if len(key) < KEY_BYTES else "long"
         raise UsageError(f"{where}: too {was}; a key has {KEY_BYTES} bytes, this has {len(key)}")
     return key
-
-
-def _derived(key: bytes, label: str, length: int) -> bytes:
-    from cryptography.hazmat.primitives.hashes import SHA256
-    from cryptography.hazmat.primitives.kdf.hkdf import HKDF
-
-    info = _CONTEXT + label.encode()
-    return HKDF(algorithm=SHA256(), length=length, salt=None, info=info).derive(key)
-
-
-_RELOAD_S = 2.0
-"""The key file is reloaded at this interval."""
 
 
 class ClusterKeyFile:
@@ -169,7 +153,7 @@ class ClusterKeyFile:
     If the file is malformed or missing, the last valid keys stay in use and an error is logged.
     """
 
-    def __init__(self, path: Path, *, reload_s: float = _RELOAD_S) -> None:
+    def __init__(self, path: Path, *, reload_s: float = 2.0) -> None:
         """Read the file; `UsageError` when that fails."""
         self._path = path
         self._reload_s = reload_s
@@ -198,11 +182,8 @@ class ClusterKeyFile:
             log.info("the cluster key file %s is valid again", self._path)
         if keys != self.keys:
             self.keys = keys
-            log.info("the cluster key file %s has changed: %s", self._path, _description(keys))
+            others = f", {len(keys.others)} more accepted" if keys.others else ""
+            state = f"key {keys.key_id()} is in use{others}"
+            log.info("the cluster key file %s has changed: %s", self._path, state)
             for callback in tuple(self.on_change):
                 callback(keys)
-
-
-def _description(keys: KeyRing) -> str:
-    others = f", {len(keys.others)} more accepted" if keys.others else ""
-    return f"key {keys.key_id()} is in use{others}"

@@ -13,28 +13,23 @@ import datetime
 import ipaddress
 import logging
 import os
+import re
 import secrets
 import socket
 import ssl
 import stat
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from msgspec import Struct
-
 from eagle_node.common.errors import EagleError, UsageError
-from eagle_node.common.files import write_atomically
+from eagle_node.common.files import file_version, write_atomically
 from eagle_node.common.values import BoundedDict
-from eagle_node.security.certificates import certificate_builder, distinguished_name, load_chain
+from eagle_node.security.certificates import SERVER_AUTH, KeyPair, issue, load_chain
 
 if TYPE_CHECKING:
-    from cryptography.hazmat.primitives.asymmetric.ec import (
-        EllipticCurvePrivateKey,
-        EllipticCurvePublicKey,
-    )
-    from cryptography.x509 import Certificate, GeneralName, NameConstraints
+    from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
+    from cryptography.x509 import GeneralName, NameConstraints
 
 log = logging.getLogger(__name__)
 FILE_NAME = "local-ca.pem"
@@ -51,19 +46,8 @@ _ALL_ADDRESSES = ("0.0.0.0/0", "::/0")
 """Excluding these forbids all IP addresses (CA/Browser Forum Baseline Requirements 7.1.2.10.8)."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LocalCa:
+class LocalCa(KeyPair):
     """The CA's certificate and key."""
-
-    certificate: Certificate
-    private_key: EllipticCurvePrivateKey = field(repr=False)
-
-    @property
-    def pem(self) -> bytes:
-        """The certificate in PEM."""
-        from cryptography.hazmat.primitives.serialization import Encoding
-
-        return self.certificate.public_bytes(Encoding.PEM)
 
     @property
     def fingerprint(self) -> str:
@@ -74,16 +58,18 @@ class LocalCa:
 
     @property
     def expires(self) -> datetime.datetime:
-        """The end of its validity, in UTC."""
         return self.certificate.not_valid_after_utc
 
     @property
     def hosts(self) -> Sequence[str] | None:
         """The hosts that it may sign, with all names below them; None: any."""
-        constraints = _constraints(self.certificate)
-        if constraints is None:
+        from cryptography import x509
+
+        try:
+            constraints = self.certificate.extensions.get_extension_for_class(x509.NameConstraints)
+        except x509.ExtensionNotFound:
             return None
-        permitted = [str(each.value) for each in constraints.permitted_subtrees or ()]
+        permitted = [str(each.value) for each in constraints.value.permitted_subtrees or ()]
         hosts = (name.removesuffix("/32").removesuffix("/128") for name in permitted)
         return [host for host in hosts if host != _NO_NAME]
 
@@ -97,22 +83,15 @@ class LocalCa:
 
 def create(hosts: Iterable[str] | None, *, now: datetime.datetime) -> LocalCa:
     """A new CA for ``hosts``, DNS names (with what is below them) and IP addresses; None: any."""
-    from cryptography.hazmat.primitives.asymmetric import ec
-    from cryptography.hazmat.primitives.hashes import SHA256
-    from cryptography.x509.oid import ExtendedKeyUsageOID
-
-    private_key = ec.generate_private_key(ec.SECP256R1())
     # The name is unique: programs find CAs by name, and an old one may still be installed.
-    host = socket.gethostname()[:32] or "host"
-    builder = certificate_builder(
-        distinguished_name(f"eagle-node local CA {host} {secrets.token_hex(4)}"),
-        private_key.public_key(),
-        valid=(now - CLOCK_SKEW, now + VALID_FOR),
-        usages=[ExtendedKeyUsageOID.SERVER_AUTH],
+    host = re.sub(r"[^\w.-]", "-", socket.gethostname()[:32]) or "host"
+    made = issue(
+        f"CN=eagle-node local CA {host} {secrets.token_hex(4)}",
+        (now - CLOCK_SKEW, now + VALID_FOR),
+        usages=[SERVER_AUTH],
+        constraints=None if hosts is None else _name_constraints(sorted(set(hosts))),
     )
-    if hosts is not None:
-        builder = builder.add_extension(_name_constraints(sorted(set(hosts))), critical=True)
-    return LocalCa(certificate=builder.sign(private_key, SHA256()), private_key=private_key)
+    return LocalCa(certificate=made.certificate, private_key=made.private_key)
 
 
 def save(ca: LocalCa, path: Path) -> None:
@@ -120,13 +99,10 @@ def save(ca: LocalCa, path: Path) -> None:
 
     The file gets the directory's owner, because root may write it for a node of another user.
     """
-    from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
-
-    key = ca.private_key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         owner = path.parent.stat()
-        write_atomically(path, key + ca.pem, mode=0o600, owner=owner, is_durable=True)
+        write_atomically(path, ca.key_pem + ca.pem, mode=0o600, owner=owner, is_durable=True)
     except OSError as error:
         raise UsageError(f"cannot write {path}: {error.strerror}") from error
 
@@ -165,7 +141,7 @@ def mark_trusted(ca: LocalCa, path: Path) -> None:
 
     A node intercepts only after this, because TLS handshakes would fail before.
     """
-    marker = trust_marker(path)
+    marker = path.with_name(_TRUSTED_NAME)
     try:
         write_atomically(marker, f"{ca.fingerprint}\n".encode())
     except OSError as error:
@@ -174,43 +150,28 @@ def mark_trusted(ca: LocalCa, path: Path) -> None:
 
 def unmark_trusted(path: Path) -> None:
     """The opposite of `mark_trusted`, whatever the CA."""
-    trust_marker(path).unlink(missing_ok=True)
+    path.with_name(_TRUSTED_NAME).unlink(missing_ok=True)
 
 
 def is_trusted(ca: LocalCa, path: Path) -> bool:
     """Whether programs trust this CA, and not only the one that it has replaced."""
     try:
-        return trust_marker(path).read_text().strip() == ca.fingerprint
+        return path.with_name(_TRUSTED_NAME).read_text().strip() == ca.fingerprint
     except (OSError, UnicodeError):
         return False
-
-
-def trust_marker(path: Path) -> Path:
-    """The file that `mark_trusted` writes for the CA in the file ``path``."""
-    return path.with_name(_TRUSTED_NAME)
 
 
 def _name_constraints(hosts: Sequence[str]) -> NameConstraints:
     """The name constraints. A name type without hosts must be forbidden explicitly."""
     from cryptography import x509
 
-    addresses = [_address(host) for host in hosts]
-    networks = [ipaddress.ip_network(each) for each in addresses if each is not None]
-    names = [host for host, each in zip(hosts, addresses, strict=True) if each is None]
+    networks = [ipaddress.ip_network(host) for host in hosts if _address(host)]
+    names = [host for host in hosts if not _address(host)]
     permitted: list[GeneralName] = [x509.DNSName(name) for name in names or [_NO_NAME]]
     permitted += [x509.IPAddress(network) for network in networks]
     forbidden = () if networks else map(ipaddress.ip_network, _ALL_ADDRESSES)
     excluded: list[GeneralName] = [x509.IPAddress(network) for network in forbidden]
     return x509.NameConstraints(permitted_subtrees=permitted, excluded_subtrees=excluded or None)
-
-
-def _constraints(certificate: Certificate) -> NameConstraints | None:
-    from cryptography import x509
-
-    try:
-        return certificate.extensions.get_extension_for_class(x509.NameConstraints).value
-    except x509.ExtensionNotFound:
-        return None
 
 
 def _address(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
@@ -224,17 +185,13 @@ HOST_VALID_FOR = datetime.timedelta(days=2)
 """Short, so that a leaked certificate expires soon."""
 _RENEW_BEFORE = datetime.timedelta(days=1)
 """A certificate is renewed this long before it expires: clocks differ."""
+_EXPIRES_SOON = datetime.timedelta(days=60)
 _MAX_CONTEXTS = 256
 Clock = Callable[[], datetime.datetime]
 
 
 def utc_now() -> datetime.datetime:
     return datetime.datetime.now(datetime.UTC)
-
-
-class _CachedContext(Struct, frozen=True):
-    context: ssl.SSLContext
-    until: datetime.datetime
 
 
 class HostCertificates:
@@ -244,12 +201,11 @@ class HostCertificates:
     """
 
     def __init__(self, ca: LocalCa, *, clock: Clock = utc_now) -> None:
-        from cryptography.hazmat.primitives.asymmetric import ec
-
         self.ca = ca
         self._clock = clock
-        self._private_key = ec.generate_private_key(ec.SECP256R1())
-        self._contexts: BoundedDict[str, _CachedContext] = BoundedDict(_MAX_CONTEXTS)
+        self._key: EllipticCurvePrivateKey | None = None
+        self._contexts = BoundedDict[str, tuple[ssl.SSLContext, datetime.datetime]](_MAX_CONTEXTS)
+        """Each host's context, and when it is renewed."""
 
     def context(self, host: str) -> ssl.SSLContext:
         """The HTTP/1.1 server context for ``host``, a lower-case name or an IP address.
@@ -257,78 +213,35 @@ class HostCertificates:
         A client whose SNI is another host gets an alert. A client without SNI is accepted.
         """
         now = self._clock()
-        cached = self._contexts.get(host)
-        if cached is None or now >= cached.until:
-            cached = self._make(host, now)
-            self._contexts[host] = cached
-        self._contexts.move_to_end(host)
-        return cached.context
+        context, renew_at = self._contexts.get(host, (None, now))
+        if context is None or now >= renew_at:
+            end = min(now + HOST_VALID_FOR, self.ca.expires)
+            start = max(now - CLOCK_SKEW, self.ca.certificate.not_valid_before_utc)
+            context, renew_at = self._make(host, (start, end)), end - _RENEW_BEFORE
+        self._contexts[host] = context, renew_at
+        return context
 
-    def _make(self, host: str, now: datetime.datetime) -> _CachedContext:
-        from cryptography.hazmat.primitives.serialization import (
-            Encoding,
-            NoEncryption,
-            PrivateFormat,
-        )
+    def _make(
+        self, host: str, valid: tuple[datetime.datetime, datetime.datetime]
+    ) -> ssl.SSLContext:
+        from cryptography import x509
 
-        end = min(now + HOST_VALID_FOR, self.ca.expires)
-        certificate = _sign(self.ca, self._private_key.public_key(), host, now - CLOCK_SKEW, end)
+        def check_sni(_: ssl.SSLObject, named: str | None, __: ssl.SSLContext) -> int | None:
+            if named is None or named.lower().removesuffix(".") == host:
+                return None
+            return ssl.AlertDescription.ALERT_DESCRIPTION_UNRECOGNIZED_NAME
+
+        name = x509.IPAddress(address) if (address := _address(host)) else x509.DNSName(host)
+        # There is no common name, because verifiers may apply DNS name constraints to it.
+        subject, usages = "O=eagle-node proxy", [SERVER_AUTH]
+        own = issue(subject, valid, issuer=self.ca, private_key=self._key, usages=usages, name=name)
+        self._key = own.private_key
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         context.set_alpn_protocols(["http/1.1"])
-        load_chain(
-            context,
-            key=self._private_key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()),
-            chain=certificate.public_bytes(Encoding.PEM) + self.ca.pem,
-        )
-        context.sni_callback = _sni_check(host)
-        return _CachedContext(context, max(now, end - _RENEW_BEFORE))
-
-
-def _sni_check(host: str) -> Callable[[ssl.SSLObject, str | None, ssl.SSLContext], int | None]:
-    def check(_: ssl.SSLObject, named: str | None, __: ssl.SSLContext) -> int | None:
-        if named is None or named.lower().removesuffix(".") == host:
-            return None
-        return ssl.AlertDescription.ALERT_DESCRIPTION_UNRECOGNIZED_NAME
-
-    return check
-
-
-def _sign(
-    ca: LocalCa,
-    public_key: EllipticCurvePublicKey,
-    host: str,
-    start: datetime.datetime,
-    end: datetime.datetime,
-) -> Certificate:
-    from cryptography import x509
-    from cryptography.hazmat.primitives.hashes import SHA256
-    from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
-
-    # There is no common name, because verifiers may apply DNS name constraints to it.
-    subject = x509.Name([x509.NameAttribute(NameOID.ORGANIZATION_NAME, "eagle-node proxy")])
-    builder = certificate_builder(
-        subject,
-        public_key,
-        valid=(max(start, ca.certificate.not_valid_before_utc), end),
-        issuer=ca.certificate,
-        usages=[ExtendedKeyUsageOID.SERVER_AUTH],
-    ).add_extension(x509.SubjectAlternativeName([_general_name(host)]), critical=False)
-    return builder.sign(ca.private_key, SHA256())
-
-
-def _general_name(host: str) -> GeneralName:
-    from cryptography import x509
-
-    try:
-        return x509.IPAddress(ipaddress.ip_address(host))
-    except ValueError:
-        return x509.DNSName(host)
-
-
-_EXPIRES_SOON = datetime.timedelta(days=60)
-_Version = tuple[tuple[int, int, int] | None, ...]
-"""Inode, ctime and size of each file; None for a missing one."""
+        context.sni_callback = check_sni
+        load_chain(context, own.key_pem + own.pem + self.ca.pem)
+        return context
 
 
 class CannotIntercept(EagleError):
@@ -341,15 +254,15 @@ class LocalCaFile:
     def __init__(self, path: Path, *, clock: Clock = utc_now) -> None:
         self._path = path
         self._clock = clock
-        self._files = (path, trust_marker(path))
-        self._version: _Version | None = None
+        self._files = (path, path.with_name(_TRUSTED_NAME))
+        self._version: object = None
         self._certificates: HostCertificates | CannotIntercept = CannotIntercept()
         self._reading = asyncio.Lock()
 
     async def certificates(self, host: str) -> HostCertificates:
         """Certificates that clients accept for ``host``. Raises `CannotIntercept` otherwise."""
         async with self._reading:
-            version = await asyncio.to_thread(_version, self._files)
+            version = await asyncio.to_thread(lambda: [*map(file_version, self._files)])
             if version != self._version:
                 self._certificates = await asyncio.to_thread(self._read)
                 self._version = version
@@ -357,14 +270,12 @@ class LocalCaFile:
         if isinstance(certificates, CannotIntercept):
             raise CannotIntercept(str(certificates))
         if self._clock() >= certificates.ca.expires:
-            raise CannotIntercept(
-                f"the local CA has expired; make a new one: {self._command('init')}"
-            )
-        if not certificates.ca.permits(host):
-            raise CannotIntercept(
-                f"the local CA was made for other hosts; make a new one: {self._command('init')}"
-            )
-        return certificates
+            problem = "has expired"
+        elif not certificates.ca.permits(host):
+            problem = "was made for other hosts"
+        else:
+            return certificates
+        raise CannotIntercept(f"the local CA {problem}; make a new one: {self._command('init')}")
 
     def _read(self) -> HostCertificates | CannotIntercept:
         try:
@@ -379,26 +290,11 @@ class LocalCaFile:
             )
         log.info("intercepting HTTPS with the local CA %s (%s)", self._path, ca.fingerprint)
         if ca.expires - self._clock() < _EXPIRES_SOON:
-            log.warning(
-                "the local CA expires on %s; make a new one in time: %s",
-                f"{ca.expires:%Y-%m-%d}",
-                self._command("init"),
-            )
+            day, remedy = ca.expires.date(), self._command("init")
+            log.warning("the local CA expires on %s; make a new one in time: %s", day, remedy)
         return HostCertificates(ca, clock=self._clock)
 
     def _command(self, action: str) -> str:
         """The command to suggest. An existing CA needs ``--replace``."""
         command = f"eagle-node ca {action} --data-dir {self._path.parent}"
         return f"{command} --replace" if action == "init" and self._path.exists() else command
-
-
-def _version(files: tuple[Path, ...]) -> _Version:
-    return tuple(map(_stat, files))
-
-
-def _stat(path: Path) -> tuple[int, int, int] | None:
-    try:
-        found = path.stat()
-    except OSError:
-        return None
-    return found.st_ino, found.st_ctime_ns, found.st_size

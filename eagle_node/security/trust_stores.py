@@ -11,9 +11,8 @@ import json
 import shutil
 import subprocess
 from collections.abc import Iterable, Sequence
+from itertools import product
 from pathlib import Path
-
-from msgspec import Struct
 
 from eagle_node.common.errors import StartError, UsageError
 from eagle_node.common.files import write_atomically
@@ -22,24 +21,14 @@ NAME = "eagle-node-local-ca.crt"
 """The name of the CA's file in each store."""
 RECORD = "local-ca.installed.json"
 """Within the data directory: which files and directories `install` has made."""
-
-_REGISTRY_DIRECTORIES = (Path("etc/docker"), Path("etc/containers"))
+_REGISTRY_DIRECTORIES = ("etc/docker", "etc/containers")
 """Configuration directories with per-registry certificates in ``certs.d``."""
-
-
-class SystemStore(Struct, frozen=True):
-    """A distribution's way to add a CA."""
-
-    anchors: Path
-    update: Sequence[str]
-
-
-_SYSTEM_STORES = (
-    SystemStore(Path("usr/local/share/ca-certificates"), ("update-ca-certificates",)),
-    SystemStore(Path("etc/pki/ca-trust/source/anchors"), ("update-ca-trust", "extract")),
-    SystemStore(Path("etc/pki/trust/anchors"), ("update-ca-certificates",)),
-)
-"""Debian, Ubuntu, Alpine; Fedora, RHEL; SUSE."""
+_SYSTEM_STORES = {
+    "usr/local/share/ca-certificates": ["update-ca-certificates"],  # Debian, Ubuntu, Alpine
+    "etc/pki/ca-trust/source/anchors": ["update-ca-trust", "extract"],  # Fedora, RHEL
+    "etc/pki/trust/anchors": ["update-ca-certificates"],  # SUSE
+}
+"""Each distribution's directory for added CAs, and the command that reads it."""
 
 
 class TrustStores:
@@ -56,16 +45,20 @@ class TrustStores:
         `StartError` if the system store is missing or cannot be changed.
         """
         store = self._system_store()
-        wanted = [self._root / store.anchors / NAME, *self._registry_files(hosts)]
+        homes = [self._root / each for each in _REGISTRY_DIRECTORIES]
+        wanted = [self._root / store / NAME]
+        wanted += [
+            home / "certs.d" / host / NAME for home, host in product(homes, hosts) if home.is_dir()
+        ]
         files, directories = self._recorded()
-        obsolete = [each for each in files if each not in wanted]
         try:
             for path in wanted:
                 directories += _make_directories(path.parent)
             self._write_record(dict.fromkeys([*files, *wanted]), directories)
             for path in wanted:
                 write_atomically(path, pem)
-            self._remove(obsolete, [])
+            for path in set(files) - set(wanted):
+                path.unlink(missing_ok=True)
         except OSError as error:
             raise _write_error(error) from error
         self._write_record(wanted, directories)
@@ -76,7 +69,12 @@ class TrustStores:
         """Undo `install`, and return the removed files."""
         files, directories = self._recorded()
         try:
-            removed = self._remove(files, directories)
+            removed = [path for path in files if path.exists()]
+            for path in removed:
+                path.unlink()
+            for directory in sorted(directories, reverse=True):  # children first
+                if directory.is_dir() and not any(directory.iterdir()):
+                    directory.rmdir()
             self._record.unlink(missing_ok=True)
         except OSError as error:
             raise _write_error(error) from error
@@ -84,38 +82,23 @@ class TrustStores:
             self._update(self._system_store())
         return removed
 
-    def _system_store(self) -> SystemStore:
-        for store in _SYSTEM_STORES:
-            if (self._root / store.anchors).is_dir() and shutil.which(store.update[0]):
+    def _system_store(self) -> str:
+        for store, command in _SYSTEM_STORES.items():
+            if (self._root / store).is_dir() and shutil.which(command[0]):
                 return store
         raise StartError(
             "this system has no known store of CA certificates (package ca-certificates); add "
             "the output of eagle-node ca show to its trusted CAs by hand"
         )
 
-    def _registry_files(self, hosts: Iterable[str]) -> list[Path]:
-        homes = [self._root / each for each in _REGISTRY_DIRECTORIES]
-        hosts = list(hosts)
-        return [home / "certs.d" / host / NAME for home in homes if home.is_dir() for host in hosts]
-
-    def _update(self, store: SystemStore) -> None:
+    def _update(self, store: str) -> None:
         if self._root != Path("/"):
             return
-        done = subprocess.run(store.update, capture_output=True, text=True, check=False)
+        command = _SYSTEM_STORES[store]
+        done = subprocess.run(command, capture_output=True, text=True, check=False)
         if done.returncode:
             printed = (done.stderr or done.stdout).strip()[-500:]
-            raise StartError(f"{' '.join(store.update)} failed ({done.returncode}): {printed}")
-
-    def _remove(self, files: Iterable[Path], directories: Sequence[Path]) -> list[Path]:
-        removed = []
-        for path in files:
-            if path.exists():
-                path.unlink()
-                removed.append(path)
-        for directory in sorted(directories, key=lambda each: -len(each.parts)):
-            if directory.is_dir() and not any(directory.iterdir()):
-                directory.rmdir()
-        return removed
+            raise StartError(f"{' '.join(command)} failed ({done.returncode}): {printed}")
 
     def _recorded(self) -> tuple[list[Path], list[Path]]:
         """Files and directories that we have made."""
@@ -139,10 +122,7 @@ class TrustStores:
 
 def _make_directories(directory: Path) -> list[Path]:
     """Create ``directory`` and its parents, and return the new ones."""
-    missing = []
-    while not directory.exists():
-        missing.append(directory)
-        directory = directory.parent
+    missing = [each for each in (directory, *directory.parents) if not each.exists()]
     for each in reversed(missing):
         each.mkdir(mode=0o755)
     return missing
