@@ -5,7 +5,7 @@ hold credentials, since URLs end up in logs and process lists: drivers take them
 environment, as the stores' own tools do.
 
 Large blobs are uploaded in parts and downloaded in windows. So memory is bounded, and no single
-request has to last longer than its deadline.
+request has to last longer than its deadline. This module is imported only when a store is opened.
 """
 
 from __future__ import annotations
@@ -26,15 +26,16 @@ from contextlib import (
 )
 from datetime import timedelta
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 from urllib.parse import SplitResult, parse_qsl, unquote, urlsplit
+
+import obstore
+from obstore.exceptions import BaseError
+from obstore.store import LocalStore, MemoryStore, ObjectStore, from_url
 
 from eagle_node.common.errors import NoSpace, StartError, Unavailable, UsageError
 from eagle_node.common.tasks import TaskSet
 from eagle_node.storage.interface import BlobNotFound, ObjectInfo, check_name
-
-if TYPE_CHECKING:
-    from obstore.store import ObjectStore
 
 log = logging.getLogger(__name__)
 _FULL = re.compile(r"\(os error (?:28|122)\)")
@@ -48,8 +49,6 @@ _NO_AUTHORITIES = "No CA certificates were loaded"
 @contextmanager
 def translated(name: str) -> Iterator[None]:
     """Translate obstore's errors to `BlobNotFound`, `NoSpace` or `Unavailable`."""
-    from obstore.exceptions import BaseError
-
     try:
         yield
     except FileNotFoundError as error:
@@ -107,8 +106,7 @@ class UploadSource:
             await asyncio.gather(step, return_exceptions=True)
         if self._stopped.done():
             raise UploadStopped
-        chunk = step.result()
-        if chunk is None:
+        if (chunk := step.result()) is None:
             raise StopAsyncIteration
         return chunk
 
@@ -158,8 +156,6 @@ class ObstoreStorage:
         self._stall_s = stall_s
 
     async def stat(self, name: str) -> ObjectInfo:
-        import obstore
-
         with translated(check_name(name)):
             async with asyncio.timeout(self._stall_s):
                 meta = await obstore.head_async(self._store, name)
@@ -169,15 +165,17 @@ class ObstoreStorage:
         source = UploadSource(check_name(name), chunks, size=size)
         try:
             if size <= _PART_SIZE:
-                await self._put(name, b"".join([chunk async for chunk in source]))
+                content = b"".join([chunk async for chunk in source])
+                with translated(name):
+                    async with asyncio.timeout(_REQUEST_S):
+                        await obstore.put_async(self._store, name, content, use_multipart=False)
             else:
                 await self._put_parts(name, source, size)
         except BlobNotFound as error:
             if error is source.error:
                 raise
-            raise Unavailable(
-                f"the bucket or directory for {name} does not exist: {error}"
-            ) from error
+            message = f"the bucket or directory for {name} does not exist: {error}"
+            raise Unavailable(message) from error
         finally:
             source.stop()
 
@@ -191,15 +189,11 @@ class ObstoreStorage:
                 yield chunk
 
     async def delete(self, name: str) -> None:
-        import obstore
-
         with suppress(BlobNotFound), translated(check_name(name)):
             async with asyncio.timeout(self._stall_s):
                 await obstore.delete_async(self._store, name)
 
     async def list(self, prefix: str = "") -> AsyncIterator[ObjectInfo]:
-        import obstore
-
         below = check_name(prefix) if prefix else None
         with translated(f"{prefix}/"):
             batches = aiter(obstore.list(self._store, below))
@@ -207,25 +201,12 @@ class ObstoreStorage:
                 for meta in batch:
                     yield ObjectInfo(name=meta["path"], size=meta["size"])
 
-    async def _put(self, name: str, content: bytes) -> None:
-        import obstore
-
-        with translated(name):
-            async with asyncio.timeout(_REQUEST_S):
-                await obstore.put_async(self._store, name, content, use_multipart=False)
-
     async def _put_parts(self, name: str, source: UploadSource, size: int) -> None:
-        import obstore
-
-        upload = asyncio.ensure_future(
-            obstore.put_async(
-                self._store,
-                name,
-                source,
-                chunk_size=max(_PART_SIZE, -(-size // _MAX_PARTS)),
-                max_concurrency=_MAX_PARALLEL_PARTS,
-            )
+        part_size = max(_PART_SIZE, -(-size // _MAX_PARTS))
+        putting = obstore.put_async(
+            self._store, name, source, chunk_size=part_size, max_concurrency=_MAX_PARALLEL_PARTS
         )
+        upload = asyncio.ensure_future(putting)
         try:
             await asyncio.wait({upload})
         except asyncio.CancelledError:
@@ -240,8 +221,6 @@ class ObstoreStorage:
             upload.result()
 
     async def _window(self, name: str, start: int, stop: int) -> AsyncIterator[bytes]:
-        import obstore
-
         with translated(name):
             async with asyncio.timeout(self._stall_s):
                 found = await obstore.get_async(self._store, name, options={"range": (start, stop)})
@@ -264,9 +243,6 @@ def open_file(url: str) -> AbstractAsyncContextManager[ObstoreStorage]:
 
     Temporary files of killed uploads are removed.
     """
-    from obstore.exceptions import BaseError
-    from obstore.store import LocalStore
-
     parts = urlsplit(url)
     directory = Path(unquote(parts.path))
     if parts.netloc not in ("", "localhost") or parts.query or not directory.name:
@@ -274,9 +250,8 @@ def open_file(url: str) -> AbstractAsyncContextManager[ObstoreStorage]:
     try:
         store = LocalStore(directory, mkdir=True)
     except (BaseError, OSError) as error:
-        raise StartError(
-            f"cannot use blob store {directory} (--blob-store): {first_line(error)}"
-        ) from error
+        reason = first_line(error)
+        raise StartError(f"cannot use blob store {directory} (--blob-store): {reason}") from error
     return _cleaned(ObstoreStorage(store), directory)
 
 
@@ -312,17 +287,11 @@ def _remove_older(directory: Path, since: float) -> None:
 @asynccontextmanager
 async def open_memory(_: str) -> AsyncIterator[ObstoreStorage]:
     """``memory://``: an empty store that lasts as long as it is open."""
-    from obstore.store import MemoryStore
-
     yield ObstoreStorage(MemoryStore())
 
 
-_COMMON = {"endpoint", "allow_http", "skip_signature"}
-_OPTIONS = {
-    "s3": _COMMON | {"region", "virtual_hosted_style_request"},
-    "gs": _COMMON,
-    "az": _COMMON,
-}
+_OPTIONS = {"endpoint", "allow_http", "skip_signature"}
+_S3_OPTIONS = _OPTIONS | {"region", "virtual_hosted_style_request"}
 
 
 def open_bucket(url: str) -> AbstractAsyncContextManager[ObstoreStorage]:
@@ -332,9 +301,6 @@ def open_bucket(url: str) -> AbstractAsyncContextManager[ObstoreStorage]:
     own identity. An option that is not in the URL is not passed on, since it would replace the
     environment's.
     """
-    from obstore.exceptions import BaseError
-    from obstore.store import from_url
-
     parts = urlsplit(url)
     location, settings = parts.netloc + parts.path, _options(parts)
     client: Any = {
@@ -355,13 +321,9 @@ def open_bucket(url: str) -> AbstractAsyncContextManager[ObstoreStorage]:
     if parts.scheme == "gs" and settings.get("skip_signature", "false") != "false":
         # Without it the library asks the instance's metadata server for a token all the same.
         settings["credential_provider"] = lambda: {"token": "", "expires_at": None}
+    settings["retry_config"] = {"max_retries": 3, "retry_timeout": timedelta(seconds=10)}
     try:
-        store = from_url(
-            f"{parts.scheme}://{location}",
-            client_options=client,
-            retry_config={"max_retries": 3, "retry_timeout": timedelta(seconds=10)},
-            **settings,
-        )
+        store = from_url(f"{parts.scheme}://{location}", client_options=client, **settings)
     except (BaseError, ValueError) as error:
         raise UsageError(f"--blob-store cannot be opened: {first_line(error)}") from error
     return nullcontext(ObstoreStorage(store))
@@ -375,7 +337,8 @@ def _options(url: SplitResult) -> dict[str, Any]:
         )
     if not url.netloc:
         raise UsageError(f"--blob-store names no bucket; write {url.scheme}://BUCKET/PREFIX")
-    options, known = dict(parse_qsl(url.query, keep_blank_values=True)), _OPTIONS[url.scheme]
+    options = dict(parse_qsl(url.query, keep_blank_values=True))
+    known = _S3_OPTIONS if url.scheme == "s3" else _OPTIONS
     for name in options.keys() - known:
         near = difflib.get_close_matches(name, known, n=1)
         hint = f"did you mean {near[0]}?" if near else f"known: {', '.join(sorted(known))}"

@@ -13,7 +13,7 @@ import pytest
 
 from eagle_node.common.errors import UsageError
 from eagle_node.storage.conformance import StorageConformance
-from eagle_node.storage.interface import Storage, known_schemes, open_storage
+from eagle_node.storage.interface import Storage, open_storage
 
 _EXAMPLE = Path(__file__).parents[3] / "examples" / "storage_plugin"
 
@@ -64,7 +64,8 @@ class TestShards(StorageConformance):
 
 def test_the_scheme_is_known() -> None:
     """The plug-in's scheme is listed with the built-in ones."""
-    assert "shards" in known_schemes()
+    with pytest.raises(UsageError, match="s3://, shards://"):
+        open_storage("ftp://host")
 
 
 async def test_the_plug_ins_own_errors_arrive() -> None:

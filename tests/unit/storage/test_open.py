@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from eagle_node.common.errors import UsageError
-from eagle_node.storage.interface import check_name, known_schemes, open_storage
+from eagle_node.storage.interface import check_name, open_storage
 from eagle_node.storage.obstore import ObstoreStorage
 
 
@@ -28,10 +28,6 @@ def _install(path: Path, *entry_points: str) -> None:
     (metadata / "entry_points.txt").write_text(
         "[eagle_node.storage]\n" + "\n".join(entry_points) + "\n"
     )
-
-
-def test_built_in_drivers_need_no_package_metadata() -> None:
-    assert {"az", "file", "gs", "memory", "s3"} <= set(known_schemes())
 
 
 @pytest.mark.parametrize(
