@@ -51,10 +51,8 @@ from eagle_node.preheat.jobs import JobStore, PreheatService
 from eagle_node.preheat.worker import PreheatWorker
 from eagle_node.proxy.blobs import BlobHandler
 from eagle_node.proxy.files import ResolveHandler
-from eagle_node.proxy.forward_proxy import UrlRules
 from eagle_node.proxy.manifests import ManifestHandler, PrefetchNotifier
 from eagle_node.proxy.pulls import Pulls
-from eagle_node.proxy.reverse_proxy import ReverseProxy
 from eagle_node.proxy.server import Proxy
 from eagle_node.registry.credentials import Credentials
 from eagle_node.registry.endpoints import registries_by_origin
@@ -62,8 +60,6 @@ from eagle_node.registry.images import BlobDescriptor, ManifestContent
 from eagle_node.registry.manifests import ManifestCache
 from eagle_node.registry.names import Repository
 from eagle_node.rpc.remote_registry import FilesViaSeeder
-from eagle_node.security.local_ca import FILE_NAME as LOCAL_CA
-from eagle_node.security.local_ca import LocalCaFile
 from eagle_node.seeder.service import SeederService
 from eagle_node.tracker.server import TrackerServer
 
@@ -304,14 +300,9 @@ async def start_proxy(
                 on_body=prefetch.manifest_served if config.prefetch else None,
                 on_manifest=partial(_record_manifest, content, registries),
             ),
-            reverse_proxy=ReverseProxy(registries.client, metrics),
-            rules=UrlRules(config),
             resolver=ResolveHandler(files_via_seeder, registries.files),
-            pulls=pulls,
-            metrics=metrics,
-            ca=LocalCaFile(config.data_dir / LOCAL_CA),
+            registry_client=registries.client,
             targets=registries.targets,
-            proxy_to=registries.client.endpoints.proxy_to,
             tracer=base.tracer,
         )
     )

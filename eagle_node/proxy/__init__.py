@@ -4,9 +4,9 @@
 ``blobs``          blobs, ranges
 ``manifests``      manifests
 ``reverse_proxy``  forwards all other requests
-``forward_proxy``  requests that name their server
+``forward_proxy``  requests that name their server: which of them the node serves
 ``tls_intercept``  HTTPS: intercepted with the local CA, or tunnelled
-``connections``    a client's connection, tunnels
+``connections``    a client: its connection, location and credentials; tunnels
 ``files``          files of web servers, by URL
 ``pulls``          one log line for each pull
 """

@@ -6,13 +6,12 @@ encrypted, so they go through memory.
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
 import logging
 import secrets
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import aclosing
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import aclosing, contextmanager
 
 from aiohttp import hdrs, web
 from msgspec import Struct
@@ -31,72 +30,104 @@ from eagle_node.common.ranges import (
 )
 from eagle_node.common.tracing import note
 from eagle_node.common.values import Digest
-from eagle_node.download.manager import DownloadManager, UncachedBlob
+from eagle_node.download.manager import DownloadManager
+from eagle_node.proxy.connections import credentials_of
 from eagle_node.proxy.pulls import Pulls, ResponseProgress
-from eagle_node.proxy.reverse_proxy import Forward, credentials_of
-from eagle_node.registry.authorization import AuthorizationCache
-from eagle_node.registry.credentials import Credentials
+from eagle_node.registry.authorization import AuthorizationCache, RegistryApi
 from eagle_node.registry.names import BlobRef, oci_error
 
 log = logging.getLogger(__name__)
+API_VERSION = {"Docker-Distribution-Api-Version": "registry/2.0"}
+Forward = Callable[[], Awaitable[web.StreamResponse]]
+"""Forwards the current request to its server."""
+Body = Sequence[bytes | ByteRange]
+"""Ranges of a blob, and the delimiters of a multipart response between them."""
 
 
-def none_match_fails(request: web.BaseRequest, etag: str) -> bool:
-    """Whether ``If-None-Match`` names ``etag``, so that the answer is a 304 (RFC 9110 13.1.2).
+class BlobHandler(Struct, frozen=True):
+    """GET and HEAD of blobs."""
 
-    A list of tags, ``*`` and the weak form of a tag match as well; our tags hold no comma.
-    """
-    etags = ",".join(request.headers.getall(hdrs.IF_NONE_MATCH, ())).split(",")
-    return any(each.strip().removeprefix("W/") in ("*", etag) for each in etags)
+    manager: DownloadManager
+    authorizations: AuthorizationCache
+    metrics: Metrics
+    pulls: Pulls
 
+    async def head(
+        self, request: web.BaseRequest, blob: BlobRef, registry: RegistryApi | None = None
+    ) -> web.StreamResponse:
+        """Respond with size and digest, without downloading the blob.
 
-def head_response(headers: Mapping[str, str], size: int | None) -> web.StreamResponse:
-    """The response to a HEAD. It has no ``Content-Length`` if the size is unknown."""
-    response = web.StreamResponse(headers=headers)
-    response.content_length = size
-    return response
+        If there is a ``registry``, cached answers are used only while it is unavailable.
+        """
+        note(blob.attributes)
+        credentials = credentials_of(request)
+        if registry is not None:
+            try:
+                permission = await registry.check_blob(blob, credentials)
+                return head_response(_headers(blob), permission.size)
+            except Unavailable as error:
+                log.info("%s; using the cached size of %s", error, blob)
+        return head_response(_headers(blob), await self.manager.size(blob, credentials))
 
+    async def get(
+        self, request: web.BaseRequest, blob: BlobRef, forward: Forward
+    ) -> web.StreamResponse:
+        """Serve the blob or its ranges. If the cache has no space, it is served without caching."""
+        note(blob.attributes)
+        with self.pulls.blob(request, blob) as progress:
+            started, credentials = time.monotonic(), credentials_of(request)
+            if none_match_fails(request, blob.digest):
+                await self.authorizations.check(blob, credentials)
+                return web.Response(status=304, headers=_headers(blob))
+            ranges = _range_header(request, blob)
+            # containerd 2.1 sends "bytes=0-" with every request.
+            whole = ranges is None or ranges.replace(" ", "").lower() == "bytes=0-"
+            try:
+                reader = await self.manager.open(blob, credentials, whole=whole)
+            except UnverifiedOrigin as error:
+                log.info("%s; forwarding the request to the registry", error)
+                return await forward()
+            except NoSpace as error:
+                log.warning("blob %s: served without caching: %s", blob.digest, error)
+                self.metrics.fallbacks.labels("uncached").inc()
+                sent = await self._send_uncached(request, blob, progress)
+                return progress.forwarded(await forward()) if sent is None else sent
+            try:
+                response, body = _response(blob, reader.size, resolve_ranges(ranges, reader.size))
+                self.metrics.first_byte_seconds.observe(time.monotonic() - started)
+                return await send_blob(request, response, reader, body, progress)
+            except Unsatisfiable:
+                return _unsatisfiable(blob, reader.size)
+            except TooManyRanges:
+                why = f"more than {MAX_RANGES} ranges of {blob} in one request; ask for fewer"
+                raise Denied(f"{why} at a time", status=400, code="SIZE_INVALID") from None
+            finally:
+                reader.close()
 
-class BodyPart(Struct, frozen=True, kw_only=True):
-    """One range of a response body, and the multipart header that precedes it."""
-
-    before: bytes
-    content: ByteRange
-
-
-class Body(Struct, frozen=True, kw_only=True):
-    parts: tuple[BodyPart, ...]
-    after: bytes = b""
-
-    @property
-    def length(self) -> int:
-        parts = sum(len(part.before) + part.content.length for part in self.parts)
-        return parts + len(self.after)
-
-
-def plain_body(content: ByteRange) -> Body:
-    return Body(parts=(BodyPart(before=b"", content=content),))
-
-
-def multipart_body(ranges: Sequence[ByteRange], size: int, content_type: str) -> tuple[str, Body]:
-    """The ``Content-Type`` and the body of a multipart/byteranges response.
-
-    The boundary is random, so an attacker cannot put it into a blob.
-    """
-    boundary = secrets.token_hex(16)
-    parts = tuple(
-        BodyPart(before=_header(boundary, each, size, content_type), content=each)
-        for each in ranges
-    )
-    body = Body(parts=parts, after=f"\r\n--{boundary}--\r\n".encode())
-    return f"multipart/byteranges; boundary={boundary}", body
-
-
-def _header(boundary: str, part: ByteRange, size: int, content_type: str) -> bytes:
-    return (
-        f"\r\n--{boundary}\r\nContent-Type: {content_type}\r\n"
-        f"Content-Range: {content_range(part, size)}\r\n\r\n"
-    ).encode()
+    async def _send_uncached(
+        self, request: web.BaseRequest, blob: BlobRef, progress: ResponseProgress
+    ) -> web.StreamResponse | None:
+        """Stream the blob or one range from other nodes. Returns None if they cannot send it."""
+        try:
+            uncached = await self.manager.open_uncached(blob, credentials_of(request))
+            if uncached is None:
+                return None
+            wanted = resolve_ranges(_range_header(request, blob), uncached.size)
+            if wanted is not None and len(wanted) > 1:
+                return None
+            response, _ = _response(blob, uncached.size, wanted)
+            byte_range = wanted[0] if wanted else ByteRange(0, uncached.size)
+            digest = blob.digest if byte_range.length == uncached.size else None
+            async with aclosing(uncached.chunks(byte_range)) as chunks:
+                if not (first := await anext(chunks, b"")):
+                    raise Unavailable(f"received no bytes of {blob.digest}")
+                await response.prepare(request)
+                with _closing_after_error(request, blob.digest, progress):
+                    await _send_chunks(response, first, chunks, digest, progress)
+                return response
+        except (Unavailable, Unsatisfiable, TooManyRanges) as error:
+            log.info("blob %s: not available from other nodes: %s", blob, error)
+            return None
 
 
 async def send_blob(
@@ -106,204 +137,88 @@ async def send_blob(
     body: Body,
     progress: ResponseProgress,
 ) -> web.StreamResponse:
-    """Send the headers of ``response``, then ``body``.
-
-    After an error the connection is closed before Content-Length is reached. So the client sees
-    that the body is incomplete, and resumes or fails.
-    """
-    response.content_length = body.length
+    """Send the headers of ``response``, then ``body``."""
     await response.prepare(request)
-    transport = request.transport
-    try:
-        with reader.prefetching([part.content for part in body.parts]):
-            for part in body.parts:
-                if part.before:
-                    await response.write(part.before)
-                await _send_range(transport, response, reader, part.content, progress)
-    except EagleError as error:
-        log.warning(
-            "blob %s: closed the client's connection before the end: %s", reader.digest, error
-        )
-        progress.error = str(error)
-        if transport is not None:
-            transport.close()
-        return response
-    await response.write_eof(body.after)
+    transport, ranges = request.transport, [part for part in body if isinstance(part, ByteRange)]
+    with _closing_after_error(request, reader.digest, progress), reader.prefetching(ranges):
+        for part in body:
+            if isinstance(part, bytes):
+                await response.write(part)
+                continue
+            async with aclosing(reader.slices(part)) as slices:
+                async for each in slices:
+                    sent = await send_slice(
+                        transport, response, each.file, each.offset, each.length
+                    )
+                    progress.served(reader.source, sent)
+                    if sent < each.length:
+                        raise Unavailable(f"a segment of {reader.digest} was truncated")
+        await response.write_eof()
     return response
 
 
-async def _send_range(
-    transport: asyncio.Transport | None,
+async def _send_chunks(
     response: web.StreamResponse,
-    reader: BlobReader,
-    wanted: ByteRange,
+    pending: bytes,
+    chunks: AsyncIterator[bytes],
+    digest: Digest | None,
     progress: ResponseProgress,
 ) -> None:
-    async with aclosing(reader.slices(wanted)) as slices:
-        async for part in slices:
-            sent = await send_slice(transport, response, part.file, part.offset, part.length)
-            progress.served(reader.source, sent)
-            if sent < part.length:
-                raise Unavailable(f"a segment of {reader.digest} was truncated")
+    """Send ``pending``, then ``chunks``.
 
-
-async def send_uncached(
-    request: web.BaseRequest,
-    response: web.StreamResponse,
-    digest: Digest,
-    uncached: UncachedBlob,
-    byte_range: ByteRange,
-    progress: ResponseProgress,
-) -> web.StreamResponse:
-    """Stream ``byte_range``.
-
-    An error before the first byte is raised; a later one closes the connection.
-
-    The last chunk of a whole blob is sent only after the digest is verified, so a client never
-    receives a complete wrong body.
+    The last chunk is sent only after ``digest`` is verified, so a client never receives a complete
+    wrong body.
     """
-    async with aclosing(uncached.chunks(byte_range)) as chunks:
-        pending = await anext(chunks, b"")
-        if not pending:
-            raise Unavailable(f"received no bytes of {digest}")
-        hashed = hashlib.sha256(pending)
-        response.content_length = byte_range.length
-        await response.prepare(request)
-        try:
-            async for chunk in chunks:
-                hashed.update(chunk)
-                await response.write(pending)
-                progress.served("peers", len(pending))
-                pending = chunk
-            if byte_range.length == uncached.size and f"sha256:{hashed.hexdigest()}" != digest:
-                progress.metrics.digest_mismatches.labels("peers").inc()
-                raise DigestMismatch(
-                    f"asked for {digest} but the bytes are sha256:{hashed.hexdigest()}"
-                )
-        except EagleError as error:
-            log.warning("blob %s: closed the client's connection before the end: %s", digest, error)
-            progress.error = str(error)
-            if request.transport is not None:
-                request.transport.close()
-            return response
+    hashed = hashlib.sha256(pending)
+    async for chunk in chunks:
+        hashed.update(chunk)
         await response.write(pending)
         progress.served("peers", len(pending))
-    await response.write_eof()
+        pending = chunk
+    if digest not in (None, found := f"sha256:{hashed.hexdigest()}"):
+        progress.metrics.digest_mismatches.labels("peers").inc()
+        raise DigestMismatch(f"asked for {digest} but the bytes are {found}")
+    await response.write_eof(pending)
+    progress.served("peers", len(pending))
+
+
+@contextmanager
+def _closing_after_error(
+    request: web.BaseRequest, digest: Digest, progress: ResponseProgress
+) -> Iterator[None]:
+    """After an error, close the connection before Content-Length is reached.
+
+    So the client sees that the body is incomplete, and resumes or fails.
+    """
+    try:
+        yield
+    except EagleError as error:
+        log.warning("blob %s: closed the client's connection before the end: %s", digest, error)
+        progress.error = str(error)
+        if request.transport is not None:
+            request.transport.close()
+
+
+def none_match_fails(request: web.BaseRequest, digest: Digest) -> bool:
+    """Whether ``If-None-Match`` names ``digest``, so that the answer is a 304 (RFC 9110 13.1.2).
+
+    A list of tags, ``*`` and the weak form of a tag match as well; our tags hold no comma.
+    """
+    etags = ",".join(request.headers.getall(hdrs.IF_NONE_MATCH, ())).split(",")
+    return any(each.strip().removeprefix("W/") in ("*", f'"{digest}"') for each in etags)
+
+
+def head_response(headers: Mapping[str, str], size: int | None) -> web.StreamResponse:
+    """The response to a HEAD. It has no ``Content-Length`` if the size is unknown."""
+    response = web.StreamResponse(headers=headers)
+    response.content_length = size
     return response
 
 
-FetchSize = Callable[[BlobRef, Credentials], Awaitable[int | None]]
-"""Asks the registry itself for a blob's size, with the client's credentials."""
-
-
-class BlobHandler:
-    """GET and HEAD of blobs."""
-
-    def __init__(
-        self,
-        manager: DownloadManager,
-        authorizations: AuthorizationCache,
-        metrics: Metrics,
-        pulls: Pulls,
-    ) -> None:
-        self._pulls = pulls
-        self._manager = manager
-        self._authorizations = authorizations
-        self._metrics = metrics
-
-    async def head(
-        self, request: web.BaseRequest, blob: BlobRef, fetch_size: FetchSize | None = None
-    ) -> web.StreamResponse:
-        """Respond with size and digest, without downloading the blob.
-
-        ``fetch_size`` bypasses the cached authorization, unless the registry is unavailable.
-        """
-        note(blob.attributes)
-        credentials = credentials_of(request)
-        if fetch_size is not None:
-            try:
-                return head_response(_headers(blob), await fetch_size(blob, credentials))
-            except Unavailable as error:
-                log.info("%s; using the cached size of %s", error, blob)
-        return head_response(_headers(blob), await self._manager.size(blob, credentials))
-
-    def invalidate(self, blob: BlobRef, request: web.BaseRequest) -> None:
-        self._authorizations.forget(blob, credentials_of(request))
-
-    async def get(
-        self, request: web.BaseRequest, blob: BlobRef, forward: Forward
-    ) -> web.StreamResponse:
-        """Serve the blob or its ranges. If the cache has no space, it is served without caching."""
-        note(blob.attributes)
-        with self._pulls.blob(request, blob) as progress:
-            return await self._get(request, blob, forward, progress)
-
-    async def _get(
-        self, request: web.BaseRequest, blob: BlobRef, forward: Forward, progress: ResponseProgress
-    ) -> web.StreamResponse:
-        started = time.monotonic()
-        headers = _headers(blob)
-        if none_match_fails(request, headers[hdrs.ETAG]):
-            await self._authorizations.check(blob, credentials_of(request))
-            return web.Response(status=304, headers=headers)
-        range_header = request.headers.get(hdrs.RANGE)
-        if request.headers.get(hdrs.IF_RANGE, headers[hdrs.ETAG]) != headers[hdrs.ETAG]:
-            range_header = None
-        try:
-            reader = await self._manager.open(
-                blob, credentials_of(request), whole=_wants_whole(range_header)
-            )
-        except UnverifiedOrigin as error:
-            log.info("%s; forwarding the request to the registry", error)
-            return await forward(request)
-        except NoSpace as error:
-            log.warning("blob %s: served without caching: %s", blob.digest, error)
-            self._metrics.fallbacks.labels("uncached").inc()
-            uncached = await self._uncached(request, blob, range_header, headers, progress)
-            if uncached is None:
-                uncached = await forward(request)
-                progress.forwarded("registry", uncached.body_length)
-            return uncached
-        try:
-            wanted = resolve_ranges(range_header, reader.size)
-            response, body = _response(wanted, reader.size, headers)
-            self._metrics.first_byte_seconds.observe(time.monotonic() - started)
-            return await send_blob(request, response, reader, body, progress)
-        except Unsatisfiable:
-            return _unsatisfiable(blob, reader.size)
-        except TooManyRanges:
-            raise Denied(
-                f"more than {MAX_RANGES} ranges of {blob} in one request; ask for fewer at a time",
-                status=400,
-                code="SIZE_INVALID",
-            ) from None
-        finally:
-            reader.close()
-
-    async def _uncached(
-        self,
-        request: web.BaseRequest,
-        blob: BlobRef,
-        range_header: str | None,
-        headers: dict[str, str],
-        progress: ResponseProgress,
-    ) -> web.StreamResponse | None:
-        """Stream the blob from other nodes. Returns None if they cannot send it."""
-        try:
-            uncached = await self._manager.open_uncached(blob, credentials_of(request))
-            if uncached is None:
-                return None
-            wanted = resolve_ranges(range_header, uncached.size)
-            if wanted is not None and len(wanted) > 1:
-                return None
-            response, body = _response(wanted, uncached.size, headers)
-            byte_range = body.parts[0].content
-            return await send_uncached(
-                request, response, blob.digest, uncached, byte_range, progress
-            )
-        except (Unavailable, Unsatisfiable, TooManyRanges) as error:
-            log.info("blob %s: not available from other nodes: %s", blob, error)
-            return None
+def _range_header(request: web.BaseRequest, blob: BlobRef) -> str | None:
+    """``Range``, unless ``If-Range`` names other content (RFC 9110 13.1.5)."""
+    is_same = request.headers.get(hdrs.IF_RANGE) in (None, f'"{blob.digest}"')
+    return request.headers.get(hdrs.RANGE) if is_same else None
 
 
 def _headers(blob: BlobRef) -> dict[str, str]:
@@ -312,7 +227,7 @@ def _headers(blob: BlobRef) -> dict[str, str]:
         hdrs.ETAG: f'"{blob.digest}"',
         hdrs.ACCEPT_RANGES: "bytes",
         "Docker-Content-Digest": blob.digest,
-        "Docker-Distribution-Api-Version": "registry/2.0",
+        **API_VERSION,
     }
 
 
@@ -324,18 +239,29 @@ def _unsatisfiable(blob: BlobRef, size: int) -> web.Response:
 
 
 def _response(
-    wanted: Sequence[ByteRange] | None, size: int, headers: dict[str, str]
+    blob: BlobRef, size: int, wanted: Sequence[ByteRange] | None
 ) -> tuple[web.StreamResponse, Body]:
-    if wanted is None:
-        return web.StreamResponse(status=200, headers=headers), plain_body(ByteRange(0, size))
-    if len(wanted) == 1:
-        own_headers = {hdrs.CONTENT_RANGE: content_range(wanted[0], size)}
-        return web.StreamResponse(status=206, headers=headers | own_headers), plain_body(wanted[0])
-    media_type, body = multipart_body(wanted, size, headers[hdrs.CONTENT_TYPE])
-    own_headers = {hdrs.CONTENT_TYPE: media_type}
-    return web.StreamResponse(status=206, headers=headers | own_headers), body
+    """The response for these ranges of a blob; None is all of it."""
+    headers = _headers(blob)
+    body: Body = wanted or [ByteRange(0, size)]
+    if wanted is not None and len(wanted) == 1:
+        headers[hdrs.CONTENT_RANGE] = content_range(wanted[0], size)
+    elif wanted is not None:
+        headers[hdrs.CONTENT_TYPE], body = _multipart(wanted, size, headers[hdrs.CONTENT_TYPE])
+    response = web.StreamResponse(status=200 if wanted is None else 206, headers=headers)
+    response.content_length = sum(len(p) if isinstance(p, bytes) else p.length for p in body)
+    return response, body
 
 
-def _wants_whole(range_header: str | None) -> bool:
-    """Whether all of the blob will be read: no range, or ``bytes=0-`` as containerd 2.1 sends."""
-    return range_header is None or range_header.replace(" ", "").lower() == "bytes=0-"
+def _multipart(ranges: Sequence[ByteRange], size: int, content_type: str) -> tuple[str, Body]:
+    """The ``Content-Type`` and the body of a multipart/byteranges response.
+
+    The boundary is random, so an attacker cannot put it into a blob.
+    """
+    boundary = secrets.token_hex(16)
+    body: list[bytes | ByteRange] = []
+    for each in ranges:
+        fields = f"Content-Type: {content_type}\r\nContent-Range: {content_range(each, size)}"
+        body += f"\r\n--{boundary}\r\n{fields}\r\n\r\n".encode(), each
+    body.append(f"\r\n--{boundary}--\r\n".encode())
+    return f"multipart/byteranges; boundary={boundary}", body

@@ -15,9 +15,8 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
+from collections.abc import AsyncGenerator, Iterable, Mapping
 from contextlib import aclosing
-from typing import Any
 
 from aiohttp import hdrs, web
 from msgspec import Struct
@@ -27,36 +26,17 @@ from eagle_node.common.dial import NamedBy
 from eagle_node.common.errors import Denied, EagleError, Unavailable
 from eagle_node.common.net import raw_url
 from eagle_node.common.text import format_size
-from eagle_node.common.values import parse_digest
 from eagle_node.config.values import RegistryConfig
-from eagle_node.proxy.reverse_proxy import credentials_of
-from eagle_node.registry.credentials import Credentials
-from eagle_node.registry.endpoints import registries_by_origin
+from eagle_node.proxy.connections import credentials_of
 from eagle_node.registry.files import FileDigest, FileRef, FileStore, TrustedDigest
-from eagle_node.registry.names import BadName, BlobRef, authority_of, oci_error, parse_registry
+from eagle_node.registry.endpoints import registries_by_origin
+from eagle_node.registry.names import BadName, authority_of, oci_error, parse_registry
 from eagle_node.rpc.messages import HeartbeatEvent
 from eagle_node.rpc.remote_registry import FileResolverApi
 
 PATH = "/eagle/v1/file"
+RESOLVE_PATH = "/eagle/v1/resolve"
 HEADER = "X-Eagle-Node"
-
-
-class FileRequest(Struct, frozen=True):
-    """The requested file as a blob, and its URL."""
-
-    blob: BlobRef
-    url: URL
-
-
-def parse_file(
-    query: Mapping[str, str],
-    headers: Mapping[str, str],
-    registries: Iterable[RegistryConfig],
-    named_by: NamedBy = NamedBy.ANOTHER_HOST,
-) -> FileRequest:
-    """The file and digest in a request. Raises `BadName` or `BadDigest`."""
-    file, url = parse_url(query, headers, registries, named_by)
-    return FileRequest(file.blob(parse_digest(query.get("digest", ""))), url)
 
 
 def parse_url(
@@ -88,71 +68,50 @@ def parse_url(
     return FileRef.of(registry or parse_registry(authority_of(url)), url, named_by), url
 
 
-RESOLVE_PATH = "/eagle/v1/resolve"
+class ResolveHandler(Struct, frozen=True):
+    """Resolves a URL to a digest."""
 
-
-class ResolveHandler:
-    """Resolves a URL to a digest. ``wall_clock`` returns seconds since the epoch."""
-
-    def __init__(
-        self,
-        resolver: FileResolverApi,
-        store: FileStore,
-        wall_clock: Callable[[], float] = time.time,
-    ) -> None:
-        self._resolver = resolver
-        self._store = store
-        self._wall_clock = wall_clock
+    resolver: FileResolverApi
+    store: FileStore
 
     async def handle(self, request: web.BaseRequest, file: FileRef) -> web.StreamResponse:
         """Stream JSON lines. An error before the first line is raised."""
-        trust_new = request.query.get("accept") == "new"
-        credentials = credentials_of(request)
-        response: web.StreamResponse | None = None
+        response = web.StreamResponse(headers={hdrs.CONTENT_TYPE: "application/x-ndjson"})
         try:
-            async with aclosing(self._lines(file, credentials, trust_new=trust_new)) as lines:
+            async with aclosing(self._lines(request, file)) as lines:
                 async for line in lines:
-                    if response is None:
-                        response = web.StreamResponse(
-                            headers={hdrs.CONTENT_TYPE: "application/x-ndjson"}
-                        )
-                        await response.prepare(request)
-                    await response.write(_line(line))
+                    await response.prepare(request)
+                    await response.write(line)
         except EagleError as error:
-            if response is None:
+            if not response.prepared:
                 raise
-            await response.write(_line({"error": str(error), "status": oci_error(error)[0]}))
-        assert response is not None, "the stream ends with a digest or an error"
+            await response.write(_line(error=str(error), status=oci_error(error)[0]))
         await response.write_eof()
         return response
 
-    async def _lines(
-        self, file: FileRef, credentials: Credentials, *, trust_new: bool
-    ) -> AsyncGenerator[dict[str, Any], None]:
-        trusted = await self._store.trusted(file.name)
+    async def _lines(self, request: web.BaseRequest, file: FileRef) -> AsyncGenerator[bytes, None]:
+        trusted = await self.store.trusted(file.name)
+        trust_new = request.query.get("accept") == "new"
         try:
-            async with aclosing(self._resolver.resolve(file, credentials)) as replies:
+            async with aclosing(self.resolver.resolve(file, credentials_of(request))) as replies:
                 async for reply in replies:
-                    match reply:
-                        case HeartbeatEvent(received=received):
-                            yield {"received": received}
-                        case FileDigest() as found:
-                            trust = check_trust(file, trusted, found, trust_new=trust_new)
-                            if trust != "recorded":
-                                await self._store.trust(file.name, self._now(found))
-                            yield {"digest": found.digest, "size": found.size, "trust": trust}
+                    if isinstance(reply, HeartbeatEvent):
+                        yield _line(received=reply.received)
+                        continue
+                    trust = _check_trust(file, trusted, reply, trust_new=trust_new)
+                    if trust != "recorded":
+                        now = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime())
+                        record = TrustedDigest(digest=reply.digest, size=reply.size, at=now)
+                        await self.store.trust(file.name, record)
+                    yield _line(digest=reply.digest, size=reply.size, trust=trust)
         except Unavailable:
             # The client is still authorized before it gets the first byte.
             if trusted is None or trust_new:
                 raise
-            yield {"digest": trusted.digest, "size": trusted.size, "trust": "recorded"}
-
-    def _now(self, found: FileDigest) -> TrustedDigest:
-        at = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(self._wall_clock()))
-        return TrustedDigest(digest=found.digest, size=found.size, at=at)
+            yield _line(digest=trusted.digest, size=trusted.size, trust="recorded")
 
 
-def check_trust(
+def _check_trust(
     file: FileRef, trusted: TrustedDigest | None, found: FileDigest, *, trust_new: bool
 ) -> str:
     """Why ``found`` is trusted: ``first``, ``recorded`` or ``new``. Raises `Denied` otherwise."""
@@ -172,5 +131,5 @@ def check_trust(
     )
 
 
-def _line(document: dict[str, Any]) -> bytes:
-    return json.dumps(document).encode() + b"\n"
+def _line(**fields: object) -> bytes:
+    return json.dumps(fields).encode() + b"\n"

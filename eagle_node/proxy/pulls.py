@@ -44,8 +44,8 @@ class _Pull(Struct, eq=False):
     repository: Repository
     client: tuple[str, str]
     """IP address, and the first product of its ``User-Agent``."""
-    started_at: float
-    last: float
+    started_at: float = field(default_factory=monotonic)
+    last: float = field(default_factory=monotonic)
     """When the last response ended."""
     known: set[str] = set()
     """Tag, manifests and blobs that belong to it."""
@@ -62,34 +62,32 @@ class _Pull(Struct, eq=False):
     timer: asyncio.TimerHandle | None = None
 
 
-class ResponseProgress:
+class ResponseProgress(Struct):
     """Counts the bytes of one response of a pull."""
 
-    def __init__(self, metrics: Metrics, pull: _Pull | None = None) -> None:
-        self.metrics = metrics
-        self.size = 0
-        """Bytes of the body that were sent."""
-        self.error = ""
-        """Why the response is incomplete; empty if it is complete."""
-        self._pull = pull
+    metrics: Metrics
+    pull: _Pull
+    size: int = 0
+    """Bytes of the body that were sent."""
+    error: str = ""
+    """Why the response is incomplete; empty if it is complete."""
 
     def served(self, source: Source, count: int) -> None:
         """``count`` bytes of the body were sent, which came from ``source``."""
         self.metrics.served(source, count)
-        self.forwarded(source, count)
-
-    def forwarded(self, source: Source, count: int) -> None:
-        """Like `served`, for bytes that the metrics have already counted."""
         self.size += count
-        if self._pull is not None:
-            self._pull.sent[source] += count
+        self.pull.sent[source] += count
+
+    def forwarded(self, response: web.StreamResponse) -> web.StreamResponse:
+        """Count the registry's own ``response``, which the metrics have already counted."""
+        self.size += response.body_length
+        self.pull.sent["registry"] += response.body_length
+        return response
 
     def add_manifest(self, digest: Digest | None, content: ManifestContent) -> None:
         """Add a manifest and its descriptors to the pull. ``content`` is empty for a HEAD."""
-        if self._pull is None:
-            return
-        pull = self._pull
-        pull.known |= {*content.manifests, *([digest] if digest else [])}
+        pull = self.pull
+        pull.known.update(content.manifests, [digest] if digest else [])
         for blob in content.blobs:
             if blob.digest not in pull.known:
                 pull.known.add(blob.digest)
@@ -135,10 +133,10 @@ class Pulls:
     @contextmanager
     def blob(self, request: web.BaseRequest, blob: BlobRef) -> Iterator[ResponseProgress]:
         """Track a blob request for the duration of the block."""
-        if blob.url_path:  # a file by URL belongs to no image
-            yield ResponseProgress(self._metrics)
-            return
         client = _client(request)
+        if blob.url_path:  # a file by URL belongs to no image, and is not reported
+            yield ResponseProgress(self._metrics, _Pull("", blob.repository, client))
+            return
         pull = (
             self._find(client, blob.repository, blob.digest)
             or self._find(client, blob.repository)
@@ -164,10 +162,8 @@ class Pulls:
     def _begin(self, client: tuple[str, str], repository: Repository, image: str) -> _Pull:
         if len(self._pulls) >= _MAX_PULLS:
             self._end(self._pulls[0])
-        now = monotonic()
-        pull = _Pull(image=image, repository=repository, client=client, started_at=now, last=now)
-        self._pulls.append(pull)
-        return pull
+        self._pulls.append(_Pull(image, repository, client))
+        return self._pulls[-1]
 
     @contextmanager
     def _track(self, pull: _Pull, reference: str) -> Iterator[ResponseProgress]:

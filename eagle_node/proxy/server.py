@@ -5,16 +5,16 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
-from collections.abc import Callable
+from collections.abc import Awaitable, Mapping
 from contextlib import AsyncExitStack, suppress
-from typing import Self
+from functools import partial
+from typing import Self, cast
 
 from aiohttp import hdrs, web
-from yarl import URL
 
 from eagle_node.common.check_image import MANIFEST_TYPE, REPOSITORY, check_image, is_check_tag
 from eagle_node.common.dial import DialPolicy
-from eagle_node.common.errors import Denied, EagleError
+from eagle_node.common.errors import Denied, EagleError, Unavailable
 from eagle_node.common.http_server import (
     LISTENER_CONNECTIONS,
     Connections,
@@ -22,7 +22,6 @@ from eagle_node.common.http_server import (
     csrf_error,
     file_limit_share,
 )
-from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import bound_address, is_loopback
 from eagle_node.common.tasks import monotonic
 from eagle_node.common.tracing import (
@@ -34,43 +33,261 @@ from eagle_node.common.tracing import (
     serving,
     valid_request_id,
 )
-from eagle_node.common.values import BoundedDict, Digest, digest_of
+from eagle_node.common.values import BoundedDict, Digest, digest_of, looks_like_digest, parse_digest
 from eagle_node.config.config import Config
 from eagle_node.proxy import files
-from eagle_node.proxy.blobs import BlobHandler, head_response
-from eagle_node.proxy.connections import ProtocolDetector
+from eagle_node.proxy.blobs import API_VERSION, BlobHandler, head_response
+from eagle_node.proxy.connections import ProtocolDetector, client_location, credentials_of, may_push
 from eagle_node.proxy.files import ResolveHandler
-from eagle_node.proxy.forward_proxy import ForwardProxy, UrlRules, WriteObserver
+from eagle_node.proxy.forward_proxy import UrlRules, requested_url
 from eagle_node.proxy.manifests import ManifestHandler
-from eagle_node.proxy.pulls import Pulls
-from eagle_node.proxy.reverse_proxy import ReverseProxy, client_location, may_push, with_login_hint
-from eagle_node.proxy.tls_intercept import ConnectHandler, InterceptPolicy
-from eagle_node.registry.endpoints import OutboundProxy
+from eagle_node.proxy.reverse_proxy import ReverseProxy, with_login_hint
+from eagle_node.proxy.tls_intercept import ConnectHandler, InterceptedHost
+from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.names import (
     READ_METHODS,
     BadName,
+    BlobRef,
     BlobRoute,
-    CatalogRoute,
     ManifestRoute,
-    PingRoute,
     Route,
     TagsRoute,
+    UploadRoute,
     oci_error,
     parse_route,
 )
-from eagle_node.security.local_ca import LocalCaFile
 
 log = logging.getLogger(__name__)
+_CLIENT_GONE = 499
+"""nginx's status for a request whose client closed the connection."""
+_BACKLOG = 1024
+_FILE_SHARE = 4
+"""Client connections may use the open-file limit divided by this."""
+_SHUTDOWN_S = 3.0
+"""Grace period for active requests."""
 _MAX_REASON_LENGTH = 200
 """Limits the parser's error message, which quotes the request."""
+_MAX_TAGS = 64
+"""Tags of the check image that are remembered. A check needs its tag only for seconds."""
 
 
-class ProxyServer(HttpServer):
-    def __call__(self) -> web.RequestHandler:
-        return _Protocol(self, loop=self._loop, **self._kwargs)
+class Proxy:
+    """Mirror and forward proxy; an async context manager that listens."""
+
+    def __init__(
+        self,
+        config: Config,
+        listener: socket.socket,
+        *,
+        blobs: BlobHandler,
+        manifests: ManifestHandler,
+        resolver: ResolveHandler,
+        registry_client: RegistryClient,
+        targets: DialPolicy,
+        tracer: Tracer | None = None,
+    ) -> None:
+        self._config = config
+        self._listener = listener
+        own = (config.proxy_listen.host.lower(),)
+        self._names = own if is_loopback(bound_address(listener).host) else None
+        self._blobs = blobs
+        self._manifests = manifests
+        self._resolver = resolver
+        self._registry_client = registry_client
+        self._tracer = tracer
+        self._metrics, self._pulls = blobs.metrics, blobs.pulls
+        self._reverse_proxy = ReverseProxy(registry_client, self._metrics)
+        self._rules = UrlRules(config)
+        self._check_image = CheckImageHandler()
+        self._connections = Connections(file_limit_share(_FILE_SHARE, maximum=LISTENER_CONNECTIONS))
+        self._http = _Server(
+            self._handle, self._connections, streamed=True, handler_cancellation=True
+        )
+        self._connect = ConnectHandler(
+            config, self._metrics, self._http, targets=targets, proxy_to=registry_client.endpoints.proxy_to
+        )
+        self._resources = AsyncExitStack()
+
+    async def __aenter__(self) -> Self:
+        await self._connect.check()
+        listening = await asyncio.get_running_loop().create_server(
+            partial(ProtocolDetector, self._http, self._connect.begin, self._connections),
+            sock=self._listener,
+            backlog=_BACKLOG,
+        )
+        self._resources.callback(self._pulls.close)
+        self._resources.push_async_callback(self._http.shutdown, _SHUTDOWN_S)
+        self._resources.push_async_callback(self._connect.aclose)
+        self._resources.push_async_callback(self._stop_listening, listening)
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self._resources.aclose()
+
+    async def _stop_listening(self, listening: asyncio.Server) -> None:
+        """Give active requests `_SHUTDOWN_S` to finish, then abort all connections at once.
+
+        containerd 2 reads a layer over many connections. It falls back to the registry if a
+        response is aborted, but fails if a new connection is refused first.
+        """
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_SHUTDOWN_S):
+                await self._connections.wait_idle()
+        self._pulls.stop()
+        listening.close()
+        self._connections.close_waiting()
+        for connection in self._http.connections:
+            transport = connection.transport
+            if transport is not None and not transport.is_closing():
+                transport.abort()
+
+    async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
+        request_id.set(valid_request_id(request.headers.get(REQUEST_ID_HEADER, "")))
+        attributes = {"http.request.method": request.method, "eagle.request_id": request_id.get()}
+        with serving(self._tracer, "client request", request.headers, attributes):
+            return await self._respond(request)
+
+    async def _respond(self, request: web.BaseRequest) -> web.StreamResponse:
+        """Run the request's handler, render its error, and count the request."""
+        kind, status, started = "other", 500, monotonic()
+        try:
+            kind, handling = self._dispatch(request)
+            response = await handling
+            status = response.status
+            return response
+        except EagleError as error:
+            response = _error_response(request, error, request_id.get())
+            status = response.status
+            log.info("%s %s: %d %s", request.method, request.path, status, error)
+            if status >= 500:
+                note_failure(error)
+            return response
+        except (ConnectionError, TimeoutError, asyncio.CancelledError):
+            status = _CLIENT_GONE
+            raise
+        finally:
+            self._metrics.requests.labels(kind, str(status)).inc()
+            seconds = monotonic() - started
+            log.debug(
+                "%s %s: %d for %s in %.1f s",
+                *(request.method, request.path, status, request.remote, seconds),
+            )
+            note({"eagle.kind": kind, "http.response.status_code": status})
+
+    def _dispatch(self, request: web.BaseRequest) -> tuple[str, Awaitable[web.StreamResponse]]:
+        """The kind of a request for the metrics, and the call of its handler."""
+        method, path = request.method, request.raw_path.partition("?")[0]
+        if method == hdrs.METH_CONNECT:
+            why = "a CONNECT must come first on a connection; make another one for it"
+            raise BadName(why, code="UNSUPPORTED", status=501)
+        if (intercepted := cast(_Protocol, request.protocol).intercepted) is not None:
+            return "intercepted", self._forward_proxy(request, intercepted)
+        if not path.startswith("/"):
+            return "forward", self._forward_proxy(request, None)
+        if why := csrf_error(method, request.headers, names=self._names):
+            raise Denied(f"{why} (--proxy-listen)", status=403, code="DENIED")
+        if (path == files.PATH and method in READ_METHODS) or (
+            path == files.RESOLVE_PATH and method == hdrs.METH_POST
+        ):
+            return "file", self._file(request)
+        route = parse_route(
+            method,
+            path,
+            request.query,
+            default_registry=self._config.default_registry,
+            named_by=client_location(request.transport),
+        )
+        return type(route).__name__.removesuffix("Route").lower(), self._mirror(request, route)
+
+    async def _mirror(self, request: web.BaseRequest, route: Route) -> web.StreamResponse:
+        if (response := self._check_image.handle(request, route)) is not None:
+            return response
+        forward = partial(self._reverse_proxy.mirror, request, route)
+        try:
+            match route:
+                case BlobRoute(blob) if request.method == hdrs.METH_HEAD:
+                    registry = self._registry_client if may_push(request) else None
+                    return await self._blobs.head(request, blob, registry)
+                case BlobRoute(blob) if request.method == hdrs.METH_GET:
+                    return await self._blobs.get(request, blob, forward)
+                case ManifestRoute() if request.method in READ_METHODS:
+                    return await self._manifests.handle(request, route, forward)
+            response = await forward()
+        except Denied as error:
+            raise with_login_hint(error, request, route) from error
+        self._invalidate(request, route, request.query, response.status)
+        return response
+
+    async def _forward_proxy(
+        self, request: web.BaseRequest, intercepted: InterceptedHost | None
+    ) -> web.StreamResponse:
+        """Serve blobs and manifests like the mirror, and forward all other requests unchanged."""
+        url = requested_url(request, intercepted)
+        forward = partial(self._reverse_proxy.to_url, request, url, intercepted)
+        registry = self._rules.registry_at(url) if intercepted is None else intercepted.registry
+        if registry is None:
+            return await forward()
+        named_by = client_location(request.transport)
+        match self._rules.route_at(registry, request.method, url, named_by):
+            case BlobRoute(blob) if request.method == hdrs.METH_HEAD:
+                try:
+                    # A 404 must not be cached: a push sends HEAD first, then uploads the blob.
+                    return await forward()
+                except Unavailable:
+                    return await self._blobs.head(request, blob)
+            case BlobRoute(blob):
+                return await self._blobs.get(request, blob, forward)
+            case ManifestRoute() as manifest:
+                return await self._manifests.handle(request, manifest, forward)
+        response = await forward()
+        for route in self._rules.writes_at(registry, request.method, url):
+            self._invalidate(request, route, url.query, response.status)
+        return response
+
+    async def _file(self, request: web.BaseRequest) -> web.StreamResponse:
+        named_by = client_location(request.transport)
+        file, url = files.parse_url(request.query, request.headers, self._config.registry, named_by)
+        if request.method == hdrs.METH_POST:
+            return await self._resolver.handle(request, file)
+        blob = file.blob(parse_digest(request.query.get("digest", "")))
+        if request.method == hdrs.METH_HEAD:
+            return await self._blobs.head(request, blob)
+        forward = partial(self._reverse_proxy.to_url, request, url)
+        return await self._blobs.get(request, blob, forward)
+
+    def _invalidate(
+        self, request: web.BaseRequest, route: Route, query: Mapping[str, str], status: int
+    ) -> None:
+        """Forget what a forwarded request has changed, if it was a successful write.
+
+        ``query`` is that of the URL at the registry.
+        """
+        if request.method in READ_METHODS or not 200 <= status < 300:
+            return
+        forget, credentials = self._blobs.authorizations.forget, credentials_of(request)
+        match route:
+            case ManifestRoute(repository, reference):
+                self._manifests.manifests.invalidate(repository, reference)
+            case UploadRoute(repository):
+                for name in ("digest", "mount"):
+                    if looks_like_digest(digest := query.get(name, "")):
+                        forget(BlobRef(repository, parse_digest(digest)), credentials)
+            case BlobRoute(blob):
+                forget(blob, credentials)
+
+
+class _Server(HttpServer):
+    def __call__(self, intercepted: InterceptedHost | None = None) -> _Protocol:
+        protocol = _Protocol(self, loop=self._loop, **self._kwargs)
+        protocol.intercepted = intercepted
+        return protocol
 
 
 class _Protocol(web.RequestHandler):
+    """One HTTP connection."""
+
+    intercepted: InterceptedHost | None
+
     def handle_error(
         self,
         request: web.BaseRequest,
@@ -85,24 +302,21 @@ class _Protocol(web.RequestHandler):
         error: EagleError
         if status < 500:
             reason = " ".join((message or "").split())[:_MAX_REASON_LENGTH]
-            error = BadName(
-                f"malformed HTTP request: {reason}",
-                code="UNSUPPORTED",
-                status=status,
-            )
+            error = BadName(f"malformed HTTP request: {reason}", code="UNSUPPORTED", status=status)
             log.info("request from %s: %d %s", request.remote, status, error)
         else:
             error = EagleError("internal error; see this node's log")
             log.error("request from %s failed (%s)", request.remote, identifier, exc_info=exc)
-        status, headers, body = oci_error(error)
-        headers[REQUEST_ID_HEADER] = identifier
-        response = web.Response(status=status, headers=headers, body=body)
+        response = _error_response(request, error, identifier)
         response.force_close()
         return response
 
 
-_MAX_TAGS = 64
-"""Tags that are remembered. A check needs its tag only for seconds."""
+def _error_response(request: web.BaseRequest, error: EagleError, identifier: str) -> web.Response:
+    status, headers, body = oci_error(error)
+    headers[REQUEST_ID_HEADER] = identifier
+    is_head = request.method == hdrs.METH_HEAD
+    return web.Response(status=status, headers=headers, body=None if is_head else body)
 
 
 class CheckImageHandler:
@@ -113,6 +327,7 @@ class CheckImageHandler:
 
     def __init__(self) -> None:
         self._blobs: BoundedDict[Digest, tuple[bytes, str]] = BoundedDict(3 * _MAX_TAGS)
+        """The content and the tag of each manifest, config and layer."""
         self._pulled: BoundedDict[str, None] = BoundedDict(_MAX_TAGS)
 
     def handle(self, request: web.BaseRequest, route: Route) -> web.StreamResponse | None:
@@ -123,246 +338,27 @@ class CheckImageHandler:
             case TagsRoute(repository) if repository.name == REPOSITORY:
                 return web.json_response({"name": REPOSITORY, "tags": list(self._pulled)})
             case ManifestRoute(repository, reference) if repository.name == REPOSITORY:
-                return self._manifest(request, str(reference))
+                digest = self._add(reference) if is_check_tag(reference) else Digest(reference)
+                return self._respond(request, digest, MANIFEST_TYPE)
             case BlobRoute(blob) if blob.repository.name == REPOSITORY:
-                return self._blob(request, blob.digest)
+                return self._respond(request, blob.digest, "application/octet-stream")
         return None
 
-    def _manifest(self, request: web.BaseRequest, reference: str) -> web.StreamResponse | None:
-        content, tag = self._blobs.get(Digest(reference), (b"", reference))
-        if not content:
-            if not is_check_tag(tag):
-                return None
-            image = check_image(tag)
-            content = image.manifest
-            for blob in (image.manifest, image.config, image.layer):
-                self._blobs[digest_of(blob)] = (blob, tag)
-        headers = {
-            hdrs.CONTENT_TYPE: MANIFEST_TYPE,
-            "Docker-Content-Digest": digest_of(content),
-            "Docker-Distribution-Api-Version": "registry/2.0",
-        }
-        return _response(request, headers, content)
+    def _add(self, tag: str) -> Digest:
+        image = check_image(tag)
+        for content in (image.manifest, image.config, image.layer):
+            self._blobs[digest_of(content)] = (content, tag)
+        return digest_of(image.manifest)
 
-    def _blob(self, request: web.BaseRequest, digest: Digest) -> web.StreamResponse | None:
-        content, tag = self._blobs.get(digest, (b"", ""))
-        if not content:
+    def _respond(
+        self, request: web.BaseRequest, digest: Digest, media_type: str
+    ) -> web.StreamResponse | None:
+        if digest not in self._blobs:
             return None
-        if request.method == hdrs.METH_GET and content == check_image(tag).config:
-            self._pulled[tag] = None
-        headers = {
-            hdrs.CONTENT_TYPE: "application/octet-stream",
-            "Docker-Content-Digest": digest,
-        }
-        return _response(request, headers, content)
-
-
-def _response(
-    request: web.BaseRequest, headers: dict[str, str], content: bytes
-) -> web.StreamResponse:
-    if request.method == hdrs.METH_HEAD:
-        return head_response(headers, len(content))
-    return web.Response(headers=headers, body=content)
-
-
-_CLIENT_GONE = 499
-"""nginx's status for a request whose client closed the connection."""
-_BACKLOG = 1024
-_FILE_SHARE = 4
-"""Client connections may use the open-file limit divided by this."""
-_SHUTDOWN_S = 3.0
-"""Grace period for active requests."""
-
-
-class Proxy:
-    """Mirror and forward proxy; an async context manager that listens."""
-
-    def __init__(
-        self,
-        config: Config,
-        listener: socket.socket,
-        *,
-        blobs: BlobHandler,
-        manifests: ManifestHandler,
-        reverse_proxy: ReverseProxy,
-        rules: UrlRules,
-        resolver: ResolveHandler,
-        pulls: Pulls,
-        metrics: Metrics,
-        ca: LocalCaFile,
-        targets: DialPolicy | None = None,
-        proxy_to: Callable[[URL], OutboundProxy | None] = lambda url: None,
-        tracer: Tracer | None = None,
-    ) -> None:
-        self._config = config
-        self._listener = listener
-        own = (config.proxy_listen.host.lower(),)
-        self._names = own if is_loopback(bound_address(listener).host) else None
-        self._blobs = blobs
-        self._manifests = manifests
-        self._reverse_proxy = reverse_proxy
-        self._resolver = resolver
-        self._write_observer = WriteObserver(blobs, manifests)
-        self._forward = ForwardProxy(blobs, manifests, reverse_proxy, rules, self._write_observer)
-        self._pulls = pulls
-        self._metrics = metrics
-        self._tracer = tracer
-        self._check = CheckImageHandler()
-        self._connect_handler = ConnectHandler(
-            InterceptPolicy(config), ca, metrics, targets=targets, proxy_to=proxy_to
-        )
-        self._connections = Connections(file_limit_share(_FILE_SHARE, maximum=LISTENER_CONNECTIONS))
-        self._resources = AsyncExitStack()
-
-    async def __aenter__(self) -> Self:
-        loop = asyncio.get_running_loop()
-        http = ProxyServer(
-            self._handle, self._connections, streamed=True, handler_cancellation=True
-        )
-        self._connect_handler.server = http
-        self._resources.callback(self._pulls.close)
-        await self._connect_handler.check()
-        self._resources.push_async_callback(http.shutdown, _SHUTDOWN_S)
-        self._resources.push_async_callback(self._connect_handler.aclose)
-        listening = await loop.create_server(
-            lambda: ProtocolDetector(http, self._connect_handler.begin, self._connections),
-            sock=self._listener,
-            backlog=_BACKLOG,
-        )
-        self._resources.push_async_callback(self._stop_listening, listening, http)
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        await self._resources.aclose()
-
-    async def _stop_listening(self, listening: asyncio.Server, http: ProxyServer) -> None:
-        """Give active requests `_SHUTDOWN_S` to finish, then abort all connections at once.
-
-        containerd 2 reads a layer over many connections. It falls back to the registry if a
-        response is aborted, but fails if a new connection is refused first.
-        """
-        with suppress(TimeoutError):
-            async with asyncio.timeout(_SHUTDOWN_S):
-                await self._connections.wait_idle()
-        self._pulls.stop()
-        listening.close()
-        self._connections.close_waiting()
-        for connection in http.connections:
-            transport = connection.transport
-            if transport is not None and not transport.is_closing():
-                transport.abort()
-
-    async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
-        request_id.set(valid_request_id(request.headers.get(REQUEST_ID_HEADER, "")))
-        attributes = {"http.request.method": request.method, "eagle.request_id": request_id.get()}
-        with serving(self._tracer, "client request", request.headers, attributes):
-            return await self._dispatch(request)
-
-    async def _dispatch(self, request: web.BaseRequest) -> web.StreamResponse:
-        kind, status, started = "other", 500, monotonic()
-        response: web.StreamResponse | None
-        try:
-            if request.method == hdrs.METH_CONNECT:
-                raise BadName(
-                    "a CONNECT must come first on a connection; make another one for it",
-                    code="UNSUPPORTED",
-                    status=501,
-                )
-            intercepted = self._connect_handler.intercepted_on(request.transport)
-            if intercepted is not None:
-                kind = "intercepted"
-                response = await self._forward.intercepted(request, intercepted)
-            elif not request.raw_path.startswith("/"):
-                kind = "forward"
-                response = await self._forward.plain(request)
-            elif why := csrf_error(request.method, request.headers, names=self._names):
-                raise Denied(f"{why} (--proxy-listen)", status=403, code="DENIED")
-            elif request.rel_url.raw_path == files.PATH and request.method in READ_METHODS:
-                kind = "file"
-                response = await self._file(request)
-            elif (
-                request.rel_url.raw_path == files.RESOLVE_PATH and request.method == hdrs.METH_POST
-            ):
-                kind = "file"
-                response = await self._resolve(request)
-            else:
-                route = parse_route(
-                    request.method,
-                    request.raw_path.partition("?")[0],
-                    request.query,
-                    default_registry=self._config.default_registry,
-                    named_by=client_location(request),
-                )
-                kind = type(route).__name__.removesuffix("Route").lower()
-                response = self._check.handle(request, route)
-                if response is None:
-                    response = await self._mirror(request, route)
-            status = response.status
-            return response
-        except EagleError as error:
-            status, headers, body = oci_error(error)
-            headers[REQUEST_ID_HEADER] = request_id.get()
-            log.info("%s %s: %d %s", request.method, request.path, status, error)
-            if status >= 500:
-                note_failure(error)
-            if request.method == hdrs.METH_HEAD:
-                return web.Response(status=status, headers=headers)
-            return web.Response(status=status, headers=headers, body=body)
-        except (ConnectionError, TimeoutError, asyncio.CancelledError):
-            status = _CLIENT_GONE
-            raise
-        finally:
-            self._metrics.requests.labels(kind, str(status)).inc()
-            seconds = monotonic() - started
-            log.debug(
-                "%s %s: %d for %s in %.1f s",
-                *(request.method, request.path, status, request.remote, seconds),
-            )
-            note({"eagle.kind": kind, "http.response.status_code": status})
-
-    async def _file(self, request: web.BaseRequest) -> web.StreamResponse:
-        registries = self._config.registry
-        found = files.parse_file(
-            request.query, request.headers, registries, client_location(request)
-        )
+        content, tag = self._blobs[digest]
+        headers = {hdrs.CONTENT_TYPE: media_type, "Docker-Content-Digest": digest, **API_VERSION}
         if request.method == hdrs.METH_HEAD:
-            return await self._blobs.head(request, found.blob)
-        return await self._blobs.get(
-            request, found.blob, lambda each: self._reverse_proxy.absolute(each, found.url)
-        )
-
-    async def _resolve(self, request: web.BaseRequest) -> web.StreamResponse:
-        registries = self._config.registry
-        file, _ = files.parse_url(
-            request.query, request.headers, registries, client_location(request)
-        )
-        return await self._resolver.handle(request, file)
-
-    async def _mirror(self, request: web.BaseRequest, route: Route) -> web.StreamResponse:
-        async def forward(request: web.BaseRequest) -> web.StreamResponse:
-            return await self._reverse_proxy.mirror(request, _registry(route), route)
-
-        try:
-            match route:
-                case BlobRoute(blob) if request.method == hdrs.METH_HEAD:
-                    fetch_size = self._reverse_proxy.size if may_push(request) else None
-                    return await self._blobs.head(request, blob, fetch_size)
-                case BlobRoute(blob) if request.method == hdrs.METH_GET:
-                    return await self._blobs.get(request, blob, forward)
-                case ManifestRoute() if request.method in READ_METHODS:
-                    return await self._manifests.handle(request, route, forward)
-            response = await forward(request)
-        except Denied as error:
-            raise with_login_hint(error, request, route, _registry(route)) from error
-        self._write_observer.forget_after_write(request, route, request.query, response.status)
-        return response
-
-
-def _registry(route: Route) -> str:
-    match route:
-        case PingRoute(registry) | CatalogRoute(registry):
-            return registry
-        case BlobRoute(blob):
-            return blob.repository.registry
-        case _:
-            return route.repository.registry
+            return head_response(headers, len(content))
+        if content == check_image(tag).config:
+            self._pulled[tag] = None
+        return web.Response(headers=headers, body=content)

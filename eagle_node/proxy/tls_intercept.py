@@ -7,18 +7,15 @@ know whether another host is a registry.
 from __future__ import annotations
 
 import asyncio
-import enum
 import logging
 import re
 import socket
 import ssl
 from asyncio.sslproto import SSLProtocol
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from http import HTTPStatus
-from typing import cast
-from weakref import WeakKeyDictionary
 
-from aiohttp import web
 from msgspec import Struct
 from yarl import URL
 
@@ -43,105 +40,29 @@ from eagle_node.config.values import (
     parse_pattern,
     parse_target,
 )
-from eagle_node.proxy.connections import ESTABLISHED, IDLE_S, ProtocolDetector, Tunnel
-from eagle_node.registry.endpoints import OutboundProxy, connect_through, registries_by_origin
+from eagle_node.proxy.connections import ProtocolDetector, Tunnel, client_location
+from eagle_node.registry.endpoints import OutboundProxy, connect_through
+from eagle_node.registry.endpoints import registries_by_origin
 from eagle_node.registry.names import BadName, parse_registry
-from eagle_node.security.local_ca import CannotIntercept, HostCertificates, LocalCaFile
+from eagle_node.security.local_ca import FILE_NAME, CannotIntercept, HostCertificates, LocalCaFile
 
 log = logging.getLogger(__name__)
-HANDSHAKE_S = 20
+_ESTABLISHED = b"HTTP/1.1 200 Connection established\r\n\r\n"
+_REQUEST_LINE = re.compile(rb"CONNECT ([!-~]{1,300}) HTTP/1\.[01]\r\n")
+_FIELD_LINES = re.compile(rb"(?:[!#$%&'*+.^_`|~0-9A-Za-z-]{1,100}:[\t\x20-\x7e\x80-\xff]*\r\n)*")
+_TLS_HANDSHAKE = b"\x16"
+"""First byte of TLS: a handshake record (RFC 8446 section 5.1)."""
+_HELLO_S = 10.0
+"""Time for a client to start TLS with an intercepted host.
+
+After it the connection is tunnelled: the protocol may be one in which the server sends first.
+"""
+_HANDSHAKE_S = 20
 _SHUTDOWN_S = 30
 """Time for a slow client to read the remaining data and to answer close_notify."""
-HELLO = b"\x16"
-"""First byte of TLS: a handshake record (RFC 8446 section 5.1)."""
-
-
-class ClientHello:
-    """Checks a ClientHello without I/O, so that a refused client gets a TLS alert.
-
-    `asyncio` drops the alerts of handshakes that fail, and the client would see a bare reset.
-    """
-
-    def __init__(self, context: ssl.SSLContext) -> None:
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-        self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=True)
-
-    def feed(self, received: bytes) -> bool:
-        """Whether the ClientHello is complete and valid. Raises ``ssl.SSLError`` if refused."""
-        self._incoming.write(received)
-        try:
-            self._tls.do_handshake()
-        except ssl.SSLWantReadError:
-            return self._outgoing.pending > 0
-        return True
-
-    def alert(self) -> bytes:
-        """The TLS alert for a refused client."""
-        return self._outgoing.read()
-
-
-async def accept_tls(
-    transport: asyncio.Transport,
-    context: ssl.SSLContext,
-    first: bytes,
-    make_http: Callable[[asyncio.Transport], asyncio.Protocol],
-) -> None:
-    """Do the server's TLS handshake, then give the decrypted connection to an HTTP protocol.
-
-    ``first`` has passed `ClientHello`, and reading of ``transport`` is paused. A failed handshake
-    raises `OSError` and closes the connection. This uses `SSLProtocol` directly, because
-    ``start_tls`` accepts no bytes that were already read.
-    """
-    loop = asyncio.get_running_loop()
-    done: asyncio.Future[None] = loop.create_future()
-    tls = SSLProtocol(
-        loop,
-        _Inner(make_http),
-        context,
-        done,
-        server_side=True,
-        ssl_handshake_timeout=HANDSHAKE_S,
-        ssl_shutdown_timeout=_SHUTDOWN_S,
-    )
-    transport.set_protocol(tls)
-    tls.connection_made(transport)
-    view = memoryview(first)
-    while view:
-        buffer = tls.get_buffer(len(view))
-        count = min(len(buffer), len(view))
-        buffer[:count] = view[:count]
-        tls.buffer_updated(count)
-        view = view[count:]
-    transport.resume_reading()
-    try:
-        await done
-    except asyncio.CancelledError:
-        transport.abort()
-        raise
-
-
-class _Inner(asyncio.Protocol):
-    """Creates the HTTP protocol once the handshake is done."""
-
-    def __init__(self, make_http: Callable[[asyncio.Transport], asyncio.Protocol]) -> None:
-        self._make_http = make_http
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        inner = cast(asyncio.Transport, transport)
-        http = self._make_http(inner)
-        inner.set_protocol(http)
-        http.connection_made(inner)
-
-
-_REQUEST_LINE = re.compile(rb"CONNECT ([!-~]{1,300}) HTTP/1\.[01]\r\n")
-_FIELD_LINE = re.compile(rb"[!#$%&'*+.^_`|~0-9A-Za-z-]{1,100}:[\t\x20-\x7e\x80-\xff]*\r\n")
-
-
-class ConnectAction(enum.Enum):
-    INTERCEPT = "intercept"
-    """Intercept with the local CA. Without a usable CA, tunnel."""
-    TUNNEL = "tunnel"
-    REFUSE = "refuse"
+_MAX_CONNECTIONS = 4096
+"""Concurrent handshakes and tunnels."""
+_MAX_WARNED = 1024
 
 
 class InterceptedHost(Struct, frozen=True, kw_only=True):
@@ -171,15 +92,10 @@ def parse_head(head: bytes) -> Address:
     match = _REQUEST_LINE.match(head)
     if match is None:
         raise BadName("expected CONNECT host:port HTTP/1.1")
-    lines = head[match.end() : -2]
-    while lines:
-        field = _FIELD_LINE.match(lines)
-        if field is None:
-            raise BadName("a header field of this CONNECT is malformed")
-        lines = lines[field.end() :]
-    target = match[1].decode("ascii")
+    if not _FIELD_LINES.fullmatch(head[match.end() : -2]):
+        raise BadName("a header field of this CONNECT is malformed")
     try:
-        return parse_target(target)
+        return parse_target(match[1].decode("ascii"))
     except ValueError as error:
         raise BadName(f"invalid CONNECT target: {error}") from error
 
@@ -195,29 +111,21 @@ class InterceptPolicy:
         """The patterns of ``--intercept-host``."""
         self.patterns: Sequence[HostPattern] = config.intercept_host or _registry_hosts(config)
         """The hosts that are intercepted."""
-        urls = (URL(each.url) for each in config.registry)
-        self._configured_hosts = {(each.host, each.port) for each in urls}
-        self._configured_hosts |= {
-            (each.host, each.port) for each in config.intercept_host if not each.below
-        }
-        self._policy = config.allow_connect
-        if self._policy is TunnelPolicy.AUTO:
-            local = is_loopback(config.proxy_listen.host)
-            self._policy = TunnelPolicy.ANY if local else TunnelPolicy.INTERCEPTED
+        self._configured_hosts = {(url.host, url.port) for url in self._registries.values()}
+        self._configured_hosts |= {(p.host, p.port) for p in self.configured if not p.below}
+        tunnels = config.allow_connect
+        self.may_tunnel_listed = tunnels is not TunnelPolicy.NONE
+        """Whether listed hosts are tunnelled if they cannot be intercepted."""
+        self.may_tunnel_others = tunnels is TunnelPolicy.ANY or (
+            tunnels is TunnelPolicy.AUTO and is_loopback(config.proxy_listen.host)
+        )
 
-    def action(self, target: Address) -> ConnectAction:
-        if any(pattern.matches(target) for pattern in self.patterns):
-            return ConnectAction.INTERCEPT
-        return ConnectAction.TUNNEL if self._policy is TunnelPolicy.ANY else ConnectAction.REFUSE
+    def is_listed(self, target: Address) -> bool:
+        return any(pattern.matches(target) for pattern in self.patterns)
 
     def is_configured(self, target: Address) -> bool:
         """Whether ``--intercept-host`` or a registry's URL has exactly this host and port."""
         return (target.host, target.port) in self._configured_hosts
-
-    @property
-    def may_tunnel_listed(self) -> bool:
-        """Whether listed hosts are tunnelled if they cannot be intercepted."""
-        return self._policy is not TunnelPolicy.NONE
 
     def intercepted_host(self, target: Address) -> InterceptedHost:
         origin = URL.build(scheme="https", host=target.host, port=target.port)
@@ -247,47 +155,32 @@ def _registry_hosts(config: Config) -> Sequence[HostPattern]:
     return list(dict.fromkeys(patterns))
 
 
-_HELLO_S = 10.0
-"""Time for a client to start TLS with an intercepted host.
-
-After it the connection is tunnelled: the protocol may be one in which the server sends first.
-"""
-_MAX_CONNECTIONS = 4096
-"""Concurrent handshakes and tunnels."""
-_MAX_WARNED = 1024
-_HANDSHAKE_FAILED = "handshake failed"
-
-
 class ConnectHandler:
-    """Serves ``CONNECT``. `aclose` ends all tunnels."""
+    """Serves ``CONNECT``. `aclose` ends all tunnels.
+
+    ``make_http`` returns the HTTP protocol for an intercepted connection.
+    """
 
     def __init__(
         self,
-        policy: InterceptPolicy,
-        ca: LocalCaFile,
+        config: Config,
         metrics: Metrics,
+        make_http: Callable[[InterceptedHost], asyncio.Protocol],
         *,
-        targets: DialPolicy | None = None,
-        proxy_to: Callable[[URL], OutboundProxy | None] = lambda url: None,
-        idle_s: float = IDLE_S,
+        targets: DialPolicy,
+        proxy_to: Callable[[URL], OutboundProxy | None],
         hello_s: float = _HELLO_S,
     ) -> None:
-        self._policy = policy
-        self._ca = ca
+        self._policy = InterceptPolicy(config)
+        self._ca = LocalCaFile(config.data_dir / FILE_NAME)
         self._metrics = metrics
-        self._idle_s = idle_s
-        self._hello_s = hello_s
-        self._targets = targets or DialPolicy()
+        self._make_http = make_http
+        self._targets = targets
         self._proxy_to = proxy_to
+        self._hello_s = hello_s
         self._resolver = Resolver()
         self._tasks = TaskSet()
-        self._active = 0
         self._warned: dict[Address, str] = {}
-        self._intercepted: WeakKeyDictionary[asyncio.BaseTransport, InterceptedHost] = (
-            WeakKeyDictionary()
-        )
-        self.server: web.Server | None = None
-        """Serves HTTP on intercepted connections."""
 
     async def check(self) -> None:
         """Log the hosts of ``--intercept-host`` that cannot be intercepted now."""
@@ -300,47 +193,41 @@ class ConnectHandler:
     async def aclose(self) -> None:
         await self._tasks.cancel()
 
-    def intercepted_on(self, transport: asyncio.BaseTransport | None) -> InterceptedHost | None:
-        """The intercepted host of a connection, or None for plain HTTP."""
-        return None if transport is None else self._intercepted.get(transport)
-
     def begin(self, client: ProtocolDetector, head: bytes) -> None:
         """Serve a ``CONNECT`` in the background."""
         self._tasks.spawn(self._serve(client, head), name="connect")
 
     async def _serve(self, client: ProtocolDetector, head: bytes) -> None:
-        self._active += 1
         try:
             await self._connect(client, parse_head(head))
         except EagleError as error:
-            status, outcome = _status_and_outcome(error)
-            log.info("CONNECT: %d %s", status, error)
-            self._metrics.connects.labels(outcome).inc()
-            client.refuse(status, status.phrase, str(error))
+            client.refuse(self._record_failure(error), str(error))
         except BaseException:  # cancellation or a bug: do not leave the client waiting
             client.transport.abort()
             raise
-        finally:
-            self._active -= 1
 
     async def _connect(self, client: ProtocolDetector, target: Address) -> None:
-        if self._active > _MAX_CONNECTIONS:
+        if len(self._tasks) > _MAX_CONNECTIONS:
             raise Unavailable(f"this proxy has reached its limit of {_MAX_CONNECTIONS} connections")
-        action = self._policy.action(target)
-        if action is ConnectAction.REFUSE:
+        is_listed = self._policy.is_listed(target)
+        if not (is_listed or self._policy.may_tunnel_others):
             raise _denied(
                 "this proxy connects only to hosts on its intercept list (--allow-connect), "
                 f"{target} is not on it (--intercept-host {target})"
             )
-        certificates = (
-            await self._certificates(target) if action is ConnectAction.INTERCEPT else None
-        )
-        if certificates is not None:
-            await self._intercept(client, target, certificates)
-        else:
-            server = await self._connect_to_target(client, target)
-            client.transport.write(ESTABLISHED)
+        if not is_listed or (certificates := await self._certificates(target)) is None:
+            server = await self._dial(client, target)
+            client.transport.write(_ESTABLISHED)
             await self._tunnel(client, server, client.take())
+            return
+        client.transport.write(_ESTABLISHED)
+        first = await client.receive(self._hello_s)
+        if client.is_lost:
+            return
+        if first.startswith(_TLS_HANDSHAKE):
+            await self._intercept(client, target, certificates.context(target.host), first)
+        else:
+            await self._tunnel_non_tls(client, target, first)
 
     async def _certificates(self, target: Address) -> HostCertificates | None:
         """Certificates for intercepting ``target``. None, logged once: it is tunnelled."""
@@ -354,67 +241,53 @@ class ConnectHandler:
                 ) from error
             self._warn_once(
                 target,
-                str(error),
                 f"{target} is tunnelled, not intercepted; its layers are not cached: {error}",
             )
             return None
 
     async def _intercept(
-        self, client: ProtocolDetector, target: Address, certificates: HostCertificates
+        self, client: ProtocolDetector, target: Address, context: ssl.SSLContext, first: bytes
     ) -> None:
-        client.transport.write(ESTABLISHED)
-        first = await client.first_bytes(self._hello_s)
-        if client.is_lost:
+        if (hello := await self._read_hello(client, target, context, first)) is None:
             return
-        if not first.startswith(HELLO):
-            await self._tunnel_non_tls(client, target, first)
-            return
-        context = certificates.context(target.host)
+        http = self._make_http(self._policy.intercepted_host(target))
         try:
-            hello = await self._read_hello(client, target, context, first)
-            if hello is None:
-                return
-            host = self._policy.intercepted_host(target)
-            await accept_tls(
-                client.transport, context, hello, lambda inner: self._serve_http(inner, host)
-            )
+            await _accept_tls(client.transport, context, hello, http)
         except OSError as error:
             self._metrics.connects.labels("failed").inc()
-            self._warn_once(
-                target,
-                _HANDSHAKE_FAILED,
-                f"TLS handshake with a client failed for intercepted host {target}: "
-                f"{_tls_reason(error)}; if it does not trust the CA: eagle-node ca trust",
-            )
-            return
-        self._warned.pop(target, None)
+            failed = f"TLS handshake with a client failed for intercepted host {target}"
+            details = f": {_tls_reason(error)}; if it does not trust the CA: eagle-node ca trust"
+            self._warn_once(target, failed, details)
+        else:
+            self._metrics.connects.labels("intercepted").inc()
+            self._warned.pop(target, None)
 
     async def _read_hello(
-        self, client: ProtocolDetector, target: Address, context: ssl.SSLContext, first: bytes
+        self, client: ProtocolDetector, target: Address, context: ssl.SSLContext, received: bytes
     ) -> bytes | None:
-        """Read the ClientHello. If it times out or is refused, disconnect and return None."""
-        hello, received = ClientHello(context), first
-        try:
-            while not hello.feed(first):
-                first = await client.first_bytes(HANDSHAKE_S)
-                if not first:
-                    client.transport.abort()
-                    return None
-                received += first
-        except ssl.SSLError as error:
-            log.info(
-                "CONNECT %s: the client's TLS hello is refused: %s", target, _tls_reason(error)
-            )
-            self._metrics.connects.labels("refused").inc()
-            client.close_after(hello.alert())
-            return None
-        return received
+        """Read and check the ClientHello. If it times out or is refused, disconnect: None.
 
-    def _serve_http(self, inner: asyncio.Transport, host: InterceptedHost) -> asyncio.Protocol:
-        assert self.server is not None, "served before it was started"
-        self._metrics.connects.labels("intercepted").inc()
-        self._intercepted[inner] = host
-        return self.server()
+        `asyncio` drops the alerts of handshakes that fail, and the client would see a bare reset.
+        """
+        incoming, outgoing, hello = ssl.MemoryBIO(), ssl.MemoryBIO(), b""
+        tls = context.wrap_bio(incoming, outgoing, server_side=True)
+        while received:
+            hello += received
+            incoming.write(received)
+            try:
+                with suppress(ssl.SSLWantReadError):
+                    tls.do_handshake()
+            except ssl.SSLError as error:
+                why = _tls_reason(error)
+                log.info("CONNECT %s: the client's TLS hello is refused: %s", target, why)
+                self._metrics.connects.labels("refused").inc()
+                client.close_after(outgoing.read())
+                return None
+            if outgoing.pending:
+                return hello
+            received = await client.receive(_HANDSHAKE_S)
+        client.transport.abort()
+        return None
 
     async def _tunnel_non_tls(
         self, client: ProtocolDetector, target: Address, first: bytes
@@ -423,17 +296,17 @@ class ConnectHandler:
         try:
             if not self._policy.may_tunnel_listed:
                 raise _denied(f"{target}: not TLS, and tunnels are disabled (--allow-connect none)")
-            server = await self._connect_to_target(client, target)
+            server = await self._dial(client, target)
         except EagleError as error:
-            log.info("CONNECT: %s", error)
-            self._metrics.connects.labels(_status_and_outcome(error)[1]).inc()
+            self._record_failure(error)
             client.transport.abort()
-            return
-        await self._tunnel(client, server, first)
+        else:
+            await self._tunnel(client, server, first)
 
-    async def _connect_to_target(self, client: ProtocolDetector, target: Address) -> socket.socket:
+    async def _dial(self, client: ProtocolDetector, target: Address) -> socket.socket:
         """Connect to ``target``, if this client may reach it or the configuration names it."""
-        named_by = NamedBy.THIS_HOST if self._policy.is_configured(target) else client.caller
+        is_configured = self._policy.is_configured(target)
+        named_by = NamedBy.THIS_HOST if is_configured else client_location(client.transport)
         targets, resolver = self._targets, self._resolver
         proxy = self._proxy_to(URL.build(scheme="https", host=target.host, port=target.port))
         if proxy is None:
@@ -446,36 +319,69 @@ class ConnectHandler:
             server.close()
             return
         self._metrics.connects.labels("tunnelled").inc()
-        tunnel = Tunnel(self._metrics, idle_s=self._idle_s)
-        try:
-            await tunnel.join(client.transport, server, first)
-            await tunnel.ended
-        finally:
-            tunnel.abort()
+        await Tunnel(self._metrics).run(client.transport, server, first)
 
-    def _warn_once(self, target: Address, cause: str, text: str) -> None:
+    def _record_failure(self, error: EagleError) -> HTTPStatus:
+        """Log and count an error. Returns the status of its response."""
+        status = _status_of(error)
+        log.info("CONNECT: %d %s", status, error)
+        self._metrics.connects.labels("refused" if status < 500 else "failed").inc()
+        return status
+
+    def _warn_once(self, target: Address, cause: str, details: str = "") -> None:
         """Log a warning, unless the last one for ``target`` had the same cause."""
         if self._warned.get(target) != cause and len(self._warned) < _MAX_WARNED:
             self._warned[target] = cause
-            log.warning("%s", text)
+            log.warning("%s%s", cause, details)
+
+
+async def _accept_tls(
+    transport: asyncio.Transport, context: ssl.SSLContext, hello: bytes, http: asyncio.Protocol
+) -> None:
+    """Do the server's TLS handshake, then give the decrypted connection to ``http``.
+
+    A failed handshake raises `OSError` and closes the connection. This uses `SSLProtocol`
+    directly, because ``start_tls`` cannot take the ``hello`` that was already read.
+    """
+    loop = asyncio.get_running_loop()
+    done: asyncio.Future[None] = loop.create_future()
+    tls = SSLProtocol(
+        loop,
+        http,
+        context,
+        done,
+        server_side=True,
+        ssl_handshake_timeout=_HANDSHAKE_S,
+        ssl_shutdown_timeout=_SHUTDOWN_S,
+    )
+    transport.set_protocol(tls)
+    tls.connection_made(transport)
+    view = memoryview(hello)
+    while view:
+        buffer = tls.get_buffer(len(view))
+        count = min(len(buffer), len(view))
+        buffer[:count] = view[:count]
+        tls.buffer_updated(count)
+        view = view[count:]
+    transport.resume_reading()
+    await done
 
 
 def _denied(text: str) -> Denied:
     return Denied(text, status=403, code="DENIED")
 
 
-def _status_and_outcome(error: EagleError) -> tuple[HTTPStatus, str]:
-    """The response status and the metric label for an error."""
+def _status_of(error: EagleError) -> HTTPStatus:
     match error:
         case Denied() | BadName():
-            return HTTPStatus(error.status), "refused"
+            return HTTPStatus(error.status)
         case RefusedAddress():
-            return HTTPStatus.FORBIDDEN, "refused"
+            return HTTPStatus.FORBIDDEN
         case ConnectTimeout():
-            return HTTPStatus.GATEWAY_TIMEOUT, "failed"
+            return HTTPStatus.GATEWAY_TIMEOUT
         case Unavailable():
-            return HTTPStatus.BAD_GATEWAY, "failed"
-    return HTTPStatus.INTERNAL_SERVER_ERROR, "failed"
+            return HTTPStatus.BAD_GATEWAY
+    return HTTPStatus.INTERNAL_SERVER_ERROR
 
 
 def _tls_reason(error: OSError) -> str:

@@ -6,7 +6,7 @@ import asyncio
 import json
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, cast
 
@@ -15,6 +15,7 @@ import aiohttp
 from eagle_node.api.schema import ImagePull
 from eagle_node.cache.cache import BlobCache
 from eagle_node.cache.reader import BlobReader
+from eagle_node.common.dial import DialPolicy
 from eagle_node.common.errors import EagleError, Unavailable
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import Address, bound_address, listen_tcp
@@ -23,10 +24,8 @@ from eagle_node.config.config import Config
 from eagle_node.download.manager import DownloadManager
 from eagle_node.proxy.blobs import BlobHandler
 from eagle_node.proxy.files import ResolveHandler
-from eagle_node.proxy.forward_proxy import UrlRules
 from eagle_node.proxy.manifests import ManifestHandler
 from eagle_node.proxy.pulls import Pulls
-from eagle_node.proxy.reverse_proxy import ReverseProxy
 from eagle_node.proxy.server import Proxy
 from eagle_node.registry.authorization import AuthorizationCache, AuthorizationMemory
 from eagle_node.registry.credentials import Credentials
@@ -34,7 +33,6 @@ from eagle_node.registry.files import FileRef, FileStore
 from eagle_node.registry.manifests import ManifestCache, ManifestStore
 from eagle_node.registry.names import BlobRef
 from eagle_node.rpc.messages import ResolveFileReply
-from eagle_node.security.local_ca import LocalCaFile
 from tests.integration.registry.origin import NAME, Handler, Origin, at, client_for, serving
 
 
@@ -166,7 +164,7 @@ async def proxying(
         listener = listen_tcp(Address("127.0.0.1", 0), flag="--proxy-listen")
         await enter(
             Proxy(
-                config,
+                replace(config, data_dir=directory),
                 listener,
                 blobs=BlobHandler(
                     cast(DownloadManager, manager),
@@ -181,12 +179,9 @@ async def proxying(
                     metrics,
                     pulls,
                 ),
-                reverse_proxy=ReverseProxy(client, metrics),
-                rules=UrlRules(config),
                 resolver=ResolveHandler(resolver, files),
-                pulls=pulls,
-                metrics=metrics,
-                ca=LocalCaFile(ca_file),
+                registry_client=client,
+                targets=DialPolicy(),
             )
         )
         yield Rig(

@@ -224,8 +224,7 @@ async def test_an_idle_tunnel_is_closed(tmp_path: Path) -> None:
         server.setblocking(False)
         tunnel = Tunnel(Metrics(), idle_s=0.05)
         async with asyncio.timeout(30):
-            await tunnel.join(client, server, b"")
-            await tunnel.ended
+            await tunnel.run(client, server, b"")
             await ended.wait()
 
 

@@ -9,9 +9,10 @@ from typing import Any
 import pytest
 
 from eagle_node.common.errors import BadDigest, Denied, Unavailable
-from eagle_node.common.values import digest_of
+from eagle_node.common.values import digest_of, parse_digest
 from eagle_node.config.values import RegistryConfig
-from eagle_node.proxy.files import HEADER, check_trust, parse_file
+from eagle_node.proxy.files import HEADER, parse_url
+from eagle_node.proxy.files import _check_trust as check_trust
 from eagle_node.registry.files import FileDigest, FileRef, TrustedDigest
 from eagle_node.registry.names import BadName
 from eagle_node.rpc.messages import HeartbeatEvent
@@ -22,13 +23,17 @@ REGISTRIES = (RegistryConfig(name="files", url="http://10.0.0.1:8080"),)
 MARKED = {HEADER: "get"}
 
 
+def parse_file(query: Any, headers: Any, registries: Any) -> Any:
+    return parse_url(query, headers, registries)[0].blob(parse_digest(query.get("digest", "")))
+
+
 def test_a_url_is_a_blob_of_its_host() -> None:
     """The path and query are kept as they are; a configured server has its configured name."""
     query = {"url": "https://r.example/a%20b/c.bin?v=1", "digest": DIGEST}
-    blob = parse_file(query, MARKED, REGISTRIES).blob
+    blob = parse_file(query, MARKED, REGISTRIES)
     assert (blob.repository.registry, blob.path) == ("r.example", "/a%20b/c.bin?v=1")
     query = {"url": "http://10.0.0.1:8080/x", "digest": DIGEST}
-    assert parse_file(query, MARKED, REGISTRIES).blob.repository.registry == "files"
+    assert parse_file(query, MARKED, REGISTRIES).repository.registry == "files"
 
 
 @pytest.mark.parametrize(

@@ -11,15 +11,12 @@ from pathlib import Path
 import aiohttp
 import pytest
 from aiohttp import web
-from hypothesis import given, settings
-from hypothesis import strategies as st
 
 from eagle_node.cache.partial_blob import BLOCK
 from eagle_node.common.errors import Unavailable
 from eagle_node.common.metrics import by_label
-from eagle_node.common.ranges import MAX_RANGES, ByteRange, joined
+from eagle_node.common.ranges import MAX_RANGES, ByteRange
 from eagle_node.common.values import digest_of
-from eagle_node.proxy.blobs import multipart_body
 from eagle_node.registry.credentials import NODE_CREDENTIALS
 from tests.unit.cache.builders import MIB, add_segments, content, ingest
 from tests.unit.proxy.rig import Rig, oci_code, proxying
@@ -158,19 +155,3 @@ async def test_the_connection_is_good_for_the_next_request(cached: Rig) -> None:
         length = int(head.partition("content-length: ")[2].partition("\r\n")[0])
         assert len(await reader.readexactly(length)) == length
     writer.close()
-
-
-@settings(max_examples=50)
-@given(st.lists(st.tuples(st.integers(0, 9_999), st.integers(1, 500)), min_size=2, max_size=20))
-def test_a_multipart_body_is_as_long_as_it_says(runs: list[tuple[int, int]]) -> None:
-    """And a standard parser finds every part in it."""
-    blob = content(10_500)
-    ranges = joined(ByteRange(start, start + length) for start, length in runs)
-    media_type, body = multipart_body(ranges, len(blob), "application/octet-stream")
-    wire = b"".join(
-        part.before + blob[part.content.start : part.content.stop] for part in body.parts
-    )
-    wire += body.after
-    assert len(wire) == body.length
-    found = parts_of({"Content-Type": media_type}, wire)
-    assert list(found.values()) == [blob[each.start : each.stop] for each in ranges]

@@ -201,3 +201,12 @@ async def tags(client: aiohttp.ClientSession, base: str) -> list[str]:
     async with client.get(f"{base}/tags/list") as answer:
         listed: list[str] = (await answer.json())["tags"]
     return listed
+
+
+async def test_a_compressed_request_body_is_forwarded_as_it_is(proxy: Rig) -> None:
+    import gzip
+
+    body = gzip.compress(bytes(5000))
+    url = f"{proxy.url}/v2/team/app/blobs/uploads/?ns={NAME}"
+    async with proxy.client.post(url, data=body, headers={"Content-Encoding": "gzip"}):
+        assert proxy.origin.seen[-1].body == body

@@ -8,12 +8,15 @@ import socket
 import ssl
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from dataclasses import replace
+from http import HTTPStatus
 from pathlib import Path
 
 import pytest
 from aiohttp import web
 from yarl import URL
 
+from eagle_node.common.dial import DialPolicy
 from eagle_node.common.http_server import Connections
 from eagle_node.common.metrics import Metrics, by_label
 from eagle_node.common.net import Address
@@ -21,13 +24,12 @@ from eagle_node.config.config import Config
 from eagle_node.config.values import HostPattern, RegistryConfig, TunnelPolicy, parse_pattern
 from eagle_node.proxy.connections import ProtocolDetector
 from eagle_node.proxy.tls_intercept import (
-    ConnectAction,
     ConnectHandler,
     InterceptPolicy,
     parse_head,
 )
 from eagle_node.registry.names import BadName
-from eagle_node.security.local_ca import LocalCa, LocalCaFile, mark_trusted, save
+from eagle_node.security.local_ca import LocalCa, mark_trusted, save
 from tests.integration.registry.origin import NAME, at, serving
 from tests.unit.cache.builders import ingest
 from tests.unit.proxy.https import (
@@ -141,33 +143,33 @@ def test_a_pattern_cannot_match_all_hosts_or_a_top_level_domain(text: str) -> No
 def test_configured_registries_are_intercepted_by_name_and_https_url() -> None:
     policy = policy_of()
     assert list(map(str, policy.patterns)) == ["one.test", "10.0.0.5:5000", "two.test:8443"]
-    assert policy.action(Address("one.test", 443)) is ConnectAction.INTERCEPT
-    assert policy.action(Address("ghcr.io", 443)) is ConnectAction.TUNNEL
+    assert policy.is_listed(Address("one.test", 443))
+    assert not policy.is_listed(Address("ghcr.io", 443))
 
 
 def test_an_intercept_list_replaces_the_default() -> None:
     policy = policy_of("ghcr.io")
-    assert policy.action(Address("ghcr.io", 443)) is ConnectAction.INTERCEPT
-    assert policy.action(Address("one.test", 443)) is ConnectAction.TUNNEL
+    assert policy.is_listed(Address("ghcr.io", 443))
+    assert not policy.is_listed(Address("one.test", 443))
 
 
 @pytest.mark.parametrize(
     ("listen", "tunnel", "way"),
     [
-        (Address("127.0.0.1", 43002), TunnelPolicy.AUTO, ConnectAction.TUNNEL),
-        (Address("::1", 43002), TunnelPolicy.AUTO, ConnectAction.TUNNEL),
-        (ANYWHERE, TunnelPolicy.AUTO, ConnectAction.REFUSE),
-        (ANYWHERE, TunnelPolicy.ANY, ConnectAction.TUNNEL),
-        (Address("127.0.0.1", 43002), TunnelPolicy.INTERCEPTED, ConnectAction.REFUSE),
-        (Address("127.0.0.1", 43002), TunnelPolicy.NONE, ConnectAction.REFUSE),
+        (Address("127.0.0.1", 43002), TunnelPolicy.AUTO, True),
+        (Address("::1", 43002), TunnelPolicy.AUTO, True),
+        (ANYWHERE, TunnelPolicy.AUTO, False),
+        (ANYWHERE, TunnelPolicy.ANY, True),
+        (Address("127.0.0.1", 43002), TunnelPolicy.INTERCEPTED, False),
+        (Address("127.0.0.1", 43002), TunnelPolicy.NONE, False),
     ],
 )
 def test_a_proxy_on_a_public_address_is_not_an_open_proxy_by_default(
-    listen: Address, tunnel: TunnelPolicy, way: ConnectAction
+    listen: Address, tunnel: TunnelPolicy, way: bool
 ) -> None:
     policy = policy_of(proxy_listen=listen, allow_connect=tunnel)
-    assert policy.action(Address("ghcr.io", 443)) is way
-    assert policy.action(Address("one.test", 443)) is ConnectAction.INTERCEPT
+    assert policy.may_tunnel_others is way
+    assert policy.is_listed(Address("one.test", 443))
     assert policy.may_tunnel_listed is (tunnel is not TunnelPolicy.NONE)
 
 
@@ -530,8 +532,14 @@ async def test_a_server_that_speaks_first_is_reached(tmp_path: Path) -> None:
     loop = asyncio.get_running_loop()
     async with listening(serve) as target:
         config = Config(intercept_host=(parse_pattern(target),))
-        file = LocalCaFile(tmp_path / "local-ca.pem")
-        connect_handler = ConnectHandler(InterceptPolicy(config), file, Metrics(), hello_s=0.05)
+        connect_handler = ConnectHandler(
+            replace(config, data_dir=tmp_path),
+            Metrics(),
+            lambda _: asyncio.Protocol(),
+            targets=DialPolicy(),
+            proxy_to=lambda _: None,
+            hello_s=0.05,
+        )
         detectors = await loop.create_server(
             lambda: ProtocolDetector(asyncio.Protocol, connect_handler.begin, Connections(8)),
             "127.0.0.1",
@@ -639,5 +647,5 @@ async def test_refusing_a_disconnected_client_raises_no_error() -> None:
         client.sendall(connect("example.com:443"))
         detector = await detectors.get()
         client.close()
-        detector.refuse(504, "Gateway Timeout", "no answer within 15 s")
+        detector.refuse(HTTPStatus.GATEWAY_TIMEOUT, "no answer within 15 s")
         assert detector.transport.is_closing()
