@@ -101,10 +101,18 @@ class Proxy:
         self._check_image = CheckImageHandler()
         self._connections = Connections(file_limit_share(_FILE_SHARE, maximum=LISTENER_CONNECTIONS))
         self._http = _Server(
-            self._handle, self._connections, streamed=True, handler_cancellation=True
+            self._handle,
+            self._connections,
+            streamed=True,
+            handler_cancellation=True,
+            auto_decompress=False,  # request bodies are forwarded with their Content-Encoding
         )
         self._connect = ConnectHandler(
-            config, self._metrics, self._http, targets=targets, proxy_to=registry_client.endpoints.proxy_to
+            config,
+            self._metrics,
+            self._http,
+            targets=targets,
+            proxy_to=registry_client.endpoints.proxy_to,
         )
         self._resources = AsyncExitStack()
 

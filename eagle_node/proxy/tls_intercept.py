@@ -41,8 +41,7 @@ from eagle_node.config.values import (
     parse_target,
 )
 from eagle_node.proxy.connections import ProtocolDetector, Tunnel, client_location
-from eagle_node.registry.endpoints import OutboundProxy, connect_through
-from eagle_node.registry.endpoints import registries_by_origin
+from eagle_node.registry.endpoints import OutboundProxy, connect_through, registries_by_origin
 from eagle_node.registry.names import BadName, parse_registry
 from eagle_node.security.local_ca import FILE_NAME, CannotIntercept, HostCertificates, LocalCaFile
 
