@@ -20,7 +20,6 @@ from eagle_node.config.values import parse_registry_name, parse_registry_url
 from eagle_node.runtimes.check import check
 from eagle_node.runtimes.containerd import confirm
 from eagle_node.runtimes.mirrors import (
-    ALL_OTHERS,
     RuntimeView,
     apply,
     install,
@@ -30,6 +29,7 @@ from eagle_node.runtimes.mirrors import (
     uninstall,
 )
 from eagle_node.runtimes.system_files import (
+    ALL_OTHERS,
     DEFAULT_PROXY,
     Backup,
     Change,
@@ -142,7 +142,7 @@ def _apply_plan(
             print(f"{each}: {'already configured' if is_configured else 'not configured'}")
     for note in notes:
         print(f"note: {note}")
-    for runtime, command in (plan.activations or {}).items():
+    for runtime, command in plan.activations.items():
         print(f"to apply this to {runtime}, run: {command}")
     if installs and plan.needed and not arguments.dry_run:
         print("to test it: eagle-node mirror check")
@@ -212,7 +212,7 @@ def _document(
             for change in plan.needed
         ],
         "notes": list(notes),
-        "activations": dict(plan.activations or {}),
+        "activations": plan.activations,
     }
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 from contextlib import suppress
 from pathlib import Path
 
@@ -13,12 +14,14 @@ def write_atomically(
     *,
     mode: int = 0o644,
     owner: os.stat_result | None = None,
+    template: Path | None = None,
     is_durable: bool = False,
 ) -> None:
     """Replace a file atomically. After an `OSError` the old file is unchanged.
 
-    The file gets the user and group of ``owner`` if this process is root. With ``is_durable`` it is
-    synced before the rename.
+    The file gets the user and group of ``owner`` if this process is root. A ``template`` file gives
+    it its owner, mode and extended attributes (SELinux labels). With ``is_durable`` it is synced
+    before the rename.
     """
     part = path.with_name(f".{path.name}.part")
     flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC
@@ -28,6 +31,10 @@ def write_atomically(
             if owner is not None and os.geteuid() == 0:
                 os.fchown(descriptor, owner.st_uid, owner.st_gid)
             os.fchmod(descriptor, mode)
+            if template is not None:
+                os.fchown(descriptor, template.stat().st_uid, template.stat().st_gid)
+                shutil.copystat(template, part)
+                os.utime(descriptor)
             file.write(content)
             if is_durable:
                 file.flush()

@@ -2,7 +2,7 @@
 
 ``mirrors``          install, uninstall and show, over all runtimes
 ``containerd``, ``docker``, ``registries_conf``, ``rancher``  edit the files of one runtime
-``toml_blocks``      marked blocks in TOML files that others write too
+``toml_blocks``      marked blocks in files that others write too
 ``node_tables``      copies a runtime's registry settings into the node's ``[[registry]]`` tables
 ``system_files``     a system's files, the planned changes and the backup
 ``check``            tests the configuration with a real pull

@@ -1,4 +1,4 @@
-"""containerd: ``hosts.toml`` files in one directory, and ``config_path`` that names it. No IO.
+"""containerd: ``hosts.toml`` files in one directory, and ``config_path`` that names it.
 
 Hosts are tried in the order of ``hosts.toml``, then the registry itself, which ``server`` names or
 else the directory does (containerd, docs/hosts.md). Our host goes first and nothing else changes.
@@ -16,16 +16,20 @@ an imported file in the place of the whole earlier one. Both read each file by i
 from __future__ import annotations
 
 import posixpath
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from glob import escape
-from typing import Any
+from itertools import chain
 
 from msgspec import Struct
 
 from eagle_node.common.net import is_host_local
+from eagle_node.config.values import parse_registry_name
 from eagle_node.runtimes import toml_blocks
-from eagle_node.runtimes.node_tables import file_names, is_registry, quoted, upstream_of
+from eagle_node.runtimes.node_tables import client_files, upstream_of
 from eagle_node.runtimes.system_files import (
+    ALL_OTHERS,
+    Backup,
     Change,
     HostFiles,
     InstallPlan,
@@ -34,217 +38,199 @@ from eagle_node.runtimes.system_files import (
     Runtime,
     RuntimeRegistry,
 )
-
-CAPABILITIES = ["pull", "resolve"]
-"""A mirror serves content and resolves tags."""
-
-
-def with_host(base: bytes | None, url: str, path: str) -> bytes:
-    """``base`` with ``url`` as its first host; unchanged if it has that host already."""
-    body = [f'[host."{url}"]', '  capabilities = ["pull", "resolve"]']
-    if base is None:
-        return toml_blocks.new_file(body)
-    document = toml_blocks.parse(base, path)
-    hosts = document.get("host", {})
-    if not isinstance(hosts, dict):
-        raise MirrorError(f"{path}: `host` is not a table, so containerd cannot read it; fix it")
-    if has_host(base, url, path):
-        return base
-    expected = {**document, "host": {**hosts, url: {"capabilities": CAPABILITIES}}}
-    text = base.decode()
-    changed = toml_blocks.merged(text, _blocks(toml_blocks.split(text), body), expected)
-    if changed is None or next(iter(toml_blocks.parse(changed.encode(), path)["host"])) != url:
-        raise MirrorError(
-            f"{path}: cannot put a host before the others, which are not written as tables; write "
-            f'each as [host."URL"], or add [host."{url}"] before them by hand'
-        )
-    return changed.encode()
-
-
-def new_hosts_toml(text: bytes, url: str | None, path: str) -> bytes:
-    """A new file with the settings of ``text`` and ``url`` as its first host."""
-    content = with_host(text, url, path) if url else text
-    marks = (toml_blocks.BEGIN, toml_blocks.END)
-    return toml_blocks.new_file(
-        [line for line in content.decode().splitlines() if not line.startswith(marks)]
-    )
-
-
-def hosts_toml_from_certificates(files: HostFiles, directory: str) -> bytes | None:
-    """The ``hosts.toml`` that is equivalent to the certificates in a registry's directory.
-
-    They are named as Docker has it (containerd, core/remotes/docker/config, ``loadCertFiles``):
-    ``*.crt`` are CAs, ``*.cert`` and ``*.key`` of one name belong together.
-    """
-    found = {kind: files.glob(f"{escape(directory)}/*.{kind}") for kind in ("crt", "cert", "key")}
-    keys = [path.removesuffix(".cert") + ".key" for path in found["cert"]]
-    pairs = [
-        f"[{quoted(path)}, {quoted(key if key in found['key'] else path)}]"
-        for path, key in zip(found["cert"], keys, strict=True)
-    ]
-    lines = []
-    if found["crt"]:
-        lines.append(f"ca = [{', '.join(map(quoted, found['crt']))}]")
-    if pairs:
-        lines.append(f"client = [{', '.join(pairs)}]")
-    return "".join(f"{line}\n" for line in lines).encode() if lines else None
-
-
-def check_movable(content: bytes, path: str) -> None:
-    """Raise `MirrorError` if the file has relative paths, which break when it is copied."""
-    document = toml_blocks.parse(content, path)
-    hosts = document.get("host", {})
-    for table in (document, *(hosts.values() if isinstance(hosts, dict) else ())):
-        for name in file_names(table):
-            if not posixpath.isabs(name):
-                raise MirrorError(
-                    f"{path} has the relative path {name}, and must be copied because most pulls "
-                    "of containerd 2 ignore its directory; make the path absolute and run this "
-                    "again"
-                )
-
-
-def has_host(content: bytes, url: str, path: str) -> bool:
-    """Whether the file names ``url`` as a host that images are pulled from."""
-    hosts = toml_blocks.parse(content, path).get("host", {})
-    host = next(
-        (each for name, each in hosts.items() if name.rstrip("/").removesuffix("/v2") == url), None
-    )
-    return host is not None and "pull" in host.get("capabilities", CAPABILITIES)
-
-
-def _blocks(lines: Sequence[str], body: Sequence[str]) -> Iterator[toml_blocks.Block]:
-    """Before the first line that is a table's header, or after the keys when there is none."""
-    for number, _ in toml_blocks.headers(lines):
-        for line in toml_blocks.above_comments(lines, number):
-            yield toml_blocks.Block(line=line, body=body)
-    yield toml_blocks.Block(line=len(lines), body=body)
-
+from eagle_node.runtimes.toml_blocks import Block, Document, original, quoted, strings, table
 
 CONFIG = "/etc/containerd/config.toml"
 CERTS = "/etc/containerd/certs.d"
-DEFAULT_ROOTS = (CERTS, "/etc/docker/certs.d")
+_DEFAULT_ROOTS = (CERTS, "/etc/docker/certs.d")
 """Where containerd looks from 2.2 on when ``config_path`` is not set (plugins/cri/images)."""
+_DEFAULT = "_default"
+"""The directory that stands for all registries without one of their own."""
+_CAPABILITIES = ["pull", "resolve"]
+"""A mirror serves content and resolves tags."""
 _PLUGINS = {1: "cri", 2: "io.containerd.grpc.v1.cri", 3: "io.containerd.cri.v1.images"}
 """The plugin that pulls images for CRI, by the version of the file; 3 is containerd 2.x's."""
 _MAX_FILES = 100
 """Imported files that are read: more than any host has."""
 
 
-class ConfigFile(Struct, frozen=True, kw_only=True):
-    """One file of the configuration."""
+def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) -> InstallPlan:
+    """The plan; `MirrorError` when a file cannot be merged with ours.
+
+    Mirrors ``mirror.registries``, or all if that is empty. Earlier installs are kept.
+    """
+    config, plan = ContainerdConfig(files, with_ours=False), InstallPlan()
+    roots = config.roots or _DEFAULT_ROOTS
+    if config.is_cri_off:
+        plan.notes.append(
+            f"{CONFIG} switches CRI off, so only ctr and nerdctl pull here: "
+            f"ctr images pull --hosts-dir {roots[0]} …"
+        )
+    else:
+        _check_old_tables(config)
+        file = config.effective_file()
+        after = _with_config_path(file, roots[0])
+        plan.changes.append(toml_blocks.change(files, file.path, runtime, after))
+    selected = set(mirror.registries or [_DEFAULT])
+    for name in sorted(_registries(files, roots) | selected):
+        path, source, content = _find_hosts(files, roots, name)
+        hosts = {} if name == _DEFAULT else toml_blocks.parse(content, source)
+        upstream = upstream_of(name, hosts, source, node=mirror.url)
+        base = original(files, path)
+        is_mirrored = name in selected or files.read(path) != base
+        if not is_mirrored and not mirror.registries:
+            is_mirrored = not (upstream.unsupported or is_host_local(name))
+            plan.notes.extend([] if is_mirrored else [_bypass_note(upstream)])
+        if is_mirrored:
+            plan.upstreams.append(upstream)
+            plan.notes.extend([_unreachable_note(upstream)] if upstream.unsupported else [])
+            content = _with_host(content, mirror.url, path)
+        elif source.startswith(f"{roots[0]}/"):
+            continue
+        if base is None:  # a copy: all of it is ours
+            lines = content.decode().splitlines()
+            marks = (toml_blocks.BEGIN, toml_blocks.END)
+            content = toml_blocks.appended(None, [x for x in lines if not x.startswith(marks)])
+        plan.changes.append(toml_blocks.change(files, path, runtime, content))
+    return plan
+
+
+def config_files(files: HostFiles, runtime: Runtime) -> list[str]:
+    config = ContainerdConfig(files, with_ours=False)
+    roots = sorted({*_DEFAULT_ROOTS, *config.roots})
+    return [*(path for _, path in hosts_files(files, *roots)), *(f.path for f in config.files)]
+
+
+def mirrored(files: HostFiles, url: str, runtime: Runtime) -> dict[str, str]:
+    config = ContainerdConfig(files)
+    return mirrored_below(files, url, *(config.roots or ([CERTS] if config.is_cri_off else [])))
+
+
+def confirm(files: HostFiles) -> None:
+    """Verify ``config_path`` with ``containerd config dump``. Raises `MirrorError`."""
+    config, dump = ContainerdConfig(files), files.containerd_dump()
+    if dump is None or config.is_cri_off:
+        return
+    plugin = _PLUGINS[3 if _PLUGINS[3] in table(dump, "plugins") else 2]
+    roots = _roots(table(dump, "plugins", plugin, "registry").get("config_path"))
+    if roots != config.roots:
+        raise MirrorError(
+            f"containerd does not take config_path from {config.effective_file().path}: "
+            f"`containerd config dump` shows {':'.join(roots) or 'none'}; change that to "
+            f"{':'.join(config.roots)} and run this again"
+        )
+
+
+def unread_files(files: HostFiles, changes: Sequence[Change]) -> list[str]:
+    """Notes about ``hosts.toml`` files that containerd ignores after uninstall."""
+    after, config = {change.path: change.after for change in changes}, ContainerdConfig(files)
+    file = config.effective_file().path
+    if file not in after or ContainerdConfig(files, with_ours=False).roots:
+        return []
+    return [
+        f"{path} is not read any more: {file} had no config_path before; to change that, set "
+        f'config_path = "{root}" there'
+        for root in config.roots
+        for _, path in hosts_files(files, root)
+        if after.get(path, b"") is not None
+    ]
+
+
+def _unreachable_note(upstream: RuntimeRegistry) -> str:
+    return (
+        f"the node may not reach {upstream.name}: {_difference(upstream)}; if so, containerd "
+        "pulls directly, and `eagle-node mirror check` shows why"
+    )
+
+
+def _bypass_note(upstream: RuntimeRegistry) -> str:
+    why = _difference(upstream) if upstream.unsupported else "it is a registry of this host"
+    return (
+        f"pulls from {upstream.name} do not use the node: {why}; to change that, run: eagle-node "
+        f"mirror install --registry {upstream.name}"
+    )
+
+
+def _difference(upstream: RuntimeRegistry) -> str:
+    return f"containerd {' and '.join(upstream.unsupported)} ({upstream.source}), unlike the node"
+
+
+class ConfigFile(Struct, frozen=True):
+    """``config.toml``, or a file that it imports."""
 
     path: str
     content: bytes | None
-    """Without our block, unless it was asked for; None: there is no file."""
-    document: toml_blocks.Document
+    document: Document
     plugin: str
     """The CRI plugin's name in this file."""
 
     @property
-    def table(self) -> dict[str, Any] | None:
-        """The CRI plugin's table."""
-        return _table(self.document, self.plugin)
-
-    @property
-    def registry(self) -> dict[str, Any]:
-        """The ``registry`` table in it."""
-        found = (self.table or {}).get("registry", {})
-        return found if isinstance(found, dict) else {}
+    def registry(self) -> Document:
+        return table(self.document, "plugins", self.plugin, "registry")
 
 
-class ContainerdConfig(Struct, frozen=True, kw_only=True):
-    """The merged registry configuration."""
+class ContainerdConfig:
+    """containerd's configuration as it is, or without our blocks."""
 
-    files: Sequence[ConfigFile]
-    """In the order in which containerd reads them; ``config.toml`` is the first."""
-    merges: bool
-    """Whether containerd merges tables key by key (2.x), as far as is known."""
-
-    @property
-    def registry(self) -> dict[str, Any]:
-        """The ``registry`` tables of all files, merged."""
-        merged: dict[str, Any] = {}
-        for file in self.files:
-            merged |= {key: value for key, value in file.registry.items() if value}
-        return merged
+    def __init__(self, host: HostFiles, *, with_ours: bool = True) -> None:
+        self._host = host
+        self.files: list[ConfigFile] = []
+        """In the order in which containerd reads them."""
+        paths = [CONFIG]
+        for path in paths:  # grows by the imports
+            content = host.read(path) if with_ours else original(host, path)
+            document = toml_blocks.parse(content, path)
+            main = self.files[0].document if self.files else {}
+            self.files.append(ConfigFile(path, content, document, _plugin(document, main)))
+            for name in strings(document.get("imports")):
+                pattern = posixpath.normpath(posixpath.join(posixpath.dirname(path), name))
+                paths += [each for each in host.glob(pattern) if each not in paths]
+            del paths[_MAX_FILES:]
 
     @property
     def roots(self) -> list[str]:
-        """Directories that ``config_path`` names."""
-        return split_roots(self.registry.get("config_path"))
+        """The directories of the last ``config_path`` that is not empty."""
+        values = (file.registry.get("config_path") for file in reversed(self.files))
+        return _roots(next(filter(None, values), None))
 
     @property
+    def is_cri_off(self) -> bool:
+        """Nothing pulls through CRI here, so no ``config_path`` is needed."""
+        disabled = (strings(file.document.get("disabled_plugins")) for file in self.files)
+        return any(name in _PLUGINS.values() for names in disabled for name in names)
+
     def effective_file(self) -> ConfigFile:
         """The file in which ``config_path`` takes effect, whether it is there yet or not.
 
-        The last one that has the key decides, also with an empty text.
+        The last one that has the key decides, also with an empty text. In containerd 1.x, which has
+        no version 3, the last one that has the plugin's table does.
         """
-        tables = [file for file in self.files if file.table is not None]
-        setting = [file for file in tables if "config_path" in file.registry]
-        if setting and (self.merges or setting[-1] is tables[-1]):
-            return setting[-1]
-        return (tables or self.files[:1])[-1]
-
-    @property
-    def cri_is_off(self) -> bool:
-        """Nothing pulls through CRI here, so no ``config_path`` is needed."""
-        off = {"cri", *_PLUGINS.values()}
-        lists = [file.document.get("disabled_plugins", []) for file in self.files]
-        return any(isinstance(each, list) and not off.isdisjoint(each) for each in lists)
+        dump = self._host.containerd_dump()
+        documents = [dump] if dump is not None else [file.document for file in self.files]
+        versions = [document.get("version") for document in documents]
+        is_2x = any(isinstance(version, int) and version >= 3 for version in versions)
+        with_table = [file for file in self.files if file.plugin in table(file.document, "plugins")]
+        with_key = [file for file in with_table if is_2x and "config_path" in file.registry]
+        return (with_key or with_table or self.files[:1])[-1]
 
 
-def read_configuration(files: HostFiles, *, with_ours: bool = False) -> ContainerdConfig:
-    """The configuration as it is without what we have put in, or ``with_ours``."""
-    found = _read_files(files, with_ours=with_ours)
-    dumped = files.containerd_dump()
-    documents = [dumped] if dumped is not None else [file.document for file in found]
-    is_2x = any(_is_2x(document.get("version")) for document in documents)
-    return ContainerdConfig(files=found, merges=is_2x)
+def _roots(config_path: object) -> list[str]:
+    return list(filter(None, config_path.split(":"))) if isinstance(config_path, str) else []
 
 
-def _read_files(files: HostFiles, *, with_ours: bool) -> Sequence[ConfigFile]:
-    """``config.toml`` and what it imports, in containerd's order."""
-    found: dict[str, ConfigFile] = {}
-    pending = [CONFIG]
-    while pending and len(found) < _MAX_FILES:
-        path = pending.pop(0)
-        if path in found:
-            continue
-        content = files.read(path)
-        if content is not None and not with_ours:
-            content = toml_blocks.stripped(content, path)
-        document = toml_blocks.parse(content or b"", path)
-        plugin = _plugin(document, found[CONFIG].document if found else None)
-        found[path] = ConfigFile(path=path, content=content, document=document, plugin=plugin)
-        pending += _imports(files, path, document)
-    return list(found.values())
+def _plugin(document: Document, main: Document) -> str:
+    """The CRI plugin's name in a file: by its version, unless only another one's table is there."""
+    # Without a version a file is of version 1, and an imported one as the main file. A new file is
+    # written as version 2, which containerd 1.x and 2.x both read.
+    version = document.get("version", main.get("version", 1 if document else 2))
+    first = _PLUGINS[min(max(version, 1), 3)] if isinstance(version, int) else _PLUGINS[2]
+    existing = [name for name in (first, *_PLUGINS.values()) if name in table(document, "plugins")]
+    return existing[0] if existing and version != 1 else first
 
 
-def containerd_roots(dump: Mapping[str, Any]) -> list[str]:
-    """Directories that containerd itself says it reads (``containerd config dump``)."""
-    for plugin in (_PLUGINS[3], _PLUGINS[2]):
-        table = _table(dict(dump), plugin)
-        if table is not None:
-            return split_roots(table.get("registry", {}).get("config_path"))
-    return []
-
-
-def configured_root(files: HostFiles) -> str | None:
-    """containerd's ``root``, where its configuration names one."""
-    roots = [file.document.get("root") for file in _read_files(files, with_ours=True)]
-    named = [root for root in roots if isinstance(root, str) and root.startswith("/")]
-    return named[-1] if named else None
-
-
-def split_roots(value: object) -> list[str]:
-    """The directories of a ``config_path``."""
-    return [root for root in value.split(":") if root] if isinstance(value, str) else []
-
-
-def check_old_tables(configuration: ContainerdConfig) -> None:
+def _check_old_tables(config: ContainerdConfig) -> None:
     """Refuse the deprecated registry tables: CRI does not start with them and ``config_path``."""
-    for file in configuration.files:
+    for file in config.files:
         configs = file.registry.get("configs") or {}
         if not isinstance(configs, dict) or not all(isinstance(c, dict) for c in configs.values()):
             raise MirrorError(f"{file.path}: `registry.configs` is not a table of tables; fix it")
@@ -258,288 +244,153 @@ def check_old_tables(configuration: ContainerdConfig) -> None:
             )
 
 
-def with_config_path(configuration: ContainerdConfig, root: str) -> bytes | None:
-    """The content of `ContainerdConfig.effective_file` with ``config_path`` set to ``root``."""
-    file = configuration.effective_file
+def _with_config_path(file: ConfigFile, root: str) -> bytes | None:
+    """The content of ``file`` with ``config_path`` set to ``root``."""
     if file.registry.get("config_path") == root:
         return file.content
-    line = f'config_path = "{root}"'
-    table = f'[plugins."{file.plugin}".registry]'
+    setting = f'config_path = "{root}"'
+    new_table = [f'[plugins."{file.plugin}".registry]', f"  {setting}"]
     if file.content is None:
-        return toml_blocks.new_file(["version = 2", table, f"  {line}"])
-    text = file.content.decode()
-    changed = toml_blocks.merged(
-        text,
-        _config_blocks(text, file.plugin, table, line),
-        _expected(file.document, file.plugin, root),
-    )
-    if changed is None:
+        return toml_blocks.appended(None, ["version = 2", *new_table])
+    lines = toml_blocks.split(file.content)
+    blocks = [
+        Block(number, [toml_blocks.indent_of(line) + setting], replaces=True)
+        for number, line in enumerate(lines)
+        if line.lstrip().startswith("config_path")
+    ]
+    for number, header in toml_blocks.headers(lines):
+        if header == {"plugins": {file.plugin: {"registry": {}}}}:
+            blocks.append(Block(number + 1, [f"{toml_blocks.indent_of(lines[number])}  {setting}"]))
+    blocks.append(Block(len(lines), new_table))
+    plugins = table(file.document, "plugins")
+    cri = table(plugins, file.plugin) | {"registry": file.registry | {"config_path": root}}
+    expected = file.document | {"plugins": plugins | {file.plugin: cri}}
+    if (changed := toml_blocks.merged(file.content, blocks, expected)) is None:
         raise MirrorError(
             f'{file.path}: cannot set config_path in its plugins."{file.plugin}".registry, '
-            f"which is not written as a table; set it there by hand: {line}"
+            f"which is not written as a table; set it there by hand: {setting}"
         )
-    return changed.encode()
+    return changed
 
 
-def _is_2x(version: object) -> bool:
-    """Only containerd 2.x has files of version 3 and later, and prints no earlier one."""
-    return isinstance(version, int) and version >= 3
+def hosts_files(files: HostFiles, *roots: str) -> Iterator[tuple[str, str]]:
+    """Each ``hosts.toml`` below ``roots``: its registry or `ALL_OTHERS`, and its path."""
+    for path in files.glob(*(f"{root}/*/hosts.toml" for root in roots)):
+        name = path.split("/")[-2]
+        yield ALL_OTHERS if name == _DEFAULT else _registry_of(name), path
 
 
-def _plugin(document: toml_blocks.Document, main: toml_blocks.Document | None) -> str:
-    """The CRI plugin's name in a file: by its version, unless only another one's table is there."""
-    # Without a version a file is of version 1, and an imported one as the main file. A new file is
-    # written as version 2, which containerd 1.x and 2.x both read.
-    version = document.get("version", (main or {}).get("version", 1 if document else 2))
-    first = _PLUGINS[min(max(version, 1), 3)] if isinstance(version, int) else _PLUGINS[2]
-    existing = [name for name in (first, *_PLUGINS.values()) if _table(document, name) is not None]
-    return existing[0] if existing and version != 1 else first
-
-
-def _imports(files: HostFiles, path: str, document: toml_blocks.Document) -> list[str]:
-    patterns = document.get("imports", [])
-    found: list[str] = []
-    for pattern in patterns if isinstance(patterns, list) else []:
-        found += files.glob(posixpath.normpath(posixpath.join(posixpath.dirname(path), pattern)))
+def mirrored_below(files: HostFiles, url: str, *roots: str) -> dict[str, str]:
+    """The first ``hosts.toml`` of each registry that is pulled from ``url``."""
+    found: dict[str, str] = {}
+    for registry, path in hosts_files(files, *roots):
+        if _has_host(toml_blocks.parse(files.read(path), path), url):
+            found.setdefault(registry, path)
     return found
 
 
-def _table(document: toml_blocks.Document, plugin: str) -> dict[str, Any] | None:
-    plugins = document.get("plugins", {})
-    table = plugins.get(plugin) if isinstance(plugins, dict) else None
-    return table if isinstance(table, dict) else None
+def hosts_toml_from_certificates(files: HostFiles, directory: str) -> bytes:
+    """The ``hosts.toml`` that is equivalent to the certificates in a registry's directory.
 
-
-def _expected(document: toml_blocks.Document, plugin: str, root: str) -> toml_blocks.Document:
-    """``document`` with ``config_path`` set."""
-    plugins = document.get("plugins", {})
-    table = plugins.get(plugin, {})
-    registry = {**table.get("registry", {}), "config_path": root}
-    return {**document, "plugins": {**plugins, plugin: {**table, "registry": registry}}}
-
-
-def _config_blocks(text: str, plugin: str, table: str, line: str) -> Iterator[toml_blocks.Block]:
-    lines = toml_blocks.split(text)
-    for number, each in enumerate(lines):
-        if each.lstrip().startswith("config_path"):
-            body = [toml_blocks.indent_of(each) + line]
-            yield toml_blocks.Block(line=number, body=body, replaces=True)
-    for number, header in toml_blocks.headers(lines):
-        if header == {"plugins": {plugin: {"registry": {}}}}:
-            body = [f"{toml_blocks.indent_of(lines[number])}  {line}"]
-            yield toml_blocks.Block(line=number + 1, body=body)
-    yield toml_blocks.Block(line=len(lines), body=[table, f"  {line}"])
-
-
-RESTART = "systemctl restart containerd   # containers keep running"
-DEFAULT = "_default"
-"""The directory that stands for all registries without one of their own."""
-
-
-class _Hosts(Struct, frozen=True, kw_only=True):
-    """containerd's settings for one registry."""
-
-    path: str
-    """The ``hosts.toml`` to write, in the first directory of ``config_path``."""
-    base: bytes | None
-    """That file's content without our block."""
-    text: bytes | None
-    """The registry's existing settings, from any directory."""
-    source: str
-    """The path that ``text`` comes from."""
-
-    @property
-    def is_elsewhere(self) -> bool:
-        """Whether ``source`` is in a later directory, which most pulls ignore."""
-        own = posixpath.dirname(posixpath.dirname(self.path))
-        return not self.source.startswith(f"{own}/")
-
-
-def install(files: HostFiles, mirror: Mirror) -> InstallPlan:
-    """The plan; `MirrorError` when a file cannot be merged with ours.
-
-    Mirrors ``mirror.registries``, or all if that is empty. Earlier installs are kept.
+    They are named as Docker has it (containerd, core/remotes/docker/config, ``loadCertFiles``):
+    ``*.crt`` are CAs, ``*.cert`` and ``*.key`` of one name belong together.
     """
-    configuration = read_configuration(files)
-    roots = configuration.roots or list(DEFAULT_ROOTS)
-    changes, notes, upstreams = [], [], []
-    restart: dict[str, str] = {}
-    if configuration.cri_is_off:
-        notes.append(
-            f"{CONFIG} switches CRI off, so only ctr and nerdctl pull here: "
-            f"ctr images pull --hosts-dir {roots[0]} …"
-        )
-    else:
-        check_old_tables(configuration)
-        effective_file = configuration.effective_file
-        current, after = files.read(effective_file.path), with_config_path(configuration, roots[0])
-        changes.append(_change(effective_file.path, current, effective_file.content, after))
-        restart = {Runtime.CONTAINERD: RESTART} if after != current else {}
-    selected = set(mirror.registries or [DEFAULT])
-    for name in sorted({*_registries(files, roots), *selected}):
-        hosts = _hosts(files, roots, name)
-        upstream = _upstream(name, hosts, mirror)
-        is_mirrored = name in selected or _is_ours(files, hosts.path)
-        if not is_mirrored and not mirror.registries:
-            is_mirrored = not (upstream.unsupported or is_host_local(name))
-            notes += [] if is_mirrored else [_bypass_note(upstream)]
-        if is_mirrored:
-            upstreams.append(upstream)
-            notes += [_unreachable_note(upstream)] if upstream.unsupported else []
-        if is_mirrored or hosts.is_elsewhere:
-            changes.append(_host_change(files, hosts, mirror.url if is_mirrored else None))
-    return InstallPlan(
-        changes=tuple(changes),
-        notes=tuple(notes),
-        activations=restart,
-        upstreams=tuple(upstreams),
-    )
+    cas, certs, keys = (files.glob(f"{escape(directory)}/*.{x}") for x in ("crt", "cert", "key"))
+    pairs = [(path, path.removesuffix(".cert") + ".key") for path in certs]
+    settings = {"ca": cas, "client": [[path, key if key in keys else path] for path, key in pairs]}
+    lines = (f"{key} = {quoted(value)}\n" for key, value in settings.items() if value)
+    return "".join(lines).encode()
 
 
-def config_files(files: HostFiles) -> Sequence[str]:
-    """Every file that could hold a block of ours."""
-    configuration = read_configuration(files)
-    roots = {*DEFAULT_ROOTS, *configuration.roots}
-    hosts = [path for root in sorted(roots) for path in files.glob(f"{root}/*/hosts.toml")]
-    return [*hosts, *(file.path for file in configuration.files)]
-
-
-def unread_files(files: HostFiles, changes: Sequence[Change]) -> Iterator[str]:
-    """Notes about ``hosts.toml`` files that containerd ignores after uninstall."""
-    after = {change.path: change.after for change in changes}
-    before = read_configuration(files, with_ours=True)
-    if before.effective_file.path not in after or read_configuration(files).roots:
-        return
-    for root in before.roots:
-        for path in files.glob(f"{root}/*/hosts.toml"):
-            if after.get(path, b"") is not None:
-                yield (
-                    f"{path} is not read any more: {before.effective_file.path} had no "
-                    "config_path before; "
-                    f'to change that, set config_path = "{root}" there'
-                )
-
-
-def confirm(files: HostFiles) -> None:
-    """Verify ``config_path`` with ``containerd config dump``. Raises `MirrorError`."""
-    configuration, dumped = read_configuration(files, with_ours=True), files.containerd_dump()
-    if (
-        dumped is None
-        or configuration.cri_is_off
-        or containerd_roots(dumped) == configuration.roots
-    ):
-        return
-    roots = ":".join(containerd_roots(dumped)) or "none"
-    wanted = ":".join(configuration.roots)
-    raise MirrorError(
-        f"containerd does not take config_path from {configuration.effective_file.path}: "
-        "`containerd "
-        f"config dump` shows {roots}; change that to {wanted} and run this again"
-    )
-
-
-def has_directory(files: HostFiles, registry: str) -> bool:
-    """Whether containerd looks at a directory of the registry's own, and not at ``_default``."""
-    roots = read_configuration(files, with_ours=True).roots
-    return any(
-        name in files.directories(root) for root in roots for name in directory_names(registry)
-    )
-
-
-def directory_names(registry: str) -> Sequence[str]:
+def directory_names(registry: str) -> list[str]:
     """Directories that stand for a registry, in containerd's order."""
-    host, colon, port = registry.rpartition(":")
-    return [f"{host}_{port}_", registry] if colon and host and port.isdecimal() else [registry]
+    host, _, port = registry.rpartition(":")
+    return [f"{host}_{port}_", registry] if host and port.isdecimal() else [registry]
 
 
-def registry_of(directory: str) -> str:
-    """The registry that a directory stands for."""
+def is_registry(name: str) -> bool:
+    """Whether image names can begin with ``name``."""
+    with suppress(ValueError):
+        return parse_registry_name(name) == name
+    return False
+
+
+def _registry_of(directory: str) -> str:
     host, _, port = directory.removesuffix("_").rpartition("_")
     return f"{host}:{port}" if directory.endswith("_") and port.isdecimal() else directory
-
-
-def _base(files: HostFiles, path: str) -> bytes | None:
-    content = files.read(path)
-    return None if content is None else toml_blocks.stripped(content, path)
-
-
-def _is_ours(files: HostFiles, path: str) -> bool:
-    """Whether the file has a block of an earlier install."""
-    return files.read(path) != _base(files, path)
 
 
 def _registries(files: HostFiles, roots: Sequence[str]) -> set[str]:
     """Registries that have a directory which containerd looks at."""
     found: set[str] = set()
     for root in roots:
-        names = files.directories(root)
-        found |= {registry_of(name) for name in names if is_registry(registry_of(name))}
-        if DEFAULT in names:
-            found.add(DEFAULT)
-            if _base(files, f"{root}/{DEFAULT}/hosts.toml") is not None:
-                break  # it stands for whatever the next directories have
+        names = map(_registry_of, files.directories(root))
+        found |= {name for name in names if name == _DEFAULT or is_registry(name)}
+        if original(files, f"{root}/{_DEFAULT}/hosts.toml") is not None:
+            break  # it stands for whatever the next directories have
     return found
 
 
-def _hosts(files: HostFiles, roots: Sequence[str], registry: str) -> _Hosts:
-    """A registry's settings, from the first directory that has any."""
+def _find_hosts(files: HostFiles, roots: Sequence[str], registry: str) -> tuple[str, str, bytes]:
+    """A registry's ``hosts.toml`` in the first root; the source and text of its present settings.
+
+    Those come from the first directory that has any.
+    """
     names = directory_names(registry)
     existing = [name for name in names if name in files.directories(roots[0])]
     path = f"{roots[0]}/{(existing or names)[0]}/hosts.toml"
-    base = _base(files, path)
-    if base is not None:
-        return _Hosts(path=path, base=base, text=base, source=path)
+    if (content := original(files, path)) is not None:
+        return path, path, content
     for directory in (f"{root}/{name}" for root in roots for name in names):
         source = f"{directory}/hosts.toml"
-        text = _base(files, source)
-        if text is not None:
-            check_movable(text, source)
-            return _Hosts(path=path, base=None, text=text, source=source)
-        text = hosts_toml_from_certificates(files, directory)
-        if text is not None:
-            return _Hosts(path=path, base=None, text=text, source=directory)
-    return _Hosts(path=path, base=None, text=None, source=path)
+        if (content := original(files, source)) is not None:
+            _check_movable(toml_blocks.parse(content, source), source)
+            return path, source, content
+        if content := hosts_toml_from_certificates(files, directory):
+            return path, directory, content
+    return path, path, b""
 
 
-def _host_change(files: HostFiles, hosts: _Hosts, url: str | None) -> Change:
-    """The file with the node before all others, or without it."""
-    if hosts.base is None:
-        after = new_hosts_toml(hosts.text or b"", url, hosts.path)
-    else:
-        after = with_host(hosts.base, url, hosts.path) if url else hosts.base
-    return _change(hosts.path, files.read(hosts.path), hosts.base, after)
+def _check_movable(document: Document, path: str) -> None:
+    """Refuse relative paths, which break when the file is copied."""
+    for host in (document, *(table(document, "host", url) for url in table(document, "host"))):
+        for name in chain(strings(host.get("ca")), *client_files(host)):
+            if not posixpath.isabs(name):
+                raise MirrorError(
+                    f"{path} has the relative path {name}, and must be copied because most pulls "
+                    "of containerd 2 ignore its directory; make the path absolute and run this "
+                    "again"
+                )
 
 
-def _upstream(registry: str, hosts: _Hosts, mirror: Mirror) -> RuntimeRegistry:
-    if registry == DEFAULT:
-        return RuntimeRegistry(name=registry)
-    document = toml_blocks.parse(hosts.text or b"", hosts.source)
-    try:
-        return upstream_of(registry, document, hosts.source, node=mirror.url)
-    except ValueError as error:
-        raise MirrorError(f"{hosts.source} has an invalid host ({error}); fix it") from error
-
-
-def _unreachable_note(upstream: RuntimeRegistry) -> str:
-    return (
-        f"the node may not reach {upstream.name}: {_difference(upstream)}; if so, containerd "
-        "pulls directly, and `eagle-node mirror check` shows why"
+def _has_host(document: Document, url: str) -> bool:
+    """Whether a ``hosts.toml`` names ``url`` as a host that images are pulled from."""
+    return any(
+        "pull" in strings(table(document, "host", name).get("capabilities", _CAPABILITIES))
+        for name in table(document, "host")
+        if name.rstrip("/").removesuffix("/v2") == url
     )
 
 
-def _difference(upstream: RuntimeRegistry) -> str:
-    return f"containerd {' and '.join(upstream.unsupported)} ({upstream.source}), unlike the node"
-
-
-def _bypass_note(upstream: RuntimeRegistry) -> str:
-    why = _difference(upstream) if upstream.unsupported else "it is a registry of this host"
-    return (
-        f"pulls from {upstream.name} do not use the node: {why}; to change that, run: eagle-node "
-        f"mirror install --registry {upstream.name}"
-    )
-
-
-def _change(path: str, current: bytes | None, base: bytes | None, after: bytes | None) -> Change:
-    return Change(
-        path=path, runtime=Runtime.CONTAINERD, current=current, without_ours=base, after=after
-    )
+def _with_host(content: bytes, url: str, path: str) -> bytes:
+    """``content`` with ``url`` as its first host; unchanged if it has that host already."""
+    document, lines = toml_blocks.parse(content, path), toml_blocks.split(content)
+    if not isinstance(hosts := document.get("host", {}), dict):
+        raise MirrorError(f"{path}: `host` is not a table, so containerd cannot read it; fix it")
+    if _has_host(document, url):
+        return content
+    body = [f'[host."{url}"]', f"  capabilities = {quoted(_CAPABILITIES)}"]
+    # Before the first line that is a table's header, or after the keys when there is none.
+    blocks = [
+        block
+        for number, _ in toml_blocks.headers(lines)
+        for block in toml_blocks.blocks_before(lines, number, body)
+    ]
+    expected = document | {"host": hosts | {url: {"capabilities": _CAPABILITIES}}}
+    changed = toml_blocks.merged(content, [*blocks, Block(len(lines), body)], expected)
+    if changed is None or next(iter(toml_blocks.parse(changed, path)["host"])) != url:
+        raise MirrorError(
+            f"{path}: cannot put a host before the others, which are not written as tables; write "
+            f'each as [host."URL"], or add [host."{url}"] before them by hand'
+        )
+    return changed

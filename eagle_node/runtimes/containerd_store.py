@@ -12,12 +12,14 @@ import asyncio
 import logging
 import os
 import stat
-from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence, Set
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence, Set
 from contextlib import AsyncExitStack, suppress
+from functools import partial
 from pathlib import Path
 from typing import Self
 
 from msgspec import Struct
+from msgspec.structs import astuple
 
 from eagle_node.cache.cache import BlobCache
 from eagle_node.cache.files import boot_and_layout
@@ -31,14 +33,13 @@ from eagle_node.common.errors import BadDigest, EagleError, Unavailable
 from eagle_node.common.layout import MAX_SIZE, layout_of
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.sqlite import TableStore
-from eagle_node.common.tasks import Clock, TaskSet, monotonic, run_in_thread
+from eagle_node.common.tasks import TaskSet, monotonic, run_in_thread
 from eagle_node.common.text import format_size
 from eagle_node.common.values import Digest, parse_digest
 from eagle_node.config.config import Config
 from eagle_node.download.download import INLINE_LIMIT
 from eagle_node.download.manager import Downloads
-from eagle_node.runtimes import containerd
-from eagle_node.runtimes.containerd import CONFIG
+from eagle_node.runtimes.containerd import CONFIG, ContainerdConfig
 from eagle_node.runtimes.system_files import HostFiles, MirrorError
 from eagle_node.runtimes.verification_queue import VerificationQueue, VerificationState
 from eagle_node.torrent.metainfo import (
@@ -55,6 +56,17 @@ ROOT = Path("/var/lib/containerd")
 STORE = "io.containerd.content.v1.content"
 """The content store's directory below the root; blobs are in ``blobs/sha256/HEX`` in there."""
 _BLOBS = Path("blobs", "sha256")
+SCAN_S = 1.0
+"""Scan interval. The directory is listed only if it has changed."""
+IDLE_S = 3.0
+"""A cached copy is dropped after this idle time, longer than the pauses within a pull."""
+_FULL_SCAN_S = 60.0
+"""Interval of scans that stat every file."""
+_DEDUPE_INTERVAL_S = 0.5
+_VERIFY_TIMEOUT_S = 5.0
+"""How long a client waits for verification before the blob is downloaded instead."""
+_STEP = 4 << 20
+"""Bytes that a thread hashes at a time."""
 
 
 class StoreUnreadable(Unavailable):
@@ -68,23 +80,25 @@ class StoreUnreadable(Unavailable):
         """containerd is not installed, or has never pulled."""
 
 
-class StoreListing(Struct, frozen=True, kw_only=True):
+class StoreListing(Struct, frozen=True):
     """A snapshot of the store's directory."""
 
     directory: Path
     stamp: tuple[int, int, int]
     """Device, inode and time of change of the directory."""
-    settled: bool = False
+    settled: bool
     """Two scans saw this stamp, so any further change must alter it."""
-    files: Mapping[Digest, FileIdentity] = {}
+    files: Mapping[Digest, FileIdentity]
 
 
 def configured_root(files: HostFiles | None = None) -> Path:
     """The root of a host's containerd, as its configuration says; `ROOT` when it does not."""
     try:
-        return Path(containerd.configured_root(files or HostFiles()) or ROOT)
+        config = ContainerdConfig(files or HostFiles())
     except MirrorError:
         return ROOT
+    roots = (str(file.document.get("root")) for file in reversed(config.files))
+    return next((Path(root) for root in roots if root.startswith("/")), ROOT)
 
 
 def blobs_directory(path: Path) -> Path:
@@ -123,9 +137,7 @@ def list_store(path: Path, before: StoreListing | None, *, full_scan: bool) -> S
         if before is not None and same and before.settled and not full_scan:
             return before
         known = {} if full_scan or before is None else before.files
-        return StoreListing(
-            directory=directory, stamp=stamp, settled=same, files=_files(directory, known)
-        )
+        return StoreListing(directory, stamp, same, _files(directory, known))
     except PermissionError as error:
         raise _forbidden(directory) from error
     except OSError as error:
@@ -148,17 +160,12 @@ def _files(directory: Path, known: Mapping[Digest, FileIdentity]) -> Mapping[Dig
     found: dict[Digest, FileIdentity] = {}
     with os.scandir(directory) as entries:
         for entry in entries:
-            try:
+            with suppress(BadDigest, FileNotFoundError):
                 digest = parse_digest(f"sha256:{entry.name}")
-                identity = known.get(digest)
-                if identity is None or identity.inode != entry.inode():
-                    status = entry.stat(follow_symlinks=False)
-                    if not stat.S_ISREG(status.st_mode):
-                        continue
-                    identity = FileIdentity.of(status)
-            except (BadDigest, FileNotFoundError):
-                continue
-            found[digest] = identity
+                if digest in known and known[digest].inode == entry.inode():
+                    found[digest] = known[digest]
+                elif stat.S_ISREG((status := entry.stat(follow_symlinks=False)).st_mode):
+                    found[digest] = FileIdentity.of(status)
     return found
 
 
@@ -186,21 +193,9 @@ class VerifiedFiles(TableStore):
 
     MIGRATIONS = (_CREATE,)
 
-    def __init__(self, path: Path | None) -> None:
-        super().__init__(path)
-        self._written_by = boot_and_layout()
-
-    async def __aenter__(self) -> Self:
-        await super().__aenter__()
-        try:
-            await self._execute(("DELETE FROM verified WHERE boot <> ?", [(self._written_by,)]))
-        except BaseException:
-            await super().__aexit__()
-            raise
-        return self
-
-    async def identities(self) -> dict[Digest, FileIdentity]:
+    async def load(self) -> dict[Digest, FileIdentity]:
         """Every file that was verified."""
+        await self._execute(("DELETE FROM verified WHERE boot <> ?", [(boot_and_layout(),)]))
         rows = await self._rows(
             "SELECT digest, device, inode, size, modified, changed FROM verified"
         )
@@ -211,103 +206,17 @@ class VerifiedFiles(TableStore):
             for digest, device, inode, size, modified, changed in rows
         }
 
-    async def layers(self, digest: Digest) -> bytes | None:
-        """The piece hashes of a blob that was verified; None when it is not known."""
+    async def layers(self, digest: Digest) -> bytes:
+        """The piece hashes of a blob that was verified; empty when it is not known."""
         row = await self._row("SELECT layers FROM verified WHERE digest = ?", digest)
-        return None if row is None else bytes(row[0])
+        return bytes(row[0]) if row else b""
 
-    async def verified(self, digest: Digest, identity: FileIdentity, layers: bytes) -> None:
-        """Record that a file matches its digest."""
-        row = (
-            digest,
-            identity.device,
-            identity.inode,
-            identity.size,
-            identity.modified_ns,
-            identity.changed_ns,
-            layers,
-            self._written_by,
-        )
-        await self._execute(
-            ("INSERT OR REPLACE INTO verified VALUES (?, ?, ?, ?, ?, ?, ?, ?)", [row])
-        )
+    async def add(self, file: ExternalBlob, layers: bytes) -> None:
+        row = (file.digest, *astuple(file.identity), layers, boot_and_layout())
+        await self._execute(("INSERT OR REPLACE INTO verified VALUES (?,?,?,?,?,?,?,?)", [row]))
 
     async def forget(self, digests: Collection[Digest]) -> None:
-        """Delete the rows of removed or replaced files."""
-        rows = [(digest,) for digest in digests]
-        await self._execute(("DELETE FROM verified WHERE digest = ?", rows))
-
-
-IDLE_S = 3.0
-"""A cached copy is dropped after this idle time, longer than the pauses within a pull."""
-_DEDUPE_INTERVAL_S = 0.5
-
-
-class Deduplication:
-    """Drops cached blobs that containerd also has, unless they are pinned."""
-
-    def __init__(
-        self,
-        cache: BlobCache,
-        downloads: Downloads,
-        offer: Callable[[Digest], Awaitable[object]],
-        *,
-        clock: Clock = monotonic,
-        idle_s: float = IDLE_S,
-    ) -> None:
-        """``offer`` starts seeding a blob from containerd's store before its copy is dropped."""
-        self._cache = cache
-        self._downloads = downloads
-        self._offer = offer
-        self._clock = clock
-        self._idle_s = idle_s
-        self._idle_since: dict[Digest, float] = {}
-
-    async def run(self) -> None:
-        """Until cancelled."""
-        while True:
-            await asyncio.sleep(_DEDUPE_INTERVAL_S)
-            await self._drop_idle()
-
-    async def _drop_idle(self) -> None:
-        now = self._clock()
-        copies = {d for d in self._cache.external_blobs() if self._cache.has_own_copy(d)}
-        for gone in self._idle_since.keys() - copies:
-            del self._idle_since[gone]
-        for digest in copies:
-            if self._is_used(digest):
-                self._idle_since[digest] = now
-            elif now - self._idle_since.setdefault(digest, now) >= self._idle_s:
-                await self._drop(digest)
-
-    def _is_used(self, digest: Digest) -> bool:
-        cache, downloads = self._cache, self._downloads
-        return (
-            cache.is_pinned(digest)
-            or cache.is_in_use(digest)
-            or downloads.get(digest) is not None
-            or downloads.seeding.is_uploading(digest)
-        )
-
-    async def _drop(self, digest: Digest) -> None:
-        try:
-            await self._offer(digest)
-        except EagleError as error:
-            log.info("keeping the cached copy of %s: %s", digest, error)
-            self._idle_since[digest] = self._clock()
-            return
-        if digest in self._cache.external_blobs() and not self._is_used(digest):
-            await self._cache.drop(digest, is_duplicate=True)
-
-
-SCAN_S = 1.0
-"""Scan interval. The directory is listed only if it has changed."""
-FULL_SCAN_S = 60.0
-"""Interval of scans that stat every file."""
-VERIFY_TIMEOUT_S = 5.0
-"""How long a client waits for verification before the blob is downloaded instead."""
-_STEP = 4 << 20
-"""Bytes that a thread hashes at a time."""
+        await self._execute(("DELETE FROM verified WHERE digest = ?", [(d,) for d in digests]))
 
 
 class StoreState(Struct, frozen=True, kw_only=True):
@@ -340,55 +249,41 @@ class ContainerdStore:
         metrics: Metrics,
         index: Path | None,
         root_certificate: bytes = b"",
-        clock: Clock = monotonic,
         scan_s: float = SCAN_S,
         idle_s: float = IDLE_S,
     ) -> None:
         """``index`` is the database's file."""
-        self._scan_s = scan_s
-        self._idle_s = idle_s
-        chosen = config.containerd_store.path if config.containerd_store is not None else None
         self._config = config
-        self._path = chosen or configured_root()
-        self._expected = chosen is not None
         self._cache = cache
         self._downloads = downloads
         self._metrics = metrics
         self._index = VerifiedFiles(index)
         self._root_certificate = root_certificate
-        self._clock = clock
-        self._queue = VerificationQueue({})
+        self._scan_s = scan_s
+        self._idle_s = idle_s
+        self._chosen_path = config.containerd_store.path if config.containerd_store else None
+        self._path = self._chosen_path or configured_root()
         self._offers: dict[Digest, Sequence[SegmentTorrent]] = {}
         """Blobs offered to peers, least recently used first."""
-        self._max_torrents = config.max_torrents
+        self._to_offer: asyncio.Queue[Digest] = asyncio.Queue()
         self._listing: StoreListing | None = None
         self._full_scan_at = 0.0
         self._error = ""
-        self._verified_before: frozenset[Digest] = frozenset()
-        """Blobs verified by an earlier process; cleared after the first scan."""
-        self._to_offer: asyncio.Queue[Digest] = asyncio.Queue()
         self._unreadable: set[Digest] = set()
         """Files whose read error has been logged."""
-        self._urgent: dict[Digest, asyncio.Event] = {}
-        """Per file being verified: set when a client waits for it."""
-        self._finished: dict[Digest, asyncio.Event] = {}
-        """Set when a file's verification has ended."""
+        self._queue_changed = asyncio.Event()
         self._tasks = TaskSet()
-        self._stack = AsyncExitStack()
 
     async def __aenter__(self) -> Self:
         async with AsyncExitStack() as stack:
             await stack.enter_async_context(self._index)
             stack.push_async_callback(self._tasks.cancel)
-            remembered = await self._index.identities()
-            self._verified_before = frozenset(remembered)
-            self._queue = VerificationQueue(remembered)
+            self._verified_before = await self._index.load()
+            """Blobs verified by an earlier process; cleared after the first scan."""
+            self._queue = VerificationQueue(self._verified_before, self._cache.has_own_copy)
             self._tasks.spawn(
-                self._offer_external(), name="containerd-store-offers", essential=True
+                self._offer_to_peers(), name="containerd-store-offers", essential=True
             )
-            for digest in self._cache.blobs():
-                self._queue.cached(digest)
-            self._cache.on_commit.append(self._queue.cached)
             self._cache.on_external_removed.append(self._file_changed)
             self._downloads.seeding.external_seeder = self
             self._stack = stack.pop_all()
@@ -415,14 +310,7 @@ class ContainerdStore:
         """Scan the store and deduplicate until cancelled."""
         async with TaskSet() as tasks:
             if self._config.containerd_dedupe:
-                dedupe = Deduplication(
-                    self._cache,
-                    self._downloads,
-                    self.torrents_of,
-                    clock=self._clock,
-                    idle_s=self._idle_s,
-                )
-                tasks.spawn(dedupe.run(), name="containerd-store-dedupe")
+                tasks.spawn(self._deduplicate(), name="containerd-store-dedupe")
             while True:
                 await self._scan()
                 await asyncio.sleep(self._scan_s)
@@ -432,17 +320,11 @@ class ContainerdStore:
         return self._offers
 
     async def ready(self, digest: Digest) -> None:
-        """Verify a pending file now, waiting at most `VERIFY_TIMEOUT_S`."""
-        self._queue.request(digest, self._clock())
-        if not self._queue.is_urgent(digest):
-            return
-        finished = self._finished.setdefault(digest, asyncio.Event())
-        self._read_next()
-        if digest in self._urgent:
-            self._urgent[digest].set()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(VERIFY_TIMEOUT_S):
-                await finished.wait()
+        """Verify a pending file now, waiting at most `_VERIFY_TIMEOUT_S`."""
+        self._queue.request(digest, monotonic())
+        if self._queue.is_urgent(digest):
+            self._read_next()
+            await self._wait_until(lambda: not self._queue.is_urgent(digest), _VERIFY_TIMEOUT_S)
 
     async def torrents_of(self, digest: Digest) -> Sequence[SegmentTorrent]:
         """Offer a blob and return its torrents; a blob that is sent inline has none."""
@@ -454,7 +336,9 @@ class ContainerdStore:
             raise Unavailable(f"{digest} is not in {self._path} any more")
         if external.size <= INLINE_LIMIT:
             return []
-        torrents = await self._torrents(external)
+        layers = split_layers(await self._index.layers(digest), external.size)
+        layers = layers or split_layers((await self._hash(external)).layers, external.size)
+        torrents = await asyncio.to_thread(_assemble, external, layers, self._root_certificate)
         if self._cache.external_blobs().get(digest) != external:
             raise Unavailable(f"{digest} has just been removed from {self._path}")
         while self._offers and not self._has_room(external.size):
@@ -465,7 +349,7 @@ class ContainerdStore:
     def _has_room(self, size: int) -> bool:
         """Whether a blob of ``size`` bytes fits without taking another's place."""
         offered = sum(map(len, self._offers.values()))
-        return offered + len(layout_of(size).segments) <= self._max_torrents
+        return offered + len(layout_of(size).segments) <= self._config.max_torrents
 
     async def verify(self, digest: Digest) -> bool:
         """Verify a blob again. If it is corrupt or missing, withdraw it and return False."""
@@ -479,7 +363,7 @@ class ContainerdStore:
         return False
 
     async def _scan(self) -> None:
-        full_scan = self._clock() >= self._full_scan_at
+        full_scan = monotonic() >= self._full_scan_at
         try:
             found = await run_in_thread(list_store, self._path, self._listing, full_scan=full_scan)
         except StoreUnreadable as error:
@@ -489,27 +373,23 @@ class ContainerdStore:
             log.info("containerd's content store %s can be read", found.directory)
             self._error = ""
         if full_scan:
-            self._full_scan_at = self._clock() + FULL_SCAN_S
-        if found is self._listing:
-            self._read_next()
-            return
-        self._listing = found
-        withdrawn, offered = self._queue.listed(found.files)
-        self._withdraw(withdrawn)
-        for digest in offered:
-            self._offer(self._file(digest))
+            self._full_scan_at = monotonic() + _FULL_SCAN_S
+        if found is not self._listing:
+            self._listing = found
+            withdrawn, offered = self._queue.listed(found.files)
+            self._withdraw(withdrawn)
+            for digest in offered:
+                self._offer(self._file(digest))
         self._read_next()
-        if gone := self._verified_before - found.files.keys():
+        if gone := self._verified_before.keys() - found.files.keys():
             await self._forget(gone)
-        self._verified_before = frozenset()
+        self._verified_before = {}
 
     def _store_failed(self, error: StoreUnreadable) -> None:
         if str(error) != self._error:
             self._error = str(error)
-            expected = self._expected or self._listing is not None or not error.missing
-            log.log(
-                logging.WARNING if expected else logging.INFO, "containerd's content: %s", error
-            )
+            is_expected = self._chosen_path or self._listing or not error.missing
+            (log.warning if is_expected else log.info)("containerd's content: %s", error)
         self._listing = None
         for digest in self._queue.clear():
             self._remove(digest)
@@ -523,11 +403,18 @@ class ContainerdStore:
         self._read_next()
 
     def _read_next(self) -> None:
-        """Start the next verifications, and wake the clients of finished ones."""
-        for digest in self._queue.next(self._clock()):
+        """Start the next verifications, and wake those who wait for the queue."""
+        for digest in self._queue.next(monotonic()):
             self._tasks.spawn(self._check(self._file(digest)), name=f"verify-{digest[7:19]}")
-        for digest in [d for d in self._finished if not self._queue.is_urgent(d)]:
-            self._finished.pop(digest).set()
+        self._queue_changed.set()
+        self._queue_changed.clear()
+
+    async def _wait_until(self, condition: Callable[[], bool], timeout_s: float) -> None:
+        """Wait for a condition of the queue, at most ``timeout_s``."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                while not condition():
+                    await self._queue_changed.wait()
 
     def _offer(self, external: ExternalBlob) -> None:
         self._cache.add_external(external)
@@ -545,7 +432,7 @@ class ContainerdStore:
         self._cache.remove_external(digest)
         self._offers.pop(digest, None)
 
-    async def _offer_external(self) -> None:
+    async def _offer_to_peers(self) -> None:
         """Offer what containerd has, one after the other, as long as there is room."""
         while True:
             digest = await self._to_offer.get()
@@ -569,76 +456,83 @@ class ContainerdStore:
         return ExternalBlob(digest=digest, path=path, identity=self._listing.files[digest])
 
     async def _check(self, external: ExternalBlob) -> None:
-        urgent = self._urgent[external.digest] = asyncio.Event()
-        if self._queue.is_urgent(external.digest):
-            urgent.set()
+        """Verify a file that the queue has chosen."""
+        digest = external.digest
         try:
-            found = await self._hash(external, urgent)
+            found = await self._hash(external, self._config.containerd_verify_rate)
         except EagleError as error:
-            changed = isinstance(error, ExternalFileChanged) and not isinstance(
-                error, ExternalFileForbidden
-            )
+            is_forbidden = isinstance(error, ExternalFileForbidden)
+            changed = isinstance(error, ExternalFileChanged) and not is_forbidden
             if changed:
                 self._full_scan_at = 0.0
-            elif external.digest not in self._unreadable:
-                self._unreadable.add(external.digest)
+            elif digest not in self._unreadable:
+                self._unreadable.add(digest)
                 log.warning("cannot verify a blob in containerd's store: %s", error)
-            self._queue.failed(external.digest, self._clock(), changed=changed)
+            self._queue.failed(digest, monotonic(), changed=changed)
             self._read_next()
             return
-        finally:
-            del self._urgent[external.digest]
-        self._unreadable.discard(external.digest)
-        is_valid = found.digest == external.digest
-        if is_valid:
-            await self._remember(external, found)
+        self._unreadable.discard(digest)
+        if found.digest == digest:
+            try:
+                await self._index.add(external, found.layers)
+            except EagleError as error:
+                log.info("%s will be read again after a restart: %s", digest, error)
         else:
             self._metrics.digest_mismatches.labels("containerd").inc()
             log.error(
                 "%s does not match its digest (it has %s) and is not used; to replace it: ctr "
                 "content rm %s, then pull again",
-                *(external.path, found.digest, external.digest),
+                *(external.path, found.digest, digest),
             )
-        if self._queue.verified(external.digest, is_valid=is_valid):
+        if self._queue.verified(digest, is_valid=found.digest == digest):
             self._offer(external)
         self._read_next()
 
-    async def _remember(self, external: ExternalBlob, found: BlobHashes) -> None:
-        try:
-            await self._index.verified(external.digest, external.identity, found.layers)
-        except EagleError as error:
-            log.info("%s will be read again after a restart: %s", external.digest, error)
-
-    async def _hash(
-        self, external: ExternalBlob, urgent: asyncio.Event | None = None
-    ) -> BlobHashes:
-        """Hash a file, at a limited rate until ``urgent`` is set."""
-        if external.size > MAX_SIZE:
-            raise Unavailable(
-                f"{external.path} is too large for a blob: {format_size(external.size)}"
-            )
+    async def _hash(self, external: ExternalBlob, rate: int = 0) -> BlobHashes:
+        """Hash a file, at ``rate`` bytes/s (0: unlimited) unless a client waits for it."""
+        path, size = external.path, external.size
+        if size > MAX_SIZE:
+            raise Unavailable(f"{path} is too large for a blob: {format_size(size)}")
+        is_urgent = partial(self._queue.is_urgent, external.digest)
         with await run_in_thread(external.open) as file:
-            hashing = BlobHasher(file, external.size)
-            steps = iter(hashing)
+            hasher = BlobHasher(file, size)
+            steps = iter(hasher)
             try:
                 while count := await run_in_thread(_next_step, steps):
-                    if urgent is not None and self._config.containerd_verify_rate:
-                        with suppress(TimeoutError):
-                            async with asyncio.timeout(count / self._config.containerd_verify_rate):
-                                await urgent.wait()
+                    if rate:
+                        await self._wait_until(is_urgent, count / rate)
             except EOFError as error:
-                raise ExternalFileChanged(f"{external.path}: {error}") from error
+                raise ExternalFileChanged(f"{path}: {error}") from error
             except OSError as error:
-                raise Unavailable(f"cannot read {external.path}: {error.strerror}") from error
+                raise Unavailable(f"cannot read {path}: {error.strerror}") from error
             external.check(file)
-            return hashing.result()
+            return hasher.result()
 
-    async def _torrents(self, external: ExternalBlob) -> Sequence[SegmentTorrent]:
-        layers = split_layers(await self._index.layers(external.digest) or b"", external.size)
-        if not layers:
-            found = await self._hash(external)
-            layers = split_layers(found.layers, external.size)
-        return await asyncio.to_thread(_assemble, external, layers, self._root_certificate)
+    async def _deduplicate(self) -> None:
+        """Drop idle cached blobs that containerd also has, until cancelled."""
+        idle_since: dict[Digest, float] = {}
+        while True:
+            await asyncio.sleep(_DEDUPE_INTERVAL_S)
+            now = monotonic()
+            copies = filter(self._cache.has_own_copy, self._cache.external_blobs())
+            idle_since = {d: now if self._is_used(d) else idle_since.get(d, now) for d in copies}
+            for digest in [d for d, since in idle_since.items() if now - since >= self._idle_s]:
+                try:
+                    await self.torrents_of(digest)  # peers must not lose the blob
+                except EagleError as error:
+                    log.info("keeping the cached copy of %s: %s", digest, error)
+                    idle_since[digest] = monotonic()
+                    continue
+                if digest in self._cache.external_blobs() and not self._is_used(digest):
+                    await self._cache.drop(digest, is_duplicate=True)
+
+    def _is_used(self, digest: Digest) -> bool:
+        return (
+            self._cache.is_pinned(digest)
+            or self._cache.is_in_use(digest)
+            or self._downloads.get(digest) is not None
+            or self._downloads.seeding.is_uploading(digest)
+        )
 
 
 def _next_step(steps: Iterator[int]) -> int:

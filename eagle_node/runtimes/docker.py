@@ -1,4 +1,4 @@
-"""Docker: ``registry-mirrors`` in ``daemon.json``. No IO.
+"""Docker: ``registry-mirrors`` in ``daemon.json``.
 
 dockerd asks its mirrors in their order, then Docker Hub; it has mirrors for docker.io only.
 """
@@ -6,7 +6,7 @@ dockerd asks its mirrors in their order, then Docker Hub; it has mirrors for doc
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections import Counter
 from typing import Any
 
 from eagle_node.runtimes.system_files import (
@@ -18,11 +18,11 @@ from eagle_node.runtimes.system_files import (
     Mirror,
     MirrorError,
     Runtime,
+    sha256,
 )
 
 CONFIG = "/etc/docker/daemon.json"
 KEY = "registry-mirrors"
-RELOAD = "systemctl reload docker   # or: kill -HUP $(cat /run/docker.pid)"
 HUB = "docker.io"
 _FLAG = "--registry-mirror"
 _FLAG_FILES = (
@@ -35,38 +35,41 @@ _FLAG_FILES = (
 """Where distributions and people give dockerd its flags."""
 
 
-def install(files: HostFiles, mirror: Mirror, backup: Backup) -> InstallPlan:
+def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) -> InstallPlan:
     """The plan; `MirrorError` when dockerd would not start with the result."""
     if mirror.registries and HUB not in mirror.registries and CONFIG not in backup:
-        note = (
-            f"docker has mirrors for {HUB} only: nothing to do for {', '.join(mirror.registries)}"
-        )
-        return InstallPlan(notes=(note,))
+        others = ", ".join(mirror.registries)
+        return InstallPlan(notes=[f"docker has mirrors for {HUB} only: nothing to do for {others}"])
     _check_flags(files)
     current = files.read(CONFIG)
-    base = stripped(current, backup.get(CONFIG))
-    document = parse(base or b"", CONFIG)
-    mirrors = document.get(KEY, [])
-    if not isinstance(mirrors, list):
+    after = base = stripped(current, backup.get(CONFIG))
+    document = _parse(base)
+    if not isinstance(mirrors := document.get(KEY, []), list):
         raise MirrorError(f"{CONFIG}: {KEY} is not a list, so dockerd cannot read it; fix it")
-    after = base
-    if not names(mirrors, mirror.url):
+    if not has_mirror(mirrors, mirror.url):
         after = _rendered({**document, KEY: [mirror.url, *mirrors]})
-    change = Change(
-        path=CONFIG, runtime=Runtime.DOCKER, current=current, without_ours=base, after=after
-    )
-    return InstallPlan(
-        changes=(change,), activations={Runtime.DOCKER: RELOAD} if change.is_needed else {}
-    )
+    return InstallPlan(changes=[Change(CONFIG, runtime, current, base, after)])
+
+
+def config_files(files: HostFiles, runtime: Runtime) -> list[str]:
+    return [CONFIG]
+
+
+def mirrored(files: HostFiles, url: str, runtime: Runtime) -> dict[str, str]:
+    return {HUB: CONFIG} if has_mirror(_parse(files.read(CONFIG)).get(KEY), url) else {}
+
+
+def has_mirror(mirrors: object, url: str) -> bool:
+    return isinstance(mirrors, list) and url in [str(each).rstrip("/") for each in mirrors]
 
 
 def stripped(current: bytes | None, backed_up: BackedUpFile | None) -> bytes | None:
     """``current`` without our mirror; later changes by others are kept."""
     if current is None or backed_up is None:
         return current
-    if backed_up.is_unchanged(current):
+    if backed_up.after == sha256(current):
         return backed_up.before
-    document, before = parse(current, CONFIG), parse(backed_up.before or b"", CONFIG)
+    document, before = _parse(current), _parse(backed_up.before)
     mirrors = document.get(KEY)
     if not isinstance(mirrors, list) or backed_up.url not in mirrors:
         return current
@@ -78,21 +81,16 @@ def stripped(current: bytes | None, backed_up: BackedUpFile | None) -> bytes | N
     return _rendered(document)
 
 
-def parse(content: bytes, path: str) -> dict[str, Any]:
+def _parse(content: bytes | None) -> dict[str, Any]:
     """Parse ``daemon.json``, which may be empty. Raises `MirrorError`."""
     try:
-        text = content.decode()
+        text = (content or b"").decode()
         document = json.loads(text, object_pairs_hook=_unique) if text.strip() else {}
     except (ValueError, RecursionError) as error:
-        raise MirrorError(f"{path} is not JSON ({error}); fix it first") from error
+        raise MirrorError(f"{CONFIG} is not JSON ({error}); fix it first") from error
     if not isinstance(document, dict):
-        raise MirrorError(f"{path} is not a JSON object; fix it first")
+        raise MirrorError(f"{CONFIG} is not a JSON object; fix it first")
     return document
-
-
-def names(mirrors: Sequence[object], url: str) -> bool:
-    """Whether a list of mirrors holds ``url``."""
-    return url in [each.rstrip("/") for each in mirrors if isinstance(each, str)]
 
 
 def _rendered(document: dict[str, Any]) -> bytes:
@@ -100,22 +98,18 @@ def _rendered(document: dict[str, Any]) -> bytes:
 
 
 def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    document = dict(pairs)
-    if len(document) != len(pairs):
-        keys = [key for key, _ in pairs]
-        twice = next(key for key in keys if keys.count(key) > 1)
-        raise ValueError(f"the key {twice!r} appears twice")
-    return document
+    for key, count in Counter(key for key, _ in pairs).items():
+        if count > 1:
+            raise ValueError(f"the key {key!r} appears twice")
+    return dict(pairs)
 
 
 def _check_flags(files: HostFiles) -> None:
     """dockerd does not start when a setting is both a flag and in the file."""
-    for pattern in _FLAG_FILES:
-        for path in files.glob(pattern):
-            text = (files.read(path) or b"").decode("utf-8", "replace")
-            lines = [line for line in text.splitlines() if not line.lstrip().startswith("#")]
-            if any(_FLAG in line for line in lines):
-                raise MirrorError(
-                    f"{path} gives dockerd {_FLAG} as a flag, and dockerd does not start when "
-                    f"{CONFIG} has it too; move the flag's value there and run this again"
-                )
+    for path in files.glob(*_FLAG_FILES):
+        lines = (files.read(path) or b"").decode(errors="replace").splitlines()
+        if any(_FLAG in line for line in lines if not line.lstrip().startswith("#")):
+            raise MirrorError(
+                f"{path} gives dockerd {_FLAG} as a flag, and dockerd does not start when "
+                f"{CONFIG} has it too; move the flag's value there and run this again"
+            )

@@ -1,4 +1,4 @@
-"""k3s and RKE2: ``mirrors`` in ``registries.yaml``, from which they make containerd's files. No IO.
+"""k3s and RKE2: ``mirrors`` in ``registries.yaml``, from which they make containerd's files.
 
 Both regenerate containerd's ``config.toml`` and ``hosts.toml`` at each start (k3s,
 pkg/agent/containerd), so those files cannot be edited.
@@ -13,27 +13,21 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from eagle_node.common.net import is_host_local
+from eagle_node.common.text import printable
 from eagle_node.runtimes import containerd, toml_blocks
-from eagle_node.runtimes.containerd import registry_of
-from eagle_node.runtimes.node_tables import is_registry, quoted, upstream_of
+from eagle_node.runtimes.node_tables import upstream_of
 from eagle_node.runtimes.system_files import (
-    Change,
+    ALL_OTHERS,
+    Backup,
     HostFiles,
     InstallPlan,
     Mirror,
     MirrorError,
     Runtime,
-    RuntimeRegistry,
 )
-from eagle_node.runtimes.toml_blocks import Block
+from eagle_node.runtimes.toml_blocks import Block, quoted
 
-SOCKET = "/run/k3s/containerd/containerd.sock"
-"""The socket of the embedded containerd."""
-RESTART = {
-    Runtime.K3S: "systemctl restart k3s   # on agents: k3s-agent",
-    Runtime.RKE2: "systemctl restart rke2-server   # on agents: rke2-agent",
-}
-ALL = "*"
+_ALL = "*"
 """Stands for all registries without an entry of their own."""
 _KEY = re.compile(r"""("[^"]*"|'[^']*'|[^-\s"'#&*!|>%@`{}\[\],?][^#]*?)[ ]*:(?:[ ]+(.*))?""")
 _EMPTY_VALUES = ("", "{}", "[]", "~", "null")
@@ -49,67 +43,45 @@ def certs(runtime: Runtime) -> str:
     return f"/var/lib/rancher/{runtime}/agent/etc/containerd/certs.d"
 
 
-def install(files: HostFiles, mirror: Mirror, runtime: Runtime) -> InstallPlan:
+def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) -> InstallPlan:
     """The plan: `config` with the node as the first endpoint of the registries' mirrors.
 
     Registries of an earlier install stay. Raises `MirrorError` if the file cannot be edited.
     """
     path = config(runtime)
-    current = files.read(path)
-    base = None if current is None else toml_blocks.stripped(current, path)
-    upstreams = list(_upstreams(files, mirror, runtime))
-    names = [*(mirror.registries or (ALL,)), *_installed_registries(current, base)]
-    text = (base or b"").decode("utf-8", "replace")
-    if ALL in names:  # it does not stand for registries that have settings of their own
-        others = [*(each.name for each in upstreams), *(_mirrors(text) or ())]
+    base = toml_blocks.original(files, path)
+    upstreams = [
+        upstream_of(name, toml_blocks.parse(files.read(hosts), hosts), hosts, node=mirror.url)
+        for name, hosts in containerd.hosts_files(files, certs(runtime))
+        if containerd.is_registry(name)
+    ]
+    theirs, current = _mirrors(base), _mirrors(files.read(path))
+    earlier = [name for name in current if theirs.get(name) != current[name]]
+    names = [*(mirror.registries or [_ALL]), *earlier]
+    if _ALL in names:  # it does not stand for registries that have settings of their own
+        others = [*(each.name for each in upstreams), *theirs]
         names += [name for name in others if not is_host_local(name)]
-    names = list(dict.fromkeys(names))
-    if base is None:
-        after = toml_blocks.new_file(["mirrors:", *_entries_of(names, mirror.url, "  ")])
-    else:
-        after = _with_endpoint(text, names, mirror.url, path).encode()
-    change = Change(path=path, runtime=runtime, current=current, without_ours=base, after=after)
-    return InstallPlan(
-        changes=(change,),
-        activations={runtime: RESTART[runtime]} if change.is_needed else {},
-        upstreams=tuple(upstreams),
-    )
+    after = _with_endpoint(base, list(dict.fromkeys(names)), mirror.url, path)
+    change = toml_blocks.change(files, path, runtime, after)
+    return InstallPlan(changes=[change], upstreams=upstreams)
 
 
-def mirrored(files: HostFiles, mirror: Mirror, runtime: Runtime) -> Mapping[str, str]:
-    """The configuration file of each mirrored registry, including `ALL`."""
+def config_files(files: HostFiles, runtime: Runtime) -> list[str]:
+    return [config(runtime)]
+
+
+def mirrored(files: HostFiles, url: str, runtime: Runtime) -> dict[str, str]:
     path = config(runtime)
-    entries = _mirrors((files.read(path) or b"").decode("utf-8", "replace")) or {}
-    found = {name: path for name, text in entries.items() if _has_url(text, mirror.url)}
-    for path in files.glob(f"{certs(runtime)}/*/hosts.toml"):
-        if containerd.has_host(files.read(path) or b"", mirror.url, path):
-            name = path.split("/")[-2]
-            found.setdefault(ALL if name == "_default" else registry_of(name), path)
-    return found
-
-
-def _installed_registries(current: bytes | None, base: bytes | None) -> Sequence[str]:
-    """Registries whose mirrors an earlier install has changed."""
-    now, before = (
-        _mirrors((text or b"").decode("utf-8", "replace")) or {} for text in (current, base)
-    )
-    return [name for name, text in now.items() if before.get(name) != text]
+    names = [name for name, text in _mirrors(files.read(path)).items() if _has_url(text, url)]
+    configured = {ALL_OTHERS if name == _ALL else name: path for name in names}
+    return containerd.mirrored_below(files, url, certs(runtime)) | configured
 
 
 def _has_url(text: str, url: str) -> bool:
     return re.search(rf"{re.escape(url)}/?(?![\w./-])", text) is not None
 
 
-def _upstreams(files: HostFiles, mirror: Mirror, runtime: Runtime) -> Iterator[RuntimeRegistry]:
-    """Registry settings, read from the generated ``hosts.toml`` files."""
-    for path in files.glob(f"{certs(runtime)}/*/hosts.toml"):
-        name = registry_of(path.split("/")[-2])
-        if is_registry(name):
-            document = toml_blocks.parse(files.read(path) or b"", path)
-            yield upstream_of(name, document, path, node=mirror.url)
-
-
-class _Key(Struct, frozen=True, kw_only=True):
+class _Key(Struct):
     """A key of a mapping in YAML's block style, and the lines up to the next one."""
 
     name: str
@@ -120,120 +92,95 @@ class _Key(Struct, frozen=True, kw_only=True):
     stop: int
 
 
-def _keys(lines: Sequence[str], start: int, stop: int) -> Sequence[_Key] | None:
-    """The keys of the mapping in ``lines[start:stop]``; None if it is not in block style."""
+def _keys(lines: Sequence[str], parent: _Key | None = None) -> dict[str, _Key]:
+    """The keys below ``parent``, or at the top. `ValueError`: they are not in block style."""
+    if parent is not None and parent.value not in _EMPTY_VALUES:
+        raise ValueError(parent.name)
+    start, stop = (parent.line + 1, parent.stop) if parent else (0, len(lines))
     found: list[_Key] = []
     for number in range(start, stop):
         line = lines[number].rstrip()
         text = line.lstrip(" ")
         if not text or text.startswith("#") or (line == "---" and not found):
             continue
-        indent = line[: len(line) - len(text)]
+        indent = line.removesuffix(text)
         if found and (indent > found[0].indent or text.startswith("- ")):
             continue  # it belongs to the last key
         key = _KEY.fullmatch(text)
         if key is None or (found and indent != found[0].indent):
-            return None
+            raise ValueError(text)
+        if found:
+            found[-1].stop = number
         value = (key[2] or "").partition(" #")[0].strip()
-        name = key[1].strip("\"'")
-        found.append(_Key(name=name, indent=indent, value=value, line=number, stop=stop))
-        if len(found) > 1:
-            found[-2] = replace(found[-2], stop=number)
-    return found
+        found.append(_Key(printable(key[1].strip("\"'")), indent, value, number, stop))
+    return {each.name: each for each in found}
 
 
-def _mirrors(text: str) -> Mapping[str, str] | None:
-    """The text of each ``mirrors`` entry without comments; None if not in block style."""
-    lines = toml_blocks.split(text)
-    keys = _keys(lines, 0, len(lines)) or ()
-    mirrors = next((key for key in keys if key.name == "mirrors"), None)
-    entries = _keys(lines, mirrors.line + 1, mirrors.stop) if mirrors else ()
-    if entries is None:
-        return None
-    return {
-        each.name: "".join(
-            line for line in lines[each.line : each.stop] if not line.lstrip().startswith("#")
-        ).rstrip()
-        for each in entries
-    }
+def _mirrors(content: bytes | None) -> dict[str, str]:
+    """The text of each ``mirrors`` entry without comments; none if not in block style."""
+    lines = [line for line in toml_blocks.split(content) if not line.lstrip().startswith("#")]
+    try:
+        entries = _keys(lines, replace(_keys(lines)["mirrors"], value=""))
+    except (KeyError, ValueError):
+        return {}
+    return {name: "".join(lines[key.line : key.stop]).rstrip() for name, key in entries.items()}
 
 
-def _with_endpoint(text: str, names: Sequence[str], url: str, path: str) -> str:
-    """``text`` with ``url`` as the first endpoint of the mirrors of ``names``."""
-    lines = toml_blocks.split(text)
-    blocks = _blocks(lines, names, url)
-    if blocks is None:
-        example = "\n  ".join(["mirrors:", *_entries_of(names, url, "  ")])
+def _with_endpoint(content: bytes | None, names: Sequence[str], url: str, path: str) -> bytes:
+    """``content`` with ``url`` as the first endpoint of the mirrors of ``names``."""
+    lines = toml_blocks.split(content)
+    whole = ["mirrors:", *(f"  {line}" for line in _entries(names, url))]
+    try:
+        if content is None or (mirrors := _keys(lines).get("mirrors")) is None:
+            return toml_blocks.appended(content, whole)
+        blocks = list(_blocks(lines, mirrors, names, url))
+    except ValueError:
         raise MirrorError(
             f"{path}: its mirrors are not written with one key in each line, so the node cannot "
-            f"be added; write them like this, their own endpoints after it, and run this again:\n"
-            f"  {example}"
-        )
+            "be added; write them like this, their own endpoints after it, and run this again:"
+            + "".join(f"\n  {line}" for line in whole)
+        ) from None
     for block in sorted(blocks, key=lambda each: (each.line, each.replaces), reverse=True):
-        text = toml_blocks.inserted(text, block)
-    return text
+        content = toml_blocks.inserted(content, block)
+    return content
 
 
-def _blocks(lines: Sequence[str], names: Sequence[str], url: str) -> list[Block] | None:
-    """The blocks to add to ``lines``; None if they are not in block style."""
-    keys = _keys(lines, 0, len(lines))
-    if keys is None:
-        return None
-    mirrors = next((key for key in keys if key.name == "mirrors"), None)
-    if mirrors is None:
-        return [Block(line=len(lines), body=["mirrors:", *_entries_of(names, url, "  ")])]
-    entries = _keys(lines, mirrors.line + 1, mirrors.stop)
-    if entries is None or (mirrors.value not in _EMPTY_VALUES):
-        return None
-    existing = {each.name: each for each in entries}
-    new = [name for name in names if name not in existing]
-    blocks = [_below(mirrors, entries, _entries_of(new, url, ""))] if new else []
-    for name in names:
-        if name not in existing or _has_url(
-            "".join(lines[existing[name].line : existing[name].stop]), url
-        ):
-            continue
-        block = _endpoint(lines, existing[name], url)
-        if block is None:
-            return None
-        blocks.append(block)
-    return blocks
+def _blocks(lines: Sequence[str], mirrors: _Key, names: Sequence[str], url: str) -> Iterator[Block]:
+    entries = _keys(lines, mirrors)
+    if new := [name for name in names if name not in entries]:
+        yield _below(mirrors, entries, _entries(new, url))
+    for entry in (entries[name] for name in names if name in entries):
+        if not _has_url("".join(lines[entry.line : entry.stop]), url):
+            yield _endpoint(lines, entry, url)
 
 
-def _endpoint(lines: Sequence[str], entry: _Key, url: str) -> Block | None:
+def _endpoint(lines: Sequence[str], entry: _Key, url: str) -> Block:
     """The block that makes ``url`` the first endpoint of a registry."""
-    settings = _keys(lines, entry.line + 1, entry.stop)
-    if settings is None or entry.value not in _EMPTY_VALUES:
-        return None
-    endpoint = next((key for key in settings if key.name == "endpoint"), None)
-    if endpoint is None:
+    settings = _keys(lines, entry)
+    if (endpoint := settings.get("endpoint")) is None:
         return _below(entry, settings, ["endpoint:", f"  - {quoted(url)}"])
     if endpoint.value.startswith("["):
         before, _, after = lines[endpoint.line].rstrip("\r\n").partition("[")
-        body = [f"{before}[{quoted(url)}, {after.lstrip()}"]
-        return Block(line=endpoint.line, body=body, replaces=True)
+        return Block(endpoint.line, [f"{before}[{quoted(url)}, {after.lstrip()}"], replaces=True)
     for number in range(endpoint.line + 1, endpoint.stop):
         indent, dash, _ = lines[number].partition("- ")
         if dash and not indent.strip():
-            return Block(line=number, body=[f"{indent}- {quoted(url)}"])
+            return Block(number, [f"{indent}- {quoted(url)}"])
     if endpoint.value not in _EMPTY_VALUES:
-        return None
-    return _below(endpoint, (), [f"- {quoted(url)}"])
+        raise ValueError(endpoint.value)
+    return _below(endpoint, {}, [f"- {quoted(url)}"])
 
 
-def _below(key: _Key, children: Sequence[_Key], body: Sequence[str]) -> Block:
+def _below(key: _Key, children: Mapping[str, _Key], body: Sequence[str]) -> Block:
     """A block that inserts ``body`` as the first children of ``key``."""
-    indent = children[0].indent if children else f"{key.indent}  "
-    body = [indent + line for line in body]
+    first = next(iter(children.values()), None)
+    body = [(first.indent if first else f"{key.indent}  ") + line for line in body]
     if key.value:  # an empty mapping or list
-        return Block(line=key.line, body=[f"{key.indent}{quoted(key.name)}:", *body], replaces=True)
-    return Block(line=children[0].line if children else key.line + 1, body=body)
+        return Block(key.line, [f"{key.indent}{quoted(key.name)}:", *body], replaces=True)
+    return Block(first.line if first else key.line + 1, body)
 
 
-def _entries_of(names: Sequence[str], url: str, indent: str) -> Sequence[str]:
+def _entries(names: Sequence[str], url: str) -> list[str]:
     """Mirrors with the node alone."""
-    return [
-        f"{indent}{line}"
-        for name in names
-        for line in (f"{quoted(name)}:", "  endpoint:", f"    - {quoted(url)}")
-    ]
+    endpoint = ("  endpoint:", f"    - {quoted(url)}")
+    return [line for name in names for line in (f"{quoted(name)}:", *endpoint)]

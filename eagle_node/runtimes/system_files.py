@@ -9,21 +9,28 @@ from __future__ import annotations
 import enum
 import errno
 import hashlib
-import json
 import os
 import posixpath
 import subprocess
 import tomllib
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 from urllib.parse import quote
 
-from msgspec import Struct
+from msgspec import MsgspecError, Struct, json
 
 from eagle_node.common.errors import EagleError
 
 DEFAULT_PROXY = "http://127.0.0.1:43002"
+ALL_OTHERS = "all other registries"
+"""Stands for the registries without settings of their own."""
+BACKUP_DIRECTORY = "/etc/eagle-node/mirror"
+RECORD = f"{BACKUP_DIRECTORY}/record.json"
+_MAX_FILE_SIZE = 4 << 20
+"""Bytes; containerd's own default configuration has 8 KiB."""
+_MAX_LINKS = 40
+"""Symbolic links on the way to one file (Linux' MAXSYMLINKS)."""
 
 
 class MirrorError(EagleError):
@@ -41,6 +48,23 @@ class Runtime(enum.StrEnum):
     K3S = "k3s"
     RKE2 = "rke2"
 
+    @property
+    def sharing_files(self) -> set[Runtime]:
+        """The runtimes that read this one's files, including itself."""
+        shared = {Runtime.PODMAN, Runtime.CRIO}
+        return shared if self in shared else {self}
+
+
+ACTIVATIONS = {
+    None: "systemctl restart eagle-node",
+    Runtime.CONTAINERD: "systemctl restart containerd   # containers keep running",
+    Runtime.CRIO: "systemctl reload crio",
+    Runtime.DOCKER: "systemctl reload docker   # or: kill -HUP $(cat /run/docker.pid)",
+    Runtime.K3S: "systemctl restart k3s   # on agents: k3s-agent",
+    Runtime.RKE2: "systemctl restart rke2-server   # on agents: rke2-agent",
+}
+"""Commands that make a runtime read its files; None is the node."""
+
 
 class Mirror(Struct, frozen=True, kw_only=True):
     """The mirror to install, and for which registries."""
@@ -49,11 +73,6 @@ class Mirror(Struct, frozen=True, kw_only=True):
     """``http://host:port`` of the node's proxy."""
     registries: tuple[str, ...] = ()
     """Names as in image references; empty: all of containerd's, the well-known ones of others."""
-
-    @property
-    def address(self) -> str:
-        """``host:port``."""
-        return self.url.partition("://")[2]
 
 
 class RuntimeRegistry(Struct, frozen=True, kw_only=True):
@@ -72,7 +91,7 @@ class RuntimeRegistry(Struct, frozen=True, kw_only=True):
     """Settings that the node does not support, as verb phrases."""
 
 
-class Change(Struct, frozen=True, kw_only=True):
+class Change(Struct, frozen=True):
     """One file's old and new content; None: the file is not there."""
 
     path: str
@@ -84,32 +103,30 @@ class Change(Struct, frozen=True, kw_only=True):
     """The content without our part, which uninstall restores."""
     after: bytes | None
 
-    @property
-    def is_needed(self) -> bool:
-        """Whether anything is to be written."""
-        return self.current != self.after
-
 
 class InstallPlan(Struct, frozen=True, kw_only=True):
     """Changes in the order of writing, and notes for the user."""
 
-    changes: tuple[Change, ...] = ()
-    notes: tuple[str, ...] = ()
-    activations: Mapping[str, str] | None = None
-    """Commands that make a runtime or the node reload its configuration."""
-    upstreams: tuple[RuntimeRegistry, ...] = ()
+    changes: list[Change] = []
+    notes: list[str] = []
+    upstreams: list[RuntimeRegistry] = []
     """The runtimes' settings for the mirrored registries."""
-
-    forgotten: tuple[str, ...] = ()
+    forgotten: list[str] = []
     """Files to drop from the backup."""
 
     @property
     def needed(self) -> tuple[Change, ...]:
         """The changes whose content differs from the current file."""
-        return tuple(change for change in self.changes if change.is_needed)
+        return tuple(change for change in self.changes if change.current != change.after)
+
+    @property
+    def activations(self) -> dict[str, str]:
+        """The commands that put the changes into effect. ``hosts.toml`` is read at each pull."""
+        changed = {each.runtime for each in self.needed if not each.path.endswith("/hosts.toml")}
+        return {who or "eagle-node": how for who, how in ACTIVATIONS.items() if who in changed}
 
 
-class BackedUpFile(Struct, frozen=True, kw_only=True):
+class BackedUpFile(Struct, frozen=True):
     """The backup of one changed file."""
 
     runtime: Runtime | None
@@ -121,24 +138,13 @@ class BackedUpFile(Struct, frozen=True, kw_only=True):
     after: str
     """`sha256` of what we wrote."""
 
-    def is_unchanged(self, current: bytes) -> bool:
-        """Whether the file still has the content that we wrote."""
-        return self.after == sha256(current)
-
-
-def sha256(content: bytes) -> str:
-    """In hex."""
-    return hashlib.sha256(content).hexdigest()
-
 
 Backup = Mapping[str, BackedUpFile]
 """By path."""
-_MAX_FILE_SIZE = 4 << 20
-"""Bytes; containerd's own default configuration has 8 KiB."""
-_DUMP_TIMEOUT_S = 30.0
-"""Seconds for ``containerd config dump``, which takes a tenth of one on an idle machine."""
-_MAX_LINKS = 40
-"""Symbolic links on the way to one file (Linux' MAXSYMLINKS)."""
+
+
+def sha256(content: bytes) -> str:
+    return hashlib.sha256(content).hexdigest()
 
 
 class HostFiles:
@@ -149,6 +155,7 @@ class HostFiles:
 
     def __init__(self, root: Path = Path("/")) -> None:
         self.root = root
+        self.is_this_host = root == Path("/")
 
     def read(self, path: str) -> bytes | None:
         """A file's content, through symbolic links; None when there is none."""
@@ -163,13 +170,16 @@ class HostFiles:
             raise MirrorError(f"{self.root_joined(path)} is too long to be a configuration file")
         return content
 
-    def glob(self, pattern: str) -> Sequence[str]:
-        """Paths of files that match, sorted; ``*`` does not cross a slash."""
-        try:
-            found = [each for each in self.root.glob(pattern.lstrip("/")) if each.is_file()]
-        except OSError as error:
-            raise MirrorError(f"cannot list {pattern}: {explain(error)}") from error
-        return sorted("/" + each.relative_to(self.root).as_posix() for each in found)
+    def glob(self, *patterns: str) -> list[str]:
+        """Paths of files that match, sorted for each pattern; ``*`` does not cross a slash."""
+        paths = []
+        for pattern in patterns:
+            try:
+                found = filter(Path.is_file, self.root.glob(pattern.lstrip("/")))
+                paths += sorted(f"/{each.relative_to(self.root)}" for each in found)
+            except OSError as error:
+                raise MirrorError(f"cannot list {pattern}: {explain(error)}") from error
+        return paths
 
     def directories(self, path: str) -> Sequence[str]:
         """Names of the directories in a directory, sorted; none when it is not there."""
@@ -185,15 +195,11 @@ class HostFiles:
 
         None: there is no containerd to ask, as in a system's image.
         """
-        if self.root != Path("/"):
+        if not self.is_this_host:
             return None
         try:
-            done = subprocess.run(
-                ["containerd", "config", "dump"],
-                capture_output=True,
-                timeout=_DUMP_TIMEOUT_S,
-                check=True,
-            )
+            command = ["containerd", "config", "dump"]
+            done = subprocess.run(command, capture_output=True, timeout=30, check=True)
             document = tomllib.loads(done.stdout.decode())
         except (OSError, subprocess.SubprocessError, ValueError):
             return None
@@ -208,10 +214,8 @@ class HostFiles:
         links = 0
         todo, done = path.strip("/").split("/"), "/"
         while todo:
-            part = todo.pop(0)
-            here = posixpath.normpath(posixpath.join(done, part))
-            real = self.root_joined(here)
-            if not real.is_symlink():
+            here = posixpath.normpath(posixpath.join(done, todo.pop(0)))
+            if not (real := self.root_joined(here)).is_symlink():
                 done = here
                 continue
             links += 1
@@ -236,63 +240,50 @@ def explain(error: OSError) -> str:
     return reason
 
 
-DIRECTORY = "/etc/eagle-node/mirror"
-FILE = f"{DIRECTORY}/record.json"
-_VERSION = 1
+class _RecordedFile(Struct):
+    runtime: Runtime | None
+    url: str
+    existed: bool
+    after: str
+
+
+class _Record(Struct):
+    """``record.json``."""
+
+    version: Literal[1]
+    directories: Sequence[str]
+    files: dict[str, _RecordedFile]
 
 
 def backup_path(path: str) -> str:
     """Where the earlier content of ``path`` is kept."""
-    return f"{DIRECTORY}/{quote(path.strip('/'), safe='')}.before"
+    return f"{BACKUP_DIRECTORY}/{quote(path.strip('/'), safe='')}.before"
 
 
 def read_backup(files: HostFiles) -> tuple[Backup, Sequence[str]]:
-    """The record, and all directories that we have made; empty when there is none."""
-    content = files.read(FILE)
-    if content is None:
+    """The backup, and all directories that we have made; empty when there is none."""
+    if (content := files.read(RECORD)) is None:
         return {}, ()
+    backup = {}
     try:
-        document = json.loads(content)
-        if document["version"] != _VERSION:
-            raise ValueError(f"version {document['version']}")
-        return {
-            path: _backed_up(files, path, entry) for path, entry in document["files"].items()
-        }, tuple(document["directories"])
-    except (ValueError, KeyError, TypeError) as error:
+        record = json.decode(content, type=_Record)
+        for path, each in record.files.items():
+            before = files.read(backup_path(path)) if each.existed else None
+            if each.existed and before is None:
+                raise ValueError(f"{backup_path(path)} is gone")
+            backup[path] = BackedUpFile(each.runtime, each.url, before, each.after)
+    except (ValueError, MsgspecError) as error:
         raise MirrorError(
-            f"{files.root_joined(FILE)} is not a record of this version ({error!r}); the files "
+            f"{files.root_joined(RECORD)} is not a record of this version ({error}); the files "
             "beside it are copies of the original configuration"
         ) from error
+    return backup, record.directories
 
 
 def render_backup(backup: Backup, directories: Sequence[str]) -> bytes:
     """The content of ``record.json``."""
-    entries = {
-        path: {
-            "runtime": each.runtime,
-            "url": each.url,
-            "existed": each.before is not None,
-            "after": each.after,
-        }
+    files = {
+        path: _RecordedFile(each.runtime, each.url, each.before is not None, each.after)
         for path, each in sorted(backup.items())
     }
-    document = {"version": _VERSION, "directories": list(directories), "files": entries}
-    return (json.dumps(document, indent=2) + "\n").encode()
-
-
-def missing_directories(files: HostFiles, path: str) -> list[str]:
-    """Directories that a file at ``path`` needs and that are not there, outermost first."""
-    parents = [str(parent) for parent in Path(path).parents]
-    return [each for each in reversed(parents) if not files.resolve(each).is_dir()]
-
-
-def _backed_up(files: HostFiles, path: str, entry: dict[str, Any]) -> BackedUpFile:
-    before = files.read(backup_path(path)) if entry["existed"] else None
-    if entry["existed"] and before is None:
-        raise ValueError(f"{backup_path(path)} is gone")
-    return BackedUpFile(
-        runtime=Runtime(entry["runtime"]) if entry["runtime"] is not None else None,
-        url=str(entry["url"]),
-        before=before,
-        after=str(entry["after"]),
-    )
+    return json.format(json.encode(_Record(1, directories, files))) + b"\n"

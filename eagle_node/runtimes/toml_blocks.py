@@ -1,4 +1,4 @@
-"""Marked blocks in TOML files that others write too. No IO.
+"""Marked blocks in TOML and YAML files that others write too.
 
 A block is the lines between two marker comments. It may replace one existing line, which it keeps
 as a comment. Removing the block restores the original bytes, even after other parts of the file
@@ -7,13 +7,16 @@ have changed.
 
 from __future__ import annotations
 
+import io
+import json
 import tomllib
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 from msgspec import Struct
 
-from eagle_node.runtimes.system_files import MirrorError
+from eagle_node.runtimes.system_files import Change, HostFiles, MirrorError, Runtime
 
 BEGIN = (
     "# >>> eagle-node mirror: from here to the end mark; `eagle-node mirror uninstall` removes it"
@@ -28,7 +31,7 @@ _KEPT = "# was: "
 Document = dict[str, Any]
 
 
-class Block(Struct, frozen=True, kw_only=True):
+class Block(Struct, frozen=True):
     """Lines of ours and where they go."""
 
     line: int
@@ -38,114 +41,118 @@ class Block(Struct, frozen=True, kw_only=True):
     """Whether the block replaces the line at `line`."""
 
 
-def parse(content: bytes, path: str) -> Document:
-    """Parse TOML. `MirrorError` names the file and line."""
+def parse(content: bytes | None, path: str) -> Document:
+    """Parse TOML; a missing file is empty. `MirrorError` names the file and line."""
     try:
-        return tomllib.loads(content.decode())
-    except (tomllib.TOMLDecodeError, UnicodeDecodeError, RecursionError) as error:
+        return tomllib.loads((content or b"").decode())
+    except (ValueError, RecursionError) as error:
         raise MirrorError(f"{path} is not TOML ({error}); fix it first") from error
 
 
-def new_file(body: Sequence[str]) -> bytes:
-    """A file that holds nothing but a block."""
-    return "\n".join([BEGIN + _NEW, *body, END, ""]).encode()
+def table(document: Mapping[str, Any], *keys: str) -> Document:
+    """The table below ``keys``; empty if there is none."""
+    for key in keys:
+        document = found if isinstance(found := document.get(key), dict) else {}
+    return dict(document)
 
 
-def inserted(text: str, block: Block) -> str:
-    """``text`` with a block."""
-    lines = split(text)
+def strings(value: object) -> list[str]:
+    """A string, or the strings of a list."""
+    values = value if isinstance(value, list) else [value]
+    return [each for each in values if isinstance(each, str)]
+
+
+def quoted(value: object) -> str:
+    """A string, or lists of them, in TOML or YAML."""
+    return json.dumps(value, ensure_ascii=False)
+
+
+def split(content: bytes | None) -> list[str]:
+    """Lines with their newlines (only ``\\n`` ends one: TOML allows ``\\r`` before it)."""
+    return [line.decode(errors="surrogateescape") for line in io.BytesIO(content or b"")]
+
+
+def _joined(lines: Iterable[str]) -> bytes:
+    return "".join(lines).encode(errors="surrogateescape")
+
+
+def inserted(content: bytes, block: Block) -> bytes:
+    lines = split(content)
     before, after = lines[: block.line], lines[block.line :]
-    kept: list[str] = []
-    is_open = False
-    if block.replaces:
-        is_open = not after[0].endswith("\n")
-        kept = [_KEPT + after[0].removesuffix("\n")]
-        after = after[1:]
-    elif before and not before[-1].endswith("\n"):
-        is_open = True
-        before = [*before[:-1], before[-1] + "\n"]
-    ours = [BEGIN + (_OPEN if is_open else ""), *kept, *block.body, END]
-    return "".join([*before, *(f"{line}\n" for line in ours), *after])
+    kept = [_KEPT + after.pop(0)] if block.replaces else []
+    last = kept or before
+    is_open = bool(last) and not last[-1].endswith("\n")
+    if is_open:
+        last[-1] += "\n"
+    body = [f"{line}\n" for line in (*block.body, END)]
+    return _joined([*before, f"{BEGIN}{_OPEN if is_open else ''}\n", *kept, *body, *after])
 
 
-def stripped(content: bytes, path: str) -> bytes | None:
-    """``content`` without our blocks; None when the file was made for one and holds nothing else.
+def appended(content: bytes | None, body: Sequence[str]) -> bytes:
+    """``content`` with a block at its end; without content, a new file."""
+    if content is None:
+        return _joined(f"{line}\n" for line in (BEGIN + _NEW, *body, END))
+    return inserted(content, Block(len(split(content)), body))
+
+
+def merged(content: bytes, blocks: Iterable[Block], expected: Document) -> bytes | None:
+    """``content`` with the first block that makes it parse as ``expected``; None if none does."""
+    for block in blocks:
+        with suppress(tomllib.TOMLDecodeError):
+            if tomllib.loads((candidate := inserted(content, block)).decode()) == expected:
+                return candidate
+    return None
+
+
+def original(files: HostFiles, path: str) -> bytes | None:
+    """A file without our blocks; None if it is missing, or was made for one and has nothing else.
 
     Raises `MirrorError` if an end mark is missing.
     """
-    lines = split(content.decode("utf-8", "surrogateescape"))
-    result: list[str] = []
-    was_new, open_end, number = False, -1, 0
-    while number < len(lines):
-        line = lines[number]
-        if not line.startswith(BEGIN):
-            result.append(line)
-            number += 1
-            continue
-        end = _end(lines, number, path)
-        flags, body = line.rstrip("\r\n").removeprefix(BEGIN), lines[number + 1 : end]
-        was_new |= flags == _NEW
-        result += [each.removeprefix(_KEPT) for each in body if each.startswith(_KEPT)]
-        number = end + 1
-        if flags == _OPEN:
-            open_end = len(result)
-    if result and open_end == len(result):  # nobody has written after us
-        result[-1] = result[-1].removesuffix("\n")
-    left = "".join(result).encode("utf-8", "surrogateescape")
-    return None if was_new and not left else left
+    content = files.read(path)
+    kept: list[str] = []
+    begin, flags, is_new, open_end = 0, "", content is None, -1
+    for number, line in enumerate(split(content), 1):
+        if line.startswith(BEGIN):
+            if begin:
+                break
+            begin, flags = number, line.rstrip("\r\n").removeprefix(BEGIN)
+            is_new |= flags == _NEW
+        elif not begin:
+            kept.append(line)
+        elif line.startswith(_KEPT):
+            kept.append(line.removeprefix(_KEPT))
+        elif line.startswith(END):
+            begin, open_end = 0, len(kept) if flags == _OPEN else open_end
+    if begin:
+        raise MirrorError(
+            f"{path}, line {begin}: the block of eagle-node mirror has no end mark; put the line "
+            f"{END!r} after it, or take the block out by hand"
+        )
+    if kept and open_end == len(kept):  # nobody has written after us
+        kept[-1] = kept[-1].removesuffix("\n")
+    return _joined(kept) or (None if is_new else b"")
 
 
-def merged(text: str, blocks: Iterable[Block], expected: Document) -> str | None:
-    """``text`` with the first block that makes it parse as ``expected``; None if none does."""
-    for block in blocks:
-        candidate = inserted(text, block)
-        try:
-            if tomllib.loads(candidate) == expected:
-                return candidate
-        except tomllib.TOMLDecodeError:
-            continue
-    return None
+def change(files: HostFiles, path: str, runtime: Runtime | None, after: bytes | None) -> Change:
+    return Change(path, runtime, files.read(path), original(files, path), after)
 
 
 def headers(lines: Sequence[str]) -> Iterator[tuple[int, Document]]:
     """The lines that look like table headers, each parsed on its own."""
     for number, line in enumerate(lines):
-        if not line.lstrip().startswith("["):
-            continue
-        try:
-            yield number, tomllib.loads(line.strip())
-        except tomllib.TOMLDecodeError:
-            continue
+        if line.lstrip().startswith("["):
+            with suppress(tomllib.TOMLDecodeError):
+                yield number, tomllib.loads(line.strip())
 
 
-def above_comments(lines: Sequence[str], number: int) -> Iterator[int]:
-    """Positions for a block before line ``number``: above its comment, then below it."""
+def blocks_before(lines: Sequence[str], number: int, body: Sequence[str]) -> list[Block]:
+    """Blocks before line ``number``: above its comment, then below it."""
     top = number
     while top and lines[top - 1].lstrip().startswith("#") and not lines[top - 1].startswith(END):
         top -= 1
-    yield top
-    yield number
-
-
-def split(text: str) -> list[str]:
-    """Lines with their newlines (only ``\\n`` ends one: TOML allows ``\\r`` before it)."""
-    lines = [f"{line}\n" for line in text.split("\n")]
-    last = lines.pop()[:-1]
-    return [*lines, last] if last else lines
+    return [Block(top, body), Block(number, body)]
 
 
 def indent_of(line: str) -> str:
-    """The blanks that a line begins with."""
     return line[: len(line) - len(line.lstrip(" \t"))]
-
-
-def _end(lines: Sequence[str], begin: int, path: str) -> int:
-    for number in range(begin + 1, len(lines)):
-        if lines[number].startswith(END):
-            return number
-        if lines[number].startswith(BEGIN):
-            break
-    raise MirrorError(
-        f"{path}, line {begin + 1}: the block of eagle-node mirror has no end mark; put the line "
-        f"{END!r} after it, or take the block out by hand"
-    )

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import enum
 import math
-from collections.abc import Mapping, Sequence, Set
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence, Set
 
 from msgspec import Struct
 
@@ -42,60 +43,47 @@ class VerificationQueue:
     found and are not decided.
     """
 
-    def __init__(self, verified_before: Mapping[Digest, FileIdentity]) -> None:
+    def __init__(
+        self, verified_before: Mapping[Digest, FileIdentity], is_cached: Callable[[Digest], bool]
+    ) -> None:
         self._files: dict[Digest, _File] = {}
         self._remembered = dict(verified_before)
         """Files that need not be read again if they are still the same."""
-        self._copied: set[Digest] = set()
+        self._is_cached = is_cached
         self._urgent: dict[Digest, None] = {}
         self._reading: set[Digest] = set()
         """Files being read, including those that were replaced meanwhile."""
-        self._queue: list[Digest] | None = None
-        """The background queue, next file last; None if it must be sorted again."""
-        self._retry_at = math.inf
-        """When to retry unreadable files."""
+        self._queue: list[Digest] = []
+        """The background queue, next file last."""
+        self._sort_at = math.inf
+        """When the queue is built again: after a listing, and to retry unreadable files."""
 
     def state(self, digest: Digest) -> VerificationState | None:
-        """The state of a blob's file, if there is one."""
-        file = self._files.get(digest)
-        return file.state if file is not None else None
+        return self._files[digest].state if digest in self._files else None
 
-    def counts(self) -> Mapping[VerificationState, int]:
-        """How many files are in which state."""
-        found = dict.fromkeys(VerificationState, 0)
-        for file in self._files.values():
-            found[file.state] += 1
-        return found
+    def counts(self) -> Counter[VerificationState]:
+        return Counter(file.state for file in self._files.values())
 
     def is_urgent(self, digest: Digest) -> bool:
         """Whether a client waits for the file."""
         return digest in self._urgent
 
-    def listed(
-        self, files: Mapping[Digest, FileIdentity]
-    ) -> tuple[Set[Digest], Mapping[Digest, FileIdentity]]:
+    def listed(self, files: Mapping[Digest, FileIdentity]) -> tuple[Set[Digest], Set[Digest]]:
         """Apply a complete listing. Returns the blobs to withdraw and those to offer."""
-        self._queue = None
+        self._sort_at = 0.0
         changed = [d for d, file in self._files.items() if files.get(d) != file.identity]
-        withdrawn = {digest for digest in changed if self.remove(digest)}
-        offered: dict[Digest, FileIdentity] = {}
+        withdrawn, offered = set(filter(self.remove, changed)), set()
         for digest in files.keys() - self._files.keys():
             file = self._files[digest] = _File(files[digest])
             if self._remembered.pop(digest, None) == file.identity:
                 file.state = VerificationState.OFFERED
-                offered[digest] = file.identity
+                offered.add(digest)
         return withdrawn, offered
 
     def clear(self) -> Set[Digest]:
         """The store has become unreadable. Returns the blobs to withdraw."""
-        offered = {
-            digest: file.identity
-            for digest, file in self._files.items()
-            if file.state is VerificationState.OFFERED
-        }
+        offered = {d: file.identity for d, file in list(self._files.items()) if self.remove(d)}
         self._remembered |= offered
-        self._files.clear()
-        self._urgent.clear()
         return offered.keys()
 
     def remove(self, digest: Digest) -> bool:
@@ -103,11 +91,6 @@ class VerificationQueue:
         file = self._files.pop(digest, None)
         self._urgent.pop(digest, None)
         return file is not None and file.state is VerificationState.OFFERED
-
-    def cached(self, digest: Digest) -> None:
-        """The cache has a copy of a blob."""
-        self._copied.add(digest)
-        self._queue = None
 
     def request(self, digest: Digest, now: float) -> None:
         """Make a file urgent: a client waits for it."""
@@ -130,19 +113,15 @@ class VerificationQueue:
             del self._files[digest]
         else:
             file.state, file.not_before = VerificationState.FOUND, now + RETRY_S
-            self._retry_at = file.not_before
+            self._sort_at = min(self._sort_at, file.not_before)
 
     def next(self, now: float) -> Sequence[Digest]:
         """The files to start reading now."""
-        if now >= self._retry_at:
-            self._queue, self._retry_at = None, math.inf
         urgent = [digest for digest in self._urgent if self._may_read(digest, now)]
         chosen = urgent[: MAX_PARALLEL - len(self._reading)]
+        if not chosen and not self._reading:
+            chosen = self._next_in_background(now)
         self._reading.update(chosen)
-        while not self._reading and (queue := self._queued()):
-            if (digest := queue.pop()) in self._files and self._may_read(digest, now):
-                chosen.append(digest)
-                self._reading.add(digest)
         for digest in chosen:
             self._files[digest].state = VerificationState.VERIFYING
         return chosen
@@ -164,16 +143,19 @@ class VerificationQueue:
         self._urgent.pop(digest, None)
         return file
 
-    def _queued(self) -> list[Digest]:
-        if self._queue is None:
-            found = [d for d, file in self._files.items() if file.state is VerificationState.FOUND]
-            self._queue = sorted(found, key=self._urgency)
-        return self._queue
+    def _next_in_background(self, now: float) -> list[Digest]:
+        if now >= self._sort_at:
+            found = {d: f for d, f in self._files.items() if f.state is VerificationState.FOUND}
+            self._queue = sorted(
+                found, key=lambda d: (self._is_cached(d), found[d].identity.modified_ns)
+            )
+            retries = [file.not_before for file in found.values() if file.not_before > now]
+            self._sort_at = min(retries, default=math.inf)
+        while self._queue:
+            if self._may_read(digest := self._queue.pop(), now):
+                return [digest]
+        return []
 
     def _may_read(self, digest: Digest, now: float) -> bool:
-        file = self._files[digest]
-        is_found = file.state is VerificationState.FOUND and digest not in self._reading
-        return is_found and file.not_before <= now
-
-    def _urgency(self, digest: Digest) -> tuple[bool, int]:
-        return digest in self._copied, self._files[digest].identity.modified_ns
+        is_found = self.state(digest) is VerificationState.FOUND and digest not in self._reading
+        return is_found and self._files[digest].not_before <= now

@@ -17,8 +17,8 @@ from eagle_node.cli.arguments import parse_arguments
 from eagle_node.cli.main import main
 from eagle_node.config.config import Config
 from eagle_node.config.values import DnsTarget
-from eagle_node.runtimes.mirrors import ALL_OTHERS, show
-from eagle_node.runtimes.system_files import HostFiles, Mirror, Runtime
+from eagle_node.runtimes.mirrors import show
+from eagle_node.runtimes.system_files import ALL_OTHERS, HostFiles, Mirror, Runtime
 from tests.chart.manifests import (
     CHART,
     EXAMPLE,

@@ -23,10 +23,9 @@ class MemoryFiles(HostFiles):
         """The value of ``path``."""
         return self._contents.get(path)
 
-    def glob(self, pattern: str) -> Sequence[str]:
-        """Keys that match."""
-        parts = pattern.split("/")
-        return sorted(path for path in self._contents if _matches(path.split("/"), parts))
+    def glob(self, *patterns: str) -> list[str]:
+        paths = sorted(self._contents)
+        return [p for each in patterns for p in paths if _matches(p.split("/"), each.split("/"))]
 
     def directories(self, path: str) -> Sequence[str]:
         """Whatever keys have next after ``path`` and before another slash."""

@@ -27,7 +27,7 @@ V1, V2, V3 = "cri", "io.containerd.grpc.v1.cri", "io.containerd.cri.v1.images"
 def planned(contents: dict[str, str], *registries: str) -> InstallPlan:
     """The plan for a system with these files."""
     files = MemoryFiles({path: text.encode() for path, text in contents.items()})
-    return containerd.install(files, Mirror(registries=registries))
+    return containerd.install(files, Mirror(registries=registries), Runtime.CONTAINERD, {})
 
 
 def after(plan: InstallPlan, path: str) -> str:
@@ -50,7 +50,9 @@ def test_a_bare_system_gets_both_files() -> None:
         "plugins": {V2: {"registry": {"config_path": CERTS}}},
     }
     assert parsed(plan, DEFAULT) == {"host": {DEFAULT_PROXY: {"capabilities": ["pull", "resolve"]}}}
-    assert plan.activations == {Runtime.CONTAINERD: containerd.RESTART}
+    assert plan.activations == {
+        Runtime.CONTAINERD: "systemctl restart containerd   # containers keep running"
+    }
 
 
 @pytest.mark.parametrize(
@@ -307,7 +309,7 @@ def recorded(version: str) -> MemoryFiles:
 @pytest.mark.parametrize(("version", "changed"), [("1.6.20", [IMPORTED]), ("2.4.2", [])])
 def test_config_path_is_set_where_it_is_missing(version: str, changed: list[str]) -> None:
     """In 1.x an imported table hides the user's directory; 2.x merges them, and has it."""
-    plan = containerd.install(recorded(version), Mirror())
+    plan = containerd.install(recorded(version), Mirror(), Runtime.CONTAINERD, {})
     paths = [change.path for change in plan.needed]
     assert paths == [*changed, "/srv/certs/_default/hosts.toml"]
 

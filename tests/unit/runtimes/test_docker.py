@@ -25,7 +25,7 @@ def planned(text: str | None, *registries: str, **others: str) -> InstallPlan:
     contents = {path.replace("_", "/"): each.encode() for path, each in others.items()}
     if text is not None:
         contents[docker.CONFIG] = text.encode()
-    return docker.install(MemoryFiles(contents), Mirror(registries=registries), {})
+    return docker.install(MemoryFiles(contents), Mirror(registries=registries), Runtime.DOCKER, {})
 
 
 @pytest.mark.parametrize("text", [None, "", "{}", '{"debug": true}', '{"registry-mirrors": []}'])
@@ -46,7 +46,7 @@ def test_a_manually_added_mirror_is_unchanged() -> None:
 def test_docker_mirrors_docker_hub_only() -> None:
     """For other registries there is nothing to write, and a note says so."""
     plan = planned(None, "ghcr.io")
-    assert plan.changes == ()
+    assert plan.changes == []
     assert "docker.io only" in plan.notes[0]
     assert planned(None, "ghcr.io", "docker.io").needed
 
@@ -69,9 +69,9 @@ def test_a_flag_and_the_file_together_would_stop_dockerd() -> None:
     """The file with the flag is named."""
     files = MemoryFiles({"/etc/default/docker": b'DOCKER_OPTS="--registry-mirror=https://x"\n'})
     with pytest.raises(MirrorError, match=r"/etc/default/docker gives dockerd --registry-mirror"):
-        docker.install(files, Mirror(), {})
+        docker.install(files, Mirror(), Runtime.DOCKER, {})
     comment = MemoryFiles({"/etc/default/docker": b"#DOCKER_OPTS=--registry-mirror=x\n"})
-    assert docker.install(comment, Mirror(), {}).needed
+    assert docker.install(comment, Mirror(), Runtime.DOCKER, {}).needed
 
 
 @pytest.mark.parametrize(

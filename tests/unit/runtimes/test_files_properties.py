@@ -166,7 +166,7 @@ def test_uninstall_keeps_later_changes_by_others(
     back, _ = written(changed, record, uninstall(MemoryFiles(changed), Runtime, record), "")
     for path, content in back.items():
         assert meaning(path, content) == before.get(path, {})
-        assert mirror.address.encode() not in content or mirror.address in texts.get(path, "")
+        assert mirror.url[7:].encode() not in content or mirror.url[7:] in texts.get(path, "")
 
 
 def meaning(path: str, content: bytes) -> object:

@@ -10,7 +10,7 @@ import pytest
 
 from eagle_node.config.load import parse_toml
 from eagle_node.runtimes.mirrors import install, uninstall
-from eagle_node.runtimes.node_tables import CONFIG, table_of, upstream_of
+from eagle_node.runtimes.node_tables import CONFIG, settings_of, upstream_of
 from eagle_node.runtimes.system_files import DEFAULT_PROXY, HostFiles, Mirror, Runtime, read_backup
 from tests.unit.runtimes.test_mirrors import installed, tree, uninstalled, write
 
@@ -21,8 +21,8 @@ THEIRS = 'role = "auto"\n\n[[registry]]\nname = "old.example"\nurl = "http://old
 def node_table(hosts: str, name: str = "r.example") -> dict[str, Any]:
     """The node's table for a registry with this ``hosts.toml``; empty when it needs none."""
     upstream = upstream_of(name, tomllib.loads(hosts), SOURCE, node=DEFAULT_PROXY)
-    tables = tomllib.loads("\n".join(table_of(upstream))).get("registry", [{}])
-    return {key: value for key, value in tables[0].items() if key != "name"}
+    table = tomllib.loads("\n".join(settings_of(upstream)))
+    return {key: value for key, value in table.items() if key != "name"}
 
 
 @pytest.mark.parametrize(

@@ -9,8 +9,9 @@ import pytest
 import yaml
 
 from eagle_node.runtimes import rancher
-from eagle_node.runtimes.mirrors import ALL_OTHERS, installed_runtimes, show, uninstall
+from eagle_node.runtimes.mirrors import installed_runtimes, show, uninstall
 from eagle_node.runtimes.system_files import (
+    ALL_OTHERS,
     DEFAULT_PROXY,
     HostFiles,
     Mirror,
@@ -28,7 +29,7 @@ NODE = {"endpoint": [DEFAULT_PROXY]}
 def after(contents: dict[str, str], *registries: str) -> str:
     """The planned content of registries.yaml."""
     files = MemoryFiles({path: text.encode() for path, text in contents.items()})
-    (change,) = rancher.install(files, Mirror(registries=registries), Runtime.K3S).changes
+    (change,) = rancher.install(files, Mirror(registries=registries), Runtime.K3S, {}).changes
     return (change.after or b"").decode()
 
 

@@ -20,7 +20,7 @@ def planned(
 ) -> InstallPlan:
     """The plan for a system with these files."""
     files = MemoryFiles({path: text.encode() for path, text in contents.items()})
-    return registries_conf.install(files, Mirror(registries=names), runtime)
+    return registries_conf.install(files, Mirror(registries=names), runtime, {})
 
 
 def parsed(plan: InstallPlan, path: str) -> dict[str, Any]:
@@ -43,7 +43,7 @@ def test_unconfigured_registries_get_a_drop_in() -> None:
         for name, path in (("ghcr.io", "ghcr.io"), ("r.example:5000", "r.example__5000"))
     ]
     assert plan.activations == {}
-    assert planned({}, runtime=Runtime.CRIO).activations == {Runtime.CRIO: registries_conf.RELOAD}
+    assert planned({}, runtime=Runtime.CRIO).activations == {Runtime.CRIO: "systemctl reload crio"}
 
 
 def test_a_configured_registry_keeps_its_table() -> None:
@@ -100,7 +100,7 @@ def test_tables_with_a_longer_prefix_are_reported() -> None:
     text = '[[registry]]\nprefix = "docker.io/team"\nlocation = "r.example/team"\n'
     (note,) = planned({MAIN: text}).notes
     assert note.endswith("--registry docker.io/team")
-    assert planned({MAIN: text}, "docker.io", "docker.io/team").notes == ()
+    assert planned({MAIN: text}, "docker.io", "docker.io/team").notes == []
 
 
 def test_an_ipv6_registry_is_refused() -> None:

@@ -30,8 +30,8 @@ def filled(
     files: Mapping[Digest, FileIdentity], verified: Iterable[Digest] = ()
 ) -> VerificationQueue:
     """A queue that has listed ``files`` and begun to read; ``verified`` are offered."""
-    queue = VerificationQueue({})
-    assert queue.listed(files) == (set(), {})
+    queue = VerificationQueue({}, bool)
+    assert queue.listed(files) == (set(), set())
     reading = next_of(queue)
     while any(digest in verified for digest in reading):
         assert queue.verified(reading.pop(), is_valid=True)
@@ -40,8 +40,8 @@ def filled(
 
 
 def test_a_file_is_offered_only_after_verification() -> None:
-    queue = VerificationQueue({})
-    assert queue.listed({A: file(1)}) == (set(), {})
+    queue = VerificationQueue({}, bool)
+    assert queue.listed({A: file(1)}) == (set(), set())
     assert next_of(queue) == [A]
     assert queue.state(A) is VerificationState.VERIFYING
     assert queue.verified(A, is_valid=True)
@@ -60,14 +60,14 @@ def test_a_corrupt_file_is_ignored_until_it_changes() -> None:
 
 def test_a_removed_file_is_withdrawn() -> None:
     queue = filled({A: file(1), B: file(2)}, verified=(A, B))
-    assert queue.listed({B: file(2)}) == ({A}, {})
+    assert queue.listed({B: file(2)}) == ({A}, set())
     assert queue.remove(B)
     assert queue.state(A) is queue.state(B) is None
 
 
 def test_a_changed_file_is_withdrawn_and_verified_again() -> None:
     queue = filled({A: file(1, changed=5)}, verified=(A,))
-    assert queue.listed({A: file(1, changed=6)}) == ({A}, {})
+    assert queue.listed({A: file(1, changed=6)}) == ({A}, set())
     assert next_of(queue) == [A]
 
 
@@ -80,8 +80,7 @@ def test_a_file_replaced_during_verification_is_verified_again() -> None:
 
 
 def test_cached_blobs_are_verified_first_then_the_newest() -> None:
-    queue = VerificationQueue({})
-    queue.cached(A)
+    queue = VerificationQueue({}, A.__eq__)
     queue.listed({A: file(1, modified=1), B: file(2, modified=2), C: file(3, modified=3)})
     for digest in (A, C, B):
         assert next_of(queue) == [digest]
@@ -134,8 +133,8 @@ def test_a_file_changed_during_verification_is_listed_again() -> None:
 
 
 def test_files_verified_by_an_earlier_process_are_not_read_again() -> None:
-    queue = VerificationQueue({A: file(1), B: file(2)})
-    assert queue.listed({A: file(1), B: file(3)}) == (set(), {A: file(1)})
+    queue = VerificationQueue({A: file(1), B: file(2)}, bool)
+    assert queue.listed({A: file(1), B: file(3)}) == (set(), {A})
     assert next_of(queue) == [B]
 
 
@@ -144,13 +143,11 @@ def test_a_store_that_comes_back_is_not_read_again() -> None:
     queue = filled({A: file(1)}, verified=(A,))
     assert queue.clear() == {A}
     assert queue.state(A) is None
-    assert queue.listed({A: file(1)}) == (set(), {A: file(1)})
+    assert queue.listed({A: file(1)}) == (set(), {A})
 
 
 def test_files_are_counted_by_state() -> None:
     assert filled({A: file(1), B: file(2)}).counts() == {
         VerificationState.FOUND: 1,
         VerificationState.VERIFYING: 1,
-        VerificationState.OFFERED: 0,
-        VerificationState.CORRUPT: 0,
     }
