@@ -9,8 +9,8 @@ import asyncio
 import logging
 import re
 import sqlite3
-from collections.abc import Callable, Mapping, Sequence
-from typing import Self
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Any, Self
 
 import msgspec
 from msgspec import Struct
@@ -21,17 +21,30 @@ from eagle_node.api.schema import PreheatJob, PreheatRequest, PreheatTarget, dec
 from eagle_node.api.server import ApiError
 from eagle_node.common.errors import EagleError, Unavailable, UsageError
 from eagle_node.common.sqlite import TableStore, tables
-from eagle_node.common.tasks import Clock, TaskSet, monotonic
+from eagle_node.common.tasks import TaskSet, monotonic
 from eagle_node.common.values import NodeId, ranked
 from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.credentials import NODE_CREDENTIALS, Credentials, authorization_of
-from eagle_node.registry.images import ResolvedImage, parse_image, parse_platform, resolve_image
+from eagle_node.registry.images import parse_image, parse_platform, resolve_image
 from eagle_node.registry.names import BadName
 from eagle_node.tracker.client import TrackerClient
 from eagle_node.tracker.messages import NodeInfo, PreheatTask, TaskBlob, TaskReport
 
 log = logging.getLogger(__name__)
-_PERCENT = re.compile(r"([0-9]{1,3})%\Z")
+ENDED = ("succeeded", "failed", "cancelled")
+MAX_QUEUED = 100
+"""Jobs that have not ended; further ones are refused."""
+MAX_PARALLEL = 4
+"""Jobs that run at a time."""
+STALL_TIMEOUT_S = 1800.0
+"""A job fails after this time without progress. Harbor has the same timeout."""
+MISSING_TIMEOUT_S = 60.0
+"""A target fails if no tracker knows it for this long. A restart takes less."""
+_MAX_EMPTY_POLLS = 20
+_POLL_S = 1.0
+"""The targets' reports are polled at this interval."""
+MAX_HISTORY = 200
+"""Jobs that are kept."""
 
 
 class Selection(Struct, frozen=True, kw_only=True):
@@ -72,23 +85,17 @@ def parse_selection(text: str) -> Selection:
             return Selection(text=text, zone=zone)
         case ("node", "=", node) if node:
             return Selection(text=text, node=node)
-    found = _PERCENT.match(text)
-    if found is not None and 1 <= int(found[1]) <= 100:
+    if (found := re.fullmatch("([0-9]{1,3})%", text)) and 1 <= int(found[1]) <= 100:
         return Selection(text=text, percent=int(found[1]))
     raise UsageError(
         f"nodes: {text[:80]!r} is none of all, seeders, zone=NAME, node=NAME and N% (1% to 100%)"
     )
 
 
-MAX_HISTORY = 200
-"""Length of the job history."""
-
-
-_CREATE = ("CREATE TABLE job (id INTEGER PRIMARY KEY AUTOINCREMENT, document TEXT NOT NULL)",)
-
-
 class JobStore(TableStore):
-    MIGRATIONS = (_CREATE,)
+    MIGRATIONS = (
+        ("CREATE TABLE job (id INTEGER PRIMARY KEY AUTOINCREMENT, document TEXT NOT NULL)",),
+    )
 
     async def load(self) -> list[PreheatJob]:
         rows = await self._rows("SELECT document FROM job ORDER BY id")
@@ -117,27 +124,61 @@ class JobStore(TableStore):
         await self._database.write(work)
 
 
-ENDED = ("succeeded", "failed", "cancelled")
-MAX_QUEUED = 100
-"""Jobs that have not ended; further ones are refused."""
-MAX_PARALLEL = 4
-"""Jobs that run at a time."""
-STALL_TIMEOUT_S = 1800.0
-"""A job fails after this time without progress. Harbor has the same timeout."""
-MISSING_TIMEOUT_S = 60.0
-"""A target fails if no tracker knows it for this long. A restart takes less."""
-_MAX_EMPTY_POLLS = 20
-_POLL_S = 1.0
-"""The targets' reports are polled at this interval."""
-
-
-class _JobOptions(Struct, frozen=True, kw_only=True):
+class _JobOptions(Struct, frozen=True):
     """The options of a job that are not stored, and so are lost at a restart."""
 
     credentials: Credentials = NODE_CREDENTIALS
     just_pushed: bool = False
     strict: bool = False
     """Whether the platform was requested explicitly, so that the image must match it."""
+
+
+class JobProgress:
+    """The state of a job's targets, which need ``blobs`` blobs each. No I/O."""
+
+    def __init__(self, targets: Sequence[PreheatTarget], blobs: int, now: float) -> None:
+        self.targets = {NodeId(each.node): each for each in targets}
+        self._blobs = blobs
+        self._seen_at = dict.fromkeys(self.targets, now)
+        self._progressed_at = now
+
+    def update(
+        self, reports: Mapping[NodeId, TaskReport], live: Collection[NodeId] | None, now: float
+    ) -> None:
+        """Apply a poll; ``live`` is None if no tracker has answered.
+
+        Earlier reports stay valid if a tracker restarts and loses them.
+        """
+        for node, before in self.targets.items():
+            target = self._reported(before, reports[node]) if node in reports else before
+            if live is not None and node in live:
+                self._seen_at[node] = now
+            elif live is not None and now - self._seen_at[node] > MISSING_TIMEOUT_S:
+                gone = replace(target, state="failed", error="the node is gone")
+                target = target if target.state in ENDED else gone
+            if target != before:
+                self.targets[node], self._progressed_at = target, now
+
+    def has_succeeded(self, now: float) -> bool:
+        """Whether every target has every blob. Raises `Unavailable` if the job has failed."""
+        targets = self.targets.values()
+        if not all(target.state in ENDED for target in targets):
+            if now - self._progressed_at > STALL_TIMEOUT_S:
+                raise Unavailable(f"no node has reported progress for {STALL_TIMEOUT_S:.0f} s")
+            return False
+        if failed := [target for target in targets if target.state == "failed"]:
+            first = f"{failed[0].address}: {failed[0].error}"
+            raise Unavailable(f"{len(failed)} of {len(targets)} nodes failed; {first}")
+        return True
+
+    def _reported(self, target: PreheatTarget, report: TaskReport) -> PreheatTarget:
+        error = report.error
+        if report.ended and report.blobs < self._blobs:
+            error = error or "it has not verified every blob"
+        state = ("failed" if error else "succeeded") if report.ended else "running"
+        return replace(
+            target, state=state, error=error, blobs=report.blobs, have_bytes=report.have_bytes
+        )
 
 
 class PreheatService:
@@ -158,7 +199,6 @@ class PreheatService:
         is_encrypted: bool,
         own_report: Callable[[str], TaskReport | None],
         on_change: Callable[[PreheatJob], None],
-        clock: Clock = monotonic,
     ) -> None:
         self._store = store
         self._registry_client = registry_client
@@ -169,7 +209,6 @@ class PreheatService:
         self._own_report = own_report
         """Returns this node's progress. The trackers' reports about this node are ignored."""
         self._on_change = on_change
-        self._clock = clock
         self._jobs: dict[int, PreheatJob] = {}
         self._running: dict[int, asyncio.Task[None]] = {}
         self._slots = asyncio.Semaphore(MAX_PARALLEL)
@@ -179,7 +218,7 @@ class PreheatService:
         for job in await self._store.load():
             self._jobs[job.id] = job
             if job.state not in ENDED:
-                self._spawn(job, _JobOptions())
+                self._spawn(job.id, _JobOptions())
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -234,10 +273,7 @@ class PreheatService:
             targets=(),
         )
         await self._save(job)
-        options = _JobOptions(
-            credentials=credentials, just_pushed=just_pushed, strict=bool(request.platform)
-        )
-        self._spawn(job, options)
+        self._spawn(job.id, _JobOptions(credentials, just_pushed, strict=bool(request.platform)))
         return job
 
     async def cancel(self, number: int) -> PreheatJob:
@@ -247,30 +283,36 @@ class PreheatService:
             raise ApiError(f"preheat job {number} has ended: {job.state}", status=409)
         task.cancel()
         await asyncio.wait([task])
-        await self._tracker.cancel_task(self._preheat_task_id(number))
+        await self._tracker.cancel_task(self._task_id(number))
         if self.job(number).state not in ENDED:
-            await self._save(replace(self.job(number), state="cancelled"))
+            await self._update(number, state="cancelled")
         return self.job(number)
 
-    def _spawn(self, job: PreheatJob, options: _JobOptions) -> None:
-        task = self._tasks.spawn(self._run(job.id, options), name=f"preheat-{job.id}")
-        self._running[job.id] = task
-        task.add_done_callback(lambda _: self._running.pop(job.id, None))
+    def _spawn(self, number: int, options: _JobOptions) -> None:
+        task = self._tasks.spawn(self._run(number, options), name=f"preheat-{number}")
+        self._running[number] = task
+        task.add_done_callback(lambda _: self._running.pop(number, None))
 
     async def _run(self, number: int, options: _JobOptions) -> None:
         try:
             async with self._slots:
-                await self._save(replace(self._jobs[number], state="running"))
-                await self._execute(number, options)
+                await self._update(number, state="running")
+                task = await self._prepare(self._jobs[number], options)
+                try:
+                    await self._until_ended(number, task)
+                finally:
+                    self._tasks.spawn(
+                        self._tracker.cancel_task(task.id), name="preheat-task-cancel"
+                    )
+                await self._update(number, state="succeeded")
         except EagleError as error:
-            await self._save(replace(self._jobs[number], state="failed", error=str(error)))
+            await self._update(number, state="failed", error=str(error))
         job = self._jobs[number]
         why = f": {job.error}" if job.error else ""
         log.info("preheat job %d of %s has %s%s", number, job.image, job.state, why)
 
-    async def _execute(self, number: int, options: _JobOptions) -> None:
-        """Resolve the image, queue the task, and wait until all targets have ended."""
-        job = self._jobs[number]
+    async def _prepare(self, job: PreheatJob, options: _JobOptions) -> PreheatTask:
+        """Resolve the image and select the targets. A resumed job keeps its earlier selection."""
         image = parse_image(job.image, default_registry=self._default_registry)
         resolved = await resolve_image(
             self._registry_client,
@@ -280,137 +322,66 @@ class PreheatService:
             just_pushed=options.just_pushed,
             strict=options.strict,
         )
-        nodes = await self._targets(job)
-        job = replace(
-            job,
+        hosts = {each.node: each.address for each in job.targets} or await self._select(job)
+        await self._update(
+            job.id,
             digest=resolved.digest,
             blobs=len(resolved.blobs),
             size_bytes=sum(blob.size for blob in resolved.blobs),
-            targets=tuple(_target(node, None, resolved) for node in nodes),
+            targets=tuple(
+                PreheatTarget(node=node, address=host, state="pending", blobs=0, have_bytes=0)
+                for node, host in hosts.items()
+            ),
         )
-        await self._save(job)
-        preheat_task = PreheatTask(
-            id=self._preheat_task_id(number),
+        return PreheatTask(
+            id=self._task_id(job.id),
             registry=image.repository.registry,
             repository=image.repository.name,
             blobs=tuple(
                 TaskBlob(digest=each.digest, size=each.size, is_config=each.is_config)
                 for each in resolved.blobs
             ),
-            targets=tuple(node.node_id for node in nodes),
+            targets=tuple(map(NodeId, hosts)),
             reference=image.reference,
             manifest=resolved.digest,
             authorization=authorization_of(options.credentials) if self._is_encrypted else "",
         )
-        try:
-            await self._until_ended(number, preheat_task, nodes, resolved)
-        finally:
-            self._tasks.spawn(
-                self._tracker.cancel_task(preheat_task.id), name="preheat-task-cancel"
-            )
 
-    async def _targets(self, job: PreheatJob) -> list[NodeInfo]:
-        """The selected nodes. A resumed job uses its earlier selection."""
-        known = await self._known_nodes()
-        if job.targets:
-            infos = {node.node_id: node for node in known}
-            return [
-                infos.get(NodeId(each.node))
-                or NodeInfo(node_id=NodeId(each.node), host=each.address, port=1)
-                for each in job.targets
-            ]
-        selection = parse_selection(job.nodes)
-        found = selection.of(known, group=self._node().group, key=job.image)
+    async def _select(self, job: PreheatJob) -> dict[str, str]:
+        """The address of each selected node."""
+        for _ in range(_MAX_EMPTY_POLLS):  # at least this node will announce
+            if known := await self._tracker.nodes():
+                break
+            await asyncio.sleep(_POLL_S)
+        found = parse_selection(job.nodes).of(known, group=self._node().group, key=job.image)
         if not found:
             raise Unavailable(f"none of the {len(known)} nodes matches {job.nodes}")
-        return found
+        return {node.node_id: node.host for node in found}
 
-    async def _known_nodes(self) -> list[NodeInfo]:
-        """The live nodes. An empty list is retried, because at least this node will announce."""
-        for _ in range(_MAX_EMPTY_POLLS):
-            if known := await self._tracker.nodes():
-                return known
-            await asyncio.sleep(_POLL_S)
-        return []
-
-    async def _until_ended(
-        self,
-        number: int,
-        preheat_task: PreheatTask,
-        nodes: Sequence[NodeInfo],
-        resolved: ResolvedImage,
-    ) -> None:
-        reports: dict[NodeId, TaskReport] = {}
-        seen = dict.fromkeys(preheat_task.targets, self._clock())
-        progressed_at = self._clock()
+    async def _until_ended(self, number: int, task: PreheatTask) -> None:
+        """Renew the task until all targets have ended. Raises `Unavailable` if one fails."""
+        progress = JobProgress(self._jobs[number].targets, len(task.blobs), monotonic())
         while True:
+            reports, live = {}, None
             try:
-                latest = await self._tracker.add_task(preheat_task)
+                reports = await self._tracker.add_task(task)
+                live = {node.node_id for node in await self._tracker.nodes()}
             except Unavailable as error:
                 log.debug("preheat job %d: %s", number, error)
-                latest = {}
-            latest.pop(own := self._node().node_id, None)
-            if (
-                own in preheat_task.targets
-                and (report := self._own_report(preheat_task.id)) is not None
-            ):
-                latest[own] = report
-            # Earlier reports stay valid if a tracker restarts and loses them.
-            latest = {**reports, **latest}
-            if latest != reports:
-                progressed_at, reports = self._clock(), latest
-            await self._update_targets(number, nodes, reports, resolved)
-            job = self._jobs[number]
-            if all(target.state in ENDED for target in job.targets):
-                failed = [target for target in job.targets if target.state == "failed"]
-                if failed:
-                    raise Unavailable(
-                        f"{len(failed)} of {len(job.targets)} nodes failed; "
-                        f"{failed[0].address}: {failed[0].error}"
-                    )
-                await self._save(replace(job, state="succeeded"))
+            reports.pop(own := self._node().node_id, None)
+            if (report := self._own_report(task.id)) is not None:
+                reports[own] = report
+            progress.update(reports, live, monotonic())
+            if (targets := tuple(progress.targets.values())) != self._jobs[number].targets:
+                await self._update(number, targets=targets)
+            if progress.has_succeeded(monotonic()):
                 return
-            if self._clock() - progressed_at > STALL_TIMEOUT_S:
-                raise Unavailable(f"no node has reported progress for {STALL_TIMEOUT_S:.0f} s")
-            reports |= await self._missing_targets(number, seen, reports)
             await asyncio.sleep(_POLL_S)
 
-    async def _missing_targets(
-        self, number: int, seen: dict[NodeId, float], reports: Mapping[NodeId, TaskReport]
-    ) -> dict[NodeId, TaskReport]:
-        """Failure reports for the targets that no tracker has known for `MISSING_TIMEOUT_S`."""
-        try:
-            known = {node.node_id for node in await self._tracker.nodes()}
-        except Unavailable:
-            return {}
-        now = self._clock()
-        seen |= dict.fromkeys(seen.keys() & known, now)
-        return {
-            node: TaskReport(
-                preheat_task=self._preheat_task_id(number),
-                blobs=0,
-                have_bytes=0,
-                ended=True,
-                error="the node is gone",
-            )
-            for node, at in seen.items()
-            if now - at > MISSING_TIMEOUT_S and not (node in reports and reports[node].ended)
-        }
-
-    async def _update_targets(
-        self,
-        number: int,
-        nodes: Sequence[NodeInfo],
-        reports: Mapping[NodeId, TaskReport],
-        resolved: ResolvedImage,
-    ) -> None:
-        targets = tuple(_target(node, reports.get(node.node_id), resolved) for node in nodes)
-        job = self._jobs[number]
-        if targets != job.targets:
-            await self._save(replace(job, targets=targets))
+    async def _update(self, number: int, **changes: Any) -> None:
+        await self._save(replace(self._jobs[number], updated_at=wall_clock(), **changes))
 
     async def _save(self, job: PreheatJob) -> None:
-        job = replace(job, updated_at=wall_clock())
         self._jobs[job.id] = job
         for number in self._jobs.keys() - self._running.keys():
             if number <= job.id - MAX_HISTORY:
@@ -418,23 +389,5 @@ class PreheatService:
         await self._store.save(job)
         self._on_change(job)
 
-    def _preheat_task_id(self, number: int) -> str:
+    def _task_id(self, number: int) -> str:
         return f"{self._node().node_id}-{number}"
-
-
-def _target(node: NodeInfo, report: TaskReport | None, resolved: ResolvedImage) -> PreheatTarget:
-    state, error = "pending", ""
-    if report is not None:
-        state, error = "running", report.error
-        if report.ended:
-            whole = report.blobs >= len(resolved.blobs) and not report.error
-            state = "succeeded" if whole else "failed"
-            error = report.error or ("" if whole else "it has not verified every blob")
-    return PreheatTarget(
-        node=node.node_id,
-        address=node.host,
-        state=state,
-        blobs=report.blobs if report is not None else 0,
-        have_bytes=report.have_bytes if report is not None else 0,
-        error=error,
-    )

@@ -11,20 +11,19 @@ registry; the node never connects to it.
 
 from __future__ import annotations
 
-import hashlib
 import hmac
 import json
 import logging
 from base64 import b64decode
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
 from aiohttp import hdrs, web
 from msgspec import Struct
 
-from eagle_node.api.schema import PreheatJob, PreheatRequest, PreheatTarget
+from eagle_node.api.schema import PreheatJob, PreheatRequest
 from eagle_node.api.server import ApiError, Handler, add_request_ids, problems
 from eagle_node.common.errors import BadDigest, UsageError
 from eagle_node.common.http_server import csrf_error, is_json
@@ -49,10 +48,16 @@ from eagle_node.registry.responses import MANIFESTS
 log = logging.getLogger(__name__)
 MAX_EVENTS = 256
 """Events that are read per notification. distribution sends one or a few."""
-_HARBOR_PUSHED = ("PUSH_ARTIFACT", "harbor.artifact.pushed")
+_MAX_BODY = 1 << 20
+_RATE = 10.0
+"""Requests per second."""
+_BURST = 100.0
+_HEALTH = ("/health", "/healthy")
+_SCOPES = {"single_seed_peer": "seeders", "all_seed_peers": "seeders", "all_peers": "all"}
+_STATES = {"succeeded": "SUCCESS", "failed": "FAILURE", "cancelled": "FAILURE"}
 
 
-class PushEvent(Struct, frozen=True, kw_only=True):
+class PushEvent(Struct, frozen=True):
     """A pushed image. Its names are not validated yet."""
 
     hosts: tuple[str, ...]
@@ -64,24 +69,38 @@ class PushEvent(Struct, frozen=True, kw_only=True):
 
 def parse_distribution(body: bytes) -> list[PushEvent]:
     """The pushed manifests in a distribution notification. Raises `UsageError`."""
-    return _pushes(_decoded(body), check_media_type=True)
+    events = _events(_decoded(body))
+    return _pushes(each for each in events if _text(each, "target", "mediaType") in MANIFESTS)
 
 
 def parse_kraken(body: bytes) -> list[PushEvent]:
     """The images in a request of Harbor's "Kraken" provider, whose media types are unreliable."""
-    return _pushes(_lowered(_decoded(body)), check_media_type=False)
+
+    def lowered(document: dict[str, Any]) -> dict[str, Any]:
+        return {key[:1].lower() + key[1:]: value for key, value in document.items()}
+
+    return _pushes(_events(_decoded(body, object_hook=lowered)))
 
 
-def _pushes(document: Mapping[str, Any], *, check_media_type: bool) -> list[PushEvent]:
-    events = document.get("events")
-    if not isinstance(events, list):
+def _events(document: Mapping[str, Any]) -> list[object]:
+    if not isinstance(events := document.get("events"), list):
         raise UsageError("not a notification: it has no list of events")
-    return [
-        pushed
-        for event in events[:MAX_EVENTS]
-        if isinstance(event, dict) and event.get("action") == "push"
-        for pushed in _push_event(event, check_media_type=check_media_type)
-    ]
+    return events[:MAX_EVENTS]
+
+
+def _pushes(events: Iterable[object]) -> list[PushEvent]:
+    pushes = []
+    for event in events:
+        hosts = [_text(event, "request", "host")]
+        with suppress(ValueError):
+            hosts.append(authority_of(parse_url(_text(event, "target", "url"))))
+        repository = _text(event, "target", "repository")
+        reference = _text(event, "target", "digest") or _text(event, "target", "tag")
+        if _text(event, "action") == "push" and repository and reference:
+            pushes.append(
+                PushEvent(tuple(dict.fromkeys(filter(None, hosts))), repository, reference)
+            )
+    return pushes
 
 
 def parse_harbor(body: bytes) -> list[PushEvent]:
@@ -90,102 +109,55 @@ def parse_harbor(body: bytes) -> list[PushEvent]:
     data = document.get("event_data", document.get("data"))
     if not isinstance(data, dict) or not isinstance(document.get("type"), str):
         raise UsageError("not a Harbor webhook: it has no type, or no event_data or data")
-    if document["type"] not in _HARBOR_PUSHED:
+    if document["type"] not in ("PUSH_ARTIFACT", "harbor.artifact.pushed"):
         return []
-    return list(_harbor_resources(data))
-
-
-def _harbor_resources(data: Mapping[str, Any]) -> Iterator[PushEvent]:
-    repository, resources = data.get("repository"), data.get("resources")
-    if not isinstance(repository, dict) or not isinstance(resources, list):
+    if not isinstance(data.get("repository"), dict) or not isinstance(data.get("resources"), list):
         raise UsageError("this Harbor webhook has no repository or no resources")
-    name = _text(repository, "repo_full_name")
-    for resource in resources[:MAX_EVENTS]:
-        if isinstance(resource, dict):
-            host = _text(resource, "resource_url").partition("/")[0]
-            reference = _text(resource, "digest") or _text(resource, "tag")
-            if name and host and reference:
-                yield PushEvent(hosts=(host,), repository=name, reference=reference)
+    name, pushes = _text(data, "repository", "repo_full_name"), []
+    for resource in data["resources"][:MAX_EVENTS]:
+        host = _text(resource, "resource_url").partition("/")[0]
+        reference = _text(resource, "digest") or _text(resource, "tag")
+        if name and host and reference:
+            pushes.append(PushEvent((host,), name, reference))
+    return pushes
 
 
-def _push_event(event: Mapping[str, Any], *, check_media_type: bool) -> Iterator[PushEvent]:
-    target, request = event.get("target"), event.get("request")
-    if not isinstance(target, dict):
-        return
-    if check_media_type and _text(target, "mediaType") not in MANIFESTS:
-        return
-    hosts = [_text(request, "host")] if isinstance(request, dict) else []
-    hosts.append(_authority(_text(target, "url")))
-    reference = _text(target, "digest") or _text(target, "tag")
-    repository = _text(target, "repository")
-    if reference and repository:
-        named = tuple(dict.fromkeys(host for host in hosts if host))
-        yield PushEvent(hosts=named, repository=repository, reference=reference)
-
-
-def _authority(url: str) -> str:
-    try:
-        return authority_of(parse_url(url))
-    except ValueError:
-        return ""
-
-
-def _decoded(body: bytes) -> dict[str, Any]:
-    try:
-        document = json.loads(body)
-    except (ValueError, RecursionError) as error:
-        raise UsageError(f"the body is not JSON: {error}") from error
-    if not isinstance(document, dict):
-        raise UsageError("the body is not a JSON object")
-    return document
-
-
-def _lowered(value: Any, depth: int = 4) -> Any:
-    """Lower the first letter of the keys, as distribution writes them, down to ``depth``."""
-    match value:
-        case dict() if depth:
-            return {
-                str(key)[:1].lower() + str(key)[1:]: _lowered(each, depth - 1)
-                for key, each in value.items()
-            }
-        case list() if depth:
-            return [_lowered(each, depth - 1) for each in value]
-    return value
-
-
-def _text(values: Mapping[str, Any], key: str) -> str:
-    value = values.get(key)
-    return value if isinstance(value, str) and len(value) <= 1024 else ""
-
-
-_STATES = {"succeeded": "SUCCESS", "failed": "FAILURE", "cancelled": "FAILURE"}
-_SCOPES = {"": "seeders", "single_seed_peer": "seeders", "all_seed_peers": "seeders"}
-_SCOPES |= {"all_peers": "all"}
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DragonflyRequest:
-    host: str
-    """The host in the image's URL, not validated yet."""
-    repository: str
-    reference: str
-    nodes: str
-    authorization: str | None = field(default=None, repr=False)
-
-
-def parse_dragonfly(body: bytes) -> DragonflyRequest:
-    """Parse the body of ``POST /oapi/v1/jobs``. Raises `UsageError`."""
+def parse_dragonfly(body: bytes) -> tuple[PushEvent, str, Credentials]:
+    """Image, nodes and credentials of ``POST /oapi/v1/jobs``. Raises `UsageError`."""
     match _decoded(body):
-        case {"type": "preheat", "args": {"type": "image", "url": str(url), **others}}:
-            return _dragonfly_request(url, others)
-    raise UsageError("only jobs of type preheat for an image with a url are supported")
+        case {"type": "preheat", "args": {"type": "image", "url": str(url), **args}}:
+            scope, headers = args.get("scope", ""), args.get("headers")
+        case _:
+            raise UsageError("only jobs of type preheat for an image with a url are supported")
+    try:
+        parsed = raw_url(url)
+        route = parse_route("GET", parsed.raw_path, {}, default_registry="localhost")
+    except (ValueError, BadName, BadDigest) as error:
+        raise UsageError(f"args.url: {url[:200]!r} is not a manifest URL: {error}") from error
+    if not isinstance(route, ManifestRoute) or not parsed.host:
+        raise UsageError(f"args.url: {url[:200]!r} is not a manifest URL")
+    if scope not in ("", *_SCOPES):
+        raise UsageError(f"args.scope: {str(scope)[:40]!r} is none of {', '.join(_SCOPES)}")
+    fields = headers.items() if isinstance(headers, dict) else ()
+    login = next((value for name, value in fields if name.lower() == "authorization"), None)
+    return (
+        PushEvent((authority_of(parsed),), route.repository.name, str(route.reference)),
+        _SCOPES.get(scope, "seeders"),
+        client_credentials(login if isinstance(login, str) and login.isprintable() else None),
+    )
 
 
 def render_dragonfly(job: PreheatJob) -> dict[str, Any]:
     """A job as Harbor reads it."""
-    done = [_task(job, each) for each in job.targets if each.state == "succeeded"]
-    failed = [_task(job, each) for each in job.targets if each.state == "failed"]
-    results = [{"success_tasks": done, "failure_tasks": failed}]
+
+    def tasks(state: str) -> list[dict[str, str]]:
+        return [
+            {"url": job.image, "hostname": each.node, "ip": each.address, "description": each.error}
+            for each in job.targets
+            if each.state == state
+        ]
+
+    results = [{"success_tasks": tasks("succeeded"), "failure_tasks": tasks("failed")}]
     return {
         "id": job.id,
         "created_at": job.created_at,
@@ -195,49 +167,21 @@ def render_dragonfly(job: PreheatJob) -> dict[str, Any]:
     }
 
 
-def _dragonfly_request(url: str, others: Mapping[Any, Any]) -> DragonflyRequest:
+def _decoded(body: bytes, **options: Any) -> dict[str, Any]:
     try:
-        parsed = raw_url(url)
-        route = parse_route("GET", parsed.raw_path, {}, default_registry="localhost")
-    except (ValueError, BadName, BadDigest) as error:
-        raise UsageError(f"args.url: {url[:200]!r} is not a manifest URL: {error}") from error
-    if not isinstance(route, ManifestRoute) or not parsed.host:
-        raise UsageError(f"args.url: {url[:200]!r} is not a manifest URL")
-    scope, headers = others.get("scope", ""), others.get("headers")
-    if not isinstance(scope, str) or scope not in _SCOPES:
-        raise UsageError(f"args.scope: {str(scope)[:40]!r} is none of {', '.join(_SCOPES)[2:]}")
-    found = headers if isinstance(headers, dict) else {}
-    presented = next((v for k, v in found.items() if str(k).lower() == "authorization"), None)
-    return DragonflyRequest(
-        host=authority_of(parsed),
-        repository=route.repository.name,
-        reference=str(route.reference),
-        nodes=_SCOPES[scope],
-        authorization=presented if isinstance(presented, str) and presented.isprintable() else None,
-    )
+        document = json.loads(body, **options)
+    except (ValueError, RecursionError) as error:
+        raise UsageError(f"the body is not JSON: {error}") from error
+    if not isinstance(document, dict):
+        raise UsageError("the body is not a JSON object")
+    return document
 
 
-def _task(job: PreheatJob, target: PreheatTarget) -> dict[str, str]:
-    return {
-        "url": job.image,
-        "hostname": target.node,
-        "ip": target.address,
-        "description": target.error,
-    }
-
-
-_MAX_BODY = 1 << 20
-"""Bytes of a notification."""
-_RATE = 10.0
-"""Requests per second."""
-_BURST = 100.0
-_PARSERS = {
-    "/v1/notifications": parse_distribution,
-    "/v1/harbor": parse_harbor,
-    "/registry/notifications": parse_kraken,
-}
-_HEALTH = ("/health", "/healthy")
-_CHALLENGE = {"WWW-Authenticate": 'Bearer realm="eagle-node webhooks"'}
+def _text(value: object, *keys: str) -> str:
+    """The string below ``keys``; empty if there is none, or it is too long."""
+    for key in keys:
+        value = value.get(key) if isinstance(value, dict) else None
+    return value if isinstance(value, str) and len(value) <= 1024 else ""
 
 
 class RateLimiter:
@@ -274,7 +218,6 @@ class Webhooks:
         token: str | None,
         nodes: str,
         names: tuple[str, ...] | None = None,
-        clock: Clock = monotonic,
     ) -> None:
         self._jobs = jobs
         by_origin = registries_by_origin(registries)
@@ -283,7 +226,7 @@ class Webhooks:
         self._token = token
         self._own_names = names
         self._nodes = nodes
-        self._senders, self._unauthenticated = RateLimiter(clock), RateLimiter(clock)
+        self._senders, self._unauthenticated = RateLimiter(monotonic), RateLimiter(monotonic)
 
     def app(self) -> web.Application:
         @web.middleware
@@ -296,7 +239,11 @@ class Webhooks:
         for prefix in ("", "/t/{token}"):
             for path in _HEALTH:
                 app.router.add_get(prefix + path, self._healthy)
-            for path, parse in _PARSERS.items():
+            for path, parse in (
+                ("/v1/notifications", parse_distribution),
+                ("/v1/harbor", parse_harbor),
+                ("/registry/notifications", parse_kraken),
+            ):
                 app.router.add_post(prefix + path, partial(self._notified, parse))
             app.router.add_post(f"{prefix}/oapi/v1/jobs", self._dragonfly)
             app.router.add_get(f"{prefix}/oapi/v1/jobs/{{job}}", self._dragonfly_job)
@@ -317,21 +264,14 @@ class Webhooks:
         raise ApiError(
             "this listener needs the token in the node's --webhook-token-file",
             status=401,
-            headers=_CHALLENGE,
+            headers={"WWW-Authenticate": 'Bearer realm="eagle-node webhooks"'},
         )
 
     async def _healthy(self, _: web.Request) -> web.Response:
         return web.json_response({"healthy": True})
 
     async def _dragonfly(self, request: web.Request) -> web.Response:
-        preheat = parse_dragonfly(await request.read())
-        job = await self._start(
-            (preheat.host,),
-            preheat.repository,
-            preheat.reference,
-            nodes=preheat.nodes,
-            credentials=client_credentials(preheat.authorization),
-        )
+        job = await self._start(*parse_dragonfly(await request.read()))
         return web.json_response(render_dragonfly(job))
 
     async def _dragonfly_job(self, request: web.Request) -> web.Response:
@@ -347,42 +287,26 @@ class Webhooks:
         jobs: list[int] = []
         for each in parse(await request.read()):
             try:
-                job = await self._start(
-                    each.hosts, each.repository, each.reference, nodes=self._nodes
-                )
-                jobs.append(job.id)
+                jobs.append((await self._start(each, self._nodes, NODE_CREDENTIALS)).id)
             except (UsageError, BadDigest) as error:
                 log.info("a push is not preheated: %s", error)
         return web.json_response({"jobs": jobs}, status=202)
 
-    async def _start(
-        self,
-        hosts: Iterable[str],
-        repository: str,
-        reference: str,
-        *,
-        nodes: str,
-        credentials: Credentials = NODE_CREDENTIALS,
-    ) -> PreheatJob:
-        hosts = tuple(hosts)
-        registry = next((self._names[host] for host in hosts if host in self._names), None)
+    async def _start(self, event: PushEvent, nodes: str, credentials: Credentials) -> PreheatJob:
+        registry = next((self._names[host] for host in event.hosts if host in self._names), None)
         if registry is None:
-            named = ", ".join(host[:100] for host in hosts) or "(no host)"
+            named = ", ".join(host[:100] for host in event.hosts) or "(no host)"
             raise UsageError(
                 f"{named} is not a configured registry of this node; add it with --registry "
                 "NAME=URL"
             )
         try:
-            image = ImageReference(
-                Repository(registry, parse_repository_name(repository)), parse_reference(reference)
-            )
+            repository = Repository(registry, parse_repository_name(event.repository))
+            image = ImageReference(repository, parse_reference(event.reference))
         except BadName as error:
             raise UsageError(str(error)) from error
-        return await self._jobs.start(
-            PreheatRequest(image=str(image), nodes=nodes),
-            credentials=credentials,
-            just_pushed=True,
-        )
+        request = PreheatRequest(image=str(image), nodes=nodes)
+        return await self._jobs.start(request, credentials=credentials, just_pushed=True)
 
 
 async def _has_token(request: web.Request, token: str) -> bool:
@@ -391,29 +315,18 @@ async def _has_token(request: web.Request, token: str) -> bool:
     presented = [_as_sent(request.match_info.get("token", ""))]
     authorization = request.headers.get(hdrs.AUTHORIZATION, "")
     scheme, _, value = authorization.partition(" ")
-    match scheme.lower():
-        case "bearer":
-            presented.append(_as_sent(value.strip()))
-        case "basic":
-            presented.append(_password(value))
-        case _:
-            presented.append(_as_sent(authorization))
-    known = [hmac.compare_digest(each, expected) for each in presented]
-    signature = request.headers.get("X-Hub-Signature-256", "")
-    if signature:
-        body = await request.read()
-        computed = "sha256=" + hmac.new(expected, body, hashlib.sha256).hexdigest()
-        known.append(hmac.compare_digest(_as_sent(signature), computed.encode()))
-    return any(known)
+    if scheme.lower() == "basic":
+        with suppress(ValueError):
+            presented.append(b64decode(value, validate=True).partition(b":")[2])
+    else:
+        presented.append(_as_sent(value.strip() if scheme.lower() == "bearer" else authorization))
+    matches = [hmac.compare_digest(each, expected) for each in presented]
+    if signature := request.headers.get("X-Hub-Signature-256"):
+        computed = hmac.new(expected, await request.read(), "sha256").hexdigest()
+        matches.append(hmac.compare_digest(_as_sent(signature), f"sha256={computed}".encode()))
+    return any(matches)
 
 
 def _as_sent(text: str) -> bytes:
     """The bytes of a header or path; aiohttp keeps what is not UTF-8 as surrogates."""
     return text.encode(errors="surrogateescape")
-
-
-def _password(value: str) -> bytes:
-    try:
-        return b64decode(value, validate=True).partition(b":")[2]
-    except ValueError:
-        return b""

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 
 from msgspec import Struct
-from msgspec.structs import asdict, replace
+from msgspec.structs import asdict
 
 from eagle_node.common.errors import EagleError, Unavailable
-from eagle_node.common.tasks import TaskSet
+from eagle_node.common.tasks import TaskSet, wait_for_event
 from eagle_node.common.values import BoundedDict, Digest, NodeId, parse_digest
 from eagle_node.registry.credentials import Credentials, client_credentials
 from eagle_node.registry.images import BlobDescriptor, ManifestContent
@@ -22,7 +22,7 @@ from eagle_node.registry.names import (
     parse_repository_name,
 )
 from eagle_node.tracker.client import TrackerClient
-from eagle_node.tracker.messages import PreheatTask, TaskBlob, TaskReport
+from eagle_node.tracker.messages import PreheatTask, TaskReport
 
 log = logging.getLogger(__name__)
 
@@ -43,8 +43,6 @@ OnImage = Callable[[Repository, str, Digest, ManifestContent], None]
 class _RunningTask(Struct):
     """The progress of a running or finished task."""
 
-    preheat_task: PreheatTask
-    """Without blobs once it has ended."""
     verified: int = 0
     """Number of cached blobs."""
     verified_bytes: int = 0
@@ -52,7 +50,7 @@ class _RunningTask(Struct):
     """Blobs that are being downloaded."""
     ended: bool = False
     error: str = ""
-    task: asyncio.Task[None] | None = None
+    work: asyncio.Task[None] | None = None
 
 
 class PreheatWorker:
@@ -70,7 +68,7 @@ class PreheatWorker:
         self._fetch = fetch
         self._cached_bytes = cached_bytes
         self._on_image = on_image
-        self._preheat_tasks: BoundedDict[str, _RunningTask] = BoundedDict(_MAX_REMEMBERED)
+        self._started: BoundedDict[str, _RunningTask] = BoundedDict(_MAX_REMEMBERED)
         self._polled: dict[str, int] = {}
         """The trackers to poll, with their consecutive failures."""
         self._woken = asyncio.Event()
@@ -90,27 +88,28 @@ class PreheatWorker:
             self._polled.setdefault(url, 0)
         self._woken.set()
 
-    def report(self, preheat_task_id: str) -> TaskReport | None:
+    def report(self, task_id: str) -> TaskReport | None:
         """This node's progress with a task, or None if it has not started."""
-        running = self._preheat_tasks.get(preheat_task_id)
-        return self._report(running) if running is not None else None
+        if (running := self._started.get(task_id)) is None:
+            return None
+        return TaskReport(
+            preheat_task=task_id,
+            blobs=running.verified,
+            have_bytes=running.verified_bytes + sum(map(self._cached_bytes, running.current)),
+            ended=running.ended,
+            error=running.error,
+        )
 
     async def run(self) -> None:
         while True:
-            await self._woken.wait()
+            await wait_for_event(self._woken, _REPORT_S if self._polled else None)
             self._woken.clear()
-            while self._polled:
+            if self._polled:
                 await self._poll()
-                try:
-                    async with asyncio.timeout(_REPORT_S):
-                        await self._woken.wait()
-                    self._woken.clear()
-                except TimeoutError:
-                    pass
 
     async def _poll(self) -> None:
-        """Send progress to the trackers, and start their new tasks."""
-        reports = [self._report(each) for each in self._preheat_tasks.values()]
+        """Send progress to the trackers, start their new tasks and cancel the withdrawn ones."""
+        reports = list(filter(None, map(self.report, self._started)))
         ended = {report.preheat_task for report in reports if report.ended}
         wanted: dict[str, PreheatTask] = {}
         all_answered = True
@@ -125,79 +124,47 @@ class PreheatWorker:
                     del self._polled[url]
                 continue
             self._polled[url] = 0
-            wanted |= {preheat_task.id: preheat_task for preheat_task in waiting}
-            if all(preheat_task.id in ended for preheat_task in waiting):
+            wanted |= {task.id: task for task in waiting}
+            if all(task.id in ended for task in waiting):
                 del self._polled[url]
-        for preheat_task in wanted.values():
-            self._start(preheat_task)
-        if all_answered:
-            self._drop_all_but(wanted.keys())
+        for task in wanted.values():
+            self._start(task)
+        for task_id, running in list(self._started.items()):
+            if all_answered and task_id not in wanted and not running.ended and running.work:
+                running.work.cancel()
+                del self._started[task_id]
 
-    def _start(self, preheat_task: PreheatTask) -> None:
-        if preheat_task.id in self._preheat_tasks or not preheat_task.blobs:
+    def _start(self, task: PreheatTask) -> None:
+        is_full = sum(not each.ended for each in self._started.values()) >= _MAX_REMEMBERED
+        if task.id in self._started or not task.blobs or is_full:
             return
-        if sum(not each.ended for each in self._preheat_tasks.values()) >= _MAX_REMEMBERED:
-            return
-        running = self._preheat_tasks[preheat_task.id] = _RunningTask(preheat_task)
-        log.info(
-            "preheat task: fetching %d blobs of %s",
-            len(preheat_task.blobs),
-            preheat_task.repository,
-        )
-        running.task = self._tasks.spawn(
-            self._work(running), name=f"preheat-task-{preheat_task.id[:12]}"
-        )
+        log.info("preheat task: fetching %d blobs of %s", len(task.blobs), task.repository)
+        running = self._started[task.id] = _RunningTask()
+        running.work = self._tasks.spawn(self._work(task, running), name=f"preheat-{task.id}")
 
-    def _drop_all_but(self, wanted: Collection[str]) -> None:
-        """Cancel the running tasks that are not in ``wanted``."""
-        for preheat_task_id, running in list(self._preheat_tasks.items()):
-            if preheat_task_id not in wanted and not running.ended and running.task is not None:
-                running.task.cancel()
-                del self._preheat_tasks[preheat_task_id]
+    async def _work(self, task: PreheatTask, running: _RunningTask) -> None:
+        credentials, left = client_credentials(task.authorization or None), iter(task.blobs)
 
-    async def _work(self, running: _RunningTask) -> None:
-        preheat_task = running.preheat_task
+        async def fetch_blobs(repository: Repository) -> None:
+            for blob in left:
+                running.current.add(blob.digest)
+                await self._fetch(BlobRef(repository, blob.digest), credentials)
+                running.current.discard(blob.digest)
+                running.verified += 1
+                running.verified_bytes += blob.size
+
         try:
-            repository = Repository(
-                parse_registry(preheat_task.registry),
-                parse_repository_name(preheat_task.repository),
-            )
-            if preheat_task.reference:
-                reference = parse_reference(preheat_task.reference)
-                content = ManifestContent(
-                    blobs=[BlobDescriptor(**asdict(blob)) for blob in preheat_task.blobs]
-                )
-                self._on_image(repository, reference, parse_digest(preheat_task.manifest), content)
-            left = iter(preheat_task.blobs)
+            name = parse_repository_name(task.repository)
+            repository = Repository(parse_registry(task.registry), name)
+            if task.reference:
+                reference, digest = parse_reference(task.reference), parse_digest(task.manifest)
+                blobs = [BlobDescriptor(**asdict(blob)) for blob in task.blobs]
+                self._on_image(repository, reference, digest, ManifestContent(blobs=blobs))
             async with self._download_lock, asyncio.TaskGroup() as group:
                 for _ in range(MAX_PARALLEL):
-                    work = self._fetch_blobs(running, repository, left)
-                    group.create_task(work, name=f"preheat-task-{preheat_task.id[:12]}")
-        except* EagleError as group_error:
-            error = group_error.exceptions[0]
-            running.error = str(error)[:_MAX_ERROR]
-            log.warning("preheat task for %s failed: %s", preheat_task.repository, error)
+                    group.create_task(fetch_blobs(repository), name=f"preheat-{task.id}")
+        except* EagleError as errors:
+            running.error = str(errors.exceptions[0])[:_MAX_ERROR]
+            log.warning("preheat task for %s failed: %s", task.repository, errors.exceptions[0])
         running.ended = True
-        running.preheat_task = replace(preheat_task, blobs=())
         self._woken.set()
-
-    async def _fetch_blobs(
-        self, running: _RunningTask, repository: Repository, left: Iterator[TaskBlob]
-    ) -> None:
-        """Fetch what is ``left``, one blob after the other."""
-        credentials = client_credentials(running.preheat_task.authorization or None)
-        for blob in left:
-            running.current.add(blob.digest)
-            await self._fetch(BlobRef(repository, blob.digest), credentials)
-            running.current.discard(blob.digest)
-            running.verified += 1
-            running.verified_bytes += blob.size
-
-    def _report(self, running: _RunningTask) -> TaskReport:
-        return TaskReport(
-            preheat_task=running.preheat_task.id,
-            blobs=running.verified,
-            have_bytes=running.verified_bytes + sum(map(self._cached_bytes, running.current)),
-            ended=running.ended,
-            error=running.error,
-        )

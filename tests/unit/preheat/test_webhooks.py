@@ -19,6 +19,7 @@ from eagle_node.preheat.webhooks import (
     parse_kraken,
     render_dragonfly,
 )
+from eagle_node.registry.credentials import NODE_CREDENTIALS, ClientCredentials
 
 DIGEST = "sha256:" + "0" * 64
 MANIFEST = "application/vnd.oci.image.manifest.v1+json"
@@ -110,14 +111,10 @@ def dragonfly_request(**changes: Any) -> bytes:
 
 
 def test_a_dragonfly_request_has_image_nodes_and_credentials() -> None:
-    found = parse_dragonfly(dragonfly_request())
-    assert (found.host, found.repository, found.reference) == ("r.example:5000", "team/app", "1.2")
-    assert (found.nodes, found.authorization) == ("all", "Bearer x")
-    assert "Bearer" not in repr(found)
-    assert (
-        parse_dragonfly(dragonfly_request(scope="single_seed_peer", headers=None)).nodes
-        == "seeders"
-    )
+    image = PushEvent(("r.example:5000",), "team/app", "1.2")
+    assert parse_dragonfly(dragonfly_request()) == (image, "all", ClientCredentials("Bearer x"))
+    request = dragonfly_request(scope="single_seed_peer", headers=None)
+    assert parse_dragonfly(request) == (image, "seeders", NODE_CREDENTIALS)
 
 
 @pytest.mark.parametrize(
