@@ -3,117 +3,95 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
-from pathlib import Path
 
 import pytest
+import pytest_asyncio
 
+from tests.support import KIB
 from tests.support.clients.containerd import Containerd, containerd
-from tests.support.images import Image, files_image, push
-from tests.support.node import Node, eagle_node
+from tests.support.clients.route import NOWHERE
+from tests.support.images import files_image, push
+from tests.support.node import Node
 from tests.support.process import CommandFailed
-from tests.support.registry import Credentials, docker_registry
+from tests.support.pulls import REPOSITORY, traffic
+from tests.support.registry import Credentials, Registry, docker_registry
+from tests.support.site import site
 
-KIB = 1 << 10
-DEAD = "http://127.0.0.1:9"
+pytestmark = pytest.mark.asyncio(loop_scope="module")
+
 PULLS = 'capabilities = ["pull", "resolve"]\n'
 PRIVATE = "private.example"
 NAMES = ("colon.example:5000", "underscore.example:5000", "default.example", "path.example")
 AUTH = Credentials(user="reader", password="of-the-header")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Site:
-    """A node that knows registries by names that no DNS knows, and a containerd that runs."""
+@dataclass
+class Host:
+    """A containerd, and a node that knows registries by names that no DNS knows."""
 
-    node: Node
     client: Containerd
-    images: dict[str, Image]
-    """By registry; containerd does not fetch a second time what it has."""
+    node: Node
+    registries: dict[str, Registry]
 
-    async def served(self) -> int:
-        """Bytes that clients have got."""
-        return int((await self.node.status())["traffic"]["served_bytes"])
+    @property
+    def table(self) -> str:
+        """The node as a host in ``hosts.toml``."""
+        return f'[host."{self.node.proxy_url}"]\n{PULLS}'
 
     async def pull(self, name: str) -> None:
-        """The pushed digest comes, by way of the node."""
-        before = await self.served()
-        assert await self.client.pull(f"{name}/team/app:latest") == self.images[name].digest
-        assert await self.served() > before
+        """A new image comes by way of the node: containerd does not fetch again what it has."""
+        image = files_image(self.node.directory / name.partition(":")[0], [20 * KIB], seed=name)
+        await push(image, self.registries[name], REPOSITORY)
+        before = (await traffic(self.node))["served_bytes"]
+        assert await self.client.pull(f"{name}/{REPOSITORY}:latest") == image.digest
+        assert (await traffic(self.node))["served_bytes"] > before
 
 
-@asynccontextmanager
-async def running_site(directory: Path) -> AsyncIterator[Site]:
-    """Registries of one image each, one of them private."""
-    images = {
-        name: files_image(directory / f"image-{number}", [20 * KIB], seed=name)
-        for number, name in enumerate((*NAMES, PRIVATE))
-    }
-    async with AsyncExitStack() as stack:
-        enter = stack.enter_async_context
-        private = await enter(docker_registry(directory / "private", auth=AUTH))
-        await push(images[PRIVATE], private, "team/app")
-        flags = ["--registry", f"{PRIVATE}={private.url}"]
-        for number, name in enumerate(NAMES):
-            registry = await enter(docker_registry(directory / f"registry-{number}"))
-            await push(images[name], registry, "team/app")
-            flags += ["--registry", f"{name}={registry.url}"]
-        node = await enter(eagle_node(directory / "node", *flags))
-        client = await enter(containerd(directory / "containerd"))
-        yield Site(node=node, client=client, images=images)
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def host(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Host]:
+    async with site(tmp_path_factory.mktemp("hosts")) as here:
+        private = await here.enter(docker_registry(here.directory / "private", auth=AUTH))
+        registries = dict.fromkeys(NAMES, here.registry) | {PRIVATE: private}
+        node = await here.node("node", *(f"--registry={n}={r.url}" for n, r in registries.items()))
+        yield Host(await here.enter(containerd(here.directory / "containerd")), node, registries)
 
 
-async def test_containerd_finds_the_node_as_its_files_say(tmp_path: Path) -> None:
-    """Files under every name of a directory, hosts in their order, headers, and errors."""
-    async with running_site(tmp_path) as site:
-        await _files_are_found_by_every_name(site)
-        await _hosts_are_tried_in_order(site)
-        await _a_header_can_carry_credentials(site)
-        await _the_first_error_is_what_the_user_reads(site)
+@pytest.mark.parametrize(
+    ("directory", "name"),
+    [(NAMES[0], NAMES[0]), ("underscore.example_5000_", NAMES[1]), ("_default", NAMES[2])],
+)
+async def test_a_file_is_found_by_every_name(host: Host, directory: str, name: str) -> None:
+    """It is written while containerd runs."""
+    host.client.configure(directory, host.table)
+    await host.pull(name)
+    label = f"containerd.io/distribution.source.{name.partition(':')[0]}={REPOSITORY}"
+    assert label in await host.client.labels()
 
 
-async def _files_are_found_by_every_name(site: Site) -> None:
-    """``host:port``, ``host_port_`` and ``_default``, written while containerd runs."""
-    here = f'[host."{site.node.proxy_url}"]\n{PULLS}'
-    for directory, name in (
-        ("colon.example:5000", "colon.example:5000"),
-        ("underscore.example_5000_", "underscore.example:5000"),
-        ("_default", "default.example"),
-    ):
-        site.client.configure(directory, here)
-        await site.pull(name)
-    labels = await site.client.labels()
-    assert "containerd.io/distribution.source.default.example=team/app" in labels
-
-
-async def _hosts_are_tried_in_order(site: Site) -> None:
+async def test_hosts_are_tried_in_order(host: Host) -> None:
     """A dead one first; then the node, at a path of its own."""
-    site.client.configure(
-        "path.example",
-        f'[host."{DEAD}"]\n{PULLS}[host."{site.node.proxy_url}/v2"]\n{PULLS}override_path = true\n',
-    )
-    await site.pull("path.example")
+    node = f'[host."{host.node.proxy_url}/v2"]\n{PULLS}override_path = true\n'
+    host.client.configure("path.example", f'[host."{NOWHERE}"]\n{PULLS}{node}')
+    await host.pull("path.example")
 
 
-async def _a_header_can_carry_credentials(site: Site) -> None:
-    """Without it the registry's 401 is what the user reads, not that of the last host."""
-    here = f'server = "{DEAD}"\n[host."{site.node.proxy_url}"]\n{PULLS}'
-    site.client.configure(PRIVATE, here)
-    with pytest.raises(CommandFailed) as caught:
-        await site.client.pull(f"{PRIVATE}/team/app:latest")
-    assert "authorization failed" in str(caught.value) or "401" in str(caught.value)
-    header = f'[host."{site.node.proxy_url}".header]\nauthorization = "{AUTH.header}"\n'
-    site.client.configure(PRIVATE, here + header)
-    await site.pull(PRIVATE)
+async def test_a_header_can_carry_credentials(host: Host) -> None:
+    """Without it the user reads the registry's 401, not the error of the last host."""
+    hosts = f'server = "{NOWHERE}"\n{host.table}'
+    host.client.configure(PRIVATE, hosts)
+    with pytest.raises(CommandFailed, match=r"authorization failed|401"):
+        await host.client.pull(f"{PRIVATE}/{REPOSITORY}:latest")
+    header = f'[host."{host.node.proxy_url}".header]\nauthorization = "{AUTH.header}"\n'
+    host.client.configure(PRIVATE, hosts + header)
+    await host.pull(PRIVATE)
 
 
-async def _the_first_error_is_what_the_user_reads(site: Site) -> None:
-    """When the node cannot have the registry, and when there is no such image."""
-    here = f'[host."{site.node.proxy_url}"]\n{PULLS}'
-    site.client.configure("unknown.invalid", f'server = "{DEAD}"\n{here}')
+async def test_the_user_reads_the_first_error(host: Host) -> None:
+    """When the node cannot reach the registry, and when there is no such image."""
+    host.client.configure("unknown.invalid", f'server = "{NOWHERE}"\n{host.table}')
     with pytest.raises(CommandFailed, match="502 Bad Gateway"):
-        await site.client.pull("unknown.invalid/team/app:latest")
-    site.client.configure("colon.example:5000", f'server = "{site.node.proxy_url}"\n{here}')
+        await host.client.pull(f"unknown.invalid/{REPOSITORY}:latest")
+    host.client.configure(NAMES[0], f'server = "{host.node.proxy_url}"\n{host.table}')
     with pytest.raises(CommandFailed, match="not found"):
-        await site.client.pull("colon.example:5000/team/app:missing")
+        await host.client.pull(f"{NAMES[0]}/{REPOSITORY}:missing")

@@ -1,41 +1,56 @@
-"""Unmodified container clients pull real images through a node, each in its own way."""
+"""Unmodified container clients pull real images through a node's mirror."""
 
 from __future__ import annotations
 
 import asyncio
+import itertools
 import json
-from contextlib import AsyncExitStack
+import signal
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from tests.support.clients import CLIENTS, Route, containerd
-from tests.support.images import Image, files_image, many_layers_image, push, runnable_image
-from tests.support.node import eagle_node
-from tests.support.origin import NAME
+from tests.support import KIB, MIB, ROOT, write
+from tests.support.clients import CLIENTS, Route, containerd, dockerd, skopeo
+from tests.support.clients.registries_conf import write_policy, write_registries_conf
+from tests.support.clients.route import OFFLINE, short_directory
+from tests.support.dns import dns_server
+from tests.support.faults import Fault, link
+from tests.support.images import (
+    CONFIG_TYPE,
+    LAYER_TYPE,
+    MANIFEST_TYPE,
+    Image,
+    files_image,
+    many_layers_image,
+    push,
+    runnable_image,
+)
+from tests.support.node import EAGLE_NODE
+from tests.support.origin import NAME, Behaviour
 from tests.support.process import run
 from tests.support.pulls import REPOSITORY, traffic
 from tests.support.registry import docker_registry
-from tests.support.site import site
+from tests.support.site import scripted_site, site
+from tests.support.waiting import until, until_value
 
-MIB = 1 << 20
-ONE, TWO = "one.example", "two.example"
+REFERENCE = f"{NAME}/{REPOSITORY}:latest"
 LINUX_CLIENTS = ("containerd", "podman", "skopeo")
 """Those that take any registry's name."""
 
 
-async def _zstd(image: Image) -> Image:
-    """The image with its layers compressed by zstd."""
-    layout = image.layout.with_name("compressed")
-    copy = ["skopeo", "--insecure-policy", "copy", "--quiet"]
-    copy += ["--dest-compress", "--dest-compress-format", "zstd"]
-    await run([*copy, f"oci:{image.layout}:image", f"oci:{layout}:image"])
-    [named] = json.loads((layout / "index.json").read_text())["manifests"]
-    made = replace(image, layout=layout, manifest=replace(image.manifest, digest=named["digest"]))
-    manifest = json.loads(made.content(made.manifest).read_text())
-    assert {each["mediaType"].rpartition("+")[2] for each in manifest["layers"]} == {"zstd"}
-    return made
+async def _compressed(image: Image, kind: str) -> Image:
+    """The image with its layers compressed in another format."""
+    made = replace(image, layout=image.layout.with_name("compressed"))
+    copy = ["skopeo", "--insecure-policy", "copy", "--quiet", "--dest-compress"]
+    await run([*copy, f"--dest-compress-format={kind}", image.source, made.source])
+    [named] = json.loads((made.layout / "index.json").read_text())["manifests"]
+    manifest = replace(image.manifest, digest=named["digest"])
+    [layer] = json.loads(made.content(manifest).read_text())["layers"]
+    assert layer["mediaType"].endswith("+zstd")
+    layers = (replace(image.layers[0], digest=layer["digest"], size=layer["size"]),)
+    return replace(made, manifest=manifest, layers=layers)
 
 
 @pytest.mark.parametrize("name", LINUX_CLIENTS)
@@ -46,38 +61,32 @@ async def test_a_client_tells_registries_apart_and_outlives_the_node(
 
     With the node killed, the client goes to the registry that is its fallback.
     """
-    images = [files_image(tmp_path / seed, [MIB], seed=seed) for seed in ("first", "zstd", "late")]
-    async with AsyncExitStack() as stack:
-        enter = stack.enter_async_context
-        one, two = [await enter(docker_registry(tmp_path / each)) for each in (ONE, TWO)]
-        compressed = await _zstd(images[1])
-        for image, registry in ((images[0], one), (compressed, two)):
-            await push(image, registry, REPOSITORY)
-        digests = {ONE: images[0].digest, TWO: compressed.digest}
-        flags = ("--registry", f"{ONE}={one.url}", "--registry", f"{TWO}={two.url}")
-        node = await enter(eagle_node(tmp_path / "node", *flags))
+    first, second, late = (files_image(tmp_path / seed, [MIB], seed=seed) for seed in "abc")
+    second = await _compressed(second, "zstd")
+    async with site(tmp_path, image=first) as here, docker_registry(tmp_path / "two") as two:
+        await push(second, two, REPOSITORY)
+        node = await here.node("node", f"--registry=two.example={two.url}")
         routes = [
             Route(name=each, mirror=node.proxy_address, origin=registry.address)
-            for each, registry in ((ONE, one), (TWO, two))
+            for each, registry in ((NAME, here.registry), ("two.example", two))
         ]
-        client = await enter(CLIENTS[name](tmp_path / name, *routes))
-        for known, digest in digests.items():
+        client = await here.enter(CLIENTS[name](tmp_path / name, *routes))
+        for route, image in zip(routes, (first, second), strict=True):
             before = (await traffic(node))["served_bytes"]
-            assert await client.pull(f"{known}/{REPOSITORY}:latest") == digest
+            assert await client.pull(f"{route.name}/{REPOSITORY}:latest") == image.digest
             assert (await traffic(node))["served_bytes"] - before > MIB // 2
-        await push(images[2], one, REPOSITORY, "late")
+        await push(late, here.registry, REPOSITORY, "late")
         await node.kill()
-        assert await client.pull(f"{ONE}/{REPOSITORY}:late") == images[2].digest
+        assert await client.pull(f"{NAME}/{REPOSITORY}:late") == late.digest
 
 
-async def test_pulled_container_runs(tmp_path: Path) -> None:
-    """A container starts from an image that came through the mirror."""
+async def test_a_container_starts_from_a_pulled_image(tmp_path: Path) -> None:
     image = runnable_image(tmp_path / "image")
     async with site(tmp_path, image=image) as here:
         route = Route(name=NAME, mirror=(await here.node("node")).proxy_address)
-        async with containerd(tmp_path / "containerd", route) as client:
-            assert await client.pull(f"{NAME}/{REPOSITORY}:latest") == image.digest
-            await client.run(f"{NAME}/{REPOSITORY}:latest")
+        client = await here.enter(containerd(tmp_path / "containerd", route))
+        assert await client.pull(REFERENCE) == image.digest
+        await client.run(REFERENCE)
 
 
 @pytest.mark.slow
@@ -85,16 +94,160 @@ async def test_different_clients_share_one_swarm(tmp_path: Path) -> None:
     """containerd, podman and skopeo on three nodes pull at once; the registry sends one copy."""
     image = many_layers_image(tmp_path / "image")
     async with site(tmp_path, image=image) as here:
-        nodes = await here.nodes("a", "b", "c")
-        clients = [
-            await here.stack.enter_async_context(
-                CLIENTS[name](tmp_path / name, Route(name=NAME, mirror=node.proxy_address))
-            )
-            for name, node in zip(LINUX_CLIENTS, nodes, strict=True)
-        ]
-        reference = f"{NAME}/{REPOSITORY}:latest"
-        digests = await asyncio.gather(*(client.pull(reference) for client in clients))
+        nodes, clients = await here.nodes("a", "b", "c"), []
+        for name, node in zip(LINUX_CLIENTS, nodes, strict=True):
+            route = Route(name=NAME, mirror=node.proxy_address)
+            clients.append(await here.enter(CLIENTS[name](tmp_path / name, route)))
+        digests = await asyncio.gather(*(client.pull(REFERENCE) for client in clients))
         assert digests == [image.digest] * 3
         assert await here.registry.blob_bytes() == {blob.digest: blob.size for blob in image.blobs}
         for node in nodes[1:]:
             assert (await traffic(node))["peer_download_bytes"] >= image.size
+
+
+async def test_clients_read_the_example_files(tmp_path: Path) -> None:
+    """A node listens on its default port, before Docker Hub. Each blob is sent to it once."""
+    image, mirror = files_image(tmp_path / "image", [MIB]), "127.0.0.1:43002"
+    reference, examples = f"docker.io/{REPOSITORY}:latest", ROOT / "examples"
+    async with site(tmp_path, image=image, hosts=["host"]) as here:
+        hub = f"--registry=docker.io={here.registry.url}"
+        namespace = (await here.node("host", hub, f"--proxy-listen={mirror}")).namespace
+        for name, example, target in (
+            ("containerd", "containerd/hosts.toml", "hosts/_default/hosts.toml"),
+            ("podman", "podman/eagle-node.conf", "registries.conf"),
+            ("skopeo", "podman/eagle-node.conf", "registries.conf"),
+        ):
+            async with CLIENTS[name](tmp_path / name, namespace=namespace) as client:
+                write(tmp_path / name / target, (examples / example).read_text())
+                assert await client.pull(reference) == image.digest
+        route = Route(name="docker.io", mirror=mirror)
+        async with dockerd(tmp_path / "docker", route, namespace=namespace) as client:
+            shown, used = (at / "docker" / "daemon.json" for at in (examples, tmp_path))
+            assert json.loads(shown.read_text()).items() <= json.loads(used.read_text()).items()
+            assert await client.pull(reference) == image.digest
+        assert await here.registry.blob_requests() == {blob.digest: 1 for blob in image.blobs}
+
+
+async def test_pull_from_mirror_selects_the_references_that_the_node_sees(tmp_path: Path) -> None:
+    """The setting is of registries.conf(5). All else comes from the registry, the same image."""
+    image = files_image(tmp_path / "image", [20 * KIB])
+    async with site(tmp_path, image=image) as here:
+        node = await here.node("node")
+        route = Route(name=NAME, mirror=node.proxy_address, origin=here.registry.address)
+        client = await here.enter(skopeo(tmp_path / "skopeo"))
+        for kind, by in itertools.product(("all", "digest-only", "tag-only"), ("digest", "tag")):
+            conf = write_registries_conf(client.directory, [route])
+            conf.write_text(f'{conf.read_text()}pull-from-mirror = "{kind}"\n')
+            before = (await traffic(node))["served_bytes"]
+            await client.pull(REFERENCE if by == "tag" else f"{NAME}/{REPOSITORY}@{image.digest}")
+            is_asked = (await traffic(node))["served_bytes"] > before
+            assert is_asked == (kind in ("all", f"{by}-only")), (kind, by)
+
+
+STORAGE = """\
+[storage]
+driver = "overlay"
+graphroot = "{root}"
+runroot = "{run}"
+[storage.options]
+pull_options = {{enable_partial_images = "true"}}
+"""
+
+
+async def test_podman_gets_the_files_of_a_chunked_layer_by_ranges(tmp_path: Path) -> None:
+    """One part for each range, though files touch: else podman pulls the whole layer once more."""
+    image = await _compressed(files_image(tmp_path / "image", [3 * MIB]), "zstd:chunked")
+    async with site(tmp_path, image=image) as here:
+        route = Route(name=NAME, mirror=(await here.node("node")).proxy_address)
+        storage = STORAGE.format(
+            root=tmp_path / "root", run=here.stack.enter_context(short_directory())
+        )
+        env = OFFLINE | {
+            "CONTAINERS_STORAGE_CONF": str(write(tmp_path / "storage.conf", storage)),
+            "CONTAINERS_REGISTRIES_CONF": str(write_registries_conf(tmp_path, [route])),
+        }
+        policy = f"--signature-policy={write_policy(tmp_path)}"
+        pulled = await run(["podman", "--log-level=debug", "pull", policy, REFERENCE], env=env)
+        assert "Retrieved partial blob" in pulled.stderr
+        sent = await here.registry.blob_bytes()
+        assert len(sent) == len(image.blobs)
+        # A range that is asked for before the rest is on its way is sent with it once more.
+        assert sent[image.layers[0].digest] <= 2 * image.layers[0].size
+
+
+async def test_containerd_goes_on_at_the_registry_where_the_node_broke_off(tmp_path: Path) -> None:
+    """The node loses its registry in a layer. containerd asks the next host for the rest."""
+    size = 6 * MIB
+    async with scripted_site(tmp_path) as here:
+        origin, relay = here.registry, await here.enter(link(here.registry.port))
+        layer = origin.add_random(size)
+        document = {
+            "schemaVersion": 2,
+            "mediaType": MANIFEST_TYPE,
+            "config": {"mediaType": CONFIG_TYPE, "digest": origin.add(b"{}"), "size": 2},
+            "layers": [{"mediaType": LAYER_TYPE, "digest": layer, "size": size}],
+        }
+        body = json.dumps(document).encode()
+        origin.add_manifest(origin.add_manifest("latest", body), body)
+        origin.always(layer, Behaviour(rate=MIB // 2))
+        here.flags = (f"--registry={NAME}={relay.url}", "--registry-retries=1")
+        mirror = (await here.node("node")).proxy_address
+        route = Route(name=NAME, mirror=mirror, origin=f"127.0.0.1:{origin.port}")
+        client = await here.enter(containerd(tmp_path / "containerd", route))
+        fetching = asyncio.create_task(client.fetch(REFERENCE))
+        await until(lambda: client.received() > MIB)
+        origin.always(layer, Behaviour())
+        await relay.set(Fault.DOWN)
+        await fetching
+        assert layer in client.stored()
+        [rest] = origin.gets(f"{layer}?ns={NAME}")
+        assert rest.first >= MIB
+        assert rest.sent == size - rest.first
+
+
+WITH_DNS = """
+echo 'hosts: files dns' >"$0.nsswitch"
+mount --bind "$0.nsswitch" /etc/nsswitch.conf
+mount --bind "$0" /etc/resolv.conf && exec "$@"
+"""
+
+
+@pytest.mark.slow
+async def test_errors_name_a_frozen_dns_server(tmp_path: Path) -> None:
+    """By the mirror and by the proxy. A second server is asked after 5 s, which is in time."""
+    image = files_image(tmp_path / "image", [20 * KIB])
+
+    async def curl(*arguments: str) -> str:
+        argv = ["sh", "-c", '"$@" || true', "sh", "curl", "--silent", "--max-time", "60"]
+        return (await run([*argv, *arguments], namespace=node.namespace)).stdout
+
+    async with site(tmp_path, image=image, hosts=("dns", "other", "host")) as here:
+        (address, port), dns = here.registry.address.split(":"), here.net["dns"].address
+        records = [f"host-record=registry.lan,{address}"]
+        server, _ = [
+            await here.enter(
+                dns_server(tmp_path / at.name, at.address, 53, records, namespace=at.namespace)
+            )
+            for at in (here.net["dns"], here.net["other"])
+        ]
+        conf = write(tmp_path / "resolv.conf", f"nameserver {dns}\n")
+        enter = ("unshare", "--mount", "--propagation", "private", "sh", "-c", WITH_DNS, str(conf))
+        flag = f"--registry=registry.lan=http://registry.lan:{port}"
+        node = await here.node("host", flag, program=(*enter, *EAGLE_NODE))
+        manifest = f"{node.proxy_url}/v2/team/app/manifests/latest?ns=registry.lan"
+        tunnel = ("--proxytunnel", "--proxy", node.proxy_url, "--include", "http://registry.lan/")
+        server.signal(signal.SIGSTOP)
+        for answer in await asyncio.gather(curl(manifest), curl(*tunnel)):
+            assert "host name registry.lan cannot be looked up" in answer
+            assert f"DNS server {dns}" in answer
+        conf.write_text(f"nameserver {dns}\nnameserver {here.net['other'].address}\n")
+        await until_value(
+            lambda: curl("--header", f"Accept: {MANIFEST_TYPE}", manifest),
+            lambda answer: image.layers[0].digest in answer,
+            timeout=60,
+            interval=0.5,
+        )
+        conf.write_text(f"nameserver {dns}\n")
+        server.signal(signal.SIGCONT)
+        absent = await curl(manifest.replace("registry.lan", "mistyped.lan"))
+        assert "host name mistyped.lan does not resolve" in absent

@@ -38,12 +38,10 @@ async def test_container_runtimes_are_as_just_installed() -> None:
     """No daemon's socket, no configuration, and nobody's credentials, when tests begin."""
     left = json.loads((await run([sys.executable, "-c", LOOK])).stdout)
     assert left == ["/etc/containers", "/etc/containers/policy.json"]
-    assert json.loads(policy_file()) == PERMISSIVE
 
 
-def policy_file() -> str:
-    """Which images podman and skopeo take."""
-    return Path("/etc/containers/policy.json").read_text()
+def test_podman_and_skopeo_take_any_image() -> None:
+    assert json.loads(Path("/etc/containers/policy.json").read_text()) == PERMISSIVE
 
 
 def test_the_environment_is_clean() -> None:

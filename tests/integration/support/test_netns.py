@@ -1,22 +1,21 @@
-"""Test networks have the speed that they are asked for, count bytes, and leave nothing behind."""
+"""Test networks have their rates, count bytes as the registry does, and leave nothing."""
 
 from __future__ import annotations
 
 import os
 import signal
+import socket
 import sys
 from pathlib import Path
 
 import pytest
 
-from tests.support import http
+from tests.support import MIB, http
 from tests.support.images import Image, files_image, push
 from tests.support.netns import network
-from tests.support.process import run, running
+from tests.support.process import running
 from tests.support.registry import Registry, docker_registry
 from tests.support.waiting import until
-
-MIB = 1 << 20
 
 OWNER = """
 import asyncio
@@ -26,13 +25,6 @@ async def main():
         print(net["a"].namespace, flush=True)
         await asyncio.sleep(60)
 asyncio.run(main())
-"""
-
-READER = """
-import socket, sys
-with socket.create_connection((sys.argv[1], int(sys.argv[2]))) as connection:
-    name = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, 16)
-    print(name.rstrip(b"\\0").decode())
 """
 
 
@@ -49,15 +41,16 @@ async def _fetch(registry: Registry, image: Image, namespace: str) -> http.Downl
 
 
 @pytest.mark.parametrize("name", ["cubic", "reno"])
-async def test_connections_have_their_congestion_control(name: str, tmp_path: Path) -> None:
+async def test_connections_have_their_congestion_control(name: str) -> None:
     """Whatever the machine's own default is."""
-    async with network(["origin", "a"], congestion_control=name) as net:
-        origin = net["origin"]
-        async with docker_registry(tmp_path / "registry", on=origin) as registry:
-            endpoint = registry.url.removeprefix("http://").split(":")
-            reader = [sys.executable, "-c", READER, *endpoint]
-            told = await run(reader, namespace=net["a"].namespace)
-    assert told.stdout.split() == [name]
+    async with network(["a", "b"], congestion_control=name) as net:
+        with http.entered(net["a"].namespace):
+            server = socket.create_server((net["a"].address, 80))
+        with server, http.entered(net["b"].namespace):
+            client = socket.create_connection(server.getsockname())
+        with client:
+            used = client.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, 16)
+    assert used.rstrip(b"\0").decode() == name
 
 
 @pytest.mark.slow
@@ -75,7 +68,7 @@ async def test_link_has_its_rate_both_ways(tmp_path: Path, image: Image) -> None
             assert ideal * 0.95 < fetched.seconds < ideal * 1.3
 
 
-async def test_counters_tell_hosts_and_zone_borders(tmp_path: Path, image: Image) -> None:
+async def test_hosts_and_zone_borders_have_counters(tmp_path: Path, image: Image) -> None:
     """Bytes within a zone are counted at the hosts only; bytes between zones at the borders too."""
     size = image.layers[0].size
     async with network({"east": ["origin", "near"], "west": ["far"]}) as net:
@@ -91,28 +84,27 @@ async def test_counters_tell_hosts_and_zone_borders(tmp_path: Path, image: Image
     assert 2 * size < crossed["origin"].sent < 2.2 * size
 
 
+async def test_the_registry_counts_ranges(tmp_path: Path, image: Image) -> None:
+    """They count as requests of the blob, with the bytes that they sent."""
+    blob = image.layers[0]
+    async with docker_registry(tmp_path / "registry") as registry:
+        await push(image, registry, "app")
+        url = f"{registry.url}/v2/app/blobs/{blob.digest}"
+        part = await http.download(url, headers={"Range": "bytes=0-99"}, status=206)
+        assert (part.bytes, (await http.download(url)).bytes) == (100, blob.size)
+        assert await registry.blob_requests() == {blob.digest: 2}
+        assert await registry.blob_bytes() == {blob.digest: blob.size + 100}
+
+
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGKILL])
 async def test_namespaces_go_when_their_owner_dies(number: signal.Signals, tmp_path: Path) -> None:
     """However the owner of a network ends, the names of its namespaces go too."""
     async with running([sys.executable, "-c", OWNER], log=tmp_path / "owner.log") as owner:
-
-        async def is_made() -> bool:
-            return "-a" in owner.log()
-
-        await until(is_made, what="the network")
-        name = owner.log().split()[0]
-        sleeper = ["sh", "-c", "echo inside; exec sleep 60"]
+        await owner.until_logged("-a")
+        name, sleeper = owner.log().split()[0], ["sh", "-c", "echo inside; exec sleep 60"]
         async with running(sleeper, log=tmp_path / "sleep.log", namespace=name) as inside:
-
-            async def is_inside() -> bool:
-                return "inside" in inside.log()
-
-            await until(is_inside, what="a process in the namespace")
+            await inside.until_logged("inside")
             os.kill(owner.pid, number)
             await owner.wait()
-
-            async def is_gone() -> bool:
-                return name not in (await run(["ip", "netns", "list"])).stdout
-
-            await until(is_gone, what=f"namespace {name} to go")
+            await until(lambda: name not in os.listdir("/run/netns"))
             assert inside.status is None

@@ -24,16 +24,11 @@ asyncio.run(main())
 """
 
 
-async def never() -> bool:
-    """Readiness that does not come."""
-    return False
-
-
 async def test_early_end_shows_the_log(tmp_path: Path) -> None:
     """A server that ends before it is ready fails with its log."""
     argv = ["sh", "-c", "echo address in use; exit 1"]
     with pytest.raises(CommandFailed, match=r"(?s)ended before.*address in use"):
-        async with running(argv, log=tmp_path / "log", ready=never):
+        async with running(argv, log=tmp_path / "log", ready=lambda: False):
             pass
 
 
@@ -41,12 +36,7 @@ async def test_block_ends_the_whole_group(tmp_path: Path) -> None:
     """Children of the child that ignore SIGTERM are gone with it when it is killed."""
     script = "trap '' TERM; sleep 60 & echo $!; wait; wait"
     async with running(["sh", "-c", script], log=tmp_path / "log", grace=0.2) as process:
-
-        async def has_printed() -> bool:
-            return process.log() != ""
-
-        await until(has_printed, what="the grandchild's pid")
-        grandchild = int(process.log())
+        grandchild = int(await until(process.log))
     assert process.status == -signal.SIGKILL
     await until(lambda: _is_gone(grandchild), what="the grandchild to go")
 
@@ -55,23 +45,14 @@ async def test_children_die_with_their_parent(tmp_path: Path) -> None:
     """A child does not outlive the process that started it, not even after SIGKILL."""
     source = PARENT.replace("LOG", str(tmp_path / "child.log"))
     async with running([sys.executable, "-c", source], log=tmp_path / "parent.log") as parent:
-
-        async def has_printed() -> bool:
-            return parent.log().endswith("\n")
-
-        await until(has_printed, what="the child's pid")
-        child = int(parent.log())
+        child = int(await until(parent.log))
         os.kill(parent.pid, signal.SIGKILL)
         await until(lambda: _is_gone(child), what="the child to go")
 
 
-async def _is_gone(pid: int) -> bool:
-    return _state(pid) in ("Z", None)
-
-
-def _state(pid: int) -> str | None:
-    """The state letter of a process (proc(5)), Z when it is dead but not reaped; None: gone."""
+def _is_gone(pid: int) -> bool:
+    """Whether a process has ended, reaped or not (proc(5))."""
     try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "Z"
     except FileNotFoundError:
-        return None
+        return True

@@ -1,0 +1,156 @@
+"""The examples, with their own files: two zones, a bucket, a large site, the systemd unit."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Mapping
+from contextlib import AsyncExitStack
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from eagle_node.common.values import Digest
+from eagle_node.tracker.postgres import PostgresEngine
+from eagle_node.tracker.storage import HolderStorage
+from tests.support import MIB, ROOT, write
+from tests.support.bucket import KEYS, has_layers, s3_server
+from tests.support.etcd import etcd
+from tests.support.faults import Fault, link
+from tests.support.images import files_image, push
+from tests.support.netns import network
+from tests.support.node import cluster_key
+from tests.support.postgres import postgres
+from tests.support.process import run
+from tests.support.pulls import REPOSITORY, pull_blob, pull_image, traffic
+from tests.support.registry import docker_registry, free_port
+from tests.support.site import Site, site
+from tests.support.waiting import until
+
+EXAMPLES, DEBIAN = ROOT / "examples", ROOT / "packaging" / "debian"
+KEY = "/etc/eagle-node/cluster.key"
+LAYERS = (3 * MIB, MIB)
+
+
+def configured(example: str, directory: Path, replaced: Mapping[str, str]) -> str:
+    """The flag for a copy of an example's file with other places; each has to be in it."""
+    text = (EXAMPLES / example).read_text()
+    for old, new in replaced.items():
+        assert old in text, old
+        text = text.replace(old, new)
+    return f"--config={write(directory / example, text)}"
+
+
+@pytest.mark.slow
+async def test_two_zones_take_one_copy_over_their_border(tmp_path: Path) -> None:
+    """Two nodes a zone find each other through the file's two addresses."""
+    image = files_image(tmp_path / "image", LAYERS)
+    async with (
+        network({"a": ["a1", "a2"], "b": ["b1", "b2"], "elsewhere": ["origin"]}) as net,
+        docker_registry(tmp_path / "registry", on=net["origin"]) as registry,
+        AsyncExitStack() as stack,
+    ):
+        await push(image, registry, REPOSITORY)
+        here = Site(tmp_path, registry, (), stack, net)
+        places = {"10.1.0.1": net["a1"].address, "10.2.0.1": net["b1"].address}
+        places[KEY] = cluster_key(tmp_path / "key")[1]
+        files = {zone: configured(f"two-zones/zone-{zone}.toml", tmp_path, places) for zone in "ab"}
+        nodes = await asyncio.gather(*(here.node(at.name, files[at.zone]) for at in net.hosts[:4]))
+
+        def has_joined(status: dict[str, Any]) -> bool:
+            states = [member["state"] for member in status["cluster"]["members"]]
+            return bool(status["cluster"]["leader"]) and states.count("alive") == len(nodes)
+
+        await asyncio.gather(*(node.until_status(has_joined, timeout=60) for node in nodes))
+        before = await net.traffic()
+        await asyncio.gather(*(pull_image(node, image) for node in nodes))
+        after = await net.traffic()
+        for zone in ("zone:a", "zone:b"):  # one copy, manifests and gossip; not one for each node
+            assert (after[zone].received - before[zone].received) / image.size < 1.8, zone
+        sent = await registry.blob_requests()
+        assert {sent[layer.digest] for layer in image.layers} == {1}, sent
+
+
+@pytest.mark.slow
+async def test_the_bucket_outlives_its_seeder(tmp_path: Path) -> None:
+    """A second seeder with an empty cache serves the layers, and the registry sends none again."""
+    image = files_image(tmp_path / "image", LAYERS)
+    async with s3_server() as url, site(tmp_path, image=image) as here:
+        places = {"https://s3.example:9000": f"{url}&allow_http=true", "200GiB": "1GiB"}
+        for name in ("first", "second"):
+            node = await here.node(name, configured("s3/seeder.toml", tmp_path, places), env=KEYS)
+            await pull_image(node, image)
+            await until(lambda: has_layers(url, image))
+            await node.terminate()
+        sent = await here.registry.blob_requests()
+        assert {sent[layer.digest] for layer in image.layers} == {1}, sent
+
+
+@pytest.mark.parametrize("outage_s", [0, pytest.param(60, marks=pytest.mark.slow)])
+async def test_a_large_site_pulls_without_its_stores(tmp_path: Path, outage_s: int) -> None:
+    """The servers share PostgreSQL and etcd. After their outage the table is right again."""
+    image = files_image(tmp_path / "image", [MIB, MIB])
+    first, second = (Digest(layer.digest) for layer in image.layers)
+    async with site(tmp_path, "--announce-interval=2", image=image) as here:
+        [leases], database = await here.enter(etcd(tmp_path / "etcd")), await here.enter(postgres())
+        relays = [await here.enter(link(port)) for port in (leases.port, database.port)]
+        key = {KEY: cluster_key(tmp_path / "key")[1]}
+        stores = {
+            "10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379": f"127.0.0.1:{relays[0].port}",
+            "eagle@10.0.0.4/eagle": f"postgres:secret@127.0.0.1:{relays[1].port}/postgres",
+        }
+        ports = [str(free_port()) for _ in range(3)]
+        flags = [configured("large-site/server.toml", tmp_path, key | stores)]
+        flags += [f"--join=127.0.0.1:{port}" for port in ports]
+        servers = await asyncio.gather(*(here.node(p, "--gossip-port", p, *flags) for p in ports))
+        pins = [f"--seeder={each.metainfo}" for each in servers]
+        pins += [f"--tracker={each.tracker_url}" for each in servers]
+        host = await here.node("host", configured("large-site/host.toml", tmp_path, key), *pins)
+        await pull_blob(host, first)
+        for relay in relays:
+            await relay.set(Fault.DOWN)
+        await asyncio.sleep(outage_s)
+        await pull_blob(host, second)
+        assert (await traffic(host))["registry_bytes"] == 0
+        for relay in relays:
+            await relay.set(Fault.NONE)
+        table = await here.enter(HolderStorage(PostgresEngine(database.url())))
+        node_id = (await host.status())["node"]["id"]
+
+        async def is_known() -> bool:
+            rows = await table.holders(second, (await table.load_nodes())[0])
+            return node_id in {row.node_id for row in rows}
+
+        await until(is_known)
+
+
+async def _analyze(root: Path, drop_in: str, *arguments: str) -> str:
+    """What ``systemd-analyze`` prints for the package's unit with one of the drop-ins, or none."""
+    unit = root / "etc/systemd/system/eagle-node.service"
+    write(unit, (DEBIAN / unit.name).read_text())
+    if drop_in:
+        write(Path(f"{unit}.d", drop_in), (EXAMPLES / "systemd" / drop_in).read_text())
+    write(root / "usr/bin/eagle-node", "").chmod(0o755)
+    done = await run(["systemd-analyze", *arguments, f"--root={root}", unit.name])
+    return done.stdout + done.stderr
+
+
+@pytest.mark.parametrize("drop_in", ["", "vip.conf", "limits.conf", "containerd-store.conf"])
+async def test_systemd_knows_every_key_and_value(tmp_path: Path, drop_in: str) -> None:
+    output = await _analyze(tmp_path, drop_in, "verify", "--man=no", "--recursive-errors=no")
+    assert "eagle-node" not in output
+
+
+@pytest.mark.parametrize(("drop_in", "limit"), [("", 2.0), ("vip.conf", 4.0)])
+async def test_the_service_has_a_low_exposure(tmp_path: Path, drop_in: str, limit: float) -> None:
+    """systemd's own score of the sandbox, out of 10."""
+    output = await _analyze(tmp_path, drop_in, "security", "--offline=true", "--no-pager")
+    [level] = re.findall(r"exposure level for eagle-node.service: ([\d.]+)", output)
+    assert float(level) <= limit
+
+
+async def test_dash_parses_the_maintainer_scripts_and_the_installer() -> None:
+    scripts = [DEBIAN / name for name in ("postinst", "prerm", "postrm")]
+    for script in (*scripts, EXAMPLES / "three-hosts" / "install.sh"):
+        await run(["dash", "-n", str(script)])
