@@ -8,26 +8,16 @@ from pathlib import Path
 from typing import Any
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from eagle_node.common.net import Address
 from eagle_node.config import values
-from eagle_node.config.values import (
-    ContainerdStoreOption,
-    EtcdOption,
-    HostPattern,
-    JoinTarget,
-    RegistryConfig,
-    Role,
-    RoleOption,
-    TunnelPolicy,
-    ValueType,
-    VipAddress,
-)
+from eagle_node.config.values import Role, ValueType
 
 ENVIRONMENT_PREFIX = "EAGLE_NODE_"
 
 
-class Option(Struct, frozen=True, kw_only=True):
+class Option(Struct, frozen=True):
     """How a field of `Config` is set from outside."""
 
     name: str
@@ -46,7 +36,6 @@ class Option(Struct, frozen=True, kw_only=True):
 
     @property
     def flag(self) -> str:
-        """``--name``."""
         return f"--{self.name}"
 
     @property
@@ -65,29 +54,19 @@ def option(
     heading: str = "",
     secret: bool = False,
 ) -> Any:
-    """A field of `Config`; its name with hyphens is that of the option.
-
-    ``secret``: `repr` leaves the value out.
-    """
+    """A field of `Config`, named as the option. `repr` leaves out a ``secret`` value."""
     value = kind.parse(default) if default else () if many else kind.unset
     if default and "(default" not in help_text:
         help_text += f" (default: {default})"
-    about = {
-        "kind": kind,
-        "help": help_text,
-        "default": default,
-        "example": example,
-        "many": many,
-        "heading": heading,
-    }
-    return field(default=value, metadata=about, repr=not secret)
+    unnamed = Option("", kind, help_text, default, example, many, heading)
+    return field(default=value, metadata={"option": unnamed}, repr=not secret)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Config:
     """One node's configuration. Sizes are bytes, rates bytes/s, times seconds."""
 
-    role: RoleOption | None = option(
+    role: values.RoleOption | None = option(
         values.ROLES,
         "Roles of this node: auto (proxy and peer, plus seeder and tracker if the cluster "
         "elects it) or a list of proxy, peer, seeder, tracker and auto (default: proxy,peer "
@@ -139,7 +118,7 @@ class Config:
         "File with the cluster key; nodes then use TLS and accept only nodes with the same key",
         example='"cluster.key"',
     )
-    join: tuple[JoinTarget, ...] = option(
+    join: tuple[values.JoinTarget, ...] = option(
         values.JOIN,
         "Where to find other nodes: an address (a node or the virtual IP; default port 7946), a "
         "DNS name (SRV, A and AAAA records) or multicast DNS; repeatable (default with --role "
@@ -152,13 +131,13 @@ class Config:
         "DNS server for --join (default: those of /etc/resolv.conf)",
         example='"10.0.0.53"',
     )
-    vip: VipAddress | None = option(
+    vip: values.VipAddress | None = option(
         values.VIP,
         "Virtual IP, held by one node at a time; nodes also look for the cluster there; needs "
         "CAP_NET_ADMIN and CAP_NET_RAW (default: none)",
         example='"10.0.0.9/24@eth0"',
     )
-    lease_store: EtcdOption | None = option(
+    lease_store: values.EtcdOption | None = option(
         values.LEASE_STORE,
         "etcd cluster that elects seeders, trackers and the holder of the virtual IP: "
         "etcd://HOST:PORT,… or, with TLS, etcds://…; the same on all nodes (default: built-in "
@@ -178,7 +157,7 @@ class Config:
         "Roles that this node never takes: a list of seeder, tracker, vip and voter",
         example='"seeder,vip"',
     )
-    registry: tuple[RegistryConfig, ...] = option(
+    registry: tuple[values.RegistryConfig, ...] = option(
         values.REGISTRY,
         "Upstream URL of a registry; repeatable; [[registry]] tables in the file also take "
         "ca-file, client-cert-file, client-key-file, proxy and plain-http-storage",
@@ -222,15 +201,15 @@ class Config:
         many=True,
         example="['^http://files\\.example/blobs/']",
     )
-    intercept_host: tuple[HostPattern, ...] = option(
+    intercept_host: tuple[values.HostPattern, ...] = option(
         values.HOST_PATTERN,
         "HTTPS host whose connections the proxy decrypts with the local CA (see eagle-node ca); "
         "repeatable (default: the hosts of --registry)",
         many=True,
         example='["ghcr.io", "registry.example:5000", "*.example.com"]',
     )
-    allow_connect: TunnelPolicy = option(
-        values.ALLOW_CONNECT,
+    allow_connect: values.TunnelPolicy = option(
+        values.one_of(*values.TunnelPolicy),
         "Hosts that HTTPS clients may reach through the proxy (CONNECT): any, intercepted "
         "(those of --intercept-host) or none (decrypted connections only); auto is any if "
         "--proxy-listen is on loopback, else intercepted",
@@ -278,9 +257,7 @@ class Config:
     )
     seeder_port: int = option(values.PORT, "gRPC service of a seeder", default="55008")
     tracker_port: int = option(
-        values.PORT,
-        "HTTP between nodes: segments and tracker",
-        default="6969",
+        values.PORT, "HTTP between nodes: segments and tracker", default="6969"
     )
     gossip_port: int = option(values.PORT, "Cluster membership, UDP and TCP", default="7946")
     raft_port: int = option(values.PORT, "Election of the leader and of roles", default="7947")
@@ -293,7 +270,7 @@ class Config:
     cache_reserve: int = option(
         values.SIZE, "Free space to leave on the file system", default="1GiB"
     )
-    containerd_store: ContainerdStoreOption | None = option(
+    containerd_store: values.ContainerdStoreOption | None = option(
         values.CONTAINERD_STORE,
         "Share the blobs in containerd's content store: its root directory, or auto to read "
         "that from containerd's configuration (default: none)",
@@ -416,7 +393,7 @@ class Config:
 
 
 OPTIONS: Mapping[str, Option] = {
-    name: Option(name=name, **each.metadata)
+    name: replace(each.metadata["option"], name=name)
     for each in fields(Config)
     if each.metadata and (name := each.name.replace("_", "-"))
 }

@@ -21,8 +21,6 @@ flag wins over a variable, a variable over the file.
 Sizes are bytes, `50MB` (powers of 1000), `50M` or `50MiB` (powers of 1024). Rates are sizes per
 second. Times are seconds.
 """
-
-
 _REFERENCE_HEAD = """\
 # Every option with its default. Options without a default are commented out.
 # Keys are the names of the flags. Relative paths are relative to this file.

@@ -10,192 +10,170 @@ import os
 import re
 import socket
 import tomllib
-from collections.abc import Mapping, Sequence
+from collections import ChainMap
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
-
-from msgspec import Struct
+from typing import Any, TypeVar
 
 from eagle_node.common.errors import UsageError
 from eagle_node.common.net import Address
 from eagle_node.config import values
 from eagle_node.config.config import ENVIRONMENT_PREFIX, OPTIONS, Config, Option
-from eagle_node.config.values import (
-    ELECTABLE,
-    HostTarget,
-    JoinTarget,
-    MdnsTarget,
-    RegistryConfig,
-    Role,
-    RoleOption,
-    did_you_mean,
-)
+from eagle_node.config.values import RegistryConfig, Role, ValueType, did_you_mean
 
-
-class OptionValue(Struct, frozen=True, kw_only=True):
-    """A parsed value and its source."""
-
-    value: object
-    """A tuple of values for an option that may repeat."""
-    where: str
-    """The flag, the variable, or the file with its line."""
-
-
-Settings = Mapping[str, OptionValue]
-"""By option name."""
-_STANDARD = {
+T = TypeVar("T")
+FILE_VARIABLE = f"{ENVIRONMENT_PREFIX}CONFIG"
+"""Names the configuration file when ``--config`` does not."""
+SERVICE_FILE = Path("/etc/eagle-node/config.toml")
+"""The configuration file of the packaged systemd service."""
+_STANDARD_VARIABLES = {
     "otlp-endpoint": ("OTEL_EXPORTER_OTLP_ENDPOINT",),
     "https-proxy": ("HTTPS_PROXY", "https_proxy"),
     "http-proxy": ("HTTP_PROXY", "http_proxy"),
     "no-proxy": ("NO_PROXY", "no_proxy"),
 }
-"""Standard variables of OpenTelemetry, curl and Go. The last non-empty one wins."""
+"""Those of OpenTelemetry, curl and Go. The last non-empty one wins."""
+_REGISTRY_KEYS = {
+    "name": values.REGISTRY_NAME,
+    "url": values.REGISTRY_URL,
+    **dict.fromkeys(("ca-file", "client-cert-file", "client-key-file"), values.PATH),
+    "proxy": values.PROXY_URL,
+    "plain-http-storage": values.SWITCH,
+}
+_BASE_ROLES = frozenset({Role.PROXY, Role.PEER})
 
 
-def from_flags(given: Mapping[str, Sequence[str]]) -> dict[str, OptionValue]:
-    """Settings of the command line; ``given`` holds the texts of each flag that was used."""
-    return {
-        name: _parsed(OPTIONS[name], texts, where=OPTIONS[name].flag)
-        for name, texts in given.items()
-    }
+def load(
+    flags: Mapping[str, Sequence[str]], *, file: str | None, environment: Mapping[str, str]
+) -> Config:
+    """Load and validate the configuration. Raises `UsageError`.
 
-
-def from_environment(environment: Mapping[str, str]) -> dict[str, OptionValue]:
-    """Settings of ``EAGLE_NODE_…`` variables; an empty one counts as absent.
-
-    Unknown names are ignored: Kubernetes sets such variables for a service called eagle-node.
+    ``flags`` holds the texts of the command line by option name, ``file`` is ``--config``.
     """
-    return {
-        option.name: _parsed(option, text.split() if option.many else [text], where=option.variable)
-        for option in OPTIONS.values()
-        if (text := environment.get(option.variable, "").strip())
-    }
+    file = file or environment.get(FILE_VARIABLE)
+    own_variables = {name: [option.variable] for name, option in OPTIONS.items()}
+    settings: Mapping[str, Any] = ChainMap(
+        {name: _parse_texts(OPTIONS[name], texts, f"--{name}") for name, texts in flags.items()},
+        _from_variables(own_variables, environment),
+        _from_file(Path(file)) if file else {},
+        _from_variables(_STANDARD_VARIABLES, environment),
+        {"name": socket.gethostname(), "data-dir": _default_data_dir(environment)},
+    )
+    config = Config(**{name.replace("-", "_"): value for name, value in settings.items()})
+    _check_options(config)
+    return _with_roles(config)
 
 
-def from_standard_environment(environment: Mapping[str, str]) -> dict[str, OptionValue]:
-    """Settings of standard variables such as ``HTTPS_PROXY``."""
-    return {
-        name: _parsed(OPTIONS[name], [text], where=variable)
-        for name, variables in _STANDARD.items()
-        for variable in variables
-        if (text := environment.get(variable, "").strip())
-    }
+def service_file(
+    given: str | None, environment: Mapping[str, str], *, installed: Path = SERVICE_FILE
+) -> str | None:
+    """The configuration file for client commands, by default that of the service."""
+    named = given or environment.get(FILE_VARIABLE)
+    return named or (str(installed) if os.access(installed, os.R_OK) else None)
 
 
-def parse_value(option: Option, text: str, *, where: str) -> object:
-    """Parse an option's value; `UsageError` names its source and the accepted forms."""
+def parse_value(parse: Callable[[str], T], text: str, where: str) -> T:
+    """``parse(text)``. Its `ValueError` becomes a `UsageError` that begins with ``where``."""
     try:
-        return option.kind.parse(text)
+        return parse(text)
     except ValueError as error:
         raise UsageError(f"{where}: {error}") from None
 
 
-def _parsed(option: Option, texts: Sequence[str], *, where: str) -> OptionValue:
-    parsed_values = tuple(parse_value(option, text, where=where) for text in texts)
-    return OptionValue(value=parsed_values if option.many else parsed_values[-1], where=where)
+def _parse_texts(option: Option, texts: Sequence[str], where: str) -> object:
+    parsed = tuple(parse_value(option.kind.parse, text, where) for text in texts)
+    return parsed if option.many else parsed[-1]
 
 
-_REGISTRY_KEYS = {
-    **dict.fromkeys(
-        ("name", "url", "ca-file", "client-cert-file", "client-key-file", "proxy"), str
-    ),
-    "plain-http-storage": bool,
-}
-"""Keys of a [[registry]] table, and the types of their values."""
+def _from_variables(
+    variables: Mapping[str, Sequence[str]], environment: Mapping[str, str]
+) -> dict[str, object]:
+    """The values of ``variables`` by option name; an empty one counts as absent.
+
+    Unknown ``EAGLE_NODE_…`` names are no error: Kubernetes sets some for a service of this name.
+    """
+    return {
+        name: _parse_texts(OPTIONS[name], text.split() if OPTIONS[name].many else [text], variable)
+        for name in variables
+        for variable in variables[name]
+        if (text := environment.get(variable, "").strip())
+    }
 
 
-def read_file(path: Path) -> dict[str, OptionValue]:
-    """Settings of the file at ``path``; `UsageError` when it cannot be read or is wrong."""
+def _default_data_dir(environment: Mapping[str, str]) -> Path:
+    if os.geteuid() == 0:
+        return Path(OPTIONS["data-dir"].default)
+    base = Path(environment.get("XDG_DATA_HOME", ""))
+    return (base if base.is_absolute() else Path.home() / ".local" / "share") / "eagle-node"
+
+
+def _from_file(path: Path) -> dict[str, object]:
     try:
-        text = path.read_text(encoding="utf-8")
+        return parse_toml(path.read_text(encoding="utf-8"), path)
     except (OSError, UnicodeDecodeError) as error:
         reason = error.strerror if isinstance(error, OSError) else "it is not UTF-8"
         raise UsageError(f"cannot read configuration file {path}: {reason}") from error
-    return parse_toml(text, path)
 
 
-def parse_toml(text: str, path: Path) -> dict[str, OptionValue]:
-    """Settings of ``text``; relative paths start at the directory of ``path``."""
+def parse_toml(text: str, path: Path) -> dict[str, object]:
+    """The values of ``text`` by option name; relative paths start at the directory of ``path``."""
     try:
         document = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
         raise UsageError(f"{path}: not TOML: {error}") from None
-    return {name: _setting(name, value, text, path) for name, value in document.items()}
+    return {name: _from_key(name, value, text, path) for name, value in document.items()}
 
 
-def _setting(name: str, value: object, text: str, path: Path) -> OptionValue:
+def _from_key(name: str, value: object, text: str, path: Path) -> object:
     where = f"{_location(text, path, name)}: {name}"
-    option = OPTIONS.get(name)
-    if option is None:
+    if name not in OPTIONS:
         raise UsageError(f"{where}: unknown key{did_you_mean(name, OPTIONS)}")
-    if option.name == "registry":
-        return OptionValue(value=_registries(value, text, path, where), where=where)
-    if not option.many:
-        return OptionValue(value=_scalar(option, value, path, where), where=where)
-    parsed_values = value if isinstance(value, list) else [value]
-    return OptionValue(
-        value=tuple(_scalar(option, each, path, where) for each in parsed_values), where=where
-    )
-
-
-def _scalar(option: Option, value: object, path: Path, where: str) -> object:
-    if type(value) not in option.kind.toml:
-        many = " or a list of such" if option.many else ""
-        raise UsageError(f"{where}: {_format_value(value)} is not {option.kind.forms}{many}")
-    text = str(value).lower() if isinstance(value, bool) else str(value)
-    parsed = parse_value(option, text, where=where)
-    return path.parent / parsed if isinstance(parsed, Path) else parsed
-
-
-def _registries(value: object, text: str, path: Path, where: str) -> tuple[RegistryConfig, ...]:
-    if isinstance(value, list) and all(isinstance(each, dict) for each in value):
-        return tuple(_registry(each, text, path, where) for each in value)
-    raise UsageError(
-        f"{where}: {_format_value(value)} is not a [[registry]] table: use double brackets"
-    )
+    if name == "registry":
+        if isinstance(value, list) and all(isinstance(each, dict) for each in value):
+            return tuple(_registry(table, text, path, where) for table in value)
+        shown = _format_value(value)
+        raise UsageError(f"{where}: {shown} is not a [[registry]] table: use double brackets")
+    kind, many = OPTIONS[name].kind, OPTIONS[name].many
+    parsed = []
+    for each in value if many and isinstance(value, list) else [value]:
+        _check_type(kind, each, where, " or a list of such" if many else "")
+        parsed.append(_parse_scalar(kind, each, path, where))
+    return tuple(parsed) if many else parsed[0]
 
 
 def _registry(table: Mapping[str, object], text: str, path: Path, where: str) -> RegistryConfig:
     for key, value in table.items():
+        place = f"{_location(text, path, key)}: [[registry]] {key}"
         if key not in _REGISTRY_KEYS:
-            hint = did_you_mean(key, _REGISTRY_KEYS)
-            raise UsageError(f"{_location(text, path, key)}: [[registry]] {key}: unknown key{hint}")
-        if type(value) is not _REGISTRY_KEYS[key]:
-            forms = "true or false" if _REGISTRY_KEYS[key] is bool else "a string"
-            location = _location(text, path, key)
-            raise UsageError(
-                f"{location}: [[registry]] {key}: {_format_value(value)} is not {forms}"
-            )
-    fields = {key: str(value) for key, value in table.items()}
+            raise UsageError(f"{place}: unknown key{did_you_mean(key, _REGISTRY_KEYS)}")
+        _check_type(_REGISTRY_KEYS[key], value, place)
     for key in ("name", "url"):
-        if key not in fields:
+        if key not in table:
             raise UsageError(f"{where}: a [[registry]] table has no {key}")
+    where = f"{where} {table['name']}"
+    fields = {
+        key.replace("-", "_"): _parse_scalar(_REGISTRY_KEYS[key], value, path, where)
+        for key, value in table.items()
+    }
+    return RegistryConfig(**fields)
 
-    def file(key: str) -> Path | None:
-        return path.parent / values.parse_path(fields[key]) if key in fields else None
 
-    try:
-        return RegistryConfig(
-            name=values.parse_registry_name(fields["name"]),
-            url=values.parse_registry_url(fields["url"]),
-            ca_file=file("ca-file"),
-            client_cert_file=file("client-cert-file"),
-            client_key_file=file("client-key-file"),
-            plain_http_storage=table.get("plain-http-storage", False) is True,
-            proxy=values.parse_proxy_url(fields["proxy"]) if "proxy" in fields else "",
-        )
-    except ValueError as error:
-        raise UsageError(f"{where} {fields['name']}: {error}") from None
+def _check_type(kind: ValueType, value: object, where: str, other_forms: str = "") -> None:
+    if type(value) not in kind.toml:
+        raise UsageError(f"{where}: {_format_value(value)} is not {kind.forms}{other_forms}")
+
+
+def _parse_scalar(kind: ValueType, value: object, path: Path, where: str) -> Any:
+    parsed = parse_value(kind.parse, str(value), where)
+    return path.parent / parsed if isinstance(parsed, Path) else parsed
 
 
 def _location(text: str, path: Path, key: str) -> str:
     """``file:line`` of the first line that sets ``key`` or opens its table; else the file."""
     setter = re.compile(rf"""\s*(?:\[{{1,2}}\s*)?["']?{re.escape(key)}["']?\s*(?:[=.\]])""")
-    for number, line in enumerate(text.splitlines(), 1):
-        if setter.match(line):
-            return f"{path}:{number}"
-    return str(path)
+    lines = enumerate(text.splitlines(), 1)
+    return next((f"{path}:{number}" for number, line in lines if setter.match(line)), str(path))
 
 
 def _format_value(value: object) -> str:
@@ -204,63 +182,39 @@ def _format_value(value: object) -> str:
     return text if len(text) <= 60 else f"{text[:57]}…"
 
 
-_BASE_ROLES = frozenset({Role.PROXY, Role.PEER})
+def _check_options(config: Config) -> None:
+    names = [registry.name for registry in config.registry]
+    for registry in config.registry:
+        subject = f"registry {registry.name}"
+        if names.count(registry.name) > 1:
+            raise UsageError(f"{subject} is configured twice; keep one")
+        if (registry.client_cert_file is None) != (registry.client_key_file is None):
+            raise UsageError(f"{subject}: client-cert-file and client-key-file go together")
+    if config.containerd_dedupe and config.containerd_store is None:
+        raise UsageError(
+            "--containerd-dedupe needs containerd's content store: add --containerd-store auto"
+        )
 
 
-def with_roles(config: Config) -> Config:
+def _with_roles(config: Config) -> Config:
     """Fill in roles and join targets. Raises `UsageError` for conflicting options.
 
     Roles are elected with ``--join``, ``--vip`` or ``--lease-store``, and with ``--role auto``
     unless both seeders and trackers are static. A node without these options sends no multicast.
     """
-    choice = config.role or RoleOption()
+    choice = config.role or values.RoleOption()
     static = (config.seeder, config.tracker)
-    wants_cluster = bool(config.join) or config.vip is not None or config.lease_store is not None
-    if wants_cluster or (choice.auto and not all(static)):
+    if config.join or config.vip or config.lease_store or (choice.auto and not all(static)):
         return _in_cluster(config, choice)
+    roles = choice.roles or (_BASE_ROLES if any(static) else frozenset(Role))
+    written = ",".join(sorted(roles))
     if config.exclude_role:
         raise UsageError("--exclude-role excludes elected roles: it needs --role auto or --join")
     if choice.auto and choice.roles:
         raise UsageError(
-            f"--role auto,{_role_list(choice.roles)} elects roles, but --seeder and --tracker make "
-            "them static; remove auto or these options"
+            f"--role auto,{written} elects roles, but --seeder and --tracker make them static; "
+            "remove auto or these options"
         )
-    config = replace(
-        config, roles=choice.roles or (_BASE_ROLES if any(static) else frozenset(Role))
-    )
-    _check_static_roles(config)
-    return config
-
-
-def _in_cluster(config: Config, choice: RoleOption) -> Config:
-    is_auto = choice.auto or not choice.roles
-    roles = choice.roles | (_BASE_ROLES if is_auto else frozenset())
-    if wrong := roles & config.exclude_role:
-        raise UsageError(
-            f"--role has {_role_list(wrong)}, which --exclude-role excludes; remove it from one"
-        )
-    elected = ELECTABLE - roles - config.exclude_role if is_auto else frozenset()
-    return replace(
-        config,
-        roles=roles,
-        elected=frozenset(map(Role, elected)),
-        in_cluster=True,
-        join=_join_targets(config),
-    )
-
-
-def _join_targets(config: Config) -> tuple[JoinTarget, ...]:
-    """``--join`` (by default mDNS), plus the virtual IP."""
-    targets: tuple[JoinTarget, ...] = config.join or (MdnsTarget(),)
-    if config.vip is not None:
-        targets = (*targets, HostTarget(address=Address(str(config.vip.ip), config.gossip_port)))
-    return tuple(dict.fromkeys(targets))
-
-
-def _check_static_roles(config: Config) -> None:
-    """Raise `UsageError` if a node with static roles lacks a seeder or tracker."""
-    roles = config.roles
-    written = _role_list(roles)
     if roles & _BASE_ROLES and Role.SEEDER not in roles and not config.seeder:
         raise UsageError(
             f"role {written} needs a seeder: name one with --seeder HOST:PORT, find one with "
@@ -271,76 +225,18 @@ def _check_static_roles(config: Config) -> None:
             f"role {written} needs a tracker: name one with --tracker URL, find one with --join, "
             "or add tracker to --role"
         )
+    return replace(config, roles=roles)
 
 
-def _role_list(roles: frozenset[Role]) -> str:
-    return ",".join(sorted(roles))
-
-
-FILE_VARIABLE = f"{ENVIRONMENT_PREFIX}CONFIG"
-"""Names the configuration file when ``--config`` does not."""
-SERVICE_FILE = Path("/etc/eagle-node/config.toml")
-"""The configuration file of the packaged systemd service."""
-ROOT_DATA_DIR = Path("/var/lib/eagle-node")
-
-
-def load(
-    flags: Mapping[str, Sequence[str]], *, file: str | None, environment: Mapping[str, str]
-) -> Config:
-    """Load and validate the configuration. Raises `UsageError`.
-
-    ``flags`` holds the texts given on the command line by option name, ``file`` the path given
-    with ``--config``.
-    """
-    file = file or environment.get(FILE_VARIABLE) or None
-    layers: list[Settings] = [from_flags(flags), from_environment(environment)]
-    if file is not None:
-        layers.append(read_file(Path(file)))
-    layers.append(from_standard_environment(environment))
-    settings = {name: value for layer in reversed(layers) for name, value in layer.items()}
-    config = assemble(settings, default_data_dir=_default_data_dir(environment))
-    return config if config.name else replace(config, name=socket.gethostname())
-
-
-def service_file(
-    given: str | None, environment: Mapping[str, str], *, installed: Path = SERVICE_FILE
-) -> str | None:
-    """The configuration file for client commands, by default that of the service."""
-    named = given or environment.get(FILE_VARIABLE)
-    if named or not os.access(installed, os.R_OK):
-        return named
-    return str(installed)
-
-
-def assemble(settings: Settings, *, default_data_dir: Path) -> Config:
-    """Apply ``settings`` to the defaults and validate the result."""
-    given: dict[str, Any] = {
-        name.replace("-", "_"): setting.value for name, setting in settings.items()
-    }
-    config = Config(**{"data_dir": default_data_dir, **given})
-    _check_registries(config)
-    if config.containerd_dedupe and config.containerd_store is None:
-        raise UsageError(
-            "--containerd-dedupe needs containerd's content store: add --containerd-store auto"
-        )
-    return with_roles(config)
-
-
-def _check_registries(config: Config) -> None:
-    seen: set[str] = set()
-    for registry in config.registry:
-        if registry.name in seen:
-            raise UsageError(f"registry {registry.name} is configured twice; keep one")
-        seen.add(registry.name)
-        if (registry.client_cert_file is None) != (registry.client_key_file is None):
-            raise UsageError(
-                f"registry {registry.name}: client-cert-file and client-key-file go together"
-            )
-
-
-def _default_data_dir(environment: Mapping[str, str]) -> Path:
-    if os.geteuid() == 0:
-        return ROOT_DATA_DIR
-    base = environment.get("XDG_DATA_HOME", "")
-    home = Path(base) if Path(base).is_absolute() else Path.home() / ".local" / "share"
-    return home / "eagle-node"
+def _in_cluster(config: Config, choice: values.RoleOption) -> Config:
+    """Nodes look for the cluster at ``--join`` (by default with mDNS) and at the virtual IP."""
+    is_auto = choice.auto or not choice.roles
+    roles = choice.roles | _BASE_ROLES if is_auto else choice.roles
+    if wrong := ",".join(sorted(roles & config.exclude_role)):
+        raise UsageError(f"--role has {wrong}, which --exclude-role excludes; remove it from one")
+    elected = values.ELECTABLE - roles - config.exclude_role if is_auto else frozenset()
+    targets: list[values.JoinTarget] = list(config.join) or [values.MdnsTarget()]
+    if config.vip:
+        targets.append(values.HostTarget(address=Address(str(config.vip.ip), config.gossip_port)))
+    join = tuple(dict.fromkeys(targets))
+    return replace(config, roles=roles, elected=elected, in_cluster=True, join=join)

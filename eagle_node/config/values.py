@@ -7,6 +7,7 @@ import enum
 import ipaddress
 import re
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from ipaddress import IPv4Address, IPv6Address
 from pathlib import Path
@@ -18,11 +19,18 @@ from msgspec import Struct
 from eagle_node.common.net import Address, is_loopback, parse_address
 from eagle_node.common.text import parse_size
 
-_LABEL = re.compile(r"(?!-)[A-Za-z0-9_-]{1,63}(?<!-)\Z")
 HTTPS_PORT = 443
 """Port of hosts that are named without one (RFC 9110 section 4.2.2)."""
+NO_PROXY = "none"
+"""The value that disables a proxy."""
+_GOSSIP_PORT = 7946
 _MAX_NAME_LENGTH = 253
 """RFC 1035 section 2.3.4, without the root label."""
+_LABEL = re.compile(r"(?!-)[A-Za-z0-9_-]{1,63}(?<!-)\Z")
+_HOST_NAME = re.compile(r"(?!\d+\Z)[A-Za-z0-9_](?:[A-Za-z0-9_.-]{0,251}[A-Za-z0-9_.])?\Z")
+_REGISTRY = re.compile(r"(?:\[[0-9a-f:.]+\]|[a-z0-9](?:[a-z0-9.-]{0,251}[a-z0-9])?)(?::\d{1,5})?\Z")
+_INTERFACE = re.compile(r"(?!\.{1,2}\Z)[!-.0-~]{1,15}\Z")
+"""What the kernel takes as a device's name: at most 15 characters, no blank, no slash."""
 
 
 class TunnelPolicy(enum.StrEnum):
@@ -52,56 +60,8 @@ class HostPattern(Struct, frozen=True):
         return target.host.endswith(f".{self.host}") if self.below else target.host == self.host
 
     def __str__(self) -> str:
-        name = str(Address(self.host, self.port))
-        if self.port == HTTPS_PORT:
-            name = name.removesuffix(f":{HTTPS_PORT}")
+        name = str(Address(self.host, self.port)).removesuffix(f":{HTTPS_PORT}")
         return f"*.{name}" if self.below else name
-
-
-def parse_pattern(text: str) -> HostPattern:
-    """``HOST[:PORT]``, ``*.DOMAIN[:PORT]``; `ValueError` otherwise."""
-    below = text.startswith("*.")
-    try:
-        target = parse_target(text[2:] if below else text, default_port=HTTPS_PORT)
-    except ValueError:
-        target = None
-    if target is None or (below and (is_ip(target.host) or "." not in target.host)):
-        raise ValueError(
-            f"{text[:80]!r} is not a host pattern; write registry.example, registry.example:5000, "
-            "*.example.com or [2001:db8::7]:5000"
-        )
-    return HostPattern(target.host, target.port, below)
-
-
-def parse_target(text: str, *, default_port: int | None = None) -> Address:
-    """A host and a port from 1 to 65535, the host canonical; `ValueError` otherwise."""
-    if not text.isascii() or not text.isprintable() or text != text.strip():
-        raise ValueError(f"{text[:80]!r} is not host:port")
-    parsed = parse_address(text, default_port=default_port)
-    if parsed.port == 0:
-        raise ValueError(f"{text[:80]!r} has the invalid port 0")
-    return Address(canonical_host(parsed.host), parsed.port)
-
-
-def canonical_host(host: str) -> str:
-    """Lower case without the root's dot, or an IP address in its usual form; else `ValueError`."""
-    try:
-        return str(ipaddress.ip_address(host))
-    except ValueError:
-        name = host.lower().removesuffix(".")
-    labels = name.split(".")
-    if len(name) > _MAX_NAME_LENGTH or not all(map(_LABEL.match, labels)) or labels[-1].isdecimal():
-        raise ValueError(f"{host[:80]!r} is neither a host name nor an IP address")
-    return name
-
-
-def is_ip(host: str) -> bool:
-    """Whether a canonical host is an address."""
-    try:
-        ipaddress.ip_address(host)
-    except ValueError:
-        return False
-    return True
 
 
 class HostTarget(Struct, frozen=True, kw_only=True):
@@ -159,8 +119,6 @@ class Role(enum.StrEnum):
 
 ELECTABLE = frozenset({Role.SEEDER, Role.TRACKER})
 """Roles that a lease can give to a node."""
-EXCLUDABLE = ("seeder", "tracker", "vip", "voter")
-"""The values of ``--exclude-role``."""
 
 
 class RoleOption(Struct, frozen=True, kw_only=True):
@@ -211,22 +169,7 @@ class EtcdOption(Struct, frozen=True, kw_only=True):
     client_key_file: Path | None = None
 
 
-def did_you_mean(word: str, known: Iterable[str]) -> str:
-    """``; did you mean …?`` with the nearest of ``known``, empty when none is near."""
-    nearest = difflib.get_close_matches(word, sorted(known), n=1, cutoff=0.5)
-    return f"; did you mean {nearest[0]}?" if nearest else ""
-
-
-NO_PROXY = "none"
-"""The value that disables a proxy."""
-_AUTO = "auto"
-_HOST_NAME = re.compile(r"(?!\d+\Z)[A-Za-z0-9_](?:[A-Za-z0-9_.-]{0,251}[A-Za-z0-9_.])?\Z")
-_REGISTRY = re.compile(r"(?:\[[0-9a-f:.]+\]|[a-z0-9](?:[a-z0-9.-]{0,251}[a-z0-9])?)(?::\d{1,5})?\Z")
-_STORAGE_URL = re.compile(r"[a-z][a-z0-9+.-]*://")
-_NUMBER = re.compile(r"\d{1,15}(?:\.\d{1,9})?\Z")
-
-
-class ValueType(Struct, frozen=True, kw_only=True):
+class ValueType(Struct, frozen=True):
     """The syntax of an option's values."""
 
     metavar: str
@@ -236,7 +179,7 @@ class ValueType(Struct, frozen=True, kw_only=True):
     toml: tuple[type, ...] = (str,)
     """TOML types that may stand in place of the text."""
     forms: str = "a string"
-    """The expected TOML type, for error messages."""
+    """These types, for error messages."""
     choices: tuple[str, ...] = ()
     """All values, when these are few."""
     unset: object = None
@@ -244,23 +187,23 @@ class ValueType(Struct, frozen=True, kw_only=True):
 
 
 def one_of(*choices: str) -> ValueType:
-    """Exactly one of ``choices``."""
+    """Exactly one of ``choices``, which may be the members of a `StrEnum`."""
 
     def parse(text: str) -> str:
         if text not in choices:
             hint = did_you_mean(text, choices)
             raise ValueError(f"{text!r} is not one of {', '.join(choices)}{hint}")
-        return text
+        return choices[choices.index(text)]
 
-    return ValueType(metavar="|".join(choices), parse=parse, choices=choices)
+    return ValueType("|".join(choices), parse, choices=choices)
 
 
-def address(default_port: int, *, metavar: str = "HOST:PORT") -> ValueType:
+def address(default_port: int) -> ValueType:
     """An `Address` whose port may be left out."""
-    return ValueType(metavar=metavar, parse=lambda text: _parse_host_port(text, default_port))
+    return ValueType("HOST:PORT", lambda text: _parse_address(text, default_port))
 
 
-def count(*, minimum: int, metavar: str = "N") -> ValueType:
+def count(*, minimum: int) -> ValueType:
     """A whole number, at least ``minimum``."""
 
     def parse(text: str) -> int:
@@ -268,44 +211,16 @@ def count(*, minimum: int, metavar: str = "N") -> ValueType:
             raise ValueError(f"{text!r} is not a whole number of at least {minimum}")
         return int(text)
 
-    return ValueType(metavar=metavar, parse=parse, toml=(int,), forms="a whole number")
+    return ValueType("N", parse, (int,), "a whole number")
 
 
-def parse_registry_name(text: str) -> str:
-    """The ``host[:port]`` of image references, in lower case."""
-    name = text.lower()
-    if not _REGISTRY.match(name):
-        raise ValueError(f"{text!r} is not a registry name; write host or host:port")
-    return name
+def did_you_mean(word: str, known: Iterable[str]) -> str:
+    """``; did you mean …?`` with the nearest of ``known``, empty when none is near."""
+    nearest = difflib.get_close_matches(word, sorted(known), n=1, cutoff=0.5)
+    return f"; did you mean {nearest[0]}?" if nearest else ""
 
 
-def parse_registry_url(text: str) -> str:
-    """The base URL of a registry, without a trailing slash."""
-    return parse_http_url(text, "https://host[:port][/path] or http://host[:port][/path]")
-
-
-def parse_proxy_url(text: str) -> str:
-    """The URL of an HTTP proxy, or ``none``; messages leave the text out: it may hold a password.
-
-    A missing ``http://`` is added, as curl and Go do.
-    """
-    if text == NO_PROXY:
-        return text
-    url = text if "://" in text else f"http://{text}"
-    try:
-        parts = urlsplit(url)
-        is_valid = parts.scheme == "http" and bool(parts.hostname) and parts.port != 0
-    except ValueError:
-        is_valid = False
-    if not is_valid or parts.path not in ("", "/") or parts.query or parts.fragment:
-        raise ValueError(
-            "this is not an HTTP proxy; write http://host:port (user and password go before the "
-            "host) or none"
-        )
-    return url.rstrip("/")
-
-
-def parse_path(text: str) -> Path:
+def _parse_path(text: str) -> Path:
     """A file's name; ``~`` is the home directory."""
     if not text or "\0" in text:
         raise ValueError(f"{text!r} is not a file name")
@@ -315,15 +230,13 @@ def parse_path(text: str) -> Path:
         raise ValueError(f"{text!r}: {error}") from error
 
 
+def _parse_containerd_store(text: str) -> ContainerdStoreOption:
+    return ContainerdStoreOption(path=None if text == "auto" else _parse_path(text))
+
+
 def _parse_text(text: str) -> str:
     if not text.isprintable() or len(text) > 255:
         raise ValueError(f"{text[:80]!r} is not a label of at most 255 printable characters")
-    return text
-
-
-def _parse_hosts(text: str) -> str:
-    if not text.isprintable():
-        raise ValueError("this is not a list of hosts; separate them with commas")
     return text
 
 
@@ -346,9 +259,13 @@ def _parse_size(text: str) -> int:
 
 
 def _parse_seconds(text: str) -> float:
-    if not _NUMBER.match(text) or float(text) == 0:
+    if not re.fullmatch(r"\d{1,15}(?:\.\d{1,9})?", text) or float(text) == 0:
         raise ValueError(f"{text!r} is not a duration; write seconds above 0, like 30 or 2.5")
     return float(text)
+
+
+def _parse_seconds_or_zero(text: str) -> float:
+    return 0.0 if text.strip() in ("0", "0.0") else _parse_seconds(text)
 
 
 def _parse_boolean(text: str) -> bool:
@@ -357,34 +274,172 @@ def _parse_boolean(text: str) -> bool:
     return text.lower() == "true"
 
 
-def _parse_ip(text: str) -> str:
+def _parse_regex(text: str) -> str:
+    if not text:
+        raise ValueError("an empty regular expression matches everything; write .* if meant")
     try:
-        return str(ipaddress.ip_address(text))
+        return re.compile(text).pattern
+    except re.error as error:
+        raise ValueError(f"{text!r} is not a regular expression: {error}") from None
+
+
+def _parse_roles(text: str) -> RoleOption:
+    names = _names(text, [*Role, "auto"], f"a role; write auto or a list of {','.join(Role)}")
+    return RoleOption(auto="auto" in names, roles=frozenset(map(Role, names - {"auto"})))
+
+
+def _parse_excluded_roles(text: str) -> frozenset[str]:
+    known = ("seeder", "tracker", "vip", "voter")
+    return _names(text, known, f"a role to exclude; write a list of {','.join(known)}")
+
+
+def _names(text: str, known: Sequence[str], expected: str) -> frozenset[str]:
+    names = [name.strip().lower() for name in text.split(",")]
+    for name in names:
+        if name not in known:
+            raise ValueError(f"{name!r} is not {expected}{did_you_mean(name, known)}")
+    return frozenset(names)
+
+
+def is_ip(host: str) -> bool:
+    """Whether a host is an address, not a name."""
+    try:
+        ipaddress.ip_address(host)
     except ValueError:
-        raise ValueError(f"{text!r} is not an IP address; write 192.0.2.7 or 2001:db8::7") from None
+        return False
+    return True
+
+
+def _is_unicast(text: str) -> bool:
+    ip = ipaddress.ip_address(text)
+    return not (ip.is_unspecified or ip.is_multicast)
+
+
+def _parse_ip(text: str) -> str:
+    if not is_ip(text):
+        raise ValueError(f"{text!r} is not an IP address; write 192.0.2.7 or 2001:db8::7")
+    return str(ipaddress.ip_address(text))
 
 
 def _parse_reachable_ip(text: str) -> str:
-    ip = ipaddress.ip_address(_parse_ip(text))
-    if ip.is_unspecified or ip.is_multicast:
+    if not _is_unicast(ip := _parse_ip(text)):
         raise ValueError(f"{text!r} is not a unicast address; write the IP address of an interface")
-    return str(ip)
+    return ip
 
 
-def _parse_host_port(text: str, default_port: int) -> Address:
-    wrong = f"{text!r} is not an address; write host:port, 192.0.2.7:port or [2001:db8::7]:port"
-    try:
+def _parse_address(text: str, default_port: int) -> Address:
+    with suppress(ValueError):
         parsed = parse_address(text, default_port=default_port)
+        if _HOST_NAME.match(parsed.host) or is_ip(parsed.host):
+            return parsed
+    raise ValueError(
+        f"{text!r} is not an address; write host:port, 192.0.2.7:port or [2001:db8::7]:port"
+    )
+
+
+def canonical_host(host: str) -> str:
+    """Lower case without the root's dot, or an IP address in its usual form; else `ValueError`."""
+    with suppress(ValueError):
+        return str(ipaddress.ip_address(host))
+    name = host.lower().removesuffix(".")
+    labels = name.split(".")
+    if len(name) > _MAX_NAME_LENGTH or not all(map(_LABEL.match, labels)) or labels[-1].isdecimal():
+        raise ValueError(f"{host[:80]!r} is neither a host name nor an IP address")
+    return name
+
+
+def parse_target(text: str, *, default_port: int | None = None) -> Address:
+    """A host and a port from 1 to 65535, the host canonical; `ValueError` otherwise."""
+    if not text.isascii() or not text.isprintable() or text != text.strip():
+        raise ValueError(f"{text[:80]!r} is not host:port")
+    parsed = parse_address(text, default_port=default_port)
+    if parsed.port == 0:
+        raise ValueError(f"{text[:80]!r} has the invalid port 0")
+    return Address(canonical_host(parsed.host), parsed.port)
+
+
+def parse_pattern(text: str) -> HostPattern:
+    """``HOST[:PORT]``, ``*.DOMAIN[:PORT]``; `ValueError` otherwise."""
+    below = text.startswith("*.")
+    with suppress(ValueError):
+        target = parse_target(text.removeprefix("*."), default_port=HTTPS_PORT)
+        if not below or ("." in target.host and not is_ip(target.host)):
+            return HostPattern(target.host, target.port, below)
+    raise ValueError(
+        f"{text[:80]!r} is not a host pattern; write registry.example, registry.example:5000, "
+        "*.example.com or [2001:db8::7]:5000"
+    )
+
+
+def _parse_hosts(text: str) -> str:
+    if not text.isprintable():
+        raise ValueError("this is not a list of hosts; separate them with commas")
+    return text
+
+
+def _parse_join(text: str) -> JoinTarget:
+    if text.lower() == "mdns":
+        return MdnsTarget()
+    forms = "write HOST[:PORT], [IPV6]:PORT, dns:NAME[:PORT] or mdns"
+    is_dns = text[:4].lower() == "dns:" and not text[4:].isdecimal()
+    try:
+        parsed = _parse_address(text[4:] if is_dns else text, _GOSSIP_PORT)
     except ValueError:
-        raise ValueError(wrong) from None
-    if ":" in parsed.host:
-        try:
-            ipaddress.IPv6Address(parsed.host)
-        except ValueError:
-            raise ValueError(wrong) from None
-    elif not _HOST_NAME.match(parsed.host):
-        raise ValueError(wrong)
-    return parsed
+        raise ValueError(f"{text!r} is not a join target; {forms}") from None
+    if parsed.port == 0:
+        raise ValueError(f"{text!r} has the invalid port 0; {forms}")
+    if is_dns:
+        name = parsed.host.removesuffix(".")
+        if is_ip(name) or not all(map(_LABEL.match, name.split("."))):
+            raise ValueError(f"{text!r} is not a DNS name; write dns:NAME[:PORT]")
+        return DnsTarget(name=parsed.host, port=parsed.port)
+    if is_ip(parsed.host) and not _is_unicast(parsed.host):
+        raise ValueError(f"{text!r} is not a unicast address; {forms}")
+    return HostTarget(address=parsed)
+
+
+def _parse_dns_server(text: str) -> Address:
+    with suppress(ValueError):
+        parsed = parse_address(text, default_port=53)
+        if is_ip(parsed.host) and parsed.port:
+            return parsed
+    raise ValueError(f"{text!r} is not a DNS server; write IP[:PORT], like 10.0.0.53")
+
+
+def _parse_vip(text: str) -> VipAddress:
+    forms = "write ADDR/LEN[@IFACE], like 10.0.0.100/24@eth0"
+    written, at, interface = text.partition("@")
+    host, _, length = written.partition("/")
+    if at and not _INTERFACE.match(interface):
+        raise ValueError(f"{text!r} names no interface after the @; {forms}")
+    if not length.isdecimal() or not length.isascii():
+        raise ValueError(f"{text!r} has no prefix length; {forms}")
+    try:
+        parsed = ipaddress.ip_interface(f"{host}/{length[:4]}")
+    except ValueError:
+        raise ValueError(f"{text!r} is not a virtual IP; {forms}") from None
+    ip, network = ipaddress.ip_address(host), parsed.network
+    is_local = ip.is_link_local or is_loopback(host) or "%" in host
+    if is_local or not _is_unicast(host) or getattr(ip, "ipv4_mapped", None):
+        raise ValueError(f"{text!r} cannot move between hosts; write a unicast address of a LAN")
+    if network.prefixlen == 0:
+        raise ValueError(f"{text!r} has prefix length 0; {forms}")
+    if network.num_addresses > 2 and ip == network.network_address:
+        raise ValueError(f"{text!r} is the network itself; write the address of a host in it")
+    if network.num_addresses > 2 and ip.version == 4 and ip == network.broadcast_address:
+        raise ValueError(f"{text!r} is the network's broadcast; write the address of a host in it")
+    return VipAddress(ip=ip, length=network.prefixlen, interface=interface or None)
+
+
+def parse_http_url(text: str, forms: str = "http://host:port") -> str:
+    """A base URL without its trailing slash; `ValueError` names the accepted ``forms``."""
+    with suppress(ValueError):
+        url = urlsplit(text)
+        is_plain = text.isprintable() and not (url.query or url.fragment or " " in text)
+        has_host = url.hostname and url.port != 0 and "@" not in url.netloc
+        if url.scheme in ("http", "https") and has_host and is_plain:
+            return text.rstrip("/")
+    raise ValueError(f"{text!r} is not a base URL; write {forms}")
 
 
 def _parse_tracker_url(text: str) -> str:
@@ -392,245 +447,103 @@ def _parse_tracker_url(text: str) -> str:
 
 
 def _parse_otlp_url(text: str) -> str:
-    """The base URL; a trailing ``/v1/traces`` is removed."""
-    forms = "http://host:4318 or https://host:4318"
-    return parse_http_url(text, forms).removesuffix("/v1/traces")
+    return parse_http_url(text, "http://host:4318 or https://host:4318").removesuffix("/v1/traces")
 
 
-def parse_http_url(text: str, forms: str) -> str:
-    """A base URL without its trailing slash; ValueError names the ``forms`` that there are."""
-    wrong = ValueError(f"{text!r} is not a base URL; write {forms}")
-    try:
-        url = urlsplit(text)
-        is_port_valid = url.port != 0
-    except ValueError:
-        raise wrong from None
-    plain = not (url.query or url.fragment or "@" in url.netloc) and text.isprintable()
-    if url.scheme not in ("http", "https") or not url.hostname or not is_port_valid or not plain:
-        raise wrong
-    if " " in text:
-        raise wrong
-    return text.rstrip("/")
+def parse_registry_url(text: str) -> str:
+    return parse_http_url(text, "https://host[:port][/path] or http://host[:port][/path]")
 
 
-def _parse_blob_store_url(text: str) -> str:
-    if not _STORAGE_URL.match(text) or not text.isprintable():
-        raise ValueError(f"{text!r} is not a blob store; write file:///dir or s3://bucket/prefix")
-    return text
+def parse_registry_name(text: str) -> str:
+    """The ``host[:port]`` of image references, in lower case."""
+    if not _REGISTRY.match(text.lower()):
+        raise ValueError(f"{text!r} is not a registry name; write host or host:port")
+    return text.lower()
 
 
-def _parse_regex(text: str) -> str:
-    try:
-        re.compile(text)
-    except re.error as error:
-        raise ValueError(f"{text!r} is not a regular expression: {error}") from None
-    if not text:
-        raise ValueError("an empty regular expression matches everything; write .* if meant")
-    return text
-
-
-def _parse_roles(text: str) -> RoleOption:
-    names = _names(text, [*Role, _AUTO], what="role", hint=f"auto or a list of {','.join(Role)}")
-    return RoleOption(auto=_AUTO in names, roles=frozenset(map(Role, names - {_AUTO})))
-
-
-def _parse_excluded_roles(text: str) -> frozenset[str]:
-    return _names(
-        text, EXCLUDABLE, what="role to exclude", hint=f"a list of {','.join(EXCLUDABLE)}"
-    )
-
-
-def _names(text: str, known: Sequence[str], *, what: str, hint: str) -> frozenset[str]:
-    names = [name.strip().lower() for name in text.split(",")]
-    for name in names:
-        if name not in known:
-            raise ValueError(f"{name!r} is not a {what}; write {hint}{did_you_mean(name, known)}")
-    return frozenset(names)
-
-
-def _parse_registry_pair(text: str) -> RegistryConfig:
+def _parse_registry(text: str) -> RegistryConfig:
     name, separator, url = text.partition("=")
     if not separator:
         raise ValueError(f"{text!r} is not NAME=URL; write ghcr.io=https://mirror.example:5000")
     return RegistryConfig(name=parse_registry_name(name), url=parse_registry_url(url))
 
 
-TEXT = ValueType(metavar="LABEL", parse=_parse_text, unset="")
-NODE_SELECTION = ValueType(metavar="WHICH", parse=_parse_text)
-NAME = ValueType(metavar="NAME", parse=_parse_name, unset="")
-PATH = ValueType(metavar="PATH", parse=parse_path)
-IP = ValueType(metavar="IP", parse=_parse_ip, unset="")
-REACHABLE_IP = ValueType(metavar="IP", parse=_parse_reachable_ip, unset="")
-PORT = ValueType(metavar="PORT", parse=_parse_port, toml=(int,), forms="a whole number")
-SIZE = ValueType(
-    metavar="SIZE", parse=_parse_size, toml=(str, int), forms='a size like "50MB" or 50000000'
-)
-SECONDS = ValueType(
-    metavar="SECONDS", parse=_parse_seconds, toml=(int, float), forms="a number of seconds"
-)
-SECONDS_OR_ZERO = ValueType(
-    metavar="SECONDS",
-    parse=lambda text: 0.0 if text.strip() in ("0", "0.0") else _parse_seconds(text),
-    toml=(int, float),
-    forms="a number of seconds",
-)
-"""0 switches it off."""
-SWITCH = ValueType(metavar="true|false", parse=_parse_boolean, toml=(bool,), forms="true or false")
-ROLES = ValueType(metavar="auto|LIST", parse=_parse_roles)
-EXCLUDED_ROLES = ValueType(metavar="LIST", parse=_parse_excluded_roles, unset=frozenset())
-"""A set of names out of `EXCLUDABLE`."""
-TRACKER_URL = ValueType(metavar="URL", parse=_parse_tracker_url)
-PROXY_URL = ValueType(metavar="URL", parse=parse_proxy_url, unset="")
-HOSTS = ValueType(metavar="HOSTS", parse=_parse_hosts, unset="")
-OTLP_URL = ValueType(metavar="URL", parse=_parse_otlp_url, unset="")
-BLOB_STORE_URL = ValueType(metavar="URL", parse=_parse_blob_store_url, unset="")
-REGEX = ValueType(metavar="REGEX", parse=_parse_regex)
-REGISTRY_NAME = ValueType(metavar="NAME", parse=parse_registry_name)
-REGISTRY = ValueType(metavar="NAME=URL", parse=_parse_registry_pair)
-HOST_PATTERN = ValueType(metavar="HOST[:PORT]", parse=parse_pattern)
-_POLICY = one_of(*TunnelPolicy)
-ALLOW_CONNECT = ValueType(
-    metavar=_POLICY.metavar, parse=lambda text: TunnelPolicy(str(_POLICY.parse(text)))
-)
-GOSSIP_PORT = 7946
-"""Port of join targets that name none."""
-_DNS_PORT = 53
-_HOST_OR_IP = address(GOSSIP_PORT)
-_INTERFACE = re.compile(r"(?!\.{1,2}\Z)[!-.0-~]{1,15}\Z")
-"""What the kernel takes as a device's name: at most 15 characters, no blank, no slash."""
-_JOIN_FORMS = "write HOST[:PORT], [IPV6]:PORT, dns:NAME[:PORT] or mdns"
-_VIP_FORMS = "write ADDR/LEN[@IFACE], like 10.0.0.100/24@eth0"
+def _parse_blob_store_url(text: str) -> str:
+    if not re.match(r"[a-z][a-z0-9+.-]*://", text) or not text.isprintable():
+        raise ValueError(f"{text!r} is not a blob store; write file:///dir or s3://bucket/prefix")
+    return text
 
 
-def _parse_join(text: str) -> JoinTarget:
-    if text.lower() == "mdns":
-        return MdnsTarget()
-    scheme, colon, rest = text.partition(":")
-    if colon and scheme.lower() == "dns" and not rest.isdecimal():
-        return _parse_dns(text, rest)
-    parsed = _parse_host(text, text)
-    _check_reachable(text, parsed.host)
-    return HostTarget(address=parsed)
-
-
-def _parse_dns(text: str, rest: str) -> DnsTarget:
-    parsed = _parse_host(text, rest)
-    name = parsed.host.removesuffix(".")
-    if is_ip(name) or not all(map(_LABEL.match, name.split("."))):
-        raise ValueError(f"{text!r} is not a DNS name; write dns:NAME[:PORT]")
-    return DnsTarget(name=parsed.host, port=parsed.port)
-
-
-def _parse_host(text: str, written: str) -> Address:
-    try:
-        parsed = _HOST_OR_IP.parse(written)
-    except ValueError:
-        raise ValueError(f"{text!r} is not a join target; {_JOIN_FORMS}") from None
-    assert isinstance(parsed, Address)
-    if parsed.port == 0:
-        raise ValueError(f"{text!r} has the invalid port 0; {_JOIN_FORMS}")
-    return parsed
-
-
-def _check_reachable(text: str, host: str) -> None:
-    if not is_ip(host):
-        return
-    ip = ipaddress.ip_address(host)
-    if ip.is_unspecified or ip.is_multicast:
-        raise ValueError(f"{text!r} is not a unicast address; {_JOIN_FORMS}")
-
-
-def _parse_dns_server(text: str) -> Address:
-    try:
-        parsed = address(_DNS_PORT).parse(text)
-    except ValueError:
-        parsed = None
-    if not isinstance(parsed, Address) or not is_ip(parsed.host) or parsed.port == 0:
-        raise ValueError(f"{text!r} is not a DNS server; write IP[:PORT], like 10.0.0.53")
-    return parsed
-
-
-def _parse_vip(text: str) -> VipAddress:
-    written, at, interface = text.partition("@")
-    if at and not _INTERFACE.match(interface):
-        raise ValueError(f"{text!r} names no interface after the @; {_VIP_FORMS}")
-    host, slash, length = written.partition("/")
-    if not slash or not length.isdecimal() or not length.isascii():
-        raise ValueError(f"{text!r} has no prefix length; {_VIP_FORMS}")
-    try:
-        parsed = ipaddress.ip_interface(f"{ipaddress.ip_address(host)}/{length[:4]}")
-    except ValueError:
-        raise ValueError(f"{text!r} is not a virtual IP; {_VIP_FORMS}") from None
-    _check_assignable(text, parsed)
-    return VipAddress(
-        ip=ipaddress.ip_address(host),
-        length=parsed.network.prefixlen,
-        interface=interface or None,
+def _parse_proxy_url(text: str) -> str:
+    """Adds a missing ``http://``, as curl does. Errors omit the text: it may hold a password."""
+    if text == NO_PROXY:
+        return text
+    url = text if "://" in text else f"http://{text}"
+    with suppress(ValueError):
+        parts = urlsplit(url)
+        is_plain = parts.path in ("", "/") and not (parts.query or parts.fragment)
+        if parts.scheme == "http" and parts.hostname and parts.port != 0 and is_plain:
+            return url.rstrip("/")
+    raise ValueError(
+        "this is not an HTTP proxy; write http://host:port (user and password go before the host) "
+        "or none"
     )
 
 
-def _check_assignable(text: str, parsed: ipaddress.IPv4Interface | ipaddress.IPv6Interface) -> None:
-    """Raise `ValueError` for an address that cannot be a virtual IP."""
-    ip, network = parsed.ip, parsed.network
-    special = ip.is_unspecified or ip.is_multicast or ip.is_link_local or is_loopback(str(ip))
-    if special or getattr(ip, "ipv4_mapped", None) or getattr(ip, "scope_id", None):
-        raise ValueError(f"{text!r} cannot move between hosts; write a unicast address of a LAN")
-    if network.prefixlen == 0:
-        raise ValueError(f"{text!r} has prefix length 0; {_VIP_FORMS}")
-    wide = network.num_addresses > 2
-    if wide and ip == network.network_address:
-        raise ValueError(f"{text!r} is the network itself; write the address of a host in it")
-    if wide and ip.version == 4 and ip == network.broadcast_address:
-        raise ValueError(f"{text!r} is the network's broadcast; write the address of a host in it")
-
-
 def _parse_lease_store(text: str) -> EtcdOption:
-    """Messages leave the text out: it may hold a password."""
-    try:
-        # urlsplit() refuses IPv6 addresses in a list of members since Python 3.13.
-        kind, _, rest = text.partition("://")
-        place, _, query = rest.partition("?")
-        files = dict(parse_qsl(query, keep_blank_values=True, strict_parsing=bool(query)))
-        credentials, _, members = place.removesuffix("/").rpartition("@")
-        user, _, password = credentials.partition(":")
+    """Errors omit the text: it may hold a password."""
+    # urlsplit() refuses IPv6 addresses in a list of members since Python 3.13.
+    kind, _, rest = text.partition("://")
+    place, _, query = rest.partition("?")
+    credentials, _, members = place.removesuffix("/").rpartition("@")
+    user, _, password = credentials.partition(":")
+    with suppress(KeyError, ValueError):
         scheme = {"etcd": "http", "etcds": "https"}[kind]
-        if not files.keys() <= _ETCD_FILES.keys():
-            raise ValueError
-        return EtcdOption(
-            urls=tuple(f"{scheme}://{_parse_host_port(each, 2379)}" for each in members.split(",")),
-            user=unquote(user),
-            password=unquote(password),
-            **{_ETCD_FILES[name]: parse_path(path) for name, path in files.items()},
-        )
-    except (KeyError, ValueError):
-        raise ValueError(
-            "this is not an etcd cluster; write etcd://HOST:PORT,HOST:PORT,… or, with TLS, "
-            "etcds://HOST:PORT,…?ca-file=PATH&client-cert-file=PATH&client-key-file=PATH (each "
-            "parameter is optional; user and password go before the hosts)"
-        ) from None
+        urls = tuple(f"{scheme}://{_parse_address(each, 2379)}" for each in members.split(","))
+        files = dict(parse_qsl(query, keep_blank_values=True, strict_parsing=bool(query)))
+        if files.keys() <= {"ca-file", "client-cert-file", "client-key-file"}:
+            paths = {name.replace("-", "_"): _parse_path(path) for name, path in files.items()}
+            return EtcdOption(urls=urls, user=unquote(user), password=unquote(password), **paths)
+    raise ValueError(
+        "this is not an etcd cluster; write etcd://HOST:PORT,HOST:PORT,… or, with TLS, "
+        "etcds://HOST:PORT,…?ca-file=PATH&client-cert-file=PATH&client-key-file=PATH (each "
+        "parameter is optional; user and password go before the hosts)"
+    )
 
 
 def _parse_tracker_store(text: str) -> str:
-    """Messages leave the text out: it may hold a password."""
+    """Errors omit the text: it may hold a password."""
     if not re.match(r"postgres(ql)?://\S+\Z", text) or not text.isprintable():
         raise ValueError("this is not a database; write postgresql://USER:PASSWORD@HOST:5432/NAME")
     return text
 
 
-_ETCD_FILES = {
-    "ca-file": "ca_file",
-    "client-cert-file": "client_cert_file",
-    "client-key-file": "client_key_file",
-}
-
-
-def _parse_store(text: str) -> ContainerdStoreOption:
-    return ContainerdStoreOption(path=None if text == "auto" else parse_path(text))
-
-
-JOIN = ValueType(metavar="ADDR|dns:NAME|mdns", parse=_parse_join)
-DNS_SERVER = ValueType(metavar="IP[:PORT]", parse=_parse_dns_server)
-LEASE_STORE = ValueType(metavar="URL", parse=_parse_lease_store)
-TRACKER_STORE = ValueType(metavar="URL", parse=_parse_tracker_store, unset="")
-CONTAINERD_STORE = ValueType(metavar="auto|PATH", parse=_parse_store)
-VIP = ValueType(metavar="ADDR/LEN[@IFACE]", parse=_parse_vip)
+PATH = ValueType("PATH", _parse_path)
+CONTAINERD_STORE = ValueType("auto|PATH", _parse_containerd_store)
+TEXT = ValueType("LABEL", _parse_text, unset="")
+NODE_SELECTION = ValueType("WHICH", _parse_text)
+NAME = ValueType("NAME", _parse_name, unset="")
+PORT = ValueType("PORT", _parse_port, (int,), "a whole number")
+SIZE = ValueType("SIZE", _parse_size, (str, int), 'a size like "50MB" or 50000000')
+SECONDS = ValueType("SECONDS", _parse_seconds, (int, float), "a number of seconds")
+SECONDS_OR_ZERO = ValueType("SECONDS", _parse_seconds_or_zero, SECONDS.toml, SECONDS.forms)
+SWITCH = ValueType("true|false", _parse_boolean, (bool,), "true or false")
+REGEX = ValueType("REGEX", _parse_regex)
+ROLES = ValueType("auto|LIST", _parse_roles)
+EXCLUDED_ROLES = ValueType("LIST", _parse_excluded_roles, unset=frozenset())
+IP = ValueType("IP", _parse_ip, unset="")
+REACHABLE_IP = ValueType("IP", _parse_reachable_ip, unset="")
+HOST_PATTERN = ValueType("HOST[:PORT]", parse_pattern)
+HOSTS = ValueType("HOSTS", _parse_hosts, unset="")
+JOIN = ValueType("ADDR|dns:NAME|mdns", _parse_join)
+DNS_SERVER = ValueType("IP[:PORT]", _parse_dns_server)
+VIP = ValueType("ADDR/LEN[@IFACE]", _parse_vip)
+TRACKER_URL = ValueType("URL", _parse_tracker_url)
+OTLP_URL = ValueType("URL", _parse_otlp_url, unset="")
+REGISTRY_URL = ValueType("URL", parse_registry_url)
+REGISTRY_NAME = ValueType("NAME", parse_registry_name)
+REGISTRY = ValueType("NAME=URL", _parse_registry)
+BLOB_STORE_URL = ValueType("URL", _parse_blob_store_url, unset="")
+PROXY_URL = ValueType("URL", _parse_proxy_url, unset="")
+LEASE_STORE = ValueType("URL", _parse_lease_store)
+TRACKER_STORE = ValueType("URL", _parse_tracker_store, unset="")

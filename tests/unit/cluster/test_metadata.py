@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import pytest
 
 from eagle_node.cluster.cluster import candidate_of, node_metadata, seen_vips
@@ -12,7 +10,7 @@ from eagle_node.common.errors import UsageError
 from eagle_node.common.net import Address
 from eagle_node.common.values import NodeId
 from eagle_node.config.config import Config
-from eagle_node.config.load import assemble, from_flags
+from eagle_node.config.load import load
 from eagle_node.config.values import Role
 
 PORTS = {"proxy": 43002, "torrent": 61007, "seeder": 55008, "tracker": 6969, "raft": 7947}
@@ -21,7 +19,7 @@ PORTS = {"proxy": 43002, "torrent": 61007, "seeder": 55008, "tracker": 6969, "ra
 def config(**flags: str) -> Config:
     """The configuration from these flags and ``join``."""
     given = {name.replace("_", "-"): [text] for name, text in {"join": "a", **flags}.items()}
-    return assemble(from_flags(given), default_data_dir=Path("/nowhere"))
+    return load(given, file=None, environment={})
 
 
 def with_metadata(meta: NodeMetadata) -> Member:

@@ -1,29 +1,28 @@
-"""README and examples against the table of options."""
+"""Documents and examples against the table of options."""
 
 from __future__ import annotations
 
 import json
 import re
 import tomllib
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from eagle_node.common.net import Address
-from eagle_node.config.config import OPTIONS, Config, Option
+from eagle_node.config.config import OPTIONS, Config
 from eagle_node.config.documents import options_page, reference_file
-from eagle_node.config.load import assemble, read_file
+from eagle_node.config.load import load
 from eagle_node.config.values import Role
 
 ROOT = Path(__file__).parents[3]
 EXAMPLES = ROOT / "examples"
-DATA = Path("/var/lib/eagle-node")
 REGISTRY_KEYS = ("name", "url", "ca-file", "client-cert-file", "client-key-file")
 
 
 def loaded(name: str) -> Config:
-    """The configuration that an example file makes alone."""
-    return assemble(read_file(EXAMPLES / "config" / name), default_data_dir=DATA)
+    return load({}, file=str(EXAMPLES / "config" / name), environment={})
 
 
 def test_the_documents_are_up_to_date() -> None:
@@ -33,13 +32,7 @@ def test_the_documents_are_up_to_date() -> None:
 
 
 def test_the_reference_file_has_the_defaults() -> None:
-    assert loaded("reference.toml") == Config()
-
-
-@pytest.mark.parametrize("option", OPTIONS.values(), ids=lambda option: option.name)
-def test_names_are_the_same_in_all_sources(option: Option) -> None:
-    assert option.flag == f"--{option.name}"
-    assert option.variable == "EAGLE_NODE_" + option.flag[2:].replace("-", "_").upper()
+    assert replace(loaded("reference.toml"), name="") == Config()
 
 
 def test_the_commented_examples_of_the_reference_file_are_valid() -> None:

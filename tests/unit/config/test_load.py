@@ -1,251 +1,282 @@
-"""The precedence of configuration sources, and checks across options."""
+"""The sources of the configuration, their precedence, and checks across options."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import json
+import socket
+from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from eagle_node.common.errors import UsageError
 from eagle_node.common.net import Address
-from eagle_node.common.text import without_secrets
-from eagle_node.config.config import Config
-from eagle_node.config.load import (
-    FILE_VARIABLE,
-    assemble,
-    from_environment,
-    from_flags,
-    load,
-    service_file,
-)
-from eagle_node.config.values import ContainerdStoreOption, Role
+from eagle_node.config.config import OPTIONS, Config
+from eagle_node.config.load import FILE_VARIABLE, load, parse_toml, service_file
+from eagle_node.config.values import RegistryConfig, Role
 
-DATA = Path("/var/lib/eagle-node")
-PINS = {"seeder": ["10.0.0.1"], "tracker": ["http://10.0.0.1:6969"]}
+PATH = Path("/etc/node.toml")
+TABLE = "[[registry]]\nname = 'a'\nurl = 'http://a'\n"
+STATIC = "seeder=10.0.0.1 tracker=http://10.0.0.1:6969"
+BASE, ELECTED = {Role.PROXY, Role.PEER}, {Role.SEEDER, Role.TRACKER}
 
 
-def from_flags_only(flags: Mapping[str, Sequence[str]]) -> Config:
-    """The configuration of a command line."""
-    return assemble(from_flags(flags), default_data_dir=DATA)
+def loaded(flags: str = "", file: Path | None = None, **environment: str) -> Config:
+    """The configuration; ``flags`` is ``name=value name=value …``."""
+    texts: dict[str, list[str]] = {}
+    for name, _, text in (flag.partition("=") for flag in flags.split()):
+        texts.setdefault(name, []).append(text)
+    return load(texts, file=str(file) if file else None, environment=environment)
+
+
+def refusal(read: Callable[[], object]) -> str:
+    """The text of the `UsageError` that ``read`` raises; empty if there is none."""
+    try:
+        read()
+    except UsageError as error:
+        return str(error)
+    return ""
+
+
+@pytest.fixture
+def file(tmp_path: Path) -> Path:
+    return tmp_path / "node.toml"
 
 
 def test_no_options_give_the_defaults_with_all_four_roles() -> None:
-    assert from_flags_only({}) == Config()
+    assert replace(loaded(), data_dir=Config().data_dir) == Config(name=socket.gethostname())
 
 
-def test_flag_wins_over_environment_over_file_over_default(tmp_path: Path) -> None:
-    file = tmp_path / "node.toml"
-    file.write_text('cache-size = "1MB"\nupload-limit = "1MB"\nrack = "file"\n')
-    config = load(
-        {"cache-size": ["3MB"]},
-        file=str(file),
-        environment={"EAGLE_NODE_CACHE_SIZE": "2MB", "EAGLE_NODE_UPLOAD_LIMIT": "2MB"},
-    )
-    assert config.cache_size == 3_000_000
-    assert config.upload_limit == 2_000_000
-    assert config.rack == "file"
-    assert config.download_limit == 0
+def test_flag_wins_over_environment_over_file_over_default(file: Path) -> None:
+    file.write_text("cache-size = 1\nupload-limit = 1\ndownload-limit = 1\n")
+    config = loaded("cache-size=3", file, EAGLE_NODE_CACHE_SIZE="2", EAGLE_NODE_UPLOAD_LIMIT="2")
+    assert (config.cache_size, config.upload_limit, config.download_limit) == (3, 2, 1)
+    assert config.cache_reserve == 1 << 30
 
 
-def test_the_opentelemetry_variable_has_the_lowest_precedence(tmp_path: Path) -> None:
-    file = tmp_path / "node.toml"
-    file.write_text('otlp-endpoint = "http://file:4318"\n')
-    shared = {"OTEL_EXPORTER_OTLP_ENDPOINT": "http://shared:4318/"}
-    assert load({}, file=None, environment={}).otlp_endpoint == ""
-    assert load({}, file=None, environment=shared).otlp_endpoint == "http://shared:4318"
-    assert load({}, file=str(file), environment=shared).otlp_endpoint == "http://file:4318"
-
-
-def test_proxy_variables_have_the_lowest_precedence(tmp_path: Path) -> None:
-    """As curl reads them: lower case first; the file can set another proxy, or none."""
-    shared = {"HTTPS_PROXY": "proxy:3128", "https_proxy": "http://lower:3128/", "NO_PROXY": "a,b"}
-    config = load({}, file=None, environment=shared)
-    assert (config.https_proxy, config.no_proxy) == ("http://lower:3128", "a,b")
-    file = tmp_path / "node.toml"
-    file.write_text('https-proxy = "none"\nhttp-proxy = "u:p@own:80"\n')
-    config = load({}, file=str(file), environment=shared)
+def test_standard_variables_have_the_lowest_precedence(file: Path) -> None:
+    """As curl reads them, the one in lower case wins."""
+    standard = {"HTTPS_PROXY": "proxy:3128", "https_proxy": "http://lower:3128/", "NO_PROXY": "a,b"}
+    standard["OTEL_EXPORTER_OTLP_ENDPOINT"] = "http://shared:4318/"
+    config = loaded("", None, **standard)
+    assert (config.https_proxy, config.otlp_endpoint) == ("http://lower:3128", "http://shared:4318")
+    file.write_text('https-proxy = "none"\nhttp-proxy = "u:p@own:80"\notlp-endpoint = "http://own"')
+    config = loaded("", file, **standard)
     assert (config.https_proxy, config.http_proxy) == ("none", "http://u:p@own:80")
-    assert config.no_proxy == "a,b"
+    assert (config.no_proxy, config.otlp_endpoint) == ("a,b", "http://own")
 
 
 @pytest.mark.parametrize("url", ["socks5://u:secret@p:1080", "https://u:secret@p", "http://u:se:p"])
 def test_an_invalid_proxy_is_reported_without_its_password(url: str) -> None:
-    with pytest.raises(UsageError, match=r"HTTPS_PROXY: .*write http://") as caught:
-        load({}, file=None, environment={"HTTPS_PROXY": url})
-    assert "se" not in str(caught.value).replace("user", "")
-    assert without_secrets(str(caught.value)) == str(caught.value)
+    assert refusal(lambda: loaded(HTTPS_PROXY=url)) == (
+        "HTTPS_PROXY: this is not an HTTP proxy; write http://host:port (user and password go "
+        "before the host) or none"
+    )
 
 
-@pytest.mark.parametrize(
-    ("text", "endpoint"),
-    [
-        ("http://10.0.0.9:4318", "http://10.0.0.9:4318"),
-        ("https://otel.example/tenant/", "https://otel.example/tenant"),
-        ("http://10.0.0.9:4318/v1/traces", "http://10.0.0.9:4318"),
-    ],
-)
-def test_the_collector_url_may_end_with_the_traces_path(text: str, endpoint: str) -> None:
-    assert from_flags_only({"otlp-endpoint": [text]}).otlp_endpoint == endpoint
+def test_a_wrong_variable_is_named() -> None:
+    with pytest.raises(UsageError, match=r"^EAGLE_NODE_TORRENT_PORT: 'tcp://1' is not a port"):
+        loaded(EAGLE_NODE_TORRENT_PORT="tcp://1")
 
 
-@pytest.mark.parametrize(
-    "text", ["10.0.0.9:4318", "grpc://10.0.0.9:4317", "http://user:word@host:4318", "http://h?k=v"]
-)
-def test_an_invalid_collector_url_is_refused(text: str) -> None:
-    with pytest.raises(UsageError, match=r"OTEL_EXPORTER_OTLP_ENDPOINT.*http://host:4318"):
-        load({}, file=None, environment={"OTEL_EXPORTER_OTLP_ENDPOINT": text})
+def test_unknown_and_empty_variables_are_ignored() -> None:
+    """Kubernetes sets some for a service called eagle-node."""
+    assert loaded(EAGLE_NODE_SERVICE_HOST="10.96.0.1", EAGLE_NODE_ROLE="") == loaded()
 
 
-def test_the_environment_can_name_the_file(tmp_path: Path) -> None:
-    """``EAGLE_NODE_CONFIG`` stands for ``--config``, which wins over it."""
-    (tmp_path / "a.toml").write_text('rack = "a"')
-    (tmp_path / "b.toml").write_text('rack = "b"')
-    environment = {"EAGLE_NODE_CONFIG": str(tmp_path / "a.toml")}
-    assert load({}, file=None, environment=environment).rack == "a"
-    assert load({}, file=str(tmp_path / "b.toml"), environment=environment).rack == "b"
+def test_the_environment_names_the_file_unless_the_flag_does(file: Path) -> None:
+    file.write_text('rack = "a"')
+    assert loaded(EAGLE_NODE_CONFIG=str(file)).rack == "a"
+    assert loaded("", file, EAGLE_NODE_CONFIG="/nonexistent").rack == "a"
 
 
-def test_client_commands_default_to_the_file_of_the_service(tmp_path: Path) -> None:
-    installed = tmp_path / "config.toml"
-    assert service_file(None, {}, installed=installed) is None
-    installed.touch()
-    assert service_file(None, {}, installed=installed) == str(installed)
-    assert service_file(None, {FILE_VARIABLE: "mine"}, installed=installed) == "mine"
-    assert service_file("given", {FILE_VARIABLE: "mine"}, installed=installed) == "given"
+def test_client_commands_default_to_the_file_of_the_service(file: Path) -> None:
+    assert service_file(None, {}, installed=file) is None
+    file.touch()
+    assert service_file(None, {}, installed=file) == str(file)
+    assert service_file(None, {FILE_VARIABLE: "mine"}, installed=file) == "mine"
+    assert service_file("given", {FILE_VARIABLE: "mine"}, installed=file) == "given"
 
 
-def test_lists_are_replaced_not_joined() -> None:
-    """A flag that repeats takes the place of the variable's whole list."""
-    environment = {
-        "EAGLE_NODE_SEEDER": "10.0.0.1 10.0.0.2:7",
-        "EAGLE_NODE_P2P_URL_PATTERN": r"a,b \d{2,3}",
-    }
-    flags = {"seeder": ["10.0.0.3"], "role": ["auto"]}
-    config = load(flags, file=None, environment=environment)
+def test_a_flag_replaces_the_whole_list_of_a_variable() -> None:
+    variables = {"EAGLE_NODE_SEEDER": "a b:7", "EAGLE_NODE_P2P_URL_PATTERN": r"a,b \d{2,3}"}
+    config = loaded("seeder=10.0.0.3 role=auto", None, **variables)
     assert config.seeder == (Address("10.0.0.3", 55008),)
     assert config.p2p_url_pattern == ("a,b", r"\d{2,3}")
 
 
-def test_unknown_and_empty_variables_are_ignored() -> None:
-    """Kubernetes injects some for a service called eagle-node."""
-    environment = {"EAGLE_NODE_SERVICE_HOST": "10.96.0.1", "EAGLE_NODE_ROLE": ""}
-    assert from_environment(environment) == {}
-
-
-def test_bind_applies_to_all_ports_for_other_nodes() -> None:
-    config = from_flags_only({"bind": ["127.0.0.1"], "seeder-port": ["0"]})
-    assert config.bind == "127.0.0.1"
-    assert config.listen_address(config.seeder_port) == Address("127.0.0.1", 0)
-    assert config.listen_address(config.tracker_port) == Address("127.0.0.1", 6969)
-    assert config.listen_address(config.gossip_port) == Address("127.0.0.1", 7946)
-    assert config.listen_address(config.raft_port) == Address("127.0.0.1", 7947)
-
-
-@pytest.mark.parametrize(
-    ("flags", "roles"),
-    [
-        ({}, set(Role)),
-        (PINS, {Role.PROXY, Role.PEER}),
-        ({**PINS, "role": ["auto"]}, {Role.PROXY, Role.PEER}),
-        ({**PINS, "role": ["proxy,peer,seeder"]}, {Role.PROXY, Role.PEER, Role.SEEDER}),
-        ({"role": ["tracker"]}, {Role.TRACKER}),
-    ],
-)
-def test_static_roles_follow_from_seeder_and_tracker(
-    flags: Mapping[str, Sequence[str]], roles: set[Role]
-) -> None:
-    config = from_flags_only(flags)
-    assert config.roles == roles
-    assert not config.in_cluster
-
-
-BOTH = {Role.PROXY, Role.PEER}
-ELECTED = {Role.SEEDER, Role.TRACKER}
+def test_bind_applies_to_the_ports_for_other_nodes() -> None:
+    assert loaded("bind=127.0.0.1").listen_address(7) == Address("127.0.0.1", 7)
 
 
 @pytest.mark.parametrize(
     ("flags", "roles", "elected"),
     [
-        ({"role": ["auto"]}, BOTH, ELECTED),
-        ({"join": ["10.0.0.1"]}, BOTH, ELECTED),
-        ({"vip": ["10.0.0.9/24"]}, BOTH, ELECTED),
-        ({"role": ["auto"], "seeder": ["10.0.0.1"]}, BOTH, ELECTED),
-        ({"role": ["auto"], "exclude-role": ["seeder,vip"]}, BOTH, {Role.TRACKER}),
-        ({"role": ["auto,seeder"]}, BOTH | {Role.SEEDER}, {Role.TRACKER}),
-        ({"role": ["proxy,peer"], "join": ["10.0.0.1"]}, BOTH, set()),
-        ({"role": ["seeder"], "join": ["10.0.0.1"]}, {Role.SEEDER}, set()),
-        ({**PINS, "join": ["10.0.0.1"]}, BOTH, ELECTED),
+        (STATIC, BASE, None),
+        (f"{STATIC} role=auto", BASE, None),
+        (f"{STATIC} role=proxy,peer,seeder", BASE | {Role.SEEDER}, None),
+        ("role=tracker", {Role.TRACKER}, None),
+        ("role=auto", BASE, ELECTED),
+        ("join=10.0.0.1", BASE, ELECTED),
+        ("vip=10.0.0.9/24", BASE, ELECTED),
+        ("lease-store=etcd://a", BASE, ELECTED),
+        ("role=auto seeder=10.0.0.1", BASE, ELECTED),
+        ("role=auto exclude-role=seeder,vip", BASE, {Role.TRACKER}),
+        ("role=auto,seeder", BASE | {Role.SEEDER}, {Role.TRACKER}),
+        ("role=proxy,peer join=10.0.0.1", BASE, set()),
+        ("role=seeder join=10.0.0.1", {Role.SEEDER}, set()),
+        (f"{STATIC} join=10.0.0.1", BASE, ELECTED),
     ],
 )
-def test_only_auto_adds_elected_roles(
-    flags: Mapping[str, Sequence[str]], roles: set[Role], elected: set[Role]
-) -> None:
-    config = from_flags_only(flags)
-    assert config.in_cluster
-    assert config.roles == roles
-    assert config.elected == elected
+def test_roles_follow_from_options(flags: str, roles: set[Role], elected: set[Role] | None) -> None:
+    """``elected`` is None outside a cluster."""
+    config = loaded(flags)
+    assert (config.roles, config.elected) == (roles, elected or set())
+    assert config.in_cluster is (elected is not None)
 
 
 @pytest.mark.parametrize(
-    ("flags", "places"),
+    ("flags", "targets"),
     [
-        ({"role": ["auto"]}, ["mdns"]),
-        ({"join": ["10.0.0.1", "dns:nodes.example"]}, ["10.0.0.1:7946", "dns:nodes.example:7946"]),
-        ({"vip": ["10.0.0.9/24"], "gossip-port": ["7000"]}, ["mdns", "10.0.0.9:7000"]),
-        ({"vip": ["10.0.0.9/24"], "join": ["10.0.0.9"]}, ["10.0.0.9:7946"]),
+        ("role=auto", "mdns"),
+        ("join=10.0.0.1 join=dns:nodes.example", "10.0.0.1:7946 dns:nodes.example:7946"),
+        ("vip=10.0.0.9/24 gossip-port=7000", "mdns 10.0.0.9:7000"),
+        ("vip=10.0.0.9/24 join=10.0.0.9", "10.0.0.9:7946"),
     ],
 )
-def test_join_targets_default_to_mdns_and_include_the_virtual_ip(
-    flags: Mapping[str, Sequence[str]], places: list[str]
-) -> None:
-    assert list(map(str, from_flags_only(flags).join)) == places
+def test_join_targets_default_to_mdns_and_include_the_virtual_ip(flags: str, targets: str) -> None:
+    assert " ".join(map(str, loaded(flags).join)) == targets
 
 
 @pytest.mark.parametrize(
     ("flags", "expected"),
     [
-        ({"role": ["proxy,peer"]}, "needs a seeder: name one with --seeder"),
-        ({"role": ["proxy,peer"], "seeder": ["10.0.0.1"]}, "needs a tracker: name one"),
-        ({"seeder": ["10.0.0.1"]}, "needs a tracker: name one"),
-        ({"tracker": ["http://10.0.0.1:6969"]}, "needs a seeder: name one"),
-        ({"role": ["seeder"]}, "needs a tracker: name one"),
-        (
-            {"role": ["seeder"], "exclude-role": ["seeder"], "join": ["a"]},
-            "which --exclude-role excludes",
-        ),
-        ({"exclude-role": ["seeder"]}, "it needs --role auto or --join"),
-        ({**PINS, "role": ["auto,seeder"]}, "--seeder and --tracker make them static"),
-        ({"upload-limit": ["5Q"]}, "--upload-limit: '5Q' is not a size"),
-        (
-            {"registry": ["a.io=https://b.example", "A.io=https://c.example"]},
-            "registry a.io is configured twice",
-        ),
+        ("role=proxy,peer", "needs a seeder: name one with --seeder"),
+        ("role=proxy,peer seeder=10.0.0.1", "needs a tracker: name one"),
+        ("seeder=10.0.0.1", "needs a tracker: name one"),
+        ("tracker=http://10.0.0.1:6969", "needs a seeder: name one"),
+        ("role=seeder", "needs a tracker: name one"),
+        ("role=seeder exclude-role=seeder join=a", "which --exclude-role excludes"),
+        ("exclude-role=seeder", "it needs --role auto or --join"),
+        (f"{STATIC} role=auto,seeder", "--seeder and --tracker make them static"),
+        ("registry=a.io=https://b registry=A.io=https://c", "registry a.io is configured twice"),
+        ("containerd-dedupe=true", "add --containerd-store auto"),
     ],
 )
-def test_conflicting_options_are_named_in_the_error(
-    flags: Mapping[str, Sequence[str]], expected: str
+def test_conflicting_options_are_named_in_the_error(flags: str, expected: str) -> None:
+    assert expected in refusal(lambda: loaded(flags))
+
+
+def test_dedupe_is_accepted_with_the_containerd_store() -> None:
+    assert loaded("containerd-dedupe=true containerd-store=auto").containerd_dedupe
+
+
+@pytest.mark.parametrize(
+    ("key", "written", "value"),
+    [
+        ("cache-size", '"100GiB"', 100 << 30),
+        ("upload-limit", "50000000", 50_000_000),
+        ("torrent-port", "0", 0),
+        ("only-configured-registries", "true", True),
+        ("source-timeout", "2.5", 2.5),
+        ("seeder", '["10.0.0.1", "a:7"]', (Address("10.0.0.1", 55008), Address("a", 7))),
+        ("tracker", '"http://10.0.0.1:6969"', ("http://10.0.0.1:6969",)),
+        ("data-dir", '"data"', Path("/etc/data")),
+    ],
+)
+def test_the_file_has_toml_types_or_the_texts_of_flags(
+    key: str, written: str, value: object
 ) -> None:
-    with pytest.raises(UsageError) as caught:
-        from_flags_only(flags)
-    assert expected in str(caught.value)
+    assert parse_toml(f"{key} = {written}", PATH) == {key: value}
 
 
-def test_a_wrong_variable_is_named() -> None:
-    """An error in the environment names the variable, not the flag."""
-    with pytest.raises(UsageError, match=r"^EAGLE_NODE_TORRENT_PORT: 'tcp://1' is not a port"):
-        from_environment({"EAGLE_NODE_TORRENT_PORT": "tcp://1"})
+def test_registries_are_tables_with_paths_relative_to_the_file() -> None:
+    files = "ca-file = 'ca.pem'\nclient-cert-file = '/node.pem'\nclient-key-file = '/node.key'\n"
+    text = f"{TABLE}{files}proxy = 'proxy:3128'\nplain-http-storage = true\n{TABLE}"
+    plain = RegistryConfig(name="a", url="http://a")
+    full = replace(plain, ca_file=Path("/etc/ca.pem"), proxy="http://proxy:3128")
+    full = replace(full, client_cert_file=Path("/node.pem"), client_key_file=Path("/node.key"))
+    assert parse_toml(text, PATH) == {"registry": (replace(full, plain_http_storage=True), plain)}
 
 
-def test_dedupe_needs_the_containerd_store() -> None:
-    with pytest.raises(UsageError, match=r"--containerd-store auto"):
-        load({"containerd-dedupe": ["true"]}, file=None, environment={})
-    config = load(
-        {"containerd-dedupe": ["true"], "containerd-store": ["/data/containerd"]},
-        file=None,
-        environment={},
-    )
-    assert config.containerd_dedupe
-    assert config.containerd_store == ContainerdStoreOption(path=Path("/data/containerd"))
-    config = load({"containerd-store": ["auto"]}, file=None, environment={})
-    assert config.containerd_store == ContainerdStoreOption(path=None)
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("\nupload-limt = 5", "node.toml:2: upload-limt: unknown key; did you mean upload-limit?"),
+        ("upload_limit = 5", "did you mean upload-limit?"),
+        ("[cache]\nsize = 5", "node.toml:1: cache: unknown key; did you mean cache-size?"),
+        ("qqq = 1", "node.toml:1: qqq: unknown key"),
+        ("rack = 7", "node.toml:1: rack: 7 is not a string"),
+        ("torrent-port = '61007'", "torrent-port: '61007' is not a whole number"),
+        ("torrent-port = true", "torrent-port: true is not a whole number"),
+        ("only-configured-registries = 'true'", "'true' is not true or false"),
+        ("cache-size = 1.5", 'cache-size: 1.5 is not a size like "50MB" or 50000000'),
+        ("cache-size = '1.5X'", "node.toml:1: cache-size: '1.5X' is not a size"),
+        ("seeder = [1]", "seeder: 1 is not a string or a list of such"),
+        ("rack = ['a']", "rack: ['a'] is not a string"),
+        ("registry = 'a=b'", "registry: 'a=b' is not a [[registry]] table"),
+        ("[registry]\nname = 'a'", "is not a [[registry]] table"),
+        ("[[registry]]\nname = 'a'", "a [[registry]] table has no url"),
+        (
+            TABLE + "ca_file = 'x'",
+            "node.toml:4: [[registry]] ca_file: unknown key; did you mean ca-file?",
+        ),
+        (
+            TABLE + "plain-http-storage = 'yes'",
+            "node.toml:4: [[registry]] plain-http-storage: 'yes' is not true or false",
+        ),
+        ("[[registry]]\nname = 1", "node.toml:2: [[registry]] name: 1 is not a string"),
+        (
+            "[[registry]]\nname = 'a'\nurl = 'a'",
+            "node.toml:1: registry a: 'a' is not a base URL; write https://host[:port]",
+        ),
+        (
+            TABLE + "client-cert-file = 'x'",
+            "registry a: client-cert-file and client-key-file go together",
+        ),
+        ("rack = ", "node.toml: not TOML"),
+    ],
+)
+def test_an_error_names_file_line_and_key(file: Path, text: str, expected: str) -> None:
+    file.write_text(text)
+    assert expected in refusal(lambda: loaded("", file))
+
+
+def test_a_file_that_cannot_be_read_is_named(file: Path) -> None:
+    assert f"{file}: No such file" in refusal(lambda: loaded("", file))
+    assert f"{file.parent}: Is a directory" in refusal(lambda: loaded("", file.parent))
+    file.write_bytes(b'rack = "\xe9"')
+    assert f"{file}: it is not UTF-8" in refusal(lambda: loaded("", file))
+
+
+@given(st.sampled_from(list(OPTIONS)), st.text() | st.text("0123456789abcdef:./@eth", max_size=30))
+def test_any_text_is_parsed_or_refused_as_a_usage_error(name: str, text: str) -> None:
+    refusal(lambda: load({name: [text]}, file=None, environment={}))
+
+
+@given(st.text())
+def test_any_file_is_parsed_or_refused_with_its_name(text: str) -> None:
+    assert (refusal(lambda: parse_toml(text, PATH)) or str(PATH)).startswith(str(PATH))
+
+
+@given(
+    st.sampled_from(list(OPTIONS)),
+    st.integers(-(1 << 63), (1 << 63) - 1)
+    | st.floats()
+    | st.text(st.characters(codec="ascii", exclude_categories=["C"])).map(json.dumps)
+    | st.lists(st.integers(0, 9))
+    | st.sampled_from(["true", "false", "{ a = 1 }", "1979-05-27"]),
+)
+def test_any_toml_value_is_parsed_or_refused_with_its_key(name: str, value: object) -> None:
+    assert name in (refusal(lambda: parse_toml(f"{name} = {value}", PATH)) or name)
+
+
+@given(st.integers(0, 1 << 50))
+def test_sizes_are_the_same_from_all_sources(size: int) -> None:
+    assert loaded(f"cache-size={size}").cache_size == size
+    assert loaded(EAGLE_NODE_CACHE_SIZE=str(size)).cache_size == size
+    for written in (size, f'"{size}"'):
+        assert parse_toml(f"cache-size = {written}", PATH) == {"cache-size": size}

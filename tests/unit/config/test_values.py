@@ -1,14 +1,24 @@
-"""How option values are read."""
+"""The syntax of option values."""
 
 from __future__ import annotations
 
+from ipaddress import IPv4Address, IPv6Address, ip_address
 from pathlib import Path
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from eagle_node.common.net import Address
 from eagle_node.config import values
-from eagle_node.config.values import EtcdOption, RegistryConfig, Role, RoleOption, ValueType
+from eagle_node.config.values import (
+    DnsTarget,
+    HostTarget,
+    RegistryConfig,
+    Role,
+    RoleOption,
+    ValueType,
+)
 
 
 @pytest.mark.parametrize(
@@ -36,18 +46,18 @@ from eagle_node.config.values import EtcdOption, RegistryConfig, Role, RoleOptio
         (values.REGISTRY_NAME, "localhost:5000", "localhost:5000"),
         (
             values.REGISTRY,
-            "ghcr.io=https://harbor.example:8443/",
-            RegistryConfig(name="ghcr.io", url="https://harbor.example:8443"),
+            "a.io=https://b:8443/",
+            RegistryConfig(name="a.io", url="https://b:8443"),
         ),
         (
             values.REGISTRY,
-            "[::1]:5000=http://[::1]:5000",
-            RegistryConfig(name="[::1]:5000", url="http://[::1]:5000"),
+            "[::1]:5=http://[::1]",
+            RegistryConfig(name="[::1]:5", url="http://[::1]"),
         ),
         (
             values.LEASE_STORE,
             "etcds://node:p%40ss@10.0.0.1,[2001:db8::7]:2381?ca-file=/etc/ca.pem",
-            EtcdOption(
+            values.EtcdOption(
                 urls=("https://10.0.0.1:2379", "https://[2001:db8::7]:2381"),
                 user="node",
                 password="p@ss",
@@ -62,6 +72,23 @@ from eagle_node.config.values import EtcdOption, RegistryConfig, Role, RoleOptio
         (values.count(minimum=1), "1", 1),
         (values.one_of("text", "json"), "json", "json"),
         (values.PATH, "/etc/eagle-node/key", Path("/etc/eagle-node/key")),
+        (values.CONTAINERD_STORE, "auto", values.ContainerdStoreOption(path=None)),
+        (values.CONTAINERD_STORE, "/data", values.ContainerdStoreOption(path=Path("/data"))),
+        (values.OTLP_URL, "https://otel.example/tenant/", "https://otel.example/tenant"),
+        (values.OTLP_URL, "http://10.0.0.9:4318/v1/traces", "http://10.0.0.9:4318"),
+        (values.JOIN, "10.0.0.1", HostTarget(address=Address("10.0.0.1", 7946))),
+        (values.JOIN, "node-1.example:7", HostTarget(address=Address("node-1.example", 7))),
+        (values.JOIN, "[2001:db8::7]:7", HostTarget(address=Address("2001:db8::7", 7))),
+        (values.JOIN, "2001:db8::7", HostTarget(address=Address("2001:db8::7", 7946))),
+        (values.JOIN, "dns:7", HostTarget(address=Address("dns", 7))),
+        (values.JOIN, "dns:nodes.example", DnsTarget(name="nodes.example", port=7946)),
+        (values.JOIN, "DNS:nodes.example.:7", DnsTarget(name="nodes.example.", port=7)),
+        (values.JOIN, "mDNS", values.MdnsTarget()),
+        (values.DNS_SERVER, "10.0.0.53", Address("10.0.0.53", 53)),
+        (values.DNS_SERVER, "[2001:db8::53]:5353", Address("2001:db8::53", 5353)),
+        (values.VIP, "10.0.0.9/24", values.VipAddress(ip=ip_address("10.0.0.9"), length=24)),
+        (values.VIP, "10.0.0.9/32", values.VipAddress(ip=ip_address("10.0.0.9"), length=32)),
+        (values.VIP, "2001:DB8::9/64", values.VipAddress(ip=ip_address("2001:db8::9"), length=64)),
     ],
 )
 def test_valid_values_are_parsed(kind: ValueType, text: str, value: object) -> None:
@@ -111,6 +138,34 @@ def test_valid_values_are_parsed(kind: ValueType, text: str, value: object) -> N
         (values.NAME, " ", "empty"),
         (values.TEXT, "a\nb", "printable"),
         (values.PATH, "", "not a file name"),
+        (values.OTLP_URL, "10.0.0.9:4318", "http://host:4318"),
+        (values.OTLP_URL, "grpc://10.0.0.9:4317", "http://host:4318"),
+        (values.OTLP_URL, "http://user:word@host:4318", "http://host:4318"),
+        (values.OTLP_URL, "http://h?k=v", "http://host:4318"),
+        (values.JOIN, "", "dns:NAME[:PORT] or mdns"),
+        (values.JOIN, "10.0.0.1:0", "invalid port 0"),
+        (values.JOIN, "10.0.0.1:99999", "is not a join target"),
+        (values.JOIN, "0.0.0.0", "is not a unicast address"),
+        (values.JOIN, "http://10.0.0.1", "is not a join target"),
+        (values.JOIN, "dns:", "is not a join target"),
+        (values.JOIN, "dns:10.0.0.1", "is not a DNS name; write dns:NAME"),
+        (values.JOIN, "dns:a..b", "is not a DNS name"),
+        (values.JOIN, "dns:a b", "is not a join target"),
+        (values.DNS_SERVER, "ns1.example", "is not a DNS server; write IP[:PORT]"),
+        (values.DNS_SERVER, "10.0.0.53:0", "is not a DNS server"),
+        (values.VIP, "10.0.0.9", "has no prefix length; write ADDR/LEN[@IFACE]"),
+        (values.VIP, "10.0.0.9/33", "is not a virtual IP"),
+        (values.VIP, "10.0.0.9/255.0.0.0", "has no prefix length"),
+        (values.VIP, "node/24", "is not a virtual IP"),
+        (values.VIP, "10.0.0.9/0", "prefix length 0"),
+        (values.VIP, "10.0.0.0/24", "is the network itself"),
+        (values.VIP, "10.0.0.255/24", "is the network's broadcast"),
+        (values.VIP, "127.0.0.9/8", "cannot move between hosts"),
+        (values.VIP, "fe80::9/64@eth0", "cannot move between hosts"),
+        (values.VIP, "224.0.0.9/24", "cannot move between hosts"),
+        (values.VIP, "10.0.0.9/24@", "names no interface after the @"),
+        (values.VIP, "10.0.0.9/24@a-device-with-a-name", "names no interface after the @"),
+        (values.VIP, "2001:db8::9%eth0/64", "cannot move between hosts"),
     ],
 )
 def test_invalid_values_are_refused_with_the_accepted_forms(
@@ -119,3 +174,30 @@ def test_invalid_values_are_refused_with_the_accepted_forms(
     with pytest.raises(ValueError) as caught:
         kind.parse(text)
     assert expected in str(caught.value)
+    if kind in (values.JOIN, values.DNS_SERVER, values.VIP):
+        assert repr(text) in str(caught.value)
+
+
+ports = st.integers(1, 65535)
+names = st.from_regex(r"([a-z0-9_]([a-z0-9_-]{0,20}[a-z0-9])?\.){0,3}[a-z_]{1,9}", fullmatch=True)
+unicast = st.ip_addresses().filter(lambda ip: not (ip.is_unspecified or ip.is_multicast))
+hosts = unicast.map(str) | names.filter(lambda name: name != "dns")
+
+
+@given(
+    st.builds(HostTarget, address=st.builds(Address, hosts, ports))
+    | st.builds(DnsTarget, name=names, port=ports)
+    | st.just(values.MdnsTarget())
+)
+def test_join_targets_round_trip(target: values.JoinTarget) -> None:
+    assert values.JOIN.parse(str(target)) == target
+
+
+@given(
+    st.ip_addresses(network="10.0.0.0/8") | st.ip_addresses(network="2001:db8::/32"),
+    st.sampled_from([None, "eth0", "bond0.7"]),
+)
+def test_virtual_ips_round_trip(ip: IPv4Address | IPv6Address, interface: str | None) -> None:
+    for length in (ip.max_prefixlen - 1, ip.max_prefixlen):
+        vip = values.VipAddress(ip=ip, length=length, interface=interface)
+        assert values.VIP.parse(str(vip)) == vip
