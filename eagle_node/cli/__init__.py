@@ -11,7 +11,7 @@
 ``doctor``          ``doctor``; ``doctor_host`` has the checks of the local host
 ``demo``            three nodes on this machine; ``demo_registry`` is their registry
 ``node_api``        which node a command talks to
-``output``          exit codes and findings
+``output``          exit codes, JSON, tables and findings
 
 Commands import what they need when they run, so that ``version`` and ``--help`` are quick.
 """

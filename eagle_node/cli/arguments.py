@@ -6,30 +6,24 @@ import argparse
 import shutil
 import sys
 import textwrap
-from collections.abc import Generator, Iterator, Sequence
-from itertools import chain
+from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import suppress
 from typing import Any, NoReturn
 
 from eagle_node import __version__
-from eagle_node.cli import help_texts
-from eagle_node.cli.output import Exit
+from eagle_node.cli.help_texts import OPTIONS_MARK, TEXTS
 from eagle_node.common.errors import UsageError
 from eagle_node.common.text import parse_size
-from eagle_node.config import values as kinds
 from eagle_node.config.config import ENVIRONMENT_PREFIX, OPTIONS, Option, groups
 from eagle_node.config.load import FILE_VARIABLE, SERVICE_FILE
-from eagle_node.config.values import did_you_mean
-from eagle_node.runtimes.system_files import Runtime
+from eagle_node.config.values import SWITCH, did_you_mean
+from eagle_node.runtimes.system_files import DEFAULT_PROXY, Runtime
 
 API_VARIABLE = "EAGLE_NODE_API"
 TOKEN_VARIABLE = OPTIONS["api-token-file"].variable
 PROXY_VARIABLE = "EAGLE_NODE_PROXY"
-DEFAULT_PROXY = "http://127.0.0.1:43002"
 DEFAULT_API = "http://127.0.0.1:43003"
-SHELLS = ("bash", "zsh", "fish")
-DEFAULT_WEB = "127.0.0.1:43080"
-_SERVICE_DEFAULT = f"{SERVICE_FILE} if it exists"
-_JSON = "Print JSON"
+_DEFAULT_WEB = "127.0.0.1:43080"
 _MAX_LISTED_CHOICES = 5
 """Up to this many choices are listed in full after a wrong one."""
 
@@ -49,7 +43,7 @@ class _HelpFormatter(argparse.RawDescriptionHelpFormatter):
     def _format_action(self, action: argparse.Action) -> str:
         """Omit the line that repeats the heading of a list of commands."""
         text = super()._format_action(action)
-        return text.partition("\n")[2] if isinstance(action, argparse._SubParsersAction) else text  # noqa: SLF001
+        return text.partition("\n")[2] if action.nargs == argparse.PARSER else text
 
     def _split_lines(self, text: str, width: int) -> list[str]:
         """Do not break lines at hyphens, as in ``eagle-node``."""
@@ -57,23 +51,52 @@ class _HelpFormatter(argparse.RawDescriptionHelpFormatter):
 
 
 class Parser(argparse.ArgumentParser):
-    """Raises `UsageError` rather than exit, and keeps the names of its options."""
+    """The parser of one command, with its text from `TEXTS`. It raises `UsageError`."""
 
-    def __init__(self, *, prog: str, text: help_texts.Text | None = None) -> None:
-        super().__init__(
-            prog=prog,
-            description=text.description if text else None,
-            epilog=text.epilog if text else None,
-            formatter_class=_HelpFormatter,
-            allow_abbrev=False,
-            add_help=False,
-        )
+    def __init__(self, prog: str = "eagle-node") -> None:
+        super().__init__(prog, formatter_class=_HelpFormatter, allow_abbrev=False, add_help=False)
+        self._name = prog.partition(" ")[2]
+        self.commands: dict[str, Parser] = {}
+        text = TEXTS[self._name].partition("\n")[2]
+        self.description, _, self.epilog = text.partition(OPTIONS_MARK)
         self._positionals.title = "arguments"
         self.add_argument("-h", "--help", action="help", help="Show this help")
+
+    def add(self, names: str, metavar: str | None, help_text: str, **more: Any) -> None:
+        """Add an argument with a value. Blanks separate its ``names``."""
+        self.add_argument(*names.split(), metavar=metavar, help=help_text, **more)
+
+    def add_switch(self, flag: str, help_text: str) -> None:
+        self.add_argument(flag, action="store_true", help=help_text)
+
+    def add_json(self) -> None:
+        self.add_switch("--json", "Print JSON")
+
+    def add_commands(self, dest: str = "action", *, required: bool = True) -> dict[str, Parser]:
+        """Add the commands that `TEXTS` has below this one."""
+        subparsers = self.add_subparsers(
+            dest=dest, metavar=dest.upper(), title=f"{dest}s", prog=self.prog, required=required
+        )
+        for words, text in TEXTS.items():
+            parent, _, name = words.rpartition(" ")
+            if name and parent == self._name:
+                self.commands[name] = subparsers.add_parser(name, help=text.partition("\n")[0])
+        return self.commands
+
+    def walk(self) -> Iterator[Parser]:
+        """This parser and all below it."""
+        yield self
+        for command in self.commands.values():
+            yield from command.walk()
 
     def error(self, message: str) -> NoReturn:
         see = " See" if message.endswith("?") else "; see"
         raise UsageError(f"{message}{see} {self.prog} --help")
+
+    def refuse(self, unknown: str) -> NoReturn:
+        """Raise the error for an unknown argument, with the nearest flag."""
+        hint = did_you_mean(unknown.partition("=")[0], self._option_string_actions)
+        self.error(f"unknown argument {unknown}{hint}")
 
     def _check_value(self, action: argparse.Action, value: Any) -> None:
         """Suggest the nearest choice."""
@@ -83,315 +106,249 @@ class Parser(argparse.ArgumentParser):
             hint = hint or f"; write one of {', '.join(known)}"
             raise argparse.ArgumentError(action, f"{value!r} is unknown{hint}")
 
-    def known_flags(self) -> list[str]:
-        """Every option of this command."""
-        return [flag for action in self._actions for flag in action.option_strings]
-
 
 def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
-    """The command and its arguments; `UsageError` when they are wrong.
-
-    The namespace holds ``command`` (None: there is none) and what that command takes.
-    """
+    """``command`` (None: there is none) and its arguments; `UsageError` when they are wrong."""
     argv = sys.argv[1:] if argv is None else argv
-    parser, commands = _build(argv)
+    parser = build_parser(argv)
     arguments, unknown = parser.parse_known_args(argv)
     if unknown:
-        command = commands.get(arguments.command, parser)
-        hint = did_you_mean(unknown[0].partition("=")[0], command.known_flags())
-        command.error(f"unknown argument {unknown[0]}{hint}")
+        parser.commands.get(arguments.command, parser).refuse(unknown[0])
     return arguments
 
 
 def given_options(arguments: argparse.Namespace) -> dict[str, list[str]]:
     """The texts of the options that were used, by option name."""
-    values = vars(arguments)
-    return {name: values[name] for name in OPTIONS if values.get(name) is not None}
+    return {name: texts for name in OPTIONS if (texts := getattr(arguments, name, None))}
 
 
-def build_parser() -> Parser:
-    """The parser of the whole command line."""
-    return _build()[0]
-
-
-def _build(words: Sequence[str] | None = None) -> tuple[Parser, dict[str, Parser]]:
-    """Build the parsers. For speed, only commands among ``words`` get their arguments."""
-    parser = Parser(prog="eagle-node", text=help_texts.MAIN)
+def build_parser(words: Sequence[str] | None = None) -> Parser:
+    """The parser of the command line. For speed, only commands among ``words`` get arguments."""
+    parser = Parser()
     parser.usage = "%(prog)s COMMAND [OPTION ...]"
-    parser.add_argument(
-        "-V",
-        "--version",
-        action="version",
-        version=f"eagle-node {__version__}",
-        help="Print the version",
-    )
-    subparsers = parser.add_subparsers(
-        dest="command",
-        metavar="COMMAND",
-        title="commands",
-        prog="eagle-node",
-        parser_class=Parser,
-    )
-    commands = {
-        name: subparsers.add_parser(name, help=text.summary, text=text)
-        for name, text in (
-            ("run", help_texts.RUN),
-            ("status", help_texts.STATUS),
-            ("tui", help_texts.TUI),
-            ("doctor", help_texts.DOCTOR),
-            ("mirror", help_texts.MIRROR),
-            ("get", help_texts.GET),
-            ("images", help_texts.IMAGES),
-            ("preheat", help_texts.PREHEAT),
-            ("keys", help_texts.KEYS),
-            ("ca", help_texts.CA),
-            ("demo", help_texts.DEMO),
-            ("completion", help_texts.COMPLETION),
-            ("man", help_texts.MAN),
-            ("version", help_texts.VERSION),
-            ("help", help_texts.HELP),
-        )
-    }
-    for name, fill in (
-        ("run", _fill_run),
-        ("status", _fill_status),
-        ("tui", _fill_tui),
-        ("demo", _fill_demo),
-        ("get", _fill_get),
-        ("images", _fill_images),
-        ("preheat", _fill_preheat),
-        ("keys", _fill_keys),
-        ("mirror", _fill_mirror),
-        ("doctor", _fill_doctor),
-        ("ca", _fill_ca),
-    ):
+    line = f"eagle-node {__version__}"
+    parser.add_argument("-V", "--version", action="version", version=line, help="Print the version")
+    for name, command in parser.add_commands("command", required=False).items():
         if words is None or name in words:
-            fill(commands[name])
-    commands["version"].add_argument("--json", action="store_true", help=_JSON)
-    commands["completion"].add_argument(
-        "shell", metavar="SHELL", choices=SHELLS, help="bash, zsh or fish"
-    )
-    commands["help"].add_argument(
-        "topic", metavar="COMMAND", nargs="?", choices=tuple(commands), help="A command"
-    )
-    commands["help"].add_argument("action", metavar="ACTION", nargs="?", help="One of its actions")
-    return parser, commands
+            _, add_arguments = COMMANDS[name]
+            add_arguments(command)
+    return parser
 
 
-def _fill_run(parser: Parser) -> None:
-    parser.usage = "%(prog)s [--config FILE] [OPTION ...]"
-    _add_config(parser, "none")
-    _add_options(parser)
-
-
-def _add_config(parser: Parser, default: str) -> None:
-    parser.add_argument(
-        "--config",
-        metavar="FILE",
-        help=f"Configuration file (TOML; also {FILE_VARIABLE}; default: {default})",
-    )
-
-
-def _add_options(parser: Parser, *, hidden: bool = False) -> None:
-    """Add all options of a node; ``hidden``: the help text does not list them."""
-    for heading, options in groups().items():
-        group = parser.add_argument_group(heading)
-        for option in options:
-            _add_option(group, option, hidden=hidden)
+def _add_config(parser: Parser, default: str = f"{SERVICE_FILE} if it exists") -> None:
+    help_text = f"Configuration file (TOML; also {FILE_VARIABLE}; default: {default})"
+    parser.add("--config", "FILE", help_text)
 
 
 def _add_option(group: argparse._ActionsContainer, option: Option, *, hidden: bool = False) -> None:
-    help_text = argparse.SUPPRESS if hidden else option.help.replace("%", "%%")
-    syntax: dict[str, Any] = {"choices": option.kind.choices or None}
-    if option.kind is kinds.SWITCH:
-        syntax = {"nargs": "?", "const": "true"}
-    group.add_argument(
-        option.flag,
-        dest=option.name,
-        metavar=option.kind.metavar,
-        action="append",
-        help=help_text,
-        **syntax,
-    )
+    kind = option.kind
+    more: dict[str, Any] = {"choices": kind.choices or None}
+    if kind is SWITCH:
+        more = {"nargs": "?", "const": "true"}
+    more["help"] = argparse.SUPPRESS if hidden else option.help.replace("%", "%%")
+    group.add_argument(option.flag, dest=option.name, metavar=kind.metavar, action="append", **more)
 
 
-def _fill_doctor(parser: Parser) -> None:
+def _add_node(parser: Parser) -> None:
+    help_text = "Ask another node of the cluster, by name, IP address or id (needs a cluster key)"
+    parser.add("--node", "NAME", help_text)
+
+
+def _add_api(parser: Parser) -> None:
+    """The options of a command that asks a running node."""
+    help_text = f"Control API of the node (also {API_VARIABLE}; default: {DEFAULT_API})"
+    parser.add("--api", "URL", help_text)
+    help_text = f"File with the token of the control API, if it needs one (also {TOKEN_VARIABLE})"
+    parser.add("--api-token-file", "PATH", help_text)
+
+
+def _run(parser: Parser) -> None:
+    parser.usage = "%(prog)s [--config FILE] [OPTION ...]"
+    _add_config(parser, "none")
+    for heading, options in groups().items():
+        group = parser.add_argument_group(heading)
+        for option in options:
+            _add_option(group, option)
+
+
+def _doctor(parser: Parser) -> None:
     parser.usage = "%(prog)s [--json] [--no-runtimes] [--config FILE] [OPTION ...]"
-    parser.add_argument("--json", action="store_true", help=_JSON)
-    parser.add_argument(
-        "--no-runtimes",
-        action="store_true",
-        help="Do not test container runtimes with a pull",
-    )
-    _add_config(parser, _SERVICE_DEFAULT)
-    _add_options(parser, hidden=True)
+    parser.add_json()
+    parser.add_switch("--no-runtimes", "Do not test container runtimes with a pull")
+    _add_config(parser)
+    for option in OPTIONS.values():
+        _add_option(parser, option, hidden=True)
 
 
-def _fill_status(parser: Parser) -> None:
-    parser.add_argument(
-        "--json",
-        action="store_true",
-        help="Print JSON; with --watch one line each time",
-    )
-    parser.add_argument(
-        "--watch",
-        nargs="?",
-        type=_interval,
-        const=1.0,
-        metavar="SECONDS",
-        help="Repeat until Ctrl-C (default: every second)",
-    )
-    parser.add_argument("--cluster", action="store_true", help="Show all nodes of the cluster")
+def _status(parser: Parser) -> None:
+    parser.add_switch("--json", "Print JSON; with --watch one line each time")
+    help_text = "Repeat until Ctrl-C (default: every second)"
+    parser.add("--watch", "SECONDS", help_text, nargs="?", type=_interval, const=1.0)
+    parser.add_switch("--cluster", "Show all nodes of the cluster")
     _add_node(parser)
-    _add_api_options(parser)
+    _add_api(parser)
 
 
-def _fill_get(parser: Parser) -> None:
-    parser.add_argument(
-        "what", metavar="IMAGE|URL", help="An image, as for docker pull, or the URL of a file"
-    )
-    parser.add_argument(
-        "-o", "--output", metavar="PATH", help="File or directory to write; - is standard output"
-    )
-    parser.add_argument(
-        "--format",
-        choices=("oci", "docker", "cache"),
-        help="For images: an OCI layout, an archive for docker load, or only the node's cache "
-        "(default: oci)",
-    )
-    parser.add_argument(
-        "--platform",
-        default="",
-        metavar="OS/ARCH",
-        help="Platform of the image, or all (default: that of this host)",
-    )
-    parser.add_argument(
-        "--blob", action="store_true", help="Download a single blob: REPOSITORY@DIGEST"
-    )
-    parser.add_argument(
-        "--digest",
-        metavar="SHA256",
-        help="For files: expected digest (default: that of the first download)",
-    )
-    parser.add_argument(
-        "--trust-new",
-        action="store_true",
-        help="For files: accept a file that has changed since the first download",
-    )
-    parser.add_argument(
-        "-H",
-        "--header",
-        action="append",
-        metavar="HEADER",
-        help="Header for the registry or server, such as 'Authorization: …'",
-    )
-    parser.add_argument("--json", action="store_true", help=_JSON)
-    parser.add_argument(
-        "--proxy",
-        metavar="URL",
-        help=f"Proxy of the node (also {PROXY_VARIABLE}; default: {DEFAULT_PROXY})",
-    )
-    _add_api_options(parser)
-
-
-def _fill_tui(parser: Parser) -> None:
-    parser.add_argument(
-        "--web",
-        nargs="?",
-        const=DEFAULT_WEB,
-        metavar="HOST:PORT",
-        help=f"Serve the dashboard to browsers, and print the address (default: {DEFAULT_WEB})",
-    )
+def _tui(parser: Parser) -> None:
+    help_text = f"Serve the dashboard to browsers, and print the address (default: {_DEFAULT_WEB})"
+    parser.add("--web", "HOST:PORT", help_text, nargs="?", const=_DEFAULT_WEB)
     _add_node(parser)
-    parser.add_argument(
-        "--read-only",
-        action=argparse.BooleanOptionalAction,
-        help="Disable all actions (default for --web)",
+    help_text = "Disable all actions (default for --web)"
+    parser.add_argument("--read-only", action=argparse.BooleanOptionalAction, help=help_text)
+    parser.add_switch("--light", "Light theme; key t switches")
+    parser.add("--theme", "NAME", "Colours, such as nord or dracula; Ctrl-P lists them")
+    _add_api(parser)
+
+
+def _get(parser: Parser) -> None:
+    parser.add("what", "IMAGE|URL", "An image, as for docker pull, or the URL of a file")
+    parser.add("-o --output", "PATH", "File or directory to write; - is standard output")
+    help_text = (
+        "For images: an OCI layout, an archive for docker load, or only the node's cache "
+        "(default: oci)"
     )
-    parser.add_argument("--light", action="store_true", help="Light theme; key t switches")
-    parser.add_argument(
-        "--theme", metavar="NAME", help="Colours, such as nord or dracula; Ctrl-P lists them"
-    )
-    _add_api_options(parser)
+    parser.add("--format", None, help_text, choices=("oci", "docker", "cache"))
+    help_text = "Platform of the image, or all (default: that of this host)"
+    parser.add("--platform", "OS/ARCH", help_text, default="")
+    parser.add_switch("--blob", "Download a single blob: REPOSITORY@DIGEST")
+    help_text = "For files: expected digest (default: that of the first download)"
+    parser.add("--digest", "SHA256", help_text)
+    help_text = "For files: accept a file that has changed since the first download"
+    parser.add_switch("--trust-new", help_text)
+    help_text = "Header for the registry or server, such as 'Authorization: …'"
+    parser.add("-H --header", "HEADER", help_text, action="append")
+    parser.add_json()
+    help_text = f"Proxy of the node (also {PROXY_VARIABLE}; default: {DEFAULT_PROXY})"
+    parser.add("--proxy", "URL", help_text)
+    _add_api(parser)
 
 
-def _interval(text: str) -> float:
-    try:
-        seconds = float(text)
-    except ValueError:
-        seconds = 0.0
-    if not 0.1 <= seconds <= 3600:
-        raise argparse.ArgumentTypeError(f"{text!r} is not an interval; write 0.1 to 3600 seconds")
-    return seconds
-
-
-def _fill_images(parser: Parser) -> None:
-    parser.add_argument(
-        "image",
-        nargs="?",
-        metavar="IMAGE",
-        help="Filter for the list, or the image to pin, unpin or evict",
-    )
-    actions = parser.add_mutually_exclusive_group()
-    for action, help_text in (
+def _images(parser: Parser) -> None:
+    help_text = "Filter for the list, or the image to pin, unpin or evict"
+    parser.add("image", "IMAGE", help_text, nargs="?")
+    one = parser.add_mutually_exclusive_group()
+    for name, text in (
         ("pin", "Keep the image in the cache until it is unpinned"),
         ("unpin", "Let the cache evict the image when it needs room"),
         ("evict", "Remove the image from the cache"),
     ):
-        actions.add_argument(
-            f"--{action}", dest="action", action="store_const", const=action, help=help_text
-        )
-    parser.add_argument(
-        "--all-nodes",
-        action="store_true",
-        help="List the images of all nodes, or change the image on all that have it",
-    )
+        one.add_argument(f"--{name}", dest="action", action="store_const", const=name, help=text)
+    help_text = "List the images of all nodes, or change the image on all that have it"
+    parser.add_switch("--all-nodes", help_text)
     _add_node(parser)
-    parser.add_argument("--json", action="store_true", help=_JSON)
-    _add_api_options(parser)
+    parser.add_json()
+    _add_api(parser)
 
 
-def _fill_preheat(parser: Parser) -> None:
-    parser.add_argument("image", nargs="?", metavar="IMAGE", help="An image, as for docker pull")
-    parser.add_argument(
-        "--nodes",
-        default="all",
-        metavar="WHICH",
-        help="Target nodes: all, seeders, zone=NAME, node=NAME or N%% (default: all)",
+def _preheat(parser: Parser) -> None:
+    parser.add("image", "IMAGE", "An image, as for docker pull", nargs="?")
+    help_text = "Target nodes: all, seeders, zone=NAME, node=NAME or N%% (default: all)"
+    parser.add("--nodes", "WHICH", help_text, default="all")
+    help_text = "Platform of the image, or all (default: that of the node)"
+    parser.add("--platform", "OS/ARCH", help_text, default="")
+    parser.add_switch("--detach", "Start the job and do not wait")
+    parser.add_switch("--list", "List the jobs")
+    parser.add("--cancel", "JOB", "Cancel a job", type=_job)
+    parser.add_json()
+    _add_api(parser)
+
+
+def _demo(parser: Parser) -> None:
+    parser.add("--nodes", "N", "Number of nodes (default: 3)", type=_node_count, default=3)
+    parser.add("--size", "SIZE", "Size of the image (default: 48M)", type=_size, default="48M")
+    parser.add_switch("--keep", "Keep the data and debug logs of the nodes")
+    parser.add_json()
+
+
+def _keys(parser: Parser) -> None:
+    actions = parser.add_commands()
+    for name, action in actions.items():
+        action.add("file", "FILE", "Cluster key file")
+        action.add_json()
+        if name in ("use", "remove"):
+            action.add("key", "KEY", "Id of the key, or its first digits")
+    help_text = "Add the keys of this file (default: a new random key)"
+    actions["add"].add("--from", "FILE", help_text, dest="source")
+
+
+def _ca(parser: Parser) -> None:
+    actions = parser.add_commands()
+    for action in actions.values():
+        _add_config(action)
+        for option in ("data-dir", "intercept-host", "registry"):
+            _add_option(action, OPTIONS[option])
+    actions["init"].add_switch("--replace", "Replace an existing CA")
+    actions["init"].add_switch(
+        "--unconstrained",
+        "Create a CA for all host names: with its key, an attacker can impersonate every site to "
+        "this host",
     )
-    parser.add_argument(
-        "--platform",
-        default="",
-        metavar="OS/ARCH",
-        help="Platform of the image, or all (default: that of the node)",
-    )
-    parser.add_argument("--detach", action="store_true", help="Start the job and do not wait")
-    parser.add_argument("--list", action="store_true", help="List the jobs")
-    parser.add_argument("--cancel", type=_job, metavar="JOB", help="Cancel a job")
-    parser.add_argument("--json", action="store_true", help=_JSON)
-    _add_api_options(parser)
+    actions["trust"].add_switch("--remove", "Remove the CA certificate")
+    help_text = "Install nothing: you have installed the output of ca show yourself"
+    actions["trust"].add_switch("--manual", help_text)
 
 
-def _add_node(parser: Parser) -> None:
-    parser.add_argument(
-        "--node",
-        metavar="NAME",
-        help="Ask another node of the cluster, by name, IP address or id (needs a cluster key)",
+def _mirror(parser: Parser) -> None:
+    runtime_help = (
+        "containerd, docker, podman (also skopeo and buildah), crio, k3s or rke2; repeatable "
+        "(default: all that are installed)"
     )
+    registry_help = {
+        "install": "Registry, as in image names, added to those of an earlier install; repeatable "
+        "(default: containerd, k3s, rke2: all; docker: docker.io; podman, crio: docker.io, "
+        "ghcr.io, quay.io, registry.k8s.io)",
+        "check": "Registry to test, as in image names; repeatable (default: those that are "
+        "installed, and those of this host's images)",
+    }
+    root_help = "Root directory of the system to configure (default: /)"
+    proxy_help = f"Proxy of the node (default: that of the last install, or {DEFAULT_PROXY})"
+    for name, action in parser.add_commands().items():
+        action.set_defaults(registry=None)
+        action.add("--runtime", "NAME", runtime_help, action="append", choices=tuple(Runtime))
+        action.add("--root", "DIR", root_help, default="/")
+        action.add_json()
+        if name in registry_help:
+            action.add("--registry", "NAME", registry_help[name], action="append")
+        if name != "uninstall":
+            action.add("--proxy", "URL", proxy_help)
+        if name in ("install", "uninstall"):
+            action.add_switch("--dry-run", "Show the changes as a diff, and change nothing")
 
 
-def _add_api_options(parser: Parser) -> None:
-    """The options of a command that asks a running node."""
-    parser.add_argument(
-        "--api",
-        metavar="URL",
-        help=f"Control API of the node (also {API_VARIABLE}; default: {DEFAULT_API})",
-    )
-    parser.add_argument(
-        "--api-token-file",
-        metavar="PATH",
-        help=f"File with the token of the control API, if it needs one (also {TOKEN_VARIABLE})",
-    )
+def _completion(parser: Parser) -> None:
+    parser.add("shell", "SHELL", "bash, zsh or fish", choices=("bash", "zsh", "fish"))
+
+
+def _help(parser: Parser) -> None:
+    parser.add("topic", "COMMAND", "A command", nargs="?", choices=tuple(COMMANDS))
+    parser.add("action", "ACTION", "One of its actions", nargs="?")
+
+
+COMMANDS: dict[str, tuple[str, Callable[[Parser], None]]] = {
+    "run": ("run.run", _run),
+    "status": ("status.show_status", _status),
+    "tui": ("status.dashboard", _tui),
+    "doctor": ("doctor.doctor", _doctor),
+    "mirror": ("mirror.mirror", _mirror),
+    "get": ("get.get", _get),
+    "images": ("images.images", _images),
+    "preheat": ("images.preheat", _preheat),
+    "keys": ("keys.keys", _keys),
+    "ca": ("keys.ca", _ca),
+    "demo": ("demo.demo", _demo),
+    "completion": ("arguments.completion", _completion),
+    "man": ("arguments.man", lambda _: None),
+    "version": ("main.version", Parser.add_json),
+    "help": ("main.show_help", _help),
+}
+"""For each command: the module and function that run it, and what adds its arguments."""
+
+
+def _interval(text: str) -> float:
+    with suppress(ValueError):
+        if 0.1 <= float(text) <= 3600:
+            return float(text)
+    raise argparse.ArgumentTypeError(f"{text!r} is not an interval; write 0.1 to 3600 seconds")
 
 
 def _job(text: str) -> int:
@@ -400,75 +357,13 @@ def _job(text: str) -> int:
     return int(text)
 
 
-def _fill_demo(parser: Parser) -> None:
-    parser.add_argument(
-        "--nodes", type=_node_count, default=3, metavar="N", help="Number of nodes (default: 3)"
-    )
-    parser.add_argument(
-        "--size",
-        type=_image_size,
-        default=48 << 20,
-        metavar="SIZE",
-        help="Size of the image (default: 48M)",
-    )
-    parser.add_argument(
-        "--keep", action="store_true", help="Keep the data and debug logs of the nodes"
-    )
-    parser.add_argument("--json", action="store_true", help=_JSON)
-
-
-def _fill_keys(parser: Parser) -> None:
-    subparsers = parser.add_subparsers(
-        dest="action", metavar="ACTION", title="actions", required=True, parser_class=Parser
-    )
-    for name, text in help_texts.KEY_ACTIONS.items():
-        action = subparsers.add_parser(name, help=text.summary, text=text)
-        action.add_argument("file", metavar="FILE", help="Cluster key file")
-        action.add_argument("--json", action="store_true", help=_JSON)
-        if name in ("use", "remove"):
-            action.add_argument("key", metavar="KEY", help="Id of the key, or its first digits")
-        if name == "add":
-            action.add_argument(
-                "--from",
-                dest="source",
-                metavar="FILE",
-                help="Add the keys of this file (default: a new random key)",
-            )
-
-
-def _fill_ca(parser: Parser) -> None:
-    subparsers = parser.add_subparsers(
-        dest="action", metavar="ACTION", title="actions", required=True, parser_class=Parser
-    )
-    for name, text in help_texts.CA_ACTIONS.items():
-        action = subparsers.add_parser(name, help=text.summary, text=text)
-        _add_config(action, _SERVICE_DEFAULT)
-        for option in ("data-dir", "intercept-host", "registry"):
-            _add_option(action, OPTIONS[option])
-        if name == "init":
-            action.add_argument("--replace", action="store_true", help="Replace an existing CA")
-            action.add_argument(
-                "--unconstrained",
-                action="store_true",
-                help="Create a CA for all host names: with its key, an attacker can impersonate "
-                "every site to this host",
-            )
-        if name == "trust":
-            action.add_argument("--remove", action="store_true", help="Remove the CA certificate")
-            action.add_argument(
-                "--manual",
-                action="store_true",
-                help="Install nothing: you have installed the output of ca show yourself",
-            )
-
-
 def _node_count(text: str) -> int:
     if not text.isdecimal() or not 1 <= int(text) <= 50:
         raise argparse.ArgumentTypeError(f"{text!r} is not a number of nodes; write 1 to 50")
     return int(text)
 
 
-def _image_size(text: str) -> int:
+def _size(text: str) -> int:
     try:
         size = parse_size(text)
     except ValueError as error:
@@ -478,99 +373,28 @@ def _image_size(text: str) -> int:
     return size
 
 
-_REGISTRY = {
-    "install": "Registry, as in image names, added to those of an earlier install; repeatable "
-    "(default: containerd, k3s, rke2: all; docker: docker.io; podman, crio: docker.io, ghcr.io, "
-    "quay.io, registry.k8s.io)",
-    "check": "Registry to test, as in image names; repeatable (default: those that are installed, "
-    "and those of this host's images)",
-}
-
-
-def _fill_mirror(parser: argparse.ArgumentParser) -> None:
-    subparsers: Any = parser.add_subparsers(
-        dest="action", metavar="ACTION", title="actions", required=True, parser_class=type(parser)
-    )
-    for name, text in help_texts.MIRROR_ACTIONS.items():
-        action = subparsers.add_parser(name, help=text.summary, text=text)
-        _add_common(action)
-        if name != "uninstall":
-            _add_mirror(action, name)
-        if name in ("install", "uninstall"):
-            action.add_argument(
-                "--dry-run",
-                action="store_true",
-                help="Show the changes as a diff, and change nothing",
-            )
-
-
-def _add_common(action: argparse.ArgumentParser) -> None:
-    action.add_argument(
-        "--runtime",
-        action="append",
-        metavar="NAME",
-        choices=tuple(Runtime),
-        help="containerd, docker, podman (also skopeo and buildah), crio, k3s or rke2; repeatable "
-        "(default: all that are installed)",
-    )
-    action.add_argument(
-        "--root",
-        default="/",
-        metavar="DIR",
-        help="Root directory of the system to configure (default: /)",
-    )
-    action.add_argument("--json", action="store_true", help="Print JSON")
-
-
-def _add_mirror(action: argparse.ArgumentParser, name: str) -> None:
-    action.set_defaults(registry=None)
-    if name in _REGISTRY:
-        action.add_argument("--registry", action="append", metavar="NAME", help=_REGISTRY[name])
-    action.add_argument(
-        "--proxy",
-        metavar="URL",
-        help=f"Proxy of the node (default: that of the last install, or {DEFAULT_PROXY})",
-    )
-
-
-_FILES = ("FILE", "PATH", "DIR")
-"""Metavars that complete to file names."""
-_ENVIRONMENT = f"""\
-{FILE_VARIABLE}   The configuration file, when --config does not name one.
-{ENVIRONMENT_PREFIX}OPTION   Each option of run: --upload-limit is {ENVIRONMENT_PREFIX}UPLOAD_LIMIT.
-A flag overrides the variable, and the variable overrides the file.
-"""
-
-
-def completion(arguments: argparse.Namespace) -> Exit:
+def completion(arguments: argparse.Namespace) -> None:
     """Print the script of ``arguments.shell``."""
     import shtab
 
-    parser = build_parser()
-    for action in chain.from_iterable(each._actions for each in _parsers(parser)):  # noqa: SLF001
-        if action.metavar in _FILES:
-            action.complete = shtab.FILE  # type: ignore[attr-defined]
-    print(shtab.complete(parser, shell=arguments.shell))
-    return Exit.OK
+    root = build_parser()
+    for parser in root.walk():
+        for action in parser._actions:  # noqa: SLF001
+            if action.metavar in ("FILE", "PATH", "DIR"):
+                action.complete = shtab.FILE  # type: ignore[attr-defined]
+    print(shtab.complete(root, shell=arguments.shell))
 
 
-def _parsers(parser: argparse.ArgumentParser) -> Iterator[argparse.ArgumentParser]:
-    """The parser and all its subparsers; argparse has no public API for this."""
-    yield parser
-    for action in parser._actions:  # noqa: SLF001
-        if isinstance(action, argparse._SubParsersAction):  # noqa: SLF001
-            for below in action.choices.values():
-                yield from _parsers(below)
-
-
-def man(_: argparse.Namespace) -> Exit:
+def man(_: argparse.Namespace) -> None:
     """Print ``eagle-node(1)``: the help of all commands, one after the other (man(7))."""
     print(f'.TH EAGLE-NODE 1 "" "eagle-node {__version__}" "User Commands"')
     print(".SH NAME\neagle-node \\- peer-to-peer registry mirror")
-    for parser in _parsers(build_parser()):
+    for parser in build_parser().walk():
         print(f'.SH "{parser.prog}"\n.nf')
         for line in parser.format_help().replace("…", "...").splitlines():
             print("\\&" + line.replace("\\", "\\e").replace("-", "\\-"))
         print(".fi")
-    print(f".SH ENVIRONMENT\n.nf\n{_ENVIRONMENT}.fi")
-    return Exit.OK
+    print(f""".SH ENVIRONMENT\n.nf
+{FILE_VARIABLE}   The configuration file, when --config does not name one.
+{ENVIRONMENT_PREFIX}OPTION   Each option of run: --upload-limit is {ENVIRONMENT_PREFIX}UPLOAD_LIMIT.
+A flag overrides the variable, and the variable overrides the file.\n.fi""")

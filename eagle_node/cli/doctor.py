@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import datetime
-import email.utils
 import logging
 import os
-from collections.abc import Mapping
+from collections.abc import Iterator
+from datetime import UTC, datetime
+from email.utils import parsedate_to_datetime
 
 import aiohttp
 from yarl import URL
@@ -19,15 +19,10 @@ from eagle_node.api.schema import Readiness, Status
 from eagle_node.api.server import read_token
 from eagle_node.cli.arguments import given_options
 from eagle_node.cli.doctor_host import (
+    SET_CLOCK,
     RunningNode,
-    check_advertised,
-    check_clock,
-    check_content,
-    check_data_dir,
-    check_file_limit,
-    check_ports,
-    check_secrets,
-    readable,
+    check_host,
+    has_pem_files,
     running_node,
 )
 from eagle_node.cli.output import Exit, report
@@ -51,6 +46,28 @@ _MAX_SKEW_S = 60.0
 """Tokens and certificates are commonly allowed a minute; the Date header counts whole seconds."""
 
 
+def doctor(arguments: argparse.Namespace) -> Exit:
+    """Print the findings, which replace the log; FAILURE when something does not work."""
+    file = service_file(arguments.config, os.environ)
+    config = load(given_options(arguments), file=file, environment=os.environ)
+    logging.getLogger("eagle_node").addHandler(logging.NullHandler())
+    findings = [ok("configuration", f"{file} is read")] if file else []
+    findings += asyncio.run(_check_all(config, runtimes=not arguments.no_runtimes))
+    return report(findings, as_json=arguments.json)
+
+
+async def _check_all(config: Config, *, runtimes: bool) -> list[Finding]:
+    running = running_node(config.data_dir)
+    groups = await asyncio.gather(
+        check_status(config, running),
+        asyncio.to_thread(check_host, config, running),
+        check_registries(config),
+        check_nodes(config),
+        *([_check_runtimes(config, running)] if runtimes and Role.PROXY in config.roles else []),
+    )
+    return [finding for group in groups for finding in group]
+
+
 async def check_registries(config: Config) -> list[Finding]:
     """Whether each configured registry, and the default one, answers (OCI, "Endpoints", end-1)."""
     names = [registry.name for registry in config.registry]
@@ -70,13 +87,6 @@ async def check_registries(config: Config) -> list[Finding]:
             *(_registry(endpoints.of(name), transport, endpoints) for name in dict.fromkeys(names))
         )
     return [finding for findings in found for finding in findings]
-
-
-async def check_nodes(config: Config) -> list[Finding]:
-    """Whether static seeders and trackers accept connections."""
-    seeders = [("seeder", address) for address in config.seeder]
-    trackers = [("tracker", _address(url)) for url in config.tracker]
-    return list(await asyncio.gather(*(_connects(*each) for each in [*seeders, *trackers])))
 
 
 async def _registry(
@@ -114,7 +124,7 @@ def _unreachable(endpoint: RegistryEndpoint, where: str, failure: Unavailable) -
                 f"if it has another URL: --registry {endpoint.name}=URL"
             )
             return [error(subject, f"{where} does not answer: {text}", remedy)]
-    if not readable(endpoint):
+    if not has_pem_files(endpoint):
         return []  # `check_secrets` reports this
     remedy = "correct client-cert-file and client-key-file: the key must match the certificate"
     return [error(subject, str(failure), remedy)]
@@ -123,22 +133,19 @@ def _unreachable(endpoint: RegistryEndpoint, where: str, failure: Unavailable) -
 def _skew(subject: str, date: str) -> list[Finding]:
     """Compare this host's clock with the registry's ``Date`` header."""
     try:
-        theirs = email.utils.parsedate_to_datetime(date)
-    except ValueError:
+        ahead = (datetime.now(UTC) - parsedate_to_datetime(date)).total_seconds()
+    except (ValueError, TypeError):  # no date, or one without a time zone
         return []
-    if theirs.tzinfo is None:
-        return []
-    ahead = (datetime.datetime.now(datetime.UTC) - theirs).total_seconds()
     if abs(ahead) <= _MAX_SKEW_S:
         return []
     way = "ahead of" if ahead > 0 else "behind"
     text = f"this host's clock is {abs(ahead):.0f} s {way} that of {subject}"
-    return [warning("clock", text, "timedatectl set-ntp true (or run chrony, ntpd)")]
+    return [warning("clock", text, SET_CLOCK)]
 
 
 def _trust_remedy(endpoint: RegistryEndpoint, reason: str) -> str:
     if "not yet valid" in reason:
-        return "set this host's clock: timedatectl set-ntp true (or run chrony, ntpd)"
+        return f"set this host's clock: {SET_CLOCK}"
     if "expired" in reason:
         return "have its owner renew it; until then cached images are served"
     if endpoint.ca_file is not None:
@@ -146,11 +153,20 @@ def _trust_remedy(endpoint: RegistryEndpoint, reason: str) -> str:
     return f"if its CA is a private one: ca-file in the [[registry]] table of {endpoint.name}"
 
 
+async def check_nodes(config: Config) -> list[Finding]:
+    """Whether static seeders and trackers accept connections."""
+    trackers = [Address(url.host or "", url.port or 0) for url in map(URL, config.tracker)]
+    return await asyncio.gather(
+        *(_connects("seeder", address) for address in config.seeder),
+        *(_connects("tracker", address) for address in trackers),
+    )
+
+
 async def _connects(what: str, address: Address) -> Finding:
     try:
         async with asyncio.timeout(_TIMEOUT_S):
             _, writer = await asyncio.open_connection(address.host, address.port)
-    except (OSError, TimeoutError) as failure:
+    except OSError as failure:
         text = f"{address} does not accept connections: {error_text(failure)}"
         remedy = f"start the node there, open its port in the firewall, or correct --{what}"
         return error(what, text, remedy)
@@ -158,148 +174,56 @@ async def _connects(what: str, address: Address) -> Finding:
     return ok(what, f"{address} accepts connections")
 
 
-def _address(url: str) -> Address:
-    parsed = URL(url)
-    return Address(parsed.host or "", parsed.port or 6969)
-
-
 async def check_status(config: Config, running: RunningNode | None) -> list[Finding]:
     """The running node's readiness, problems and members."""
     if running is None:
         text = f"no node runs on {config.data_dir}"
         return [warning("node", text, "start it: eagle-node run, or systemctl start eagle-node")]
-    port = running.ports.get("api") or config.api_listen.port
-    url = f"http://{Address(_connect_host(config.api_listen.host), port)}"
     try:
         token = read_token(config.api_token_file) if config.api_token_file else None
-        async with ApiClient(url, token=token) as api:
-            status, readiness = await api.status(), await api.ready()
+        async with ApiClient(_url(config.api_listen, running.ports.get("api")), token=token) as api:
+            return list(_reported(await api.status(), await api.ready()))
     except EagleError as failure:
         return [error("node", str(failure), "read its log; restart it if it hangs")]
-    return [*_node(status, readiness), *_containerd(status), *_cluster(status)]
 
 
-def _connect_host(host: str) -> str:
-    """The address to connect to for a bind address."""
-    return "127.0.0.1" if host in ("0.0.0.0", "::", "") else host
+def _url(listen: Address, actual_port: int | None) -> str:
+    """Where to connect to a listener of this host."""
+    host = "127.0.0.1" if listen.host in ("0.0.0.0", "::") else listen.host
+    return f"http://{Address(host, actual_port or listen.port)}"
 
 
-def _node(status: Status, readiness: Readiness) -> list[Finding]:
-    """The problems that the node reports."""
-    errors = [
-        error(each.subject, f"the node is not ready: {each.text}", each.remedy)
-        for each in readiness.problems
-        if each.level == "error"
-    ]
-    warnings = [
-        warning(each.subject, _strip_subject(each.subject, each.text), each.remedy)
-        for each in readiness.problems
-        if each.level != "error"
-    ]
-    if not readiness.ready:
-        return [*errors, *warnings]
-    roles = ", ".join(status.node.roles)
-    return [ok("node", f"version {status.node.version} is ready; roles: {roles}"), *warnings]
+def _reported(status: Status, readiness: Readiness) -> Iterator[Finding]:
+    if readiness.ready:
+        roles = ", ".join(status.node.roles)
+        yield ok("node", f"version {status.node.version} is ready; roles: {roles}")
+    for problem in sorted(readiness.problems, key=lambda each: each.level != "error"):
+        subject, text = problem.subject, problem.text
+        if problem.level == "error":
+            yield error(subject, f"the node is not ready: {text}", problem.remedy)
+        else:
+            text = text.removeprefix(f"{subject}: ").removeprefix(f"{subject} ")
+            yield warning(subject, text, problem.remedy)
+    if (store := status.containerd) and not store.error:
+        text = f"{store.blobs} blobs, {format_size(store.bytes)}, are offered from {store.path}"
+        yield ok("content store", f"{text}; {store.unverified} are not verified yet")
+        if store.corrupt:
+            text = f"{store.corrupt} files in {store.path} do not match their digests"
+            yield warning("content store", text, "the node's log names them: ctr content rm")
+    if (alive := sum(member.state == "alive" for member in status.cluster.members)) > 1:
+        yield ok("cluster", f"{alive} nodes are alive")
+    for member in status.cluster.members:
+        if member.state in ("suspect", "dead"):
+            text = f"{member.name or member.id} at {member.address} is {member.state}"
+            remedy = "start it, or open the gossip port (UDP and TCP) in both directions"
+            yield warning("cluster", text, remedy)
 
 
-def _strip_subject(subject: str, text: str) -> str:
-    """Remove ``subject`` from the start of ``text``."""
-    return text.removeprefix(f"{subject}: ").removeprefix(f"{subject} ")
-
-
-def _containerd(status: Status) -> list[Finding]:
-    """The state of containerd's content store, as the node reports it."""
-    store = status.containerd
-    if store is None or store.error:
-        return []
-    findings = [
-        ok(
-            "content store",
-            f"{store.blobs} blobs, {format_size(store.bytes)}, are offered from {store.path}; "
-            f"{store.unverified} are not verified yet",
-        )
-    ]
-    if store.corrupt:
-        text = f"{store.corrupt} files in {store.path} do not match their digests"
-        findings.append(warning("content store", text, "the node's log names them: ctr content rm"))
-    return findings
-
-
-def _cluster(status: Status) -> list[Finding]:
-    members = status.cluster.members
-    alive = sum(each.state == "alive" for each in members)
-    lost = [
-        warning(
-            "cluster",
-            f"{each.name or each.id} at {each.address} is {each.state}",
-            "start it, or open the gossip port (UDP and TCP) in both directions",
-        )
-        for each in members
-        if each.state in ("suspect", "dead")
-    ]
-    if alive < 2:
-        return lost
-    return [ok("cluster", f"{alive} nodes are alive"), *lost]
-
-
-async def check_host(
-    config: Config, environment: Mapping[str, str], *, runtimes: bool = True
-) -> list[Finding]:
-    """Run all checks."""
-    running = await asyncio.to_thread(running_node, config.data_dir)
-    now = datetime.datetime.now(datetime.UTC)
-    local, registries, nodes, status, mirrors = await asyncio.gather(
-        asyncio.to_thread(_local, config, running, now),
-        check_registries(config),
-        check_nodes(config),
-        check_status(config, running),
-        _runtimes(config, running, environment if runtimes else None),
-    )
-    return [*status, *local, *registries, *nodes, *mirrors]
-
-
-def _local(config: Config, running: RunningNode | None, now: datetime.datetime) -> list[Finding]:
-    return [
-        *check_ports(config, running),
-        *check_advertised(config),
-        *check_data_dir(config),
-        *check_content(config, running),
-        check_file_limit(running),
-        check_clock(),
-        *check_secrets(config, now=now),
-    ]
-
-
-async def _runtimes(
-    config: Config, running: RunningNode | None, environment: Mapping[str, str] | None
-) -> list[Finding]:
-    """Check the container runtimes. A missing node is reported by `check_status` only."""
-    if environment is None or Role.PROXY not in config.roles:
-        return []
+async def _check_runtimes(config: Config, running: RunningNode | None) -> list[Finding]:
+    """A missing node is reported by `check_status` only."""
     files = HostFiles()
-    installed = installed_runtimes(files)
-    if not installed:
+    if not (installed := installed_runtimes(files)):
         return [ok("runtimes", "no container runtime is installed on this host")]
-    listen = config.proxy_listen
-    port = (running.ports.get("proxy") if running else 0) or listen.port
-    host = _connect_host(listen.host)
-    findings = await check(
-        files, installed, Mirror(url=f"http://{Address(host, port)}"), environment
-    )
-    if running is None:
-        return [each for each in findings if each.subject != "node" or each.level is Level.OK]
-    return findings
-
-
-def doctor(arguments: argparse.Namespace) -> Exit:
-    """Print what is found; FAILURE when something does not work."""
-    file = service_file(arguments.config, os.environ)
-    config = load(given_options(arguments), file=file, environment=os.environ)
-
-    logging.getLogger("eagle_node").addHandler(
-        logging.NullHandler()
-    )  # the findings replace the log
-    findings = asyncio.run(check_host(config, os.environ, runtimes=not arguments.no_runtimes))
-    if file:
-        findings.insert(0, ok("configuration", f"{file} is read"))
-    return report(findings, as_json=arguments.json)
+    url = _url(config.proxy_listen, running.ports.get("proxy") if running else None)
+    found = await check(files, installed, Mirror(url=url), os.environ)
+    return [each for each in found if running or each.subject != "node" or each.level is Level.OK]

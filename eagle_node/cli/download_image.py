@@ -1,9 +1,8 @@
-"""Verified, resumable downloads of images and files from the node's proxy, with a progress bar."""
+"""Verified, resumable downloads of images and files from the node's proxy, with progress bars."""
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import fcntl
 import hashlib
 import io
@@ -12,362 +11,242 @@ import os
 import shutil
 import tarfile
 import tempfile
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping
+from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
-from typing import Any, BinaryIO, Self, TypeVar
+from typing import Any, BinaryIO, TypeVar
 
 import aiohttp
 from msgspec import Struct
-from rich.console import Console
-from rich.progress import (
-    BarColumn,
-    DownloadColumn,
-    ProgressColumn,
-    Task,
-    TaskID,
-    TextColumn,
-    TimeRemainingColumn,
-)
-from rich.progress import Progress as Bars
+from rich import progress
 from rich.text import Text
-from yarl import URL
 
+from eagle_node.cli.output import new_console
 from eagle_node.common.errors import DigestMismatch, EagleError, Unavailable
 from eagle_node.common.files import write_atomically
 from eagle_node.common.net import error_text
 from eagle_node.common.tasks import first_error
 from eagle_node.common.text import format_size
 from eagle_node.common.values import Digest, digest_hex, digest_of, parse_digest
-from eagle_node.registry.images import (
-    ALL,
-    BlobDescriptor,
-    ImageReference,
-    ManifestSelector,
-    all_image_blobs,
-    image_config,
-    parse_platform,
-)
+from eagle_node.registry import images
+from eagle_node.registry.images import BlobDescriptor, ImageReference
 from eagle_node.registry.names import Repository
-from eagle_node.registry.responses import MANIFESTS
+from eagle_node.registry.responses import MANIFESTS, OCI_INDEX
 
 T = TypeVar("T")
+Destination = Path | BinaryIO | None
+"""None discards the bytes: they are only in the node's cache."""
+Advance = Callable[[int], None]
+"""Called with the size of each chunk."""
+_TIMEOUT = aiohttp.ClientTimeout(total=None, sock_connect=5.0, sock_read=120.0)
+"""Within two minutes the node has tried all its sources."""
+_CHUNK = 1 << 20
+_ATTEMPTS = 3
+"""Each attempt resumes the previous one."""
+_MAX_PARALLEL_BLOBS = 4
+_REF_NAME = "org.opencontainers.image.ref.name"
+_FULL_NAME = "io.containerd.image.name"
+"""containerd, docker and podman read the image name from this annotation."""
 
 
-class _Speed(ProgressColumn):
+class _Speed(progress.ProgressColumn):
     """``12.3 MiB/s``, in the units of the sizes beside it."""
 
-    def render(self, task: Task) -> Text:
-        """The rate of the last seconds."""
+    def render(self, task: progress.Task) -> Text:
         speed = task.finished_speed or task.speed
         return Text(f"{format_size(speed)}/s" if speed else "–", style="progress.data.speed")
 
 
-class Progress:
-    """Progress bars on standard error, if that is a terminal."""
+class ProgressBars(progress.Progress):
+    """Bars on standard error, if that is a terminal. ``all`` is the bar of the total."""
 
-    def __init__(self, *, total: int | None, quiet: bool) -> None:
-        console = Console(stderr=True)
-        self._bars = Bars(
-            TextColumn("{task.description}"),
-            BarColumn(),
-            DownloadColumn(binary_units=True),
+    def __init__(self, total: int | None, *, quiet: bool) -> None:
+        console = new_console(stderr=True)
+        super().__init__(
+            progress.TextColumn("{task.description}"),
+            progress.BarColumn(),
+            progress.DownloadColumn(binary_units=True),
             _Speed(),
-            TimeRemainingColumn(compact=True),
-            TextColumn("{task.fields[split]}"),
+            progress.TimeRemainingColumn(compact=True),
+            progress.TextColumn("{task.fields[sources]}"),
             console=console,
             transient=True,
             disable=quiet or not console.is_terminal,
         )
-        self._total = total
-        self._all: TaskID | None = None
-
-    def __enter__(self) -> Self:
-        self._bars.start()
-        self._all = self._bars.add_task("all", total=self._total, split="")
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._bars.stop()
-
-    @property
-    def is_shown(self) -> bool:
-        return not self._bars.disable
-
-    def show_sources(self, split: str) -> None:
-        """Show the bytes per source beside the total."""
-        if self._all is not None:
-            self._bars.update(self._all, split=split)
+        self.all = self.add_task("all", total=total, sources="")
 
     @contextmanager
-    def item(self, name: str, size: int | None) -> Iterator[Callable[[int], None]]:
-        """A bar for one blob, while the block lasts. Yields the function that advances it."""
-        bar = self._bars.add_task(name.removeprefix("sha256:")[:12], total=size, split="")
+    def bar(self, name: str, size: int | None) -> Iterator[Advance]:
+        """A bar for one blob, while the block lasts."""
+        task = self.add_task(name.removeprefix("sha256:")[:12], total=size, sources="")
 
         def advance(count: int) -> None:
-            self._bars.advance(bar, count)
-            if self._all is not None:
-                self._bars.advance(self._all, count)
+            self.advance(task, count)
+            self.advance(self.all, count)
 
         try:
             yield advance
         finally:
-            self._bars.remove_task(bar)
+            self.remove_task(task)
 
 
-_READ_TIMEOUT_S = 120.0
-"""By then the node has tried all its sources."""
-_CHUNK = 1 << 20
-_ATTEMPTS = 3
-"""Each attempt resumes the previous one."""
-ByteCounter = Callable[[int], None]
-"""Called with the size of each chunk."""
-
-
-class DownloadRefused(EagleError):
-    """The node or the origin answers with a 4xx status."""
-
-
-class VerifiedManifest(Struct, frozen=True, kw_only=True):
-    """A manifest's original bytes and their digest."""
-
+class VerifiedManifest(Struct, frozen=True):
     digest: Digest
     media_type: str
     body: bytes
 
 
 class Source(Struct, frozen=True):
-    """The path of a blob or file at the proxy, and its expected digest."""
+    """The path of a blob or file at the proxy, its expected digest, and its size if known."""
 
     path: str
     query: Mapping[str, str]
     digest: Digest
-    size: int | None = None
-    """Bytes, where that is known."""
-
-
-class ResolvedFile(Struct, frozen=True):
-    """The digest and size of a file."""
-
-    digest: Digest
-    size: int
-    trust: str
-    """``first``: recorded by this call; ``recorded``: known before; ``new``: replaced."""
+    size: int | None
 
 
 def blob_source(repository: Repository, digest: Digest, size: int | None = None) -> Source:
-    """A blob of a repository."""
-    return Source(
-        f"/v2/{repository.name}/blobs/{digest}", {"ns": repository.registry}, digest, size
-    )
+    path = f"/v2/{repository.name}/blobs/{digest}"
+    return Source(path, {"ns": repository.registry}, digest, size)
 
 
 def file_source(url: str, digest: Digest, size: int | None = None) -> Source:
-    """A file of an HTTP server."""
     return Source("/eagle/v1/file", {"url": url, "digest": digest}, digest, size)
 
 
 class Fetcher:
-    """A client of the node's proxy. The node passes ``authorization`` on to the origin."""
+    """A client of the node's proxy. The node passes ``authorization`` on to the origin.
 
-    def __init__(self, proxy: str, *, authorization: str | None = None) -> None:
-        self._proxy = proxy.rstrip("/")
-        self._headers = {"X-Eagle-Node": "get", "Accept-Encoding": "identity"}
-        if authorization is not None:
-            self._headers["Authorization"] = authorization
-        self._session: aiohttp.ClientSession | None = None
+    Calls raise `Unavailable`, `DigestMismatch`, or another `EagleError` for a status of 4xx.
+    """
 
-    async def __aenter__(self) -> Self:
-        timeout = aiohttp.ClientTimeout(total=None, sock_connect=5.0, sock_read=_READ_TIMEOUT_S)
+    def __init__(self, proxy: str, authorization: str | None = None) -> None:
+        self._proxy = proxy
+        headers = {"X-Eagle-Node": "get", "Accept-Encoding": "identity"}
+        headers |= {"Authorization": authorization} if authorization else {}
         self._session = aiohttp.ClientSession(
-            timeout=timeout, headers=self._headers, read_bufsize=_CHUNK, auto_decompress=False
+            timeout=_TIMEOUT, headers=headers, read_bufsize=_CHUNK, auto_decompress=False
         )
-        return self
 
-    async def __aexit__(self, *_: object) -> None:
-        if self._session is not None:
-            await self._session.close()
+    async def aclose(self) -> None:
+        await self._session.close()
 
     async def manifest(self, image: ImageReference) -> VerifiedManifest:
-        """A manifest or index; `DownloadRefused`, `Unavailable` or `DigestMismatch`."""
         path = f"/v2/{image.repository.name}/manifests/{image.reference}"
-        query = {"ns": image.repository.registry}
-        headers = {"Accept": ", ".join(MANIFESTS)}
-        async with self._get(path, query, headers) as response:
-            body, media_type = await response.read(), response.content_type
+        query, headers = {"ns": image.repository.registry}, {"Accept": ", ".join(MANIFESTS)}
+        async with self._request("GET", path, query, headers) as response:
+            body = await response.read()
         digest = digest_of(body)
         if ":" in image.reference and digest != image.reference:
             raise DigestMismatch(f"asked for {image} and got {digest}")
-        return VerifiedManifest(digest=digest, media_type=media_type, body=body)
+        return VerifiedManifest(digest, response.content_type, body)
 
-    async def resolve(
-        self, url: str, *, trust_new: bool, progress: Callable[[int], None]
-    ) -> ResolvedFile:
-        """The digest of the file at ``url``; `DownloadRefused` if it differs from the recorded one.
+    async def resolve(self, url: str, advance: Advance, *, trust_new: bool) -> tuple[Source, str]:
+        """The file at ``url``, and whether its digest is the ``first``, ``recorded`` or ``new``.
 
-        ``progress`` gets the total bytes so far if the node has to download the file.
+        The node may have to download the file. It refuses one that differs from the recorded one.
         """
-        assert self._session is not None, "used outside of its `async with`"
-        query = {"url": url, **({"accept": "new"} if trust_new else {})}
-        with self._translated():
-            response = await self._session.post(
-                URL(self._proxy + "/eagle/v1/resolve").with_query(query)
-            )
-        try:
-            await self._raise_for_status(response)
-            while True:
-                with self._translated():
-                    line = await response.content.readline()
-                match json.loads(line or b"{}"):
-                    case {"received": int(received)}:
-                        progress(received)
+        query, seen = {"url": url} | ({"accept": "new"} if trust_new else {}), 0
+        async with self._request("POST", "/eagle/v1/resolve", query, {}) as response:
+            async for line in response.content:
+                match json.loads(line):
+                    case {"received": int(received)} if received > seen:
+                        advance(received - seen)
+                        seen = received
                     case {"digest": str(digest), "size": int(size), "trust": str(trust)}:
-                        return ResolvedFile(parse_digest(digest), size, trust)
-                    case {"error": str(reason), "status": int(status)}:
-                        raise (Unavailable if status >= 500 else DownloadRefused)(reason)
-                    case _:
-                        raise Unavailable(
-                            f"{self._proxy} closed the connection before it sent the digest"
-                        )
-        finally:
-            response.release()
+                        return file_source(url, parse_digest(digest), size), trust
+                    case {"error": str(reason)}:
+                        raise EagleError(reason)
+        raise Unavailable(f"{self._proxy} closed the connection before it sent the digest")
 
-    async def to_file(self, source: Source, path: Path, progress: ByteCounter) -> int:
-        """Download ``source`` to ``path`` and return its size.
-
-        It is ``.NAME.part`` until it is verified. A later call resumes that file; a digest mismatch
-        deletes it.
-        """
-        part = path.with_name(f".{path.name}.part")
-        try:
-            with part.open("a+b") as file:
-                _lock(file, path)
-                try:
-                    size = await self._resume(source, file, progress)
-                    file.flush()
-                    await asyncio.to_thread(os.fsync, file.fileno())
-                    os.replace(part, path)
-                except DigestMismatch:
-                    part.unlink(missing_ok=True)
-                    raise
-                finally:
-                    if not os.fstat(file.fileno()).st_size:
-                        part.unlink(missing_ok=True)
-        except OSError as error:
-            raise EagleError(f"cannot write {part}: {error.strerror}") from error
-        return size
-
-    async def to_stream(
-        self, source: Source, stream: BinaryIO | None, progress: ByteCounter
+    async def download(
+        self, source: Source, out: Destination, advance: Advance = lambda _: None
     ) -> int:
-        """Write ``source`` to ``stream``, or discard it. Returns its size.
-
-        `DigestMismatch` can come only after the last byte.
-        """
+        """Write ``source`` and return its size. `DigestMismatch` comes after the last byte."""
+        if isinstance(out, Path):
+            return await self._to_file(source, out, advance)
         digest, size = hashlib.sha256(), 0
-        async with self._get(source.path, source.query, {}) as response:
-            async for chunk in self._chunks(response):
+        async with self._request("GET", source.path, source.query, {}) as response:
+            async for chunk in response.content.iter_chunked(_CHUNK):
                 digest.update(chunk)
                 size += len(chunk)
-                if stream is not None:
-                    await asyncio.to_thread(stream.write, chunk)
-                progress(len(chunk))
-        _check(source, digest.hexdigest())
+                if out is not None:
+                    await asyncio.to_thread(out.write, chunk)
+                advance(len(chunk))
+        _verify(source, digest.hexdigest())
         return size
 
-    async def _resume(self, source: Source, file: BinaryIO, progress: ByteCounter) -> int:
-        digest, size = await asyncio.to_thread(_hash_of, file)
-        progress(size)
-        for attempt in range(_ATTEMPTS):
+    async def _to_file(self, source: Source, path: Path, advance: Advance) -> int:
+        """The file is ``.NAME.part`` until it is verified. A later call resumes that."""
+        part = path.with_name(f".{path.name}.part")
+        with _writing(part), part.open("a+b") as file:
             try:
-                if source.size is None or size < source.size:
-                    headers = {"Range": f"bytes={size}-"} if size else {}
-                    async with self._get(source.path, source.query, headers) as response:
-                        if response.status != 206 and size:
-                            file.truncate(0)
-                            progress(-size)
-                            digest, size = hashlib.sha256(), 0
-                        async for chunk in self._chunks(response):
-                            file.write(chunk)
-                            digest.update(chunk)
-                            size += len(chunk)
-                            progress(len(chunk))
+                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError as error:
+                raise EagleError(f"another eagle-node get is writing {path}") from error
+            try:
+                _verify(source, await self._resume(source, file, advance))
+                file.flush()
+                await asyncio.to_thread(os.fsync, file.fileno())
+                os.replace(part, path)
+            except DigestMismatch:
+                file.truncate(0)
+                raise
+            finally:
+                if not os.fstat(file.fileno()).st_size:
+                    part.unlink(missing_ok=True)
+            return file.tell()
+
+    async def _resume(self, source: Source, file: io.BufferedRandom, advance: Advance) -> str:
+        """Append what ``file`` lacks. Returns the hex digest of all its bytes."""
+        file.seek(0)
+        digest = await asyncio.to_thread(hashlib.file_digest, file, "sha256")
+        advance(file.tell())
+        for attempt in range(1, _ATTEMPTS + 1):
+            size = file.tell()
+            if source.size is not None and size >= source.size:
                 break
-            except _RangeNotSatisfiable:
+            headers = {"Range": f"bytes={size}-"} if size else {}
+            try:
+                async with self._request("GET", source.path, source.query, headers) as response:
+                    if response.status == 416:  # the file is complete
+                        break
+                    if response.status == 200:  # the body starts at the first byte
+                        file.truncate(file.seek(0))
+                        advance(-size)
+                        digest = hashlib.sha256()
+                    async for chunk in response.content.iter_chunked(_CHUNK):
+                        file.write(chunk)
+                        digest.update(chunk)
+                        advance(len(chunk))
                 break
             except Unavailable:
-                if attempt == _ATTEMPTS - 1:
+                if attempt == _ATTEMPTS:
                     raise
-        _check(source, digest.hexdigest())
-        return size
+        return digest.hexdigest()
 
-    async def _chunks(self, response: aiohttp.ClientResponse) -> AsyncIterator[bytes]:
-        while True:
-            with self._translated():
-                chunk = await response.content.read(_CHUNK)
-            if not chunk:
-                return
-            yield chunk
-
-    @contextlib.asynccontextmanager
-    async def _get(
-        self, path: str, query: Mapping[str, str], headers: Mapping[str, str]
+    @asynccontextmanager
+    async def _request(
+        self, method: str, path: str, query: Mapping[str, str], headers: Mapping[str, str]
     ) -> AsyncIterator[aiohttp.ClientResponse]:
-        assert self._session is not None, "used outside of its `async with`"
-        url = URL(self._proxy + path).with_query(query)
-        with self._translated():
-            response = await self._session.get(url, headers=headers)
+        """A successful response. Errors while the block reads it are translated too."""
+        accepted = (200, 206, 416) if "Range" in headers else (200,)
+        url = self._proxy + path
         try:
-            await self._raise_for_status(response)
-            yield response
-        finally:
-            response.release()
-
-    async def _raise_for_status(self, response: aiohttp.ClientResponse) -> None:
-        if response.status == 416:
-            raise _RangeNotSatisfiable
-        if response.status not in (200, 206):
-            with self._translated():
-                message = _message(await response.read())
-            kind = Unavailable if response.status >= 500 else DownloadRefused
-            raise kind(f"{response.status} {response.reason}: {message}")
-
-    @contextlib.contextmanager
-    def _translated(self) -> Iterator[None]:
-        try:
-            yield
+            async with self._session.request(method, url, params=query, headers=headers) as reply:
+                if reply.status not in accepted:
+                    text = f"{reply.status} {reply.reason}: {_message(await reply.read())}"
+                    raise Unavailable(text) if reply.status >= 500 else EagleError(text)
+                yield reply
         except aiohttp.ClientConnectorError as error:
-            raise Unavailable(
-                f"no node answers at {self._proxy}: {error_text(error)}; start one with "
-                "eagle-node run, or name another with --proxy"
-            ) from error
+            text = f"no node answers at {self._proxy}: {error_text(error)}"
+            remedy = "start one with eagle-node run, or name another with --proxy"
+            raise Unavailable(f"{text}; {remedy}") from error
         except (aiohttp.ClientError, TimeoutError) as error:
             raise Unavailable(f"{self._proxy}: {error_text(error)}") from error
 
 
-class _RangeNotSatisfiable(EagleError):
-    """Status 416: the partial file is already complete."""
-
-
-def _lock(file: BinaryIO, path: Path) -> None:
-    """Lock the partial file against a second ``get``."""
-    try:
-        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError as error:
-        raise EagleError(f"another eagle-node get is writing {path}") from error
-
-
-def _hash_of(file: BinaryIO) -> tuple[hashlib._Hash, int]:
-    """Hash a partial file; returns hash and size, and leaves the position at its end."""
-    digest, size = hashlib.sha256(), 0
-    file.seek(0)
-    while chunk := file.read(_CHUNK):
-        digest.update(chunk)
-        size += len(chunk)
-    return digest, size
-
-
-def _check(source: Source, found: str) -> None:
+def _verify(source: Source, found: str) -> None:
     if f"sha256:{found}" != source.digest:
         raise DigestMismatch(f"asked for {source.digest} and got sha256:{found}; discarded")
 
@@ -380,186 +259,15 @@ def _message(body: bytes) -> str:
         return repr(body[:200])
 
 
-_MAX_PARALLEL_BLOBS = 4
-_OCI_LAYOUT = json.dumps({"imageLayoutVersion": "1.0.0"})
-_REF_NAME = "org.opencontainers.image.ref.name"
-_FULL_NAME = "io.containerd.image.name"
-"""containerd, docker and podman read the image name from this annotation."""
-
-
-class ImageContents(Struct, frozen=True, kw_only=True):
-    """An image's manifests and the blobs that they name."""
-
-    image: ImageReference
-    top: VerifiedManifest
-    """The manifest or index that ``index.json`` refers to."""
-    manifests: tuple[VerifiedManifest, ...]
-    """Image manifests, without indexes."""
-    indexes: tuple[VerifiedManifest, ...] = ()
-    blobs: tuple[BlobDescriptor, ...] = ()
-
-    @property
-    def size(self) -> int:
-        """Bytes of the blobs."""
-        return sum(blob.size for blob in self.blobs)
-
-
-async def resolve(fetcher: Fetcher, image: ImageReference, platform: str) -> ImageContents:
-    """The manifests of ``image`` for a platform, or for ``all``; empty: for this host.
-
-    A single-platform image is accepted unless ``platform`` names another one.
-    """
-    wanted = parse_platform(platform)
-
-    async def read(digest: Digest) -> VerifiedManifest:
-        return await fetcher.manifest(ImageReference(image.repository, digest))
-
-    async def config(manifest: VerifiedManifest) -> bytes:
-        return await _config(fetcher, image, manifest)
-
-    selector = ManifestSelector(image=str(image), read=read, read_config=config)
-    top = await fetcher.manifest(image)
-    chosen = await selector.select(top, wanted, strict=bool(platform))
-    manifests, indexes = chosen.images, chosen.indexes
-    if wanted != ALL:
-        # Windows images have one manifest per OS version: use the first.
-        manifests, indexes = manifests[:1], ()
-    blobs = {
-        blob.digest: blob
-        for each in manifests
-        for blob in all_image_blobs(each.body, image=str(image))
-    }
-    return ImageContents(
-        image=image,
-        top=next(iter(indexes), manifests[0]),
-        manifests=tuple(manifests),
-        indexes=tuple(indexes),
-        blobs=tuple(blobs.values()),
-    )
-
-
-async def to_layout(
-    fetcher: Fetcher, contents: ImageContents, directory: Path, progress: Progress
-) -> None:
-    """Write an OCI image layout, or add to the one that is there (OCI image-spec, image-layout.md).
-
-    Blobs that are there already are kept; ``index.json``, which names the image, is written last.
-    """
-    blobs = directory / "blobs" / "sha256"
+@contextmanager
+def _writing(path: Path) -> Iterator[None]:
     try:
-        _prepare(directory)
-        await _fetch_all(fetcher, contents, blobs, progress)
-        for each in (*contents.indexes, *contents.manifests):
-            write_atomically(blobs / digest_hex(each.digest), each.body)
-        write_atomically(directory / "index.json", _index(directory / "index.json", contents))
+        yield
     except OSError as error:
-        raise EagleError(f"cannot write {directory}: {error.strerror}") from error
+        raise EagleError(f"cannot write {path}: {error.strerror}") from error
 
 
-async def to_archive(
-    fetcher: Fetcher, contents: ImageContents, out: Path | BinaryIO, progress: Progress
-) -> None:
-    """Write what ``docker load`` reads: a tar of an OCI layout with docker's ``manifest.json``.
-
-    For a file, blobs are kept in ``.NAME.parts`` until it is complete, so that a later call
-    resumes.
-    """
-    if len(contents.manifests) != 1:
-        raise EagleError("an archive holds one platform; name it with --platform")
-    if not isinstance(out, Path):
-        with tempfile.TemporaryDirectory(prefix=".eagle-get-") as name:
-            await asyncio.to_thread(
-                _pack, await _docker_layout(fetcher, contents, name, progress), out
-            )
-        return
-    parts = out.with_name(f".{out.name}.parts")
-    try:
-        parts.mkdir(exist_ok=True)
-        layout, packed = (
-            await _docker_layout(fetcher, contents, parts, progress),
-            parts / "image.tar",
-        )
-        with packed.open("wb") as file:
-            await asyncio.to_thread(_pack, layout, file)
-        os.replace(packed, out)
-        await asyncio.to_thread(shutil.rmtree, parts)
-    except OSError as error:
-        raise EagleError(f"cannot write {out}: {error.strerror}") from error
-
-
-async def _docker_layout(
-    fetcher: Fetcher, contents: ImageContents, parent: Path | str, progress: Progress
-) -> Path:
-    """Write or resume the layout in ``parent`` that becomes the archive."""
-    layout = Path(parent) / digest_hex(contents.top.digest)
-    await to_layout(fetcher, contents, layout, progress)
-    (layout / "manifest.json").write_text(json.dumps([_docker_entry(contents)]))
-    return layout
-
-
-async def to_cache(fetcher: Fetcher, contents: ImageContents, progress: Progress) -> None:
-    """Read every blob to its end, so that the node has all of them."""
-    slots = asyncio.Semaphore(_MAX_PARALLEL_BLOBS)
-
-    async def read(blob: BlobDescriptor) -> None:
-        async with slots:
-            source = blob_source(contents.image.repository, blob.digest, blob.size)
-            with progress.item(blob.digest, blob.size) as advance:
-                await fetcher.to_stream(source, None, advance)
-
-    await gather_or_cancel([read(blob) for blob in contents.blobs])
-
-
-async def _config(fetcher: Fetcher, image: ImageReference, manifest: VerifiedManifest) -> bytes:
-    """The manifest's image config; empty if it has none."""
-    if (named := image_config(manifest.body)) is None:
-        return b""
-    content = io.BytesIO()
-    source = blob_source(image.repository, named.digest, named.size)
-    await fetcher.to_stream(source, content, lambda _: None)
-    return content.getvalue()
-
-
-def _prepare(directory: Path) -> None:
-    """Create a layout unless there is one. Refuses other non-empty directories."""
-    if directory.exists() and not (directory / "oci-layout").exists():
-        empty = directory.is_dir() and not any(directory.iterdir())
-        if not empty:
-            raise EagleError(f"{directory} exists and is not an OCI layout; choose another -o")
-    (directory / "blobs" / "sha256").mkdir(parents=True, exist_ok=True)
-    write_atomically(directory / "oci-layout", _OCI_LAYOUT.encode())
-
-
-async def _fetch_all(
-    fetcher: Fetcher, contents: ImageContents, blobs: Path, progress: Progress
-) -> None:
-    slots = asyncio.Semaphore(_MAX_PARALLEL_BLOBS)
-
-    async def download(blob: BlobDescriptor) -> None:
-        async with slots:
-            path = blobs / digest_hex(blob.digest)
-            with progress.item(blob.digest, blob.size) as advance:
-                if await asyncio.to_thread(_is_complete, path, blob):
-                    advance(blob.size)
-                    return
-                source = blob_source(contents.image.repository, blob.digest, blob.size)
-                await fetcher.to_file(source, path, advance)
-
-    await gather_or_cancel([download(blob) for blob in contents.blobs])
-
-
-def _is_complete(path: Path, blob: BlobDescriptor) -> bool:
-    """Whether ``path`` has the blob's size and digest."""
-    try:
-        if path.stat().st_size != blob.size:
-            return False
-        with path.open("rb") as file:
-            return hashlib.file_digest(file, "sha256").hexdigest() == digest_hex(blob.digest)
-    except FileNotFoundError:
-        return False
-
-
-async def gather_or_cancel(work: Sequence[Coroutine[Any, Any, T]]) -> list[T]:
+async def gather_or_cancel(work: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
     """Run concurrently; the first error cancels the rest and is raised unwrapped."""
     try:
         async with asyncio.TaskGroup() as group:
@@ -569,58 +277,153 @@ async def gather_or_cancel(work: Sequence[Coroutine[Any, Any, T]]) -> list[T]:
     return [task.result() for task in tasks]
 
 
-def _index(path: Path, contents: ImageContents) -> bytes:
-    """The layout's index with this image in it; one of the same name is replaced."""
-    name = str(contents.image.reference)
-    kept: list[Any] = []
-    if path.exists():
+class RemoteImage(Struct, frozen=True):
+    """An image whose manifests are here, and whose blobs can be downloaded."""
+
+    fetcher: Fetcher
+    name: ImageReference
+    indexes: list[VerifiedManifest]
+    manifests: list[VerifiedManifest]
+    blobs: list[BlobDescriptor]
+
+    @property
+    def top(self) -> VerifiedManifest:
+        """The index or manifest that ``index.json`` refers to."""
+        return (self.indexes or self.manifests)[0]
+
+    async def download_blobs(self, directory: Path | None, bars: ProgressBars) -> None:
+        """Write the blobs that ``directory`` lacks. Without one, only the node keeps them."""
+        slots = asyncio.Semaphore(_MAX_PARALLEL_BLOBS)
+
+        async def download(blob: BlobDescriptor) -> None:
+            source = blob_source(self.name.repository, blob.digest, blob.size)
+            path = directory / digest_hex(blob.digest) if directory else None
+            async with slots:
+                with bars.bar(blob.digest, blob.size) as advance:
+                    if path is not None and await asyncio.to_thread(_is_complete, path, blob):
+                        advance(blob.size)
+                    else:
+                        await self.fetcher.download(source, path, advance)
+
+        await gather_or_cancel(map(download, self.blobs))
+
+    async def to_layout(self, directory: Path, bars: ProgressBars) -> None:
+        """Write an OCI image layout, or add to one (OCI image-spec, image-layout.md).
+
+        ``index.json``, which names the image, is written last.
+        """
+        blobs, index = directory / "blobs" / "sha256", directory / "index.json"
+        with _writing(directory):
+            _create_layout(directory)
+            await self.download_blobs(blobs, bars)
+            for each in (*self.indexes, *self.manifests):
+                write_atomically(blobs / digest_hex(each.digest), each.body)
+            write_atomically(index, self._index(index))
+
+    async def to_archive(self, out: Path | BinaryIO, bars: ProgressBars) -> None:
+        """Write what ``docker load`` reads: a tar of an OCI layout with ``manifest.json``.
+
+        For a file, blobs stay in ``.NAME.parts`` until it is complete, so a later call resumes.
+        """
+        if len(self.manifests) != 1:
+            raise EagleError("an archive holds one platform; name it with --platform")
+        if not isinstance(out, Path):
+            with tempfile.TemporaryDirectory(prefix=".eagle-get-") as temporary:
+                await asyncio.to_thread(_pack, await self._for_docker(Path(temporary), bars), out)
+            return
+        parts = out.with_name(f".{out.name}.parts")
+        with _writing(out):
+            parts.mkdir(exist_ok=True)
+            layout, packed = await self._for_docker(parts, bars), parts / "image.tar"
+            with packed.open("wb") as file:
+                await asyncio.to_thread(_pack, layout, file)
+            os.replace(packed, out)
+            await asyncio.to_thread(shutil.rmtree, parts)
+
+    async def _for_docker(self, parent: Path, bars: ProgressBars) -> Path:
+        """A layout in ``parent``, with the ``manifest.json`` of docker's image spec v1.2."""
+        layout = parent / digest_hex(self.top.digest)
+        await self.to_layout(layout, bars)
+        manifest = json.loads(self.manifests[0].body)
+        descriptors = (manifest["config"], *manifest["layers"])
+        config, *layers = (f"blobs/sha256/{digest_hex(each['digest'])}" for each in descriptors)
+        tags = None if ":" in self.name.reference else [str(self.name)]
+        entry = {"Config": config, "RepoTags": tags, "Layers": layers}
+        (layout / "manifest.json").write_text(json.dumps([entry]))
+        return layout
+
+    def _index(self, path: Path) -> bytes:
+        """The index at ``path`` with this image in it; one of the same name is replaced."""
+        top, name = self.top, str(self.name.reference)
         try:
-            kept = json.loads(path.read_text())["manifests"]
-        except (ValueError, LookupError, TypeError) as error:
+            others = json.loads(path.read_text())["manifests"] if path.exists() else []
+            kept = [
+                each for each in others if (each.get("annotations") or {}).get(_REF_NAME) != name
+            ]
+        except (ValueError, LookupError, TypeError, AttributeError):
             raise EagleError(
                 f"{path} is not the index of an OCI layout; choose another -o"
-            ) from error
-    kept = [each for each in kept if _name_of(each) != name]
-    named = {
-        "mediaType": contents.top.media_type,
-        "digest": contents.top.digest,
-        "size": len(contents.top.body),
-        "annotations": {_REF_NAME: name, _FULL_NAME: str(contents.image)},
+            ) from None
+        descriptor = {"mediaType": top.media_type, "digest": top.digest, "size": len(top.body)}
+        descriptor["annotations"] = {_REF_NAME: name, _FULL_NAME: str(self.name)}
+        index = {"schemaVersion": 2, "mediaType": OCI_INDEX, "manifests": [*kept, descriptor]}
+        return json.dumps(index, indent=2).encode()
+
+
+async def resolve_image(fetcher: Fetcher, name: ImageReference, platform: str = "") -> RemoteImage:
+    """Fetch the manifests for a platform, or for ``all``; empty: for this host.
+
+    A single-platform image is accepted unless ``platform`` names another one.
+    """
+
+    async def read(digest: Digest) -> VerifiedManifest:
+        return await fetcher.manifest(ImageReference(name.repository, digest))
+
+    async def read_config(manifest: VerifiedManifest) -> bytes:
+        content = io.BytesIO()
+        if config := images.image_config(manifest.body):
+            await fetcher.download(blob_source(name.repository, config.digest), content)
+        return content.getvalue()
+
+    wanted = images.parse_platform(platform)
+    selector = images.ManifestSelector(image=str(name), read=read, read_config=read_config)
+    chosen = await selector.select(await fetcher.manifest(name), wanted, strict=bool(platform))
+    indexes, manifests = list(chosen.indexes), list(chosen.images)
+    if wanted != images.ALL:
+        indexes, manifests = [], manifests[:1]  # Windows images have one for each OS version
+    blobs = {
+        blob.digest: blob
+        for manifest in manifests
+        for blob in images.all_image_blobs(manifest.body, image=str(name))
     }
-    document = {
-        "schemaVersion": 2,
-        "mediaType": "application/vnd.oci.image.index.v1+json",
-        "manifests": [*kept, named],
-    }
-    return json.dumps(document, indent=2).encode()
+    return RemoteImage(fetcher, name, indexes, manifests, list(blobs.values()))
 
 
-def _name_of(descriptor: Any) -> str:
-    annotations = descriptor.get("annotations") if isinstance(descriptor, dict) else None
-    return str(annotations.get(_REF_NAME, "")) if isinstance(annotations, dict) else ""
+def _create_layout(directory: Path) -> None:
+    """Create a layout unless there is one. Refuses other non-empty directories."""
+    marker = directory / "oci-layout"
+    if (
+        directory.exists()
+        and not marker.exists()
+        and (directory.is_file() or os.listdir(directory))
+    ):
+        raise EagleError(f"{directory} exists and is not an OCI layout; choose another -o")
+    (directory / "blobs" / "sha256").mkdir(parents=True, exist_ok=True)
+    write_atomically(marker, b'{"imageLayoutVersion": "1.0.0"}')
 
 
-def _docker_entry(contents: ImageContents) -> dict[str, Any]:
-    """The image in ``manifest.json`` (docker's image specification v1.2)."""
-    document = json.loads(contents.manifests[0].body)
-    layers = [f"blobs/sha256/{digest_hex(layer['digest'])}" for layer in document["layers"]]
-    tagged = ":" not in contents.image.reference
-    return {
-        "Config": f"blobs/sha256/{digest_hex(document['config']['digest'])}",
-        "RepoTags": [str(contents.image)] if tagged else None,
-        "Layers": layers,
-    }
+def _is_complete(path: Path, blob: BlobDescriptor) -> bool:
+    if not path.exists() or path.stat().st_size != blob.size:
+        return False
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest() == digest_hex(blob.digest)
 
 
 def _pack(layout: Path, out: BinaryIO) -> None:
+    """Write a tar without owners and times."""
     with tarfile.open(fileobj=out, mode="w|", format=tarfile.PAX_FORMAT) as tar:
-        for path in sorted(layout.rglob("*")):
-            if path.is_file():
-                tar.add(path, arcname=str(path.relative_to(layout)), filter=_anonymous)
-
-
-def _anonymous(member: tarfile.TarInfo) -> tarfile.TarInfo:
-    member.uid = member.gid = member.mtime = 0
-    member.uname = member.gname = ""
-    member.mode = 0o644
-    return member
+        for path in sorted(filter(Path.is_file, layout.rglob("*"))):
+            member = tarfile.TarInfo(str(path.relative_to(layout)))
+            member.size = path.stat().st_size
+            with path.open("rb") as file:
+                tar.addfile(member, file)

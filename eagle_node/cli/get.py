@@ -5,324 +5,102 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
+import os
 import sys
 import time
-from collections.abc import AsyncIterator, Iterator, Mapping
-from contextlib import asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator
+from contextlib import aclosing, asynccontextmanager
 from pathlib import Path
 
-from eagle_node.api.schema import ServedFrom
+from eagle_node.cli.arguments import PROXY_VARIABLE
 from eagle_node.cli.download_image import (
+    Destination,
     Fetcher,
-    Progress,
-    ResolvedFile,
+    ProgressBars,
     Source,
     blob_source,
     file_source,
-    resolve,
-    to_archive,
-    to_cache,
-    to_layout,
+    resolve_image,
 )
-from eagle_node.cli.node_api import api_client, proxy_url
+from eagle_node.cli.node_api import api_client
 from eagle_node.cli.output import Exit
 from eagle_node.cli.run import until_signal
 from eagle_node.common.errors import BadDigest, EagleError, Unavailable, UsageError
-from eagle_node.common.tasks import TaskSet
+from eagle_node.common.tasks import background
 from eagle_node.common.text import format_size
-from eagle_node.common.values import Digest, parse_digest
+from eagle_node.common.values import Digest, digest_hex, parse_digest
+from eagle_node.config.load import parse_value
+from eagle_node.config.values import parse_http_url
 from eagle_node.registry.images import ImageReference, parse_image, parse_platform
 from eagle_node.registry.names import DOCKER_HUB, BadName
+from eagle_node.runtimes.system_files import DEFAULT_PROXY
 
-_POLL_S = 1.0
-_NAMES = {"cache": "the cache", "peers": "peers", "registry": "the registry"}
-"""The same words as in the log of pulls."""
-
-
-class SourceCounter:
-    """Bytes per source that the node has served since `begin`, to all its clients."""
-
-    def __init__(self, arguments: argparse.Namespace) -> None:
-        self._arguments = arguments
-        self._before: ServedFrom | None = None
-
-    async def begin(self) -> None:
-        """Read the node's counters as the baseline."""
-        self._before = await self._served()
-
-    async def so_far(self) -> Mapping[str, int] | None:
-        """Bytes by source; None if the control API does not answer."""
-        after = await self._served() if self._before is not None else None
-        if self._before is None or after is None:
-            return None
-        before = self._before
-        return {
-            "cache": max(0, after.cache - before.cache),
-            "peers": max(0, after.peers - before.peers),
-            "registry": max(0, after.registry - before.registry),
-        }
-
-    async def _served(self) -> ServedFrom | None:
-        try:
-            async with api_client(self._arguments) as api:
-                return (await api.status()).traffic.served_from
-        except Unavailable:
-            return None
-
-
-def _format_sources(sources: Mapping[str, int]) -> str:
-    """``48.0 MiB from the cache, 0 B from peers, 1.2 KiB from the registry``."""
-    return ", ".join(f"{format_size(count)} from {_NAMES[name]}" for name, count in sources.items())
-
-
-@asynccontextmanager
-async def _show_progress(
-    sources: SourceCounter, *, total: int | None, quiet: bool
-) -> AsyncIterator[Progress]:
-    """Show progress bars, with the bytes per source, while the block lasts."""
-    tasks = TaskSet()
-    with Progress(total=total, quiet=quiet) as progress:
-        if progress.is_shown:
-            tasks.spawn(_watch(sources, progress), name="source-split")
-        try:
-            yield progress
-        finally:
-            await tasks.cancel()
-
-
-async def _watch(sources: SourceCounter, progress: Progress) -> None:
-    while True:
-        await asyncio.sleep(_POLL_S)
-        if (found := await sources.so_far()) is not None:
-            parts = (
-                f"{format_size(count)} from {_NAMES[name]}"
-                for name, count in found.items()
-                if count
-            )
-            progress.show_sources(" · ".join(parts))
-
-
-STDOUT = "-"
-_TRUST = {
+_STDOUT = "-"
+_SOURCES = {"cache": "the cache", "peers": "peers", "registry": "the registry"}
+"""The fields of `ServedFrom`, in the words of the log of pulls."""
+_TRUST_NOTICES = {
     "first": "First download of this URL: its digest is recorded, and later downloads must match.",
     "new": "The new digest replaces the recorded one.",
 }
-"""Notices by `ResolvedFile.trust`."""
 
 
-def get(arguments: argparse.Namespace) -> int:
+def get(arguments: argparse.Namespace) -> Exit:
     """Validate the arguments, then download."""
-    authorization = _authorization(arguments.header)
+    authorization = _authorization(arguments.header or [])
     is_url = arguments.what.startswith(("http://", "https://"))
-    if not is_url and (arguments.digest or arguments.trust_new):
-        raise UsageError("--digest and --trust-new are for files; an image is IMAGE@sha256:…")
-    if is_url:
-        work = _get_url(arguments, _digest(arguments), authorization)
-    elif arguments.blob:
-        work = _get_blob(arguments, _blob(arguments), authorization)
-    else:
-        image = _image(arguments.what)
-        parse_platform(arguments.platform)
-        work = _get_image(arguments, image, authorization)
+    wanted, out = _file(arguments) if is_url else _image_or_blob(arguments)
+    proxy = arguments.proxy or os.environ.get(PROXY_VARIABLE) or DEFAULT_PROXY
+    proxy = parse_value(parse_http_url, proxy, "--proxy")
+    work = _GetCommand(arguments, out).run(wanted, proxy, authorization)
     return asyncio.run(until_signal(work, on_sigterm=Exit.INTERRUPTED))
 
 
-async def _get_url(
-    arguments: argparse.Namespace, digest: Digest | None, authorization: str | None
-) -> Exit:
-    """Download a file by the given or the recorded digest."""
-    _reject_image_options(arguments)
-    out = arguments.output or _name_of(arguments.what)
-    started, sources = time.monotonic(), await _start_counter(arguments)
-    async with Fetcher(proxy_url(arguments), authorization=authorization) as fetcher:
-        trust = "given"
-        if digest is None:
-            file = await _resolve(arguments, fetcher)
-            digest, trust = file.digest, file.trust
-            source = file_source(arguments.what, digest, file.size)
-        else:
-            source = file_source(arguments.what, digest)
-        out, size = await _download(arguments, fetcher, source, out, sources)
-    await _print_result(arguments, out, digest, size, started, sources, trust=trust)
-    return Exit.OK
-
-
-async def _resolve(arguments: argparse.Namespace, fetcher: Fetcher) -> ResolvedFile:
-    with Progress(total=None, quiet=arguments.json) as progress:
-        total = 0
-
-        def received(count: int) -> None:
-            nonlocal total
-            advance(max(0, count - total))
-            total = max(total, count)
-
-        with progress.item("reading", None) as advance:
-            return await fetcher.resolve(
-                arguments.what, trust_new=arguments.trust_new, progress=received
-            )
-
-
-async def _get_blob(
-    arguments: argparse.Namespace, source: Source, authorization: str | None
-) -> Exit:
-    _reject_image_options(arguments)
-    out = arguments.output or source.digest.removeprefix("sha256:")
-    started, sources = time.monotonic(), await _start_counter(arguments)
-    async with Fetcher(proxy_url(arguments), authorization=authorization) as fetcher:
-        out, size = await _download(arguments, fetcher, source, out, sources)
-    await _print_result(arguments, out, source.digest, size, started, sources)
-    return Exit.OK
-
-
-async def _download(
-    arguments: argparse.Namespace,
-    fetcher: Fetcher,
-    source: Source,
-    out: str,
-    sources: SourceCounter,
-) -> tuple[str, int]:
-    """Download a blob or file. Returns the destination (empty for the cache) and the size."""
-    async with _show_progress(sources, total=source.size, quiet=arguments.json) as progress:
-        with progress.item(source.digest, source.size) as advance:
-            if arguments.format == "cache":
-                return "", await fetcher.to_stream(source, None, advance)
-            if out == STDOUT:
-                size = await fetcher.to_stream(source, sys.stdout.buffer, advance)
-                sys.stdout.buffer.flush()
-                return out, size
-            path = Path(out)
-            _require_directory(path.parent)
-            with _resume_hint():
-                return out, await fetcher.to_file(source, path, advance)
-
-
-@contextmanager
-def _resume_hint() -> Iterator[None]:
-    """Print how to resume if the block is interrupted."""
-    try:
-        yield
-    except asyncio.CancelledError:
-        print(
-            "eagle-node: interrupted; run the same command again to resume",
-            file=sys.stderr,
-        )
-        raise
-
-
-async def _get_image(
-    arguments: argparse.Namespace,
-    image: ImageReference,
-    authorization: str | None,
-) -> Exit:
-    layout = arguments.format in (None, "oci")
-    name = image.repository.name.rpartition("/")[2]
-    out = arguments.output or (name if layout else f"{name}.tar")
-    if layout and out == STDOUT:
-        raise UsageError("an OCI layout is a directory; use --format docker for standard output")
-    started, sources = time.monotonic(), await _start_counter(arguments)
-    async with Fetcher(proxy_url(arguments), authorization=authorization) as fetcher:
-        pulled = await resolve(fetcher, image, arguments.platform)
-        async with _show_progress(sources, total=pulled.size, quiet=arguments.json) as progress:
-            if layout:
-                with _resume_hint():
-                    await to_layout(fetcher, pulled, Path(out), progress)
-            elif arguments.format == "cache":
-                out = ""
-                await to_cache(fetcher, pulled, progress)
-            elif out == STDOUT:
-                await to_archive(fetcher, pulled, sys.stdout.buffer, progress)
-            else:
-                path = Path(out)
-                _require_directory(path.parent)
-                with _resume_hint():
-                    await to_archive(fetcher, pulled, path, progress)
-    await _print_result(arguments, out, pulled.top.digest, pulled.size, started, sources)
-    return Exit.OK
-
-
-async def _print_result(
-    arguments: argparse.Namespace,
-    out: str,
-    digest: Digest,
-    size: int,
-    started: float,
-    sources: SourceCounter,
-    *,
-    trust: str | None = None,
-) -> None:
-    """Print digest, size, time and sources of the download."""
-    seconds = time.monotonic() - started
-    parts = await sources.so_far()
-    if arguments.json:
-        document: dict[str, object] = {"digest": digest, "size": size}
-        document |= {"seconds": round(seconds, 3), "from": parts}
-        document |= {"trust": trust} if trust is not None else {}
-        print(
-            json.dumps({"output": out or None, **document}),
-            file=sys.stderr if out == STDOUT else sys.stdout,
-        )
-        return
-    rate = format_size(size / seconds) if seconds > 0 else "-"
-    where = "the node's cache" if not out else "standard output" if out == STDOUT else out
-    line = f"{digest} in {where}: {format_size(size)} in {seconds:.1f} s ({rate}/s)"
-    if parts is not None:
-        line += f"; this node served {_format_sources(parts)}"
-    print(line, file=sys.stderr)
-    if trust in _TRUST:
-        print(_TRUST[trust], file=sys.stderr)
-
-
-async def _start_counter(arguments: argparse.Namespace) -> SourceCounter:
-    sources = SourceCounter(arguments)
-    await sources.begin()
-    return sources
-
-
-def _authorization(headers: list[str] | None) -> str | None:
+def _authorization(headers: list[str]) -> str | None:
     found = None
-    for header in headers or ():
-        name, colon, value = header.partition(":")
-        if name.strip().lower() != "authorization" or not colon or not value.strip():
-            raise UsageError(
-                f"-H {name.strip()[:40]!r}: only Authorization is passed on, since other nodes may "
-                "fetch this for us"
-            )
-        found = value.strip()
+    for header in headers:
+        name, _, found = map(str.strip, header.partition(":"))
+        if name.lower() != "authorization" or not found:
+            reason = "only Authorization is passed on, since other nodes may fetch this for us"
+            raise UsageError(f"-H {name[:40]!r}: {reason}")
     return found
 
 
-def _image(text: str) -> ImageReference:
+def _file(arguments: argparse.Namespace) -> tuple[Source | str, str]:
+    """The file (only its URL if the digest is unknown), and the output, named as by curl -O."""
+    wanted = url = arguments.what
+    if arguments.digest is not None:
+        if arguments.trust_new:
+            raise UsageError("--trust-new and --digest exclude each other")
+        try:
+            wanted = file_source(url, parse_digest(arguments.digest))
+        except BadDigest as error:
+            raise UsageError(f"--digest: {error}") from error
+    _reject_image_options(arguments)
+    name = url.partition("?")[0].partition("://")[2].partition("/")[2].rpartition("/")[2]
+    if not arguments.output and name in ("", ".", ".."):
+        raise UsageError(f"{url} has no file name; use -o FILE")
+    return wanted, arguments.output or name
+
+
+def _image_or_blob(arguments: argparse.Namespace) -> tuple[ImageReference | Source, str]:
+    """The image or blob, and the output."""
+    if arguments.digest or arguments.trust_new:
+        raise UsageError("--digest and --trust-new are for files; an image is IMAGE@sha256:…")
     try:
-        return parse_image(text, default_registry=DOCKER_HUB)
+        image = parse_image(arguments.what, default_registry=DOCKER_HUB)
     except (BadName, BadDigest) as error:
         raise UsageError(str(error)) from error
-
-
-def _blob(arguments: argparse.Namespace) -> Source:
-    image = _image(arguments.what)
-    if ":" not in image.reference:
-        raise UsageError("a blob is named by its digest: REPOSITORY@sha256:…")
-    return blob_source(image.repository, Digest(image.reference))
-
-
-def _digest(arguments: argparse.Namespace) -> Digest | None:
-    """The value of ``--digest``, if given."""
-    if arguments.digest is None:
-        return None
-    if arguments.trust_new:
-        raise UsageError("--trust-new and --digest exclude each other")
-    try:
-        return parse_digest(arguments.digest)
-    except BadDigest as error:
-        raise UsageError(f"--digest: {error}") from error
-
-
-def _name_of(what: str) -> str:
-    """As curl -O names it: the last part of the URL's path."""
-    name = what.partition("?")[0].partition("://")[2].partition("/")[2].rpartition("/")[2]
-    if not name or name in (".", ".."):
-        raise UsageError(f"{what} has no file name; use -o FILE")
-    return name
+    if arguments.blob:
+        if ":" not in image.reference:
+            raise UsageError("a blob is named by its digest: REPOSITORY@sha256:…")
+        _reject_image_options(arguments)
+        digest = Digest(image.reference)
+        return blob_source(image.repository, digest), arguments.output or digest_hex(digest)
+    parse_platform(arguments.platform)
+    name, is_layout = image.repository.name.rpartition("/")[2], arguments.format in (None, "oci")
+    if is_layout and arguments.output == _STDOUT:
+        raise UsageError("an OCI layout is a directory; use --format docker for standard output")
+    return image, arguments.output or (name if is_layout else f"{name}.tar")
 
 
 def _reject_image_options(arguments: argparse.Namespace) -> None:
@@ -332,6 +110,104 @@ def _reject_image_options(arguments: argparse.Namespace) -> None:
         raise UsageError("--platform is for images")
 
 
-def _require_directory(directory: Path) -> None:
-    if not directory.is_dir():
-        raise EagleError(f"there is no directory {directory}")
+class _GetCommand:
+    """Downloads with progress bars, and prints the result."""
+
+    def __init__(self, arguments: argparse.Namespace, out: str) -> None:
+        self._arguments = arguments
+        self._out = None if arguments.format == "cache" else out
+        self._baseline: dict[str, int] | None = dict.fromkeys(_SOURCES, 0)
+
+    async def run(
+        self, wanted: ImageReference | Source | str, proxy: str, authorization: str | None
+    ) -> None:
+        started, self._baseline = time.monotonic(), await self._served()
+        trust = "given" if self._arguments.digest else None
+        async with aclosing(Fetcher(proxy, authorization)) as fetcher:
+            if isinstance(wanted, str):
+                wanted, trust = await self._resolve_file(fetcher, wanted)
+            if isinstance(wanted, ImageReference):
+                digest, size = await self._get_image(fetcher, wanted)
+            else:
+                async with self._progress(wanted.size) as bars:
+                    with bars.bar(digest := wanted.digest, wanted.size) as advance:
+                        size = await fetcher.download(wanted, self._destination(), advance)
+        await self._print_result(digest, size, time.monotonic() - started, trust)
+
+    async def _resolve_file(self, fetcher: Fetcher, url: str) -> tuple[Source, str]:
+        bars = ProgressBars(None, quiet=self._arguments.json)
+        with bars, bars.bar("reading", None) as advance:
+            return await fetcher.resolve(url, advance, trust_new=self._arguments.trust_new)
+
+    async def _get_image(self, fetcher: Fetcher, name: ImageReference) -> tuple[Digest, int]:
+        image = await resolve_image(fetcher, name, self._arguments.platform)
+        size = sum(blob.size for blob in image.blobs)
+        async with self._progress(size) as bars:
+            if self._out and self._arguments.format != "docker":
+                await image.to_layout(Path(self._out), bars)
+            elif out := self._destination():
+                await image.to_archive(out, bars)
+            else:
+                await image.download_blobs(None, bars)
+        return image.top.digest, size
+
+    def _destination(self) -> Destination:
+        if self._out is None:
+            return None
+        if self._out == _STDOUT:
+            return sys.stdout.buffer
+        if not (path := Path(self._out)).parent.is_dir():
+            raise EagleError(f"there is no directory {path.parent}")
+        return path
+
+    @asynccontextmanager
+    async def _progress(self, total: int | None) -> AsyncIterator[ProgressBars]:
+        """Show bars while the block lasts, and how to resume if it is interrupted."""
+        try:
+            with ProgressBars(total, quiet=self._arguments.json) as bars:
+                async with background(self._show_sources(bars), name="sources"):
+                    yield bars
+            sys.stdout.flush()
+        except asyncio.CancelledError:
+            if self._out not in (None, _STDOUT):
+                hint = "run the same command again to resume"
+                print(f"eagle-node: interrupted; {hint}", file=sys.stderr)
+            raise
+
+    async def _show_sources(self, bars: ProgressBars) -> None:
+        while not bars.disable:
+            await asyncio.sleep(1.0)
+            if served := await self._served():
+                used = {source: count for source, count in served.items() if count}
+                bars.update(bars.all, sources=_format_sources(used, " · "))
+
+    async def _served(self) -> dict[str, int] | None:
+        """Bytes by source that the node has served to all clients since the baseline, if known."""
+        if self._baseline is None:
+            return None
+        try:
+            async with api_client(self._arguments) as api:
+                now = (await api.status()).traffic.served_from
+        except Unavailable:
+            return None
+        return {name: max(0, getattr(now, name) - count) for name, count in self._baseline.items()}
+
+    async def _print_result(
+        self, digest: Digest, size: int, seconds: float, trust: str | None
+    ) -> None:
+        out, served = self._out, await self._served()
+        if self._arguments.json:
+            result = {"output": out, "digest": digest, "size": size, "seconds": round(seconds, 3)}
+            more = {"from": served, "trust": trust} if trust else {"from": served}
+            print(json.dumps(result | more), file=sys.stderr if out == _STDOUT else sys.stdout)
+            return
+        where = {None: "the node's cache", _STDOUT: "standard output"}.get(out, out)
+        line = f"{digest} in {where}: {format_size(size)} in {seconds:.1f} s"
+        sources = f"; this node served {_format_sources(served, ', ')}" if served else ""
+        print(f"{line} ({format_size(size / seconds)}/s){sources}", file=sys.stderr)
+        if trust in _TRUST_NOTICES:
+            print(_TRUST_NOTICES[trust], file=sys.stderr)
+
+
+def _format_sources(served: dict[str, int], gap: str) -> str:
+    return gap.join(f"{format_size(count)} from {_SOURCES[name]}" for name, count in served.items())

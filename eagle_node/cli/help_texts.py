@@ -1,19 +1,5 @@
 """Descriptions and examples for ``--help``, in lines of at most 80 characters."""
 
-from __future__ import annotations
-
-from msgspec import Struct
-
-from eagle_node.config.config import ENVIRONMENT_PREFIX
-
-EXIT_CODES = """\
-exit codes:
-  0    success
-  1    failure: the message says what failed and what to do
-  2    wrong arguments, environment variables or configuration file
-  130  interrupted (Ctrl-C)
-"""
-
 START = """\
 eagle-node is a peer-to-peer registry mirror: container hosts share image layers
 with each other, so the registry sends each layer once.
@@ -28,25 +14,13 @@ All commands: eagle-node --help. Options of a command: eagle-node help COMMAND.
 """
 """Printed when no command is given."""
 
-
-class Text(Struct, frozen=True, kw_only=True):
-    """The help text of a command."""
-
-    summary: str
-    """For the list of commands."""
-    description: str
-    """Above the options."""
-    epilog: str = ""
-    """Below them."""
-
-
-MAIN = Text(
-    summary="",
-    description="""\
+OPTIONS_MARK = "[options]\n"
+# By command, in the order of the help. The first line is the summary for the list of commands.
+TEXTS = {
+    "": """
 A peer-to-peer registry mirror: container hosts share image layers with each
 other, so the registry sends each layer once.
-""",
-    epilog=f"""\
+[options]
 examples:
   eagle-node demo                  Three nodes on this machine pull an image
   eagle-node run --role auto       The same on every host: nodes find each other
@@ -54,20 +28,20 @@ examples:
   eagle-node status                Does the node work, and what does it save?
   eagle-node preheat nginx:1.27    Send an image to all nodes in advance
 
-{EXIT_CODES}
+exit codes:
+  0    success
+  1    failure: the message says what failed and what to do
+  2    wrong arguments, environment variables or configuration file
+  130  interrupted (Ctrl-C)
+
 Help for a command: eagle-node help COMMAND, or eagle-node COMMAND --help
 """,
-)
-
-RUN = Text(
-    summary="Run a node",
-    description="""\
+    "run": """Run a node
 Run a node until it is stopped (SIGTERM or Ctrl-C). Container runtimes pull
 through --proxy-listen: see eagle-node mirror.
-""",
-    epilog=f"""\
+[options]
 An option is a flag, an environment variable or a key in the configuration file:
-  --upload-limit 50MB   {ENVIRONMENT_PREFIX}UPLOAD_LIMIT=50MB   upload-limit = "50MB"
+  --upload-limit 50MB   EAGLE_NODE_UPLOAD_LIMIT=50MB   upload-limit = "50MB"
 A flag overrides the variable, and the variable overrides the file. Repeatable
 options are lists in the file, and separated by spaces in the variable.
 
@@ -80,15 +54,10 @@ examples:
   eagle-node run --registry ghcr.io=https://harbor.example --upload-limit 50MB
   eagle-node run --config /etc/eagle-node/config.toml
 """,
-)
-
-STATUS = Text(
-    summary="Show whether a node works and what it saves",
-    description="""\
+    "status": """Show whether a node works and what it saves
 Show whether a running node works, where the data that clients pulled came from,
 and the node's cache, roles and cluster.
-""",
-    epilog="""\
+[options]
 examples:
   eagle-node status
   eagle-node status --watch 5
@@ -96,147 +65,33 @@ examples:
   eagle-node status --cluster
   eagle-node status --node host-b
 """,
-)
-
-TUI = Text(
-    summary="Open the dashboard, in the terminal or a browser",
-    description="""\
+    "tui": """Open the dashboard, in the terminal or a browser
 Watch and control a running node and its cluster: traffic, transfers, images,
 preheat jobs, events and settings. Press ? for the keys.
-""",
-    epilog="""\
+[options]
 In a browser: eagle-node tui --web prints an address that contains a secret.
 Everyone who has the address can see the node; with --no-read-only they can
 control it. From another machine:
   ssh -L 43080:127.0.0.1:43080 HOST eagle-node tui --web
 """,
-)
-
-GET = Text(
-    summary="Download an image, a blob or a file through the node",
-    description="""\
-Download an image, a blob or a file (HTTPS) through the node on this host, from
-other nodes if they have it. All data is verified. Interrupted downloads resume
-when you run the command again; files get their final name when complete.
-
-Without --digest, a file is pinned to the digest of its first download (trust on
-first use). If the file changes later, the download fails until you accept the
-new digest with --trust-new.
-""",
-    epilog="""\
-examples:
-  eagle-node get ghcr.io/team/app:1.2 -o app    OCI layout in the directory app
-  eagle-node get nginx --format docker -o - | docker load
-  eagle-node get nginx --format cache           Only into the node's cache
-  eagle-node get --blob ghcr.io/team/app@sha256:0123… -o layer.tar.gz
-  eagle-node get https://example.com/model.bin
-  eagle-node get https://example.com/model.bin --digest sha256:0123…
-""",
-)
-
-IMAGES = Text(
-    summary="List the images in the cache, or pin and evict them",
-    description="""\
-List the images in the node's cache. The table shows cached and total layers,
-and the number of nodes that offer the whole image.
-""",
-    epilog="""\
-examples:
-  eagle-node images
-  eagle-node images nginx
-  eagle-node images nginx --all-nodes            # which nodes have it
-  eagle-node images nginx:1.27 --pin --all-nodes
-To send an image to nodes: eagle-node preheat.
-""",
-)
-
-PREHEAT = Text(
-    summary="Send an image to nodes before they pull it",
-    description="""\
-Send an image to nodes before they pull it, and wait until all of them have it.
-The node runs the job: it continues after Ctrl-C and when the node restarts.
-""",
-    epilog="""\
-examples:
-  eagle-node preheat ghcr.io/team/app:1.2
-  eagle-node preheat ghcr.io/team/app:1.2 --nodes zone=eu-1
-  eagle-node preheat nginx --nodes seeders --platform linux/arm64
-  eagle-node preheat nginx --nodes 10% --detach
-  eagle-node preheat nginx --nodes node=host-b
-  eagle-node preheat --list
-""",
-)
-
-DEMO = Text(
-    summary="Try it: several nodes on this machine pull an image",
-    description="""\
-Start a registry and several nodes on this machine, pull an image through all
-nodes at the same time, verify it, and show where the data came from. The demo
-uses loopback only and deletes its files.
-""",
-)
-
-KEYS = Text(
-    summary="Create and rotate the cluster key",
-    description="""\
-Manage the cluster key file. The first key encrypts gossip and signs
-certificates; all keys in the file are accepted.
-""",
-    epilog="""\
-Rotate the key without an outage. Gossip reads the changed file within seconds,
-TLS does not: restart the nodes one by one after each step.
-  eagle-node keys add FILE                On one node
-  eagle-node keys add FILE --from OTHER   On all others, with that node's file
-  eagle-node keys use FILE KEY            On every node: use the new key
-  eagle-node keys remove FILE KEY         On every node: remove the old key
-""",
-)
-
-KEY_ACTIONS = {
-    "generate": Text(
-        summary="Create a file with a new key",
-        description="Create a file with a new random key. Existing files are not replaced.\n",
-    ),
-    "list": Text(
-        summary="Show the ids of the keys",
-        description="Show the ids of the keys, first the one in use. Ids are not secret.\n",
-    ),
-    "add": Text(
-        summary="Accept another key", description="Accept another key, without using it yet.\n"
-    ),
-    "use": Text(
-        summary="Use one of the keys",
-        description="Use one of the keys in the file; the others are still accepted.\n",
-    ),
-    "remove": Text(summary="Remove a key", description="Remove a key that is not in use.\n"),
-}
-
-DOCTOR = Text(
-    summary="Find problems of a node and their solutions",
-    description="""\
+    "doctor": """Find problems of a node and their solutions
 Check this host and its node: ports, clock, disk, limits, certificates, keys,
 container runtimes, and the connections to registries and other nodes. Each
 problem is shown with its solution. Nothing is changed.
 
 Doctor takes the options of eagle-node run (see eagle-node help run). The
 configuration file of the service is found automatically.
-""",
-    epilog="""\
+[options]
 examples:
   eagle-node doctor
   eagle-node doctor --role auto --join 10.0.0.1
   eagle-node doctor --config other-node.toml --json
 """,
-)
-
-MIRROR = Text(
-    summary="Let container runtimes pull through the node",
-    description="""\
+    "mirror": """Let container runtimes pull through the node
 Configure the container runtimes of this host to pull through the node. If the
 node is down or cannot help, they pull from the registry. Your other settings
 are kept, and uninstall restores the files.
-""",
-    epilog="""\
+[options]
 examples:
   eagle-node mirror install --dry-run       Show the changes as a diff
   eagle-node mirror install                 All runtimes and registries
@@ -244,12 +99,7 @@ examples:
   eagle-node mirror check                   Test with a real pull
   eagle-node mirror uninstall
 """,
-)
-
-MIRROR_ACTIONS = {
-    "install": Text(
-        summary="Configure the runtimes",
-        description="""\
+    "mirror install": """Configure the runtimes
 Configure the runtimes to pull through the node:
   containerd    /etc/containerd/certs.d/*/hosts.toml, config_path in config.toml
   docker        /etc/docker/daemon.json
@@ -259,38 +109,85 @@ If a runtime reaches a registry by another address or with a private CA, the
 node's configuration gets the same settings.
 Copies of changed files are kept in /etc/eagle-node/mirror.
 """,
-    ),
-    "uninstall": Text(
-        summary="Restore the runtimes' configuration",
-        description="""\
+    "mirror uninstall": """Restore the runtimes' configuration
 Restore the configuration files. If others have changed a file since, only the
 lines that install added are removed.
 """,
-    ),
-    "show": Text(
-        summary="Show which registries are pulled through the node",
-        description="""\
+    "mirror show": """Show which registries are pulled through the node
 Show which registries are pulled through the node, and the file that says so.
 """,
-    ),
-    "check": Text(
-        summary="Test with a real pull",
-        description="""\
+    "mirror check": """Test with a real pull
 Let each runtime pull a tiny image that only the node has. Exits with 1 if a
 runtime does not pull through the node, and says what to do.
 """,
-    ),
-}
+    "get": """Download an image, a blob or a file through the node
+Download an image, a blob or a file (HTTPS) through the node on this host, from
+other nodes if they have it. All data is verified. Interrupted downloads resume
+when you run the command again; files get their final name when complete.
 
-CA = Text(
-    summary="Let the proxy cache HTTPS traffic to registries",
-    description="""\
+Without --digest, a file is pinned to the digest of its first download (trust on
+first use). If the file changes later, the download fails until you accept the
+new digest with --trust-new.
+[options]
+examples:
+  eagle-node get ghcr.io/team/app:1.2 -o app    OCI layout in the directory app
+  eagle-node get nginx --format docker -o - | docker load
+  eagle-node get nginx --format cache           Only into the node's cache
+  eagle-node get --blob ghcr.io/team/app@sha256:0123… -o layer.tar.gz
+  eagle-node get https://example.com/model.bin
+  eagle-node get https://example.com/model.bin --digest sha256:0123…
+""",
+    "images": """List the images in the cache, or pin and evict them
+List the images in the node's cache. The table shows cached and total layers,
+and the number of nodes that offer the whole image.
+[options]
+examples:
+  eagle-node images
+  eagle-node images nginx
+  eagle-node images nginx --all-nodes            # which nodes have it
+  eagle-node images nginx:1.27 --pin --all-nodes
+To send an image to nodes: eagle-node preheat.
+""",
+    "preheat": """Send an image to nodes before they pull it
+Send an image to nodes before they pull it, and wait until all of them have it.
+The node runs the job: it continues after Ctrl-C and when the node restarts.
+[options]
+examples:
+  eagle-node preheat ghcr.io/team/app:1.2
+  eagle-node preheat ghcr.io/team/app:1.2 --nodes zone=eu-1
+  eagle-node preheat nginx --nodes seeders --platform linux/arm64
+  eagle-node preheat nginx --nodes 10% --detach
+  eagle-node preheat nginx --nodes node=host-b
+  eagle-node preheat --list
+""",
+    "keys": """Create and rotate the cluster key
+Manage the cluster key file. The first key encrypts gossip and signs
+certificates; all keys in the file are accepted.
+[options]
+Rotate the key without an outage. Gossip reads the changed file within seconds,
+TLS does not: restart the nodes one by one after each step.
+  eagle-node keys add FILE                On one node
+  eagle-node keys add FILE --from OTHER   On all others, with that node's file
+  eagle-node keys use FILE KEY            On every node: use the new key
+  eagle-node keys remove FILE KEY         On every node: remove the old key
+""",
+    "keys generate": """Create a file with a new key
+Create a file with a new random key. Existing files are not replaced.
+""",
+    "keys list": """Show the ids of the keys
+Show the ids of the keys, first the one in use. Ids are not secret.
+""",
+    "keys add": "Accept another key\nAccept another key, without using it yet.",
+    "keys use": """Use one of the keys
+Use one of the keys in the file; the others are still accepted.
+""",
+    "keys remove": "Remove a key\nRemove a key that is not in use.",
+    "ca": """Let the proxy cache HTTPS traffic to registries
 Manage the certificate authority (CA) of this host. With it, the proxy decrypts
 and caches what container runtimes pull over HTTPS (HTTPS_PROXY) from the hosts
 of --intercept-host. The CA stays on this host and can only sign for these
 hosts.
-""",
-    epilog="""\
+[options]
 Set it up for a registry (with a configuration file: --config FILE instead of
 --intercept-host):
   eagle-node ca init --intercept-host registry.example
@@ -298,51 +195,32 @@ Set it up for a registry (with a configuration file: --config FILE instead of
   eagle-node run --intercept-host registry.example
 Then restart containerd and dockerd with HTTPS_PROXY=http://127.0.0.1:43002.
 """,
-)
-
-CA_ACTIONS = {
-    "init": Text(
-        summary="Create the CA",
-        description="""\
+    "ca init": """Create the CA
 Create a CA in the data directory. It can only sign for the hosts
 of --intercept-host. An existing CA is kept.
 """,
-    ),
-    "show": Text(
-        summary="Print the CA certificate",
-        description="""\
+    "ca show": """Print the CA certificate
 Print the CA's fingerprint, expiry date, hosts and certificate (PEM).
 """,
-    ),
-    "trust": Text(
-        summary="Install the CA certificate on this host",
-        description="""\
+    "ca trust": """Install the CA certificate on this host
 Install the CA certificate in the system's trust store, and for dockerd, podman
 and others that use their own. Needs root. The proxy decrypts nothing until the
 CA is trusted.
 """,
-    ),
-}
-
-COMPLETION = Text(
-    summary="Print the completion script of a shell",
-    description="Print the completion script for bash, zsh or fish.\n",
-    epilog="""\
+    "demo": """Try it: several nodes on this machine pull an image
+Start a registry and several nodes on this machine, pull an image through all
+nodes at the same time, verify it, and show where the data came from. The demo
+uses loopback only and deletes its files.
+""",
+    "completion": """Print the completion script of a shell
+Print the completion script for bash, zsh or fish.
+[options]
 examples:
   eagle-node completion bash > /usr/share/bash-completion/completions/eagle-node
   eagle-node completion zsh > "${fpath[1]}/_eagle-node"
   eagle-node completion fish > ~/.config/fish/completions/eagle-node.fish
 """,
-)
-
-MAN = Text(
-    summary="Print the manual page",
-    description="Print the manual page: eagle-node man | man -l -\n",
-)
-
-VERSION = Text(summary="Print the version", description="Print the version.\n")
-
-HELP = Text(
-    summary="Show the help of a command",
-    description="Show the help of a command: eagle-node help run\n",
-)
+    "man": "Print the manual page\nPrint the manual page: eagle-node man | man -l -",
+    "version": "Print the version\nPrint the version.",
+    "help": "Show the help of a command\nShow the help of a command: eagle-node help run",
+}

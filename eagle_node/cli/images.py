@@ -4,17 +4,16 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import json
 import sys
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
-import msgspec
+from msgspec import to_builtins
 
 from eagle_node.api.client import ApiClient, ApiRefused, labels, with_id
 from eagle_node.api.schema import ImageStatus, PreheatJob, PreheatTarget
 from eagle_node.cli.node_api import api_client
-from eagle_node.cli.output import Exit, stdout_console
+from eagle_node.cli.output import Exit, new_console, new_table, print_json
 from eagle_node.cli.run import until_signal
 from eagle_node.common.errors import EagleError, Unavailable, UsageError
 from eagle_node.common.text import format_size
@@ -22,21 +21,25 @@ from eagle_node.registry.images import split_image
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
-    from rich.table import Table
+
+_POLL_S = 0.5
+_MAX_FAILED_POLLS = 60
+"""Consecutive failed polls to tolerate: a job continues after its node restarts."""
+_MAX_ROWS = 20
+"""Nodes that are shown, failed ones first."""
+_ENDED = ("succeeded", "failed", "cancelled")
 
 
-def images(arguments: argparse.Namespace) -> int:
+def images(arguments: argparse.Namespace) -> None:
     """List images, or pin, unpin or evict one."""
     if arguments.all_nodes and arguments.node:
         raise UsageError("--all-nodes and --node exclude each other")
-    if arguments.action is None:
-        return asyncio.run(_list(arguments))
-    if arguments.image is None:
+    if arguments.action and arguments.image is None:
         raise UsageError(f"--{arguments.action} needs an IMAGE; see eagle-node images --help")
-    return asyncio.run(_act(arguments))
+    asyncio.run(_act(arguments) if arguments.action else _list(arguments))
 
 
-async def _list(arguments: argparse.Namespace) -> int:
+async def _list(arguments: argparse.Namespace) -> None:
     text = arguments.image or ""
     async with api_client(arguments) as api:
         if arguments.all_nodes:
@@ -47,59 +50,51 @@ async def _list(arguments: argparse.Namespace) -> int:
     if arguments.all_nodes:
         rows.sort(key=lambda each: each[0].image)
     if arguments.json:
-        listed = [msgspec.to_builtins(row) | ({"node": node} if node else {}) for row, node in rows]
-        print(json.dumps(listed, indent=2))
+        print_json([to_builtins(row) | ({"node": node} if node else {}) for row, node in rows])
     else:
         none = "no image found" if text else "no images in the cache"
-        stdout_console().print(table(rows) if rows else none)
+        new_console().print(table(rows) if rows else none)
     if missing:
         raise Unavailable(missing)
-    return Exit.OK
 
 
-async def _act(arguments: argparse.Namespace) -> int:
+async def _act(arguments: argparse.Namespace) -> None:
     async with api_client(arguments) as api:
+        act = api.act_on_image_everywhere if arguments.all_nodes else api.act_on_image
         try:
-            act = api.act_on_image_everywhere if arguments.all_nodes else api.act_on_image
             done = await act(arguments.image, arguments.action)
         except ApiRefused as error:
-            raise (UsageError if error.status == 400 else EagleError)(error.detail) from error
-    print(
-        json.dumps(msgspec.to_builtins(done), indent=2)
-        if arguments.json
-        else f"{done.image}: {done.text}"
-    )
-    return Exit.OK
+            raise _refusal(error) from error
+    if arguments.json:
+        print_json(done)
+    else:
+        print(f"{done.image}: {done.text}")
 
 
-def table(rows: Sequence[tuple[ImageStatus, str]]) -> Table:
+def _refusal(error: ApiRefused) -> EagleError:
+    """The node's reason. It names the flag instead of the field of the request."""
+    dashes = "--" if error.detail.startswith(("nodes:", "platform:")) else ""
+    return UsageError(dashes + error.detail) if error.status == 400 else EagleError(error.detail)
+
+
+def table(rows: Sequence[tuple[ImageStatus, str]]) -> RenderableType:
     """A table like ``crictl images``. Each row has a node name with ``--all-nodes``, else ""."""
-    from rich.markup import escape
-    from rich.table import Table
+    from rich.table import Column
 
-    made = Table(box=None, pad_edge=False)
-    for heading in ("image", "tag"):
-        made.add_column(heading, overflow="fold")
     has_nodes = any(node for _, node in rows)
-    if has_nodes:
-        made.add_column("node", overflow="fold")
-    for heading in ("layers", "size") if has_nodes else ("layers", "size", "nodes"):
-        made.add_column(heading, justify="right", no_wrap=True)
-    for heading in ("last pull", "pinned"):
-        made.add_column(heading, no_wrap=True)
+    names = ("image", "tag", "node") if has_nodes else ("image", "tag")
+    numbers = ("layers", "size") if has_nodes else ("layers", "size", "nodes")
+    made = new_table(
+        *(Column(heading, overflow="fold") for heading in names),
+        *(Column(heading, justify="right", no_wrap=True) for heading in numbers),
+        *(Column(heading, no_wrap=True) for heading in ("last pull", "pinned")),
+    )
     for row, node in rows:
-        name, tag = split_image(row.image)
-        holders = [] if has_nodes else ["-" if row.nodes is None else f"{row.nodes:,}"]
-        made.add_row(
-            escape(name),
-            escape(tag),
-            *([escape(node)] if has_nodes else []),
-            f"{row.have_layers}/{row.layers}",
-            format_size(row.size),
-            *holders,
-            _ago(row.last_pulled_s),
-            "yes" if row.pinned else "",
-        )
+        sizes = (f"{row.have_layers}/{row.layers}", format_size(row.size))
+        holders = "-" if row.nodes is None else f"{row.nodes:,}"
+        cells = (node, *sizes) if has_nodes else (*sizes, holders)
+        pinned = "yes" if row.pinned else ""
+        made.add_row(*split_image(row.image), *cells, _ago(row.last_pulled_s), pinned)
     return made
 
 
@@ -113,171 +108,115 @@ def _ago(seconds: float | None) -> str:
     return f"{int(seconds)} s ago"
 
 
-_POLL_S = 0.5
-_MAX_FAILED_POLLS = 60
-"""Consecutive failed polls to tolerate: a job continues after its node restarts."""
-_MAX_ROWS = 20
-"""Nodes that are shown, failed ones first."""
-_NO_NAMES: Mapping[str, str] = {}
-ENDED = ("succeeded", "failed", "cancelled")
-
-
-def preheat(arguments: argparse.Namespace) -> int:
+def preheat(arguments: argparse.Namespace) -> Exit | None:
     """Start a job and wait for it, or list or cancel jobs."""
-    if arguments.image is not None and (arguments.list or arguments.cancel is not None):
-        raise UsageError("--list and --cancel take no IMAGE; see eagle-node preheat --help")
-    if arguments.cancel is not None:
-        return asyncio.run(_cancel(arguments))
-    if arguments.list:
-        return asyncio.run(_list_jobs(arguments))
-    if arguments.image is None:
-        raise UsageError(
-            "IMAGE is missing, or --list or --cancel JOB; see eagle-node preheat --help"
+    see, manages = "see eagle-node preheat --help", arguments.list or arguments.cancel is not None
+    if manages and arguments.image is not None:
+        raise UsageError(f"--list and --cancel take no IMAGE; {see}")
+    if manages:
+        return asyncio.run(
+            _list_jobs(arguments) if arguments.cancel is None else _cancel(arguments)
         )
-    return asyncio.run(until_signal(_preheat(arguments), on_sigterm=Exit.INTERRUPTED))
+    if arguments.image is None:
+        raise UsageError(f"IMAGE is missing, or --list or --cancel JOB; {see}")
+    return asyncio.run(until_signal(_start(arguments), on_sigterm=Exit.INTERRUPTED))
 
 
-async def _preheat(arguments: argparse.Namespace) -> Exit:
+async def _start(arguments: argparse.Namespace) -> Exit:
     async with api_client(arguments) as api:
         names = labels((await api.members()).members)
+        nodes = with_id(arguments.nodes, names)
         try:
-            job = await api.preheat(
-                arguments.image,
-                nodes=with_id(arguments.nodes, names),
-                platform=arguments.platform,
-            )
+            job = await api.preheat(arguments.image, nodes=nodes, platform=arguments.platform)
         except ApiRefused as error:
-            if error.status == 400:
-                raise UsageError(_with_flag_name(error.detail)) from error
-            raise Unavailable(error.detail) from error
-        if arguments.detach:
-            _print(job, arguments)
-            return Exit.OK
+            raise _refusal(error) from error
         try:
-            job = await _follow(api, job, names, quiet=arguments.json)
+            if not arguments.detach:
+                job = await _follow(api, job, names, quiet=arguments.json)
         except asyncio.CancelledError:
-            print(
-                f"eagle-node: preheat job {job.id} continues; to cancel it: "
-                f"eagle-node preheat --cancel {job.id}",
-                file=sys.stderr,
-            )
+            remedy = f"to cancel it: eagle-node preheat --cancel {job.id}"
+            print(f"eagle-node: preheat job {job.id} continues; {remedy}", file=sys.stderr)
             raise
-    _print(job, arguments, names)
-    return Exit.OK if job.state == "succeeded" else Exit.FAILURE
-
-
-def _with_flag_name(detail: str) -> str:
-    """Name the flag instead of the request field in an error message."""
-    return f"--{detail}" if detail.startswith(("nodes:", "platform:")) else detail
+    _print_job(job, names, as_json=arguments.json)
+    return Exit.OK if arguments.detach or job.state == "succeeded" else Exit.FAILURE
 
 
 async def _follow(
     api: ApiClient, job: PreheatJob, names: Mapping[str, str], *, quiet: bool
 ) -> PreheatJob:
     """Poll the job until it ends, showing progress on a terminal."""
-    from rich.console import Console
     from rich.live import Live
 
-    console = Console(stderr=True, highlight=False)
-    quiet = quiet or not console.is_terminal
     failures = 0
-    with Live(console=console, auto_refresh=False, transient=True) as live:
-        while job.state not in ENDED:
-            if not quiet:
-                live.update(_screen(job, names), refresh=True)
+    with Live(console=new_console(stderr=True), auto_refresh=False, transient=True) as live:
+        while job.state not in _ENDED:
+            if live.console.is_terminal and not quiet:
+                live.update(_progress(job, names), refresh=True)
             await asyncio.sleep(_POLL_S)
             try:
-                job = await api.preheat_job(job.id)
-                failures = 0
-            except ApiRefused:
-                raise
-            except Unavailable:
+                job, failures = await api.preheat_job(job.id), 0
+            except Unavailable as error:
                 failures += 1
-                if failures > _MAX_FAILED_POLLS:
+                if isinstance(error, ApiRefused) or failures > _MAX_FAILED_POLLS:
                     raise
     return job
 
 
-async def _list_jobs(arguments: argparse.Namespace) -> int:
+async def _list_jobs(arguments: argparse.Namespace) -> None:
     async with api_client(arguments) as api:
         jobs = (await api.preheat_jobs()).jobs
     if arguments.json:
-        print(json.dumps([msgspec.to_builtins(job) for job in jobs], indent=2))
-        return Exit.OK
-    from rich.markup import escape
-    from rich.table import Table
-
-    table = Table(
-        "job", "image", "nodes", "state", "done", "created (UTC)", box=None, pad_edge=False
-    )
+        print_json(jobs)
+        return
+    table = new_table("job", "image", "nodes", "state", "done", "created (UTC)")
     table.columns[1].overflow = "fold"
     for job in jobs:
         created = job.created_at.partition(".")[0].replace("T", " ")
-        cells = (str(job.id), job.image, job.nodes, job.state, _done(job), created)
-        table.add_row(*map(escape, cells))
-    stdout_console().print(table if jobs else "no preheat jobs")
-    return Exit.OK
+        table.add_row(str(job.id), job.image, job.nodes, job.state, _done(job), created)
+    new_console().print(table if jobs else "no preheat jobs")
 
 
-async def _cancel(arguments: argparse.Namespace) -> int:
+async def _cancel(arguments: argparse.Namespace) -> None:
     async with api_client(arguments) as api:
         try:
-            job = await api.cancel_preheat(arguments.cancel)
+            _print_job(await api.cancel_preheat(arguments.cancel), {}, as_json=arguments.json)
         except ApiRefused as error:
             raise EagleError(error.detail) from error
-    _print(job, arguments)
-    return Exit.OK
 
 
-def _print(
-    job: PreheatJob, arguments: argparse.Namespace, names: Mapping[str, str] = _NO_NAMES
-) -> None:
-    if arguments.json:
-        print(json.dumps(msgspec.to_builtins(job), indent=2))
+def _print_job(job: PreheatJob, names: Mapping[str, str], *, as_json: bool) -> None:
+    if as_json:
+        print_json(job)
         return
     line = f"job {job.id}: {job.image} {job.state}"
     if job.targets:
-        size = f"{job.blobs} blobs, {format_size(job.size_bytes)}"
-        line += f", on {_done(job)} nodes ({size})"
-    if job.error:
-        line += f": {job.error}"
-    print(line)
-    if job.state not in ENDED:
+        line += f", on {_done(job)} nodes ({job.blobs} blobs, {format_size(job.size_bytes)})"
+    print(f"{line}: {job.error}" if job.error else line)
+    if job.state not in _ENDED:
         print("the job continues; to see its progress: eagle-node preheat --list")
     for target in job.targets:
         if target.state == "failed":
             print(f"  {_target_name(target, names)}: {target.error}")
 
 
-def _screen(job: PreheatJob, names: Mapping[str, str]) -> RenderableType:
+def _progress(job: PreheatJob, names: Mapping[str, str]) -> RenderableType:
     from rich.console import Group
-    from rich.markup import escape
     from rich.progress_bar import ProgressBar
-    from rich.table import Table
 
-    table = Table(box=None, pad_edge=False, show_header=False)
+    table = new_table()
     order = {"failed": 0, "running": 1, "pending": 2, "succeeded": 3}
-    shown = sorted(job.targets, key=lambda each: (order.get(each.state, 1), each.address))
-    for target in shown[:_MAX_ROWS]:
+    targets = sorted(job.targets, key=lambda each: (order.get(each.state, 1), each.address))
+    for target in targets[:_MAX_ROWS]:
         bar = ProgressBar(total=max(1, job.size_bytes), completed=target.have_bytes, width=30)
-        blobs = f"{target.blobs}/{job.blobs}"
-        table.add_row(
-            escape(_target_name(target, names)),
-            bar,
-            blobs,
-            format_size(target.have_bytes),
-            target.state,
-        )
-    head = f"job {job.id}  {job.image}  {job.state}  {_done(job)} nodes"
-    rest = f"and {len(shown) - _MAX_ROWS} more" if len(shown) > _MAX_ROWS else ""
-    return Group(escape(head), table, rest)
+        have = (f"{target.blobs}/{job.blobs}", format_size(target.have_bytes))
+        table.add_row(_target_name(target, names), bar, *have, target.state)
+    rest = f"and {len(targets) - _MAX_ROWS} more" if len(targets) > _MAX_ROWS else ""
+    return Group(f"job {job.id}  {job.image}  {job.state}  {_done(job)} nodes", table, rest)
 
 
 def _target_name(target: PreheatTarget, names: Mapping[str, str]) -> str:
-    name = names.get(target.node)
-    return f"{name} ({target.address})" if name else target.address
+    return f"{names[target.node]} ({target.address})" if target.node in names else target.address
 
 
 def _done(job: PreheatJob) -> str:
-    done = sum(target.state == "succeeded" for target in job.targets)
-    return f"{done}/{len(job.targets)}"
+    return f"{sum(target.state == 'succeeded' for target in job.targets)}/{len(job.targets)}"

@@ -5,45 +5,24 @@ from __future__ import annotations
 import argparse
 import asyncio
 import difflib
-import json
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any
 
-from eagle_node.cli.output import Exit, report
+from eagle_node.cli.output import Exit, print_json, report
 from eagle_node.common.errors import UsageError
 from eagle_node.common.text import MASK, is_secret_parameter, without_secrets
+from eagle_node.config.load import parse_value
 from eagle_node.config.values import parse_registry_name, parse_registry_url
-from eagle_node.runtimes.check import check
+from eagle_node.runtimes import mirrors, system_files
+from eagle_node.runtimes.check import check, check_node
 from eagle_node.runtimes.containerd import confirm
-from eagle_node.runtimes.mirrors import (
-    RuntimeView,
-    apply,
-    install,
-    installed_runtimes,
-    installed_urls,
-    show,
-    uninstall,
-)
-from eagle_node.runtimes.system_files import (
-    ALL_OTHERS,
-    DEFAULT_PROXY,
-    Backup,
-    Change,
-    HostFiles,
-    InstallPlan,
-    Mirror,
-    Runtime,
-    backup_path,
-    read_backup,
-)
+from eagle_node.runtimes.system_files import ALL_OTHERS, Backup, Change, HostFiles, Mirror, Runtime
 
 _SETTING = re.compile(r"""(.[ \t-]*["']?([\w.-]+)["']?[ \t]*[:=][ \t]*)[^\s{\[]""")
 """A key with a value in a diff of TOML, YAML or JSON."""
-_ALL = "all registries without settings of their own"
 
 
 def mirror(arguments: argparse.Namespace) -> Exit:
@@ -51,191 +30,122 @@ def mirror(arguments: argparse.Namespace) -> Exit:
     files = HostFiles(Path(arguments.root))
     if not files.root.is_dir():
         raise UsageError(f"--root: {files.root} is not a directory")
-    runtimes = _runtimes(arguments.runtime, files)
-    record, _ = read_backup(files)
-    wanted = _mirror(arguments, runtimes, record)
-    match arguments.action:
-        case "install":
-            plan = install(files, runtimes, wanted, record)
-            return _apply_plan(arguments, files, plan, runtimes, record, wanted)
-        case "uninstall":
-            plan = uninstall(files, runtimes, record)
-            return _apply_plan(arguments, files, plan, runtimes, record, wanted)
-        case "show":
-            return _show(arguments, [show(files, each, wanted) for each in runtimes], wanted.url)
-        case _:
-            findings = asyncio.run(check(files, runtimes, wanted, os.environ))
-            return report(findings, as_json=arguments.json)
+    named = [Runtime(name) for name in dict.fromkeys(arguments.runtime or ())]
+    if not (runtimes := named or mirrors.installed_runtimes(files)):
+        remedy = f"name one with --runtime {'|'.join(Runtime)}"
+        raise UsageError(f"no container runtime is installed in {files.root}; {remedy}")
+    backup, _ = system_files.read_backup(files)
+    wanted = Mirror() if arguments.action == "uninstall" else _wanted(arguments, runtimes, backup)
+    if arguments.action == "check":
+        findings = asyncio.run(check(files, runtimes, wanted, os.environ))
+        return report(findings, as_json=arguments.json)
+    if arguments.action == "show":
+        _show([mirrors.show(files, each, wanted) for each in runtimes], wanted.url, arguments.json)
+    else:
+        _change(arguments, files, runtimes, backup, wanted)
+    return Exit.OK
 
 
-def _runtimes(given: Sequence[str] | None, files: HostFiles) -> list[Runtime]:
-    if given is None:
-        found = installed_runtimes(files)
-        if not found:
-            raise UsageError(
-                f"no container runtime is installed in {files.root}; name one with --runtime "
-                f"{'|'.join(Runtime)}"
-            )
-        return found
-    return [Runtime(name) for name in dict.fromkeys(given)]
+def _wanted(arguments: argparse.Namespace, runtimes: Sequence[Runtime], backup: Backup) -> Mirror:
+    """The mirror at ``--proxy``, by default that of the last install."""
+    if (url := arguments.proxy) is None:
+        url, *others = sorted(mirrors.installed_urls(backup, runtimes)) or [Mirror().url]
+        if others:
+            choices = " or --proxy ".join([url, *others])
+            raise UsageError(f"the runtimes use several nodes: write --proxy {choices}")
+    url = parse_value(parse_registry_url, url, "--proxy")
 
+    def parse_name(text: str) -> str:
+        """podman and CRI-O also have mirrors for a part of a registry (``host/path``)."""
+        host, _, path = text.partition("/")
+        if path and set(runtimes) <= {Runtime.PODMAN, Runtime.CRIO}:
+            return f"{parse_registry_name(host)}/{path}"
+        return parse_registry_name(text)
 
-def _mirror(arguments: argparse.Namespace, runtimes: Sequence[Runtime], record: Backup) -> Mirror:
-    if arguments.action == "uninstall":
-        return Mirror()
-    url = _installed(runtimes, record) if arguments.proxy is None else arguments.proxy
-    try:
-        url = parse_registry_url(url)
-    except ValueError as error:
-        raise UsageError(f"--proxy: {error}") from None
-    try:
-        names = [_registry(name, runtimes) for name in arguments.registry or ()]
-    except ValueError as error:
-        raise UsageError(f"--registry: {error}") from None
+    names = [parse_value(parse_name, text, "--registry") for text in arguments.registry or ()]
     return Mirror(url=url, registries=tuple(dict.fromkeys(names)))
 
 
-def _installed(runtimes: Sequence[Runtime], record: Backup) -> str:
-    """The proxy URL of the last install; `UsageError` if the runtimes use different ones."""
-    urls = sorted(installed_urls(record, runtimes))
-    if len(urls) > 1:
-        raise UsageError(
-            f"the runtimes use several nodes: write --proxy {' or --proxy '.join(urls)}"
-        )
-    return urls[0] if urls else DEFAULT_PROXY
-
-
-def _registry(text: str, runtimes: Sequence[Runtime]) -> str:
-    """A registry's name; podman and CRI-O also have mirrors for a part of one (``host/path``)."""
-    host, slash, path = text.partition("/")
-    if path and set(runtimes) <= {Runtime.PODMAN, Runtime.CRIO}:
-        return f"{parse_registry_name(host)}{slash}{path}"
-    return parse_registry_name(text)
-
-
-def _apply_plan(
+def _change(
     arguments: argparse.Namespace,
     files: HostFiles,
-    plan: InstallPlan,
     runtimes: Sequence[Runtime],
-    record: Backup,
+    backup: Backup,
     wanted: Mirror,
-) -> Exit:
-    installs = arguments.action == "install"
-    if not arguments.dry_run:
-        needs_check = installs and Runtime.CONTAINERD in runtimes
-        apply(files, plan, url=wanted.url, confirm=partial(confirm, files) if needs_check else None)
+) -> None:
+    """``install`` or ``uninstall``."""
+    installs, dry_run = arguments.action == "install", arguments.dry_run
+    if installs:
+        plan = mirrors.install(files, runtimes, wanted, backup)
+    else:
+        plan = mirrors.uninstall(files, runtimes, backup)
+    if not dry_run:
+        verify = partial(confirm, files) if installs and Runtime.CONTAINERD in runtimes else None
+        mirrors.apply(files, plan, url=wanted.url, confirm=verify)
     notes = [*plan.notes]
-    if installs and files.root == Path("/"):
-        notes += asyncio.run(_node_notes(wanted.url))
+    if (
+        installs
+        and files.root == Path("/")
+        and (node := asyncio.run(check_node(wanted.url))).remedy
+    ):
+        notes.append(f"{node.text}; {node.remedy}")
     if arguments.json:
-        print(json.dumps(_document(arguments, plan, runtimes, notes), indent=2))
-        return Exit.OK
-    if arguments.dry_run:
-        for change in plan.needed:
-            print(_diff(change), end="")
+        changes = [_change_document(change) for change in plan.needed]
+        head = {"action": arguments.action, "dry_run": dry_run, "runtimes": runtimes}
+        print_json({**head, "changes": changes, "notes": notes, "activations": plan.activations})
+        return
+    if dry_run:
+        print("".join(line for change in plan.needed for line in _diff(change)), end="")
     for change in plan.needed:
-        print(_change_text(change, installs=installs, dry_run=arguments.dry_run, record=record))
-    if not plan.needed:
-        for each in runtimes:
-            is_configured = installs and show(files, each, wanted).registries
-            print(f"{each}: {'already configured' if is_configured else 'not configured'}")
+        print(f"{change.path}: {_describe(change, backup, installs=installs, dry_run=dry_run)}")
+    for runtime in () if plan.needed else runtimes:
+        is_configured = installs and mirrors.show(files, runtime, wanted).registries
+        print(f"{runtime}: {'already configured' if is_configured else 'not configured'}")
     for note in notes:
         print(f"note: {note}")
-    for runtime, command in plan.activations.items():
-        print(f"to apply this to {runtime}, run: {command}")
-    if installs and plan.needed and not arguments.dry_run:
+    for name, command in plan.activations.items():
+        print(f"to apply this to {name}, run: {command}")
+    if installs and plan.needed and not dry_run:
         print("to test it: eagle-node mirror check")
-    return Exit.OK
 
 
-async def _node_notes(url: str) -> Sequence[str]:
-    """A note if no node answers at ``url``."""
-    from eagle_node.runtimes.check import check_node
-
-    found = await check_node(url)
-    return [f"{found.text}; {found.remedy}"] if found.remedy else []
+def _change_document(change: Change) -> dict[str, str]:
+    kind = "removed" if change.after is None else "made" if change.current is None else "changed"
+    return {"path": change.path, "runtime": change.runtime or "eagle-node", "change": kind}
 
 
-def _change_text(change: Change, *, installs: bool, dry_run: bool, record: Backup) -> str:
+def _describe(change: Change, backup: Backup, *, installs: bool, dry_run: bool) -> str:
     would = "would be " if dry_run else ""
-    if change.after is None:
-        return f"{change.path}: {would}removed"
-    if change.current is None:
-        return f"{change.path}: {would}created"
+    if change.after is None or change.current is None:
+        return would + ("removed" if change.after is None else "created")
     if not installs:
-        whole = change.path in record and change.after == record[change.path].before
-        return f"{change.path}: {would}{'restored' if whole else 'cleared of the mirror settings'}"
+        is_whole = change.path in backup and change.after == backup[change.path].before
+        return would + ("restored" if is_whole else "cleared of the mirror settings")
     if dry_run or change.without_ours is None:
-        return f"{change.path}: {would}changed"
-    return f"{change.path}: changed; the old file is kept as {backup_path(change.path)}"
+        return would + "changed"
+    return f"changed; the old file is kept as {system_files.backup_path(change.path)}"
 
 
-def _diff(change: Change) -> str:
-    old, new = (
-        [] if text is None else text.decode("utf-8", "replace").splitlines(keepends=True)
-        for text in (change.current, change.after)
-    )
-    lines = difflib.unified_diff(
-        old,
-        new,
-        fromfile=change.path if change.current is not None else os.devnull,
-        tofile=change.path if change.after is not None else os.devnull,
-    )
-    return "".join(map(_masked, lines))
+def _diff(change: Change) -> Iterator[str]:
+    """The lines of a unified diff, without the passwords and tokens that they may hold."""
+    sides = (change.current, change.after)
+    old, new = ((text or b"").decode(errors="replace").splitlines(keepends=True) for text in sides)
+    old_name, new_name = (os.devnull if text is None else change.path for text in sides)
+    for line in difflib.unified_diff(old, new, old_name, new_name):
+        if (setting := _SETTING.match(line)) and is_secret_parameter(setting[2]):
+            yield f"{setting[1]}{MASK}\n"
+        else:
+            yield without_secrets(line.removesuffix("\n")) + "\n"
 
 
-def _masked(line: str) -> str:
-    """A line of a diff without the password or token that it may hold."""
-    setting = _SETTING.match(line)
-    if setting is not None and is_secret_parameter(setting[2]):
-        return f"{setting[1]}{MASK}\n"
-    return without_secrets(line.removesuffix("\n")) + "\n"
-
-
-def _document(
-    arguments: argparse.Namespace,
-    plan: InstallPlan,
-    runtimes: Sequence[Runtime],
-    notes: Sequence[str],
-) -> dict[str, Any]:
-    return {
-        "action": arguments.action,
-        "dry_run": arguments.dry_run,
-        "runtimes": list(runtimes),
-        "changes": [
-            {
-                "path": change.path,
-                "runtime": change.runtime or "eagle-node",
-                "change": _kind(change),
-            }
-            for change in plan.needed
-        ],
-        "notes": list(notes),
-        "activations": plan.activations,
-    }
-
-
-def _kind(change: Change) -> str:
-    if change.after is None:
-        return "removed"
-    return "made" if change.current is None else "changed"
-
-
-def _show(arguments: argparse.Namespace, views: Sequence[RuntimeView], url: str) -> Exit:
-    if arguments.json:
-        documents = [
-            {"runtime": each.runtime, "files": list(each.files), "registries": each.registries}
-            for each in views
-        ]
-        print(json.dumps({"runtimes": documents}, indent=2))
-        return Exit.OK
+def _show(views: Sequence[mirrors.RuntimeView], url: str, as_json: bool) -> None:
+    if as_json:
+        print_json({"runtimes": views})
+        return
     for view in views:
         does = "pulls" if view.registries else "does not pull"
         print(f"{view.runtime}: {does} through the node at {url}")
-        for registry, path in sorted(
-            view.registries.items(), key=lambda each: each[0] == ALL_OTHERS
-        ):
-            is_alone = registry == ALL_OTHERS and len(view.registries) == 1
-            print(f"  {_ALL if is_alone else registry}   ({path})")
-    return Exit.OK
+        for name in sorted(view.registries, key=lambda each: each == ALL_OTHERS):
+            is_alone = name == ALL_OTHERS and len(view.registries) == 1
+            shown = "all registries without settings of their own" if is_alone else name
+            print(f"  {shown}   ({view.registries[name]})")

@@ -1,11 +1,11 @@
-"""Exit codes, output of findings, and the command line that starts this program."""
+"""Exit codes, JSON, tables, findings, and the command line that starts this program."""
 
 from __future__ import annotations
 
 import enum
 import json
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -15,26 +15,17 @@ from eagle_node.common.errors import Finding, Level
 
 if TYPE_CHECKING:
     from rich.console import Console
+    from rich.table import Column, Table
 
-_WIDE = 1000
-"""Line width if the output is not a terminal."""
+_MARKS = {Level.OK: ("✓", "green"), Level.WARNING: ("!", "yellow"), Level.ERROR: ("✗", "red")}
 
 
 class Exit(enum.IntEnum):
-    """Exit codes."""
-
     OK = 0
     FAILURE = 1
     USAGE = 2
     INTERRUPTED = 130
     """128 + SIGINT, as shells have it."""
-
-
-def stdout_console() -> Console:
-    """A console that does not wrap table rows in a pipe."""
-    from rich.console import Console
-
-    return Console(highlight=False, width=None if sys.stdout.isatty() else _WIDE)
 
 
 def own_command() -> list[str]:
@@ -47,44 +38,50 @@ def own_command() -> list[str]:
     return [sys.executable, str(program.resolve())]  # a script, a pex or a zipapp
 
 
-_MARKS = {Level.OK: ("✓", "green"), Level.WARNING: ("!", "yellow"), Level.ERROR: ("✗", "red")}
+def print_json(document: object) -> None:
+    print(json.dumps(to_builtins(document), indent=2))
+
+
+def new_console(*, stderr: bool = False) -> Console:
+    """A console that prints strings as they are, and does not wrap table rows in a pipe."""
+    from rich.console import Console
+
+    width = None if (sys.stderr if stderr else sys.stdout).isatty() else 1000
+    return Console(stderr=stderr, width=width, highlight=False, markup=False, emoji=False)
+
+
+def new_table(*columns: Column | str) -> Table:
+    """A table without borders. It has a header if columns have names."""
+    from rich.table import Table
+
+    table = Table(*columns, box=None, pad_edge=False)
+    table.show_header = any(column.header for column in table.columns)
+    return table
 
 
 def report(findings: Sequence[Finding], *, as_json: bool) -> Exit:
-    """Print what was found; FAILURE when there is an error among it."""
+    """Print the findings; FAILURE when there is an error among them."""
     failed = any(finding.level is Level.ERROR for finding in findings)
     if as_json:
-        document = {"ok": not failed, "findings": to_builtins(findings)}
-        print(json.dumps(document, indent=2))
+        print_json({"ok": not failed, "findings": findings})
     elif sys.stdout.isatty():
-        _print(findings)
+        _print_table(findings)
     else:
-        print("\n".join(_lines(findings)))
+        width = max((len(finding.subject) for finding in findings), default=0)
+        for finding in findings:
+            print(f"{_MARKS[finding.level][0]} {finding.subject:<{width}}  {finding.text}")
+            if finding.remedy:
+                print(f"  {'':<{width}}  → {finding.remedy}")
     return Exit.FAILURE if failed else Exit.OK
 
 
-def _lines(findings: Sequence[Finding]) -> Iterator[str]:
-    """Unwrapped lines for pipes and files."""
-    width = max((len(finding.subject) for finding in findings), default=0)
+def _print_table(findings: Sequence[Finding]) -> None:
+    from rich.table import Column
+    from rich.text import Text
+
+    table = new_table(Column(no_wrap=True), Column(no_wrap=True), Column(overflow="fold"))
     for finding in findings:
-        mark, _ = _MARKS[finding.level]
-        yield f"{mark} {finding.subject:<{width}}  {finding.text}"
-        if finding.remedy:
-            yield f"  {'':<{width}}  → {finding.remedy}"
-
-
-def _print(findings: Sequence[Finding]) -> None:
-    from rich.markup import escape
-    from rich.table import Table
-
-    table = Table(show_header=False, box=None, pad_edge=False)
-    for _ in range(2):
-        table.add_column(no_wrap=True)
-    table.add_column(overflow="fold")
-    for finding in findings:
-        mark, colour = _MARKS[finding.level]
-        text = escape(finding.text)
-        if finding.remedy:
-            text += f"\n[bold]→ {escape(finding.remedy)}[/bold]"
-        table.add_row(f"[{colour}]{mark}[/{colour}]", escape(finding.subject), text)
-    stdout_console().print(table)
+        remedy = (f"\n→ {finding.remedy}", "bold") if finding.remedy else ""
+        text = Text.assemble(finding.text, remedy)
+        table.add_row(Text.assemble(_MARKS[finding.level]), finding.subject, text)
+    new_console().print(table)

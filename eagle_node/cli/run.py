@@ -13,11 +13,11 @@ import gc
 import json
 import logging
 import os
+import re
 import signal
 import socket
 import time
-from collections.abc import Callable, Coroutine, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Coroutine, Mapping
 from datetime import UTC, datetime
 from typing import Any
 
@@ -29,10 +29,32 @@ from eagle_node.config.config import Config
 from eagle_node.config.load import load
 
 log = logging.getLogger(__name__)
-SIGNAL_DEBOUNCE_S = 1.0
-"""Signals within this time count as one. A signal to the process group arrives twice, because the
-single executable's loader forwards it.
-"""
+_SIGNAL_DEBOUNCE_S = 1.0
+"""Signals within this time count as one: the single executable's loader forwards its group's."""
+_PINGS_PER_TIMEOUT = 3
+"""Watchdog pings per timeout, so that one may be late."""
+_NOISY = ("aiohttp.access", "asyncio", "grpc", "pyroute2", "zeroconf")
+"""Libraries that are logged only from level warning."""
+
+
+def run(arguments: argparse.Namespace) -> Exit:
+    """Run a node; returns once a signal has stopped it, raises `StartError` or `UsageError`."""
+    config = load(given_options(arguments), file=arguments.config, environment=os.environ)
+    _configure_logging(config)
+    gc.disable()  # hardly anything that a start makes is garbage; `run_node` enables it
+    # aiohttp would read the system's certificates when it is imported: twice, for 0.2 s. Its own
+    # TLS contexts now trust nobody; a node makes the ones that it needs.
+    certificates = os.environ.get("SSL_CERT_FILE")
+    os.environ["SSL_CERT_FILE"] = os.devnull
+    from eagle_node.app.app import run_node
+
+    del os.environ["SSL_CERT_FILE"]
+    if certificates is not None:
+        os.environ["SSL_CERT_FILE"] = certificates
+    faulthandler.enable()  # systemd's watchdog sends SIGABRT
+    manager = ServiceManager(os.environ)
+    work = run_node(config, ready=lambda _: manager.ready())
+    return asyncio.run(until_signal(work, on_sigterm=Exit.OK, stopping=manager.stopping))
 
 
 async def until_signal(
@@ -43,7 +65,7 @@ async def until_signal(
 ) -> Exit:
     """Run ``work`` until it ends or SIGTERM or SIGINT cancels it. Returns the exit code.
 
-    The first signal calls ``stopping``. After `SIGNAL_DEBOUNCE_S` a second one kills the process.
+    The first signal calls ``stopping``. After a second, another one kills the process.
     """
     codes = {signal.SIGTERM: on_sigterm, signal.SIGINT: Exit.INTERRUPTED}
     loop = asyncio.get_running_loop()
@@ -54,8 +76,8 @@ async def until_signal(
     def stop(number: signal.Signals) -> None:
         nonlocal again
         if not received:
-            again = time.monotonic() + SIGNAL_DEBOUNCE_S
-            loop.call_later(SIGNAL_DEBOUNCE_S, restore)
+            again = time.monotonic() + _SIGNAL_DEBOUNCE_S
+            loop.call_later(_SIGNAL_DEBOUNCE_S, restore)
             task.cancel()
             stopping()
         received.append(number)
@@ -71,17 +93,12 @@ async def until_signal(
     except asyncio.CancelledError:
         if not received:
             raise
-        return codes[received[0]]
     finally:
         restore()
         if time.monotonic() < again:  # the process ends now, with its own status
             for number in codes:
                 signal.signal(number, signal.SIG_IGN)
     return codes[received[0]] if received else result or Exit.OK
-
-
-_PINGS_PER_TIMEOUT = 3
-"""Watchdog pings per timeout, so that one may be late."""
 
 
 class ServiceManager:
@@ -91,61 +108,41 @@ class ServiceManager:
     """
 
     def __init__(self, environment: Mapping[str, str]) -> None:
-        self._address = environment.get("NOTIFY_SOCKET", "")
-        self._interval_s = _watchdog_s(environment) / _PINGS_PER_TIMEOUT
+        # A leading @ stands for the abstract namespace (unix(7)).
+        self._address = re.sub("^@", "\0", environment.get("NOTIFY_SOCKET", ""))
+        # For the single executable, WATCHDOG_PID is the parent process, its loader.
+        is_own = environment.get("WATCHDOG_PID", "") in ("", str(os.getpid()), str(os.getppid()))
+        usec = environment.get("WATCHDOG_USEC", "")
+        self._watchdog_s = int(usec) / 1e6 if is_own and usec.isdecimal() else 0.0
 
     def ready(self) -> None:
         """Report readiness and start the watchdog pings."""
-        self._send("READY=1")
-        if self._address and self._interval_s:
+        self._notify("READY=1")
+        if self._address and self._watchdog_s:
             self._ping()
 
     def stopping(self) -> None:
-        """The service begins to stop."""
-        self._send("STOPPING=1")
+        log.info("stopping on a signal: running requests get a few seconds to finish")
+        self._notify("STOPPING=1")
 
-    def _ping(self) -> None:
-        self._send("WATCHDOG=1")
-        asyncio.get_running_loop().call_later(self._interval_s, self._ping)
-
-    def _send(self, state: str) -> None:
+    def _notify(self, state: str) -> None:
         if not self._address:
             return
-        address = self._address
-        if address.startswith("@"):  # the abstract namespace (unix(7))
-            address = f"\0{address[1:]}"
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as channel:
             try:
-                channel.sendto(state.encode(), address)
+                channel.sendto(state.encode(), self._address)
             except OSError as error:
                 log.warning("cannot send %s to systemd: %s", state, error.strerror)
 
-
-def _watchdog_s(environment: Mapping[str, str]) -> float:
-    """The watchdog timeout, or 0 (sd_watchdog_enabled(3)).
-
-    For the single executable, ``WATCHDOG_PID`` is the parent process, its loader.
-    """
-    pid = environment.get("WATCHDOG_PID", "")
-    text = environment.get("WATCHDOG_USEC", "")
-    if not text.isdecimal() or pid not in ("", str(os.getpid()), str(os.getppid())):
-        return 0.0
-    return int(text) / 1e6
+    def _ping(self) -> None:
+        self._notify("WATCHDOG=1")
+        asyncio.get_running_loop().call_later(self._watchdog_s / _PINGS_PER_TIMEOUT, self._ping)
 
 
-_CA_FILE = "SSL_CERT_FILE"
-"""Names the certificates that OpenSSL trusts by default."""
-_NOISY = ("aiohttp.access", "asyncio", "grpc", "pyroute2", "zeroconf")
-"""Libraries that are logged only from level warning."""
-
-
-def configure_logging(config: Config) -> None:
-    """Send every logger's lines to standard error in the configured format."""
+def _configure_logging(config: Config) -> None:
     handler = logging.StreamHandler()
     handler.setFormatter(JsonLines() if config.log_format == "json" else TextLines())
-    root = logging.getLogger()
-    root.handlers = [handler]
-    root.setLevel(config.log_level.upper())
+    logging.basicConfig(handlers=[handler], level=config.log_level.upper(), force=True)
     logging.getLogger("aiohttp.server").addFilter(_shorten_client_errors)
     for name in _NOISY:
         logging.getLogger(name).setLevel(logging.WARNING)
@@ -160,8 +157,7 @@ def _shorten_client_errors(record: logging.LogRecord) -> bool:
     if not isinstance(error, HttpProcessingError | ConnectionError):
         return True
     record.msg, record.args = "%s: %s", (record.getMessage(), " ".join(str(error).split())[:200])
-    record.levelno, record.levelname = logging.INFO, logging.getLevelName(logging.INFO)
-    record.exc_info = None
+    record.levelno, record.levelname, record.exc_info = logging.INFO, "INFO", None
     return logging.getLogger().isEnabledFor(logging.INFO)
 
 
@@ -169,34 +165,25 @@ class TextLines(logging.Formatter):
     """``time LEVEL logger [request] message``; an exception follows with its newlines escaped."""
 
     def format(self, record: logging.LogRecord) -> str:
-        request = request_id.get()
-        name = record.name.removeprefix("eagle_node.")
-        parts = [_time(record), f"{record.levelname:<7}", name]
-        if request:
+        parts = [_time(record), f"{record.levelname:<7}", record.name.removeprefix("eagle_node.")]
+        if request := request_id.get():
             parts.append(f"[{request}]")
         parts.append(record.getMessage())
-        if (exception := _exception(self, record)) is not None:
-            parts.append(exception)
+        if record.exc_info and record.exc_info[0]:
+            parts.append(self.formatException(record.exc_info))
         return escaped(without_secrets(" ".join(parts)))
 
 
 class JsonLines(logging.Formatter):
-    """An object with ``time``, ``level``, ``logger``, ``message``, ``request``, ``exception``.
-
-    The line of a finished pull also has ``pull`` (`ImagePull`).
-    """
+    """One object per line. That of a finished pull also has ``pull`` (`ImagePull`)."""
 
     def format(self, record: logging.LogRecord) -> str:
-        line = {
-            "time": _time(record),
-            "level": record.levelname.lower(),
-            "logger": record.name,
-            "message": record.getMessage(),
-        }
+        line = {"time": _time(record), "level": record.levelname.lower(), "logger": record.name}
+        line["message"] = record.getMessage()
         if request := request_id.get():
             line["request"] = request
-        if (exception := _exception(self, record)) is not None:
-            line["exception"] = exception
+        if record.exc_info and record.exc_info[0]:
+            line["exception"] = self.formatException(record.exc_info)
         if pull := getattr(record, "pull", None):
             line["pull"] = pull
         return without_secrets(json.dumps(line))
@@ -206,44 +193,3 @@ def _time(record: logging.LogRecord) -> str:
     """RFC 3339 in UTC, with milliseconds."""
     stamp = datetime.fromtimestamp(record.created, UTC)
     return stamp.isoformat(timespec="milliseconds").replace("+00:00", "Z")
-
-
-def _exception(formatter: logging.Formatter, record: logging.LogRecord) -> str | None:
-    if record.exc_info and record.exc_info[0] is not None:
-        return formatter.formatException(record.exc_info)
-    return None
-
-
-@contextmanager
-def _without_ca_certificates() -> Iterator[None]:
-    """Keep aiohttp from reading the system's certificates when it is imported: twice, for 0.2 s.
-
-    Its own TLS contexts then trust nobody; a node makes the ones that it needs.
-    """
-    before = os.environ.get(_CA_FILE)
-    os.environ[_CA_FILE] = os.devnull
-    try:
-        yield
-    finally:
-        del os.environ[_CA_FILE]
-        if before is not None:
-            os.environ[_CA_FILE] = before
-
-
-def run(arguments: argparse.Namespace) -> int:
-    """Run a node; returns once a signal has stopped it, raises `StartError` or `UsageError`."""
-    config = load(given_options(arguments), file=arguments.config, environment=os.environ)
-    configure_logging(config)
-    gc.disable()  # hardly anything that a start makes is garbage; `run_node` enables it
-    with _without_ca_certificates():
-        from eagle_node.app.app import run_node
-
-    faulthandler.enable()  # systemd's watchdog sends SIGABRT
-    manager = ServiceManager(os.environ)
-
-    def stopping() -> None:
-        log.info("stopping on a signal: running requests get a few seconds to finish")
-        manager.stopping()
-
-    work = run_node(config, ready=lambda _: manager.ready())
-    return asyncio.run(until_signal(work, on_sigterm=Exit.OK, stopping=stopping))

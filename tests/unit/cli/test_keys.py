@@ -1,4 +1,4 @@
-"""The cluster key file from the command line."""
+"""The cluster key file and the local CA from the command line."""
 
 from __future__ import annotations
 
@@ -7,125 +7,120 @@ import stat
 from pathlib import Path
 
 import pytest
+from cryptography import x509
 
-from eagle_node.cli.main import main
+from eagle_node.security import local_ca
 from eagle_node.security.cluster_key import KeyRing, create_key_file, load_key_file
+from tests.unit.cli.conftest import Cli
+
+KEY, CA = Path("key"), Path(local_ca.FILE_NAME)
 
 
-@pytest.fixture
-def path(tmp_path: Path) -> Path:
-    """Where a key file may be."""
-    return tmp_path / "cluster.key"
+@pytest.fixture(autouse=True)
+def in_data_dir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("EAGLE_NODE_DATA_DIR", str(tmp_path))
 
 
-def outcome(capsys: pytest.CaptureFixture[str], *argv: object) -> tuple[int, str, str]:
-    """Exit code, standard output and standard error of ``keys``."""
-    code = main(["keys", *map(str, argv)])
-    captured = capsys.readouterr()
-    return code, captured.out, captured.err
+def saved_ca() -> local_ca.LocalCa:
+    authority = local_ca.load(CA)
+    assert authority is not None
+    return authority
 
 
-def test_generate_makes_a_private_file(capsys: pytest.CaptureFixture[str], path: Path) -> None:
-    """It prints the key's id, never the key."""
-    code, out, _ = outcome(capsys, "generate", path)
-    key = load_key_file(path)
-    assert code == 0
-    assert out == f"{path}: new key {key.key_id()}; copy the file to every node\n"
-    assert stat.S_IMODE(path.stat().st_mode) == 0o600
+def test_generate_makes_a_private_file_and_prints_only_the_id(cli: Cli) -> None:
+    out = cli("keys generate key")
+    assert out == f"key: new key {load_key_file(KEY).key_id()}; copy the file to every node\n"
+    assert stat.S_IMODE(KEY.stat().st_mode) == 0o600
 
 
-def test_generate_keeps_an_existing_file(capsys: pytest.CaptureFixture[str], path: Path) -> None:
-    key = create_key_file(path)
-    code, _, err = outcome(capsys, "generate", path)
-    assert code == 2
-    assert f"eagle-node keys list {path}" in err
-    assert f"eagle-node keys add {path}" in err
-    assert load_key_file(path) == key
+def test_the_key_in_use_is_listed_first(cli: Cli) -> None:
+    cli("keys generate key --json")
+    document = json.loads(cli("keys add key --json"))
+    one, two = (key.key_id() for key in load_key_file(KEY).ring())
+    assert cli("keys list key") == f"{one}  in use\n{two}  accepted\n"
+    listed = [{"id": one, "state": "in use"}, {"id": two, "state": "accepted"}]
+    assert document == {"file": "key", "keys": listed}
 
 
-def test_list_shows_ids_and_uses(capsys: pytest.CaptureFixture[str], path: Path) -> None:
-    """One line for each key, the one in use first."""
-    create_key_file(path)
-    outcome(capsys, "add", path)
-    one, two = load_key_file(path).ring()
-    _, out, _ = outcome(capsys, "list", path)
-    assert out == f"{one.key_id()}  in use\n{two.key_id()}  accepted\n"
-
-
-def test_a_rotation_leaves_only_the_new_key(
-    capsys: pytest.CaptureFixture[str], tmp_path: Path
-) -> None:
-    paths = tmp_path / "one", tmp_path / "two"
-    old = create_key_file(paths[0])
-    paths[1].write_text(paths[0].read_text())
-    paths[1].chmod(0o640)
-    outcome(capsys, "add", paths[0])
-    new = load_key_file(paths[0]).ring()[1]
-    assert outcome(capsys, "add", paths[1], "--from", paths[0])[0] == 0
-    for path in paths:
+def test_a_rotation_leaves_only_the_new_key(cli: Cli) -> None:
+    old, other = create_key_file(KEY), Path("other")
+    other.write_text(KEY.read_text())
+    other.chmod(0o640)
+    cli("keys add key")
+    cli("keys add other --from key")
+    new = load_key_file(KEY).ring()[1]
+    for path in (KEY, other):
         assert load_key_file(path) == KeyRing(primary=old.primary, others=(new.primary,))
-    for path in paths:
-        outcome(capsys, "use", path, new.key_id())
+        cli(f"keys use {path} {new.key_id()}")
         assert load_key_file(path) == KeyRing(primary=new.primary, others=(old.primary,))
-    for path in paths:
-        outcome(capsys, "remove", path, old.key_id()[:4])
+        cli(f"keys remove {path} {old.key_id()[:6]}")
         assert load_key_file(path) == new
-    assert stat.S_IMODE(paths[1].stat().st_mode) == 0o640
-    assert sorted(tmp_path.iterdir()) == sorted(paths)
+    assert stat.S_IMODE(other.stat().st_mode) == 0o640
+    assert sorted(Path().iterdir()) == [KEY, other]
 
 
-def test_the_key_in_use_is_not_removed(capsys: pytest.CaptureFixture[str], path: Path) -> None:
-    key = create_key_file(path)
-    code, _, err = outcome(capsys, "remove", path, key.key_id())
-    assert code == 2
-    assert f"is in use; use another key first: eagle-node keys use {path} KEY" in err
-    assert load_key_file(path) == key
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        (
+            "keys generate key",
+            "eagle-node keys list key; to add a new key: eagle-node keys add key",
+        ),
+        ("keys remove key {id}", "is in use; use another key first: eagle-node keys use key KEY"),
+        ("keys use key nothex", "has no key 'nothex'; see them with: eagle-node keys list key"),
+        ("keys remove key nothex", "has no key 'nothex'; see them with: eagle-node keys list key"),
+        ("keys add key --from key", "has all keys of"),
+        ("keys list missing", "cannot read missing"),
+        ("keys add missing", "cannot read missing"),
+        ("ca init", "--intercept-host HOST"),
+        ("ca init --intercept-host *", "is not a host pattern"),
+        ("ca show", "eagle-node ca init"),
+        ("ca trust --intercept-host ghcr.io", "eagle-node ca init"),
+    ],
+)
+def test_an_error_has_a_remedy_and_changes_nothing(cli: Cli, line: str, expected: str) -> None:
+    key = create_key_file(KEY)
+    assert expected in cli.error(line.format(id=key.key_id()))
+    assert (list(Path().iterdir()), load_key_file(KEY)) == ([KEY], key)
 
 
-@pytest.mark.parametrize("action", ["use", "remove"])
-def test_an_unknown_key_is_an_error(
-    capsys: pytest.CaptureFixture[str], path: Path, action: str
-) -> None:
-    """The error says how to see the keys."""
-    create_key_file(path)
-    code, _, err = outcome(capsys, action, path, "nothex")
-    assert code == 2
-    assert f"has no key 'nothex'; see them with: eagle-node keys list {path}" in err
+def test_init_makes_a_ca_for_the_intercepted_hosts(cli: Cli, tmp_path: Path) -> None:
+    hosts = ("ghcr.io", "*.example.com:5000", "10.0.0.5:5000")
+    out = cli("ca init" + "".join(f" --intercept-host {host}" for host in hosts))
+    assert saved_ca().hosts == ["example.com", "ghcr.io", "10.0.0.5"]
+    assert saved_ca().fingerprint in out
+    assert f"eagle-node ca trust --data-dir {tmp_path}" in out
 
 
-def test_adding_only_known_keys_is_an_error(capsys: pytest.CaptureFixture[str], path: Path) -> None:
-    create_key_file(path)
-    code, _, err = outcome(capsys, "add", path, "--from", path)
-    assert code == 2
-    assert "has all keys of" in err
+def test_init_takes_names_and_https_hosts_of_configured_registries(cli: Cli) -> None:
+    Path("node.toml").write_text('[[registry]]\nname = "a.test"\nurl = "https://b.test:5000"\n')
+    cli("ca init --config node.toml --data-dir .")
+    assert saved_ca().hosts == ["a.test", "b.test"]
 
 
-@pytest.mark.parametrize("action", ["list", "add"])
-def test_a_missing_file_is_an_error(
-    capsys: pytest.CaptureFixture[str], path: Path, action: str
-) -> None:
-    code, _, err = outcome(capsys, action, path)
-    assert code == 2
-    assert f"cannot read {path}" in err
+def test_init_replaces_a_ca_only_with_the_flag(cli: Cli) -> None:
+    cli("ca init --intercept-host ghcr.io")
+    assert "--replace" in cli.error("ca init --intercept-host quay.io")
+    assert saved_ca().hosts == ["ghcr.io"]
+    cli("ca init --intercept-host quay.io --replace")
+    assert saved_ca().hosts == ["quay.io"]
 
 
-def test_the_help_explains_rotation(capsys: pytest.CaptureFixture[str]) -> None:
-    code, out, _ = outcome(capsys, "--help")
-    assert code == 0
-    assert "Rotate the key without an outage" in out
+def test_show_prints_a_pem_certificate_and_no_key(cli: Cli) -> None:
+    cli("ca init --unconstrained")
+    out, authority = cli("ca show"), saved_ca()
+    assert x509.load_pem_x509_certificate(out.encode()) == authority.certificate
+    for text in (authority.fingerprint, f"{authority.expires:%Y-%m-%d}", "any host"):
+        assert text in out
+    assert "PRIVATE" not in out
 
 
-def test_every_action_prints_key_ids_as_json(
-    capsys: pytest.CaptureFixture[str], path: Path
-) -> None:
-    assert outcome(capsys, "generate", path, "--json")[0] == 0
-    code, out, _ = outcome(capsys, "add", path, "--json")
-    ring = load_key_file(path).ring()
-    assert code == 0
-    assert json.loads(out) == {
-        "file": str(path),
-        "keys": [
-            {"id": ring[0].key_id(), "state": "in use"},
-            {"id": ring[1].key_id(), "state": "accepted"},
-        ],
-    }
+def test_manual_trust_only_marks_the_ca(cli: Cli) -> None:
+    assert cli("ca trust --remove") == "nothing was installed\n"
+    cli("ca init --intercept-host ghcr.io")
+    assert not local_ca.is_trusted(saved_ca(), CA)
+    assert "wrote" not in cli("ca trust --manual")
+    assert local_ca.is_trusted(saved_ca(), CA)
+    cli("ca trust --remove")
+    assert not local_ca.is_trusted(saved_ca(), CA)

@@ -1,234 +1,171 @@
-"""The screen of ``eagle-node status``."""
+"""The screens of ``status`` and ``images``."""
 
 from __future__ import annotations
 
-import io
+from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from rich.console import Console, RenderableType
+from rich.console import RenderableType
 
-from eagle_node.api.schema import (
-    ClusterSummary,
-    ContainerdStatus,
-    MemberStatus,
-    NodeProblem,
-    NodeSummary,
-    Readiness,
-    ServedFrom,
-    Status,
-    Totals,
-)
+from eagle_node.api import schema
+from eagle_node.api.schema import NodeProblem, Readiness, ServedFrom, Status
 from eagle_node.cli.images import table
-from eagle_node.cli.screens import cluster_screen, screen, with_stale_notice, without_registry
+from eagle_node.cli.output import new_console
+from eagle_node.cli.screens import screen, with_stale_notice
 from tests.tui.fleet import Fleet
-from tests.unit.api.documents import IMAGES, STATUS
+from tests.unit.api.documents import IMAGES
 
+GIB = 1 << 30
 READY = Readiness(ready=True, reasons=())
+ALONE = NodeProblem(level="warning", subject="cluster", text="alone", remedy="correct --join")
 
 
-def printed(status: Status, readiness: Readiness = READY, *, members: int = 20) -> str:
-    """The screen's text at 80 columns."""
-    console = Console(width=80, color_system=None, highlight=False)
+@pytest.fixture
+async def status() -> Status:
+    return replace(await Fleet().status(), totals=None)
+
+
+def text(shown: RenderableType, width: int = 80) -> str:
+    console = new_console()
+    console.width = width
     with console.capture() as captured:
-        console.print(screen(status, readiness, width=80, members=members))
+        console.print(shown)
     return captured.get()
 
 
-async def test_the_screen_shows_readiness_and_savings() -> None:
-    output = printed(replace(await Fleet().status(), totals=None))
-    for text in (
+def printed(status: Status, readiness: Readiness = READY, rows: int = 20, **cluster: Any) -> str:
+    """The screen at 80 columns, after changes to ``status.cluster``."""
+    status = replace(status, cluster=replace(status.cluster, **cluster))
+    return text(screen(status, readiness, width=80, members=rows))
+
+
+def test_the_screen_shows_readiness_savings_and_unhealthy_members_first(status: Status) -> None:
+    output = printed(status)
+    for expected in (
         "● ready, up for 1 d 2 h",
         "92 % without the registry: 358.0 MiB of 389.0 MiB",
         "48.0 MiB cache   ▓ 310.0 MiB peers   ▒ 31.0 MiB registry",
         "last pull  3 s ago",
         "31.0 MiB from registries, 310.0 MiB from peers",
-        "eu-1-web-0000 leads",
+        "◆ this node  ★ leader",
     ):
-        assert text in output
+        assert expected in output
     assert len(output.splitlines()) <= 30
-
-
-async def test_an_unused_node_shows_no_savings() -> None:
-    fleet = Fleet()
-    fleet.pulled = False
-    output = printed(await fleet.status())
-    assert "no client has pulled through this node" in output
-    assert "%" not in output
-
-
-async def test_problems_come_first_with_their_remedy() -> None:
-    full = NodeProblem(level="error", subject="disk", text="the disk is full", remedy="make room")
-    alone = NodeProblem(level="warning", subject="cluster", text="alone", remedy="correct --join")
-    status = await Fleet().status()
-    output = printed(status, Readiness(ready=False, reasons=("…",), problems=(full, alone)))
-    assert "✖ not ready, up for" in output
-    for text in ("✖ the disk is full", "→ make room", "▲ alone", "→ correct --join"):
-        assert text in output
-    output = printed(status, Readiness(ready=True, reasons=(), problems=(alone,)))
-    assert "▲ ready, with" in output
     rows = output[output.index("member ") :].splitlines()[1:3]
     assert [row.split()[2] for row in rows] == ["dead", "suspect"]
 
 
-async def test_the_containerd_store_has_its_own_row() -> None:
-    store = ContainerdStatus(
-        path="/var/lib/containerd", error="", blobs=12, bytes=3 << 30, unverified=2, corrupt=1
-    )
-    status = replace(await Fleet().status(), containerd=store)
-    assert "3.0 GiB in its store, 12 blobs; 2 to be verified; 1 damaged" in printed(status)
+@pytest.mark.parametrize(
+    ("cache", "peers", "registry", "expected"),
+    [
+        (0, 0, 0, "nothing yet: no client has pulled through this node"),
+        (1, 1, 2, "50 % without"),
+        (0, 0, 5, "0 % without"),
+        (3, 0, 0, "100 % without"),
+        (10**6, 0, 1, "99 % without"),
+        (1, 0, 10**9, "1 % without"),
+    ],
+)
+def test_cache_and_peers_count_as_saved_and_are_not_rounded_to_0_or_100_percent(
+    status: Status, cache: int, peers: int, registry: int, expected: str
+) -> None:
+    served = ServedFrom(cache=cache, peers=peers, registry=registry)
+    output = printed(replace(status, traffic=replace(status.traffic, served_from=served)))
+    assert f"saved {expected}" in " ".join(output.split())
 
 
-async def test_ids_are_abbreviated_to_fit_80_columns() -> None:
-    status = await Fleet().status()
-    leader, other = (each * 32 for each in "ab")
-    members = tuple(
-        replace(each, id=made, name="", zone="europe-west-1")
-        for each, made in zip(status.cluster.members, (leader, other), strict=False)
+def test_saved_is_counted_from_the_first_start(status: Status) -> None:
+    totals = schema.Totals(
+        since="2026-01-02T03:04:05Z",
+        served_from=ServedFrom(cache=3 * GIB, peers=0, registry=GIB),
+        registry_bytes=GIB,
+        peer_download_bytes=0,
+        peer_upload_bytes=5 * GIB,
     )
-    cluster = replace(status.cluster, members=members, leader=leader)
-    output = printed(replace(status, cluster=cluster))
-    assert "aaaaaaaaaaaa leads in term" in " ".join(output.split())
-    rows = output[output.index("member ") :]
-    assert rows.count("europe-west-1") == 2
-    assert "…" not in rows
+    output = printed(replace(status, totals=totals))
+    assert "75 % without the registry: 3.0 GiB of 4.0 GiB, since 2026-01-02" in output
+    assert "5.0 GiB to peers" in output
+
+
+def test_problems_are_shown_with_their_remedy(status: Status) -> None:
+    full = NodeProblem(level="error", subject="disk", text="the disk is full", remedy="make room")
+    output = printed(status, Readiness(ready=False, reasons=("…",), problems=(full, ALONE)))
+    for expected in (
+        "✖ not ready, up",
+        "✖ the disk is full",
+        "→ make room",
+        "▲ alone",
+        "→ correct",
+    ):
+        assert expected in output
+    assert "▲ ready, with warnings" in printed(status, replace(READY, problems=(ALONE,)))
+
+
+def test_a_long_problem_wraps(status: Status) -> None:
+    name = "registry.of-a-long-name.in-a-long-domain.example:5000"
+    problem = replace(
+        ALONE, subject=name, text=f"registry {name}: cannot connect: No route to host"
+    )
+    output = printed(status, replace(READY, problems=(problem,)), rows=0)
+    assert (output.count(name), "…" in output) == (1, False)
+
+
+def test_the_containerd_store_has_its_own_row(status: Status) -> None:
+    store = schema.ContainerdStatus(
+        path="/c", error="", blobs=12, bytes=GIB, unverified=2, corrupt=1
+    )
+    output = printed(replace(status, containerd=store))
+    assert "1.0 GiB in its store, 12 blobs; 2 to be verified; 1 damaged" in output
+
+
+@pytest.mark.parametrize(("name", "shown"), [("web-1", "web-1"), ("", "a" * 12)])
+def test_the_leader_is_marked_by_name_or_short_id(status: Status, name: str, shown: str) -> None:
+    leader = replace(status.cluster.members[0], id="a" * 32, name=name, zone="europe-west-1")
+    members = (leader, replace(leader, id="b" * 32, name=""))
+    output = printed(status, members=members, leader=leader.id)
+    assert f"{shown} leads in term" in " ".join(output.split())
+    assert [line.split()[1] for line in output.splitlines() if line.startswith("★")] == [shown]
+    assert output[output.index("member ") :].count("europe-west-1") == 2, "nothing is truncated"
+
+
+def test_members_that_have_left_are_not_counted(status: Status) -> None:
+    members = [
+        replace(status.cluster.members[0], state=each) for each in ("alive", "alive", "left")
+    ]
+    assert ": 2 nodes;" in printed(status, members=members)
+
+
+def test_addresses_and_names_are_neither_emoji_nor_markup(status: Status) -> None:
+    node = replace(status.node, name="[/b]", address="2001:db8:100:a::1")
+    assert "[/b] at 2001:db8:100:a::1" in printed(replace(status, node=node))
 
 
 async def test_a_long_member_list_is_truncated() -> None:
-    output = printed(await Fleet(members=1000).status(), members=8)
+    output = printed(await Fleet(members=1000).status(), rows=8)
     assert "and 993 more" in output
     assert len(output.splitlines()) <= 24
 
 
-async def test_a_stale_screen_shows_its_age() -> None:
-    console = Console(width=80, color_system=None)
-    with console.capture() as captured:
-        shown = screen(await Fleet().status(), READY, width=80, members=0)
-        console.print(with_stale_notice(shown, since="09:30:00", age_s=75.0))
-    first = captured.get().splitlines()[0]
-    assert first == "✖ not reachable since 09:30:00: what you see is 1 min 15 s old"
+def test_a_stale_screen_shows_its_age() -> None:
+    output = text(with_stale_notice("old", since="09:30:00", age_s=75.0))
+    assert output == "✖ not reachable since 09:30:00: what you see is 1 min 15 s old\n\nold\n"
 
 
-@pytest.mark.parametrize(
-    ("cache", "peers", "registry", "rate"),
-    [(0, 0, 0, None), (1, 1, 2, 0.5), (0, 0, 5, 0.0), (3, 0, 0, 1.0)],
-)
-def test_bytes_from_cache_and_peers_count_as_saved(
-    cache: int, peers: int, registry: int, rate: float | None
+@pytest.mark.parametrize(("ready", "expected"), [(True, "roles are static"), (False, "no leader")])
+def test_a_joining_node_does_not_show_static_roles(
+    status: Status, ready: bool, expected: str
 ) -> None:
-    assert without_registry(ServedFrom(cache=cache, peers=peers, registry=registry)) == rate
+    output = printed(status, replace(READY, ready=ready), leader=None, term=0, leases=())
+    assert expected in " ".join(output.split())
 
 
-@pytest.mark.parametrize(("registry", "expected"), [(1, "99 % without"), (10**9, "1 % without")])
-async def test_savings_are_never_rounded_to_0_or_100_percent(registry: int, expected: str) -> None:
-    status = await Fleet().status()
-    served = ServedFrom(cache=1_000_000 if registry == 1 else 1, peers=0, registry=registry)
-    traffic = replace(status.traffic, served_from=served)
-    assert expected in printed(replace(status, traffic=traffic, totals=None))
-
-
-async def test_a_long_registry_name_wraps_and_keeps_the_bar() -> None:
-    name = "registry.of-a-long-name.in-a-long-domain.example:5000"
-    reason = f"registry {name}: cannot connect: No route to host"
-    problem = NodeProblem(level="warning", subject=name, text=reason, remedy="eagle-node doctor")
-    readiness = Readiness(ready=True, reasons=(), problems=(problem,))
-    above = printed(await Fleet().status(), readiness, members=0)
-    assert "…" not in above
-    assert above.count("registry.of-a-long-name") == 1
-
-
-async def test_the_leader_is_marked_on_its_own_line() -> None:
-    status = await Fleet().status()
-    for name in ("web-1", ""):
-        members = tuple(
-            replace(each, name=name) if each.id == status.cluster.leader else each
-            for each in status.cluster.members
-        )
-        cluster = replace(status.cluster, members=members)
-        output = printed(replace(status, cluster=cluster))
-        marked = [line for line in output.splitlines() if line.startswith("★")]
-        assert len(marked) == 1
-        assert (name or str(status.cluster.leader)[:8]) in marked[0]
-        assert f"{name or str(status.cluster.leader)[:12]} leads in term" in " ".join(
-            output.split()
-        )
-
-
-@pytest.mark.parametrize(
-    ("readiness", "expected"),
-    [
-        (READY, "roles are static"),
-        (Readiness(ready=False, reasons=("looking for the cluster",)), "no leader"),
-    ],
-)
-async def test_a_joining_node_does_not_show_static_roles(
-    readiness: Readiness, expected: str
-) -> None:
-    status = await Fleet().status()
-    cluster = replace(status.cluster, leader=None, term=0, leases=())
-    assert expected in printed(replace(status, cluster=cluster), readiness)
-
-
-async def test_saved_is_counted_from_the_first_start() -> None:
-    status = await Fleet(members=3).status()
-    moved = ServedFrom(cache=3 << 30, peers=0, registry=1 << 30)
-    totals = Totals(
-        since="2026-01-02T03:04:05Z",
-        served_from=moved,
-        registry_bytes=1 << 30,
-        peer_download_bytes=0,
-        peer_upload_bytes=5 << 30,
-    )
-    states = ("alive", "alive", "left")
+def test_the_cluster_screen_lists_unhealthy_nodes_first(status: Status) -> None:
     members = tuple(
-        replace(each, state=state)
-        for each, state in zip(status.cluster.members, states, strict=True)
+        replace(status.cluster.members[0], id=f"{number}", name=f"host-{number}", state=state)
+        for number, state in enumerate(("alive", "alive", "alive", "dead", "left"))
     )
-    cluster = replace(status.cluster, members=members)
-    output = printed(replace(status, totals=totals, cluster=cluster))
-    assert "75 % without the registry: 3.0 GiB of 4.0 GiB, since 2026-01-02" in output
-    assert "5.0 GiB to peers" in output
-    assert ": 2 nodes;" in output
-    assert "◆ this node  ★ leader" in output
-
-
-GIB = 1 << 30
-
-
-def text(shown: RenderableType, width: int = 120) -> str:
-    """As a file gets it."""
-    file = io.StringIO()
-    Console(file=file, width=width, highlight=False).print(shown)
-    return file.getvalue()
-
-
-def test_images_are_listed_as_runtimes_list_them() -> None:
-    """Name and tag are separate, digests are short, unknown values are dashes."""
-    (tagged,) = IMAGES.images
-    digest = "sha256:" + "ab" * 32
-    rows = [
-        (replace(tagged, pinned=True, last_pulled_s=7200.0), ""),
-        (replace(tagged, image=f"r.example/a/b@{digest}", nodes=None, last_pulled_s=None), ""),
-    ]
-    assert text(table([(tagged, "host-b")])).splitlines()[1].split()[:4] == [
-        *("r.example/a/b", "c", "host-b", "1/2")
-    ]
-    lines = [line.split() for line in text(table(rows)).splitlines()]
-    assert lines == [
-        ["image", "tag", "layers", "size", "nodes", "last", "pull", "pinned"],
-        ["r.example/a/b", "c", "1/2", "20", "B", "3", "2", "h", "ago", "yes"],
-        ["r.example/a/b", "@abababababab", "1/2", "20", "B", "-", "-"],
-    ]
-
-
-def test_the_cluster_screen_lists_unhealthy_nodes_first() -> None:
-    members = [
-        MemberStatus(
-            id=f"{n}", name=f"host-{n}", address=f"10.0.0.{n}", state=state, roles=(), zone="z"
-        )
-        for n, state in enumerate(("alive", "alive", "alive", "dead", "left"))
-    ]
-    quiet = NodeSummary(
+    quiet = schema.NodeSummary(
         id="0",
         served_from=ServedFrom(cache=GIB, peers=2 * GIB, registry=GIB),
         registry_bytes=2 * GIB,
@@ -239,13 +176,24 @@ def test_the_cluster_screen_lists_unhealthy_nodes_first() -> None:
     )
     unhealthy = replace(quiet, id="1", errors=1, subject="disk", problem="the disk is full")
     nodes = (quiet, unhealthy, replace(quiet, id="2", in_rate=5 << 20))
-    cluster = replace(STATUS.cluster, members=tuple(members))
-    shown = text(cluster_screen(cluster, ClusterSummary(nodes=nodes, error="why"), rows=3))
-    assert "3 alive, 1 dead" in shown
-    assert "6.0 GiB, 50 % of what clients pulled" in shown
-    assert "disk: 1 node " in shown
-    assert "▲ why" in shown
-    assert "and 1 more" in shown
-    named = [line.split()[0] for line in shown.splitlines() if line.startswith("host-")]
+    status = replace(status, cluster=replace(status.cluster, members=members))
+    summary = schema.ClusterSummary(nodes=nodes, error="why")
+    output = text(screen(status, summary, width=120, members=3), width=120)
+    assert "6.0 GiB, 50 % of what clients pulled" in output
+    for expected in ("3 alive, 1 dead", "disk: 1 node ", "▲ why", "and 1 more", "25 %"):
+        assert expected in output
+    named = [line.split()[0] for line in output.splitlines() if line.startswith("host-")]
     assert named == ["host-3", "host-1", "host-2"]
-    assert "25 %" in shown
+
+
+def test_images_have_separate_tags_short_digests_and_dashes_for_unknown_values() -> None:
+    (tagged,) = IMAGES.images
+    pinned = replace(tagged, pinned=True, last_pulled_s=7200.0)
+    unknown = replace(tagged, image=f"a/b@sha256:{'ab' * 32}", nodes=None, last_pulled_s=None)
+    lines = text(table([(pinned, ""), (unknown, "")])).splitlines()
+    assert [" ".join(line.split()) for line in lines] == [
+        "image tag layers size nodes last pull pinned",
+        "r.example/a/b c 1/2 20 B 3 2 h ago yes",
+        "a/b @abababababab 1/2 20 B - -",
+    ]
+    assert "r.example/a/b c host-b 1/2" in " ".join(text(table([(tagged, "host-b")])).split())

@@ -134,7 +134,7 @@ def test_bind_applies_to_the_ports_for_other_nodes() -> None:
 def test_roles_follow_from_options(flags: str, roles: set[Role], elected: set[Role] | None) -> None:
     """``elected`` is None outside a cluster."""
     config = loaded(flags)
-    assert (config.roles, config.elected) == (roles, elected or set())
+    assert (set(config.roles), set(config.elected)) == (roles, elected or set())
     assert config.in_cluster is (elected is not None)
 
 
