@@ -19,8 +19,7 @@ from eagle_node.common.metrics import Metrics, by_label, total
 from eagle_node.common.net import Address
 from eagle_node.common.tasks import Clock, monotonic
 from eagle_node.common.values import BoundedDict, Digest, InfoHash
-from eagle_node.download.download import Download
-from eagle_node.download.manager import Downloads
+from eagle_node.download.download import Download, Downloads
 from eagle_node.download.segment_client import HttpTraffic
 from eagle_node.preheat.jobs import ENDED
 from eagle_node.proxy.pulls import CLIENT_GONE, NODE_STOPPED, pull_summary
@@ -259,6 +258,8 @@ class TransferRates:
 
     def _started(self, download: Download) -> None:
         self._progress[download.digest] = _DownloadProgress(started_at=self._clock())
+        if download.blob is not None:
+            self._images.record_blob(download.blob)
         name = self._images.name(download.digest)
         self._publish("download-started", download, f"fetching {download.digest} of {name or '-'}")
         download.finished.add_done_callback(lambda ended: self._finished(download, ended))

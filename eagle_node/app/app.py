@@ -32,7 +32,6 @@ from eagle_node.app.parts import (
     open_content,
     open_registries,
     open_sharing,
-    source_of,
     torrent_host,
 )
 from eagle_node.common.files import write_atomically
@@ -159,7 +158,6 @@ async def serve_nodes(base: Base, content: Content, sharing: Sharing) -> None:
         if base.identity is not None:
             await add_forwarded_api(base, app)
     segments = SegmentServer(
-        content.cache,
         sharing.downloads,
         upload=content.limiter.upload,
         traffic=sharing.context.segments.traffic,
@@ -178,38 +176,20 @@ async def start_seeder(
         return None
     from eagle_node.rpc.server import add_services
 
-    config, downloads, origins = base.config, sharing.downloads, registries.origins
-    manager = DownloadManager(
-        cache=content.cache,
-        downloads=downloads,
-        authorizations=registries.authorizations,
-        origin=partial(source_of, content, registries),
-        origin_checks=origins.origin_check,
-    )
-    prefetcher = Prefetcher(
-        limit=config.prefetch,
-        cache=content.cache,
-        downloads=downloads,
-        manager=manager,
-        scheduler=origins.scheduler,
-        metrics=base.metrics,
-    )
+    config, origins = base.config, registries.origins
+    manager = DownloadManager(sharing.downloads, registries.authorizations, origins)
+    prefetcher = Prefetcher(manager, origins.scheduler, limit=config.prefetch)
     base.stack.push_async_callback(prefetcher.aclose)
     names = registries_by_origin(config.registry)
     service = SeederService(
-        cache=content.cache,
-        downloads=downloads,
         manager=manager,
         prefetcher=prefetcher,
-        remember_size=registries.client.remember_size,
         scheduler=origins.scheduler,
-        registry_at=lambda url: names.get(url, url.authority),
-        announce_urls=base.own.announce_urls,
-        report=sharing.announcer.report_soon,
+        own_node=base.own,
         upload=content.limiter.upload,
-        bittorrent_port=content.session.port,
-        node_id=base.own.node_id,
-        metrics=base.metrics,
+        remember_size=registries.client.remember_size,
+        registry_at=lambda url: names.get(url, url.authority),
+        report=sharing.announcer.report_soon,
     )
     add_services(server, service, registries.gateway, sharing.files, base.tracer)
     await server.start()
@@ -346,9 +326,8 @@ async def move(base: Base, content: Content, sharing: Sharing, host: str) -> Non
     session, tracker = content.session, sharing.context.local_tracker
     base.own.move(host)
     session.move(host, listen_host=torrent_host(base.config, host))
-    before = tracker.url
     await tracker.move(session.host)
-    session.replace_tracker(before, tracker.url)
+    session.replace_tracker(tracker.url)
     await asyncio.to_thread(end_lost_connections)
     if base.own.cluster is not None:
         base.own.cluster.move(host)

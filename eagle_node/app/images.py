@@ -23,9 +23,9 @@ from eagle_node.common.sqlite import OptionalStore, TableStore
 from eagle_node.common.tasks import Clock, monotonic
 from eagle_node.common.text import format_size
 from eagle_node.common.values import BoundedDict, Digest, looks_like_digest
-from eagle_node.download.download import INLINE_LIMIT
 from eagle_node.registry.images import BlobDescriptor, ManifestContent, parse_image
 from eagle_node.registry.names import BadName, BlobRef, Repository
+from eagle_node.torrent.metainfo import INLINE_LIMIT
 
 MAX_BLOBS = 16384
 """Blobs and manifests whose names are kept; they take a few MiB."""

@@ -24,7 +24,7 @@ from eagle_node.common.dial import DialPolicy
 from eagle_node.common.errors import StartError, UsageError
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import Address, bound_address, listen_tcp
-from eagle_node.common.tasks import RateLimit, monotonic
+from eagle_node.common.tasks import RateLimit
 from eagle_node.common.tracing import Tracer
 from eagle_node.common.values import Digest, NodeId, rendezvous
 from eagle_node.config.config import Config
@@ -32,8 +32,8 @@ from eagle_node.config.values import Role
 from eagle_node.download.announcer import Announcer
 from eagle_node.download.blob_store import BlobStore
 from eagle_node.download.context import DownloadContext
-from eagle_node.download.download import Source
-from eagle_node.download.manager import DownloadManager, Downloads
+from eagle_node.download.download import Downloads
+from eagle_node.download.manager import DownloadManager
 from eagle_node.download.origin_source import OriginSource
 from eagle_node.download.own_node import OwnNode, is_local
 from eagle_node.download.segment_client import HttpTraffic, SegmentClient
@@ -43,10 +43,9 @@ from eagle_node.registry.authorization import (
     AuthorizationStore,
 )
 from eagle_node.registry.client import RegistryClient
-from eagle_node.registry.credentials import CredentialForwarding, Credentials, SeederTrust
+from eagle_node.registry.credentials import CredentialForwarding, SeederTrust
 from eagle_node.registry.files import FileStore
 from eagle_node.registry.manifests import ManifestStore, manifest_bytes
-from eagle_node.registry.names import BlobRef
 from eagle_node.rpc.client import SeederClient
 from eagle_node.rpc.remote_registry import RegistryViaSeeder, RemoteSeeder
 from eagle_node.security.certificates import SERVER_NAME, NodeIdentity, node_identity
@@ -400,9 +399,7 @@ async def _open_origins(
         )
         base.stack.push_async_callback(blob_store.aclose)
         content.cache.on_commit.append(blob_store.upload)
-    origins = OriginSource(client, authorizations, base.config, blob_store)
-    base.stack.push_async_callback(origins.aclose)
-    return origins
+    return OriginSource(client, authorizations, base.config, blob_store)
 
 
 class Sharing(Struct, frozen=True, kw_only=True):
@@ -430,17 +427,9 @@ async def open_sharing(base: Base, content: Content, registries: Registries) -> 
     announcer = Announcer(own.info, tracker, downloads, config.announce_interval)
     base.work["announcer"] = announcer.run
     context = await _open_context(base, content, registries, tracker, announcer)
-    manager = DownloadManager(
-        cache=cache,
-        downloads=downloads,
-        authorizations=registries.authorizations,
-        context=context,
-        origin=partial(source_of, content, registries),
-        origin_checks=registries.origins.origin_check,
-    )
+    manager = DownloadManager(downloads, registries.authorizations, registries.origins, context)
     files = FileResolver(
         registry_client=registries.client,
-        cache=cache,
         downloads=downloads,
         authorizations=registries.authorizations,
         store=registries.files,
@@ -482,18 +471,8 @@ async def _open_context(
         config=config,
         metrics=base.metrics,
         credential_forwarding=registries.forwarding,
-        download_limit=content.limiter.download,
-        clock=monotonic,
-        announce_now=announcer.report_soon,
+        announcer=announcer,
     )
-
-
-def source_of(
-    content: Content, registries: Registries, blob: BlobRef, credentials: Credentials
-) -> Source:
-    """The blob store or registry as a source. Also records the blob's repository."""
-    content.images.record_blob(blob)
-    return registries.origins.source(blob, credentials)
 
 
 async def _open_containerd_store(

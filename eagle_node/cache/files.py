@@ -3,7 +3,7 @@
     CACHE/ab/<hex>/<hex>.0000 …       segment files, as BitTorrent names them
     CACHE/ab/<hex>/<hex>.0007.ranges  ranges of an incomplete segment; has holes
     CACHE/ab/<hex>/<hex>.0007.pieces  the first pieces of an incomplete segment
-    CACHE/ab/<hex>/torrents           the segments' metainfo, a bencoded list
+    CACHE/ab/<hex>/torrents           the segments' piece hashes, with a checksum
     CACHE/ab/<hex>/whole              JSON; appears by an atomic rename once the digest is verified
 
 A directory without ``whole`` is a partial blob. Paths never change, so an open torrent survives the

@@ -1,7 +1,7 @@
 """A blob's way into the cache: from other nodes, else from the registry.
 
-``manager``            opens a blob: one download for each digest
-``download``           one blob's download
+``manager``            opens a blob for a client whom the registry would serve
+``download``           one download for each digest, from the first request to the commit
 ``p2p_source``         other nodes: segments, from the parents that the trackers plan
 ``segment_scheduler``  which segments are fetched, what is tried next (no IO)
 ``transports``         moves each active segment from its parent, over HTTP or by BitTorrent

@@ -13,10 +13,8 @@ from collections.abc import Callable, Mapping, Sequence
 from msgspec.structs import replace
 
 from eagle_node.common.errors import Unavailable
-from eagle_node.common.layout import layout_of
 from eagle_node.common.values import Digest
-from eagle_node.download.download import Download
-from eagle_node.download.manager import Downloads
+from eagle_node.download.download import Download, Downloads
 from eagle_node.torrent.metainfo import SegmentTorrent
 from eagle_node.tracker.client import TrackerClient
 from eagle_node.tracker.messages import (
@@ -125,12 +123,15 @@ class Announcer:
 
     def _held(self) -> dict[Digest, HeldBlob]:
         """All blobs of this node. The rows of whole ones are made again only after a change."""
-        downloads, running = self._downloads, self._downloads.running()
-        seeded = downloads.seeding.seeded()
-        digests = list(seeded), list(downloads.seeding.external()), list(running)
+        seeding, running = self._downloads.seeding, self._downloads.running()
+        seeded, external = seeding.seeded(), seeding.external()
+        digests = list(seeded), list(external), list(running)
         if digests != self._digests:
-            self._digests, self._whole = digests, held_blobs(seeded, {}) | external_blobs(downloads)
-        return held_blobs({}, running) | self._whole
+            self._digests = digests
+            external = {each: external[each] for each in external if each not in running}
+            self._whole = _complete(seeded) | _complete(external, port=seeding.http_port)
+        begun = (each for each in running.values() if each.has_begun and each.has_torrents)
+        return {each.digest: _partial(each) for each in begun} | self._whole
 
     def _note_sent(self, announcement: Announcement, now: float) -> None:
         self._announced = announcement.measured_rates or self._announced
@@ -197,39 +198,29 @@ def _log_failure(report: asyncio.Future[None]) -> None:
         log.error("an announcement failed", exc_info=error)
 
 
-def held_blobs(
-    seeded: Mapping[Digest, Sequence[SegmentTorrent]], running: Mapping[Digest, Download]
+def _complete(
+    blobs: Mapping[Digest, Sequence[SegmentTorrent]], *, port: int = 0
 ) -> dict[Digest, HeldBlob]:
-    """The seeded blobs, and the segments of running downloads.
+    """The rows of complete blobs. ``port``: they are offered over HTTP only, at this port.
 
     Info-hashes are left out: they give access to the bytes, and without a cluster key any host can
     be a tracker.
     """
-    held = {
-        digest: HeldBlob(digest=digest, size=torrents[-1].segment.stop)
-        for digest, torrents in seeded.items()
+    return {
+        digest: HeldBlob(digest=digest, size=torrents[-1].segment.stop, port=port)
+        for digest, torrents in blobs.items()
         if torrents
     }
-    for digest, download in running.items():
-        if digest not in held and download.has_begun and download.has_torrents:
-            held[digest] = _partial(digest, download)
-    return held
 
 
-def external_blobs(downloads: Downloads) -> dict[Digest, HeldBlob]:
-    """Blobs in containerd's content store, which are offered over HTTP only."""
-    return {
-        digest: replace(holding, port=downloads.seeding.http_port)
-        for digest, holding in held_blobs(downloads.seeding.external(), {}).items()
-        if digest not in downloads.running()
-    }
-
-
-def _partial(digest: Digest, download: Download) -> HeldBlob:
-    size = download.partial_blob.layout.size
-    bitmap = bytearray((len(layout_of(size).segments) + 7) // 8)
+def _partial(download: Download) -> HeldBlob:
+    partial_blob = download.partial_blob
+    bitmap = bytearray((len(partial_blob.layout.segments) + 7) // 8)
     for index in download.seeded:
         bitmap[index // 8] |= 0x80 >> index % 8
-    partial_blob = download.partial_blob
-    fetching = partial_blob.source == "registry" and partial_blob.all_requested
-    return HeldBlob(digest=digest, size=size, segments=bytes(bitmap), from_registry=fetching)
+    return HeldBlob(
+        digest=download.digest,
+        size=partial_blob.layout.size,
+        segments=bytes(bitmap),
+        from_registry=partial_blob.source == "registry" and partial_blob.all_requested,
+    )

@@ -17,8 +17,8 @@ from contextlib import suppress
 
 from eagle_node.common.errors import Unavailable
 from eagle_node.common.metrics import Metrics
-from eagle_node.common.tasks import Clock, monotonic
-from eagle_node.common.values import NodeId
+from eagle_node.common.tasks import monotonic
+from eagle_node.common.values import BoundedDict, NodeId
 from eagle_node.download.own_node import OwnNode
 from eagle_node.download.segment_client import PROBE_PATH, PROBE_SIZE, SegmentClient
 from eagle_node.tracker.messages import MAX_MEASURED, MeasuredRate, PeerAddress
@@ -39,9 +39,7 @@ _RECEIVED = slice(128, 136)
 """Of ``struct tcp_info`` (linux/tcp.h)."""
 
 
-async def measure_bandwidth(
-    client: SegmentClient, other: PeerAddress, *, clock: Clock = monotonic
-) -> int:
+async def measure_bandwidth(client: SegmentClient, other: PeerAddress) -> int:
     """Bytes/s that come from ``other``; `Unavailable` when it cannot be reached.
 
     It is what the slower of both links has to spare now, within this node's download limit.
@@ -51,10 +49,10 @@ async def measure_bandwidth(
         if answer.status != 200 or answer.connection is None or answer.connection.transport is None:
             raise Unavailable(f"node {other.host} answered the probe with status {answer.status}")
         wire = answer.connection.transport.get_extra_info("socket")
-        begun, before = clock(), _received(wire)
+        begun, before = monotonic(), _received(wire)
         async for data in answer.content.iter_any():
-            await client.download.take(len(data))
-            took, counted = clock() - begun, _received(wire) - before - _BURST
+            await client.limit.take(len(data))
+            took, counted = monotonic() - begun, _received(wire) - before - _BURST
             if took >= (minimum if counted >= _ENOUGH else maximum) and counted > 0:
                 break
         answer.close()
@@ -83,14 +81,12 @@ class BandwidthProbe:
         segments: SegmentClient,
         is_idle: Callable[[], bool],
         metrics: Metrics,
-        clock: Clock = monotonic,
     ) -> None:
         self._own_node = own_node
         self._segments = segments
         self._is_idle = is_idle
         self._metrics = metrics
-        self._clock = clock
-        self._results: dict[NodeId, tuple[MeasuredRate, float]] = {}
+        self._results: BoundedDict[NodeId, tuple[MeasuredRate, float]] = BoundedDict(MAX_MEASURED)
         """Results with their times, the latest last."""
         self._targets: asyncio.Queue[PeerAddress] = asyncio.Queue()
         self._waiting: set[PeerAddress] = set()
@@ -100,10 +96,8 @@ class BandwidthProbe:
     @property
     def results(self) -> tuple[MeasuredRate, ...]:
         """What is known, and not too old."""
-        oldest = self._clock() - MEASUREMENT_TTL_S
-        return tuple(measured for measured, at in self._results.values() if at > oldest)[
-            -MAX_MEASURED:
-        ]
+        oldest = monotonic() - MEASUREMENT_TTL_S
+        return tuple(measured for measured, at in self._results.values() if at > oldest)
 
     @property
     def rate(self) -> int:
@@ -152,9 +146,5 @@ class BandwidthProbe:
         if not self._is_idle():
             return
         log.debug("%d bytes/s came from %s", rate, other.host)
-        self._results.pop(other.node_id, None)
-        measured = MeasuredRate(node_id=other.node_id, rate=rate)
-        self._results[other.node_id] = measured, self._clock()
-        while len(self._results) > MAX_MEASURED:
-            del self._results[next(iter(self._results))]
+        self._results[other.node_id] = MeasuredRate(node_id=other.node_id, rate=rate), monotonic()
         self._metrics.link_bytes_per_second.set(max(each.rate for each in self.results))

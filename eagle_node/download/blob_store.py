@@ -3,46 +3,24 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import hashlib
 import logging
 from collections.abc import AsyncIterator, Sequence
-from contextlib import aclosing, asynccontextmanager
+from contextlib import aclosing, nullcontext, suppress
 
 from eagle_node.cache.cache import BlobCache
 from eagle_node.cache.reader import BlobReader
-from eagle_node.common.errors import EagleError
+from eagle_node.common.errors import DigestMismatch, EagleError
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import RateLimit, TaskSet
 from eagle_node.common.values import Digest, Origin, digest_hex
-from eagle_node.download.origin_scheduler import ByteStream
+from eagle_node.download.origin_scheduler import ByteSource, ByteStream
 from eagle_node.storage.interface import BlobNotFound, Storage
 
 log = logging.getLogger(__name__)
 
 _READ = 1 << 20
-
-
-class StoredBlob:
-    def __init__(
-        self, storage: Storage, digest: Digest, size: int, metrics: Metrics, budget: RateLimit
-    ) -> None:
-        self._storage = storage
-        self._budget = budget
-        self._name = object_name(digest)
-        self._size = size
-        self._metrics = metrics
-
-    @asynccontextmanager
-    async def open(self, start: int, stop: int | None) -> AsyncIterator[ByteStream]:
-        yield ByteStream(self._size, self._chunks(start, stop))
-
-    async def _chunks(self, start: int, stop: int | None) -> AsyncIterator[bytes]:
-        async for chunk in self._storage.download(self._name, start=start, stop=stop):
-            await self._budget.take(len(chunk))
-            self._metrics.blob_store_bytes.inc(len(chunk))
-            yield chunk
 
 
 class BlobStore:
@@ -61,7 +39,8 @@ class BlobStore:
         download: RateLimit,
     ) -> None:
         self._storage = storage
-        self._budgets = (upload, download)
+        self._upload_limit = upload
+        self._download_limit = download
         self._cache = cache
         self._metrics = metrics
         self._tasks = TaskSet()
@@ -71,7 +50,7 @@ class BlobStore:
         """Stop uploading; what was not uploaded whole is not in the store."""
         await self._tasks.cancel()
 
-    async def find(self, digest: Digest, origins: Sequence[Origin]) -> StoredBlob | None:
+    async def find(self, digest: Digest, origins: Sequence[Origin]) -> ByteSource | None:
         """The blob in the store; None when it is not there or the store cannot be reached.
 
         None as well when it did not come from one of ``origins``, whose permission opens it.
@@ -85,10 +64,22 @@ class BlobStore:
         except EagleError as error:
             log.warning("the blob store cannot be asked for %s: %s", digest, error)
             return None
-        return StoredBlob(self._storage, digest, info.size, self._metrics, self._budgets[1])
+        return lambda start, stop: nullcontext(
+            ByteStream(info.size, self._read(digest, start, stop))
+        )
 
-    async def delete(self, digest: Digest) -> None:
-        """Delete a blob whose stored bytes turned out to be wrong."""
+    async def _read(self, digest: Digest, start: int, stop: int | None) -> AsyncIterator[bytes]:
+        async for chunk in self._storage.download(object_name(digest), start=start, stop=stop):
+            await self._download_limit.take(len(chunk))
+            self._metrics.blob_store_bytes.inc(len(chunk))
+            yield chunk
+
+    def delete_if_wrong(self, digest: Digest, finished: asyncio.Future[None]) -> None:
+        """Delete a blob whose download from the store has ended with a wrong digest."""
+        if not finished.cancelled() and isinstance(finished.exception(), DigestMismatch):
+            self._tasks.spawn(self._delete(digest), name="blob-store-delete")
+
+    async def _delete(self, digest: Digest) -> None:
         log.error("the blob store holds wrong bytes for %s; deleting them", digest)
         try:
             await self._storage.delete(object_name(digest))
@@ -99,7 +90,7 @@ class BlobStore:
         if self._cache.came_from(digest, origins):
             return True
         for origin in origins:
-            with contextlib.suppress(BlobNotFound):
+            with suppress(BlobNotFound):
                 await self._storage.stat(origin_name(digest, origin))
                 return True
         return False
@@ -107,10 +98,6 @@ class BlobStore:
     def upload(self, digest: Digest) -> None:
         """Upload a committed blob, when its turn comes."""
         self._tasks.spawn(self._upload(digest), name=f"blob-store-{digest[7:19]}")
-
-    async def _keep_origin(self, name: str) -> None:
-        if not await self._has(name, 0):
-            await self._storage.upload(name, _nothing(), size=0)
 
     async def _has(self, name: str, size: int) -> bool:
         """Whether the store has the object already: the blob may have come from there."""
@@ -127,9 +114,10 @@ class BlobStore:
             name = object_name(digest)
             try:
                 for origin in self._cache.origins_of(digest):
-                    await self._keep_origin(origin_name(digest, origin))
+                    if not await self._has(marker := origin_name(digest, origin), 0):
+                        await self._storage.upload(marker, _nothing(), size=0)
                 if not await self._has(name, reader.size):
-                    chunks = _chunks(reader, self._budgets[0])
+                    chunks = _chunks(reader, self._upload_limit)
                     await self._storage.upload(name, chunks, size=reader.size)
             except (EagleError, OSError) as error:
                 log.warning("cannot keep %s in the blob store: %s", digest, error)
@@ -141,10 +129,10 @@ async def _nothing() -> AsyncIterator[bytes]:
     yield b""
 
 
-async def _chunks(reader: BlobReader, budget: RateLimit) -> AsyncIterator[bytes]:
+async def _chunks(reader: BlobReader, limit: RateLimit) -> AsyncIterator[bytes]:
     async with aclosing(reader.chunks(ByteRange(0, reader.size), _READ)) as chunks:
         async for chunk in chunks:
-            await budget.take(len(chunk))
+            await limit.take(len(chunk))
             yield chunk
 
 
@@ -155,8 +143,7 @@ def object_name(digest: Digest) -> str:
 
 
 def origin_name(digest: Digest, origin: Origin) -> str:
-    """Name of an empty object that says that ``origin`` has sent the blob; it is there
-    first.
+    """Name of an empty object that says that ``origin`` has sent the blob. It is written first.
 
     One for each origin, so that seeders that share a store never overwrite each other's.
     """

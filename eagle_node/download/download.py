@@ -1,4 +1,8 @@
-"""One blob's download: its partial blob, its torrents and its source."""
+"""One blob's download, and the table of the running ones.
+
+Everybody who wants the same digest shares its download. A source fills it: other nodes, the
+registry, or both in turn. What is whole and verified is committed to the cache, and seeded on.
+"""
 
 from __future__ import annotations
 
@@ -6,28 +10,42 @@ import asyncio
 import logging
 import math
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Hashable
+from collections.abc import Awaitable, Callable, Coroutine, Hashable, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, Self
 
 from msgspec import Struct
 
 from eagle_node.cache.cache import BlobCache
-from eagle_node.cache.partial_blob import PartialBlob, RangeWriter, SegmentWriter
-from eagle_node.common.errors import DigestMismatch, Unavailable
+from eagle_node.cache.partial_blob import PartialBlob, Phase
+from eagle_node.common.errors import Denied, DigestMismatch, EagleError, NoSpace, Unavailable
+from eagle_node.common.metrics import Metrics
 from eagle_node.common.ranges import ByteRange
-from eagle_node.common.tasks import monotonic, run_to_end
+from eagle_node.common.tasks import TaskSet, background, monotonic, run_to_end
+from eagle_node.common.text import format_size
 from eagle_node.common.values import UNKNOWN, Digest, InfoHash, Origin
-from eagle_node.torrent.metainfo import SegmentTorrent, make_torrent
+from eagle_node.download.seeding import Seeding
+from eagle_node.registry.names import BlobRef
+from eagle_node.torrent.metainfo import INLINE_LIMIT, SegmentTorrent, make_torrent, pack_torrents
 from eagle_node.torrent.session import TorrentSession
 
 log = logging.getLogger(__name__)
 
-INLINE_LIMIT = 128 << 10
-"""Blobs up to this many bytes come in the seeder's answer, which saves a plan and a connection."""
-
+LINGER_S = 20.0
+"""How long a partly filled download waits for another range before it is suspended."""
 _MAX_SOURCES = 8
 """Credentials that a download remembers. Clients renew their tokens every few minutes."""
+_MAX_RANGES = 8
+"""Ranges of one blob that are fetched at a time: as many as a client requests in parallel."""
+_COMPLETED_TOGETHER = 16
+"""Torrents whose piece hashes are read from libtorrent at a time. The commit waits for all."""
+
+Source = Callable[["Download"], Awaitable[None]]
+"""Fills a download: calls `begin`, then `segment_written` for each segment that is missing, and
+`range_written` for each missing range.
+
+Returns when nothing that is wanted is missing, raises an `EagleError` when it cannot go on.
+"""
 
 
 class PartialSegment(Struct):
@@ -44,43 +62,55 @@ class PartialSegment(Struct):
 
 
 class Download:
-    """One blob's download. ``opened`` resolves once its size is known and space is reserved."""
+    """One blob's partial blob, torrents and sources, from the first request to the commit."""
+
+    partial_blob: PartialBlob
+    """It exists after `begin`."""
 
     def __init__(
-        self, digest: Digest, cache: BlobCache, session: TorrentSession, origin: Origin = UNKNOWN
+        self, digest: Digest, cache: BlobCache, session: TorrentSession, origin: Origin
     ) -> None:
+        loop = asyncio.get_running_loop()
         self.digest = digest
         self.origin = origin
         """The registry that its bytes come from, directly or through other nodes."""
-        self._cache = cache
-        self._session = session
-        self._partial_blob: PartialBlob | None = None
-        self._whole = False
+        self.blob: BlobRef | None = None
+        """Its name in the first client's request."""
+        self.started_for: Hashable = None
+        """The credentials of the first client."""
+        self.authorized_at = math.inf
+        """When (`monotonic`) an origin allowed the blob to the first client."""
+        self.requested: asyncio.Future[None] = loop.create_future()
+        """Done once somebody wants the blob; until then it is prefetched."""
+        self.opened: asyncio.Future[PartialBlob] = loop.create_future()
+        """Done once the size is known and space is reserved."""
+        self.finished: asyncio.Future[None] = loop.create_future()
         self.closing = False
         """It is ending. A new download may start once it has finished."""
-        self.seeded: dict[int, SegmentTorrent] = {}
-        """The torrents of the complete segments."""
         self.announced: dict[int, SegmentTorrent] = {}
         """The torrents that a seeder has announced."""
         self.downloading: dict[InfoHash, int] = {}
         """The indices of the segments that peers are sending, by info-hash."""
         self.partial_segments: dict[int, PartialSegment] = {}
-        self._progressed = asyncio.Event()
-        self.opened: asyncio.Future[PartialBlob] = asyncio.get_running_loop().create_future()
-        self.opened.add_done_callback(_retrieved)
-        self.finished: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self.finished.add_done_callback(_retrieved)
-        self.finished.add_done_callback(lambda _: self.publish())
-        self.requested: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        """Done once somebody wants the blob; until then it is prefetched."""
-        self.authorized_at = math.inf
-        """When (`monotonic`) an origin allowed the blob to the client that started this."""
+        self.seeded: dict[int, SegmentTorrent] = {}
+        """The torrents of the complete segments."""
+        self.fetching_ranges: set[ByteRange] = set()
+        self.published = asyncio.Event()
+        """Wakes its waiters when ``announced`` or ``seeded`` grows, and at the end."""
+        self.progressed = asyncio.Event()
+        """The same, and also when more pieces are verified."""
+        self._cache = cache
+        self._session = session
         self._sources: OrderedDict[Hashable, Source] = OrderedDict()
         """Sources by their credentials: the one in use, then the fallbacks."""
-        self.started_for: Hashable = None
-        """The credentials of the client that started it."""
-        self._published: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+        self._is_whole_requested = False
+        self._has_partial_blob = False
         self._beginning = asyncio.Lock()
+        for future in (self.opened, self.finished):
+            future.add_done_callback(_retrieved)
+        self.finished.add_done_callback(lambda _: self._publish())
+
+    # For clients
 
     async def wait_opened(self) -> PartialBlob:
         """The result of ``opened``. Cancelling one caller does not affect the others."""
@@ -90,66 +120,193 @@ class Download:
         await asyncio.shield(self.finished)
 
     @property
-    def partial_blob(self) -> PartialBlob:
-        assert self._partial_blob is not None, "begin() comes first"
-        return self._partial_blob
-
-    @property
-    def authorization_age_s(self) -> float:
-        """Seconds since an origin allowed the blob to the client that started this; once opened."""
-        return monotonic() - self.authorized_at
-
-    def set_authorized(self, age_s: float) -> None:
-        """Record a permission that the registry gave ``age_s`` ago."""
-        if not self.opened.done():
-            self.authorized_at = min(self.authorized_at, monotonic() - age_s)
-
-    @property
-    def has_torrents(self) -> bool:
-        """Whether the blob is large enough to travel in segments; only after `begin`."""
-        return self.partial_blob.layout.size > INLINE_LIMIT
-
-    @property
     def has_begun(self) -> bool:
         """Whether it has opened: the size is known, and room has been found."""
         opened = self.opened
         return opened.done() and not opened.cancelled() and opened.exception() is None
 
     @property
-    def has_partial_blob(self) -> bool:
-        """Whether there is a partial blob, with or without reserved space."""
-        return self._partial_blob is not None
+    def has_torrents(self) -> bool:
+        """Whether the blob is large enough to travel in segments; only after `begin`."""
+        return self.partial_blob.layout.size > INLINE_LIMIT
+
+    def add_credentials(self, credentials: Hashable, source: Source) -> None:
+        """Add a source with other credentials as a fallback."""
+        self._sources.setdefault(credentials, source)
+        if len(self._sources) > _MAX_SOURCES:
+            del self._sources[list(self._sources)[1]]
+
+    def note_request(self) -> None:
+        """Somebody wants the blob now."""
+        if not self.requested.done():
+            self.requested.set_result(None)
+
+    def request_all(self) -> None:
+        """Ask for all segments, not only for those that readers wait for."""
+        self._is_whole_requested = True
+        if self._has_partial_blob:
+            self.partial_blob.request_all()
+
+    def request_ranges_only(self) -> None:
+        """Limit a prefetch to the ranges that its first client reads."""
+        self._is_whole_requested = False
+        if self._has_partial_blob:
+            self.partial_blob.request_ranges_only()
+
+    # Life cycle
+
+    async def fill(self, linger_s: float) -> None:
+        """Run sources until the blob is verified, or no reader has come for ``linger_s``."""
+        name = self.digest[7:19]
+        async with (
+            background(self._offer_resumed(), name=f"resume-{name}") as resuming,
+            background(self._verify(resuming), name=f"verify-{name}") as verifying,
+        ):
+            while True:
+                await self._run_source()
+                if self.partial_blob.complete:
+                    await resuming  # it may find unreadable segments
+                if self.partial_blob.complete:
+                    await verifying
+                    if self.partial_blob.error is not None:
+                        raise self.partial_blob.error
+                    return
+                if not await self._more_requested(linger_s):
+                    self.closing = True
+                    return
+
+    async def close(self, error: EagleError) -> None:
+        """Fail all waiting readers, and keep the segments that can be resumed."""
+        self.closing = True
+        if not self.opened.done():
+            self.opened.set_exception(error)
+        if self._has_partial_blob:
+            self.partial_blob.fail(error)
+            # Pieces of unfinished segments are dropped: a later download may get other hashes.
+            self.partial_segments.clear()
+            self.partial_blob.readable_pieces.clear()
+            await self._cache.suspend(self.partial_blob)
+
+    async def _run_source(self) -> None:
+        """After a denial, the latest other credentials follow. Before the opening, none do."""
+        while True:
+            try:
+                return await next(iter(self._sources.values()))(self)
+            except Denied as error:
+                if not self.opened.done() or len(self._sources) < 2:
+                    raise
+                log.info("%s continues with another client's credentials: %s", self.digest, error)
+                self._sources.popitem(last=False)
+                self._sources.move_to_end(next(reversed(self._sources)), last=False)
+
+    async def _offer_resumed(self) -> None:
+        """Hash and offer the resumed segments; readers do not wait for it."""
+        await asyncio.wait([self.opened])
+        resumed = self.partial_blob.resumed - self.seeded.keys() if self.has_begun else ()
+        for index in sorted(resumed):
+            try:
+                await self._hash_and_offer(index)
+            except Unavailable as error:
+                log.warning("%s is fetched again in part: %s", self.digest, error)
+                await self._cache.segment_lost(self.partial_blob, index)
+
+    async def _verify(self, resuming: asyncio.Task[None]) -> None:
+        """Verify the blob, after unreadable resumed segments have been dropped."""
+        await asyncio.shield(resuming)
+        if self.has_begun:
+            await self.partial_blob.verify()
+
+    async def _more_requested(self, linger_s: float) -> bool:
+        """Wait until somebody wants what is missing; False after a while without readers."""
+        partial_blob = self.partial_blob
+        while not partial_blob.wants_more():
+            try:
+                async with asyncio.timeout(None if partial_blob.readers else linger_s):
+                    await partial_blob.wait_changed()
+            except TimeoutError:
+                if not partial_blob.readers:
+                    return partial_blob.wants_more()
+        return True
+
+    # For sources
 
     @property
     def needs_only_some_segments(self) -> bool:
         """Whether only some segments are needed: they are resumed, or ranges are requested."""
-        return not self._whole or (self._cache.resumable(self.digest, self.origin) is not None)
+        is_resumed = self._cache.resumable(self.digest, self.origin) is not None
+        return is_resumed or not self._is_whole_requested
+
+    def set_authorized(self, age_s: float) -> None:
+        """Record a permission that the registry gave ``age_s`` ago."""
+        if not self.opened.done():
+            self.authorized_at = min(self.authorized_at, monotonic() - age_s)
+
+    async def begin(self, size: int) -> PartialBlob:
+        """Set the blob's size, and reserve space. It may be repeated with the same size.
+
+        After a cancellation or `NoSpace`, the next call tries again.
+        """
+        async with self._beginning:
+            if not self._has_partial_blob:
+                self.partial_blob = await self._cache.begin(self.digest, size, self.origin)
+                self._has_partial_blob = True
+            partial_blob = self.partial_blob
+            if (known := partial_blob.layout.size) != size:
+                raise Unavailable(
+                    f"sources disagree on the size of {self.digest}: {known} and {size}"
+                )
+            if not self.opened.done():
+                if self._is_whole_requested:
+                    partial_blob.request_all()
+                    partial_blob.reserve(range(len(partial_blob.layout.segments)))
+                self.set_authorized(0.0)
+                self.opened.set_result(partial_blob)
+        return partial_blob
+
+    async def segment_written(self, index: int) -> None:
+        """Hash a complete segment, then as `segment_verified`. Finishes when cancelled."""
+        await run_to_end(self._written(index), name=f"segment-{self.digest[7:19]}.{index:04d}")
+
+    def segment_verified(self, torrent: SegmentTorrent) -> None:
+        """Offer a complete segment to peers and readers."""
+        self._offer(torrent)
+        self._cache.segment_done(self.partial_blob, torrent.segment.index)
+
+    def fetch_ranges(
+        self, group: asyncio.TaskGroup, fetch: Callable[[ByteRange], Coroutine[Any, Any, None]]
+    ) -> None:
+        """Run ``fetch`` for the missing ranges. Call it again after each change of the blob.
+
+        A range that overlaps one of ``fetching_ranges`` is fetched later.
+        """
+        running = self.fetching_ranges
+
+        def start(run: ByteRange) -> None:
+            task = group.create_task(fetch(run), name="range")
+            running.add(run)
+            task.add_done_callback(lambda _: running.discard(run))
+            task.add_done_callback(lambda _: self.partial_blob.notify())
+
+        for run in self.partial_blob.missing_ranges():
+            overlaps = any(each.start < run.stop and run.start < each.stop for each in running)
+            if len(running) < _MAX_RANGES and not overlaps:
+                start(run)
+
+    async def range_written(self, run: ByteRange) -> None:
+        """A range is on disk. If it completes its segment, the segment is offered."""
+        partial_blob = self.partial_blob
+        index = partial_blob.layout.at(run.start).index
+        if partial_blob.ranges_cover(index):
+            partial_blob.writing.add(index)
+            partial_blob.promote(index, partial_blob.directory.range_file(index))
+            await self.segment_written(index)
 
     def add_announced(self, torrent: SegmentTorrent) -> None:
         """A seeder has announced a segment. `DigestMismatch` if other pieces of it are here."""
         if (partial := self.partial_segments.get(torrent.segment.index)) is not None:
             partial.require_same(torrent)
         self.announced.setdefault(torrent.segment.index, torrent)
-        self.publish()
-
-    def published(self) -> asyncio.Future[Any]:
-        """Done at the next change of ``announced``, or when the download ends."""
-        if self._published.done():
-            self._published = asyncio.get_running_loop().create_future()
-        return self._published
-
-    def publish(self) -> None:
-        if not self._published.done():
-            self._published.set_result(None)
-        self._wake_uploads()
-
-    async def wait_progress(self) -> None:
-        """Wait for the next verified pieces, or for `publish`."""
-        await self._progressed.wait()
-
-    def _wake_uploads(self) -> None:
-        self._progressed.set()
-        self._progressed.clear()
+        self._publish()
 
     def verified_bytes(self, index: int) -> int:
         """Bytes from the start of a segment that other nodes may get."""
@@ -161,7 +318,7 @@ class Download:
         """The first ``count`` bytes of a segment are in its piece file."""
         partial = self.partial_segments.setdefault(torrent.segment.index, PartialSegment(torrent))
         partial.verified = count
-        self._wake_uploads()
+        _wake(self.progressed)
 
     def make_pieces_readable(self, index: int) -> None:
         """Let clients read the verified pieces of a segment."""
@@ -169,11 +326,6 @@ class Download:
         if partial is not None and readable.get(index) != partial.verified:
             readable[index] = partial.verified
             self.partial_blob.notify()
-
-    def discard_pieces(self) -> None:
-        """Drop the pieces of unfinished segments: a later download may get other hashes."""
-        self.partial_segments.clear()
-        self.partial_blob.readable_pieces.clear()
 
     def promote(self, index: int) -> SegmentTorrent | None:
         """If all pieces of a segment are verified, rename its piece file and return its torrent."""
@@ -185,110 +337,6 @@ class Download:
             return None
         self.partial_blob.promote(index, self.partial_blob.directory.piece_file(index))
         return replace(partial.torrent, hashed_here=True)
-
-    @property
-    def source(self) -> Source:
-        return next(iter(self._sources.values()))
-
-    def add_credentials(self, credentials: Hashable, source: Source) -> None:
-        """Add a source with other credentials as a fallback."""
-        if credentials in self._sources:
-            return
-        self._sources[credentials] = source
-        if len(self._sources) > _MAX_SOURCES:
-            del self._sources[list(self._sources)[1]]
-
-    def use_next_credentials(self) -> bool:
-        """Switch to the latest other credentials after a refusal; whether there are any.
-
-        Before the download has opened, the refusal goes to the client instead.
-        """
-        if not self.opened.done() or len(self._sources) < 2:
-            return False
-        self._sources.popitem(last=False)
-        self._sources.move_to_end(next(reversed(self._sources)), last=False)
-        return True
-
-    def note_request(self) -> None:
-        """Somebody wants the blob now."""
-        if not self.requested.done():
-            self.requested.set_result(None)
-
-    def request_all(self) -> None:
-        """Ask for all segments, not only for those that readers wait for."""
-        self._whole = True
-        if self._partial_blob is not None:
-            self._partial_blob.request_all()
-
-    def request_ranges_only(self) -> None:
-        """Limit a prefetch to the ranges that its first client reads."""
-        self._whole = False
-        if self._partial_blob is not None:
-            self._partial_blob.request_ranges_only()
-
-    async def begin(self, size: int) -> PartialBlob:
-        """Set the blob's size, and reserve space. It may be repeated with the same size.
-
-        After a cancellation or `NoSpace`, the next call tries again.
-        """
-        async with self._beginning:
-            if self._partial_blob is None:
-                self._partial_blob = await self._cache.begin(self.digest, size, self.origin)
-            partial_blob = self._partial_blob
-            if partial_blob.layout.size != size:
-                raise Unavailable(
-                    f"sources disagree on the size of {self.digest}: {partial_blob.layout.size} "
-                    "and "
-                    f"{size}"
-                )
-            if not self.opened.done():
-                if self._whole:
-                    partial_blob.request_all()
-                    partial_blob.reserve(range(len(partial_blob.layout.segments)))
-                self.set_authorized(0.0)
-                self.opened.set_result(partial_blob)
-        return partial_blob
-
-    async def offer_resumed(self) -> None:
-        """Hash and offer the resumed segments. Unreadable ones are downloaded again.
-
-        Readers do not wait for this.
-        """
-        for index in sorted(self.partial_blob.resumed - self.seeded.keys()):
-            try:
-                await self._hash_and_offer(index)
-            except Unavailable as error:
-                log.warning("%s is fetched again in part: %s", self.digest, error)
-                await self._cache.segment_lost(self.partial_blob, index)
-
-    def reserve(self, *indices: int) -> None:
-        self.partial_blob.reserve(indices)
-
-    async def segment_written(self, index: int) -> None:
-        """Hash a complete segment, then as `segment_verified`. Finishes when cancelled."""
-        await run_to_end(self._written(index), name=f"segment-{self.digest[7:19]}.{index:04d}")
-
-    def segment_verified(self, torrent: SegmentTorrent) -> None:
-        """Offer a complete segment to peers and readers."""
-        self._offer(torrent)
-        self._cache.segment_done(self.partial_blob, torrent.segment.index)
-
-    def write_segment(self, index: int) -> SegmentWriter:
-        """A writer of one segment; `segment_written` follows."""
-        return SegmentWriter(self.partial_blob, index)
-
-    def write_range(self, run: ByteRange) -> RangeWriter:
-        """A writer of bytes of one segment; `range_written` follows."""
-        return RangeWriter(self.partial_blob, run)
-
-    async def range_written(self, run: ByteRange) -> None:
-        """A range is on disk. If it completes its segment, the segment is offered."""
-        index = self.partial_blob.layout.at(run.start).index
-        if self.partial_blob.ranges_cover(index):
-            self.partial_blob.writing.add(index)
-            ranges = self.partial_blob.directory.range_file(index)
-            self.partial_blob.promote(index, ranges)
-            await self.segment_written(index)
 
     async def _written(self, index: int) -> None:
         try:
@@ -315,18 +363,164 @@ class Download:
             partial.require_same(torrent)
         self._session.seed(torrent, self.partial_blob.directory.path)
         self.seeded[index] = torrent
-        self.publish()
+        self._publish()
+
+    def _publish(self) -> None:
+        _wake(self.published)
+        _wake(self.progressed)
 
 
-Source = Callable[[Download], Awaitable[None]]
-"""Fills a download: calls `begin`, then `segment_written` for each segment that is missing, and
-`range_written` for each missing range.
-
-Returns when nothing that is wanted is missing, raises an `EagleError` when it cannot go on.
-"""
+def _wake(event: asyncio.Event) -> None:
+    event.set()
+    event.clear()
 
 
 def _retrieved(future: asyncio.Future[Any]) -> None:
     """Mark an exception as seen: waiters get it, and there may be none."""
     if not future.cancelled():
         future.exception()
+
+
+class Downloads:
+    """All downloads of this node; an async context. ``seeding`` offers their blobs to peers."""
+
+    def __init__(
+        self,
+        cache: BlobCache,
+        session: TorrentSession,
+        metrics: Metrics,
+        *,
+        max_torrents: int,
+        linger_s: float = LINGER_S,
+    ) -> None:
+        self.cache = cache
+        self.metrics = metrics
+        self.seeding = Seeding(cache, session, max_torrents=max_torrents)
+        self.on_start: list[Callable[[Download], None]] = []
+        """Called with each download at its start."""
+        self._session = session
+        self._linger_s = linger_s
+        self._running: dict[Digest, Download] = {}
+        self._tasks = TaskSet()
+        cache.on_drop.append(self._withdraw)
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self._tasks.cancel()
+
+    def running(self) -> dict[Digest, Download]:
+        return dict(self._running)
+
+    def get(self, digest: Digest) -> Download | None:
+        return self._running.get(digest)
+
+    def has(self, digest: Digest) -> bool:
+        return digest in self.cache or digest in self._running
+
+    def torrent_of(self, digest: Digest, index: int) -> SegmentTorrent | None:
+        """The torrent of a segment that is here whole or in part, if it is offered to peers."""
+        if (download := self._running.get(digest)) is not None:
+            partial_segment = download.partial_segments.get(index)
+            return partial_segment.torrent if partial_segment else download.seeded.get(index)
+        torrents = self.seeding.offered(digest)
+        return torrents[index] if index < len(torrents) else None
+
+    async def ready(self, digest: Digest) -> None:
+        """Look for the blob in containerd's content store, before permissions are checked."""
+        if self.seeding.external_seeder is not None and not self.has(digest):
+            await self.seeding.external_seeder.ready(digest)
+
+    async def start(
+        self,
+        digest: Digest,
+        source: Source,
+        *,
+        whole: bool,
+        prefetch: bool = False,
+        blob: BlobRef | None = None,
+        credentials: Hashable = None,
+        origins: Sequence[Origin] = (UNKNOWN,),
+    ) -> Download | None:
+        """The download of ``digest``; None if the blob is cached by now.
+
+        A new one uses ``source``. A running one keeps it as a fallback for when its own
+        ``credentials`` are refused. ``prefetch``: no client wants the blob yet. ``origins`` name
+        the registry of ``source``. A download from another registry must end first, because this
+        client may not read its bytes.
+        """
+        while (download := self._running.get(digest)) is not None and (
+            download.closing or download.origin not in origins
+        ):
+            await asyncio.wait([download.finished])
+        if download is None:
+            if digest in self.cache:
+                return None
+            download = Download(digest, self.cache, self._session, origins[0])
+            download.blob, download.started_for = blob, credentials
+            self._running[digest] = download
+            for listener in self.on_start:
+                listener(download)
+            self._tasks.spawn(self._run(download), name=f"download-{digest[7:19]}")
+        download.add_credentials((blob, credentials), source)
+        if whole:
+            download.request_all()
+        elif not download.requested.done():
+            download.request_ranges_only()
+        if not prefetch:
+            download.note_request()
+        return download
+
+    async def _run(self, download: Download) -> None:
+        digest, started_at = download.digest, monotonic()
+        try:
+            await download.fill(self._linger_s)
+            partial_blob = download.partial_blob
+            if partial_blob.phase is Phase.VERIFIED:
+                await self._commit(download)
+                seconds, size = monotonic() - started_at, format_size(partial_blob.layout.size)
+                self.metrics.blob_seconds.observe(seconds)
+                log.debug("%s: %s from %s in %.1f s", digest, size, partial_blob.source, seconds)
+            else:
+                await download.close(Unavailable(f"{digest} was suspended"))
+            download.finished.set_result(None)
+        except EagleError as error:
+            self.metrics.blob_failures.labels(type(error).__name__).inc()
+            if isinstance(error, DigestMismatch) and download.has_begun:
+                self.metrics.digest_mismatches.labels(download.partial_blob.source).inc()
+            level = logging.INFO if isinstance(error, Denied | NoSpace) else logging.WARNING
+            log.log(level, "fetching %s failed: %s", digest, error)
+            await download.close(error)
+            download.finished.set_exception(error)
+        finally:
+            try:
+                if not download.finished.done():  # it was cancelled, or has hit a bug
+                    await _abandon(download)
+            finally:
+                del self._running[digest]
+
+    async def _commit(self, download: Download) -> None:
+        torrents = [download.seeded[index] for index in sorted(download.seeded)]
+        incomplete = [each for each in torrents if not each.layer]
+        for first in range(0, len(incomplete), _COMPLETED_TOGETHER):
+            some = incomplete[first : first + _COMPLETED_TOGETHER]
+            for each in await asyncio.gather(*map(self.seeding.complete, some)):
+                torrents[each.segment.index] = each
+        await self.cache.commit(download.partial_blob, pack_torrents(torrents))
+        if self.cache.has_own_copy(download.digest):
+            self.seeding.add_committed(download.digest, torrents)
+
+    def _withdraw(self, digest: Digest) -> None:
+        """The cache is about to delete a blob's files."""
+        if (download := self._running.get(digest)) is not None:
+            for torrent in download.seeded.values():
+                self._session.remove(torrent.info_hash)
+
+
+async def _abandon(download: Download) -> None:
+    error = Unavailable(f"the download of {download.digest} was cancelled")
+    try:
+        await download.close(error)
+    finally:
+        download.finished.set_exception(error)

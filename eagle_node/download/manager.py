@@ -1,8 +1,6 @@
-"""Opens blobs for clients: one download for each digest, whoever asks.
+"""Opens blobs for clients whom the registry would serve: from the cache, else by a download.
 
-Everybody who wants the same digest shares its download. A source fills it: other nodes, the
-registry, or both in turn. What is whole and verified is committed to the cache, and seeded on. A
-blob that does not fit into the cache is passed on from seeders that have it.
+A blob that does not fit into the cache is passed on from seeders that have it.
 """
 
 from __future__ import annotations
@@ -10,16 +8,12 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import time
-from collections.abc import AsyncGenerator, Callable, Hashable, Sequence
+from collections.abc import AsyncGenerator, Sequence
 from functools import partial
 from itertools import takewhile
-from typing import Self
 
 from msgspec import Struct
 
-from eagle_node.cache.cache import BlobCache
-from eagle_node.cache.partial_blob import PartialBlob, Phase
 from eagle_node.cache.reader import (
     BlobReader,
     CompareWithOrigin,
@@ -27,250 +21,26 @@ from eagle_node.cache.reader import (
     OriginCheckReader,
     UnverifiedOrigin,
 )
-from eagle_node.common.errors import Denied, DigestMismatch, EagleError, NoSpace, Unavailable
-from eagle_node.common.metrics import Metrics
+from eagle_node.common.errors import Denied, Unavailable
 from eagle_node.common.net import Address
 from eagle_node.common.ranges import ByteRange
-from eagle_node.common.tasks import TaskSet, monotonic
-from eagle_node.common.text import format_size
-from eagle_node.common.values import UNKNOWN, Digest, Origin
+from eagle_node.common.tasks import monotonic
 from eagle_node.download.context import DownloadContext
-from eagle_node.download.download import Download, Source
+from eagle_node.download.download import Download, Downloads, Source
+from eagle_node.download.origin_source import OriginSource
 from eagle_node.download.p2p_source import P2PSource, SeederOriginCheck
 from eagle_node.download.range_source import read_from_seeders
 from eagle_node.download.seeder_failover import MAX_SEEDERS, SeederFailover, SeederOrder
-from eagle_node.download.seeding import Seeding
 from eagle_node.registry.authorization import AuthorizationCache, BlobPermission
 from eagle_node.registry.credentials import Credentials
 from eagle_node.registry.names import BlobRef
-from eagle_node.torrent.metainfo import SegmentTorrent, pack_torrents
-from eagle_node.torrent.session import TorrentSession
 
 log = logging.getLogger(__name__)
-LINGER_S = 20.0
-"""How long a partly filled download waits for another range before it is suspended."""
-_COMPLETED_TOGETHER = 16
-"""Torrents whose piece hashes are read from libtorrent at a time. The commit waits for all."""
+_OWN_DOWNLOAD_TIMEOUT_S = 15.0
+"""How long a client's own download is waited for, before the registry is asked beside it."""
 
 
-class Downloads:
-    """All downloads of this node; an async context. ``seeding`` offers their blobs to peers."""
-
-    def __init__(
-        self,
-        cache: BlobCache,
-        session: TorrentSession,
-        metrics: Metrics,
-        *,
-        max_torrents: int,
-        linger_s: float = LINGER_S,
-    ) -> None:
-        self._cache = cache
-        self._session = session
-        self._metrics = metrics
-        self._linger_s = linger_s
-        self._running: dict[Digest, Download] = {}
-        self._tasks = TaskSet()
-        self.seeding = Seeding(cache, session, max_torrents=max_torrents)
-        self.on_start: list[Callable[[Download], None]] = []
-        """Called with each download at its start."""
-        cache.on_drop.append(self._withdraw)
-
-    async def __aenter__(self) -> Self:
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        await self._tasks.cancel()
-
-    def running(self) -> dict[Digest, Download]:
-        return dict(self._running)
-
-    def get(self, digest: Digest) -> Download | None:
-        return self._running.get(digest)
-
-    def has(self, digest: Digest) -> bool:
-        return digest in self._cache or digest in self._running
-
-    def torrent_of(self, digest: Digest, index: int) -> SegmentTorrent | None:
-        """The torrent of a segment that is here whole or in part, if it is offered to peers."""
-        if (download := self._running.get(digest)) is not None:
-            partial_segment = download.partial_segments.get(index)
-            return partial_segment.torrent if partial_segment else download.seeded.get(index)
-        torrents = self.seeding.offered(digest)
-        return torrents[index] if index < len(torrents) else None
-
-    async def ready(self, digest: Digest) -> None:
-        """Look for the blob in containerd's content store, before permissions are checked."""
-        external_seeder = self.seeding.external_seeder
-        if external_seeder is not None and not self.has(digest):
-            await external_seeder.ready(digest)
-
-    async def start(
-        self,
-        digest: Digest,
-        source: Source,
-        *,
-        whole: bool,
-        prefetch: bool = False,
-        credentials: Hashable = None,
-        origins: Sequence[Origin] = (UNKNOWN,),
-    ) -> Download | None:
-        """The download of ``digest``; None if the blob is cached by now.
-
-        A new one uses ``source``. A running one keeps it as a fallback for when its own
-        ``credentials`` are refused. ``prefetch``: no client wants the blob yet. ``origins`` name
-        the registry of ``source``. A download from another registry must end first, because this
-        client may not read its bytes.
-        """
-        while (download := self._running.get(digest)) is not None and (
-            download.closing or download.origin not in origins
-        ):
-            await asyncio.wait([download.finished])
-        if download is None:
-            if digest in self._cache:
-                return None
-            download = Download(digest, self._cache, self._session, origins[0])
-            download.started_for = credentials
-            download.add_credentials(credentials, source)
-            self._running[digest] = download
-            for listener in self.on_start:
-                listener(download)
-            self._tasks.spawn(self._run(download), name=f"download-{digest[7:19]}")
-        else:
-            download.add_credentials(credentials, source)
-        if whole:
-            download.request_all()
-        elif not download.requested.done():
-            download.request_ranges_only()
-        if not prefetch:
-            download.note_request()
-        return download
-
-    async def _run(self, download: Download) -> None:
-        started = time.monotonic()
-        try:
-            await self._fill(download)
-            if download.partial_blob.phase is Phase.VERIFIED:
-                await self._commit(download)
-                seconds = time.monotonic() - started
-                self._metrics.blob_seconds.observe(seconds)
-                size, source = download.partial_blob.layout.size, download.partial_blob.source
-                log.debug(
-                    "%s: %s from %s in %.1f s", download.digest, format_size(size), source, seconds
-                )
-            else:
-                await self._close(download, Unavailable(f"{download.digest} was suspended"))
-            download.finished.set_result(None)
-        except EagleError as error:
-            self._metrics.blob_failures.labels(type(error).__name__).inc()
-            level = logging.INFO if isinstance(error, Denied | NoSpace) else logging.WARNING
-            log.log(level, "fetching %s failed: %s", download.digest, error)
-            await self._close(download, error)
-            download.finished.set_exception(error)
-        finally:
-            try:
-                if not download.finished.done():
-                    await self._abandon(download)
-            finally:
-                self._running.pop(download.digest, None)
-
-    async def _fill(self, download: Download) -> None:
-        """Run a source until the blob is verified, or nobody wants more of it for a while."""
-        name = download.digest[7:19]
-        resuming = asyncio.create_task(_resume(download), name=f"resume-{name}")
-        verifier = asyncio.create_task(_verify(download, resuming), name=f"verify-{name}")
-        try:
-            while True:
-                try:
-                    await download.source(download)
-                except Denied as error:
-                    if not download.use_next_credentials():
-                        raise
-                    log.info(
-                        "%s continues with another client's credentials: %s", download.digest, error
-                    )
-                    continue
-                partial_blob = download.partial_blob
-                if partial_blob.complete:
-                    await resuming
-                if partial_blob.complete:
-                    await verifier
-                    if partial_blob.error is not None:
-                        raise partial_blob.error
-                    return
-                if not await _more_requested(partial_blob, self._linger_s):
-                    download.closing = True
-                    return
-        finally:
-            for task in (resuming, verifier):
-                task.cancel()
-            await asyncio.gather(resuming, verifier, return_exceptions=True)
-
-    async def _commit(self, download: Download) -> None:
-        torrents = [download.seeded[index] for index in sorted(download.seeded)]
-        directory = download.partial_blob.directory
-        incomplete = [each for each in torrents if not each.layer]
-        for first in range(0, len(incomplete), _COMPLETED_TOGETHER):
-            some = incomplete[first : first + _COMPLETED_TOGETHER]
-            for each in await asyncio.gather(*(self.seeding.complete(t, directory) for t in some)):
-                torrents[each.segment.index] = each
-        await self._cache.commit(download.partial_blob, pack_torrents(torrents))
-        if self._cache.has_own_copy(download.digest):
-            self.seeding.add_committed(download.digest, torrents)
-
-    async def _close(self, download: Download, error: EagleError) -> None:
-        """Fail all waiting readers, and keep the segments that can be resumed."""
-        download.closing = True
-        if not download.opened.done():
-            download.opened.set_exception(error)
-        if download.has_partial_blob:
-            download.partial_blob.fail(error)
-            download.discard_pieces()
-            if isinstance(error, DigestMismatch):
-                self._metrics.digest_mismatches.labels(download.partial_blob.source).inc()
-            await self._cache.suspend(download.partial_blob)
-
-    async def _abandon(self, download: Download) -> None:
-        """Fail the readers of a download that was cancelled, or hit a bug."""
-        error = Unavailable(f"the download of {download.digest} was cancelled")
-        try:
-            await self._close(download, error)
-        finally:
-            download.finished.set_exception(error)
-
-    def _withdraw(self, digest: Digest) -> None:
-        """The cache is about to delete a blob's files."""
-        download = self._running.get(digest)
-        for torrent in download.seeded.values() if download is not None else ():
-            self._session.remove(torrent.info_hash)
-
-
-async def _resume(download: Download) -> None:
-    await asyncio.wait([download.opened])
-    if download.has_begun:
-        await download.offer_resumed()
-
-
-async def _verify(download: Download, resuming: asyncio.Task[None]) -> None:
-    """Verify the blob, after unreadable resumed segments have been dropped."""
-    await asyncio.shield(resuming)
-    if download.has_begun:
-        await download.partial_blob.verify()
-
-
-async def _more_requested(partial_blob: PartialBlob, linger_s: float) -> bool:
-    """Wait until somebody wants what is missing; False after a while without readers."""
-    while not partial_blob.wants_more():
-        try:
-            async with asyncio.timeout(None if partial_blob.readers else linger_s):
-                await partial_blob.wait_changed()
-        except TimeoutError:
-            if not partial_blob.readers:
-                return partial_blob.wants_more()
-    return True
-
-
-class UncachedBlob(Struct, frozen=True, kw_only=True):
+class UncachedBlob(Struct, frozen=True):
     """One blob, as the seeders give it to one client; none of it is verified."""
 
     context: DownloadContext
@@ -286,14 +56,6 @@ class UncachedBlob(Struct, frozen=True, kw_only=True):
         return read_from_seeders(self.context, self.seeders, self.blob, forwarded, run)
 
 
-_OWN_DOWNLOAD_TIMEOUT_S = 15.0
-"""How long a client's own download is waited for, before the registry is asked beside it."""
-OriginSources = Callable[[BlobRef, Credentials], Source]
-"""Makes the source that fetches a blob from the blob store or the registry, as this client."""
-OriginChecks = Callable[[BlobRef, Credentials], CompareWithOrigin]
-"""Makes the function that compares a cached blob with the registry's copy, as this client."""
-
-
 class DownloadManager:
     """Opens blobs for clients whom the registry would serve.
 
@@ -303,20 +65,16 @@ class DownloadManager:
 
     def __init__(
         self,
-        *,
-        cache: BlobCache,
         downloads: Downloads,
         authorizations: AuthorizationCache,
-        origin: OriginSources,
-        origin_checks: OriginChecks,
+        origin: OriginSource,
         context: DownloadContext | None = None,
     ) -> None:
-        self._cache = cache
-        self._downloads = downloads
+        self.downloads = downloads
+        self._cache = downloads.cache
         self._authorizations = authorizations
-        self._context = context
         self._origin = origin
-        self._origin_checks = origin_checks
+        self._context = context
 
     async def open(self, blob: BlobRef, credentials: Credentials, *, whole: bool) -> BlobReader:
         """A pinned reader of ``blob``; raises `Denied` or `Unavailable` before the first byte.
@@ -326,7 +84,8 @@ class DownloadManager:
         caller should ask the registry itself.
         """
         credentials = await self._authorizations.effective_credentials(blob, credentials)
-        if self.downloads_from_other_origin(blob) and blob.digest not in self._cache:
+        running, origins = self.downloads.get(blob.digest), self._authorizations.origins(blob)
+        if running is not None and running.origin not in origins and blob.digest not in self._cache:
             await self.authorize(blob, credentials)
             raise UnverifiedOrigin(f"{blob} is being downloaded from another registry")
         download = await self._opened(blob, credentials, whole=whole)
@@ -334,9 +93,8 @@ class DownloadManager:
         if reader is None:
             if download is None:  # it was evicted meanwhile
                 return await self.open(blob, credentials, whole=whole)
-            raise download.partial_blob.error or Unavailable(
-                f"{blob.digest} was lost while it was opened"
-            )
+            lost = Unavailable(f"{blob.digest} was lost while it was opened")
+            raise download.partial_blob.error or lost
         if download is not None or self.has_same_origin(blob):
             return reader
         return await self._with_origin_check(reader, blob, credentials, whole=whole)
@@ -376,17 +134,18 @@ class DownloadManager:
         a new download, which gets the permission with this client's credentials.
         """
         digest, origins = blob.digest, self._authorizations.origins(blob)
-        await self._downloads.ready(digest)
-        if is_known := self._downloads.has(digest):
+        await self.downloads.ready(digest)
+        if is_known := self.downloads.has(digest):
             authorized_at = await self._authorized_at(blob, credentials)
-            if digest in self._cache and self._downloads.get(digest) is None:
+            if digest in self._cache and self.downloads.get(digest) is None:
                 return None, authorized_at
-        download = await self._downloads.start(
+        download = await self.downloads.start(
             digest,
             self._source(blob, credentials),
             whole=whole,
             prefetch=prefetch,
-            credentials=(blob, credentials),
+            blob=blob,
+            credentials=credentials,
             origins=origins,
         )
         if is_known:
@@ -395,9 +154,8 @@ class DownloadManager:
             # Another download has cached the blob meanwhile, so this client is still unchecked.
             return None, await self._authorized_at(blob, credentials)
 
-        def remember(opened: asyncio.Future[PartialBlob]) -> None:
-            age_s = download.authorization_age_s
-            if not opened.cancelled() and opened.exception() is None and age_s < math.inf:
+        def remember(_: object) -> None:
+            if download.has_begun and (age_s := monotonic() - download.authorized_at) < math.inf:
                 self._authorizations.put_allowed(blob, credentials, age_s=age_s)
 
         download.opened.add_done_callback(remember)
@@ -408,10 +166,10 @@ class DownloadManager:
 
         A download that this client has started tells it soon, so the registry is not asked twice.
         """
-        download = self._downloads.get(blob.digest)
+        download = self.downloads.get(blob.digest)
         if (
             download is not None
-            and download.started_for == (blob, credentials)
+            and (download.blob, download.started_for) == (blob, credentials)
             and self._authorizations.get(blob, credentials) is None
         ):
             download.note_request()
@@ -423,14 +181,9 @@ class DownloadManager:
 
     def has_same_origin(self, blob: BlobRef) -> bool:
         """Whether the local copy of ``blob`` comes from the registry in its name."""
-        origins, download = self._authorizations.origins(blob), self._downloads.get(blob.digest)
+        origins, download = self._authorizations.origins(blob), self.downloads.get(blob.digest)
         is_coming = download is not None and download.origin in origins
         return is_coming or self._cache.came_from(blob.digest, origins)
-
-    def downloads_from_other_origin(self, blob: BlobRef) -> bool:
-        """Whether the blob is on its way from another registry."""
-        download = self._downloads.get(blob.digest)
-        return download is not None and download.origin not in self._authorizations.origins(blob)
 
     def origin_check(self, blob: BlobRef, credentials: Credentials) -> OriginCheck | None:
         """The origin check of a cached blob; None if the blob came from this registry.
@@ -440,16 +193,10 @@ class DownloadManager:
         origins = self._authorizations.origins(blob)
         if self._cache.came_from(blob.digest, origins):
             return None
-        compare = self._origin_checks(blob, credentials)
+        compare: CompareWithOrigin = partial(self._origin.compare, blob, credentials)
         if self._context is not None:
-            compare = SeederOriginCheck(
-                context=self._context,
-                blob=blob,
-                credentials=credentials,
-                seeders=_seeder_order(self._context, blob).before,
-                seeding=self._downloads.seeding,
-                otherwise=compare,
-            )
+            seeders, seeding = _seeder_order(self._context, blob).before, self.downloads.seeding
+            compare = SeederOriginCheck(self._context, blob, credentials, seeders, seeding, compare)
         return self._cache.check_origin(blob.digest, origins[0], compare)
 
     async def _with_origin_check(
@@ -459,20 +206,14 @@ class DownloadManager:
         try:
             if not whole:
                 raise UnverifiedOrigin(f"{blob} was cached from another registry")
-            origin_check = self.origin_check(blob, credentials)
+            if (origin_check := self.origin_check(blob, credentials)) is not None:
+                reader = OriginCheckReader(reader, origin_check)
+                if reader.size:
+                    await origin_check.wait_beyond(0)
         except BaseException:
             reader.close()
             raise
-        if origin_check is None:
-            return reader
-        checked = OriginCheckReader(reader, origin_check)
-        try:
-            if checked.size:
-                await origin_check.wait_beyond(0)
-        except BaseException:
-            checked.close()
-            raise
-        return checked
+        return reader
 
     async def open_uncached(self, blob: BlobRef, credentials: Credentials) -> UncachedBlob | None:
         """A reader that streams from other seeders, without the cache; None if there are none."""
@@ -489,13 +230,7 @@ class DownloadManager:
         ]
         if not others:
             return None
-        return UncachedBlob(
-            context=self._context,
-            blob=blob,
-            credentials=forwardable,
-            seeders=others[:MAX_SEEDERS],
-            size=permission.size,
-        )
+        return UncachedBlob(self._context, blob, forwardable, others[:MAX_SEEDERS], permission.size)
 
     async def size(self, blob: BlobRef, credentials: Credentials) -> int | None:
         """The blob's size for an authorized client. It starts no download."""
@@ -510,14 +245,11 @@ class DownloadManager:
 
     def _source(self, blob: BlobRef, credentials: Credentials) -> Source:
         """Other nodes, or the registry if this node is the blob's first seeder."""
-        origin, context = self._origin(blob, credentials), self._context
+        origin, context = partial(self._origin.fetch, blob, credentials), self._context
         if context is None:
             return origin
-        failover = SeederFailover(
-            partial(_seeder_order, context, blob),
-            elected=context.own_node.cluster is not None,
-            clock=context.clock,
-        )
+        order, elected = partial(_seeder_order, context, blob), context.own_node.cluster is not None
+        failover = SeederFailover(order, elected=elected, clock=context.clock)
         if not failover.order():
             return origin
         return P2PSource(context, blob, credentials, failover, origin)

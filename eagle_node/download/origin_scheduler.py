@@ -15,7 +15,6 @@ import logging
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
-from typing import Protocol
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -24,7 +23,7 @@ from eagle_node.common.errors import Denied, EagleError, Unavailable
 from eagle_node.common.tasks import Clock, monotonic
 from eagle_node.download.download import Download
 from eagle_node.registry.health import retry_after_s
-from eagle_node.registry.responses import RangesNotSupported
+from eagle_node.registry.responses import BlobStream, RangesNotSupported
 
 log = logging.getLogger(__name__)
 MAX_LIMITED_S = 10.0
@@ -43,28 +42,33 @@ class ByteStream(Struct, frozen=True):
     """Whether the whole comes though a part was asked for: the source does no ranges."""
 
 
-class ByteSource(Protocol):
-    """Where whole blobs can be read from any offset."""
-
-    def open(self, start: int, stop: int | None) -> AbstractAsyncContextManager[ByteStream]:
-        """Bytes ``[start, stop)``; raises `Denied` or `Unavailable`."""
+ByteSource = Callable[[int, int | None], AbstractAsyncContextManager[ByteStream]]
+"""Opens bytes ``[start, stop)`` of a blob; None is its end. Raises `Denied` or `Unavailable`."""
 
 
-def expect_part(stream: ByteStream) -> None:
-    """Raise `RangesNotSupported` if the source sends the whole instead of the part that was
-    asked for.
+@asynccontextmanager
+async def registry_stream(
+    opening: AbstractAsyncContextManager[BlobStream],
+) -> AsyncIterator[ByteStream]:
+    """A response of `RegistryClient` as a `ByteStream`."""
+    async with opening as stream:
+        yield ByteStream(stream.size, stream.chunks(), stream.ignores_range)
+
+
+async def backoff(
+    error: EagleError, failures: int, retries: int, subject: str, offset: int
+) -> None:
+    """Wait before a source is resumed, longer after each of ``failures`` in a row.
+
+    Raises ``error`` after ``retries``, and for a denial, unless that is a short rate limit.
     """
-    if stream.ignores_range:
-        raise RangesNotSupported("the source does no ranges: it sends the whole blob")
-
-
-async def backoff(failures: int, error: EagleError | None = None) -> None:
-    """Wait before a source is tried again, longer after each of ``failures`` in a row.
-
-    At least for as long as ``error`` says: a refusal with 429 and ``Retry-After``.
-    """
-    pause_s = min(_MAX_PAUSE_S, _FIRST_PAUSE_S * 2 ** (failures - 1))
-    await asyncio.sleep(max(pause_s, _limited_s(error)))
+    limited_s = 0.0
+    if isinstance(error, Denied) and error.status == 429:
+        limited_s = retry_after_s({"Retry-After": error.retry_after or ""})
+    if failures > retries or not (isinstance(error, Unavailable) or 0 < limited_s <= MAX_LIMITED_S):
+        raise error
+    log.info("resuming %s at %d: %s", subject, offset, error)
+    await asyncio.sleep(max(limited_s, min(_MAX_PAUSE_S, _FIRST_PAUSE_S * 2 ** (failures - 1))))
 
 
 async def resumed(
@@ -79,8 +83,9 @@ async def resumed(
     while offset < stop:
         before = offset
         try:
-            async with source.open(offset, None if stop == size else stop) as stream:
-                expect_part(stream)
+            async with source(offset, None if stop == size else stop) as stream:
+                if stream.ignores_range:
+                    raise RangesNotSupported("the source does no ranges: it sends the whole blob")
                 if stream.size != size:
                     raise Unavailable(
                         f"{subject} changed while it was read: {stream.size} bytes, not {size}"
@@ -94,21 +99,7 @@ async def resumed(
             raise
         except (Unavailable, Denied) as error:
             failures = 1 if offset > before else failures + 1
-            if failures > retries or not is_retryable(error):
-                raise
-            log.info("resuming %s at %d: %s", subject, offset, error)
-            await backoff(failures, error)
-
-
-def is_retryable(error: EagleError) -> bool:
-    """Whether a source that has sent a part of a blob may soon send the rest."""
-    return isinstance(error, Unavailable) or 0 < _limited_s(error) <= MAX_LIMITED_S
-
-
-def _limited_s(error: EagleError | None) -> float:
-    if not isinstance(error, Denied) or error.status != 429:
-        return 0.0
-    return retry_after_s({"Retry-After": error.retry_after or ""})
+            await backoff(error, failures, retries, subject, offset)
 
 
 _FULL = 0.75
@@ -124,21 +115,14 @@ _OVERLAP_S = 0.3
 _CHECK_S = 0.1
 
 
-class _OriginDownload(Struct):
-    """A download that reads from the registry, or is queued."""
-
-    since: float
-    """When it began to do so."""
-    waits: bool = False
-
-
 class OriginScheduler:
     """The downloads of one node that read from the registry or the blob store."""
 
     def __init__(self, clock: Clock = monotonic) -> None:
         self._clock = clock
-        self._origin_downloads: dict[Download, _OriginDownload] = {}
-        """In the order in which they were begun."""
+        self._active: dict[Download, float] = {}
+        """Since when each download reads or is queued, in the order in which they were begun."""
+        self.queued: set[Download] = set()
         self._ended: asyncio.Future[None] | None = None
         self._received: deque[tuple[float, int]] = deque()
         """Times and sizes of recent chunks."""
@@ -149,11 +133,11 @@ class OriginScheduler:
     @contextmanager
     def active(self, download: Download) -> Iterator[None]:
         """``download`` reads from the registry while the block lasts."""
-        self._origin_downloads[download] = _OriginDownload(self._clock())
+        self._active[download] = self._clock()
         try:
             yield
         finally:
-            del self._origin_downloads[download]
+            del self._active[download]
             if self._ended is not None:
                 self._ended.set_result(None)
                 self._ended = None
@@ -167,12 +151,30 @@ class OriginScheduler:
         finally:
             self._listeners -= 1
 
+    def scheduled(self, source: ByteSource, download: Download) -> ByteSource:
+        """``source``, with its bytes counted. A prefetch from it pauses for requested blobs."""
+
+        async def chunks(stream: ByteStream) -> AsyncIterator[bytes]:
+            await self._pause(download)
+            async for chunk in stream.chunks:
+                self.record_bytes(len(chunk))
+                yield chunk
+                await self._pause(download)
+
+        @asynccontextmanager
+        async def open_stream(start: int, stop: int | None) -> AsyncIterator[ByteStream]:
+            await self._pause(download)
+            async with source(start, stop) as stream:
+                yield replace(stream, chunks=chunks(stream))
+
+        return open_stream
+
     async def idle(self) -> None:
         """Wait until no requested blob is downloading."""
         while self._busy():
             await asyncio.shield(self._end())
 
-    async def pause(self, download: Download) -> None:
+    async def _pause(self, download: Download) -> None:
         """Wait until ``download`` is requested, or no requested blob is downloading."""
         while not download.requested.done() and self._busy():
             await asyncio.wait(
@@ -185,13 +187,13 @@ class OriginScheduler:
         if not rate or (size is not None and size < rate * _SMALL_S):
             return False
         started = []
-        for other, entry in self._origin_downloads.items():
+        for other, since in self._active.items():
             if other is download:
                 break
-            if entry.waits:
+            if other in self.queued:
                 return True
             if other.requested.done() and _left(other) > rate * _OVERLAP_S:
-                started.append(entry.since)
+                started.append(since)
         if not started:
             return False
         if self._clock() - max(started) < _START_S:
@@ -201,12 +203,12 @@ class OriginScheduler:
     @contextmanager
     def waiting(self, download: Download) -> Iterator[None]:
         """``download`` waits for its turn while the block lasts."""
-        entry = self._origin_downloads[download]
-        entry.waits = True
+        self.queued.add(download)
         try:
             yield
         finally:
-            entry.waits, entry.since = False, self._clock()
+            self.queued.discard(download)
+            self._active[download] = self._clock()
 
     async def wait_turn(self, download: Download, timeout_s: float) -> bool:
         """Wait up to ``timeout_s`` until ``download`` may start; whether it may."""
@@ -218,10 +220,6 @@ class OriginScheduler:
                 return False
             await asyncio.wait([self._end()], timeout=_CHECK_S)
         return True
-
-    def awaits(self, download: Download) -> bool:
-        """Whether ``download`` is queued."""
-        return download in self._origin_downloads and self._origin_downloads[download].waits
 
     def record_bytes(self, size: int) -> None:
         now = self._clock()
@@ -235,7 +233,7 @@ class OriginScheduler:
         return sum(size for at, size in self._received if at >= oldest) / (now - oldest)
 
     def _busy(self) -> bool:
-        return any(download.requested.done() for download in self._origin_downloads)
+        return any(download.requested.done() for download in self._active)
 
     def _end(self) -> asyncio.Future[None]:
         """Done when the next download ends."""
@@ -254,24 +252,3 @@ def _left(download: Download) -> float:
 def _has_range_reader(download: Download) -> bool:
     """Whether a client reads a range. Such a client does not queue."""
     return any(request.wanted.start for request in download.partial_blob.requests.values())
-
-
-class ScheduledSource(Struct, frozen=True):
-    """A source that pauses a prefetch for requested blobs, and reports its bytes."""
-
-    source: ByteSource
-    scheduler: OriginScheduler
-    download: Download
-
-    @asynccontextmanager
-    async def open(self, start: int, stop: int | None) -> AsyncIterator[ByteStream]:
-        await self.scheduler.pause(self.download)
-        async with self.source.open(start, stop) as stream:
-            yield replace(stream, chunks=self._chunks(stream))
-
-    async def _chunks(self, stream: ByteStream) -> AsyncIterator[bytes]:
-        await self.scheduler.pause(self.download)
-        async for chunk in stream.chunks:
-            self.scheduler.record_bytes(len(chunk))
-            yield chunk
-            await self.scheduler.pause(self.download)

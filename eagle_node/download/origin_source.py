@@ -9,31 +9,28 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import aclosing, asynccontextmanager
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from functools import partial
 
-from msgspec import Struct
-
-from eagle_node.cache.partial_blob import SegmentWriter
-from eagle_node.cache.reader import CompareWithOrigin, OriginCheck
-from eagle_node.common.errors import Denied, DigestMismatch, NoSpace, Unavailable
+from eagle_node.cache.reader import OriginCheck
+from eagle_node.cache.partial_blob import RangeWriter, SegmentWriter
+from eagle_node.common.errors import Denied, NoSpace, Unavailable
 from eagle_node.common.layout import Segment
 from eagle_node.common.ranges import ByteRange
-from eagle_node.common.tasks import TaskSet, first_error, monotonic
+from eagle_node.common.tasks import first_error, monotonic
 from eagle_node.common.tracing import note, span
 from eagle_node.config.config import Config
 from eagle_node.download.blob_store import BlobStore
-from eagle_node.download.download import Download, Source
+from eagle_node.download.download import Download
 from eagle_node.download.origin_scheduler import (
     ByteSource,
     ByteStream,
     OriginScheduler,
-    ScheduledSource,
     backoff,
-    is_retryable,
+    registry_stream,
     resumed,
 )
-from eagle_node.download.range_source import RangeFetches
 from eagle_node.registry.authorization import DENIAL_STATUSES, AuthorizationCache
 from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.credentials import Credentials
@@ -42,23 +39,6 @@ from eagle_node.registry.responses import RangesNotSupported
 from eagle_node.storage.interface import BlobNotFound
 
 log = logging.getLogger(__name__)
-
-
-async def fetch_range(download: Download, run: ByteRange, source: ByteSource, retries: int) -> None:
-    """Fetch ``run`` while a reader waits for its next byte. Raises the errors of `resumed`."""
-    with download.write_range(run) as writer:
-        chunks = _missing_bytes(download, run, source, retries)
-        async with aclosing(chunks):
-            while writer.wanted:
-                await writer.write(await anext(chunks))
-    await download.range_written(run)
-
-
-def _missing_bytes(
-    download: Download, run: ByteRange, source: ByteSource, retries: int
-) -> AsyncGenerator[bytes, None]:
-    size = download.partial_blob.layout.size
-    return resumed(source, run.start, run.stop, size=size, retries=retries, subject=download.digest)
 
 
 _RETRIES_AT_START = 1
@@ -76,100 +56,105 @@ _SOON_SEGMENTS = 2
 
 
 class OriginFetch:
-    """Fills downloads from one `ByteSource`; callable as a download's source."""
+    """Fills one download from one `ByteSource`."""
 
-    def __init__(self, source: ByteSource, config: Config) -> None:
-        self._source = source
-        self._config = config
-        self._connections: set[_OriginConnection] = set()
-        self._range_fetches = RangeFetches(self._fetch_range)
-        self.ranges = True
+    def __init__(self, download: Download, source: ByteSource, retries: int) -> None:
+        self.download = download
+        self.source = source
+        self.retries = retries
+        self.has_ranges = True
         """Whether the source supports ranges. If not, connections read from the start."""
+        self._connections: set[_OriginConnection] = set()
 
-    async def __call__(self, download: Download) -> None:
+    async def run(self) -> None:
         """Fetch all that is requested and missing; raises the first error."""
+        download = self.download
         try:
             async with asyncio.TaskGroup() as group:
-                self._start_connection(download, group, 0)
+                self._start_connection(group, 0)
                 if not download.has_begun:
                     await asyncio.wait([download.opened])
                 while download.has_begun:
-                    self._dispatch(download, group)
-                    if not self._connections and not self._range_fetches:
+                    self._dispatch(group)
+                    if not self._connections and not download.fetching_ranges:
                         return
                     await download.partial_blob.wait_changed()
         except ExceptionGroup as errors:
             raise first_error(errors) from errors
 
-    def claimed(self, index: int) -> bool:
+    async def fetch_one_segment(self) -> None:
+        """Fetch the first missing segment, if there is one. Raises the errors of `resumed`."""
+        for index in self.download.partial_blob.missing()[:1]:
+            segment = self.download.partial_blob.layout.segments[index]
+            with SegmentWriter(self.download.partial_blob, index) as writer:
+                async with aclosing(self._read(segment.start, segment.stop)) as chunks:
+                    async for chunk in chunks:
+                        await writer.write(chunk)
+            await self.download.segment_written(index)
+
+    def is_claimed(self, index: int) -> bool:
+        """Whether a connection writes this segment, or is about to."""
         return any(connection.index == index for connection in self._connections)
 
-    def next_for(self, download: Download, connection: _OriginConnection) -> int | None:
+    def next_for(self, connection: _OriginConnection) -> int | None:
         """The next segment for a connection that has finished; None if the others suffice."""
-        others = self._connections - {connection}
-        if others:
-            return self._out_of_reach(download, others)
-        return next(iter(download.partial_blob.missing()), None)
+        if others := self._connections - {connection}:
+            return self._out_of_reach(others)
+        return next(iter(self.download.partial_blob.missing()), None)
 
-    def _dispatch(self, download: Download, group: asyncio.TaskGroup) -> None:
+    def _dispatch(self, group: asyncio.TaskGroup) -> None:
         """Start connections for what readers need next."""
-        partial_blob = download.partial_blob
-        partial_blob.accepts_ranges = partial_blob.accepts_ranges and self.ranges
-        self._range_fetches.dispatch(download, group)
-        urgent = self._out_of_reach(download, self._connections)
-        maximum = _MAX_CONNECTIONS if self.ranges else 1
+        self.download.partial_blob.accepts_ranges &= self.has_ranges
+        self.download.fetch_ranges(group, self._fetch_range)
+        urgent = self._out_of_reach(self._connections)
+        maximum = _MAX_CONNECTIONS if self.has_ranges else 1
         if urgent is not None and len(self._connections) < maximum:
-            self._start_connection(download, group, urgent)
+            self._start_connection(group, urgent)
 
-    async def _fetch_range(self, download: Download, run: ByteRange) -> None:
+    async def _fetch_range(self, run: ByteRange) -> None:
+        """Fetch ``run`` while a reader waits for its next byte."""
         try:
-            await fetch_range(download, run, self._source, self._config.registry_retries)
+            with RangeWriter(self.download.partial_blob, run) as writer:
+                async with aclosing(self._read(run.start, run.stop)) as chunks:
+                    while writer.wanted:
+                        await writer.write(await anext(chunks))
+            await self.download.range_written(run)
         except RangesNotSupported as error:
             log.info("%s", error)
-            self.ranges = False
+            self.has_ranges = False
 
-    def _out_of_reach(self, download: Download, connections: set[_OriginConnection]) -> int | None:
+    def _read(self, start: int, stop: int) -> AsyncGenerator[bytes, None]:
+        size, digest = self.download.partial_blob.layout.size, self.download.digest
+        return resumed(self.source, start, stop, size=size, retries=self.retries, subject=digest)
+
+    def _out_of_reach(self, connections: set[_OriginConnection]) -> int | None:
         """A segment that a reader needs next, and that none of ``connections`` reaches soon."""
-        layout = download.partial_blob.layout
-        for index in download.partial_blob.urgent():
-            if not any(connection.reaches(layout.segments[index]) for connection in connections):
+        segments = self.download.partial_blob.layout.segments
+        for index in self.download.partial_blob.urgent():
+            if not any(connection.reaches(segments[index]) for connection in connections):
                 return index
         return None
 
-    def _start_connection(self, download: Download, group: asyncio.TaskGroup, first: int) -> None:
-        connection = _OriginConnection(self, download, first)
+    def _start_connection(self, group: asyncio.TaskGroup, first: int) -> None:
+        connection = _OriginConnection(self, first)
         self._connections.add(connection)
-        group.create_task(self._run(download, connection), name="origin-connection")
+        group.create_task(self._run(connection), name="origin-connection")
 
-    async def _run(self, download: Download, connection: _OriginConnection) -> None:
+    async def _run(self, connection: _OriginConnection) -> None:
         try:
-            await connection.run(self._source, self._config.registry_retries)
+            await connection.run()
         finally:
             self._connections.discard(connection)
-            if download.has_begun:
-                download.partial_blob.notify()
-
-
-async def fetch_one_segment(download: Download, source: ByteSource, retries: int) -> None:
-    """Fetch the first missing segment. Raises the errors of `resumed`."""
-    index = next(iter(download.partial_blob.missing()), None)
-    if index is None:
-        return
-    segment = download.partial_blob.layout.segments[index]
-    run = ByteRange(segment.start, segment.stop)
-    with download.write_segment(index) as writer:
-        async with aclosing(_missing_bytes(download, run, source, retries)) as chunks:
-            async for chunk in chunks:
-                await writer.write(chunk)
-    await download.segment_written(index)
+            if self.download.has_begun:
+                self.download.partial_blob.notify()
 
 
 class _OriginConnection:
     """One connection at a time, writing runs of missing segments."""
 
-    def __init__(self, fill: OriginFetch, download: Download, first: int) -> None:
-        self._fill = fill
-        self._download = download
+    def __init__(self, fetch: OriginFetch, first: int) -> None:
+        self._fetch = fetch
+        self._download = fetch.download
         self._received = 0
         self._writer: SegmentWriter | None = None
         """The writer of the incomplete segment."""
@@ -185,35 +170,33 @@ class _OriginConnection:
         ahead = segment.start - self.offset
         return 0 <= segment.index - self.index <= _SOON_SEGMENTS or 0 <= ahead <= _SOON
 
-    async def run(self, source: ByteSource, retries: int) -> None:
-        """Fetch until nothing is left; `Unavailable` after ``retries`` without progress."""
+    async def run(self) -> None:
+        """Fetch until nothing is left; `Unavailable` after retries without progress."""
         failures = 0
         try:
             while True:
                 before = self._received
                 try:
-                    if not await self._connection(source):
+                    if not await self._fetch_run():
                         return
                     failures = 0
                 except NoSpace:
                     raise
                 except RangesNotSupported as error:
                     log.info("%s", error)
-                    self._fill.ranges = False
+                    self._fetch.has_ranges = False
                 except (Unavailable, Denied) as error:
                     begun = self._download.has_begun
                     failures = 1 if self._received > before else failures + 1
-                    if failures > (retries if begun else _RETRIES_AT_START):
+                    if isinstance(error, Denied) and not begun:
                         raise
-                    if not is_retryable(error) or (isinstance(error, Denied) and not begun):
-                        raise
-                    log.info("resuming %s at %s: %s", self._download.digest, self.offset, error)
-                    await backoff(failures, error)
+                    retries = self._fetch.retries if begun else _RETRIES_AT_START
+                    await backoff(error, failures, retries, self._download.digest, self.offset)
         finally:
             if self._writer is not None:
                 self._writer.close()
 
-    async def _connection(self, source: ByteSource) -> bool:
+    async def _fetch_run(self) -> bool:
         """Fetch one run of segments; False if there is none."""
         download = self._download
         stop = None
@@ -224,11 +207,11 @@ class _OriginConnection:
         elif download.needs_only_some_segments:
             stop = _PROBE
         start = self.offset
-        if not self._fill.ranges:
+        if not self._fetch.has_ranges:
             start, stop = 0, None
-        async with source.open(start, stop) as stream:
+        async with self._fetch.source(start, stop) as stream:
             if stream.ignores_range:  # use this response instead of a second request
-                self._fill.ranges, start, stop = False, 0, None
+                self._fetch.has_ranges, start, stop = False, 0, None
                 download.request_all()
             if not download.has_begun:
                 await download.begin(stream.size)
@@ -253,12 +236,14 @@ class _OriginConnection:
                         self.index = None
                         return
                     self.index = index
-                    self._writer = self._download.write_segment(index)
+                    self._writer = SegmentWriter(self._download.partial_blob, index)
                 left = await self._writer.write(data)
                 self.offset += len(data) - len(left)
                 data = left
                 if self._writer.is_whole:
-                    await self._finish_segment(self._writer)
+                    self._writer.close()
+                    self._writer = None
+                    await self._download.segment_written(layout.at(self.offset - 1).index)
             if self._writer is not None:
                 await self._let_chunks_collect(self._received - before, monotonic() - began)
         if self._writer is not None or self._received == before:
@@ -271,14 +256,8 @@ class _OriginConnection:
             if received / elapsed_s * _COLLECT_S < min(left, _MAX_COLLECTED):
                 await asyncio.sleep(_COLLECT_S)
 
-    async def _finish_segment(self, writer: SegmentWriter) -> None:
-        writer.close()
-        self._writer = None
-        assert self.index is not None
-        await self._download.segment_written(self.index)
-
     def _may_write(self, index: int) -> bool:
-        if index != self.index and self._fill.claimed(index):
+        if index != self.index and self._fetch.is_claimed(index):
             return False
         return index in self._download.partial_blob.missing()
 
@@ -286,7 +265,7 @@ class _OriginConnection:
         """Move to a missing segment that no other connection fetches."""
         if self.index not in self._download.partial_blob.missing():
             self.index = None
-            self.index = self._fill.next_for(self._download, self)
+            self.index = self._fetch.next_for(self)
         if self.index is None:
             return False
         self.offset = self._download.partial_blob.layout.segments[self.index].start
@@ -297,7 +276,7 @@ class _OriginConnection:
         layout = self._download.partial_blob.layout
         wanted = set(self._download.partial_blob.missing())
         last = layout.at(self.offset).index
-        while last + 1 in wanted and not self._fill.claimed(last + 1):
+        while last + 1 in wanted and not self._fetch.is_claimed(last + 1):
             last += 1
         stop = layout.segments[last].stop
         return None if (self.offset, stop) == (0, layout.size) else stop
@@ -307,34 +286,8 @@ _KEEPALIVE_S = 10.0
 """A queued blob gets a segment this often, so that its clients do not time out."""
 
 
-class _RegistryBlob(Struct, frozen=True):
-    """A blob at its registry as a `ByteSource`, read with one client's credentials."""
-
-    registry_client: RegistryClient
-    blob: BlobRef
-    credentials: Credentials
-
-    @asynccontextmanager
-    async def open(self, start: int, stop: int | None) -> AsyncIterator[ByteStream]:
-        opened = self.registry_client.open_blob(
-            self.blob, start=start, stop=stop, credentials=self.credentials
-        )
-        async with opened as stream:
-            yield ByteStream(stream.size, stream.chunks(), stream.ignores_range)
-
-    async def size(self) -> int | None:
-        """The size from a HEAD request, or None. Raises `Denied` if the client has no access."""
-        try:
-            return (await self.registry_client.check_blob(self.blob, self.credentials)).size
-        except (Denied, Unavailable) as error:
-            if isinstance(error, Denied) and error.status in DENIAL_STATUSES:
-                raise
-            log.debug("%s: the size is unknown: %s", self.blob, error)
-            return None
-
-
 class OriginSource:
-    """Makes the sources that fetch from outside of the cluster."""
+    """Fetches blobs from outside of the cluster, with a client's credentials."""
 
     def __init__(
         self,
@@ -345,103 +298,83 @@ class OriginSource:
     ) -> None:
         self._registry_client = registry_client
         self._authorizations = authorizations
-        self._config = config
+        self._retries = config.registry_retries
         self._blob_store = blob_store
         self.scheduler = OriginScheduler()
         """Decides which downloads may read now."""
-        self._tasks = TaskSet()
 
-    async def aclose(self) -> None:
-        """Stop the background tasks."""
-        await self._tasks.cancel()
+    async def fetch(self, blob: BlobRef, credentials: Credentials, download: Download) -> None:
+        """Fill ``download``, as its `Source`."""
+        with span("origin fetch", "internal", blob.attributes), self.scheduler.active(download):
+            if await self._from_blob_store(blob, credentials, download):
+                note({"eagle.source": "storage"})
+                return
+            note({"eagle.source": "registry"})
+            fetch = self._fetch_from(self._registry(blob, credentials), download)
+            is_whole = download.requested.done() and not download.needs_only_some_segments
+            if is_whole and not download.has_begun and self.scheduler.must_wait(download):
+                await self._wait_for_turn(blob, credentials, fetch)
+            log.debug("%s: fetching it from %s", blob.digest, blob.repository.registry)
+            await fetch.run()
 
-    def source(self, blob: BlobRef, credentials: Credentials) -> Source:
-        async def fill(download: Download) -> None:
-            with (
-                span("origin fetch", "internal", blob.attributes),
-                self.scheduler.active(download),
-            ):
-                if self._blob_store is not None and await self._from_blob_store(
-                    self._blob_store, download, blob, credentials
-                ):
-                    note({"eagle.source": "storage"})
-                    return
-                note({"eagle.source": "registry"})
-                registry = _RegistryBlob(self._registry_client, blob, credentials)
-                await self._wait_for_turn(download, registry)
-                log.debug("%s: fetching it from %s", blob.digest, blob.repository.registry)
-                await self._fill(registry, download)
+    async def compare(self, blob: BlobRef, credentials: Credentials, check: OriginCheck) -> None:
+        """Compare a blob from another registry with this one's copy (`CompareWithOrigin`)."""
+        log.info("%s is cached from elsewhere: comparing it with the registry's copy", blob)
+        source, size = self._registry(blob, credentials), check.size
+        chunks = resumed(
+            source, check.matched, size, size=size, retries=self._retries, subject=str(blob)
+        )
+        async with aclosing(chunks):
+            async for chunk in chunks:
+                await check.compare(chunk)
 
-        return fill
+    def _registry(self, blob: BlobRef, credentials: Credentials) -> ByteSource:
+        open_blob = partial(self._registry_client.open_blob, blob, credentials=credentials)
+        return lambda start, stop: registry_stream(open_blob(start=start, stop=stop))
 
-    def origin_check(self, blob: BlobRef, credentials: Credentials) -> CompareWithOrigin:
-        """The origin check for a blob from another registry: compares it with this one's copy."""
+    def _fetch_from(self, source: ByteSource, download: Download) -> OriginFetch:
+        return OriginFetch(download, self.scheduler.scheduled(source, download), self._retries)
 
-        async def compare(check: OriginCheck) -> None:
-            log.info("%s is cached from elsewhere: comparing it with the registry's copy", blob)
-            chunks = resumed(
-                _RegistryBlob(self._registry_client, blob, credentials),
-                check.matched,
-                check.size,
-                size=check.size,
-                retries=self._config.registry_retries,
-                subject=str(blob),
-            )
-            async with aclosing(chunks):
-                async for chunk in chunks:
-                    await check.compare(chunk)
-
-        return compare
-
-    async def _fill(self, source: ByteSource, download: Download) -> None:
-        await OriginFetch(ScheduledSource(source, self.scheduler, download), self._config)(download)
-
-    async def _wait_for_turn(self, download: Download, registry: _RegistryBlob) -> None:
-        """Queue behind other downloads, after the readers have got the size."""
-        if download.has_begun or download.needs_only_some_segments or not download.requested.done():
+    async def _wait_for_turn(
+        self, blob: BlobRef, credentials: Credentials, fetch: OriginFetch
+    ) -> None:
+        """Queue behind other downloads, if a HEAD request tells the readers the size."""
+        download = fetch.download
+        try:
+            size = (await self._registry_client.check_blob(blob, credentials)).size
+        except (Denied, Unavailable) as error:
+            if isinstance(error, Denied) and error.status in DENIAL_STATUSES:
+                raise
+            log.debug("%s: the size is unknown: %s", blob, error)
             return
-        if not self.scheduler.must_wait(download):
-            return
-        size = await registry.size()
         if size is None:
             return
         await download.begin(size)
         with self.scheduler.waiting(download):
             while not await self.scheduler.wait_turn(download, _KEEPALIVE_S):
                 try:
-                    source = ScheduledSource(registry, self.scheduler, download)
-                    await fetch_one_segment(download, source, self._config.registry_retries)
+                    await fetch.fetch_one_segment()
                 except NoSpace:
                     raise
                 except Unavailable as error:
-                    log.info("%s dropped from the prefetch queue: %s", download.digest, error)
+                    log.info("%s is no longer queued behind others: %s", download.digest, error)
                     return
 
     async def _from_blob_store(
-        self, blob_store: BlobStore, download: Download, blob: BlobRef, credentials: Credentials
+        self, blob: BlobRef, credentials: Credentials, download: Download
     ) -> bool:
         """Fill from the blob store; False if the blob is missing there or the read fails."""
-        stored = await blob_store.find(blob.digest, self._authorizations.origins(blob))
-        if stored is None:
+        if (store := self._blob_store) is None:
             return False
-        permission = await self._authorizations.check(blob, credentials)
-        download.set_authorized(permission.age_s)
-        download.finished.add_done_callback(
-            lambda ended: self._forget_if_wrong(blob_store, ended, blob)
-        )
+        if (stored := await store.find(blob.digest, self._authorizations.origins(blob))) is None:
+            return False
+        download.set_authorized((await self._authorizations.check(blob, credentials)).age_s)
+        download.finished.add_done_callback(partial(store.delete_if_wrong, blob.digest))
         try:
-            await self._fill(stored, download)
+            await self._fetch_from(stored, download).run()
         except NoSpace:
             raise
         except (BlobNotFound, Unavailable) as error:
-            log.warning(
-                "blob %s: the blob store failed; falling back to the registry: %s", blob, error
-            )
+            log.warning("%s: the blob store failed; falling back to the registry: %s", blob, error)
             return False
         return True
-
-    def _forget_if_wrong(
-        self, blob_store: BlobStore, ended: asyncio.Future[None], blob: BlobRef
-    ) -> None:
-        if not ended.cancelled() and isinstance(ended.exception(), DigestMismatch):
-            self._tasks.spawn(blob_store.delete(blob.digest), name="blob-store-forget")

@@ -12,7 +12,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from eagle_node.cache.partial_blob import PartialBlob
+from eagle_node.cache.partial_blob import PartialBlob, SegmentWriter
 from eagle_node.cache.reader import CompareWithOrigin, OriginCheck
 from eagle_node.common.errors import (
     Denied,
@@ -20,11 +20,10 @@ from eagle_node.common.errors import (
     EagleError,
     NoSpace,
     Unavailable,
-    Unreachable,
 )
 from eagle_node.common.layout import LAYOUT_VERSION, layout_of
 from eagle_node.common.net import Address
-from eagle_node.common.tasks import TaskSet, background, run_in_thread
+from eagle_node.common.tasks import TaskSet, background
 from eagle_node.common.tracing import peer_attributes, span
 from eagle_node.download.context import DownloadContext
 from eagle_node.download.download import Download, Source
@@ -53,7 +52,6 @@ from eagle_node.download.segment_scheduler import (
 from eagle_node.download.transports import QUIET_S, SegmentTransfers
 from eagle_node.registry.credentials import ANONYMOUS, Credentials
 from eagle_node.registry.names import BlobRef
-from eagle_node.rpc.client import Forwarded
 from eagle_node.rpc.messages import (
     FetchReply,
     FetchRequest,
@@ -92,40 +90,114 @@ def window_within(limit: int, maximum: int) -> int:
     return max(1, min(maximum, limit // _RATE_EACH)) if limit else maximum
 
 
+class P2PSource:
+    """A download's `Source` for one client. Each call fetches what is requested and missing."""
+
+    def __init__(
+        self,
+        context: DownloadContext,
+        blob: BlobRef,
+        credentials: Credentials,
+        failover: SeederFailover,
+        origin: Source,
+    ) -> None:
+        self.context = context
+        self.blob = blob
+        self._credentials = credentials
+        self.failover = failover
+        self._origin = origin
+        self._forwardable: Credentials = ANONYMOUS
+        self._is_private = False
+        """The registry denied the blob to seeders, which did not get this client's credentials."""
+        self.plan = PlanFollower(context)
+        self.ranges = RangeSource(context, blob, failover, self.forwarded)
+
+    async def __call__(self, download: Download) -> None:
+        registry = self.blob.repository.registry
+        self._forwardable = await self.context.credential_forwarding.forwardable(
+            registry, self._credentials
+        )
+        try:
+            if not self._is_private:
+                await self._fetch_from_peers(download)
+                return
+        except Denied as error:
+            if not self._would_hide_credentials():
+                raise
+            self._is_private = True
+            log.info("%s comes from its registry, as a private blob: %s", self.blob, error)
+        await self._fetch_from_origin(download)
+
+    def forwarded(self, seeder: Address) -> Credentials:
+        """The credentials that ``seeder`` may get."""
+        return self.context.credential_forwarding.for_node(self._forwardable, seeder)
+
+    def _would_hide_credentials(self) -> bool:
+        """Whether some seeder does not get this client's credentials."""
+        forwarding = self.context.credential_forwarding
+        return any(forwarding.would_hide(self._forwardable, each) for each in self.failover.order())
+
+    async def _fetch_from_peers(self, download: Download) -> None:
+        only_ranges = download.has_begun and not download.partial_blob.missing()
+        if only_ranges and await self._ranges_suffice(download):
+            return
+        match await P2PRun(self, download).run():
+            case Fail(error):
+                raise error
+            case FallBackToOrigin(reason):
+                # The metainfo may be wrong, so a later attempt gets it again.
+                download.announced.clear()
+                await self._fall_back_to_origin(download, reason)
+
+    async def _ranges_suffice(self, download: Download) -> bool:
+        """Fetch the requested ranges. Returns False as soon as a whole segment is requested."""
+        partial_blob = download.partial_blob
+        partial_blob.source = "peers"
+        try:
+            if not await _ends_first(
+                self.ranges.fetch(download), _segment_is_missing(partial_blob)
+            ):
+                return False
+        except (Denied, NoSpace):
+            raise
+        except EagleError as error:
+            await self._fall_back_to_origin(download, str(error))
+            return True
+        return not partial_blob.missing()
+
+    async def _fall_back_to_origin(self, download: Download, reason: str) -> None:
+        log.warning("%s: %s; falling back to the registry", self.blob.digest, reason)
+        self.context.metrics.fallbacks.labels("registry").inc()
+        await self._fetch_from_origin(download)
+
+    async def _fetch_from_origin(self, download: Download) -> None:
+        async with TaskSet() as tasks:
+            if download.has_begun:
+                download.partial_blob.source = "registry"
+                tasks.spawn(self.context.announcer.report_soon(), name="download-report")
+            await self._origin(download)
+
+
 class P2PRun:
     """One attempt to download the requested parts of a blob from other nodes.
 
     Its tasks report events to the scheduler, and perform the actions that it returns.
     """
 
-    def __init__(
-        self,
-        context: DownloadContext,
-        blob: BlobRef,
-        download: Download,
-        *,
-        failover: SeederFailover,
-        plan: PlanFollower,
-        ranges: RangeSource,
-        forwarded: Forwarded,
-    ) -> None:
-        self._context = context
-        self._blob = blob
+    def __init__(self, source: P2PSource, download: Download) -> None:
+        self._source = source
+        self._context = context = source.context
         self._download = download
-        self._failover = failover
-        self._plan = plan
-        self._ranges = ranges
-        self._forwarded = forwarded
+        self._failover = source.failover
+        self._plan = source.plan
         window = context.config.parallel_segments
         if context.config.transport == "bittorrent":
-            window = window_within(context.download_limit.rate, window)
+            window = window_within(context.segments.limit.rate, window)
+        timeout_s = context.config.source_timeout
         self._scheduler = SegmentScheduler(
-            failover,
-            window=window,
-            source_timeout_s=context.config.source_timeout,
-            clock=context.clock,
+            self._failover, window=window, source_timeout_s=timeout_s, clock=context.clock
         )
-        self._transfers = SegmentTransfers(context, download, plan)
+        self._transfers = SegmentTransfers(context, download, self._plan)
         self._tasks = TaskSet()
         self._reading: asyncio.Task[None] | None = None
         """Reads metainfo from a seeder."""
@@ -147,7 +219,9 @@ class P2PRun:
                 return await self._ending
         finally:
             if self._wrong_pieces > 1:
-                log.warning("%s: peers sent %d wrong pieces", self._blob.digest, self._wrong_pieces)
+                log.warning(
+                    "%s: peers sent %d wrong pieces", self._download.digest, self._wrong_pieces
+                )
             self._context.receiving.discard(self._download)
             if self._download.has_begun:
                 self._download.partial_blob.notify()
@@ -223,7 +297,7 @@ class P2PRun:
         while self._download.has_begun:
             try:
                 if self._download.partial_blob.missing_ranges():
-                    await self._ranges.fetch(self._download)
+                    await self._source.ranges.fetch(self._download)
             except EagleError as error:
                 self._perform(self._scheduler.ranges_failed(error))
                 return
@@ -242,12 +316,12 @@ class P2PRun:
         self._context.receiving.add(self._download)
         if action.parent_failed and (parent := self._transfers.parent_of(stripe)) is not None:
             self._context.metrics.fallbacks.labels("parent").inc()
-            what = "no answer from" if action.gone else "no progress from"
-            log.info("%s: %s %s:%d", self._blob.digest, what, parent.host, parent.port)
-            self._plan.mark_failed(parent, gone=action.gone)
-            if action.gone:
-                self._transfers.parent_gone(parent)
-        stalled = action.parent_failed and not action.gone
+            what = "no answer from" if action.is_unreachable else "no progress from"
+            log.info("%s: %s %s:%d", self._download.digest, what, parent.host, parent.port)
+            self._plan.mark_failed(parent, is_unreachable=action.is_unreachable)
+            if action.is_unreachable:
+                self._transfers.parent_unreachable(parent)
+        stalled = action.parent_failed and not action.is_unreachable
         await self._plan.request(self._download.partial_blob, parent_failed=stalled)
         if action.parent_failed and (planned := self._plan.planned(stripe)):
             self._transfers.dial(stripe, planned[0])
@@ -262,12 +336,12 @@ class P2PRun:
         if await self._transfers.is_alive(parent):
             self._transfers.dial(stripe, parent)
         elif parent == self._transfers.parent_of(stripe):
-            self._perform(self._scheduler.parent_gone(stripe))
+            self._perform(self._scheduler.parent_unreachable(stripe))
 
     async def _follow_transfers(self) -> None:
         while True:
             event = await self._transfers.events.get()
-            index = self._transfers.index_of(event.info_hash)
+            index = self._download.downloading.get(event.info_hash)
             match event:
                 case TorrentFinished() if index is not None:
                     self._segment_finished(index)
@@ -287,7 +361,7 @@ class P2PRun:
 
         So a slow link does not count against a parent. Under a low limit any byte is progress.
         """
-        if 0 < self._context.download_limit.rate < _RATE_EACH:
+        if 0 < self._context.segments.limit.rate < _RATE_EACH:
             self._scheduler.bytes_arrived(index)
         else:
             share = max(1, len(self._context.receiving))
@@ -306,51 +380,35 @@ class P2PRun:
         self._context.metrics.piece_hash_failures.inc()
         self._wrong_pieces += 1
         if self._wrong_pieces == 1:
-            log.warning("%s: a peer sent a wrong piece %d", self._blob.digest, piece)
+            log.warning("%s: a peer sent a wrong piece %d", self._download.digest, piece)
 
     async def _read_seeder(self, seeder: Address) -> None:
-        """Stream the metainfo of the requested segments; again when more are requested."""
-        log.debug("%s: asking seeder %s", self._blob.digest, seeder)
+        """Read metainfo, and tell the scheduler how the stream has ended."""
+        log.debug("%s: asking seeder %s", self._download.digest, seeder)
         error: EagleError | None = None
         try:
-            is_whole = False
-            while not is_whole:
-                is_whole = await self._read_until_more_is_wanted(seeder)
+            await self._read_metainfo(seeder)
         except EagleError as failure:
             error = failure
             if not isinstance(error, NoSpace):  # this host's disk; the download logs it
                 reason = str(error)
                 if str(seeder) not in reason:
                     reason = f"seeder {seeder}: {reason}"
-                log.info("%s: %s", self._blob.digest, reason)
-        self._perform(self._scheduler.stream_ended(error, gone=isinstance(error, Unreachable)))
+                log.info("%s: %s", self._download.digest, reason)
+        self._perform(self._scheduler.stream_ended(error))
 
-    async def _read_until_more_is_wanted(self, seeder: Address) -> bool:
-        """Stream metainfo. Returns True after that of the whole blob has arrived."""
-        download, whole, wanted = (
-            self._download,
-            not self._download.needs_only_some_segments,
-            tuple[int, ...](),
-        )
-        if download.has_begun:
-            whole, wanted = (
-                download.partial_blob.all_requested,
-                tuple(download.partial_blob.missing()),
-            )
-        async with (
-            background(
-                self._fetch_metainfo(seeder, wanted, whole=whole), name="metainfo"
-            ) as reading,
-            background(self._more_is_wanted(wanted), name="metainfo-requests") as more,
-        ):
+    async def _read_metainfo(self, seeder: Address) -> None:
+        """Stream the metainfo of the requested segments; again when more are requested."""
+        download = self._download
+        while True:
+            whole, wanted = not download.needs_only_some_segments, list[int]()
+            if download.has_begun:
+                whole, wanted = download.partial_blob.all_requested, download.partial_blob.missing()
+            fetching = self._fetch_metainfo(seeder, wanted, whole=whole)
             if whole:
-                await reading
-                return True
-            await asyncio.wait([reading, more], return_when=asyncio.FIRST_COMPLETED)
-            if reading.done():
-                await reading
-                await more
-            return False
+                return await fetching
+            if await _ends_first(fetching, self._more_is_wanted(wanted)):
+                await self._more_is_wanted(wanted)
 
     async def _more_is_wanted(self, wanted: Sequence[int]) -> None:
         """Wait until the whole is wanted, or a segment that is not among ``wanted``."""
@@ -361,12 +419,14 @@ class P2PRun:
 
     async def _fetch_metainfo(self, seeder: Address, wanted: Sequence[int], *, whole: bool) -> None:
         request = FetchRequest(
-            blob=self._blob,
-            credentials=self._forwarded(seeder),
+            blob=self._source.blob,
+            credentials=self._source.forwarded(seeder),
             urgent_segments=tuple(wanted[:_URGENT_SEGMENTS] if whole else wanted),
             only_urgent=not whole,
         )
-        with span("seeder stream", "client", {**self._blob.attributes, **peer_attributes(seeder)}):
+        with span(
+            "seeder stream", "client", {**self._source.blob.attributes, **peer_attributes(seeder)}
+        ):
             async for reply in self._context.seeder_client.fetch(seeder, request):
                 await self._handle(reply, seeder)
 
@@ -433,7 +493,7 @@ class P2PRun:
         certificate = self._context.session.root_certificate
         try:
             torrent = torrent_from_root(
-                root, self._blob.digest, segments[index], root_certificate=certificate
+                root, self._download.digest, segments[index], root_certificate=certificate
             )
         except DigestMismatch as error:
             raise Unavailable(f"a seeder sent broken metainfo: {error}") from error
@@ -444,118 +504,23 @@ class P2PRun:
         for segment in partial_blob.layout.segments:
             if segment.index in partial_blob.have:
                 continue
-            self._download.reserve(segment.index)
-            path = partial_blob.directory.segment(segment.index)
-            part = data[segment.start : segment.stop]
-            try:
-                await run_in_thread(path.write_bytes, part)
-            except OSError as error:
-                raise NoSpace(f"cannot write {path}: {error.strerror}") from error
-            self._context.metrics.peer_download_bytes.inc(len(part))
+            with SegmentWriter(partial_blob, segment.index) as writer:
+                await writer.write(data[segment.start : segment.stop])
+            self._context.metrics.peer_download_bytes.inc(segment.length)
             await self._download.segment_written(segment.index)
             self._perform(self._scheduler.segment_arrived(segment.index))
 
 
-class P2PSource:
-    """A download's `Source` for one client. Each call fetches what is requested and missing."""
-
-    def __init__(
-        self,
-        context: DownloadContext,
-        blob: BlobRef,
-        credentials: Credentials,
-        failover: SeederFailover,
-        origin: Source,
-    ) -> None:
-        self._context = context
-        self._blob = blob
-        self._credentials = credentials
-        self._failover = failover
-        self._origin = origin
-        self._forwardable: Credentials = ANONYMOUS
-        self._is_private = False
-        """The registry denied the blob to seeders, which did not get this client's credentials."""
-        self._plan = PlanFollower(context)
-        self._ranges = RangeSource(context, blob, failover, self._forwarded)
-
-    async def __call__(self, download: Download) -> None:
-        registry = self._blob.repository.registry
-        self._forwardable = await self._context.credential_forwarding.forwardable(
-            registry, self._credentials
-        )
-        try:
-            if not self._is_private:
-                await self._fetch_from_peers(download)
-                return
-        except Denied as error:
-            if not self._would_hide_credentials():
-                raise
-            self._is_private = True
-            log.info("%s comes from its registry, as a private blob: %s", self._blob, error)
-        await self._fetch_from_origin(download)
-
-    def _forwarded(self, seeder: Address) -> Credentials:
-        return self._context.credential_forwarding.for_node(self._forwardable, seeder)
-
-    def _would_hide_credentials(self) -> bool:
-        """Whether some seeder does not get this client's credentials."""
-        forwarding = self._context.credential_forwarding
-        return any(
-            forwarding.would_hide(self._forwardable, each) for each in self._failover.order()
-        )
-
-    async def _fetch_from_peers(self, download: Download) -> None:
-        only_ranges = download.has_begun and not download.partial_blob.missing()
-        if only_ranges and await self._ranges_suffice(download):
-            return
-        run = P2PRun(
-            self._context,
-            self._blob,
-            download,
-            failover=self._failover,
-            plan=self._plan,
-            ranges=self._ranges,
-            forwarded=self._forwarded,
-        )
-        match await run.run():
-            case Fail(error):
-                raise error
-            case FallBackToOrigin(reason):
-                # The metainfo may be wrong, so a later attempt gets it again.
-                download.announced.clear()
-                await self._fall_back_to_origin(download, reason)
-
-    async def _ranges_suffice(self, download: Download) -> bool:
-        """Fetch the requested ranges. Returns False as soon as a whole segment is requested."""
-        partial_blob = download.partial_blob
-        partial_blob.source = "peers"
-        async with (
-            background(self._ranges.fetch(download), name="ranges") as fetching,
-            background(_segment_is_missing(partial_blob), name="ranges-requests") as more,
-        ):
-            await asyncio.wait([fetching, more], return_when=asyncio.FIRST_COMPLETED)
-            if not fetching.done():
-                return False
-        try:
-            await fetching
-        except (Denied, NoSpace):
-            raise
-        except EagleError as error:
-            await self._fall_back_to_origin(download, str(error))
-            return True
-        return not partial_blob.missing()
-
-    async def _fall_back_to_origin(self, download: Download, reason: str) -> None:
-        log.warning("%s: %s; falling back to the registry", self._blob.digest, reason)
-        self._context.metrics.fallbacks.labels("registry").inc()
-        await self._fetch_from_origin(download)
-
-    async def _fetch_from_origin(self, download: Download) -> None:
-        async with TaskSet() as tasks:
-            if download.has_begun:
-                download.partial_blob.source = "registry"
-                tasks.spawn(self._context.announce_now(), name="download-report")
-            await self._origin(download)
+async def _ends_first(work: Coroutine[Any, Any, None], other: Coroutine[Any, Any, None]) -> bool:
+    """Run both until one ends; whether ``work`` has ended. Raises its error."""
+    async with (
+        background(work, name="fetch") as first,
+        background(other, name="requests") as second,
+    ):
+        await asyncio.wait([first, second], return_when=asyncio.FIRST_COMPLETED)
+        if first.done():
+            first.result()
+        return first.done()
 
 
 async def _segment_is_missing(partial_blob: PartialBlob) -> None:
@@ -568,7 +533,7 @@ _FIRST_REPLY_S = 15.0
 """For a seeder's first reply; afterwards it sends a heartbeat each second."""
 
 
-class SeederOriginCheck(Struct, frozen=True, kw_only=True):
+class SeederOriginCheck(Struct, frozen=True):
     """Runs an origin check against the seeders, else against the registry (`CompareWithOrigin`).
 
     A seeder sends the Merkle roots of the segments that came from this registry. Matching roots
@@ -598,13 +563,9 @@ class SeederOriginCheck(Struct, frozen=True, kw_only=True):
     async def _ask(
         self, seeder: Address, origin_check: OriginCheck, torrents: Sequence[SegmentTorrent]
     ) -> None:
-        registry, credential_forwarding = (
-            self.blob.repository.registry,
-            self.context.credential_forwarding,
-        )
-        forwardable = await credential_forwarding.forwardable(registry, self.credentials)
-        forwarded = credential_forwarding.for_node(forwardable, seeder)
-        request = FetchRequest(blob=self.blob, credentials=forwarded)
+        forwarding = self.context.credential_forwarding
+        forwardable = await forwarding.forwardable(self.blob.repository.registry, self.credentials)
+        request = FetchRequest(blob=self.blob, credentials=forwarding.for_node(forwardable, seeder))
         matched: set[int] = set()
         async with aclosing(self.context.seeder_client.fetch(seeder, request)) as replies:
             try:

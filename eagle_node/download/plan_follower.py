@@ -49,16 +49,17 @@ class PlanFollower:
         """The parent of a stripe, or of a segment, then its fallbacks."""
         return self._stripes[index % len(self._stripes)]
 
-    def mark_failed(self, parent: PeerAddress, *, gone: bool) -> None:
+    def mark_failed(self, parent: PeerAddress, *, is_unreachable: bool) -> None:
         """Report a failed parent in all plan requests within `COMPLAINT_TTL_S`.
 
         An unreachable one leaves the plan at once, because the trackers may be down too.
         """
-        if gone:
+        if is_unreachable:
             self._stripes = [[p for p in peers if p != parent] for peers in self._stripes]
         if parent.node_id != UNKNOWN_NODE:
-            (self._unreachable if gone else self._stalled)[parent.node_id] = self._context.clock()
-            if gone:
+            failed = self._unreachable if is_unreachable else self._stalled
+            failed[parent.node_id] = self._context.clock()
+            if is_unreachable:
                 self._context.tracker.report_unreachable(parent.node_id)
 
     async def request(self, partial_blob: PartialBlob, *, parent_failed: bool) -> None:
@@ -105,17 +106,16 @@ class PlanFollower:
 
     def _request(self, partial_blob: PartialBlob, *, after: str = "") -> PlanRequest:
         now = self._context.clock()
+        oldest = now - COMPLAINT_TTL_S
         return PlanRequest(
             node=self._context.own_node.info(),
             digest=partial_blob.digest,
             size=partial_blob.layout.size,
-            stalled=tuple(
-                each for each, when in self._stalled.items() if now - when < COMPLAINT_TTL_S
-            ),
+            stalled=tuple(each for each, when in self._stalled.items() if when > oldest),
             unreachable=tuple(
                 UnreachablePeer(node_id=each, ago_s=now - when)
                 for each, when in self._unreachable.items()
-                if now - when < COMPLAINT_TTL_S
+                if when > oldest
             ),
             segments_done=len(partial_blob.have),
             ranges_only=not partial_blob.all_requested,

@@ -5,16 +5,11 @@ from __future__ import annotations
 import asyncio
 import logging
 
-from msgspec import Struct
-
-from eagle_node.cache.cache import BlobCache
 from eagle_node.common.errors import Denied
-from eagle_node.common.metrics import Metrics
 from eagle_node.common.tasks import Clock, TaskSet, monotonic
 from eagle_node.common.text import format_size
-from eagle_node.common.values import Digest
-from eagle_node.download.download import Download
-from eagle_node.download.manager import DownloadManager, Downloads
+from eagle_node.common.values import BoundedDict, Digest
+from eagle_node.download.manager import DownloadManager
 from eagle_node.download.origin_scheduler import OriginScheduler
 from eagle_node.registry.credentials import ANONYMOUS, Credentials
 from eagle_node.registry.names import BlobRef
@@ -34,11 +29,6 @@ UNREQUESTED_S = 600.0
 manifests causes at most the limit in this time."""
 
 
-class _Prefetched(Struct, frozen=True, kw_only=True):
-    size: int
-    at: float
-
-
 class Prefetcher:
     """Prefetches blobs with the credentials of the client that got their manifest.
 
@@ -47,24 +37,21 @@ class Prefetcher:
 
     def __init__(
         self,
-        *,
-        limit: int,
-        cache: BlobCache,
-        downloads: Downloads,
         manager: DownloadManager,
         scheduler: OriginScheduler,
-        metrics: Metrics,
+        *,
+        limit: int,
         clock: Clock = monotonic,
     ) -> None:
-        self._limit = min(limit, cache.limit // CACHE_SHARE) if cache.limit else limit
-        self._cache = cache
-        self._downloads = downloads
+        cache_limit = manager.downloads.cache.limit
+        self._limit = min(limit, cache_limit // CACHE_SHARE) if cache_limit else limit
         self._manager = manager
+        self._downloads = manager.downloads
         self._scheduler = scheduler
-        self._metrics = metrics
         self._clock = clock
-        self._prefetched: dict[Digest, _Prefetched] = {}
-        self._refused: dict[Digest, float] = {}
+        self._prefetched: dict[Digest, tuple[int, float]] = {}
+        """The sizes of the unrequested blobs, and when they were noted."""
+        self._denied: BoundedDict[Digest, float] = BoundedDict(MAX_BLOBS)
         """Blobs that the origin denied to anonymous clients, and when."""
         self._slots = asyncio.Semaphore(MAX_PARALLEL)
         self._tasks = TaskSet()
@@ -78,19 +65,18 @@ class Prefetcher:
         digest = blob.digest
         if digest in self._prefetched or self._downloads.has(digest):
             return
-        self._expire()
-        if credentials == ANONYMOUS and digest in self._refused:
+        oldest = self._clock() - UNREQUESTED_S
+        if credentials == ANONYMOUS and self._denied.get(digest, oldest) > oldest:
             return
-        unclaimed = sum(noted.size for noted in self._prefetched.values())
-        if unclaimed + size > self._limit or len(self._prefetched) >= MAX_BLOBS:
-            log.debug(
-                "%s is not prefetched: %s of prefetched blobs are still unused",
-                blob,
-                format_size(unclaimed),
-            )
-            self._metrics.prefetches.labels("no_space").inc()
+        self._prefetched = {
+            each: (length, at) for each, (length, at) in self._prefetched.items() if at > oldest
+        }
+        unused = sum(size for size, _ in self._prefetched.values())
+        if unused + size > self._limit or len(self._prefetched) >= MAX_BLOBS:
+            log.debug("%s is not prefetched: %s are still unused", blob, format_size(unused))
+            self._downloads.metrics.prefetches.labels("no_space").inc()
             return
-        self._prefetched[digest] = _Prefetched(size=size, at=self._clock())
+        self._prefetched[digest] = size, self._clock()
         self._tasks.spawn(self._fetch(blob, credentials), name=f"prefetch-{digest[7:19]}")
 
     def requested(self, digest: Digest) -> None:
@@ -98,7 +84,7 @@ class Prefetcher:
         self._prefetched.pop(digest, None)
 
     def check(self) -> None:
-        assert sum(noted.size for noted in self._prefetched.values()) <= self._limit
+        assert sum(size for size, _ in self._prefetched.values()) <= self._limit
         assert len(self._prefetched) <= MAX_BLOBS
 
     async def _fetch(self, blob: BlobRef, credentials: Credentials) -> None:
@@ -108,32 +94,15 @@ class Prefetcher:
             if blob.digest not in self._prefetched or self._downloads.has(blob.digest):
                 self.requested(blob.digest)
                 return
-            self._metrics.prefetches.labels("started").inc()
+            self._downloads.metrics.prefetches.labels("started").inc()
             download, _ = await self._manager.join(blob, credentials, whole=True, prefetch=True)
             if download is None:
                 return
             await asyncio.wait(
                 [download.requested, download.finished], return_when=asyncio.FIRST_COMPLETED
             )
-            if download.requested.done() or blob.digest not in self._cache:
+            if download.requested.done() or blob.digest not in self._downloads.cache:
                 self.requested(blob.digest)
-            if credentials == ANONYMOUS and _was_refused(download):
-                self._refused[blob.digest] = self._clock()
-
-    def _expire(self) -> None:
-        oldest = self._clock() - UNREQUESTED_S
-        while self._refused:
-            digest, refused_at = next(iter(self._refused.items()))
-            if refused_at > oldest and len(self._refused) <= MAX_BLOBS:
-                break
-            del self._refused[digest]
-        for digest, noted in list(self._prefetched.items()):
-            if noted.at > oldest:
-                return
-            del self._prefetched[digest]
-
-
-def _was_refused(download: Download) -> bool:
-    if not download.finished.done() or download.finished.cancelled():
-        return False
-    return isinstance(download.finished.exception(), Denied)
+            error = download.finished.exception() if download.finished.done() else None
+            if credentials == ANONYMOUS and isinstance(error, Denied):
+                self._denied[blob.digest] = self._clock()

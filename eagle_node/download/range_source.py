@@ -10,9 +10,9 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import AsyncGenerator, Callable, Coroutine, Sequence
+from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
-from typing import Any
+from functools import partial
 
 from eagle_node.cache.partial_blob import RangeWriter
 from eagle_node.common.errors import DigestMismatch, NoSpace, Unavailable, Unreachable
@@ -32,39 +32,6 @@ from eagle_node.torrent.metainfo import SegmentTorrent, piece_edges, torrent_fro
 from eagle_node.tracker.messages import Holder, PeerAddress, contains
 
 log = logging.getLogger(__name__)
-MAX_PARALLEL = 8
-"""Concurrent range requests for one blob: as many as a client sends in parallel."""
-
-
-class RangeFetches:
-    """The active range fetches. Each is a task that runs ``fetch``."""
-
-    def __init__(self, fetch: Callable[[Download, ByteRange], Coroutine[Any, Any, None]]) -> None:
-        self._fetch_range = fetch
-        self._runs: set[ByteRange] = set()
-
-    def __bool__(self) -> bool:
-        return bool(self._runs)
-
-    def dispatch(self, download: Download, group: asyncio.TaskGroup) -> None:
-        """Start fetching the wanted ranges that are missing. Call it again after each change."""
-        for run in download.partial_blob.missing_ranges():
-            if len(self._runs) < MAX_PARALLEL and not self._is_coming(run):
-                self._runs.add(run)
-                group.create_task(self._fetch(download, run), name="range")
-
-    def _is_coming(self, run: ByteRange) -> bool:
-        """Whether an active fetch overlaps ``run``. The rest of ``run`` is fetched later."""
-        return any(each.start < run.stop and run.start < each.stop for each in self._runs)
-
-    async def _fetch(self, download: Download, run: ByteRange) -> None:
-        try:
-            await self._fetch_range(download, run)
-        finally:
-            self._runs.discard(run)
-            download.partial_blob.notify()
-
-
 _FRESH_S = 5.0
 """How long the list of holders, and an incomplete list of roots, are used."""
 _MAX_HOLDERS = 3
@@ -88,7 +55,7 @@ async def read_from_seeders(
     chunks = context.seeder_client.read(seeders, blob, forwarded, run, read_timeout_s=silence_s)
     async with aclosing(chunks):
         async for chunk in chunks:
-            await context.download_limit.take(len(chunk))
+            await context.segments.limit.take(len(chunk))
             context.metrics.peer_download_bytes.inc(len(chunk))
             yield chunk
 
@@ -117,12 +84,11 @@ class RangeSource:
 
         `Denied` and `NoSpace` are raised at once, because another seeder would not help.
         """
-        fetches = RangeFetches(self._fetch)
         try:
             async with asyncio.TaskGroup() as group:
                 while True:
-                    fetches.dispatch(download, group)
-                    if not fetches:
+                    download.fetch_ranges(group, partial(self._fetch, download))
+                    if not download.fetching_ranges:
                         return
                     await download.partial_blob.wait_changed()
         except ExceptionGroup as errors:
@@ -131,7 +97,7 @@ class RangeSource:
     async def _fetch(self, download: Download, run: ByteRange) -> None:
         layout = download.partial_blob.layout
         await self._refresh(len(layout.segments))
-        with download.write_range(run) as writer:
+        with RangeWriter(download.partial_blob, run) as writer:
             if not await self._fetch_from_holders(writer, layout.at(run.start), run):
                 with span("seeder read", "client", self._blob.attributes):
                     await self._fetch_from_seeders(writer, ByteRange(writer.offset, run.stop))
@@ -196,7 +162,7 @@ class RangeSource:
                 log.info("%s: a range failed: %s", digest, error)
                 if isinstance(error, Unreachable):
                     context.tracker.report_unreachable(holder.node_id)
-            context.failed_holders.avoid(holder, context.clock())
+            context.segments.avoid(holder)
         return False
 
     def _holders_of(self, segment: Segment) -> list[PeerAddress]:
@@ -207,7 +173,7 @@ class RangeSource:
             for each in self._holders
             if (each.segments is None or contains(each.segments, segment.index))
             and each.peer.node_id != context.own_node.node_id
-            and not context.failed_holders.is_avoided(each.peer, context.clock())
+            and not context.segments.is_avoided(each.peer)
         ]
         return sorted(peers, key=lambda peer: peer.node_id == self._roots.node_id)
 

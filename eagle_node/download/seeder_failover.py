@@ -65,8 +65,8 @@ class SeederFailover:
         """The current and former seeders."""
         self._asked = 0
         """Index of the seeder that is asked; the number of seeders: nobody is left."""
-        self._gone = False
-        """The seeder that was asked last is gone."""
+        self._is_unreachable = False
+        """The seeder that was asked last does not answer."""
         self._waiting_since: float | None = None
         """When the wait for an election began; None if the download is not waiting."""
         self._retried: int | None = None
@@ -79,7 +79,7 @@ class SeederFailover:
         self.is_open = False
         """The stream of metainfo has not ended."""
         self.is_rechecked = False
-        """The seeder had sent all metainfo, and was asked again because a parent is gone."""
+        """The seeder had sent all metainfo, and was asked again after a parent died."""
 
     @property
     def is_over(self) -> bool:
@@ -154,10 +154,10 @@ class SeederFailover:
         self.heard_at = self._clock()
         return opened
 
-    def ended(self, *, gone: bool) -> None:
+    def ended(self, *, is_unreachable: bool) -> None:
         """The stream of metainfo has ended."""
         self.is_open = False
-        self._gone = gone
+        self._is_unreachable = is_unreachable
 
     def next(self, reason: str) -> NextStep:
         """Ask another seeder, wait for one to be elected, or fall back to the registry."""
@@ -168,7 +168,7 @@ class SeederFailover:
         self._asked += 1
         if (following := self._next_from(self._asked)) is not None:
             return self._open(following)
-        if self._elected and self._gone and not self._order.is_seeder:
+        if self._elected and self._is_unreachable and not self._order.is_seeder:
             self._waiting_since = self._retried_at = self._clock()
             return None
         return FallBackToOrigin(reason)
@@ -183,7 +183,7 @@ class SeederFailover:
         ):
             return None
         self.heard_at = self._clock()
-        self._gone = True
+        self._is_unreachable = True
         return self.next("the seeder has lost its role, and sends nothing")
 
     def _retry_succeeded(self) -> None:
@@ -199,7 +199,7 @@ class SeederFailover:
     def _open(self, number: int) -> OpenStream:
         self._asked = number
         self._waiting_since = self._retried = None
-        self._gone = False
+        self._is_unreachable = False
         self._fetched = -1
         self.is_open = True
         self.is_rechecked = False

@@ -5,20 +5,19 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Protocol
 
 from eagle_node.cache.cache import BlobCache
-from eagle_node.cache.files import BlobDirectory
 from eagle_node.common.errors import DigestMismatch, EagleError, Unavailable
-from eagle_node.common.layout import layout_of
+from eagle_node.common.layout import Segment, layout_of
 from eagle_node.common.values import Digest, InfoHash
-from eagle_node.download.download import INLINE_LIMIT
 from eagle_node.torrent.metainfo import (
+    INLINE_LIMIT,
     SegmentTorrent,
     add_piece_layer,
     make_torrent,
     make_whole_torrent,
-    parse_torrent,
     unpack_torrents,
 )
 from eagle_node.torrent.session import TorrentSession
@@ -84,22 +83,17 @@ class Seeding:
         if self.external_seeder is not None and not self._cache.has_own_copy(digest):
             return await self.external_seeder.torrents_of(digest)
         if digest not in self._seeded:
-            cached = self._cache.blobs().get(digest)
-            if cached is None:
-                raise Unavailable(f"{digest} is not in the cache")
-            torrents = await asyncio.to_thread(self._load, digest, cached.size)
+            torrents = await asyncio.to_thread(self._load, digest, self._size_of(digest))
             if not self._cache.has_own_copy(digest):
                 return await self.torrents_of(digest)
-            self._offer(digest, torrents)
+            for torrent in torrents:
+                self._session.seed(torrent, self._cache.directory(digest).path)
+            self.add_committed(digest, torrents)
         return self._seeded[digest]
 
     async def whole_torrent(self, digest: Digest, trackers: Sequence[str]) -> bytes:
         """Metainfo of a whole committed blob, for other BitTorrent clients; seeded from now on."""
-        directory = self._cache.directory(digest)
-        cached = self._cache.blobs().get(digest)
-        if cached is None:
-            raise Unavailable(f"{digest} is not in the cache")
-        layout = layout_of(cached.size)
+        directory, layout = self._cache.directory(digest), layout_of(self._size_of(digest))
         info_hash, metainfo = await asyncio.to_thread(
             make_whole_torrent,
             directory,
@@ -124,7 +118,7 @@ class Seeding:
             except EagleError as error:
                 log.warning("cannot seed %s: %s", digest, error)
 
-    async def complete(self, torrent: SegmentTorrent, directory: BlobDirectory) -> SegmentTorrent:
+    async def complete(self, torrent: SegmentTorrent) -> SegmentTorrent:
         """The torrent of a complete segment, with its piece hashes."""
         if torrent.layer:
             return torrent
@@ -132,40 +126,31 @@ class Seeding:
             return add_piece_layer(torrent, await self._session.piece_layer(torrent.info_hash))
         except DigestMismatch as error:
             log.info("%s is hashed again: %s", torrent.name, error)
-        root = self._session.root_certificate
-        return await asyncio.to_thread(
-            make_torrent, directory, torrent.segment, root_certificate=root
-        )
+        return await asyncio.to_thread(self._hash, torrent.digest, torrent.segment)
 
     def add_committed(self, digest: Digest, torrents: list[SegmentTorrent]) -> None:
         """Record a committed download. Its torrents are already in the session."""
         self._seeded[digest] = torrents
         self._trim(digest)
 
+    def _size_of(self, digest: Digest) -> int:
+        if (cached := self._cache.blobs().get(digest)) is None:
+            raise Unavailable(f"{digest} is not in the cache")
+        return cached.size
+
     def _load(self, digest: Digest, size: int) -> list[SegmentTorrent]:
-        directory = self._cache.directory(digest)
+        """The stored torrents of a blob, else new ones; blocks."""
         if size <= INLINE_LIMIT:
             return []
-        segments = layout_of(size).segments
-        root = self._session.root_certificate
-        try:
-            kept = unpack_torrents(directory.torrents.read_bytes())
-        except OSError:
-            kept = []
-        if len(kept) == len(segments):
-            try:
-                return [
-                    parse_torrent(metainfo, digest, segment, root_certificate=root)
-                    for metainfo, segment in zip(kept, segments, strict=True)
-                ]
-            except DigestMismatch:
-                log.info("metainfo of %s is of another cluster or version; made again", digest)
-        return [make_torrent(directory, segment, root_certificate=root) for segment in segments]
+        with suppress(OSError):
+            stored, root = self._cache.directory(digest).torrents, self._session.root_certificate
+            if found := unpack_torrents(stored.read_bytes(), digest, size, root_certificate=root):
+                return found
+        return [self._hash(digest, segment) for segment in layout_of(size).segments]
 
-    def _offer(self, digest: Digest, torrents: list[SegmentTorrent]) -> None:
-        for torrent in torrents:
-            self._session.seed(torrent, self._cache.directory(digest).path)
-        self.add_committed(digest, torrents)
+    def _hash(self, digest: Digest, segment: Segment) -> SegmentTorrent:
+        directory, root = self._cache.directory(digest), self._session.root_certificate
+        return make_torrent(directory, segment, root_certificate=root)
 
     def _trim(self, newest: Digest) -> None:
         """Stop offering the least recently used blobs until the torrent limit is met."""

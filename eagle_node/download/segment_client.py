@@ -66,6 +66,7 @@ _BUFFER = 256 << 10
 """Bytes that may wait to be read, or twice as many (aiohttp)."""
 _CONNECT_S = 1.5
 """Allows for one lost SYN (RFC 6298), and leaves time to try BitTorrent."""
+_AVOIDED_S = 30.0
 _STEP = (16 << 10, 4 << 20)
 """Bounds of `step_size`."""
 
@@ -130,10 +131,22 @@ class SegmentClient:
         self._own_node = own_node
         self._tls = tls
         self._scheme = "http" if tls is None else "https"
-        self.download = download
+        self.limit = download
+        """The download limit for all traffic outside of libtorrent."""
         self._silence_s = silence_s
         self._timeout = ClientTimeout(total=None, sock_connect=silence_s, sock_read=silence_s)
         self.traffic = traffic
+        self._avoided: dict[PeerAddress, float] = {}
+        """Holders that have failed, and until when they are skipped."""
+
+    def avoid(self, holder: PeerAddress) -> None:
+        """Skip a holder for `_AVOIDED_S`, because a request to it has failed."""
+        now = monotonic()
+        self._avoided = {each: until for each, until in self._avoided.items() if until > now}
+        self._avoided[holder] = now + _AVOIDED_S
+
+    def is_avoided(self, holder: PeerAddress) -> bool:
+        return self._avoided.get(holder, 0.0) > monotonic()
 
     async def connect(self, holder: PeerAddress) -> socket.socket:
         """A blocking socket, whose first use makes the TLS handshake. Raises `Unreachable`."""
@@ -169,7 +182,7 @@ class SegmentClient:
             for start in range(edges[0].start, blocks.stop, segment.piece_length):
                 stop = min(start + segment.piece_length, blocks.stop)
                 data = await self._read_exactly(answer, stop - max(start, blocks.start))
-                await self.download.take(len(data))
+                await self.limit.take(len(data))
                 self.traffic.metrics.peer_download_bytes.inc(len(data))
                 leaves = [
                     *(before if start <= blocks.start else ()),
@@ -279,19 +292,22 @@ def parse_response_head(head: bytes) -> ResponseHead:
 
 
 class SegmentConnection:
-    """Downloads segments from ``address``, in the order of `request`.
+    """Downloads segments from ``peer``, in the order of `request`.
 
     ``on_verified`` is called on the event loop after each batch, with the batch's size in bytes.
     """
 
     def __init__(
         self,
-        address: Address,
+        peer: PeerAddress,
         blob_size: int,
         limit: RateLimit,
-        on_verified: Callable[[SegmentRequest, int], None],
+        on_verified: Callable[[SegmentConnection, SegmentRequest, int], None],
     ) -> None:
-        self._address = address
+        self.peer = peer
+        self.address = Address(peer.host, peer.http_port)
+        self.requests: dict[int, SegmentRequest] = {}
+        """By segment, in the order of their responses. The caller removes the finished ones."""
         self._blob_size = blob_size
         self._limit = limit
         self._on_verified = on_verified
@@ -311,7 +327,12 @@ class SegmentConnection:
 
     def request(self, request: SegmentRequest) -> None:
         """Queue a request."""
+        self.requests[request.torrent.segment.index] = request
         self._unsent.put(request)
+
+    def accepts(self, index: int, stripes: int) -> bool:
+        """Whether the peer gets this segment after the requested ones, so that none blocks it."""
+        return all(each < index and (index - each) % stripes == 0 for each in self.requests)
 
     async def run(self, connected: socket.socket) -> None:
         """Download over a blocking socket until cancelled. There is no timeout.
@@ -356,7 +377,7 @@ class SegmentConnection:
                 raise ConnectionAbortedError
             torrent = request.torrent
             path = segment_path(torrent.digest, torrent.segment.index, torrent.info_hash)
-            headers = f"Host: {self._address}\r\nRange: bytes={request.verified}-\r\n"
+            headers = f"Host: {self.address}\r\nRange: bytes={request.verified}-\r\n"
             self._socket.sendall(f"GET {path} HTTP/1.1\r\n{headers}\r\n".encode())
             self._sent.append(request)
 
@@ -385,14 +406,13 @@ class SegmentConnection:
         with open_for_writing(request.path) as file:
             while left := length - request.verified:
                 began = monotonic()
-                batch = buffer[
-                    : min(left, max(1, self._batch_size() // piece_length) * piece_length)
-                ]
+                pieces = max(1, self._batch_size() // piece_length)
+                batch = buffer[: min(left, pieces * piece_length)]
                 self._fill(batch, request)
                 verify_pieces(request.torrent, request.verified, batch)
                 write_at(file, batch, request.verified)
                 request.verified += len(batch)
-                self._loop.call_soon_threadsafe(self._on_verified, request, len(batch))
+                self._loop.call_soon_threadsafe(self._on_verified, self, request, len(batch))
                 self._batches.append((len(batch), monotonic() - began))
                 self._send_requests()
 

@@ -2,7 +2,7 @@
 
 A segment goes WAITING (no metainfo) -> READY -> PREPARED (children may connect) -> ACTIVE (dials
 its parent) -> DONE. Each stripe has a parent and up to ``window`` ACTIVE segments; `LOOKAHEAD` more
-segments are prepared. When a parent is gone, its ACTIVE segments become WITHOUT_PARENT and leave
+segments are prepared. When a parent is dead, its ACTIVE segments become WITHOUT_PARENT and leave
 the window, since the next parent may not know them.
 
 A stripe that gets less than `MIN_PROGRESS` bytes in ``source_timeout_s`` goes to the next
@@ -15,12 +15,11 @@ import enum
 import math
 from collections.abc import Collection, Iterator, Sequence
 from itertools import islice
-from typing import assert_never
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from eagle_node.common.errors import Denied, DigestMismatch, EagleError, NoSpace
+from eagle_node.common.errors import Denied, DigestMismatch, EagleError, NoSpace, Unreachable
 from eagle_node.common.tasks import Clock, monotonic
 from eagle_node.download.seeder_failover import (
     FallBackToOrigin,
@@ -45,11 +44,11 @@ class StartSegment(Struct, frozen=True):
 class RequestPlan(Struct, frozen=True):
     """Ask the tracker (again) and dial; ``parent_failed``: the stripe's parent made no progress.
 
-    ``gone``: it is not there any more.
+    ``is_unreachable``: it does not even answer.
     """
 
     parent_failed: bool
-    gone: bool = False
+    is_unreachable: bool = False
     stripe: int = 0
 
 
@@ -186,15 +185,9 @@ class StripeState(Struct):
 
     def allowed_stalls(self, parent: ParentState) -> int:
         """Timeouts allowed before the next fallback."""
-        match parent:
-            case ParentState.NOTHING_NEW:
-                return (
-                    _ALLOWED_STALLS_WITHOUT_DATA if self._has_progressed else _ALLOWED_FIRST_STALLS
-                )
-            case ParentState.STALLED | ParentState.DISCONNECTED | ParentState.NONE:
-                return 1
-            case _:
-                assert_never(parent)
+        if parent is not ParentState.NOTHING_NEW:
+            return 1
+        return _ALLOWED_STALLS_WITHOUT_DATA if self._has_progressed else _ALLOWED_FIRST_STALLS
 
     def next_fallback(self, parent: ParentState, now: float) -> Fallback:
         """Go to the next fallback that can help, and restart the timeout."""
@@ -222,13 +215,8 @@ class SegmentState(enum.IntEnum):
     DONE = enum.auto()
 
 
-_FETCHABLE = (
-    SegmentState.READY,
-    SegmentState.PREPARED,
-    SegmentState.ACTIVE,
-    SegmentState.WITHOUT_PARENT,
-)
-"""States of segments that need nothing more from a seeder."""
+_HELD = (SegmentState.PREPARED, SegmentState.ACTIVE, SegmentState.WITHOUT_PARENT)
+"""States of unfinished segments that have reserved space."""
 
 
 class SegmentScheduler:
@@ -319,7 +307,7 @@ class SegmentScheduler:
         pause_s = self._stripe_of(stripe).probe(self._clock())
         return [] if pause_s is None else [ProbeParent(stripe, pause_s)]
 
-    def parent_gone(self, stripe: int) -> list[Action]:
+    def parent_unreachable(self, stripe: int) -> list[Action]:
         """A stripe's parent refuses connections: it is not waited for."""
         state = self._stripe_of(stripe)
         if state.planning:
@@ -327,7 +315,7 @@ class SegmentScheduler:
         state.planning = True
         state.progress_at = self._clock()
         self._move(self._active(stripe), SegmentState.WITHOUT_PARENT)
-        plan = RequestPlan(parent_failed=True, gone=True, stripe=stripe)
+        plan = RequestPlan(parent_failed=True, is_unreachable=True, stripe=stripe)
         return [plan, *_actions(self._failover.recheck())]
 
     def planned(self, stripes: int) -> list[Action]:
@@ -342,12 +330,9 @@ class SegmentScheduler:
             state.planning = False
         return self._fill_window()
 
-    def stream_ended(self, error: EagleError | None, *, gone: bool = False) -> list[Action]:
-        """The seeder has sent all metainfo (``error`` None), or cannot go on.
-
-        ``gone``: nobody answers at its address any more.
-        """
-        self._failover.ended(gone=gone)
+    def stream_ended(self, error: EagleError | None) -> list[Action]:
+        """The seeder has sent all metainfo (``error`` None), or cannot go on."""
+        self._failover.ended(is_unreachable=isinstance(error, Unreachable))
         if isinstance(error, Denied | NoSpace):
             return [Fail(error)]
         if isinstance(error, DigestMismatch) and self._has_layout:
@@ -356,7 +341,7 @@ class SegmentScheduler:
             return [Fail(error) if self._in(SegmentState.DONE) else FallBackToOrigin(str(error))]
         if error is None or not self._needs_seeder():
             return self._fill_window()
-        if self._failover.is_over and self._in(*_FETCHABLE):
+        if self._failover.is_over and self._in(SegmentState.READY, *_HELD):
             return []
         return _actions(self._failover.next(str(error)))
 
@@ -381,8 +366,7 @@ class SegmentScheduler:
         """Assert the invariants."""
         for stripe in range(len(self._stripes)):
             assert len(self._active(stripe)) <= self._window
-        held = self._in(SegmentState.PREPARED, SegmentState.ACTIVE, SegmentState.WITHOUT_PARENT)
-        assert len(held) <= self._window * len(self._stripes) + LOOKAHEAD
+        assert len(self._in(*_HELD)) <= self._window * len(self._stripes) + LOOKAHEAD
 
     def _stripe_of(self, index: int) -> StripeState:
         """A segment's, or a stripe's."""
@@ -416,12 +400,10 @@ class SegmentScheduler:
         if self._wanted is None or not self._has_layout:
             return []
         if self._segments[SegmentState.DONE].issuperset(self._wanted):
-            if self._has_ranges:
-                return []
-            return [Finish()]
+            return [] if self._has_ranges else [Finish()]
         if all(state.planning for state in self._stripes):
             return []
-        held = self._in(SegmentState.PREPARED, SegmentState.ACTIVE, SegmentState.WITHOUT_PARENT)
+        held = self._in(*_HELD)
         room = self._window * len(self._stripes) + LOOKAHEAD - len(held)
         preparing = list(islice(self._wanted_in(SegmentState.READY), max(0, room)))
         self._move(preparing, SegmentState.PREPARED)
@@ -452,7 +434,7 @@ class SegmentScheduler:
         return not self._has_layout or not waiting.isdisjoint(self._wanted or ())
 
     def _needs_seeder(self) -> bool:
-        """Whether a seeder has to send metainfo, or the blob in place of a parent that is gone."""
+        """Whether a seeder has to send metainfo, or the blob in place of a dead parent."""
         return self._lacks_metainfo() or self._failover.is_rechecked
 
     def _degrade_quiet(self, parents: Sequence[ParentState]) -> list[Action]:
@@ -462,9 +444,8 @@ class SegmentScheduler:
         for stripe, quiet_s in enumerate(self.quiet_s()):
             state, busy = self._stripes[stripe], self._busy(stripe)
             parent = parents[stripe] if stripe < len(parents) else ParentState.STALLED
-            if state.stalled_s(parent, quiet_s, now) < self._allowed_stall_s(
-                state, parent, busy=busy
-            ):
+            stalls = state.allowed_stalls(parent) if busy else _ALLOWED_SEEDER_STALLS
+            if state.stalled_s(parent, quiet_s, now) < stalls * self._source_timeout_s:
                 if busy and state.should_probe(quiet_s, now):
                     actions.append(ProbeParent(stripe))
             elif busy:
@@ -473,11 +454,6 @@ class SegmentScheduler:
                 self._failover.heard_at = now
                 actions += _actions(self._failover.next("the seeder makes no progress"))
         return actions
-
-    def _allowed_stall_s(self, state: StripeState, parent: ParentState, *, busy: bool) -> float:
-        return self._source_timeout_s * (
-            state.allowed_stalls(parent) if busy else _ALLOWED_SEEDER_STALLS
-        )
 
     def _awaits_seeder(self, stripe: int) -> bool:
         """Whether a stripe without active segments still lacks some."""

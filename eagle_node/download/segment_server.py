@@ -19,7 +19,6 @@ from contextlib import aclosing, closing, contextmanager, suppress
 
 from aiohttp import hdrs, web
 
-from eagle_node.cache.cache import BlobCache
 from eagle_node.cache.reader import FileSlice
 from eagle_node.common.errors import EagleError, Unavailable
 from eagle_node.common.http_server import send_slice
@@ -27,8 +26,7 @@ from eagle_node.common.net import Address
 from eagle_node.common.ranges import ByteRange, Unsatisfiable, content_range, resolve_range
 from eagle_node.common.tasks import RateLimit, run_in_thread
 from eagle_node.common.values import Digest
-from eagle_node.download.download import Download
-from eagle_node.download.manager import Downloads
+from eagle_node.download.download import Download, Downloads
 from eagle_node.download.segment_client import (
     AVAILABLE,
     LEAF_HASHES,
@@ -55,7 +53,6 @@ class SegmentServer:
 
     def __init__(
         self,
-        cache: BlobCache,
         downloads: Downloads,
         *,
         upload: RateLimit,
@@ -64,7 +61,6 @@ class SegmentServer:
     ) -> None:
         """``timeout_s``: for a client that reads nothing."""
         self._timeout_s = timeout_s
-        self._cache = cache
         self._downloads = downloads
         self._upload = upload
         self._probes = asyncio.Semaphore(_MAX_PROBES)
@@ -91,8 +87,7 @@ class SegmentServer:
         response.content_length = wanted.length
         response.headers[hdrs.CONTENT_RANGE] = content_range(wanted, segment.length)
         try:
-            directory = self._cache.directory(torrent.digest)
-            layer = (await self._downloads.seeding.complete(torrent, directory)).layer
+            layer = (await self._downloads.seeding.complete(torrent)).layer
             response.headers[PIECE_LAYER] = base64.b64encode(layer).decode()
             if leaves := await self._edge_hashes(torrent, wanted):
                 response.headers[LEAF_HASHES] = base64.b64encode(leaves).decode()
@@ -154,7 +149,7 @@ class SegmentServer:
     async def _cached(
         self, torrent: SegmentTorrent, wanted: ByteRange
     ) -> AsyncGenerator[FileSlice, None]:
-        reader, start = self._cache.open(torrent.digest), torrent.segment.start
+        reader, start = self._downloads.cache.open(torrent.digest), torrent.segment.start
         if reader is None:
             raise Unavailable("it was evicted")
         with closing(reader):
@@ -238,7 +233,7 @@ async def _wait_for_piece(download: Download, index: int, timeout_s: float) -> b
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 while not (download.verified_bytes(index) or download.finished.done()):
-                    await download.wait_progress()
+                    await download.progressed.wait()
     return download.verified_bytes(index) > 0
 
 
@@ -256,7 +251,7 @@ async def _arriving(
                 elif download.finished.done():
                     raise Unavailable("its download has ended")
                 else:
-                    await download.wait_progress()
+                    await download.progressed.wait()
     if offset < wanted.stop:
         with directory.segment(index).open("rb", buffering=0) as file:
             yield FileSlice(file, offset, wanted.stop - offset)

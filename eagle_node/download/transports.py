@@ -14,7 +14,6 @@ import logging
 from collections import Counter
 from collections.abc import Collection, Sequence
 from contextlib import suppress
-from functools import partial
 from typing import Self
 
 from msgspec import Struct
@@ -22,7 +21,6 @@ from msgspec import Struct
 from eagle_node.common.errors import DigestMismatch, EagleError, Unavailable, Unreachable
 from eagle_node.common.net import Address, error_text
 from eagle_node.common.tasks import TaskSet
-from eagle_node.common.values import InfoHash
 from eagle_node.download.context import DownloadContext
 from eagle_node.download.download import Download
 from eagle_node.download.plan_follower import PlanFollower
@@ -51,19 +49,6 @@ class HttpProgressed(TorrentProgressed, frozen=True):
     """The progress of a segment over HTTP, which is independent of its torrent's."""
 
 
-class _Pipeline(Struct, eq=False):
-    """A connection and its requests."""
-
-    peer: PeerAddress
-    connection: SegmentConnection
-    requests: dict[int, SegmentRequest] = {}
-    """The unfinished ones by segment, in the order of their responses."""
-
-    def accepts(self, index: int, stripes: int) -> bool:
-        """Whether the peer gets this segment after the requested ones, so that none blocks it."""
-        return all(each < index and (index - each) % stripes == 0 for each in self.requests)
-
-
 class HttpTransport:
     """Usually one connection for each stripe. A new parent continues after the verified pieces."""
 
@@ -75,7 +60,7 @@ class HttpTransport:
         self._plan = plan
         self._observer = observer
         self._tasks = TaskSet()
-        self._pipelines: dict[_Pipeline, asyncio.Task[None]] = {}
+        self._connections: dict[SegmentConnection, asyncio.Task[None]] = {}
         self._sources: dict[int, PeerAddress] = {}
         """The peer of each requested segment, also while the connection is lost."""
         self._missed: Counter[PeerAddress] = Counter()
@@ -84,7 +69,7 @@ class HttpTransport:
 
     async def aclose(self) -> None:
         """Close all connections."""
-        self._pipelines.clear()
+        self._connections.clear()
         await self._tasks.cancel()
 
     def request(self, index: int, peer: PeerAddress) -> None:
@@ -92,16 +77,16 @@ class HttpTransport:
         if self._sources.get(index) != peer:
             self.cancel(index)
             self._sources[index] = peer
-        if self._pipeline_of(index) is None:
+        if self._connection_of(index) is None:
             self._send(index, peer)
 
     def cancel(self, index: int) -> None:
         """Withdraw a request. In HTTP/1.1 this takes a new connection for the other requests."""
         self._sources.pop(index, None)
-        if (pipeline := self._pipeline_of(index)) is not None:
-            self._pipelines.pop(pipeline).cancel()
-            for other in sorted(pipeline.requests.keys() - {index}):
-                self._send(other, pipeline.peer)
+        if (connection := self._connection_of(index)) is not None:
+            self._connections.pop(connection).cancel()
+            for other in sorted(connection.requests.keys() - {index}):
+                self._send(other, connection.peer)
 
     def finish(self, index: int) -> SegmentTorrent | None:
         """Forget a whole segment. Returns its torrent, unless it came by BitTorrent."""
@@ -109,16 +94,16 @@ class HttpTransport:
         if (peer := self._sources.get(index)) is not None:
             self._missed[peer] += 1
             if self._missed[peer] >= self._context.config.parallel_segments:
-                self._context.failed_holders.avoid(peer, self._finished_at)
+                self._context.segments.avoid(peer)
         self.cancel(index)
         return self._download.promote(index)
 
     def offers(self, indices: Collection[int]) -> list[bool]:
         """For each connection of these segments: whether its peer has unsent bytes."""
         current = (
-            next(iter(pipeline.requests.values()))
-            for pipeline in self._pipelines
-            if not pipeline.requests.keys().isdisjoint(indices)
+            next(iter(connection.requests.values()))
+            for connection in self._connections
+            if not connection.requests.keys().isdisjoint(indices)
         )
         return [
             each.available is None or each.available > max(each.received, each.verified)
@@ -128,15 +113,15 @@ class HttpTransport:
     def report_progress(self) -> None:
         """Report the bytes of unfinished segments. Clients may read those of slow ones."""
         is_slow = self._context.clock() - self._finished_at >= _SLOW_SEGMENT_S
-        for pipeline in self._pipelines:
-            for index, request in pipeline.requests.items():
+        for connection in self._connections:
+            for index, request in connection.requests.items():
                 if request.received:
                     self._observer(HttpProgressed(request.torrent.info_hash, request.received))
                 if is_slow:
                     self._download.make_pieces_readable(index)
 
-    def _pipeline_of(self, index: int) -> _Pipeline | None:
-        return next((each for each in self._pipelines if index in each.requests), None)
+    def _connection_of(self, index: int) -> SegmentConnection | None:
+        return next((each for each in self._connections if index in each.requests), None)
 
     def _send(self, index: int, peer: PeerAddress) -> None:
         download = self._download
@@ -147,43 +132,44 @@ class HttpTransport:
         node = Address(peer.host, peer.port)
         log.debug("%s: segment %d requested over HTTP from node %s", torrent.digest, index, node)
         stripes = self._plan.stripes
-        usable = [p for p in self._pipelines if p.peer == peer and p.accepts(index, stripes)]
-        pipeline = max(usable, key=lambda each: len(each.requests)) if usable else self._open(peer)
-        path = download.partial_blob.directory.piece_file(index)
-        pipeline.requests[index] = SegmentRequest(torrent, path, verified)
-        pipeline.connection.request(pipeline.requests[index])
-
-    def _open(self, peer: PeerAddress) -> _Pipeline:
-        address, size = Address(peer.host, peer.http_port), self._download.partial_blob.layout.size
-        on_verified = partial(self._on_verified, address)
-        pipeline = _Pipeline(
-            peer, SegmentConnection(address, size, self._context.download_limit, on_verified)
+        usable = [c for c in self._connections if c.peer == peer and c.accepts(index, stripes)]
+        connection = (
+            max(usable, key=lambda each: len(each.requests)) if usable else self._open(peer)
         )
-        self._pipelines[pipeline] = self._tasks.spawn(self._run(pipeline), name="segments")
-        return pipeline
+        path = download.partial_blob.directory.piece_file(index)
+        connection.request(SegmentRequest(torrent, path, verified))
 
-    def _on_verified(self, address: Address, request: SegmentRequest, count: int) -> None:
+    def _open(self, peer: PeerAddress) -> SegmentConnection:
+        size, limit = self._download.partial_blob.layout.size, self._context.segments.limit
+        connection = SegmentConnection(peer, size, limit, self._on_verified)
+        self._connections[connection] = self._tasks.spawn(self._run(connection), name="segments")
+        return connection
+
+    def _on_verified(
+        self, connection: SegmentConnection, request: SegmentRequest, count: int
+    ) -> None:
         torrent, verified, index = request.torrent, request.verified, request.torrent.segment.index
-        self._context.segments.traffic.count_received(torrent.digest, address, count)
-        pipeline = self._pipeline_of(index)
-        if pipeline is None or pipeline.requests[index] is not request:
+        self._context.segments.traffic.count_received(torrent.digest, connection.address, count)
+        if connection not in self._connections or connection.requests.get(index) is not request:
             return
-        self._missed.pop(pipeline.peer, None)
+        self._missed.pop(connection.peer, None)
         self._download.pieces_verified(torrent, verified)
         if verified == torrent.segment.length:
-            del pipeline.requests[index], self._sources[index]
+            del connection.requests[index], self._sources[index]
             self._observer(TorrentFinished(torrent.info_hash))
 
-    async def _run(self, pipeline: _Pipeline) -> None:
+    async def _run(self, connection: SegmentConnection) -> None:
         try:
-            with await self._context.segments.connect(pipeline.peer) as connected:
-                await pipeline.connection.run(connected)
+            with await self._context.segments.connect(connection.peer) as connected:
+                await connection.run(connected)
         except (OSError, EagleError) as error:
-            if self._pipelines.pop(pipeline, None) and pipeline.requests:
-                self._report_failure(pipeline.peer, next(iter(pipeline.requests.values())), error)
+            if self._connections.pop(connection, None) and connection.requests:
+                self._report_failure(
+                    connection.peer, next(iter(connection.requests.values())), error
+                )
         finally:
             # The thread may have created a piece file after another source finished the segment.
-            for index in pipeline.requests.keys() & self._download.seeded:
+            for index in connection.requests.keys() & self._download.seeded:
                 self._download.partial_blob.directory.remove_partial_files(index)
 
     def _report_failure(
@@ -194,73 +180,16 @@ class HttpTransport:
             log.debug("%s: node %s: %s", torrent.digest, peer.host, error_text(error))
         elif isinstance(error, Unreachable):
             log.info("%s: %s", torrent.digest, error)
-            self._context.failed_holders.avoid(peer, self._context.clock())
+            self._context.segments.avoid(peer)
         elif isinstance(error, DigestMismatch):
             log.info("%s: node %s: %s", torrent.digest, peer.host, error)
-            self._context.failed_holders.avoid(peer, self._context.clock())
+            self._context.segments.avoid(peer)
             piece = request.verified // torrent.segment.piece_length
             self._observer(PieceRejected(torrent.info_hash, piece))
         else:
             self._observer(TorrentFailed(torrent.info_hash, error))
             return
         self._observer(PeerDisconnected(torrent.info_hash, peer.host, peer.port))
-
-
-class TorrentTransport:
-    """One torrent in libtorrent for each segment. It learns its peers from `LocalTracker`."""
-
-    def __init__(self, context: DownloadContext, download: Download, observer: Observer) -> None:
-        self._context = context
-        self._download = download
-        self._observer = observer
-        self._dialled: dict[int, set[tuple[str, int]]] = {}
-        """The peers that each torrent has dialled. Its other peers are children."""
-
-    def __contains__(self, index: int) -> bool:
-        return index in self._dialled
-
-    def add(self, index: int) -> None:
-        """Add a segment's torrent, without peers."""
-        if index not in self:
-            self._dialled[index] = set()
-            directory = self._download.partial_blob.directory.path
-            torrent = self._download.announced[index]
-            self._context.session.prepare(torrent, directory, observer=self._observer)
-
-    def dial(self, index: int, peers: Sequence[PeerAddress]) -> None:
-        """Connect a segment's torrent to ``peers`` as well."""
-        self.add(index)
-        context, info_hash = self._context, self._download.announced[index].info_hash
-        context.local_tracker.add(info_hash, peers)
-        if self._dialled[index]:
-            context.session.announce(info_hash)
-        else:
-            short = info_hash.hex()[:6]  # as in libtorrent's own lines
-            log.debug("%s: segment %d started, torrent %s", self._download.digest, index, short)
-            context.session.start(info_hash, [context.local_tracker.url])
-        self._dialled[index].update((peer.host, peer.port) for peer in peers)
-
-    def finish(self, index: int) -> SegmentTorrent:
-        """Stop dialling for a torrent, which stays in libtorrent."""
-        torrent = self._download.announced[index]
-        del self._dialled[index]
-        self._context.local_tracker.remove(torrent.info_hash)
-        return torrent
-
-    def remove(self, index: int) -> None:
-        """Remove a segment's torrent, if it has one."""
-        if index in self:
-            self._context.session.remove(self.finish(index).info_hash)
-
-    def offers(self, indices: Collection[int]) -> list[bool]:
-        """For each connected parent of these segments: whether it has a missing piece."""
-        connections, torrents = self._context.session.connections, self._download.announced
-        return [
-            has_more
-            for index in self._dialled.keys() & indices
-            for endpoint, has_more in connections.offers(torrents[index].info_hash)
-            if endpoint in self._dialled[index]
-        ]
 
 
 QUIET_S = 0.75
@@ -293,25 +222,26 @@ class SegmentTransfers:
         """The events of both transports."""
         self._active: dict[int, _Transfer] = {}
         self._http = HttpTransport(context, download, plan, self.events.put_nowait)
-        self._torrents = TorrentTransport(context, download, self.events.put_nowait)
+        self._torrents: dict[int, set[tuple[str, int]]] = {}
+        """The segments in libtorrent, and whom each has dialled. Its other peers are children."""
 
     async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(self, *_: object) -> None:
         for index in self._download.downloading.values():
-            self._torrents.remove(index)
+            self._remove_torrent(index)
             self._download.partial_blob.writing.discard(index)
         self._download.downloading.clear()
         await self._http.aclose()
 
     def prepare(self, index: int) -> None:
         """Reserve space for a segment, and let children connect for it. Raises `NoSpace`."""
-        self._download.reserve(index)
+        self._download.partial_blob.reserve([index])
         self._download.partial_blob.writing.add(index)
         self._download.downloading[self._download.announced[index].info_hash] = index
         if self._context.config.transport == "bittorrent":
-            self._torrents.add(index)
+            self._add_torrent(index)
 
     def start(self, index: int) -> None:
         """Request a segment from its planned parent."""
@@ -328,7 +258,7 @@ class SegmentTransfers:
         """Request the active segments of a stripe from all peers at once, by BitTorrent."""
         swarm = [peer for peer in self._plan.planned(stripe)[:MAX_PEERS] if not peer.is_http_only]
         for index in self._active_of(stripe) if swarm else ():
-            self._torrents.dial(index, swarm)
+            self._dial_torrent(index, swarm)
 
     def tick(self) -> None:
         """Report progress, and follow the plan. Call it a few times a second."""
@@ -353,17 +283,13 @@ class SegmentTransfers:
             if transfer.parent is None or index not in self._torrents or now >= due:
                 self._connect(index, planned[0])
 
-    def index_of(self, info_hash: InfoHash) -> int | None:
-        """The segment of a torrent; None once it has finished."""
-        return self._download.downloading.get(info_hash)
-
     def finished(self, index: int) -> SegmentTorrent:
         """End the transfer of a whole segment, and return its torrent. Raises `Unavailable`."""
         self._active.pop(index, None)
         if (torrent := self._http.finish(index)) is not None:
-            self._torrents.remove(index)
+            self._remove_torrent(index)
         else:
-            torrent = self._torrents.finish(index)
+            torrent = self._stop_dialling(index)
         del self._download.downloading[torrent.info_hash]
         log.debug("%s: segment %d finished", torrent.digest, index)
         return torrent
@@ -394,7 +320,7 @@ class SegmentTransfers:
             if parent is not None and (parent.host, parent.port) == (host, port)
         ]
 
-    def parent_gone(self, parent: PeerAddress) -> None:
+    def parent_unreachable(self, parent: PeerAddress) -> None:
         """Stop waiting for ``parent``, even if the plan names no other."""
         for index, transfer in self._active.items():
             if transfer.parent == parent:
@@ -404,7 +330,7 @@ class SegmentTransfers:
     def parent_state(self, stripe: int) -> ParentState:
         """Whether the connected peers have missing pieces."""
         active = self._active_of(stripe)
-        offers = [*self._http.offers(active), *self._torrents.offers(active)]
+        offers = [*self._http.offers(active), *self._torrent_offers(active)]
         if not offers:
             return ParentState.DISCONNECTED if self._plan.planned(stripe) else ParentState.NONE
         return ParentState.STALLED if any(offers) else ParentState.NOTHING_NEW
@@ -432,10 +358,52 @@ class SegmentTransfers:
             self._http.request(index, parent)
         else:
             self._http.cancel(index)
-            self._torrents.dial(index, [parent])
+            self._dial_torrent(index, [parent])
+
+    def _add_torrent(self, index: int) -> None:
+        """Add a segment's torrent, without peers."""
+        if index not in self._torrents:
+            self._torrents[index] = set()
+            torrent, path = (
+                self._download.announced[index],
+                self._download.partial_blob.directory.path,
+            )
+            self._context.session.prepare(torrent, path, observer=self.events.put_nowait)
+
+    def _dial_torrent(self, index: int, peers: Sequence[PeerAddress]) -> None:
+        """Connect a segment's torrent to ``peers`` as well. It learns them from `LocalTracker`."""
+        self._add_torrent(index)
+        context, info_hash = self._context, self._download.announced[index].info_hash
+        context.local_tracker.peers[info_hash] = peers
+        if self._torrents[index]:
+            context.session.announce(info_hash)
+        else:
+            short = info_hash.hex()[:6]  # as in libtorrent's own lines
+            log.debug("%s: segment %d started, torrent %s", self._download.digest, index, short)
+            context.session.start(info_hash, context.local_tracker.url)
+        self._torrents[index].update((peer.host, peer.port) for peer in peers)
+
+    def _stop_dialling(self, index: int) -> SegmentTorrent:
+        """The torrent stays in libtorrent."""
+        torrent = self._download.announced[index]
+        del self._torrents[index]
+        self._context.local_tracker.peers.pop(torrent.info_hash, None)
+        return torrent
+
+    def _remove_torrent(self, index: int) -> None:
+        if index in self._torrents:
+            self._context.session.remove(self._stop_dialling(index).info_hash)
+
+    def _torrent_offers(self, indices: Collection[int]) -> list[bool]:
+        """For each connected parent of these segments: whether it has a missing piece."""
+        connections, torrents = self._context.session.connections, self._download.announced
+        return [
+            has_more
+            for index in self._torrents.keys() & indices
+            for endpoint, has_more in connections.offers(torrents[index].info_hash)
+            if endpoint in self._torrents[index]
+        ]
 
     def _uses_http(self, peer: PeerAddress) -> bool:
-        context = self._context
-        has_failed = context.failed_holders.is_avoided(peer, context.clock())
-        is_wanted = context.config.transport == "http" and peer.http_port != 0
-        return peer.is_http_only or (is_wanted and not has_failed)
+        is_wanted = self._context.config.transport == "http" and peer.http_port != 0
+        return peer.is_http_only or (is_wanted and not self._context.segments.is_avoided(peer))

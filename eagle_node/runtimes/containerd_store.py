@@ -37,12 +37,12 @@ from eagle_node.common.tasks import TaskSet, monotonic, run_in_thread
 from eagle_node.common.text import format_size
 from eagle_node.common.values import Digest, parse_digest
 from eagle_node.config.config import Config
-from eagle_node.download.download import INLINE_LIMIT
-from eagle_node.download.manager import Downloads
+from eagle_node.download.download import Downloads
 from eagle_node.runtimes.containerd import CONFIG, ContainerdConfig
 from eagle_node.runtimes.system_files import HostFiles, MirrorError
 from eagle_node.runtimes.verification_queue import VerificationQueue, VerificationState
 from eagle_node.torrent.metainfo import (
+    INLINE_LIMIT,
     BlobHasher,
     BlobHashes,
     SegmentTorrent,

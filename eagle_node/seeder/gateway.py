@@ -7,24 +7,22 @@ is unchanged.
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
 import logging
 import os
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, ExitStack, aclosing, asynccontextmanager
-from typing import BinaryIO, Self
+from functools import partial
+from io import FileIO
+from typing import BinaryIO
 
-from msgspec import Struct
-
-from eagle_node.cache.cache import BlobCache
-from eagle_node.common.errors import Denied, EagleError, NoSpace, Unavailable
-from eagle_node.common.tasks import Clock, SingleFlight, TaskSet, monotonic, run_in_thread
+from eagle_node.cache.partial_blob import SegmentWriter
+from eagle_node.common.errors import Denied, NoSpace, Unavailable
+from eagle_node.common.tasks import Clock, SingleFlight, monotonic, run_in_thread
 from eagle_node.common.values import Digest
 from eagle_node.config.config import Config
-from eagle_node.download.manager import Downloads
-from eagle_node.download.origin_scheduler import ByteStream, resumed
-from eagle_node.download.origin_source import OriginFetch
+from eagle_node.download.download import Download, Downloads
+from eagle_node.download.origin_scheduler import registry_stream, resumed
 from eagle_node.registry.authorization import (
     AuthorizationCache,
     AuthorizationMemory,
@@ -37,15 +35,10 @@ from eagle_node.registry.credentials import ANONYMOUS, Credentials
 from eagle_node.registry.files import FileDigest, FileRef, FileState, FileStore
 from eagle_node.registry.images import ManifestContent, manifest_content
 from eagle_node.registry.manifests import ManifestCache, ManifestQuery, ManifestStore
-from eagle_node.registry.names import (
-    BlobRef,
-    Repository,
-)
+from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.registry.responses import Manifest
-from eagle_node.rpc.messages import (
-    HeartbeatEvent,
-    ResolveFileReply,
-)
+from eagle_node.rpc.messages import HeartbeatEvent, ResolveFileReply
+from eagle_node.seeder.service import Replies
 
 log = logging.getLogger(__name__)
 
@@ -104,7 +97,6 @@ class RegistryGateway(RegistryApi):
             raise Unavailable(str(error)) from error
 
 
-_HEARTBEAT_S = 1.0
 _CHUNK_SIZE = 1 << 20
 
 
@@ -118,14 +110,13 @@ class FileResolver:
         self,
         *,
         registry_client: RegistryClient,
-        cache: BlobCache,
         downloads: Downloads,
         authorizations: AuthorizationCache,
         store: FileStore,
         config: Config,
     ) -> None:
         self._registry_client = registry_client
-        self._cache = cache
+        self._cache = downloads.cache
         self._downloads = downloads
         self._authorizations = authorizations
         self._store = store
@@ -133,28 +124,17 @@ class FileResolver:
         self._flights: SingleFlight[str, FileDigest] = SingleFlight("resolve-file")
         self._received: dict[str, int] = {}
 
-    async def resolve(
+    def resolve(
         self, file: FileRef, credentials: Credentials
     ) -> AsyncGenerator[ResolveFileReply, None]:
         """Yield a heartbeat each second, then the file's digest."""
-        async with TaskSet() as tasks:
-            resolving = tasks.spawn(self._digest_or_error(file, credentials), name="resolve-file")
-            while not resolving.done():
-                await asyncio.wait([resolving], timeout=_HEARTBEAT_S)
-                if not resolving.done():
-                    yield HeartbeatEvent(received=self._received.get(file.name, 0))
-            found = resolving.result()
-            if isinstance(found, EagleError):
-                raise found
-            yield found
+        replies: Replies[FileDigest] = Replies()
+        replies.heartbeat = lambda: HeartbeatEvent(received=self._received.get(file.name, 0))
 
-    async def _digest_or_error(
-        self, file: FileRef, credentials: Credentials
-    ) -> FileDigest | EagleError:
-        try:
-            return await self.digest_of(file, credentials)
-        except EagleError as error:
-            return error
+        async def send_digest() -> None:
+            replies.send(await self.digest_of(file, credentials))
+
+        return replies.of(send_digest)
 
     async def digest_of(self, file: FileRef, credentials: Credentials) -> FileDigest:
         """The file's digest. While its server is down, the last one, given a stale permission."""
@@ -189,12 +169,7 @@ class FileResolver:
             except Denied as error:
                 if own:
                     raise
-                log.info(
-                    "file %s: denied to another client, retrying with this client's credentials: "
-                    "%s",
-                    file,
-                    error,
-                )
+                log.info("file %s was denied to the first client that asked: %s", file, error)
 
     async def _fetch(self, file: FileRef, credentials: Credentials, state: FileState) -> FileDigest:
         if state.size is None:
@@ -229,8 +204,9 @@ class FileResolver:
             if temporary is not None:
                 os.pwrite(temporary.fileno(), chunk, offset)
 
+        open_file = partial(self._registry_client.open_file, file, credentials=credentials)
         chunks = resumed(
-            _WebFile(self._registry_client, file, credentials),
+            lambda start, _: registry_stream(open_file(start=start)),
             0,
             size,
             size=size,
@@ -258,8 +234,8 @@ class FileResolver:
     async def _add_to_cache(self, blob: BlobRef, temporary: BinaryIO, size: int) -> None:
         digest, origins = blob.digest, self._authorizations.origins(blob)
         with ExitStack() as stack:
-            file = stack.enter_context(LocalFile(temporary, size))
-            source = OriginFetch(file, self._config)
+            duplicate = stack.enter_context(FileIO(os.dup(temporary.fileno())))
+            source = partial(copy_file, duplicate, size)
             download = await self._downloads.start(digest, source, whole=True, origins=origins)
             if download is None:
                 return
@@ -272,53 +248,18 @@ class FileResolver:
             log.warning("file %s: not cached: %s", digest, error)
 
 
-class _WebFile(Struct, frozen=True):
-    """A file at its server, as a `ByteSource`."""
-
-    registry_client: RegistryClient
-    file: FileRef
-    credentials: Credentials
-
-    @asynccontextmanager
-    async def open(self, start: int, stop: int | None) -> AsyncIterator[ByteStream]:
-        opened = self.registry_client.open_file(
-            self.file, start=start, credentials=self.credentials
-        )
-        async with opened as stream:
-            yield ByteStream(stream.size, stream.chunks(), stream.ignores_range)
-
-
-class LocalFile:
-    """A local file as a `ByteSource`; a context manager."""
-
-    def __init__(self, file: BinaryIO, size: int) -> None:
-        """The descriptor is duplicated, so the caller may close ``file``."""
-        self._file = os.dup(file.fileno())
-        self._size = size
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        os.close(self._file)
-        self._file = -1
-
-    @asynccontextmanager
-    async def open(self, start: int, stop: int | None) -> AsyncIterator[ByteStream]:
-        yield ByteStream(self._size, self._chunks(start, stop or self._size))
-
-    async def _chunks(self, offset: int, stop: int) -> AsyncIterator[bytes]:
-        while offset < min(stop, self._size):
-            chunk = await run_in_thread(self.read, min(_CHUNK_SIZE, stop - offset), offset)
-            offset += len(chunk)
-            yield chunk
-
-    def read(self, count: int, offset: int) -> bytes:
-        """Read 1 to ``count`` bytes. Raises `Unavailable` at the end of the file."""
-        try:
-            data = os.pread(self._file, count, offset)
-        except OSError as error:
-            raise Unavailable(f"cannot read a temporary file: {error.strerror}") from error
-        if not data:
-            raise Unavailable("a temporary file was truncated")
-        return data
+async def copy_file(file: BinaryIO, size: int, download: Download) -> None:
+    """Fill ``download`` from a local file of ``size`` bytes, as its `Source`."""
+    partial_blob = await download.begin(size)
+    for segment in (partial_blob.layout.segments[index] for index in partial_blob.missing()):
+        with SegmentWriter(partial_blob, segment.index) as writer:
+            for offset in range(segment.start, segment.stop, _CHUNK_SIZE):
+                count = min(_CHUNK_SIZE, segment.stop - offset)
+                try:
+                    data = await run_in_thread(os.pread, file.fileno(), count, offset)
+                except OSError as error:
+                    raise Unavailable(f"cannot read a temporary file: {error.strerror}") from error
+                if len(data) < count:
+                    raise Unavailable("a temporary file was truncated")
+                await writer.write(data)
+        await download.segment_written(segment.index)

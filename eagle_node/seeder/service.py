@@ -5,44 +5,30 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import (
-    AsyncGenerator,
-    AsyncIterator,
-    Awaitable,
-    Callable,
-    Iterable,
-    Iterator,
-    Sequence,
-)
-from contextlib import aclosing, contextmanager
-from typing import Any
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterator, Sequence
+from contextlib import aclosing, closing, contextmanager
+from functools import partial
+from typing import Any, Generic, TypeVar
 
 from msgspec.structs import replace
 from yarl import URL
 
-from eagle_node.cache.cache import BlobCache
 from eagle_node.cache.partial_blob import requesting
-from eagle_node.cache.reader import BlobReader, OriginCheck, UnverifiedOrigin
+from eagle_node.cache.reader import OriginCheck, UnverifiedOrigin
 from eagle_node.common.errors import Denied, Unavailable
 from eagle_node.common.layout import LAYOUT_VERSION
-from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import raw_url
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import RateLimit, background, monotonic
-from eagle_node.common.values import Digest, NodeId
-from eagle_node.download.download import INLINE_LIMIT, Download
-from eagle_node.download.manager import DownloadManager, Downloads
+from eagle_node.common.values import Digest
+from eagle_node.download.download import Download
+from eagle_node.download.manager import DownloadManager
 from eagle_node.download.origin_scheduler import OriginScheduler
+from eagle_node.download.own_node import OwnNode
 from eagle_node.download.prefetcher import Prefetcher
 from eagle_node.registry.credentials import ANONYMOUS, Credentials
 from eagle_node.registry.images import BlobDescriptor
-from eagle_node.registry.names import (
-    BadName,
-    BlobRef,
-    BlobRoute,
-    Repository,
-    parse_route,
-)
+from eagle_node.registry.names import BadName, BlobRef, BlobRoute, Repository, parse_route
 from eagle_node.rpc.messages import (
     FetchReply,
     FetchRequest,
@@ -52,7 +38,7 @@ from eagle_node.rpc.messages import (
     RootsReply,
     SegmentEvent,
 )
-from eagle_node.torrent.metainfo import SegmentTorrent
+from eagle_node.torrent.metainfo import INLINE_LIMIT, SegmentTorrent
 
 log = logging.getLogger(__name__)
 
@@ -61,6 +47,37 @@ _CHUNK_SIZE = 256 << 10
 """Bytes per message of `SeederService.read`."""
 _MAX_AGE_MS = (1 << 64) - 1
 """The largest value of the uint64 field."""
+
+
+T = TypeVar("T")
+
+
+class Replies(Generic[T]):
+    """The replies of one call. A second without any is filled with a heartbeat."""
+
+    def __init__(self) -> None:
+        self.heartbeat: Callable[[], HeartbeatEvent] = partial(HeartbeatEvent, received=0)
+        self._queue: asyncio.Queue[T | None] = asyncio.Queue()
+
+    def send(self, reply: T) -> None:
+        self._queue.put_nowait(reply)
+
+    async def of(
+        self, work: Callable[[], Coroutine[Any, Any, None]]
+    ) -> AsyncGenerator[T | HeartbeatEvent, None]:
+        """Run ``work``, and yield what it sends. Raises its error; closing cancels it."""
+        async with background(work(), name="replies") as task:
+            task.add_done_callback(lambda _: self._queue.put_nowait(None))
+            while (reply := await self._next()) is not None:
+                yield reply
+            await task
+
+    async def _next(self) -> T | HeartbeatEvent | None:
+        try:
+            async with asyncio.timeout(_HEARTBEAT_S):
+                return await self._queue.get()
+        except TimeoutError:
+            return self.heartbeat()
 
 
 class SeederService:
@@ -73,33 +90,24 @@ class SeederService:
     def __init__(
         self,
         *,
-        cache: BlobCache,
-        downloads: Downloads,
         manager: DownloadManager,
         prefetcher: Prefetcher,
-        remember_size: Callable[[Digest, int], None],
         scheduler: OriginScheduler,
-        registry_at: Callable[[URL], str],
-        announce_urls: Callable[[], Sequence[str]],
-        report: Callable[[], Awaitable[None]],
+        own_node: OwnNode,
         upload: RateLimit,
-        bittorrent_port: int,
-        node_id: NodeId,
-        metrics: Metrics,
+        remember_size: Callable[[Digest, int], None],
+        registry_at: Callable[[URL], str],
+        report: Callable[[], Awaitable[None]],
     ) -> None:
-        self._cache = cache
-        self._downloads = downloads
         self._manager = manager
+        self._downloads = manager.downloads
         self._prefetcher = prefetcher
-        self._remember_size = remember_size
         self._scheduler = scheduler
-        self._registry_at = registry_at
-        self._announce_urls = announce_urls
-        self._report = report
+        self._own_node = own_node
         self._upload = upload
-        self._bittorrent_port = bittorrent_port
-        self._node_id = node_id
-        self._metrics = metrics
+        self._remember_size = remember_size
+        self._registry_at = registry_at
+        self._report = report
 
     async def get_metainfo(self, url: str) -> bytes:
         """The torrent of a whole blob, given its URL at the registry, once it is whole here."""
@@ -108,42 +116,17 @@ class SeederService:
         if download is not None:
             await download.wait_finished()
         with self._origin_check(blob, ANONYMOUS) as origin_check:
-            while origin_check is not None and not origin_check.is_whole:
-                await origin_check.wait_beyond(origin_check.matched)
-        return await self._downloads.seeding.whole_torrent(blob.digest, self._announce_urls())
+            await _wait_matched(origin_check, origin_check.size if origin_check else 0)
+        trackers = self._own_node.announce_urls()
+        return await self._downloads.seeding.whole_torrent(blob.digest, trackers)
 
-    async def fetch(self, request: FetchRequest) -> AsyncGenerator[FetchReply, None]:
+    def fetch(self, request: FetchRequest) -> AsyncGenerator[FetchReply, None]:
         """Yield the layout, then each requested segment when it is ready. Small blobs are inline.
 
         If only some segments are requested, only these are fetched from the origin.
         """
-        blob, is_retry = request.blob, False
-        while True:
-            start = self._join(blob, request.credentials, whole=not request.only_urgent)
-            async with background(start, name="fetch-start") as starting:
-                if is_retry or self._manager.downloads_from_other_origin(blob):
-                    async for heartbeat in self._heartbeats(starting):
-                        yield heartbeat
-                download, authorized_at = await starting
-            if download is None:
-                replies = self._committed(request, authorized_at)
-            else:
-                replies = self._downloading(download, request, authorized_at)
-            try:
-                async with aclosing(replies):
-                    async for reply in replies:
-                        yield reply
-                return
-            except Denied as error:
-                if authorized_at == math.inf:
-                    raise
-                log.info(
-                    "blob %s: denied to another client, retrying with this client's credentials: "
-                    "%s",
-                    blob,
-                    error,
-                )
-                is_retry = True
+        replies: Replies[FetchReply] = Replies()
+        return replies.of(partial(self._fetch, request, replies))
 
     async def read(
         self, blob: BlobRef, credentials: Credentials, byte_range: ByteRange
@@ -155,16 +138,13 @@ class SeederService:
         """
         reader = await self._manager.open(blob, credentials, whole=False)
         self._prefetcher.requested(blob.digest)
-        try:
+        with closing(reader):
             if not 0 <= byte_range.start < byte_range.stop <= reader.size:
                 raise BadName(f"{blob} has no bytes {byte_range.start} to {byte_range.stop}")
             async with aclosing(reader.chunks(byte_range, _CHUNK_SIZE)) as chunks:
                 async for chunk in chunks:
-                    await self._upload.take(len(chunk))
-                    self._metrics.peer_upload_bytes.inc(len(chunk))
+                    await self._count_upload(len(chunk))
                     yield chunk
-        finally:
-            reader.close()
 
     async def roots(self, blob: BlobRef, credentials: Credentials) -> RootsReply:
         """The roots of the segments that are here, for a peer that fetches ranges of them."""
@@ -173,11 +153,11 @@ class SeederService:
         await self._manager.authorize(blob, credentials)
         self._require_origin(blob)
         if (download := self._downloads.get(blob.digest)) is not None:
-            torrents: Iterable[SegmentTorrent] = download.seeded.values()
+            torrents: Sequence[SegmentTorrent] = [*download.seeded.values()]
         else:
             torrents = await self._downloads.seeding.torrents_of(blob.digest)
         roots = {torrent.segment.index: torrent.root for torrent in torrents}
-        return RootsReply(roots=roots, node_id=self._node_id)
+        return RootsReply(roots=roots, node_id=self._own_node.node_id)
 
     def _require_origin(self, blob: BlobRef) -> None:
         """Raise `UnverifiedOrigin` unless the cached copy came from the origin of ``blob``."""
@@ -214,136 +194,94 @@ class SeederService:
         self._prefetcher.requested(blob.digest)
         return joined
 
-    async def _committed(
-        self, request: FetchRequest, authorized_at: float
-    ) -> AsyncGenerator[FetchReply, None]:
-        blob = request.blob
+    async def _fetch(self, request: FetchRequest, replies: Replies[FetchReply]) -> None:
+        blob, whole = request.blob, not request.only_urgent
+        while True:
+            replies.heartbeat = partial(HeartbeatEvent, received=0)
+            download, authorized_at = await self._join(blob, request.credentials, whole=whole)
+            try:
+                if download is None:
+                    return await self._send_cached(request, authorized_at, replies)
+                return await self._send_download(download, request, authorized_at, replies)
+            except Denied as error:
+                if authorized_at == math.inf:
+                    raise
+                log.info("%s was denied to the first client that asked: %s", blob, error)
+
+    async def _send_cached(
+        self, request: FetchRequest, authorized_at: float, replies: Replies[FetchReply]
+    ) -> None:
+        """Each segment waits for the origin check, if there is one."""
+        blob, cache = request.blob, self._downloads.cache
         if request.only_urgent:
             self._require_origin(blob)
-        reader = self._cache.open(blob.digest)
-        if reader is None:
+        if (reader := cache.open(blob.digest)) is None:
             raise Unavailable(f"{blob.digest} was evicted meanwhile")
-        try:
-            with self._origin_check(blob, request.credentials) as origin_check:
-                async with aclosing(
-                    self._whole(reader, origin_check, request, authorized_at)
-                ) as replies:
-                    async for reply in replies:
-                        yield reply
-        finally:
-            reader.close()
+        with closing(reader), self._origin_check(blob, request.credentials) as check:
+            replies.heartbeat = lambda: HeartbeatEvent(
+                received=check.matched if check else reader.size
+            )
+            if reader.size <= INLINE_LIMIT:
+                data = await reader.read()
+                await _wait_matched(check, reader.size)
+                await self._count_upload(len(data))
+                replies.send(InlineEvent(data=data, age_ms=_age_ms(authorized_at)))
+                return
+            torrents = await self._downloads.seeding.torrents_of(blob.digest)
+            await _wait_matched(check, 1)
+            await self._report()
+            layout = self._layout(reader.size, authorized_at)
+            replies.send(replace(layout, is_http_only=not cache.has_own_copy(blob.digest)))
+            for torrent in _in_order(torrents, request):
+                await _wait_matched(check, torrent.segment.stop)
+                replies.send(SegmentEvent(index=torrent.segment.index, root=torrent.root))
 
-    async def _whole(
+    async def _send_download(
         self,
-        reader: BlobReader,
-        origin_check: OriginCheck | None,
+        download: Download,
         request: FetchRequest,
         authorized_at: float,
-    ) -> AsyncGenerator[FetchReply, None]:
-        """The replies for a cached blob. Each segment waits for the origin check, if any."""
-        if reader.size <= INLINE_LIMIT:
-            data = await reader.read()
-            async for heartbeat in self._wait_matched(origin_check, reader.size):
-                yield heartbeat
-            async with background(self._upload.take(len(data)), name="upload-limit") as throttled:
-                async for heartbeat in self._heartbeats(throttled, received=len(data)):
-                    yield heartbeat
-                await throttled
-            self._metrics.peer_upload_bytes.inc(len(data))
-            yield InlineEvent(data=data, age_ms=_age_ms(authorized_at))
-            return
-        torrents = await self._downloads.seeding.torrents_of(reader.digest)
-        async for heartbeat in self._wait_matched(origin_check, 1):
-            yield heartbeat
-        await self._report()
-        layout = self._layout(reader.size, authorized_at)
-        yield replace(layout, is_http_only=not self._cache.has_own_copy(reader.digest))
-        for torrent in _in_order(torrents, request):
-            async for heartbeat in self._wait_matched(origin_check, torrent.segment.stop):
-                yield heartbeat
-            yield _segment(torrent)
-
-    async def _wait_matched(
-        self, origin_check: OriginCheck | None, stop: int
-    ) -> AsyncIterator[HeartbeatEvent]:
-        """Yield a heartbeat each second until the bytes before ``stop`` have matched."""
-        while origin_check is not None and origin_check.matched < stop:
-            async with background(
-                origin_check.wait_beyond(origin_check.matched), name="origin-check-wait"
-            ) as waiting:
-                async for heartbeat in self._heartbeats(waiting, received=origin_check.matched):
-                    yield heartbeat
-                await waiting
-
-    async def _downloading(
-        self, download: Download, request: FetchRequest, authorized_at: float
-    ) -> AsyncGenerator[FetchReply, None]:
-        async for heartbeat in self._heartbeats(download.opened, download):
-            yield heartbeat
-        partial_blob = await download.opened
-        authorized_at = download.authorized_at if authorized_at == math.inf else authorized_at
-        if partial_blob.layout.size <= INLINE_LIMIT:
-            download.request_all()
-            async for heartbeat in self._heartbeats(download.finished, download):
-                yield heartbeat
-            await download.finished
-            async with aclosing(self._committed(request, authorized_at)) as replies:
-                async for reply in replies:
-                    yield reply
-            return
-        first = request.urgent_segments if request.only_urgent else ()
-        with requesting(partial_blob, first), self._scheduler.has_downloaders():
-            await self._report()
-            yield self._layout(partial_blob.layout.size, authorized_at)
-            async for reply in self._published(download, request):
-                yield reply
-        await download.finished
-
-    async def _published(
-        self, download: Download, request: FetchRequest
-    ) -> AsyncIterator[FetchReply]:
-        """Segments as they become ready here or elsewhere, until the download has ended.
+        replies: Replies[FetchReply],
+    ) -> None:
+        """Send segments as they become ready, until the download has ended.
 
         A seeder that downloads from peers also forwards the segments that they announce, because
         the caller may be its parent.
         """
-        sent: set[int] = set()
-        while True:
-            change, ended = download.published(), download.finished.done()
-            known = download.announced | download.seeded
-            ready = [torrent for index, torrent in known.items() if index not in sent]
-            for torrent in _in_order(ready, request):
-                sent.add(torrent.segment.index)
-                yield _segment(torrent)
-            if ended:
-                return
-            async for heartbeat in self._heartbeats(change, download):
-                yield heartbeat
+        partial_blob, queued = await download.wait_opened(), self._scheduler.queued
+        replies.heartbeat = lambda: HeartbeatEvent(
+            received=partial_blob.received, queued=download in queued
+        )
+        authorized_at = download.authorized_at if authorized_at == math.inf else authorized_at
+        if not download.has_torrents:
+            download.request_all()
+            await download.wait_finished()
+            return await self._send_cached(request, authorized_at, replies)
+        wanted = request.urgent_segments if request.only_urgent else ()
+        with requesting(partial_blob, wanted), self._scheduler.has_downloaders():
+            await self._report()
+            replies.send(self._layout(partial_blob.layout.size, authorized_at))
+            sent: set[int] = set()
+            while True:
+                known = download.announced | download.seeded
+                for torrent in _in_order([known[index] for index in known.keys() - sent], request):
+                    sent.add(torrent.segment.index)
+                    replies.send(SegmentEvent(index=torrent.segment.index, root=torrent.root))
+                if download.finished.done():
+                    return download.finished.result()
+                await download.published.wait()
 
-    async def _heartbeats(
-        self, awaited: asyncio.Future[Any], download: Download | None = None, *, received: int = 0
-    ) -> AsyncIterator[HeartbeatEvent]:
-        """Yield a heartbeat each second until ``awaited`` is done.
-
-        Heartbeats report the progress of ``download``, or else ``received``.
-        """
-        while not awaited.done():
-            await asyncio.wait([awaited], timeout=_HEARTBEAT_S)
-            if not awaited.done():
-                if download is not None and download.has_begun:
-                    received = download.partial_blob.received
-                yield HeartbeatEvent(
-                    received=received,
-                    queued=download is not None and self._scheduler.awaits(download),
-                )
+    async def _count_upload(self, count: int) -> None:
+        await self._upload.take(count)
+        self._downloads.metrics.peer_upload_bytes.inc(count)
 
     def _layout(self, size: int, authorized_at: float) -> LayoutEvent:
         return LayoutEvent(
             size=size,
             version=LAYOUT_VERSION,
-            bittorrent_port=self._bittorrent_port,
+            bittorrent_port=self._own_node.ports["torrent"],
             http_port=self._downloads.seeding.http_port,
-            node_id=self._node_id,
+            node_id=self._own_node.node_id,
             age_ms=_age_ms(authorized_at),
         )
 
@@ -359,6 +297,12 @@ class SeederService:
         return route.blob
 
 
+async def _wait_matched(origin_check: OriginCheck | None, stop: int) -> None:
+    """Wait until the bytes before ``stop`` have matched."""
+    while origin_check is not None and origin_check.matched < stop:
+        await origin_check.wait_beyond(origin_check.matched)
+
+
 def _in_order(torrents: Sequence[SegmentTorrent], request: FetchRequest) -> list[SegmentTorrent]:
     """The requested torrents, urgent ones first."""
     urgent = set(request.urgent_segments)
@@ -370,7 +314,3 @@ def _age_ms(authorized_at: float) -> int:
     """The permission's age, rounded up so that forwarding never extends its lifetime."""
     age_ms = (monotonic() - authorized_at) * 1000
     return math.ceil(age_ms) if age_ms < _MAX_AGE_MS else _MAX_AGE_MS
-
-
-def _segment(torrent: SegmentTorrent) -> SegmentEvent:
-    return SegmentEvent(index=torrent.segment.index, root=torrent.root)

@@ -98,7 +98,8 @@ class BandwidthLimiter:
         self._set = (-1, -1)
         self.upload = RateLimit(limits.upload, clock=clock)
         """Limits all uploads outside of libtorrent."""
-        self._limits = limits
+        self.limits = limits
+        """The limits that are in force."""
         self.download = RateLimit(_target(limits.download), clock=clock)
         """Limits all downloads outside of libtorrent."""
         self._up = _Direction(limits.upload, self.upload)
@@ -106,22 +107,16 @@ class BandwidthLimiter:
 
     def change(self, *, upload: int | None = None, download: int | None = None) -> None:
         """Set new limits in bytes/s; 0: unlimited; None: unchanged."""
-        before = self._limits
-        self._limits = Limits(
-            upload=before.upload if upload is None else upload,
-            download=before.download if download is None else download,
+        self.limits = Limits(
+            upload=self.limits.upload if upload is None else upload,
+            download=self.limits.download if download is None else download,
         )
-        targets = (self._limits.upload, _target(self._limits.download))
+        targets = (self.limits.upload, _target(self.limits.download))
         for direction, limit in zip((self._up, self._down), targets, strict=True):
             if direction.limit != limit:
                 direction.limit = direction.budget.rate = limit
                 direction.credit = 0.0
         self.start()
-
-    @property
-    def limits(self) -> Limits:
-        """The limits that are in force."""
-        return self._limits
 
     @property
     def active(self) -> bool:

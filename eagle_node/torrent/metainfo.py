@@ -6,7 +6,6 @@ again.
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
@@ -21,6 +20,9 @@ from eagle_node.common.layout import Layout, Segment, layout_of
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.values import Digest, InfoHash
 
+INLINE_LIMIT = 128 << 10
+"""Blobs up to this many bytes have no torrents. They come in the seeder's answer, which saves a
+plan and a connection."""
 BLOCK = 16 << 10
 """Bytes under a leaf (BEP 52)."""
 _HASH = 32
@@ -46,17 +48,15 @@ def piece_layer(leaves: list[bytes], piece_length: int) -> bytes:
     return b"".join(_root(piece, width) for piece in pieces)
 
 
-def padded_layer(layer: bytes, piece_length: int) -> list[bytes]:
-    """A piece layer, padded to the next power of two with pieces whose leaves are zero."""
-    nodes = [layer[at : at + _HASH] for at in range(0, len(layer), _HASH)]
-    absent = (1 << (len(nodes) - 1).bit_length()) - len(nodes)
-    return nodes + [_root([], piece_length // BLOCK)] * absent
-
-
 def layer_root(layer: bytes, piece_length: int) -> bytes:
-    """The Merkle root of a non-empty piece layer."""
-    nodes = padded_layer(layer, piece_length)
-    return _root(nodes, len(nodes))
+    """The Merkle root of a non-empty piece layer, padded with pieces whose leaves are zero."""
+    nodes = _split(layer)
+    width = 1 << (len(nodes) - 1).bit_length()
+    return _root(nodes + [_root([], piece_length // BLOCK)] * (width - len(nodes)), width)
+
+
+def _split(hashes: bytes) -> list[bytes]:
+    return [hashes[at : at + _HASH] for at in range(0, len(hashes), _HASH)]
 
 
 def _root(leaves: list[bytes], width: int) -> bytes:
@@ -155,13 +155,13 @@ def make_whole_torrent(
         tree[segment_name(directory.digest, segment.index).encode()] = _file(segment, root)
         if root != layer:
             layers[root] = layer
-    name = directory.path.name.encode()
-    content: Any = {
-        b"info": _info(name, tree, piece_length, root_certificate),
-        b"piece layers": layers,
-        **_announces(trackers),
-    }
-    return _info_hash(content[b"info"]), bytes(lt.bencode(content))
+    info = _info(directory.path.name.encode(), tree, piece_length, root_certificate)
+    content: Any = {b"info": info, b"piece layers": layers}
+    if trackers:
+        content[b"announce"] = trackers[0].encode()
+    if len(trackers) > 1:
+        content[b"announce-list"] = [[url.encode()] for url in trackers]
+    return _info_hash(info), bytes(lt.bencode(content))
 
 
 def torrent_from_root(
@@ -238,7 +238,7 @@ def split_leaves(edges: tuple[ByteRange, ByteRange], data: bytes) -> list[list[b
     before, after = (-(-edge.length // BLOCK) for edge in edges)
     if len(data) != _HASH * (before + after):
         raise DigestMismatch(f"{len(data)} bytes are not the hashes of {before + after} blocks")
-    leaves = [data[at : at + _HASH] for at in range(0, len(data), _HASH)]
+    leaves = _split(data)
     return [leaves[:before], leaves[before:]]
 
 
@@ -258,40 +258,25 @@ def torrent_from_piece_layer(
     return replace(torrent, layer=layer)
 
 
-def parse_torrent(
-    metainfo: bytes, digest: Digest, segment: Segment, *, root_certificate: bytes = b""
-) -> SegmentTorrent:
-    """Parse stored metainfo; `DigestMismatch` unless it has exactly this segment's form.
-
-    It must have the piece hashes, and no tracker or web seed: libtorrent would contact them.
-    """
-    wrong = f"metainfo of {digest} segment {segment.index} does not describe that segment"
-    try:
-        content: Any = lt.bdecode(metainfo)
-        (file,) = content[b"info"][b"file tree"].values()
-        root = file[b""][b"pieces root"]
-        layer = content[b"piece layers"].get(root, root)
-    except (RuntimeError, ValueError, LookupError, TypeError, AttributeError) as error:
-        raise DigestMismatch(wrong) from error
-    if isinstance(layer, bytes):
-        made = torrent_from_piece_layer(layer, digest, segment, root_certificate=root_certificate)
-        if made.metainfo == metainfo:
-            return made
-    raise DigestMismatch(wrong)
+def pack_torrents(torrents: Sequence[SegmentTorrent]) -> bytes:
+    """What is stored beside a blob: a SHA-256 checksum, then the piece hashes of all segments."""
+    layers = b"".join(torrent.layer for torrent in torrents)
+    return hashlib.sha256(layers).digest() + layers
 
 
-def pack_torrents(torrents: list[SegmentTorrent]) -> bytes:
-    """The metainfo of all segments of a blob, to be kept beside it."""
-    return bytes(lt.bencode([torrent.metainfo for torrent in torrents]))
-
-
-def unpack_torrents(data: bytes) -> list[bytes]:
-    """The opposite of `pack_torrents`; an empty list when ``data`` is damaged."""
-    try:
-        content: Any = lt.bdecode(data)
-    except (RuntimeError, ValueError):
+def unpack_torrents(
+    data: bytes, digest: Digest, size: int, *, root_certificate: bytes = b""
+) -> list[SegmentTorrent]:
+    """The opposite of `pack_torrents`; an empty list if ``data`` is damaged."""
+    checksum, layers = data[:_HASH], data[_HASH:]
+    if hashlib.sha256(layers).digest() != checksum:
         return []
-    return content if isinstance(content, list) else []
+    return [
+        torrent_from_piece_layer(layer, digest, segment, root_certificate=root_certificate)
+        for layer, segment in zip(
+            split_layers(layers, size), layout_of(size).segments, strict=False
+        )
+    ]
 
 
 def _info_hash(info: Any) -> InfoHash:
@@ -324,51 +309,6 @@ def _info(
     if root_certificate:
         info[b"ssl-cert"] = root_certificate
     return info
-
-
-def _announces(trackers: Sequence[str]) -> dict[bytes, Any]:
-    """BEP 3, and BEP 12 for more than one."""
-    urls = [url.encode() for url in trackers]
-    single = {b"announce": urls[0]} if urls else {}
-    return single | ({b"announce-list": [[url] for url in urls]} if len(urls) > 1 else {})
-
-
-_TIMEOUT_S = 10.0
-"""The wait for libtorrent's answer, which takes a millisecond unless the torrent is removed."""
-
-
-class PieceLayers:
-    """Asks libtorrent for the piece hashes that downloads have received."""
-
-    def __init__(self) -> None:
-        self._asked: dict[InfoHash, asyncio.Future[bytes]] = {}
-
-    async def get(self, info_hash: InfoHash, handle: Any) -> bytes:
-        """A torrent's piece layer; empty unless all are known."""
-        asked = self._asked.get(info_hash)
-        if asked is None:
-            handle.save_resume_data(lt.save_resume_flags_t.save_info_dict)
-            asked = self._asked[info_hash] = asyncio.get_running_loop().create_future()
-        try:
-            await asyncio.wait([asked], timeout=_TIMEOUT_S)
-        finally:
-            if self._asked.get(info_hash) is asked:
-                del self._asked[info_hash]
-        return asked.result() if asked.done() else b""
-
-    def saved(self, info_hash: InfoHash, parameters: Any) -> None:
-        """Handle libtorrent's answer, which is valid only during this call; None: it failed."""
-        asked = self._asked.get(info_hash)
-        if asked is not None and not asked.done():
-            asked.set_result(b"" if parameters is None else _layer_of(parameters))
-
-
-def _layer_of(parameters: Any) -> bytes:
-    try:
-        content: Any = lt.write_torrent_file(parameters)
-    except RuntimeError:  # some hashes are missing
-        return b""
-    return b"".join(content.get(b"piece layers", {}).values())
 
 
 class BlobHashes(Struct, frozen=True, kw_only=True):

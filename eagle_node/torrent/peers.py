@@ -11,6 +11,7 @@ import asyncio
 import ipaddress
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from itertools import islice
 from typing import Any, Self
 from urllib.parse import unquote_to_bytes
@@ -19,18 +20,16 @@ import libtorrent as lt
 from msgspec import Struct
 
 from eagle_node.common.net import Address, bound_address, listen_tcp, stop_accepting
+from eagle_node.common.tasks import TaskSet
 from eagle_node.common.values import InfoHash
 from eagle_node.tracker.messages import PeerAddress
 
 _INTERVAL_S = 1800
 _PATH = "/announce"
-_OK = "200 OK"
 _MAX_HEAD_SIZE = 16 << 10
 """Bytes of a request line and its headers; libtorrent's have some hundred."""
 _REQUEST_S = 10.0
 """The maximum lifetime of a connection."""
-_TURNS = 5
-"""Event loop iterations that aborted connections need to close."""
 
 
 class LocalTracker:
@@ -43,123 +42,54 @@ class LocalTracker:
 
     def __init__(self, host: str = "127.0.0.1") -> None:
         self._host = host
-        self._peers: dict[InfoHash, Sequence[PeerAddress]] = {}
-        self._connections: set[asyncio.Transport] = set()
-        self._server: asyncio.Server | None = None
+        self._tasks = TaskSet()
+        self.peers: dict[InfoHash, Sequence[PeerAddress]] = {}
+        """The answer to each torrent's announces."""
         self.url = ""
         """Announce URL; known once entered."""
 
     async def __aenter__(self) -> Self:
-        await self._listen()
+        listener = listen_tcp(Address(self._host, 0), flag="--advertise")
+        self.url = f"http://{bound_address(listener)}{_PATH}"
+        self._server = await asyncio.start_server(self._accept, sock=listener, limit=_MAX_HEAD_SIZE)
         return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await stop_accepting(self._server)
+        await self._tasks.cancel()
+        await asyncio.sleep(0)  # the connections close in the next iteration
 
     async def move(self, host: str) -> None:
         """Listen on ``host`` instead. This changes `url`."""
-        await self._stop_listening()
+        await stop_accepting(self._server)
         self._host = host
-        await self._listen()
+        await self.__aenter__()
 
-    async def _listen(self) -> None:
-        listener = listen_tcp(Address(self._host, 0), flag="--advertise")
-        self.url = f"http://{bound_address(listener)}{_PATH}"
-        loop = asyncio.get_running_loop()
-        self._server = await loop.create_server(lambda: _AnnounceConnection(self), sock=listener)
+    def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        answering = self._tasks.spawn(self._answer(reader, writer), name="announce")
+        answering.add_done_callback(lambda _: writer.close())
 
-    async def _stop_listening(self) -> None:
-        if self._server is not None:
-            await stop_accepting(self._server)
+    async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with suppress(OSError, EOFError, asyncio.LimitOverrunError):
+            async with asyncio.timeout(_REQUEST_S):
+                request = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1")
+            status, body = "403 Forbidden", b""
+            is_own = (writer.get_extra_info("peername") or [""])[0] == self._host
+            if is_own and request.startswith(f"GET {_PATH}"):
+                status, body = "200 OK", self._announce_reply(request.split(" ")[1])
+            head = f"HTTP/1.1 {status}\r\nContent-Length: {len(body)}\r\nConnection: close\r\n\r\n"
+            writer.write(head.encode() + body)
 
-    async def __aexit__(self, *_: object) -> None:
-        await self._stop_listening()
-        for transport in list(self._connections):
-            transport.abort()
-        for _turn in range(_TURNS):
-            await asyncio.sleep(0)
-
-    def add(self, info_hash: InfoHash, peers: Sequence[PeerAddress]) -> None:
-        """Answer announces of this torrent with ``peers``."""
-        self._peers[info_hash] = peers
-
-    def remove(self, info_hash: InfoHash) -> None:
-        """Forget a torrent."""
-        self._peers.pop(info_hash, None)
-
-    def connected(self, transport: asyncio.Transport) -> None:
-        """Register a new connection."""
-        self._connections.add(transport)
-
-    def disconnected(self, transport: asyncio.Transport) -> None:
-        """Forget a closed connection."""
-        self._connections.discard(transport)
-
-    def asked(self, transport: asyncio.Transport, target: str) -> None:
-        """Answer a GET of ``target``, and close the connection."""
-        path, _, query_string = target.partition("?")
-        if transport.get_extra_info("peername")[0] != self._host or path != _PATH:
-            _reply(transport, "403 Forbidden", b"")
-            return
-        query = _raw_query(query_string)
-        peers = self._peers.get(InfoHash(query.get("info_hash", b"")), ())
-        has_ended = query.get("event") in (b"stopped", b"completed")
-        _reply(transport, _OK, _answer(() if has_ended else peers))
-
-
-class _AnnounceConnection(asyncio.Protocol):
-    """One request from a session."""
-
-    def __init__(self, endpoint: LocalTracker) -> None:
-        self._endpoint = endpoint
-        self._head = b""
-        self._transport: asyncio.Transport | None = None
-        self._deadline: asyncio.TimerHandle | None = None
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        assert isinstance(transport, asyncio.Transport)
-        self._transport = transport
-        self._deadline = asyncio.get_running_loop().call_later(_REQUEST_S, transport.abort)
-        self._endpoint.connected(transport)
-
-    def data_received(self, data: bytes) -> None:
-        assert self._transport is not None
-        self._head += data
-        if b"\r\n\r\n" in self._head:
-            self._transport.pause_reading()
-            method, _, rest = self._head.decode("latin-1").partition(" ")
-            target = rest.partition(" ")[0]
-            if method == "GET":
-                self._endpoint.asked(self._transport, target)
-            else:
-                _reply(self._transport, "405 Method Not Allowed", b"")
-        elif len(self._head) > _MAX_HEAD_SIZE:
-            self._transport.abort()
-
-    def connection_lost(self, error: Exception | None) -> None:
-        assert self._transport is not None
-        assert self._deadline is not None
-        self._deadline.cancel()
-        self._endpoint.disconnected(self._transport)
-
-
-def _reply(transport: asyncio.Transport, status: str, body: bytes) -> None:
-    if not transport.is_closing():
-        head = f"HTTP/1.1 {status}\r\nContent-Length: {len(body)}\r\nConnection: close\r\n\r\n"
-        transport.write(head.encode() + body)
-        transport.close()
-
-
-def _raw_query(query: str) -> dict[str, bytes]:
-    """The two parameters that matter, as bytes: ``info_hash`` is binary."""
-    pairs = re.findall(r"(?:^|&)(info_hash|event)=([^&]*)", query)
-    return {name: unquote_to_bytes(value) for name, value in pairs}
-
-
-def _answer(peers: Sequence[PeerAddress]) -> bytes:
-    compact = {4: b"", 6: b""}
-    for peer in peers:
-        address = ipaddress.ip_address(peer.host)
-        compact[address.version] += address.packed + peer.port.to_bytes(2, "big")
-    answer: Any = {b"interval": _INTERVAL_S, b"peers": compact[4], b"peers6": compact[6]}
-    return bytes(lt.bencode(answer))
+    def _announce_reply(self, target: str) -> bytes:
+        """The compact peer lists. The query is parsed here, because ``info_hash`` is binary."""
+        query = dict(re.findall(r"[?&](info_hash|event)=([^&]*)", target))
+        compact = {4: b"", 6: b""}
+        if query.get("event") not in ("stopped", "completed"):
+            for peer in self.peers.get(InfoHash(unquote_to_bytes(query.get("info_hash", ""))), ()):
+                address = ipaddress.ip_address(peer.host)
+                compact[address.version] += address.packed + peer.port.to_bytes(2, "big")
+        reply: Any = {b"interval": _INTERVAL_S, b"peers": compact[4], b"peers6": compact[6]}
+        return bytes(lt.bencode(reply))
 
 
 PROBE_TIMEOUT_S = 1.5
@@ -247,9 +177,8 @@ class PeerConnections:
         libtorrent would keep one for each segment and peer, until it cannot dial any more.
         """
         excess = len(self._linked) - keep
-        for info_hash in list(
-            islice(self._linked, max(0, min(excess, max(_MIN_BATCH, excess // 8))))
-        ):
+        count = max(0, min(excess, max(_MIN_BATCH, excess // 8)))
+        for info_hash in list(islice(self._linked, count)):
             handle = self._handles[info_hash]
             del self._linked[info_hash]
             peers = [] if is_needed(info_hash) else handle.get_peer_info()

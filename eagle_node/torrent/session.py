@@ -7,7 +7,8 @@ import errno
 import logging
 import math
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Self
@@ -23,7 +24,7 @@ from eagle_node.common.tasks import TaskSet, monotonic, run_in_thread
 from eagle_node.common.values import InfoHash
 from eagle_node.config.config import Config
 from eagle_node.security.certificates import TorrentFiles
-from eagle_node.torrent.metainfo import PieceLayers, SegmentTorrent
+from eagle_node.torrent.metainfo import SegmentTorrent
 from eagle_node.torrent.peers import PeerConnections
 
 log = logging.getLogger(__name__)
@@ -68,6 +69,7 @@ class PeerDisconnected(Struct, frozen=True):
 TorrentEvent = (
     PeerDisconnected | TorrentFinished | TorrentProgressed | TorrentFailed | PieceRejected
 )
+Observer = Callable[[TorrentEvent], None]
 
 
 class Traffic(Struct, frozen=True, kw_only=True):
@@ -157,120 +159,11 @@ _ALWAYS: dict[str, int | bool | str] = {
 }
 _FILES = 4
 """One in so many of the files that the process may open are for peers."""
-
-
-def session_settings(config: Config, *, ssl: bool, mask: int) -> dict[str, object]:
-    """Settings of a session that listens as ``config`` says; ``ssl``: SSL torrents only."""
-    return {
-        **_ALWAYS,
-        "listen_interfaces": listen_interfaces(config, ssl=ssl),
-        "unchoke_slots_limit": config.unchoke_slots,
-        "connections_limit": file_limit_share(_FILES, maximum=4000),
-        "alert_mask": mask,
-    }
-
-
-def listen_interfaces(config: Config, *, ssl: bool) -> str:
-    """Where the session listens, as libtorrent's setting of that name has it."""
-    hosts = [config.bind] if config.bind else ["0.0.0.0", "[::]"]
-    suffix = f"{config.torrent_tls_port}s" if ssl else str(config.torrent_port)
-    return ",".join(f"{_bracketed(host)}:{suffix}" for host in hosts)
-
-
-def _bracketed(host: str) -> str:
-    return f"[{host}]" if ":" in host and not host.startswith("[") else host
-
-
-Observer = Callable[[TorrentEvent], None]
-
-
-class TorrentProgress:
-    """Follows the downloading torrents in ``handles`` until their files are complete."""
-
-    def __init__(self, handles: Mapping[InfoHash, Any]) -> None:
-        self._handles = handles
-        self._observers: dict[InfoHash, Observer] = {}
-        self._active: set[InfoHash] = set()
-        self._flushing: set[InfoHash] = set()
-        """Complete, but for the last blocks on their way into the file."""
-
-    @property
-    def is_awaited(self) -> bool:
-        """Whether something is being downloaded."""
-        return bool(self._active)
-
-    def is_coming(self, info_hash: InfoHash) -> bool:
-        """Whether a torrent is downloaded, and not all in its file yet."""
-        return info_hash in self._active or info_hash in self._flushing
-
-    def begin(self, info_hash: InfoHash, observer: Observer) -> None:
-        """A torrent is to be downloaded."""
-        self._observers[info_hash] = observer
-        self._active.add(info_hash)
-
-    def end(self, info_hash: InfoHash) -> None:
-        """A torrent is removed, complete or not."""
-        self._observers.pop(info_hash, None)
-        self._active.discard(info_hash)
-        self._flushing.discard(info_hash)
-
-    def complete(self, info_hash: InfoHash) -> None:
-        """Every piece is here and verified; the observer hears of it once the file has them."""
-        if info_hash not in self._active:
-            return
-        self._active.discard(info_hash)
-        self._flushing.add(info_hash)
-        handle = self._handles[info_hash]
-        handle.unset_flags(lt.torrent_flags.update_subscribe)
-        handle.flush_cache()
-
-    def flushed(self, info_hash: InfoHash) -> None:
-        """Everything of a torrent is in its file."""
-        if info_hash in self._flushing:
-            self._flushing.discard(info_hash)
-            self._tell(TorrentFinished(info_hash))
-
-    def updated(self, status: Any) -> None:
-        """Handle a torrent's status."""
-        info_hash = hash_of(status.info_hashes)
-        if info_hash not in self._active:
-            return
-        if status.is_seeding:
-            self.complete(info_hash)
-            return
-        self._tell(TorrentProgressed(info_hash, status.total_done))
-
-    def lost(self, info_hash: InfoHash, host: str, port: int) -> None:
-        """A connection has ended."""
-        if info_hash in self._active:
-            self._tell(PeerDisconnected(info_hash, host, port))
-
-    def failed(self, info_hash: InfoHash, error: Any, message: str) -> None:
-        """A torrent has stopped."""
-        is_full = error.value() == errno.ENOSPC
-        failure = NoSpace(f"the disk is full: {message}") if is_full else Unavailable(message)
-        self._tell(TorrentFailed(info_hash, failure))
-
-    def rejected(self, info_hash: InfoHash, piece: int) -> None:
-        """A piece had another hash."""
-        self._tell(PieceRejected(info_hash, piece))
-
-    def _tell(self, event: TorrentEvent) -> None:
-        observer = self._observers.get(event.info_hash)
-        if observer is not None:
-            observer(event)
-        elif isinstance(event, TorrentFailed):
-            log.warning("torrent %s: %s", event.info_hash.hex(), event.error)
-
-
-def hash_of(info_hashes: Any) -> InfoHash:
-    """The name of a torrent in the swarm: v2's, cut to 20 bytes (BEP 52)."""
-    return InfoHash(info_hashes.get_best().to_bytes()[:20])
-
-
 _LISTEN_TIMEOUT_S = 5.0
 _STATUS_INTERVAL_S = 0.5
 _REFRESH_S = 1.0
+_PIECE_LAYER_S = 10.0
+"""The wait for piece hashes, which take a millisecond unless the torrent is removed."""
 _KEPT_OPEN = 600
 """Torrents that keep idle connections while transfers run: the segments of a few large blobs."""
 _IN_USE_S = 60.0
@@ -314,12 +207,15 @@ class TorrentSession:
         self._adding: asyncio.Task[None] | None = None
         self._whole: set[InfoHash] = set()
         """Torrents of whole blobs, which are announced for others."""
-        self._progress = TorrentProgress(self._handles)
-        self._layers = PieceLayers()
+        self._observers: dict[InfoHash, Observer] = {}
+        self._downloading: set[InfoHash] = set()
+        self._flushing: set[InfoHash] = set()
+        """Complete, but for the last blocks on their way into the file."""
+        self._layers: dict[InfoHash, asyncio.Future[bytes]] = {}
+        """The piece hashes that libtorrent has been asked for."""
         self.connections = PeerConnections(self._handles)
         self._connected_at = 0.0
         self._reader = self._writer = -1
-        self._listening: asyncio.Future[int] | None = None
         self._tasks = TaskSet()
         self._traffic_wanted_s = 2.0
         self._torrent_added = asyncio.Event()
@@ -336,11 +232,19 @@ class TorrentSession:
         mask = kinds.status | kinds.error | kinds.storage | kinds.connect | kinds.peer
         if log.isEnabledFor(logging.DEBUG):
             mask |= kinds.tracker
-        self._config = _with_port(self._config)
-        settings: Any = session_settings(
-            self._config, ssl=self._identity is not None, mask=int(mask)
-        )
-        self._listening = loop.create_future()
+        config = self._config
+        flag = "--torrent-tls-port" if self._identity else "--torrent-port"
+        self.port = config.torrent_tls_port if self._identity else config.torrent_port
+        if not self.port:  # libtorrent would take another free port for each interface
+            with listen_tcp(Address(config.bind or "0.0.0.0", 0), flag="--bind") as probe:
+                self.port = bound_address(probe).port
+        settings: Any = _ALWAYS | {
+            "listen_interfaces": self._listen_interfaces(),
+            "unchoke_slots_limit": config.unchoke_slots,
+            "connections_limit": file_limit_share(_FILES, maximum=4000),
+            "alert_mask": int(mask),
+        }
+        self._listening: asyncio.Future[None] = loop.create_future()
         self._session = lt.session(settings)
         self._limit_local_peers_too()
         self._filter_addresses()
@@ -351,14 +255,12 @@ class TorrentSession:
         self._on_alerts()
         try:
             async with asyncio.timeout(_LISTEN_TIMEOUT_S):
-                self.port = await self._listening
+                await self._listening
         except (TimeoutError, StartError) as error:
             await self.__aexit__()
-            wanted = self._config.torrent_tls_port if self._identity else self._config.torrent_port
-            flag = "--torrent-tls-port" if self._identity else "--torrent-port"
             raise StartError(
-                f"BitTorrent cannot listen on port {wanted}: {error or 'no answer'}; stop what "
-                f"uses it or choose another with {flag}"
+                f"BitTorrent cannot listen on port {self.port}: {error or 'no answer'}; stop "
+                f"what uses it or choose another with {flag}"
             ) from error
         self._tasks.spawn(self._tick(), name="torrent statistics", essential=True)
         return self
@@ -372,17 +274,13 @@ class TorrentSession:
         self._config = replace(self._config, bind=listen_host)
         self.host = listen_host or "127.0.0.1"
         self._filter_addresses()
-        interfaces = listen_interfaces(self._config, ssl=self._identity is not None)
-        self._session.apply_settings({"listen_interfaces": interfaces})
+        self._session.apply_settings({"listen_interfaces": self._listen_interfaces()})
 
-    def replace_tracker(self, before: str, now: str) -> None:
-        """Announce the segments that are being downloaded at ``now`` instead of ``before``."""
-        for info_hash, handle in self._handles.items():
-            if self._progress.is_coming(info_hash):
-                trackers = [(each["url"], each["tier"]) for each in handle.trackers()]
-                urls = [(now if url == before else url, tier) for url, tier in trackers]
-                if urls != trackers:
-                    handle.replace_trackers([{"url": url, "tier": tier} for url, tier in urls])
+    def replace_tracker(self, url: str) -> None:
+        """Announce the started downloads at ``url`` from now on."""
+        for info_hash in self._downloading:
+            if self._handles[info_hash].trackers():
+                self._handles[info_hash].replace_trackers([{"url": url, "tier": 0}])
 
     async def __aexit__(self, *_: object) -> None:
         await self._tasks.cancel()
@@ -391,9 +289,7 @@ class TorrentSession:
             return
         asyncio.get_running_loop().remove_reader(self._reader)
         for info_hash in list(self._handles):
-            self._progress.end(info_hash)
-            self.connections.forget(info_hash)
-        self._handles.clear()
+            self.remove(info_hash)
         self._deferred.clear()
         await run_in_thread(_destroy, last)
         os.close(self._reader)
@@ -455,19 +351,18 @@ class TorrentSession:
         """Be ready to fetch a segment into its file: peers may connect, nobody is dialled yet."""
         parameters = self._parameters(torrent.metainfo, directory)
         parameters.flags |= lt.torrent_flags.sequential_download
-        self._progress.begin(torrent.info_hash, observer)
+        self._observers[torrent.info_hash] = observer
+        self._downloading.add(torrent.info_hash)
         self._add(torrent.info_hash, parameters)
 
-    def start(self, info_hash: InfoHash, trackers: Sequence[str]) -> None:
-        """Announce a prepared segment; each tracker is a tier of its own (BEP 12)."""
-        handle = self._handles.get(info_hash)
-        if handle is not None:
-            tiers = [{"url": url, "tier": tier} for tier, url in enumerate(trackers)]
-            handle.replace_trackers(tiers)
+    def start(self, info_hash: InfoHash, url: str) -> None:
+        """Announce a prepared segment to the tracker at ``url``."""
+        if (handle := self._handles.get(info_hash)) is not None:
+            handle.replace_trackers([{"url": url, "tier": 0}])
             handle.force_reannounce(0, -1, lt.reannounce_flags_t.ignore_min_interval)
 
     def announce(self, info_hash: InfoHash) -> None:
-        """Announce to the first tracker again. libtorrent dials the peers in its reply at once.
+        """Announce a started segment again. libtorrent dials the peers in its reply at once.
 
         A peer that is handed over (``connect_peer()``) would wait for libtorrent's next one-second
         tick. ``torrent_connect_boost`` bounds how often a torrent can do this.
@@ -479,16 +374,26 @@ class TorrentSession:
         """Remove a torrent; its file stays."""
         handle = self._handles.pop(info_hash, None)
         self._deferred.pop(info_hash, None)
-        self._progress.end(info_hash)
+        self._observers.pop(info_hash, None)
         self.connections.forget(info_hash)
-        self._whole.discard(info_hash)
+        for each in (self._downloading, self._flushing, self._whole):
+            each.discard(info_hash)
         if handle is not None and self._session is not None:
             self._session.remove_torrent(handle)
 
     async def piece_layer(self, info_hash: InfoHash) -> bytes:
         """The piece hashes of a torrent; empty unless all are known."""
-        handle = self._handles.get(info_hash)
-        return b"" if handle is None else await self._layers.get(info_hash, handle)
+        if (handle := self._handles.get(info_hash)) is None:
+            return b""
+        if (asked := self._layers.get(info_hash)) is None:
+            handle.save_resume_data(lt.save_resume_flags_t.save_info_dict)
+            asked = self._layers[info_hash] = asyncio.get_running_loop().create_future()
+        try:
+            await asyncio.wait([asked], timeout=_PIECE_LAYER_S)
+        finally:
+            if self._layers.get(info_hash) is asked:
+                del self._layers[info_hash]
+        return asked.result() if asked.done() else b""
 
     def limit(self, *, upload: int, download: int) -> None:
         """Bound the session's rates, bytes/s; 0 is no limit."""
@@ -509,7 +414,14 @@ class TorrentSession:
 
     def _is_needed(self, info_hash: InfoHash) -> bool:
         """Whether idle connections stay open: the torrent downloads, or is a whole blob's."""
-        return info_hash in self._whole or self._progress.is_coming(info_hash)
+        return any(info_hash in each for each in (self._whole, self._downloading, self._flushing))
+
+    def _listen_interfaces(self) -> str:
+        """libtorrent's setting of that name. The suffix ``s`` admits SSL torrents only."""
+        hosts = [self._config.bind.strip("[]")] if self._config.bind else ["0.0.0.0", "::"]
+        return ",".join(
+            f"{Address(host, self.port)}{'s' if self._identity else ''}" for host in hosts
+        )
 
     def _parameters(self, metainfo: bytes, directory: Path) -> Any:
         parameters = lt.load_torrent_buffer(metainfo)
@@ -526,8 +438,7 @@ class TorrentSession:
         handle = self._session.add_torrent(parameters)
         self._handles[info_hash] = handle
         self._torrent_added.set()
-        if self._identity is not None:
-            identity = self._identity
+        if (identity := self._identity) is not None:
             handle.set_ssl_certificate_buffer(
                 identity.certificate, identity.key, identity.dh_params
             )
@@ -541,11 +452,9 @@ class TorrentSession:
 
     def _limit_local_peers_too(self) -> None:
         """Put every address into the global class: peers on the LAN are not exempt from limits."""
-        everybody = lt.ip_filter()
-        everybody.add_rule("0.0.0.0", "255.255.255.255", 1 << lt.session.global_peer_class_id)
-        everybody.add_rule(
-            "::", "ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff", 1 << lt.session.global_peer_class_id
-        )
+        everybody, classes = lt.ip_filter(), 1 << lt.session.global_peer_class_id
+        everybody.add_rule("0.0.0.0", "255.255.255.255", classes)
+        everybody.add_rule("::", "ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff", classes)
         self._session.set_peer_class_filter(everybody)
 
     def _filter_addresses(self) -> None:
@@ -564,7 +473,7 @@ class TorrentSession:
                 self._torrent_added.clear()
                 await self._torrent_added.wait()
             await asyncio.sleep(min(_STATUS_INTERVAL_S, self._traffic_wanted_s))
-            if self._progress.is_awaited:
+            if self._downloading:
                 self._session.post_torrent_updates()
             is_quiet = monotonic() - self._connected_at > _QUIET_S
             self.connections.close_idle(0 if is_quiet else _KEPT_OPEN, self._is_needed)
@@ -573,11 +482,9 @@ class TorrentSession:
                 self._session.post_session_stats()
 
     def _on_alerts(self) -> None:
-        try:
+        with suppress(BlockingIOError):
             while os.read(self._reader, 4096):
                 pass
-        except BlockingIOError:
-            pass
         for alert in self._session.pop_alerts():
             self._translate(alert)
 
@@ -587,37 +494,57 @@ class TorrentSession:
             log.debug("%s: %s", alert.what(), alert.message())
         match alert:
             case lt.torrent_finished_alert():
-                self._progress.complete(_torrent_of(alert))
-            case lt.cache_flushed_alert():
-                self._progress.flushed(_torrent_of(alert))
+                self._flush(_torrent_of(alert))
+            case lt.cache_flushed_alert() if (info_hash := _torrent_of(alert)) in self._flushing:
+                self._flushing.discard(info_hash)
+                self._report(TorrentFinished(info_hash))
             case lt.incoming_connection_alert() | lt.peer_error_alert():
                 # With TLS, a peer that names an unknown torrent fails in the handshake.
                 self._peer_connected()
             case lt.peer_connect_alert():
                 self._connected_at = monotonic()
                 self.connections.began(_torrent_of(alert))
-            case lt.peer_disconnected_alert():
-                self._progress.lost(_torrent_of(alert), *alert.ip)
-            case lt.save_resume_data_alert():
-                self._layers.saved(_torrent_of(alert), alert.params)
-            case lt.save_resume_data_failed_alert():
-                self._layers.saved(_torrent_of(alert), None)
+            case lt.peer_disconnected_alert() if _torrent_of(alert) in self._downloading:
+                self._report(PeerDisconnected(_torrent_of(alert), *alert.ip))
+            case lt.save_resume_data_alert() | lt.save_resume_data_failed_alert():
+                if (asked := self._layers.pop(_torrent_of(alert), None)) is not None:
+                    asked.set_result(_piece_layer_in(alert))
             case lt.state_update_alert():
                 for status in alert.status:
-                    self._progress.updated(status)
+                    self._status_changed(status)
             case lt.session_stats_alert():
                 self._traffic(alert.values)
             case lt.file_error_alert() | lt.torrent_error_alert():
-                self._progress.failed(_torrent_of(alert), alert.error, alert.message())
+                self._report(TorrentFailed(_torrent_of(alert), _error_in(alert)))
             case lt.hash_failed_alert():
-                self._progress.rejected(_torrent_of(alert), int(alert.piece_index))
-            case lt.listen_succeeded_alert():
-                if self._listening is not None and not self._listening.done():
-                    self._listening.set_result(int(alert.port))
+                self._report(PieceRejected(_torrent_of(alert), int(alert.piece_index)))
+            case lt.listen_succeeded_alert() if not self._listening.done():
+                self._listening.set_result(None)
             case lt.listen_failed_alert():
                 self._listen_failed(alert)
             case lt.alerts_dropped_alert():
                 log.warning("libtorrent dropped alerts; progress is read from status instead")
+
+    def _status_changed(self, status: Any) -> None:
+        info_hash = _info_hash(status.info_hashes)
+        if status.is_seeding:
+            self._flush(info_hash)
+        elif info_hash in self._downloading:
+            self._report(TorrentProgressed(info_hash, status.total_done))
+
+    def _flush(self, info_hash: InfoHash) -> None:
+        """Every piece is verified. The observer hears of it once the file has them."""
+        if info_hash in self._downloading:
+            self._downloading.discard(info_hash)
+            self._flushing.add(info_hash)
+            self._handles[info_hash].unset_flags(lt.torrent_flags.update_subscribe)
+            self._handles[info_hash].flush_cache()
+
+    def _report(self, event: TorrentEvent) -> None:
+        if (observer := self._observers.get(event.info_hash)) is not None:
+            observer(event)
+        elif isinstance(event, TorrentFailed):
+            log.warning("torrent %s: %s", event.info_hash.hex(), event.error)
 
     def _traffic(self, values: dict[str, int]) -> None:
         overhead = ("ip_overhead_bytes", "bytes")
@@ -636,29 +563,34 @@ class TorrentSession:
     def _listen_failed(self, alert: Any) -> None:
         """IPv6 may be missing on this machine; the first address may not."""
         message = alert.error.message()
-        if self._listening is None or self._listening.done():
+        if self._listening.done():
             log.error("BitTorrent cannot listen on %s: %s", alert.address, message)
-            return
-        if ":" in str(alert.address) and not self._config.bind:
-            return
-        self._listening.set_exception(StartError(message))
+        elif self._config.bind or ":" not in str(alert.address):
+            self._listening.set_exception(StartError(message))
 
 
-def _with_port(config: Config) -> Config:
-    """Replace port 0 with a free port: libtorrent would take another one for each interface."""
-    if config.torrent_port and config.torrent_tls_port:
-        return config
-    with listen_tcp(Address(config.bind or "0.0.0.0", 0), flag="--bind") as probe:
-        port = bound_address(probe).port
-    return replace(
-        config,
-        torrent_port=config.torrent_port or port,
-        torrent_tls_port=config.torrent_tls_port or port,
-    )
+def _info_hash(info_hashes: Any) -> InfoHash:
+    """The name of a torrent in the swarm: v2's, cut to 20 bytes (BEP 52)."""
+    return InfoHash(info_hashes.get_best().to_bytes()[:20])
 
 
 def _torrent_of(alert: Any) -> InfoHash:
-    return hash_of(alert.handle.info_hashes())
+    return _info_hash(alert.handle.info_hashes())
+
+
+def _error_in(alert: Any) -> EagleError:
+    if alert.error.value() == errno.ENOSPC:
+        return NoSpace(f"the disk is full: {alert.message()}")
+    return Unavailable(alert.message())
+
+
+def _piece_layer_in(alert: Any) -> bytes:
+    """The piece hashes in a torrent's resume data; empty if some are missing."""
+    if isinstance(alert, lt.save_resume_data_alert):
+        with suppress(RuntimeError):
+            content: Any = lt.write_torrent_file(alert.params)
+            return b"".join(content.get(b"piece layers", {}).values())
+    return b""
 
 
 def close_connections(session: Any) -> None:

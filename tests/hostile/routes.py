@@ -13,7 +13,7 @@ from eagle_node.cache.cache import BlobCache
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.tasks import RateLimit
 from eagle_node.config.config import Config
-from eagle_node.download.manager import Downloads
+from eagle_node.download.download import Downloads
 from eagle_node.download.segment_client import HttpTraffic
 from eagle_node.download.segment_server import SegmentServer
 from eagle_node.preheat.jobs import PreheatService

@@ -10,7 +10,7 @@ from pathlib import Path
 import aiohttp
 
 from eagle_node.common.values import digest_of
-from eagle_node.download.manager import LINGER_S
+from eagle_node.download.download import LINGER_S
 from tests.integration.lazy.reader import SeekableBlob
 from tests.integration.registry.token_service import token_registry, token_service
 from tests.support import http

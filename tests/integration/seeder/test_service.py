@@ -17,7 +17,7 @@ from eagle_node.common.errors import BadDigest, Denied, DigestMismatch, Unavaila
 from eagle_node.common.layout import LAYOUT_VERSION, layout_of
 from eagle_node.common.tasks import RateLimit
 from eagle_node.common.values import Digest, NodeId, digest_of
-from eagle_node.download.download import INLINE_LIMIT, Download, Source
+from eagle_node.download.download import Download, Source
 from eagle_node.download.manager import DownloadManager
 from eagle_node.download.origin_scheduler import OriginScheduler
 from eagle_node.download.prefetcher import Prefetcher
@@ -33,6 +33,7 @@ from eagle_node.rpc.messages import (
     SegmentEvent,
 )
 from eagle_node.seeder.service import SeederService
+from eagle_node.torrent.metainfo import INLINE_LIMIT
 from tests.integration.seeder.clients import RIGHT, Checker, authorizations_by, refusal
 from tests.integration.torrent.rig import Rig, Script, origin_sending, rig
 from tests.unit.cache.builders import MIB, content, ingest, write_segment
@@ -236,7 +237,7 @@ async def test_a_slow_peer_misses_no_segment(seeder: Seeder) -> None:
     async def origin(download: Download) -> None:
         partial_blob = await download.begin(SIZE)
         for index in ALL:
-            download.reserve(index)
+            download.partial_blob.reserve([index])
             write_segment(partial_blob, DATA, index)
             await download.segment_written(index)
             if index == 0:
@@ -263,7 +264,7 @@ async def test_metainfo_from_another_seeder_is_forwarded_before_its_bytes_arrive
 
     async def swarm(download: Download) -> None:
         partial_blob = await download.begin(SIZE)
-        download.reserve(0)
+        download.partial_blob.reserve([0])
         write_segment(partial_blob, DATA, 0)
         await download.segment_written(0)
         other = partial_blob.layout.segments[3]

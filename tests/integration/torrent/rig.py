@@ -17,8 +17,7 @@ from eagle_node.common.net import Address
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.values import Digest, InfoHash, NodeId
 from eagle_node.config.config import Config
-from eagle_node.download.download import Download
-from eagle_node.download.manager import LINGER_S, Downloads
+from eagle_node.download.download import LINGER_S, Download, Downloads
 from eagle_node.download.own_node import OwnNode
 from eagle_node.torrent.metainfo import SegmentTorrent
 from eagle_node.torrent.peers import LocalTracker
@@ -147,7 +146,7 @@ class Script:
             await self.may_write.wait()
             if self.error is not None and self.written:
                 raise self.error
-            download.reserve(missing[0])
+            download.partial_blob.reserve([missing[0]])
             write_segment(partial_blob, self.data, missing[0])
             self.written.append(missing[0])
             await download.segment_written(missing[0])

@@ -85,7 +85,7 @@ async def test_progress_is_announced_periodically_and_completion_at_once(
         partial_blob = await download.begin(len(DATA))
         for index in partial_blob.missing():
             await may_write.acquire()
-            download.reserve(index)
+            download.partial_blob.reserve([index])
             write_segment(partial_blob, DATA, index)
             await download.segment_written(index)
             written.put_nowait(index)

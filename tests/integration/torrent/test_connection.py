@@ -200,7 +200,7 @@ async def test_a_child_gets_no_bytes_of_a_segment_with_another_info_hash(tmp_pat
         assert download is not None
         (await download.wait_opened()).directory.piece_file(0).write_bytes(bytes(PIECE))
         download.pieces_verified(OTHER, PIECE)
-        with download.write_range(ByteRange(0, PIECE)) as writer:
+        with RangeWriter(download.partial_blob, ByteRange(0, PIECE)) as writer:
             await writer.write(DATA)
         async with client.get(at, path) as answer:
             assert await answer.content.readexactly(PIECE) == bytes(PIECE)
@@ -214,7 +214,7 @@ async def test_a_late_range_does_not_change_a_complete_segment(tmp_path: Path) -
 
     async def overtake(download: Download) -> None:
         partial_blob = await download.begin(len(DATA))
-        with download.write_range(ByteRange(0, PIECE)) as writer:
+        with RangeWriter(download.partial_blob, ByteRange(0, PIECE)) as writer:
             partial_blob.directory.piece_file(0).write_bytes(DATA)
             download.pieces_verified(TORRENT, len(DATA))
             assert download.promote(0) == TORRENT

@@ -15,8 +15,8 @@ from eagle_node.common.layout import layout_of
 from eagle_node.common.metrics import total
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.values import digest_of
-from eagle_node.download.download import INLINE_LIMIT, Download
-from eagle_node.torrent.metainfo import pack_torrents
+from eagle_node.download.download import Download
+from eagle_node.torrent.metainfo import INLINE_LIMIT, pack_torrents
 from tests.integration.torrent.rig import Rig, Script, read_range, read_whole, rig
 from tests.unit.cache.builders import MIB, bytes_on_disk, content, ingest, read_back
 
@@ -255,7 +255,7 @@ async def test_a_segment_made_of_ranges_completes_after_its_last_reader_leaves(
 
     async def in_parts(download: Download) -> None:
         partial_blob = await download.begin(SIZE)
-        with download.write_range(run) as writer:
+        with RangeWriter(download.partial_blob, run) as writer:
             await writer.write(DATA[run.start : run.stop])
         reporting = asyncio.create_task(download.range_written(run))
         await asyncio.sleep(0)
