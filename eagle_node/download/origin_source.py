@@ -13,8 +13,8 @@ from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from functools import partial
 
-from eagle_node.cache.reader import OriginCheck
 from eagle_node.cache.partial_blob import RangeWriter, SegmentWriter
+from eagle_node.cache.reader import OriginCheck
 from eagle_node.common.errors import Denied, NoSpace, Unavailable
 from eagle_node.common.layout import Segment
 from eagle_node.common.ranges import ByteRange

@@ -79,7 +79,7 @@ from eagle_node.runtimes.mirrors import install
 from eagle_node.runtimes.system_files import Mirror, Runtime
 from eagle_node.torrent.metainfo import (
     add_piece_layer,
-    parse_torrent,
+    pack_torrents,
     torrent_from_piece_layer,
     unpack_torrents,
 )
@@ -100,7 +100,6 @@ _MDNS = AsyncServiceInfo(
     server="a.local.",
     addresses=[IPv4Address("192.0.2.7").packed],
 )
-_SEGMENT = layout_of(1 << 10).segments[0]
 _TORRENT = torrent_from_piece_layer(b"7" * 32 * 13, _DIGEST, layout_of(200 << 10).segments[0])
 
 
@@ -359,11 +358,10 @@ _FILES: Mapping[str, Parser] = {
         rancher.config(Runtime.K3S),
         "mirrors:\n  docker.io:\n    endpoint:\n      - https://a.test\n",
     ),
-    "metainfo": Parser(
-        read=lambda data: parse_torrent(data, _DIGEST, _SEGMENT),
-        seeds=(torrent_from_piece_layer(b"7" * 32, _DIGEST, _SEGMENT).metainfo,),
+    "piece-hashes": Parser(
+        read=lambda data: unpack_torrents(data, _DIGEST, 200 << 10),
+        seeds=(pack_torrents([_TORRENT]),),
     ),
-    "metainfo-list": Parser(read=unpack_torrents, seeds=(b"l4:abcde",)),
 }
 _CONTROL: Mapping[str, Parser] = {
     **{each.body.__name__: _document(each.body) for each in ROUTES if each.body},

@@ -9,7 +9,6 @@ from typing import cast
 from aiohttp import web
 
 from eagle_node.api.routes import ROUTES
-from eagle_node.cache.cache import BlobCache
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.tasks import RateLimit
 from eagle_node.config.config import Config
@@ -47,7 +46,6 @@ def routes() -> Iterator[HttpRoute]:
         yield HttpRoute(listener="api", method=route.method, path=route.template.format(**_PARTS))
     segments = web.Application()
     SegmentServer(
-        cast(BlobCache, None),
         cast(Downloads, None),
         upload=RateLimit(0),
         traffic=HttpTraffic(Metrics()),

@@ -17,8 +17,8 @@ from eagle_node.security.certificates import node_identity
 from eagle_node.security.cluster_key import ClusterKeyFile, create_key_file
 from eagle_node.tracker.client import TrackerClient
 from eagle_node.tracker.messages import Announcement, HeldBlob, NodeInfo
+from tests.integration.download.builders import serving
 from tests.integration.lazy.reader import SeekableBlob
-from tests.integration.torrent.test_http import answering, serving
 from tests.support import http
 from tests.support.node import Node, eagle_node
 from tests.support.origin import Origin, scripted_origin
@@ -149,7 +149,7 @@ async def test_a_corrupt_range_from_a_peer_is_replaced_by_the_seeders(tmp_path: 
 
     async with (
         cluster(tmp_path) as here,
-        serving(answering(send_corrupt)) as corrupt_peer,
+        serving(send_corrupt) as corrupt_peer,
         TrackerClient([here.seeder.tracker_url]) as tracker,
     ):
         node = NodeInfo(

@@ -11,11 +11,12 @@ from collections.abc import Iterable
 from contextlib import closing
 from pathlib import Path
 
-import libtorrent as lt
 import pytest
 
 from eagle_node.cache.files import blob_directory
 from eagle_node.common.values import Digest
+from eagle_node.security.certificates import node_identity
+from eagle_node.security.cluster_key import ClusterKeyFile
 from eagle_node.torrent.metainfo import unpack_torrents
 from tests.integration.pull.token_auth import token_site
 from tests.support import KIB, MIB, http, write
@@ -216,11 +217,10 @@ async def test_secrets_are_written_nowhere(tmp_path: Path) -> None:
     assert not _leaked([*_secrets(AUTH), *_secrets(OWN), *signatures], contents)
 
 
-async def _gets_handshake(node: Node, digest: Digest) -> bool:
+async def _gets_handshake(node: Node, digest: Digest, size: int, root: bytes = b"") -> bool:
     """Whether a plain BitTorrent client is answered that asks for a segment of the blob."""
     kept = blob_directory(node.directory / "data" / "cache", digest).torrents
-    first = unpack_torrents(kept.read_bytes())[0]
-    info_hash = lt.load_torrent_buffer(first).info_hashes.get_best().to_bytes()[:20]
+    info_hash = unpack_torrents(kept.read_bytes(), digest, size, root_certificate=root)[0].info_hash
     reader, writer = await asyncio.open_connection(node.host, node.torrent_port)
     with closing(writer):
         writer.write(PROTOCOL + bytes(8) + info_hash + os.urandom(20))
@@ -248,5 +248,6 @@ async def test_only_nodes_with_the_same_key_share_blobs(tmp_path: Path) -> None:
         assert (await traffic(first))["peer_upload_bytes"] < 1.2 * size
         assert len(here.registry.gets(digest)) == 3
         await asyncio.gather(first.until_cached(1), keyless.until_cached(1))
-        await until(lambda: _gets_handshake(keyless, digest))
-        assert not await _gets_handshake(first, digest)
+        await until(lambda: _gets_handshake(keyless, digest, size))
+        root = node_identity(ClusterKeyFile(tmp_path / "ours").keys).torrent_identity().root
+        assert not await _gets_handshake(first, digest, size, root)

@@ -21,9 +21,8 @@ from eagle_node.runtimes.containerd_store import STORE
 from eagle_node.torrent.metainfo import leaf_hashes, make_torrent, piece_layer
 from eagle_node.tracker.client import TrackerClient
 from eagle_node.tracker.messages import Announcement, HeldBlob, NodeInfo
-from tests.integration.torrent.corrupt_peer import connect_corrupt_peer
-from tests.integration.torrent.scripted_seed import scripted_seed
-from tests.integration.torrent.test_http import Answer, serving
+from tests.integration.download.builders import Answer, serving
+from tests.integration.torrent.scripted_seed import connect_corrupt_peer, scripted_seed
 from tests.support import KIB, MIB, http
 from tests.support.images import random_image
 from tests.support.node import Node, cluster_key

@@ -18,7 +18,7 @@ from eagle_node.common.values import Digest, digest_of
 from eagle_node.config.config import Config
 from eagle_node.config.values import ContainerdStoreOption
 from eagle_node.runtimes.containerd_store import STORE, ContainerdStore
-from tests.integration.torrent.rig import Rig, rig
+from tests.integration.download import builders
 from tests.support.waiting import until
 from tests.unit.cache.builders import content, ingest
 
@@ -53,7 +53,7 @@ class Store:
 class Ground:
     """A node's parts that matter here."""
 
-    parts: Rig
+    parts: builders.Parts
     containerd_store: ContainerdStore
 
     async def offers(self, *digests: Digest) -> None:
@@ -82,7 +82,7 @@ async def containerd_store(
         containerd_verify_rate=verify_rate,
         max_torrents=max_torrents,
     )
-    async with rig(directory / "cache") as parts, TaskSet() as tasks:
+    async with builders.parts(directory / "cache") as parts, TaskSet() as tasks:
         parts.downloads.seeding.http_port = HTTP_PORT
         store = ContainerdStore(
             config,

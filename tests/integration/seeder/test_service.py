@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
-from contextlib import suppress
+from collections.abc import AsyncGenerator, AsyncIterator
 from pathlib import Path
 from typing import Any
 
@@ -17,13 +16,14 @@ from eagle_node.common.errors import BadDigest, Denied, DigestMismatch, Unavaila
 from eagle_node.common.layout import LAYOUT_VERSION, layout_of
 from eagle_node.common.tasks import RateLimit
 from eagle_node.common.values import Digest, NodeId, digest_of
-from eagle_node.download.download import Download, Source
+from eagle_node.download.download import Download
 from eagle_node.download.manager import DownloadManager
 from eagle_node.download.origin_scheduler import OriginScheduler
 from eagle_node.download.prefetcher import Prefetcher
-from eagle_node.registry.credentials import ANONYMOUS, ClientCredentials, Credentials
+from eagle_node.registry.authorization import BlobPermission
+from eagle_node.registry.credentials import ANONYMOUS
 from eagle_node.registry.images import BlobDescriptor
-from eagle_node.registry.names import BadName, BlobRef, Repository
+from eagle_node.registry.names import BadName
 from eagle_node.rpc.messages import (
     FetchReply,
     FetchRequest,
@@ -34,83 +34,60 @@ from eagle_node.rpc.messages import (
 )
 from eagle_node.seeder.service import SeederService
 from eagle_node.torrent.metainfo import INLINE_LIMIT
-from tests.integration.seeder.clients import RIGHT, Checker, authorizations_by, refusal
-from tests.integration.torrent.rig import Rig, Script, origin_sending, rig
-from tests.unit.cache.builders import MIB, content, ingest, write_segment
+from tests.integration.download.builders import (
+    RIGHT,
+    WRONG,
+    Parts,
+    Script,
+    ScriptedOrigin,
+    ScriptedRegistry,
+    add_segment,
+    blob_of,
+    own_node,
+    parts,
+)
+from tests.unit.cache.builders import MIB, content, ingest
 
 SIZE = 4 * MIB + 9
 DATA = content(SIZE)
 DIGEST = digest_of(DATA)
-BLOB = BlobRef(Repository("registry.test", "team/app"), DIGEST)
-WRONG = ClientCredentials("Basic wrong")
+BLOB = blob_of(DATA)
 COUNT = len(layout_of(SIZE).segments)
 ALL = list(range(COUNT))
-PORT = 4321
 
 
 class Seeder:
-    """A seeder service over a rig, whose origin is scripted."""
+    """A seeder service whose origin is scripted."""
 
-    def __init__(self, node: Rig) -> None:
-        self.node = node
-        self.checker = Checker()
-        self.source: Callable[[BlobRef, Credentials], Source] = lambda blob, who: Script(DATA)
+    def __init__(self, local: Parts) -> None:
+        self.local = local
+        self.registry, self.origin = ScriptedRegistry(), ScriptedOrigin(DATA)
         self.reports = 0
         self.upload = RateLimit(0)
-        self.shown = DATA
-        """The registry's bytes for an origin check."""
-        manager = DownloadManager(
-            cache=node.cache,
-            downloads=node.downloads,
-            authorizations=authorizations_by(self.checker),
-            origin=lambda blob, who: self.source(blob, who),
-            origin_checks=lambda blob, who: origin_sending(self.shown),
-        )
-        self.prefetcher = Prefetcher(
-            limit=64 * MIB,
-            cache=node.cache,
-            downloads=node.downloads,
-            manager=manager,
-            scheduler=OriginScheduler(),
-            metrics=node.metrics,
-        )
+        manager = DownloadManager(local.downloads, self.registry.authorizations(), self.origin)
+        self.prefetcher = Prefetcher(manager, OriginScheduler(), limit=64 * MIB)
         self.service = SeederService(
-            cache=node.cache,
-            downloads=node.downloads,
             manager=manager,
             prefetcher=self.prefetcher,
-            remember_size=lambda digest, size: None,
             scheduler=OriginScheduler(),
-            registry_at=lambda url: "registry.test",
-            announce_urls=lambda: ["http://192.0.2.1:6969/announce"],
-            report=self.report,
-            bittorrent_port=PORT,
+            own_node=own_node(trackers=("http://192.0.2.1:6969",)),
             upload=self.upload,
-            node_id=NodeId("5" * 32),
-            metrics=node.metrics,
+            remember_size=lambda digest, size: None,
+            registry_at=lambda url: "registry.test",
+            report=self.report,
         )
 
     async def report(self) -> None:
         """Tell the tracker."""
         self.reports += 1
 
-    def fetch(self, **fields: Any) -> AsyncIterator[FetchReply]:
+    def fetch(self, **fields: Any) -> AsyncGenerator[FetchReply, None]:
         """A peer's call, with the right credentials unless told otherwise."""
-        return self.service.fetch(request(**fields))
+        return self.service.fetch(replace(FetchRequest(blob=BLOB, credentials=RIGHT), **fields))
 
     async def all(self, **fields: Any) -> list[FetchReply]:
         """All replies except heartbeats."""
         return [each async for each in self.fetch(**fields) if not isinstance(each, HeartbeatEvent)]
-
-
-def request(**fields: Any) -> FetchRequest:
-    defaults: dict[str, Any] = {"blob": BLOB, "credentials": RIGHT}
-    return FetchRequest(**(defaults | fields))
-
-
-def blob_of(data: bytes) -> BlobRef:
-    """Other content in the same repository."""
-    return BlobRef(BLOB.repository, digest_of(data))
 
 
 def numbers(replies: list[FetchReply]) -> list[int]:
@@ -124,58 +101,51 @@ def aged(reply: FetchReply, age_ms: int) -> FetchReply:
 
 
 @pytest.fixture
-async def seeder(tmp_path: Path) -> AsyncIterator[Seeder]:
-    async with rig(tmp_path / "cache") as node:
-        running = Seeder(node)
-        yield running
-        running.prefetcher.check()
-        await running.prefetcher.aclose()
+async def seeder(local: Parts) -> AsyncIterator[Seeder]:
+    running = Seeder(local)
+    yield running
+    await running.prefetcher.aclose()
 
 
 async def test_layout_first_then_every_segment_as_it_becomes_ready(seeder: Seeder) -> None:
     """The download with the client's credentials also authorizes it."""
     replies = await seeder.all()
     assert aged(replies[0], 0) == LayoutEvent(
-        node_id=NodeId("5" * 32), size=SIZE, version=LAYOUT_VERSION, bittorrent_port=PORT
+        node_id=NodeId("0" * 32), size=SIZE, version=LAYOUT_VERSION, bittorrent_port=4321
     )
     assert sorted(numbers(replies)) == ALL
-    assert DIGEST in seeder.node.cache
-    assert seeder.checker.asked == []
+    assert DIGEST in seeder.local.cache
+    assert seeder.registry.checked == []
     assert seeder.reports == 1
 
 
 async def test_a_cached_blob_is_authorized_and_its_urgent_segments_come_first(
     seeder: Seeder,
 ) -> None:
-    await ingest(seeder.node.cache, DATA)
+    await ingest(seeder.local.cache, DATA)
     replies = await seeder.all(urgent_segments=(3, 1))
     assert isinstance(replies[0], LayoutEvent)
     assert numbers(replies) == [1, 3, 0, 2, *range(4, COUNT)]
-    assert seeder.checker.asked == [RIGHT]
-
-
-async def test_a_denied_client_gets_no_metainfo(seeder: Seeder) -> None:
-    await ingest(seeder.node.cache, DATA)
-    with pytest.raises(Denied):
-        await seeder.all(credentials=WRONG)
-    with pytest.raises(Denied):
-        await seeder.all(credentials=ANONYMOUS)
+    assert seeder.registry.checked == [RIGHT]
+    for who in (WRONG, ANONYMOUS):
+        with pytest.raises(Denied):
+            await seeder.all(credentials=who)
 
 
 @pytest.mark.parametrize("size", [0, 1, INLINE_LIMIT])
-@pytest.mark.parametrize("cached", [False, True])
+@pytest.mark.parametrize(("cached", "urgent"), [(False, False), (False, True), (True, False)])
 async def test_small_blobs_are_sent_inline_after_verification(
-    seeder: Seeder, size: int, cached: bool
+    seeder: Seeder, size: int, cached: bool, urgent: bool
 ) -> None:
     data = DATA[:size]
-    seeder.source = lambda blob, who: Script(data)
+    seeder.origin.source = Script(data)
     if cached:
-        await ingest(seeder.node.cache, data)
-    [reply] = await seeder.all(blob=blob_of(data))
+        await ingest(seeder.local.cache, data)
+    [reply] = await seeder.all(blob=blob_of(data), only_urgent=urgent)
     assert aged(reply, 0) == InlineEvent(data=data)
 
 
-@pytest.mark.parametrize("size", [SIZE, 1000])
+@pytest.mark.parametrize("size", [INLINE_LIMIT + 1, 1000])
 @pytest.mark.parametrize("cached", [False, True])
 async def test_replies_have_the_age_of_the_permission(
     seeder: Seeder, size: int, cached: bool
@@ -187,12 +157,12 @@ async def test_replies_have_the_age_of_the_permission(
         download.set_authorized(reported_s)
         await Script(data)(download)
 
-    seeder.source = lambda blob, who: another
+    seeder.origin.source = another
     if cached:
-        await ingest(seeder.node.cache, data)
-        seeder.checker.age_s = reported_s
+        await ingest(seeder.local.cache, data)
+        seeder.registry.head = BlobPermission(size=None, age_s=reported_s)
     reply = (await seeder.all(blob=blob_of(data)))[0]
-    assert isinstance(reply, LayoutEvent | InlineEvent)
+    assert isinstance(reply, LayoutEvent if size > INLINE_LIMIT else InlineEvent)
     assert reported_s * 1000 <= reply.age_ms < (reported_s + 60) * 1000
 
 
@@ -200,7 +170,7 @@ async def test_heartbeats_continue_while_the_upload_limit_delays_an_inline_blob(
     seeder: Seeder,
 ) -> None:
     data = DATA[:1000]
-    await ingest(seeder.node.cache, data)
+    await ingest(seeder.local.cache, data)
     seeder.upload.rate = 1
     replies = seeder.fetch(blob=blob_of(data))
     async with asyncio.timeout(60):
@@ -210,24 +180,11 @@ async def test_heartbeats_continue_while_the_upload_limit_delays_an_inline_blob(
     assert [type(reply) for reply in reported] == [InlineEvent]
 
 
-async def test_a_blob_above_the_inline_limit_is_a_torrent(seeder: Seeder) -> None:
-    data = DATA[: INLINE_LIMIT + 1]
-    seeder.source = lambda blob, who: Script(data)
-    replies = await seeder.all(blob=blob_of(data))
-    assert [type(reply) for reply in replies] == [LayoutEvent, SegmentEvent]
-
-
 async def test_many_peers_share_one_download_and_get_all_segments(seeder: Seeder) -> None:
-    sources: list[Script] = []
-
-    def origin(blob: BlobRef, who: Credentials) -> Script:
-        sources.append(Script(DATA))
-        return sources[-1]
-
-    seeder.source = origin
+    source = seeder.origin.use(Script(DATA))
     reported = await asyncio.gather(*(seeder.all() for _ in range(20)))
     assert all(sorted(numbers(replies)) == ALL for replies in reported)
-    assert sum(source.calls for source in sources) == 1
+    assert source.calls == 1
 
 
 async def test_a_slow_peer_misses_no_segment(seeder: Seeder) -> None:
@@ -235,22 +192,20 @@ async def test_a_slow_peer_misses_no_segment(seeder: Seeder) -> None:
     may_go_on = asyncio.Event()
 
     async def origin(download: Download) -> None:
-        partial_blob = await download.begin(SIZE)
+        await download.begin(SIZE)
         for index in ALL:
-            download.partial_blob.reserve([index])
-            write_segment(partial_blob, DATA, index)
-            await download.segment_written(index)
+            await add_segment(download, DATA, index)
             if index == 0:
                 await may_go_on.wait()
 
-    seeder.source = lambda blob, who: origin
+    seeder.origin.source = origin
     reported: list[FetchReply] = []
     async with asyncio.timeout(60):
         async for reply in seeder.fetch():
             reported.append(reply)
             if numbers(reported) == [0] and not may_go_on.is_set():
                 may_go_on.set()
-                download = seeder.node.downloads.get(DIGEST)
+                download = seeder.local.downloads.get(DIGEST)
                 assert download is not None
                 await download.wait_finished()
     assert sorted(numbers(reported)) == ALL
@@ -264,16 +219,13 @@ async def test_metainfo_from_another_seeder_is_forwarded_before_its_bytes_arrive
 
     async def swarm(download: Download) -> None:
         partial_blob = await download.begin(SIZE)
-        download.partial_blob.reserve([0])
-        write_segment(partial_blob, DATA, 0)
-        await download.segment_written(0)
+        await add_segment(download, DATA, 0)
         other = partial_blob.layout.segments[3]
-        download.announced[3] = dataclasses.replace(download.seeded[0], segment=other)
-        download.publish()
+        download.add_announced(dataclasses.replace(download.seeded[0], segment=other))
         await may_end.wait()
         raise Unavailable("this ends here")
 
-    seeder.source = lambda blob, who: swarm
+    seeder.origin.source = swarm
     reported: list[FetchReply] = []
 
     async def listen() -> None:
@@ -288,70 +240,62 @@ async def test_metainfo_from_another_seeder_is_forwarded_before_its_bytes_arrive
 
 
 async def test_a_peer_retries_a_download_that_was_denied_to_another_client(seeder: Seeder) -> None:
-    refusing = Script(b"", error=refusal())
-    refusing.may_begin.clear()
-    seeder.source = lambda blob, who: Script(DATA) if who == RIGHT else refusing
+    refusing = seeder.origin.for_wrong
     outsider = asyncio.create_task(seeder.all(credentials=WRONG))
     await refusing.called.wait()
     friend = asyncio.create_task(seeder.all())
-    await seeder.checker.was_asked.wait()
+    await seeder.registry.was_checked.wait()
     await asyncio.sleep(0.05)
-    refusing.may_begin.set()
+    refusing.proceed()
     with pytest.raises(Denied):
         await outsider
     assert sorted(numbers(await friend)) == ALL
 
 
 async def test_heartbeats_continue_while_a_peer_is_authorized_again(seeder: Seeder) -> None:
-    refusing = Script(b"", error=refusal())
-    refusing.may_begin.clear()
-    seeder.source = lambda blob, who: refusing
+    refusing = seeder.origin.for_wrong
     outsider = asyncio.create_task(seeder.all(credentials=WRONG))
     await refusing.called.wait()
     replies = seeder.fetch()
     async with asyncio.timeout(60):
         assert isinstance(await anext(replies), HeartbeatEvent)
-        await ingest(seeder.node.cache, DATA)
-        seeder.checker.may_answer.clear()
-        refusing.may_begin.set()
+        await ingest(seeder.local.cache, DATA)
+        seeder.registry.may_answer.clear()
+        refusing.proceed()
         with pytest.raises(Denied):
             await outsider
         assert isinstance(await anext(replies), HeartbeatEvent)
-        assert seeder.checker.asked == [RIGHT, RIGHT]
-        seeder.checker.may_answer.set()
+        assert seeder.registry.checked == [RIGHT, RIGHT]
+        seeder.registry.may_answer.set()
         assert sorted(numbers([each async for each in replies])) == ALL
 
 
 async def test_a_blob_that_is_committed_during_authorization_is_not_fetched_twice(
     seeder: Seeder,
 ) -> None:
-    source = Script(DATA)
-    source.may_write.clear()
-    seeder.source = lambda blob, who: source
-    seeder.checker.may_answer.clear()
+    source = seeder.origin.use(Script(DATA, before="write"))
+    seeder.registry.may_answer.clear()
     first = asyncio.create_task(seeder.all())
     await source.called.wait()
     second = asyncio.create_task(seeder.all())
-    await seeder.checker.was_asked.wait()
-    source.may_write.set()
+    await seeder.registry.was_checked.wait()
+    source.proceed()
     await first
-    seeder.checker.may_answer.set()
+    seeder.registry.may_answer.set()
     assert numbers(await second) == ALL
     assert source.calls == 1
 
 
 async def test_wrong_content_ends_every_stream_with_an_error(seeder: Seeder) -> None:
     """Peers know then that the segments they have are worth nothing."""
-    seeder.source = lambda blob, who: Script(content(SIZE, 1))
+    seeder.origin.source = Script(content(SIZE, 1))
     results = await asyncio.gather(*(seeder.all() for _ in range(3)), return_exceptions=True)
     assert {type(result) for result in results} == {DigestMismatch}
-    assert len(seeder.node.swarm) == 0
+    assert len(seeder.local.session) == 0
 
 
 async def test_a_peer_disconnect_does_not_affect_other_peers(seeder: Seeder) -> None:
-    source = Script(DATA)
-    source.may_begin.clear()
-    seeder.source = lambda blob, who: source
+    source = seeder.origin.use(Script(DATA, before="begin"))
     staying = asyncio.create_task(seeder.all())
     await source.called.wait()
 
@@ -365,13 +309,12 @@ async def test_a_peer_disconnect_does_not_affect_other_peers(seeder: Seeder) -> 
     await asyncio.sleep(0.05)
     waiting.cancel()
     leaving[0].cancel()
-    source.may_begin.set()
+    source.proceed()
     assert sorted(numbers(await staying)) == ALL
     await asyncio.gather(waiting, *leaving, return_exceptions=True)
 
 
 async def test_get_metainfo_returns_the_torrent_of_a_whole_blob(seeder: Seeder) -> None:
-    seeder.checker.may_answer.set()
     metainfo = await seeder.service.get_metainfo(f"http://r.test:5000/v2/team/app/blobs/{DIGEST}")
     info = lt.load_torrent_buffer(metainfo)
     decoded: Any = lt.bdecode(metainfo)
@@ -412,20 +355,18 @@ async def until_announced(replies: AsyncIterator[FetchReply], count: int) -> lis
 
 
 async def test_only_urgent_fetches_only_the_listed_segments(seeder: Seeder) -> None:
-    source = Script(DATA)
-    seeder.source = lambda blob, who: source
+    source = seeder.origin.use(Script(DATA))
     asking = seeder.fetch(only_urgent=True)
     assert isinstance((await until_announced(asking, 0))[0], LayoutEvent)
     reading = seeder.fetch(only_urgent=True, urgent_segments=(3, 1))
     assert numbers(await until_announced(reading, 2)) == [1, 3]
     assert sorted(source.written) == [1, 3]
     for replies in (asking, reading):
-        assert isinstance(replies, AsyncGenerator)
         await replies.aclose()
 
 
 async def test_segments_are_seeded_while_the_peers_call_is_open(tmp_path: Path) -> None:
-    async with rig(tmp_path / "cache", linger_s=0.05) as node:
+    async with parts(tmp_path / "cache", linger_s=0.05) as node:
         seeder = Seeder(node)
         replies = seeder.fetch(only_urgent=True, urgent_segments=(2,))
         await until_announced(replies, 1)
@@ -433,28 +374,23 @@ async def test_segments_are_seeded_while_the_peers_call_is_open(tmp_path: Path) 
         assert download is not None
         await asyncio.wait([download.finished], timeout=0.3)
         assert not download.finished.done()
-        assert len(node.swarm) == 1
-        assert isinstance(replies, AsyncGenerator)
+        assert len(node.session) == 1
         await replies.aclose()
-        with suppress(Unavailable):
-            await download.wait_finished()
-        assert download.finished.done()
-        await seeder.prefetcher.aclose()
+        await asyncio.wait([download.finished])
 
 
 async def test_single_segments_are_reused_and_verified_with_the_whole_blob(seeder: Seeder) -> None:
-    source = Script(DATA)
-    seeder.source = lambda blob, who: source
+    source = seeder.origin.use(Script(DATA))
     reading = seeder.fetch(only_urgent=True, urgent_segments=(3,))
     await until_announced(reading, 1)
     assert sorted(numbers(await seeder.all())) == ALL
     assert sorted(source.written) == ALL
     assert [each async for each in reading if not isinstance(each, HeartbeatEvent)] == []
-    assert DIGEST in seeder.node.cache
+    assert DIGEST in seeder.local.cache
 
 
 async def test_a_digest_mismatch_also_ends_streams_of_single_segments(seeder: Seeder) -> None:
-    seeder.source = lambda blob, who: Script(content(SIZE, 1))
+    seeder.origin.source = Script(content(SIZE, 1))
     reading = seeder.fetch(only_urgent=True, urgent_segments=(0,))
     await until_announced(reading, 1)
     with pytest.raises(DigestMismatch):
@@ -465,37 +401,28 @@ async def test_a_digest_mismatch_also_ends_streams_of_single_segments(seeder: Se
 
 
 async def test_only_urgent_on_a_cached_blob_sends_these_segments_and_ends(seeder: Seeder) -> None:
-    await ingest(seeder.node.cache, DATA)
+    await ingest(seeder.local.cache, DATA)
     replies = await seeder.all(only_urgent=True, urgent_segments=(2, COUNT + 7))
     assert isinstance(replies[0], LayoutEvent)
     assert numbers(replies) == [2]
 
 
-async def test_only_urgent_on_a_small_blob_sends_it_inline(seeder: Seeder) -> None:
-    data = DATA[:1000]
-    seeder.source = lambda blob, who: Script(data)
-    [reply] = await seeder.all(blob=blob_of(data), only_urgent=True)
-    assert aged(reply, 0) == InlineEvent(data=data)
-
-
 async def test_a_prefetch_call_returns_at_once_and_authorized_peers_join_its_download(
     seeder: Seeder,
 ) -> None:
-    source = Script(DATA)
-    source.may_begin.clear()
-    seeder.source = lambda blob, who: source
+    source = seeder.origin.use(Script(DATA, before="begin"))
     for _ in range(3):
         layer = BlobDescriptor(digest=DIGEST, size=SIZE)
         seeder.service.prefetch(BLOB.repository, [layer], RIGHT)
     await source.called.wait()
     with pytest.raises(Denied):
         await seeder.all(credentials=WRONG)
-    source.may_begin.set()
+    source.proceed()
     assert sorted(numbers(await seeder.all())) == ALL
     assert source.calls == 1
 
 
 async def test_an_evicted_blob_is_fetched_again(seeder: Seeder) -> None:
     assert await seeder.all()
-    assert await seeder.node.cache.drop(Digest(DIGEST))
+    assert await seeder.local.cache.drop(Digest(DIGEST))
     assert sorted(numbers(await seeder.all())) == ALL

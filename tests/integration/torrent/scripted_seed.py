@@ -1,16 +1,22 @@
-"""A BitTorrent seed that accepts any torrent and answers requests as the test specifies."""
+"""A BitTorrent seed that answers requests as the test specifies (BEP 3, no extensions)."""
 
 from __future__ import annotations
 
 import asyncio
 import struct
+from asyncio import StreamReader, StreamWriter
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, closing, suppress
 from dataclasses import dataclass, field
 
 from eagle_node.common.net import Address
+from eagle_node.common.tasks import background
+from eagle_node.torrent.metainfo import SegmentTorrent, pieces_of
 
 _UNCHOKE, _BITFIELD, _REQUEST, _PIECE = 1, 5, 6, 7
+_PROTOCOL = b"\x13BitTorrent protocol" + bytes([0, 0, 0, 0, 0, 0, 0, 0x10])
+"""With the reserved bits of a peer that speaks v2 (BEP 52)."""
+_PEER_ID = b"-TEST00-123456789012"
 
 Answer = Callable[[int, int, int], bytes | None]
 """Maps piece, offset and length to the block to send; None: no reply."""
@@ -29,7 +35,7 @@ class ScriptedSeed:
     requests: int = 0
     """Requests so far."""
 
-    async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def serve(self, reader: StreamReader, writer: StreamWriter) -> None:
         """Serve one peer, for any info-hash."""
         with suppress(asyncio.IncompleteReadError, ConnectionError):
             handshake = await reader.readexactly(68)
@@ -37,7 +43,13 @@ class ScriptedSeed:
                 self.disconnects -= 1
                 writer.close()
                 return
-            writer.write(handshake[:48] + b"-CLAIM0-123456789012")
+            writer.write(handshake[:48] + _PEER_ID)
+            await self.answer_requests(reader, writer)
+        writer.close()
+
+    async def answer_requests(self, reader: StreamReader, writer: StreamWriter) -> None:
+        """After the handshakes: claim all pieces, and answer until the connection ends."""
+        with suppress(asyncio.IncompleteReadError, ConnectionError):
             bits = ((1 << self.pieces) - 1) << (-self.pieces % 8)
             writer.write(_message(_BITFIELD, bits.to_bytes((self.pieces + 7) // 8, "big")))
             writer.write(_message(_UNCHOKE, b""))
@@ -49,7 +61,6 @@ class ScriptedSeed:
                     block = self.answer(piece, begin, length)
                     if block is not None:
                         writer.write(_message(_PIECE, struct.pack(">II", piece, begin) + block))
-        writer.close()
 
 
 @asynccontextmanager
@@ -62,6 +73,28 @@ async def scripted_seed(
     seed.address = Address(*server.sockets[0].getsockname()[:2])
     async with server:
         yield seed
+
+
+@asynccontextmanager
+async def connect_corrupt_peer(
+    torrent: SegmentTorrent, host: str, port: int
+) -> AsyncIterator[None]:
+    """Connect to a session as a peer that answers each request with zeros."""
+    seed = ScriptedSeed(lambda piece, offset, length: bytes(length), pieces_of(torrent.segment))
+
+    async def reconnect() -> None:
+        """A session may close connections until its torrent is ready."""
+        while True:
+            with suppress(asyncio.IncompleteReadError, ConnectionError):
+                reader, writer = await asyncio.open_connection(host, port)
+                with closing(writer):
+                    writer.write(_PROTOCOL + torrent.info_hash + _PEER_ID)
+                    await reader.readexactly(68)
+                    await seed.answer_requests(reader, writer)
+            await asyncio.sleep(0.2)
+
+    async with background(reconnect(), name="corrupt peer"):
+        yield
 
 
 def _message(kind: int, payload: bytes) -> bytes:

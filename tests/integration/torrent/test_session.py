@@ -3,222 +3,179 @@
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import socket
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
+from typing import Any, TypeVar
 
 import pytest
 
-from eagle_node.cache.files import blob_directory
 from eagle_node.common.errors import NoSpace, StartError
+from eagle_node.common.tasks import monotonic
+from eagle_node.common.values import NodeId
 from eagle_node.torrent.bandwidth import ADJUST_INTERVAL_S, BandwidthLimiter, Limits
-from eagle_node.torrent.metainfo import (
-    SegmentTorrent,
-    add_piece_layer,
-    parse_torrent,
-    torrent_from_root,
-)
+from eagle_node.torrent.metainfo import SegmentTorrent, pieces_of, torrent_from_root
 from eagle_node.torrent.peers import LocalTracker
 from eagle_node.torrent.session import (
     PieceRejected,
+    TorrentEvent,
     TorrentFailed,
     TorrentFinished,
     TorrentProgressed,
     TorrentSession,
     Traffic,
 )
-from tests.integration.torrent.corrupt_peer import connect_corrupt_peer
-from tests.integration.torrent.rig import (
+from eagle_node.tracker.messages import PeerAddress
+from tests.integration.download.builders import (
     LOOPBACK,
-    Events,
-    Rig,
-    directory_for,
-    introduce,
-    rig,
-    swarm_config,
-    torrents_of,
+    Parts,
+    session_config,
 )
+from tests.integration.torrent.scripted_seed import connect_corrupt_peer
 from tests.support.waiting import until
 from tests.unit.cache.builders import MIB, content
 
-DATA = content(3 * MIB + 500)
+DATA, SMALL = content(3 * MIB + 500), content(200_000)
+T = TypeVar("T")
 
 
-@pytest.fixture
-async def holder(tmp_path: Path) -> AsyncIterator[Rig]:
-    async with rig(tmp_path / "holder") as running:
-        yield running
+class Peer:
+    """A session that downloads torrents by their roots into ``directory``."""
 
+    def __init__(self, session: TorrentSession, tracker: LocalTracker, directory: Path) -> None:
+        self.session = session
+        self.tracker = tracker
+        self.directory = directory
+        self.torrents: Sequence[SegmentTorrent] = ()
+        self.events: list[TorrentEvent] = []
 
-@pytest.fixture
-async def endpoint() -> AsyncIterator[LocalTracker]:
-    async with LocalTracker() as running:
-        yield running
-
-
-@pytest.fixture
-async def swarm() -> AsyncIterator[TorrentSession]:
-    async with TorrentSession(swarm_config()) as running:
-        yield running
-
-
-def fetch(
-    endpoint: LocalTracker,
-    swarm: TorrentSession,
-    torrents: list[SegmentTorrent],
-    root: Path,
-    port: int | None,
-) -> tuple[Path, Events]:
-    """Start downloading torrents by their roots from ``port``; return the directory."""
-    events = Events()
-    directory = directory_for(root, torrents[0].digest)
-    for torrent in torrents:
-        told = torrent_from_root(torrent.root, torrent.digest, torrent.segment)
-        swarm.prepare(told, directory, observer=events)
-        introduce(endpoint, torrent, port)
-        swarm.start(torrent.info_hash, [endpoint.url])
-    return directory, events
-
-
-def joined(directory: Path, torrents: list[SegmentTorrent]) -> bytes:
-    return b"".join((directory / torrent.name).read_bytes() for torrent in torrents)
-
-
-async def test_two_sessions_exchange_a_blob(
-    endpoint: LocalTracker, holder: Rig, swarm: TorrentSession, tmp_path: Path
-) -> None:
-    """When a torrent is reported finished its bytes are in the file."""
-    torrents = await torrents_of(holder, DATA)
-    directory, events = fetch(endpoint, swarm, torrents, tmp_path, holder.swarm.port)
-    await events.finished(torrent.info_hash for torrent in torrents)
-    assert joined(directory, torrents) == DATA
-
-
-async def test_a_finished_download_is_seeded(
-    endpoint: LocalTracker, holder: Rig, swarm: TorrentSession, tmp_path: Path
-) -> None:
-    """A third session gets the blob from the second one alone."""
-    torrents = await torrents_of(holder, DATA)
-    _, events = fetch(endpoint, swarm, torrents, tmp_path / "second", holder.swarm.port)
-    await events.finished(torrent.info_hash for torrent in torrents)
-    for torrent in torrents:
-        holder.swarm.remove(torrent.info_hash)
-    async with TorrentSession(swarm_config()) as third:
-        directory, events = fetch(endpoint, third, torrents, tmp_path / "third", None)
+    def start(self, torrents: Sequence[SegmentTorrent], parent: TorrentSession | None) -> None:
+        self.torrents, self.events = torrents, []
         for torrent in torrents:
-            introduce(endpoint, torrent, swarm.port)
-            third.announce(torrent.info_hash)
-        await events.finished(torrent.info_hash for torrent in torrents)
-        assert joined(directory, torrents) == DATA
+            announced = torrent_from_root(torrent.root, torrent.digest, torrent.segment)
+            self.session.prepare(announced, self.directory, observer=self.events.append)
+            self.tracker.peers[torrent.info_hash] = (
+                [peer(parent.port)] if parent is not None else []
+            )
+            self.session.start(torrent.info_hash, self.tracker.url)
+
+    def dial(self, parent: TorrentSession) -> None:
+        for torrent in self.torrents:
+            self.tracker.peers[torrent.info_hash] = [peer(parent.port)]
+            self.session.announce(torrent.info_hash)
+
+    def seen(self, kind: type[T]) -> list[T]:
+        return [event for event in self.events if isinstance(event, kind)]
+
+    async def finished(self) -> bytes:
+        """The bytes in the files at the moment when all torrents are reported finished."""
+        await until(lambda: len(self.seen(TorrentFinished)) == len(self.torrents), timeout=60)
+        return b"".join((self.directory / torrent.name).read_bytes() for torrent in self.torrents)
+
+    async def download(self, holder: Parts, data: bytes = DATA) -> None:
+        self.start(await holder.seed(data), holder.session)
+        assert await self.finished() == data
 
 
-async def test_a_finished_upload_has_no_rate(
-    endpoint: LocalTracker, holder: Rig, swarm: TorrentSession, tmp_path: Path
-) -> None:
+def peer(port: int) -> PeerAddress:
+    return PeerAddress(node_id=NodeId(""), host=LOOPBACK, port=port)
+
+
+@asynccontextmanager
+async def running_peer(directory: Path, **options: Any) -> AsyncIterator[Peer]:
+    await asyncio.to_thread(directory.mkdir)
+    async with LocalTracker() as tracker, TorrentSession(session_config(), **options) as session:
+        yield Peer(session, tracker, directory)
+
+
+@pytest.fixture
+async def child(tmp_path: Path) -> AsyncIterator[Peer]:
+    async with running_peer(tmp_path / "child") as running:
+        yield running
+
+
+async def test_a_finished_download_is_seeded(local: Parts, child: Peer, tmp_path: Path) -> None:
+    """A third session gets the blob from the second one alone."""
+    await child.download(local)
+    for torrent in child.torrents:
+        local.session.remove(torrent.info_hash)
+    async with running_peer(tmp_path / "third") as third:
+        third.start(child.torrents, None)
+        third.dial(child.session)
+        assert await third.finished() == DATA
+
+
+async def test_a_finished_upload_has_no_rate(local: Parts, child: Peer) -> None:
     """Its connections stay open, and libtorrent's averages fall slowly."""
-    torrents = await torrents_of(holder, content(20 * MIB))
-    _, events = fetch(endpoint, swarm, torrents, tmp_path, holder.swarm.port)
-    await events.finished(torrent.info_hash for torrent in torrents)
-
-    async def quiet() -> bool:
-        found = holder.swarm.connections.latest(1000)
-        return all(peer.sent_rate == 0 for peers in found.values() for peer in peers)
-
-    await until(quiet, what="the rates to end", timeout=5)
-    assert len(holder.swarm.connections.latest(1000)) == len(torrents)
+    await child.download(local, content(20 * MIB))
+    latest = partial(local.session.connections.latest, 1000)
+    await until(lambda: not any(p.sent_rate for ps in latest().values() for p in ps), timeout=5)
+    assert len(latest()) == len(child.torrents)
 
 
-async def test_idle_connections_are_closed(
-    endpoint: LocalTracker, holder: Rig, swarm: TorrentSession, tmp_path: Path
-) -> None:
+async def test_idle_connections_are_closed(local: Parts, child: Peer, tmp_path: Path) -> None:
     """The latest stay open, and later peers are still served."""
-    torrents = await torrents_of(holder, content(20 * MIB))
-    _, events = fetch(endpoint, swarm, torrents, tmp_path / "second", holder.swarm.port)
-    await events.finished(torrent.info_hash for torrent in torrents)
-    assert len(swarm.connections.latest(1000)) == len(torrents)
+    await child.download(local, content(20 * MIB))
+    connections, needed = child.session.connections, child.torrents[0].info_hash
+    assert len(connections.latest(1000)) == len(child.torrents)
 
-    async def closed() -> bool:
-        swarm.connections.close_idle(3, lambda info_hash: info_hash == torrents[0].info_hash)
-        return len(swarm.connections.latest(1000)) == 3
+    def closed() -> bool:
+        connections.close_idle(3, lambda info_hash: info_hash == needed)
+        return len(connections.latest(1000)) == 3
 
     await until(closed, what="the idle connections to be closed")
-    assert torrents[0].info_hash in swarm.connections.latest(1000)
-    async with TorrentSession(swarm_config()) as third:
-        directory, events = fetch(endpoint, third, torrents, tmp_path / "third", swarm.port)
-        await events.finished(torrent.info_hash for torrent in torrents)
-        assert hashlib.sha256(joined(directory, torrents)).hexdigest() in torrents[0].digest
+    assert needed in connections.latest(1000)
+    async with running_peer(tmp_path / "third") as third:
+        third.start(child.torrents, child.session)
+        assert await third.finished() == content(20 * MIB)
 
 
-@pytest.mark.parametrize(
-    "size",
-    [200_000, 256 << 10, (256 << 10) + 5 * (16 << 10) + 7, 3 * MIB + 500, 20 * MIB],
-    ids=["odd", "one-segment", "odd-blocks", "some", "many"],
-)
+@pytest.mark.parametrize("size", [200_000, 256 << 10, (336 << 10) + 7, 3 * MIB + 500, 20 * MIB])
 async def test_a_download_receives_the_piece_hashes_needed_for_seeding(
-    endpoint: LocalTracker, holder: Rig, swarm: TorrentSession, tmp_path: Path, size: int
+    local: Parts, child: Peer, size: int
 ) -> None:
     """So nothing has to be hashed again after a restart."""
-    torrents = await torrents_of(holder, content(size))
-    _, events = fetch(endpoint, swarm, torrents, tmp_path, holder.swarm.port)
-    await events.finished(torrent.info_hash for torrent in torrents)
-    for torrent in torrents:
-        told = torrent_from_root(torrent.root, torrent.digest, torrent.segment)
-        if not (told.layer):
-            told = add_piece_layer(told, await swarm.piece_layer(torrent.info_hash))
-        assert told == torrent
+    await child.download(local, content(size))
+    for torrent in child.torrents:
+        if pieces_of(torrent.segment) > 1:
+            assert await child.session.piece_layer(torrent.info_hash) == torrent.layer
 
 
-async def test_a_missing_torrent_has_no_piece_layer(
-    endpoint: LocalTracker, holder: Rig, swarm: TorrentSession, tmp_path: Path
-) -> None:
+async def test_a_missing_torrent_has_no_piece_layer(local: Parts, child: Peer) -> None:
     """This holds for a torrent without data, and for one that is not in the session."""
-    first, second, *_ = await torrents_of(holder, DATA)
-    fetch(endpoint, swarm, [first], tmp_path, None)
-    assert await swarm.piece_layer(first.info_hash) == b""
-    assert await swarm.piece_layer(second.info_hash) == b""
+    first, second, *_ = await local.seed(DATA)
+    child.start([first], None)
+    assert await child.session.piece_layer(first.info_hash) == b""
+    assert await child.session.piece_layer(second.info_hash) == b""
 
 
-async def test_wrong_pieces_never_become_a_finished_torrent(
-    endpoint: LocalTracker, holder: Rig, swarm: TorrentSession, tmp_path: Path
-) -> None:
+async def test_wrong_pieces_never_become_a_finished_torrent(local: Parts, child: Peer) -> None:
     """The corrupt peer is detected. A good peer then completes the torrent."""
-    (torrent,) = await torrents_of(holder, content(200_000))
-    directory, events = fetch(endpoint, swarm, [torrent], tmp_path, None)
-    async with connect_corrupt_peer(torrent, LOOPBACK, swarm.port):
-        await events.until(PieceRejected)
-    assert not any(isinstance(event, TorrentFinished) for event in events.seen)
-    introduce(endpoint, torrent, holder.swarm.port)
-    swarm.announce(torrent.info_hash)
-    await events.finished([torrent.info_hash])
-    assert joined(directory, [torrent]) == content(200_000)
+    child.start(await local.seed(SMALL), None)
+    async with connect_corrupt_peer(child.torrents[0], LOOPBACK, child.session.port):
+        await until(lambda: child.seen(PieceRejected))
+    assert not child.seen(TorrentFinished)
+    child.dial(local.session)
+    assert await child.finished() == SMALL
 
 
-async def test_a_seed_whose_file_was_altered_gives_no_wrong_bytes(
-    endpoint: LocalTracker, holder: Rig, swarm: TorrentSession, tmp_path: Path
-) -> None:
-    """Pieces that an earlier process hashed are verified as they are first read, and not sent."""
-    (torrent,) = await torrents_of(holder, content(200_000))
-    directory = blob_directory(holder.root, torrent.digest)
+@pytest.mark.parametrize("hashed_here", [False, True])
+async def test_an_altered_file_never_finishes(local: Parts, child: Peer, hashed_here: bool) -> None:
+    """Pieces that an earlier process hashed are verified as they are first read, and not sent.
+
+    Those that this process hashed are sent without a recheck, and the receiver detects them.
+    """
+    (torrent,) = await local.seed(SMALL)
+    directory = local.cache.directory(torrent.digest)
     await asyncio.to_thread(alter, directory.segment(0))
-    holder.swarm.remove(torrent.info_hash)
-    kept = parse_torrent(torrent.metainfo, torrent.digest, torrent.segment)
-    holder.swarm.seed(kept, directory.path)
-    _, events = fetch(endpoint, swarm, [torrent], tmp_path, holder.swarm.port)
-    with pytest.raises(TimeoutError):
-        await events.until(TorrentFinished, timeout_s=2.0)
-    assert not any(isinstance(event, PieceRejected) for event in events.seen)
-
-
-async def test_a_file_that_this_process_hashed_is_sent_without_a_recheck(
-    endpoint: LocalTracker, holder: Rig, swarm: TorrentSession, tmp_path: Path
-) -> None:
-    """If the file has changed since, the receiver detects the wrong pieces."""
-    (torrent,) = await torrents_of(holder, content(200_000))
-    await asyncio.to_thread(alter, blob_directory(holder.root, torrent.digest).segment(0))
-    _, events = fetch(endpoint, swarm, [torrent], tmp_path, holder.swarm.port)
-    await events.until(PieceRejected)
-    assert not any(isinstance(event, TorrentFinished) for event in events.seen)
+    local.session.remove(torrent.info_hash)
+    local.session.seed(replace(torrent, hashed_here=hashed_here), directory.path)
+    child.start([torrent], local.session)
+    await (until(lambda: child.seen(PieceRejected)) if hashed_here else asyncio.sleep(2.0))
+    assert (bool(child.seen(PieceRejected)), child.seen(TorrentFinished)) == (hashed_here, [])
 
 
 def alter(path: Path) -> None:
@@ -231,46 +188,32 @@ def alter(path: Path) -> None:
         file.write(bytes([byte ^ 1]))
 
 
-async def test_a_torrent_can_be_removed_while_it_downloads(
-    endpoint: LocalTracker, holder: Rig, swarm: TorrentSession, tmp_path: Path
-) -> None:
+async def test_a_torrent_can_be_removed_while_it_downloads(local: Parts, child: Peer) -> None:
     """It causes no more events, and can be added again."""
-    torrents = await torrents_of(holder, DATA)
-    holder.swarm.limit(upload=200_000, download=0)
-    directory, events = fetch(endpoint, swarm, torrents, tmp_path, holder.swarm.port)
-    await events.until(TorrentProgressed)
-    for torrent in torrents:
-        swarm.remove(torrent.info_hash)
-        swarm.remove(torrent.info_hash)
-        assert torrent.info_hash not in swarm
-    heard = len(events.seen)
-    holder.swarm.limit(upload=0, download=0)
-    directory, again = fetch(endpoint, swarm, torrents, tmp_path, holder.swarm.port)
-    await again.finished(torrent.info_hash for torrent in torrents)
-    assert joined(directory, torrents) == DATA
-    assert len(events.seen) == heard
+    local.session.limit(upload=200_000, download=0)
+    child.start(await local.seed(DATA), local.session)
+    await until(lambda: child.seen(TorrentProgressed))
+    for torrent in [*child.torrents] * 2:
+        child.session.remove(torrent.info_hash)
+        assert torrent.info_hash not in child.session
+    events, count = child.events, len(child.events)
+    local.session.limit(upload=0, download=0)
+    child.start(child.torrents, local.session)
+    assert (await child.finished(), len(events)) == (DATA, count)
 
 
-async def test_a_limit_above_32_bits_does_not_overflow(
-    endpoint: LocalTracker, holder: Rig, swarm: TorrentSession, tmp_path: Path
-) -> None:
+async def test_a_limit_above_32_bits_does_not_overflow(local: Parts, child: Peer) -> None:
     """A host with a link of 40 Gbit/s may be given a limit of 5 GB/s."""
-    torrents = await torrents_of(holder, DATA)
-    holder.swarm.limit(upload=2**32 + 1000, download=0)
-    directory, events = fetch(endpoint, swarm, torrents, tmp_path, holder.swarm.port)
-    await events.finished(torrent.info_hash for torrent in torrents)
-    assert joined(directory, torrents) == DATA
+    local.session.limit(upload=2**32 + 1000, download=0)
+    await child.download(local)
 
 
-async def test_a_file_that_cannot_be_written_fails_the_torrent(
-    endpoint: LocalTracker, holder: Rig, swarm: TorrentSession, tmp_path: Path
-) -> None:
+async def test_a_file_that_cannot_be_written_fails_the_torrent(local: Parts, child: Peer) -> None:
     """The event says that the cause is not a full disk."""
-    (torrent,) = await torrents_of(holder, content(200_000))
-    (directory_for(tmp_path, torrent.digest) / torrent.name).mkdir()
-    _, events = fetch(endpoint, swarm, [torrent], tmp_path, holder.swarm.port)
-    failed = await events.until(TorrentFailed)
-    assert isinstance(failed, TorrentFailed)
+    (torrent,) = await local.seed(SMALL)
+    (child.directory / torrent.name).mkdir()
+    child.start([torrent], local.session)
+    failed, *_ = await until(lambda: child.seen(TorrentFailed))
     assert not isinstance(failed.error, NoSpace)
 
 
@@ -279,112 +222,95 @@ async def test_a_port_in_use_names_the_flag() -> None:
     with socket.create_server((LOOPBACK, 0)) as other:
         port = other.getsockname()[1]
         with pytest.raises(StartError, match=rf"{port}.*--torrent-port"):
-            await TorrentSession(swarm_config(port)).__aenter__()
+            await TorrentSession(session_config(port)).__aenter__()
 
 
 async def test_the_port_is_free_again_after_the_session() -> None:
-    async with TorrentSession(swarm_config()) as first:
+    async with TorrentSession(session_config()) as first:
         port = first.port
         assert port > 0
-    async with TorrentSession(swarm_config(port)) as second:
+    async with TorrentSession(session_config(port)) as second:
         assert second.port == port
 
 
-async def test_no_connection_stays_open_after_the_last_transfer(
-    endpoint: LocalTracker, holder: Rig, swarm: TorrentSession, tmp_path: Path
-) -> None:
-    torrents = await torrents_of(holder, DATA)
-    _, events = fetch(endpoint, swarm, torrents, tmp_path, holder.swarm.port)
-    await events.finished(torrent.info_hash for torrent in torrents)
-
-    async def closed() -> bool:
-        return not swarm.connections.latest(1000)
-
-    await until(closed, what="all connections to be closed", timeout=25)
+async def test_no_connection_stays_open_after_the_last_transfer(local: Parts, child: Peer) -> None:
+    await child.download(local)
+    await until(lambda: not child.session.connections.latest(1000), timeout=25)
 
 
-async def test_a_session_can_stop_while_it_transfers(
-    endpoint: LocalTracker, holder: Rig, tmp_path: Path
-) -> None:
-    """It stops quickly and leaves no thread behind."""
-    torrents = await torrents_of(holder, DATA)
-    holder.swarm.limit(upload=200_000, download=0)
-    async with asyncio.timeout(60), TorrentSession(swarm_config()) as swarm:
-        _, events = fetch(endpoint, swarm, torrents, tmp_path, holder.swarm.port)
-        await events.until(TorrentProgressed)
+async def test_a_session_can_stop_while_it_transfers(local: Parts, child: Peer) -> None:
+    local.session.limit(upload=200_000, download=0)
+    child.start(await local.seed(DATA), local.session)
+    await until(lambda: child.seen(TorrentProgressed))
+    await asyncio.wait_for(child.session.__aexit__(), 60)
 
 
 @pytest.mark.alone
-async def test_stopping_does_not_block_the_event_loop(
-    endpoint: LocalTracker, holder: Rig, tmp_path: Path
-) -> None:
+async def test_stopping_does_not_block_the_event_loop(local: Parts, child: Peer) -> None:
     """libtorrent sends its ``stopped`` announce to a tracker that does not answer."""
-    torrents = await torrents_of(holder, DATA)
-    gaps: list[float] = []
-
-    async def measure_gaps() -> None:
-        loop = asyncio.get_running_loop()
-        while True:
-            before = loop.time()
-            await asyncio.sleep(0.01)
-            gaps.append(loop.time() - before)
-
+    await child.download(local)
     with socket.create_server((LOOPBACK, 0)) as silent:
-        tracker = f"http://{LOOPBACK}:{silent.getsockname()[1]}/announce"
-        async with TorrentSession(swarm_config()) as swarm:
-            _, events = fetch(endpoint, swarm, torrents, tmp_path, holder.swarm.port)
-            await events.until(TorrentFinished)
-            for torrent in torrents:
-                swarm.start(torrent.info_hash, [tracker])
-            measuring = asyncio.create_task(measure_gaps())
-            await asyncio.sleep(0.05)
+        url = f"http://{LOOPBACK}:{silent.getsockname()[1]}/announce"
+        for torrent in child.torrents:
+            child.session.start(torrent.info_hash, url)
         await asyncio.sleep(0.05)
-        measuring.cancel()
-    assert max(gaps) < 0.9  # it waits for a second
+        stopping = asyncio.create_task(child.session.__aexit__())
+        while not stopping.done():
+            before = monotonic()
+            await asyncio.sleep(0.01)
+            assert monotonic() - before < 0.9  # it waits for a second
 
 
 @pytest.mark.alone
-@pytest.mark.parametrize("direction", ["upload", "download"])
+@pytest.mark.parametrize("limits", [Limits(upload=2 * MIB), Limits(download=2 * MIB)])
 async def test_limits_apply_to_peers_on_this_host(
-    endpoint: LocalTracker, holder: Rig, swarm: TorrentSession, tmp_path: Path, direction: str
+    local: Parts, child: Peer, limits: Limits
 ) -> None:
-    limit, up = 2 * MIB, direction == "upload"
-    limited = holder.swarm if up else swarm
-    limits = Limits(upload=limit) if up else Limits(download=limit)
+    limited = local.session if limits.upload else child.session
     limiter = BandwidthLimiter(limits, lambda up, down: limited.limit(upload=up, download=down))
-    totals: list[int] = []
-    limited.on_traffic += [
-        limiter.on_traffic,
-        lambda traffic: totals.append(traffic.sent if up else traffic.received),
-    ]
+    totals: list[Traffic] = []
+    limited.on_traffic += [limiter.on_traffic, totals.append]
     limited.watch_traffic(ADJUST_INTERVAL_S)
     limiter.start()
-    torrents = await torrents_of(holder, content(14 * MIB))  # each has a connection, from the start
-    _, events = fetch(endpoint, swarm, torrents, tmp_path, holder.swarm.port)
-    await events.until(TorrentProgressed)
-    await asyncio.sleep(1.0)
-    before, started = await moved(limited, totals)
-    await asyncio.sleep(4.0)
-    after, stopped = await moved(limited, totals)
-    rate = (after - before) / (stopped - started)
-    assert 0.7 <= rate / limit <= 1.2
+
+    async def moved_after(seconds: float) -> tuple[int, float]:
+        await asyncio.sleep(seconds)
+        await limited.refresh_traffic()
+        return totals[-1].sent if limits.upload else totals[-1].received, monotonic()
+
+    child.start(await local.seed(content(14 * MIB)), local.session)  # a connection for each
+    await until(lambda: child.seen(TorrentProgressed))
+    (before, started), (after, stopped) = await moved_after(1.0), await moved_after(4.0)
+    assert 0.7 <= (after - before) / (stopped - started) / (2 * MIB) <= 1.2
 
 
-async def moved(swarm: TorrentSession, totals: list[int]) -> tuple[int, float]:
-    """Bytes on the wire up to now, and the time."""
-    await swarm.refresh_traffic()
-    return totals[-1], asyncio.get_running_loop().time()
+async def test_traffic_totals_are_current_when_requested(local: Parts, child: Peer) -> None:
+    totals: list[Traffic] = []
+    child.session.on_traffic.append(totals.append)
+    await child.download(local)
+    await child.session.refresh_traffic()
+    assert totals[-1].received > totals[-1].received_payload >= len(DATA)
 
 
-async def test_traffic_totals_are_current_when_requested(
-    endpoint: LocalTracker, holder: Rig, swarm: TorrentSession, tmp_path: Path
+async def test_the_peers_of_an_announce_reply_are_dialled_at_once(
+    local: Parts, child: Peer
 ) -> None:
-    told: list[Traffic] = []
-    swarm.on_traffic.append(told.append)
-    torrents = await torrents_of(holder, DATA)
-    _, events = fetch(endpoint, swarm, torrents, tmp_path, holder.swarm.port)
-    await events.finished(torrent.info_hash for torrent in torrents)
-    await swarm.refresh_traffic()
-    assert told[-1].received_payload >= len(DATA)
-    assert told[-1].received > told[-1].received_payload
-    assert hashlib.sha256(DATA).hexdigest() == torrents[0].digest[7:]
+    """A download ends well within libtorrent's one-second tick; on a busy machine not each does."""
+    for attempt in range(30):
+        begun = monotonic()
+        await child.download(local, content(200_000, attempt))
+        if monotonic() - begun < 0.7:
+            return
+    pytest.fail("every download has waited for a tick")
+
+
+async def test_a_node_with_an_external_address_dials_no_loopback_peers(
+    local: Parts, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("DEBUG", "eagle_node.torrent.session")
+    async with running_peer(tmp_path / "elsewhere", own_host="192.0.2.1") as elsewhere:
+        elsewhere.start(await local.seed(SMALL), local.session)
+        await until(lambda: "received peers: 1" in caplog.text)
+        await asyncio.sleep(0.3)
+        assert not local.session.connections.latest(1)
+        assert not elsewhere.seen(TorrentFinished)

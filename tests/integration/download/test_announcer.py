@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from pathlib import Path
 
 import pytest
 
@@ -13,9 +12,12 @@ from eagle_node.download.announcer import Announcer
 from eagle_node.download.download import Download
 from eagle_node.tracker.client import TrackerClient
 from eagle_node.tracker.messages import Announcement, PlanRequest, unpack
-from tests.integration.torrent.rig import rig, torrents_of
+from tests.integration.download.builders import (
+    Parts,
+    add_segment,
+)
 from tests.integration.tracker.support import tracker
-from tests.unit.cache.builders import content, write_segment
+from tests.unit.cache.builders import content
 from tests.unit.tracker.builders import node, node_id
 
 DATA = content(1_000_000)
@@ -28,15 +30,11 @@ async def planned(client: TrackerClient, number: int) -> list[str]:
     return [peer.node_id for peers in plan.stripes for peer in peers]
 
 
-async def test_a_node_that_stops_is_in_no_plan_any_more(tmp_path: Path) -> None:
+async def test_a_node_that_stops_is_in_no_plan_any_more(local: Parts) -> None:
     """It tells the tracker. A killed node would expire only after two intervals."""
-    async with (
-        rig(tmp_path) as holder,
-        tracker() as server,
-        TrackerClient([server.url]) as client,
-    ):
-        await torrents_of(holder, DATA)
-        announcing = Announcer(lambda: node(1), client, holder.downloads, 30.0)
+    async with tracker() as server, TrackerClient([server.url]) as client:
+        await local.seed(DATA)
+        announcing = Announcer(lambda: node(1), client, local.downloads, 30.0)
         running = asyncio.create_task(announcing.run(), name="announcing")
         await announcing.report_soon()
         assert node_id(1) in await planned(client, 2)
@@ -45,12 +43,9 @@ async def test_a_node_that_stops_is_in_no_plan_any_more(tmp_path: Path) -> None:
         assert node_id(1) not in await planned(client, 3)
 
 
-async def test_stopping_does_not_wait_for_trackers_that_are_gone(tmp_path: Path) -> None:
-    async with (
-        rig(tmp_path) as holder,
-        TrackerClient(["http://127.0.0.1:9"]) as client,
-    ):
-        announcing = Announcer(lambda: node(1), client, holder.downloads, 30.0)
+async def test_stopping_does_not_wait_for_trackers_that_are_gone(local: Parts) -> None:
+    async with TrackerClient(["http://127.0.0.1:9"]) as client:
+        announcing = Announcer(lambda: node(1), client, local.downloads, 30.0)
         running = asyncio.create_task(announcing.run(), name="announcing")
         await announcing.report_soon()
         running.cancel()
@@ -73,7 +68,7 @@ class Listener(TrackerClient):
 
 
 async def test_progress_is_announced_periodically_and_completion_at_once(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    local: Parts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """In a wave, the announcements of all nodes share one tracker's link."""
     monkeypatch.setattr(announcer, "_BATCH_S", 0.01)
@@ -85,17 +80,14 @@ async def test_progress_is_announced_periodically_and_completion_at_once(
         partial_blob = await download.begin(len(DATA))
         for index in partial_blob.missing():
             await may_write.acquire()
-            download.partial_blob.reserve([index])
-            write_segment(partial_blob, DATA, index)
-            await download.segment_written(index)
+            await add_segment(download, DATA, index)
             written.put_nowait(index)
 
-    async with rig(tmp_path) as here, asyncio.timeout(60):
+    async with asyncio.timeout(60):
         listener = Listener()
-        announcing = Announcer(lambda: node(1), listener, here.downloads, 1e6)
+        announcing = Announcer(lambda: node(1), listener, local.downloads, 1e6)
         running = asyncio.create_task(announcing.run(), name="announcing")
-        download = await here.downloads.start(digest_of(DATA), source, whole=True)
-        assert download is not None
+        await local.start(DATA, source)
         assert await listener.heard.get() == 0
         for _ in range(2):
             may_write.release()

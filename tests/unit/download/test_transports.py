@@ -10,8 +10,8 @@ import pytest
 
 from eagle_node.common.values import InfoHash, NodeId
 from eagle_node.config.config import Config
-from eagle_node.download.context import FailedHolders
 from eagle_node.download.download import Download
+from eagle_node.download.p2p_source import window_within
 from eagle_node.download.plan_follower import PlanFollower
 from eagle_node.download.transports import CHANGE_PARENT_S, QUIET_S, SegmentTransfers
 from eagle_node.torrent.session import TorrentProgressed
@@ -33,16 +33,13 @@ class Scenario:
         context: Any = SimpleNamespace(
             own_node=SimpleNamespace(node_id=NodeId("f" * 32), info=lambda: None),
             config=Config(transport="bittorrent"),
-            failed_holders=FailedHolders(),
             clock=lambda: self.now,
             session=SimpleNamespace(
                 prepare=lambda *_, **__: None,
                 start=lambda *_: None,
                 announce=lambda info_hash: self.announced.append(info_hash[0]),
             ),
-            local_tracker=SimpleNamespace(
-                url="", add=lambda info_hash, peers: self.offers.update({info_hash[0]: peers})
-            ),
+            local_tracker=SimpleNamespace(url="", peers=self.offers),
             tracker=SimpleNamespace(plan=self._plan),
         )
         self.partial_blob: Any = SimpleNamespace(
@@ -51,6 +48,7 @@ class Scenario:
             have=(),
             all_requested=True,
             writing=set(),
+            reserve=lambda _: None,
             directory=SimpleNamespace(path=None),
         )
         download = SimpleNamespace(
@@ -58,7 +56,6 @@ class Scenario:
             partial_blob=self.partial_blob,
             announced={index: SimpleNamespace(info_hash=bytes([index])) for index in (0, 1)},
             downloading={},
-            reserve=lambda *_: None,
         )
         self.planned: Sequence[PeerAddress] = ()
         self.plans = PlanFollower(context)
@@ -72,7 +69,7 @@ class Scenario:
         for index in (0, 1):
             self.torrents.prepare(index)
             self.torrents.start(index)
-            assert self.offers.get(index, []) == [*parents]
+            assert self.offers.get(bytes([index]), []) == [*parents]
 
     async def plan(self, *parents: PeerAddress) -> None:
         """The tracker names a parent."""
@@ -95,7 +92,7 @@ async def test_a_stalled_segment_switches_to_the_planned_parent(scenario: Scenar
     scenario.torrents.progressed(1, TorrentProgressed(InfoHash(b""), 16384))
     scenario.torrents.follow_plan()
     assert scenario.announced == [0]
-    assert scenario.offers[0] == [NEW]
+    assert scenario.offers[b"\0"] == [NEW]
     scenario.now = 1.9 * QUIET_S
     scenario.torrents.follow_plan()
     assert scenario.announced == [0]
@@ -121,7 +118,7 @@ async def test_a_progressing_segment_switches_after_a_grace_period(scenario: Sce
         scenario.torrents.progressed(1, TorrentProgressed(InfoHash(b""), 1 + int(moment * 16384)))
         scenario.torrents.follow_plan()
         assert (1 in scenario.announced) is (moment >= CHANGE_PARENT_S)
-    assert scenario.offers[1] == [NEW]
+    assert scenario.offers[b"\1"] == [NEW]
     scenario.now = 10.0
     scenario.torrents.progressed(1, TorrentProgressed(InfoHash(b""), 1 << 20))
     scenario.torrents.follow_plan()
@@ -150,12 +147,20 @@ async def test_a_segment_started_without_a_parent_switches_to_the_planned_one() 
     scenario.torrents.follow_plan()
     await scenario.plan(NEW)
     scenario.torrents.follow_plan()
-    assert scenario.offers == {0: [NEW], 1: [NEW]}
+    assert [*scenario.offers.values()] == [[NEW], [NEW]]
 
 
 async def test_a_dead_parent_is_dropped_even_without_a_replacement(scenario: Scenario) -> None:
     """Otherwise each failed probe would restart the timeout."""
     assert scenario.torrents.parent_of(0) == OLD
-    scenario.torrents.parent_gone(OLD)
+    scenario.torrents.parent_unreachable(OLD)
     await scenario.plan()
     assert scenario.torrents.parent_of(0) is None
+
+
+@pytest.mark.parametrize(
+    ("limit", "window"), [(0, 6), (100_000, 1), (1_999_999, 1), (3_000_000, 3), (50_000_000, 6)]
+)
+def test_a_slow_download_has_few_torrents_at_a_time(limit: int, window: int) -> None:
+    """Many would all be silent while they wait for their share of the limit."""
+    assert window_within(limit, 6) == window

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from pathlib import Path
 
 import pytest
 from aiohttp import web
@@ -12,26 +11,30 @@ from eagle_node.common.errors import Unavailable
 from eagle_node.common.metrics import Metrics, total
 from eagle_node.download.bandwidth_probe import MAX_RATE, BandwidthProbe, measure_bandwidth
 from eagle_node.tracker.messages import PeerAddress
-from tests.integration.torrent.rig import LOOPBACK, own_node, rig
-from tests.integration.torrent.test_http import answering, reading, service, serving
+from tests.integration.download.builders import (
+    LOOPBACK,
+    Parts,
+    own_node,
+    segment_client,
+    serving,
+)
 from tests.unit.tracker.builders import node_id
 
 ELSEWHERE = "127.0.0.2"
 """An address that counts as another host."""
 
 
-async def test_a_probe_respects_the_limits_of_both_ends(tmp_path: Path) -> None:
+async def test_a_probe_respects_the_limits_of_both_ends(local: Parts) -> None:
     """A fast link gives the maximum rate, also with concurrent probes. No blob data is sent."""
-    async with rig(tmp_path) as holder:
-        async with serving(service(holder)) as at:
-            async with reading() as client:
-                rates = await asyncio.gather(*(measure_bandwidth(client, at) for _ in range(3)))
-                assert all(0 < rate <= MAX_RATE for rate in rates)
-            async with reading(download=1_000_000) as client:
-                assert 0 < await measure_bandwidth(client, at) < MAX_RATE / 4
-        async with serving(service(holder, upload=400_000)) as at, reading() as client:
+    async with serving(local.segment_server()) as at:
+        async with segment_client() as client:
+            rates = await asyncio.gather(*(measure_bandwidth(client, at) for _ in range(3)))
+            assert all(0 < rate <= MAX_RATE for rate in rates)
+        async with segment_client(download=1_000_000) as client:
             assert 0 < await measure_bandwidth(client, at) < MAX_RATE / 4
-        assert total(holder.metrics.peer_upload_bytes) == 0
+    async with serving(local.segment_server(upload=400_000)) as at, segment_client() as client:
+        assert 0 < await measure_bandwidth(client, at) < MAX_RATE / 4
+    assert total(local.metrics.peer_upload_bytes) == 0
 
 
 async def test_a_probe_fails_if_the_peer_sends_no_data() -> None:
@@ -40,21 +43,20 @@ async def test_a_probe_fails_if_the_peer_sends_no_data() -> None:
     async def refuse(_: web.Request) -> web.Response:
         raise web.HTTPNotFound
 
-    async with reading() as client:
-        async with serving(answering(refuse)) as at:
+    async with segment_client() as client:
+        async with serving(refuse) as at:
             with pytest.raises(Unavailable, match="404"):
                 await measure_bandwidth(client, at)
         with pytest.raises(Unavailable, match="refused"):
             await measure_bandwidth(client, at)
 
 
-async def test_a_node_measures_when_nothing_uses_its_link(tmp_path: Path) -> None:
+async def test_a_node_measures_when_nothing_uses_its_link(local: Parts) -> None:
     """It records results and failures, and skips nodes on its own host."""
     busy, metrics = True, Metrics()
     async with (
-        rig(tmp_path) as holder,
-        serving(service(holder), host=ELSEWHERE) as other,
-        reading() as client,
+        serving(local.segment_server(), host=ELSEWHERE) as other,
+        segment_client() as client,
     ):
         links = BandwidthProbe(
             own_node=own_node(),

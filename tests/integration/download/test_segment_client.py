@@ -12,12 +12,12 @@ from pathlib import Path
 import pytest
 from aiohttp import ClientPayloadError
 
+from eagle_node.cache.partial_blob import RangeWriter
 from eagle_node.common.errors import DigestMismatch, NoSpace, Unavailable
 from eagle_node.common.layout import layout_of
-from eagle_node.common.net import Address
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import RateLimit, background
-from eagle_node.common.values import digest_of
+from eagle_node.common.values import NodeId, digest_of
 from eagle_node.download.download import Download
 from eagle_node.download.segment_client import (
     BadResponse,
@@ -31,8 +31,14 @@ from eagle_node.torrent.metainfo import (
     torrent_from_piece_layer,
     torrent_from_root,
 )
-from tests.integration.torrent.rig import LOOPBACK, Script, rig
-from tests.integration.torrent.test_http import reading, service, serving
+from eagle_node.tracker.messages import PeerAddress
+from tests.integration.download.builders import (
+    LOOPBACK,
+    Parts,
+    Script,
+    segment_client,
+    serving,
+)
 from tests.support.waiting import until
 from tests.unit.cache.builders import content
 
@@ -42,6 +48,7 @@ PIECE = SEGMENT.piece_length
 LAYER = piece_layer(leaf_hashes(memoryview(DATA)), PIECE)
 TORRENT = torrent_from_piece_layer(LAYER, digest_of(DATA), SEGMENT)
 OTHER = torrent_from_piece_layer(LAYER[::-1], TORRENT.digest, SEGMENT)
+PEER = PeerAddress(node_id=NodeId(""), host=LOOPBACK, port=1, http_port=1)
 ANNOUNCED = torrent_from_root(TORRENT.root, TORRENT.digest, SEGMENT)
 
 
@@ -55,7 +62,7 @@ async def downloading(
     connected: socket.socket, request: SegmentRequest, limit: RateLimit | None = None
 ) -> AsyncIterator[asyncio.Task[None]]:
     limit = limit or RateLimit(0)
-    connection = SegmentConnection(Address(LOOPBACK, 1), len(DATA), limit, lambda *_: None)
+    connection = SegmentConnection(PEER, len(DATA), limit, lambda *_: None)
     connection.request(request)
     with connected:
         async with asyncio.timeout(60), background(connection.run(connected), name="run") as task:
@@ -105,57 +112,48 @@ async def test_a_full_disk_is_not_the_fault_of_the_parent() -> None:
 async def test_a_connection_closes_while_it_waits_for_the_download_limit(tmp_path: Path) -> None:
     """The wait would take an hour."""
     (ours, theirs), limit = socket.socketpair(), RateLimit(1)
-
-    async def is_waiting() -> bool:
-        return limit.waiting > 0
-
     with theirs:
         theirs.sendall(head() + DATA[:PIECE])
         async with downloading(ours, SegmentRequest(ANNOUNCED, tmp_path / "segment", 0), limit):
-            await until(is_waiting, what="the limit to apply")
+            await until(lambda: limit.waiting, what="the limit to apply")
     assert not limit.waiting
 
 
-async def test_a_parent_passes_on_pieces_as_it_verifies_them(tmp_path: Path) -> None:
+async def test_a_parent_passes_on_pieces_as_it_verifies_them(local: Parts, tmp_path: Path) -> None:
     """It says when it has none yet. Another source then completes the segment in another file."""
-    source = Script(DATA)
-    source.may_write.clear()
+    source = Script(DATA, before="write")
     request = SegmentRequest(ANNOUNCED, tmp_path / "segment", 0)
 
-    async def has(available: int, verified: int) -> bool:
+    def has(available: int, verified: int) -> bool:
         return (request.available, request.verified) == (available, verified)
 
-    async with rig(tmp_path / "parent") as parent, serving(service(parent)) as at:
-        download = await parent.downloads.start(TORRENT.digest, source, whole=True)
-        assert download is not None
+    async with serving(local.segment_server()) as at:
+        download = await local.start(DATA, source)
         directory = (await download.wait_opened()).directory
         download.add_announced(ANNOUNCED)
-        async with reading() as client, downloading(await client.connect(at), request):
+        async with segment_client() as client, downloading(await client.connect(at), request):
             await until(lambda: has(0, 0), what="102 Processing")
             directory.piece_file(0).write_bytes(DATA[:PIECE] + bytes(PIECE))
             download.pieces_verified(TORRENT, PIECE)
             await until(lambda: has(PIECE, PIECE), what="the first piece")
-            source.may_write.set()
+            source.proceed()
             await until(lambda: has(PIECE, len(DATA)), what="the other pieces")
     assert request.path.read_bytes() == DATA
 
 
-async def test_a_download_fails_if_clients_have_read_pieces_of_other_bytes(tmp_path: Path) -> None:
+async def test_a_download_fails_if_clients_have_read_pieces_of_other_bytes(local: Parts) -> None:
     """The digest would not show it, because the next source replaces these pieces on disk."""
-    source = Script(DATA)
-    source.may_write.clear()
-    async with rig(tmp_path) as node:
-        download = await node.downloads.start(TORRENT.digest, source, whole=True)
-        assert download is not None
-        await download.wait_opened()
-        download.pieces_verified(OTHER, PIECE)
-        download.make_pieces_readable(0)
-        source.may_write.set()
-        with pytest.raises(DigestMismatch, match="differ in segment 0"):
-            await download.wait_finished()
+    source = Script(DATA, before="write")
+    download = await local.start(DATA, source)
+    await download.wait_opened()
+    download.pieces_verified(OTHER, PIECE)
+    download.make_pieces_readable(0)
+    source.proceed()
+    with pytest.raises(DigestMismatch, match="differ in segment 0"):
+        await download.wait_finished()
 
 
-async def test_pieces_of_a_failed_download_are_not_resumed(tmp_path: Path) -> None:
+async def test_pieces_of_a_failed_download_are_not_resumed(local: Parts) -> None:
     """Their hashes may have been wrong, and the next download could not tell."""
 
     async def fail(download: Download) -> None:
@@ -164,18 +162,14 @@ async def test_pieces_of_a_failed_download_are_not_resumed(tmp_path: Path) -> No
         download.make_pieces_readable(0)
         raise Unavailable("no source is left")
 
-    async with rig(tmp_path) as node:
-        download = await node.downloads.start(TORRENT.digest, fail, whole=True)
-        assert download is not None
-        with pytest.raises(Unavailable):
-            await download.wait_finished()
-        assert not list(
-            (await node.cache.begin(TORRENT.digest, len(DATA))).directory.path.iterdir()
-        )
+    download = await local.start(DATA, fail)
+    with pytest.raises(Unavailable):
+        await download.wait_finished()
+    assert not list((await local.cache.begin(TORRENT.digest, len(DATA))).directory.path.iterdir())
 
 
 async def test_a_segment_may_finish_over_http_after_another_source_has_completed_it(
-    tmp_path: Path,
+    local: Parts,
 ) -> None:
     """Its piece file is gone by then."""
 
@@ -184,32 +178,28 @@ async def test_a_segment_may_finish_over_http_after_another_source_has_completed
         download.pieces_verified(TORRENT, len(DATA))
         assert download.promote(0) == TORRENT
 
-    async with rig(tmp_path) as node:
-        download = await node.downloads.start(TORRENT.digest, twice, whole=True)
-        assert download is not None
-        await download.wait_finished()
+    download = await local.start(DATA, twice)
+    await download.wait_finished()
 
 
-async def test_a_child_gets_no_bytes_of_a_segment_with_another_info_hash(tmp_path: Path) -> None:
+async def test_a_child_gets_no_bytes_of_a_segment_with_another_info_hash(local: Parts) -> None:
     """A seeder has announced other bytes. The registry then sends a range, and the segment."""
-    source = Script(DATA)
-    source.may_write.clear()
+    source = Script(DATA, before="write")
     path = segment_path(OTHER.digest, 0, OTHER.info_hash)
-    async with rig(tmp_path) as parent, serving(service(parent)) as at, reading() as client:
-        download = await parent.downloads.start(TORRENT.digest, source, whole=True)
-        assert download is not None
+    async with serving(local.segment_server()) as at, segment_client() as client:
+        download = await local.start(DATA, source)
         (await download.wait_opened()).directory.piece_file(0).write_bytes(bytes(PIECE))
         download.pieces_verified(OTHER, PIECE)
         with RangeWriter(download.partial_blob, ByteRange(0, PIECE)) as writer:
             await writer.write(DATA)
         async with client.get(at, path) as answer:
             assert await answer.content.readexactly(PIECE) == bytes(PIECE)
-            source.may_write.set()
+            source.proceed()
             with pytest.raises(ClientPayloadError):
                 await answer.content.readany()
 
 
-async def test_a_late_range_does_not_change_a_complete_segment(tmp_path: Path) -> None:
+async def test_a_late_range_does_not_change_a_complete_segment(local: Parts) -> None:
     """Its writer is still open when the pieces of the segment are complete."""
 
     async def overtake(download: Download) -> None:
@@ -222,8 +212,6 @@ async def test_a_late_range_does_not_change_a_complete_segment(tmp_path: Path) -
             await partial_blob.wait_readable(len(DATA) - 1, len(DATA))  # the digest is verified
             await writer.write(bytes(PIECE))
 
-    async with rig(tmp_path) as node:
-        download = await node.downloads.start(TORRENT.digest, overtake, whole=True)
-        assert download is not None
-        await download.wait_finished()
-        assert await node.cache.verify(TORRENT.digest)
+    download = await local.start(DATA, overtake)
+    await download.wait_finished()
+    assert await local.cache.verify(TORRENT.digest)

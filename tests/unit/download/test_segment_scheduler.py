@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Self
+from typing import Any, Self
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
-from eagle_node.common.errors import Denied, DigestMismatch, EagleError, Unavailable
+from eagle_node.common.errors import Denied, DigestMismatch, EagleError, Unavailable, Unreachable
 from eagle_node.common.net import Address
 from eagle_node.download.seeder_failover import (
     ELECTION_S,
@@ -35,6 +37,7 @@ PROBE_S = 0.02
 STALL = 3.0
 DENIED = Denied("no", status=401, code="UNAUTHORIZED")
 BROKEN = Unavailable("the connection broke")
+UNREACHABLE = Unreachable("nobody answers")
 WRONG = DigestMismatch("the bytes are others")
 
 
@@ -52,8 +55,8 @@ class Scenario:
         elected: bool = False,
     ) -> None:
         self.now = 100.0
-        self.turn = SeederOrder(before=(A, B, C)[:seeders], is_seeder=is_seeder)
-        self.failover = SeederFailover(lambda: self.turn, elected=elected, clock=lambda: self.now)
+        self.order = SeederOrder(before=(A, B, C)[:seeders], is_seeder=is_seeder)
+        self.failover = SeederFailover(lambda: self.order, elected=elected, clock=lambda: self.now)
         self.scheduler = SegmentScheduler(
             self.failover, window=window, source_timeout_s=STALL, clock=lambda: self.now
         )
@@ -76,13 +79,13 @@ class Scenario:
         """The seeder sends the metainfo of segments."""
         return [action for index in indices for action in self.scheduler.metainfo_arrived(index)]
 
-    def seeder_gone(self) -> list[Action]:
+    def seeder_dies(self) -> list[Action]:
         """The seeder becomes unreachable."""
-        return self.scheduler.stream_ended(Unavailable("nobody answers"), gone=True)
+        return self.scheduler.stream_ended(UNREACHABLE)
 
     def elect(self, *seeders: Address, is_seeder: bool = False) -> list[Action]:
         """Change the elected seeders."""
-        self.turn = SeederOrder(before=seeders, is_seeder=is_seeder)
+        self.order = SeederOrder(before=seeders, is_seeder=is_seeder)
         step = self.failover.refresh()
         return [] if step is None else [step]
 
@@ -97,6 +100,14 @@ class Scenario:
                 if isinstance(action, FallBackToOrigin):
                     return actions
         return actions
+
+
+def downloading(*announced: int, **options: Any) -> Scenario:
+    """A download that has its layout, its plan, and the metainfo of these segments."""
+    scenario = Scenario(**options)
+    scenario.lay_out()
+    scenario.metainfo(*announced)
+    return scenario
 
 
 def started(actions: Sequence[Action]) -> list[int]:
@@ -132,8 +143,7 @@ def test_an_empty_blob_is_finished_at_once() -> None:
 
 def test_segments_start_in_the_order_in_which_they_are_wanted() -> None:
     """A range comes before the rest."""
-    scenario = Scenario()
-    scenario.lay_out()
+    scenario = downloading()
     scenario.scheduler.requests_changed((5, 6, 0, 1, 2, 3, 4, 7))
     actions = scenario.metainfo(0, 1, 5)
     assert started(actions) == [0, 1]
@@ -142,8 +152,7 @@ def test_segments_start_in_the_order_in_which_they_are_wanted() -> None:
 
 def test_at_most_the_window_is_active_and_a_few_more_are_prepared() -> None:
     """Children may connect to segments that this node has not begun to fetch."""
-    scenario = Scenario(segments=40, window=3)
-    scenario.lay_out()
+    scenario = downloading(segments=40, window=3)
     actions = scenario.metainfo(*range(40))
     assert started(actions) == [0, 1, 2]
     assert prepared(actions) == list(range(3 + LOOKAHEAD))
@@ -152,8 +161,7 @@ def test_at_most_the_window_is_active_and_a_few_more_are_prepared() -> None:
 
 
 def test_a_download_finishes_when_all_wanted_segments_are_complete() -> None:
-    scenario = Scenario(have=[3])
-    scenario.lay_out()
+    scenario = downloading(have=[3])
     scenario.scheduler.requests_changed((1, 3))
     scenario.metainfo(0, 1)
     assert scenario.scheduler.segment_arrived(0) == []
@@ -162,9 +170,7 @@ def test_a_download_finishes_when_all_wanted_segments_are_complete() -> None:
 
 def test_each_stall_escalates_to_the_next_fallback() -> None:
     """The order is: next parent, all peers of the plan, next seeder, origin."""
-    scenario = Scenario(seeders=2)
-    scenario.lay_out()
-    scenario.metainfo(0, 1)
+    scenario = downloading(0, 1, seeders=2)
     assert scenario.quiet(STALL) == [RequestPlan(parent_failed=True)]
     assert scenario.quiet(STALL) == [RequestPlan(parent_failed=True), ConnectToAllPeers()]
     assert scenario.quiet(STALL) == [ConnectToAllPeers(), OpenStream(B)]
@@ -177,9 +183,7 @@ def test_each_stall_escalates_to_the_next_fallback() -> None:
 def test_any_progress_resets_the_escalation(
     progress: Callable[[SegmentScheduler, int], object],
 ) -> None:
-    scenario = Scenario()
-    scenario.lay_out()
-    scenario.metainfo(0, 1, 2)
+    scenario = downloading(0, 1, 2)
     assert scenario.quiet(2 * STALL)[-1] == ConnectToAllPeers()
     progress(scenario.scheduler, 0)
     assert scenario.quiet(STALL - 0.25) == []
@@ -188,9 +192,7 @@ def test_any_progress_resets_the_escalation(
 
 def test_a_source_that_sends_a_few_bytes_now_and_then_is_given_up() -> None:
     """Its readers would wait for minutes until a segment is whole."""
-    scenario = Scenario(segments=2, seeders=1)
-    scenario.lay_out()
-    scenario.metainfo(0, 1)
+    scenario = downloading(0, 1, segments=2, seeders=1)
     actions: list[Action] = []
     for _ in range(8):
         scenario.scheduler.bytes_arrived(0, 16 << 10)
@@ -199,9 +201,7 @@ def test_a_source_that_sends_a_few_bytes_now_and_then_is_given_up() -> None:
 
 
 def test_seeder_messages_are_no_progress_while_the_parent_stalls() -> None:
-    scenario = Scenario()
-    scenario.lay_out()
-    scenario.metainfo(0, 1)
+    scenario = downloading(0, 1)
     actions: list[Action] = []
     for index in range(2, 8):
         actions += scenario.wait(STALL / 4).scheduler.metainfo_arrived(index)
@@ -212,8 +212,7 @@ def test_seeder_messages_are_no_progress_while_the_parent_stalls() -> None:
 
 def test_a_seeder_that_fetches_is_waited_for() -> None:
     """While no segment is ready, its progress at the origin counts as progress."""
-    scenario = Scenario()
-    scenario.lay_out()
+    scenario = downloading()
     for received in range(1, 20):
         scenario.failover.heartbeat(received << 20)
         assert scenario.quiet(STALL) == []
@@ -225,8 +224,7 @@ def test_a_seeder_that_fetches_is_waited_for() -> None:
 
 
 def test_a_seeder_that_is_queued_at_the_origin_is_alive() -> None:
-    scenario = Scenario()
-    scenario.lay_out()
+    scenario = downloading()
     for _ in range(20):
         scenario.failover.heartbeat(0, queued=True)
         assert scenario.quiet(STALL) == []
@@ -234,9 +232,7 @@ def test_a_seeder_that_is_queued_at_the_origin_is_alive() -> None:
 
 def test_a_parent_without_data_gets_more_time_and_no_complaint() -> None:
     """The fault is further up the chain, where the faulty node's own child reports it."""
-    scenario = Scenario()
-    scenario.lay_out()
-    scenario.metainfo(0, 1)
+    scenario = downloading(0, 1)
     scenario.scheduler.bytes_arrived(0)
     assert scenario.quiet(STALL, ParentState.NOTHING_NEW) == []
     assert scenario.quiet(STALL, ParentState.NOTHING_NEW) == [
@@ -247,18 +243,14 @@ def test_a_parent_without_data_gets_more_time_and_no_complaint() -> None:
 
 def test_a_parent_is_not_blamed_for_the_time_in_which_it_had_nothing() -> None:
     """With many layers, the end of a chain waits for seconds before its parent has data."""
-    scenario = Scenario()
-    scenario.lay_out()
-    scenario.metainfo(0, 1)
+    scenario = downloading(0, 1)
     assert scenario.quiet(1.5 * STALL, ParentState.NOTHING_NEW) == []
     assert scenario.quiet(0.25, ParentState.STALLED) == []
     assert RequestPlan(parent_failed=True) in scenario.quiet(STALL, ParentState.STALLED)
 
 
 def test_the_end_of_a_long_chain_waits_longer_for_its_first_byte() -> None:
-    scenario = Scenario()
-    scenario.lay_out()
-    scenario.metainfo(0, 1)
+    scenario = downloading(0, 1)
     assert scenario.quiet(4 * STALL, ParentState.NOTHING_NEW) == []
     assert scenario.quiet(STALL, ParentState.NOTHING_NEW) == [
         RequestPlan(parent_failed=False),
@@ -268,21 +260,20 @@ def test_the_end_of_a_long_chain_waits_longer_for_its_first_byte() -> None:
 
 def test_a_parent_that_is_gone_is_replaced_at_once() -> None:
     """Its closed connections cause one probe. If that is refused, a new plan is requested."""
-    scenario = Scenario(window=2)
-    scenario.lay_out()
+    scenario = downloading(window=2)
     assert started(scenario.metainfo(0, 1, 2, 3)) == [0, 1]
     assert scenario.wait(0.5).scheduler.parent_lost(0) == [ProbeParent(0, PROBE_S)]
     assert scenario.wait(PROBE_S / 2).scheduler.parent_lost(0) == []
-    assert scenario.scheduler.parent_gone(0) == [RequestPlan(parent_failed=True, gone=True)]
-    assert scenario.scheduler.parent_gone(0) == []
+    assert scenario.scheduler.parent_unreachable(0) == [
+        RequestPlan(parent_failed=True, is_unreachable=True)
+    ]
+    assert scenario.scheduler.parent_unreachable(0) == []
     assert started(scenario.scheduler.planned(1)) == [2, 3]
 
 
 def with_all_metainfo(seeders: int, *, elected: bool = False) -> Scenario:
     """A download whose seeder has sent all metainfo and is its parent."""
-    scenario = Scenario(seeders=seeders, elected=elected)
-    scenario.lay_out()
-    scenario.metainfo(*range(8))
+    scenario = downloading(*range(8), seeders=seeders, elected=elected)
     assert scenario.scheduler.stream_ended(None) == []
     return scenario
 
@@ -290,14 +281,14 @@ def with_all_metainfo(seeders: int, *, elected: bool = False) -> Scenario:
 def test_the_next_seeder_is_asked_when_the_seeder_dies_as_a_parent() -> None:
     """All peers have the metainfo, but perhaps none has the rest of the blob."""
     scenario = with_all_metainfo(2)
-    assert scenario.scheduler.parent_gone(0)[1:] == [OpenStream(A)]
-    assert scenario.seeder_gone() == [OpenStream(B)]
+    assert scenario.scheduler.parent_unreachable(0)[1:] == [OpenStream(A)]
+    assert scenario.seeder_dies() == [OpenStream(B)]
 
 
 def test_a_seeder_that_lives_is_kept_when_another_parent_is_gone() -> None:
     """It sends all metainfo again."""
     scenario = with_all_metainfo(2)
-    assert scenario.scheduler.parent_gone(0)[1:] == [OpenStream(A)]
+    assert scenario.scheduler.parent_unreachable(0)[1:] == [OpenStream(A)]
     assert scenario.scheduler.stream_ended(None) == []
     assert OpenStream(B) not in scenario.scheduler.planned(1)
 
@@ -305,10 +296,10 @@ def test_a_seeder_that_lives_is_kept_when_another_parent_is_gone() -> None:
 def test_a_successor_is_awaited_for_a_seeder_that_had_sent_all_metainfo() -> None:
     """Its children ask the new seeder, or the old one once it is back."""
     scenario = with_all_metainfo(1, elected=True)
-    scenario.scheduler.parent_gone(0)
-    assert scenario.seeder_gone() == []
+    scenario.scheduler.parent_unreachable(0)
+    assert scenario.seeder_dies() == []
     assert scenario.quiet(1) == [OpenStream(A)]
-    assert scenario.seeder_gone() == []
+    assert scenario.seeder_dies() == []
     assert scenario.elect(A, B) == [OpenStream(B)]
 
 
@@ -321,9 +312,7 @@ def test_an_empty_plan_falls_back_to_the_origin_after_one_stall() -> None:
 
 def test_a_closed_connection_only_causes_a_probe() -> None:
     """Parents close connections for many reasons."""
-    scenario = Scenario()
-    scenario.lay_out()
-    scenario.metainfo(0)
+    scenario = downloading(0)
     assert scenario.wait(0.5).scheduler.parent_lost(0) == [ProbeParent(0, PROBE_S)]
     scenario.scheduler.bytes_arrived(0)
     assert scenario.wait(1).scheduler.parent_lost(0) == [ProbeParent(0, PROBE_S)]
@@ -331,9 +320,7 @@ def test_a_closed_connection_only_causes_a_probe() -> None:
 
 def test_a_parent_that_does_not_know_a_segment_yet_is_retried() -> None:
     """At the start of a wave, a child may be some milliseconds ahead of its parent."""
-    scenario = Scenario()
-    scenario.lay_out()
-    scenario.metainfo(0)
+    scenario = downloading(0)
     probes = [action for _ in range(7) for action in scenario.wait(0.4).scheduler.parent_lost(0)]
     pauses = [PROBE_S * 2**number for number in range(5)]
     assert probes == [ProbeParent(0, pause) for pause in (*pauses, pauses[-1], pauses[-1])]
@@ -341,9 +328,7 @@ def test_a_parent_that_does_not_know_a_segment_yet_is_retried() -> None:
 
 def test_a_quiet_parent_is_probed_every_second() -> None:
     """A frozen process keeps its connections, and looks like one that has nothing to give."""
-    scenario = Scenario()
-    scenario.lay_out()
-    scenario.metainfo(0, 1)
+    scenario = downloading(0, 1)
     ticks = [scenario.wait(0.5).scheduler.tick((ParentState.NOTHING_NEW,)) for _ in range(5)]
     assert ticks == [[], [ProbeParent()], [], [ProbeParent()], []]
 
@@ -392,8 +377,7 @@ def test_stripes_have_a_window_each() -> None:
 
 def test_a_plan_with_more_stripes_keeps_the_active_segments() -> None:
     """A growing peer group reassigns the segments. None is started twice."""
-    scenario = Scenario(window=3)
-    scenario.lay_out()
+    scenario = downloading(window=3)
     assert started(scenario.metainfo(*range(8))) == [0, 1, 2]
     assert started(scenario.scheduler.planned(2)) == [3, 4, 5]
 
@@ -410,14 +394,10 @@ def test_a_denial_by_the_origin_fails_the_download_at_once(laid_out: bool) -> No
 
 def test_a_digest_mismatch_at_the_seeder_is_handled_at_once() -> None:
     """Received segments are wrong as well. If there are none, the origin is tried."""
-    scenario = Scenario()
-    scenario.lay_out()
-    scenario.metainfo(*range(8))
+    scenario = downloading(*range(8))
     scenario.scheduler.segment_arrived(0)
     assert scenario.scheduler.stream_ended(WRONG) == [Fail(WRONG)]
-    scenario = Scenario()
-    scenario.lay_out()
-    scenario.metainfo(*range(8))
+    scenario = downloading(*range(8))
     assert scenario.scheduler.stream_ended(WRONG) == [FallBackToOrigin("the bytes are others")]
 
 
@@ -453,9 +433,7 @@ def test_a_seeder_that_has_sent_all_metainfo_is_no_longer_needed(
     error: EagleError | None,
 ) -> None:
     """If it dies, the peers continue among themselves instead of all using the origin."""
-    scenario = Scenario(seeders=1)
-    scenario.lay_out()
-    scenario.metainfo(*range(8))
+    scenario = downloading(*range(8), seeders=1)
     assert scenario.scheduler.stream_ended(error) == []
     for index in range(7):
         scenario.scheduler.segment_arrived(index)
@@ -464,44 +442,35 @@ def test_a_seeder_that_has_sent_all_metainfo_is_no_longer_needed(
 
 def test_the_last_seeder_dies_before_it_has_sent_all_metainfo() -> None:
     """The swarm supplies what it has, and the origin the rest."""
-    scenario = Scenario(seeders=1)
-    scenario.lay_out()
-    scenario.metainfo(0, 1)
+    scenario = downloading(0, 1, seeders=1)
     assert scenario.scheduler.stream_ended(BROKEN) == []
     assert scenario.scheduler.segment_arrived(0) == []
     assert isinstance(scenario.scheduler.segment_arrived(1)[0], FallBackToOrigin)
 
 
 def test_a_seeder_that_ends_early_without_an_error_is_replaced() -> None:
-    scenario = Scenario(seeders=2)
-    scenario.lay_out()
-    scenario.metainfo(0)
+    scenario = downloading(0, seeders=2)
     assert scenario.scheduler.stream_ended(None) == []
     assert scenario.scheduler.segment_arrived(0) == [OpenStream(B)]
 
 
 def test_another_seeder_is_asked_while_the_swarm_goes_on() -> None:
     """Active segments continue. The next seeder sends the missing metainfo."""
-    scenario = Scenario(seeders=2)
-    scenario.lay_out()
-    scenario.metainfo(0)
+    scenario = downloading(0, seeders=2)
     assert scenario.scheduler.stream_ended(BROKEN) == [OpenStream(B)]
     scenario.scheduler.layout_arrived(8, ())
     assert started(scenario.metainfo(0, 1)) == [1]
 
 
 def test_a_resumed_download_skips_complete_segments() -> None:
-    scenario = Scenario(have=[0, 1])
-    scenario.lay_out()
+    scenario = downloading(have=[0, 1])
     assert started(scenario.metainfo(0, 1, 2)) == [2]
 
 
 def test_the_next_seeder_in_line_does_not_wait_for_nodes_that_wait_for_it() -> None:
     """When all seeders before it are gone, it uses the origin despite its active segments."""
     for is_seeder, actions in ((True, [FallBackToOrigin("the connection broke")]), (False, [])):
-        scenario = Scenario(seeders=1, is_seeder=is_seeder)
-        scenario.lay_out()
-        scenario.metainfo(0, 1)
+        scenario = downloading(0, 1, seeders=1, is_seeder=is_seeder)
         assert scenario.scheduler.stream_ended(BROKEN) == actions
 
 
@@ -511,7 +480,7 @@ def after_seeder_death(*, laid_out: bool = True) -> Scenario:
     if laid_out:
         scenario.lay_out()
         scenario.metainfo(0, 1)
-    assert scenario.seeder_gone() == []
+    assert scenario.seeder_dies() == []
     return scenario
 
 
@@ -547,7 +516,7 @@ def test_the_wait_for_a_successor_is_bounded() -> None:
         scenario.scheduler.segment_arrived(index)
     for _ in range(int(ELECTION_S) - 1):
         assert scenario.quiet(1) == [OpenStream(A)]
-        assert scenario.seeder_gone() == []
+        assert scenario.seeder_dies() == []
     assert isinstance(scenario.quiet(1)[0], FallBackToOrigin)
 
 
@@ -557,7 +526,7 @@ def test_a_seeder_that_was_restarted_is_asked_again() -> None:
     for index in (0, 1):
         scenario.scheduler.segment_arrived(index)
     assert scenario.quiet(1) == [OpenStream(A)]
-    assert scenario.seeder_gone() == []
+    assert scenario.seeder_dies() == []
     assert scenario.quiet(1) == [OpenStream(A)]
     assert started(scenario.metainfo(2, 3)) == [2, 3]
     for index in (2, 3):
@@ -567,43 +536,38 @@ def test_a_seeder_that_was_restarted_is_asked_again() -> None:
 
 def test_restarted_seeders_are_asked_in_turn() -> None:
     """Only those that have the role."""
-    scenario = Scenario(seeders=3, elected=True)
-    scenario.lay_out()
+    scenario = downloading(seeders=3, elected=True)
     scenario.elect(A, C)
-    assert [scenario.seeder_gone() for _ in range(2)] == [[OpenStream(C)], []]
-    asked = [[*scenario.quiet(1), *scenario.seeder_gone()] for _ in range(3)]
+    assert [scenario.seeder_dies() for _ in range(2)] == [[OpenStream(C)], []]
+    asked = [[*scenario.quiet(1), *scenario.seeder_dies()] for _ in range(3)]
     assert asked == [[OpenStream(A)], [OpenStream(C)], [OpenStream(A)]]
 
 
 def test_no_election_is_awaited_if_a_live_seeder_reports_an_error() -> None:
-    scenario = Scenario(seeders=1, elected=True)
-    scenario.lay_out()
+    scenario = downloading(seeders=1, elected=True)
     assert scenario.scheduler.stream_ended(BROKEN) == [FallBackToOrigin("the connection broke")]
 
 
 def test_newly_elected_seeders_are_remembered_for_failover() -> None:
-    scenario = Scenario(seeders=1, elected=True)
-    scenario.lay_out()
+    scenario = downloading(seeders=1, elected=True)
     assert scenario.elect(A, B) == []
-    assert scenario.seeder_gone() == [OpenStream(B)]
-    assert scenario.seeder_gone() == []
+    assert scenario.seeder_dies() == [OpenStream(B)]
+    assert scenario.seeder_dies() == []
     assert scenario.elect(A, B, C) == [OpenStream(C)]
 
 
 def test_a_former_seeder_is_skipped() -> None:
     """It may not have the blob, and would then ask this node in turn."""
-    scenario = Scenario(seeders=1, elected=True)
-    scenario.lay_out()
+    scenario = downloading(seeders=1, elected=True)
     assert scenario.elect(C) == []
-    assert scenario.seeder_gone() == [OpenStream(C)]
+    assert scenario.seeder_dies() == [OpenStream(C)]
 
 
 def test_a_skipped_seeder_is_asked_when_it_is_elected_again() -> None:
-    scenario = Scenario(seeders=1, elected=True)
-    scenario.lay_out()
+    scenario = downloading(seeders=1, elected=True)
     scenario.elect(A, B)
     scenario.elect()
-    assert scenario.seeder_gone() == []
+    assert scenario.seeder_dies() == []
     assert scenario.wait(1).elect(B) == [OpenStream(B)]
 
 
@@ -636,3 +600,113 @@ def test_current_seeders_are_asked_for_ranges_first() -> None:
     assert scenario.failover.order() == [C, B, A]
     scenario.elect(is_seeder=True)
     assert scenario.failover.order() == [A, B, C]
+
+
+SEGMENTS = 6
+SEEDERS = (A, B, C, Address("10.0.0.4", 7000))
+indices, stripes = st.integers(0, SEGMENTS - 1), st.integers(0, 1)
+errors = st.sampled_from([None, BROKEN, UNREACHABLE, WRONG, DENIED])
+calls = st.one_of(
+    st.tuples(st.just("layout_arrived"), st.just(SEGMENTS), st.frozensets(indices, max_size=3)),
+    st.tuples(st.just("requests_changed"), st.lists(indices, unique=True)),
+    st.tuples(st.just("metainfo_arrived"), indices),
+    st.tuples(st.just("segment_arrived"), indices),
+    st.tuples(st.just("bytes_arrived"), indices),
+    st.tuples(st.just("stream_ended"), errors),
+    st.tuples(st.just("tick"), st.lists(st.sampled_from(ParentState), max_size=2)),
+    st.tuples(st.just("parent_lost"), stripes),
+    st.tuples(st.just("parent_unreachable"), stripes),
+    st.tuples(st.just("planned"), st.integers(1, 2)),
+    st.tuples(st.just("heartbeat"), st.integers(0, 5)),
+    st.tuples(st.just("elect"), st.lists(st.sampled_from(SEEDERS), unique=True), st.booleans()),
+)
+steps = st.lists(st.tuples(calls, st.floats(0, 4)), max_size=60)
+
+
+class History(Scenario):
+    """A download to which things happen until it ends."""
+
+    ending: Action | None = None
+
+    def call(self, name: str, *arguments: Any) -> list[Action]:
+        """The actions for one event, up to the ending."""
+        if name == "elect":
+            actions = self.elect(*arguments[0], is_seeder=arguments[1])
+        else:
+            receiver = self.failover if name == "heartbeat" else self.scheduler
+            actions = getattr(receiver, name)(*arguments) or []
+        for count, action in enumerate(actions, 1):
+            if isinstance(action, Finish | Fail | FallBackToOrigin):
+                self.ending = action
+                return actions[:count]
+        self.scheduler.check()
+        return actions
+
+
+@given(steps, st.booleans())
+def test_whatever_happens_the_rules_hold(
+    history: list[tuple[tuple[Any, ...], float]], elected: bool
+) -> None:
+    """Windows, order, and endings: each of them exactly when it is due.
+
+    No segment is prepared or started twice; a start follows its preparation and its metainfo; no
+    seeder is asked that has lost the role.
+    """
+    download = History(seeders=2, elected=elected)
+    announced: set[int] = set()
+    done: set[int] = set()
+    prepared: set[int] = set()
+    started: set[int] = set()
+    wanted: list[int] | None = None
+    laid_out = False
+    for (name, *arguments), pause in history:
+        download.now += pause
+        match name:
+            case "layout_arrived":
+                done |= arguments[1] if not laid_out else set()
+                laid_out = True
+            case "requests_changed":
+                wanted = arguments[0]
+            case "metainfo_arrived":
+                announced.add(arguments[0])
+            case "segment_arrived":
+                done.add(arguments[0])
+        for action in download.call(name, *arguments):
+            match action:
+                case PrepareSegment(index):
+                    assert index in announced
+                    assert index not in prepared
+                    prepared.add(index)
+                case StartSegment(index):
+                    assert index in prepared
+                    assert index not in started
+                    started.add(index)
+                case OpenStream(seeder):
+                    assert seeder in download.order.before
+                case Finish():
+                    assert laid_out
+                    assert wanted is not None
+                    assert not set(wanted) - done
+                case Fail(error):
+                    assert name == "stream_ended"
+                    assert arguments[0] is error
+        if download.ending is not None:
+            return
+
+
+@given(steps, st.booleans())
+def test_a_download_always_ends(
+    history: list[tuple[tuple[Any, ...], float]], elected: bool
+) -> None:
+    """After any history, when nothing more happens but time: it finishes, or goes to the origin."""
+    download = History(seeders=2, elected=elected)
+    for (name, *arguments), pause in history:
+        download.now += pause
+        if download.ending is None:
+            download.call(name, *arguments)
+    for _ in range(400):
+        if download.ending is not None:
+            return
+        download.now += 0.25
+        download.call("tick", [ParentState.NOTHING_NEW, ParentState.NOTHING_NEW])
+    raise AssertionError("it goes on for ever")

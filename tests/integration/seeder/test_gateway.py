@@ -1,0 +1,199 @@
+"""Resolving file URLs to digests, with a scripted server and a real cache."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from functools import partial
+from pathlib import Path
+from typing import Literal
+
+import pytest
+from aiohttp import web
+
+from eagle_node.common.errors import Denied, Unavailable
+from eagle_node.common.values import digest_of
+from eagle_node.config.config import Config
+from eagle_node.download.download import Download
+from eagle_node.registry.authorization import AuthorizationCache, AuthorizationMemory
+from eagle_node.registry.credentials import NODE_CREDENTIALS, ClientCredentials
+from eagle_node.registry.files import FileDigest, FileRef, FileStore
+from eagle_node.seeder.gateway import FileResolver, copy_file
+from tests.integration.download.builders import (
+    Parts,
+)
+from tests.integration.registry.origin import NAME, Handler, Origin, at, client_for, serving
+from tests.unit.cache.builders import MIB, content, read_back
+
+DATA = content(300_000)
+FILE = FileRef(NAME, "/a.bin?token=secret")
+FOUND = FileDigest(digest=digest_of(DATA), size=len(DATA))
+
+
+@asynccontextmanager
+async def resolving(
+    local: Parts, serve: Handler | bytes
+) -> AsyncIterator[tuple[FileResolver, Origin]]:
+    """A resolver for a server that has a handler, or one file."""
+
+    async def handle(request: web.Request) -> web.StreamResponse:
+        return file_response(serve) if isinstance(serve, bytes) else await serve(request)
+
+    async with (
+        serving(handle) as origin,
+        client_for(at(origin)) as client,
+        FileStore(None) as store,
+    ):
+        resolver = FileResolver(
+            registry_client=client,
+            downloads=local.downloads,
+            authorizations=AuthorizationCache(client, AuthorizationMemory(60.0, 1.0, 600.0)),
+            store=store,
+            config=Config(registry_retries=2),
+        )
+        yield resolver, origin
+
+
+def file_response(data: bytes = DATA, version: int = 1) -> web.Response:
+    return web.Response(
+        body=data, headers={"ETag": f'"{version}"', "Content-Length": str(len(data))}
+    )
+
+
+def gets(origin: Origin) -> list[str | None]:
+    """The ranges of all GETs."""
+    return [seen.headers.get("Range") for seen in origin.seen if seen.method == "GET"]
+
+
+async def test_a_caller_with_a_valid_signature_retries_after_anothers_denial(local: Parts) -> None:
+    asked, joining, may_answer = asyncio.Event(), asyncio.Event(), asyncio.Event()
+
+    async def serve(request: web.Request) -> web.Response:
+        if request.method == "GET" and request.query["sig"] == "expiring":
+            asked.set()
+            await may_answer.wait()
+            return web.Response(status=403)
+        if request.query["sig"] == "good":
+            joining.set()
+        return file_response()
+
+    async with resolving(local, serve) as (resolver, _):
+        first = asyncio.create_task(
+            resolver.digest_of(FileRef(NAME, "/a.bin?sig=expiring"), NODE_CREDENTIALS)
+        )
+        await asked.wait()
+        second = asyncio.create_task(
+            resolver.digest_of(FileRef(NAME, "/a.bin?sig=good"), NODE_CREDENTIALS)
+        )
+        await joining.wait()
+        await asyncio.sleep(0.05)
+        may_answer.set()
+        with pytest.raises(Denied):
+            await first
+        assert await second == FOUND
+
+
+async def test_a_dropped_download_resumes_at_the_exact_byte(local: Parts) -> None:
+    broken = False
+
+    async def serve(request: web.Request) -> web.StreamResponse:
+        nonlocal broken
+        first = int(request.headers.get("Range", "bytes=0-")[6:-1])
+        headers = {"ETag": '"1"', "Content-Length": str(len(DATA) - first)}
+        if first:
+            headers["Content-Range"] = f"bytes {first}-{len(DATA) - 1}/{len(DATA)}"
+        answer = web.StreamResponse(status=206 if first else 200, headers=headers)
+        await answer.prepare(request)
+        if request.method == "GET":
+            end = len(DATA) if broken else 100_000
+            await answer.write(DATA[first:end])
+            if not broken and request.transport is not None:
+                broken = True
+                request.transport.close()
+        return answer
+
+    async with resolving(local, serve) as (resolver, origin):
+        assert await resolver.digest_of(FILE, NODE_CREDENTIALS) == FOUND
+        assert gets(origin)[0] is None
+        assert gets(origin)[1:] == ["bytes=100000-"]
+
+
+async def test_a_downloaded_file_is_cached_even_if_the_caller_leaves(local: Parts) -> None:
+    data = content(8 * MIB)
+    async with resolving(local, data) as (resolver, _):
+        loop, started = asyncio.get_running_loop(), asyncio.Event()
+
+        def leave(_: Download) -> None:
+            started.set()
+            loop.call_soon(finding.cancel)
+
+        local.downloads.on_start.append(leave)
+        finding = asyncio.create_task(resolver.digest_of(FILE, NODE_CREDENTIALS))
+        await started.wait()
+        download = local.downloads.get(digest_of(data))
+        assert download is not None
+        with pytest.raises(asyncio.CancelledError):
+            await finding
+        await download.wait_finished()
+        assert digest_of(data) in local.cache
+
+
+async def test_a_file_that_changes_during_the_download_is_not_recorded(local: Parts) -> None:
+    resolved = 0
+
+    async def serve(request: web.Request) -> web.Response:
+        nonlocal resolved
+        resolved += request.method == "HEAD"
+        return file_response(version=resolved)
+
+    async with resolving(local, serve) as (resolver, _):
+        with pytest.raises(Unavailable, match="changed while it was read"):
+            await resolver.digest_of(FILE, NODE_CREDENTIALS)
+        assert len(local.cache) == 0
+        assert local.cache.used == 0
+
+
+async def test_authorized_clients_get_the_last_digest_while_the_server_is_down(
+    local: Parts,
+) -> None:
+    down = False
+
+    async def serve(request: web.Request) -> web.Response:
+        if down:
+            return web.Response(status=503)
+        if request.headers.get("Authorization") != "Bearer me":
+            return web.Response(status=401)
+        return file_response()
+
+    async with resolving(local, serve) as (resolver, _):
+        with pytest.raises(Denied):
+            await resolver.digest_of(FILE, NODE_CREDENTIALS)
+        assert await resolver.digest_of(FILE, ClientCredentials("Bearer me")) == FOUND
+        down = True
+        assert await resolver.digest_of(FILE, ClientCredentials("Bearer me")) == FOUND
+        with pytest.raises(Unavailable):
+            await resolver.digest_of(FILE, ClientCredentials("Bearer you"))
+        with pytest.raises(Unavailable):
+            await resolver.digest_of(FileRef(NAME, "/b.bin"), ClientCredentials("Bearer me"))
+
+
+@pytest.mark.parametrize("data", [DATA, b""], ids=["some", "empty"])
+async def test_concurrent_callers_share_one_download(local: Parts, data: bytes) -> None:
+    """Later callers need none while the file stays the same."""
+    found = FileDigest(digest=digest_of(data), size=len(data))
+    async with resolving(local, data) as (resolver, origin):
+        resolve = partial(resolver.digest_of, FILE, NODE_CREDENTIALS)
+        assert await asyncio.gather(*(resolve() for _ in range(5))) == [found] * 5
+        assert await resolve() == found
+        assert gets(origin) == ([None] if data else [])
+    assert (await read_back(local.cache, found.digest), local.cache.used) == (data, len(data))
+
+
+@pytest.mark.parametrize(("mode", "error"), [("rb", "was truncated"), ("ab", "cannot read")])
+async def test_a_short_or_unreadable_temporary_file_fails_the_download(
+    local: Parts, tmp_path: Path, mode: Literal["rb", "ab"], error: str
+) -> None:
+    (tmp_path / "file").write_bytes(DATA[:1000])
+    with (tmp_path / "file").open(mode) as file, pytest.raises(Unavailable, match=error):
+        await (await local.start(DATA, partial(copy_file, file, len(DATA)))).wait_finished()

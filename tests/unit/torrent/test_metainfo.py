@@ -1,0 +1,167 @@
+"""Metainfo of segments."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import libtorrent as lt
+import pytest
+
+from eagle_node.cache.files import BlobDirectory, blob_directory
+from eagle_node.common.errors import DigestMismatch, Unavailable
+from eagle_node.common.layout import Segment, layout_of
+from eagle_node.common.values import digest_of
+from eagle_node.torrent.metainfo import (
+    BLOCK,
+    add_piece_layer,
+    leaf_hashes,
+    make_torrent,
+    make_whole_torrent,
+    pack_torrents,
+    piece_layer,
+    torrent_from_piece_layer,
+    torrent_from_root,
+    unpack_torrents,
+)
+from tests.unit.cache.builders import MIB, content
+
+SIZE = 20 * MIB + 77
+DATA = content(SIZE)
+LAYOUT = layout_of(SIZE)
+DIGEST = digest_of(DATA)
+
+
+@pytest.fixture(scope="module")
+def directory(tmp_path_factory: pytest.TempPathFactory) -> BlobDirectory:
+    return write(tmp_path_factory.mktemp("cache"))
+
+
+def write(root: Path, data: bytes = DATA, segments: Sequence[Segment] = ()) -> BlobDirectory:
+    """The files of a blob's segments."""
+    made = blob_directory(root, digest_of(data))
+    made.path.mkdir(parents=True)
+    for segment in segments or layout_of(len(data)).segments:
+        made.segment(segment.index).write_bytes(data[segment.start : segment.stop])
+    return made
+
+
+@pytest.mark.parametrize(
+    "length",
+    [
+        *(1, BLOCK - 1, BLOCK, BLOCK + 1, 3 * BLOCK, 5 * BLOCK + 7),
+        *(256 << 10, (256 << 10) + 1, MIB, MIB - 3, 8 * MIB + BLOCK, 9 * MIB + 5),
+    ],
+)
+def test_a_segment_is_the_private_v2_torrent_that_libtorrent_makes(
+    length: int, tmp_path: Path
+) -> None:
+    """Byte for byte, without date and tracker, so any holder can make it again."""
+    segment = Segment(3, 0, length)
+    directory = write(tmp_path, content(length), [segment])
+    entry = lt.create_file_entry(f"{directory.digest[7:]}.0003", length)
+    creator = lt.create_torrent([entry], segment.piece_length, lt.create_torrent.v2_only)
+    creator.set_priv(True)
+    lt.set_piece_hashes(creator, str(directory.path))
+    theirs: Any = creator.generate()
+    del theirs[b"creation date"]
+    assert make_torrent(directory, segment).metainfo == lt.bencode(theirs)
+
+
+@pytest.mark.parametrize("certificate", [b"", b"PEM"])
+def test_stored_piece_hashes_give_the_same_torrents(
+    directory: BlobDirectory, certificate: bytes
+) -> None:
+    """The certificate is part of the info-hash only, so the hashes outlast a new cluster key."""
+    plain = [make_torrent(directory, segment) for segment in LAYOUT.segments]
+    made = [make_torrent(directory, each, root_certificate=certificate) for each in LAYOUT.segments]
+    assert (made[0].info_hash != plain[0].info_hash) == bool(certificate)
+    assert unpack_torrents(pack_torrents(plain), DIGEST, SIZE, root_certificate=certificate) == made
+
+
+def test_damaged_piece_hashes_give_no_torrents(directory: BlobDirectory) -> None:
+    """So the blob is hashed again."""
+    torrents = [make_torrent(directory, segment) for segment in LAYOUT.segments]
+    stored = pack_torrents(torrents)
+    flipped = stored[:-1] + bytes([stored[-1] ^ 1])
+    for damaged in (b"", b"garbage", stored[:-1], flipped, pack_torrents(torrents[:-1])):
+        assert unpack_torrents(damaged, DIGEST, SIZE) == []
+
+
+@pytest.mark.parametrize("size", [1, 16 << 10, (16 << 10) + 1, 300_000, SIZE, 40 * MIB + 5])
+def test_root_and_piece_hashes_rebuild_the_same_torrent(tmp_path: Path, size: int) -> None:
+    data = content(size)
+    directory = write(tmp_path, data)
+    for segment in layout_of(size).segments:
+        for root in (b"", b"PEM"):
+            made = make_torrent(directory, segment, root_certificate=root)
+            fetched = torrent_from_root(made.root, directory.digest, segment, root_certificate=root)
+            assert fetched.info_hash == made.info_hash
+            assert bool(fetched.layer) == (segment.length <= segment.piece_length)
+            leaves = leaf_hashes(memoryview(data)[segment.start : segment.stop])
+            assert add_piece_layer(fetched, piece_layer(leaves, segment.piece_length)) == made
+
+
+def test_hashes_of_other_bytes_do_not_complete_a_torrent(directory: BlobDirectory) -> None:
+    segment = LAYOUT.segments[0]
+    fetched = torrent_from_root(make_torrent(directory, segment).root, DIGEST, segment)
+    leaves = leaf_hashes(memoryview(DATA)[segment.start : segment.stop])
+    for wrong in ([], leaves[:-1], [*leaves[:-1], bytes(32)]):
+        with pytest.raises(DigestMismatch, match="are not those of"):
+            add_piece_layer(fetched, piece_layer(wrong, segment.piece_length))
+
+
+@pytest.mark.parametrize("length", [0, 31, 33, 64])
+def test_a_malformed_root_is_refused(length: int) -> None:
+    with pytest.raises(DigestMismatch, match="not the root"):
+        torrent_from_root(bytes(length), DIGEST, LAYOUT.segments[0])
+
+
+@pytest.mark.parametrize("length", [0, 31, 33, 32 * 17])
+def test_a_wrong_number_of_piece_hashes_is_refused(length: int) -> None:
+    with pytest.raises(DigestMismatch, match="not the piece hashes"):
+        torrent_from_piece_layer(bytes(length), DIGEST, LAYOUT.segments[0])
+
+
+def test_a_file_that_is_missing_cannot_be_hashed(directory: BlobDirectory) -> None:
+    """`Unavailable`, not libtorrent's own error."""
+    nowhere = BlobDirectory(directory.path / "nowhere", DIGEST)
+    with pytest.raises(Unavailable, match="cannot hash"):
+        make_torrent(nowhere, LAYOUT.segments[0])
+    with pytest.raises(Unavailable, match="cannot hash"):
+        make_whole_torrent(nowhere, LAYOUT, [])
+
+
+@pytest.mark.parametrize("root_certificate", [b"", b"PEM"])
+@pytest.mark.parametrize(
+    "trackers", [[], ["http://192.0.2.1/a"], ["http://192.0.2.1/a", "udp://b"]]
+)
+def test_the_whole_blob_torrent_equals_libtorrents(
+    directory: BlobDirectory, trackers: list[str], root_certificate: bytes
+) -> None:
+    """Only the date differs. The node does its own hashing because libtorrent holds the GIL."""
+    folder = directory.path.name
+    creator = lt.create_torrent(
+        [
+            lt.create_file_entry(f"{folder}/{directory.segment(each.index).name}", each.length)
+            for each in LAYOUT.segments
+        ],
+        max(segment.piece_length for segment in LAYOUT.segments),
+        lt.create_torrent.v2_only,
+    )
+    creator.set_priv(True)
+    if root_certificate:
+        creator.set_root_cert(root_certificate.decode())
+    for tier, url in enumerate(trackers):
+        creator.add_tracker(url, tier)
+    lt.set_piece_hashes(creator, str(directory.path.parent))
+    theirs: Any = creator.generate()
+    del theirs[b"creation date"]
+    _, ours = make_whole_torrent(directory, LAYOUT, trackers, root_certificate=root_certificate)
+    assert ours == lt.bencode(theirs)
+
+
+def test_an_empty_blob_has_no_torrent(directory: BlobDirectory) -> None:
+    with pytest.raises(Unavailable, match="empty"):
+        make_whole_torrent(directory, layout_of(0), [])
