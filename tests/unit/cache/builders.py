@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Iterable
-from contextlib import aclosing
+from contextlib import closing
 from pathlib import Path
 
 from eagle_node.cache.cache import BlobCache
@@ -13,7 +13,7 @@ from eagle_node.cache.reader import BlobReader
 from eagle_node.common.errors import NoSpace
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.ranges import ByteRange
-from eagle_node.common.values import Digest, Origin, digest_of
+from eagle_node.common.values import UNKNOWN, Digest, Origin, digest_of
 from eagle_node.config.config import Config
 from tests.support.layers import random_bytes
 
@@ -28,12 +28,9 @@ def content(size: int, seed: int = 0) -> bytes:
     return random_bytes(size, seed)
 
 
-def make_cache(
-    root: Path, *, limit: int = 0, reserve: int = 0, recency_flush_s: float = 5.0
-) -> BlobCache:
+def make_cache(root: Path, *, limit: int = 0, reserve: int = 0, **options: float) -> BlobCache:
     """A cache that has not been entered yet."""
-    config = Config(cache_size=limit, cache_reserve=reserve)
-    return BlobCache(config, root, Metrics(), recency_flush_s=recency_flush_s)
+    return BlobCache(Config(cache_size=limit, cache_reserve=reserve), root, Metrics(), **options)
 
 
 def write_segment(
@@ -41,57 +38,56 @@ def write_segment(
 ) -> None:
     """Write a segment, or its first ``count`` bytes, without notifying the cache."""
     segment = partial_blob.layout.segments[index]
-    part = data[segment.start : segment.stop][:count]
-    partial_blob.directory.segment(index).write_bytes(part)
+    partial_blob.directory.segment(index).write_bytes(data[segment.start : segment.stop][:count])
 
 
 async def add_segments(
     cache: BlobCache, partial_blob: PartialBlob, data: bytes, indices: Iterable[int] | None = None
 ) -> None:
-    """Reserve, write and announce segments; all that are missing by default."""
+    """Reserve, write and complete segments; all that are missing by default."""
     wanted = range(len(partial_blob.layout.segments)) if indices is None else indices
-    for index in wanted:
-        if index not in partial_blob.have:
-            partial_blob.reserve([index])
-            write_segment(partial_blob, data, index)
-            cache.segment_done(partial_blob, index)
+    missing = [index for index in wanted if index not in partial_blob.have]
+    partial_blob.reserve(missing)
+    for index in missing:
+        write_segment(partial_blob, data, index)
+        cache.segment_done(partial_blob, index)
 
 
-async def ingest(cache: BlobCache, data: bytes, origin: Origin = ORIGIN) -> Digest:
-    """Take a blob in, verify and commit it."""
-    digest = digest_of(data)
-    partial_blob = await cache.begin(digest, len(data), origin)
+async def begin_with(
+    cache: BlobCache, data: bytes, indices: Iterable[int] | None = None, origin: Origin = UNKNOWN
+) -> PartialBlob:
+    """A partial blob with these segments of ``data``; with all by default."""
+    partial_blob = await cache.begin(digest_of(data), len(data), origin)
     try:
-        partial_blob.reserve(range(len(partial_blob.layout.segments)))
+        await add_segments(cache, partial_blob, data, indices)
     except NoSpace:
         await cache.suspend(partial_blob)
         raise
-    await add_segments(cache, partial_blob, data)
+    return partial_blob
+
+
+async def ingest(cache: BlobCache, data: bytes, origin: Origin = ORIGIN) -> Digest:
+    """Write, verify and commit a blob."""
+    partial_blob = await begin_with(cache, data, origin=origin)
     await partial_blob.verify()
     await cache.commit(partial_blob, b"le")
-    return digest
+    return partial_blob.digest
 
 
-async def read_slices(reader: BlobReader, wanted: ByteRange) -> list[bytes]:
-    """What a client gets, slice by slice."""
-    parts = []
-    async with aclosing(reader.slices(wanted)) as slices:
-        async for part in slices:
-            part.file.seek(part.offset)
-            parts.append(part.file.read(part.length))
-            assert len(parts[-1]) == part.length
-    return parts
-
-
-async def read_back(cache: BlobCache, digest: Digest) -> bytes | None:
-    """All bytes of a blob that the cache holds."""
+def reader_of(cache: BlobCache, digest: Digest) -> BlobReader:
     reader = cache.open(digest)
-    if reader is None:
+    assert reader is not None
+    return reader
+
+
+async def read_back(
+    cache: BlobCache, digest: Digest, wanted: ByteRange | None = None
+) -> bytes | None:
+    """The bytes of a blob, or None if the cache does not have it."""
+    if (reader := cache.open(digest)) is None:
         return None
-    try:
-        return await reader.read()
-    finally:
-        reader.close()
+    with closing(reader):
+        return await reader.read(wanted)
 
 
 def bytes_on_disk(root: Path) -> int:

@@ -1,82 +1,277 @@
-"""The cache's files on disk."""
+"""The cache on disk: what a start finds after a stop, a crash, a boot, an upgrade or damage."""
 
 from __future__ import annotations
 
+import asyncio
 import json
+import random
+import sqlite3
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from contextlib import closing
+from itertools import islice
 from pathlib import Path
+from typing import Any
 
 import pytest
 
-from eagle_node.cache.files import BlobDirectory, SuspendedBlob, blob_directory
+from eagle_node.cache.files import BlobDirectory, blob_directory, boot_and_layout, scan
+from eagle_node.common.errors import StartError
 from eagle_node.common.layout import LAYOUT_VERSION, layout_of
-from eagle_node.common.values import UNKNOWN, Digest, digest_hex, digest_of
-from tests.unit.cache.builders import MIB, content
+from eagle_node.common.values import Digest, Origin, digest_of
+from tests.support.waiting import until
+from tests.unit.cache import kill_victim
+from tests.unit.cache.builders import (
+    MIB,
+    begin_with,
+    bytes_on_disk,
+    content,
+    ingest,
+    make_cache,
+    read_back,
+)
 
-SIZE = 2 * MIB + 5
-DATA = content(SIZE)
-
-
-@pytest.fixture
-def directory(tmp_path: Path) -> BlobDirectory:
-    """A blob with all segments and no marker."""
-    made = blob_directory(tmp_path, digest_of(DATA))
-    made.path.mkdir(parents=True)
-    for segment in layout_of(SIZE).segments:
-        made.segment(segment.index).write_bytes(DATA[segment.start : segment.stop])
-    return made
-
-
-def names(directory: BlobDirectory) -> set[str]:
-    return {path.name for path in directory.path.iterdir()}
+DATA, OTHER = content(3 * MIB), content(MIB, 1)
+DIGEST = digest_of(DATA)
+ONE, TWO = Origin("one.test"), Origin("two.test")
+Change = Callable[[BlobDirectory], object]
 
 
-def test_a_blob_is_visible_from_its_marker_on(directory: BlobDirectory) -> None:
-    """The marker is written atomically, and leaves no temporary file."""
-    assert directory.committed_size() is None
-    directory.commit(SIZE, b"le")
-    assert directory.committed_size() == SIZE
-    segments = {directory.segment(each.index).name for each in layout_of(SIZE).segments}
-    assert names(directory) == {"whole", "torrents", *segments}
-    directory.remove()
-    assert directory.committed_size() is None
+async def store(root: Path, *blobs: bytes, pinned: bool = False) -> None:
+    """Commit blobs, and close the cache."""
+    async with make_cache(root) as cache:
+        for data in blobs:
+            await cache.pin(await ingest(cache, data), pinned=pinned)
 
 
-def test_a_blob_of_another_layout_is_not_visible(directory: BlobDirectory) -> None:
-    """Its files would be cut in other places."""
-    marker = {"size": SIZE, "layout": LAYOUT_VERSION + 1}
-    (directory.path / "whole").write_text(json.dumps(marker))
-    assert (directory.committed_size(), directory.outdated_size()) == (None, SIZE)
-    directory.commit(SIZE, b"le")
-    assert (directory.committed_size(), directory.outdated_size()) == (SIZE, None)
+def sql(root: Path, statement: str) -> list[Any]:
+    with closing(sqlite3.connect(root / "index.sqlite", isolation_level=None)) as connection:
+        return connection.execute(statement).fetchall()
 
 
-def test_an_empty_blob_is_a_marker_alone(tmp_path: Path) -> None:
-    """It has no segments to lack."""
-    directory = blob_directory(tmp_path, digest_of(b""))
-    directory.path.mkdir(parents=True)
-    assert directory.committed_size() is None
-    directory.commit(0, b"le")
-    assert directory.committed_size() == 0
+def refuse(root: Path, change: str) -> None:
+    """Make the index refuse ``change`` of its table of whole blobs, as on a full disk."""
+    abort = "BEGIN SELECT RAISE(ABORT, 'disk is full'); END"
+    sql(root, f"CREATE TRIGGER refusal BEFORE {change} ON committed {abort}")
 
 
-def test_pruning_leaves_the_intact_segments_that_were_named(directory: BlobDirectory) -> None:
-    """Marker, torrents, partial and foreign files go; what is shorter than it should be as well."""
-    directory.commit(SIZE, b"le")
-    (directory.path / "strange").mkdir()
-    directory.segment(1).write_bytes(b"short")
-    assert directory.prune(SuspendedBlob(SIZE, UNKNOWN, frozenset([0, 1, 99]))) == {0}
-    assert names(directory) == {directory.segment(0).name}
+def marker(document: object) -> Change:
+    text = document if isinstance(document, str) else json.dumps(document)
+    return lambda directory: (directory.path / "whole").write_text(text)
 
 
-def test_removing_deletes_all_files_and_is_idempotent(directory: BlobDirectory) -> None:
-    directory.commit(SIZE, b"le")
-    directory.remove()
-    directory.remove()
-    assert not directory.path.exists()
+def outdate(root: Path, data: bytes, layout: int = LAYOUT_VERSION - 1) -> None:
+    """Make a blob one that a node of another layout has committed."""
+    marker({"size": len(data), "layout": layout})(blob_directory(root, digest_of(data)))
 
 
-def test_names_carry_the_digest_and_the_number() -> None:
-    """The same names in the swarm as on disk."""
-    digest = Digest("sha256:" + "ab" * 32)
-    path = blob_directory(Path("/cache"), digest).segment(7)
-    assert path == Path("/cache/ab") / digest_hex(digest) / f"{digest_hex(digest)}.0007"
+@pytest.mark.parametrize("data", [DATA, b""], ids=["segments", "empty"])
+async def test_a_committed_blob_survives_a_restart(root: Path, data: bytes) -> None:
+    """Its files have the names that they have in the swarm, and no temporary file is left."""
+    await store(root, data)
+    name = digest_of(data)[7:]
+    segments = {f"{name}.{each.index:04d}" for each in layout_of(len(data)).segments}
+    found = {path.name for path in (root / name[:2] / name).iterdir()}
+    assert found == {"whole", "torrents", *segments}
+    async with make_cache(root) as cache:
+        assert (len(cache), cache.used) == (1, len(data))
+        assert await read_back(cache, digest_of(data)) == data
+
+
+async def test_a_restart_in_the_same_boot_resumes_the_complete_segments(root: Path) -> None:
+    """The page cache outlives a process. All other files are deleted."""
+    async with make_cache(root) as cache:
+        directory = (await begin_with(cache, DATA, [1])).directory
+    directory.segment(0).write_bytes(b"half")
+    (directory.path / "other").mkdir()
+    async with make_cache(root) as cache:
+        assert cache.resumable(DIGEST) == len(DATA)
+        assert list(directory.path.iterdir()) == [directory.segment(1)]
+        assert (await cache.begin(DIGEST, len(DATA))).resumed == {1}
+
+
+@pytest.mark.parametrize("boot", ["earlier", boot_and_layout(0)], ids=["boot", "layout"])
+async def test_segments_of_another_boot_or_layout_are_deleted(root: Path, boot: str) -> None:
+    """Unflushed data may be lost, and equal segment numbers may name other bytes."""
+    async with make_cache(root) as cache:
+        await begin_with(cache, DATA, [0])
+    sql(root, f"UPDATE arriving SET boot = '{boot}'")
+    async with make_cache(root) as cache:
+        assert (cache.resumable(DIGEST), bytes_on_disk(root)) == (None, 0)
+        assert not (await cache.begin(DIGEST, len(DATA))).resumed
+
+
+@pytest.mark.parametrize(("origin", "resumed"), [(ONE, {0}), (TWO, set())])
+async def test_only_segments_of_the_same_origin_are_resumed(
+    root: Path, origin: Origin, resumed: set[int]
+) -> None:
+    """Otherwise a client would get bytes that its registry has never sent."""
+    async with make_cache(root) as cache:
+        await cache.suspend(await begin_with(cache, DATA, [0], ONE))
+    async with make_cache(root) as cache:
+        assert cache.resumable(DIGEST, origin) == (len(DATA) if resumed else None)
+        assert (await cache.begin(DIGEST, len(DATA), origin)).resumed == resumed
+
+
+async def test_origins_survive_eviction_and_a_restart(root: Path) -> None:
+    async with make_cache(root) as cache:
+        await cache.add_origin(await ingest(cache, DATA, ONE), TWO)
+        await cache.drop(DIGEST)
+    async with make_cache(root) as cache:
+        assert cache.origins_of(DIGEST) == [ONE, TWO]
+        assert cache.came_from(DIGEST, [Origin("third.test"), TWO])
+        assert not cache.came_from(DIGEST, [Origin("third.test")])
+
+
+@pytest.mark.parametrize(
+    "change", ["UPDATE committed SET boot = 'earlier'", "DELETE FROM committed"]
+)
+async def test_blobs_of_an_earlier_boot_or_without_a_row_are_hashed(
+    root: Path, change: str
+) -> None:
+    """A power loss damages unflushed files. A crash between marker and index loses no blob."""
+    await store(root, DATA, OTHER)
+    sql(root, change)
+    damaged = blob_directory(root, digest_of(OTHER))
+    damaged.segment(0).write_bytes(bytes(damaged.segment(0).stat().st_size))
+    async with make_cache(root) as cache:
+        assert list(cache.blobs()) == [DIGEST]
+    assert not damaged.path.exists()
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [
+        lambda directory: directory.segment(1).write_bytes(directory.segment(1).read_bytes()[1:]),
+        lambda directory: directory.segment(2).unlink(),
+        lambda directory: (directory.path / "whole").rename(directory.path / "whole.part"),
+        *map(marker, ['{"size": ', "[]", "7", {}, {"size": "7", "layout": 1}]),
+        *(
+            marker({"size": size, "layout": LAYOUT_VERSION})
+            for size in (-1, 1 << 62, len(DATA) + 1, len(DATA) - 1, True, 1.5)
+        ),
+    ],
+)
+async def test_a_blob_needs_a_valid_marker_and_all_of_its_bytes(root: Path, damage: Change) -> None:
+    await store(root, DATA)
+    damage(blob_directory(root, DIGEST))
+    (root / "aa").write_text("a file where a directory could be")
+    (root / "lost+found").mkdir()
+    async with make_cache(root) as cache:
+        assert DIGEST not in cache
+
+
+async def test_blobs_of_another_layout_are_dropped_with_one_line(
+    root: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """An upgrade is not damage, so there is no warning. The next start logs nothing."""
+    await store(root, DATA, OTHER)
+    outdate(root, DATA)
+    outdate(root, OTHER, LAYOUT_VERSION + 1)
+    caplog.set_level("INFO")
+    for _ in range(2):
+        async with make_cache(root) as cache:
+            assert (len(cache), bytes_on_disk(root)) == (0, 0)
+    (line,) = caplog.records
+    assert line.levelname == "INFO"
+    assert line.message.startswith("2 blobs of another layout (4.0 MiB) are dropped")
+
+
+async def test_a_pin_outlives_a_blob_of_another_layout(root: Path) -> None:
+    """The pin applies when the blob is downloaded again, even after restarts and failures."""
+    await store(root, DATA, pinned=True)
+    outdate(root, DATA)
+    async with make_cache(root) as cache:
+        assert not cache.is_pinned(DIGEST)
+        await cache.suspend(await cache.begin(DIGEST, len(DATA)))
+    async with make_cache(root) as cache:
+        assert cache.is_pinned(await ingest(cache, DATA))
+    async with make_cache(root) as cache:
+        assert cache.is_pinned(DIGEST)
+
+
+async def test_the_pin_of_a_missing_blob_can_be_removed_but_not_added(root: Path) -> None:
+    await store(root, DATA, pinned=True)
+    outdate(root, DATA)
+    async with make_cache(root) as cache:
+        assert not await cache.pin(DIGEST, pinned=True)
+        assert await cache.pin(DIGEST, pinned=False)
+        assert not await cache.pin(DIGEST, pinned=False)
+        assert not cache.is_pinned(await ingest(cache, DATA))
+
+
+async def test_a_blob_is_committed_by_its_marker_even_if_the_index_fails(
+    root: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    committed: list[Digest] = []
+    async with make_cache(root) as cache:
+        cache.on_commit.append(committed.append)
+        refuse(root, "INSERT")
+        assert await read_back(cache, await ingest(cache, DATA)) == DATA
+    assert committed == [DIGEST]
+    assert "disk is full" in caplog.text
+    sql(root, "DROP TRIGGER refusal")
+    async with make_cache(root) as cache:
+        assert await read_back(cache, DIGEST) == DATA
+
+
+async def test_a_failed_recency_write_is_logged_once_and_retried(
+    root: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO")
+    await store(root, DATA, OTHER)
+    refuse(root, "UPDATE OF used")
+    async with make_cache(root, recency_flush_s=0.01) as cache:
+        await read_back(cache, DIGEST)
+        await until(lambda: "cannot save when blobs were last used" in caplog.text)
+        sql(root, "DROP TRIGGER refusal")
+        await until(lambda: "saving when blobs were last used again" in caplog.text)
+        assert sql(root, "SELECT digest FROM committed ORDER BY used")[-1] == (DIGEST,)
+    assert caplog.text.count("cannot save") == 1
+
+
+async def test_a_cache_closes_on_a_full_disk(root: Path) -> None:
+    async with make_cache(root) as cache:
+        await read_back(cache, await ingest(cache, DATA))
+        refuse(root, "UPDATE OF used")
+
+
+async def test_a_file_in_the_place_of_the_cache_is_a_start_error(root: Path) -> None:
+    await asyncio.to_thread(root.touch)
+    with pytest.raises(StartError, match=str(root)):
+        await make_cache(root).__aenter__()
+
+
+def run_and_kill(root: Path, event: str, *, times: int = 1, after_s: float = 0.0) -> None:
+    """Start a process that adds blobs, and SIGKILL it after it has printed an event so often."""
+    command = [sys.executable, "-m", kill_victim.__name__, str(root)]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as victim:
+        events = (line for line in victim.stdout or () if line == f"{event}\n")
+        assert len(list(islice(events, times))) == times
+        time.sleep(after_s)
+        victim.kill()
+
+
+async def test_a_killed_process_leaves_whole_blobs_or_none(root: Path) -> None:
+    moments = random.Random(7)
+    for _ in range(6):
+        run_and_kill(
+            root, "committed", after_s=moments.uniform(0, 0.02), times=moments.randint(1, 9)
+        )
+        async with make_cache(root, limit=10 * MIB) as cache:
+            cache.check()
+            visible = {each.digest for each in scan(root) if each.committed_size() is not None}
+            assert visible == set(cache.blobs()) != set()
+            for digest in visible:
+                assert digest_of(await read_back(cache, digest) or b"") == digest
+            assert bytes_on_disk(root) <= 10 * MIB
+
+
+async def test_segments_that_a_killed_process_has_suspended_are_resumed(root: Path) -> None:
+    run_and_kill(root, "suspended")
+    async with make_cache(root) as cache:
+        sizes = {each.digest: cache.resumable(each.digest) for each in scan(root)}
+        begun = [await cache.begin(digest, size) for digest, size in sizes.items() if size]
+        assert {each.resumed for each in begun} == {frozenset({0, 1})}

@@ -1,264 +1,247 @@
-"""Partial blobs and their readers."""
+"""Partial blobs: which segments and ranges are requested, and how ranges are stored."""
 
 from __future__ import annotations
 
 import asyncio
-import random
-from collections.abc import AsyncIterator
-from contextlib import aclosing
 from pathlib import Path
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from eagle_node.cache.cache import BlobCache
-from eagle_node.cache.partial_blob import PartialBlob, Phase
-from eagle_node.cache.reader import BlobReader
-from eagle_node.common.errors import DigestMismatch, Unavailable
+from eagle_node.cache.partial_blob import (
+    BLOCK,
+    PartialBlob,
+    Phase,
+    RangeWriter,
+    ReadRequest,
+    ranges_to_fetch,
+)
+from eagle_node.common.errors import DigestMismatch, NoSpace, Unavailable
 from eagle_node.common.layout import layout_of
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.values import digest_of
 from tests.unit.cache.builders import (
     MIB,
     add_segments,
+    begin_with,
     content,
+    ingest,
     make_cache,
-    read_slices,
+    read_back,
+    reader_of,
     write_segment,
 )
 
-SIZE = 5 * MIB + 123
+SIZE = 24 * MIB + 123
 DATA = content(SIZE)
 DIGEST = digest_of(DATA)
-SEGMENTS = layout_of(SIZE).segments
-LAST = SEGMENTS[-1].index
+LAYOUT = layout_of(SIZE)
+ALL = list(range(len(LAYOUT.segments)))
+BIG = max(LAYOUT.segments, key=lambda each: each.length)
+"""A segment of 32 blocks."""
 
 
 @pytest.fixture
-async def cache(tmp_path: Path) -> AsyncIterator[BlobCache]:
-    async with make_cache(tmp_path / "cache") as cache:
-        yield cache
-        cache.check()
-
-
-@pytest.fixture
-async def partial_blob(cache: BlobCache) -> PartialBlob:
+async def blob(cache: BlobCache) -> PartialBlob:
     return await cache.begin(DIGEST, SIZE)
 
 
-@pytest.fixture
-def reader(cache: BlobCache, partial_blob: PartialBlob) -> BlobReader:
-    opened = cache.open(partial_blob.digest)
-    assert opened is not None
-    return opened
+def blocks(first: int, stop: int) -> ByteRange:
+    """Blocks counted from the start of `BIG`."""
+    return ByteRange(BIG.start + first * BLOCK, BIG.start + stop * BLOCK)
 
 
-def reading(reader: BlobReader, start: int = 0, stop: int = SIZE) -> asyncio.Task[list[bytes]]:
-    """A client that reads a range."""
-    return asyncio.create_task(read_slices(reader, ByteRange(start, stop)))
+def bytes_of(wanted: ByteRange) -> bytes:
+    return DATA[wanted.start : wanted.stop]
 
 
-async def settle() -> None:
-    """Let every task run until it waits."""
-    for _ in range(10):
-        await asyncio.sleep(0)
+async def write(blob: PartialBlob, wanted: ByteRange) -> None:
+    """Write a range in two steps."""
+    with RangeWriter(blob, wanted) as writer:
+        await writer.write(bytes_of(wanted)[: wanted.length // 2])
+        await writer.write(bytes_of(wanted)[wanted.length // 2 :])
 
 
-async def test_bytes_are_read_in_order_while_segments_arrive_in_any_order(
-    cache: BlobCache, partial_blob: PartialBlob, reader: BlobReader
+def test_only_requested_segments_are_missing(blob: PartialBlob) -> None:
+    assert blob.missing() == []
+    blob.request_all()
+    assert blob.missing() == ALL
+
+
+def test_the_next_two_segments_of_each_reader_come_first(blob: PartialBlob) -> None:
+    with blob.requesting(ByteRange(LAYOUT.segments[3].start, SIZE)):
+        with blob.requesting(ByteRange(0, SIZE)):
+            assert blob.urgent() == [3, 4, 0, 1]
+            assert blob.missing() == [3, 4, 0, 1, *ALL[5:], 2]
+        assert blob.missing() == ALL[3:]
+
+
+def test_a_range_below_half_a_segment_requests_only_its_blocks(blob: PartialBlob) -> None:
+    with blob.requesting(ByteRange(BIG.start + BLOCK + 5, BIG.start + BLOCK + 6)):
+        with blob.requesting(blocks(0, 16)):
+            assert (blob.missing(), blob.missing_ranges()) == ([BIG.index], [])
+        assert (blob.missing(), blob.missing_ranges()) == ([], [blocks(1, 2)])
+        assert blob.wants_more()
+    assert not blob.wants_more()
+
+
+def test_no_ranges_are_fetched_from_a_source_without_them_or_with_the_whole_blob(
+    blob: PartialBlob,
 ) -> None:
-    client = reading(reader)
-    verifier = asyncio.create_task(partial_blob.verify())
-    for index in random.Random(5).sample(range(LAST + 1), LAST + 1):
-        await add_segments(cache, partial_blob, DATA, [index])
-    assert b"".join(await client) == DATA
-    await verifier
-    assert partial_blob.phase is Phase.VERIFIED
+    with blob.requesting(blocks(0, 1)):
+        blob.accepts_ranges = False
+        assert (blob.missing(), blob.missing_ranges()) == ([BIG.index], [])
+        blob.accepts_ranges = True
+        blob.request_all()
+        assert (blob.missing()[0], blob.missing_ranges()) == (BIG.index, [])
 
 
-async def test_bytes_of_an_incomplete_segment_go_out_as_they_come(
-    partial_blob: PartialBlob, reader: BlobReader
+@given(st.integers(0, SIZE - 1), st.integers(1, SIZE), st.integers(0, SIZE))
+def test_blocks_cover_a_request_with_few_extra_bytes(start: int, length: int, read: int) -> None:
+    wanted = ByteRange(start, min(SIZE, start + length))
+    request = ReadRequest(wanted, min(wanted.stop, start + read))
+    for segment in LAYOUT.covering(request.offset, wanted.stop):
+        needed = ByteRange(max(segment.start, request.offset), min(segment.stop, wanted.stop))
+        found = request.blocks(segment)
+        assert segment.start <= found.start <= needed.start
+        assert needed.stop <= found.stop <= segment.stop
+        assert found.length < needed.length + 2 * BLOCK
+        assert request.is_small(segment) == ReadRequest(wanted, start).is_small(segment)
+        assert needed.length < segment.length or not request.is_small(segment)
+
+
+def test_ranges_that_cover_most_of_a_segment_fetch_the_segment() -> None:
+    dense = [ByteRange(at, at + 2200) for at in range(BIG.start, BIG.stop, 3000)]
+    assert set(ranges_to_fetch(LAYOUT, dense[:-1])) == {blocks(0, 32)}
+    every_third = [blocks(first, first + 1) for first in range(30, 0, -3)]
+    small = [ByteRange(each.start, each.start + 9) for each in every_third]
+    assert ranges_to_fetch(LAYOUT, small) == every_third
+
+
+async def test_many_ranges_are_requested_a_few_at_a_time(
+    cache: BlobCache, blob: PartialBlob
 ) -> None:
-    """The first byte does not wait for the first segment."""
-    async with aclosing(reader.slices(ByteRange(0, SIZE))) as slices:
-        write_segment(partial_blob, DATA, 0, count=100)
-        partial_blob.bytes_written(0, 100)
-        part = await anext(slices)
-        assert (part.offset, part.length) == (0, 100)
-        write_segment(partial_blob, DATA, 0, count=250)
-        partial_blob.bytes_written(0, 250)
-        part = await anext(slices)
-        assert (part.offset, part.length) == (100, 150)
+    reader = reader_of(cache, DIGEST)
+    ranges = [ByteRange(at, at + 9) for at in range(0, SIZE, 7 * BLOCK)]
+    with reader.prefetching(ranges):
+        for each in ranges:
+            assert len(blob.requests) <= 16
+            await write(blob, blob.missing_ranges()[0])
+            assert await reader.read(each) == bytes_of(each)
+    assert not blob.requests
 
 
-async def test_the_last_byte_is_held_back_until_the_digest_is_right(
-    cache: BlobCache, partial_blob: PartialBlob, reader: BlobReader
+async def test_a_stored_range_is_readable_without_its_segments(
+    cache: BlobCache, blob: PartialBlob
 ) -> None:
-    """A body cannot end before the whole has been verified."""
-    await add_segments(cache, partial_blob, DATA)
-    async with aclosing(reader.slices(ByteRange(0, SIZE))) as slices:
-        count = 0
-        while count < SIZE - 1:
-            count += (await anext(slices)).length
-        assert count == SIZE - 1
-        last = asyncio.ensure_future(anext(slices))
-        await settle()
-        assert not last.done()
-        await partial_blob.verify()
-        assert (await last).length == 1
+    wanted = blocks(-3, 2)
+    with blob.requesting(ByteRange(wanted.start + 1, wanted.stop - 1)):
+        for missing in blob.missing_ranges():
+            await write(blob, missing)
+    assert await read_back(cache, DIGEST, wanted) == bytes_of(wanted)
+    assert not blob.have
 
 
-async def test_a_wrong_body_never_ends_cleanly(cache: BlobCache) -> None:
-    """Readers that have got all but a byte get the error instead of it; so do new ones."""
-    partial_blob = await cache.begin(digest_of(b"something else"), SIZE)
-    reader = cache.open(partial_blob.digest)
-    assert reader is not None
-    client, late = reading(reader), reading(reader, SIZE - 10)
-    await settle()
-    await add_segments(cache, partial_blob, DATA)
-    await partial_blob.verify()
-    errors = await asyncio.gather(client, late, reading(reader, 0, 10), return_exceptions=True)
-    assert {type(error) for error in errors} == {DigestMismatch}
-    assert cache.open(partial_blob.digest) is None
-    reader.close()
-    await cache.suspend(partial_blob)
-
-
-async def test_a_failure_reaches_readers_after_the_bytes_that_are_here(
-    cache: BlobCache, partial_blob: PartialBlob, reader: BlobReader
+async def test_a_reader_switches_from_a_range_file_to_the_complete_segment(
+    cache: BlobCache, blob: PartialBlob
 ) -> None:
-    """What has arrived is still good to resume from."""
-    await add_segments(cache, partial_blob, DATA, [0])
-    client = reading(reader)
-    await settle()
-    partial_blob.fail(Unavailable("the origin went away"))
-    with pytest.raises(Unavailable, match="origin went away"):
-        await client
-    first = SEGMENTS[0].stop
-    assert b"".join(await reading(reader, 0, first)) == DATA[:first]
+    """The range file is deleted, and its bytes are counted once."""
+    client = asyncio.create_task(read_back(cache, DIGEST, blocks(0, 4)))
+    await write(blob, blocks(0, 1))
+    assert cache.used == BLOCK
+    await add_segments(cache, blob, DATA, [BIG.index])
+    assert await client == bytes_of(blocks(0, 4))
+    assert cache.used == BIG.length
+    assert not blob.directory.range_file(BIG.index).exists()
 
 
-async def test_the_next_two_segments_of_each_reader_come_first(
-    cache: BlobCache, partial_blob: PartialBlob
+async def test_a_range_is_readable_while_its_segment_is_being_written(
+    cache: BlobCache, blob: PartialBlob
 ) -> None:
-    readers = [cache.open(DIGEST) for _ in range(2)]
-    deep, early = (
-        reading(r, start) for r, start in zip(readers, (SEGMENTS[3].start, 0), strict=True) if r
-    )
-    await settle()
-    assert partial_blob.urgent() == [3, 4, 0, 1]
-    assert partial_blob.missing() == [3, 4, 0, 1, *range(5, LAST + 1), 2]
-    deep.cancel()
-    await asyncio.wait([deep])
-    assert partial_blob.missing() == list(range(LAST + 1))
-    early.cancel()
-    await asyncio.wait([early])
+    blob.reserve([BIG.index])
+    write_segment(blob, DATA, BIG.index, count=100)
+    blob.bytes_written(BIG.index, 100)
+    await write(blob, blocks(0, 2))
+    assert await read_back(cache, DIGEST, blocks(0, 2)) == bytes_of(blocks(0, 2))
 
 
-async def test_a_range_with_the_last_byte_needs_no_verification(
-    cache: BlobCache, partial_blob: PartialBlob, reader: BlobReader
+async def test_ranges_that_cover_a_segment_become_the_segment_unless_it_has_a_writer(
+    cache: BlobCache, blob: PartialBlob
 ) -> None:
-    """Lazy pullers keep an index at the end of a blob that is never fetched whole."""
-    await add_segments(cache, partial_blob, DATA, [LAST])
-    assert b"".join(await reading(reader, SIZE - 10)) == DATA[-10:]
+    await write(blob, blocks(16, 32))
+    assert not blob.ranges_cover(BIG.index)
+    await write(blob, blocks(0, 16))
+    assert blob.ranges_cover(BIG.index)
+    blob.writing.add(BIG.index)
+    assert not blob.ranges_cover(BIG.index)
+    blob.promote(BIG.index, blob.directory.range_file(BIG.index))
+    assert await read_back(cache, DIGEST, blocks(0, 32)) == bytes_of(blocks(0, 32))
+    cache.segment_done(blob, BIG.index)
+    assert blob.directory.segment(BIG.index).read_bytes() == bytes_of(blocks(0, 32))
+    assert cache.used == BIG.length
 
 
-async def test_a_read_of_all_bytes_requests_and_verifies_the_whole_blob(
-    partial_blob: PartialBlob, reader: BlobReader
+async def test_ranges_survive_suspension_but_not_a_restart(root: Path) -> None:
+    """They are unverified, and the index does not record them."""
+    async with make_cache(root) as cache:
+        blob = await begin_with(cache, DATA, [0])
+        await write(blob, blocks(0, 1))
+        await cache.suspend(blob)
+        await cache.begin(DIGEST, SIZE)
+        assert cache.used == LAYOUT.segments[0].length + BLOCK
+        assert await read_back(cache, DIGEST, blocks(0, 1)) == bytes_of(blocks(0, 1))
+    async with make_cache(root) as cache:
+        blob = await cache.begin(DIGEST, SIZE)
+        assert (blob.have, list(blob.ranges)) == ({0}, [])
+        assert not blob.directory.range_file(BIG.index).exists()
+
+
+async def test_a_suspended_blob_with_only_ranges_stays_until_space_is_needed(
+    cache: BlobCache, blob: PartialBlob
 ) -> None:
-    client = reading(reader)
-    await settle()
-    assert partial_blob.all_requested
-    client.cancel()
-    await asyncio.wait([client])
+    cache.resize(MIB)
+    await write(blob, blocks(0, 1))
+    await cache.suspend(blob)
+    assert cache.resumable(DIGEST) is None
+    assert blob.directory.range_file(BIG.index).exists()
+    await ingest(cache, content(MIB))
+    assert not blob.directory.path.exists()
 
 
-async def test_only_requested_segments_are_missing(partial_blob: PartialBlob) -> None:
-    assert partial_blob.missing() == []
-    partial_blob.all_requested = True
-    assert partial_blob.missing() == list(range(LAST + 1))
-
-
-async def test_a_cancelled_reader_removes_its_request(
-    cache: BlobCache, partial_blob: PartialBlob, reader: BlobReader
+async def test_ranges_count_against_the_limit_with_their_own_size(
+    cache: BlobCache, blob: PartialBlob
 ) -> None:
-    client = reading(reader, 2 * MIB)
-    await settle()
-    assert partial_blob.requests
-    woken = asyncio.create_task(partial_blob.wait_changed())
-    await settle()
-    client.cancel()
-    await asyncio.wait([client, woken])
-    assert not partial_blob.requests
-    assert partial_blob.readers == 1
-    reader.close()
-    reader.close()
-    assert partial_blob.readers == 0
+    cache.resize(MIB // 2)
+    for segment in LAYOUT.segments[::2]:
+        await write(blob, ByteRange(segment.start, segment.start + BLOCK))
+    assert cache.used == BLOCK * len(ALL[::2])
+    with pytest.raises(NoSpace, match="--cache-size"):
+        await write(blob, blocks(0, 32))
 
 
-async def test_a_reader_that_leaves_its_loop_removes_its_request(
-    cache: BlobCache, partial_blob: PartialBlob, reader: BlobReader
+async def test_a_range_without_readers_is_abandoned_except_for_its_last_block(
+    blob: PartialBlob,
 ) -> None:
-    await add_segments(cache, partial_blob, DATA, [0])
-    async with aclosing(reader.slices(ByteRange(0, SIZE))) as slices:
-        await anext(slices)
-        assert partial_blob.requests
-    assert not partial_blob.requests
-
-
-async def test_a_request_shrinks_as_its_reader_proceeds(
-    cache: BlobCache, partial_blob: PartialBlob, reader: BlobReader
-) -> None:
-    client = reading(reader)
-    await settle()
-    await add_segments(cache, partial_blob, DATA, [0, 1])
-    await settle()
-    assert partial_blob.missing() == list(range(2, LAST + 1))
-    client.cancel()
-    await asyncio.wait([client])
-
-
-async def test_a_reader_fails_if_a_half_read_segment_is_rewritten(
-    partial_blob: PartialBlob, reader: BlobReader, cache: BlobCache
-) -> None:
-    """Only the second source's bytes are verified. The first source's may have been wrong."""
-    client = reading(reader)
-    write_segment(partial_blob, bytes(SIZE), 0, count=1000)
-    partial_blob.bytes_written(0, 1000)
-    await settle()
-    partial_blob.write_aborted(0)
-    await add_segments(cache, partial_blob, DATA)
-    await partial_blob.verify()
-    assert partial_blob.phase is Phase.VERIFIED
-    with pytest.raises(Unavailable, match="replaced"):
-        await client
-    assert b"".join(await reading(reader)) == DATA
-
-
-async def test_a_deleted_file_is_unavailable_for_readers_and_verification(
-    cache: BlobCache, partial_blob: PartialBlob, reader: BlobReader
-) -> None:
-    await add_segments(cache, partial_blob, DATA)
-    partial_blob.directory.segment(2).unlink()
-    with pytest.raises(Unavailable, match="cannot be read"):
-        await reading(reader)
-    with pytest.raises(Unavailable, match="cannot read back"):
-        await partial_blob.verify()
+    with RangeWriter(blob, blocks(0, 8)) as writer:
+        with blob.requesting(blocks(0, 8)):
+            wanted = [writer.wanted]
+        for written in (blocks(0, 1), blocks(1, 7), blocks(7, 9)):
+            await writer.write(bytes_of(written))
+            wanted.append(writer.wanted)
+    assert wanted == [True, False, True, False]
+    assert list(blob.ranges) == [blocks(0, 8)]
 
 
 async def test_only_the_digest_of_nothing_verifies_an_empty_blob(cache: BlobCache) -> None:
-    """Size 0 is a blob like others."""
-    empty = await cache.begin(digest_of(b""), 0)
-    await empty.verify()
-    assert empty.phase is Phase.VERIFIED
-    await cache.commit(empty, b"le")
-    wrong = await cache.begin(DIGEST, 0)
-    await wrong.verify()
+    right, wrong = await cache.begin(digest_of(b""), 0), await cache.begin(DIGEST, 0)
+    await asyncio.gather(right.verify(), wrong.verify())
+    assert right.phase is Phase.VERIFIED
     assert isinstance(wrong.error, DigestMismatch)
-    await cache.suspend(wrong)
 
 
-async def test_a_partial_blob_retains_its_first_error(partial_blob: PartialBlob) -> None:
-    partial_blob.fail(Unavailable("first"))
-    partial_blob.fail(Unavailable("second"))
-    assert str(partial_blob.error) == "first"
-    partial_blob.check()
+def test_a_partial_blob_retains_its_first_error(blob: PartialBlob) -> None:
+    blob.fail(Unavailable("first"))
+    blob.fail(Unavailable("second"))
+    assert str(blob.error) == "first"
