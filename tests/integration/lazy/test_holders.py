@@ -3,29 +3,30 @@
 from __future__ import annotations
 
 import random
-from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
-from dataclasses import dataclass
+import ssl
+from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
 from aiohttp import web
+from yarl import URL
 
 from eagle_node.cache.partial_blob import BLOCK
-from eagle_node.common.values import Digest
+from eagle_node.common.values import digest_of
 from eagle_node.security.certificates import node_identity
-from eagle_node.security.cluster_key import ClusterKeyFile, create_key_file
+from eagle_node.security.cluster_key import ClusterKeyFile
 from eagle_node.tracker.client import TrackerClient
 from eagle_node.tracker.messages import Announcement, HeldBlob, NodeInfo
 from tests.integration.download.builders import serving
 from tests.integration.lazy.reader import SeekableBlob
-from tests.support import http
-from tests.support.node import Node, eagle_node
-from tests.support.origin import Origin, scripted_origin
-from tests.support.pulls import blob_url, pull_blob, traffic
+from tests.support import MIB, http
+from tests.support.layers import random_bytes
+from tests.support.node import Node, cluster_key
+from tests.support.origin import Origin
+from tests.support.pulls import blob_url, pull_blob, traffic, until_traffic
+from tests.support.site import Site, scripted_site
 from tests.support.waiting import until
 
-MIB = 1 << 20
 SIZE = 16 * MIB + 77
 PLACES = random.Random(3).sample(range(0, 15 * MIB, 300_000), 20)
 LENGTH = 100_000
@@ -34,148 +35,75 @@ EDGES = 2 * BLOCK * len(PLACES)
 """The most that block alignment adds to the ranges."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Cluster:
-    """An origin with one blob, a seeder that has it, and a node that has nothing."""
-
-    origin: Origin
-    digest: Digest
-    seeder: Node
-    reader: Node
-
-    async def read(self, places: Sequence[int] = PLACES) -> None:
-        """Ranges here and there, the right bytes."""
-        content = self.origin.content(self.digest)
-        async with http.client() as session:
-            blob = SeekableBlob(
-                session=session, url=blob_url(self.reader, self.digest), size=len(content)
-            )
-            for start in places:
-                assert await blob.span(start, start + LENGTH) == content[start : start + LENGTH]
+DATA = random_bytes(SIZE)
+DIGEST = digest_of(DATA)
 
 
-@asynccontextmanager
-async def cluster(directory: Path, *flags: str) -> AsyncIterator[Cluster]:
-    async with scripted_origin() as origin:
-        digest = origin.add_random(SIZE)
-        async with (
-            eagle_node(directory / "seeder", *origin.flags, *flags) as seeder,
-            eagle_node(directory / "reader", *origin.flags, *flags, *seeder.pins) as reader,
-        ):
-            await pull_blob(seeder, digest)
-            yield Cluster(origin=origin, digest=digest, seeder=seeder, reader=reader)
+async def read(node: Node, places: Sequence[int] = PLACES) -> None:
+    """Ranges here and there, the right bytes."""
+    async with http.client() as session:
+        blob = SeekableBlob(session=session, url=blob_url(node, DIGEST), size=SIZE)
+        for start in places:
+            assert await blob.span(start, start + LENGTH) == DATA[start : start + LENGTH]
 
 
-async def _uploaded(node: Node) -> int:
-    return int((await traffic(node))["peer_upload_bytes"])
-
-
-async def _until_two_holders(here: Cluster, key: Path | None) -> None:
-    url, tls = here.seeder.tracker_url, None
-    if key is not None:
-        url = url.replace("http:", "https:")
-        tls = node_identity(ClusterKeyFile(key).keys).ssl_context(server=False)
+async def start(
+    here: Site[Origin], *, holders: int, tls: ssl.SSLContext | None = None
+) -> list[Node]:
+    """A seeder and other holders that the tracker knows, then a node that has nothing."""
+    here.registry.add(DATA)
+    nodes = await here.nodes(*map(str, range(holders + 1)))
+    for node in nodes[:holders]:
+        await pull_blob(node, DIGEST)
+    url = URL(nodes[0].tracker_url).with_scheme("https" if tls else "http") / "v1/holders" / DIGEST
 
     async def are_announced() -> bool:
-        async with (
-            http.client() as session,
-            session.get(f"{url}/v1/holders/{here.digest}", ssl=tls or True) as answer,
-        ):
-            return [each["segments"] for each in await answer.json()] == [None, None]
+        async with http.client() as session, session.get(url, ssl=tls or True) as answer:
+            return [each["segments"] for each in await answer.json()] == [None] * holders
 
-    await until(are_announced, what="the tracker to know both holders")
-
-
-def _key(directory: Path) -> Sequence[str]:
-    create_key_file(directory / "key")
-    return "--cluster-key-file", str(directory / "key")
+    await until(are_announced, what="the tracker to know the holders")
+    return nodes
 
 
 @pytest.mark.parametrize(
-    "sealed",
-    [
-        pytest.param(False, id="credentials stay on this node", marks=pytest.mark.slow),
-        pytest.param(True, id="cluster key", marks=pytest.mark.alone),
-    ],
+    "has_key",
+    [pytest.param(False, marks=pytest.mark.slow), pytest.param(True, marks=pytest.mark.alone)],
 )
-async def test_ranges_come_from_a_node_that_has_them(tmp_path: Path, sealed: bool) -> None:
+async def test_ranges_come_from_a_node_that_has_them(tmp_path: Path, has_key: bool) -> None:
     """The seeder and the registry send none of the bytes."""
-    flags = _key(tmp_path) if sealed else ()
-    async with cluster(tmp_path, *flags) as here:
-        at = (*here.origin.flags, *flags, *here.seeder.pins)
-        async with eagle_node(tmp_path / "holder", *at) as holder:
-            await pull_blob(holder, here.digest)
-            await _until_two_holders(here, tmp_path / "key" if sealed else None)
-            await here.read()
-            before = [await _uploaded(here.seeder), await _uploaded(holder)]
-            sent = here.origin.sent(here.digest)
-            async with eagle_node(tmp_path / "second", *at) as second:
-                await Cluster(
-                    origin=here.origin, digest=here.digest, seeder=here.seeder, reader=second
-                ).read()
-                downloaded = (await traffic(second))["peer_download_bytes"]
-            assert ASKED <= downloaded <= ASKED + EDGES
-
-            async def has_sent() -> bool:
-                return await _uploaded(holder) - before[1] >= ASKED
-
-            await until(has_sent, what="the holder to count what it has sent")
-            assert await _uploaded(here.seeder) - before[0] == 0
-            assert here.origin.sent(here.digest) == sent
+    flags = cluster_key(tmp_path / "key")
+    tls = node_identity(ClusterKeyFile(tmp_path / "key").keys).ssl_context(server=False)
+    async with scripted_site(tmp_path, *flags * has_key) as here:
+        seeder, holder, reader = await start(here, holders=2, tls=tls if has_key else None)
+        uploaded = (await traffic(seeder))["peer_upload_bytes"]
+        await read(reader)
+        assert ASKED <= (await traffic(reader))["peer_download_bytes"] <= ASKED + EDGES
+        await until_traffic(holder, "peer_upload_bytes", ASKED)
+        assert (await traffic(seeder))["peer_upload_bytes"] == uploaded
+        assert here.registry.sent(DIGEST) == SIZE
 
 
-async def test_only_the_first_range_needs_the_seeder(tmp_path: Path) -> None:
-    """Each later range is one request to a holder."""
-    async with (
-        cluster(tmp_path) as here,
-        eagle_node(tmp_path / "holder", *here.origin.flags, *here.seeder.pins) as holder,
-    ):
-        await pull_blob(holder, here.digest)
-        await _until_two_holders(here, None)
-        await here.read(PLACES[:2])
-        await here.seeder.kill()
-        await here.read()
-        assert here.origin.sent(here.digest) == SIZE
+@pytest.mark.parametrize("dies", ["seeder", pytest.param("holder", marks=pytest.mark.slow)])
+async def test_later_ranges_need_either_the_seeder_or_a_holder(tmp_path: Path, dies: str) -> None:
+    """After the first range, each is one request to a holder."""
+    async with scripted_site(tmp_path) as here:
+        seeder, holder, reader = await start(here, holders=2)
+        await read(reader, PLACES[:2])
+        await (seeder if dies == "seeder" else holder).kill()
+        await read(reader)
+        assert here.registry.sent(DIGEST) == SIZE
 
 
 async def test_a_corrupt_range_from_a_peer_is_replaced_by_the_seeders(tmp_path: Path) -> None:
-    asked = 0
+    async def send_zeros(request: web.Request) -> web.Response:
+        first, stop, _ = request.http_range.indices(SIZE)
+        return web.Response(status=206, body=bytes(stop - first))
 
-    async def send_corrupt(request: web.Request) -> web.Response:
-        nonlocal asked
-        asked += 1
-        start, stop, _ = request.http_range.indices(SIZE)
-        return web.Response(status=206, body=bytes(stop - start))
-
-    async with (
-        cluster(tmp_path) as here,
-        serving(send_corrupt) as corrupt_peer,
-        TrackerClient([here.seeder.tracker_url]) as tracker,
-    ):
-        node = NodeInfo(
-            node_id=corrupt_peer.node_id,
-            host=corrupt_peer.host,
-            port=corrupt_peer.port,
-            http_port=corrupt_peer.http_port,
-        )
-        held = HeldBlob(digest=here.digest, size=SIZE)
-        await tracker.announce(Announcement(node=node, replaces_all=True, blobs=(held,)))
-        await here.read()
-        assert asked
-        log = here.reader.log()
-        assert log.count("sent a wrong range") == 1
-
-
-@pytest.mark.slow
-async def test_ranges_survive_the_death_of_their_peer(tmp_path: Path) -> None:
-    async with cluster(tmp_path) as here:
-        at = (*here.origin.flags, *here.seeder.pins)
-        async with eagle_node(tmp_path / "holder", *at) as holder:
-            await pull_blob(holder, here.digest)
-            await here.read()
-            await holder.kill()
-            async with eagle_node(tmp_path / "second", *at) as second:
-                await Cluster(
-                    origin=here.origin, digest=here.digest, seeder=here.seeder, reader=second
-                ).read()
-        assert here.origin.sent(here.digest) == SIZE
+    async with scripted_site(tmp_path) as here, serving(send_zeros) as peer:
+        seeder, reader = await start(here, holders=1)
+        node = NodeInfo(node_id=peer.node_id, host=peer.host, port=peer.port, http_port=peer.port)
+        held = HeldBlob(digest=DIGEST, size=SIZE)
+        async with TrackerClient([seeder.tracker_url]) as tracker:
+            await tracker.announce(Announcement(node=node, replaces_all=True, blobs=(held,)))
+        await read(reader)
+        assert reader.log().count("sent a wrong range") == 1

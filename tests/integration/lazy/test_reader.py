@@ -14,8 +14,7 @@ import pytest_asyncio
 from eagle_node.cache.partial_blob import BLOCK
 from eagle_node.common.values import Digest
 from tests.integration.lazy.reader import SeekableBlob, jump_around
-from tests.support import http
-from tests.support.images import random_image
+from tests.support import MIB, http
 from tests.support.layers import random_bytes
 from tests.support.node import Node
 from tests.support.origin import Behaviour
@@ -27,7 +26,6 @@ from tests.support.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
-MIB = 1 << 20
 READERS = 4
 
 Cluster = tuple[Site[Registry], Node, Node]
@@ -67,8 +65,7 @@ class Blob:
 async def here(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
     """A registry, a seeder, and a peer of it; each test has a blob of its own."""
     directory = tmp_path_factory.mktemp("lazy")
-    image = random_image(directory / "image", [MIB])
-    async with site(directory, image=image) as made:
+    async with site(directory) as made:
         seeder, peer = await made.nodes("a", "b")
         yield made, seeder, peer
         assert "Traceback" not in peer.log() + seeder.log()
@@ -105,9 +102,7 @@ async def test_right_bytes_at_every_offset(here: Cluster, size: int, reads: int)
     assert await blob.sent() == before
 
 
-async def test_a_range_is_fetched_once_with_at_most_two_extra_blocks(
-    here: Cluster,
-) -> None:
+async def test_a_range_is_fetched_once_with_at_most_two_extra_blocks(here: Cluster) -> None:
     """A cached range needs the same permission as the whole blob."""
     blob = await blob_of(here, 24 * MIB, "ranges")
     before = (await traffic(blob.peer))["peer_download_bytes"]
@@ -142,9 +137,7 @@ async def test_parallel_chunks_make_up_the_layer(here: Cluster) -> None:
     assert await blob.sent() <= size * 1.6
 
 
-async def test_ranges_fall_back_to_the_registry_when_the_seeder_dies(
-    here: Cluster,
-) -> None:
+async def test_ranges_fall_back_to_the_registry_when_the_seeder_dies(here: Cluster) -> None:
     made, *_ = here
     seeder, peer = await made.nodes("c", "d")
     blob = await blob_of((made, seeder, peer), 24 * MIB, "lost")
@@ -168,11 +161,7 @@ async def test_stalled_and_corrupt_ranges_do_not_affect_whole_reads(
         before = len(origin.gets(digest))
         origin.script(digest, Behaviour(stall=0))
         part = asyncio.create_task(blob.span(9 * MIB, 9 * MIB + 100))
-
-        async def asked() -> bool:
-            return len(origin.gets(digest)) > before
-
-        await until(asked, what="the part to be asked for")
+        await until(lambda: len(origin.gets(digest)) > before)
         await blob.chunk(14 * MIB, 20 * MIB)
         assert not part.done()
         part.cancel()

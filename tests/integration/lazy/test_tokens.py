@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import io
 from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
 
 import aiohttp
@@ -13,14 +14,13 @@ from eagle_node.common.values import digest_of
 from eagle_node.download.download import LINGER_S
 from tests.integration.lazy.reader import SeekableBlob
 from tests.integration.registry.token_service import token_registry, token_service
-from tests.support import http
+from tests.support import MIB, http
 from tests.support.layers import random_bytes
 from tests.support.node import Node, eagle_node
 from tests.support.origin import NAME
 from tests.support.pulls import REPOSITORY, blob_url
-from tests.support.waiting import until
+from tests.support.waiting import until_value
 
-MIB = 1 << 20
 LIFE_S = 300
 LEEWAY_S = 60
 """Seconds for which docker-registry accepts a token that has expired."""
@@ -43,12 +43,6 @@ async def _upload(url: str, content: bytes, shown: Mapping[str, str]) -> None:
             assert answer.status == 201, await answer.text()
 
 
-async def _status(method: str, url: str, shown: Mapping[str, str]) -> tuple[int, str]:
-    """The status and challenge of a response."""
-    async with http.client() as session, session.request(method, url, headers=shown) as answer:
-        return answer.status, answer.headers.get("WWW-Authenticate", "")
-
-
 async def _read(node: Node, content: bytes, start: int, shown: Mapping[str, str]) -> None:
     """Some bytes; the right ones."""
     async with aiohttp.ClientSession(headers=shown) as session:
@@ -69,33 +63,21 @@ async def test_a_lazy_session_outlives_its_first_token(tmp_path: Path) -> None:
         async with token_registry(tmp_path, service) as url:
             await _upload(url, content, _bearer(service.token(OWNER, [f"{scope},push"])))
             there = f"{url}/v2/{REPOSITORY}/blobs/{digest_of(content)}"
-            at = (
-                "--registry",
-                f"{NAME}={url}",
-                "--authorization-ttl",
-                "0.01",
-                "--denial-ttl",
-                "0.01",
-            )
+            flags = ("--registry", f"{NAME}={url}", "--authorization-ttl=0.01", "--denial-ttl=0.01")
             async with (
-                eagle_node(tmp_path / "a", *at) as seeder,
-                eagle_node(tmp_path / "b", *at, *seeder.pins) as peer,
+                eagle_node(tmp_path / "a", *flags) as seeder,
+                eagle_node(tmp_path / "b", *flags, *seeder.pins) as peer,
             ):
                 aged = service.token(READER, [scope], age_s=LIFE_S + LEEWAY_S - LEFT_S)
                 first, second = _bearer(aged), _bearer(service.token(READER, [scope]))
                 await asyncio.gather(
                     *(_read(node, content, 2 * MIB, first) for node in (peer, seeder))
                 )
-
-                async def has_expired() -> bool:
-                    return (await _status("HEAD", there, first))[0] == 401
-
-                await until(has_expired, what="the registry to refuse the first token")
+                head = partial(http.request, "HEAD", there, headers=first)
+                await until_value(head, lambda response: response.status == 401)
                 for node, start in ((peer, 5 * MIB), (seeder, 8 * MIB), (peer, 9 * MIB)):
                     await _read(node, content, start, second)
-                    status, challenge = await _status(
-                        "GET", blob_url(node, digest_of(content)), first
-                    )
-                    assert status == 401
-                    assert challenge.startswith("Bearer realm=")
+                    denial = await http.get(blob_url(node, digest_of(content)), headers=first)
+                    assert denial.status == 401
+                    assert denial.headers["WWW-Authenticate"].startswith("Bearer realm=")
                 assert "continues with another client's credentials" in peer.log() + seeder.log()

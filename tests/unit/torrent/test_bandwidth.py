@@ -124,51 +124,28 @@ def test_the_swarm_is_never_stopped() -> None:
 
 def test_an_idle_hour_does_not_earn_a_burst() -> None:
     """Unused bandwidth expires. The rate then exceeds the limit by at most a quarter."""
-
-    async def scenario() -> None:
-        clock = asyncio.get_running_loop().time
-        shares: list[int] = []
-        limiter = BandwidthLimiter(
-            Limits(upload=LIMIT), lambda up, _: shares.append(up), clock=clock
-        )
-        limiter.start()
-        for _ in range(100):
-            await asyncio.sleep(36)
-            limiter.on_traffic(traffic(0))
-        assert max(shares) <= 1.25 * LIMIT
-
-    run_virtually(scenario())
+    shares = shares_of(Limits(upload=LIMIT), [traffic(0)] * 100, every_s=36)
+    assert max(upload for upload, _ in shares) <= 1.25 * LIMIT
 
 
 def test_without_limits_libtorrent_is_set_to_unlimited_once() -> None:
-
-    async def scenario() -> None:
-        calls: list[tuple[int, int]] = []
-        limiter = BandwidthLimiter(Limits(), lambda up, down: calls.append((up, down)))
-        limiter.start()
-        for step in range(10):
-            limiter.on_traffic(traffic(step * 10**9, step * 10**9))
-        await limiter.upload.take(10**12)
-        assert calls == [(0, 0)]
-        assert not limiter.active
-
-    run_virtually(scenario())
+    assert shares_of(Limits(), [traffic(n * 10**9, n * 10**9) for n in range(10)]) == [(0, 0)]
 
 
 def test_upload_and_download_limits_are_independent() -> None:
+    first, (upload, download) = shares_of(Limits(upload=LIMIT), [traffic(3 * LIMIT, 10**9)])
+    assert (first, download) == ((LIMIT, 0), 0)
+    assert upload < LIMIT
 
-    async def scenario() -> None:
-        calls: list[tuple[int, int]] = []
-        clock = asyncio.get_running_loop().time
-        limits = Limits(upload=LIMIT)
-        limiter = BandwidthLimiter(limits, lambda up, down: calls.append((up, down)), clock=clock)
-        limiter.start()
-        await asyncio.sleep(1)
-        limiter.on_traffic(traffic(3 * LIMIT, 10**9))
-        assert limiter.active
-        assert calls[0] == (LIMIT, 0)
-        assert calls[-1][0] < LIMIT
-        assert calls[-1][1] == 0
-        await limiter.download.take(10**12)
 
-    run_virtually(scenario())
+def shares_of(limits: Limits, totals: list[Traffic], every_s: int = 1) -> list[tuple[int, int]]:
+    """libtorrent's limits, from the start on. Nothing else limits downloads."""
+    shares: list[tuple[int, int]] = []
+    now = 0
+    limiter = BandwidthLimiter(limits, lambda *both: shares.append(both), clock=lambda: now)
+    limiter.start()
+    for each in totals:
+        now += every_s
+        limiter.on_traffic(each)
+    assert (limiter.active, limiter.download.rate) == (bool(limits.upload), 0)
+    return shares
