@@ -11,10 +11,9 @@ import logging
 import secrets
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 
-import msgspec
 from msgspec.structs import replace
 
 from eagle_node.api.schema import Event, LogLine
@@ -22,57 +21,14 @@ from eagle_node.common.text import without_secrets
 from eagle_node.common.tracing import request_id
 
 MAX_EVENTS = 2048
-"""Events in the ring: some minutes of a busy node."""
-MAX_BACKLOG = MAX_EVENTS
+"""Events in the ring, and in a subscriber's queue: some minutes of a busy node."""
+Subscription = asyncio.Queue[Event | None]
+"""A subscriber's events; None is the end."""
 
 
 def wall_clock() -> str:
     """RFC 3339 in UTC, with milliseconds."""
     return datetime.now(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
-
-
-def encode_event(event: Event) -> bytes:
-    """``event`` as a server-sent event (WHATWG HTML, section 9.2)."""
-    head = f"id: {event.id}\n" if event.id else ""
-    return f"{head}event: {event.kind}\ndata: ".encode() + msgspec.json.encode(event) + b"\n\n"
-
-
-class Subscription:
-    """One subscriber's queue of at most `MAX_BACKLOG` events."""
-
-    def __init__(self, missing: Callable[[], Event]) -> None:
-        self._missing = missing
-        self._queue: deque[Event] = deque()
-        self._woken = asyncio.Event()
-        self._closed = False
-
-    def put(self, event: Event) -> None:
-        """Queue an event. A full queue is replaced by ``events-missed``."""
-        if len(self._queue) >= MAX_BACKLOG:
-            self._queue.clear()
-            event = self._missing()
-        self._queue.append(event)
-        self._woken.set()
-
-    def close(self) -> None:
-        self._closed = True
-        self._woken.set()
-
-    async def next(self, timeout_s: float) -> Event | None:
-        """The next event; None on timeout or once it has `ended`."""
-        if not self._queue and not self._closed:
-            self._woken.clear()
-            try:
-                async with asyncio.timeout(timeout_s):
-                    await self._woken.wait()
-            except TimeoutError:
-                return None
-        return self._queue.popleft() if self._queue else None
-
-    @property
-    def ended(self) -> bool:
-        """Whether the queue is closed and empty."""
-        return self._closed and not self._queue
 
 
 class EventLog:
@@ -94,93 +50,71 @@ class EventLog:
 
     def publish(self, event: Event, *, keep: bool = True) -> None:
         """Set ``id`` and ``time``, mask secrets, and send. ``keep`` also buffers the event."""
+        subject, text = without_secrets(event.subject), without_secrets(event.text)
+        event = replace(event, time=self._clock(), subject=subject, text=text)
         if keep:
             self._last += 1
-        made = replace(
-            event,
-            id=self._id(self._last) if keep else "",
-            time=self._clock(),
-            subject=without_secrets(event.subject),
-            text=without_secrets(event.text),
-        )
-        if keep:
-            self._ring.append(made)
-        for subscription in self._subscriptions:
-            subscription.put(made)
+            self._ring.append(event := replace(event, id=f"{self._boot}-{self._last}"))
+        for queue in self._subscriptions:
+            if queue.qsize() < MAX_EVENTS:
+                queue.put_nowait(event)
+                continue
+            while not queue.empty():
+                queue.get_nowait()
+            queue.put_nowait(self._missed())
 
     @contextmanager
     def subscribed(self, *, after: str = "", replay: bool = False) -> Iterator[Subscription]:
         """Subscribe, resuming after the id ``after``, or with ``replay`` from the oldest event."""
-        subscription = Subscription(self._missing)
-        for event in self._missed(after) if after else [*self._ring] if replay else ():
-            subscription.put(event)
+        queue = Subscription()
+        for event in self._since(after) if after else self._ring if replay else ():
+            queue.put_nowait(event)
+        self._subscriptions.add(queue)
         if self._closed:
-            subscription.close()
-        self._subscriptions.add(subscription)
+            self.close()
         try:
-            yield subscription
+            yield queue
         finally:
-            self._subscriptions.discard(subscription)
+            self._subscriptions.discard(queue)
 
     def close(self) -> None:
-        """End all subscriptions."""
+        """End all subscriptions, also future ones."""
         self._closed = True
-        for subscription in self._subscriptions:
-            subscription.close()
+        while self._subscriptions:
+            self._subscriptions.pop().put_nowait(None)
 
-    def _missed(self, after: str) -> list[Event]:
+    def _since(self, after: str) -> list[Event]:
         boot, _, number = after.partition("-")
         oldest = self._last - len(self._ring)
         known = boot == self._boot and number.isascii() and number.isdigit() and len(number) < 20
         if not known or not oldest <= int(number) <= self._last:
-            return [self._missing()]
+            return [self._missed()]
         return list(self._ring)[int(number) - oldest :]
 
-    def _missing(self) -> Event:
-        return Event(
-            id=self._id(self._last),
-            time=self._clock(),
-            kind="events-missed",
-            subject="",
-            text="some events were missed",
-        )
-
-    def _id(self, number: int) -> str:
-        return f"{self._boot}-{number}"
-
-
-class _Handler(logging.Handler):
-    """Publishes what the process logs, from whichever thread."""
-
-    def __init__(self, events: EventLog, loop: asyncio.AbstractEventLoop) -> None:
-        super().__init__()
-        self._events = events
-        self._loop = loop
-
-    def emit(self, record: logging.LogRecord) -> None:
-        """Publish a record, unless it has ``extra={"has_event": True}`` or the loop has ended."""
-        if getattr(record, "has_event", False):
-            return
-        text = record.getMessage()
-        if record.exc_info and record.exc_info[1] is not None:
-            error = record.exc_info[1]
-            text = f"{text}: {type(error).__name__}: {error}"
-        name = record.name.removeprefix("eagle_node.")
-        line = LogLine(level=record.levelname.lower(), logger=name, request=request_id.get())
-        event = Event(kind="log", subject=name, text=text, log=line)
-        try:
-            self._loop.call_soon_threadsafe(self._events.publish, event)
-        except RuntimeError:
-            return
+    def _missed(self) -> Event:
+        last, text = f"{self._boot}-{self._last}", "some events were missed"
+        return Event(id=last, time=self._clock(), kind="events-missed", subject="", text=text)
 
 
 @contextmanager
 def log_events(events: EventLog) -> Iterator[None]:
-    """While the block lasts, each line that is logged is an event as well."""
-    handler = _Handler(events, asyncio.get_running_loop())
-    root = logging.getLogger()
-    root.addHandler(handler)
+    """Publish what any thread logs, except records with ``extra={"has_event": True}``."""
+    loop = asyncio.get_running_loop()
+
+    class Publisher(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            if getattr(record, "has_event", False):
+                return
+            text, name = record.getMessage(), record.name.removeprefix("eagle_node.")
+            if record.exc_info and (error := record.exc_info[1]) is not None:
+                text = f"{text}: {type(error).__name__}: {error}"
+            line = LogLine(level=record.levelname.lower(), logger=name, request=request_id.get())
+            event = Event(kind="log", subject=name, text=text, log=line)
+            with suppress(RuntimeError):  # the loop has ended
+                loop.call_soon_threadsafe(events.publish, event)
+
+    logging.root.addHandler(handler := Publisher())
     try:
         yield
     finally:
-        root.removeHandler(handler)
+        logging.root.removeHandler(handler)

@@ -2,36 +2,15 @@
 
 from __future__ import annotations
 
-import json
 import re
-from typing import Annotated, Any, Literal, cast
+from typing import Annotated, Any, Literal
 
 import msgspec
 from msgspec import Meta, Struct
 
 from eagle_node import __version__
-from eagle_node.api.schema import (
-    BlobAction,
-    Blobs,
-    ClusterSummary,
-    Event,
-    Health,
-    History,
-    ImageAction,
-    ImageRequest,
-    Images,
-    Members,
-    PreheatJob,
-    PreheatJobs,
-    PreheatRequest,
-    Problem,
-    Readiness,
-    SettingChange,
-    Settings,
-    Status,
-    Transfers,
-    about,
-)
+from eagle_node.api import schema
+from eagle_node.api.schema import about
 from eagle_node.common.tracing import REQUEST_ID_HEADER
 
 MAX_BLOBS = 1000
@@ -62,27 +41,25 @@ class EventQuery(Struct, frozen=True, kw_only=True):
     after: Annotated[str, about("Resume after this id, like `Last-Event-ID`.")] = ""
 
 
-class Route(Struct, frozen=True, kw_only=True):
+class Route(Struct, frozen=True):
     """One operation of the API."""
 
     method: str
     path: str
     """In aiohttp's syntax: a parameter may have a pattern."""
     name: str
-    """The handler method, and the ``operationId``."""
-    summary: str
+    """The handler, and the ``operationId``."""
     answer: type[Struct] | None
-    """The type of a JSON response; None for other content."""
-    media_types: tuple[str, ...] = ("application/json",)
-    """The default first; ``Accept`` selects the others."""
-    status: int = 200
+    """The type of the response; None if it is no document of `schema`."""
+    summary: str
+    errors: tuple[int, ...] = ()
+    """Statuses of problem documents, beside those of every route."""
     query: type[Struct] | None = None
     body: type[Struct] | None = None
     """None: an empty object, or none."""
-    error_statuses: tuple[int, ...] = ()
-    """Statuses of problem documents, beside those of every route."""
-    open: bool = False
-    """Whether it needs no token."""
+    media_types: tuple[str, ...] = ("application/json",)
+    """The default first; ``Accept`` selects the others."""
+    status: int = 200
 
     @property
     def template(self) -> str:
@@ -90,184 +67,143 @@ class Route(Struct, frozen=True, kw_only=True):
         return _PATH_PARAMETER.sub(r"{\1}", self.path)
 
 
+PUBLIC_PATHS = ("/healthz", "/readyz")
+"""They need no token."""
 ROUTES = (
     Route(
-        method="GET",
-        path="/healthz",
-        name="healthz",
-        summary="Whether the process serves requests at all.",
-        answer=Health,
-        open=True,
+        "GET", "/healthz", "healthz", schema.Health, "Whether the process serves requests at all."
     ),
     Route(
-        method="GET",
-        path="/readyz",
-        name="readyz",
-        summary="Whether clients can be served; a 503 lists the reasons why not.",
-        answer=Readiness,
-        error_statuses=(503,),
-        open=True,
+        "GET",
+        "/readyz",
+        "readyz",
+        schema.Readiness,
+        "Whether clients can be served; a 503 lists the reasons why not.",
     ),
     Route(
-        method="GET",
-        path="/metrics",
-        name="metrics",
-        summary="Metrics, as Prometheus text or OpenMetrics.",
-        answer=None,
+        "GET",
+        "/metrics",
+        "metrics",
+        None,
+        "Metrics, as Prometheus text or OpenMetrics.",
         media_types=("text/plain", "application/openmetrics-text"),
     ),
+    Route("GET", "/v1/openapi.json", "openapi", None, "This document."),
     Route(
-        method="GET",
-        path="/v1/openapi.json",
-        name="openapi",
-        summary="This document.",
-        answer=None,
+        "GET", "/v1/status", "status", schema.Status, "The node, its cluster, traffic and cache."
     ),
     Route(
-        method="GET",
-        path="/v1/status",
-        name="status",
-        summary="The node, its cluster, traffic and cache.",
-        answer=Status,
+        "GET",
+        "/v1/members",
+        "members",
+        schema.Members,
+        "The nodes of the cluster as this one sees them.",
     ),
     Route(
-        method="GET",
-        path="/v1/members",
-        name="members",
-        summary="The nodes of the cluster as this one sees them.",
-        answer=Members,
+        "GET",
+        "/v1/cluster",
+        "cluster",
+        schema.ClusterSummary,
+        "Traffic, cache and health of each node; those of others need a cluster key.",
+    ),
+    Route("GET", "/v1/transfers", "transfers", schema.Transfers, "Running downloads and uploads."),
+    Route("GET", "/v1/history", "history", schema.History, "Rates of the last minutes."),
+    Route("GET", "/v1/blobs", "blobs", schema.Blobs, "The blobs in the cache.", (400,), BlobQuery),
+    Route(
+        "POST",
+        "/v1/blobs/{digest}/{action:pin|unpin|evict|verify}",
+        "act",
+        schema.BlobAction,
+        "Pin, unpin, evict or verify a blob.",
+        errors=(400, 404, 409),
     ),
     Route(
-        method="GET",
-        path="/v1/cluster",
-        name="cluster",
-        summary="Traffic, cache and health of each node; those of others need a cluster key.",
-        answer=ClusterSummary,
-    ),
-    Route(
-        method="GET",
-        path="/v1/transfers",
-        name="transfers",
-        summary="Running downloads and uploads.",
-        answer=Transfers,
-    ),
-    Route(
-        method="GET",
-        path="/v1/history",
-        name="history",
-        summary="Rates of the last minutes.",
-        answer=History,
-    ),
-    Route(
-        method="GET",
-        path="/v1/blobs",
-        name="blobs",
-        summary="The blobs in the cache.",
-        answer=Blobs,
-        query=BlobQuery,
-        error_statuses=(400,),
-    ),
-    Route(
-        method="POST",
-        path="/v1/blobs/{digest}/{action:pin|unpin|evict|verify}",
-        name="act",
-        summary="Pin, unpin, evict or verify a blob.",
-        answer=BlobAction,
-        error_statuses=(400, 404, 409),
-    ),
-    Route(
-        method="GET",
-        path="/v1/images",
-        name="images",
-        summary="The images with cached blobs.",
-        answer=Images,
+        "GET",
+        "/v1/images",
+        "images",
+        schema.Images,
+        "The images with cached blobs.",
         query=ImageQuery,
     ),
     Route(
-        method="POST",
-        path="/v1/images/{action:pin|unpin|evict}",
-        name="act_on_image",
-        summary="Pin, unpin or evict the blobs of an image.",
-        answer=ImageAction,
-        body=ImageRequest,
-        error_statuses=(400, 404, 409),
+        "POST",
+        "/v1/images/{action:pin|unpin|evict}",
+        "act_on_image",
+        schema.ImageAction,
+        "Pin, unpin or evict the blobs of an image.",
+        errors=(400, 404, 409),
+        body=schema.ImageRequest,
+    ),
+    *(
+        Route(
+            method,
+            "/v1/nodes/{node}/{path:.+}",
+            name,
+            None,
+            f"Forward a {method} request to another node; needs a cluster key.",
+            errors=(404, 409),
+            media_types=("*/*",),
+        )
+        for method, name in (("GET", "ask_node"), ("POST", "post_to_node"))
     ),
     Route(
-        method="GET",
-        path="/v1/nodes/{node}/{path:.+}",
-        name="ask_node",
-        summary="Forward a GET request to another node; needs a cluster key.",
-        answer=None,
-        media_types=("*/*",),
-        error_statuses=(404, 409),
-    ),
-    Route(
-        method="POST",
-        path="/v1/nodes/{node}/{path:.+}",
-        name="post_to_node",
-        summary="Forward a POST request to another node; needs a cluster key.",
-        answer=None,
-        media_types=("*/*",),
-        error_statuses=(404, 409),
-    ),
-    Route(
-        method="GET",
-        path="/v1/events",
-        name="events",
-        summary="Server-sent events; the data of each is an Event.",
-        answer=Event,
-        media_types=("text/event-stream",),
+        "GET",
+        "/v1/events",
+        "events",
+        schema.Event,
+        "Server-sent events; the data of each is an Event.",
+        errors=(400,),
         query=EventQuery,
-        error_statuses=(400,),
+        media_types=("text/event-stream",),
     ),
     Route(
-        method="GET",
-        path="/v1/settings",
-        name="settings",
-        summary="The settings that can be changed at run time.",
-        answer=Settings,
+        "GET",
+        "/v1/settings",
+        "settings",
+        schema.Settings,
+        "The settings that can be changed at run time.",
     ),
     Route(
-        method="POST",
-        path="/v1/settings",
-        name="change",
-        summary="Change one setting.",
-        answer=Settings,
-        body=SettingChange,
-        error_statuses=(400, 404, 409),
+        "POST",
+        "/v1/settings",
+        "change",
+        schema.Settings,
+        "Change one setting.",
+        errors=(400, 404, 409),
+        body=schema.SettingChange,
     ),
     Route(
-        method="GET",
-        path="/v1/preheat",
-        name="preheat_jobs",
-        summary="Preheat jobs of this node, newest first.",
-        answer=PreheatJobs,
+        "GET",
+        "/v1/preheat",
+        "preheat_jobs",
+        schema.PreheatJobs,
+        "Preheat jobs of this node, newest first.",
     ),
     Route(
-        method="POST",
-        path="/v1/preheat",
-        name="preheat",
-        summary="Start a preheat job.",
-        answer=PreheatJob,
+        "POST",
+        "/v1/preheat",
+        "preheat",
+        schema.PreheatJob,
+        "Start a preheat job.",
+        errors=(400, 429),
+        body=schema.PreheatRequest,
         status=202,
-        body=PreheatRequest,
-        error_statuses=(400, 429),
     ),
     Route(
-        method="GET",
-        path="/v1/preheat/{job:[0-9]{1,12}}",
-        name="preheat_job",
-        summary="One preheat job.",
-        answer=PreheatJob,
-        error_statuses=(404,),
+        "GET",
+        "/v1/preheat/{job:[0-9]{1,12}}",
+        "preheat_job",
+        schema.PreheatJob,
+        "One preheat job.",
+        errors=(404,),
     ),
     Route(
-        method="POST",
-        path="/v1/preheat/{job:[0-9]{1,12}}/cancel",
-        name="cancel_preheat",
-        summary="Cancel a preheat job; downloaded blobs are kept.",
-        answer=PreheatJob,
-        error_statuses=(404, 409),
+        "POST",
+        "/v1/preheat/{job:[0-9]{1,12}}/cancel",
+        "cancel_preheat",
+        schema.PreheatJob,
+        "Cancel a preheat job; downloaded blobs are kept.",
+        errors=(404, 409),
     ),
 )
 
@@ -303,16 +239,18 @@ _ERRORS = {
     429: "Too many requests.",
     503: "Temporarily unavailable.",
 }
-_COMMON_ERRORS = (403, 503)
+_SCHEMAS = "#/components/schemas/"
 
 
 def openapi_document() -> dict[str, Any]:
-    kinds = {kind for route in ROUTES for kind in (route.answer, route.body) if kind} | {Problem}
-    _, schemas = msgspec.json.schema_components(kinds, ref_template=_reference("{name}")["$ref"])
+    kinds = {kind for route in ROUTES for kind in (route.answer, route.body) if kind}
+    _, schemas = msgspec.json.schema_components(
+        [*kinds, schema.Problem], ref_template=_SCHEMAS + "{name}"
+    )
     paths: dict[str, Any] = {}
     for route in ROUTES:
         paths.setdefault(route.template, {})[route.method.lower()] = _operation(route)
-    document = {
+    return {
         "openapi": "3.1.0",
         "info": {
             "title": "eagle-node control API",
@@ -325,27 +263,25 @@ def openapi_document() -> dict[str, Any]:
             "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
         },
     }
-    return cast("dict[str, Any]", json.loads(msgspec.json.encode(document)))  # defaults are tuples
-
-
-def _reference(name: str) -> dict[str, str]:
-    return {"$ref": f"#/components/schemas/{name}"}
 
 
 def _operation(route: Route) -> dict[str, Any]:
+    is_public, is_post = route.path in PUBLIC_PATHS, route.method == "POST"
+    responses = {str(route.status): _response(route.summary, route.answer, *route.media_types)}
+    errors = [403, 503, *route.errors, *([] if is_public else [401]), *([415] if is_post else [])]
+    for status in sorted(errors):
+        problem = _response(_ERRORS[status], schema.Problem, "application/problem+json")
+        responses[str(status)] = problem
     operation: dict[str, Any] = {
         "operationId": route.name,
         "summary": route.summary,
-        "security": [{}] if route.open else [{}, {"token": []}],
+        "security": [{}] if is_public else [{}, {"token": []}],
         "parameters": _parameters(route),
-        "responses": _responses(route),
+        "responses": responses,
     }
-    if route.method == "POST":
-        body = _reference(route.body.__name__) if route.body else {"type": "object"}
-        operation["requestBody"] = {
-            "required": route.body is not None,
-            "content": {"application/json": {"schema": body}},
-        }
+    if is_post:
+        content = _content(route.body, "application/json")
+        operation["requestBody"] = {"required": route.body is not None, "content": content}
     return operation
 
 
@@ -362,34 +298,18 @@ def _parameters(route: Route) -> list[dict[str, Any]]:
     ]
     if route.query:
         _, found = msgspec.json.schema_components([route.query])
-        for name, schema in found[route.query.__name__]["properties"].items():
-            about_it = schema.pop("description")
-            parameters.append(
-                {"name": name, "in": "query", "description": about_it, "schema": schema}
-            )
+        parameters += [
+            {"name": name, "in": "query", "description": field.pop("description"), "schema": field}
+            for name, field in found[route.query.__name__]["properties"].items()
+        ]
     return [*parameters, _LAST_EVENT_ID] if route.query is EventQuery else parameters
 
 
-def _responses(route: Route) -> dict[str, Any]:
-    if route.answer is not None:
-        schema: dict[str, Any] = _reference(route.answer.__name__)
-    else:
-        schema = {"type": "object" if "application/json" in route.media_types else "string"}
-    error_statuses = {*_COMMON_ERRORS, *route.error_statuses}
-    error_statuses |= set() if route.open else {401}
-    error_statuses |= {415} if route.method == "POST" else set()
-    problem = {"application/problem+json": {"schema": _reference("Problem")}}
-    return {
-        str(route.status): {
-            "description": route.summary,
-            "headers": _REQUEST_ID,
-            "content": {each: {"schema": schema} for each in route.media_types},
-        }
-    } | {
-        str(status): {
-            "description": _ERRORS[status],
-            "headers": _REQUEST_ID,
-            "content": problem,
-        }
-        for status in sorted(error_statuses)
-    }
+def _response(text: str, kind: type[Struct] | None, *media_types: str) -> dict[str, Any]:
+    return {"description": text, "headers": _REQUEST_ID, "content": _content(kind, *media_types)}
+
+
+def _content(kind: type[Struct] | None, *media_types: str) -> dict[str, Any]:
+    untyped = {"type": "object" if "application/json" in media_types else "string"}
+    found = {"$ref": _SCHEMAS + kind.__name__} if kind else untyped
+    return {each: {"schema": found} for each in media_types}

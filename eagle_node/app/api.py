@@ -112,8 +112,9 @@ class NodeApis:
         self._own = own
         self._others = others
 
-    async def ask(self, node: str, path: str, request: web.Request) -> web.StreamResponse:
-        """Forward a request to ``node``. Raises `ApiError` if it is unknown or unreachable."""
+    async def ask(self, request: web.Request) -> web.StreamResponse:
+        """Forward ``/v1/nodes/NODE/PATH``. Raises `ApiError` if the node cannot be asked."""
+        node, path = request.match_info["node"], request.match_info["path"]
         if VIA in request.headers.get(hdrs.VIA, ""):
             raise ApiError("ask your own node for other nodes", status=403)
         this = self._base.own
@@ -245,7 +246,7 @@ async def start_api(
     api = build_api(
         control,
         base.metrics,
-        events=events,
+        events,
         token=_api_token(base.config),
         ask_node=(await open_other_nodes(base)).ask,
     )

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from eagle_node.api import server
+from eagle_node.api.events import EventLog
 from eagle_node.api.routes import BlobQuery, ImageQuery
 from eagle_node.api.schema import (
     BlobAction,
@@ -226,3 +228,10 @@ class FixedNode:
         """Leaves it as it is."""
         self.asked.append(number)
         return await self.preheat_job(number)
+
+
+def build_api(node, metrics, events=None, token=None, ask_node=None):  # type: ignore[no-untyped-def]
+    async def ask(request):  # type: ignore[no-untyped-def]
+        return await ask_node(*request.match_info.values(), request)
+
+    return server.build_api(node, metrics, events or EventLog(), token=token, ask_node=ask)

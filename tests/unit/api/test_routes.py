@@ -15,9 +15,8 @@ from aiohttp.test_utils import TestServer
 from eagle_node.api.events import EventLog
 from eagle_node.api.routes import ROUTES, Route, openapi_document
 from eagle_node.api.schema import Event, ImageRequest, PreheatRequest, SettingChange
-from eagle_node.api.server import build_api
 from eagle_node.common.metrics import Metrics
-from tests.unit.api.documents import JOB, FixedNode
+from tests.unit.api.documents import JOB, FixedNode, build_api
 
 if TYPE_CHECKING:
     from jsonschema import Draft202012Validator
@@ -61,7 +60,7 @@ def test_the_document_is_valid_openapi() -> None:
 
 async def test_the_document_is_served() -> None:
     async with api() as client, client.get("/v1/openapi.json") as answer:
-        assert await answer.json() == openapi_document()
+        assert await answer.json() == json.loads(json.dumps(openapi_document()))
 
 
 def test_every_route_is_described_and_nothing_else() -> None:

@@ -21,11 +21,11 @@ from eagle_node.api.client import ApiClient, ApiRefused
 from eagle_node.api.events import EventLog
 from eagle_node.api.routes import BlobQuery
 from eagle_node.api.schema import Event, Readiness, Status
-from eagle_node.api.server import ApiError, Forwarder, build_api, read_token
+from eagle_node.api.server import ApiError, Forwarder, read_token
 from eagle_node.common.errors import Unavailable, UsageError
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.tracing import request_id
-from tests.unit.api.documents import BLOBS, IMAGES, JOB, STATUS, FixedNode, error
+from tests.unit.api.documents import BLOBS, IMAGES, JOB, STATUS, FixedNode, build_api, error
 
 
 @asynccontextmanager
@@ -426,7 +426,7 @@ async def test_forwarded_events_are_not_buffered() -> None:
     events = EventLog()
     async with (
         through(build_api(FixedNode(), Metrics(), events=events)) as client,
-        aclosing(client.events(state=lambda _: events.publish(NEWS))) as heard,
+        aclosing(client.events(on_connection=lambda: events.publish(NEWS))) as heard,
     ):
         assert (await anext(heard)).text == "it rains"
 
