@@ -118,6 +118,7 @@ class Fleet:
             ),
             cache=CacheStatus(used_bytes=12_700 * MIB, limit_bytes=20_480 * MIB, blobs=231),
             totals=self._totals(),
+            problems=tuple(await self.problems()),
         )
 
     async def problems(self) -> Sequence[NodeProblem]:
@@ -496,5 +497,5 @@ def _event(kind: str, subject: str, text: str) -> Event:
 
 
 def _log(level: str, logger: str, text: str, request: str) -> Event:
-    line = LogLine(level=level, logger=f"eagle_node.{logger}", request=request)
+    line = LogLine(level=level, logger=logger, request=request)
     return Event(kind="log", subject=line.logger, text=text, log=line)

@@ -9,18 +9,21 @@ from dataclasses import dataclass, field
 
 from aiohttp import web
 from eagle_tui.app import Dashboard
-from eagle_tui.node_state import ConnectionState
 from eagle_tui.pages import PAGES
 from eagle_tui.palette import DARK, LIGHT
 from textual.pilot import Pilot
 
 from eagle_node.api.client import ApiClient
 from eagle_node.api.events import EventLog
-from eagle_node.api.server import AskNode, build_api
+from eagle_node.api.server import ApiError, Handler, build_api
 from eagle_node.common.metrics import Metrics
 from tests.tui.fleet import Fleet, events
 
 TIMEOUT_S = 30.0
+
+
+async def no_node(_: web.Request) -> web.Response:
+    raise ApiError("this node knows no other nodes", status=404)
 
 
 class Clock:
@@ -42,7 +45,7 @@ class Server:
         self.log = EventLog(clock=self._time)
         self._runner: web.AppRunner | None = None
         self._port = 0
-        self.ask_node: AskNode | None = None
+        self.ask_node: Handler | None = None
 
     @property
     def url(self) -> str:
@@ -51,7 +54,9 @@ class Server:
 
     async def start(self) -> None:
         """Listen."""
-        app = build_api(self.fleet, Metrics(), events=self.log, ask_node=self.ask_node)
+        app = build_api(
+            self.fleet, Metrics(), self.log, token=None, ask_node=self.ask_node or no_node
+        )
         self._runner = web.AppRunner(app, shutdown_timeout=0.1)
         await self._runner.setup()
         await web.TCPSite(self._runner, "127.0.0.1", self._port).start()
@@ -102,9 +107,9 @@ class Stage:
     async def asked(self) -> None:
         """Wait for two more polls."""
         for _ in range(2):
-            before = self.app.poller.polls
-            self.app.poller.poll_now()
-            await self.until(lambda before=before: self.app.poller.polls > before)  # type: ignore[misc]
+            before = self.app.node.polls
+            self.app.node.poll_now()
+            await self.until(lambda before=before: self.app.node.polls > before)  # type: ignore[misc]
 
     async def press(self, *keys: str) -> None:
         """Press keys and let the screen follow."""
@@ -127,7 +132,7 @@ async def stage(
     size: tuple[int, int] = (80, 24),
     light: bool = False,
     read_only: bool = False,
-    ask_node: AskNode | None = None,
+    ask_node: Handler | None = None,
 ) -> AsyncIterator[Stage]:
     """Run a dashboard whose first answer and events are there."""
     server, clock = Server(fleet or Fleet()), Clock()
@@ -141,15 +146,14 @@ async def stage(
                 api,
                 PAGES,
                 clock=clock,
-                time_of_day=lambda: "09:30:00",
                 theme=LIGHT if light else DARK,
                 read_only=read_only,
             )
             async with app.run_test(size=size, notifications=True) as pilot:
                 ready = Stage(app=app, pilot=pilot, server=server, clock=clock)
-                await ready.until(lambda: bool(app.model.events) and app.poller.polls > 0)
+                await ready.until(lambda: bool(app.node.events) and app.node.polls > 0)
                 await ready.asked()
-                assert app.model.connection_state(clock()) is ConnectionState.LIVE
+                assert app.node.is_fresh
                 yield ready
     finally:
         await server.stop()

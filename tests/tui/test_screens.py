@@ -48,7 +48,7 @@ async def test_a_page_has_the_colours_of_its_palette_only(light: bool) -> None:
     svg = await drawn(Picture(page="2", light=light), svg=True)
     palette = PALETTES["eagle-light" if light else "eagle-dark"]
     ours = {palette.background, palette.surface, palette.panel, palette.cursor}
-    ours |= set(palette.styles.values())
+    ours |= {v for v in vars(palette).values() if isinstance(v, str)}
     used = set(re.findall(r"fill(?:=\"|: )(#[0-9a-f]{6})", svg))
     assert used & ours
     assert used - ours - _CHROME == set()

@@ -2,13 +2,11 @@
 
 It uses only the control API.
 
-``app``         keys, command palette, what all pages share; ``frame`` has the bars
-``node_state``  the node's latest documents, and their poller
-``pages``       one file per page: functions that turn documents into lines, and key bindings
+``app``         global keys, command palette, the base classes of pages; ``frame`` has the bars
+``node_state``  a node's latest documents, kept current by polls and events
+``pages``       one file per page: its columns or panels, and its keys
 ``widgets``     a table that draws visible rows only, and a widget for lines
-``text``        coloured text, bars, charts, numbers; ``palette`` has the colours
+``text``        styled lines, bars, charts, number formats; ``palette`` has the colours
 ``dialogs``     confirmation, input, details, help
 ``web``         the dashboard in browsers; ``page_driver`` is the dashboard's end of that
-
-The functions that build lines need no terminal, so tests call them directly.
 """

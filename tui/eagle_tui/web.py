@@ -16,14 +16,13 @@ import secrets
 import shlex
 import socket
 from asyncio.subprocess import PIPE, Process
-from collections.abc import Awaitable, Callable, Sequence
-from functools import partial
+from collections.abc import Callable, Sequence
 from html import escape
 from string import Template
 from urllib.parse import urlsplit
 
 from aiohttp import WSCloseCode, web
-from aiohttp.typedefs import Middleware
+from aiohttp.typedefs import Handler, Middleware
 from textual_serve.app_service import AppService
 from textual_serve.server import Server
 
@@ -31,22 +30,135 @@ from eagle_node.api.client import ApiClient
 from eagle_node.common.errors import EagleError
 from eagle_node.common.http_server import csrf_error
 from eagle_tui.palette import palettes
-from eagle_tui.text import Style
 
 log = logging.getLogger(__name__)
+_NAME_TIMEOUT_S = 2.0
+"""Timeout for the node's name in the page title."""
+_HEARTBEAT_S = 15.0
+"""WebSocket ping interval; the process of a browser that does not answer is stopped."""
 
 
-def page(*, title: str, socket_url: str, theme: str) -> str:
-    """HTML in the colours of the dashboard."""
-    palette = palettes()[theme]
-    return _PAGE.substitute(
-        title=escape(title),
-        socket_url=escape(socket_url),
-        background=palette.background,
-        text=palette.styles[Style.TEXT],
-        muted=palette.styles[Style.MUTED],
-        accent=palette.styles[Style.ACCENT],
-    )
+async def serve(
+    command: Sequence[str],
+    *,
+    api: ApiClient,
+    listener: socket.socket,
+    host: str,
+    theme: str,
+    on_ready: Callable[[str], None],
+) -> None:
+    """Serve ``command``, a dashboard of the node at ``api``, at ``listener`` until cancelled.
+
+    ``host`` is what browsers call this machine. ``on_ready`` gets the address with its token.
+    """
+    port, token = listener.getsockname()[1], secrets.token_urlsafe(24)
+    name = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+    server = _SocketServer(shlex.join(command))
+
+    async def index(_: web.Request) -> web.Response:
+        title, url = escape(f"eagle-node on {await _node_name(api)}"), escape(f"ws://{name}/ws")
+        page = _PAGE.substitute(vars(palettes()[theme]), title=title, socket_url=url)
+        return web.Response(text=page, content_type="text/html")
+
+    app = web.Application(middlewares=[_guard(name, token)])
+    app.router.add_get("/", index)
+    app.router.add_get("/ws", server.handle_websocket)
+    app.router.add_static("/static", server.statics_path)
+    runner = web.AppRunner(app, shutdown_timeout=1.0, access_log=None)
+    await runner.setup()
+    try:
+        await web.SockSite(runner, listener).start()
+        on_ready(f"http://{name}/?token={token}")
+        await asyncio.Event().wait()
+    finally:
+        await runner.cleanup()
+
+
+def _guard(name: str, token: str) -> Middleware:
+    """Admits requests for the host and port ``name`` that have ``token``."""
+    cookie = f"eagle-node-{name.rpartition(':')[2]}"  # the ports of a host share their cookies
+
+    def is_token(shown: str) -> bool:
+        return hmac.compare_digest(shown.encode(errors="replace"), token.encode())
+
+    @web.middleware
+    async def check(request: web.Request, handler: Handler) -> web.StreamResponse:
+        if request.host != name:
+            raise web.HTTPForbidden(text=f"this is {name}, not {request.host}\n")
+        if why := csrf_error(request.method, request.headers, names=None, has_pages=True):
+            raise web.HTTPForbidden(text=f"{why}\n")
+        if is_token(request.cookies.get(cookie, "")):
+            return await handler(request)
+        if request.path == "/" and is_token(request.query.get("token", "")):
+            answer = web.HTTPSeeOther("/")
+            answer.set_cookie(cookie, token, httponly=True, samesite="Strict", path="/")
+            raise answer
+        raise web.HTTPForbidden(text="open the address that eagle-node tui --web has printed\n")
+
+    return check
+
+
+async def _node_name(api: ApiClient) -> str:
+    """The node's name, or its API address if it does not answer."""
+    try:
+        async with asyncio.timeout(_NAME_TIMEOUT_S):
+            node = (await api.status()).node
+            return node.name or node.address
+    except (EagleError, TimeoutError):
+        return urlsplit(api.url).netloc
+
+
+class _SocketServer(Server):
+    """The WebSocket side of textual-serve."""
+
+    async def handle_websocket(self, request: web.Request) -> web.WebSocketResponse:
+        """Run one dashboard while the page's socket is open."""
+        page = web.WebSocketResponse(heartbeat=_HEARTBEAT_S)
+        await page.prepare(request)
+        process = _PageProcess(self, page)
+        wanted = (request.query.get("width", ""), request.query.get("height", ""))
+        columns, rows = (int(each) if each.isdecimal() else 0 for each in wanted)
+        try:
+            await process.start(columns or 80, rows or 24)
+        except OSError as error:
+            log.error("no page can be started: %s", error)
+            await page.close(code=WSCloseCode.INTERNAL_ERROR, message=b"no process for the page")
+            return page
+        try:
+            await self._process_messages(page, process)
+        finally:
+            await process.stop()
+        return page
+
+
+class _PageProcess(AppService):
+    """A dashboard whose terminal is ``page``. The close code tells a quit from a crash."""
+
+    def __init__(self, server: Server, page: web.WebSocketResponse) -> None:
+        super().__init__(
+            server.command,
+            write_bytes=page.send_bytes,
+            write_str=page.send_str,
+            close=self._quit,
+            download_manager=server.download_manager,
+        )
+        self._page = page
+
+    async def run(self) -> None:
+        await super().run()
+        await self._page.close(code=WSCloseCode.INTERNAL_ERROR)
+
+    async def _quit(self) -> None:
+        await self._page.close(code=WSCloseCode.OK)
+
+    async def _open_app_process(self, width: int = 80, height: int = 24) -> Process:
+        """Start it without a shell, which small images do not have."""
+        environment = self._build_environment(width=width, height=height)
+        self._process = await asyncio.create_subprocess_exec(
+            *shlex.split(self.command), stdin=PIPE, stdout=PIPE, stderr=PIPE, env=environment
+        )
+        self._stdin = self._process.stdin
+        return self._process
 
 
 _PAGE = Template("""\
@@ -150,164 +262,3 @@ _PAGE = Template("""\
 </body>
 </html>
 """)
-Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
-_TOKEN_BYTES = 24
-_NAME_TIMEOUT_S = 2.0
-"""Timeout for the node's name in the page title."""
-_HEARTBEAT_S = 15.0
-"""WebSocket ping interval; the process of a browser that does not answer is stopped."""
-
-
-async def serve(
-    command: Sequence[str],
-    *,
-    api: ApiClient,
-    listener: socket.socket,
-    host: str,
-    theme: str,
-    on_ready: Callable[[str], None],
-) -> None:
-    """Serve ``command``, a dashboard of the node at ``api``, at ``listener`` until cancelled.
-
-    ``host`` is what browsers call this machine. ``on_ready`` gets the address with its token.
-    """
-    port = listener.getsockname()[1]
-    name = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-    token = secrets.token_urlsafe(_TOKEN_BYTES)
-    app = build_app(command, api=api, name=name, token=token, theme=theme)
-    runner = web.AppRunner(app, shutdown_timeout=1.0, access_log=None)
-    await runner.setup()
-    try:
-        await web.SockSite(runner, listener).start()
-        on_ready(f"http://{name}/?token={token}")
-        await asyncio.Event().wait()
-    finally:
-        await runner.cleanup()
-
-
-def build_app(
-    command: Sequence[str], *, api: ApiClient, name: str, token: str, theme: str
-) -> web.Application:
-    """The application that serves ``command`` as ``name`` (host and port) to those with ``token``.
-
-    What passes through a page's socket is textual-serve's; the page and the guard are ours.
-    """
-    server = _Pages(command, title="eagle-node", public_url=f"http://{name}")
-
-    async def index(_: web.Request) -> web.Response:
-        title = f"eagle-node on {await _node_name(api)}"
-        text = page(title=title, socket_url=f"ws://{name}/ws", theme=theme)
-        return web.Response(text=text, content_type="text/html")
-
-    app = web.Application(middlewares=[_guard(name, token)])
-    app.add_routes(
-        [
-            web.get("/", index),
-            web.get("/ws", server.handle_websocket),
-            web.static("/static", server.statics_path),
-        ]
-    )
-    return app
-
-
-async def _node_name(api: ApiClient) -> str:
-    """The node's name, or its API address if it does not answer."""
-    try:
-        async with asyncio.timeout(_NAME_TIMEOUT_S):
-            node = (await api.status()).node
-            return node.name or node.address
-    except (EagleError, TimeoutError):
-        return urlsplit(api.url).netloc
-
-
-class _Pages(Server):
-    """Starts the process behind a page without a shell, which small images do not have."""
-
-    def __init__(self, command: Sequence[str], *, title: str, public_url: str) -> None:
-        super().__init__(shlex.join(command), title=title, public_url=public_url)
-        self._argv = command
-
-    async def handle_websocket(self, request: web.Request) -> web.WebSocketResponse:
-        """Run one page while its socket is open."""
-        page = web.WebSocketResponse(heartbeat=_HEARTBEAT_S)
-        await page.prepare(request)
-        process = _PageProcess(
-            self.command,
-            write_bytes=page.send_bytes,
-            write_str=page.send_str,
-            close=partial(_close, page, WSCloseCode.OK),
-            download_manager=self.download_manager,
-        )
-        process.argv = self._argv
-        process.ended = partial(_close, page, WSCloseCode.INTERNAL_ERROR)
-        try:
-            await process.start(*_size(request))
-        except OSError as error:
-            log.error("no page can be started: %s", error)
-            await page.close(code=WSCloseCode.INTERNAL_ERROR, message=b"no process for the page")
-            return page
-        try:
-            await self._process_messages(page, process)
-        finally:
-            await process.stop()
-        return page
-
-
-class _PageProcess(AppService):
-    """A dashboard whose terminal is a page."""
-
-    argv: Sequence[str] = ()
-    ended: Callable[[], Awaitable[None]]
-    """Called when the process has ended."""
-
-    async def run(self) -> None:
-        await super().run()
-        await self.ended()
-
-    async def _open_app_process(self, width: int = 80, height: int = 24) -> Process:
-        self._process = await asyncio.create_subprocess_exec(
-            *self.argv,
-            stdin=PIPE,
-            stdout=PIPE,
-            stderr=PIPE,
-            env=self._build_environment(width=width, height=height),
-        )
-        self._stdin = self._process.stdin
-        return self._process
-
-
-async def _close(page: web.WebSocketResponse, code: int) -> None:
-    """Close the page's socket, unless it is closed."""
-    await page.close(code=code)
-
-
-def _size(request: web.Request) -> tuple[int, int]:
-    """The page's columns and rows, by default 80x24."""
-    wanted = (request.query.get("width", ""), request.query.get("height", ""))
-    columns, rows = (int(each) if each.isdecimal() else 0 for each in wanted)
-    return columns or 80, rows or 24
-
-
-def _guard(name: str, token: str) -> Middleware:
-    cookie = f"eagle-node-{name.rpartition(':')[2]}"
-    """Cookies are shared by the ports of a host."""
-
-    @web.middleware
-    async def check(request: web.Request, handler: Handler) -> web.StreamResponse:
-        if request.host != name:
-            raise web.HTTPForbidden(text=f"this is {name}, not {request.host}\n")
-        if why := csrf_error(request.method, request.headers, names=None, has_pages=True):
-            raise web.HTTPForbidden(text=f"{why}\n")
-        if _is_token(request.cookies.get(cookie, ""), token):
-            return await handler(request)
-        if request.path == "/" and _is_token(request.query.get("token", ""), token):
-            answer = web.HTTPSeeOther("/")
-            answer.set_cookie(cookie, token, httponly=True, samesite="Strict", path="/")
-            raise answer
-        raise web.HTTPForbidden(text="open the address that eagle-node tui --web has printed\n")
-
-    return check
-
-
-def _is_token(shown: str, token: str) -> bool:
-    return hmac.compare_digest(shown.encode(), token.encode())

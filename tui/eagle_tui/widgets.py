@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import KW_ONLY, dataclass
 from typing import Any, ClassVar, Generic, TypeVar
-from weakref import WeakKeyDictionary
 
 from rich.segment import Segment
 from rich.style import Style as RichStyle
@@ -18,104 +17,79 @@ from textual.scroll_view import ScrollView
 from textual.strip import Strip
 from textual.widget import Widget
 
-from eagle_tui.palette import ThemeStyles, palettes
-from eagle_tui.text import EMPTY, Line, Style, fit, line
+from eagle_tui.palette import palettes
+from eagle_tui.text import Line, Style, fit, line
 
-View = Callable[[int, int], Sequence[Line]]
-"""``(cells, rows)`` to lines; it may return fewer or more lines than rows."""
+T = TypeVar("T")
 
 
 class Canvas(Widget):
-    """Shows the lines that ``view`` returns for its size. Call `redraw` after a change."""
+    """Shows the lines that ``view(cells, rows)`` returns. Call `redraw` after a change."""
 
     def __init__(
-        self, view: View, *, title: str = "", id: str | None = None, classes: str | None = None
+        self, view: Callable[[int, int], Sequence[Line]], title: str = "", id: str | None = None
     ) -> None:
-        super().__init__(id=id, classes=classes)
-        self._view = view
-        self._lines: Sequence[Line] = ()
+        """With a ``title``, it is a panel with a border."""
+        super().__init__(id=id, classes="panel" if title else None)
         self.border_title = title or None
+        self._view = view
+        self._lines: dict[int, Line] = {}
 
     def redraw(self) -> None:
         """Ask the view, and draw the rows that differ."""
         if not self.display or not self.size.width:
             return
-        old, self._lines = self._lines, self._view(self.size.width, self.size.height)
+        old, self._lines = self._lines, dict(enumerate(self._view(*self.size)))
         if self.styles.is_auto_height and len(old) != len(self._lines):
             self.refresh(layout=True)
-            return
         for y in range(self.size.height):
-            if _at(old, y) != _at(self._lines, y):
+            if old.get(y) != self._lines.get(y):
                 self.refresh(Region(0, y, self.size.width, 1))
 
     def get_content_height(self, container: Size, viewport: Size, width: int) -> int:
-        """Rows that the view needs, for ``height: auto``."""
         return len(self._view(width, viewport.height))
 
-    def on_resize(self, _: events.Resize) -> None:
-        self._lines = self._view(self.size.width, self.size.height)
+    def on_resize(self) -> None:
+        self._lines = dict(enumerate(self._view(*self.size)))
         self.refresh()
 
     def render_line(self, y: int) -> Strip:
-        return strip(
-            fit(_at(self._lines, y), self.size.width), theme_styles_of(self), self.rich_style
-        )
+        return _strip(self, self._lines.get(y, ()))
 
 
-def set_titles(
-    widget: Widget, *, title: str | None = None, subtitle: str | Content | None = None
-) -> None:
-    """Set the border titles of ``widget``. Strings are plain text, not markup.
-
-    Unchanged titles are skipped, because Textual redraws the whole widget for each.
-    """
-    written = _TITLES.setdefault(widget, {})
-    for name, text in (("border_title", title), ("border_subtitle", subtitle)):
-        if text is not None and written.get(name) != text:
-            written[name] = text
-            setattr(widget, name, Content(text) if isinstance(text, str) else text)
+def set_title(widget: Widget, title: str) -> None:
+    """Set the upper border's plain text if it differs: Textual redraws the whole widget."""
+    if widget.border_title != Content(title).markup:
+        widget.border_title = Content(title)
 
 
-def strip(of: Line, theme_styles: ThemeStyles, base: RichStyle) -> Strip:
-    """``of`` in the colours of ``theme_styles``, on ``base``."""
-    return Strip([Segment(text, base + rich) for text, rich in theme_styles.styled(of)])
+def set_subtitle(widget: Widget, subtitle: Content) -> None:
+    """Like `set_title`, for the lower border."""
+    if widget.border_subtitle != subtitle.markup:
+        widget.border_subtitle = subtitle
 
 
-def theme_styles_of(widget: Widget) -> ThemeStyles:
-    """The styles of the current theme."""
-    theme = widget.app.current_theme
-    if theme.name not in _THEME_STYLES:
-        _THEME_STYLES[theme.name] = ThemeStyles(palettes()[theme.name])
-    return _THEME_STYLES[theme.name]
-
-
-_TITLES: WeakKeyDictionary[Widget, dict[str, str | Content]] = WeakKeyDictionary()
-"""What `set_titles` has written."""
-_THEME_STYLES: dict[str, ThemeStyles] = {}
-"""By theme name."""
-
-
-def _at(lines: Sequence[Line], y: int) -> Line:
-    return lines[y] if y < len(lines) else EMPTY
-
-
-T = TypeVar("T")
+def _strip(widget: Widget, of: Line, *, is_current: bool = False) -> Strip:
+    """``of`` at the width of ``widget``, in the colours of the theme."""
+    palette, base = palettes()[widget.app.theme], widget.rich_style
+    if is_current:
+        base += RichStyle(bgcolor=palette.cursor)
+    spans = fit(of, widget.size.width)
+    return Strip([Segment(text, base + palette.styles[style]) for text, style in spans])
 
 
 @dataclass(frozen=True, slots=True)
 class Column(Generic[T]):
     """A column of a `VirtualTable`."""
 
-    name: str
+    title: str
     cells: int
     """The width, or the minimum width if it grows."""
-    cell: Callable[[T, int], Line]
+    cell: Callable[[T, int], Line | str]
     """Renders a row's cell for a width."""
-    _: KW_ONLY
-    title: str | None = None
-    """Its heading; None: its name."""
     sort: Callable[[T], Any] | None = None
     """The sort key; None if the column is not sortable."""
+    _: KW_ONLY
     grows: int = 0
     """Its weight when spare width is distributed."""
     max_cells: int = 1000
@@ -126,305 +100,189 @@ class Column(Generic[T]):
 
 
 def arrange(columns: Sequence[Column[T]], cells: int) -> list[tuple[Column[T], int]]:
-    """The columns that ``cells`` have room for, with their widths; one cell before, one between."""
+    """The columns that fit into ``cells``, with their widths; each has a cell on both sides."""
     shown = list(columns)
-    room = cells - 1
-    while _min_width(shown) > room and any(column.drop for column in shown):
-        shown.remove(max(shown, key=lambda column: column.drop))
+    left = cells - 1 - sum(column.cells + 1 for column in shown)
+    while left < 0 and (dropped := max(shown, key=lambda column: column.drop)).drop:
+        shown.remove(dropped)
+        left += dropped.cells + 1
     widths = [column.cells for column in shown]
-    left = room - _min_width(shown)
-    while left > 0:
-        growing = [
-            n for n, column in enumerate(shown) if column.grows and widths[n] < column.max_cells
-        ]
-        if not growing:
-            break
+    while left > 0 and (
+        growing := [n for n, each in enumerate(shown) if each.grows and widths[n] < each.max_cells]
+    ):
         shares = sum(shown[n].grows for n in growing)
         for n in growing:
-            extra = max(1, left * shown[n].grows // shares)
-            extra = min(extra, shown[n].max_cells - widths[n], left)
+            share = max(1, left * shown[n].grows // shares)
+            extra = min(share, shown[n].max_cells - widths[n], left)
             widths[n] += extra
             left -= extra
-            if not left:
-                break
     return list(zip(shown, widths, strict=True))
 
 
-def _min_width(columns: Sequence[Column[T]]) -> int:
-    return sum(column.cells + 1 for column in columns)
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Order:
-    """The sort order."""
-
-    column: str
-    """A column name; empty for the original order."""
-    down: bool = False
-
-
 class VirtualTable(ScrollView, Generic[T], can_focus=True):
-    """Rows of ``T`` under a line of headings, with a cursor that stays on its row.
-
-    A row is known by its key. The rows are sorted by the column that a click on its heading, or
-    ``o`` and ``O``, names. Columns that a narrow screen has no room for are left out.
-    """
+    """Rows of ``T`` under a line of headings, with a cursor that stays on its row's ``key``."""
 
     BINDINGS: ClassVar[list[BindingType]] = [
-        Binding("up,k", "move(-1)", "Up", show=False),
-        Binding("down,j", "move(1)", "Down", show=False),
-        Binding("pageup,ctrl+b", "move_pages(-1)", "Page up", show=False),
-        Binding("pagedown,ctrl+f", "move_pages(1)", "Page down", show=False),
-        Binding("home,g", "move_to_end(False)", "First", show=False),
-        Binding("end,G", "move_to_end(True)", "Last", show=False),
+        Binding("up,k", "move(-1)", "Up", show=False, key_display="↑ k"),
+        Binding("down,j", "move(1)", "Down", show=False, key_display="↓ j"),
+        Binding("pageup,ctrl+b", "turn(-1)", "Page up", show=False, key_display="pgup ctrl+b"),
+        Binding("pagedown,ctrl+f", "turn(1)", "Page down", show=False, key_display="pgdn ctrl+f"),
+        Binding("home,g", "jump(False)", "First", show=False),
+        Binding("end,G", "jump(True)", "Last", show=False),
         Binding("enter", "choose", "Details", show=False),
-        Binding("o", "order_next", "Order"),
-        Binding("O", "order_back", "Reverse order", show=False),
+        Binding("o", "sort_next", "Order"),
+        Binding("O", "reverse", "Reverse order", show=False),
     ]
 
     class Moved(Message):
         """The cursor is on another row."""
 
-        def __init__(self, table: VirtualTable[Any]) -> None:
-            super().__init__()
-            self.table = table
+    class Chosen(Message):
+        """Enter, or a double click on a row."""
 
-        @property
-        def control(self) -> VirtualTable[Any]:
-            """The table, for selectors."""
-            return self.table
-
-    class Chosen(Moved):
-        """Enter, or a double click, on a row."""
-
-    class Ordered(Moved):
+    class Sorted(Message):
         """The sort order has changed."""
 
-    def __init__(
-        self,
-        columns: Sequence[Column[T]],
-        *,
-        key: Callable[[T], str],
-        order: Order | None = None,
-        empty_text: str = "nothing here",
-        sorts: bool = True,
-        title: str = "",
-        id: str | None = None,
-    ) -> None:
-        super().__init__(id=id)
-        self.columns = columns
-        self.order = order or Order(column="")
-        self.empty_text = empty_text
-        self.follow = False
-        """Whether the cursor stays on the last row as rows come."""
-        self.border_title = title or None
+    def __init__(self, title: str, key: Callable[[T], str], empty_text: str) -> None:
+        super().__init__()
+        self.border_title = title
         self.key = key
-        """Identifies a row."""
-        self._sorts = sorts
-        self._rows: Sequence[T] = ()
-        self._cursor = 0
-        self._drawn: dict[int, Line] = {}
+        self.empty_text = empty_text
+        self.rows: Sequence[T] = ()
+        """In display order."""
+        self.cursor = 0
+        self.follows = False
+        """Whether the cursor stays on the last row as rows come."""
+        self.sorted_by: str | None = None
+        """A column's title; None for the original order."""
+        self.is_descending = False
+        self._columns: Sequence[Column[T]] = ()
         self._widths: list[tuple[Column[T], int]] = []
-
-    @property
-    def rows(self) -> Sequence[T]:
-        """The rows in display order."""
-        return self._rows
+        self._drawn: dict[int, Line] = {}
 
     @property
     def current(self) -> T | None:
         """The row under the cursor."""
-        return self._rows[self._cursor] if self._cursor < len(self._rows) else None
+        return self.rows[self.cursor] if self.rows else None
 
-    @property
-    def at_end(self) -> bool:
-        """Whether the cursor is on the last row."""
-        return self._cursor >= len(self._rows) - 1
-
-    def use_columns(self, columns: Sequence[Column[T]]) -> None:
-        """Draw rows with ``columns``, which have the names and widths of those before."""
-        self.columns = columns
-        self._widths = arrange(columns, self.size.width)
-
-    def show_rows(self, rows: Sequence[T]) -> None:
-        """Replace the rows. The cursor stays on the same key, and visible if it was."""
-        before, was_visible = self.current, self._is_cursor_visible()
-        old = None if before is None else self.key(before)
-        self._rows = self._ordered(rows)
-        self._cursor = self._index_of(old)
-        height = len(self._rows) + 1
-        if self.virtual_size != Size(self.size.width, height):
-            self.virtual_size = Size(self.size.width, height)
-        if self.follow:
+    def show(self, columns: Sequence[Column[T]], rows: Sequence[T]) -> None:
+        """Replace the content. The cursor stays on the same key, and visible if it was."""
+        before = self._current_key()
+        was_visible = 0 <= self.cursor - self.scroll_offset.y < self.size.height - 1
+        self._columns, self._widths = columns, arrange(columns, self.size.width)
+        sort = next((each.sort for each in columns if each.title == self.sorted_by), None)
+        self.rows = sorted(rows, key=sort, reverse=self.is_descending) if sort else rows
+        last = max(0, len(rows) - 1)
+        self.cursor = last if self.follows else min(self.cursor, last)
+        if not self.follows and self._current_key() != before:
+            self.cursor = self._index_of(before)
+        self.virtual_size = Size(self.size.width, len(rows) + 1)
+        if self.follows:
             self.scroll_end(animate=False, immediate=True)
         elif was_visible:
             self._scroll_to_cursor()
-        self._redraw_changed()
-        now = None if self.current is None else self.key(self.current)
-        if now != old:
-            self.post_message(self.Moved(self))
+        self._redraw()
+        if self._current_key() != before:
+            self.post_message(self.Moved())
 
-    def go_to(self, key: str) -> bool:
-        """Put the cursor on the row of ``key``; whether there is one."""
-        for index, row in enumerate(self._rows):
-            if self.key(row) == key:
-                self._set_cursor(index)
-                return True
-        return False
+    def go_to(self, key: str) -> None:
+        """Put the cursor on the row of ``key``, if there is one."""
+        self.action_move(self._index_of(key) - self.cursor)
 
     def action_move(self, rows: int) -> None:
-        self._set_cursor(self._cursor + rows)
+        old, self.cursor = self.cursor, max(0, min(self.cursor + rows, len(self.rows) - 1))
+        if self.cursor != old:
+            self._scroll_to_cursor()
+            for row in (old, self.cursor):
+                self.refresh(Region(0, row + 1 - self.scroll_offset.y, self.size.width, 1))
+            self.post_message(self.Moved())
 
-    def action_move_pages(self, pages: int) -> None:
-        self._set_cursor(self._cursor + pages * max(1, self.size.height - 2))
+    def action_turn(self, pages: int) -> None:
+        self.action_move(pages * max(1, self.size.height - 2))
 
-    def action_move_to_end(self, last: bool) -> None:
-        self._set_cursor(len(self._rows) - 1 if last else 0)
+    def action_jump(self, to_last: bool) -> None:
+        self.action_move(len(self.rows) if to_last else -len(self.rows))
 
     def action_choose(self) -> None:
-        if self.current is not None:
-            self.post_message(self.Chosen(self))
+        self.post_message(self.Chosen())
 
-    def action_order_next(self) -> None:
-        """Sort by the next column that can be sorted by."""
-        names = [column.name for column, _ in self._widths if column.sort is not None]
-        if not names:
-            return
-        at = names.index(self.order.column) + 1 if self.order.column in names else 0
-        self._order(names[at % len(names)])
+    def action_sort_next(self) -> None:
+        if sortable := [column for column, _ in self._widths if column.sort]:
+            at = next((n for n, each in enumerate(sortable) if each.title == self.sorted_by), -1)
+            self._sort(sortable[(at + 1) % len(sortable)])
 
-    def action_order_back(self) -> None:
-        """Reverse the order."""
-        if self.order.column:
-            self._order(self.order.column)
+    def action_reverse(self) -> None:
+        for column in self._columns:
+            if column.title == self.sorted_by:
+                self._sort(column)
 
     def on_click(self, event: events.Click) -> None:
         """A heading sorts; a row takes the cursor, and opens at the second click."""
-        offset = event.get_content_offset(self)
-        if offset is None:
+        if (offset := event.get_content_offset(self)) is None:
             return
         if offset.y == 0:
-            self._click_heading(offset.x)
-            return
-        row = offset.y - 1 + self.scroll_offset.y
-        if row < len(self._rows):
-            self._set_cursor(row)
+            start = 1
+            for column, cells in self._widths:
+                if column.sort and start <= offset.x < start + cells:
+                    self._sort(column)
+                start += cells + 1
+        elif (row := offset.y - 1 + self.scroll_offset.y) < len(self.rows):
+            self.action_move(row - self.cursor)
             if event.chain == 2:
                 self.action_choose()
 
-    def on_resize(self, _: events.Resize) -> None:
-        self._widths = arrange(self.columns, self.size.width)
-        self.virtual_size = Size(self.size.width, len(self._rows) + 1)
+    def on_resize(self) -> None:
+        self._widths = arrange(self._columns, self.size.width)
+        self.virtual_size = Size(self.size.width, len(self.rows) + 1)
         self._scroll_to_cursor()
-        self._drawn.clear()
         self.refresh()
-
-    def on_focus(self) -> None:
-        """The cursor gets brighter."""
-        self._drawn.clear()
-        self.refresh()
-
-    on_blur = on_focus
 
     def render_line(self, y: int) -> Strip:
-        """Render a visible line; line 0 has the headings."""
-        theme_styles, base = theme_styles_of(self), self.rich_style
-        made = self._drawn[y] = self._line(y)
-        if y and y - 1 + self.scroll_offset.y == self._cursor and self._rows:
-            base += theme_styles.cursor
-        return strip(made, theme_styles, base)
+        self._drawn[y] = self._line(y)
+        is_current = y > 0 and bool(self.rows) and y - 1 + self.scroll_offset.y == self.cursor
+        return _strip(self, self._drawn[y], is_current=is_current)
 
-    def _redraw_changed(self) -> None:
-        if not self._widths:
-            return
+    def _redraw(self) -> None:
         for y in range(self.size.height):
             if self._drawn.get(y) != self._line(y):
                 self.refresh(Region(0, y, self.size.width, 1))
 
     def _line(self, y: int) -> Line:
-        cells = self.size.width
-        if y == 0:
-            return fit(self._headings(), cells)
-        row = y - 1 + self.scroll_offset.y
-        if row < len(self._rows):
-            return fit(self._row(row), cells)
-        if y == 2 and not self._rows:
-            return fit(line(("  " + self.empty_text, Style.MUTED)), cells)
-        return fit(EMPTY, cells)
-
-    def _row(self, index: int) -> Line:
-        row = self._rows[index]
-        mark = ("▌" if self.has_focus else "▏") if index == self._cursor else " "
-        parts = [(mark, Style.ACCENT)]
+        """A visible line; line 0 has the headings."""
+        index = y - 1 + self.scroll_offset.y
+        if y and index >= len(self.rows):
+            return Style.MUTED(f"  {self.empty_text}") if y == 2 and not self.rows else ()
+        mark = "▌" if self.has_focus else "▏"
+        parts: list[Line | str] = [Style.ACCENT(mark) if y and index == self.cursor else " "]
         for column, cells in self._widths:
-            parts.extend(fit(column.cell(row, cells), cells, right=column.right))
-            parts.append((" ", Style.TEXT))
-        return tuple(parts)
+            cell = column.cell(self.rows[index], cells) if y else self._heading(column)
+            shown = Style.TEXT(cell) if isinstance(cell, str) else cell
+            parts += [fit(shown, cells, right=column.right), " "]
+        return line(*parts)
 
-    def _headings(self) -> Line:
-        parts = [(" ", Style.TEXT)]
-        for column, cells in self._widths:
-            heading = column.name if column.title is None else column.title
-            title = line((heading, Style.MUTED))
-            if self._sorts and column.name == self.order.column:
-                title = line((heading + ("▼" if self.order.down else "▲"), Style.ACCENT))
-            parts.extend(fit(title, cells, right=column.right))
-            parts.append((" ", Style.TEXT))
-        return tuple(parts)
+    def _heading(self, column: Column[T]) -> Line:
+        if column.title != self.sorted_by:
+            return Style.MUTED(column.title)
+        return Style.ACCENT(column.title + ("▼" if self.is_descending else "▲"))
 
-    def _click_heading(self, x: int) -> None:
-        at = 1
-        for column, cells in self._widths:
-            if at <= x < at + cells and column.sort is not None:
-                self._order(column.name)
-            at += cells + 1
+    def _sort(self, column: Column[T]) -> None:
+        """Sort by ``column``; if that is the order already, reverse it."""
+        is_same = column.title == self.sorted_by
+        self.is_descending = not self.is_descending if is_same else column.right
+        self.sorted_by = column.title
+        self.show(self._columns, self.rows)
+        self.post_message(self.Sorted())
 
-    def _order(self, column: str) -> None:
-        down = not self.order.down if column == self.order.column else self._starts_down(column)
-        self.order = Order(column=column, down=down)
-        self.show_rows(self._rows)
-        self.post_message(self.Ordered(self))
-
-    def _starts_down(self, name: str) -> bool:
-        return any(column.name == name and column.right for column in self.columns)
-
-    def _ordered(self, rows: Sequence[T]) -> Sequence[T]:
-        for column in self.columns:
-            if self._sorts and column.name == self.order.column and column.sort is not None:
-                return sorted(rows, key=column.sort, reverse=self.order.down)
-        return rows
+    def _current_key(self) -> str | None:
+        return self.key(self.rows[self.cursor]) if self.rows else None
 
     def _index_of(self, key: str | None) -> int:
-        last = max(0, len(self._rows) - 1)
-        if self.follow or key is None:
-            return last if self.follow else 0
-        if self._cursor <= last and self._rows and self.key(self._rows[self._cursor]) == key:
-            return self._cursor
-        for index, row in enumerate(self._rows):
-            if self.key(row) == key:
-                return index
-        return min(self._cursor, last)
-
-    def _set_cursor(self, index: int) -> None:
-        index = max(0, min(index, len(self._rows) - 1))
-        if index == self._cursor:
-            return
-        old, self._cursor = self._cursor, index
-        self._scroll_to_cursor()
-        for row in (old, index):
-            y = row + 1 - self.scroll_offset.y
-            self.refresh(Region(0, y, self.size.width, 1))
-        self.post_message(self.Moved(self))
-
-    def _is_cursor_visible(self) -> bool:
-        return 0 <= self._cursor - self.scroll_offset.y < self.size.height - 1
+        """The row of ``key``, or else that of the cursor."""
+        return next((n for n, row in enumerate(self.rows) if self.key(row) == key), self.cursor)
 
     def _scroll_to_cursor(self) -> None:
         """Scroll as little as the cursor's row needs."""
-        top, room = self.scroll_offset.y, self.size.height - 1
-        if room < 1:
-            return
-        if self._cursor < top:
-            self.scroll_to(y=self._cursor, animate=False, immediate=True)
-        elif self._cursor >= top + room:
-            self.scroll_to(y=self._cursor - room + 1, animate=False, immediate=True)
+        room = self.size.height - 1
+        top = min(self.cursor, max(self.scroll_offset.y, self.cursor - room + 1))
+        if room > 0 and top != self.scroll_offset.y:
+            self.scroll_to(y=top, animate=False, immediate=True)

@@ -3,487 +3,294 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
-from typing import ClassVar
+from collections.abc import Callable, Iterable
+from math import inf
+from typing import Any, ClassVar
 
 from textual.app import ComposeResult
 from textual.binding import Binding, BindingType
 
-from eagle_node.api.schema import ClusterStatus, MemberStatus, NodeSummary
+from eagle_node.api.schema import MemberStatus, NodeSummary
+from eagle_tui import text
 from eagle_tui.app import SearchPage
 from eagle_tui.node_state import NodeState
-from eagle_tui.text import (
-    DASH,
-    EMPTY,
-    Line,
-    Style,
-    count,
-    fit,
-    image_name,
-    join,
-    line,
-    middle,
-    node_name,
-    percent,
-    rate,
-    size,
-    span,
-    spread,
-    stacked,
-)
-from eagle_tui.widgets import Canvas, Column, Order, VirtualTable, set_titles
+from eagle_tui.text import DASH, Line, Style, fit, join, line, spread
+from eagle_tui.widgets import Canvas, Column, VirtualTable
 
-STATES = {
-    "alive": ("●", Style.GOOD),
-    "suspect": ("◐", Style.WARN),
-    "dead": ("✖", Style.BAD),
-    "left": ("○", Style.MUTED),
+_STATES = {
+    "alive": ("● ", Style.GOOD),
+    "suspect": ("◐ ", Style.WARN),
+    "dead": ("✖ ", Style.BAD),
+    "left": ("○ ", Style.MUTED),
 }
-"""Glyph and style of a member's state."""
-_ORDER = tuple(STATES)
+_UNKNOWN = ("? ", Style.WARN)
 _SEVERITY = {"dead": 0, "suspect": 1, "alive": 2, "left": 3}
 """Sort order: unhealthy members first."""
-_LEASED = ("seeder", "tracker")
-"""Elected roles."""
+_INITIALS = {"proxy": "x", "peer": "p", "seeder": "S", "tracker": "T"}
+_LEGEND = "◆ this node ★ leader ☆ voter · p peer x proxy S seeder T tracker"
 
 
-def summary(model: NodeState, cells: int) -> Sequence[Line]:
-    """Health, leadership, zones and versions in four lines."""
-    if model.status is None:
-        return (line(("waiting for the node", Style.MUTED)),)
-    cluster = model.status.cluster
-    states = Counter(member.state for member in cluster.members)
-    shown = sorted(states, key=lambda state: _ORDER.index(state) if state in STATES else 9)
-    health = join(
-        line((f"{_glyph(state)} ", _style(state)), f"{states[state]:,} ", (state, Style.MUTED))
-        for state in shown
+def _summary(node: NodeState, cells: int) -> list[Line]:
+    """Health and leadership, then a labelled line for each other fact that is known."""
+    if node.status is None:
+        return [Style.MUTED("waiting for the node")]
+    members = node.members.values()
+    versions = Counter(member.version for member in members if member.version)
+    mixed = Style.WARN("▲ mixed  " if len(versions) > 1 else "")
+    leases = join(
+        line(Style.ACCENT(f"{name} "), node.name_of(lease.holder or "nobody", 16))
+        for name, lease in node.leases.items()
     )
-    parts = [(states[state], _style(state), "━" if state == "alive" else "╍") for state in shown]
-    room = max(10, min(40, cells // 4))
-    return (
-        spread(health, stacked(parts, room), cells),
-        leadership(model, cluster, cells),
-        *traffic(model, cells),
-        labelled("zones", _counted(member.zone or "none" for member in cluster.members), cells),
-        labelled("versions", _versions(cluster.members), cells),
-    )
+    facts = {
+        "saved": _traffic(node),
+        "problems": _common_problems(node),
+        "zones": _counted(Counter(member.zone or "none" for member in members)),
+        "versions": mixed + _counted(versions) or Style.MUTED(DASH),
+        "leases": leases or Style.MUTED("none"),
+    }
+    labelled = [fit(Style.MUTED(label), 10) + fact for label, fact in facts.items() if fact]
+    return [_health(members, cells), _leadership(node, cells), *labelled]
 
 
-def has_traffic(model: NodeState) -> bool:
-    """Whether other nodes report their traffic, which needs a cluster key."""
-    return len(model.cluster.nodes) > 1
+def _counted(found: Counter[str]) -> Line:
+    return join(line(f"{value} ", Style.MUTED(f"{many:,}")) for value, many in found.most_common())
 
 
-def traffic(model: NodeState, cells: int) -> Sequence[Line]:
-    """The cluster's savings, rates, cache use and problems, or why they are not known."""
-    nodes, error = model.cluster.nodes, model.cluster.error
-    if not has_traffic(model):
-        alone = model.status is None or len(model.status.cluster.members) < 2
-        why = line((error, Style.MUTED))
-        return () if alone or not error else (labelled("saved", why, cells),)
-    saved, total = model.cluster.saved, model.cluster.served
+def _health(members: Iterable[MemberStatus], cells: int) -> Line:
+    found = Counter(member.state for member in members)
+    counts, parts = [], []
+    for state in filter(found.get, {**_STATES, **found}):
+        glyph, style = _STATES.get(state, _UNKNOWN)
+        counts.append(line(style(glyph), f"{found[state]:,} ", Style.MUTED(state)))
+        parts.append((found[state], style, "━" if state == "alive" else "╍"))
+    return spread(join(counts), text.stacked(parts, max(10, min(40, cells // 4))), cells)
+
+
+def _leadership(node: NodeState, cells: int) -> Line:
+    """Leader, term, voters and the virtual IP."""
+    cluster, term = node.cluster, Style.MUTED(f", term {node.cluster.term}")
+    if cluster.leader is not None:
+        left = Style.ACCENT("★ ") + Style.STRONG(node.name_of(cluster.leader, 30)) + term
+    elif cluster.term:
+        left = line(Style.WARN("★ "), "no leader", term)
+    else:
+        left = line(Style.MUTED("★ "), "roles elected by etcd" if node.leases else "static roles")
+    if cluster.voters:
+        left += Style.MUTED(f"   {text.count(len(cluster.voters), 'voter')}")
+    if (vip := cluster.vip) is None:
+        return left
+    holder = node.name_of(vip.holder, 20) if vip.holder else Style.BAD("nobody")
+    right = line(Style.MUTED("VIP "), Style.STRONG(vip.address), Style.MUTED(" at "), holder)
+    return spread(left, right, cells)
+
+
+def _traffic(node: NodeState) -> Line:
+    """The cluster's savings, rates and cache use, or why other nodes do not report them."""
+    nodes, saved, served = node.summary.nodes, node.summary.saved, node.summary.served
+    if len(nodes) < 2:
+        return Style.MUTED(node.summary.error if len(node.members) > 1 else "")
     used, limit = sum(n.cache_used_bytes for n in nodes), sum(n.cache_limit_bytes for n in nodes)
-    share = f", {percent(saved / total)}" if total else ""
-    figures = join(
-        (
-            line((size(saved), Style.STRONG), share),
-            line(("in ", Style.MUTED), rate(sum(n.in_rate for n in nodes))),
-            line(("out ", Style.MUTED), rate(sum(n.out_rate for n in nodes))),
-            line(("cache ", Style.MUTED), percent(used / limit) if limit else size(used)),
-        ),
-        gap="   ",
-    )
-    lines = [labelled("saved", figures, cells)]
-    if unhealthy := [each for each in nodes if each.subject or each.problem]:
-        lines.append(labelled("problems", _common_problems(model, unhealthy), cells))
-    return lines
+    figures = [
+        line(Style.STRONG(text.size(saved)), f", {text.percent(saved / served)}" if served else ""),
+        line(Style.MUTED("in "), text.rate(sum(n.in_rate for n in nodes))),
+        line(Style.MUTED("out "), text.rate(sum(n.out_rate for n in nodes))),
+        line(Style.MUTED("cache "), text.percent(used / limit) if limit else text.size(used)),
+    ]
+    return join(figures, gap="   ")
 
 
-def _common_problems(model: NodeState, nodes: Sequence[NodeSummary]) -> Line:
+def _common_problems(node: NodeState) -> Line:
     """The most common problems, with the number of nodes and their zone if they share one."""
-    members = model.status.cluster.members if model.status is not None else ()
-    zones = {member.id: member.zone for member in members}
-    subjects = Counter((each.subject, each.errors > 0) for each in nodes)
+    if len(node.summaries) < 2:
+        return ()
+    unhealthy = [each for each in node.summary.nodes if each.subject or each.problem]
+    subjects = Counter((each.subject, each.errors > 0) for each in unhealthy)
     found = []
     for (subject, is_error), many in subjects.most_common(3):
-        where = {zones.get(each.id, "") for each in nodes if each.subject == subject}
-        zone = f" in {where.pop()}" if len(where) == 1 and "" not in where else ""
-        mark = ("✖ ", Style.BAD) if is_error else ("▲ ", Style.WARN)
-        found.append(line(mark, subject, (f" {count(many, 'node')}{zone}", Style.MUTED)))
+        members = [node.members.get(each.id) for each in unhealthy if each.subject == subject]
+        zones = {member.zone if member else "" for member in members}
+        zone = f" in {zones.pop()}" if len(zones) == 1 and "" not in zones else ""
+        nodes = Style.MUTED(f" {text.count(many, 'node')}{zone}")
+        found.append(line(text.severity(is_error), subject, nodes))
     return join(found)
 
 
-def leadership(model: NodeState, cluster: ClusterStatus, cells: int) -> Line:
-    """Leader, term, voters and the virtual IP."""
-    if cluster.leader is None and not cluster.term:
-        left = line(
-            ("★ ", Style.MUTED), "roles elected by etcd" if cluster.leases else "static roles"
-        )
-    elif cluster.leader is None:
-        left = line(("★ ", Style.WARN), "no leader", (f", term {cluster.term}", Style.MUTED))
-    else:
-        left = line(
-            ("★ ", Style.ACCENT),
-            (node_name(model.name_of(cluster.leader), 30), Style.STRONG),
-            (f", term {cluster.term}", Style.MUTED),
-        )
-    voters = line((count(len(cluster.voters), "voter"), Style.MUTED)) if cluster.voters else EMPTY
-    return spread(join((left, voters), gap="   "), vip(model, cluster), cells)
+def _columns(node: NodeState) -> list[Column[MemberStatus]]:
+    def state(member: MemberStatus, _: int) -> Line:
+        glyph, style = _STATES.get(member.state, _UNKNOWN)
+        summary = node.summaries.get(member.id)
+        if member.state == "alive" and summary and _problems(summary):
+            glyph, style = "✖ " if summary.errors else "▲ ", Style.WARN
+        return line(style(glyph), member.state)
 
+    def health(member: MemberStatus) -> tuple[object, ...]:
+        problems = _problems(summary) if (summary := node.summaries.get(member.id)) else 0
+        return _SEVERITY.get(member.state, 0), -problems, member.name, member.id
 
-def vip(model: NodeState, cluster: ClusterStatus) -> Line:
-    """The virtual IP and its holder."""
-    if cluster.vip is None:
-        return EMPTY
-    holder = cluster.vip.holder
-    return line(
-        ("VIP ", Style.MUTED),
-        (cluster.vip.address, Style.STRONG),
-        (" at ", Style.MUTED),
-        (node_name(model.name_of(holder), 20), Style.TEXT) if holder else ("nobody", Style.BAD),
-    )
+    def name(member: MemberStatus, cells: int) -> Line:
+        here, style = ("◆ ", Style.STRONG) if member.id == node.id else ("", Style.TEXT)
+        mark = " ★" if member.id == node.cluster.leader else " ☆" if member.voter else ""
+        shown = style(node.name_of(member.id, cells - len(here + mark)))
+        return Style.ACCENT(here) + shown + Style.ACCENT(mark)
 
-
-def leases_line(model: NodeState, cells: int) -> Line:
-    """The holders of the leases, in one line."""
-    held = model.status.cluster.leases if model.status is not None else ()
-    held_by = join(
-        line(
-            (f"{lease.name} ", Style.ACCENT), node_name(model.name_of(lease.holder or "nobody"), 16)
-        )
-        for lease in held
-    )
-    return labelled("leases", held_by or line(("none", Style.MUTED)), cells)
-
-
-def columns(model: NodeState, now: float) -> list[Column[MemberStatus]]:
-    """The columns of the member table."""
-    figures = _traffic_columns(model) if has_traffic(model) else []
-    return [*_node_columns(model), *figures, *_role_columns(model.age(now) or 0.0)]
-
-
-def _traffic_columns(model: NodeState) -> list[Column[MemberStatus]]:
-
-    def of(render: Callable[[NodeSummary], Line]) -> Callable[[MemberStatus, int], Line]:
-        def cell(member: MemberStatus, _: int) -> Line:
-            found = model.summary_of(member.id)
-            return render(found) if found is not None else line((DASH, Style.FAINT))
-
-        return cell
-
-    def by(value: Callable[[NodeSummary], float]) -> Callable[[MemberStatus], float]:
-        def key(member: MemberStatus) -> float:
-            found = model.summary_of(member.id)
-            return value(found) if found is not None else -1.0
-
-        return key
+    def since(member: MemberStatus, _: int) -> Line:
+        return Style.MUTED(text.span(_unchanged_for_s(node, member)))
 
     return [
-        Column(
-            "saved",
-            9,
-            of(lambda node: line(size(node.served_from.saved))),
-            sort=by(lambda node: node.served_from.saved),
-            right=True,
-        ),
-        Column(
-            "in",
-            11,
-            of(lambda node: line(rate(node.in_rate))),
-            sort=by(lambda node: node.in_rate),
-            right=True,
-        ),
-        Column(
-            "out",
-            11,
-            of(lambda node: line(rate(node.out_rate))),
-            sort=by(lambda node: node.out_rate),
-            right=True,
-        ),
-        Column(
-            "cache",
-            6,
-            of(lambda node: line(percent(_cache_use(node)))),
-            sort=by(lambda node: _cache_use(node) or 0.0),
-            right=True,
-            drop=1,
-        ),
-        Column(
-            "problem",
-            14,
-            lambda member, cells: _problem(model.summary_of(member.id), cells),
-            sort=by(_problems),
-            grows=6,
-            drop=2,
-        ),
+        Column("state", 9, state, health),
+        Column("node", 18, name, lambda m: (m.name, m.id), grows=3, max_cells=44),
+        Column("address", 15, _address, _address_order, grows=1, max_cells=39, drop=3),
+        *(_summary_columns(node) if len(node.summaries) > 1 else []),
+        Column("roles", 7, _roles, _role_order, grows=2, max_cells=26, drop=1),
+        Column("zone", 11, _zone, lambda m: (m.zone, m.rack), grows=1, max_cells=20),
+        Column("version", 9, _version, lambda member: member.version, drop=4),
+        Column("since", 11, since, _recency, right=True, drop=5),
     ]
 
 
-def _cache_use(node: NodeSummary) -> float | None:
-    return node.cache_used_bytes / node.cache_limit_bytes if node.cache_limit_bytes else None
+def _summary_columns(node: NodeState) -> list[Column[MemberStatus]]:
+    """The columns of what the members report, which needs a cluster key."""
+
+    def column(
+        title: str,
+        cells: int,
+        value: Callable[[NodeSummary], float],
+        cell: Callable[[NodeSummary, int], Line | str],
+        **layout: Any,
+    ) -> Column[MemberStatus]:
+        found, missing = node.summaries, Style.FAINT(DASH)
+        return Column(
+            title,
+            cells,
+            lambda member, cells: cell(found[member.id], cells) if member.id in found else missing,
+            lambda member: value(found[member.id]) if member.id in found else -1,
+            **layout,
+        )
+
+    return [
+        column("saved", 9, lambda n: n.served_from.saved, _saved, right=True),
+        column("in", 11, lambda n: n.in_rate, lambda n, _: text.rate(n.in_rate), right=True),
+        column("out", 11, lambda n: n.out_rate, lambda n, _: text.rate(n.out_rate), right=True),
+        column("cache", 6, lambda n: _cache_use(n) or 0, _cache, right=True, drop=1),
+        column("problem", 14, _problems, _problem, grows=6, drop=2),
+    ]
 
 
-def _problems(node: NodeSummary | None) -> float:
+def _saved(summary: NodeSummary, _: int) -> str:
+    return text.size(summary.served_from.saved)
+
+
+def _cache(summary: NodeSummary, _: int) -> str:
+    return text.percent(_cache_use(summary))
+
+
+def _cache_use(summary: NodeSummary) -> float | None:
+    limit = summary.cache_limit_bytes
+    return summary.cache_used_bytes / limit if limit else None
+
+
+def _problems(summary: NodeSummary) -> float:
     """A sort key: one error outweighs all warnings."""
-    return node.errors + node.warnings / 1000 if node is not None else 0.0
+    return summary.errors + summary.warnings / 1000
 
 
-def _problem(node: NodeSummary | None, cells: int) -> Line:
+def _problem(summary: NodeSummary, cells: int) -> Line:
     """The subject of a node's first problem."""
-    if node is None or not node.subject:
-        return line((DASH, Style.FAINT))
-    kind, _, name = node.subject.partition(" ")
-    mark = ("✖ ", Style.BAD) if node.errors else ("▲ ", Style.WARN)
-    return line(mark, image_name(name or kind, cells - 2))
+    if not summary.subject:
+        return Style.FAINT(DASH)
+    kind, _, name = summary.subject.partition(" ")
+    return line(text.severity(summary.errors > 0), text.image_name(name or kind, cells - 2))
 
 
-def _node_columns(model: NodeState) -> list[Column[MemberStatus]]:
-    cluster = model.status.cluster if model.status is not None else None
-    leader = cluster.leader if cluster is not None else None
-    return [
-        Column(
-            "state",
-            9,
-            lambda member, _: _state(member, model.summary_of(member.id)),
-            sort=lambda m: (
-                _SEVERITY.get(m.state, 0),
-                -_problems(model.summary_of(m.id)),
-                m.name,
-                m.id,
-            ),
-        ),
-        Column(
-            "node",
-            18,
-            lambda member, cells: _name(member, model, cells, leader),
-            sort=lambda member: (member.name, member.id),
-            grows=3,
-            max_cells=44,
-        ),
-        Column(
-            "address",
-            15,
-            lambda member, cells: line((middle(member.address, cells), Style.MUTED)),
-            sort=lambda member: _by_number(member.address),
-            grows=1,
-            max_cells=39,
-            drop=3,
-        ),
-    ]
+def _address(member: MemberStatus, cells: int) -> Line:
+    return Style.MUTED(text.middle(member.address, cells))
 
 
-def _role_columns(age: float) -> list[Column[MemberStatus]]:
-    """Roles, zone, version and time since the last change; the data is ``age`` seconds old."""
-
-    def changed(member: MemberStatus, _: int) -> Line:
-        since = None if member.unchanged_for_s is None else member.unchanged_for_s + age
-        return line((span(since), Style.MUTED))
-
-    return [
-        Column(
-            "roles",
-            7,
-            _roles,
-            sort=lambda member: (-len(member.roles), member.roles),
-            grows=2,
-            max_cells=26,
-            drop=1,
-        ),
-        Column(
-            "zone", 11, _zone, sort=lambda member: (member.zone, member.rack), grows=1, max_cells=20
-        ),
-        Column(
-            "version",
-            9,
-            lambda member, cells: line((middle(member.version or DASH, cells), Style.MUTED)),
-            sort=lambda member: member.version,
-            drop=4,
-        ),
-        Column(
-            "since",
-            11,
-            changed,
-            sort=lambda member: (
-                -(member.unchanged_for_s if member.unchanged_for_s is not None else 1e12)
-            ),
-            right=True,
-            drop=5,
-        ),
-    ]
-
-
-def matches(member: MemberStatus, text: str) -> bool:
-    """Whether the member's fields contain all words of ``text``."""
-    words = text.lower().split()
-    known = " ".join(
-        (
-            member.id,
-            member.name,
-            member.address,
-            member.state,
-            *member.roles,
-            member.zone,
-            member.rack,
-        )
-    )
-    known = f"{known} {member.version}".lower()
-    return all(word in known for word in words)
-
-
-def details(member: MemberStatus, model: NodeState, now: float) -> list[tuple[str, str]]:
-    cluster = model.status.cluster if model.status is not None else None
-    held = [lease.name for lease in cluster.leases if lease.holder == member.id] if cluster else []
-    part = ["leader"] if cluster is not None and cluster.leader == member.id else []
-    part += ["voter"] if member.voter else []
-    since = (
-        None if member.unchanged_for_s is None else member.unchanged_for_s + (model.age(now) or 0.0)
-    )
-    return [
-        ("name", member.name or DASH),
-        ("id", member.id),
-        ("address", member.address),
-        ("state", member.state + ("" if since is None else f", for {span(since)}")),
-        ("roles", ", ".join(member.roles) or "none"),
-        ("leases", ", ".join(held) or "none"),
-        ("cluster", ", ".join(part) or "neither leader nor voter"),
-        ("zone, rack", f"{member.zone or DASH}, {member.rack or DASH}"),
-        ("version", member.version or DASH),
-        *_summary_details(model.summary_of(member.id)),
-        ("dashboard", f"ssh -t {member.address} eagle-node tui"),
-    ]
-
-
-def _summary_details(node: NodeSummary | None) -> list[tuple[str, str]]:
-    if node is None:
-        return []
-    saved, total = node.served_from.saved, node.served_from.total
-    return [
-        ("saved", f"{size(saved)} of {size(total)}"),
-        ("rates", f"in {rate(node.in_rate)}, out {rate(node.out_rate)}"),
-        ("cache", f"{size(node.cache_used_bytes)}, {percent(_cache_use(node))} full"),
-        ("problem", node.problem or "none"),
-    ]
-
-
-def labelled(name: str, values: Line, cells: int) -> Line:
-    """``name`` in a column of its own."""
-    return fit((*fit(line((name, Style.MUTED)), 10), *values), cells)
-
-
-def _counted(values: Iterable[str]) -> Line:
-    found = Counter(values)
-    return join(
-        line((f"{value} ", Style.TEXT), (f"{many:,}", Style.MUTED))
-        for value, many in found.most_common()
-    )
-
-
-def _versions(members: Sequence[MemberStatus]) -> Line:
-    found = Counter(member.version for member in members if member.version)
-    if not found:
-        return line((DASH, Style.MUTED))
-    versions = _counted(member.version for member in members if member.version)
-    return versions if len(found) == 1 else (*line(("▲ mixed  ", Style.WARN)), *versions)
-
-
-def _glyph(state: str) -> str:
-    return STATES.get(state, ("?", Style.WARN))[0]
-
-
-def _style(state: str) -> Style:
-    return STATES.get(state, ("?", Style.WARN))[1]
-
-
-def _state(member: MemberStatus, node: NodeSummary | None) -> Line:
-    if member.state == "alive" and node is not None and node.errors + node.warnings:
-        return line(("✖ " if node.errors else "▲ ", Style.WARN), member.state)
-    style = _style(member.state)
-    return line((f"{_glyph(member.state)} ", style), (member.state, Style.TEXT))
-
-
-def _name(member: MemberStatus, model: NodeState, cells: int, leader: str | None) -> Line:
-    here = model.status.node.id if model.status is not None else ""
-    mark = " ★" if member.id == leader else " ☆" if member.voter else ""
-    name = node_name(model.name_of(member.id), cells - len(mark) - (2 if member.id == here else 0))
-    return line(
-        ("◆ " if member.id == here else "", Style.ACCENT),
-        (name, Style.STRONG if member.id == here else Style.TEXT),
-        (mark, Style.ACCENT),
-    )
+def _address_order(member: MemberStatus) -> tuple[bool, list[str]]:
+    """IPv4 addresses by their numbers, then IPv6 addresses."""
+    return ":" in member.address, [part.zfill(3) for part in member.address.split(".")]
 
 
 def _roles(member: MemberStatus, cells: int) -> Line:
-    """Words where they fit, else initials: ``p`` is a peer, ``x`` a proxy."""
-    names: Sequence[str] = member.roles
-    if len(" ".join(names)) > cells:
-        names = [_INITIALS.get(role, role[:1]) for role in names]
-    styles = [Style.ACCENT if role in _LEASED else Style.MUTED for role in member.roles]
-    return join((line(pair) for pair in zip(names, styles, strict=True)), gap=" ")
+    """Words where they fit, else initials. Elected roles are highlighted."""
+    fits, shown = len(" ".join(member.roles)) <= cells, []
+    for role in member.roles:
+        style = Style.ACCENT if role in ("seeder", "tracker") else Style.MUTED
+        shown.append(style(role if fits else _INITIALS.get(role, role[:1])))
+    return join(shown, gap=" ")
 
 
-_INITIALS = {"proxy": "x", "peer": "p", "seeder": "S", "tracker": "T"}
-LEGEND = "◆ this node ★ leader ☆ voter · p peer x proxy S seeder T tracker"
-"""What marks and initials mean."""
+def _role_order(member: MemberStatus) -> tuple[int, tuple[str, ...]]:
+    return -len(member.roles), member.roles
 
 
 def _zone(member: MemberStatus, cells: int) -> Line:
     if member.rack and len(member.zone) + len(member.rack) < cells:
-        return line(member.zone, ("/" + member.rack, Style.MUTED))
+        return line(member.zone, Style.MUTED(f"/{member.rack}"))
     return line(member.zone or DASH)
 
 
-def _by_number(address: str) -> tuple[int, str]:
-    """IPv4 addresses in their order, then the others."""
-    parts = address.split(".")
-    if len(parts) == 4 and all(part.isdecimal() for part in parts):
-        return (0, ".".join(part.zfill(3) for part in parts))
-    return (1, address)
+def _version(member: MemberStatus, cells: int) -> Line:
+    return Style.MUTED(text.middle(member.version or DASH, cells))
 
 
-class ClusterPage(SearchPage):
-    """The summary above the members."""
+def _unchanged_for_s(node: NodeState, member: MemberStatus) -> float | None:
+    return None if member.unchanged_for_s is None else member.unchanged_for_s + node.age_s
 
-    TITLE: ClassVar[str] = "Cluster"
-    DOCUMENTS: ClassVar[tuple[str, ...]] = ("cluster",)
+
+def _recency(member: MemberStatus) -> float:
+    return -inf if member.unchanged_for_s is None else -member.unchanged_for_s
+
+
+def _fields(row: MemberStatus) -> list[str]:
+    return [row.id, row.name, row.address, row.state, *row.roles, row.zone, row.rack, row.version]
+
+
+class ClusterPage(SearchPage[MemberStatus]):
+    """The summary above the members; Enter opens the pages of a member."""
+
+    DOCUMENTS = ("cluster",)
     BINDINGS: ClassVar[list[BindingType]] = [Binding("d", "describe", "Describe")]
-    PLACEHOLDER: ClassVar[str] = "search: name, address, state, role, zone or version"
 
     def compose(self) -> ComposeResult:
-        yield Canvas(self._summary, title="cluster", id="summary", classes="panel")
-        yield self.search_line()
-        yield VirtualTable[MemberStatus](
-            (),
-            key=lambda member: member.id,
-            order=Order(column="state"),
-            empty_text="no member found",
-            title="members",
-            id="members",
-        )
+        yield Canvas(lambda cells, _: _summary(self.node, cells), "cluster", "summary")
+        yield self.search_field("name, address, state, role, zone or version")
+        yield VirtualTable[MemberStatus]("members", lambda member: member.id, "no member found")
 
-    def show(self, model: NodeState, now: float) -> None:
-        members = model.status.cluster.members if model.status is not None else ()
-        text = self.text
-        found = [member for member in members if matches(member, text)] if text else members
-        table = self.table
-        table.use_columns(columns(model, now))
-        table.show_rows(found)
-        subtitle = f"{len(found):,} of {count(len(members), 'member')}"
-        set_titles(table, subtitle=subtitle if text else LEGEND)
-        for canvas in self.query(Canvas):
-            canvas.redraw()
+    def on_mount(self) -> None:
+        self.table.sorted_by = "state"
 
-    def on_virtual_table_chosen(self, _: VirtualTable.Chosen) -> None:
-        """Open the pages of the chosen node."""
-        if (row := self.table.current) is not None:
-            self.dashboard.work(self.dashboard.open_node(row.id), f"open {row.name or row.id}")
+    def show(self) -> None:
+        rows = self.matching(self.node.members.values(), _fields)
+        found = f"{len(rows):,} of {text.count(len(self.node.members), 'member')}"
+        self.show_rows(_columns(self.node), rows, found if self.search else _LEGEND)
+
+    def action_open(self) -> None:
+        self.request(f"open {self.row.name or self.row.id}", self.dashboard.open_node(self.row.id))
 
     def action_describe(self) -> None:
-        if (row := self.table.current) is not None:
-            self.show_details("member", details(row, self.dashboard.model, self.dashboard.now()))
-
-    def _summary(self, cells: int, rows: int) -> list[Line]:
-        model = self.dashboard.model
-        lines = list(summary(model, cells))
-        if model.status is not None:
-            lines.append(leases_line(model, cells))
-        return lines
+        member, node = self.row, self.node
+        held = [name for name, lease in node.leases.items() if lease.holder == member.id]
+        raft = ["leader"] * (node.cluster.leader == member.id) + ["voter"] * member.voter
+        since = _unchanged_for_s(node, member)
+        facts = [
+            ("name", member.name or DASH),
+            ("id", member.id),
+            ("address", member.address),
+            ("state", member.state + ("" if since is None else f", for {text.span(since)}")),
+            ("roles", ", ".join(member.roles) or "none"),
+            ("leases", ", ".join(held) or "none"),
+            ("cluster", ", ".join(raft) or "neither leader nor voter"),
+            ("zone, rack", f"{member.zone or DASH}, {member.rack or DASH}"),
+            ("version", member.version or DASH),
+        ]
+        if summary := node.summaries.get(member.id):
+            served, full = summary.served_from, text.percent(_cache_use(summary))
+            facts += [
+                ("saved", f"{text.size(served.saved)} of {text.size(served.total)}"),
+                ("rates", f"in {text.rate(summary.in_rate)}, out {text.rate(summary.out_rate)}"),
+                ("cache", f"{text.size(summary.cache_used_bytes)}, {full} full"),
+                ("problem", summary.problem or "none"),
+            ]
+        facts.append(("dashboard", f"ssh -t {member.address} eagle-node tui"))
+        self.show_details("member", facts)

@@ -2,83 +2,59 @@
 
 from __future__ import annotations
 
+from math import inf
 from typing import ClassVar
 
 from textual.app import ComposeResult
 from textual.binding import Binding, BindingType
 
 from eagle_node.api.schema import ImageStatus
+from eagle_tui import text
 from eagle_tui.app import SearchPage
 from eagle_tui.dialogs import Confirm, InputDialog
-from eagle_tui.node_state import NodeState
-from eagle_tui.text import DASH, Line, Style, count, image_name, line, roughly, size
-from eagle_tui.widgets import Column, VirtualTable, set_titles
+from eagle_tui.pages.blobs import BlobsPage, pinned
+from eagle_tui.pages.preheat import NODES_FIELD, start_job
+from eagle_tui.text import DASH, Line, Style
+from eagle_tui.widgets import Column, VirtualTable
 
 
-def columns() -> list[Column[ImageStatus]]:
-    return [
-        Column(
-            "image",
-            24,
-            lambda row, cells: line(image_name(row.image, cells)),
-            sort=lambda row: row.image,
-            grows=1,
-        ),
-        Column(
-            "layers", 7, _layers, sort=lambda row: row.have_layers / max(1, row.layers), right=True
-        ),
-        Column(
-            "size", 9, lambda row, _: line(size(row.size)), sort=lambda row: row.size, right=True
-        ),
-        Column(
-            "nodes",
-            6,
-            lambda row, _: line(DASH if row.nodes is None else f"{row.nodes:,}"),
-            sort=lambda row: row.nodes or 0,
-            right=True,
-        ),
-        Column(
-            "pulled",
-            13,
-            lambda row, _: line((_pulled(row), Style.MUTED)),
-            title="last pull",
-            sort=lambda row: -(row.last_pulled_s if row.last_pulled_s is not None else 1e12),
-            right=True,
-            drop=1,
-        ),
-        Column(
-            "pinned",
-            8,
-            lambda row, _: line(("⚑ pinned", Style.ACCENT) if row.pinned else (DASH, Style.FAINT)),
-            sort=lambda row: not row.pinned,
-        ),
-    ]
-
-
-def subtitle(model: NodeState, found: int, text: str) -> str:
-    """The number of images."""
-    if (refusal := model.refused.get("images")) is not None:
-        return refusal
-    known = count(len(model.images), "image")
-    return f"{found:,} of {known}" if text else known
+def _image(row: ImageStatus, cells: int) -> str:
+    return text.image_name(row.image, cells)
 
 
 def _layers(row: ImageStatus, _: int) -> Line:
     style = Style.TEXT if row.have_layers == row.layers else Style.WARN
-    return line((f"{row.have_layers}/{row.layers}", style))
+    return style(f"{row.have_layers}/{row.layers}")
 
 
-def _pulled(row: ImageStatus) -> str:
-    return "never" if row.last_pulled_s is None else f"{roughly(row.last_pulled_s)} ago"
+def _nodes(row: ImageStatus, _: int) -> str:
+    return DASH if row.nodes is None else f"{row.nodes:,}"
 
 
-class ImagesPage(SearchPage):
+def _last_pull(row: ImageStatus, _: int) -> Line:
+    age_s = row.last_pulled_s
+    return Style.MUTED("never" if age_s is None else f"{text.roughly(age_s)} ago")
+
+
+def _recency(row: ImageStatus) -> float:
+    return -inf if row.last_pulled_s is None else -row.last_pulled_s
+
+
+COLUMNS: list[Column[ImageStatus]] = [
+    Column("image", 24, _image, lambda row: row.image, grows=1),
+    Column("layers", 7, _layers, lambda row: row.have_layers / max(1, row.layers), right=True),
+    Column("size", 9, lambda row, _: text.size(row.size), lambda row: row.size, right=True),
+    Column("nodes", 6, _nodes, lambda row: row.nodes or 0, right=True),
+    Column("last pull", 13, _last_pull, _recency, right=True, drop=1),
+    Column("pinned", 8, pinned, lambda row: not row.pinned),
+]
+
+
+class ImagesPage(SearchPage[ImageStatus]):
     """One table; Enter shows the blobs of an image."""
 
-    TITLE: ClassVar[str] = "Images"
-    DOCUMENTS: ClassVar[tuple[str, ...]] = ("images",)
-    PLACEHOLDER: ClassVar[str] = "search: image"
-    CHANGES: ClassVar[tuple[str, ...]] = ("pin", "evict", "preheat")
+    DOCUMENTS = ("images",)
+    CHANGES = ("pin", "evict", "preheat")
     BINDINGS: ClassVar[list[BindingType]] = [
         Binding("p", "pin", "Pin"),
         Binding("P", "pin(True)", "Pin on all nodes", show=False),
@@ -90,33 +66,46 @@ class ImagesPage(SearchPage):
     ]
 
     def compose(self) -> ComposeResult:
-        yield self.search_line()
-        yield VirtualTable[ImageStatus](
-            columns(),
-            key=lambda row: row.image,
-            empty_text="no images in the cache",
-            title="images",
-            id="images-table",
-        )
+        yield self.search_field("image")
+        yield VirtualTable[ImageStatus]("images", lambda row: row.image, "no images in the cache")
 
-    def show(self, model: NodeState, now: float) -> None:
-        text, table = self.text, self.table
-        found = [row for row in model.images if text.lower() in row.image.lower()]
-        table.show_rows(found)
-        set_titles(table, subtitle=subtitle(model, len(found), text))
+    def show(self) -> None:
+        rows = self.matching(self.node.images, lambda row: [row.image])
+        total = text.count(len(self.node.images), "image")
+        self.show_rows(COLUMNS, rows, f"{len(rows):,} of {total}" if self.search else total)
 
-    def on_virtual_table_chosen(self, _: VirtualTable.Chosen) -> None:
-        """Enter, or a double click: its blobs."""
-        if (row := self.table.current) is not None:
-            self.dashboard.search_in("blobs", row.image)
+    def action_open(self) -> None:
+        self.app.query_one(BlobsPage).search_for(self.row.image, back="images")
 
     def action_describe(self) -> None:
-        """Which nodes have it, and how much of it."""
-        if (row := self.table.current) is not None:
-            self.dashboard.work(self._describe(row.image), "ask all nodes")
+        self.request("ask all nodes", self._show_holders(self.row.image))
 
-    async def _describe(self, image: str) -> None:
-        found, missing = await self.dashboard.first_api.images_everywhere(image)
+    def action_pin(self, everywhere: bool = False) -> None:
+        action = "unpin" if self.row.pinned else "pin"
+        self.request(f"{action} image", self._act(self.row.image, action, everywhere))
+
+    def action_evict(self, everywhere: bool = False) -> None:
+        row = self.row
+        dialog = Confirm(
+            "Evict this image on all nodes?" if everywhere else "Evict this image?",
+            f"{row.image}\n{text.size(row.have_bytes)} in the cache of this node\n\n"
+            "Blobs that other images need stay. The next pull downloads the others again.",
+            yes="Evict",
+        )
+        self.ask(dialog, "evict image", lambda _: self._act(row.image, "evict", everywhere))
+
+    def action_preheat(self) -> None:
+        image, note = self.row.image, "They download the image."
+        dialog = InputDialog(f"Preheat {image}", NODES_FIELD, note=note, yes="Start")
+        self.ask(dialog, "start preheat job", lambda answers: start_job(self.node, image, *answers))
+
+    async def _act(self, image: str, action: str, everywhere: bool) -> str:
+        if everywhere:
+            return (await self.dashboard.first.api.act_on_image_everywhere(image, action)).text
+        return (await self.node.api.act_on_image(image, action)).text
+
+    async def _show_holders(self, image: str) -> None:
+        found, missing = await self.dashboard.first.api.images_everywhere(image)
         holders = [
             (node, f"{row.have_layers}/{row.layers} layers{', pinned' if row.pinned else ''}")
             for node, answer in found.items()
@@ -124,48 +113,4 @@ class ImagesPage(SearchPage):
             if row.image == image
         ]
         if self.dashboard.page is self:  # the slowest node may have taken a while
-            self.show_details(image, [*holders, *([("no answer", missing)] if missing else [])])
-
-    def action_pin(self, everywhere: bool = False) -> None:
-        """Toggle the pin."""
-        if (row := self.table.current) is not None:
-            action = "unpin" if row.pinned else "pin"
-            self.dashboard.work(self._act(row.image, action, everywhere), f"{action} image")
-
-    def action_evict(self, everywhere: bool = False) -> None:
-        if (row := self.table.current) is None:
-            return
-        question = Confirm(
-            "Evict this image on all nodes?" if everywhere else "Evict this image?",
-            f"{row.image}\n{size(row.have_bytes)} in the cache of this node\n\n"
-            "Blobs that other images need stay. The next pull downloads the others again.",
-            yes="Evict",
-        )
-
-        async def evict(_: bool) -> None:
-            await self._act(row.image, "evict", everywhere)
-
-        self.ask(question, evict, "evict image")
-
-    def action_preheat(self) -> None:
-        if (row := self.table.current) is None:
-            return
-        fields = (("nodes", "all", "all, seeders, node=host-b, zone=eu-1 or 20%"),)
-        screen = InputDialog(
-            f"Preheat {row.image}", fields, note="They download the image.", yes="Start"
-        )
-
-        async def start(answers: tuple[str, ...]) -> None:
-            nodes = self.dashboard.model.selected(answers[0] or "all")
-            job = await self.dashboard.api.preheat(row.image, nodes=nodes)
-            self.app.notify(f"job {job.id}: {job.image} to {job.nodes}", markup=False)
-
-        self.ask(screen, start, "start preheat job")
-
-    async def _act(self, image: str, action: str, everywhere: bool) -> None:
-        if everywhere:
-            done = await self.dashboard.first_api.act_on_image_everywhere(image, action)
-        else:
-            done = await self.dashboard.api.act_on_image(image, action)
-        self.app.notify(done.text, markup=False)
-        self.dashboard.poller.poll_now()
+            self.show_details(image, [*holders, ("no answer", missing)] if missing else holders)

@@ -3,251 +3,175 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
 from typing import ClassVar
 
 from textual.app import ComposeResult
 from textual.binding import Binding, BindingType
 
+from eagle_node.api.client import with_id
 from eagle_node.api.schema import PreheatJob, PreheatTarget
-from eagle_tui.app import Page
+from eagle_node.common.errors import UsageError
+from eagle_tui import text
+from eagle_tui.app import TablePage
 from eagle_tui.dialogs import Confirm, InputDialog
 from eagle_tui.node_state import NodeState
-from eagle_tui.text import (
-    DASH,
-    EMPTY,
-    Line,
-    Style,
-    count,
-    fit,
-    image_name,
-    join,
-    line,
-    node_name,
-    percent,
-    progress,
-    size,
-    spread,
-    width,
-)
-from eagle_tui.widgets import Canvas, Column, VirtualTable, set_titles
+from eagle_tui.text import DASH, Line, Style, fit, join, line, spread
+from eagle_tui.widgets import Canvas, Column, VirtualTable
 
-STATES = {
-    "pending": ("◌", Style.WARN),
-    "running": ("▶", Style.PEERS),
-    "succeeded": ("✔", Style.GOOD),
+NODES_FIELD = ("nodes", "all", "all, seeders, node=host-b, zone=eu-1 or 20%")
+_STATES = {
     "failed": ("✖", Style.BAD),
+    "running": ("▶", Style.PEERS),
+    "pending": ("◌", Style.WARN),
+    "succeeded": ("✔", Style.GOOD),
     "cancelled": ("○", Style.MUTED),
 }
-ENDED = ("succeeded", "failed", "cancelled")
+"""Glyph and style of each state, in the order in which a job's nodes are listed."""
+_UNKNOWN = ("?", Style.WARN)
 
 
-def share(job: PreheatJob) -> float | None:
-    """Part of the bytes that the targets hold, on average; None: not known yet."""
-    if job.state == "succeeded":
-        return 1.0
-    if not job.targets or not job.size_bytes:
-        return None
-    have = sum(min(target.have_bytes, job.size_bytes) for target in job.targets)
-    return have / (job.size_bytes * len(job.targets))
+async def start_job(node: NodeState, image: str, nodes: str, platform: str = "") -> str:
+    """Start a job with the answers of a dialog. Returns the text of the notification."""
+    if not image:
+        raise UsageError("an image is needed, such as nginx:latest")
+    nodes = with_id(nodes or "all", node.names)
+    job = await node.api.preheat(image, nodes=nodes, platform=platform)
+    return f"job {job.id}: {job.image} to {job.nodes}"
 
 
-def columns() -> list[Column[PreheatJob]]:
-    return [
-        Column(
-            "id",
-            5,
-            lambda job, _: line((str(job.id), Style.MUTED)),
-            title="job",
-            sort=lambda job: job.id,
-            right=True,
-        ),
-        Column("state", 11, _state, sort=lambda job: job.state),
-        Column(
-            "image",
-            20,
-            lambda job, cells: line(image_name(job.image, cells)),
-            sort=lambda job: job.image,
-            grows=3,
-        ),
-        Column("nodes", 10, _nodes, sort=lambda job: len(job.targets), grows=1, max_cells=24),
-        Column("progress", 16, _progress, grows=2, max_cells=44),
-        Column(
-            "size",
-            10,
-            lambda job, _: line((size(job.size_bytes) if job.size_bytes else DASH, Style.MUTED)),
-            sort=lambda job: job.size_bytes,
-            right=True,
-            drop=2,
-        ),
-        Column(
-            "created",
-            16,
-            lambda job, _: line((job.created_at[:16].replace("T", " "), Style.MUTED)),
-            title="started (UTC)",
-            sort=lambda job: job.created_at,
-            drop=1,
-        ),
-    ]
+def _marked(state: str, label: str) -> Line:
+    glyph, style = _STATES.get(state, _UNKNOWN)
+    return line(style(f"{glyph} "), label)
 
 
-def detail(job: PreheatJob | None, model: NodeState, cells: int, rows: int) -> Sequence[Line]:
-    """The job's progress per node, failures first."""
-    if job is None:
-        return (line(("No jobs. Press n to send an image to nodes.", Style.MUTED)),)
-    states = Counter(target.state for target in job.targets)
-    counted = join(
-        line((f"{STATES.get(state, ('?', Style.WARN))[0]} ", _style(state)), f"{many:,} {state}")
-        for state, many in states.most_common()
-    )
-    what = f"{count(job.blobs, 'blob')} each, {job.platform or 'default platform'}"
-    lines = [spread(counted, line((what, Style.MUTED)), cells)]
-    if job.error:
-        lines.append(line(("✖ ", Style.BAD), job.error))
-    room = max(0, rows - len(lines))
-    worst = sorted_targets(job, model)
-    lines.extend(_target(target, model, job, cells) for target in worst[:room])
-    return lines
-
-
-def details(job: PreheatJob, model: NodeState) -> list[tuple[str, str]]:
-    facts = [
-        ("job", f"{job.id}, {job.state}"),
-        ("image", job.image),
-        ("digest", job.digest or "not resolved yet"),
-        ("nodes", f"{job.nodes}: {count(len(job.targets), 'node')}"),
-        ("platform", job.platform or "that of the node that was asked"),
-        ("size", f"{count(job.blobs, 'blob')}, {size(job.size_bytes)}"),
-        ("started (UTC)", job.created_at[:19].replace("T", " ")),
-        ("changed (UTC)", job.updated_at[:19].replace("T", " ")),
-    ]
-    facts += [("error", job.error)] if job.error else []
-    for target in sorted_targets(job, model):
-        held = f"{target.state}, {target.blobs}/{job.blobs} blobs, {size(target.have_bytes)}"
-        facts.append((model.name_of(target.node), f"{target.address}: {target.error or held}"))
-    return facts
-
-
-def sorted_targets(job: PreheatJob, model: NodeState) -> list[PreheatTarget]:
-    """Its nodes, failures first."""
-    return sorted(
-        job.targets, key=lambda each: (_WORST.get(each.state, 0), model.name_of(each.node))
-    )
-
-
-_WORST = {"failed": 0, "running": 1, "pending": 2, "succeeded": 3}
-
-
-def _style(state: str) -> Style:
-    return STATES.get(state, ("?", Style.WARN))[1]
-
-
-def _state(job: PreheatJob, _: int) -> Line:
-    mark, style = STATES.get(job.state, ("?", Style.WARN))
-    return line((f"{mark} ", style), job.state)
+def _image(job: PreheatJob, cells: int) -> str:
+    return text.image_name(job.image, cells)
 
 
 def _nodes(job: PreheatJob, _: int) -> Line:
     done = sum(target.state == "succeeded" for target in job.targets)
-    return line(
-        f"{done:,}/{len(job.targets):,}" if job.targets else DASH, (f" {job.nodes}", Style.MUTED)
-    )
+    counted = f"{done:,}/{len(job.targets):,}" if job.targets else DASH
+    return line(counted, Style.MUTED(f" {job.nodes}"))
 
 
 def _progress(job: PreheatJob, cells: int) -> Line:
-    done = share(job)
-    if done is None:
-        return line((DASH, Style.MUTED))
-    percentage = fit(line(percent(done)), 6, right=True)
-    return (*progress(done, max(1, cells - 6), _style(job.state)), *percentage)
+    """The share of the image that the targets hold, on average."""
+    if job.state == "succeeded":
+        return text.progress(1.0, cells, Style.GOOD)
+    if not job.targets or not job.size_bytes:
+        return Style.MUTED(DASH)
+    share = sum(_share(job, target) for target in job.targets) / len(job.targets)
+    return text.progress(share, cells, _STATES.get(job.state, _UNKNOWN)[1])
 
 
-def _target(target: PreheatTarget, model: NodeState, job: PreheatJob, cells: int) -> Line:
-    mark, style = STATES.get(target.state, ("?", Style.WARN))
-    done = min(1.0, target.have_bytes / job.size_bytes) if job.size_bytes else 0.0
-    head = line((f"{mark} ", style), (node_name(model.name_of(target.node), 30), Style.TEXT))
-    if target.error:
-        return join((head, line((target.error, Style.BAD))))
-    tail = join(
-        (
-            line((f"{target.blobs}/{job.blobs} blobs", Style.MUTED)),
-            progress(done, 16, style) if cells >= 70 else EMPTY,
-            fit(line(percent(done)), 5, right=True),
-        )
-    )
-    return (*fit(head, max(0, cells - width(tail) - 1)), *line(" "), *tail)
+def _share(job: PreheatJob, target: PreheatTarget) -> float:
+    return min(1.0, target.have_bytes / job.size_bytes) if job.size_bytes else 0.0
 
 
-class PreheatPage(Page):
+def _size(job: PreheatJob, _: int) -> Line:
+    return Style.MUTED(text.size(job.size_bytes or None))
+
+
+def _started(job: PreheatJob, _: int) -> Line:
+    return Style.MUTED(job.created_at[:16].replace("T", " "))
+
+
+COLUMNS: list[Column[PreheatJob]] = [
+    Column("job", 5, lambda job, _: Style.MUTED(str(job.id)), lambda job: job.id, right=True),
+    Column("state", 11, lambda job, _: _marked(job.state, job.state), lambda job: job.state),
+    Column("image", 20, _image, lambda job: job.image, grows=3),
+    Column("nodes", 10, _nodes, lambda job: len(job.targets), grows=1, max_cells=24),
+    Column("progress", 16, _progress, grows=2, max_cells=44),
+    Column("size", 10, _size, lambda job: job.size_bytes, right=True, drop=2),
+    Column("started (UTC)", 16, _started, lambda job: job.created_at, drop=1),
+]
+
+
+class PreheatPage(TablePage[PreheatJob]):
     """The jobs, and below them the nodes of the one under the cursor."""
 
-    TITLE: ClassVar[str] = "Preheat"
-    DOCUMENTS: ClassVar[tuple[str, ...]] = ("jobs",)
-    CHANGES: ClassVar[tuple[str, ...]] = ("new", "cancel")
+    DOCUMENTS = ("preheat",)
+    CHANGES = ("new", "cancel")
     BINDINGS: ClassVar[list[BindingType]] = [
         Binding("n", "new", "New job"),
         Binding("x", "cancel", "Cancel"),
     ]
 
     def compose(self) -> ComposeResult:
-        yield VirtualTable[PreheatJob](
-            columns(),
-            key=lambda job: str(job.id),
-            empty_text="no jobs yet: press n",
-            title="preheat jobs",
-            id="jobs",
-        )
-        yield Canvas(self._detail, title="nodes", id="job", classes="panel")
+        yield VirtualTable[PreheatJob]("preheat jobs", lambda j: str(j.id), "no jobs yet: press n")
+        yield Canvas(self._targets_panel, "nodes", "job")
 
-    def show(self, model: NodeState, now: float) -> None:
-        table = self.table
-        table.show_rows(model.jobs)
-        set_titles(table, subtitle=model.refused.get("jobs") or count(len(model.jobs), "job"))
-        self.query_one("#job", Canvas).redraw()
+    def show(self) -> None:
+        rows = sorted(self.node.jobs.values(), key=lambda job: -job.id)
+        self.show_rows(COLUMNS, rows, text.count(len(rows), "job"))
 
-    def on_virtual_table_moved(self, _: VirtualTable.Moved) -> None:
-        self.query_one("#job", Canvas).redraw()
+    def on_virtual_table_moved(self) -> None:
+        self.query_one(Canvas).redraw()
 
-    def on_virtual_table_chosen(self, _: VirtualTable.Chosen) -> None:
-        if (row := self.table.current) is not None:
-            self.show_details("preheat job", details(row, self.dashboard.model))
+    def action_open(self) -> None:
+        job = self.row
+        facts = [
+            ("job", f"{job.id}, {job.state}"),
+            ("image", job.image),
+            ("digest", job.digest or "not resolved yet"),
+            ("nodes", f"{job.nodes}: {text.count(len(job.targets), 'node')}"),
+            ("platform", job.platform or "that of the node that was asked"),
+            ("size", f"{text.count(job.blobs, 'blob')}, {text.size(job.size_bytes)}"),
+            ("started (UTC)", job.created_at[:19].replace("T", " ")),
+            ("changed (UTC)", job.updated_at[:19].replace("T", " ")),
+            *([("error", job.error)] if job.error else []),
+        ]
+        for each in self._targets(job):
+            held = f"{each.state}, {each.blobs}/{job.blobs} blobs, {text.size(each.have_bytes)}"
+            facts.append((self.node.name_of(each.node), f"{each.address}: {each.error or held}"))
+        self.show_details("preheat job", facts)
 
     def action_new(self) -> None:
-        fields = (
+        dialog = InputDialog(
+            "New preheat job",
             ("image", "", "docker.io/library/nginx:latest"),
-            ("nodes", "all", "all, seeders, node=host-b, zone=eu-1 or 20%"),
+            NODES_FIELD,
             ("platform", "", "linux/amd64, or all; empty: that of this node"),
+            note="The nodes download the image into their caches.",
+            yes="Start",
         )
-        note = "The nodes download the image into their caches."
-        screen = InputDialog("New preheat job", fields, note=note, yes="Start")
-        self.ask(screen, self._start, "start preheat job")
+        self.ask(dialog, "start preheat job", lambda answers: start_job(self.node, *answers))
 
     def action_cancel(self) -> None:
-        job = self.table.current
-        if job is None or job.state in ENDED:
-            return
-        number = job.id
-        question = Confirm(
-            "Cancel this job?",
-            f"{job.image}\nNodes keep the blobs that they already have.",
-            yes="Cancel the job",
-        )
+        job = self.row
 
         async def cancel(_: bool) -> None:
-            await self.dashboard.api.cancel_preheat(number)
-            self.dashboard.poller.poll_now()
+            await self.node.api.cancel_preheat(job.id)
 
-        self.ask(question, cancel, "cancel preheat job")
+        if job.state in ("pending", "running"):
+            consequence = f"{job.image}\nNodes keep the blobs that they already have."
+            dialog = Confirm("Cancel this job?", consequence, yes="Cancel the job")
+            self.ask(dialog, "cancel preheat job", cancel)
 
-    def _detail(self, cells: int, rows: int) -> list[Line]:
-        return list(detail(self.table.current, self.dashboard.model, cells, rows))
+    def _targets(self, job: PreheatJob) -> list[PreheatTarget]:
+        """The job's nodes, failures first."""
+        order, name_of = {state: n for n, state in enumerate(_STATES)}, self.node.name_of
+        return sorted(job.targets, key=lambda each: (order.get(each.state, 0), name_of(each.node)))
 
-    async def _start(self, answers: tuple[str, ...]) -> None:
-        image, nodes, platform = answers
-        if not image:
-            self.app.notify("an image is needed, such as nginx:latest", severity="warning")
-            return
-        nodes = self.dashboard.model.selected(nodes or "all")
-        job = await self.dashboard.api.preheat(image, nodes=nodes, platform=platform)
-        self.app.notify(f"job {job.id}: {job.image} to {job.nodes}", markup=False)
-        self.dashboard.poller.poll_now()
+    def _targets_panel(self, cells: int, rows: int) -> list[Line]:
+        if (job := self.table.current) is None:
+            return [Style.MUTED("No jobs. Press n to send an image to nodes.")]
+        states = Counter(target.state for target in job.targets).most_common()
+        counted = join(_marked(state, f"{many:,} {state}") for state, many in states)
+        what = f"{text.count(job.blobs, 'blob')} each, {job.platform or 'default platform'}"
+        lines = [spread(counted, Style.MUTED(what), cells)]
+        if job.error:
+            lines.append(_marked("failed", job.error))
+        return lines + [self._target(job, each, cells) for each in self._targets(job)[:rows]]
+
+    def _target(self, job: PreheatJob, target: PreheatTarget, cells: int) -> Line:
+        name = _marked(target.state, self.node.name_of(target.node, 30))
+        if target.error:
+            return join((name, Style.BAD(target.error)))
+        share, (_, style) = _share(job, target), _STATES.get(target.state, _UNKNOWN)
+        figures = [
+            Style.MUTED(f"{target.blobs}/{job.blobs} blobs"),
+            text.slim_bar(share, 16, style) if cells >= 70 else (),
+            fit(line(text.percent(share)), 5, right=True),
+        ]
+        return spread(name, join(figures), cells)

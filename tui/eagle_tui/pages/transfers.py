@@ -3,340 +3,202 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import zip_longest
+from math import inf
 from typing import ClassVar
 
 from textual.app import ComposeResult
 from textual.binding import Binding, BindingType
 
 from eagle_node.api.schema import PeerRate, TransferStatus
+from eagle_tui import text
 from eagle_tui.app import SearchPage
 from eagle_tui.node_state import NodeState
-from eagle_tui.text import (
-    DASH,
-    EMPTY,
-    Line,
-    Style,
-    count,
-    fit,
-    image_name,
-    join,
-    line,
-    node_name,
-    percent,
-    progress,
-    rate,
-    roughly,
-    short_digest,
-    size,
-    span,
-    width,
-)
-from eagle_tui.widgets import Canvas, Column, VirtualTable, set_titles
+from eagle_tui.text import DASH, Line, Style, fit, join, line, spread, width
+from eagle_tui.widgets import Canvas, Column, VirtualTable, set_title
 
-_STATES = {
-    "waiting": ("◌", Style.WARN),
-    "fetching": ("↓", Style.PEERS),
-    "verifying": ("≈", Style.ACCENT),
-    "sending": ("↑", Style.GOOD),
-}
-
-LEGEND = "↓ download ↑ upload ≈ verify ◌ wait"
-"""What the marks of states mean."""
+_GLYPHS = {"waiting": Style.WARN("◌"), "verifying": Style.ACCENT("≈"), "sending": Style.GOOD("↑")}
+_LEGEND = "↓ download ↑ upload ≈ verify ◌ wait"
 
 
-def share(row: TransferStatus) -> float | None:
-    """The downloaded fraction; None if the size is not known."""
-    if row.size is None:
-        return None
-    return 1.0 if not row.size else min(1.0, row.have_bytes / row.size)
-
-
-def style_of(row: TransferStatus) -> Style:
-    """The style of the transfer's source."""
-    if row.state == "sending":
-        return Style.CACHE
-    return Style.REGISTRY if row.source == "registry" else Style.PEERS
-
-
-def columns(fresh: bool) -> list[Column[TransferStatus]]:
-    """The table's columns; rates are dashes unless ``fresh``."""
-    return [*_blob_columns(), *_flow_columns(fresh)]
-
-
-def _blob_columns() -> list[Column[TransferStatus]]:
-    return [
-        Column("state", 1, _state, title="", sort=lambda row: row.state),
-        Column(
-            "image", 20, _image, sort=lambda row: (row.image, row.digest), grows=3, max_cells=70
-        ),
-        Column(
-            "digest",
-            12,
-            lambda row, _: line((short_digest(row.digest), Style.MUTED)),
-            sort=lambda row: row.digest,
-            drop=6,
-        ),
-        Column(
-            "progress", 14, _progress, sort=lambda row: share(row) or 0.0, grows=2, max_cells=44
-        ),
-        Column(
-            "size",
-            10,
-            lambda row, _: line((size(row.size), Style.MUTED)),
-            sort=lambda row: row.size or 0,
-            right=True,
-            drop=4,
-        ),
-    ]
-
-
-def _flow_columns(fresh: bool) -> list[Column[TransferStatus]]:
-
-    def speed(value: int) -> str:
-        return rate(value) if fresh else DASH
-
-    return [
-        Column(
-            "in",
-            12,
-            lambda row, _: line((speed(row.download_rate), Style.TEXT)),
-            sort=lambda row: row.download_rate,
-            right=True,
-        ),
-        Column(
-            "out",
-            12,
-            lambda row, _: line((speed(row.upload_rate), Style.TEXT)),
-            sort=lambda row: row.upload_rate,
-            right=True,
-            drop=2,
-        ),
-        Column("from", 9, lambda row, _: _from(row), sort=lambda row: len(row.sources), drop=3),
-        Column(
-            "to",
-            9,
-            lambda row, _: line((_nodes(row.receivers), Style.PEERS)),
-            sort=lambda row: len(row.receivers),
-            drop=5,
-        ),
-        Column(
-            "eta",
-            9,
-            lambda row, _: line(roughly(row.eta_s) if fresh else DASH),
-            title="ETA",
-            sort=lambda row: row.eta_s if row.eta_s is not None else float("inf"),
-            right=True,
-            drop=1,
-        ),
-    ]
-
-
-def summary_line(row: TransferStatus, cells: int, *, fresh: bool) -> Line:
+def summary_line(node: NodeState, row: TransferStatus, cells: int) -> Line:
     """One line for the node page."""
-    rates = (
-        rate(row.upload_rate if row.state == "sending" else row.download_rate) if fresh else DASH
-    )
-    tail = join(
-        (
-            _progress(row, 22 if cells >= 90 else 14),
-            fit(line(rates), 12, right=True),
-            fit(_from(row), 9) if cells >= 70 else EMPTY,
-            fit(line(roughly(row.eta_s) if fresh else DASH), 9, right=True)
-            if cells >= 60
-            else EMPTY,
-        )
-    )
-    head = join((_state(row, 1), _image(row, max(8, cells - width(tail) - 4))), gap=" ")
-    return (*fit(head, max(0, cells - width(tail) - 1)), *line(" "), *tail)
+    rate = text.rate(row.upload_rate if row.state == "sending" else row.download_rate)
+    figures = [
+        _progress(row, 22 if cells >= 90 else 14),
+        fit(line(node.if_fresh(rate)), 12, right=True),
+        fit(_from(row, 9), 9) if cells >= 70 else (),
+        fit(line(node.if_fresh(text.roughly(row.eta_s))), 9, right=True) if cells >= 60 else (),
+    ]
+    image = _image(row, max(8, cells - width(join(figures)) - 4))
+    return spread(line(_state(row, 1), " ", image), join(figures), cells)
 
 
-def tree(
-    row: TransferStatus | None, model: NodeState, now: float, cells: int, rows: int
-) -> list[Line]:
-    """Sources on the left, this node in the middle, those that download from it on the right."""
-    if row is None:
-        return [line(("No active transfers.", Style.MUTED))]
-    fresh = model.is_fresh(now)
+def tree(node: NodeState, row: TransferStatus, cells: int, rows: int) -> list[Line]:
+    """Sources on the left, this node in the middle, receivers on the right."""
     side = max(18, min(44, (cells - 24) // 2))
-    left = _sources(row, model, side, fresh)
-    right = [_peer(each, model, side, fresh, arrow="↑") for each in row.receivers]
-    right = right or [line(("no other node", Style.MUTED))]
-    left, right = _cut(left, rows, side), _cut(right, rows, side)
-    room = max(15, cells - 2 * side - 9)
-    name = model.name_of(model.status.node.id) if model.status is not None else ""
-    name = name if 0 < len(name) <= room - 6 else "this node"
-    here = line(
-        (name, Style.STRONG),
-        (f" {percent(share(row))} ", style_of(row)),
+
+    def peer(each: PeerRate, arrow: str) -> Line:
+        rate = Style.PEERS(f" {arrow} ") + Style.MUTED(node.if_fresh(text.rate(each.rate)))
+        return line(node.name_of(each.node or each.address, max(8, side - width(rate) - 1)), rate)
+
+    left = [peer(each, "↓") for each in row.sources]
+    if row.state == "sending":
+        left = [Style.CACHE("this node's cache")]
+    elif row.source == "registry":
+        left.insert(0, Style.REGISTRY("the registry"))
+    left = _cut(left or [Style.WARN("no source now")], rows)
+    right = _cut(
+        [peer(each, "↑") for each in row.receivers] or [Style.MUTED("no other node")], rows
     )
+    name = node.name_of(node.id)
+    name = name if 0 < len(name) <= max(9, cells - 2 * side - 15) else "this node"
+    here = Style.STRONG(name) + _style(row)(f" {text.percent(_share(row))} ")
+    trunk = Style.MUTED("─▶ ") + here + Style.MUTED("─")
     return [
-        _tree_row(left, right, y, here if y == 0 else fit(EMPTY, width(here)), side)
-        for y in range(max(len(left), len(right)))
-    ]
-
-
-def tree_title(row: TransferStatus | None, cells: int) -> str:
-    if row is None:
-        return "peers"
-    digest = short_digest(row.digest)
-    image = image_name(row.image, max(8, cells - len(digest) - 1))
-    return f"{image} {digest}" if image else digest
-
-
-def details(row: TransferStatus, model: NodeState, now: float) -> list[tuple[str, str]]:
-    fresh = model.is_fresh(now)
-
-    def named(peers: Sequence[PeerRate], nobody: str) -> str:
-        return (
-            "\n".join(
-                f"{model.name_of(each.node) if each.node else each.address}"
-                + (f", {rate(each.rate)}" if fresh else "")
-                for each in peers
-            )
-            or nobody
+        line(
+            fit(source or (), side, right=True),
+            Style.MUTED(f" {_branch(y, len(left), '┬┤┘')}"),
+            " " * width(trunk) if y else trunk,
+            Style.MUTED(f"{_branch(y, len(right), '┬├└')}▶ ") + receiver if receiver else (),
         )
-
-    source = {"registry": "the registry", "peers": "peers"}.get(row.source, DASH)
-    return [
-        ("image", row.image or DASH),
-        ("digest", row.digest),
-        ("state", row.state),
-        ("complete", f"{size(row.have_bytes)} of {size(row.size)} ({percent(share(row))})"),
-        ("in", f"{rate(row.download_rate) if fresh else DASH} from {source}"),
-        ("ETA", roughly(row.eta_s) if fresh else DASH),
-        ("started", f"{span(row.age_s)} ago" if row.age_s else DASH),
-        ("from", named(row.sources, source)),
-        ("to", named(row.receivers, "no other node")),
+        for y, (source, receiver) in enumerate(zip_longest(left, right))
     ]
 
 
-def matches(row: TransferStatus, text: str) -> bool:
-    """Whether a search for ``text`` finds it."""
-    text = text.lower()
-    return text in row.image.lower() or text in row.digest
-
-
-def _state(row: TransferStatus, _: int) -> Line:
-    glyph, style = _STATES.get(row.state, ("?", Style.WARN))
-    return line((glyph, style_of(row) if row.state == "fetching" else style))
-
-
-def _image(row: TransferStatus, cells: int) -> Line:
-    if row.image:
-        return line((image_name(row.image, cells), Style.TEXT))
-    return line((short_digest(row.digest), Style.MUTED))
-
-
-def _progress(row: TransferStatus, cells: int) -> Line:
-    done = share(row)
-    if done is None:
-        return line((row.state, Style.MUTED))
-    percentage = fit(line((percent(done), Style.TEXT)), 6, right=True)
-    return (*progress(done, max(1, cells - 6), style_of(row)), *percentage)
-
-
-def _from(row: TransferStatus) -> Line:
-    if row.state == "sending":
-        return line(("cache", Style.CACHE))
-    if row.source == "registry":
-        return line(("registry", Style.REGISTRY))
-    if row.sources:
-        return line((_nodes(row.sources), Style.PEERS))
-    return line((DASH, Style.MUTED))
-
-
-def _nodes(peers: Sequence[PeerRate]) -> str:
-    return count(len(peers), "node") if peers else DASH
-
-
-def _sources(row: TransferStatus, model: NodeState, cells: int, fresh: bool) -> list[Line]:
-    if row.state == "sending":
-        return [line(("this node's cache", Style.CACHE))]
-    lines = [_peer(each, model, cells, fresh, arrow="↓") for each in row.sources]
-    if row.source == "registry":
-        lines.insert(0, line(("the registry", Style.REGISTRY)))
-    return lines or [line(("no source now", Style.WARN))]
-
-
-def _peer(peer: PeerRate, model: NodeState, cells: int, fresh: bool, *, arrow: str) -> Line:
-    speed = line((f" {arrow} ", Style.PEERS), (rate(peer.rate) if fresh else DASH, Style.MUTED))
-    known = model.name_of(peer.node) if peer.node else peer.address
-    name = node_name(known, max(8, cells - width(speed) - 1))
-    return (*line((name, Style.TEXT)), *speed)
-
-
-def _cut(lines: list[Line], rows: int, cells: int) -> list[Line]:
+def _cut(lines: list[Line], rows: int) -> list[Line]:
     if len(lines) <= max(1, rows):
         return lines
-    more = line((f"and {len(lines) - rows + 1} more", Style.MUTED))
-    return [*lines[: max(0, rows - 1)], fit(more, min(cells, width(more)))]
-
-
-def _tree_row(left: Sequence[Line], right: Sequence[Line], y: int, here: Line, side: int) -> Line:
-    """Row ``y`` of the source and receiver trees, which meet in row 0."""
-    into, out = _branch(y, len(left), "┬┤┘"), _branch(y, len(right), "┬├└")
-    return (
-        *fit(left[y] if y < len(left) else EMPTY, side, right=True),
-        *line((" " + into + ("─▶ " if y == 0 else "   "), Style.MUTED)),
-        *here,
-        *line((("─" if y == 0 else " ") + out, Style.MUTED)),
-        *line(("▶ " if y < len(right) else "  ", Style.MUTED)),
-        *(right[y] if y < len(right) else EMPTY),
-    )
+    return [*lines[: max(0, rows - 1)], Style.MUTED(f"and {len(lines) - rows + 1} more")]
 
 
 def _branch(y: int, branches: int, first_middle_last: str) -> str:
     """The box-drawing character of branch ``y``."""
     if y >= branches:
         return " "
-    if branches == 1:
-        return "─"
-    return first_middle_last[0 if y == 0 else 2 if y == branches - 1 else 1]
+    return "─" if branches == 1 else first_middle_last[(y > 0) + (y == branches - 1)]
 
 
-class TransfersPage(SearchPage):
+def _share(row: TransferStatus) -> float | None:
+    """The downloaded fraction; None if the size is not known."""
+    if row.size is None:
+        return None
+    return min(1.0, row.have_bytes / row.size) if row.size else 1.0
+
+
+def _style(row: TransferStatus) -> Style:
+    """The style of the transfer's source."""
+    if row.state == "sending":
+        return Style.CACHE
+    return Style.REGISTRY if row.source == "registry" else Style.PEERS
+
+
+def _state(row: TransferStatus, _: int) -> Line:
+    return _style(row)("↓") if row.state == "fetching" else _GLYPHS.get(row.state, Style.WARN("?"))
+
+
+def _image(row: TransferStatus, cells: int) -> Line:
+    return line(text.image_name(row.image, cells)) or _digest(row, cells)
+
+
+def _digest(row: TransferStatus, _: int) -> Line:
+    return Style.MUTED(text.short_digest(row.digest))
+
+
+def _progress(row: TransferStatus, cells: int) -> Line:
+    share = _share(row)
+    return Style.MUTED(row.state) if share is None else text.progress(share, cells, _style(row))
+
+
+def _size(row: TransferStatus, _: int) -> Line:
+    return Style.MUTED(text.size(row.size))
+
+
+def _from(row: TransferStatus, _: int) -> Line:
+    if row.state == "sending":
+        return Style.CACHE("cache")
+    if row.source == "registry":
+        return Style.REGISTRY("registry")
+    return Style.PEERS(text.count(len(row.sources), "node")) if row.sources else Style.MUTED(DASH)
+
+
+def _to(row: TransferStatus, _: int) -> Line:
+    return Style.PEERS(text.count(len(row.receivers), "node") if row.receivers else DASH)
+
+
+def _columns(node: NodeState) -> list[Column[TransferStatus]]:
+    def rate_in(row: TransferStatus, _: int) -> str:
+        return node.if_fresh(text.rate(row.download_rate))
+
+    def rate_out(row: TransferStatus, _: int) -> str:
+        return node.if_fresh(text.rate(row.upload_rate))
+
+    def eta(row: TransferStatus, _: int) -> str:
+        return node.if_fresh(text.roughly(row.eta_s))
+
+    return [
+        Column("", 1, _state, lambda row: row.state),
+        Column("image", 20, _image, lambda row: (row.image, row.digest), grows=3, max_cells=70),
+        Column("digest", 12, _digest, lambda row: row.digest, drop=6),
+        Column("progress", 14, _progress, lambda row: _share(row) or 0, grows=2, max_cells=44),
+        Column("size", 10, _size, lambda row: row.size or 0, right=True, drop=4),
+        Column("in", 12, rate_in, lambda row: row.download_rate, right=True),
+        Column("out", 12, rate_out, lambda row: row.upload_rate, right=True, drop=2),
+        Column("from", 9, _from, lambda row: len(row.sources), drop=3),
+        Column("to", 9, _to, lambda row: len(row.receivers), drop=5),
+        Column("ETA", 9, eta, lambda r: inf if r.eta_s is None else r.eta_s, right=True, drop=1),
+    ]
+
+
+class TransfersPage(SearchPage[TransferStatus]):
     """The table, and below it the peers of the blob under the cursor."""
 
-    TITLE: ClassVar[str] = "Transfers"
-    DOCUMENTS: ClassVar[tuple[str, ...]] = ("transfers",)
-    PLACEHOLDER: ClassVar[str] = "search: image or digest"
+    DOCUMENTS = ("transfers",)
     BINDINGS: ClassVar[list[BindingType]] = [Binding("y", "copy", "Copy digest")]
 
     def compose(self) -> ComposeResult:
-        yield self.search_line()
-        yield VirtualTable[TransferStatus](
-            columns(fresh=True),
-            key=lambda row: row.digest,
-            empty_text="no active transfers",
-            title="transfers",
-            id="transfers-table",
+        yield self.search_field("image or digest")
+        yield VirtualTable[TransferStatus]("transfers", lambda r: r.digest, "no active transfers")
+        yield Canvas(self._tree, "peers", "tree")
+
+    def show(self) -> None:
+        rows = self.matching(self.node.transfers.values(), lambda row: (row.image, row.digest))
+        total = text.count(len(self.node.transfers), "transfer")
+        subtitle = f"{len(rows):,} of {total}" if self.search else f"{_LEGEND} · {total}"
+        self.show_rows(_columns(self.node), rows, subtitle)
+        panel, title = self.query_one(Canvas), "peers"
+        if row := self.table.current:
+            image = text.image_name(row.image, max(8, panel.size.width - 13))
+            title = f"{image} {text.short_digest(row.digest)}".lstrip()
+        set_title(panel, title)
+
+    def on_virtual_table_moved(self) -> None:
+        self.show()
+
+    def action_open(self) -> None:
+        row, node = self.row, self.node
+        source = {"registry": "the registry", "peers": "peers"}.get(row.source, DASH)
+        received = f"{text.size(row.have_bytes)} of {text.size(row.size)}"
+        facts = [
+            ("image", row.image or DASH),
+            ("digest", row.digest),
+            ("state", row.state),
+            ("complete", f"{received} ({text.percent(_share(row))})"),
+            ("in", f"{node.if_fresh(text.rate(row.download_rate))} from {source}"),
+            ("ETA", node.if_fresh(text.roughly(row.eta_s))),
+            ("started", f"{text.span(row.age_s)} ago" if row.age_s else DASH),
+            ("from", self._listed(row.sources) or source),
+            ("to", self._listed(row.receivers) or "no other node"),
+        ]
+        self.show_details("transfer", facts)
+
+    def _listed(self, peers: Sequence[PeerRate]) -> str:
+        return "\n".join(
+            self.node.name_of(each.node or each.address)
+            + (f", {text.rate(each.rate)}" if self.node.is_fresh else "")
+            for each in peers
         )
-        yield Canvas(self._tree, id="tree", classes="panel")
-
-    def show(self, model: NodeState, now: float) -> None:
-        rows, text = model.transfers, self.text
-        found = [row for row in rows if matches(row, text)] if text else rows
-        table = self.table
-        table.use_columns(columns(model.is_fresh(now)))
-        table.show_rows(found)
-        total = model.refused.get("transfers") or count(len(rows), "transfer")
-        set_titles(
-            table, subtitle=(f"{len(found):,} of {total}" if text else f"{LEGEND} · {total}")
-        )
-        self._show_tree()
-
-    def on_virtual_table_moved(self, _: VirtualTable.Moved) -> None:
-        self._show_tree()
-
-    def on_virtual_table_chosen(self, _: VirtualTable.Chosen) -> None:
-        if (row := self.table.current) is not None:
-            self.show_details("transfer", details(row, self.dashboard.model, self.dashboard.now()))
-
-    def _show_tree(self) -> None:
-        tree = self.query_one("#tree", Canvas)
-        set_titles(tree, title=tree_title(self.table.current, tree.size.width))
-        tree.redraw()
 
     def _tree(self, cells: int, rows: int) -> list[Line]:
-        model, now = self.dashboard.model, self.dashboard.now()
-        return tree(self.table.current, model, now, cells, rows)
+        row = self.table.current
+        return tree(self.node, row, cells, rows) if row else [Style.MUTED("No active transfers.")]
