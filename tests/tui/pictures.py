@@ -1,95 +1,75 @@
-"""Pictures of the dashboard: ``python -m tests.tui.pictures [--goldens] [DIRECTORY]``.
+"""Pictures of the dashboard: ``python -m tests.tui.pictures DIRECTORY | --goldens``.
 
-Writes each as SVG and as text into DIRECTORY (default: build/screenshots). ``--goldens`` writes
-what the tests compare with, instead: the texts, and the README's picture. Look at their difference
-before you commit it.
+Writes each as SVG and as text into DIRECTORY. ``--goldens`` writes what the tests compare with: the
+texts, and the README's picture. Look at their difference before you commit it.
 """
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import re
-from dataclasses import dataclass
+import sys
 from pathlib import Path
+from typing import NamedTuple
 
-from tests.tui.fleet import Fleet
-from tests.tui.stage import Stage, stage
+from eagle_tui.pages import PAGES
+from eagle_tui.palette import DARK, LIGHT
+
+from tests.support import ROOT, write
+from tests.support.fake_node import FakeNode
+from tests.tui.driver import dashboard
 
 GOLDENS = Path(__file__).parent / "screens"
-README = Path(__file__).parents[2] / "docs" / "dashboard.svg"
+README = ROOT / "docs" / "dashboard.svg"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Picture:
-    """One screen: the page's key, then further keys."""
-
-    page: str
-    keys: tuple[str, ...] = ()
+class Picture(NamedTuple):
+    keys: str
+    """That of the page, then others."""
     size: tuple[int, int] = (80, 24)
-    light: bool = False
+    theme: str = DARK
     members: int = 12
     transfers: int = 5
 
 
 PICTURES = {
-    "node": Picture(page="1"),
-    "cluster": Picture(page="2"),
-    "transfers": Picture(page="3"),
-    "images": Picture(page="4"),
-    "blobs": Picture(page="5"),
-    "preheat": Picture(page="6"),
-    "events": Picture(page="7"),
-    "settings": Picture(page="8"),
-    "help": Picture(page="2", keys=("question_mark",)),
-    "member": Picture(page="2", keys=("d",)),
-    "evict": Picture(page="5", keys=("e",)),
-    "phone-node": Picture(page="1", size=(54, 50)),
-    "wide-node": Picture(page="1", size=(160, 45)),
-    "wide-cluster": Picture(page="2", size=(160, 45), members=1000),
-    "wide-transfers": Picture(page="3", size=(160, 45), light=True, transfers=60),
+    **{name: Picture(str(number)) for number, name in enumerate(PAGES, start=1)},
+    "help": Picture("2?"),
+    "member": Picture("2d"),
+    "evict": Picture("5e"),
+    "phone-node": Picture("1", (54, 50)),
+    "wide-node": Picture("1", (160, 45)),
+    "wide-cluster": Picture("2", (160, 45), members=1000),
+    "wide-transfers": Picture("3", (160, 45), LIGHT, transfers=60),
 }
 
 
-async def drawn(picture: Picture, *, svg: bool = False) -> str:
-    """Its text, or its SVG."""
-    fleet = Fleet(members=picture.members, transfers=picture.transfers)
-    async with stage(fleet, size=picture.size, light=picture.light) as ready:
-        await _go(ready, picture)
-        return ready.app.export_screenshot(title="eagle-node") if svg else ready.text() + "\n"
+async def drawn(picture: Picture) -> tuple[str, str]:
+    """Its text and its SVG."""
+    node = FakeNode(picture.members, picture.transfers)
+    async with dashboard(picture.keys[0], node, size=picture.size, theme=picture.theme) as ui:
+        await ui.press(*picture.keys[1:])
+        return ui.text, ui.app.export_screenshot(title="eagle-node")
 
 
 async def readme_picture() -> str:
     """The SVG of the first page, in fonts that readers have: pages with it load no others."""
-    svg = await drawn(Picture(page="1", size=(100, 30)), svg=True)
+    _, svg = await drawn(Picture("1", (100, 30)))
     svg = re.sub(r"@font-face \{.*?\}\s*", "", svg, flags=re.DOTALL)
     fonts = "ui-monospace, SFMono-Regular, Menlo, Consolas, 'DejaVu Sans Mono', monospace"
     return svg.replace("font-family: Fira Code, monospace", f"font-family: {fonts}") + "\n"
 
 
-async def _go(ready: Stage, picture: Picture) -> None:
-    await ready.page(picture.page)
-    if picture.keys:
-        await ready.press(*picture.keys)
-
-
-def main() -> None:
-    """Draw them all."""
-    parser = argparse.ArgumentParser(prog="tests.tui.pictures", description=__doc__)
-    parser.add_argument("--goldens", action="store_true")
-    parser.add_argument("directory", nargs="?", type=Path, default=Path("build/screenshots"))
-    arguments = parser.parse_args()
-    directory: Path = GOLDENS if arguments.goldens else arguments.directory
-    directory.mkdir(parents=True, exist_ok=True)
-    if arguments.goldens:
-        README.write_text(asyncio.run(readme_picture()))
+async def main(target: str) -> None:
+    directory = GOLDENS if target == "--goldens" else Path(target)
+    if directory is GOLDENS:
+        README.write_text(await readme_picture())
     for name, picture in PICTURES.items():
-        (directory / f"{name}.txt").write_text(asyncio.run(drawn(picture)))
-        if not arguments.goldens:
-            svg = asyncio.run(drawn(picture, svg=True))
-            (directory / f"{name}.svg").write_text(svg)
-            print(directory / f"{name}.svg")
+        text, svg = await drawn(picture)
+        write(directory / f"{name}.txt", text)
+        if directory is not GOLDENS:
+            print(write(directory / f"{name}.svg", svg))
 
 
 if __name__ == "__main__":
-    main()
+    asyncio.run(main(*sys.argv[1:]))

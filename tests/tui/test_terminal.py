@@ -8,11 +8,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.fake_node import FakeNode
 from tests.support.node import eagle_node
 from tests.support.process import run
 from tests.support.terminal import terminal
-from tests.tui.fleet import Fleet
-from tests.tui.stage import Server
 
 PROGRAM = (sys.executable, "-m", "eagle_node")
 
@@ -47,13 +46,9 @@ async def test_a_real_node_is_watched_in_a_real_terminal(tmp_path: Path) -> None
 )
 async def test_status_is_watched_through_a_pipe(arguments: str, line: str) -> None:
     """Output is flushed, and a closed pipe ends the command."""
-    server = Server(Fleet())
-    await server.start()
-    watch = f"{shlex.join(PROGRAM)} status --watch 0.1 {arguments} --api {server.url}"
-    try:
+    async with FakeNode() as node:
+        watch = f"{shlex.join(PROGRAM)} status --watch 0.1 {arguments} --api {node.url}"
         shown = await run(["sh", "-c", f"{watch} | grep --max-count=3 '^{line}'"])
-    finally:
-        await server.stop()
     assert len(shown.stdout.splitlines()) == 3
 
 

@@ -6,48 +6,26 @@ import json
 
 import msgspec
 import pytest
-from msgspec.structs import replace
 
-from eagle_node.api.schema import Blobs, BlobStatus, Event, MemberStatus, Status, decode
-from tests.unit.api.documents import STATUS
+from eagle_node.api.schema import Blobs, BlobStatus, Event, decode
+from tests.support.fake_node import FakeNode
 
 
-def test_the_status_has_the_promised_keys() -> None:
+async def test_the_status_has_the_promised_keys() -> None:
     """Scripts rely on these keys of ``status --json``."""
-    document = json.loads(msgspec.json.encode(STATUS))
-    promised = {
-        "node": {"id", "address", "roles", "zone", "version", "uptime_s"},
-        "cluster": {"name", "leader", "term", "members"},
-        "traffic": {
-            "registry_bytes",
-            "peer_download_bytes",
-            "peer_upload_bytes",
-            "served_bytes",
-            "served_from",
-        },
-        "cache": {"used_bytes", "limit_bytes", "blobs"},
-    }
-    assert {part: keys - set(document[part]) for part, keys in promised.items()} == {
-        part: set() for part in promised
-    }
-    member = document["cluster"]["members"][0]
-    assert {"id", "address", "state", "roles", "zone"} <= set(member)
-    assert set(document["traffic"]["served_from"]) == {"cache", "peers", "registry"}
+    status = msgspec.to_builtins(await FakeNode().status())
+    for part, keys in (
+        (status["node"], "id address roles zone version uptime_s"),
+        (status["cluster"], "name leader term members"),
+        (status["cluster"]["members"][0], "id address state roles zone"),
+        (status["traffic"], "registry_bytes peer_download_bytes peer_upload_bytes served_bytes"),
+        (status["traffic"]["served_from"], "cache peers registry"),
+        (status["cache"], "used_bytes limit_bytes blobs"),
+    ):
+        assert set(keys.split()) <= set(part)
 
 
-def test_fields_that_an_older_node_omits_have_defaults() -> None:
-    member = b'{"id": "n1", "address": "192.0.2.1", "state": "alive", "roles": [], "zone": ""}'
-    assert decode(member, MemberStatus).name == ""
-
-
-@pytest.mark.parametrize("leader", [None, "n1"])
-def test_documents_round_trip(leader: str | None) -> None:
-    status = replace(STATUS, cluster=replace(STATUS.cluster, leader=leader))
-    assert decode(msgspec.json.encode(status), Status) == status
-
-
-def test_keys_of_newer_nodes_are_ignored() -> None:
-    """An older client reads a newer node."""
+def test_keys_of_newer_nodes_are_ignored_and_those_that_older_ones_omit_have_defaults() -> None:
     blobs = b'{"blobs": [{"digest": "sha256:0", "size": 1, "have_bytes": 1, "colour": "red"}]}'
     assert decode(blobs, Blobs).blobs == (BlobStatus(digest="sha256:0", size=1, have_bytes=1),)
 

@@ -1,0 +1,87 @@
+"""Runs a headless dashboard at a `FakeNode`, under a clock that only tests move."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from typing import Any
+
+from eagle_tui.app import Dashboard
+from eagle_tui.pages import PAGES
+from eagle_tui.palette import DARK
+from eagle_tui.widgets import VirtualTable
+from textual.pilot import Pilot
+
+from eagle_node.api.client import ApiClient
+from tests.support.fake_node import EVENTS, FakeNode
+
+
+class Driver:
+    """Presses keys and reads the screen."""
+
+    pilot: Pilot[None]
+
+    def __init__(self, node: FakeNode, api: ApiClient, theme: str, read_only: bool) -> None:
+        self.node, self.now = node, 1000.0
+        self.app = Dashboard(api, PAGES, clock=lambda: self.now, theme=theme, read_only=read_only)
+
+    @property
+    def table(self) -> VirtualTable[Any]:
+        return self.app.page.query_one(VirtualTable)
+
+    @property
+    def text(self) -> str:
+        strips = self.app.screen._compositor.render_strips()  # noqa: SLF001 - no public way
+        return "".join(f"{strip.text.rstrip()}\n" for strip in strips)
+
+    @property
+    def row(self) -> str:
+        """The line under the cursor."""
+        return next((line for line in self.text.splitlines() if "│▌" in line), "")
+
+    async def press(self, *keys: str) -> None:
+        """Press keys, and wait until the screen shows what the dashboard knows."""
+        await self.pilot.press(*keys)
+        await self.pilot.pause()
+        self.app.show()
+        await self.pilot.pause()
+
+    async def until(self, fact: Callable[[], object]) -> None:
+        async with asyncio.timeout(30):
+            while not fact():
+                await self.pilot.pause(0.01)
+        await self.press()
+
+    async def shows(self, text: str) -> None:
+        await self.until(lambda: text in self.text)
+
+    async def poll(self, *keys: str) -> None:
+        """Press keys, then wait for a poll that has begun after them."""
+        await self.pilot.press(*keys)
+        node, wanted = self.app.node, self.app.node.polls + 2
+        async with asyncio.timeout(30):
+            while node.polls < wanted:
+                node.poll_now()
+                await self.pilot.pause(0.01)
+        await self.press()
+
+
+@asynccontextmanager
+async def dashboard(
+    page: str = "1",
+    node: FakeNode | None = None,
+    *,
+    size: tuple[int, int] = (80, 24),
+    theme: str = DARK,
+    read_only: bool = False,
+) -> AsyncIterator[Driver]:
+    """A dashboard that has the node's events, and shows the page with the key ``page``."""
+    async with node or FakeNode() as node, ApiClient(node.url, read_only=read_only) as api:
+        for event in EVENTS:
+            node.events.publish(event)
+        ui = Driver(node, api, theme, read_only)
+        async with ui.app.run_test(size=size, notifications=True) as ui.pilot:
+            await ui.until(lambda: len(ui.app.node.events) == len(EVENTS))
+            await ui.poll(page)
+            yield ui
