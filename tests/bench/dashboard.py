@@ -20,8 +20,8 @@ from eagle_tui.pages import PAGES
 from msgspec.structs import replace
 
 from tests.bench.report import Limit, Report, bench
-from tests.tui.fleet import Fleet
-from tests.tui.stage import Stage, stage
+from tests.support.fake_node import FakeNode
+from tests.tui.driver import Driver, dashboard
 
 FRAME_LIMIT_MS = 100.0
 """The delay that people perceive as instant (Card, Robertson and Mackinlay 1991)."""
@@ -65,53 +65,47 @@ async def measure(options: argparse.Namespace, _: Path) -> Report:
 
 
 async def _measure(members: int, transfers: int, arguments: argparse.Namespace) -> Sample:
-    fleet = Fleet(members=members, transfers=transfers, blobs=500)
-    async with stage(fleet, size=(200, 50)) as ready:
+    node = FakeNode(members=members, transfers=transfers, blobs=500)
+    async with dashboard(node=node, size=(200, 50)) as ui:
         frames: list[float] = []
         pages: list[float] = []
         for number in range(1, len(PAGES) + 1):
-            pages.append(await _page(ready, number))
-            await ready.pilot.pause()
-            await ready.asked()
-            frames += [await _frame(ready, n) for n in range(arguments.frames)]
-        await ready.pilot.press("2")
-        share = await _share(ready, arguments.watch)
+            pages.append(await _page(ui, number))
+            await ui.pilot.pause()
+            await ui.poll()
+            frames += [await _frame(ui, n) for n in range(arguments.frames)]
+        await ui.pilot.press("2")
+        share = await _share(ui, arguments.watch)
     return Sample(frames_ms=frames, pages_ms=pages, cpu_share=share)
 
 
-async def _page(ready: Stage, number: int) -> float:
+async def _page(ui: Driver, number: int) -> float:
     """Time a page change, from the key's action until the page is drawn."""
     drawn = asyncio.Event()
     begun = time.perf_counter()
-    ready.app.action_page_at(number)
-    ready.app.call_after_refresh(drawn.set)
+    ui.app.action_page_at(number)
+    ui.app.call_after_refresh(drawn.set)
     await drawn.wait()
     return (time.perf_counter() - begun) * 1000
 
 
-async def _frame(ready: Stage, n: int) -> float:
+async def _frame(ui: Driver, n: int) -> float:
     """Time a frame in which every member's load and every transfer's bytes change."""
-    _change_data(ready, n)
+    _change_data(ui, n)
     begun = time.perf_counter()
-    ready.app.show()
-    ready.app.screen._on_timer_update()  # noqa: SLF001 - what the library's frame timer calls
+    ui.app.show()
+    ui.app.screen._on_timer_update()  # noqa: SLF001 - what the library's frame timer calls
     return (time.perf_counter() - begun) * 1000
 
 
-def _change_data(ready: Stage, n: int) -> None:
-    model = ready.app.model
-    assert model.status is not None
-    members = tuple(
-        replace(member, unchanged_for_s=float(n)) for member in model.status.cluster.members
-    )
-    cluster = replace(model.status.cluster, members=members)
-    model.status = replace(model.status, cluster=cluster)
-    model.transfers = tuple(
-        replace(row, download_rate=row.download_rate + n) for row in model.transfers
-    )
+def _change_data(ui: Driver, n: int) -> None:
+    node = ui.app.node
+    node.members = {key: replace(row, unchanged_for_s=n) for key, row in node.members.items()}
+    for digest, row in node.transfers.items():
+        node.transfers[digest] = replace(row, download_rate=row.download_rate + n)
 
 
-async def _share(ready: Stage, seconds: float) -> float:
+async def _share(ui: Driver, seconds: float) -> float:
     """CPU seconds per second of the whole process, including the fake node."""
     before, begun = time.process_time(), time.perf_counter()
     await asyncio.sleep(seconds)

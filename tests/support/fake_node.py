@@ -168,7 +168,9 @@ class FakeNode:
         return schema.BlobAction(digest=digest, action=action, text=f"{action}: done")
 
     async def images(self, query: ImageQuery) -> schema.Images:
-        return schema.Images(images=tuple(r for r in self.image_rows.values() if query.q in r.image))
+        return schema.Images(
+            images=tuple(r for r in self.image_rows.values() if query.q in r.image)
+        )
 
     async def act_on_image(self, action: str, request: schema.ImageRequest) -> schema.ImageAction:
         self.changes.append((image := request.image, action))

@@ -17,7 +17,13 @@ from tests.tui.driver import dashboard
 
 
 async def test_digits_brackets_tab_and_clicks_change_the_page() -> None:
-    steps = {"3": "transfers", "]": "images", "tab": "blobs", "[": "images", "shift+tab": "transfers"}
+    steps = {
+        "3": "transfers",
+        "]": "images",
+        "tab": "blobs",
+        "[": "images",
+        "shift+tab": "transfers",
+    }
     async with dashboard() as ui:
         for key, page in steps.items():
             await ui.pilot.press(key)
@@ -301,7 +307,9 @@ async def test_a_lost_connection_is_shown_and_recovers() -> None:
         await ui.poll()
         ui.now += 75
         await ui.press()
-        assert re.search(r"since [\d:]{8}: what you see is 1 min 15 s old. no node answers", ui.text)
+        assert re.search(
+            r"since [\d:]{8}: what you see is 1 min 15 s old. no node answers", ui.text
+        )
         assert "✖ not reachable" in ui.text.splitlines()[0]
         assert "93 %" in ui.text
         assert "● ready" not in ui.text

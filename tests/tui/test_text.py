@@ -85,11 +85,11 @@ def test_ids_and_digests_in_text_are_abbreviated() -> None:
 
 @given(st.integers(21, 200))
 def test_columns_are_dropped_in_order_and_fill_the_width(cells: int) -> None:
-    columns = [
-        Column[str]("a", 8, text.middle),
-        Column[str]("b", 10, text.middle, grows=2, max_cells=30),
-        Column[str]("c", 10, text.middle, grows=1, drop=1),
-        Column[str]("d", 10, text.middle, drop=2),
+    columns: list[Column[str]] = [
+        Column("a", 8, text.middle),
+        Column("b", 10, text.middle, grows=2, max_cells=30),
+        Column("c", 10, text.middle, grows=1, drop=1),
+        Column("d", 10, text.middle, drop=2),
     ]
     shown = {column.title: each for column, each in arrange(columns, cells)}
     assert "".join(shown) == ("ab" if cells < 32 else "abc" if cells < 43 else "abcd")
@@ -106,7 +106,8 @@ def luminance(colour: str) -> float:
 @pytest.mark.parametrize("palette", PALETTES.values(), ids=PALETTES)
 def test_text_has_the_contrast_of_wcag_aa_on_every_background(palette: Palette) -> None:
     for style in set(Style) - {Style.FAINT, Style.SELECTED}:
-        assert (colour := palette.styles[style].color)
+        colour = palette.styles[style].color
+        assert colour
         for ground in (palette.background, palette.surface, palette.panel, palette.cursor):
             dark, bright = sorted((luminance(colour.name), luminance(ground)))
             assert (bright + 0.05) / (dark + 0.05) >= 4.5, (style, ground)

@@ -56,7 +56,9 @@ async def test_only_the_token_opens_the_dashboard(tui: list[str], tmp_path: Path
 
 async def test_the_page_process_exits_when_its_server_is_killed(tui: list[str]) -> None:
     env = os.environ | {"TEXTUAL_DRIVER": "textual.drivers.web_driver:WebDriver"}
-    page = await asyncio.create_subprocess_exec(*tui, stdin=PIPE, stdout=PIPE, stderr=DEVNULL, env=env)
+    page = await asyncio.create_subprocess_exec(
+        *tui, stdin=PIPE, stdout=PIPE, stderr=DEVNULL, env=env
+    )
     assert page.stdin
     assert page.stdout
     try:

@@ -12,11 +12,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.fake_node import FakeNode
 from tests.support.node import eagle_node
 from tests.support.process import CommandFailed, run, running
 from tests.support.waiting import until
-from tests.tui.fleet import Fleet
-from tests.tui.stage import Server
 
 COMMAND = [sys.executable, "-m", "eagle_node"]
 
@@ -103,7 +102,7 @@ async def test_a_full_disk_behind_standard_output_is_one_line(
     tmp_path: Path, arguments: tuple[str, ...]
 ) -> None:
     """Output that cannot be written is a failure, and no traceback."""
-    server = Server(Fleet())
+    server = FakeNode()
     await server.start()
     try:
         command = shlex.join([sys.executable, "-m", "eagle_node", *arguments])
@@ -116,7 +115,7 @@ async def test_a_full_disk_behind_standard_output_is_one_line(
 
 
 async def test_watch_with_json_prints_one_line_per_interval(tmp_path: Path) -> None:
-    server = Server(Fleet())
+    server = FakeNode()
     await server.start()
     log = tmp_path / "watch.log"
 

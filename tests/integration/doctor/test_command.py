@@ -21,10 +21,10 @@ from eagle_node.config.config import Config
 from eagle_node.config.values import RegistryConfig
 from tests.integration.registry.origin import serving, well_behaved
 from tests.support.certificates import issue
+from tests.support.fake_node import FakeNode
 from tests.support.node import eagle_node
 from tests.support.process import CommandFailed, run
 from tests.support.registry import docker_registry
-from tests.tui.fleet import Fleet
 
 COMMAND = [sys.executable, "-m", "eagle_node", "doctor", "--no-runtimes"]
 
@@ -99,7 +99,7 @@ async def test_the_nodes_problems_are_shown_with_their_remedies() -> None:
 
     async def answer(request: web.Request) -> web.Response:
         if request.path == "/v1/status":
-            return web.json_response(msgspec.to_builtins(await Fleet().status()))
+            return web.json_response(msgspec.to_builtins(await FakeNode().status()))
         return web.json_response(
             msgspec.to_builtins(reported), status=200 if reported.ready else 503
         )

@@ -85,7 +85,8 @@ async def test_a_log_line_is_an_event_unless_it_has_one() -> None:
     with events.subscribed() as queue, log_events(events):
         log.warning("web-1 joined", extra={"has_event": True})
         log.warning("alone", exc_info=OSError("no route"))
-        assert (found := await queue.get())
+        found = await queue.get()
+    assert found
     assert (found.kind, found.subject) == ("log", "cluster.swim")
     assert found.text == "alone: OSError: no route"
 
@@ -107,7 +108,9 @@ async def test_events_are_filtered_by_kind(node: FakeNode, client: ApiClient) ->
 
 async def test_a_browser_resumes_with_last_event_id(node: FakeNode) -> None:
     first, second = replayed(publish(node.events, 1, 2))
-    async with aiohttp.request("GET", f"{node.url}/v1/events", headers={"Last-Event-ID": first.id}) as answer:
+    async with aiohttp.request(
+        "GET", f"{node.url}/v1/events", headers={"Last-Event-ID": first.id}
+    ) as answer:
         assert await answer.content.readuntil(b"{") == (
             f": beat\n\nid: {second.id}\nevent: log\ndata: {{".encode()
         )
@@ -116,7 +119,9 @@ async def test_a_browser_resumes_with_last_event_id(node: FakeNode) -> None:
 async def test_the_client_resumes_a_broken_stream(node: FakeNode, client: ApiClient) -> None:
     calls: list[None] = []
     publish(node.events, 1)
-    async with aclosing(client.events(replay=True, on_connection=lambda: calls.append(None))) as found:
+    async with aclosing(
+        client.events(replay=True, on_connection=lambda: calls.append(None))
+    ) as found:
         assert (await anext(found)).text == "1"
         assert node.runner.server
         node.runner.server.connections[0].force_close()

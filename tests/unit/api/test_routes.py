@@ -50,7 +50,9 @@ async def test_the_served_document_is_valid_and_has_all_routes(node: FakeNode) -
 
     validate(served := (await get(f"{node.url}/v1/openapi.json")).json())
     assert served == document()
-    assert {(method.upper(), path) for path, each in served["paths"].items() for method in each} == {
+    assert {
+        (method.upper(), path) for path, each in served["paths"].items() for method in each
+    } == {
         (route.method, resource.canonical)
         for resource in node.runner.app.router.resources()
         for route in resource

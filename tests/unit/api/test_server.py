@@ -53,7 +53,9 @@ async def test_metrics_are_negotiated(node: FakeNode, media_type: str, encoding:
     node.metrics.served("peers", 7)
     is_open = media_type != "text/plain"
     accept = f"{media_type};version=1.0.0,text/plain;q=0.5" if is_open else "*/*"
-    answer = await get(f"{node.url}/metrics", headers={"Accept": accept, "Accept-Encoding": encoding})
+    answer = await get(
+        f"{node.url}/metrics", headers={"Accept": accept, "Accept-Encoding": encoding}
+    )
     assert answer.headers["Content-Type"].startswith(f"{media_type}; version=")
     assert answer.headers.get("Content-Encoding", "identity") == encoding
     assert answer.headers["Vary"] == "Accept, Accept-Encoding"
@@ -117,7 +119,10 @@ async def test_an_unknown_request_field_is_refused(node: FakeNode) -> None:
 
 async def test_only_health_and_readiness_need_no_token(guarded: FakeNode) -> None:
     guarded.found_problems = [problem("warning", "image a/b:c")]
-    async with ApiClient(guarded.url) as anonymous, ApiClient(guarded.url, token="s3cret") as client:
+    async with (
+        ApiClient(guarded.url) as anonymous,
+        ApiClient(guarded.url, token="s3cret") as client,
+    ):
         with pytest.raises(ApiRefused, match="answered 401: this API needs its token"):
             await anonymous.change("upload-limit", "4")
         assert await anonymous.ready() == Readiness(ready=True, reasons=())
@@ -234,7 +239,9 @@ async def test_a_forwarded_request_needs_the_token_of_its_target(
     assert caught.value.status == 401
 
 
-async def test_an_oversized_forwarded_response_is_aborted(node: FakeNode, client: ApiClient) -> None:
+async def test_an_oversized_forwarded_response_is_aborted(
+    node: FakeNode, client: ApiClient
+) -> None:
     async def oversized(_: web.Request) -> web.Response:
         return web.Response(body=bytes(MAX_RESPONSE_BYTES + 1))
 

@@ -11,7 +11,7 @@ from eagle_node.cli.demo import DemoPull, faults
 from eagle_node.cli.demo_registry import REPOSITORY, DemoRegistry
 from eagle_node.common.values import digest_of
 from tests.support import http
-from tests.unit.api.documents import STATUS
+from tests.support.fake_node import FakeNode
 
 
 @pytest.fixture
@@ -19,9 +19,11 @@ def registry(tmp_path: Path) -> DemoRegistry:
     return DemoRegistry(tmp_path, 100_000)
 
 
-def test_a_wrong_manifest_wrong_blobs_and_a_wrong_count_are_faults(registry: DemoRegistry) -> None:
+async def test_a_wrong_manifest_wrong_blobs_and_a_wrong_count_are_faults(
+    registry: DemoRegistry,
+) -> None:
     registry.sent.update(registry.sizes)
-    traffic = replace(STATUS.traffic, served_bytes=registry.size)
+    traffic = replace((await FakeNode().status()).traffic, served_bytes=registry.size)
     right = DemoPull("node 1", registry.digest, registry.sizes, 1.5, traffic)
     wrong = DemoPull("node 2", digest_of(b""), {}, 1.0, replace(traffic, served_bytes=100))
     assert [fault[:7] for fault in faults(registry, [right, wrong])] == ["node 2 "] * 3

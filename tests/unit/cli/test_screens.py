@@ -13,8 +13,7 @@ from eagle_node.api.schema import NodeProblem, Readiness, ServedFrom, Status
 from eagle_node.cli.images import table
 from eagle_node.cli.output import new_console
 from eagle_node.cli.screens import screen, with_stale_notice
-from tests.tui.fleet import Fleet
-from tests.unit.api.documents import IMAGES
+from tests.support.fake_node import IMAGES, FakeNode
 
 GIB = 1 << 30
 READY = Readiness(ready=True, reasons=())
@@ -23,7 +22,7 @@ ALONE = NodeProblem(level="warning", subject="cluster", text="alone", remedy="co
 
 @pytest.fixture
 async def status() -> Status:
-    return replace(await Fleet().status(), totals=None)
+    return replace(await FakeNode().status(), totals=None)
 
 
 def text(shown: RenderableType, width: int = 80) -> str:
@@ -142,7 +141,7 @@ def test_addresses_and_names_are_neither_emoji_nor_markup(status: Status) -> Non
 
 
 async def test_a_long_member_list_is_truncated() -> None:
-    output = printed(await Fleet(members=1000).status(), rows=8)
+    output = printed(await FakeNode(members=1000).status(), rows=8)
     assert "and 993 more" in output
     assert len(output.splitlines()) <= 24
 
@@ -187,7 +186,8 @@ def test_the_cluster_screen_lists_unhealthy_nodes_first(status: Status) -> None:
 
 
 def test_images_have_separate_tags_short_digests_and_dashes_for_unknown_values() -> None:
-    (tagged,) = IMAGES.images
+    facts = {"layers": 2, "have_layers": 1, "size": 20, "nodes": 3}
+    tagged = replace(FakeNode().image_rows[IMAGES[0]], image="r.example/a/b:c", **facts)
     pinned = replace(tagged, pinned=True, last_pulled_s=7200.0)
     unknown = replace(tagged, image=f"a/b@sha256:{'ab' * 32}", nodes=None, last_pulled_s=None)
     lines = text(table([(pinned, ""), (unknown, "")])).splitlines()
