@@ -1,8 +1,10 @@
-"""Registries that answer wrongly: an honest error, a bounded number of questions, no poison."""
+"""Registries that answer wrongly: an error, a bounded number of requests, nothing cached."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from functools import partial
 
 import aiohttp
 import pytest
@@ -13,7 +15,7 @@ from tests.support.node import Node
 from tests.support.origin import Behaviour, scripted_origin
 from tests.support.pulls import blob_url, manifest_url, pull_blob, refusal, traffic
 from tests.support.site import Pair, pair
-from tests.support.waiting import until
+from tests.support.waiting import until, until_value
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -27,43 +29,34 @@ QUICK = (
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def here(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Pair]:
-    """Nodes with short timeouts; each test has blobs of its own, and leaves them well."""
+    """Nodes with short timeouts; each test has blobs of its own."""
     async with pair(tmp_path_factory.mktemp("pair"), *QUICK) as made:
         yield made
 
 
 async def _is_cut_off(node: Node, digest: str) -> None:
     """A pull ends short of its length, or with 502; never with a whole body."""
-    try:
+    with suppress(aiohttp.ClientPayloadError):
         await http.download(blob_url(node, digest), status=502)
-    except aiohttp.ClientPayloadError:
-        pass
 
 
-async def _kept(node: Node) -> tuple[int, list[str]]:
-    """Bytes of the cache that are in use, and whose."""
-    listed = await http.get_json(f"{node.api_url}/v1/blobs")
-    used: int = (await node.status())["cache"]["used_bytes"]
-    return used, sorted(blob["digest"] for blob in listed["blobs"])
-
-
-async def test_wrong_bytes_reach_no_cache(here: Pair) -> None:
-    """No client gets a whole body, no cache holds it; once right, the blob comes everywhere.
-
-    So for a blob in the swarm, and for one so small that the seeder's answer holds it.
-    """
+async def test_wrong_bytes_reach_no_client_and_no_cache(here: Pair) -> None:
+    """So for a blob in the swarm, and for one so small that the seeder's answer holds it."""
     nodes = (here.child, here.seeder)
-    kept = [await _kept(node) for node in nodes]
 
-    async def is_discarded() -> bool:
-        return [await _kept(node) for node in nodes] == kept
+    async def cached() -> list[object]:
+        blobs = [
+            blob["digest"] for node in nodes for blob in (await node.api("/v1/blobs"))["blobs"]
+        ]
+        return [*sorted(blobs), *[(await node.status())["cache"]["used_bytes"] for node in nodes]]
 
+    before = await cached()
     digests = {size: here.origin.add_random(size, seed="wrong") for size in (SIZE, 1000)}
     for size, digest in digests.items():
         here.origin.always(digest, Behaviour(wrong=True))
         for node in nodes:
             await _is_cut_off(node, digest)
-        await until(is_discarded, what="nodes to let go of what they discard")
+        await until_value(cached, lambda now: now == before)
         assert here.origin.sent(digest) <= 3 * size, "one body per fetch: two of the seeder's"
     for digest in digests.values():
         here.origin.always(digest, Behaviour())
@@ -83,10 +76,7 @@ async def test_wrong_bytes_reach_no_cache(here: Pair) -> None:
     ids=["page", "500", "503", "stall", "encoded"],
 )
 async def test_a_broken_origin_is_a_502(here: Pair, behaviour: Behaviour, reason: str) -> None:
-    """The reason is told, the origin is asked a few times only, and a good pull follows.
-
-    It follows once the origin's ``Retry-After`` is over.
-    """
+    """It has the reason. A pull succeeds once the origin works and its ``Retry-After`` is over."""
     digest = here.origin.add_random(SIZE, seed=reason)
     here.origin.always(digest, behaviour)
     for node in (here.child, here.seeder):
@@ -97,11 +87,7 @@ async def test_a_broken_origin_is_a_502(here: Pair, behaviour: Behaviour, reason
             assert reason in node.log()
     assert len(here.origin.gets(digest)) <= 12
     here.origin.always(digest, Behaviour())
-
-    async def is_asked_again() -> bool:
-        return await http.answers(blob_url(here.child, digest))
-
-    await until(is_asked_again, what="the origin to be asked again")
+    await until(lambda: http.answers(blob_url(here.child, digest)))
     await pull_blob(here.child, digest)
 
 
@@ -117,41 +103,24 @@ async def test_a_body_that_never_comes_whole(here: Pair) -> None:
         await pull_blob(here.seeder, digest)
 
 
-REFUSALS: Mapping[int, Mapping[str, str]] = {
-    401: {"WWW-Authenticate": 'Basic realm="r"'},
-    403: {},
-    404: {},
-    429: {"Retry-After": "7"},  # the last: it holds for the whole registry
-}
-
-
-async def test_a_refusal_is_the_origins_own(here: Pair) -> None:
-    """Status and header come through, from a child as from the seeder, for blobs and manifests."""
-    for status, headers in REFUSALS.items():
-        await _refuses(here, status, headers)
-
-
-async def _refuses(here: Pair, status: int, headers: Mapping[str, str]) -> None:
-    digest, tag = here.origin.add_random(SIZE, seed=status), f"tag-{status}"
-    for name in (digest, tag):
-        here.origin.always(name, Behaviour(status=status, headers=headers))
-    for node in (here.child, here.seeder):
-        for url in (blob_url(node, digest), manifest_url(node, tag)):
-            async with http.client() as session, session.get(url) as answer:
+async def test_a_refusal_keeps_the_origins_status_and_headers(here: Pair) -> None:
+    """429 is the last: it holds for the whole registry."""
+    refusals = {401: {"WWW-Authenticate": 'Basic realm="r"'}, 403: {}, 404: {}}
+    for status, headers in (refusals | {429: {"Retry-After": "7"}}).items():
+        digest, tag = here.origin.add_random(SIZE, seed=status), f"tag-{status}"
+        for name in (digest, tag):
+            here.origin.always(name, Behaviour(status=status, headers=headers))
+        for node in (here.child, here.seeder):
+            for url in (blob_url(node, digest), manifest_url(node, tag)):
+                answer = await http.get(url)
                 assert answer.status == status
-                for key, value in headers.items():
-                    assert answer.headers[key] == value
-    assert len(here.origin.gets(digest)) <= 4
-    here.origin.always(digest, Behaviour())
-
-    async def allowed() -> bool:
-        return await http.answers(blob_url(here.child, digest))
-
-    await until(allowed, what="the refusal to be forgotten")
+                assert {key: answer.headers[key] for key in headers} == headers
+        assert len(here.origin.gets(digest)) <= 4
+        here.origin.always(digest, Behaviour())
+        await until(partial(http.answers, blob_url(here.child, digest)))
 
 
 async def test_credentials_do_not_follow_a_redirect(here: Pair) -> None:
-    """The other host sends the bytes without having seen who asks."""
     before = (await traffic(here.child))["registry_bytes"]
     async with scripted_origin() as elsewhere:
         digest = here.origin.add_random(SIZE, seed="redirected")

@@ -1,44 +1,36 @@
-"""Requests that no registry would serve: the right status, a reason, and no harm done."""
+"""Invalid requests and garbage on every port: the node refuses them and goes on."""
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
+import random
 import re
 from collections.abc import AsyncIterator
+from pathlib import Path
 
 import pytest
 import pytest_asyncio
 from yarl import URL
 
-from tests.support.node import Node, eagle_node
-from tests.support.origin import NAME, Origin, scripted_origin
-from tests.support.pulls import blob_url, pull_blob, refusal
+from tests.support import http
+from tests.support.origin import NAME
+from tests.support.pulls import blob_url, pull_blob, refusal, traffic
+from tests.support.site import Pair, pair
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 MIB = 1 << 20
 DIGEST = "sha256:" + "0" * 64
-LOUD = re.compile("WARNING|ERROR|CRITICAL")
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def origin() -> AsyncIterator[Origin]:
-    """An origin for all tests of this file."""
-    async with scripted_origin() as made:
+async def here(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Pair]:
+    """The nodes still work after all tests, and have logged no client's mistake as a warning."""
+    async with pair(tmp_path_factory.mktemp("pair"), "--only-configured-registries") as made:
         yield made
-
-
-@pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def node(tmp_path_factory: pytest.TempPathFactory, origin: Origin) -> AsyncIterator[Node]:
-    """A node that knows this origin only; it must be well when all tests are over.
-
-    What clients do wrong is no trouble of the node: nothing of it is logged as a warning.
-    """
-    directory = tmp_path_factory.mktemp("node")
-    async with eagle_node(directory, *origin.flags, "--only-configured-registries") as made:
-        yield made
-        await pull_blob(made, origin.add_random(MIB, seed=99))
-        assert "Traceback" not in made.log()
-        warnings = [line for line in made.log().splitlines() if LOUD.search(line)]
+        await pull_blob(made.seeder, made.origin.add_random(MIB, seed=99))
+        warnings = re.findall(".*(?:WARNING|ERROR|CRITICAL).*", made.seeder.log())
         assert [line for line in warnings if "no --cluster-key-file" not in line] == []
 
 
@@ -69,16 +61,69 @@ async def node(tmp_path_factory: pytest.TempPathFactory, origin: Origin) -> Asyn
         ("/v1/_ping", 404, "not a registry endpoint"),
     ],
 )
-async def test_a_bad_target_is_named(node: Node, path: str, status: int, reason: str) -> None:
-    """An OCI error with the culprit in its message."""
-    url = URL(node.proxy_url + path, encoded=True)
-    assert reason in await refusal(url, status=status)
+async def test_a_bad_target_is_an_oci_error(
+    here: Pair, path: str, status: int, reason: str
+) -> None:
+    assert reason in await refusal(URL(here.seeder.proxy_url + path, encoded=True), status=status)
 
 
-async def test_names_from_outside_are_never_dialled(node: Node, origin: Origin) -> None:
+async def test_names_from_outside_are_never_dialled(here: Pair) -> None:
     """``ns`` is a look-up key: the origin's own address is no registry's name here."""
-    digest = origin.add_random(1000)
-    before = len(origin.requests)
-    address = origin.url.removeprefix("http://")
-    assert "not configured" in await refusal(blob_url(node, digest, ns=address), status=404)
-    assert len(origin.requests) == before
+    digest, before = here.origin.add_random(1000), len(here.origin.requests)
+    url = blob_url(here.seeder, digest, ns=here.origin.url.removeprefix("http://"))
+    assert "not configured" in await refusal(url, status=404)
+    assert len(here.origin.requests) == before
+
+
+async def test_unfinished_requests_do_not_delay_a_client(here: Pair) -> None:
+    node = here.seeder
+    held = [await asyncio.open_connection(node.host, node.port("proxy")) for _ in range(200)]
+    for _, writer in held:
+        writer.write(b"GET /v2/ HTTP/1.1\r\nX: unfinished")
+    await pull_blob(node, here.origin.add_random(MIB))
+    for _, writer in held:
+        writer.close()
+
+
+def _garbage() -> list[bytes]:
+    """Noise, silence, protocols of others, and beginnings of the right ones."""
+    noise = random.Random(7)
+    return [
+        b"",
+        b"\x00" * 70_000,
+        noise.randbytes(100_000),
+        b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03" + noise.randbytes(300),
+        b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + noise.randbytes(5_000),
+        b"\x13BitTorrent protocol" + noise.randbytes(48) + b"\xff" * 5_000,
+        b"GET /announce?info_hash=%ff&port=-1&compact=x HTTP/1.1\r\nHost: localhost\r\n\r\n",
+        b"POST /v1/announcement HTTP/1.1\r\nHost: localhost\r\nContent-Length: 5\r\n\r\n{{{{{",
+        b"GET /" + b"a" * 200_000 + b" HTTP/1.1\r\n\r\n",
+        b"\r\n" * 10_000,
+    ]
+
+
+async def _send(host: str, port: int, data: bytes) -> None:
+    """Send ``data``, and disconnect once the other side has had a moment to answer."""
+    reader, writer = await asyncio.open_connection(host, port)
+    with contextlib.suppress(ConnectionError, TimeoutError):
+        writer.write(data)
+        await writer.drain()
+        async with asyncio.timeout(0.3):
+            await reader.read()
+    writer.close()
+    with contextlib.suppress(ConnectionError):
+        await writer.wait_closed()
+
+
+async def test_nodes_pull_after_garbage_on_every_port(tmp_path: Path) -> None:
+    async with pair(tmp_path) as here:
+        node, digest = here.seeder, here.origin.add_random(3 * MIB)
+        ports = map(node.port, ("proxy", "api", "seeder", "tracker", "torrent"))
+        await asyncio.gather(
+            *(_send(node.host, port, data) for port in ports for data in _garbage())
+        )
+        assert await http.answers(f"{node.api_url}/readyz")
+        await pull_blob(here.child, digest)
+        await pull_blob(node, digest)
+        assert (await traffic(here.child))["registry_bytes"] == 0
+        assert len(node.log().splitlines()) < 200

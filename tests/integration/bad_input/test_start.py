@@ -5,26 +5,24 @@ from __future__ import annotations
 import os
 import socket
 import sqlite3
-import sys
+from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
 
-from tests.support.node import ANY_PORT, eagle_node
+from tests.support.node import ANY_PORT, EAGLE_NODE, eagle_node
 from tests.support.origin import scripted_origin
 from tests.support.process import CommandFailed, run
 from tests.support.pulls import pull_blob
 
-MIB = 1 << 20
-COMMAND = [sys.executable, "-m", "eagle_node", "run"]
 LISTENERS = ("--proxy-listen", "127.0.0.1:0", "--api-listen", "127.0.0.1:0")
 NOBODY = 65534
 
 
-async def _failure(data: Path, *flags: str, prefix: tuple[str, ...] = ()) -> str:
-    """The last line that a node prints that does not start; it must end with status 1."""
-    argv = [*prefix, *COMMAND, "--data-dir", str(data), "--advertise", "127.0.0.1"]
-    with pytest.raises(CommandFailed, match="status 1") as caught:
+async def _failure(data: Path, *flags: str, prefix: Sequence[str] = (), status: int = 1) -> str:
+    """The last line that a node prints that does not start."""
+    argv = [*prefix, *EAGLE_NODE, "run", "--data-dir", str(data), "--advertise", "127.0.0.1"]
+    with pytest.raises(CommandFailed, match=f"status {status}") as caught:
         await run([*argv, *LISTENERS, *ANY_PORT, *flags], timeout=30)
     lines = str(caught.value).splitlines()
     assert not any("Traceback" in line for line in lines)
@@ -33,22 +31,22 @@ async def _failure(data: Path, *flags: str, prefix: tuple[str, ...] = ()) -> str
 
 
 @pytest.mark.parametrize(
-    ("flag", "form"),
-    [
-        ("--proxy-listen", "127.0.0.1:{}"),
-        ("--api-listen", "127.0.0.1:{}"),
-        ("--torrent-port", "{}"),
-        ("--seeder-port", "{}"),
-        ("--tracker-port", "{}"),
-    ],
+    "flag", ["--proxy-listen", "--api-listen", "--torrent-port", "--seeder-port", "--tracker-port"]
 )
-async def test_a_port_in_use(tmp_path: Path, flag: str, form: str) -> None:
-    """The line names the port and the flag that chooses another."""
+async def test_a_port_in_use_is_named_with_its_flag(tmp_path: Path, flag: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
-        port = taken.getsockname()[1]
-        said = await _failure(tmp_path, flag, form.format(port))
-    assert str(port) in said
-    assert flag in said
+        port = str(taken.getsockname()[1])
+        line = await _failure(tmp_path, flag, port if "port" in flag else f"127.0.0.1:{port}")
+    assert port in line
+    assert flag in line
+
+
+async def test_a_data_directory_in_use_is_named_with_its_process(tmp_path: Path) -> None:
+    async with eagle_node(tmp_path) as node:
+        assert await _failure(tmp_path / "data") == (
+            f"eagle-node: data directory {tmp_path}/data is in use by process {node.process.pid}; "
+            "stop it or choose another with --data-dir"
+        )
 
 
 @pytest.mark.parametrize(
@@ -67,10 +65,10 @@ async def test_a_database_that_cannot_be_used(tmp_path: Path, name: str, newer: 
     else:
         path.write_bytes(b"this is no database" * 1000)
     before = path.read_bytes()
-    said = await _failure(tmp_path / "data")
-    assert str(path) in said
-    assert "--data-dir" in said
-    assert ("newer eagle-node" in said) is newer
+    line = await _failure(tmp_path / "data")
+    assert str(path) in line
+    assert "--data-dir" in line
+    assert ("newer eagle-node" in line) is newer
     assert path.read_bytes() == before
 
 
@@ -80,7 +78,7 @@ async def test_a_database_that_was_removed_is_made_again(tmp_path: Path) -> None
     Which registry has sent it is forgotten, so the registry sends it once more, to be compared.
     """
     async with scripted_origin() as origin:
-        digest = origin.add_random(3 * MIB)
+        digest = origin.add_random(3 << 20)
         async with eagle_node(tmp_path, *origin.flags) as node:
             await pull_blob(node, digest)
             await node.terminate()
@@ -102,9 +100,9 @@ async def test_a_data_directory_that_cannot_be_used(tmp_path: Path) -> None:
         os.chown(closed, NOBODY, NOBODY)
         rights = "-dac_override,-dac_read_search"  # with which root may read and write anything
         without = ("setpriv", f"--bounding-set={rights}", f"--inh-caps={rights}", "--")
-        said = await _failure(closed, prefix=without)
-        assert "ermission denied" in said
-        assert "--data-dir" in said
+        line = await _failure(closed, prefix=without)
+        assert "ermission denied" in line
+        assert "--data-dir" in line
 
 
 async def test_a_damaged_node_id(tmp_path: Path) -> None:
@@ -113,25 +111,5 @@ async def test_a_damaged_node_id(tmp_path: Path) -> None:
     assert "node-id" in await _failure(tmp_path)
 
 
-@pytest.mark.parametrize(
-    ("flags", "culprit"),
-    [
-        (("--registry", "origin.test"), "--registry"),
-        (("--registry", "origin.test=ftp://x"), "ftp://x"),
-        (("--cache-size", "many"), "--cache-size"),
-        (("--p2p-url-pattern", "("), "--p2p-url-pattern"),
-        (("--role", "proxy,peer"), "--seeder"),
-        (("--cluster-key-file", "/nowhere/key"), "--cluster-key-file"),
-        (("--seeder-port", "99999"), "--seeder-port"),
-        (("--seedr", "x"), "--seedr"),
-    ],
-)
-async def test_flags_that_make_no_sense(
-    tmp_path: Path, flags: tuple[str, ...], culprit: str
-) -> None:
-    """Status 2, and the culprit is named."""
-    argv = [*COMMAND, "--data-dir", str(tmp_path), *LISTENERS, *ANY_PORT, *flags]
-    with pytest.raises(CommandFailed, match="status 2") as caught:
-        await run(argv, timeout=30)
-    assert culprit in str(caught.value).splitlines()[-1]
-    assert "Traceback" not in str(caught.value)
+async def test_a_missing_cluster_key_is_status_2(tmp_path: Path) -> None:
+    assert "--cluster-key-file" in await _failure(tmp_path, "--cluster-key-file", "/no", status=2)

@@ -4,28 +4,24 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shlex
 import signal
-import socket
-import sys
 from pathlib import Path
 
 import pytest
 
-from tests.support.fake_node import FakeNode
-from tests.support.node import eagle_node
+from tests.support.node import EAGLE_NODE, eagle_node
 from tests.support.process import CommandFailed, run, running
 from tests.support.waiting import until
-
-COMMAND = [sys.executable, "-m", "eagle_node"]
 
 
 async def test_status_signals_and_json_log_of_a_real_node(tmp_path: Path) -> None:
     """SIGINT exits with 130, SIGTERM with 0, and ports.json is removed."""
     flags = ("--zone", "eu-1", "--name", "web-1", "--log-format", "json")
     async with eagle_node(tmp_path, *flags) as node:
-        shown = await run([*COMMAND, "status", "--api", node.api_url])
-        printed = await run([*COMMAND, "status", "--json"], env={"EAGLE_NODE_API": node.api_url})
+        shown = await run([*EAGLE_NODE, "status", "--api", node.api_url])
+        printed = await run([*EAGLE_NODE, "status", "--json"], env={"EAGLE_NODE_API": node.api_url})
         status = await node.status()
         node.process.signal(signal.SIGINT)
         assert await node.process.wait() == 130
@@ -43,99 +39,47 @@ async def test_status_signals_and_json_log_of_a_real_node(tmp_path: Path) -> Non
     assert not any("Traceback" in line["message"] for line in lines)
 
 
-async def test_a_node_that_cannot_start_says_why_in_one_line(tmp_path: Path) -> None:
-    """A port in use and a data directory in use are status 1, one line each, naming the flag."""
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        port = taken.getsockname()[1]
-        with pytest.raises(
-            CommandFailed, match=rf"(?s)status 1\).*\neagle-node: [^\n]*:{port}[^\n]*--api-listen"
-        ):
-            async with eagle_node(tmp_path / "a", "--api-listen", f"127.0.0.1:{port}"):
-                pass
-    async with eagle_node(tmp_path / "b") as node:
-        data = tmp_path / "b" / "data"
-        again = [*COMMAND, "run", "--data-dir", str(data)]
-        with pytest.raises(CommandFailed) as caught:
-            await run(again)
-        reported = (
-            f"in use by process {node.process.pid}; stop it or choose another with --data-dir"
-        )
-        assert str(caught.value).splitlines()[1:] == [
-            f"eagle-node: data directory {data} is {reported}"
-        ]
-
-
 async def test_the_demo_succeeds() -> None:
-    """Three nodes pull an image at once, and the registry sends each blob once."""
-    done = await run([*COMMAND, "demo", "--size", "8M"])
-    assert "all digests match" in done.stdout
-    assert "the registry sent each blob once" in " ".join(done.stdout.split())
+    """Three nodes pull an image at once."""
+    done = await run([*EAGLE_NODE, "demo", "--size", "8M", "--json"])
+    assert [node["digests_right"] for node in json.loads(done.stdout)["nodes"]] == [6, 6, 6]
+    assert re.search(r"node 3 .* s +6 of 6\W+all .* s +18", done.stderr)
+    assert "all digests match, and the registry sent each blob once" in done.stderr
 
 
-async def test_the_demo_leaves_nothing_behind(tmp_path: Path) -> None:
-    """Ctrl-C while nodes run stops them and removes their directory."""
-    log = tmp_path / "demo.log"
-    argv = [*COMMAND, "demo", "--size", "1M"]
-    async with running(argv, log=log, env={"TMPDIR": str(tmp_path)}) as process:
+async def test_ctrl_c_stops_the_demos_nodes_and_removes_their_files(tmp_path: Path) -> None:
+    def node_pids() -> list[int]:
+        texts = [path.read_text() for path in tmp_path.glob("*/node-*/data/lock")]
+        return [int(text) for text in texts if text]
 
-        async def has_nodes() -> bool:
-            return bool(node_pids(tmp_path))
-
-        await until(has_nodes, what="the demo's first node")
-        pids = node_pids(tmp_path)
+    argv = [*EAGLE_NODE, "demo", "--size", "1M"]
+    async with running(argv, log=tmp_path / "log", env={"TMPDIR": str(tmp_path)}) as process:
+        pids = await until(node_pids, what="the demo's first node")
         process.signal(signal.SIGINT)
         assert await process.wait() == 130
-    assert os.listdir(tmp_path) == ["demo.log"]
+    assert os.listdir(tmp_path) == ["log"]
     for pid in pids:
         with pytest.raises(ProcessLookupError):
             os.kill(pid, 0)
 
 
-def node_pids(directory: Path) -> list[int]:
-    """Processes that hold a data directory of a demo under ``directory``."""
-    texts = [path.read_text() for path in directory.glob("*/node-*/data/lock")]
-    return [int(text) for text in texts if text]
-
-
-@pytest.mark.parametrize("arguments", [("version",), ("status", "--json")])
-async def test_a_full_disk_behind_standard_output_is_one_line(
-    tmp_path: Path, arguments: tuple[str, ...]
-) -> None:
-    """Output that cannot be written is a failure, and no traceback."""
-    server = FakeNode()
-    await server.start()
-    try:
-        command = shlex.join([sys.executable, "-m", "eagle_node", *arguments])
-        with pytest.raises(CommandFailed, match="status 1") as caught:
-            await run(["env", f"EAGLE_NODE_API={server.url}", "sh", "-c", f"{command} > /dev/full"])
-    finally:
-        await server.stop()
-    assert "eagle-node: cannot write the output: No space left on device" in str(caught.value)
-    assert "Traceback" not in str(caught.value)
+async def test_a_full_disk_behind_standard_output_is_one_line(tmp_path: Path) -> None:
+    async with eagle_node(tmp_path) as node:
+        for words in ("version", f"status --json --api {node.api_url}"):
+            with pytest.raises(CommandFailed, match="status 1") as caught:
+                await run(["sh", "-c", f"{shlex.join(EAGLE_NODE)} {words} > /dev/full"])
+            _, line = str(caught.value).splitlines()
+            assert line == "eagle-node: cannot write the output: No space left on device"
 
 
 async def test_watch_with_json_prints_one_line_per_interval(tmp_path: Path) -> None:
-    server = FakeNode()
-    await server.start()
-    log = tmp_path / "watch.log"
-
-    def documents() -> list[dict[str, object]]:
-        whole = log.read_text().rpartition("\n")[0]
-        return [json.loads(line) for line in whole.splitlines()]
-
-    async def several() -> bool:
-        return len(documents()) >= 2
-
-    async def alone() -> bool:
-        return "error" in documents()[-1]
-
-    try:
-        argv = [*COMMAND, "status", "--watch", "0.1", "--json", "--api", server.url]
-        async with running(argv, log=log, ready=several) as process:
-            assert all("node" in document for document in documents())
-            await server.stop()
-            await until(alone, what="the line that tells of the failure")
+    async with eagle_node(tmp_path) as node:
+        argv = [*EAGLE_NODE, "status", "--watch", "0.1", "--json", "--api", node.api_url]
+        async with running(argv, log=tmp_path / "watch.log") as process:
+            await process.until_logged("\n", count=2)
+            await node.kill()
+            await process.until_logged('{"error": "no node answers')
             process.signal(signal.SIGINT)
             assert await process.wait() == 130
-    finally:
-        await server.stop()
+    first, second, *_, last = map(json.loads, process.log().splitlines())
+    assert ("node" in first, "node" in second, list(last)) == (True, True, ["error"])

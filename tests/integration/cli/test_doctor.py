@@ -1,0 +1,120 @@
+"""``eagle-node doctor`` against real registries and a real node."""
+
+from __future__ import annotations
+
+import json
+import socket
+from pathlib import Path
+from typing import Any
+
+import pytest
+from aiohttp import web
+from msgspec import to_builtins
+
+from eagle_node.api.schema import NodeProblem, Readiness
+from eagle_node.cli.doctor import check_nodes, check_registries, check_status
+from eagle_node.cli.doctor_host import RunningNode
+from eagle_node.common.errors import Finding, error, warning
+from eagle_node.common.net import Address
+from eagle_node.config.config import Config
+from eagle_node.config.values import RegistryConfig
+from tests.support import http
+from tests.support.certificates import issue
+from tests.support.node import EAGLE_NODE
+from tests.support.origin import scripted_origin
+from tests.support.process import CommandFailed, run
+from tests.support.registry import docker_registry
+from tests.support.site import scripted_site
+from tests.unit.api.documents import STATUS
+
+DOCTOR = (*EAGLE_NODE, "doctor", "--no-runtimes", "--only-configured-registries")
+CLOSED = Address("127.0.0.1", 9)
+
+
+async def check(url: str, **files: Any) -> list[Finding]:
+    registry = RegistryConfig(name="r", url=url, **files)
+    return await check_registries(Config(registry=(registry,), only_configured_registries=True))
+
+
+async def test_each_tls_failure_has_its_remedy(tmp_path: Path) -> None:
+    tls, other = issue(tmp_path / "tls"), issue(tmp_path / "other")
+    async with docker_registry(tmp_path / "registry", tls=tls) as registry:
+        (trusted,) = await check(registry.url, ca_file=tls.authority)
+        (unknown_ca,) = await check(registry.url)
+        (wrong_ca,) = await check(registry.url, ca_file=other.authority)
+        (wrong_key,) = await check(
+            registry.url, client_cert_file=tls.certificate, client_key_file=other.key
+        )
+        assert await check(registry.url, ca_file=tls.key) == [], "the file checks report this"
+    assert trusted.level == "ok"
+    assert "is not trusted" in unknown_ca.text
+    assert "ca-file" in unknown_ca.remedy
+    assert wrong_ca.remedy.startswith(f"{other.authority} does not contain the CA")
+    assert "client-key-file" in wrong_key.remedy
+
+
+async def test_a_registry_without_tls_is_named_with_its_url() -> None:
+    async with scripted_origin() as origin:
+        (finding,) = await check(origin.url.replace("http:", "https:"))
+    assert finding.remedy.endswith(f"--registry r={origin.url}")
+
+
+async def test_clock_skew_is_detected_from_a_registry_that_asks_for_credentials() -> None:
+    async def in_1999(_: web.Request) -> web.Response:
+        return web.Response(status=401, headers={"Date": "Fri, 31 Dec 1999 23:59:59 GMT"})
+
+    async with http.web_server(web.get("/v2/", in_1999)) as url:
+        answers, skew = await check(url)
+    assert (answers.level, skew.level) == ("ok", "warning")
+    assert "ahead of that of registry r" in skew.text
+
+
+async def test_static_seeders_and_trackers_are_checked() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        there = Address(*listener.getsockname())
+        findings = await check_nodes(Config(seeder=(there, CLOSED), tracker=(f"http://{there}",)))
+    assert [each.level for each in findings] == ["ok", "error", "ok"]
+    assert findings[1].remedy.endswith("--seeder")
+
+
+async def test_the_nodes_problems_are_shown_with_their_remedies() -> None:
+    full = NodeProblem(level="error", subject="disk", text="it is full", remedy="make room")
+    alone = NodeProblem(level="warning", subject="cluster", text="alone", remedy="correct --join")
+    readiness = Readiness(ready=False, reasons=("it is full",), problems=(alone, full))
+
+    async def answer(request: web.Request) -> web.Response:
+        return web.json_response(to_builtins(readiness if request.path == "/readyz" else STATUS))
+
+    async with http.web_server(web.get("/{path:.*}", answer)) as url:
+        node = RunningNode(pid=1, ports={"api": int(url.rpartition(":")[2])})
+        first, second, *_ = await check_status(Config(), node)
+        readiness = Readiness(ready=True, reasons=(), problems=(alone,))
+        assert (await check_status(Config(), node))[0].level == "ok"
+    assert first == error("disk", "the node is not ready: it is full", "make room")
+    assert second == warning("cluster", "alone", "correct --join")
+
+
+async def test_a_healthy_node_is_status_0_and_is_recognised_by_its_ports(tmp_path: Path) -> None:
+    async with scripted_site(tmp_path, "--cache-reserve", "0") as here:
+        node = await here.node("a", program=("env", *EAGLE_NODE))  # with its own command line
+        doctor, data, pid = (*DOCTOR, *here.flags), str(tmp_path / "a/data"), node.process.pid
+        shown = (await run([*doctor, "--data-dir", data])).stdout
+        document = json.loads((await run([*doctor, "--data-dir", data, "--json"])).stdout)
+        with pytest.raises(CommandFailed, match="status 1") as caught:
+            await run([*doctor, "--data-dir", f"{tmp_path}/b", "--api-listen", node.api_url[7:]])
+    assert f"another node (process {pid}) has" in str(caught.value)
+    assert f"eagle-node doctor --data-dir {data};" in str(caught.value)
+    assert f"the node (process {pid}) listens on" in shown
+    assert "is ready; roles: peer, proxy, seeder, tracker" in shown
+    assert f"{here.registry.url} answers" in shown
+    assert document["ok"] is True
+    assert set(document["findings"][0]) == {"level", "subject", "text", "remedy"}
+
+
+async def test_an_unreachable_registry_is_status_1(tmp_path: Path) -> None:
+    with pytest.raises(CommandFailed, match="status 1") as caught:
+        await run([*DOCTOR, "--data-dir", str(tmp_path), "--registry", f"r=http://{CLOSED}"])
+    assert f"no node runs on {tmp_path}" in str(caught.value)
+    assert caught.match(
+        r"✗ registry r .*does not answer.*\n +→ check DNS, routes.*--registry r=URL"
+    )

@@ -1,0 +1,241 @@
+"""``get``, ``images`` and ``preheat`` as processes, through real nodes."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import signal
+import tarfile
+from collections.abc import AsyncIterator
+from contextlib import aclosing
+from pathlib import Path
+from typing import Any
+
+import pytest
+from aiohttp import web
+
+from eagle_node.api.client import ApiClient
+from eagle_node.cli.download_image import Fetcher
+from eagle_node.common.values import digest_of
+from tests.support import http
+from tests.support.images import Image, many_layers_image
+from tests.support.node import EAGLE_NODE, Node, eagle_node
+from tests.support.origin import NAME
+from tests.support.process import CommandFailed, run, running
+from tests.support.pulls import REPOSITORY, traffic
+from tests.support.site import scripted_site, site
+from tests.support.waiting import until
+
+MIB = 1 << 20
+IMAGE = f"{NAME}/{REPOSITORY}:latest"
+CREDENTIALS = ("-H", "Authorization: Bearer me")
+
+
+def command(node: Node, *arguments: object) -> list[str]:
+    urls = ("--proxy", node.proxy_url, "--api", node.api_url)
+    return [*EAGLE_NODE, "get", *map(str, arguments), *urls]
+
+
+async def get(node: Node, what: str, out: Path, *more: str) -> Any:
+    """The JSON result of a download."""
+    return json.loads((await run(command(node, what, "-o", out, "--json", *more))).stdout)
+
+
+@pytest.fixture
+def image(tmp_path: Path) -> Image:
+    return many_layers_image(tmp_path / "image", count=4, size=3 * MIB)
+
+
+async def test_the_registry_sends_an_image_once_for_all_formats(
+    tmp_path: Path, image: Image
+) -> None:
+    """skopeo reads the OCI layout and the archive."""
+    layout, archive = tmp_path / "app", tmp_path / "app.tar"
+    async with site(tmp_path, image=image) as here:
+        node = await here.node("a")
+        result = await get(node, IMAGE, layout)
+        assert (result["digest"], result["size"]) == (image.digest, image.size)
+        assert sum(result["from"].values()) >= image.size
+        again = await get(node, IMAGE, layout)
+        assert sum(again["from"].values()) < MIB, "blobs that are there are kept"
+        await get(node, IMAGE, archive, "--format", "docker")
+        assert (await get(node, IMAGE, layout, "--format", "cache"))["from"]["cache"] >= image.size
+        assert await here.registry.blob_requests() == {blob.digest: 1 for blob in image.blobs}
+    raw = await run(["skopeo", "inspect", "--raw", f"oci:{layout}:latest"])
+    assert digest_of(raw.stdout.encode()) == image.digest
+    await run(["skopeo", "--insecure-policy", "copy", f"oci:{layout}:latest", f"dir:{tmp_path}/d"])
+    await run(["skopeo", "inspect", f"docker-archive:{archive}"])
+    with tarfile.open(archive) as tar:
+        (entry,) = json.load(tar.extractfile("manifest.json"))  # type: ignore[arg-type]
+    assert entry["RepoTags"] == [IMAGE]
+    assert not list(layout.rglob(".*")), "no partial file is left"
+
+
+async def test_a_preheated_image_is_listed_and_can_be_pinned(tmp_path: Path, image: Image) -> None:
+    async def output(*words: str) -> str:
+        return (await run([*EAGLE_NODE, *words, "--api", node.api_url])).stdout
+
+    async with site(tmp_path, image=image) as here:
+        node = await here.node("a", "--announce-interval", "0.5")
+        assert await output("images") == "no images in the cache\n"
+        assert f"{IMAGE} succeeded, on 1/1 nodes" in await output("preheat", IMAGE)
+        assert "succeeded  1/1" in await output("preheat", "--list")
+        await output("images", IMAGE, "--pin")
+        (row,) = json.loads(await output("images", "--json"))
+        assert (row["image"], row["pinned"]) == (IMAGE, True)
+
+
+async def test_a_partial_blob_is_resumed_and_verified(tmp_path: Path) -> None:
+    content, out, part = os.urandom(MIB).hex().encode(), tmp_path / "x", tmp_path / ".x.part"
+    async with scripted_site(tmp_path) as here:
+        node, blob = await here.node("a"), f"{NAME}/{REPOSITORY}@{here.registry.add(content)}"
+        part.write_bytes(bytes(MIB))
+        with pytest.raises(CommandFailed, match="status 1"):
+            await get(node, blob, out, "--blob")
+        assert (part.exists(), out.exists()) == (False, False)
+        part.write_bytes(content[:MIB])
+        assert sum((await get(node, blob, out, "--blob"))["from"].values()) == MIB
+        assert out.read_bytes() == content
+        piped = await run(command(node, blob, "--blob", "-o", "-"))
+        assert (piped.stdout.encode(), piped.stderr.split()[0]) == (content, digest_of(content))
+
+
+async def test_ctrl_c_leaves_a_partial_file_that_the_same_command_resumes(tmp_path: Path) -> None:
+    out, part = tmp_path / "x", tmp_path / ".x.part"
+    async with scripted_site(tmp_path, "--download-limit", "1MB") as here:
+        node, digest = await here.node("a"), here.registry.add_random(16 * MIB)
+        argv = command(node, f"{NAME}/{REPOSITORY}@{digest}", "--blob", "-o", out)
+        async with running(argv, log=tmp_path / "log") as child:
+            await until(lambda: part.exists() and part.stat().st_size, timeout=60)
+            child.signal(signal.SIGINT)
+            assert (await child.wait(), out.exists()) == (130, False)
+            assert "run the same command again to resume" in child.log()
+        async with ApiClient(node.api_url) as api:
+            await api.change("download-limit", "0")
+        await run(argv)
+    assert digest_of(out.read_bytes()) == digest
+
+
+class FileServer:
+    """Serves one file with an ETag, and counts the GET requests."""
+
+    def __init__(self) -> None:
+        self.content = os.urandom(2 * MIB)
+        self.is_private = False
+        self.gets = 0
+        self.url = ""
+
+    async def serve(self, request: web.Request) -> web.Response:
+        self.gets += request.method == "GET"
+        if self.is_private and request.headers.get("Authorization") != "Bearer me":
+            return web.Response(status=401)
+        return web.Response(
+            body=self.content, headers={"ETag": f'"{digest_of(self.content)[-12:]}"'}
+        )
+
+
+@pytest.fixture
+async def server() -> AsyncIterator[FileServer]:
+    made = FileServer()
+    async with http.web_server(web.get("/a.bin", made.serve)) as url:
+        made.url = f"{url}/a.bin"
+        yield made
+
+
+def allowing(url: str) -> tuple[str, str]:
+    """The flags with which a node may reach the server of a URL."""
+    host = url.split("/")[2]
+    return "--registry", f"{host}=http://{host}"
+
+
+def recorded_digests(directory: Path) -> bytes:
+    return b"".join(path.read_bytes() for path in directory.glob("?/data/files.sqlite*"))
+
+
+async def test_a_file_is_downloaded_once_and_verified(tmp_path: Path, server: FileServer) -> None:
+    server.is_private, digest = True, ("--digest", digest_of(server.content))
+    async with eagle_node(tmp_path / "a", *allowing(server.url)) as node:
+        with pytest.raises(CommandFailed, match="401"):
+            await get(node, server.url, tmp_path / "x", *digest)
+        for out in (tmp_path / "x", tmp_path / "y"):
+            await get(node, server.url, out, *digest, *CREDENTIALS)
+            assert out.read_bytes() == server.content
+        assert server.gets == 2, "one of them was refused"
+        with pytest.raises(CommandFailed, match="status 1"):
+            await get(node, server.url, tmp_path / "z", "--digest", digest_of(b""), *CREDENTIALS)
+        assert not (tmp_path / "z").exists()
+
+
+async def test_later_downloads_must_match_the_first(tmp_path: Path, server: FileServer) -> None:
+    """After a change, ``--digest`` gets the old content and ``--trust-new`` the new one."""
+    flags, url, out = allowing(server.url), f"{server.url}?X-Amz-Signature=", tmp_path / "x"
+    async with (
+        eagle_node(tmp_path / "a", *flags) as first,
+        eagle_node(tmp_path / "b", *flags, *first.pins) as second,
+    ):
+        old, result = digest_of(server.content), await get(second, url + "1", out)
+        assert (result["trust"], result["digest"], digest_of(out.read_bytes())) == (
+            "first",
+            old,
+            old,
+        )
+        assert (await get(second, url + "2", out))["trust"] == "recorded"
+        assert (await get(first, url + "3", out))["trust"] == "first"
+        assert (server.gets, (await traffic(second))["registry_bytes"]) == (1, 0)
+
+        server.content, out = os.urandom(MIB), tmp_path / "y"
+        new = digest_of(server.content)
+        with pytest.raises(CommandFailed, match="status 1") as refused:
+            await get(second, url + "4", out)
+        error = str(refused.value).partition("eagle-node: ")[2]
+        assert all(word in error for word in (old, new, "--trust-new", "--digest"))
+        assert ("Signature" in error, out.exists()) == (False, False)
+        assert (await get(second, url, out, "--digest", old))["digest"] == old
+        result = await get(second, url + "5", out, "--trust-new")
+        assert (result["trust"], result["digest"], digest_of(out.read_bytes())) == ("new", new, new)
+        assert server.gets == 2
+    recorded = recorded_digests(tmp_path)
+    assert url.split("/")[2].encode() in recorded
+    assert b"Signature" not in recorded
+
+
+async def test_a_private_file_needs_credentials(tmp_path: Path, server: FileServer) -> None:
+    """Without a cluster key they stay on the node. The file does not fit into the cache."""
+    server.is_private, flags, out = True, allowing(server.url), tmp_path / "x"
+    async with (
+        eagle_node(tmp_path / "a", *flags) as first,
+        eagle_node(tmp_path / "b", *flags, "--cache-size", "1MiB", *first.pins) as second,
+    ):
+        with pytest.raises(CommandFailed, match="401"):
+            await get(second, server.url, out)
+        assert (await get(second, server.url, out, *CREDENTIALS))["trust"] == "first"
+        assert out.read_bytes() == server.content
+        assert "a.bin" not in first.log()
+        with pytest.raises(CommandFailed, match="401"):
+            await get(second, server.url, out)
+        await second.restart()
+        assert (await get(second, server.url, out, *CREDENTIALS))["trust"] == "recorded"
+
+
+async def test_resolving_a_file_reports_progress_while_it_lasts(tmp_path: Path) -> None:
+    is_reported = asyncio.Event()
+
+    async def slow(request: web.Request) -> web.StreamResponse:
+        answer = web.StreamResponse(headers={"ETag": '"1"', "Content-Length": "6"})
+        await answer.prepare(request)
+        if request.method == "GET":
+            await answer.write(b"abc")
+            await is_reported.wait()
+            await answer.write(b"def")
+        return answer
+
+    async with (
+        http.web_server(web.get("/a.bin", slow)) as url,
+        eagle_node(tmp_path / "a", *allowing(url)) as node,
+        aclosing(Fetcher(node.proxy_url)) as fetcher,
+    ):
+        file, trust = await fetcher.resolve(
+            f"{url}/a.bin", lambda _: is_reported.set(), trust_new=False
+        )
+    assert (file.digest, file.size, trust) == (digest_of(b"abcdef"), 6, "first")
