@@ -157,11 +157,10 @@ def _bind_error(address: Address, *, with_udp: bool) -> str:
 
 def _process_at(port: int) -> int | None:
     """The process that listens on a TCP port, if it can be found."""
+    table = _read("/proc/net/tcp") + _read("/proc/net/tcp6")
     sockets = {
         f"socket:[{fields[9]}]"
-        for fields in map(
-            str.split, (_read("/proc/net/tcp") + _read("/proc/net/tcp6")).splitlines()
-        )
+        for fields in map(str.split, table.splitlines())
         if fields[3] == _TCP_LISTEN and fields[1].endswith(f":{port:04X}")
     }
     for link in glob.iglob("/proc/[0-9]*/fd/*") if sockets else ():

@@ -357,13 +357,10 @@ class RemoteImage(Struct, frozen=True):
         top, name = self.top, str(self.name.reference)
         try:
             others = json.loads(path.read_text())["manifests"] if path.exists() else []
-            kept = [
-                each for each in others if (each.get("annotations") or {}).get(_REF_NAME) != name
-            ]
-        except (ValueError, LookupError, TypeError, AttributeError):
-            raise EagleError(
-                f"{path} is not the index of an OCI layout; choose another -o"
-            ) from None
+        except (ValueError, LookupError, TypeError) as error:
+            text = f"{path} is not the index of an OCI layout; choose another -o"
+            raise EagleError(text) from error
+        kept = [each for each in others if _ref_name(each) != name]
         descriptor = {"mediaType": top.media_type, "digest": top.digest, "size": len(top.body)}
         descriptor["annotations"] = {_REF_NAME: name, _FULL_NAME: str(self.name)}
         index = {"schemaVersion": 2, "mediaType": OCI_INDEX, "manifests": [*kept, descriptor]}
@@ -399,14 +396,16 @@ async def resolve_image(fetcher: Fetcher, name: ImageReference, platform: str = 
     return RemoteImage(fetcher, name, indexes, manifests, list(blobs.values()))
 
 
+def _ref_name(descriptor: object) -> object:
+    annotations = descriptor.get("annotations") if isinstance(descriptor, dict) else None
+    return annotations.get(_REF_NAME) if isinstance(annotations, dict) else None
+
+
 def _create_layout(directory: Path) -> None:
     """Create a layout unless there is one. Refuses other non-empty directories."""
     marker = directory / "oci-layout"
-    if (
-        directory.exists()
-        and not marker.exists()
-        and (directory.is_file() or os.listdir(directory))
-    ):
+    is_used = any(directory.iterdir()) if directory.is_dir() else directory.exists()
+    if is_used and not marker.exists():
         raise EagleError(f"{directory} exists and is not an OCI layout; choose another -o")
     (directory / "blobs" / "sha256").mkdir(parents=True, exist_ok=True)
     write_atomically(marker, b'{"imageLayoutVersion": "1.0.0"}')

@@ -110,13 +110,13 @@ def _ago(seconds: float | None) -> str:
 
 def preheat(arguments: argparse.Namespace) -> Exit | None:
     """Start a job and wait for it, or list or cancel jobs."""
-    see, manages = "see eagle-node preheat --help", arguments.list or arguments.cancel is not None
-    if manages and arguments.image is not None:
+    see = "see eagle-node preheat --help"
+    if arguments.image is not None and (arguments.list or arguments.cancel is not None):
         raise UsageError(f"--list and --cancel take no IMAGE; {see}")
-    if manages:
-        return asyncio.run(
-            _list_jobs(arguments) if arguments.cancel is None else _cancel(arguments)
-        )
+    if arguments.cancel is not None:
+        return asyncio.run(_cancel(arguments))
+    if arguments.list:
+        return asyncio.run(_list_jobs(arguments))
     if arguments.image is None:
         raise UsageError(f"IMAGE is missing, or --list or --cancel JOB; {see}")
     return asyncio.run(until_signal(_start(arguments), on_sigterm=Exit.INTERRUPTED))

@@ -15,7 +15,6 @@ from eagle_node.cli.arguments import COMMANDS, parse_arguments
 from eagle_node.cli.help_texts import START
 from eagle_node.cli.output import Exit
 from eagle_node.common.errors import EagleError, NoAnswer, UsageError
-from eagle_node.common.tasks import first_error
 from eagle_node.common.text import printable_lines
 
 _WRITE_ERRORS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO)
@@ -32,6 +31,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     except EagleError as error:
         return _report(error)
     except BaseExceptionGroup as group:
+        from eagle_node.common.tasks import first_error
+
         if (known := group.subgroup(EagleError)) is None:
             raise
         return _report(first_error(known))

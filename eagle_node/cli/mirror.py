@@ -83,12 +83,9 @@ def _change(
         verify = partial(confirm, files) if installs and Runtime.CONTAINERD in runtimes else None
         mirrors.apply(files, plan, url=wanted.url, confirm=verify)
     notes = [*plan.notes]
-    if (
-        installs
-        and files.root == Path("/")
-        and (node := asyncio.run(check_node(wanted.url))).remedy
-    ):
-        notes.append(f"{node.text}; {node.remedy}")
+    if installs and files.root == Path("/"):
+        node = asyncio.run(check_node(wanted.url))
+        notes += [f"{node.text}; {node.remedy}"] if node.remedy else []
     if arguments.json:
         changes = [_change_document(change) for change in plan.needed]
         head = {"action": arguments.action, "dry_run": dry_run, "runtimes": runtimes}

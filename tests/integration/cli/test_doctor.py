@@ -20,12 +20,12 @@ from eagle_node.config.config import Config
 from eagle_node.config.values import RegistryConfig
 from tests.support import http
 from tests.support.certificates import issue
+from tests.support.fake_node import FakeNode
 from tests.support.node import EAGLE_NODE
 from tests.support.origin import scripted_origin
 from tests.support.process import CommandFailed, run
 from tests.support.registry import docker_registry
 from tests.support.site import scripted_site
-from tests.unit.api.documents import STATUS
 
 DOCTOR = (*EAGLE_NODE, "doctor", "--no-runtimes", "--only-configured-registries")
 CLOSED = Address("127.0.0.1", 9)
@@ -81,17 +81,19 @@ async def test_the_nodes_problems_are_shown_with_their_remedies() -> None:
     full = NodeProblem(level="error", subject="disk", text="it is full", remedy="make room")
     alone = NodeProblem(level="warning", subject="cluster", text="alone", remedy="correct --join")
     readiness = Readiness(ready=False, reasons=("it is full",), problems=(alone, full))
+    status = await FakeNode().status()
 
     async def answer(request: web.Request) -> web.Response:
-        return web.json_response(to_builtins(readiness if request.path == "/readyz" else STATUS))
+        return web.json_response(to_builtins(readiness if request.path == "/readyz" else status))
 
     async with http.web_server(web.get("/{path:.*}", answer)) as url:
         node = RunningNode(pid=1, ports={"api": int(url.rpartition(":")[2])})
-        first, second, *_ = await check_status(Config(), node)
+        first, second, *rest = await check_status(Config(), node)
         readiness = Readiness(ready=True, reasons=(), problems=(alone,))
         assert (await check_status(Config(), node))[0].level == "ok"
     assert first == error("disk", "the node is not ready: it is full", "make room")
     assert second == warning("cluster", "alone", "correct --join")
+    assert any(each.text.endswith(" is dead") for each in rest)
 
 
 async def test_a_healthy_node_is_status_0_and_is_recognised_by_its_ports(tmp_path: Path) -> None:

@@ -130,9 +130,8 @@ class FileServer:
         self.gets += request.method == "GET"
         if self.is_private and request.headers.get("Authorization") != "Bearer me":
             return web.Response(status=401)
-        return web.Response(
-            body=self.content, headers={"ETag": f'"{digest_of(self.content)[-12:]}"'}
-        )
+        etag = f'"{digest_of(self.content)[-12:]}"'
+        return web.Response(body=self.content, headers={"ETag": etag})
 
 
 @pytest.fixture
@@ -175,11 +174,8 @@ async def test_later_downloads_must_match_the_first(tmp_path: Path, server: File
         eagle_node(tmp_path / "b", *flags, *first.pins) as second,
     ):
         old, result = digest_of(server.content), await get(second, url + "1", out)
-        assert (result["trust"], result["digest"], digest_of(out.read_bytes())) == (
-            "first",
-            old,
-            old,
-        )
+        assert (result["trust"], result["digest"]) == ("first", old)
+        assert out.read_bytes() == server.content
         assert (await get(second, url + "2", out))["trust"] == "recorded"
         assert (await get(first, url + "3", out))["trust"] == "first"
         assert (server.gets, (await traffic(second))["registry_bytes"]) == (1, 0)
