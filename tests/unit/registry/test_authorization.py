@@ -1,20 +1,21 @@
-"""Who may read what, and for how long the origin's decision counts."""
+"""Who may read what, and for how long the registry's decision counts."""
 
 from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
-from typing import NoReturn
+from pathlib import Path
 
 import pytest
 
-from eagle_node.common.errors import Denied, EagleError, Unavailable
+from eagle_node.common.errors import Denied, EagleError
 from eagle_node.common.values import digest_of
 from eagle_node.registry.authorization import (
+    CLOCK_SLACK_S,
     AuthorizationCache,
     AuthorizationMemory,
+    AuthorizationStore,
     BlobPermission,
-    RegistryApi,
 )
 from eagle_node.registry.credentials import (
     ANONYMOUS,
@@ -24,268 +25,270 @@ from eagle_node.registry.credentials import (
     client_credentials,
 )
 from eagle_node.registry.names import BlobRef, Repository
+from tests.unit.registry.source import ALICE, BOB, DOWN, Source, denied, outcome
 
-BLOB = BlobRef(Repository("r.test", "app"), digest_of(b"blob"))
-SAME_BLOB_ELSEWHERE = BlobRef(Repository("r.test", "other"), BLOB.digest)
-UNSIGNED, SIGNED, SIGNED_ANEW = (
-    BlobRef(Repository("r.test", "models/a"), BLOB.digest, url_path=f"/models/a{query}")
-    for query in ("", "?X-Amz-Signature=1", "?X-Amz-Signature=2")
-)
-DOWN = Unavailable("origin is down")
-
-
-class Origin(RegistryApi):
-    """A scripted origin in memory that counts its requests."""
-
-    def __init__(self) -> None:
-        self.answer: BlobPermission | EagleError = BlobPermission(size=4)
-        self.own = False
-        self.asked: list[tuple[BlobRef, Credentials]] = []
-        self.reached = asyncio.Event()
-        self.open = asyncio.Event()
-        self.open.set()
-
-    async def effective_credentials(self, _: str, credentials: Credentials) -> Credentials:
-        """The test decides whether this node has a login."""
-        return ANONYMOUS if credentials == NODE_CREDENTIALS and not self.own else credentials
-
-    async def check_blob(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
-        """What `answer` says, once `open`."""
-        self.asked.append((blob, credentials))
-        self.reached.set()
-        await self.open.wait()
-        if isinstance(self.answer, EagleError):
-            raise self.answer
-        return self.answer
-
-    async def manifest(self, query: object) -> NoReturn:
-        raise AssertionError
+BLOB = BlobRef(Repository("r.test", "team/app"), digest_of(b"blob"))
+SIBLING = replace(BLOB, digest=digest_of(b"other"))
+ELSEWHERE = replace(BLOB, repository=Repository("r.test", "team/other"))
+UNSIGNED, SIGNED, SIGNED_ANEW = (replace(BLOB, url_path=f"/a{q}") for q in ("", "?sig=1", "?sig=2"))
+PASSWORD = ClientCredentials("Basic bWFya2VkOnNlY3JldA==")
+TOKEN = ClientCredentials("Bearer marked-token")
+LIMIT_S = 3600.0
 
 
-class Setup:
-    """A service with its origin, and the time."""
+class Setup(Source):
+    """A cache before its source: permissions last 300 s, denials 10 s."""
 
-    def __init__(self) -> None:
-        self.now = 1000.0
-        self.origin = Origin()
-        self.memory = AuthorizationMemory(300.0, 10.0, 3600.0, lambda: self.now, limit=8)
-        self.authorizations = AuthorizationCache(self.origin, self.memory)
+    def __init__(self, directory: Path) -> None:
+        super().__init__()
+        self.directory = directory
+        self.restart()
+
+    def restart(self, store: AuthorizationStore | None = None) -> None:
+        memory = AuthorizationMemory(300.0, 10.0, LIMIT_S, self.clock, limit=8, store=store)
+        self.cache = AuthorizationCache(self, memory)
+
+    def store(self) -> AuthorizationStore:
+        return AuthorizationStore(self.directory, LIMIT_S, self.clock)
+
+    async def check(self, reader: Credentials = ALICE, blob: BlobRef = BLOB) -> str | int:
+        return await outcome(self.cache.check(blob, reader))
+
+    def fail(self, error: EagleError | None, after_s: float = 0.0) -> None:
+        self.error = error
+        self.now += after_s
 
 
 @pytest.fixture
-def env() -> Setup:
-    """The origin allows everything at first."""
-    return Setup()
-
-
-def denied(status: int) -> Denied:
-    return Denied(f"answered {status}", status=status, code="X", challenge="Basic", retry_after="1")
+def env(tmp_path: Path) -> Setup:
+    return Setup(tmp_path)
 
 
 async def test_a_permission_is_cached_for_its_ttl(env: Setup) -> None:
-    for _ in range(3):
-        assert await env.authorizations.check(BLOB, NODE_CREDENTIALS) == BlobPermission(size=4)
-    env.now += 299.9
-    await env.authorizations.check(BLOB, NODE_CREDENTIALS)
-    assert len(env.origin.asked) == 1
-    env.now += 0.1
-    await env.authorizations.check(BLOB, NODE_CREDENTIALS)
-    assert len(env.origin.asked) == 2
+    for pause_s, requests in ((0, 1), (0, 1), (299.9, 1), (0.1, 2)):
+        env.now += pause_s
+        assert (await env.cache.check(BLOB, ALICE)).size == 4
+        assert len(env.methods) == requests
 
 
 async def test_a_decision_applies_to_one_credential_and_one_repository(env: Setup) -> None:
-    env.origin.own = True
-    for blob in (BLOB, SAME_BLOB_ELSEWHERE):
+    env.has_login = True
+    for blob in (BLOB, ELSEWHERE):
         for authorization in (None, "", "this node", "anonymous", "Bearer b"):
-            await env.authorizations.check(blob, client_credentials(authorization))
-    assert len(env.origin.asked) == 10
+            await env.check(client_credentials(authorization), blob)
+    assert len(env.methods) == 10
 
 
-async def test_a_permission_for_a_signed_url_needs_the_same_signature(env: Setup) -> None:
-    await env.authorizations.check(SIGNED, ANONYMOUS)
-    env.origin.answer = denied(403)
-    for other in (UNSIGNED, SIGNED_ANEW):
-        with pytest.raises(Denied):
-            await env.authorizations.check(other, ANONYMOUS)
-    env.origin.answer = DOWN
-    env.now += 301
-    assert (await env.authorizations.check(SIGNED, ANONYMOUS)).stale
-    for other in (UNSIGNED, SIGNED_ANEW):
-        with pytest.raises(Unavailable):
-            await env.authorizations.check(other, ANONYMOUS)
-
-
-async def test_a_permission_for_a_url_does_not_cover_its_repository(env: Setup) -> None:
+async def test_a_permission_for_a_url_needs_the_same_url_and_signature(env: Setup) -> None:
     """Another node can send any repository with the URL, and only the URL was checked."""
-    await env.authorizations.check(replace(BLOB, url_path="/of/anybody"), ANONYMOUS)
-    env.origin.answer = denied(403)
-    for other in (BLOB, replace(BLOB, url_path="/private")):
-        with pytest.raises(Denied):
-            await env.authorizations.check(other, ANONYMOUS)
+    others = (UNSIGNED, SIGNED_ANEW, BLOB, replace(BLOB, url_path="/private"))
+    await env.check(ANONYMOUS, SIGNED)
+    env.fail(denied(403))
+    assert {await env.check(ANONYMOUS, each) for each in others} == {403}
+    env.fail(DOWN, after_s=301)
+    assert await env.check(ANONYMOUS, SIGNED) == "stale"
+    assert {await env.check(ANONYMOUS, each) for each in others} == {"down"}
 
 
 async def test_a_denial_of_an_unsigned_url_does_not_apply_to_a_signed_one(env: Setup) -> None:
-    env.origin.answer = denied(403)
-    with pytest.raises(Denied):
-        await env.authorizations.check(UNSIGNED, ANONYMOUS)
-    env.origin.answer = BlobPermission(size=4)
-    assert await env.authorizations.check(SIGNED, ANONYMOUS) == BlobPermission(size=4)
+    env.fail(denied(403))
+    assert await env.check(ANONYMOUS, UNSIGNED) == 403
+    env.fail(None)
+    assert await env.check(ANONYMOUS, SIGNED) == "fresh"
 
 
 @pytest.mark.parametrize("status", [401, 403, 404])
 async def test_a_denial_is_cached_briefly_with_its_challenge(env: Setup, status: int) -> None:
-    env.origin.answer = denied(status)
+    env.fail(denied(status))
     for _ in range(3):
         with pytest.raises(Denied) as caught:
-            await env.authorizations.check(BLOB, NODE_CREDENTIALS)
+            await env.cache.check(BLOB, ALICE)
         assert (caught.value.status, caught.value.challenge) == (status, "Basic")
-    assert len(env.origin.asked) == 1
-    env.now += 10
-    env.origin.answer = BlobPermission(size=None)
-    assert await env.authorizations.check(BLOB, NODE_CREDENTIALS) == BlobPermission(size=None)
-
-
-@pytest.mark.parametrize("failure", [DOWN, denied(429)])
-async def test_a_stale_permission_is_used_during_an_outage_up_to_the_limit(
-    env: Setup, failure: EagleError
-) -> None:
-    await env.authorizations.check(BLOB, NODE_CREDENTIALS)
-    env.origin.answer = failure
-    env.now += 301
-    limited = isinstance(failure, Denied)
-    permission = await env.authorizations.check(BLOB, NODE_CREDENTIALS)
-    assert permission == BlobPermission(size=4, age_s=301.0, stale=True, rate_limited=limited)
-    env.now += 3299
-    with pytest.raises(type(failure)):
-        await env.authorizations.check(BLOB, NODE_CREDENTIALS)
-
-
-async def test_a_stale_permission_does_not_apply_to_other_credentials(env: Setup) -> None:
-    await env.authorizations.check(BLOB, ClientCredentials("Bearer a"))
-    env.origin.answer = DOWN
-    with pytest.raises(Unavailable):
-        await env.authorizations.check(BLOB, ClientCredentials("Bearer b"))
-
-
-async def test_a_stale_anonymous_permission_applies_to_all_clients(
-    env: Setup,
-) -> None:
-    await env.authorizations.check(BLOB, NODE_CREDENTIALS)
-    env.origin.answer = DOWN
-    assert (await env.authorizations.check(BLOB, ClientCredentials("Bearer b"))).stale
-
-
-async def test_a_stale_permission_of_the_nodes_login_applies_only_to_that_login(
-    env: Setup,
-) -> None:
-    env.origin.own = True
-    await env.authorizations.check(BLOB, NODE_CREDENTIALS)
-    env.origin.answer = DOWN
-    env.now += 301
-    assert (await env.authorizations.check(BLOB, NODE_CREDENTIALS)).stale
-    for other in (ANONYMOUS, ClientCredentials("Bearer b")):
-        with pytest.raises(Unavailable):
-            await env.authorizations.check(BLOB, other)
-
-
-async def test_a_forwarded_permission_retains_its_age(env: Setup) -> None:
-    env.origin.answer = BlobPermission(size=4, age_s=299.0)
-    assert (await env.authorizations.check(BLOB, NODE_CREDENTIALS)).age_s == 299.0
-    env.now += 2
-    await env.authorizations.check(BLOB, NODE_CREDENTIALS)
-    assert len(env.origin.asked) == 2
-
-
-async def test_a_download_through_another_node_does_not_renew_the_permission(env: Setup) -> None:
-    for age_s, fresh in ((299.0, True), (3000.0, False)):
-        reader = ClientCredentials(f"Bearer {age_s}")
-        env.authorizations.put_allowed(BLOB, reader, age_s=age_s)
-        env.origin.answer = DOWN
-        permission = await env.authorizations.check(BLOB, reader)
-        assert (permission.age_s, permission.stale) == (age_s, not fresh)
-        env.now += 3600 - age_s
-        with pytest.raises(Unavailable):
-            await env.authorizations.check(BLOB, reader)
-
-
-async def test_a_revoked_permission_is_not_used_during_an_outage(env: Setup) -> None:
-    await env.authorizations.check(BLOB, NODE_CREDENTIALS)
-    env.now += 301
-    env.origin.answer = denied(403)
-    with pytest.raises(Denied):
-        await env.authorizations.check(BLOB, NODE_CREDENTIALS)
-    env.now += 11
-    env.origin.answer = DOWN
-    with pytest.raises(Unavailable):
-        await env.authorizations.check(BLOB, NODE_CREDENTIALS)
+    assert len(env.methods) == 1
+    env.fail(None, after_s=10)
+    assert await env.check() == "fresh"
 
 
 async def test_outages_and_rate_limits_are_not_cached(env: Setup) -> None:
-    for failure in (DOWN, denied(429), denied(416)):
-        env.origin.answer = failure
-        with pytest.raises(type(failure)):
-            await env.authorizations.check(BLOB, NODE_CREDENTIALS)
-    env.origin.answer = BlobPermission(size=4)
-    assert await env.authorizations.check(BLOB, NODE_CREDENTIALS) == BlobPermission(size=4)
+    for error, expected in (
+        (DOWN, "down"),
+        (denied(429), 429),
+        (denied(416), 416),
+        (None, "fresh"),
+    ):
+        env.fail(error)
+        assert await env.check() == expected
 
 
-async def test_a_successful_download_caches_a_permission_and_preserves_the_size(
-    env: Setup,
+@pytest.mark.parametrize(("error", "after"), [(DOWN, "down"), (denied(429), 429)])
+async def test_a_stale_permission_is_used_during_an_outage_up_to_the_limit(
+    env: Setup, error: EagleError, after: object
 ) -> None:
-    env.authorizations.put_allowed(BLOB, ClientCredentials("Bearer a"), size=7)
-    env.authorizations.put_allowed(BLOB, ClientCredentials("Bearer a"))
-    assert await env.authorizations.check(BLOB, ClientCredentials("Bearer a")) == BlobPermission(
-        size=7
-    )
-    assert env.origin.asked == []
+    await env.check()
+    env.fail(error, after_s=301)
+    stale = BlobPermission(size=4, age_s=301.0, stale=True, rate_limited=after == 429)
+    assert await env.cache.check(BLOB, ALICE) == stale
+    env.now += LIMIT_S - 301
+    assert await env.check() == after
+
+
+@pytest.mark.parametrize("owner", [ALICE, NODE_CREDENTIALS, ANONYMOUS])
+@pytest.mark.parametrize("has_login", [True, False])
+async def test_a_stale_permission_applies_to_other_credentials_only_if_it_is_anonymous(
+    env: Setup, owner: Credentials, has_login: bool
+) -> None:
+    env.has_login = has_login
+    await env.check(owner)
+    env.fail(DOWN, after_s=301)
+    is_public = owner == ANONYMOUS or (owner == NODE_CREDENTIALS and not has_login)
+    for reader in (ALICE, BOB, NODE_CREDENTIALS, ANONYMOUS):
+        assert await env.check(reader) == ("stale" if is_public or reader == owner else "down")
+
+
+async def test_a_forwarded_permission_retains_its_age(env: Setup) -> None:
+    env.permission = BlobPermission(size=4, age_s=299.0)
+    assert (await env.cache.check(BLOB, ALICE)).age_s == 299.0
+    env.now += 2
+    await env.check()
+    assert len(env.methods) == 2
+
+
+@pytest.mark.parametrize(("age_s", "stale"), [(299.0, False), (3000.0, True)])
+async def test_a_download_through_another_node_does_not_renew_the_permission(
+    env: Setup, age_s: float, stale: bool
+) -> None:
+    env.cache.put_allowed(BLOB, ALICE, age_s=age_s)
+    env.fail(DOWN)
+    assert await env.cache.check(BLOB, ALICE) == BlobPermission(size=None, age_s=age_s, stale=stale)
+    env.now += LIMIT_S - age_s
+    assert await env.check() == "down"
+
+
+async def test_a_download_caches_a_permission_and_preserves_the_size(env: Setup) -> None:
+    env.cache.put_allowed(BLOB, ALICE, size=7)
+    env.cache.put_allowed(BLOB, ALICE)
+    assert await env.cache.check(BLOB, ALICE) == BlobPermission(size=7)
+    assert env.methods == []
+
+
+@pytest.mark.parametrize(("status", "sibling"), [(404, "stale"), (401, "down"), (403, "down")])
+async def test_a_denial_revokes_the_blobs_or_the_whole_repositorys_permissions(
+    env: Setup, status: int, sibling: str
+) -> None:
+    await asyncio.gather(env.check(), env.check(ALICE, SIBLING))
+    env.fail(denied(status), after_s=301)
+    assert await env.check() == status
+    env.fail(DOWN, after_s=11)
+    assert (await env.check(), await env.check(ALICE, SIBLING)) == ("down", sibling)
 
 
 async def test_concurrent_checks_share_one_request(env: Setup) -> None:
-    env.origin.open.clear()
-    async with asyncio.TaskGroup() as group:
-        checks = [
-            group.create_task(env.authorizations.check(BLOB, NODE_CREDENTIALS)) for _ in range(5)
-        ]
-        await env.origin.reached.wait()
-        env.origin.open.set()
-    assert {check.result() for check in checks} == {BlobPermission(size=4)}
-    assert len(env.origin.asked) == 1
+    assert await asyncio.gather(*(env.check() for _ in range(5))) == ["fresh"] * 5
+    assert len(env.methods) == 1
 
 
 async def test_the_least_recently_used_decision_is_evicted(env: Setup) -> None:
-    await env.authorizations.check(BLOB, NODE_CREDENTIALS)
-    for number in range(7):
-        await env.authorizations.check(BLOB, ClientCredentials(f"Bearer {number}"))
-    await env.authorizations.check(BLOB, NODE_CREDENTIALS)
-    await env.authorizations.check(BLOB, ClientCredentials("Bearer new"))
-    asked = len(env.origin.asked)
-    await env.authorizations.check(BLOB, NODE_CREDENTIALS)
-    assert len(env.origin.asked) == asked
-    await env.authorizations.check(BLOB, ClientCredentials("Bearer 0"))
-    assert len(env.origin.asked) == asked + 1
+    others = [ClientCredentials(f"Bearer {number}") for number in range(7)]
+    for reader in (ALICE, *others, ALICE, BOB):
+        await env.check(reader)
+    env.fail(DOWN)
+    assert (await env.check(ALICE), await env.check(others[0])) == ("fresh", "down")
 
 
-def test_keys_are_salted(env: Setup) -> None:
+def test_keys_are_salted() -> None:
     """A memory dump cannot be compared with known tokens."""
-    other, reader = AuthorizationMemory(1, 1, 1), ClientCredentials("Bearer a")
-    assert env.memory.key(BLOB, reader) != other.key(BLOB, reader)
-    assert env.memory.key(BLOB, reader).find(b"Bearer") == -1
+    one, other = (AuthorizationMemory(1, 1, 1).key(BLOB, TOKEN) for _ in range(2))
+    assert one != other
+    assert b"Bearer" not in one
 
 
-async def test_a_denied_repository_revokes_all_of_its_permissions(env: Setup) -> None:
-    """A 404 applies only to one blob."""
-    others = [replace(BLOB, digest=digest_of(bytes([n]))) for n in range(2)]
-    for blob in (BLOB, *others):
-        await env.authorizations.check(blob, ClientCredentials("Basic a"))
-    for status, still in ((404, True), (403, False)):
-        env.now += 301
-        env.origin.answer = denied(status)
-        with pytest.raises(Denied):
-            await env.authorizations.check(BLOB, ClientCredentials("Basic a"))
-        env.origin.answer = DOWN
-        for blob in others:
-            if still:
-                assert (await env.authorizations.check(blob, ClientCredentials("Basic a"))).stale
-            else:
-                with pytest.raises(Unavailable):
-                    await env.authorizations.check(blob, ClientCredentials("Basic a"))
+def stored(size: int | None, age_s: float = 0.0) -> BlobPermission:
+    return BlobPermission(size=size, age_s=age_s, stale=True)
+
+
+@pytest.mark.parametrize("reader", [NODE_CREDENTIALS, ANONYMOUS, PASSWORD, TOKEN])
+async def test_a_permission_survives_a_restart_with_its_age(
+    env: Setup, reader: Credentials
+) -> None:
+    """It applies to the same credentials, repository and blob, until the limit."""
+    async with env.store() as store:
+        store.allowed(BLOB, reader, 7)
+        assert await store.get(BLOB, reader) == stored(7)
+    env.now += LIMIT_S - 1
+    others: set[Credentials] = {NODE_CREDENTIALS, ANONYMOUS, PASSWORD, TOKEN, BOB}
+    async with env.store() as store:
+        assert await store.get(BLOB, BOB, reader) == stored(7, LIMIT_S - 1)
+        assert await store.get(ELSEWHERE, reader) is None
+        assert await store.get(BLOB, *(others - {reader})) is None
+        env.now += 1
+        assert await store.get(BLOB, reader) is None
+
+
+async def test_a_stored_permission_for_a_signed_url_needs_the_same_signature(env: Setup) -> None:
+    async with env.store() as store:
+        store.allowed(SIGNED, ANONYMOUS, 7)
+        known = [await store.get(blob, ANONYMOUS) for blob in (SIGNED, SIGNED_ANEW, UNSIGNED)]
+    assert known == [stored(7), None, None]
+
+
+async def test_a_stored_permission_is_revoked_until_it_is_allowed_again(env: Setup) -> None:
+    async with env.store() as store:
+        store.allowed(BLOB, PASSWORD, 7)
+        store.revoke(BLOB, PASSWORD)
+        assert await store.get(BLOB, PASSWORD) is None
+    async with env.store() as store:
+        assert await store.get(BLOB, PASSWORD) is None
+        for size in (7, None):
+            store.allowed(BLOB, PASSWORD, size)
+            assert await store.get(BLOB, PASSWORD) == stored(7)
+            env.now += 100
+
+
+@pytest.mark.parametrize(("back_s", "known"), [(0, stored(None)), (1, None)])
+async def test_a_permission_from_the_future_is_valid_within_the_slack(
+    env: Setup, back_s: float, known: BlobPermission | None
+) -> None:
+    async with env.store() as store:
+        store.allowed(BLOB, ANONYMOUS)
+    env.now -= CLOCK_SLACK_S + back_s
+    async with env.store() as store:
+        assert await store.get(BLOB, ANONYMOUS) == known
+
+
+async def test_the_files_contain_no_secrets_or_names(env: Setup) -> None:
+    """Only the owner can read the key, and the rows are useless without it."""
+    async with env.store() as store:
+        for reader in (PASSWORD, TOKEN):
+            store.allowed(BLOB, reader)
+    content = b"".join(path.read_bytes() for path in env.directory.iterdir())
+    for secret in (PASSWORD.authorization[6:], "marked-token", "team/app", BLOB.digest[7:]):
+        assert secret.encode() not in content
+    key = env.directory / "rights.key"
+    assert key.stat().st_mode & 0o777 == 0o600
+    key.write_bytes(b"damaged")
+    async with env.store() as store:
+        assert await store.get(BLOB, PASSWORD, TOKEN) is None
+
+
+async def test_stored_permissions_are_used_only_during_an_outage(env: Setup) -> None:
+    for error, expected in ((None, "fresh"), (DOWN, "stale"), (denied(403), 403), (DOWN, "down")):
+        async with env.store() as store:
+            env.restart(store)
+            env.fail(error)
+            assert await env.check(PASSWORD) == expected
+            assert error is not DOWN or await env.check(BOB) == "down"
+
+
+async def test_a_repository_denial_survives_a_restart(env: Setup) -> None:
+    async with env.store() as store:
+        for reader in (PASSWORD, TOKEN):
+            store.allowed(BLOB, reader)
+            store.allowed(SIBLING, reader)
+        env.now += 1
+        store.revoke(BLOB, PASSWORD, 401)
+    async with env.store() as store:
+        assert await store.get(SIBLING, PASSWORD) is None
+        assert await store.get(SIBLING, TOKEN) is not None
+        store.allowed(SIBLING, PASSWORD)
+        assert await store.get(SIBLING, PASSWORD) is not None
+        assert await store.get(BLOB, PASSWORD) is None

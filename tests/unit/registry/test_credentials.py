@@ -6,12 +6,14 @@ import base64
 import json
 import logging
 import os
-import textwrap
-from collections.abc import Iterator
+from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from eagle_node.common.errors import Unavailable
 from eagle_node.common.net import Address
@@ -26,64 +28,57 @@ from eagle_node.registry.credentials import (
     SeederTrust,
     basic,
     parse_docker_config,
+    parse_helper_reply,
+)
+
+Install = Callable[[str], None]
+KEYS = st.sampled_from(["auths", "credHelpers", "credsStore", "auth", "a.test", "username"])
+TREES = st.recursive(
+    st.none() | st.booleans() | st.integers() | st.text(),
+    lambda inner: st.lists(inner) | st.dictionaries(KEYS, inner),
+    max_leaves=12,
 )
 
 
-def encoded(text: str) -> str:
-    """Base64, as the file has it."""
-    return base64.b64encode(text.encode()).decode()
+def auth(text: str) -> dict[str, str]:
+    return {"auth": base64.b64encode(text.encode()).decode()}
+
+
+def write(path: Path, text: str = "", **tree: Any) -> None:
+    """Replace the configuration by renaming, as docker does."""
+    path.with_suffix(".new").write_text(text or json.dumps(tree))
+    path.with_suffix(".new").rename(path)
 
 
 @pytest.fixture
 def config(tmp_path: Path) -> Path:
-    """Where the file is, once somebody writes it."""
     return tmp_path / "config.json"
 
 
 @pytest.fixture
-def helpers(tmp_path: Path) -> Iterator[Path]:
-    """A directory on PATH for credential helpers."""
-    directory, path = tmp_path / "bin", os.environ["PATH"]
-    directory.mkdir()
-    os.environ["PATH"] = f"{directory}:{path}"
-    yield directory
-    os.environ["PATH"] = path
+def helper(config: Path, monkeypatch: pytest.MonkeyPatch) -> Install:
+    """Installs a shell script as the credential helper ``test``, and configures it."""
+    monkeypatch.setenv("PATH", str(config.parent), prepend=os.pathsep)
+    write(config, credsStore="test")
+    program = config.with_name("docker-credential-test")
 
+    def install(script: str) -> None:
+        program.write_text(f"#!/bin/sh\n{script}")
+        program.chmod(0o755)
 
-def install(directory: Path, name: str, script: str) -> None:
-    """Write an executable shell script."""
-    program = directory / name
-    program.write_text("#!/bin/sh\n" + textwrap.dedent(script))
-    program.chmod(0o755)
-
-
-def write(path: Path, **tree: Any) -> None:
-    """Write the configuration in place of the old one, as docker does."""
-    replace(path, json.dumps(tree))
-
-
-def replace(path: Path, text: str) -> None:
-    """Write ``text`` to a new file and move it into place."""
-    fresh = path.with_suffix(".new")
-    fresh.write_text(text)
-    fresh.rename(path)
-
-
-def forget(path: Path) -> None:
-    """Remove the file."""
-    path.unlink()
+    return install
 
 
 def test_each_form_of_credential_is_read() -> None:
     """``auth``, plain user and password, identity token; entries without any are none."""
     tree = {
         "auths": {
-            "a.test": {"auth": encoded("user:pass:word")},
+            "a.test": auth("user:pass:word"),
             "https://b.test/v2/": {"username": "user", "password": "päss"},
-            "c.test:5000": {"auth": encoded("x:y"), "identitytoken": "token"},
+            "c.test:5000": auth("x:y") | {"identitytoken": "token"},
             "d.test": {},
-            "https://index.docker.io/v1/": {"auth": encoded("hub:secret")},
-            "e.test/only/one/repository": {"auth": encoded("x:y")},
+            "https://index.docker.io/v1/": auth("hub:secret"),
+            "e.test/only/one/repository": auth("x:y"),
         }
     }
     assert parse_docker_config(json.dumps(tree)).logins == {
@@ -107,7 +102,7 @@ def test_each_form_of_credential_is_read() -> None:
 def test_an_asterisk_stands_for_a_label(registry: str, user: str | None) -> None:
     """As in Kubernetes' pull secrets; a registry's own entry goes first."""
     users = {"*.corp.test": "any", "a.corp.test": "one", "*.corp.test:5000": "port"}
-    auths = {key: {"auth": encoded(f"{name}:x")} for key, name in users.items()}
+    auths = {key: auth(f"{name}:x") for key, name in users.items()}
     found = parse_docker_config(json.dumps({"auths": auths})).login(registry)
     assert found == (None if user is None else basic(user, "x"))
 
@@ -116,7 +111,7 @@ async def test_an_entry_with_a_repository_path_is_reported_as_unused(
     config: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """podman keeps such entries; here they would leave a 401 without a reason."""
-    write(config, auths={"a.test/team": {"auth": encoded("user:secret")}})
+    write(config, auths={"a.test/team": auth("user:secret")})
     assert await DockerCredentials(config).get("a.test") is None
     assert "a.test/team is not used" in caplog.text
     assert "secret" not in caplog.text
@@ -124,7 +119,7 @@ async def test_an_entry_with_a_repository_path_is_reported_as_unused(
 
 def test_repr_and_errors_contain_no_secrets() -> None:
     assert "secret" not in repr(RegistryLogin(identity_token="secret"))
-    assert encoded("user:secret") not in repr(basic("user", "secret"))
+    assert auth("user:secret")["auth"] not in repr(basic("user", "secret"))
     with pytest.raises(ValueError, match=r"a\.test") as caught:
         parse_docker_config('{"auths": {"a.test": {"auth": "no base64, a secret"}}}')
     assert "secret" not in str(caught.value)
@@ -152,11 +147,18 @@ def test_a_login_is_either_basic_or_an_identity_token() -> None:
 async def test_a_malformed_file_is_named(config: Path, text: str) -> None:
     """Asking anonymously instead would hide the mistake; it is read again once it changes."""
     credentials = DockerCredentials(config)
-    replace(config, text)
+    write(config, text)
     with pytest.raises(Unavailable, match=r"malformed credentials file .*config\.json"):
         await credentials.get("a.test")
     write(config, auths={})
     assert await credentials.get("a.test") is None
+
+
+@given(st.text() | TREES.map(json.dumps))
+def test_any_text_is_parsed_or_a_value_error(text: str) -> None:
+    for parse in (parse_docker_config, parse_helper_reply):
+        with suppress(ValueError):
+            parse(text)
 
 
 async def test_a_missing_file_means_no_login(config: Path) -> None:
@@ -167,57 +169,39 @@ async def test_a_missing_file_means_no_login(config: Path) -> None:
 async def test_the_file_is_reloaded_when_it_changes(config: Path) -> None:
     credentials = DockerCredentials(config)
     for password in ("one", "two"):
-        write(config, auths={"a.test": {"auth": encoded(f"user:{password}")}})
+        write(config, auths={"a.test": auth(f"user:{password}")})
         assert await credentials.get("a.test") == basic("user", password)
-    forget(config)
+    os.remove(config)
     assert await credentials.get("a.test") is None
 
 
 async def test_an_unreadable_file_is_an_error(tmp_path: Path) -> None:
-    """A directory, say: the message gives the reason."""
     with pytest.raises(Unavailable, match="Is a directory"):
         await DockerCredentials(tmp_path).get("a.test")
 
 
-async def test_a_helper_gets_the_server_and_gives_the_credential(
-    config: Path, helpers: Path
-) -> None:
+async def test_a_helper_gets_the_server_and_gives_the_login(config: Path, helper: Install) -> None:
     """The protocol of docker-credential-helpers; Docker Hub goes by its legacy name."""
-    install(
-        helpers,
-        "docker-credential-test",
-        """
-        [ "$1" = get ] || exit 3
-        printf '{"ServerURL": "", "Username": "user", "Secret": "for %s"}' "$(cat)"
-        """,
-    )
-    write(config, credsStore="test")
+    helper("""[ "$1" = get ] && printf '{"Username": "user", "Secret": "for %s"}' "$(cat)" """)
     credentials = DockerCredentials(config)
     assert await credentials.get("a.test:5000") == basic("user", "for a.test:5000")
     assert await credentials.get("docker.io") == basic("user", "for https://index.docker.io/v1/")
 
 
-async def test_a_registrys_own_helper_comes_before_the_store(config: Path, helpers: Path) -> None:
+async def test_a_registrys_own_helper_comes_before_the_store(config: Path, helper: Install) -> None:
     """And its ``<token>`` user marks an identity token."""
-    install(
-        helpers,
-        "docker-credential-own",
-        """printf '{"Username": "<token>", "Secret": "refresh"}'""",
-    )
-    write(config, credHelpers={"a.test": "own"}, credsStore="missing")
+    helper("""printf '{"Username": "<token>", "Secret": "refresh"}'""")
+    write(config, credHelpers={"a.test": "test"}, credsStore="missing")
     credentials = DockerCredentials(config)
     assert await credentials.get("a.test") == RegistryLogin(identity_token="refresh")
     with pytest.raises(Unavailable, match="cannot run docker-credential-missing"):
         await credentials.get("b.test")
+    assert await credentials.effective("b.test", NODE_CREDENTIALS) == NODE_CREDENTIALS
 
 
-async def test_the_file_is_used_if_the_helper_has_no_login(config: Path, helpers: Path) -> None:
-    install(
-        helpers,
-        "docker-credential-test",
-        "echo 'credentials not found in native keychain'; exit 1",
-    )
-    write(config, credsStore="test", auths={"a.test": {"auth": encoded("user:file")}})
+async def test_the_file_is_used_if_the_helper_has_no_login(config: Path, helper: Install) -> None:
+    helper("echo 'credentials not found in native keychain'; exit 1")
+    write(config, credsStore="test", auths={"a.test": auth("user:file")})
     credentials = DockerCredentials(config)
     assert await credentials.get("a.test") == basic("user", "file")
     assert await credentials.get("b.test") is None
@@ -232,27 +216,18 @@ async def test_the_file_is_used_if_the_helper_has_no_login(config: Path, helpers
     ],
 )
 async def test_a_helper_that_fails_is_named_and_its_output_is_not_shown(
-    config: Path, helpers: Path, script: str, reason: str
+    config: Path, helper: Install, script: str, reason: str
 ) -> None:
     """It may have printed a secret; one that hangs is killed."""
-    install(helpers, "docker-credential-test", script)
-    write(config, credsStore="test")
+    helper(script)
     with pytest.raises(Unavailable, match=reason) as caught:
         await DockerCredentials(config, helper_timeout_s=0.3).get("a.test")
     assert "secret" not in str(caught.value)
 
 
-async def test_a_helpers_answer_is_reused_for_a_while(config: Path, helpers: Path) -> None:
+async def test_a_helpers_answer_is_reused_for_a_while(config: Path, helper: Install) -> None:
     """One process per minute and registry, unless the file changes."""
-    install(
-        helpers,
-        "docker-credential-test",
-        f"""
-        echo >> {helpers}/runs
-        printf '{{"Username": "user", "Secret": "%s"}}' "$(wc -l < {helpers}/runs)"
-        """,
-    )
-    write(config, credsStore="test")
+    helper("""echo >> $0.runs; printf '{"Username": "user", "Secret": "%s"}' $(wc -l < $0.runs)""")
     now = 0.0
     credentials = DockerCredentials(config, clock=lambda: now)
     assert await credentials.get("a.test") == await credentials.get("a.test") == basic("user", "1")
@@ -262,7 +237,7 @@ async def test_a_helpers_answer_is_reused_for_a_while(config: Path, helpers: Pat
     assert await credentials.get("a.test") == basic("user", "3")
 
 
-def test_a_missing_file_and_its_return_are_logged_once(
+def test_problems_with_the_file_are_logged_at_the_start_and_a_missing_one_once(
     config: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO)
@@ -274,13 +249,8 @@ def test_a_missing_file_and_its_return_are_logged_once(
     write(config, auths={})
     credentials.check_config()
     assert caplog.messages[1:] == [f"{config} (--docker-config) exists now"]
-
-
-def test_a_malformed_file_is_logged_at_the_start(
-    config: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    config.write_text("{")
-    DockerCredentials(config).check_config()
+    write(config, "{")
+    credentials.check_config()
     assert "malformed credentials file" in caplog.text
 
 
@@ -288,19 +258,23 @@ HERE, THERE = Address("127.0.0.1", 1), Address("192.0.2.1", 1)
 OWN = basic("node", "own")
 
 
-def forwarding(own: RegistryLogin | None = None, *, sealed: bool = False) -> CredentialForwarding:
+def forwarding(
+    own: RegistryLogin | None = None, *, encrypted: bool = False
+) -> CredentialForwarding:
     """The forwarding of a node with this login and two configured seeders."""
 
     async def credential(registry: str) -> RegistryLogin | None:
         assert registry == "r.test"
         return own
 
-    return CredentialForwarding(credential, SeederTrust(is_encrypted=sealed, named=(HERE, THERE)))
+    return CredentialForwarding(
+        credential, SeederTrust(is_encrypted=encrypted, named=(HERE, THERE))
+    )
 
 
-@pytest.mark.parametrize(("sealed", "node"), [(True, THERE), (False, HERE)])
+@pytest.mark.parametrize(("encrypted", "node"), [(True, THERE), (False, HERE)])
 async def test_credentials_are_forwarded_over_protected_connections(
-    sealed: bool, node: Address
+    encrypted: bool, node: Address
 ) -> None:
     """They are the client's, or else the node's login."""
     for own, shown, expected in (
@@ -308,7 +282,7 @@ async def test_credentials_are_forwarded_over_protected_connections(
         (OWN, NODE_CREDENTIALS, ClientCredentials(OWN.authorization)),
         (OWN, ClientCredentials("Bearer x"), ClientCredentials("Bearer x")),
     ):
-        ours = forwarding(own, sealed=sealed)
+        ours = forwarding(own, encrypted=encrypted)
         reader = await ours.forwardable("r.test", shown)
         assert ours.for_node(reader, node) == expected
         assert not ours.would_hide(reader, node)
@@ -317,7 +291,6 @@ async def test_credentials_are_forwarded_over_protected_connections(
 async def test_credentials_are_not_forwarded_in_clear_text_and_this_is_logged_once(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    caplog.set_level(logging.WARNING)
     nobody = forwarding()
     for nothing in (NODE_CREDENTIALS, ANONYMOUS):
         assert not nobody.would_hide(await nobody.forwardable("r.test", nothing), THERE)
@@ -337,12 +310,12 @@ def test_a_signed_url_is_a_credential() -> None:
     trust = forwarding().trust
     assert [trust.may_see_url(each, signed) for each in (HERE, THERE)] == [True, False]
     assert trust.may_see_url(THERE, "/a?version=2")
-    assert forwarding(sealed=True).trust.may_see_url(THERE, signed)
+    assert forwarding(encrypted=True).trust.may_see_url(THERE, signed)
 
 
 async def test_an_identity_token_goes_to_no_other_node() -> None:
-    for sealed in (True, False):
-        ours = forwarding(RegistryLogin(identity_token="refresh"), sealed=sealed)
+    for encrypted in (True, False):
+        ours = forwarding(RegistryLogin(identity_token="refresh"), encrypted=encrypted)
         reader = await ours.forwardable("r.test", NODE_CREDENTIALS)
         assert ours.for_node(reader, HERE) == ANONYMOUS
         assert ours.would_hide(reader, HERE)
@@ -354,6 +327,6 @@ def test_without_a_key_a_seeder_from_the_gossip_is_untrusted_even_on_loopback() 
     reported = (own, HERE, THERE, gossip)
     assert [each for each in reported if trust.may_see_credentials(each)] == [own, HERE]
     assert [each for each in reported if trust.may_authorize(each)] == [own, HERE, THERE]
-    sealed = SeederTrust(is_encrypted=True)
-    assert all(map(sealed.may_see_credentials, reported))
-    assert all(map(sealed.may_authorize, reported))
+    encrypted = SeederTrust(is_encrypted=True)
+    assert all(map(encrypted.may_see_credentials, reported))
+    assert all(map(encrypted.may_authorize, reported))

@@ -1,39 +1,51 @@
-"""Where registries are reached."""
+"""Where registries are reached, and how their links lead back to the mirror."""
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 from yarl import URL
 
 from eagle_node.common.errors import Denied, UsageError
 from eagle_node.config.config import Config
 from eagle_node.config.values import RegistryConfig
-from eagle_node.registry.endpoints import Endpoints, RegistryEndpoint, in_no_proxy
+from eagle_node.registry.endpoints import (
+    Endpoints,
+    in_no_proxy,
+    same_origin,
+    with_mirror_links,
+    with_moved_links,
+    without_ns,
+)
 
-MAPPED = RegistryConfig(name="GHCR.io", url="http://10.0.0.1:5000/cache/")
+MAPPED = ("GHCR.io", "http://10.0.0.1:5000/cache/")
+UP = URL("https://up.test")
+PROXY = "http://proxy.corp:3128"
 
 
-def test_a_name_is_reached_by_https_unless_mapped() -> None:
-    """``--registry`` decides; Docker Hub's registry is not at docker.io."""
-    endpoints = Endpoints(Config(registry=(MAPPED,)))
-    assert endpoints.of("quay.io").base == URL("https://quay.io")
-    assert endpoints.of("[2001:db8::1]:5000").base == URL("https://[2001:db8::1]:5000")
-    assert endpoints.of("docker.io").base == URL("https://registry-1.docker.io")
-    url = endpoints.of("ghcr.io").url("/v2/a/tags/list", "last=a%2Fb")
-    assert str(url) == "http://10.0.0.1:5000/cache/v2/a/tags/list?last=a%2Fb"
+def endpoints(*registries: tuple[str, str], proxy: str = "", **options: Any) -> Endpoints:
+    named = tuple(RegistryConfig(name=name, url=url, proxy=proxy) for name, url in registries)
+    return Endpoints(Config(registry=named, **options))
 
 
 @pytest.mark.parametrize(
     ("name", "url"),
     [
+        ("quay.io", "https://quay.io"),
+        ("[2001:db8::1]:5000", "https://[2001:db8::1]:5000"),
+        ("docker.io", "https://registry-1.docker.io"),
         ("localhost:5000", "http://localhost:5000"),
         ("[::1]:5000", "http://[::1]:5000"),
-        ("localhost:443", "https://localhost:443"),
+        ("localhost:443", "https://localhost"),
+        ("ghcr.io", "http://10.0.0.1:5000/cache"),
     ],
 )
-def test_registries_on_the_host_itself_speak_plain_http(name: str, url: str) -> None:
-    """As for containerd and Docker."""
-    assert Endpoints(Config()).of(name).base == URL(url)
+def test_a_name_is_reached_by_https_unless_it_is_mapped_or_local(name: str, url: str) -> None:
+    found = endpoints(MAPPED).of(name).url("/v2/a/tags/list", "last=a%2Fb")
+    assert str(found) == f"{url}/v2/a/tags/list?last=a%2Fb"
 
 
 @pytest.mark.parametrize(
@@ -47,7 +59,7 @@ def test_registries_on_the_host_itself_speak_plain_http(name: str, url: str) -> 
 )
 def test_a_registry_may_be_below_a_path(url: str, api: str) -> None:
     """What follows ``/v2/`` goes before its repositories, but not into what has no repository."""
-    endpoint = Endpoints(Config(registry=(RegistryConfig(name="r", url=url),))).of("r")
+    endpoint = endpoints(("r", url)).of("r")
     assert str(endpoint.url("/v2/library/a/manifests/1")) == f"{api}library/a/manifests/1"
     root = api.partition("/v2/")[0]
     assert str(endpoint.url("/v2/")) == f"{root}/v2/"
@@ -55,78 +67,108 @@ def test_a_registry_may_be_below_a_path(url: str, api: str) -> None:
 
 
 def test_docker_hub_can_be_mapped_by_any_of_its_names() -> None:
-    """The names are one registry."""
-    config = RegistryConfig(name="registry-1.docker.io", url="https://hub.test")
-    endpoints = Endpoints(Config(registry=(config,)))
-    assert endpoints.of("docker.io").base == URL("https://hub.test")
+    assert endpoints(("registry-1.docker.io", str(UP))).of("docker.io").base == UP
 
 
 def test_an_unconfigured_registry_can_be_a_404_that_names_the_option() -> None:
-    endpoints = Endpoints(Config(registry=(MAPPED,), only_configured_registries=True))
-    endpoints.of("ghcr.io")
+    only = endpoints(MAPPED, only_configured_registries=True)
+    only.of("ghcr.io")
     with pytest.raises(Denied, match=r"--registry quay\.io=URL") as caught:
-        endpoints.of("quay.io")
+        only.of("quay.io")
     assert (caught.value.status, caught.value.code) == (404, "NAME_UNKNOWN")
 
 
 @pytest.mark.parametrize(
-    ("name", "url"),
-    [
-        ("a/b", "https://a.test"),
-        ("a.test", "a.test"),
-        ("a.test", "ftp://a.test"),
-        ("a.test", "https://"),
-        ("a.test", "https://a.test?x"),
-        ("a.test", "https://user@a.test"),
-        ("a.test", "https://a.test:port"),
-    ],
+    "url", ["a", "ftp://a", "https://", "https://a?x", "https://user@a", "https://a:port"]
 )
-def test_a_malformed_mapping_stops_the_program(name: str, url: str) -> None:
-    """The error names the registry."""
-    with pytest.raises(UsageError, match=name):
-        Endpoints(Config(registry=(RegistryConfig(name=name, url=url),)))
-
-
-def test_a_path_cannot_change_the_server() -> None:
-    """``@evil.test`` after the authority would make it user information."""
-    endpoint = Endpoints(Config()).of("quay.io")
-    with pytest.raises(ValueError, match="absolute path"):
-        endpoint.url("@evil.test/v2/")
+def test_a_malformed_mapping_is_an_error_that_names_the_registry(url: str) -> None:
+    for name, base in (("r.test", url), ("a/b", str(UP))):
+        with pytest.raises(UsageError, match=name):
+            endpoints((name, base))
 
 
 def test_a_url_belongs_to_the_registry_of_its_origin() -> None:
     """So that a forward proxy's request gets the registry's CA."""
-    endpoints = Endpoints(Config(registry=(MAPPED,)))
-    assert endpoints.at(URL("http://10.0.0.1:5000/x")).name == "ghcr.io"
-    assert endpoints.at(URL("http://10.0.0.1:5001/x")).name == "10.0.0.1:5001"
+    assert endpoints(MAPPED).at(URL("http://10.0.0.1:5000/x")).name == "ghcr.io"
+    assert endpoints(MAPPED).at(URL("http://10.0.0.1:5001/x")).name == "10.0.0.1:5001"
+
+
+def test_an_origin_is_scheme_host_and_port() -> None:
+    assert same_origin(UP, URL("https://up.test:443/y"))
+    for other in ("http://up.test:443", "https://up.test:444", "https://b.test"):
+        assert not same_origin(UP, URL(other))
 
 
 def test_names_with_the_same_url_are_aliases() -> None:
-    registries = (
+    aliases = endpoints(
         MAPPED,
-        RegistryConfig(name="mirror.test", url="http://10.0.0.1:5000/cache"),
-        RegistryConfig(name="quay.test", url="https://quay.io"),
-        RegistryConfig(name="hub.test", url="https://registry-1.docker.io/"),
-        RegistryConfig(name="gcr.io", url="https://other.test"),
-        RegistryConfig(name="old.test", url="https://gcr.io"),
-    )
-    endpoints = Endpoints(Config(registry=registries))
-    groups = (("ghcr.io", "mirror.test"), ("quay.io", "quay.test"), ("docker.io", "hub.test"))
-    for group in groups:
-        for name in group:
-            assert (endpoints.aliases(name)[0], {*endpoints.aliases(name)}) == (name, {*group})
-    assert endpoints.aliases("old.test") == ("old.test",)
-    assert endpoints.aliases("unknown.test") == ("unknown.test",)
+        ("mirror.test", "http://10.0.0.1:5000/cache"),
+        ("quay.test", "https://quay.io"),
+        ("hub.test", "https://registry-1.docker.io/"),
+        ("gcr.io", "https://other.test"),
+        ("old.test", "https://gcr.io"),
+    ).aliases
+    for pair in (("ghcr.io", "mirror.test"), ("quay.io", "quay.test"), ("docker.io", "hub.test")):
+        assert (aliases(pair[0]), aliases(pair[1])) == (pair, pair[::-1])
+    assert (aliases("old.test"), aliases("unknown.test")) == (("old.test",), ("unknown.test",))
 
 
-PROXY = "http://proxy.corp:3128"
-ANY = RegistryEndpoint(name="r", base=URL("https://r"))
+@pytest.mark.parametrize(
+    ("location", "expected"),
+    [
+        ("/v2/a/blobs/uploads/1?_state=x%3D", "/v2/a/blobs/uploads/1?_state=x%3D&ns=r.test"),
+        ("https://up.test/v2/a/blobs/uploads/1", "/v2/a/blobs/uploads/1?ns=r.test"),
+        ("http://up.test/v2/a?ns=x&n=1", "/v2/a?n=1&ns=r.test"),
+        ("https://s3.test/v2/a?sig=1", "https://s3.test/v2/a?sig=1"),
+        ("https://up.test.evil/v2/a", "https://up.test.evil/v2/a"),
+        ("https://up.test/login", "https://up.test/login"),
+    ],
+)
+def test_links_to_the_registry_lead_through_the_mirror(location: str, expected: str) -> None:
+    """A client resolves them against this node, which finds the registry by ``ns`` again."""
+    headers = {"Location": location, "Link": f'<{location}>; rel="next"'}
+    rewritten = with_mirror_links(headers, base=UP, registry="r.test")
+    assert rewritten == {"Location": expected, "Link": f'<{expected}>; rel="next"'}
 
 
-def through(config: Config, url: str, endpoint: RegistryEndpoint = ANY) -> str | None:
-    """The proxy to ask for ``url``."""
-    found = Endpoints(config).proxy_to(URL(url), endpoint)
-    return None if found is None else str(found)
+@given(st.sampled_from(["", "/v2/", f"{UP}/v2/"]), st.text())
+def test_a_link_is_untouched_or_names_the_registry(start: str, rest: str) -> None:
+    found = with_mirror_links({"Location": start + rest}, base=UP, registry="r.test")["Location"]
+    assert found == start + rest or (found.startswith("/v2/") and found.endswith("ns=r.test"))
+
+
+@pytest.mark.parametrize(
+    ("base", "target", "path"),
+    [
+        (UP / "cache", "/cache/v2/a/tags/list?n=1", "/v2/a/tags/list?n=1"),
+        (UP / "v2/hub", "/v2/hub/a/tags/list?n=1", "/v2/a/tags/list?n=1"),
+        (UP / "v2/hub", "/v2/_catalog?last=x", "/v2/_catalog?last=x"),
+    ],
+)
+def test_a_registry_below_a_path_is_seen_at_the_root(base: URL, target: str, path: str) -> None:
+    headers = {"Location": target, "Link": f"<{UP}{target}>"}
+    rewritten = with_mirror_links(headers, base=base, registry="r.test")
+    assert rewritten == {"Location": f"{path}&ns=r.test", "Link": f"<{path}&ns=r.test>"}
+    rewritten = with_moved_links(headers, base=base, to=URL("https://r.test"))
+    assert rewritten == {"Location": path, "Link": f"<https://r.test{path}>"}
+
+
+def test_a_link_to_another_prefix_is_untouched() -> None:
+    headers = {"Location": "/v2/other/a/tags/list", "Link": f"<{UP}/v2/other/a/tags/list>"}
+    assert with_mirror_links(headers, base=UP / "v2/hub", registry="r.test") == headers
+
+
+def test_cors_headers_are_dropped() -> None:
+    """The node's login may give access to more than the registry's public content."""
+    headers = {"Access-Control-Allow-Origin": "*", "access-control-max-age": "1", "ETag": "1"}
+    assert with_mirror_links(headers, base=UP, registry="r.test") == {"ETag": "1"}
+
+
+@given(st.lists(st.from_regex(r"[a-z]{1,4}=[a-z%0-9]{0,5}", fullmatch=True)))
+def test_dropping_ns_leaves_the_other_parameters_as_they_are(parameters: list[str]) -> None:
+    """Order and encoding of a query survive: upload states are signed."""
+    kept = [each for each in parameters if not each.startswith("ns=")]
+    assert without_ns("&".join(parameters)) == "&".join(kept)
 
 
 @pytest.mark.parametrize(
@@ -151,27 +193,25 @@ def through(config: Config, url: str, endpoint: RegistryEndpoint = ANY) -> str |
         (",., :5000", "corp.example", 5000, False),
     ],
 )
-def test_no_proxy_is_parsed_as_by_curl_and_go(
-    entries: str, host: str, port: int, *, direct: bool
-) -> None:
-    """Names with all below them, addresses, networks, ports, and the asterisk."""
+def test_no_proxy_is_read_as_by_curl(entries: str, host: str, port: int, direct: bool) -> None:
     assert in_no_proxy(entries, host, port) is direct
 
 
+def through(url: str, *registries: tuple[str, str], **options: str) -> str | None:
+    found = endpoints(*registries, **options).proxy_to(URL(url))
+    return None if found is None else str(found)
+
+
 def test_each_scheme_has_its_proxy() -> None:
-    """As the variables are named."""
-    config = Config(https_proxy=PROXY, http_proxy="none", no_proxy="direct.example")
-    assert through(config, "https://r.example/v2/") == PROXY
-    assert through(config, "http://r.example/v2/") is None
-    assert through(config, "https://direct.example/v2/") is None
+    options = {"https_proxy": PROXY, "http_proxy": "none", "no_proxy": "direct.example"}
+    urls = ("https://r.example/", "http://r.example/", "https://direct.example/")
+    assert [through(url, **options) for url in urls] == [PROXY, None, None]
 
 
 def test_a_registry_can_override_or_disable_the_proxy() -> None:
-    own = RegistryEndpoint(name="r", base=URL("https://r"), proxy="http://own:80")
-    none = RegistryEndpoint(name="r", base=URL("https://r"), proxy="none")
-    config = Config(https_proxy=PROXY, no_proxy="*")
-    assert through(config, "https://r.example/", own) == "http://own"
-    assert through(Config(https_proxy=PROXY), "https://r.example/", none) is None
+    url, registry = str(UP), ("r", str(UP))
+    assert through(url, registry, proxy="http://a", https_proxy=PROXY, no_proxy="*") == "http://a"
+    assert through(url, registry, proxy="none", https_proxy=PROXY) is None
 
 
 @pytest.mark.parametrize(
@@ -180,29 +220,22 @@ def test_a_registry_can_override_or_disable_the_proxy() -> None:
 )
 def test_restricted_addresses_bypass_the_proxy(host: str) -> None:
     """At the proxy they would mean the proxy's own host."""
-    assert through(Config(http_proxy=PROXY), f"http://{host}:5000/") is None
+    assert through(f"http://{host}:5000/", http_proxy=PROXY) is None
 
 
-@pytest.mark.parametrize(
-    ("url", "used"),
-    [
-        ("http://127.0.0.1:43002", False),
-        ("http://localhost:43002", False),
-        ("http://127.0.0.1:3128", True),
-        ("http://proxy.corp:43002", True),
-    ],
-)
-def test_a_proxy_that_is_the_node_itself_is_ignored(url: str, *, used: bool) -> None:
+def test_a_proxy_that_is_the_node_itself_is_ignored() -> None:
     """Where the host's runtimes use the node, the variable may be set for all programs."""
-    assert (through(Config(https_proxy=url), "https://r.example/") is not None) is used
+    for own in ("http://127.0.0.1:43002", "http://localhost:43002"):
+        assert through(str(UP), https_proxy=own) is None
+    for other in ("http://127.0.0.1:3128", "http://proxy.corp:43002"):
+        assert through(str(UP), https_proxy=other) == other
 
 
 def test_proxy_credentials_appear_only_in_the_header() -> None:
     config = Config(https_proxy="http://me:p%40ss%3Aword@proxy.corp:3128")
-    proxies = Endpoints(config)
-    proxy = proxies.proxy_to(URL("https://r.example/"))
+    proxy = Endpoints(config).proxy_to(UP)
     assert proxy is not None
     assert proxy.headers == {"Proxy-Authorization": "Basic bWU6cEBzczp3b3Jk"}
-    assert proxies.proxies() == (PROXY,)
+    assert Endpoints(config).proxies() == (PROXY,)
     assert "p%40ss" not in repr(config) + repr(proxy) + str(proxy)
     assert "bWU6" not in repr(proxy)

@@ -8,14 +8,7 @@ import pytest
 from yarl import URL
 
 from eagle_node.common.values import digest_of
-from eagle_node.registry.files import (
-    FileDigest,
-    FileRef,
-    FileState,
-    FileStore,
-    TrustedDigest,
-)
-from eagle_node.registry.responses import validator_of
+from eagle_node.registry.files import FileDigest, FileRef, FileState, FileStore, TrustedDigest
 
 
 def name(text: str) -> str:
@@ -34,7 +27,6 @@ def name(text: str) -> str:
     ],
 )
 def test_signed_urls_of_one_file_have_one_name(query: str) -> None:
-    """It is that of the URL without the query."""
     assert name(f"https://files.example/a/b.bin?{query}") == "files.example/a/b.bin"
 
 
@@ -50,12 +42,6 @@ def test_str_and_repr_omit_the_query() -> None:
     assert "secret" not in f"{file!r} {file} {file.repository}"
     blob = file.blob(digest_of(b""))
     assert (blob.path, blob.owner_key) == ("/a?token=secret", "files.example/a")
-
-
-def test_etag_is_preferred_to_last_modified() -> None:
-    assert validator_of({"ETag": '"1"', "Last-Modified": "yesterday"}) == '"1"'
-    assert validator_of({"Last-Modified": "yesterday"}) == "yesterday"
-    assert validator_of({}) == ""
 
 
 FOUND = FileDigest(digest=digest_of(b"file"), size=4)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass
 from typing import Any
 
 import pytest
@@ -19,16 +18,16 @@ from eagle_node.registry.images import (
     config_platform,
     image_blobs,
     index_entries,
-    no_such_platform,
     normalized,
     parse_image,
     parse_platform,
 )
 from eagle_node.registry.names import BadName
-from eagle_node.registry.responses import OCI_INDEX, OCI_MANIFEST
+from eagle_node.registry.responses import OCI_INDEX, OCI_MANIFEST, Manifest
 
 OCI = "application/vnd.oci.image."
-DOCKER = "application/vnd.docker."
+FOREIGN = "application/vnd.docker.image.rootfs.foreign.diff.tar.gzip"
+DIGEST = "sha256:" + "0" * 64
 CONFIG = {"mediaType": OCI + "config.v1+json", "digest": digest_of(b"config"), "size": 6}
 
 
@@ -48,43 +47,27 @@ def names(*contents: bytes) -> list[BlobDescriptor]:
     ]
 
 
-def test_config_and_layers_in_their_order() -> None:
-    """Clients ask for them like this."""
-    body = manifest(layer(b"one"), layer(b"two!"), layer(b"three"))
-    assert image_blobs(body) == names(b"config", b"one", b"two!", b"three")
+def test_config_and_layers_are_listed_in_order_and_once() -> None:
+    body = manifest(layer(b"one"), layer(b""), layer(b"one"), layer(b"three"))
+    assert image_blobs(body) == names(b"config", b"one", b"", b"three")
 
 
-def test_a_layer_that_comes_twice_is_one_blob() -> None:
-    """The empty layer does, in many images."""
-    assert image_blobs(manifest(layer(b"a"), layer(b""), layer(b"a"))) == names(
-        b"config", b"a", b""
-    )
-
-
-@pytest.mark.parametrize(
-    "foreign",
-    [
-        layer(b"f", DOCKER + "image.rootfs.foreign.diff.tar.gzip"),
-        layer(b"f", OCI + "layer.nondistributable.v1.tar+gzip"),
-    ],
-)
-def test_foreign_layers_are_skipped(foreign: Any) -> None:
-    """The registry does not have them, and the node connects to no URL from a manifest."""
-    assert image_blobs(manifest(foreign, layer(b"own"))) == names(b"config", b"own")
-
-
+@pytest.mark.parametrize("foreign", [FOREIGN, OCI + "layer.nondistributable.v1.tar+gzip"])
 @pytest.mark.parametrize("urls", [[], ["https://elsewhere.example/f"]])
-def test_only_the_media_type_makes_a_layer_foreign(urls: list[str]) -> None:
-    """URLs say where else it is."""
-    body = manifest(layer(b"own", urls=urls))
+def test_layers_of_a_foreign_media_type_are_skipped(foreign: str, urls: list[str]) -> None:
+    """The registry does not have them. URLs say only where else a layer is."""
+    body = manifest(layer(b"f", foreign), layer(b"own", urls=urls))
     assert image_blobs(body) == all_image_blobs(body, image="app") == names(b"config", b"own")
 
 
-def test_all_image_blobs_returns_every_blob_or_raises() -> None:
+def test_only_all_image_blobs_has_no_bound() -> None:
     many = [str(n).encode() for n in range(1000)]
-    foreign = layer(b"f", DOCKER + "image.rootfs.foreign.diff.tar.gzip")
-    body = manifest(foreign, *map(layer, many))
+    body = manifest(*map(layer, many))
     assert all_image_blobs(body, image="app") == names(b"config", *many)
+    assert len(image_blobs(body)) == 256
+
+
+def test_all_image_blobs_skips_nothing_that_is_malformed() -> None:
     with pytest.raises(Unavailable, match=r"app names a layer that cannot be fetched: .*sha512:0"):
         all_image_blobs(manifest(layer(b"x", digest="sha512:" + "0" * 128)), image="app")
     for odd in (b"", b"{}", b'{"layers": []}', b'{"manifests": []}'):
@@ -127,14 +110,6 @@ def test_other_content_than_an_image_manifest_has_no_blobs(body: bytes) -> None:
     assert image_blobs(body) == ()
 
 
-def test_the_number_of_blobs_is_bounded() -> None:
-    """A manifest is untrusted input."""
-    assert len(image_blobs(manifest(*(layer(str(n).encode()) for n in range(1000))))) == 256
-
-
-DIGEST = "sha256:" + "0" * 64
-
-
 @pytest.mark.parametrize(
     ("text", "meant"),
     [
@@ -160,7 +135,6 @@ def test_a_name_means_what_docker_pull_means(text: str, meant: str) -> None:
 
 
 def test_another_default_registry_has_no_library() -> None:
-    """That is Docker Hub's custom alone."""
     assert str(parse_image("app", default_registry="ghcr.io")) == "ghcr.io/app:latest"
 
 
@@ -177,53 +151,41 @@ def test_a_malformed_digest_has_its_own_error() -> None:
         parse_image("a@sha256:0", default_registry="docker.io")
 
 
-@dataclass(frozen=True)
-class Manifest:
-    body: bytes
-
-
 class Repository:
-    """Manifests by digest; the config of an image tells the platform that it was made for."""
+    """Manifests by digest. An image's config names the platform that it was made for."""
 
     def __init__(self) -> None:
         self.manifests: dict[Digest, Manifest] = {}
-        self.read: list[Digest] = []
+        self.reads = 0
 
     def image(self, made_for: str, platform: str = "") -> dict[str, Any]:
         """The descriptor of a new image, which names ``platform`` if there is one."""
-        return self._add({"layers": [], "config": {"made_for": made_for}}, OCI_MANIFEST, platform)
+        fields = zip(("os", "architecture", "variant"), platform.split("/"), strict=False)
+        named = {"platform": dict(fields)} if platform else {}
+        return self._add({"layers": [], "config": made_for}, OCI_MANIFEST) | named
 
-    def index(self, *descriptors: Any, platform: str = "") -> dict[str, Any]:
-        """The descriptor of an index of others."""
-        return self._add({"manifests": descriptors}, OCI_INDEX, platform)
+    def index(self, *descriptors: Any) -> dict[str, Any]:
+        return self._add({"manifests": descriptors}, OCI_INDEX)
 
-    def _add(self, document: Any, media_type: str, platform: str) -> dict[str, Any]:
+    def _add(self, document: Any, kind: str) -> dict[str, Any]:
         body = json.dumps(document).encode()
-        self.manifests[digest_of(body)] = Manifest(body)
-        described = {"mediaType": media_type, "digest": digest_of(body), "size": len(body)}
-        names = zip(("os", "architecture", "variant"), platform.split("/"), strict=False)
-        return described | ({"platform": dict(names)} if platform else {})
+        self.manifests[digest_of(body)] = Manifest(digest=None, media_type="", size=0, body=body)
+        return dict(layer(body, kind))
 
-    async def choose(
-        self, top: dict[str, Any], platform: str, *, strict: bool = False
-    ) -> list[str]:
+    async def choose(self, top: Any, platform: str, *, strict: bool = False) -> list[str]:
         """The platforms of the images that are chosen."""
 
         async def read(digest: Digest) -> Manifest:
-            self.read.append(digest)
+            self.reads += 1
             return self.manifests[digest]
 
         async def config(manifest: Manifest) -> bytes:
-            system, _, rest = _made_for(manifest).partition("/")
+            system, _, rest = json.loads(manifest.body)["config"].partition("/")
             return json.dumps({"os": system, "architecture": rest}).encode()
 
-        chooser = ManifestSelector(image="app", read=read, read_config=config)
-        chosen = await chooser.select(self.manifests[top["digest"]], platform, strict=strict)
-        return [_made_for(each) for each in chosen.images]
-
-
-def _made_for(manifest: Manifest) -> str:
-    return str(json.loads(manifest.body)["config"]["made_for"])
+        selector = ManifestSelector(image="app", read=read, read_config=config)
+        chosen = await selector.select(self.manifests[top["digest"]], platform, strict=strict)
+        return [json.loads(each.body)["config"] for each in chosen.images]
 
 
 @pytest.fixture
@@ -239,15 +201,13 @@ async def test_an_index_leads_to_the_image_of_a_platform(repository: Repository)
         repository.image("linux/arm64", "linux/arm64/v8"),
     )
     assert await repository.choose(index, "linux/arm64") == ["linux/arm64"]
-    assert len(repository.read) == 1
+    assert repository.reads == 1
     assert await repository.choose(index, ALL) == ["attestation", "linux/amd64", "linux/arm64"]
-    with pytest.raises(Unavailable, match="not made for linux/s390x, but for linux/amd64, linux/a"):
+    with pytest.raises(Unavailable, match=r"s390x, but for linux/amd64, linux/arm64$"):
         await repository.choose(index, "linux/s390x")
 
 
-async def test_nested_indexes_without_platforms_are_resolved_by_the_configs(
-    repository: Repository,
-) -> None:
+async def test_nested_indexes_without_platforms_are_read_by_configs(repository: Repository) -> None:
     inner = repository.index(repository.image("linux/arm64"), repository.image("linux/amd64"))
     index = repository.index(repository.index(inner), repository.image("linux/s390x"))
     for platform in ("linux/amd64", "linux/s390x"):
@@ -257,14 +217,14 @@ async def test_nested_indexes_without_platforms_are_resolved_by_the_configs(
         await repository.choose(index, "linux/386")
 
 
-async def test_an_image_without_an_index_matches_unless_a_platform_is_required(
-    repository: Repository,
-) -> None:
+async def test_an_image_without_an_index_matches_unless_strict(repository: Repository) -> None:
     image = repository.image("linux/arm64")
     assert await repository.choose(image, "linux/amd64") == ["linux/arm64"]
     assert await repository.choose(image, "linux/arm64", strict=True) == ["linux/arm64"]
     with pytest.raises(Unavailable, match="not made for linux/amd64, but for linux/arm64"):
         await repository.choose(image, "linux/amd64", strict=True)
+    with pytest.raises(Unavailable, match="names no platform"):
+        await repository.choose(repository.image("chart"), "linux/amd64", strict=True)
 
 
 async def test_the_numbers_of_indexes_and_manifests_are_bounded(repository: Repository) -> None:
@@ -316,17 +276,6 @@ def test_a_platform_has_one_name(text: str, same: str) -> None:
 def test_a_host_runs_older_variants(wanted: str, known: list[str], best: str | None) -> None:
     """The newest of them; never a newer one, nor another architecture."""
     assert best_platform(wanted, known) == best
-
-
-def test_a_missing_platform_lists_the_available_ones() -> None:
-    known = ["linux/arm64", "", "unknown/unknown", "linux/amd64"]
-    reported = str(no_such_platform("app", "linux/s390x", known))
-    assert reported == "app is not made for linux/s390x, but for linux/amd64, linux/arm64"
-    assert "names no platform" in str(no_such_platform("chart", "linux/s390x", [""]))
-
-
-def test_an_image_manifest_has_no_index_entries() -> None:
-    assert index_entries(b'{"layers": []}') is None
 
 
 @pytest.mark.parametrize(

@@ -6,21 +6,15 @@ import sqlite3
 from collections.abc import AsyncIterator
 from contextlib import closing
 from pathlib import Path
-from typing import NoReturn
 
 import pytest
 from msgspec.structs import replace
 
-from eagle_node.common.errors import Denied, DigestMismatch, EagleError, Unavailable
-from eagle_node.common.sqlite import TableStore
+from eagle_node.common.errors import DigestMismatch, EagleError, Unavailable
+from eagle_node.common.sqlite import Database
 from eagle_node.common.values import digest_of
-from eagle_node.registry.authorization import AuthorizationMemory, RegistryApi
-from eagle_node.registry.credentials import (
-    ANONYMOUS,
-    NODE_CREDENTIALS,
-    ClientCredentials,
-    Credentials,
-)
+from eagle_node.registry.authorization import AuthorizationMemory
+from eagle_node.registry.credentials import Credentials
 from eagle_node.registry.manifests import (
     ManifestCache,
     ManifestQuery,
@@ -30,275 +24,197 @@ from eagle_node.registry.manifests import (
 )
 from eagle_node.registry.names import BlobRef, Repository, Tag
 from eagle_node.registry.responses import OCI_INDEX, OCI_MANIFEST, Manifest
+from tests.unit.registry.source import ALICE, BOB, DOWN, MANIFEST, Source, denied, outcome
 
-BODY = b"{}"
-DIGEST = digest_of(BODY)
-ANSWER = Manifest(digest=DIGEST, media_type="a/b", size=2, body=BODY)
-TAG = ManifestQuery(repository=Repository("r.test", "app"), reference=Tag("v1"), method="GET")
-HEAD = replace(TAG, method="HEAD")
-BY_DIGEST = replace(TAG, reference=DIGEST)
-
-
-class Registry(RegistryApi):
-    """A scripted source."""
-
-    def __init__(self) -> None:
-        self.answer: Manifest | EagleError = ANSWER
-        self.well_behaved = False
-        """Whether HEADs have no body, as over HTTP."""
-        self.knows_head = True
-        self.asked: list[ManifestQuery] = []
-        self.changed: list[Repository] = []
-
-    async def check_blob(self, blob: BlobRef, credentials: Credentials) -> NoReturn:
-        raise AssertionError
-
-    def repository_changed(self, repository: Repository) -> None:
-        self.changed.append(repository)
-
-    async def manifest(self, asked: ManifestQuery) -> Manifest:
-        self.asked.append(asked)
-        if isinstance(self.answer, EagleError):
-            raise self.answer
-        if asked.method == "HEAD" and not self.knows_head:
-            raise Denied("no HEAD here", status=405, code="UNSUPPORTED")
-        if asked.method == "HEAD" and self.well_behaved:
-            return replace(self.answer, body=b"")
-        return self.answer
+MIB = 1 << 20
+REGISTRY = "r.test"
+REPOSITORY = Repository(REGISTRY, "app")
+DIGEST = digest_of(MANIFEST.body)
+TAG = ManifestQuery(REPOSITORY, Tag("v1"), "GET")
+HEAD, BY_DIGEST = replace(TAG, method="HEAD"), replace(TAG, reference=DIGEST)
+IMAGE = replace(MANIFEST, media_type=OCI_MANIFEST)
+INDEX = replace(MANIFEST, digest=digest_of(b"[]"), media_type=OCI_INDEX, body=b"[]")
+BOTH = replace(TAG, accept=(f"{OCI_MANIFEST}, {OCI_INDEX}",))
+SINGLE = replace(TAG, accept=(OCI_MANIFEST,))
 
 
-class Setup:
-    """A manifest cache, its registry and a settable clock."""
+class Setup(Source):
+    """A seeder's cache before its source: tags last 5 s, permissions 300 s."""
 
-    def __init__(self, store: ManifestStore, *, tag_ttl_s: float = 5.0) -> None:
-        self.now = 1000.0
-        self.registry = Registry()
-        self.memory = AuthorizationMemory(300.0, 10.0, 3600.0, lambda: self.now)
-        self.manifests = ManifestCache(
-            self.registry, store, self.memory, tag_ttl_s=tag_ttl_s, clock=lambda: self.now
-        )
+    def __init__(self, store: ManifestStore, ttl_s: float = 5.0) -> None:
+        super().__init__()
+        self.store = store
+        self.memory = AuthorizationMemory(300.0, 10.0, 3600.0, self.clock)
+        self.cache = ManifestCache(self, store, self.memory, tag_ttl_s=ttl_s, clock=self.clock)
 
-    async def get(self, asked: ManifestQuery, reader: Credentials = NODE_CREDENTIALS) -> Manifest:
-        """The answer to one reader."""
-        return await self.manifests.get(replace(asked, credentials=reader))
+    async def get(self, query: ManifestQuery, reader: Credentials = ALICE) -> Manifest:
+        return await self.cache.get(replace(query, credentials=reader))
+
+    async def outcomes(self, *queries: ManifestQuery, by: Credentials = ALICE) -> set[str | int]:
+        return {await outcome(self.get(query, by)) for query in queries}
 
 
 @pytest.fixture
-async def store() -> AsyncIterator[ManifestStore]:
-    """In memory."""
+async def env() -> AsyncIterator[Setup]:
     async with ManifestStore(None) as store:
-        yield store
-
-
-@pytest.fixture
-def env(store: ManifestStore) -> Setup:
-    """A seeder's cache, which has a tag TTL."""
-    return Setup(store)
+        yield Setup(store)
 
 
 async def test_a_tag_is_cached_for_its_ttl_and_reports_its_age(env: Setup) -> None:
-    await env.get(TAG)
-    env.now += 4
-    assert (await env.get(TAG)).age_s == 4
-    assert len(env.registry.asked) == 1
-    env.now += 1
-    assert (await env.get(TAG)).age_s == 0
-    assert len(env.registry.asked) == 2
+    for pause_s, age_s, requests in ((0, 0, 1), (4, 4, 1), (1, 0, 2)):
+        env.now += pause_s
+        assert ((await env.get(TAG)).age_s, len(env.methods)) == (age_s, requests)
 
 
 async def test_tags_are_cached_per_credentials_and_accept(env: Setup) -> None:
     """A cached GET also serves a HEAD."""
     await env.get(replace(TAG, accept=("a/b, c/d",)))
     await env.get(replace(HEAD, accept=("c/d", "a/b;q=0.5")))
-    assert len(env.registry.asked) == 1
-    await env.get(TAG, ClientCredentials("Basic b"))
-    await env.get(replace(TAG, accept=("c/d",)))
-    await env.get(replace(TAG, reference=Tag("v2")))
-    assert len(env.registry.asked) == 4
+    assert len(env.methods) == 1
+    await env.get(replace(TAG, accept=("a/b, c/d",)), BOB)
+    await env.outcomes(replace(TAG, accept=("c/d",)), replace(TAG, reference=Tag("v2")))
+    assert len(env.methods) == 4
 
 
 async def test_a_stored_manifest_is_revalidated_with_head(env: Setup) -> None:
     """Pull limits count only GETs."""
-    env.registry.well_behaved = True
     for _ in range(3):
         await env.get(HEAD)
-        assert (await env.get(TAG)).body == BODY
-        env.now += 301  # after tags and permissions have expired
-        assert (await env.get(BY_DIGEST)).body == BODY
-    assert [each.method for each in env.registry.asked].count("GET") == 1
-    newer = b"[]"
-    env.registry.answer = replace(ANSWER, digest=digest_of(newer), body=newer)
-    env.now += 5
-    assert (await env.get(TAG)).body == newer
+        assert (await env.get(TAG)).body == MANIFEST.body
+        env.now += 301
+        assert (await env.get(BY_DIGEST)).body == MANIFEST.body
+    assert env.methods.count("GET") == 1
+    env.response = INDEX
+    assert (await env.get(TAG)).body == INDEX.body
 
 
 async def test_a_denied_head_is_repeated_as_get(env: Setup) -> None:
     """Some registries do not support HEAD, and only a GET returns the reason."""
     await env.get(TAG)
-    env.now += 5
-    env.registry.knows_head = False
-    assert (await env.get(TAG)).body == BODY
-    assert [each.method for each in env.registry.asked] == ["GET", "HEAD", "GET"]
-
-
-INDEX = replace(ANSWER, digest=digest_of(b"[1]"), media_type=OCI_INDEX, body=b"[1]")
-IMAGE = replace(ANSWER, media_type=OCI_MANIFEST)
-BOTH = replace(TAG, accept=(f"{OCI_MANIFEST}, {OCI_INDEX}",))
-SINGLE = replace(TAG, accept=(OCI_MANIFEST,))
+    env.knows_head, env.now = False, env.now + 5
+    assert (await env.get(TAG)).body == MANIFEST.body
+    assert env.methods == ["GET", "HEAD", "GET"]
 
 
 async def test_a_stale_tag_matches_the_clients_accept_header(env: Setup) -> None:
-    for asked, answer in ((BOTH, INDEX), (SINGLE, IMAGE)):
-        env.registry.answer = answer
-        await env.get(asked)
-    env.registry.answer = Unavailable("down")
-    env.now += 5
-    for asked, answer in ((BOTH, INDEX), (SINGLE, IMAGE), (replace(TAG, accept=()), INDEX)):
-        assert (await env.get(asked)).body == answer.body
-        head = await env.get(replace(asked, method="HEAD"))
-        assert (head.digest, head.media_type) == (answer.digest, answer.media_type)
+    for query, response in ((BOTH, INDEX), (SINGLE, IMAGE)):
+        env.response = response
+        await env.get(query)
+    env.error, env.now = DOWN, env.now + 5
+    for query, expected in ((BOTH, INDEX), (SINGLE, IMAGE), (TAG, INDEX)):
+        assert (await env.get(query)).body == expected.body
+        head = await env.get(replace(query, method="HEAD"))
+        assert (head.digest, head.media_type) == (expected.digest, expected.media_type)
 
 
 async def test_an_outage_is_an_error_if_no_stored_manifest_matches_accept(env: Setup) -> None:
-    env.registry.answer = IMAGE
+    env.response = IMAGE
     await env.get(SINGLE)
-    env.registry.answer = Unavailable("down")
-    env.now += 5
-    with pytest.raises(Unavailable, match="down"):
-        await env.get(BOTH)
+    env.error = DOWN
+    assert await env.outcomes(BOTH) == {"down"}
 
 
 async def test_a_permission_does_not_apply_to_another_client(env: Setup) -> None:
-    await env.get(TAG, ClientCredentials("Basic a"))
-    env.registry.answer = Denied("no", status=403, code="DENIED")
-    for asked in (TAG, BY_DIGEST, HEAD):
-        with pytest.raises(Denied):
-            await env.get(asked, ClientCredentials("Basic b"))
-        with pytest.raises(Denied):
-            await env.get(asked)
-    assert (await env.get(TAG, ClientCredentials("Basic a"))).body == BODY
+    await env.get(TAG)
+    env.error = denied(403)
+    for other in (BOB, TAG.credentials):
+        assert await env.outcomes(TAG, BY_DIGEST, HEAD, by=other) == {403}
+    assert (await env.get(TAG)).body == MANIFEST.body
 
 
 async def test_a_manifest_permission_does_not_apply_to_a_blob_with_its_digest(env: Setup) -> None:
     await env.get(BY_DIGEST)
-    blob = BlobRef(TAG.repository, DIGEST)
-    assert env.memory.get(blob, ANONYMOUS) is None
-    assert await env.memory.get_stale(blob, ANONYMOUS) is None
+    assert env.memory.get(BlobRef(REPOSITORY, DIGEST), ALICE) is None
+    assert await env.memory.get_stale(BlobRef(REPOSITORY, DIGEST), ALICE) is None
 
 
 async def test_a_denial_is_cached_for_the_tag_ttl_but_a_rate_limit_is_not(env: Setup) -> None:
-    env.registry.answer = Denied("unknown", status=404, code="MANIFEST_UNKNOWN")
-    for _ in range(3):
-        with pytest.raises(Denied):
-            await env.get(TAG)
-    assert len(env.registry.asked) == 1
-    env.now += 5
-    env.registry.answer = Denied("wait", status=429, code="TOOMANYREQUESTS")
-    for _ in range(2):
-        with pytest.raises(Denied):
-            await env.get(TAG)
-    assert len(env.registry.asked) == 3
+    for status, requests in ((404, 1), (429, 4)):
+        env.error = denied(status)
+        assert (await env.outcomes(TAG, TAG, TAG), len(env.methods)) == ({status}, requests)
+        env.now += 5
 
 
-async def test_no_cache_bypasses_and_updates_the_cache(env: Setup) -> None:
-    await env.get(BY_DIGEST)
-    await env.get(replace(TAG, no_cache=True))
-    await env.get(replace(BY_DIGEST, no_cache=True))
-    assert len(env.registry.asked) == 3
+async def test_no_cache_bypasses_the_cache(env: Setup) -> None:
+    await env.outcomes(TAG, replace(TAG, no_cache=True), replace(BY_DIGEST, no_cache=True))
+    assert len(env.methods) == 3
 
 
 async def test_a_pushed_tag_or_digest_bypasses_the_cache(env: Setup) -> None:
-    for asked in (TAG, BY_DIGEST, HEAD):
-        await env.get(asked)
-    env.manifests.invalidate(TAG.repository, TAG.reference)
-    env.manifests.invalidate(TAG.repository, DIGEST)
-    for asked in (TAG, BY_DIGEST):
-        await env.get(asked)
-    assert len(env.registry.asked) == 3
-    assert env.registry.changed == [TAG.repository] * 2
+    await env.outcomes(TAG, BY_DIGEST, HEAD)
+    for query in (TAG, BY_DIGEST):
+        env.cache.invalidate(REPOSITORY, query.reference)
+        await env.get(query)
+    assert (len(env.methods), env.changed) == (3, [REPOSITORY] * 2)
 
 
-async def test_only_seeders_cache_tags(store: ManifestStore) -> None:
-    """Otherwise the TTLs of node and seeder would add up."""
-    env = Setup(store, tag_ttl_s=0.0)
-    await env.get(TAG)
-    await env.get(TAG)
-    assert len(env.registry.asked) == 2
+async def test_without_a_ttl_tags_are_not_cached(env: Setup) -> None:
+    """Only seeders have one. Otherwise the TTLs of node and seeder would add up."""
+    node = Setup(env.store, ttl_s=0.0)
+    await node.outcomes(TAG, TAG)
+    assert len(node.methods) == 2
 
 
 async def test_a_forwarded_permission_retains_its_age(env: Setup) -> None:
-    env.registry.answer = replace(ANSWER, age_s=298.0)
-    await env.get(BY_DIGEST)
-    assert (await env.get(BY_DIGEST)).age_s == 298.0
-    env.now += 6
-    await env.get(BY_DIGEST)
-    assert len(env.registry.asked) == 2
+    env.response = replace(MANIFEST, age_s=298.0)
+    for pause_s, requests in ((0, 1), (0, 1), (6, 2)):
+        env.now += pause_s
+        assert ((await env.get(BY_DIGEST)).age_s, len(env.methods)) == (298.0, requests)
 
 
-async def test_authorized_clients_get_a_stale_manifest_up_to_the_limit(env: Setup) -> None:
-    await env.get(TAG, ClientCredentials("Basic a"))
-    for failure in (Unavailable("down"), Denied("wait", status=429, code="X")):
-        env.registry.answer = failure
-        env.now += 400
-        for asked in (TAG, BY_DIGEST, HEAD):
-            answer = await env.get(asked, ClientCredentials("Basic a"))
-            assert (answer.body, answer.stale, answer.source) == (BODY, True, "cache")
-            assert answer.rate_limited == isinstance(failure, Denied)
-            with pytest.raises(type(failure)):
-                await env.get(asked, ClientCredentials("Basic b"))
-    env.now += 3600
-    with pytest.raises(Denied):
-        await env.get(TAG, ClientCredentials("Basic a"))
+@pytest.mark.parametrize(("error", "refusal"), [(DOWN, "down"), (denied(429), 429)])
+async def test_authorized_clients_get_a_stale_manifest_up_to_the_limit(
+    env: Setup, error: EagleError, refusal: object
+) -> None:
+    await env.get(TAG)
+    env.error, env.now = error, env.now + 400
+    stale = replace(MANIFEST, age_s=400, stale=True, rate_limited=refusal == 429, source="cache")
+    assert {await env.get(query) for query in (TAG, BY_DIGEST, HEAD)} == {stale}
+    assert await env.outcomes(TAG, BY_DIGEST, HEAD, by=BOB) == {refusal}
+    env.now += 3200
+    assert await env.outcomes(TAG) == {refusal}
 
 
 async def test_a_stale_response_from_a_seeder_is_requested_again(env: Setup) -> None:
-    env.registry.answer = replace(ANSWER, age_s=3000.0, stale=True)
-    assert (await env.get(TAG)).stale
-    assert (await env.get(TAG)).stale
-    assert len(env.registry.asked) == 2
-    env.registry.answer = Unavailable("down")
-    env.now += 500
+    env.response = replace(MANIFEST, age_s=3000.0, stale=True)
+    assert (await env.outcomes(TAG, TAG), len(env.methods)) == ({"stale"}, 2)
+    env.error, env.now = DOWN, env.now + 500
     assert (await env.get(TAG)).age_s == 3500
     env.now += 500
-    with pytest.raises(Unavailable):
-        await env.get(TAG)
+    assert await env.outcomes(TAG) == {"down"}
 
 
 @pytest.mark.parametrize(
-    ("asked", "answer", "error"),
+    ("query", "response", "error"),
     [
-        (BY_DIGEST, replace(ANSWER, body=b"other"), DigestMismatch),
-        (BY_DIGEST, replace(ANSWER, digest=digest_of(b"x"), body=b"x"), DigestMismatch),
-        (TAG, replace(ANSWER, body=b"other"), DigestMismatch),
-        (TAG, replace(ANSWER, body=b""), Unavailable),
-        (replace(BY_DIGEST, method="HEAD"), replace(ANSWER, digest=digest_of(b"x"), body=b""),
-         DigestMismatch),
+        (BY_DIGEST, replace(MANIFEST, body=b"other"), DigestMismatch),
+        (BY_DIGEST, INDEX, DigestMismatch),
+        (TAG, replace(MANIFEST, body=b"other"), DigestMismatch),
+        (TAG, replace(MANIFEST, body=b""), Unavailable),
+        (replace(BY_DIGEST, method="HEAD"), INDEX, DigestMismatch),
     ],
-)  # fmt: skip
-async def test_a_seeders_manifest_is_verified(
-    env: Setup, asked: ManifestQuery, answer: Manifest, error: type[EagleError]
+)
+async def test_a_seeders_manifest_is_verified_before_it_is_stored(
+    env: Setup, query: ManifestQuery, response: Manifest, error: type[EagleError]
 ) -> None:
-    env.registry.answer = answer
+    env.response = response
     with pytest.raises(error):
-        await env.get(asked)
-    env.registry.answer = Unavailable("down")
-    with pytest.raises(Unavailable):
-        await env.get(asked)
+        await env.get(query)
+    env.error = DOWN
+    assert await env.outcomes(query) == {"down"}
 
 
-async def test_a_registry_authorizes_only_manifests_that_it_has_sent(
-    env: Setup, store: ManifestStore
-) -> None:
-    await env.get(TAG, ClientCredentials("Basic a"))
-    other = Repository("other.test", "any")
-    env.registry.answer = replace(ANSWER, body=b"")
-    await env.get(replace(HEAD, repository=other, reference=DIGEST))
+async def test_a_registry_authorizes_only_manifests_that_it_has_sent(env: Setup) -> None:
+    await env.get(TAG, BOB)
+    query = replace(BY_DIGEST, repository=Repository("other.test", "any"))
+    env.response = replace(MANIFEST, body=b"")
+    await env.get(replace(query, method="HEAD"))
     with pytest.raises(Unavailable, match="empty response"):
-        await env.get(replace(BY_DIGEST, repository=other))
-    env.registry.answer = ANSWER
-    assert (await env.get(replace(BY_DIGEST, repository=other))).body == BODY
-    env.registry.answer = Unavailable("down")
-    assert (await env.get(replace(BY_DIGEST, repository=other))).body == BODY
+        await env.get(query)
+    env.response = MANIFEST
+    assert (await env.get(query)).body == MANIFEST.body
+    env.error = DOWN
+    assert (await env.get(query)).body == MANIFEST.body
 
 
 @pytest.mark.parametrize("status", [401, 403, 404])
@@ -306,53 +222,35 @@ async def test_a_registry_authorizes_only_manifests_that_it_has_sent(
 async def test_a_denial_revokes_the_clients_permissions_by_tag_and_digest(
     env: Setup, refused: ManifestQuery, status: int
 ) -> None:
-    for reader in ("Basic a", "Basic b"):
-        await env.get(TAG, ClientCredentials(reader))
-    env.registry.answer = Denied("no", status=status, code="DENIED")
-    env.now += 301
-    with pytest.raises(Denied):
-        await env.get(refused, ClientCredentials("Basic a"))
-    env.registry.answer = Unavailable("down")
-    env.now += 11
-    for asked in (TAG, BY_DIGEST):
-        with pytest.raises(Unavailable):
-            await env.get(asked, ClientCredentials("Basic a"))
-        assert (await env.get(asked, ClientCredentials("Basic b"))).stale
+    for reader in (ALICE, BOB):
+        await env.get(TAG, reader)
+    env.error, env.now = denied(status), env.now + 301
+    assert await env.outcomes(refused) == {status}
+    env.error, env.now = DOWN, env.now + 11
+    assert await env.outcomes(TAG, BY_DIGEST) == {"down"}
+    assert await env.outcomes(TAG, BY_DIGEST, by=BOB) == {"stale"}
 
 
 async def test_an_untrusted_seeder_cannot_authorize_a_stored_manifest(env: Setup) -> None:
     """A node without a cluster key may name a private manifest's digest for any tag."""
-    await env.get(BY_DIGEST, ClientCredentials("Basic a"))
-    env.registry.answer = replace(ANSWER, body=b"", authorizes=False)
+    await env.get(BY_DIGEST, BOB)
+    env.response = replace(MANIFEST, authorizes=False)
     assert (await env.get(HEAD)).digest == DIGEST
-    env.registry.answer = Denied("no", status=401, code="UNAUTHORIZED")
-    with pytest.raises(Denied):
-        await env.get(BY_DIGEST)
-
-
-MIB = 1 << 20
-REGISTRY = "registry.test"
-REPOSITORY = Repository(REGISTRY, "team/app")
-
-
-def _manifest(number: int, size: int) -> Manifest:
-    body = str(number).encode().ljust(size)
-    return Manifest(digest=digest_of(body), media_type="a/b", size=size, body=body, source="cache")
+    env.error = denied(401)
+    assert await env.outcomes(BY_DIGEST, TAG) == {401}
 
 
 async def test_the_store_evicts_by_lru_and_skips_oversized_manifests(tmp_path: Path) -> None:
     path, sizes = tmp_path / "manifests.sqlite", list[int]()
+    bodies = [*(b"%d" % number + bytes(MIB - 2) for number in range(10, 50)), bytes(5 * MIB)]
+    digests = list(map(digest_of, bodies))
     async with ManifestStore(path, max_bytes=4 * MIB) as store:
         store.on_size.append(sizes.append)
-        first = _manifest(0, MIB)
-        await store.put(first, REGISTRY)
-        for number in range(1, 40):
-            await store.put(_manifest(number, MIB), REGISTRY)
-            assert await store.get(digest_of(first.body), REGISTRY) == first
-        assert await store.get(digest_of(_manifest(1, MIB).body), REGISTRY) is None
+        for digest, body in zip(digests, bodies, strict=True):
+            await store.put(replace(MANIFEST, digest=digest, body=body), REGISTRY)
+            assert await store.get(digests[0], REGISTRY) is not None
+        assert [await store.get(digests[index], REGISTRY) for index in (1, -1)] == [None, None]
         assert max(sizes) == sizes[-1] == 4 * MIB
-        await store.put(_manifest(99, 5 * MIB), REGISTRY)
-        assert await store.get(digest_of(_manifest(99, 5 * MIB).body), REGISTRY) is None
     assert path.stat().st_size < 8 * MIB
 
 
@@ -364,39 +262,34 @@ def test_manifests_share_the_limit_of_the_cache() -> None:
 
 async def test_the_store_keeps_manifests_and_tags_over_a_restart(tmp_path: Path) -> None:
     """A tag has one response per ``Accept``, newest first."""
-    path, stored = tmp_path / "manifests.sqlite", _manifest(0, 9)
+    path, stored = tmp_path / "manifests.sqlite", replace(MANIFEST, source="cache")
     answers = [
-        TagResponse(digest=digest_of(each), media_type="a/b", accepts=frozenset(accepts))
+        TagResponse(digest_of(each), "a/b", frozenset(accepts))
         for each, accepts in ((b"older", ["a/b", "c/d"]), (b"x", ["a/b"]), (b"y", ["c/d", "a/b"]))
     ]
     async with ManifestStore(path) as store:
-        assert await store.get(digest_of(stored.body), REGISTRY) is None
+        assert await store.get(DIGEST, REGISTRY) is None
         assert await store.tagged(REPOSITORY, "latest") == []
         await store.put(stored, REGISTRY)
         await store.put(stored, REGISTRY)
         for answer in answers:
             await store.tag(REPOSITORY, "latest", answer)
     async with ManifestStore(path) as store:
-        assert await store.get(digest_of(stored.body), REGISTRY) == stored
-        assert await store.get(digest_of(stored.body), "other.test") is None
+        assert await store.get(DIGEST, REGISTRY) == stored
+        assert await store.get(DIGEST, "other.test") is None
         assert await store.tagged(REPOSITORY, "latest") == [answers[2], answers[1]]
-        assert await store.tagged(Repository("other.test", "team/app"), "latest") == []
+        assert await store.tagged(Repository("other.test", "app"), "latest") == []
 
 
 async def test_tags_of_an_older_schema_are_migrated_without_accept(tmp_path: Path) -> None:
-
-    class Older(TableStore):
-        MIGRATIONS = ManifestStore.MIGRATIONS[:3]
-
-    path, digest = tmp_path / "manifests.sqlite", digest_of(b"{}")
-    async with Older(path):
+    path = tmp_path / "manifests.sqlite"
+    async with Database(path, ManifestStore.MIGRATIONS[:3]):
         pass
     with closing(sqlite3.connect(path)) as file, file:
-        file.execute("INSERT INTO manifest VALUES (?, 'a/b', '{}', 1, 2)", (digest,))
-        for tag, named in (("1", digest), ("2", digest_of(b"never read"))):
+        file.execute("INSERT INTO manifest VALUES (?, 'a/b', '{}', 1, 2)", (DIGEST,))
+        for tag, named in (("1", DIGEST), ("2", digest_of(b"never read"))):
             row = (REGISTRY, REPOSITORY.name, tag, named)
             file.execute("INSERT INTO tag VALUES (?, ?, ?, ?, 1)", row)
     async with ManifestStore(path) as store:
-        known = TagResponse(digest=digest, media_type="a/b", accepts=frozenset())
-        assert await store.tagged(REPOSITORY, "1") == [known]
+        assert await store.tagged(REPOSITORY, "1") == [TagResponse(DIGEST, "a/b", frozenset())]
         assert await store.tagged(REPOSITORY, "2") == []
