@@ -3,22 +3,29 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
 
 from aiohttp import web
 
 from eagle_node.common.metrics import Metrics
-from eagle_node.common.tasks import Clock, RateLimit, monotonic
+from eagle_node.common.tasks import RateLimit
 from eagle_node.common.values import digest_of
 from eagle_node.config.config import Config
 from eagle_node.config.values import RegistryConfig
-from eagle_node.registry.client import PING_AFTER_S, RegistryClient
+from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.credentials import client_credentials
-from eagle_node.registry.names import BlobRef, Repository
+from eagle_node.registry.manifests import ManifestQuery
+from eagle_node.registry.names import BlobRef, Repository, parse_reference
+from eagle_node.registry.responses import Manifest
+from eagle_node.storage import conformance
 from tests.support.http import web_server
+from tests.support.registry import Registry, TlsFiles
 
 NAME = "origin.test"
 """The registry name that scripted origins are configured under."""
@@ -28,7 +35,7 @@ BLOB = BlobRef(Repository(NAME, "team/app"), digest_of(CONTENT))
 USER_AGENT = "eagle-node/test"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class Seen:
     """A request as it arrived."""
 
@@ -58,6 +65,14 @@ class Origin:
         """``host:port``."""
         return self.url.partition("//")[2]
 
+    @property
+    def methods(self) -> list[str]:
+        return [seen.method for seen in self.seen]
+
+    @property
+    def authorizations(self) -> list[str | None]:
+        return [seen.authorization for seen in self.seen]
+
 
 CLOSING = web.RequestKey("closing", asyncio.Event)
 """Key of the request under which handlers find `Origin.closing`."""
@@ -73,14 +88,7 @@ async def serving(
 
     async def handle(request: web.Request) -> web.StreamResponse:
         body = await request.read()
-        origin.seen.append(
-            Seen(
-                method=request.method,
-                target=request.raw_path,
-                headers=request.headers.copy(),
-                body=body,
-            )
-        )
+        origin.seen.append(Seen(request.method, request.raw_path, request.headers.copy(), body))
         request[CLOSING] = origin.closing
         return await handler(request)
 
@@ -92,51 +100,111 @@ async def serving(
 
 
 def client_for(
-    *registries: RegistryConfig,
-    metrics: Metrics | None = None,
-    timeout_s: float = 5.0,
-    ping_after_s: float = PING_AFTER_S,
-    download: RateLimit | None = None,
-    config: Config | None = None,
-    clock: Clock = monotonic,
+    *registries: RegistryConfig, config: Config | None = None, **options: Any
 ) -> RegistryClient:
     """A client of ``registries``, or of those in ``config``."""
-    return RegistryClient(
-        config or Config(registry=registries),
-        metrics=metrics or Metrics(),
-        download=download or RateLimit(0),
-        timeout_s=timeout_s,
-        ping_after_s=ping_after_s,
-        user_agent=USER_AGENT,
-        clock=clock,
-    )
+    options = {"metrics": Metrics(), "download": RateLimit(0), "timeout_s": 5.0, **options}
+    return RegistryClient(config or Config(registry=registries), user_agent=USER_AGENT, **options)
 
 
-def at(origin: Origin) -> RegistryConfig:
-    """The scripted origin under its name."""
+def at(origin: Origin | Registry) -> RegistryConfig:
+    """The server under `NAME`."""
     return RegistryConfig(name=NAME, url=origin.url)
+
+
+def with_login(directory: Path, registry: RegistryConfig, **entry: str) -> Config:
+    """The configuration of a node that has ``entry`` in its ``config.json``."""
+    (directory / "config.json").write_text(json.dumps({"auths": {NAME: entry}}))
+    return Config(registry=(registry,), docker_config=directory / "config.json")
+
+
+def server_context(tls: TlsFiles) -> ssl.SSLContext:
+    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    context.load_cert_chain(tls.certificate, tls.key)
+    return context
 
 
 async def well_behaved(request: web.Request) -> web.StreamResponse:
     """The blob, with ranges, as RFC 9110 has it."""
-    size = len(CONTENT)
-    wanted = request.http_range
-    if wanted.start is None and wanted.stop is None:
+    if "Range" not in request.headers:
         return web.Response(body=CONTENT)
-    part = CONTENT[wanted]
-    first = wanted.start or 0
-    return web.Response(
-        status=206,
-        body=part,
-        headers={"Content-Range": f"bytes {first}-{first + len(part) - 1}/{size}"},
-    )
+    part, first = CONTENT[request.http_range], request.http_range.start
+    headers = {"Content-Range": f"bytes {first}-{first + len(part) - 1}/{len(CONTENT)}"}
+    return web.Response(status=206, body=part, headers=headers | {"ETag": '"1"'})
 
 
-async def read(
-    client: RegistryClient, *, authorization: str | None = None, **interval: int
-) -> bytes:
-    """The bytes of the blob that the origin gives."""
-    async with client.open_blob(
-        BLOB, credentials=client_credentials(authorization), **interval
-    ) as stream:
-        return b"".join([chunk async for chunk in stream.chunks()])
+async def chunked(request: web.Request, body: bytes = CONTENT) -> web.StreamResponse:
+    """A response without a length."""
+    response = web.StreamResponse()
+    response.enable_chunked_encoding()
+    await response.prepare(request)
+    if request.method == "GET":
+        await response.write(body)
+    return response
+
+
+def respond(status: int = 200, headers: Mapping[str, str] = {}, body: bytes = b"") -> Handler:
+    async def handle(_: web.Request) -> web.Response:
+        return web.Response(status=status, headers=headers, body=body)
+
+    return handle
+
+
+def redirect(location: str, status: int = 307) -> Handler:
+    return respond(status, {"Location": location})
+
+
+def get_only(status: int, handler: Handler = well_behaved) -> Handler:
+    """A server that refuses a HEAD with ``status``."""
+    return lambda request: (respond(status) if request.method == "HEAD" else handler)(request)
+
+
+class Servers(AsyncExitStack):
+    """Starts origins and clients that run until the test ends."""
+
+    async def serve(self, handler: Handler = well_behaved, **options: Any) -> Origin:
+        return await self.enter_async_context(serving(handler, **options))
+
+    async def client(self, *registries: RegistryConfig, **options: Any) -> RegistryClient:
+        return await self.enter_async_context(client_for(*registries, **options))
+
+    async def connect(
+        self, handler: Handler = well_behaved, **options: Any
+    ) -> tuple[Origin, RegistryClient]:
+        origin = await self.serve(handler)
+        return origin, await self.client(at(origin), **options)
+
+
+async def joined(chunks: AsyncIterator[bytes]) -> bytes:
+    return b"".join([chunk async for chunk in chunks])
+
+
+async def read(client: RegistryClient, authorization: str | None = None, **interval: int) -> bytes:
+    credentials = client_credentials(authorization)
+    async with client.open_blob(BLOB, credentials=credentials, **interval) as stream:
+        return await joined(stream.chunks())
+
+
+async def check(
+    client: RegistryClient, authorization: str | None = None, blob: BlobRef = BLOB
+) -> int | None:
+    """The size in the blob's permission."""
+    return (await client.check_blob(blob, client_credentials(authorization))).size
+
+
+async def manifest(client: RegistryClient, reference: str = "v1") -> Manifest:
+    query = ManifestQuery(BLOB.repository, parse_reference(reference), "GET", ("a/b", "c/d"))
+    return await client.manifest(query)
+
+
+async def push_blob(
+    client: RegistryClient, blob: BlobRef, authorization: str | None = None
+) -> None:
+    """Push `CONTENT` by the two-step upload of the distribution-spec, as a client would."""
+    path, own = f"/v2/{blob.repository.name}/blobs/uploads/", client_credentials(authorization)
+    async with client.forward("POST", NAME, path, {}, None, own) as reply:
+        assert reply.status == 202
+    path, body = f"{reply.headers['Location']}&digest={blob.digest}", conformance.chunked(CONTENT)
+    headers = {"Content-Length": str(len(CONTENT)), "Content-Type": "application/octet-stream"}
+    async with client.forward("PUT", NAME, path, headers, body, own) as reply:
+        assert reply.status == 201

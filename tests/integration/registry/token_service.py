@@ -11,12 +11,11 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 from aiohttp import web
-from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.utils import decode_dss_signature
-from cryptography.x509.oid import NameOID
 
+from eagle_node.security.certificates import issue
 from tests.integration.registry.origin import Origin, serving
 from tests.support.http import answers
 from tests.support.process import running
@@ -25,22 +24,13 @@ from tests.support.registry import free_port
 SERVICE = "test-registry"
 ISSUER = "test-issuer"
 
-CONFIG = """\
-version: 0.1
-log: {{level: error}}
-storage: {{filesystem: {{rootdirectory: {root}}}}}
-http: {{addr: "{address}", secret: tests}}
-auth:
-  token: {{realm: "{realm}", service: {service}, issuer: {issuer}, rootcertbundle: {bundle}}}
-"""
-
 
 class TokenService:
     """Issues tokens; who may do what is in ``permissions``, by user name (empty: anonymous)."""
 
     def __init__(self) -> None:
-        self._key = ec.generate_private_key(ec.SECP256R1())
-        self._certificate = _self_signed(self._key)
+        now, day = datetime.datetime.now(datetime.UTC), datetime.timedelta(days=1)
+        self.signer = issue(f"CN={ISSUER}", (now - day, now + day))
         self.origin = Origin()
         self.permissions: dict[str, dict[str, list[str]]] = {}
         """By user, by repository: allowed actions."""
@@ -49,11 +39,6 @@ class TokenService:
         """User by refresh token."""
         self.issued: list[str] = []
         """Tokens so far."""
-
-    @property
-    def certificate_pem(self) -> bytes:
-        """The certificate with which a registry verifies the tokens."""
-        return self._certificate.public_bytes(serialization.Encoding.PEM)
 
     @property
     def realm(self) -> str:
@@ -82,7 +67,7 @@ class TokenService:
     def token(self, user: str, scopes: list[str], *, age_s: float = 0.0) -> str:
         """A JSON web token that was issued ``age_s`` ago, valid for five minutes."""
         issued = int(time.time() - age_s)
-        chain = self._certificate.public_bytes(serialization.Encoding.DER)
+        chain = self.signer.certificate.public_bytes(serialization.Encoding.DER)
         header = {"typ": "JWT", "alg": "ES256", "x5c": [base64.b64encode(chain).decode()]}
         claims = {
             "iss": ISSUER,
@@ -92,12 +77,11 @@ class TokenService:
             "nbf": issued - 10,
             "iat": issued,
             "jti": str(time.monotonic_ns()),
-            "access": [
-                authorizations for scope in scopes for authorizations in self._access(user, scope)
-            ],
+            "access": [each for scope in scopes for each in self._access(user, scope)],
         }
         signed = ".".join(_base64url(json.dumps(part).encode()) for part in (header, claims))
-        r, s = decode_dss_signature(self._key.sign(signed.encode(), ec.ECDSA(hashes.SHA256())))
+        signature = self.signer.private_key.sign(signed.encode(), ec.ECDSA(hashes.SHA256()))
+        r, s = decode_dss_signature(signature)
         token = f"{signed}.{_base64url(r.to_bytes(32, 'big') + s.to_bytes(32, 'big'))}"
         self.issued.append(token)
         return token
@@ -122,8 +106,7 @@ class TokenService:
 async def token_service() -> AsyncIterator[TokenService]:
     """Run a token service on loopback."""
     service = TokenService()
-    async with serving(service.handle) as origin:
-        service.origin = origin
+    async with serving(service.handle) as service.origin:
         yield service
 
 
@@ -132,17 +115,16 @@ async def token_registry(directory: Path, service: TokenService) -> AsyncIterato
     """Run Debian's docker-registry behind ``service``; yields its base URL."""
     address = f"127.0.0.1:{free_port()}"
     config, bundle = directory / "token.yml", directory / "bundle.pem"
-    bundle.write_bytes(service.certificate_pem)
-    config.write_text(
-        CONFIG.format(
-            root=directory / "blobs",
-            address=address,
-            realm=service.realm,
-            service=SERVICE,
-            issuer=ISSUER,
-            bundle=bundle,
-        )
-    )
+    bundle.write_bytes(service.signer.pem)
+    token = {"realm": service.realm, "service": SERVICE, "issuer": ISSUER}
+    settings = {
+        "version": "0.1",
+        "log": {"level": "error"},
+        "storage": {"filesystem": {"rootdirectory": str(directory / "blobs")}},
+        "http": {"addr": address, "secret": "tests"},
+        "auth": {"token": token | {"rootcertbundle": str(bundle)}},
+    }
+    config.write_text(json.dumps(settings))
 
     async def is_up() -> bool:
         return await answers(f"http://{address}/v2/", status=401)
@@ -150,23 +132,6 @@ async def token_registry(directory: Path, service: TokenService) -> AsyncIterato
     command = ["docker-registry", "serve", str(config)]
     async with running(command, log=directory / "token.log", ready=is_up, grace=1.0):
         yield f"http://{address}"
-
-
-def _self_signed(key: ec.EllipticCurvePrivateKey) -> x509.Certificate:
-    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, ISSUER)])
-    now = datetime.datetime.now(datetime.UTC)
-    day = datetime.timedelta(days=1)
-    return (
-        x509.CertificateBuilder()
-        .subject_name(name)
-        .issuer_name(name)
-        .public_key(key.public_key())
-        .serial_number(x509.random_serial_number())
-        .not_valid_before(now - day)
-        .not_valid_after(now + day)
-        .add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
-        .sign(key, hashes.SHA256())
-    )
 
 
 def _base64url(data: bytes) -> str:

@@ -199,7 +199,7 @@ def test_keys_are_salted() -> None:
     """A memory dump cannot be compared with known tokens."""
     one, other = (AuthorizationMemory(1, 1, 1).key(BLOB, TOKEN) for _ in range(2))
     assert one != other
-    assert b"Bearer" not in one
+    assert one.find(b"Bearer") == -1
 
 
 def stored(size: int | None, age_s: float = 0.0) -> BlobPermission:

@@ -1,0 +1,11 @@
+from collections.abc import AsyncIterator
+
+import pytest
+
+from tests.integration.registry.origin import Servers
+
+
+@pytest.fixture
+async def servers() -> AsyncIterator[Servers]:
+    async with Servers() as servers:
+        yield servers

@@ -1,0 +1,283 @@
+"""Connections, timeouts, redirects and TLS, and what must not follow a redirect."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import Awaitable, Callable
+from contextlib import closing, suppress
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from aiohttp import web
+
+from eagle_node.common.errors import NoResponse, Unavailable
+from eagle_node.common.tasks import background
+from eagle_node.config.values import RegistryConfig
+from eagle_node.registry.client import RegistryClient
+from tests.integration.registry.origin import (
+    BLOB,
+    CLOSING,
+    CONTENT,
+    NAME,
+    Servers,
+    at,
+    check,
+    get_only,
+    manifest,
+    read,
+    redirect,
+    respond,
+    server_context,
+    serving,
+    well_behaved,
+)
+from tests.support.certificates import issue
+
+BASIC = "Basic dXNlcjpwYXNz"
+START = b"HTTP/1.1 200 OK\r\nContent-Length: 1000000\r\n\r\nfirst bytes"
+
+
+async def raw_client(
+    servers: Servers,
+    response: bytes,
+    then: Callable[[asyncio.StreamReader], Awaitable[object]] | None = None,
+    timeout_s: float = 5.0,
+) -> RegistryClient:
+    """The client of a server that sends ``response``, awaits ``then`` and disconnects."""
+    handlers: list[asyncio.Task[None]] = []
+
+    async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer), suppress(asyncio.IncompleteReadError):
+            await reader.readuntil(b"\r\n\r\n")
+            writer.write(response)
+            if then is not None:
+                await then(reader)
+
+    def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        handlers.append(asyncio.create_task(handle(reader, writer)))
+
+    server = await servers.enter_async_context(await asyncio.start_server(accept, "127.0.0.1", 0))
+    servers.push_async_callback(lambda: asyncio.gather(*handlers))
+    url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+    return await servers.client(RegistryConfig(name=NAME, url=url), timeout_s=timeout_s)
+
+
+async def silent(request: web.Request) -> web.StreamResponse:
+    await request[CLOSING].wait()
+    return web.Response()
+
+
+async def test_a_truncated_body_yields_its_bytes_and_their_number(servers: Servers) -> None:
+    has_read = asyncio.Event()
+    client = await raw_client(servers, START, lambda _: has_read.wait())
+    async with client.open_blob(BLOB) as stream:
+        chunks = stream.chunks()
+        assert await anext(chunks) == b"first bytes"
+        has_read.set()
+        with pytest.raises(Unavailable, match="received 11 of 1000000 bytes"):
+            await anext(chunks)
+
+
+async def test_a_stalled_body_times_out_after_its_last_byte(servers: Servers) -> None:
+    client = await raw_client(servers, START, asyncio.StreamReader.read, timeout_s=0.3)
+    with pytest.raises(Unavailable, match=r"no data for 0\.3 s; received 11 of"):
+        await read(client)
+
+
+async def test_a_cancelled_read_closes_its_connection(servers: Servers) -> None:
+    has_read, is_closed = asyncio.Event(), asyncio.Event()
+
+    async def wait_for_close(reader: asyncio.StreamReader) -> None:
+        await reader.read()
+        is_closed.set()
+
+    async def read_forever() -> None:
+        async with client.open_blob(BLOB) as stream:
+            async for _ in stream.chunks():
+                has_read.set()
+
+    client = await raw_client(servers, START, wait_for_close)
+    async with background(read_forever(), name="read") as reading:
+        await has_read.wait()
+    await is_closed.wait()
+    assert reading.cancelled()
+
+
+async def test_a_dropped_keep_alive_connection_is_retried(servers: Servers) -> None:
+    """Servers close idle connections at the moment when they are used next."""
+    head = b"HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\n"
+    client = await raw_client(servers, head, lambda reader: reader.readuntil(b"\r\n\r\n"))
+    assert [await check(client), await check(client)] == [3, 3]
+
+
+async def test_a_response_that_is_not_http_is_unavailable(servers: Servers) -> None:
+    with pytest.raises(Unavailable, match=r"registry origin\.test"):
+        await check(await raw_client(servers, b"SSH-2.0-OpenSSH_9.2\r\n\r\n"))
+
+
+@pytest.mark.parametrize(
+    ("timeout_s", "ping_after_s", "waited_s"), [(0.3, 600, 0.3), (600, 0.05, 0.1)]
+)
+async def test_a_silent_server_times_out_with_the_request_or_the_ping(
+    servers: Servers, timeout_s: float, ping_after_s: float, waited_s: float
+) -> None:
+    _, client = await servers.connect(silent, timeout_s=timeout_s, ping_after_s=ping_after_s)
+    with pytest.raises(NoResponse, match=rf"registry origin\.test: no data for {waited_s} s"):
+        await check(client)
+
+
+async def test_a_slow_server_that_answers_pings_is_waited_for(servers: Servers) -> None:
+    """A pull-through cache fetches the blob before it responds."""
+    pinged = asyncio.Event()
+
+    async def slow(request: web.Request) -> web.StreamResponse:
+        if request.path == "/v2/":
+            pinged.set()
+            return web.Response(status=401)
+        await pinged.wait()
+        return web.Response(body=CONTENT)
+
+    _, client = await servers.connect(slow, ping_after_s=0.5)
+    assert await check(client) == len(CONTENT)
+
+
+async def test_a_name_that_does_not_resolve_is_reported(servers: Servers) -> None:
+    client = await servers.client(RegistryConfig(name=NAME, url="http://nowhere.invalid"))
+    with pytest.raises(Unavailable, match=r"origin\.test: host name nowhere\.invalid"):
+        await read(client)
+
+
+async def test_an_outage_and_its_end_are_logged_once(
+    servers: Servers, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO", "eagle_node.registry")
+    reason = "registry origin.test: cannot connect: Connection refused"
+    async with serving(well_behaved) as origin:
+        client = await servers.client(at(origin))
+    for _ in range(3):
+        with pytest.raises(Unavailable, match=reason):
+            await read(client)
+    await servers.serve(port=int(origin.host.rpartition(":")[2]))
+    assert await read(client) == await read(client) == CONTENT
+    assert caplog.messages == [reason, f"{origin.host} answers again"]
+
+
+@pytest.mark.parametrize("status", [301, 302, 303, 307, 308])
+async def test_credentials_do_not_follow_to_another_port(servers: Servers, status: int) -> None:
+    storage = await servers.serve()
+    origin, client = await servers.connect(redirect(f"{storage.url}/bucket/x?sig=a%2Fb", status))
+    assert await read(client, BASIC, start=5, stop=10) == CONTENT[5:10]
+    assert (origin.authorizations, storage.authorizations) == ([BASIC], [None])
+    [seen] = storage.seen
+    assert (seen.target, seen.headers["Range"]) == ("/bucket/x?sig=a%2Fb", "bytes=5-9")
+
+
+@pytest.mark.parametrize(("leaves", "second"), [(False, BASIC), (True, None)])
+async def test_credentials_follow_redirects_until_one_leaves_the_origin(
+    servers: Servers, leaves: bool, second: str | None
+) -> None:
+    async def move(request: web.Request) -> web.StreamResponse:
+        target = other.url if leaves else "/back"
+        return await (redirect(target) if request.path == BLOB.path else well_behaved)(request)
+
+    origin, client = await servers.connect(move)
+    other = await servers.serve(redirect(f"{origin.url}/back"))
+    assert await read(client, BASIC) == CONTENT
+    assert (origin.authorizations, other.authorizations) == ([BASIC, second], [None] * leaves)
+
+
+@pytest.mark.parametrize(
+    ("location", "reason", "requests"),
+    [("/round", "redirect loop: .*/round -> .*/round", 2), ("x/y", "more than 5 redirects", 6)],
+)
+async def test_redirects_are_bounded(
+    servers: Servers, location: str, reason: str, requests: int
+) -> None:
+    origin, client = await servers.connect(redirect(location))
+    with pytest.raises(Unavailable, match=reason):
+        await read(client)
+    assert len(origin.seen) == requests
+
+
+async def test_a_denial_by_the_redirect_target_is_unavailable(servers: Servers) -> None:
+    """The registry has allowed the request, so the client is not at fault."""
+    _, client = await servers.connect(redirect((await servers.serve(respond(403))).url))
+    for attempt in (read, check):
+        with pytest.raises(Unavailable, match="answered 403"):
+            await attempt(client)
+
+
+async def test_storage_that_signs_for_get_is_checked_with_get(servers: Servers) -> None:
+    storage = await servers.serve(get_only(403))
+    _, client = await servers.connect(redirect(storage.url))
+    assert await check(client) == len(CONTENT)
+    assert storage.seen[-1].headers["Range"] == "bytes=0-0"
+
+
+async def test_only_the_registry_gets_a_client_certificate(
+    servers: Servers, tmp_path: Path
+) -> None:
+    tls, has_certificate = issue(tmp_path), []
+    context = server_context(tls)
+    context.load_verify_locations(tls.authority)
+    context.verify_mode = ssl.CERT_OPTIONAL
+
+    async def handle(request: web.Request) -> web.StreamResponse:
+        has_certificate.append(bool(request.get_extra_info("peercert")))
+        return await (redirect(storage.url) if request.path == BLOB.path else well_behaved)(request)
+
+    origin, storage = [await servers.serve(handle, tls=context) for _ in range(2)]
+    registry = replace(at(origin), client_cert_file=tls.certificate, client_key_file=tls.key)
+    assert await read(await servers.client(replace(registry, ca_file=tls.authority))) == CONTENT
+    assert has_certificate == [True, False]
+
+
+async def test_tls_is_verified_with_the_current_ca_file(servers: Servers, tmp_path: Path) -> None:
+    tls, trusted = issue(tmp_path / "right"), issue(tmp_path / "wrong").authority
+    origin = await servers.serve(tls=server_context(tls))
+    client = await servers.client(replace(at(origin), ca_file=trusted))
+    for each in (client, await servers.client(at(origin))):
+        with pytest.raises(Unavailable, match=r"origin\.test: .*certificate is not trusted"):
+            await read(each)
+    tls.authority.rename(trusted)
+    assert await read(client) == CONTENT
+    trusted.unlink()
+    with pytest.raises(Unavailable, match=r"cannot use the TLS files .*ca\.pem.*No such file"):
+        await read(client)
+
+
+async def test_a_certificate_of_the_future_names_the_clock(
+    servers: Servers, tmp_path: Path
+) -> None:
+    tls = issue(tmp_path, early=True)
+    origin = await servers.serve(tls=server_context(tls))
+    with pytest.raises(Unavailable, match=r"not yet valid; this host's clock says \d{4}-"):
+        await read(await servers.client(replace(at(origin), ca_file=tls.authority)))
+
+
+async def test_the_error_for_a_plain_http_registry_names_the_option(servers: Servers) -> None:
+    origin = await servers.serve()
+    client = await servers.client(RegistryConfig(name=NAME, url=f"https://{origin.host}"))
+    with pytest.raises(Unavailable, match=f"--registry {NAME}={origin.url}$"):
+        await read(client)
+
+
+async def test_a_downgrade_to_http_is_refused(servers: Servers, tmp_path: Path) -> None:
+    """It can be allowed for redirects, but never for a token service."""
+    tls, plain = issue(tmp_path), await servers.serve()
+    headers = {"Location": plain.url, "WWW-Authenticate": f'Bearer realm="{plain.url}/token"'}
+
+    async def downgrade(request: web.Request) -> web.Response:
+        return web.Response(status=307 if request.path == BLOB.path else 401, headers=headers)
+
+    origin = await servers.serve(downgrade, tls=server_context(tls))
+    registry = replace(at(origin), ca_file=tls.authority)
+    strict = await servers.client(registry)
+    lenient = await servers.client(replace(registry, plain_http_storage=True))
+    for attempt in (read(strict), manifest(strict), manifest(lenient)):
+        with pytest.raises(Unavailable, match="from https to plain http"):
+            await attempt
+    assert await read(lenient, BASIC) == CONTENT
+    assert plain.authorizations == [None]
