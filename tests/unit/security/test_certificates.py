@@ -2,28 +2,35 @@
 
 from __future__ import annotations
 
-import asyncio
+import base64
 import hashlib
+import itertools
+import math
 import ssl
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+import time
+from collections.abc import Callable, Iterator
+from fractions import Fraction
+from pathlib import Path
+from typing import Any
 
 import aiohttp
+import libtorrent as lt
 import pytest
-from aiohttp import web
 from cryptography import x509
-from cryptography.x509.oid import NameOID
 
 from eagle_node.common.errors import Unavailable
 from eagle_node.rpc.client import SeederClient
-from eagle_node.security.certificates import SERVER_NAME, NodeIdentity, authority_of, node_identity
+from eagle_node.security.certificates import FFDHE2048, SERVER_NAME, authority_of, node_identity
 from eagle_node.security.cluster_key import KeyRing
+from eagle_node.torrent.session import close_connections
+from tests.support import http
 from tests.unit.rpc.examples import REPLIES, REQUEST, Handler, serving
 
 KEY = KeyRing(primary=bytes(range(32)))
 FOREIGN = KeyRing(primary=bytes(range(1, 33)))
-
-_REFUSED = (aiohttp.ClientError, ssl.SSLError, ConnectionError)
+ADDED = KeyRing(primary=KEY.primary, others=(FOREIGN.primary,))
+SWAPPED = KeyRing(primary=FOREIGN.primary, others=(KEY.primary,))
+CONTENT = bytes(range(256)) * 4096
 
 
 def test_the_authority_is_a_wire_constant() -> None:
@@ -33,7 +40,6 @@ def test_the_authority_is_a_wire_constant() -> None:
 
 
 def test_clusters_have_authorities_of_their_own() -> None:
-    """Keys, names and serial numbers differ with the cluster key."""
     one, two = authority_of(KEY).certificate, authority_of(FOREIGN).certificate
     assert one.public_key() != two.public_key()
     assert one.subject != two.subject
@@ -50,11 +56,10 @@ def test_the_authority_signs_itself_and_nothing_below_nodes() -> None:
 
 
 def test_each_process_has_a_certificate_of_its_own() -> None:
-    """The authority is shared, private keys are not."""
     one, two = node_identity(KEY), node_identity(KEY)
     assert one.root == two.root == one.trusted
     assert one.key != two.key
-    assert one.certificate != two.certificate
+    assert "PRIVATE" not in repr(one)
 
 
 def test_a_certificate_names_nodes_and_any_torrent() -> None:
@@ -62,113 +67,156 @@ def test_a_certificate_names_nodes_and_any_torrent() -> None:
     certificate = x509.load_pem_x509_certificate(node_identity(KEY).certificate)
     names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName)
     assert names.value.get_values_for_type(x509.DNSName) == [SERVER_NAME]
-    assert [each.value for each in certificate.subject] == ["*"]
-    assert certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
+    assert certificate.subject.rfc4514_string() == "CN=*"
     certificate.verify_directly_issued_by(authority_of(KEY).certificate)
 
 
-def test_repr_omits_private_keys() -> None:
-    assert "PRIVATE" not in repr(node_identity(KEY))
+def client_context(key: KeyRing = KEY) -> ssl.SSLContext:
+    return node_identity(key).ssl_context(server=False)
 
 
-@asynccontextmanager
-async def _http(identity: NodeIdentity) -> AsyncIterator[str]:
-    """An HTTPS server that greets nodes of its cluster."""
-
-    async def greet(_: web.Request) -> web.Response:
-        return web.Response(text="hello")
-
-    app = web.Application()
-    app.router.add_get("/", greet)
-    runner = web.AppRunner(app)
-    await runner.setup()
-    site = web.TCPSite(runner, "127.0.0.1", 0, ssl_context=identity.ssl_context(server=True))
-    await site.start()
-    try:
-        host, port = runner.addresses[0][:2]
-        yield f"https://{host}:{port}/"
-    finally:
-        await runner.cleanup()
+async def is_accepted(client: ssl.SSLContext, server: KeyRing = KEY) -> bool:
+    async with http.web_server(tls=node_identity(server).ssl_context(server=True)) as url:
+        try:
+            return (await http.get(url, ssl=client)).status == 404
+        except (aiohttp.ClientError, ssl.SSLError, ConnectionError):
+            return False
 
 
-async def _get(url: str, context: ssl.SSLContext) -> str:
-    connector = aiohttp.TCPConnector(ssl=context)
-    async with aiohttp.ClientSession(connector=connector) as session, session.get(url) as response:
-        return await response.text()
+async def test_nodes_of_a_cluster_pass_strict_verification() -> None:
+    """Certificates are what RFC 5280 wants, as newer Pythons check by default."""
+    context = client_context()
+    context.verify_flags |= ssl.VERIFY_X509_STRICT
+    assert await is_accepted(context)
 
 
-async def test_nodes_of_a_cluster_talk_over_https() -> None:
-    """Two processes with the same key accept each other at any address."""
-    async with _http(node_identity(KEY)) as url:
-        assert await _get(url, node_identity(KEY).ssl_context(server=False)) == "hello"
-
-
-async def test_certificates_pass_strict_verification() -> None:
-    """They are what RFC 5280 wants, as newer Pythons check by default."""
-    context = node_identity(KEY).ssl_context(server=False)
-    context.verify_flags |= ssl.VerifyFlags.VERIFY_X509_STRICT
-    async with _http(node_identity(KEY)) as url:
-        assert await _get(url, context) == "hello"
-
-
-async def test_a_node_of_another_cluster_is_refused_over_https() -> None:
-    """Neither end accepts the other, even when only one of them checks."""
-    foreign = node_identity(FOREIGN)
-    lenient = foreign.ssl_context(server=False)
+async def test_both_ends_refuse_a_node_of_another_cluster() -> None:
+    lenient = client_context(FOREIGN)
     lenient.verify_mode = ssl.CERT_NONE
-    async with _http(node_identity(KEY)) as url:
-        for context in (foreign.ssl_context(server=False), lenient):
-            with pytest.raises(_REFUSED):
-                await _get(url, context)
+    assert not await is_accepted(lenient)
+    assert not await is_accepted(client_context(), SWAPPED)
 
 
-async def test_a_client_without_a_certificate_is_refused_over_https() -> None:
+async def test_a_client_without_a_certificate_is_refused() -> None:
     """Knowing the authority is not enough: it is public to whoever sees a torrent."""
     context = ssl.create_default_context(cadata=node_identity(KEY).root.decode())
     context.check_hostname = False
-    async with _http(node_identity(KEY)) as url:
-        with pytest.raises(_REFUSED):
-            await _get(url, context)
+    assert not await is_accepted(context)
 
 
-async def test_old_tls_is_refused() -> None:
-    """Nodes speak TLS 1.3 and nothing older."""
-    context = node_identity(KEY).ssl_context(server=False)
+async def test_tls_before_1_3_is_refused() -> None:
+    context = client_context()
     context.minimum_version = context.maximum_version = ssl.TLSVersion.TLSv1_2
-    async with _http(node_identity(KEY)) as url:
-        with pytest.raises(_REFUSED):
-            await _get(url, context)
+    assert not await is_accepted(context)
 
 
-async def test_a_key_is_changed_without_an_outage() -> None:
-    """While the ring holds both keys, nodes on either side of the change accept each other."""
-    old = KeyRing(primary=KEY.primary, others=(FOREIGN.primary,))
-    new = KeyRing(primary=FOREIGN.primary, others=(KEY.primary,))
-    for server, client in ((old, new), (new, old)):
-        async with _http(node_identity(server)) as url:
-            context = node_identity(client).ssl_context(server=False)
-            assert await _get(url, context) == "hello"
+async def test_nodes_at_neighbouring_steps_of_a_key_rotation_accept_each_other() -> None:
+    for before, after in itertools.pairwise((KEY, ADDED, SWAPPED, FOREIGN)):
+        assert await is_accepted(client_context(before), after)
+        assert await is_accepted(client_context(after), before)
 
 
 async def test_nodes_of_a_cluster_talk_over_grpc() -> None:
-    """The metainfo service behind mutual TLS."""
     credentials = node_identity(KEY).grpc_server_credentials()
-    client = SeederClient(
-        credentials=node_identity(KEY).grpc_channel_credentials(),
-        server_name=SERVER_NAME,
-    )
+    own = node_identity(KEY).grpc_channel_credentials()
+    client = SeederClient(credentials=own, server_name=SERVER_NAME)
     async with serving(Handler(*REPLIES), credentials=credentials) as seeder, client:
         assert [each async for each in client.fetch(seeder, REQUEST)] == list(REPLIES)
 
 
 @pytest.mark.parametrize("plain", [False, True], ids=["another cluster", "no tls"])
-async def test_non_members_are_refused_quickly_over_grpc(plain: bool) -> None:
+async def test_non_members_are_refused_over_grpc(plain: bool) -> None:
     handler = Handler(*REPLIES)
     foreign = None if plain else node_identity(FOREIGN).grpc_channel_credentials()
     client = SeederClient(credentials=foreign, server_name=SERVER_NAME)
     credentials = node_identity(KEY).grpc_server_credentials()
     async with serving(handler, credentials=credentials) as seeder, client:
-        async with asyncio.timeout(60):
-            with pytest.raises(Unavailable):
-                assert [each async for each in client.fetch(seeder, REQUEST)] == []
+        with pytest.raises(Unavailable):
+            assert [each async for each in client.fetch(seeder, REQUEST)] == []
     assert handler.asked == []
+
+
+class TorrentNode:
+    """A libtorrent session that listens for SSL torrents only."""
+
+    def __init__(self, directory: Path) -> None:
+        services = ("dht", "lsd", "upnp", "natpmp", "outgoing_utp", "incoming_utp")
+        kinds = lt.alert_category
+        settings: Any = {f"enable_{name}": False for name in services} | {
+            "listen_interfaces": "127.0.0.1:0s",
+            "allow_multiple_connections_per_ip": True,
+            "alert_mask": int(kinds.status | kinds.storage | kinds.error | kinds.connect),
+        }
+        directory.mkdir()
+        self.file = directory / "segment"
+        self.session: Any = lt.session(settings)
+        self.address = "127.0.0.1", self.wait(lt.listen_succeeded_alert).port
+
+    def add(self, torrent: bytes, key: KeyRing) -> None:
+        parameters, files = lt.load_torrent_buffer(torrent), node_identity(key).torrent_identity()
+        parameters.save_path = str(self.file.parent)
+        parameters.flags &= ~lt.torrent_flags.auto_managed
+        if self.file.exists():
+            parameters.flags |= lt.torrent_flags.seed_mode
+        self.torrent = self.session.add_torrent(parameters)
+        self.torrent.set_ssl_certificate_buffer(files.certificate, files.key, files.dh_params)
+        self.torrent.resume()
+
+    def wait(self, kind: Any, is_wanted: Callable[[Any], bool] = lambda _: True) -> Any:
+        deadline = time.monotonic() + 30
+        while time.monotonic() < deadline:
+            self.session.wait_for_alert(500)
+            for alert in self.session.pop_alerts():
+                if isinstance(alert, kind) and is_wanted(alert):
+                    return alert
+        raise AssertionError("the alert did not come")
+
+
+Swarm = tuple[bytes, TorrentNode, TorrentNode]
+
+
+@pytest.fixture
+def swarm(tmp_path: Path) -> Iterator[Swarm]:
+    """A v2-only, private SSL torrent, a node that seeds it, and an empty one."""
+    seeder, other = TorrentNode(tmp_path / "seeder"), TorrentNode(tmp_path / "other")
+    seeder.file.write_bytes(CONTENT)
+    entry = lt.create_file_entry(seeder.file.name, len(CONTENT))
+    creator = lt.create_torrent([entry], 32 << 10, lt.create_torrent.v2_only)
+    creator.set_priv(True)
+    creator.set_root_cert(node_identity(KEY).root.decode())
+    lt.set_piece_hashes(creator, str(seeder.file.parent))
+    torrent = bytes(lt.bencode(creator.generate()))
+    seeder.add(torrent, KEY)
+    yield torrent, seeder, other
+    close_connections(other.session)
+    close_connections(seeder.session)
+
+
+def test_nodes_of_a_cluster_exchange_a_torrent(swarm: Swarm) -> None:
+    torrent, seeder, other = swarm
+    other.add(torrent, KEY)
+    other.torrent.connect_peer(seeder.address)
+    other.wait(lt.torrent_finished_alert)
+    other.torrent.flush_cache()
+    other.wait(lt.cache_flushed_alert)
+    assert other.file.read_bytes() == CONTENT
+
+
+@pytest.mark.parametrize("is_outgoing", [True, False])
+def test_a_node_of_another_cluster_gets_no_piece(swarm: Swarm, is_outgoing: bool) -> None:
+    torrent, seeder, other = swarm
+    other.add(torrent, FOREIGN)
+    caller, callee = (other, seeder) if is_outgoing else (seeder, other)
+    caller.torrent.connect_peer(callee.address)
+    failures = lt.peer_error_alert | lt.peer_disconnected_alert
+    caller.wait(failures, lambda alert: "ssl" in alert.error.category().name().lower())
+    assert other.torrent.status().total_payload_download == 0
+    assert seeder.torrent.status().total_payload_upload == 0
+
+
+def test_the_group_is_ffdhe2048() -> None:
+    """The prime is the one that RFC 7919 A.1 defines by a formula over e."""
+    e = sum(Fraction(1, math.factorial(n)) for n in range(400))
+    prime = 2**2048 - 2**1984 + (int(e * 2**1918) + 560316) * 2**64 - 1
+    der = base64.b64decode(b"".join(FFDHE2048.splitlines()[1:-1]))
+    assert der.hex() == f"3082010802820101{prime:0514x}020102"

@@ -28,13 +28,10 @@ def stores(root: Path, tmp_path: Path) -> TrustStores:
 
 
 def everything(root: Path) -> set[str]:
-    """All files and directories."""
     return {str(each.relative_to(root)) for each in root.rglob("*")}
 
 
-def test_the_ca_is_installed_for_each_program_that_is_present(
-    stores: TrustStores, root: Path
-) -> None:
+def test_the_ca_is_installed_for_each_present_program(stores: TrustStores, root: Path) -> None:
     """The system's store, and Docker's directories; none is made for podman, which is not here."""
     written = stores.install(PEM, ["ghcr.io", "registry.test:5000"])
     assert {str(each.relative_to(root)) for each in written} == {
