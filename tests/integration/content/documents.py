@@ -19,11 +19,10 @@ DOCKER_MANIFEST = "application/vnd.docker.distribution.manifest.v2+json"
 DOCKER_LIST = "application/vnd.docker.distribution.manifest.list.v2+json"
 DOCKER_CONFIG = "application/vnd.docker.container.image.v1+json"
 DOCKER_LAYER = "application/vnd.docker.image.rootfs.diff.tar"
+SIGNATURE = "application/vnd.example.signature"
 EMPTY = b"{}"
 """The content of ``application/vnd.oci.empty.v1+json`` (OCI image-spec, manifest.md)."""
-ZSTD = b"\x28\xb5\x2f\xfd"
-GZIP = b"\x1f\x8b\x08\x00"
-MAGIC = {"gzip": GZIP, "zstd": ZSTD}
+MAGIC = {"gzip": b"\x1f\x8b\x08\x00", "zstd": b"\x28\xb5\x2f\xfd"}
 
 
 def descriptor(media_type: str, content: bytes, **fields: Any) -> dict[str, Any]:
@@ -32,7 +31,7 @@ def descriptor(media_type: str, content: bytes, **fields: Any) -> dict[str, Any]
     return named | fields
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class Document:
     """A manifest as bytes, and the blobs that it names."""
 
@@ -49,42 +48,24 @@ class Document:
 
 def image(seed: str, *, docker: bool = False, compression: str = "gzip") -> Document:
     """An image of one layer; gzip or zstd by its first bytes and its media type."""
-    kinds = (DOCKER_MANIFEST, DOCKER_CONFIG, DOCKER_LAYER)
-    if not docker:
-        kinds = (OCI_MANIFEST, OCI_CONFIG, OCI_LAYER)
     layer = MAGIC[compression] + random.Random(seed).randbytes(300_000)
     config = json.dumps({"architecture": "amd64", "os": "linux", "seed": seed}).encode()
-    separator = "." if docker else "+"
-    return _manifest(
-        kinds[0],
-        descriptor(kinds[1], config),
-        [descriptor(kinds[2] + separator + compression, layer)],
-        (config, layer),
-    )
+    if docker:
+        kind = f"{DOCKER_LAYER}.{compression}"
+        return _manifest(DOCKER_MANIFEST, (DOCKER_CONFIG, config), (kind, layer))
+    return _manifest(OCI_MANIFEST, (OCI_CONFIG, config), (f"{OCI_LAYER}+{compression}", layer))
 
 
-def artifact(artifact_type: str, config_type: str, *layers: tuple[str, bytes]) -> Document:
+def artifact(kind: str, config_type: str, *layers: tuple[str, bytes], **fields: Any) -> Document:
     """A manifest that is no image: Helm's charts, what ORAS pushes, in-toto statements."""
-    return _manifest(
-        OCI_MANIFEST,
-        descriptor(config_type, EMPTY),
-        [descriptor(media_type, content) for media_type, content in layers],
-        (EMPTY, *(content for _, content in layers)),
-        artifactType=artifact_type,
-        annotations={"org.opencontainers.image.title": artifact_type},
-    )
+    fields["annotations"] = {"org.opencontainers.image.title": kind}
+    return _manifest(OCI_MANIFEST, (config_type, EMPTY), *layers, artifactType=kind, **fields)
 
 
 def referring(subject: Document, content: bytes) -> Document:
     """A signature, by its ``subject`` field."""
-    return _manifest(
-        OCI_MANIFEST,
-        descriptor("application/vnd.oci.empty.v1+json", EMPTY),
-        [descriptor("application/vnd.example.signature", content)],
-        (EMPTY, content),
-        artifactType="application/vnd.example.signature",
-        subject=descriptor(subject.media_type, subject.body),
-    )
+    config_type, named = "application/vnd.oci.empty.v1+json", descriptor(OCI_MANIFEST, subject.body)
+    return artifact(SIGNATURE, config_type, (SIGNATURE, content), subject=named)
 
 
 def index(media_type: str, *entries: dict[str, Any]) -> Document:
@@ -100,14 +81,9 @@ def entry(document: Document, architecture: str, **fields: Any) -> dict[str, Any
     return descriptor(document.media_type, document.body, platform=platform, **fields)
 
 
-def _manifest(
-    media_type: str,
-    config: dict[str, Any],
-    layers: list[dict[str, Any]],
-    blobs: tuple[bytes, ...],
-    **fields: Any,
-) -> Document:
+def _manifest(media_type: str, *blobs: tuple[str, bytes], **fields: Any) -> Document:
+    """A manifest of a config and layers, each given by media type and content."""
+    config, *layers = (descriptor(*blob) for blob in blobs)
     document = {"schemaVersion": 2, "mediaType": media_type, "config": config, "layers": layers}
-    return Document(
-        media_type=media_type, body=json.dumps(document | fields, indent=1).encode(), blobs=blobs
-    )
+    body = json.dumps(document | fields, indent=1).encode()
+    return Document(media_type, body, tuple(content for _, content in blobs))

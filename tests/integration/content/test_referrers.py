@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import io
-import json
 import re
 from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass
@@ -15,6 +14,7 @@ from eagle_node.common.values import digest_of
 from tests.integration.content.documents import (
     OCI_INDEX,
     OCI_MANIFEST,
+    SIGNATURE,
     Document,
     descriptor,
     image,
@@ -31,10 +31,9 @@ pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 REPOSITORY = "team/app"
 OLDER = "older.test"
-KIND = "application/vnd.example.signature"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class Site:
     """The registry, a seeder and a peer before it."""
 
@@ -46,32 +45,26 @@ class Site:
     async def push(self, document: Document, reference: str = "") -> str | None:
         """Through the peer; the ``OCI-Subject`` that comes back."""
         base = f"{self.peer.proxy_url}/v2/{self.name}/{REPOSITORY}"
-        async with http.client() as session:
-            for blob in document.blobs:
-                async with session.post(f"{base}/blobs/uploads/") as answer:
-                    location = f"{self.peer.proxy_url}{answer.headers['Location']}"
-                url = f"{location}&digest={digest_of(blob)}"
-                async with session.put(url, data=io.BytesIO(blob)) as answer:
-                    assert answer.status == 201
-            url = f"{base}/manifests/{reference or digest_of(document.body)}"
-            reported = {"Content-Type": document.media_type}
-            async with session.put(url, data=document.body, headers=reported) as answer:
-                assert answer.status == 201
-                return answer.headers.get("OCI-Subject")
+        for blob in document.blobs:
+            location = (await http.request("POST", f"{base}/blobs/uploads/")).headers["Location"]
+            url = f"{self.peer.proxy_url}{location}&digest={digest_of(blob)}"
+            assert (await http.request("PUT", url, data=io.BytesIO(blob))).status == 201
+        url = f"{base}/manifests/{reference or digest_of(document.body)}"
+        headers = {"Content-Type": document.media_type}
+        answer = await http.request("PUT", url, data=document.body, headers=headers)
+        assert answer.status == 201
+        return answer.headers.get("OCI-Subject")
 
     async def pages(self, node: Node, path: str) -> list[tuple[list[str], str]]:
         """The digests, and the filter applied, of each page of a list."""
         url, pages = f"{node.proxy_url}/v2/{REPOSITORY}/{path}", []
-        async with http.client() as session:
-            while url:
-                async with session.get(url) as answer:
-                    assert answer.status == 200, await answer.text()
-                    assert answer.headers["Content-Type"] == OCI_INDEX
-                    listed = json.loads(await answer.read())["manifests"]
-                    applied = answer.headers.get("OCI-Filters-Applied", "")
-                    more = re.fullmatch(r'<(/[^>]*)>; rel="next"', answer.headers.get("Link", ""))
-                pages.append(([each["digest"] for each in listed], applied))
-                url = f"{node.proxy_url}{more[1]}" if more else ""
+        while url:
+            answer = await http.get(url)
+            assert (answer.status, answer.headers["Content-Type"]) == (200, OCI_INDEX)
+            digests = [each["digest"] for each in answer.json()["manifests"]]
+            pages.append((digests, answer.headers.get("OCI-Filters-Applied", "")))
+            more = re.fullmatch(r'<(/[^>]*)>; rel="next"', answer.headers.get("Link", ""))
+            url = f"{node.proxy_url}{more[1]}" if more else ""
         return pages
 
 
@@ -79,19 +72,13 @@ class Site:
 async def sites(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Mapping[str, Site]]:
     """By name: registries with and without the API, before the same nodes."""
     directory = tmp_path_factory.mktemp("referrers")
-    async with (
-        referrers_registry() as modern,
-        referrers_registry(referrers=False) as older,
-    ):
+    async with referrers_registry() as modern, referrers_registry(referrers=False) as older:
         at = ("--registry", f"{NAME}={modern.url}", "--registry", f"{OLDER}={older.url}")
         async with (
             eagle_node(directory / "a", *at) as seeder,
             eagle_node(directory / "b", *at, *seeder.pins) as peer,
         ):
-            yield {
-                name: Site(name=name, registry=registry, seeder=seeder, peer=peer)
-                for name, registry in ((NAME, modern), (OLDER, older))
-            }
+            yield {NAME: Site(NAME, modern, seeder, peer), OLDER: Site(OLDER, older, seeder, peer)}
 
 
 async def test_referrers_are_listed_by_filter_and_by_page(sites: Mapping[str, Site]) -> None:
@@ -111,7 +98,7 @@ async def test_referrers_are_listed_by_filter_and_by_page(sites: Mapping[str, Si
         for node in (here.peer, here.seeder):
             assert await here.pages(node, path) == [(sorted(signatures), "")]
     for node in (here.peer, here.seeder):
-        first, second = await here.pages(node, f"{path}&n=2&artifactType={KIND}")
+        first, second = await here.pages(node, f"{path}&n=2&artifactType={SIGNATURE}")
         assert first == (sorted(signatures)[:2], "artifactType")
         assert second == (sorted(signatures)[2:], "artifactType")
         assert await here.pages(node, f"{path}&artifactType=other") == [([], "artifactType")]

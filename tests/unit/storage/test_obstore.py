@@ -6,19 +6,20 @@ import asyncio
 import os
 from collections.abc import AsyncIterator
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from eagle_node.common.errors import NoSpace, StartError, Unavailable
-from eagle_node.storage.conformance import NAME, StorageConformance
+from eagle_node.storage.conformance import NAME, StorageConformance, chunked
 from eagle_node.storage.interface import BlobNotFound, Storage, open_storage
 from eagle_node.storage.obstore import first_line, translated
 from tests.support.waiting import until
 
 
 class TestMemory(StorageConformance):
-    """``memory://``"""
-
     @pytest.fixture
     async def storage(self) -> AsyncIterator[Storage]:
         async with open_storage("memory://") as storage:
@@ -26,22 +27,22 @@ class TestMemory(StorageConformance):
 
 
 class TestDirectory(StorageConformance):
-    """``file://``"""
-
     @pytest.fixture
     async def storage(self, tmp_path: Path) -> AsyncIterator[Storage]:
         async with open_storage(f"file://{tmp_path}/blob%20store") as storage:
             yield storage
 
     async def test_blobs_are_files_of_their_names(self, storage: Storage, tmp_path: Path) -> None:
-        """An operator finds blobs where their names say, and nothing else."""
-        await storage.upload(NAME, _one(b"blob"), size=4)
+        """An operator finds them there, and so does a restarted seeder."""
+        await storage.upload(NAME, chunked(b"blob"), size=4)
         assert _files(tmp_path / "blob store") == {NAME: b"blob"}
+        async with open_storage(f"file://{tmp_path}/blob%20store") as again:
+            assert (await again.stat(NAME)).size == 4
 
     async def test_failed_uploads_leave_no_files(self, storage: Storage, tmp_path: Path) -> None:
         """Staging files of an upload in parts go with it."""
         with pytest.raises(Unavailable):
-            await storage.upload(NAME, _one(bytes(12 << 20)), size=20 << 20)
+            await storage.upload(NAME, chunked(bytes(12 << 20)), size=20 << 20)
         assert _files(tmp_path) == {}
 
     async def test_old_files_of_killed_uploads_are_removed(self, tmp_path: Path) -> None:
@@ -52,36 +53,50 @@ class TestDirectory(StorageConformance):
             path.write_bytes(b"part")
         for path in (old, blob):
             os.utime(path, (1, 1))
-
-        async def gone() -> bool:
-            return not old.exists()
-
         async with open_storage(f"file://{tmp_path}") as storage:
-            await until(gone, what="the old file to go")
+            await until(lambda: not old.exists(), what="the old file to go")
             assert (await storage.stat("sha256/a")).size == 4
         assert new.exists()
 
-    async def test_blobs_outlast_the_store(self, tmp_path: Path) -> None:
-        """A restarted seeder finds what it stored."""
-        url = f"file://{tmp_path}/kept"
-        async with open_storage(url) as storage:
-            await storage.upload(NAME, _one(b"blob"), size=4)
-        async with open_storage(url) as storage:
-            assert (await storage.stat(NAME)).size == 4
-
     async def test_a_directory_that_cannot_be_made_stops_the_start(self, tmp_path: Path) -> None:
-        """The error names the directory and the flag."""
         (tmp_path / "file").write_bytes(b"")
         with pytest.raises(StartError, match=r"file/below.*--blob-store"):
             open_storage(f"file://{tmp_path}/file/below")
 
-    async def test_a_file_in_the_way_is_a_fault_of_the_store(
-        self, storage: Storage, tmp_path: Path
-    ) -> None:
-        """Another source can deliver the blob, so the fault is `Unavailable`."""
+    async def test_a_file_in_the_way_is_unavailable(self, storage: Storage, tmp_path: Path) -> None:
         (tmp_path / "blob store" / "sha256").write_bytes(b"")
         with pytest.raises(Unavailable, match="blob store failed"):
-            await storage.upload(NAME, _one(b"blob"), size=4)
+            await storage.upload(NAME, chunked(b"blob"), size=4)
+
+
+NAMES = st.sampled_from(["a/1", "a/2", "b/c/1", "top"])
+CHANGES = st.tuples(NAMES, st.none() | st.binary(max_size=40), st.integers(-1, 1))
+
+
+@pytest.mark.parametrize("url", ["memory://", "file://{}"])
+@given(changes=st.lists(CHANGES), start=st.integers(0, 50), stop=st.none() | st.integers(0, 99))
+async def test_a_store_behaves_like_a_dictionary(
+    url: str, changes: list[tuple[str, bytes | None, int]], start: int, stop: int | None
+) -> None:
+    """A change deletes a blob, or uploads it with a size that may be wrong by one."""
+    blobs: dict[str, bytes] = {}
+    with TemporaryDirectory() as directory:
+        async with open_storage(url.format(directory)) as storage:
+            for name, blob, excess in changes:
+                if blob is None:
+                    await storage.delete(name)
+                    blobs.pop(name, None)
+                elif (size := max(0, len(blob) + excess)) == len(blob):
+                    await storage.upload(name, chunked(blob, 7), size=size)
+                    blobs[name] = blob
+                else:
+                    with pytest.raises(Unavailable):
+                        await storage.upload(name, chunked(blob, 7), size=size)
+                listed = {info.name: info.size async for info in storage.list()}
+                assert listed == {name: len(blob) for name, blob in blobs.items()}
+            for name, blob in blobs.items():
+                chunks = [each async for each in storage.download(name, start=start, stop=stop)]
+                assert b"".join(chunks) == blob[start:stop]
 
 
 @pytest.mark.parametrize(
@@ -95,7 +110,6 @@ class TestDirectory(StorageConformance):
     ],
 )
 def test_the_librarys_errors_become_ours(raised: Exception, kind: type[Exception]) -> None:
-    """Each fault has one class, whatever the driver."""
     with pytest.raises(kind) as caught, translated("a/b"):
         raise raised
     assert type(caught.value) is kind
@@ -119,13 +133,6 @@ async def test_a_cancellation_in_the_source_propagates() -> None:
             await storage.upload(NAME, source(), size=5)
 
 
-async def _one(blob: bytes) -> AsyncIterator[bytes]:
-    yield blob
-
-
 def _files(directory: Path) -> dict[str, bytes]:
-    return {
-        str(path.relative_to(directory)): path.read_bytes()
-        for path in directory.rglob("*")
-        if path.is_file()
-    }
+    files = filter(Path.is_file, directory.rglob("*"))
+    return {str(path.relative_to(directory)): path.read_bytes() for path in files}
