@@ -1,17 +1,25 @@
-"""The addresses to which a node connects on behalf of other hosts."""
+"""DNS lookups, and the addresses to which a node connects on behalf of other hosts."""
 
 from __future__ import annotations
 
 import asyncio
 import ipaddress
+import socket
+import threading
+from collections.abc import Iterator, Sequence
+from functools import partial
 from itertools import pairwise
 
 import pytest
 
 from eagle_node.common.dial import (
+    LATE_RESULT_TTL_S,
     DialPolicy,
+    DnsError,
+    DnsTimeout,
     NamedBy,
     RefusedAddress,
+    ResolvedAddress,
     Resolver,
     dial,
     is_peer,
@@ -19,6 +27,7 @@ from eagle_node.common.dial import (
     peer_filter,
 )
 from eagle_node.common.net import Address
+from tests.support.waiting import until
 
 RESTRICTED = [
     *("127.0.0.1", "127.8.9.1", "0.0.0.0", "0.1.2.3", "169.254.169.254", "224.0.0.1"),
@@ -31,6 +40,8 @@ OTHERS = [
     *("10.0.0.5", "172.17.0.2", "192.168.1.1", "100.64.0.1", "1.1.1.1", "255.255.255.254"),
     *("2001:db8::7", "fd00::1", "fec0::1", "::ffff:10.0.0.5", "64:ff9b::a00:5", "2002:a00:5::1"),
 ]
+HERE: ResolvedAddress = (socket.AF_INET, ("192.0.2.1", 0))
+SHORT_S = 0.05
 
 
 def test_restricted_addresses_are_known_in_every_form() -> None:
@@ -72,30 +83,106 @@ def test_other_hosts_cannot_reach_the_nodes_own_ports_through_it() -> None:
         targets.check(("127.0.0.1", 5000), NamedBy.ANOTHER_HOST)
 
 
-async def test_the_resolved_address_is_checked_in_every_notation() -> None:
-    served: list[asyncio.StreamWriter] = []
+@pytest.mark.parametrize(
+    "host", ["localhost", "127.1", "0x7f000001", "2130706433", "0.0.0.0", "::ffff:7f00:1"]
+)
+async def test_the_resolved_address_is_checked_in_every_notation(host: str) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.setblocking(False)
+        target = Address(host, listener.getsockname()[1])
+        connect = partial(dial, target, targets=DialPolicy(), resolver=Resolver())
+        with pytest.raises(RefusedAddress):
+            await connect(named_by=NamedBy.ANOTHER_HOST)
+        with pytest.raises(BlockingIOError):
+            listener.accept()
+        if ":" not in host:
+            (await connect(named_by=NamedBy.THIS_HOST)).close()
 
-    async def serve(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        served.append(writer)
-        writer.close()
 
-    async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
-        port = server.sockets[0].getsockname()[1]
-        spelled = ["localhost", "127.1", "0x7f000001", "2130706433", "0.0.0.0", "::ffff:7f00:1"]
-        for name in spelled:
-            with pytest.raises(RefusedAddress):
-                await dial(
-                    Address(name, port),
-                    named_by=NamedBy.ANOTHER_HOST,
-                    targets=DialPolicy(),
-                    resolver=Resolver(),
-                )
-        assert served == []
-        for name in spelled[:3]:
-            made = await dial(
-                Address(name, port),
-                named_by=NamedBy.THIS_HOST,
-                targets=DialPolicy(),
-                resolver=Resolver(),
-            )
-            made.close()
+class Server:
+    """A DNS server that answers once ``go`` is set."""
+
+    def __init__(self) -> None:
+        self.go = threading.Event()
+        self.asked: list[str] = []
+
+    def ask(self, host: str) -> Sequence[ResolvedAddress]:
+        self.asked.append(host)
+        assert self.go.wait(60)
+        return [HERE]
+
+
+@pytest.fixture
+def server() -> Iterator[Server]:
+    yield (made := Server())
+    made.go.set()
+
+
+async def test_concurrent_callers_share_one_lookup(server: Server) -> None:
+    resolver = Resolver(ask=server.ask)
+    asking = [asyncio.create_task(resolver.addresses("r.test")) for _ in range(3)]
+    await asyncio.sleep(0)
+    server.go.set()
+    assert await asyncio.gather(*asking) == [[HERE]] * 3
+    assert server.asked == ["r.test"]
+    assert await resolver.addresses("r.test") == [HERE]
+    assert len(server.asked) == 2
+
+
+@pytest.mark.parametrize("literal", ["192.0.2.7", "2001:db8::7", "::1"])
+async def test_an_ip_literal_needs_no_lookup(server: Server, literal: str) -> None:
+    [(_, where)] = await Resolver(ask=server.ask).addresses(literal)
+    assert where[0] == literal
+    assert server.asked == []
+
+
+@pytest.mark.parametrize(("later_s", "lookups"), [(1.0, 1), (LATE_RESULT_TTL_S, 2)])
+@pytest.mark.parametrize("is_cancelled", [False, True])
+async def test_a_late_result_serves_the_next_caller_until_it_expires(
+    server: Server, later_s: float, lookups: int, is_cancelled: bool
+) -> None:
+    now = 0.0
+    resolver = Resolver(timeout_s=SHORT_S, ask=server.ask, clock=lambda: now)
+    for _ in range(2):
+        with pytest.raises(TimeoutError if is_cancelled else DnsTimeout):
+            async with asyncio.timeout(0 if is_cancelled else None):
+                await resolver.addresses("r.test")
+    server.go.set()
+    await until(lambda: not resolver.is_resolving("r.test"))
+    now = later_s
+    await until(lambda: answers(resolver))
+    assert len(server.asked) == lookups
+
+
+async def answers(resolver: Resolver) -> bool:
+    (found,) = await asyncio.gather(resolver.addresses("r.test"), return_exceptions=True)
+    return found == [HERE]
+
+
+async def test_the_number_of_lookups_is_bounded(server: Server) -> None:
+    """Each is a thread that cannot be stopped."""
+    resolver = Resolver(timeout_s=SHORT_S, ask=server.ask)
+    lookups = (resolver.addresses(f"r{n}.test") for n in range(50))
+    errors = list(map(str, await asyncio.gather(*lookups, return_exceptions=True)))
+    assert all("cannot be looked up: no answer from" in error for error in errors[:32])
+    assert all("32 others still wait" in error for error in errors[32:])
+    await until(lambda: len(server.asked) == 32)
+
+
+@pytest.mark.parametrize(
+    ("error", "kind", "text"),
+    [
+        (socket.gaierror(socket.EAI_NONAME, ""), DnsError, "does not resolve"),
+        (UnicodeError("label too long"), DnsError, "does not resolve"),
+        (socket.gaierror(socket.EAI_AGAIN, ""), DnsTimeout, "cannot be looked up: no answer from"),
+    ],
+)
+async def test_an_unknown_name_and_a_timeout_are_different_errors(
+    error: Exception, kind: type[DnsError], text: str
+) -> None:
+    def ask(_: str) -> Sequence[ResolvedAddress]:
+        raise error
+
+    with pytest.raises(kind, match=f"host name r.test {text} .*DNS server.*/etc/resolv") as caught:
+        await Resolver(ask=ask).addresses("r.test")
+    assert caught.type is kind

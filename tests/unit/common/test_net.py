@@ -1,11 +1,13 @@
-"""Rules of addresses and listeners."""
+"""Addresses and listeners."""
 
 from __future__ import annotations
 
 import socket
-from collections.abc import Iterator
+from contextlib import suppress
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from eagle_node.common.errors import StartError
 from eagle_node.common.net import (
@@ -42,64 +44,45 @@ def test_an_address_is_a_host_and_a_port(text: str, host: str, port: int) -> Non
 @pytest.mark.parametrize(
     "text",
     [
-        "",
-        ":80",
-        "host:",
-        "host:x",
-        "host:-1",
-        "host:65536",
-        "host:" + "9" * 5000,
-        "host:\u0668",
-        "[::1",
-        "[::1]80",
-        "[]:80",
-        "[host]:80",
-        "[127.0.0.1]:80",
-        "http://host:80",
-        "http://host",
-        "a b:80",
-        "user@host:80",
-        "host/path",
-        "1::2::3",
-        "host:80:90",
+        *("", ":80", "host", "host:", "host:x", "host:-1", "host:65536", "host:" + "9" * 5000),
+        *("host:\u0668", "[::1", "[::1]80", "[]:80", "[host]:80", "[127.0.0.1]:80", "1::2::3"),
+        *("http://host:80", "http://host", "a b:80", "user@host:80", "host/path", "host:80:90"),
         "-host:80",
     ],
 )
 def test_invalid_addresses_are_refused(text: str) -> None:
-    with pytest.raises(ValueError):
-        parse_address(text, default_port=None)
+    with pytest.raises(ValueError, match="no port" if text == "host" else None):
+        parse_address(text)
 
 
-def test_a_port_may_be_required() -> None:
-    """Without a default the port has to be there, and the error says so."""
-    with pytest.raises(ValueError, match="no port"):
-        parse_address("host")
+@given(st.ip_addresses().map(str), st.integers(0, 65535))
+def test_an_ip_address_is_read_with_and_without_port(host: str, port: int) -> None:
+    address = Address(host, port)
+    assert parse_address(str(address)) == parse_address(host, default_port=port) == address
 
 
-@pytest.fixture
-def taken() -> Iterator[Address]:
-    """An address that is in use."""
-    with socket.create_server(("127.0.0.1", 0)) as other:
-        yield bound_address(other)
+@given(st.text(max_size=40) | st.from_regex(r"[\[\]:%a-f0-9. /@-]{0,20}", fullmatch=True))
+def test_any_text_is_a_value_error_or_an_address_that_can_be_written(text: str) -> None:
+    with suppress(ValueError):
+        address = parse_address(text, default_port=1)
+        assert 0 <= address.port <= 65535
+        assert parse_address(str(address)) == address
 
 
-def test_a_port_in_use_names_the_address_and_the_flag(taken: Address) -> None:
-    with pytest.raises(StartError, match=rf"{taken}.*--proxy-listen"):
-        listen_tcp(taken, flag="--proxy-listen")
-
-
-@pytest.mark.parametrize("host", ["no-such-host.invalid", "a..b", "x" * 70])
-def test_a_host_that_does_not_resolve_names_the_flag(host: str) -> None:
-    with pytest.raises(StartError, match="--api-listen"):
-        listen_tcp(Address(host, 0), flag="--api-listen")
-
-
-def test_port_zero_takes_a_free_port() -> None:
-    """The listener knows its port, and connections reach it."""
-    with listen_tcp(Address("127.0.0.1", 0), flag="--x") as listener:
-        address = bound_address(listener)
-        assert address.port > 0
-        socket.create_connection((address.host, address.port)).close()
+@pytest.mark.parametrize(
+    ("host", "reason"),
+    [
+        ("127.0.0.1", r"listen on 127\.0\.0\.1:\d+: Address already in use"),
+        ("192.0.2.77", r"this host has no address 192\.0\.2\.77"),
+        *[(host, "cannot resolve") for host in ("no-such-host.invalid", "a..b", "x" * 70)],
+    ],
+)
+def test_a_listener_that_fails_names_the_reason_and_the_flag(host: str, reason: str) -> None:
+    with (
+        listen_tcp(Address("127.0.0.1", 0), flag="--other") as other,
+        pytest.raises(StartError, match=f"{reason}.*--proxy-listen"),
+    ):
+        listen_tcp(Address(host, bound_address(other).port), flag="--proxy-listen")
 
 
 def test_the_ipv6_wildcard_accepts_ipv4_too() -> None:
@@ -119,30 +102,16 @@ def test_loopback_is_recognized_by_address_and_by_name() -> None:
     assert not any(map(is_loopback, ["0.0.0.0", "::", "192.0.2.1", "localhost.example"]))
 
 
-@pytest.mark.parametrize(
-    "name",
-    [
-        *["localhost:5000", "LOCALHOST", "registry.localhost:80", "localhost.localdomain"],
-        *["127.0.0.1:5000", "127.9.9.9", "0.0.0.0:5000", "[::1]:5000", "[::ffff:127.0.0.1]"],
-    ],
-)
-def test_loopback_names_are_host_local(name: str) -> None:
-    assert is_host_local(name)
-
-
-@pytest.mark.parametrize("name", ["localhost.example", "docker.io", "10.0.0.1:5000", "[fd::1]"])
-def test_other_names_are_not_host_local(name: str) -> None:
-    assert not is_host_local(name)
+def test_only_loopback_names_are_host_local() -> None:
+    names = ["localhost:5000", "LOCALHOST", "registry.localhost:80", "localhost.localdomain"]
+    addresses = ["127.0.0.1:5000", "127.9.9.9", "0.0.0.0:5000", "[::1]:5000", "[::ffff:127.0.0.1]"]
+    others = ["localhost.example", "docker.io", "10.0.0.1:5000", "[fd::1]"]
+    assert list(filter(is_host_local, names + addresses + others)) == names + addresses
 
 
 def test_the_route_to_loopback_starts_at_loopback() -> None:
     """The kernel's routing table names the source address; no packet is sent."""
     assert route_source(Address("127.0.0.1", 9)) == "127.0.0.1"
-
-
-def test_a_foreign_bind_address_is_not_reported_as_port_in_use() -> None:
-    with pytest.raises(StartError, match=r"no address 192\.0\.2\.77; .*--proxy-listen"):
-        listen_tcp(Address("192.0.2.77", 0), flag="--proxy-listen")
 
 
 @pytest.mark.parametrize(

@@ -1,92 +1,64 @@
-"""Spans of the SDK."""
+"""Spans, as the SDK records them."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from contextlib import suppress
 
 import pytest
+from opentelemetry.sdk.trace import ReadableSpan
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.trace import StatusCode
 
 from eagle_node.common.errors import Unavailable
 from eagle_node.common.otel import OtelTracer
+from eagle_node.common.tracing import serving, trace_headers
 
 TRACE = "4bf92f3577b34da6a3ce929d0e0e4736"
 CALLER = "00f067aa0ba902b7"
 
 
-def rig() -> tuple[OtelTracer, InMemorySpanExporter]:
-    """A tracer and what it has recorded."""
+def serve(parent: str, error: BaseException | None = None) -> tuple[str, tuple[ReadableSpan, ...]]:
+    """A request with this ``traceparent``: the one that it sends on, and the recorded spans."""
     kept = InMemorySpanExporter()
-    return OtelTracer(SimpleSpanProcessor(kept), {"service.name": "eagle-node"}), kept
+    tracer = OtelTracer(SimpleSpanProcessor(kept), {})
+    with suppress(type(error or Exception())), serving(tracer, "a", {"traceparent": parent}, {}):
+        sent = trace_headers()["traceparent"]
+        if error:
+            raise error
+    return sent, kept.get_finished_spans()
 
 
 @pytest.mark.parametrize(
-    "headers",
+    "parent",
     [
-        {},
-        {"traceparent": ""},
-        {"traceparent": "00-" + "0" * 32 + f"-{CALLER}-01"},
-        {"traceparent": f"00-{TRACE}-{CALLER}"},
-        {"traceparent": f"ff-{TRACE}-{CALLER}-01"},
-        {"traceparent": f"00-{TRACE.upper()}-{CALLER}-01-more"},
+        *("", f"00-{'0' * 32}-{CALLER}-01", f"00-{TRACE}-{CALLER}", f"ff-{TRACE}-{CALLER}-01"),
+        f"00-{TRACE.upper()}-{CALLER}-01-more",
     ],
 )
-def test_a_request_without_traceparent_starts_a_trace(headers: Mapping[str, str]) -> None:
-    """A malformed header counts as none (W3C Trace Context, section 3.2.2)."""
-    tracer, kept = rig()
-    tracer.serve("request", headers, {}).recorded.end()
-    (recorded,) = kept.get_finished_spans()
+def test_a_malformed_traceparent_starts_a_trace(parent: str) -> None:
+    """W3C Trace Context, section 3.2.2."""
+    _, (recorded,) = serve(parent)
     assert recorded.parent is None
 
 
-def test_the_trace_context_is_propagated() -> None:
-    """The next process gets this span as the parent, and the sender's state."""
-    tracer, kept = rig()
-    headers = {"traceparent": f"00-{TRACE}-{CALLER}-01", "tracestate": "rojo=1"}
-    request = tracer.serve("request", headers, {})
-    child = request.child("ask", "client", {})
-    output = child.headers()
-    child.recorded.end()
-    request.recorded.end()
-    below, above = kept.get_finished_spans()
-    assert below.context is not None
-    assert output == {
-        "traceparent": f"00-{TRACE}-{below.context.span_id:016x}-01",
-        "tracestate": "rojo=1",
-    }
-    assert above.parent is not None
-    assert above.parent.span_id == int(CALLER, 16)
-
-
 def test_an_unsampled_trace_is_propagated_but_not_recorded() -> None:
-    tracer, kept = rig()
-    request = tracer.serve("request", {"traceparent": f"00-{TRACE}-{CALLER}-00"}, {})
-    assert request.headers()["traceparent"].endswith("-00")
-    request.recorded.end()
-    assert kept.get_finished_spans() == ()
+    sent, recorded = serve(f"00-{TRACE}-{CALLER}-00")
+    assert (sent[3:35], sent[-3:], recorded) == (TRACE, "-00", ())
 
 
 @pytest.mark.parametrize(
-    ("error", "status", "text", "expected"),
+    ("error", "status", "text", "attributes"),
     [
-        (Unavailable("registry a: silent"), StatusCode.ERROR, "registry a: silent", "Unavailable"),
-        (OSError("/secret/place"), StatusCode.ERROR, None, "OSError"),
-        (asyncio.CancelledError(), StatusCode.UNSET, None, None),
+        (Unavailable("silent"), StatusCode.ERROR, "silent", {"error.type": "Unavailable"}),
+        (OSError("/secret/place"), StatusCode.ERROR, None, {"error.type": "OSError"}),
+        (asyncio.CancelledError(), StatusCode.UNSET, None, {"eagle.cancelled": True}),
     ],
 )
 def test_only_expected_errors_are_recorded_with_their_message(
-    error: BaseException, status: StatusCode, text: str | None, expected: str | None
+    error: BaseException, status: StatusCode, text: str | None, attributes: object
 ) -> None:
-    """Cancellation is not an error."""
-    tracer, kept = rig()
-    request = tracer.serve("request", {}, {})
-    request.fail(error)
-    request.recorded.end()
-    (recorded,) = kept.get_finished_spans()
-    assert recorded.attributes is not None
+    _, (recorded,) = serve("", error)
     assert (recorded.status.status_code, recorded.status.description) == (status, text)
-    assert recorded.attributes.get("error.type") == expected
-    assert ("eagle.cancelled" in recorded.attributes) == (expected is None)
+    assert dict(recorded.attributes or {}) == attributes

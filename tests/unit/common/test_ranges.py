@@ -1,12 +1,18 @@
-"""Byte ranges, case by case (RFC 9110 section 14, OCI conformance suite)."""
+"""Byte ranges (RFC 9110 section 14, OCI conformance suite), and sets of bytes."""
 
 from __future__ import annotations
 
+from contextlib import suppress
+from itertools import pairwise
+
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from eagle_node.common.ranges import (
     MAX_RANGES,
     ByteRange,
+    IntervalSet,
     TooManyRanges,
     Unsatisfiable,
     resolve_range,
@@ -14,6 +20,8 @@ from eagle_node.common.ranges import (
 )
 
 HUGE = "9" * 5000
+NUMBERS = st.integers(0, 1 << 80).map(str) | st.just("")
+RUNS = st.builds(lambda at, n: ByteRange(at, at + n), st.integers(0, 40), st.integers(0, 12))
 
 
 @pytest.mark.parametrize(
@@ -39,45 +47,23 @@ def test_a_satisfiable_range_is_cut_to_the_content(header: str, start: int, stop
 
 
 @pytest.mark.parametrize(
-    "header",
-    [
-        "bytes=3000-",
-        "bytes=3000-4000",
-        "bytes=-0",
-        "bytes=5-4",
-        f"bytes={HUGE}-",
-        "bytes=3000-,-0,4000-5000",
-    ],
+    "ranges", ["3000-", "3000-4000", "-0", "5-4", f"{HUGE}-", "3000-,-0,4000-5000"]
 )
-def test_a_range_without_a_byte_is_unsatisfiable(header: str) -> None:
-    """416: there is nothing to send."""
+def test_a_range_without_a_byte_is_unsatisfiable(ranges: str) -> None:
     with pytest.raises(Unsatisfiable):
-        resolve_range(header, 3000)
+        resolve_range(f"bytes={ranges}", 3000)
 
 
 @pytest.mark.parametrize(
     "header",
     [
-        None,
-        "",
-        "bytes",
-        "bytes=",
-        "bytes=-",
-        "bytes=a-b",
-        "bytes=0-1,x",
-        "bytes=,",
-        "bytes=0-1;3-4",
-        "items=0-1",
-        "bytes=+1-2",
-        "bytes=1-2-3",
-        "bytes=\u0661-\u0662",
+        *(None, "", "bytes", "bytes=", "bytes=-", "bytes=a-b", "bytes=0-1,x", "bytes=,"),
+        *("bytes=0-1;3-4", "items=0-1", "bytes=+1-2", "bytes=1-2-3", "bytes=\u0661-\u0662"),
         "bytes=0x1-0x2",
     ],
 )
 def test_a_malformed_header_is_ignored(header: str | None) -> None:
-    """RFC 9110 14.2: then the answer is the whole, as a 200."""
-    assert resolve_range(header, 3000) is None
-    assert resolve_ranges(header, 3000) is None
+    assert resolve_range(header, 3000) is resolve_ranges(header, 3000) is None
 
 
 @pytest.mark.parametrize(
@@ -116,3 +102,31 @@ def test_a_single_range_server_ignores_a_list(header: str) -> None:
 def test_ranges_of_an_empty_blob_are_ignored(header: str) -> None:
     """containerd 2.1 puts ``bytes=0-`` on every GET; an empty blob is no reason to refuse it."""
     assert resolve_range(header, 0) is None
+
+
+@given(
+    st.builds("bytes={}-{}".format, NUMBERS, NUMBERS) | st.from_regex(r"bytes=[0-9,\- ]{0,12}"),
+    st.integers(0, 1 << 50),
+)
+def test_no_range_is_empty_or_outside_of_the_content(header: str, size: int) -> None:
+    with suppress(Unsatisfiable):
+        assert all(0 <= r.start < r.stop <= size for r in resolve_ranges(header, size) or ())
+
+
+def numbers(*runs: ByteRange) -> list[int]:
+    return [number for run in runs for number in range(run.start, run.stop)]
+
+
+@given(st.lists(RUNS, max_size=3), st.lists(st.tuples(st.booleans(), RUNS), max_size=20), RUNS)
+def test_an_interval_set_equals_a_set_of_integers(
+    first: list[ByteRange], changes: list[tuple[bool, ByteRange]], asked: ByteRange
+) -> None:
+    held, model = IntervalSet(first).copy(), set(numbers(*first))
+    for adding, run in changes:
+        (held.add if adding else held.discard)(run)
+        (model.update if adding else model.difference_update)(numbers(run))
+    assert (numbers(*held), held.total, bool(held)) == (sorted(model), len(model), bool(model))
+    assert all(before.stop < after.start for before, after in pairwise(held))
+    missing = sorted(set(numbers(asked)) - model)
+    assert (numbers(*held.gaps(asked)), held.covers(asked)) == (missing, not missing)
+    assert held.end_of(asked.start) == min(set(range(asked.start, 99)) - model)

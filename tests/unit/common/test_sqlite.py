@@ -1,16 +1,19 @@
-"""Rules of `Database`, on real files."""
+"""`Database` on real files, and `OptionalStore`."""
 
 from __future__ import annotations
 
 import asyncio
 import sqlite3
+from collections.abc import AsyncIterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from eagle_node.common.errors import NoSpace, StartError, Unavailable
-from eagle_node.common.sqlite import Database
+from eagle_node.common.sqlite import Database, OptionalStore
+from eagle_node.common.tasks import background
 
 MAKE_FIRST = ("CREATE TABLE first (value INTEGER PRIMARY KEY)",)
 MAKE_SECOND = ("CREATE TABLE second (value INTEGER)",)
@@ -26,9 +29,8 @@ def names(connection: sqlite3.Connection) -> list[str]:
 
 
 def insert(*numbers: int) -> Any:
-    return lambda connection: connection.executemany(
-        "INSERT INTO first VALUES (?)", [(number,) for number in numbers]
-    )
+    rows = [(number,) for number in numbers]
+    return lambda connection: connection.executemany("INSERT INTO first VALUES (?)", rows)
 
 
 @pytest.fixture
@@ -36,47 +38,30 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / "test.sqlite"
 
 
-def files(directory: Path) -> dict[str, bytes]:
-    return {each.name: each.read_bytes() for each in directory.iterdir()}
+@pytest.fixture
+async def database() -> AsyncIterator[Database]:
+    async with Database(None, (MAKE_FIRST,)) as in_memory:
+        yield in_memory
 
 
-def version_of(path: Path) -> int:
-    connection = sqlite3.connect(path)
-    try:
-        return int(connection.execute("PRAGMA user_version").fetchone()[0])
-    finally:
-        connection.close()
-
-
-async def test_each_migration_runs_once(path: Path) -> None:
-    """A file keeps its rows and gets only the migrations that it has not seen."""
+async def test_each_migration_runs_once_and_completely_or_not_at_all(path: Path) -> None:
     async with Database(path, (MAKE_FIRST,)) as database:
         await database.write(insert(1))
-    async with Database(path, (MAKE_FIRST, MAKE_SECOND)) as database:
-        assert await database.read(values) == [1]
-        assert await database.read(names) == ["first", "second"]
-    assert version_of(path) == 2
-
-
-async def test_a_failed_migration_leaves_the_file_at_its_version(path: Path) -> None:
-    """A migration and its number are one transaction, so that it can be tried again."""
-    async with Database(path, (MAKE_FIRST,)):
-        pass
     with pytest.raises(StartError, match="half already exists"):
         await Database(path, (MAKE_FIRST, FAIL_HALFWAY)).__aenter__()
-    assert version_of(path) == 1
-    async with Database(path, (MAKE_FIRST, MAKE_SECOND)) as database:
-        assert await database.read(names) == ["first", "second"]
+    for _ in range(2):
+        async with Database(path, (MAKE_FIRST, MAKE_SECOND)) as database:
+            assert await database.read(values) == [1]
+            assert await database.read(names) == ["first", "second"]
 
 
 async def test_a_newer_file_is_refused_and_unchanged(path: Path) -> None:
-    connection = sqlite3.connect(path)
-    connection.execute("PRAGMA user_version = 7")
-    connection.close()
-    before = files(path.parent)
+    with closing(sqlite3.connect(path)) as connection:
+        connection.execute("PRAGMA user_version = 7")
+    before = path.read_bytes()
     with pytest.raises(StartError, match=r"newer eagle-node \(schema 7"):
         await Database(path, (MAKE_FIRST,)).__aenter__()
-    assert files(path.parent) == before
+    assert [each.read_bytes() for each in path.parent.iterdir()] == [before]
 
 
 @pytest.mark.parametrize("content", [b"no database at all, however long " * 100, b"x" * 8192])
@@ -102,64 +87,48 @@ async def test_corrupt_pages_raise_unavailable(path: Path) -> None:
             await database.read(values)
 
 
-async def test_a_transaction_that_raises_leaves_nothing(path: Path) -> None:
-    """Rolled back; the next one works."""
-
+@pytest.mark.parametrize(
+    ("statement", "error", "text"),
+    [
+        ("\ud800", UnicodeError, "surrogate"),
+        ("INSERT INTO first VALUES (1)", Unavailable, "UNIQUE"),
+        ("CREATE TABLE large AS SELECT zeroblob(1000000)", NoSpace, "disk is full"),
+    ],
+)
+async def test_a_transaction_that_fails_leaves_nothing(
+    database: Database, statement: str, error: type[Exception], text: str
+) -> None:
     def work(connection: sqlite3.Connection) -> None:
-        insert(1)(connection)
-        raise KeyError("changed my mind")
-
-    async with Database(path, (MAKE_FIRST,)) as database:
-        with pytest.raises(KeyError):
-            await database.write(work)
-        await database.write(insert(2))
-        assert await database.read(values) == [2]
-
-
-async def test_a_violated_constraint_leaves_nothing(path: Path) -> None:
-    """The rows before the one that fails are rolled back with it."""
-    async with Database(path, (MAKE_FIRST,)) as database:
-        with pytest.raises(Unavailable, match="UNIQUE"):
-            await database.write(insert(1, 2, 1))
-        assert await database.read(values) == []
-
-
-async def test_a_full_disk_raises_no_space(path: Path) -> None:
-
-    def fill(connection: sqlite3.Connection) -> None:
         connection.execute("PRAGMA max_page_count = 8")
-        insert(*range(100_000))(connection)
+        insert(1)(connection)
+        connection.execute(statement)
 
-    async with Database(path, (MAKE_FIRST,)) as database:
-        with pytest.raises(NoSpace, match="disk is full"):
-            await database.write(fill)
-        assert await database.read(values) == []
-        await database.write(insert(3))
+    with pytest.raises(error, match=text):
+        await database.write(work)
+    await database.write(insert(2))
+    assert await database.read(values) == [2]
 
 
-async def test_writes_are_serialized(path: Path) -> None:
-    """Concurrent read-modify-write transactions lose no update."""
-
+async def test_concurrent_writes_lose_no_update(database: Database) -> None:
     def increment(connection: sqlite3.Connection) -> None:
-        count = len(values(connection))
-        insert(count)(connection)
+        insert(len(values(connection)))(connection)
 
-    async with Database(path, (MAKE_FIRST,)) as database:
-        await asyncio.gather(*(database.write(increment) for _ in range(50)))
-        assert await database.read(values) == list(range(50))
+    await asyncio.gather(*(database.write(increment) for _ in range(50)))
+    assert await database.read(values) == list(range(50))
 
 
-async def test_a_cancelled_writer_wrote_all_or_nothing(path: Path) -> None:
-    """Cancelling does not stop the thread in the middle of a transaction."""
-    async with Database(path, (MAKE_FIRST,)) as database:
-        writing = asyncio.create_task(database.write(insert(*range(20_000))))
+async def test_a_cancelled_writer_wrote_all_or_nothing(database: Database) -> None:
+    async with background(database.write(insert(*range(20_000))), name="writing"):
         await asyncio.sleep(0)
-        writing.cancel()
-        await asyncio.wait([writing])
-        assert len(await database.read(values)) in (0, 20_000)
+    assert len(await database.read(values)) in (0, 20_000)
 
 
-async def test_without_a_path_the_database_is_in_memory() -> None:
-    async with Database(None, (MAKE_FIRST,)) as database:
-        await database.write(insert(1))
-        assert await database.read(values) == [1]
+async def test_an_optional_store_logs_failure_and_recovery_once(
+    database: Database, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO")
+    store = OptionalStore("numbers")
+    results = [await store.attempt(database.write(insert(n))) for n in (1, 1, 1, 2, 3)]
+    assert [result is not None for result in results] == [True, False, False, True, True]
+    failure = "cannot save numbers: :memory:: UNIQUE constraint failed: first.value"
+    assert caplog.messages == [failure, "saving numbers again"]

@@ -1,95 +1,90 @@
-"""Rules of `TaskSet`."""
+"""Background tasks, single flight and rate limits."""
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable, Coroutine
+from functools import wraps
+from typing import Any, ParamSpec
 
 import pytest
 
-from eagle_node.common.tasks import TaskSet, background, failed_tasks, first_error, run_to_end
+from eagle_node.common.tasks import (
+    RateLimit,
+    SingleFlight,
+    TaskSet,
+    background,
+    failed_tasks,
+    first_error,
+    run_to_end,
+)
+from tests.unit.common.virtual_time import run_virtually
+
+P = ParamSpec("P")
+RATE = 1_000_000
+CHUNK = 64 << 10
 
 
-async def test_leaving_the_block_cancels_and_awaits_all_tasks() -> None:
-    ended: list[str] = []
-
-    async def work(name: str) -> None:
-        try:
-            await asyncio.Event().wait()
-        finally:
-            await asyncio.sleep(0)
-            ended.append(name)
-
-    async with TaskSet() as tasks:
-        tasks.spawn(work("one"), name="one")
-        tasks.spawn(work("two"), name="two")
-        await asyncio.sleep(0)
-    assert sorted(ended) == ["one", "two"]
+async def fail() -> None:
+    raise ValueError("broken")
 
 
-async def test_a_task_spawned_during_cancellation_is_cancelled_too() -> None:
-    tasks = TaskSet()
+async def test_leaving_the_block_cancels_and_awaits_tasks_and_those_that_they_spawn() -> None:
     late: list[asyncio.Task[object]] = []
 
     async def work() -> None:
         try:
             await asyncio.Event().wait()
         finally:
+            await asyncio.sleep(0)
             late.append(tasks.spawn(asyncio.sleep(3600), name="late"))
 
-    tasks.spawn(work(), name="early")
-    await asyncio.sleep(0)
-    await tasks.cancel()
-    assert late[0].cancelled()
-
-
-async def test_a_failure_is_logged_and_other_tasks_continue(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
-
-    async def fail() -> None:
-        raise ValueError("broken")
-
     async with TaskSet() as tasks:
-        other = tasks.spawn(asyncio.sleep(0, "done"), name="other")
-        failed = tasks.spawn(fail(), name="the failing one")
-        await asyncio.wait([other, failed])
-        assert other.result() == "done"
+        tasks.spawn(work(), name="one")
+        tasks.spawn(work(), name="two")
+        await asyncio.sleep(0)
+    assert [task.cancelled() for task in late] == [True, True]
+
+
+async def test_a_failure_is_logged_and_others_continue(caplog: pytest.LogCaptureFixture) -> None:
+    async with TaskSet() as tasks:
+        other = tasks.spawn(asyncio.sleep(0.01, "done"), name="other")
+        tasks.spawn(fail(), name="the failing one")
+        assert await other == "done"
     assert "the failing one" in caplog.text
     assert "broken" in caplog.text
 
 
+async def test_only_failures_of_essential_tasks_are_recorded() -> None:
+    token = failed_tasks.set({})
+    async with TaskSet() as tasks:
+        tasks.spawn(asyncio.sleep(3600), name="cancelled", essential=True)
+        tasks.spawn(fail(), name="consensus", essential=True)
+        tasks.spawn(fail(), name="job")
+        await tasks.spawn(asyncio.sleep(0), name="finished", essential=True)
+    assert failed_tasks.get() == {"consensus": "ValueError: broken"}
+    failed_tasks.reset(token)
+
+
 async def test_run_to_end_finishes_despite_cancellation() -> None:
-    may_end = asyncio.Event()
-    ended = False
-
-    async def work() -> None:
-        nonlocal ended
-        await may_end.wait()
-        ended = True
-
-    caller = asyncio.create_task(run_to_end(work(), name="work"))
+    may_end = asyncio.get_running_loop().create_future()
+    caller = asyncio.create_task(run_to_end(asyncio.wait_for(may_end, None), name="work"))
     for _ in range(3):
         await asyncio.sleep(0)
         caller.cancel()
     assert not (await asyncio.wait([caller], timeout=0))[0]
-    may_end.set()
+    may_end.set_result(None)
     with pytest.raises(asyncio.CancelledError):
         await caller
-    assert ended
 
 
-async def test_a_background_task_is_cancelled_with_its_block(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
-
-    async def fail() -> None:
-        raise ValueError("broken")
-
+async def test_a_background_task_is_cancelled_with_its_block() -> None:
     async with background(asyncio.Event().wait(), name="endless") as endless:
         pass
     assert endless.cancelled()
-    async with background(asyncio.sleep(0, "done"), name="done") as done:
-        assert await done == "done"
+
+
+async def test_a_background_task_raises_and_does_not_log(caplog: pytest.LogCaptureFixture) -> None:
     with pytest.raises(ValueError, match="broken"):
         async with background(fail(), name="failing") as failing:
             await failing
@@ -102,21 +97,125 @@ def test_the_first_leaf_of_nested_groups_is_found() -> None:
     assert first_error(nested) is cause
 
 
-async def test_only_failures_of_essential_tasks_are_recorded() -> None:
+class Flights:
+    """Calls of a `SingleFlight`; each execution waits for a future of its own."""
 
-    async def fail() -> None:
-        raise ValueError("broken")
+    def __init__(self) -> None:
+        self.executions: list[asyncio.Future[object]] = []
+        self._flights: SingleFlight[str, object] = SingleFlight("test")
 
-    failed: dict[str, str] = {}
-    token = failed_tasks.set(failed)
-    async with TaskSet() as tasks:
-        started = [
-            tasks.spawn(fail(), name="consensus", essential=True),
-            tasks.spawn(asyncio.sleep(0), name="look", essential=True),
-            tasks.spawn(fail(), name="job"),
-        ]
-        await asyncio.wait(started)
-        await asyncio.sleep(0)
-        tasks.spawn(asyncio.sleep(3600), name="cancelled", essential=True)
-    failed_tasks.reset(token)
-    assert failed == {"consensus": "ValueError: broken"}
+    async def call(self, key: str = "key") -> asyncio.Task[object]:
+        def work() -> asyncio.Future[object]:
+            self.executions.append(asyncio.Future())
+            return self.executions[-1]
+
+        caller = asyncio.create_task(self._flights.run(key, work))
+        await asyncio.sleep(1)
+        return caller
+
+
+def in_virtual_time(test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
+    return wraps(test)(lambda *args, **named: run_virtually(test(*args, **named)))
+
+
+@pytest.mark.parametrize("outcome", [7, ValueError("down")])
+@in_virtual_time
+async def test_concurrent_callers_share_one_outcome_which_is_not_cached(outcome: object) -> None:
+    flights = Flights()
+    callers = [await flights.call(), await flights.call()]
+    (work,) = flights.executions
+    work.set_exception(outcome) if isinstance(outcome, Exception) else work.set_result(outcome)
+    assert await asyncio.gather(*callers, return_exceptions=True) == [outcome] * 2
+    await flights.call()
+    assert len(flights.executions) == 2
+
+
+@in_virtual_time
+async def test_the_work_of_a_key_is_cancelled_with_its_last_caller() -> None:
+    flights = Flights()
+    first, second, _ = [await flights.call(key) for key in ("one", "one", "two")]
+    for caller, cancelled in ((first, [False, False]), (second, [True, False])):
+        assert not caller.done()
+        caller.cancel()
+        await asyncio.sleep(1)
+        assert [work.cancelled() for work in flights.executions] == cancelled
+    await flights.call("one")
+    assert len(flights.executions) == 3
+
+
+def now() -> float:
+    return asyncio.get_running_loop().time()
+
+
+@pytest.mark.parametrize("callers", [1, 7])
+@in_virtual_time
+async def test_busy_callers_share_the_rate_equally(callers: int) -> None:
+    limit, counts = RateLimit(RATE, clock=now), [0] * callers
+
+    async def take(number: int) -> None:
+        while now() < 10:
+            await limit.take(CHUNK)
+            counts[number] += CHUNK
+
+    await asyncio.gather(*map(take, range(callers)))
+    assert limit.taken / now() == pytest.approx(RATE, rel=0.05)
+    assert max(counts) - min(counts) <= 2 * CHUNK
+
+
+@in_virtual_time
+async def test_callers_are_served_in_fifo_order() -> None:
+    limit, served = RateLimit(RATE, clock=now), []
+
+    async def take(count: int) -> None:
+        await limit.take(count)
+        served.append(count)
+
+    await asyncio.gather(take(3 * RATE), take(1), take(RATE))
+    assert served == [3 * RATE, 1, RATE]
+
+
+@pytest.mark.parametrize(("charges", "delay_s"), [(1, 0.9), (3600, RateLimit.DEBT_S)])
+@in_virtual_time
+async def test_charged_bytes_delay_a_caller_by_a_bounded_time(charges: int, delay_s: float) -> None:
+    limit = RateLimit(RATE, clock=now)
+    for _ in range(charges):
+        limit.charge(RATE)
+    await limit.take(1)
+    assert now() == pytest.approx(delay_s, abs=0.01)
+
+
+@in_virtual_time
+async def test_only_a_tenth_of_a_second_of_unused_rate_is_saved_up() -> None:
+    limit = RateLimit(RATE, clock=now)
+    await asyncio.sleep(3600)
+    await limit.take(2 * RATE)
+    assert now() == pytest.approx(3601.9, abs=0.01)
+
+
+@in_virtual_time
+async def test_a_rate_of_zero_only_counts() -> None:
+    limit = RateLimit(0, clock=now)
+    limit.charge(1 << 40)
+    await limit.take(1 << 40)
+    assert (limit.taken, round(now(), 3)) == (1 << 40, 0)
+
+
+@in_virtual_time
+async def test_removing_the_limit_wakes_waiting_callers() -> None:
+    limit = RateLimit(RATE, clock=now)
+    waiting = asyncio.create_task(limit.take(1000 * RATE))
+    await asyncio.sleep(0.5)
+    assert limit.waiting == 1
+    limit.rate = 0
+    await waiting
+    assert (now() <= 1.5, limit.waiting) == (True, 0)
+
+
+@in_virtual_time
+async def test_a_cancelled_caller_does_not_block_the_next() -> None:
+    limit = RateLimit(RATE, clock=now)
+    first, second = (asyncio.create_task(limit.take(count)) for count in (2 * RATE, 1))
+    await asyncio.sleep(0.5)
+    first.cancel()
+    await second
+    assert (first.cancelled(), limit.waiting) == (True, 0)

@@ -1,13 +1,24 @@
-"""Masking of secrets and control characters."""
+"""Secrets, control characters and sizes."""
 
 from __future__ import annotations
 
 import time
+from contextlib import suppress
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from eagle_node.common.errors import Denied, UsageError
-from eagle_node.common.text import escaped, printable, register_secret, without_secrets
+from eagle_node.common.text import (
+    escaped,
+    format_exact_size,
+    format_size,
+    parse_size,
+    printable,
+    register_secret,
+    without_secrets,
+)
 
 SECRET = "marked-s3cret"
 
@@ -88,3 +99,44 @@ def test_control_characters_are_replaced() -> None:
     assert printable(name) == "a\ufffd]0;b\ufffd\ufffdc\ufffdd e f"
     assert escaped(name) == r"a\x1b]0;b\x07\x9bc\u202ed\u2028e\nf"
     assert printable("häuser ★") == escaped("häuser ★") == "häuser ★"
+
+
+@pytest.mark.parametrize(
+    ("text", "count"),
+    [
+        *[("0", 0), ("500000", 500_000), ("12B", 12), (" 7 ", 7), ("9007199254740993", 2**53 + 1)],
+        *[("50M", 50 << 20), ("50m", 50 << 20), ("50MiB", 50 << 20), ("1.5K", 1536)],
+        *[("100G", 100 << 30), ("1T", 1 << 40), ("9007199254740993K", 2**63 + 1024)],
+        *[("50MB", 50_000_000), ("50 mb/s", 50_000_000), ("0.1MB", 100_000), ("0.3KB", 300)],
+    ],
+)
+def test_units_count_by_1024_unless_written_with_a_plain_b(text: str, count: int) -> None:
+    assert parse_size(text) == count
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        *("", "M", "-1", "1e6", "50X", "50iB", "50Mb/h", "5 0M", "1,5M", ".5M", "1.M", "\u0665M"),
+        *("inf", "nan", "9" * 400, "9" * 5000),
+    ],
+)
+def test_an_invalid_size_is_refused_with_the_accepted_forms(text: str) -> None:
+    with pytest.raises(ValueError, match="50MiB"):
+        parse_size(text)
+
+
+@given(st.text(max_size=30))
+def test_any_text_is_a_size_or_a_value_error(text: str) -> None:
+    with suppress(ValueError):
+        assert parse_size(text) >= 0
+
+
+@pytest.mark.parametrize("text", ["0 B", "1023 B", "1.5 KiB", "7.2 MiB", "3.0 GiB", "2048.0 TiB"])
+def test_sizes_are_shown_in_binary_units(text: str) -> None:
+    assert format_size(parse_size(text)) == text
+
+
+@pytest.mark.parametrize("text", ["0", "50MB", "50MiB", "20GiB", "1536", "64kB", "1234567", "3TiB"])
+def test_exact_sizes_round_trip(text: str) -> None:
+    assert format_exact_size(parse_size(text)) == text

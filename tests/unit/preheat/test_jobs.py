@@ -1,13 +1,14 @@
-"""Which nodes a job is for."""
+"""Which nodes a job is for, and when it has ended."""
 
 from __future__ import annotations
 
 import pytest
 
-from eagle_node.common.errors import UsageError
+from eagle_node.api.schema import PreheatTarget
+from eagle_node.common.errors import Unavailable, UsageError
 from eagle_node.common.values import NodeId
-from eagle_node.preheat.jobs import parse_selection
-from eagle_node.tracker.messages import NodeInfo
+from eagle_node.preheat.jobs import MISSING_TIMEOUT_S, STALL_TIMEOUT_S, JobProgress, parse_selection
+from eagle_node.tracker.messages import NodeInfo, TaskReport
 
 NODES = [
     NodeInfo(
@@ -34,6 +35,7 @@ def test_each_selection_matches_its_nodes_in_the_same_group() -> None:
     assert chosen("seeders") == [0, 1]
     assert chosen("zone=a") == [0, 2, 4, 6, 8]
     assert chosen("zone=") == []
+    assert chosen("node=192.0.2.3") == chosen(f"node={3:032x}") == [3]
 
 
 def test_a_percentage_is_rounded_up_and_depends_on_the_image() -> None:
@@ -47,3 +49,23 @@ def test_a_percentage_is_rounded_up_and_depends_on_the_image() -> None:
 def test_an_invalid_selection_lists_the_valid_forms(text: str) -> None:
     with pytest.raises(UsageError, match="none of all, seeders, zone=NAME, node=NAME and N%"):
         parse_selection(text)
+
+
+@pytest.mark.parametrize(
+    ("ended", "live", "now", "error"),
+    [
+        (True, {"a"}, 2.0, "1 of 1 nodes failed; host: it has not verified every blob"),
+        (False, set(), MISSING_TIMEOUT_S + 1, "1 of 1 nodes failed; host: the node is gone"),
+        (False, None, STALL_TIMEOUT_S + 2, "no node has reported progress"),
+    ],
+)
+def test_a_job_fails_if_a_target_is_incomplete_gone_or_stalled(
+    ended: bool, live: set[NodeId] | None, now: float, error: str
+) -> None:
+    target = PreheatTarget(node="a", address="host", state="pending", blobs=0, have_bytes=0)
+    progress = JobProgress([target], blobs=2, now=0.0)
+    report = TaskReport(preheat_task="t", blobs=1, have_bytes=1, ended=ended)
+    progress.update({NodeId("a"): report}, None, 1.0)
+    progress.update({}, live, now)
+    with pytest.raises(Unavailable, match=error):
+        progress.has_succeeded(now)

@@ -1,41 +1,86 @@
-"""A system's configuration files without a disk."""
+"""A system's configuration files, in memory or below a directory."""
 
 from __future__ import annotations
 
 import fnmatch
+import stat
+import tomllib
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
-from eagle_node.runtimes.system_files import HostFiles
+from eagle_node.runtimes.mirrors import apply, install, uninstall
+from eagle_node.runtimes.system_files import (
+    DEFAULT_PROXY,
+    HostFiles,
+    InstallPlan,
+    Mirror,
+    Runtime,
+    read_backup,
+)
+
+ALL = (Runtime.CONTAINERD, Runtime.DOCKER, Runtime.PODMAN)
 
 
 class MemoryFiles(HostFiles):
-    """Files in a mapping."""
+    """Files in a mapping; ``dump`` is the output of ``containerd config dump``."""
 
-    def __init__(
-        self, contents: Mapping[str, bytes], dump: Mapping[str, Any] | None = None
-    ) -> None:
+    def __init__(self, contents: Mapping[str, bytes | str], dump: str = "") -> None:
         super().__init__()
         self._contents = contents
         self._dump = dump
 
     def read(self, path: str) -> bytes | None:
-        """The value of ``path``."""
-        return self._contents.get(path)
+        content = self._contents.get(path)
+        return content.encode() if isinstance(content, str) else content
 
     def glob(self, *patterns: str) -> list[str]:
-        paths = sorted(self._contents)
-        return [p for each in patterns for p in paths if _matches(p.split("/"), each.split("/"))]
+        return [
+            path
+            for pattern in patterns
+            for path in sorted(fnmatch.filter(self._contents, pattern))
+            if path.count("/") == pattern.count("/")
+        ]
 
     def directories(self, path: str) -> Sequence[str]:
-        """Whatever keys have next after ``path`` and before another slash."""
         below = [key[len(path) + 1 :] for key in self._contents if key.startswith(f"{path}/")]
         return sorted({rest.partition("/")[0] for rest in below if "/" in rest})
 
     def containerd_dump(self) -> Mapping[str, Any] | None:
-        """As it was given."""
-        return self._dump
+        return tomllib.loads(self._dump) or None
 
 
-def _matches(path: list[str], pattern: list[str]) -> bool:
-    return len(path) == len(pattern) and all(map(fnmatch.fnmatchcase, path, pattern))
+def plan_for(runtime: Runtime, contents: Mapping[str, str], *registries: str) -> InstallPlan:
+    """The plan of an install on a system with these files."""
+    return install(MemoryFiles(contents), [runtime], Mirror(registries=registries), {})
+
+
+def written(plan: InstallPlan) -> dict[str, str]:
+    """The new text of each file that ``plan`` changes."""
+    return {change.path: (change.after or b"").decode() for change in plan.needed}
+
+
+def installed(root: Path, *registries: str, url: str = DEFAULT_PROXY) -> None:
+    files, mirror = HostFiles(root), Mirror(url=url, registries=registries)
+    apply(files, install(files, ALL, mirror, read_backup(files)[0]), url=url)
+
+
+def uninstalled(root: Path) -> InstallPlan:
+    files = HostFiles(root)
+    apply(files, plan := uninstall(files, ALL, read_backup(files)[0]), url="")
+    return plan
+
+
+def tree(root: Path) -> dict[Path, tuple[int, bytes | None]]:
+    """Every path below ``root`` with its mode and content."""
+    return {
+        path: (stat.S_IMODE(path.lstat().st_mode), path.read_bytes() if path.is_file() else None)
+        for path in root.rglob("*")
+    }
+
+
+def write(root: Path, path: str, text: str) -> Path:
+    file = root / path.lstrip("/")
+    file.parent.mkdir(parents=True, exist_ok=True)
+    file.write_text(text)
+    return file

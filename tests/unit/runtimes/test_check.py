@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 import sys
 import time
 from pathlib import Path
@@ -33,29 +32,30 @@ async def nothing(request: web.Request) -> web.StreamResponse:
 
 async def test_the_missing_setting_is_named(tmp_path: Path) -> None:
     """It comes from the runtime's files, or else from the node's error."""
-    async with proxying(tmp_path, nothing) as rig:
-        # By its name: at loopback addresses registries are output to speak plain HTTP.
-        image, plain = "team/app:v1", f"{gethostname()}:{URL(rig.origin.url).port}"
-        reached = await check_upstream(Runtime.CONTAINERD, rig.url, NAME, image, [])
-        guessed = await check_upstream(Runtime.CONTAINERD, rig.url, plain, image, [])
+    async with proxying(tmp_path, nothing) as proxy:
+        # By its name: at loopback addresses registries are assumed to speak plain HTTP.
+        image, plain = "team/app:v1", f"{gethostname()}:{URL(proxy.origin.url).port}"
+        reached = await check_upstream(Runtime.CONTAINERD, proxy.url, NAME, image, [])
+        guessed = await check_upstream(Runtime.CONTAINERD, proxy.url, plain, image, [])
         theirs = RuntimeRegistry(name=plain, url="http://r.example", ca_files=["/tls/ca.pem"])
-        reported = await check_upstream(Runtime.CONTAINERD, rig.url, plain, image, [theirs])
+        reported = await check_upstream(Runtime.CONTAINERD, proxy.url, plain, image, [theirs])
     assert (reached.level, reached.text) == (Level.OK, f"the node reaches {NAME}")
     assert guessed.level is Level.ERROR
     assert f'with name = "{plain}", url = "http://{plain}"; then' in guessed.remedy
     assert 'url = "http://r.example", ca-file = "/tls/ca.pem"; then' in reported.remedy
 
 
-async def test_a_failing_registry_is_not_blamed_on_a_setting(tmp_path: Path) -> None:
-    for status, reported in ((429, "docker-config"), (500, "curl -v")):
+@pytest.mark.parametrize(("status", "remedy"), [(429, "docker-config"), (500, "curl -v")])
+async def test_a_failing_registry_is_not_blamed_on_a_setting(
+    tmp_path: Path, status: int, remedy: str
+) -> None:
+    async def failing(_: web.Request) -> web.StreamResponse:
+        return web.Response(status=status)
 
-        async def failing(_: web.Request, status: int = status) -> web.StreamResponse:
-            return web.Response(status=status)
-
-        async with proxying(tmp_path / str(status), failing) as rig:
-            found = await check_upstream(Runtime.CONTAINERD, rig.url, NAME, "team/app:v1", [])
-        assert reported in found.remedy
-        assert "[[registry]]" not in found.remedy
+    async with proxying(tmp_path, failing) as proxy:
+        found = await check_upstream(Runtime.CONTAINERD, proxy.url, NAME, "team/app:v1", [])
+    assert remedy in found.remedy
+    assert "[[registry]]" not in found.remedy
 
 
 @pytest.mark.parametrize(
@@ -79,37 +79,13 @@ def test_one_tagged_image_per_registry_is_tested() -> None:
     assert list(found) == ["r.example", "new.example"]
 
 
-SERVE = """
-import socket, sys
-listener = socket.socket(socket.AF_UNIX)
-listener.bind(sys.argv[1])
-listener.listen()
-while True:
-    listener.accept()
-"""
-
-
 async def test_the_start_time_of_a_listener_is_found(tmp_path: Path) -> None:
     with short_directory() as directory:
-        path = directory / "a b.sock"
-
-        async def is_up() -> bool:
-            return listener_started(path) is not None
-
-        before = time.time()
-        async with running(
-            [sys.executable, "-c", SERVE, str(path)], log=tmp_path / "log", ready=is_up
-        ):
-            started = listener_started(path)
-            after = time.time()
-    assert started is not None
-    assert before - 0.05 <= started <= after
-
-
-def test_a_socket_without_listener_has_no_start_time(tmp_path: Path) -> None:
-    assert listener_started(tmp_path / "none") is None
-    with short_directory() as directory:
-        path = directory / "dead.sock"
-        with socket.socket(socket.AF_UNIX) as listener:
-            listener.bind(str(path))
+        path, before = directory / "a b.sock", time.time()
+        assert listener_started(path) is None
+        listen = f"s = socket(AF_UNIX); s.bind({str(path)!r}); s.listen()"
+        argv = [sys.executable, "-c", f"from socket import *; {listen}\nwhile True: s.accept()"]
+        async with running(argv, log=tmp_path / "log", ready=lambda: listener_started(path)):
+            assert before - 0.05 <= (listener_started(path) or 0) <= time.time()
+        assert path.exists()
         assert listener_started(path) is None

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from eagle_node.common.values import Digest, digest_of
+from eagle_node.runtimes.containerd import CONFIG
 from eagle_node.runtimes.containerd_store import (
     ROOT,
     STORE,
@@ -16,7 +17,7 @@ from eagle_node.runtimes.containerd_store import (
     configured_root,
     list_store,
 )
-from eagle_node.runtimes.system_files import HostFiles
+from tests.unit.runtimes.files import MemoryFiles
 
 
 @pytest.fixture
@@ -84,17 +85,13 @@ def test_only_a_full_scan_stats_known_files(root: Path) -> None:
     assert list_store(root, full_scan, full_scan=False).files[digest].size == 7
 
 
-def test_the_root_comes_from_the_containerd_configuration(tmp_path: Path) -> None:
-    files = HostFiles(tmp_path)
-    assert configured_root(files) == ROOT
-    config = tmp_path / "etc/containerd/config.toml"
-    config.parent.mkdir(parents=True)
-    config.write_text('version = 2\nroot = "/data/containerd"\nimports = ["conf.d/*.toml"]\n')
-    assert configured_root(files) == Path("/data/containerd")
-    (config.parent / "conf.d").mkdir()
-    (config.parent / "conf.d/disk.toml").write_text('root = "/other/disk"\n')
-    assert configured_root(files) == Path("/other/disk")
-    config.write_text("version = 2\n")
-    assert configured_root(files) == ROOT
-    config.write_text("no toml [")
-    assert configured_root(files) == ROOT
+@pytest.mark.parametrize(
+    ("contents", "expected"),
+    [
+        *[({}, ROOT), ({CONFIG: "version = 2"}, ROOT), ({CONFIG: "no toml ["}, ROOT)],
+        ({CONFIG: 'root = "/data"\nimports = ["/*.toml"]'}, Path("/data")),
+        ({CONFIG: 'root = "/data"\nimports = ["/*.toml"]', "/a.toml": 'root = "/a"'}, Path("/a")),
+    ],
+)
+def test_the_root_comes_from_the_configuration(contents: dict[str, str], expected: Path) -> None:
+    assert configured_root(MemoryFiles(contents)) == expected

@@ -3,103 +3,70 @@
 from __future__ import annotations
 
 import json
+from functools import partial
 
 import pytest
 
 from eagle_node.runtimes import docker
-from eagle_node.runtimes.system_files import (
-    DEFAULT_PROXY,
-    BackedUpFile,
-    InstallPlan,
-    Mirror,
-    MirrorError,
-    Runtime,
-)
-from tests.unit.runtimes.files import MemoryFiles
+from eagle_node.runtimes.docker import CONFIG, KEY
+from eagle_node.runtimes.system_files import DEFAULT_PROXY, BackedUpFile, MirrorError, Runtime
+from tests.unit.runtimes.files import plan_for, written
 
 OTHER = "https://mirror.example"
-
-
-def planned(text: str | None, *registries: str, **others: str) -> InstallPlan:
-    """The plan for a system with this daemon.json."""
-    contents = {path.replace("_", "/"): each.encode() for path, each in others.items()}
-    if text is not None:
-        contents[docker.CONFIG] = text.encode()
-    return docker.install(MemoryFiles(contents), Mirror(registries=registries), Runtime.DOCKER, {})
-
-
-@pytest.mark.parametrize("text", [None, "", "{}", '{"debug": true}', '{"registry-mirrors": []}'])
-def test_the_mirror_goes_first_and_the_rest_stays(text: str | None) -> None:
-    theirs = {"debug": True, docker.KEY: [OTHER], "labels": ["ü"]}
-    for before in (text, json.dumps(theirs)):
-        (change,) = planned(before).needed
-        document = json.loads(before or "{}")
-        expected = {**document, docker.KEY: [DEFAULT_PROXY, *document.get(docker.KEY, [])]}
-        assert list(json.loads(change.after or b"").items()) == list(expected.items())
-
-
-def test_a_manually_added_mirror_is_unchanged() -> None:
-    """With or without a slash at its end, it is the same mirror."""
-    assert planned(json.dumps({docker.KEY: [OTHER, f"{DEFAULT_PROXY}/"]})).needed == ()
-
-
-def test_docker_mirrors_docker_hub_only() -> None:
-    """For other registries there is nothing to write, and a note says so."""
-    plan = planned(None, "ghcr.io")
-    assert plan.changes == []
-    assert "docker.io only" in plan.notes[0]
-    assert planned(None, "ghcr.io", "docker.io").needed
+planned = partial(plan_for, Runtime.DOCKER)
 
 
 @pytest.mark.parametrize(
-    ("text", "expected"),
+    "text", [None, "", "{}", json.dumps({KEY: []}), json.dumps({"a": 1, KEY: [OTHER], "b": ["ü"]})]
+)
+def test_the_mirror_goes_first_and_the_rest_stays(text: str | None) -> None:
+    after = written(planned({} if text is None else {CONFIG: text}))[CONFIG]
+    document = json.loads(text or "{}")
+    expected = {**document, KEY: [DEFAULT_PROXY, *document.get(KEY, [])]}
+    assert list(json.loads(after).items()) == list(expected.items())
+
+
+def test_a_manually_added_mirror_is_unchanged() -> None:
+    assert not planned({CONFIG: json.dumps({KEY: [OTHER, f"{DEFAULT_PROXY}/"]})}).needed
+
+
+def test_docker_mirrors_docker_hub_only() -> None:
+    plan = planned({}, "ghcr.io")
+    assert not plan.needed
+    assert "docker.io only" in plan.notes[0]
+    assert planned({}, "ghcr.io", "docker.io").needed
+
+
+@pytest.mark.parametrize(
+    ("path", "text", "expected"),
     [
-        ("{", "is not JSON"),
-        ("[]", "is not a JSON object"),
-        ('{"registry-mirrors": "x"}', "is not a list"),
-        ('{"debug": true, "debug": false}', "'debug' appears twice"),
+        (CONFIG, "{", "is not JSON"),
+        (CONFIG, "[]", "is not a JSON object"),
+        (CONFIG, '{"registry-mirrors": "x"}', "is not a list"),
+        (CONFIG, '{"debug": true, "debug": false}', "'debug' appears twice"),
+        ("/etc/default/docker", "OPTS=--registry-mirror=x\n", "gives dockerd --registry-mirror"),
     ],
 )
-def test_an_invalid_file_is_refused(text: str, expected: str) -> None:
-    with pytest.raises(MirrorError, match=expected):
-        planned(text)
+def test_a_file_that_would_stop_dockerd_is_refused(path: str, text: str, expected: str) -> None:
+    with pytest.raises(MirrorError, match=f"^{path}.*{expected}"):
+        planned({path: text})
 
 
-def test_a_flag_and_the_file_together_would_stop_dockerd() -> None:
-    """The file with the flag is named."""
-    files = MemoryFiles({"/etc/default/docker": b'DOCKER_OPTS="--registry-mirror=https://x"\n'})
-    with pytest.raises(MirrorError, match=r"/etc/default/docker gives dockerd --registry-mirror"):
-        docker.install(files, Mirror(), Runtime.DOCKER, {})
-    comment = MemoryFiles({"/etc/default/docker": b"#DOCKER_OPTS=--registry-mirror=x\n"})
-    assert docker.install(comment, Mirror(), Runtime.DOCKER, {}).needed
+def test_a_flag_in_a_comment_is_ignored() -> None:
+    assert planned({"/etc/default/docker": "#OPTS=--registry-mirror=x\n"}).needed
 
 
 @pytest.mark.parametrize(
     ("before", "now", "left"),
     [
-        (None, f'{{"debug": true, "registry-mirrors": ["{DEFAULT_PROXY}"]}}', '{"debug": true}'),
-        (
-            "{}",
-            f'{{"registry-mirrors": ["{OTHER}", "{DEFAULT_PROXY}"]}}',
-            f'{{"registry-mirrors": ["{OTHER}"]}}',
-        ),
-        (
-            '{"registry-mirrors": []}',
-            f'{{"registry-mirrors": ["{DEFAULT_PROXY}"], "a": 1}}',
-            '{"registry-mirrors": [], "a": 1}',
-        ),
-        (None, '{"registry-mirrors": ["http:\\/\\/127.0.0.1:43002"]}', None),
-        (None, '{"debug": true}', '{"debug": true}'),
+        (None, {"debug": True, KEY: [DEFAULT_PROXY]}, {"debug": True}),
+        (b"{}", {KEY: [OTHER, DEFAULT_PROXY]}, {KEY: [OTHER]}),
+        (b'{"registry-mirrors": []}', {KEY: [DEFAULT_PROXY], "a": 1}, {KEY: [], "a": 1}),
+        (None, {KEY: [DEFAULT_PROXY]}, None),
+        (None, {"debug": True}, {"debug": True}),
     ],
 )
-def test_uninstall_keeps_later_changes_by_others(
-    before: str | None, now: str, left: str | None
-) -> None:
-    recorded = BackedUpFile(
-        runtime=Runtime.DOCKER,
-        url=DEFAULT_PROXY,
-        before=None if before is None else before.encode(),
-        after="",
-    )
-    result = docker.stripped(now.encode(), recorded)
-    assert (result and json.loads(result)) == (left and json.loads(left))
+def test_uninstall_keeps_later_changes(before: bytes | None, now: object, left: object) -> None:
+    current = json.dumps(now).replace("/", "\\/").encode()
+    result = docker.stripped(current, BackedUpFile(Runtime.DOCKER, DEFAULT_PROXY, before, ""))
+    assert (result and json.loads(result)) == left

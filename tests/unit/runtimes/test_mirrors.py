@@ -1,85 +1,56 @@
-"""Install and uninstall on a real file system."""
+"""Install and uninstall: on a real file system, and of generated files."""
 
 from __future__ import annotations
 
 import json
 import os
-import stat
+import tomllib
+from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
 
 import pytest
+from hypothesis import given, reject
+from hypothesis import strategies as st
 
-from eagle_node.runtimes.mirrors import apply, install, uninstall
+from eagle_node.runtimes import containerd, docker, registries_conf
+from eagle_node.runtimes.mirrors import apply, install, next_backup, uninstall
 from eagle_node.runtimes.system_files import (
     DEFAULT_PROXY,
+    RECORD,
+    Backup,
     HostFiles,
+    InstallPlan,
     Mirror,
     MirrorError,
     Runtime,
     backup_path,
-    read_backup,
 )
+from eagle_node.runtimes.toml_blocks import quoted
 from tests.support.clients.route import short_directory
+from tests.unit.runtimes.files import MemoryFiles, installed, tree, uninstalled, write, written
 
-ALL = (Runtime.CONTAINERD, Runtime.DOCKER, Runtime.PODMAN)
 DAEMON = "etc/docker/daemon.json"
 
 
-def installed(root: Path, *registries: str, url: str = DEFAULT_PROXY) -> None:
-    """Install for all runtimes below ``root``."""
-    files = HostFiles(root)
-    record, _ = read_backup(files)
-    apply(files, install(files, ALL, Mirror(url=url, registries=registries), record), url=url)
-
-
-def uninstalled(root: Path) -> None:
-    """Take it back."""
-    files = HostFiles(root)
-    record, _ = read_backup(files)
-    apply(files, uninstall(files, ALL, record), url="")
-
-
-def tree(root: Path) -> dict[str, tuple[int, bytes | None]]:
-    """Every path below ``root`` with its mode and content."""
-    return {
-        str(path.relative_to(root)): (
-            stat.S_IMODE(path.lstat().st_mode),
-            path.read_bytes() if path.is_file() else None,
-        )
-        for path in sorted(root.rglob("*"))
-    }
-
-
-def write(root: Path, path: str, text: str, mode: int = 0o644) -> Path:
-    """A file below ``root``."""
-    place = root / path
-    place.parent.mkdir(parents=True, exist_ok=True)
-    place.write_text(text)
-    place.chmod(mode)
-    return place
-
-
 def test_uninstall_leaves_no_trace(tmp_path: Path) -> None:
-    """On a bare system every file and directory that install made is gone again."""
     installed(tmp_path)
     assert (tmp_path / DAEMON).exists()
     uninstalled(tmp_path)
     assert tree(tmp_path) == {}
 
 
-def test_bytes_modes_and_links_are_kept(tmp_path: Path) -> None:
-    """A file of mode 0600 behind a link is changed in its place and comes back as it was."""
-    write(tmp_path, "srv/daemon.json", '{"debug":true}', 0o600)
+def test_bytes_modes_owners_and_links_are_kept(tmp_path: Path) -> None:
+    (file := write(tmp_path, "srv/daemon.json", '{"debug":true}')).chmod(0o640)
+    os.chown(file, 7, 8)
     (tmp_path / "etc/docker").mkdir(parents=True)
     (tmp_path / DAEMON).symlink_to("/srv/daemon.json")
     before = tree(tmp_path)
     installed(tmp_path)
     assert (tmp_path / DAEMON).is_symlink()
-    assert DEFAULT_PROXY in (tmp_path / "srv/daemon.json").read_text()
-    assert stat.S_IMODE((tmp_path / "srv/daemon.json").stat().st_mode) == 0o600
-    backup = tmp_path / backup_path("/" + DAEMON).lstrip("/")
-    assert backup.read_text() == '{"debug":true}'
-    assert stat.S_IMODE(backup.stat().st_mode) == 0o600
+    assert DEFAULT_PROXY in file.read_text()
+    assert (tree(tmp_path)[file][0], file.stat().st_uid, file.stat().st_gid) == (0o640, 7, 8)
+    assert tree(tmp_path)[tmp_path / backup_path(DAEMON)[1:]] == (0o600, b'{"debug":true}')
     uninstalled(tmp_path)
     assert tree(tmp_path) == before
 
@@ -87,71 +58,54 @@ def test_bytes_modes_and_links_are_kept(tmp_path: Path) -> None:
 def test_a_second_install_writes_nothing(tmp_path: Path) -> None:
     write(tmp_path, DAEMON, "{}")
     installed(tmp_path)
-    files = [path for path in tmp_path.rglob("*") if path.is_file()]
-    times = {path: path.stat().st_mtime_ns for path in files}
+    times = {path: path.stat().st_mtime_ns for path in tree(tmp_path)}
     installed(tmp_path)
-    assert {path: path.stat().st_mtime_ns for path in files} == times
+    assert {path: path.stat().st_mtime_ns for path in tree(tmp_path)} == times
 
 
-def test_another_registry_is_added(tmp_path: Path) -> None:
-    """Those of an earlier install are kept, with the new address."""
-    before = write(tmp_path, DAEMON, '{"registry-mirrors": ["https://x"]}').read_text()
+def test_registries_of_an_earlier_install_stay_with_the_new_address(tmp_path: Path) -> None:
+    write(tmp_path, DAEMON, '{"registry-mirrors": ["https://x"]}')
+    before = tree(tmp_path)
     installed(tmp_path, "ghcr.io", "docker.io")
     installed(tmp_path)
     installed(tmp_path, "quay.io", url="http://127.0.0.1:1")
     directories = os.listdir(tmp_path / "etc/containerd/certs.d")
     assert sorted(directories) == ["_default", "docker.io", "ghcr.io", "quay.io"]
-    podman = (tmp_path / "etc/containers/registries.conf.d/eagle-node.conf").read_text()
-    assert "127.0.0.1:1/docker.io" in podman
-    assert "127.0.0.1:1/quay.io" in podman
-    files = [
-        path
-        for path in (tmp_path / "etc").rglob("*")
-        if path.is_file() and "eagle-node/" not in str(path)
-    ]
-    assert not [path for path in files if DEFAULT_PROXY in path.read_text()]
+    everything = str(tree(tmp_path).values())
+    assert all(f"127.0.0.1:1/{name}" in everything for name in ("docker.io", "quay.io"))
+    assert DEFAULT_PROXY.removeprefix("http://") not in everything
     uninstalled(tmp_path)
-    assert tree(tmp_path) == {
-        "etc": (0o755, None),
-        "etc/docker": (0o755, None),
-        DAEMON: (0o644, before.encode()),
-    }
+    assert tree(tmp_path) == before
 
 
 def test_uninstall_keeps_later_changes_by_others(tmp_path: Path) -> None:
-    conf = write(
-        tmp_path, "etc/containers/registries.conf", '[[registry]]\nlocation = "docker.io"\n'
-    )
-    hosts = tmp_path / "etc/containerd/certs.d/_default/hosts.toml"
+    hub, other = '[[registry]]\nlocation = "docker.io"\n', '[[registry]]\nlocation = "b.example"\n'
+    conf = write(tmp_path, "etc/containers/registries.conf", hub)
+    hosts, daemon = tmp_path / "etc/containerd/certs.d/_default/hosts.toml", tmp_path / DAEMON
     installed(tmp_path)
-    conf.write_text("# mine\n" + conf.read_text() + '[[registry]]\nlocation = "b.example"\n')
+    conf.write_text(f"# mine\n{conf.read_text()}{other}")
     hosts.write_text(hosts.read_text() + '[host."https://b.example"]\n')
-    daemon = tmp_path / DAEMON
     daemon.write_text(daemon.read_text().replace("{", '{"debug": true,', 1))
     uninstalled(tmp_path)
-    assert conf.read_text() == (
-        '# mine\n[[registry]]\nlocation = "docker.io"\n[[registry]]\nlocation = "b.example"\n'
-    )
+    assert conf.read_text() == f"# mine\n{hub}{other}"
     assert hosts.read_text() == '[host."https://b.example"]\n'
     assert json.loads(daemon.read_text()) == {"debug": True}
     assert not (tmp_path / "etc/eagle-node").exists()
 
 
-def test_one_bad_file_and_nothing_is_written(tmp_path: Path) -> None:
-    """Plans for all runtimes are made before the first file is touched."""
-    write(tmp_path, DAEMON, "{ not json")
-    before = tree(tmp_path)
-    with pytest.raises(MirrorError, match="is not JSON"):
-        installed(tmp_path)
-    assert tree(tmp_path) == before
-
-
-def test_a_failed_write_rolls_back_the_others(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("path", "error"),
+    [
+        (DAEMON, "is not JSON"),
+        (RECORD, "is not a record of this version"),
+        ("etc/containers/registries.conf.d", "cannot write"),
+    ],
+)
+def test_one_bad_file_leaves_all_files_as_they_were(tmp_path: Path, path: str, error: str) -> None:
     write(tmp_path, "etc/containerd/config.toml", "version = 2\n")
-    (tmp_path / "etc/containers").mkdir(parents=True)
-    (tmp_path / "etc/containers/registries.conf.d").write_text("a file, no directory\n")
+    write(tmp_path, path, "neither JSON nor a directory")
     before = tree(tmp_path)
-    with pytest.raises(MirrorError, match="cannot write"):
+    with pytest.raises(MirrorError, match=error):
         installed(tmp_path)
     assert tree(tmp_path) == before
 
@@ -159,18 +113,15 @@ def test_a_failed_write_rolls_back_the_others(tmp_path: Path) -> None:
 def test_uninstall_warns_about_hosts_files_that_need_our_config_path(tmp_path: Path) -> None:
     installed(tmp_path)
     write(tmp_path, "etc/containerd/certs.d/r.example/hosts.toml", 'server = "https://x"\n')
-    files = HostFiles(tmp_path)
-    record, _ = read_backup(files)
-    (note,) = uninstall(files, ALL, record).notes
+    (note,) = uninstalled(tmp_path).notes
     assert "certs.d/r.example/hosts.toml is not read any more" in note
 
 
 def test_an_empty_directory_hides_the_default(tmp_path: Path) -> None:
     """containerd looks no further than a registry's directory, so the node is named there too."""
-    (tmp_path / "etc/containerd/certs.d/r.example_5000_").mkdir(parents=True)
-    plan = install(HostFiles(tmp_path), [Runtime.CONTAINERD], Mirror(), {})
-    paths = [change.path for change in plan.needed]
-    assert "/etc/containerd/certs.d/r.example_5000_/hosts.toml" in paths
+    (directory := tmp_path / "etc/containerd/certs.d/r.example_5000_").mkdir(parents=True)
+    installed(tmp_path)
+    assert DEFAULT_PROXY in (directory / "hosts.toml").read_text()
 
 
 def test_a_permission_error_suggests_root() -> None:
@@ -215,3 +166,122 @@ def test_links_do_not_lead_out_of_the_root(tmp_path: Path) -> None:
     (tmp_path / "d").symlink_to("/a")
     with pytest.raises(MirrorError, match="symbolic links"):
         files.resolve("/a")
+
+
+V2 = "io.containerd.grpc.v1.cri"
+names = st.sampled_from(["docker.io", "ghcr.io", "quay.io", "a.example:5000", "b.example/team"])
+words = st.text(st.characters(codec="utf-8", exclude_categories=["Cs", "Cc"]), max_size=8)
+blank_lines = st.sampled_from(["", "\n", "# a comment\n", "   \n", "# [host.x]\n", "\t# é\n"])
+
+
+@st.composite
+def toml_texts(draw: st.DrawFn, tables: st.SearchStrategy[str], head: str = "") -> str:
+    """A TOML file as people write them: comments anywhere, with or without a last newline."""
+    parts = draw(
+        st.lists(st.tuples(blank_lines, tables), max_size=4, unique_by=lambda each: each[1])
+    )
+    text = head + draw(blank_lines) + "".join(before + table for before, table in parts)
+    text += draw(blank_lines)
+    text = text.replace("\n", "\r\n") if draw(st.booleans()) else text
+    return text.rstrip("\r\n") if draw(st.booleans()) else text
+
+
+host_tables = st.builds(
+    lambda name, key, word: f'[host."https://{name}"]\n  {key} = {quoted(word)}\n',
+    names,
+    st.sampled_from(["ca", "override_path"]),
+    words,
+)
+registry_tables = st.builds(
+    lambda name, key, mirror: f'[[registry]]\nlocation = "{name}"\n{key}{mirror}',
+    names,
+    st.sampled_from(["", "blocked = false\n", 'prefix = "docker.io"\n']),
+    st.sampled_from(["", '# m\n[[registry.mirror]]\nlocation = "old.example"\n']),
+)
+config_tables = st.sampled_from(
+    [
+        '[grpc]\n  address = "/run/x.sock"\n',
+        f'[plugins."{V2}".registry]\n  config_path = ""\n',
+        f'[plugins."{V2}".registry]\n',
+        f'[plugins."{V2}"]\n  sandbox_image = """\nconfig_path = ""\n"""\n',
+        f"[ plugins . '{V2}' . registry ] # ours\n\tconfig_path = '' # none\n",
+        f'[plugins."{V2}".registry.configs."r".auth]\n  password = "p"\n',
+    ]
+)
+json_values = st.recursive(
+    st.none() | st.booleans() | st.integers() | words,
+    lambda inner: st.lists(inner, max_size=3) | st.dictionaries(words, inner, max_size=3),
+    max_leaves=8,
+)
+
+
+@st.composite
+def daemon_texts(draw: st.DrawFn) -> str:
+    """A daemon.json in any layout."""
+    document: dict[str, Any] = dict(draw(st.dictionaries(words, json_values, max_size=3)))
+    if draw(st.booleans()):
+        document[docker.KEY] = draw(st.lists(st.just("https://m.example") | words, max_size=3))
+    text = json.dumps(
+        document,
+        indent=draw(st.none() | st.integers(0, 4)),
+        ensure_ascii=draw(st.booleans()),
+        separators=draw(st.sampled_from([(",", ":"), (", ", ": "), (" , ", " : ")])),
+    )
+    return draw(st.sampled_from(["", "\n", " "])) + text + draw(st.sampled_from(["", "\n", "\n\n"]))
+
+
+systems = st.fixed_dictionaries(
+    {},
+    optional={
+        containerd.CONFIG: toml_texts(config_tables, head="version = 2\n"),
+        f"{containerd.CERTS}/_default/hosts.toml": toml_texts(host_tables),
+        f"{containerd.CERTS}/ghcr.io/hosts.toml": toml_texts(host_tables, head='server = "x"\n'),
+        docker.CONFIG: daemon_texts() | st.sampled_from(["", " \n"]),
+        "/etc/containers/registries.conf": toml_texts(registry_tables),
+        registries_conf.OURS: toml_texts(registry_tables),
+    },
+)
+mirrors = st.builds(
+    Mirror,
+    url=st.sampled_from(["http://127.0.0.1:43002", "https://[::1]:1"]),
+    registries=st.lists(names, max_size=3, unique=True).map(tuple),
+)
+
+
+def applied(plan: InstallPlan, system: Mapping[str, str]) -> dict[str, str]:
+    removed = {change.path for change in plan.needed if change.after is None}
+    return {path: text for path, text in {**system, **written(plan)}.items() if path not in removed}
+
+
+def install_all(system: dict[str, str], *wanted: Mirror) -> tuple[dict[str, str], Backup]:
+    """The system and its backup after an install of each mirror."""
+    backup: Backup = {}
+    for mirror in wanted:
+        try:
+            plan = install(MemoryFiles(system), Runtime, mirror, backup)
+        except MirrorError:
+            reject()
+        system, backup = applied(plan, system), next_backup(backup, plan, mirror.url)
+    return system, backup
+
+
+@given(systems, st.lists(mirrors, min_size=1, max_size=2))
+def test_uninstall_restores_every_byte(system: dict[str, str], wanted: list[Mirror]) -> None:
+    after, backup = install_all(system, *wanted)
+    assert not install(MemoryFiles(after), Runtime, wanted[-1], backup).needed
+    plan = uninstall(MemoryFiles(after), Runtime, backup)
+    assert (applied(plan, after), next_backup(backup, plan, "")) == (system, {})
+
+
+@given(systems, mirrors, st.sampled_from(["# later\n", "\n\n"]))
+def test_uninstall_of_changed_files_restores_their_meaning(
+    system: dict[str, str], mirror: Mirror, added: str
+) -> None:
+    def meaning(path: str, text: str) -> object:
+        return json.loads(text.strip() or "{}") if path == docker.CONFIG else tomllib.loads(text)
+
+    after, backup = install_all(system, mirror)
+    after = {path: ("\n" if path == docker.CONFIG else added) + after[path] for path in after}
+    for path, text in applied(uninstall(MemoryFiles(after), Runtime, backup), after).items():
+        assert "eagle-node mirror" not in text
+        assert meaning(path, text) == meaning(path, system.get(path, ""))

@@ -18,7 +18,7 @@ from eagle_node.runtimes.system_files import (
     MirrorError,
     Runtime,
 )
-from tests.unit.runtimes.files import MemoryFiles
+from tests.unit.runtimes.files import MemoryFiles, plan_for
 
 CONFIG = rancher.config(Runtime.K3S)
 GENERATED = f"{rancher.certs(Runtime.K3S)}/priv.example:5443/hosts.toml"
@@ -28,13 +28,11 @@ NODE = {"endpoint": [DEFAULT_PROXY]}
 
 def after(contents: dict[str, str], *registries: str) -> str:
     """The planned content of registries.yaml."""
-    files = MemoryFiles({path: text.encode() for path, text in contents.items()})
-    (change,) = rancher.install(files, Mirror(registries=registries), Runtime.K3S, {}).changes
+    change, *_ = plan_for(Runtime.K3S, contents, *registries).changes
     return (change.after or b"").decode()
 
 
 def mirrors(text: str) -> Any:
-    """The mirrors in it."""
     return yaml.safe_load(text)["mirrors"]
 
 
@@ -54,7 +52,7 @@ def test_existing_settings_are_kept() -> None:
     theirs = 'configs:\n  "priv.example:5443":\n    tls:\n      ca_file: /tls/ca.pem'
     text = after({CONFIG: theirs})
     assert yaml.safe_load(text) == {**yaml.safe_load(theirs), "mirrors": {"*": NODE}}
-    files = MemoryFiles({CONFIG: text.encode()})
+    files = MemoryFiles({CONFIG: text})
     (change,) = uninstall(files, [Runtime.K3S], {}).needed
     assert change.after == theirs.encode()
 
@@ -92,11 +90,9 @@ def test_the_node_goes_before_existing_endpoints() -> None:
             expected["mirrors"][name] = {**(entry or {}), "endpoint": endpoints}
     expected["mirrors"]["*"] = NODE
     assert yaml.safe_load(text) == expected
-    files = MemoryFiles({CONFIG: text.encode()})
-    assert set(show(files, Runtime.K3S, Mirror()).registries) == {
-        ALL_OTHERS,
-        *(set(expected["mirrors"]) - {"*", "localhost:5000"}),
-    }
+    files = MemoryFiles({CONFIG: text})
+    mirrored = expected["mirrors"].keys() - {"*", "localhost:5000"} | {ALL_OTHERS}
+    assert show(files, Runtime.K3S, Mirror()).registries.keys() == mirrored
     assert after({CONFIG: text}) == text
     (change,) = uninstall(files, [Runtime.K3S], {}).needed
     assert (change.after or b"").decode() == THEIRS
@@ -131,11 +127,9 @@ def test_an_uneditable_file_fails_with_the_lines_to_add(text: str) -> None:
 
 def test_show_reads_the_generated_hosts_files() -> None:
     made = f'[host."{DEFAULT_PROXY}/v2"]\n  capabilities = ["pull", "resolve"]\n'
-    files = MemoryFiles({GENERATED: made.encode(), CONFIG: after({}).encode()})
-    assert show(files, Runtime.K3S, Mirror()).registries == {
-        ALL_OTHERS: CONFIG,
-        "priv.example:5443": GENERATED,
-    }
+    files = MemoryFiles({GENERATED: made, CONFIG: after({})})
+    expected = {ALL_OTHERS: CONFIG, "priv.example:5443": GENERATED}
+    assert show(files, Runtime.K3S, Mirror()).registries == expected
 
 
 def test_an_agent_is_detected_by_its_files(tmp_path: Path) -> None:

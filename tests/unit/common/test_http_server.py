@@ -1,0 +1,271 @@
+"""Connection limits, sendfile(2), and requests that browsers send for pages of other sites."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import socket
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+from typing import BinaryIO
+
+import pytest
+from aiohttp import web
+from multidict import CIMultiDict
+
+from eagle_node.common.http_server import (
+    Connections,
+    HttpServer,
+    accept,
+    csrf_error,
+    is_json,
+    send_file,
+)
+from eagle_node.common.net import Address, bound_address, listen_tcp
+from eagle_node.common.tasks import TaskSet, background
+
+GET = b"GET /%s HTTP/1.1\r\nHost: a\r\n\r\n"
+Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+OWN = "localhost:43002"
+LINK = {"Sec-Fetch-Site": "cross-site", "Sec-Fetch-Mode": "navigate", "Sec-Fetch-Dest": "document"}
+CONTENT = random.Random(7).randbytes(9 << 20)
+
+
+class Server:
+    """Answers ``/`` at once, and ``/slow`` once `finish` is set."""
+
+    def __init__(self, port: int) -> None:
+        self.port = port
+        self.asked, self.finish = asyncio.Event(), asyncio.Event()
+        self.clients: list[asyncio.StreamWriter] = []
+
+    async def answer(self, request: web.BaseRequest) -> web.StreamResponse:
+        """A body that is as long as the request's."""
+        if request.path == "/slow":
+            self.asked.set()
+            await self.finish.wait()
+        return web.Response(body=await request.read())
+
+    async def dial(self, sent: bytes = b"") -> Stream:
+        """A connection on which this was sent."""
+        reader, writer = await asyncio.open_connection("127.0.0.1", self.port)
+        self.clients.append(writer)
+        writer.write(sent)
+        return reader, writer
+
+
+@asynccontextmanager
+async def serving(*, maximum: int = 100, wait_s: float = 60.0) -> AsyncIterator[Server]:
+    """A server with these bounds."""
+    listener = listen_tcp(Address("127.0.0.1", 0), flag="--test")
+    made, connections = Server(bound_address(listener).port), Connections(maximum, wait_s=wait_s)
+    server = HttpServer(made.answer, connections, streamed=False)
+    async with TaskSet() as tasks:
+        tasks.spawn(accept(listener, server, connections, None), name="listener")
+        try:
+            yield made
+        finally:
+            made.finish.set()
+            for client in made.clients:
+                client.close()
+            await server.shutdown(1.0)
+            listener.close()
+
+
+async def is_answered(stream: Stream) -> bool:
+    """Whether an answer comes, and not the end of the connection."""
+    with suppress(ConnectionError, asyncio.IncompleteReadError):
+        async with asyncio.timeout(20):
+            return (await stream[0].readline()).startswith(b"HTTP/1.1 200")
+    return False
+
+
+async def test_idle_connections_are_closed_to_admit_requests() -> None:
+    """A long response is not interrupted."""
+    async with serving(maximum=8) as server:
+        slow = await server.dial(GET % b"slow")
+        await server.asked.wait()
+        silent = [await server.dial(b"GET / HT") for _ in range(40)]
+        for _ in range(3):
+            assert await is_answered(await server.dial(GET % b""))
+        closed = await asyncio.gather(*(each[0].read() for each in silent[:30]))
+        assert set(closed) == {b""}
+        server.finish.set()
+        assert await is_answered(slow)
+
+
+async def test_incomplete_requests_and_idle_connections_time_out() -> None:
+    half = b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 9\r\n\r\nabc"
+    async with serving(wait_s=0.3) as server:
+        slow = await server.dial(GET % b"slow")
+        used = await server.dial(GET % b"")
+        assert await is_answered(used)
+        for sent in (b"", b"GET / HTTP/1.1\r\nA: ", half):
+            assert not await is_answered(await server.dial(sent))
+        async with asyncio.timeout(20):
+            await used[0].read()
+        server.finish.set()
+        assert await is_answered(slow)
+
+
+async def test_a_host_with_many_connections_closes_its_own() -> None:
+    """Idle connections of other hosts stay open."""
+    connections, ended = Connections(8), list[str]()
+    for number in range(4):
+        connections.opened(f"other-{number}", "192.0.2.1", lambda: ended.append("other"))
+    for number in range(20):
+        connections.opened(f"many-{number}", "192.0.2.2", lambda: ended.append("many"))
+    assert ended == ["many"] * 16
+    connections.close_waiting()
+
+
+@pytest.fixture
+def file(tmp_path: Path) -> Iterator[BinaryIO]:
+    (tmp_path / "file").write_bytes(CONTENT)
+    with (tmp_path / "file").open("rb") as opened:
+        yield opened
+
+
+Link = tuple[asyncio.Transport, asyncio.StreamReader, asyncio.StreamWriter]
+
+
+@pytest.fixture
+async def link() -> AsyncIterator[Link]:
+    """A server's transport, and the streams of its client."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        reader, writer = await asyncio.open_connection(*listener.getsockname())
+        loop, accepted = asyncio.get_running_loop(), listener.accept()[0]
+    transport, _ = await loop.connect_accepted_socket(asyncio.Protocol, accepted)
+    yield transport, reader, writer
+    transport.abort()
+    writer.close()
+
+
+@pytest.mark.parametrize(
+    "ranges",
+    [
+        pytest.param([(5, 100), (1000, 8 << 20)], id="large"),
+        pytest.param([(start, 60_000) for start in range(0, 8 << 20, 60_000)], id="small"),
+        pytest.param([(len(CONTENT) - 10, 1 << 20), (len(CONTENT), 1)], id="beyond the end"),
+    ],
+)
+@pytest.mark.parametrize("buffered", [0, 7 << 20])
+async def test_file_ranges_arrive_in_order_with_other_writes(
+    file: BinaryIO, link: Link, ranges: list[tuple[int, int]], buffered: int
+) -> None:
+    transport, reader, _ = link
+    received = asyncio.create_task(reader.read())
+    parts = [CONTENT[start : start + length] for start, length in ranges]
+    transport.write(bytes(buffered))
+    assert [await send_file(transport, file, *each) for each in ranges] == list(map(len, parts))
+    transport.write(b"after")
+    transport.close()
+    assert await received == b"".join([bytes(buffered), *parts, b"after"])
+
+
+async def test_a_disconnect_ends_a_blocked_transfer(file: BinaryIO, link: Link) -> None:
+    transport, reader, writer = link
+
+    async def send_for_ever() -> None:
+        while True:
+            await send_file(transport, file, 0, len(CONTENT))
+
+    sending = asyncio.create_task(send_for_ever())
+    assert await reader.readexactly(10) == CONTENT[:10]
+    writer.close()
+    with pytest.raises(ConnectionError):
+        await sending
+
+
+async def test_a_cancelled_transfer_leaves_the_connection_usable(
+    file: BinaryIO, link: Link
+) -> None:
+    transport, reader, _ = link
+    async with background(send_file(transport, file, 0, len(CONTENT)), name="sending"):
+        received = await reader.readexactly(1)
+    transport.write(b"the end")
+    transport.close()
+    received += await reader.read()
+    assert received == CONTENT[: len(received) - 7] + b"the end"
+
+
+def refused(
+    names: tuple[str, ...] | None = (),
+    method: str = "GET",
+    *,
+    has_pages: bool = False,
+    **headers: str,
+) -> bool:
+    """Whether a request with these headers is refused; ``_`` stands for ``-``."""
+    fields = CIMultiDict((name.replace("_", "-"), value) for name, value in headers.items())
+    return bool(csrf_error(method, fields, names=names, has_pages=has_pages))
+
+
+@pytest.mark.parametrize(
+    "host",
+    [
+        *("localhost", OWN, "LOCALHOST.", "node.localhost:1", "127.0.0.1", "127.8.0.1:80"),
+        *("[::1]", "[::1]:43002", "mirror.corp:43002"),
+    ],
+)
+def test_loopback_accepts_its_names_on_any_port(host: str) -> None:
+    assert not refused(("mirror.corp",), host=host)
+
+
+@pytest.mark.parametrize(
+    "host",
+    [
+        *("pages.example", "pages.example:43002", "127.0.0.1.pages.example", "localhost.example"),
+        *("10.0.0.1", "[2001:db8::1]:1", "", "xlocalhost", "0x7f000001"),
+    ],
+)
+def test_loopback_refuses_other_host_names(host: str) -> None:
+    """This prevents DNS rebinding. Other listeners accept any name."""
+    assert refused(host=host)
+    assert not refused(None, host=host)
+
+
+@pytest.mark.parametrize("host", ["pages.example:43002", "mirror.corp", "10.0.0.1.pages.example"])
+def test_browsers_cannot_use_a_node_by_host_name(host: str) -> None:
+    """Registry clients can."""
+    assert refused(None, host=host, accept_language="en")
+    assert refused(None, host=host, accept_language="")
+    assert not refused(None, host=host)
+    assert not refused(None, host="10.0.0.1:43002", accept_language="en")
+    assert not refused(None, host="[2001:db8::1]:43002", accept_language="en")
+
+
+def test_programs_are_served() -> None:
+    """They send no ``Origin``; old ones no ``Host`` either."""
+    assert not refused()
+    assert not refused(method="POST", host=OWN)
+
+
+@pytest.mark.parametrize("names", [(), None])
+def test_cross_site_requests_are_refused(names: tuple[str, ...] | None) -> None:
+    """Another port of the same host counts as another site."""
+    for site in ("cross-site", "same-site"):
+        assert refused(names, host=OWN, sec_fetch_site=site)
+        assert refused(names, host=OWN, sec_fetch_site=site, has_pages=True)
+    for origin in ("http://pages.example", "null", "http://localhost:3000", "http://localhost"):
+        assert refused(names, "POST", host=OWN, origin=origin)
+        assert refused(names, "POST", host=OWN, origin=origin, has_pages=True)
+
+
+def test_a_server_with_pages_allows_its_own_origin_and_links() -> None:
+    own = {"Host": OWN, "Origin": f"http://{OWN}", "Sec-Fetch-Site": "same-origin"}
+    assert csrf_error("POST", own, names=())
+    assert not csrf_error("POST", own, names=(), has_pages=True)
+    link = {"Host": OWN, **LINK}
+    assert not csrf_error("GET", link, names=(), has_pages=True)
+    assert csrf_error("POST", link, names=(), has_pages=True)
+    assert csrf_error("GET", link, names=())
+
+
+def test_json_media_types_exclude_those_of_forms() -> None:
+    for kind in ("application/json", "Application/JSON; charset=utf-8"):
+        assert is_json(kind)
+    assert is_json("application/vnd.docker.distribution.events.v2+json")
+    for kind in ("", "text/plain", "multipart/form-data", "text/x+json", "application/jsonp"):
+        assert not is_json(kind)

@@ -1,0 +1,115 @@
+"""The exposition formats, and the monitoring examples against what a node really answers."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterable
+from itertools import product
+from pathlib import Path
+
+import pytest
+import yaml
+from prometheus_client import Metric
+from prometheus_client.metrics import MetricWrapperBase
+from prometheus_client.openmetrics import parser as openmetrics
+from prometheus_client.parser import text_string_to_metric_families
+
+from eagle_node.common.metrics import Format, Metrics, accepts_gzip, choose_format
+
+MONITORING = Path(__file__).parents[3] / "examples" / "monitoring"
+DASHBOARD = json.loads((MONITORING / "grafana.json").read_text())
+GROUPS = yaml.safe_load((MONITORING / "alerts.yml").read_text())["groups"]
+ALERTS = [rule for group in GROUPS for rule in group["rules"]]
+PROMETHEUS_3 = (
+    "application/openmetrics-text;version=1.0.0;escaping=allow-utf-8;q=0.6,"
+    "application/openmetrics-text;version=0.0.1;q=0.5,"
+    "text/plain;version=1.0.0;escaping=allow-utf-8;q=0.4,text/plain;version=0.0.4;q=0.3,*/*;q=0.2"
+)
+
+
+@pytest.mark.parametrize(
+    ("accept", "chosen"),
+    [
+        (PROMETHEUS_3, Format.OPENMETRICS),
+        ('Application/OpenMetrics-Text;Version="1.0.0"', Format.OPENMETRICS),
+        ("text/plain;q=0.5, application/openmetrics-text;q=0.6", Format.OPENMETRICS),
+        ("", Format.TEXT),
+        ("text/html,application/xhtml+xml,*/*;q=0.8", Format.TEXT),
+        ("text/plain, application/openmetrics-text", Format.TEXT),
+        ("application/openmetrics-text;version=0.0.1", Format.TEXT),
+        ("application/openmetrics-text;q=much", Format.TEXT),
+        (";;=,,", Format.TEXT),
+    ],
+)
+def test_openmetrics_is_sent_only_if_preferred(accept: str, chosen: Format) -> None:
+    assert choose_format(accept) is chosen
+
+
+@pytest.mark.parametrize(
+    ("header", "accepted"),
+    [("", False), ("deflate, GZIP;q=0.5", True), ("gzip;q=0, *", False), ("*", True)],
+)
+def test_gzip_is_used_only_if_accepted(header: str, *, accepted: bool) -> None:
+    assert accepts_gzip(header) is accepted
+
+
+def instruments(metrics: Metrics) -> list[tuple[MetricWrapperBase, tuple[str, ...]]]:
+    """Each instrument with the names of its labels."""
+    found = [each for each in vars(metrics).values() if isinstance(each, MetricWrapperBase)]
+    return [(each, vars(each)["_labelnames"]) for each in found]
+
+
+def samples(families: Iterable[Metric]) -> list[tuple[str, dict[str, str], float]]:
+    return [sample[:3] for family in families for sample in family.samples]
+
+
+def test_both_formats_have_the_same_samples_and_no_creation_times() -> None:
+    metrics = Metrics()
+    metrics.served("peers", 7)
+    metrics.first_byte_seconds.observe(0.2)
+    text, other = (metrics.exposition(form).decode() for form in Format)
+    families = openmetrics.text_string_to_metric_families(other)  # type: ignore[no-untyped-call]
+    assert samples(text_string_to_metric_families(text)) == samples(families)
+    assert "_created" not in text
+
+
+def test_alerts_and_panels_name_metrics_and_labels_that_exist() -> None:
+    metrics = Metrics()
+    for instrument, labels in instruments(metrics):
+        if labels:
+            instrument.labels(*labels)
+    known = {name: set(labels) for name, labels, _ in samples(metrics.registry.collect())}
+    queries = [rule["expr"] for rule in ALERTS]
+    queries += [target["expr"] for panel in DASHBOARD["panels"] for target in panel["targets"]]
+    queries += [str(variable["query"]) for variable in DASHBOARD["templating"]["list"]]
+    used = re.findall(r"\b(eagle_[a-z_]+)(\{[^}]*\})?", "\n".join(queries))
+    assert len(dict(used)) > 20
+    for name, selector in used:
+        assert set(re.findall(r"([a-z_]+)\s*[=!]", selector)) <= known[name] | {"instance", "job"}
+
+
+def test_every_metric_is_documented() -> None:
+    rows = []
+    for instrument, labels in instruments(Metrics()):
+        (family,) = instrument.describe()
+        name = f"{family.name}_total" if family.type == "counter" else family.name
+        quoted = ", ".join(f"`{label}`" for label in labels)
+        rows.append(f"| `{name}` | {family.type} | {quoted} | {family.documentation} |")
+    assert re.findall(r"(?m)^\| `eagle_.*$", (MONITORING / "README.md").read_text()) == rows
+
+
+def test_alerts_have_a_severity_a_summary_and_a_remedy() -> None:
+    for rule in ALERTS:
+        assert rule["labels"]["severity"] in ("info", "warning", "critical")
+        assert set(rule["annotations"]) == {"summary", "description"}
+
+
+def test_panels_do_not_overlap_in_the_24_columns() -> None:
+    cells = [
+        cell
+        for at in (panel["gridPos"] for panel in DASHBOARD["panels"])
+        for cell in product(range(at["x"], at["x"] + at["w"]), range(at["y"], at["y"] + at["h"]))
+    ]
+    assert len(cells) == len(set(cells))
+    assert max(cells)[0] < 24
