@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Protocol
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from eagle_node.common.files import write_atomically
 from eagle_node.runtimes import (
@@ -201,6 +202,8 @@ def apply(
 def next_backup(old: Backup, plan: InstallPlan, url: str) -> Backup:
     """The backup after ``plan``, without the files that it restores."""
     backup = {path: each for path, each in old.items() if path not in plan.forgotten}
+    for path in backup.keys() & {each.path for each in plan.changes}:
+        backup[path] = replace(backup[path], url=url)  # also if its content stays the same
     for each in plan.needed:
         backup.pop(each.path, None)
         if each.after is not None and each.after != each.without_ours:
