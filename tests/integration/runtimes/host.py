@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shutil
 import sys
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from pathlib import Path
 
@@ -44,6 +44,7 @@ class Host:
         self.short = short
         """A directory whose name is short enough for sockets."""
         self.namespace = namespace
+        self.containerd_socket = short / "containerd.sock"
         self.etc = directory / "etc"
         self.env: dict[str, str] = {
             **OFFLINE,
@@ -54,11 +55,6 @@ class Host:
             "CONTAINERS_CONF": str(directory / "containers.conf"),
             "CONTAINERS_STORAGE_CONF": str(directory / "storage.conf"),
         }
-
-    @property
-    def containerd_socket(self) -> Path:
-        """Where its containerd listens."""
-        return self.short / "containerd.sock"
 
     def write(self, path: str, text: str) -> Path:
         """A file below its ``/etc``."""
@@ -141,16 +137,10 @@ class Host:
         ) as process:
             yield process, client
 
-    async def podman_pull(self, reference: str) -> None:
-        """Pull with podman, as root of this host does."""
-        await self.run("podman", "pull", "--quiet", reference)
-
     async def skopeo_digest(self, reference: str) -> str:
         """The digest that skopeo sees."""
-        image = f"docker://{reference}"
-        return (
-            await self.run("skopeo", "inspect", "--no-tags", "--format", "{{.Digest}}", image)
-        ).strip()
+        inspect = ("skopeo", "inspect", "--no-tags", "--format", "{{.Digest}}")
+        return (await self.run(*inspect, f"docker://{reference}")).strip()
 
 
 @asynccontextmanager
@@ -171,8 +161,3 @@ async def host(directory: Path, *, namespace: str | None = None) -> AsyncIterato
 def containerd_config(made: Host) -> str:
     """A configuration with CRI, on state of its own, as an administrator could have written it."""
     return CONTAINERD.format(directory=made.directory, socket=made.containerd_socket)
-
-
-def names(routes: Mapping[str, str]) -> Sequence[str]:
-    """``--registry`` flags of a node: where each name is really reached."""
-    return [part for name, url in routes.items() for part in ("--registry", f"{name}={url}")]

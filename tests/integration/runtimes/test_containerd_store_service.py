@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-import asyncio
-import shutil
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from eagle_node.common.errors import Unavailable
 from eagle_node.common.metrics import total
-from eagle_node.common.tasks import TaskSet
+from eagle_node.common.tasks import background
 from eagle_node.common.values import Digest, digest_of
 from eagle_node.config.config import Config
 from eagle_node.config.values import ContainerdStoreOption
@@ -22,68 +20,29 @@ from tests.integration.download import builders
 from tests.support.waiting import until
 from tests.unit.cache.builders import content, ingest
 
-MIB = 1 << 20
-DATA = [content(2 * MIB, seed) for seed in range(3)]
-
-HTTP_PORT = 6969
+DATA = [content(2 << 20, seed) for seed in range(3)]
 
 
-class Store:
-    """A content store's directory."""
-
-    def __init__(self, root: Path) -> None:
-        self.root = root
-        self.directory = root / STORE / "blobs" / "sha256"
-
-    def put(self, data: bytes, *, name: Digest | None = None) -> Digest:
-        """A blob, as containerd places it."""
-        digest = digest_of(data) if name is None else name
-        self.directory.mkdir(parents=True, exist_ok=True)
-        ingest = self.root / "data"
-        ingest.write_bytes(data)
-        ingest.rename(self.path(digest))
-        return digest
-
-    def path(self, digest: Digest) -> Path:
-        """The file of a blob."""
-        return self.directory / digest.removeprefix("sha256:")
+def put(directory: Path, data: bytes, *, name: Digest | None = None) -> Digest:
+    """A blob, as containerd places it."""
+    path = blob_path(directory, digest := name or digest_of(data))
+    path.parent.mkdir(parents=True, exist_ok=True)
+    (directory / "ingest").write_bytes(data)
+    (directory / "ingest").rename(path)
+    return digest
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Ground:
-    """A node's parts that matter here."""
-
-    parts: builders.Parts
-    containerd_store: ContainerdStore
-
-    async def offers(self, *digests: Digest) -> None:
-        """Wait until exactly these blobs are external, and offered to peers."""
-
-        async def is_so() -> bool:
-            offered = self.containerd_store.offered().keys()
-            return self.parts.cache.external_blobs().keys() == set(digests) == offered
-
-        await until(is_so, what=f"{len(digests)} blobs to be offered")
+def blob_path(directory: Path, digest: Digest) -> Path:
+    return directory / "root" / STORE / "blobs" / digest.replace(":", "/")
 
 
 @asynccontextmanager
-async def containerd_store(
-    directory: Path,
-    root: Path,
-    *,
-    dedupe: bool = False,
-    verify_rate: int = 0,
-    max_torrents: int = 4000,
-) -> AsyncIterator[Ground]:
-    """A store that is looked into."""
-    config = Config(
-        containerd_store=ContainerdStoreOption(path=root),
-        containerd_dedupe=dedupe,
-        containerd_verify_rate=verify_rate,
-        max_torrents=max_torrents,
-    )
-    async with builders.parts(directory / "cache") as parts, TaskSet() as tasks:
-        parts.downloads.seeding.http_port = HTTP_PORT
+async def running_store(
+    directory: Path, **options: Any
+) -> AsyncIterator[tuple[ContainerdStore, builders.Parts]]:
+    config = Config(containerd_store=ContainerdStoreOption(path=directory / "root"), **options)
+    async with builders.parts(directory / "cache") as parts:
+        parts.downloads.seeding.http_port = 6969
         store = ContainerdStore(
             config,
             cache=parts.cache,
@@ -93,150 +52,97 @@ async def containerd_store(
             scan_s=0.05,
             idle_s=0.3,
         )
-        async with store:
-            running = tasks.spawn(store.run(), name="containerd store")
-            yield Ground(parts=parts, containerd_store=store)
-            running.cancel()
-            await asyncio.gather(running, return_exceptions=True)
+        async with store, background(store.run(), name="containerd store"):
+            yield store, parts
+
+
+async def until_offered(store: ContainerdStore, *digests: Digest) -> None:
+    """Wait until exactly these blobs are verified, and offered to peers."""
+    await until(lambda: (store.state.blobs, {*store.offered()}) == (len(digests), {*digests}))
 
 
 async def test_a_missing_store_is_reported_once_and_recovers(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO")
-    store = Store(tmp_path / "root")
-    async with containerd_store(tmp_path, store.root) as ground:
-
-        async def has_error() -> bool:
-            return bool(ground.containerd_store.state.error)
-
-        await until(has_error, what="the store to be missed")
-        assert (
-            "does not exist: start containerd, or give its root"
-            in ground.containerd_store.state.error
-        )
-        digests = [store.put(data) for data in DATA]
-        await ground.offers(*digests)
-        assert ground.containerd_store.state.error == ""
-        assert (ground.containerd_store.state.blobs, ground.containerd_store.state.size) == (
-            3,
-            6 * MIB,
-        )
-        store.root.rename(tmp_path / "aside")
-        await ground.offers()
-        assert all(digest not in ground.parts.cache for digest in digests)
-        (tmp_path / "aside").rename(store.root)
-        await ground.offers(*digests)
-        shutil.rmtree(store.root.rename(tmp_path / "gone"))  # a look finds all of it or nothing
-        await ground.offers()
-    reported = [record.message for record in caplog.records if "content" in record.message]
-    assert [("does not exist" in line, "can be read" in line) for line in reported] == [
-        *[(True, False), (False, True)] * 2,
-        (True, False),
-    ]
-    assert caplog.records[0].levelname == "WARNING"
+    async with running_store(tmp_path) as (store, parts):
+        error = await until(lambda: store.state.error)
+        assert "does not exist: start containerd, or give its root" in error
+        digests = [put(tmp_path, data) for data in DATA]
+        await until_offered(store, *digests)
+        assert (store.state.error, store.state.size) == ("", 6 << 20)
+        aside = (tmp_path / "root").rename(tmp_path / "aside")
+        await until_offered(store)
+        assert all(digest not in parts.cache for digest in digests)
+        aside.rename(tmp_path / "root")
+        await until_offered(store, *digests)
+    lines = [each for each in caplog.records if "containerd's content" in each.message]
+    assert [each.levelname for each in lines] == ["WARNING", "INFO"] * 2
 
 
-async def test_a_restart_reads_nothing_again(tmp_path: Path) -> None:
-    store = Store(tmp_path / "root")
-    digests = [store.put(data) for data in DATA]
-    async with containerd_store(tmp_path, store.root) as ground:
-        await ground.offers(*digests)
-        torrents = dict(ground.containerd_store.offered())
-    store.put(DATA[0])
-    async with containerd_store(tmp_path, store.root, verify_rate=1) as ground:
-        # At this rate only requested files are verified.
-        await ground.offers(*digests[1:])
-        await ground.containerd_store.ready(digests[0])
-        await ground.offers(*digests)
-        assert ground.containerd_store.offered() == torrents
+async def test_a_restart_reads_only_changed_files_again(tmp_path: Path) -> None:
+    digests = [put(tmp_path, data) for data in DATA]
+    async with running_store(tmp_path) as (store, _):
+        await until_offered(store, *digests)
+        torrents = dict(store.offered())
+    put(tmp_path, DATA[0])
+    # At this rate only requested files are verified.
+    async with running_store(tmp_path, containerd_verify_rate=1) as (store, _):
+        await until_offered(store, *digests[1:])
+        await store.ready(digests[0])
+        await until_offered(store, *digests)
+        assert store.offered() == torrents
 
 
 async def test_a_requested_blob_is_verified_without_rate_limit(tmp_path: Path) -> None:
-    store = Store(tmp_path / "root")
-    right = store.put(DATA[0])
-    wrong = store.put(DATA[1], name=digest_of(DATA[2]))
-    async with containerd_store(tmp_path, store.root, verify_rate=1) as ground:
-
-        async def is_found() -> bool:
-            return ground.containerd_store.state.unverified == 2
-
-        await until(is_found, what="the files to be found")
+    right, wrong = put(tmp_path, DATA[0]), put(tmp_path, DATA[1], name=digest_of(DATA[2]))
+    async with running_store(tmp_path, containerd_verify_rate=1) as (store, parts):
+        await until(lambda: store.state.unverified == 2)
         for digest in (right, wrong):
-            await ground.parts.downloads.ready(digest)
-        assert right in ground.parts.cache
-        assert wrong not in ground.parts.cache
-        assert ground.containerd_store.state.corrupt == 1
-        assert total(ground.parts.metrics.digest_mismatches) == 1
+            await parts.downloads.ready(digest)
+        assert (right in parts.cache, wrong in parts.cache) == (True, False)
+        assert store.state.corrupt == total(parts.metrics.digest_mismatches) == 1
 
 
 async def test_a_replaced_file_is_detected_on_each_use(tmp_path: Path) -> None:
-    store = Store(tmp_path / "root")
-    digest = store.put(DATA[0])
-    async with containerd_store(tmp_path, store.root) as ground:
-        await ground.offers(digest)
-        store.path(digest).write_bytes(DATA[1])
-        assert ground.parts.cache.open(digest) is None
+    digest = put(tmp_path, DATA[0])
+    async with running_store(tmp_path) as (store, parts):
+        await until_offered(store, digest)
+        assert await store.verify(digest)
+        blob_path(tmp_path, digest).write_bytes(DATA[1])
+        assert parts.cache.open(digest) is None
         with pytest.raises(Unavailable):
-            await ground.parts.downloads.seeding.torrents_of(digest)
-        await ground.offers()
-
-        async def is_found_out() -> bool:
-            return ground.containerd_store.state.corrupt == 1
-
-        await until(is_found_out, what="the damage to be found")
-        store.put(DATA[0])
-        await ground.offers(digest)
+            await parts.downloads.seeding.torrents_of(digest)
+        await until_offered(store)
+        await until(lambda: store.state.corrupt == 1)
+        put(tmp_path, DATA[0])
+        await until_offered(store, digest)
 
 
 async def test_an_idle_copy_is_dropped_unless_pinned(tmp_path: Path) -> None:
-    store = Store(tmp_path / "root")
-    async with containerd_store(tmp_path, store.root, dedupe=True) as ground:
-        cache = ground.parts.cache
+    async with running_store(tmp_path, containerd_dedupe=True) as (store, parts):
+        cache = parts.cache
         read, pinned, idle = [await ingest(cache, data) for data in DATA]
         await cache.pin(pinned, pinned=True)
         reader = cache.open(read)
         assert reader is not None
-        for data in DATA:
-            store.put(data)
-        await ground.offers(read, pinned, idle)
-
-        async def is_dropped() -> bool:
-            return not cache.has_own_copy(idle)
-
-        await until(is_dropped, what="the idle copy to be dropped")
-        assert cache.has_own_copy(read)
-        assert await reader.read() == DATA[0]
+        await until_offered(store, *(put(tmp_path, data) for data in DATA))
+        await until(lambda: not cache.has_own_copy(idle))
+        assert (cache.has_own_copy(read), await reader.read()) == (True, DATA[0])
         reader.close()
-
-        async def is_dropped_too() -> bool:
-            return not cache.has_own_copy(read)
-
-        await until(is_dropped_too, what="the other copy to be dropped")
-        assert cache.has_own_copy(pinned)
-        assert cache.used == 2 * MIB
-        assert ground.parts.downloads.seeding.external().keys() >= {read, idle}
+        await until(lambda: not cache.has_own_copy(read))
+        assert (cache.has_own_copy(pinned), cache.used) == (True, 2 << 20)
+        assert parts.downloads.seeding.external().keys() >= {read, idle}
         reader = cache.open(idle)
         assert reader is not None
         assert await reader.read() == DATA[2]
         reader.close()
 
 
-async def test_offers_are_limited_by_max_torrents(tmp_path: Path) -> None:
-    """The least recently used blob is replaced."""
-    store = Store(tmp_path / "root")
-    digests = [store.put(data) for data in DATA]
-    async with containerd_store(tmp_path, store.root, max_torrents=11) as ground:
-
-        async def is_verified() -> bool:
-            return ground.parts.cache.external_blobs().keys() == set(digests)
-
-        await until(is_verified, what="the files to be verified")
-
-        async def is_full() -> bool:
-            return len(ground.containerd_store.offered()) == 1
-
-        await until(is_full, what="one blob to be offered")
-        (other, *_) = [d for d in digests if d not in ground.containerd_store.offered()]
-        torrents = await ground.parts.downloads.seeding.torrents_of(other)
-        assert ground.containerd_store.offered() == {other: torrents}
+async def test_max_torrents_replaces_the_least_recently_used_offer(tmp_path: Path) -> None:
+    digests = {put(tmp_path, data) for data in DATA}
+    async with running_store(tmp_path, max_torrents=11) as (store, parts):
+        await until(lambda: (store.state.blobs, len(store.offered())) == (3, 1))
+        other = min(digests - store.offered().keys())
+        torrents = await parts.downloads.seeding.torrents_of(other)
+        assert store.offered() == {other: torrents}

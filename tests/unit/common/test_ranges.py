@@ -63,7 +63,7 @@ def test_a_range_without_a_byte_is_unsatisfiable(ranges: str) -> None:
     ],
 )
 def test_a_malformed_header_is_ignored(header: str | None) -> None:
-    assert resolve_range(header, 3000) is resolve_ranges(header, 3000) is None
+    assert (resolve_range(header, 3000), resolve_ranges(header, 3000)) == (None, None)
 
 
 @pytest.mark.parametrize(

@@ -55,12 +55,12 @@ async def test_each_migration_runs_once_and_completely_or_not_at_all(path: Path)
             assert await database.read(names) == ["first", "second"]
 
 
-async def test_a_newer_file_is_refused_and_unchanged(path: Path) -> None:
+def test_a_newer_file_is_refused_and_unchanged(path: Path) -> None:
     with closing(sqlite3.connect(path)) as connection:
         connection.execute("PRAGMA user_version = 7")
     before = path.read_bytes()
     with pytest.raises(StartError, match=r"newer eagle-node \(schema 7"):
-        await Database(path, (MAKE_FIRST,)).__aenter__()
+        asyncio.run(Database(path, (MAKE_FIRST,)).__aenter__())
     assert [each.read_bytes() for each in path.parent.iterdir()] == [before]
 
 

@@ -1,0 +1,170 @@
+"""Pulls as a collector sees them; a failing collector; a node without OpenTelemetry."""
+
+from __future__ import annotations
+
+import base64
+import socket
+import sys
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from tests.support import http
+from tests.support.collector import Collector, Span, collector
+from tests.support.node import ANY_PORT, Node
+from tests.support.origin import Behaviour, Origin, scripted_origin
+from tests.support.process import CommandFailed, run
+from tests.support.pulls import blob_url, pull_blob
+from tests.support.site import Site, scripted_site
+
+MIB = 1 << 20
+SERVER, CLIENT = 2, 3
+"""Kinds of spans (opentelemetry-proto, ``SpanKind``)."""
+TRACE = "4bf92f3577b34da6a3ce929d0e0e4736"
+CALLER = "00f067aa0ba902b7"
+PARENT = f"00-{TRACE}-{CALLER}-01"
+SOON = {"OTEL_BSP_SCHEDULE_DELAY": "50", "OTEL_EXPORTER_OTLP_HEADERS": "x-tenant=blue"}
+QUICK = SOON | {"OTEL_EXPORTER_OTLP_TIMEOUT": "0.5"}
+MAIN = "from eagle_node.cli.main import main; sys.exit(main(sys.argv[1:]))"
+WITHOUT_EXTRA = (sys.executable, "-c", f"import sys; sys.modules['opentelemetry'] = None; {MAIN}")
+
+
+@pytest.fixture
+async def traces() -> AsyncIterator[Collector]:
+    async with collector() as made:
+        yield made
+
+
+@pytest.fixture
+async def here(tmp_path: Path, traces: Collector) -> AsyncIterator[Site[Origin]]:
+    """A site whose nodes stop before the collector does."""
+    async with scripted_site(tmp_path) as made:
+        yield made
+
+
+@pytest.fixture
+async def node(here: Site[Origin], traces: Collector) -> Node:
+    return await here.node("first", "--otlp-endpoint", traces.url, env=SOON)
+
+
+def below(child: Span, parent: Span) -> bool:
+    """Whether ``child`` is part of ``parent``."""
+    return (child.trace, child.parent) == (parent.trace, parent.span)
+
+
+async def test_a_pull_is_one_trace_over_two_nodes_and_the_registry(
+    here: Site[Origin], node: Node, traces: Collector
+) -> None:
+    """The trace context is not sent to the target of a redirect."""
+    flags = (*node.pins, "--otlp-endpoint", f"{traces.url}/v1/traces")
+    peer, storage = await here.node("peer", *flags, env=SOON), await here.enter(scripted_origin())
+    digest = here.registry.add_random(MIB)
+    storage.add(here.registry.content(digest))
+    here.registry.always(digest, Behaviour(redirect=storage.url))
+    headers = {"traceparent": PARENT, "tracestate": "rojo=1", "X-Request-Id": "pull-88"}
+    await pull_blob(peer, digest, headers=headers)
+    peer_id, seeder_id = [(await each.status())["node"]["id"] for each in (peer, node)]
+    (request,) = await traces.wait("client request", trace=TRACE, node=peer_id)
+    (stream,) = await traces.wait("seeder stream", trace=TRACE, node=peer_id)
+    (answer,) = await traces.wait("seeder Fetch", trace=TRACE, node=seeder_id)
+    (fetch,) = await traces.wait("origin fetch", trace=TRACE, node=seeder_id)
+    asked = await traces.wait("registry request", trace=TRACE, node=seeder_id, count=2)
+    assert (request.parent, request.kind) == (CALLER, SERVER)
+    assert request.attributes["oci.digest"] == digest
+    assert {each.attributes["eagle.request_id"] for each in (request, answer)} == {"pull-88"}
+    assert answer.attributes["eagle.node"] == peer_id
+    assert all(map(below, (stream, answer, fetch), (request, stream, answer)))
+    assert all(below(each, fetch) and each.kind == CLIENT for each in asked)
+    (at_origin,), (at_storage,) = here.registry.gets(digest), storage.gets(digest)
+    assert at_origin.headers["traceparent"] in {f"00-{TRACE}-{each.span}-01" for each in asked}
+    assert at_origin.headers["tracestate"] == "rojo=1"
+    assert not any(name in at_storage.headers for name in ("traceparent", "tracestate"))
+
+
+async def test_a_cache_hit_has_only_request_and_authorization_spans(
+    here: Site[Origin], node: Node, traces: Collector
+) -> None:
+    digest = here.registry.add_random(MIB)
+    await pull_blob(node, digest)
+    await pull_blob(node, digest, headers={"traceparent": "nonsense"})
+    first, second = await traces.wait("client request", count=2)
+    assert first.trace != second.trace
+    assert first.parent == second.parent == ""
+    (check,) = await traces.wait("authorization check", trace=second.trace)
+    assert below(check, second)
+    assert {each.name for each in traces.spans if each.trace == second.trace} == {
+        second.name,
+        check.name,
+    }
+
+
+async def test_spans_have_the_status_but_no_credentials(
+    here: Site[Origin], node: Node, traces: Collector
+) -> None:
+    """Only a 5xx is an error."""
+    secret, signature = "s3cr3t-of-a-client", "s1gnature-in-a-query"
+    login = base64.b64encode(f"user:{secret}".encode()).decode()
+    for status in (200, 403, 404, 500):
+        digest = here.registry.add_random(MIB, seed=status)
+        if status != 200:
+            here.registry.always(digest, Behaviour(status=status))
+        url = f"{blob_url(node, digest)}&sig={signature}"
+        await http.get(url, headers={"Authorization": f"Basic {login}"})
+    spans = await traces.wait("client request", count=4)
+    found = sorted((each.attributes["http.response.status_code"], each.failed) for each in spans)
+    assert found[:3] == [("200", False), ("403", False), ("404", False)]
+    assert found[3][1]
+    assert not any(word.encode() in b"".join(traces.raw) for word in (secret, signature, login))
+
+
+async def test_a_node_that_stops_sends_its_last_spans(
+    here: Site[Origin], traces: Collector
+) -> None:
+    node = await here.node("a", "--otlp-endpoint", traces.url)
+    await http.get(f"{node.proxy_url}/v2/")
+    await node.terminate()
+    assert traces.spans
+
+
+async def test_collector_failure_and_recovery_are_logged_once(
+    here: Site[Origin], unused_tcp_port: int
+) -> None:
+    endpoint = f"http://127.0.0.1:{unused_tcp_port}"
+    node = await here.node("a", "--otlp-endpoint", endpoint, env=QUICK)
+    for seed in range(4):
+        await pull_blob(node, here.registry.add_random(MIB, seed=seed))
+        await node.until_logged(f"collector at {endpoint} takes no spans: it cannot be reached")
+    async with collector(unused_tcp_port) as traces:
+        await pull_blob(node, here.registry.add_random(MIB, seed=4))
+        await traces.wait("client request")
+        await node.until_logged("takes spans again")
+        assert traces.headers[0]["x-tenant"] == "blue"
+    assert node.log().count("takes no spans") == 1
+    assert "Traceback" not in node.log()
+    assert await node.terminate() == 0
+
+
+async def test_a_hanging_collector_blocks_neither_pulls_nor_shutdown(here: Site[Origin]) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        endpoint = f"http://127.0.0.1:{silent.getsockname()[1]}"
+        node = await here.node("a", "--otlp-endpoint", endpoint, env=QUICK)
+        await pull_blob(node, here.registry.add_random(MIB))
+        await node.until_logged("it does not answer in time")
+        await pull_blob(node, here.registry.add_random(MIB, seed=1))
+        assert await node.terminate() == 0
+
+
+@pytest.mark.parametrize("by_flag", [True, False])
+async def test_a_node_without_the_extra_says_what_to_install(tmp_path: Path, by_flag: bool) -> None:
+    local = ("--proxy-listen", "127.0.0.1:0", "--api-listen", "127.0.0.1:0", *ANY_PORT)
+    argv, url = [*WITHOUT_EXTRA, "run", "--data-dir", str(tmp_path), *local], "http://127.0.0.1:1"
+    env = {} if by_flag else {"OTEL_EXPORTER_OTLP_ENDPOINT": url}
+    with pytest.raises(CommandFailed, match="status 2") as caught:
+        await run([*argv, "--otlp-endpoint", url] if by_flag else argv, env=env)
+    assert "pip install 'eagle-node[otel]'" in str(caught.value)
+    assert "--otlp-endpoint (OTEL_EXPORTER_OTLP_ENDPOINT)" in str(caught.value)
+
+
+async def test_a_node_without_tracing_needs_no_opentelemetry(here: Site[Origin]) -> None:
+    await pull_blob(await here.node("a", program=WITHOUT_EXTRA), here.registry.add_random(MIB))
