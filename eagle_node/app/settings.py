@@ -11,7 +11,7 @@ from msgspec import Struct
 from eagle_node.api.schema import Setting
 from eagle_node.api.server import ApiError
 from eagle_node.app.parts import Content
-from eagle_node.cluster.lease_store import RoleCounts
+from eagle_node.cluster.lease_store import ROLE_COUNTS
 from eagle_node.common.errors import NoSpace, UsageError
 from eagle_node.common.text import format_exact_size, parse_size
 from eagle_node.config.config import OPTIONS
@@ -24,7 +24,7 @@ log = logging.getLogger(__name__)
 
 _LEVELS = ("debug", "info", "warning", "error")
 _MAX_HOLDERS = 99
-_COUNTS = {f"{role}s": count for role, count in RoleCounts().counts.items()}
+_COUNTS = {f"{role}s": count for role, count in ROLE_COUNTS.items()}
 
 
 class _ChangeableSetting(Struct, frozen=True, kw_only=True):

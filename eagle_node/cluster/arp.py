@@ -8,6 +8,8 @@ from __future__ import annotations
 import asyncio
 import socket
 import struct
+from collections.abc import Iterator
+from contextlib import contextmanager
 from ipaddress import IPv4Address, IPv6Address
 
 from msgspec import Struct
@@ -15,15 +17,15 @@ from msgspec import Struct
 from eagle_node.common.errors import StartError, Unavailable
 from eagle_node.config.values import VipAddress
 
-ETHERTYPE_ARP = 0x0806
-ETHERTYPE_IPV6 = 0x86DD
-MAC_LENGTH = 6
+_PROBES = 3
+_PROBE_INTERVAL_S = 0.1
+"""A host on a LAN answers within milliseconds. RFC 5227 waits seconds, too long for a failover."""
+_ETHERTYPE_ARP, _ETHERTYPE_IPV6 = b"\x08\x06", b"\x86\xdd"
 _ARP = struct.Struct("!HHBBH6s4s6s4s")
 _ARP_ETHERNET_IPV4 = (1, 0x0800, 6, 4)
 """Hardware type, protocol type and the lengths of their addresses."""
 _ARP_REQUEST, _ARP_REPLY = 1, 2
-_BROADCAST = b"\xff" * MAC_LENGTH
-_NO_MAC = bytes(MAC_LENGTH)
+_BROADCAST, _NO_MAC = b"\xff" * 6, bytes(6)
 _NO_IPV4 = IPv4Address(0)
 _ICMPV6 = 58
 _HOP_LIMIT = 255
@@ -35,6 +37,13 @@ _TARGET_LINK_LAYER_ADDRESS = 2
 _ALL_NODES = IPv6Address("ff02::1")
 _SOLICITED_NODE = int(IPv6Address("ff02::1:ff00:0"))
 """Multicast prefix that the last 24 bits of an address complete (RFC 4291 section 2.7.1)."""
+_ICMP6_FILTER = 1
+_PASS_ADVERTISEMENTS = struct.pack(
+    "=8I",
+    *(0xFFFFFFFF & ~(1 << (136 - 32 * word) if word == 136 // 32 else 0) for word in range(8)),
+)
+"""A bit for each ICMPv6 type, set for those that are not wanted (RFC 3542 section 3.2)."""
+_RAW = socket.SOCK_RAW | socket.SOCK_NONBLOCK
 
 
 class AddressClaim(Struct, frozen=True, kw_only=True):
@@ -50,11 +59,10 @@ def announcements(mac: bytes, ip: IPv4Address | IPv6Address) -> tuple[bytes, ...
     ARP has two forms, and some neighbours accept only one of them (RFC 5227 section 3).
     """
     if isinstance(ip, IPv6Address):
-        return (_advertisement(mac, ip),)
-    return (
-        _arp(_ARP_REQUEST, mac, ip, _NO_MAC, ip),
-        _arp(_ARP_REPLY, mac, ip, _BROADCAST, ip),
-    )
+        head = struct.pack("!BBHI16s", _ADVERTISEMENT, 0, 0, _OVERRIDE, ip.packed)
+        option = struct.pack("!BB6s", _TARGET_LINK_LAYER_ADDRESS, 1, mac)
+        return (_icmpv6(mac, ip, _ALL_NODES, head + option),)
+    return _arp(_ARP_REQUEST, mac, ip, _NO_MAC, ip), _arp(_ARP_REPLY, mac, ip, _BROADCAST, ip)
 
 
 def probe(mac: bytes, ip: IPv4Address | IPv6Address) -> bytes:
@@ -65,15 +73,14 @@ def probe(mac: bytes, ip: IPv4Address | IPv6Address) -> bytes:
     if isinstance(ip, IPv4Address):
         return _arp(_ARP_REQUEST, mac, _NO_IPV4, _NO_MAC, ip)
     group = IPv6Address(_SOLICITED_NODE | (int(ip) & 0xFFFFFF))
-    return _frame(
-        mac, IPv6Address(0), group, struct.pack("!BBHI16s", _SOLICITATION, 0, 0, 0, ip.packed)
-    )
+    message = struct.pack("!BBHI16s", _SOLICITATION, 0, 0, 0, ip.packed)
+    return _icmpv6(mac, IPv6Address(0), group, message)
 
 
 def parse_arp(frame: bytes) -> AddressClaim | None:
     """The claim in an Ethernet frame with ARP; None if it has none."""
     body = frame[14 : 14 + _ARP.size]
-    if len(body) < _ARP.size or frame[12:14] != ETHERTYPE_ARP.to_bytes(2, "big"):
+    if len(body) < _ARP.size or frame[12:14] != _ETHERTYPE_ARP:
         return None
     *kind, operation, mac, sender, _, _ = _ARP.unpack(body)
     ip = IPv4Address(sender)
@@ -94,52 +101,22 @@ def parse_advertisement(message: bytes, hop_limit: int) -> AddressClaim | None:
     return None
 
 
-def mac_text(mac: bytes) -> str:
-    """``02:00:5e:10:00:01``."""
-    return mac.hex(":")
-
-
 def _arp(
     operation: int, mac: bytes, sender: IPv4Address, target_mac: bytes, target: IPv4Address
 ) -> bytes:
     body = _ARP.pack(*_ARP_ETHERNET_IPV4, operation, mac, sender.packed, target_mac, target.packed)
-    return _BROADCAST + mac + ETHERTYPE_ARP.to_bytes(2, "big") + body
+    return _BROADCAST + mac + _ETHERTYPE_ARP + body
 
 
-def _advertisement(mac: bytes, ip: IPv6Address) -> bytes:
-    option = struct.pack("!BB6s", _TARGET_LINK_LAYER_ADDRESS, 1, mac)
-    head = struct.pack("!BBHI16s", _ADVERTISEMENT, 0, 0, _OVERRIDE, ip.packed)
-    return _frame(mac, ip, _ALL_NODES, head + option)
-
-
-def _frame(mac: bytes, source: IPv6Address, group: IPv6Address, message: bytes) -> bytes:
-    """An ICMPv6 message, whose checksum is still zero, to a multicast group."""
-    pseudo = source.packed + group.packed + struct.pack("!II", len(message), _ICMPV6)
-    checksum = _checksum(pseudo + message)
-    packet = struct.pack("!IHBB", 6 << 28, len(message), _ICMPV6, _HOP_LIMIT)
-    packet += source.packed + group.packed
-    packet += message[:2] + checksum.to_bytes(2, "big") + message[4:]
-    ethernet = b"\x33\x33" + group.packed[-4:] + mac  # RFC 2464 section 7
-    return ethernet + ETHERTYPE_IPV6.to_bytes(2, "big") + packet
-
-
-def _checksum(data: bytes) -> int:
-    """The internet checksum of an even number of bytes (RFC 1071)."""
-    total: int = sum(struct.unpack(f"!{len(data) // 2}H", data))
-    while total >> 16:
-        total = (total & 0xFFFF) + (total >> 16)
-    return ~total & 0xFFFF
-
-
-PROBES = 3
-PROBE_INTERVAL_S = 0.1
-"""A host on a LAN answers within milliseconds. RFC 5227 waits seconds, too long for a failover."""
-_ICMP6_FILTER = 1
-_PASS_ADVERTISEMENTS = struct.pack(
-    "=8I",
-    *(0xFFFFFFFF & ~(1 << (136 - 32 * word) if word == 136 // 32 else 0) for word in range(8)),
-)
-"""A bit for each ICMPv6 type, set for those that are not wanted (RFC 3542 section 3.2)."""
+def _icmpv6(mac: bytes, source: IPv6Address, group: IPv6Address, message: bytes) -> bytes:
+    """A frame with an ICMPv6 message, whose checksum is still zero, to a multicast group."""
+    addresses = source.packed + group.packed
+    summed = addresses + struct.pack("!II", len(message), _ICMPV6) + message
+    # The internet checksum negates the sum of all 16-bit words modulo 0xFFFF (RFC 1071).
+    checksum = -int.from_bytes(summed) % 0xFFFF
+    ethernet = b"\x33\x33" + group.packed[-4:] + mac + _ETHERTYPE_IPV6  # RFC 2464 section 7
+    header = struct.pack("!IHBB", 6 << 28, len(message), _ICMPV6, _HOP_LIMIT) + addresses
+    return ethernet + header + message[:2] + checksum.to_bytes(2) + message[4:]
 
 
 def check_privilege(vip: VipAddress) -> None:
@@ -156,8 +133,8 @@ def check_privilege(vip: VipAddress) -> None:
 def announce(interface: str, ip: IPv4Address | IPv6Address) -> None:
     """Tell all neighbours once that ``ip`` is here; `Unavailable` when the interface is down."""
     try:
-        with _packets(interface, 0) as sender:
-            for frame in announcements(_mac(sender), ip):
+        with _sender(interface) as (sender, mac):
+            for frame in announcements(mac, ip):
                 sender.send(frame)
     except OSError as error:
         raise Unavailable(f"cannot announce {ip} on {interface}: {error.strerror}") from error
@@ -166,86 +143,47 @@ def announce(interface: str, ip: IPv4Address | IPv6Address) -> None:
 async def find_holder(interface: str, ip: IPv4Address | IPv6Address) -> bytes | None:
     """The MAC of the neighbour that answers for ``ip``; None: nobody does within 0.3 s."""
     try:
-        with _packets(interface, 0) as sender, _listener(interface, ip) as listener:
-            own = _mac(sender)
-            listening = asyncio.create_task(
-                _answer(listener, ip, own), name=f"probe of {ip} on {interface}"
-            )
-            try:
-                for _ in range(PROBES):
-                    sender.send(probe(own, ip))
-                    if (await asyncio.wait([listening], timeout=PROBE_INTERVAL_S))[0]:
-                        return listening.result()
-                return None
-            finally:
-                listening.cancel()
-                await asyncio.wait([listening])
+        with _sender(interface) as (sender, mac), _listener(interface, ip) as listener:
+            for _ in range(_PROBES):
+                sender.send(probe(mac, ip))
+                await asyncio.sleep(_PROBE_INTERVAL_S)
+                for claim in _received_claims(listener):
+                    if claim is not None and claim.ip == ip and claim.mac != mac:
+                        return claim.mac
     except OSError as error:
         raise Unavailable(f"cannot probe {ip} on {interface}: {error.strerror}") from error
+    return None
 
 
-async def _answer(listener: socket.socket, ip: IPv4Address | IPv6Address, own: bytes) -> bytes:
-    """The MAC of the first neighbour that claims ``ip``."""
-    readable = asyncio.Event()
-    loop = asyncio.get_running_loop()
-    loop.add_reader(listener, readable.set)
-    try:
-        while True:
-            claim = _receive(listener)
-            if claim is None:
-                readable.clear()
-                await readable.wait()
-            elif claim.ip == ip and claim.mac != own:
-                return claim.mac
-    finally:
-        loop.remove_reader(listener)
-
-
-def _receive(listener: socket.socket) -> AddressClaim | None:
-    """The next claim that has arrived; None when there is none left."""
+def _received_claims(listener: socket.socket) -> Iterator[AddressClaim | None]:
     while True:
         try:
             data, ancillary, _, _ = listener.recvmsg(2048, socket.CMSG_SPACE(4))
         except BlockingIOError:
-            return None
+            return
         if listener.family == socket.AF_PACKET:
-            claim = parse_arp(data)
-        else:
-            limits = [struct.unpack_from("=i", value)[0] for _, _, value in ancillary]
-            claim = parse_advertisement(data, limits[0] if limits else 0)
-        if claim is not None:
-            return claim
+            yield parse_arp(data)
+        elif ancillary:
+            yield parse_advertisement(data, *struct.unpack_from("=i", ancillary[0][2]))
 
 
-def _listener(interface: str, ip: IPv4Address | IPv6Address) -> socket.socket:
+@contextmanager
+def _sender(interface: str) -> Iterator[tuple[socket.socket, bytes]]:
+    """A socket that receives nothing, and the current MAC: bonds and bridges change theirs."""
+    with socket.socket(socket.AF_PACKET, _RAW, 0) as sender:
+        sender.bind((interface, 0))
+        yield sender, sender.getsockname()[4]
+
+
+@contextmanager
+def _listener(interface: str, ip: IPv4Address | IPv6Address) -> Iterator[socket.socket]:
     if ip.version == 4:
-        return _packets(interface, ETHERTYPE_ARP)
-    listener = socket.socket(socket.AF_INET6, socket.SOCK_RAW, socket.IPPROTO_ICMPV6)
-    try:
-        listener.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, interface.encode())
-        listener.setsockopt(socket.IPPROTO_ICMPV6, _ICMP6_FILTER, _PASS_ADVERTISEMENTS)
-        listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_RECVHOPLIMIT, 1)
-        listener.setblocking(False)
-    except OSError:
-        listener.close()
-        raise
-    return listener
-
-
-def _packets(interface: str, ethertype: int) -> socket.socket:
-    """A packet socket; of type 0 it receives nothing."""
-    packets = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, 0)
-    try:
-        packets.setblocking(False)
-        packets.bind((interface, ethertype))
-    except OSError:
-        packets.close()
-        raise
-    return packets
-
-
-def _mac(packets: socket.socket) -> bytes:
-    """The interface's address as of now: bonds and bridges change theirs."""
-    mac = packets.getsockname()[4]
-    assert isinstance(mac, bytes)
-    return mac
+        with socket.socket(socket.AF_PACKET, _RAW, 0) as listener:
+            listener.bind((interface, int.from_bytes(_ETHERTYPE_ARP)))
+            yield listener
+    else:
+        with socket.socket(socket.AF_INET6, _RAW, socket.IPPROTO_ICMPV6) as listener:
+            listener.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, interface.encode())
+            listener.setsockopt(socket.IPPROTO_ICMPV6, _ICMP6_FILTER, _PASS_ADVERTISEMENTS)
+            listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_RECVHOPLIMIT, 1)
+            yield listener

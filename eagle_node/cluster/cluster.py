@@ -5,16 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import defaultdict
-from collections.abc import (
-    Awaitable,
-    Callable,
-    Collection,
-    Iterable,
-    Iterator,
-    Mapping,
-    Sequence,
-    Set,
-)
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, Set
 from contextlib import AsyncExitStack, suppress
 from functools import lru_cache
 from typing import Self
@@ -22,14 +13,15 @@ from typing import Self
 from msgspec import Struct
 
 from eagle_node import __version__
-from eagle_node.cluster.discovery import Discovery, MdnsIdentity, TargetStatus, own_addresses
+from eagle_node.cluster.discovery import Discovery, LocalNode
 from eagle_node.cluster.etcd import EtcdLeases
 from eagle_node.cluster.lease_store import (
+    ROLE_COUNTS,
     VIP,
+    VOTER,
     Candidate,
     LeaseStatus,
     LeaseStore,
-    RoleCounts,
     role_of,
     uptime,
 )
@@ -38,101 +30,86 @@ from eagle_node.cluster.raft.service import RaftLeases
 from eagle_node.cluster.swim.members import Change, MemberJoined
 from eagle_node.cluster.swim.messages import Member, NodeMetadata
 from eagle_node.cluster.swim.service import JoinFailure, Membership, next_incarnation
-from eagle_node.cluster.virtual_ip import VirtualIp, follow_lease
-from eagle_node.common.errors import Finding, NoSpace, Unavailable, error, warning
+from eagle_node.cluster.virtual_ip import VirtualIp
+from eagle_node.common.errors import Finding, Unavailable, error, warning
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import Address, bound_address, listen_tcp
 from eagle_node.common.tasks import TaskSet, background, monotonic
 from eagle_node.common.values import NodeId, ranked
 from eagle_node.config.config import Config
-from eagle_node.config.values import ELECTABLE, DnsTarget, HostTarget, MdnsTarget, Role
+from eagle_node.config.values import ELECTABLE, DnsTarget, HostTarget, JoinTarget, MdnsTarget, Role
 from eagle_node.security.certificates import NodeIdentity
 from eagle_node.security.cluster_key import ClusterKeyFile
 
 log = logging.getLogger(__name__)
-FALLBACK_COUNTS: Mapping[Role, int] = {Role.TRACKER: 3, Role.SEEDER: 2}
-"""The number of nodes that take a role while it has no holder."""
+_DISCOVERY_TIMEOUT_S = 3.0
+"""Timeout of the first discovery. After it this node counts as alone."""
+_JOIN_TIMEOUT_S = 2.0
+"""Timeout for the first reply of a discovered node."""
+_LEADER_TIMEOUT_S = 8.0
+"""After this time a node is ready even without a leader, because it can serve pulls."""
+_BATCH_S = 0.02
+"""Member changes within this time are handled as one batch."""
+_BATCH_PER_MEMBER_S = 100e-6
+"""Added to that time for each member, because each batch iterates over all members."""
+_GRANTS_S = 0.5
+"""Time for a new leader to grant the roles, before fallback holders advertise them."""
+_MIN_RATE_CHANGE = 0.25
+"""The link rate is gossiped again when it changes by more than this fraction."""
+_MAX_LISTED = 3
+"""A finding lists this many addresses and counts the rest."""
+_MAX_FINDINGS = 8
+"""A DNS name may have many addresses, each with its own error."""
 
 
-class RoleHolders(Struct, frozen=True, kw_only=True):
+class RoleHolders(Struct, frozen=True):
     """The holders of the elected roles."""
 
-    holders: Mapping[Role, frozenset[NodeId]]
+    holders: Mapping[Role, Set[NodeId]]
     addresses: Mapping[Role, frozenset[Address]]
     """The addresses of the holders. The holder of the virtual IP counts as one more tracker."""
-
-    def roles_of(self, node_id: NodeId) -> frozenset[Role]:
-        """Elected roles of a node."""
-        return frozenset(role for role, nodes in self.holders.items() if node_id in nodes)
-
-
-NO_HOLDERS = RoleHolders(
-    holders=dict.fromkeys(ELECTABLE, frozenset()), addresses=dict.fromkeys(ELECTABLE, frozenset())
-)
 
 
 def role_holders(
     members: Mapping[NodeId, Member],
-    leases: Iterable[LeaseRecord],
-    *,
+    leases: Sequence[LeaseRecord],
     cluster: str,
-    claims: bool,
-    own: NodeId,
+    *,
+    advertisers: Set[NodeId] = frozenset(),
 ) -> RoleHolders:
     """The members that hold a lease of a role, or have the role fixed by their flags.
 
-    If there are none and ``claims`` is set, the members other than ``own`` that advertise the role
-    count. Otherwise `fallback_holders` decides.
+    If there are none, those of ``advertisers`` count that advertise the role. If there are none
+    either, all nodes with the same member list choose the same fallback holders.
     """
-
-    def able(nodes: Iterable[NodeId], role: Role) -> frozenset[NodeId]:
-        return frozenset(node for node in nodes if can_have(members[node], role))
-
-    held = [
-        (role_of(lease.name), lease.holder)
-        for lease in leases
-        if lease.holder is not None and lease.holder in members
-    ]
-    holders: dict[Role, frozenset[NodeId]] = {}
-    addresses: dict[Role, frozenset[Address]] = {}
-    for role, maximum in FALLBACK_COUNTS.items():
-        named = {node for name, node in held if name == role}
-        named |= {node for node, each in members.items() if role in each.meta.fixed_roles}
-        nodes = able(named, role)
-        if claims and not nodes:
-            nodes = able((n for n, e in members.items() if role in e.meta.roles), role) - {own}
-        holders[role] = nodes or fallback_holders(cluster, able(members, role), maximum)
-        asked = set(holders[role])
+    holders, addresses = {}, {}
+    for role, count in ROLE_COUNTS.items():
+        able = {node: each.meta for node, each in members.items() if _runs(each.meta, role)}
+        leased = {each.holder for each in leases if role_of(each.name) == role}
+        holders[role] = asked = (
+            {node for node, meta in able.items() if node in leased or role in meta.fixed_roles}
+            or {node for node in advertisers if node in able and role in able[node].roles}
+            or set(map(NodeId, ranked(cluster, able)[:count]))
+        )
         if role is Role.TRACKER:
-            asked |= able((node for name, node in held if name == VIP), role)
-        addresses[role] = frozenset(_address(members[node], role) for node in asked)
-    return RoleHolders(holders=holders, addresses=addresses)
+            asked = asked | {e.holder for e in leases if e.name == VIP and e.holder in able}
+        addresses[role] = frozenset(
+            Address(members[node].address.host, _port(able[node], role)) for node in asked
+        )
+    return RoleHolders(holders, addresses)
 
 
-def fallback_holders(cluster: str, able: Iterable[NodeId], maximum: int) -> frozenset[NodeId]:
-    """Choose at most ``maximum`` nodes. All nodes with the same member list choose the same."""
-    return frozenset(NodeId(node) for node in ranked(cluster, able)[:maximum])
+def _runs(meta: NodeMetadata, role: Role) -> bool:
+    """Whether a member runs the role's service."""
+    return bool(_port(meta, role)) and role not in meta.excluded_roles
 
 
-def can_have(member: Member, role: Role) -> bool:
-    """Whether a member has the role's service running."""
-    return bool(_port(member, role)) and role not in member.meta.excluded_roles
-
-
-def _address(member: Member, role: Role) -> Address:
-    return Address(member.address.host, _port(member, role))
-
-
-def _port(member: Member, role: Role) -> int:
-    return member.meta.tracker_port if role is Role.TRACKER else member.meta.seeder_port
+def _port(meta: NodeMetadata, role: Role) -> int:
+    return meta.tracker_port if role is Role.TRACKER else meta.seeder_port
 
 
 def node_metadata(
-    config: Config,
-    ports: Mapping[str, int],
-    *,
-    roles: Collection[Role],
-    link_rate: int = 0,
+    config: Config, ports: Mapping[str, int], roles: Collection[Role] = (), link_rate: int = 0
 ) -> NodeMetadata:
     """The metadata of this node with ``roles``; raises `UsageError` if it is too large.
 
@@ -159,19 +136,15 @@ def node_metadata(
     )
 
 
-def candidate_of(member: Member, *, joined_at: float, in_raft: bool = True) -> Candidate | None:
-    """A member as a candidate for leases; None if it uses another lease store."""
+def candidate_of(member: Member, joined_at: float) -> Candidate:
     meta = member.meta
-    if bool(meta.raft_port) != in_raft:
-        return None
+    able = (*[role for role in ROLE_COUNTS if _port(meta, role)], *meta.fixed_roles, VIP, VOTER)
     return Candidate(
         node_id=member.node_id,
         address=Address(member.address.host, meta.raft_port),
         zone=meta.zone,
         rack=meta.rack,
-        host=member.address.host,
-        able_roles=_set(*[role for role in ELECTABLE if can_have(member, role)], VIP),
-        excluded_roles=_set(*meta.excluded_roles),
+        able_roles=_set(*[role for role in able if role not in meta.excluded_roles]),
         fixed_roles=_set(*meta.fixed_roles),
         current_roles=_set(*meta.roles),
         joined_at=joined_at,
@@ -185,82 +158,43 @@ def _set(*names: str) -> frozenset[str]:
     return frozenset(map(str, names))
 
 
-def seen_vips(members: Mapping[NodeId, Member]) -> dict[str, list[NodeId]]:
-    """The members by the virtual IP that they are configured with."""
-    found: dict[str, list[NodeId]] = {}
-    for node_id, member in members.items():
-        if ip := member.meta.vip:
-            found.setdefault(ip, []).append(node_id)
-    return found
-
-
-_MAX_LISTED = 3
-"""A finding lists this many addresses and counts the rest."""
-_MAX_FINDINGS = 8
-"""A DNS name may have many addresses, each with its own error."""
-
-
 def why_alone(
-    statuses: Iterable[TargetStatus], join_failures: Mapping[Address, JoinFailure], *, vip: str = ""
+    found: Mapping[JoinTarget, Iterable[Address]],
+    errors: Mapping[JoinTarget, str],
+    join_failures: Mapping[Address, JoinFailure],
+    vip: str = "",
 ) -> list[Finding]:
     """Why this node cannot join its cluster; empty if it may be the first node.
 
-    It is normal that no node answers by multicast DNS or at ``vip``. A node does not dial its own
-    address in ``--join``.
+    ``found`` and ``errors`` are the results of discovery. It is normal that no node answers by
+    multicast DNS or at ``vip``.
     """
-    found = list(_unusable(statuses := list(statuses)))
-    silent: defaultdict[JoinFailure, set[Address]] = defaultdict(set)
-    for status in statuses:
-        for address in status.addresses:
-            why = join_failures.get(address)
-            may_be_stale = isinstance(status.target, MdnsTarget) and not (why and why.is_foreign)
-            if why is not None and address.host != vip and not may_be_stale:
-                silent[why].add(address)
-    for why, addresses in silent.items():
-        text = (
-            f"this node is alone: no other answers at {_list_addresses(addresses)} ({why.reason})"
-        )
-        found.append(warning("cluster", text, why.remedy))
-    return found[:_MAX_FINDINGS]
-
-
-def _unusable(statuses: Iterable[TargetStatus]) -> Iterator[Finding]:
-    """Findings for the join targets that cannot be resolved."""
-    for status in statuses:
-        if not status.last_error:
-            continue
-        match status.target:
+    problems: list[tuple[str, str]] = []
+    silent: defaultdict[JoinFailure, set[str]] = defaultdict(set)
+    for target, addresses in found.items():
+        match target:
             case MdnsTarget():
                 remedy = "name a node with --join HOST, or give --advertise an address of the LAN"
             case HostTarget(address=Address(host=name)) | DnsTarget(name=name):
                 remedy = f"correct --join, or the records of {name} in DNS"
-        text = f"this node is alone: --join {status.target}: {status.last_error}"
-        yield warning("cluster", text, remedy)
-
-
-def _list_addresses(addresses: Iterable[Address]) -> str:
-    named = sorted(map(str, addresses))
-    more = len(named) - _MAX_LISTED
-    return ", ".join(named[:_MAX_LISTED]) + (f" and {more} more" if more > 0 else "")
-
-
-_DISCOVERY_TIMEOUT_S = 3.0
-"""Timeout of the first discovery. After it this node counts as alone."""
-_JOIN_TIMEOUT_S = 2.0
-"""Timeout for the first reply of a discovered node."""
-_LEADER_TIMEOUT_S = 8.0
-"""After this time a node is ready even without a leader, because it can serve pulls."""
-_BATCH_S = 0.02
-"""Member changes within this time are handled as one batch."""
-_BATCH_PER_MEMBER_S = 100e-6
-"""Added to that time for each member, because each batch iterates over all members."""
-_GRANTS_S = 0.5
-"""Time for a new leader to grant the roles, before fallback holders advertise them."""
-_RETRY_S = 2.0
-"""Delay before a node tries again to open its raft log."""
-_MIN_RATE_CHANGE = 0.25
-"""The link rate is gossiped again when it changes by more than this fraction."""
-_WANTED = RoleCounts(counts={"tracker": 3, "seeder": 2, VIP: 1})
+        if errors.get(target):
+            problems.append((f"--join {target}: {errors[target]}", remedy))
+        for address in addresses:
+            why = join_failures.get(address)
+            if (
+                why
+                and address.host != vip
+                and (why.is_foreign or not isinstance(target, MdnsTarget))
+            ):
+                silent[why].add(str(address))
+    for why, names in silent.items():
+        listed, more = ", ".join(sorted(names)[:_MAX_LISTED]), len(names) - _MAX_LISTED
+        listed += f" and {more} more" if more > 0 else ""
+        problems.append((f"no other answers at {listed} ({why.reason})", why.remedy))
+    return [
+        warning("cluster", f"this node is alone: {text}", remedy)
+        for text, remedy in problems[:_MAX_FINDINGS]
+    ]
 
 
 class Cluster:
@@ -282,6 +216,10 @@ class Cluster:
         metrics: Metrics,
         ports: Mapping[str, int],
     ) -> None:
+        self.holders = role_holders({}, (), config.cluster)
+        self.on_change: list[Callable[[RoleHolders], None]] = []
+        self.on_member: list[Callable[[Change], None]] = []
+        self.on_state: list[Callable[[LeaseStatus], None]] = []
         self._config = config
         self._node_id = node_id
         self._host = host
@@ -289,15 +227,12 @@ class Cluster:
         self._keys = keys
         self._metrics = metrics
         self._ports = dict(ports)
-        self._seen: dict[NodeId, tuple[Member, Candidate | None]] = {}
+        self._seen: dict[NodeId, tuple[Member, Candidate]] = {}
         self._candidates: tuple[Candidate, ...] = ()
-        self._holders = NO_HOLDERS
         self._leases: LeaseStore | None = None
         self._vip: VirtualIp | None = None
-        self._last_error = ""
-        """Why this node takes no part in elections."""
-        self._ready = asyncio.Event()
-        """Set when the leases are known, or when the wait for a leader has timed out."""
+        self._is_ready = False
+        """Whether the leases are known, or the wait for a leader has timed out."""
         self._batch_timer: asyncio.TimerHandle | None = None
         self._roles_update: asyncio.Handle | None = None
         self._logged_roles: frozenset[Role] = frozenset()
@@ -305,13 +240,7 @@ class Cluster:
         self._vips: Set[str] = frozenset()
         self._moved = asyncio.Event()
         self._is_moving = False
-        """Whether this node is joining again at a new address. Its member list is incomplete
-        then."""
-        self._tasks = TaskSet()
-        self._stack = AsyncExitStack()
-        self.on_change: list[Callable[[RoleHolders], None]] = []
-        self.on_member: list[Callable[[Change], None]] = []
-        self.on_state: list[Callable[[LeaseStatus], None]] = []
+        """Whether this node is joining again at a new address, with an incomplete member list."""
 
     async def __aenter__(self) -> Self:
         await self._open()
@@ -320,26 +249,46 @@ class Cluster:
         return self
 
     async def _open(self) -> None:
-        config = self._config
+        config, ports = self._config, self._ports
+        self._has_member = asyncio.Event()
         async with AsyncExitStack() as stack:
             if config.vip is not None:
-                self._vip = await stack.enter_async_context(VirtualIp(config.vip, clock=uptime))
+                self._vip = await stack.enter_async_context(VirtualIp(config.vip))
+            # A port that the kernel chose is kept after `move`.
             if config.lease_store is None:
-                self._raft = listen_tcp(self._listen("raft"), flag="--raft-port")
-                stack.callback(self._raft.close)
-                self._ports["raft"] = bound_address(self._raft).port
-            self._membership = await stack.enter_async_context(self._build_membership())
-            stack.push_async_callback(self._membership.leave)
-            self._membership.on_change.append(self._member_changed)
-            self._ports["gossip"] = self._membership.address.port
-            self._discovery = await stack.enter_async_context(self._build_discovery())
-            await stack.enter_async_context(self._tasks)
-            self._tasks.spawn(self._join(), name="cluster join", essential=True)
+                listen = config.listen_address(ports.get("raft") or config.raft_port)
+                self._raft_listener = stack.enter_context(listen_tcp(listen, flag="--raft-port"))
+                ports["raft"] = bound_address(self._raft_listener).port
+            listen = config.listen_address(ports.get("gossip") or config.gossip_port)
+            self._membership = membership = Membership(
+                node_id=self._node_id,
+                host=self._host,
+                listen=listen,
+                meta=node_metadata(config, ports),
+                cluster=config.cluster,
+                keys=self._keys.keys if self._keys is not None else None,
+                metrics=self._metrics,
+                incarnation=next_incarnation(config.data_dir / "lives"),
+            )
+            await stack.enter_async_context(membership)
+            stack.push_async_callback(membership.leave)
+            membership.on_change.append(self._member_changed)
+            ports["gossip"] = membership.address.port
+            own = LocalNode(self._node_id, config.cluster, membership.address, listen.host)
+            self._discovery = Discovery(config.join, own, config.dns_server)
+            await stack.enter_async_context(self._discovery)
+            tasks = await stack.enter_async_context(TaskSet())
+            tasks.spawn(self._join(), name="cluster join", essential=True)
             if self._keys is not None:
-                self._tasks.spawn(self._keys.watch(), name="cluster key file", essential=True)
+                tasks.spawn(self._keys.watch(), name="cluster key file", essential=True)
             self._update_candidates()
             self._update_roles()
             self._stack = stack.pop_all()
+
+    async def _join(self) -> None:
+        """Dial every address that discovery finds."""
+        async for addresses in self._discovery.changes():
+            self._membership.join(addresses)
 
     async def __aexit__(self, *_: object) -> None:
         """Release the virtual IP and the leases, leave the cluster, and close the ports."""
@@ -356,14 +305,9 @@ class Cluster:
         return {name: self._ports.get(name, 0) for name in ("gossip", "raft")}
 
     @property
-    def holders(self) -> RoleHolders:
-        """The current holders of the elected roles."""
-        return self._holders
-
-    @property
     def roles(self) -> frozenset[Role]:
         """Elected roles of this node."""
-        return self._holders.roles_of(self._node_id)
+        return frozenset(r for r, nodes in self.holders.holders.items() if self._node_id in nodes)
 
     def members(self) -> Mapping[NodeId, Member]:
         """Live nodes, this one among them."""
@@ -400,32 +344,29 @@ class Cluster:
 
     def lease_expires_in_s(self, lease: str) -> float:
         """Seconds until this node's lease expires; 0 if it does not hold the lease."""
-        return self._leases.lease_expires_in_s(lease) if self._leases is not None else 0.0
+        held = self._leases.held().get(lease) if self._leases is not None else None
+        return max(0.0, held.until - uptime()) if held is not None else 0.0
 
     def problems(self) -> Sequence[Finding]:
         """Problems between this node and the cluster. The unfinished join counts as an error."""
-        port = self._config.listen_address(self._config.gossip_port).port
-        if not self._ready.is_set():
+        config, leases, discovery = self._config, self._leases, self._discovery
+        if leases is None or not self._is_ready:
             remedy = (
                 "wait some seconds; if it stays so, correct --join, or let the gossip port "
-                f"({port}, UDP and TCP) through between the nodes"
+                f"({config.gossip_port}, UDP and TCP) through between the nodes"
             )
             return [error("cluster", "looking for the cluster", remedy)]
         found: list[Finding] = []
-        last_error = self._last_error or (self._leases.last_error if self._leases else "")
-        if last_error:
-            text = f"cannot vote or hold roles: {last_error}"
-            remedy = f"make room on the disk of {self._config.data_dir}, or restart the node"
+        if leases.state.last_error:
+            text = f"cannot vote or hold roles: {leases.state.last_error}"
+            remedy = f"make room on the disk of {config.data_dir}, or restart the node"
             found.append(warning("cluster", text, remedy))
-        elif self._leases is not None and not self._leases.state.is_available:
-            found.append(self._leases.why_unavailable())
+        elif not leases.state.is_available:
+            found.append(leases.why_unavailable())
         if self._membership.is_alone:
-            vip = self._config.vip
-            found += why_alone(
-                self._discovery.statuses(),
-                self._membership.join_failures,
-                vip=str(vip.ip) if vip is not None else "",
-            )
+            addresses = {target: discovery.addresses(target) for target in discovery.targets}
+            vip = str(config.vip.ip) if config.vip is not None else ""
+            found += why_alone(addresses, discovery.errors, self._membership.join_failures, vip)
         return found
 
     async def set_setting(self, key: str, value: str) -> None:
@@ -449,66 +390,7 @@ class Cluster:
         self._host = host
         self._moved.set()
 
-    # Start
-
-    def _listen(self, name: str) -> Address:
-        """The address to listen on. A port that the kernel chose is kept after `move`."""
-        config = self._config
-        port = config.raft_port if name == "raft" else config.gossip_port
-        return config.listen_address(self._ports.get(name) or port)
-
-    def _build_membership(self) -> Membership:
-        config = self._config
-        return Membership(
-            node_id=self._node_id,
-            host=self._host,
-            listen=self._listen("gossip"),
-            meta=node_metadata(config, self._ports, roles=()),
-            cluster=config.cluster,
-            keys=self._keys.keys if self._keys is not None else None,
-            metrics=self._metrics,
-            incarnation=next_incarnation(config.data_dir / "lives"),
-        )
-
-    def _build_discovery(self) -> Discovery:
-        config, address = self._config, self._membership.address
-        return Discovery(
-            config.join,
-            is_own=own_addresses(config.listen_address(config.gossip_port).host, address.port),
-            identity=MdnsIdentity(
-                node_id=self._node_id,
-                cluster=config.cluster,
-                address=address,
-                version=__version__,
-            ),
-            resolver=config.dns_server,
-        )
-
-    def _build_lease_store(self) -> LeaseStore:
-        config = self._config
-        if config.lease_store is not None:
-            return EtcdLeases(
-                config.lease_store,
-                node_id=self._node_id,
-                cluster=config.cluster,
-                members=lambda: self._candidates,
-                wanted=_WANTED,
-            )
-        return RaftLeases(
-            node_id=self._node_id,
-            cluster=config.cluster,
-            listener=self._raft,
-            address=Address(self._host, self._ports["raft"]),
-            path=config.data_dir / "raft.sqlite",
-            members=lambda: self._candidates,
-            trust=self._trust,
-            wanted=_WANTED,
-        )
-
-    async def _join(self) -> None:
-        """Dial every address that discovery finds."""
-        async for addresses in self._discovery.changes():
-            self._membership.join(addresses)
+    # Leases
 
     async def run(self) -> None:
         """Run the lease store until cancelled, then release the leases and the virtual IP.
@@ -529,67 +411,52 @@ class Cluster:
             await self._open()
 
     async def _run_leases(self) -> None:
-        """Look for other nodes first. Otherwise this node creates a cluster that must be merged."""
-        await _wait_up_to(_DISCOVERY_TIMEOUT_S, self._discovery.wait_first_lookup())
+        # Look for other nodes first. Otherwise this node creates a cluster that must be merged.
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self._discovery.looked_up.wait(), _DISCOVERY_TIMEOUT_S)
         if self._discovery.addresses():
-            await _wait_up_to(_JOIN_TIMEOUT_S, self._wait_for_member())
-        while True:
-            try:
-                await self._follow_leases()
-            except (NoSpace, Unavailable) as failure:
-                if not self._last_error:
-                    log.error("cannot vote or hold roles: %s; trying again", failure)
-                self._last_error = str(failure)
-                self._set_ready()
-            await asyncio.sleep(_RETRY_S)
-
-    async def _follow_leases(self) -> None:
-        async with AsyncExitStack() as stack:
-            leases = await stack.enter_async_context(self._build_lease_store())
-            self._leases, self._last_error = leases, ""
-            stack.callback(leases.subscribe(self._state_changed))
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._has_member.wait(), _JOIN_TIMEOUT_S)
+        async with self._build_lease_store() as leases, AsyncExitStack() as stack:
+            self._leases = leases
+            leases.on_change.append(self._state_changed)
             self._state_changed(leases.state)
             if self._vip is not None:
                 stack.push_async_callback(self._vip.release)
                 tasks = await stack.enter_async_context(TaskSet())
-                tasks.spawn(follow_lease(self._vip, leases), name="virtual IP", essential=True)
-            await _wait_up_to(_LEADER_TIMEOUT_S, leases.wait_for(_is_available))
-            await _wait_up_to(_GRANTS_S, leases.wait_for(_has_all_roles))
-            self._set_ready()
+                tasks.spawn(self._vip.follow(leases), name="virtual IP", essential=True)
+            await leases.wait_for(lambda s: s.is_available or s.last_error, _LEADER_TIMEOUT_S)
+            await leases.wait_for(_has_all_roles, _GRANTS_S)
+            self._is_moving, self._is_ready = False, True
             self._update_roles()
             await asyncio.Event().wait()
 
-    def _set_ready(self) -> None:
-        """End the wait for the leases."""
-        self._is_moving = False
-        self._ready.set()
-
-    async def _wait_for_member(self) -> None:
-        """Wait until another member is known."""
-        known = asyncio.Event()
-
-        def member_changed(_: Change) -> None:
-            if not self._membership.is_alone:
-                known.set()
-
-        self._membership.on_change.append(member_changed)
-        try:
-            if self._membership.is_alone:
-                await known.wait()
-        finally:
-            self._membership.on_change.remove(member_changed)
+    def _build_lease_store(self) -> LeaseStore:
+        config, members = self._config, lambda: self._candidates
+        if (option := config.lease_store) is not None:
+            return EtcdLeases(self._node_id, members, cluster=config.cluster, option=option)
+        return RaftLeases(
+            self._node_id,
+            members,
+            cluster=config.cluster,
+            listener=self._raft_listener,
+            address=Address(self._host, self._ports["raft"]),
+            path=config.data_dir / "raft.sqlite",
+            trust=self._trust,
+        )
 
     # Changes
 
     def _state_changed(self, state: LeaseStatus) -> None:
-        for callback in tuple(self.on_state):
+        for callback in self.on_state:
             callback(state)
         self._update_roles()
 
     def _member_changed(self, change: Change) -> None:
-        for callback in tuple(self.on_member):
+        for callback in self.on_member:
             callback(change)
         if isinstance(change, MemberJoined):
+            self._has_member.set()
             self._remember(change.member)  # now, so that thousands of joins are not one long step
         if self._batch_timer is None:
             loop = asyncio.get_running_loop()
@@ -606,74 +473,60 @@ class Cluster:
         """Compute the role holders from the members and the leases."""
         if self._is_moving:
             return
-        members, state = self._membership.members(), self.state
-        before, self._holders = (
-            self._holders,
-            role_holders(
-                members,
-                state.leases if state is not None else (),
-                cluster=self._config.cluster,
-                claims=not self._ready.is_set(),
-                own=self._node_id,
-            ),
+        members, before = self.members(), self.holders
+        self.holders = role_holders(
+            members,
+            self._leases.state.leases if self._leases is not None else (),
+            self._config.cluster,
+            advertisers=set() if self._is_ready else members.keys() - {self._node_id},
         )
         self._gossip_metadata()
-        if self._holders == before:
-            return
-        for callback in tuple(self.on_change):
-            callback(self._holders)
+        if self.holders != before:
+            for callback in self.on_change:
+                callback(self.holders)
 
     def _gossip_metadata(self) -> None:
         """Gossip this node's metadata. It has no elected roles until the leases are known."""
-        roles = self.roles if self._ready.is_set() else frozenset()
+        roles = self.roles if self._is_ready else frozenset()
         for role in sorted(roles - self._logged_roles):
             log.info("this node is now a %s", role)
         for role in sorted(self._logged_roles - roles):
             log.info("this node is no longer a %s", role)
         self._logged_roles = roles
-        meta = node_metadata(self._config, self._ports, roles=roles, link_rate=self._link_rate)
+        meta = node_metadata(self._config, self._ports, roles, self._link_rate)
         if meta != self._membership.own.meta:
             self._membership.update(meta)
             self._update_candidates()  # membership reports the changes of others only
 
     def _remember(self, member: Member) -> None:
-        _, before = self._seen.get(member.node_id, (None, None))
-        joined_at = before.joined_at if before is not None else monotonic()
-        in_raft = self._config.lease_store is None
-        candidate = candidate_of(member, joined_at=joined_at, in_raft=in_raft)
-        self._seen[member.node_id] = member, candidate
+        known = self._seen.get(member.node_id)
+        joined_at = known[1].joined_at if known else monotonic()
+        self._seen[member.node_id] = member, candidate_of(member, joined_at)
 
     def _update_candidates(self) -> None:
-        members = self._membership.members()
+        members = self.members()
         for node in self._seen.keys() - members.keys():
             del self._seen[node]
         for node, member in members.items():
             if node not in self._seen or self._seen[node][0] is not member:
                 self._remember(member)
-        self._candidates = tuple(each for _, each in self._seen.values() if each is not None)
+        # A member without a raft port uses etcd. Members of the other lease store do not count.
+        uses_raft = self._config.lease_store is None
+        candidates = (each for _, each in self._seen.values())
+        self._candidates = tuple(e for e in candidates if bool(e.address.port) == uses_raft)
         self._check_vips(members)
 
     def _check_vips(self, members: Mapping[NodeId, Member]) -> None:
         """Log once that nodes are configured with different virtual IPs."""
-        found = seen_vips(members)
+        found: defaultdict[str, list[NodeId]] = defaultdict(list)
+        for node, member in members.items():
+            if member.meta.vip:
+                found[member.meta.vip].append(node)
         if len(found) > 1 and found.keys() != self._vips:
-            carried = "; ".join(
-                f"{ip} on {', '.join(sorted(nodes))}" for ip, nodes in found.items()
-            )
-            log.error("nodes have different --vip: %s; only one of them is used", carried)
+            text = "; ".join(f"{ip} on {', '.join(sorted(nodes))}" for ip, nodes in found.items())
+            log.error("nodes have different --vip: %s; only one of them is used", text)
         self._vips = found.keys()
 
 
-def _is_available(state: LeaseStatus) -> bool:
-    return state.is_available
-
-
 def _has_all_roles(state: LeaseStatus) -> bool:
-    held = {role_of(lease.name) for lease in state.leases if lease.holder is not None}
-    return held >= ELECTABLE
-
-
-async def _wait_up_to(seconds: float, awaited: Awaitable[object]) -> None:
-    with suppress(TimeoutError):
-        async with asyncio.timeout(seconds):
-            await awaited
+    return {role_of(lease.name) for lease in state.leases if lease.holder} >= ELECTABLE

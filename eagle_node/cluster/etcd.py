@@ -13,37 +13,29 @@ import logging
 import secrets
 import ssl
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import AsyncExitStack, suppress
-from typing import TYPE_CHECKING, Self, TypeVar
+from collections.abc import Callable, Iterable
+from contextlib import AsyncExitStack, aclosing, suppress
 
 import msgspec
-from msgspec import Struct, structs
+from msgspec import Struct
+from msgspec.structs import replace
 
 from eagle_node.cluster.lease_store import (
     Candidate,
     HeldLease,
     LeaseStatus,
     LeaseStore,
-    RoleCounts,
     plan_leases,
     uptime,
 )
-from eagle_node.cluster.raft.messages import ClusterSetting, ClusterState, LeaseRecord
+from eagle_node.cluster.raft.messages import ClusterState, LeaseRecord
 from eagle_node.common.errors import Finding, StartError, Unavailable, warning
 from eagle_node.common.net import error_text, read_body
-from eagle_node.common.tasks import Clock, TaskSet
 from eagle_node.common.text import printable
 from eagle_node.common.values import NodeId
 from eagle_node.config.values import EtcdOption
 
-if TYPE_CHECKING:
-    from aiohttp import ClientSession
-
 log = logging.getLogger(__name__)
-T = TypeVar("T")
-_LOG_IN = "auth/authenticate"
-
 LEASE_S = 5.0
 """How long a lease lasts without renewal: longer than etcd takes to replace its leader."""
 HELD_S = LEASE_S * 0.95
@@ -59,109 +51,94 @@ _LOGIN_S = 5.0
 """Delay after a wrong password. Each attempt costs etcd a tenth of a second (bcrypt)."""
 _RESERVED_S = 3.0
 """A free lease is reserved this long for its planned holder. Then any node may take it."""
+_LOG_IN = "auth/authenticate"
+_DEADLINE_EXCEEDED, _INTERNAL, _UNAVAILABLE, _UNAUTHENTICATED = 4, 13, 14, 16
+"""gRPC status codes."""
 
 
 class _KeyValue(Struct, frozen=True):
     """A key as etcd gives it: numbers as text, bytes in base64."""
 
-    key: bytes
+    key: bytes = b""
     value: bytes = b""
     mod_revision: int = 0
 
 
-class _Found(Struct, frozen=True):
-    kvs: tuple[_KeyValue, ...] = ()
-
-
 class _Header(Struct, frozen=True):
-    revision: int
+    revision: int = 0
 
 
-class _Written(Struct, frozen=True):
+class _EtcdResponse(Struct, frozen=True):
+    """The fields of all responses. etcd omits those that are empty."""
+
     header: _Header
+    kvs: tuple[_KeyValue, ...] = ()
     succeeded: bool = False
+    token: str = ""
 
 
-class _Token(Struct, frozen=True):
-    token: str
-
-
-class _Refusal(Struct, frozen=True):
+class _EtcdError(Struct, frozen=True):
     message: str = ""
     code: int = 0
-    """The gRPC status code."""
-
-
-_UNAUTHENTICATED = 16
-_TRANSIENT = frozenset({4, 13, 14})
-"""Deadline exceeded, internal, unavailable: another member may answer."""
 
 
 class _LoginRefused(Unavailable):
     """etcd rejects the password."""
 
 
-class _Client:
+class _EtcdClient:
     """etcd's JSON gateway; the member that has answered last is asked first."""
 
     def __init__(self, option: EtcdOption) -> None:
+        from aiohttp import ClientSession, ClientTimeout, DummyCookieJar, TCPConnector
+
         self._option = option
         self._urls = deque(option.urls)
         self._token = ""
-        self._session: ClientSession
-
-    async def __aenter__(self) -> Self:
-        from aiohttp import ClientSession, ClientTimeout, DummyCookieJar, TCPConnector
-
-        is_tls = self._urls[0].startswith("https")
-        connector = TCPConnector(ssl=_tls(self._option) if is_tls else True)
+        is_tls = option.urls[0].startswith("https")
         self._session = ClientSession(
-            connector=connector,
+            connector=TCPConnector(ssl=_tls(option) if is_tls else True),
             timeout=ClientTimeout(total=_REQUEST_TIMEOUT_S),
             cookie_jar=DummyCookieJar(),
         )
-        return self
 
-    async def __aexit__(self, *_: object) -> None:
+    async def aclose(self) -> None:
         await self._session.close()
 
-    async def call(self, method: str, message: object, kind: type[T]) -> T:
+    async def call(self, method: str, **message: object) -> _EtcdResponse:
         """Call the etcd members in turn until one responds; raises `Unavailable`.
 
         A failed call may still have taken effect.
         """
         from aiohttp import ClientError
 
-        failure = ""
+        body = msgspec.json.encode(message)
         for _ in range(len(self._urls) + 1):
             member = self._urls[0]
             try:
                 headers = await self._authorization() if method != _LOG_IN else {}
-                body = msgspec.json.encode(message)
                 post = self._session.post(f"{member}/v3/{method}", data=body, headers=headers)
                 async with post as response:
                     answer = await read_body(response, _MAX_RESPONSE)
                 if response.status == 200:
-                    return msgspec.json.decode(answer, type=kind, strict=False)
-                refusal = msgspec.json.decode(answer, type=_Refusal)
+                    return msgspec.json.decode(answer, type=_EtcdResponse, strict=False)
+                refusal = msgspec.json.decode(answer, type=_EtcdError)
             except (ClientError, TimeoutError, msgspec.MsgspecError) as error:
-                refusal = _Refusal(message=error_text(error), code=min(_TRANSIENT))
+                refusal = _EtcdError(error_text(error), _UNAVAILABLE)
             failure = f"etcd at {member}: {refusal.message}"
             if refusal.code == _UNAUTHENTICATED:
                 self._token = ""
-            elif refusal.code in _TRANSIENT:
+            elif refusal.code in (_DEADLINE_EXCEEDED, _INTERNAL, _UNAVAILABLE):
                 self._urls.rotate(-1)
             else:
                 raise _LoginRefused(failure) if method == _LOG_IN else Unavailable(failure)
         raise Unavailable(failure)
 
-    async def _authorization(self) -> Mapping[str, str]:
-        if not self._option.user:
-            return {}
-        if not self._token:
-            account = {"name": self._option.user, "password": self._option.password}
-            self._token = (await self.call(_LOG_IN, account, _Token)).token
-        return {"Authorization": self._token}
+    async def _authorization(self) -> dict[str, str]:
+        user, password = self._option.user, self._option.password
+        if user and not self._token:
+            self._token = (await self.call(_LOG_IN, name=user, password=password)).token
+        return {"Authorization": self._token} if user else {}
 
 
 def _tls(option: EtcdOption) -> ssl.SSLContext:
@@ -174,23 +151,21 @@ def _tls(option: EtcdOption) -> ssl.SSLContext:
     return context
 
 
-class _Value(Struct, frozen=True):
-    """The value of a lease's key."""
-
+class _LeaseValue(Struct, frozen=True):
     holder: NodeId | None
     epoch: int
     process: str
     """Identifies the process that wrote it. A restarted node waits like any other node."""
 
 
-class _Lease(Struct, frozen=True):
+class _LeaseKey(Struct, frozen=True):
     """A lease's key as this node saw it last."""
 
-    value: _Value
-    revision: int
-    """The revision of its last change; 0 if the key does not exist."""
     since: float
     """When this node first saw this revision."""
+    revision: int = 0
+    """The revision of its last change; 0 if the key does not exist."""
+    value: _LeaseValue = _LeaseValue(None, 0, "")
 
     @property
     def free_at(self) -> float:
@@ -199,11 +174,8 @@ class _Lease(Struct, frozen=True):
         return self.since + (0 if is_released else LEASE_S)
 
 
-_NOTHING = _Value(holder=None, epoch=0, process="")
-
-
 class EtcdLeases(LeaseStore):
-    """Leases and settings in etcd. ``members`` is called often, and includes this node.
+    """Leases and settings in etcd.
 
     Each node takes the leases that `plan_leases` gives it. Nodes with the same member list compute
     the same plan. If plans differ, the first writer gets the lease.
@@ -211,83 +183,60 @@ class EtcdLeases(LeaseStore):
 
     def __init__(
         self,
-        option: EtcdOption,
-        *,
         node_id: NodeId,
+        members: Callable[[], tuple[Candidate, ...]],
+        *,
         cluster: str,
-        members: Callable[[], Iterable[Candidate]],
-        wanted: RoleCounts | None = None,
-        clock: Clock = uptime,
+        option: EtcdOption,
     ) -> None:
-        super().__init__(clock)
-        self._node_id = node_id
-        self._members = members
-        self._wanted = wanted or RoleCounts()
+        super().__init__(node_id, members)
+        self._option = option
         self._prefix = f"eagle-node/{cluster}/"
         self._process = secrets.token_hex(8)
-        self._etcd = _Client(option)
-        self._leases: dict[str, _Lease] = {}
-        self._settings: tuple[ClusterSetting, ...] = ()
-        self._known = ClusterState()
-        """The state at etcd's last response. It stays in use while etcd is unavailable."""
-        self._is_available = False
-        self._failure = "etcd was not asked yet"
-        self._tasks = TaskSet()
-        self._stack = AsyncExitStack()
+        self._leases: dict[str, _LeaseKey] = {}
+        self._settings: dict[str, str] = {}
+        self._failure = ""
+        """The error of the last attempt."""
 
-    async def __aenter__(self) -> Self:
-        async with AsyncExitStack() as stack:
-            await stack.enter_async_context(self._etcd)
-            stack.push_async_callback(self._release)
-            await stack.enter_async_context(self._tasks)
-            self._tasks.spawn(self._run(), name="leases in etcd", essential=True)
-            self._stack = stack.pop_all()
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        await self._stack.aclose()
+    async def _start(self, stack: AsyncExitStack) -> None:
+        self._etcd = await stack.enter_async_context(aclosing(_EtcdClient(self._option)))
+        stack.push_async_callback(self._release)
+        await stack.enter_async_context(self._tasks)
+        self._tasks.spawn(self._run(), name="leases in etcd", essential=True)
 
     def why_unavailable(self) -> Finding:
-        text = f"roles cannot move: {self._failure}"
+        text = f"roles cannot move: {self._failure or 'etcd was not asked yet'}"
         return warning("cluster", text, "start etcd, or correct --lease-store")
 
     async def _set(self, key: str, value: str) -> None:
         name = f"{self._prefix}setting/{key}".encode()
         if value:
-            await self._etcd.call("kv/put", {"key": name, "value": value.encode()}, _Written)
+            await self._etcd.call("kv/put", key=name, value=value.encode())
         else:
-            await self._etcd.call("kv/deleterange", {"key": name}, _Written)
+            await self._etcd.call("kv/deleterange", key=name)
         await self._read()
-        self._known = self._cluster()
-        self._publish_status()
-
-    def _status(self) -> LeaseStatus:
-        return LeaseStatus(
-            is_available=self._is_available,
-            leases=self._known.leases,
-            settings={each.key: each.value for each in self._known.settings},
-            held={name: each.epoch for name, each in self.held().items()},
-        )
+        self._publish(replace(self.state, settings=self._settings))
 
     async def _run(self) -> None:
         while True:
-            members = [each for each in self._members() if each.alive]
-            pause_s = _RENEW_S
+            members, pause_s = self._members(), _RENEW_S
             try:
                 await self._read()
                 for name in self._due(members):
                     await self._write(name, self._node_id)
             except Unavailable as error:
-                if self._is_available or not self._state:
+                if not self._failure:
                     log.warning("%s; roles stay where they are until it answers", error)
-                self._is_available, self._failure = False, str(error)
+                # The last known holders and settings stay in use.
+                self._failure, state = str(error), replace(self.state, is_available=False)
                 if isinstance(error, _LoginRefused):
                     pause_s = _LOGIN_S
             else:
-                if not self._is_available:
+                if not self.state.is_available:
                     log.info("etcd answers: roles can move")
-                self._is_available, self._known = True, self._cluster()
-            self._publish_status()
+                self._failure, leases = "", self._cluster().leases
+                state = LeaseStatus(is_available=True, leases=leases, settings=self._settings)
+            self._publish(replace(state, held=self._held_epochs()))
             await asyncio.sleep(max(pause_s, 0 if self._held else len(members) / _READS_PER_S))
 
     async def _release(self) -> None:
@@ -301,46 +250,40 @@ class EtcdLeases(LeaseStore):
     async def _read(self) -> None:
         """Read all leases and settings."""
         # "0" follows "/": all keys that begin with the prefix.
-        query = {"key": self._prefix.encode(), "range_end": f"{self._prefix[:-1]}0".encode()}
-        found = await self._etcd.call("kv/range", query, _Found)
-        keys = {_text(each.key).removeprefix(self._prefix): each for each in found.kvs}
-        now = self._clock()
-        for name in {*self._leases, *_below("lease/", keys)}:
-            key, before = keys.get(f"lease/{name}", _KeyValue(key=b"")), self._leases.get(name)
-            if before is None or before.revision != key.mod_revision:
-                value = _value(key, before.value if before else _NOTHING)
-                self._leases[name] = _Lease(value, key.mod_revision, now)
-        self._settings = tuple(
-            ClusterSetting(key=name, value=_text(keys[f"setting/{name}"].value))
-            for name in _below("setting/", keys)
-        )
+        start, end = self._prefix.encode(), f"{self._prefix[:-1]}0".encode()
+        found = (await self._etcd.call("kv/range", key=start, range_end=end)).kvs
+        settings = _below(f"{self._prefix}setting/", found)
+        self._settings = {name: _text(each.value) for name, each in settings.items()}
+        leases, now = _below(f"{self._prefix}lease/", found), uptime()
+        for name in {*self._leases, *leases}:
+            key, before = (
+                leases.get(name, _KeyValue()),
+                self._leases.setdefault(name, _LeaseKey(now)),
+            )
+            if key.mod_revision != before.revision:
+                self._leases[name] = _LeaseKey(
+                    now, key.mod_revision, _value(key, before.value.epoch)
+                )
 
     def _cluster(self) -> ClusterState:
         """The state that was read, without the holders of expired leases."""
-        now = self._clock()
+        now = uptime()
         leases = tuple(
-            LeaseRecord(
-                name=name,
-                holder=each.value.holder if now < each.free_at else None,
-                epoch=each.value.epoch,
-            )
+            LeaseRecord(name, each.value.holder if now < each.free_at else None, each.value.epoch)
             for name, each in sorted(self._leases.items())
         )
-        return ClusterState(leases=leases, settings=self._settings)
+        return ClusterState(leases, self._settings)
 
-    def _due(self, members: Sequence[Candidate]) -> list[str]:
+    def _due(self, members: tuple[Candidate, ...]) -> list[str]:
         """The leases to write: this node's own, and the free ones that are planned for it."""
-        now, cluster = self._clock(), self._cluster()
-        counts = self._wanted.with_settings(cluster)
-        plan = plan_leases(cluster.leases, members, counts)
-        for name in plan.keys() - self._leases.keys():
-            self._leases[name] = _Lease(_NOTHING, 0, now)
-        if any(
-            node and now > self._leases[name].free_at + _RESERVED_S for name, node in plan.items()
-        ):
+        now, cluster = uptime(), self._cluster()
+        plan = plan_leases(cluster, members)
+        for name in plan:
+            self._leases.setdefault(name, _LeaseKey(now))
+        if any(plan[name] and now > self._leases[name].free_at + _RESERVED_S for name in plan):
             # The planned holder cannot reach etcd. Plan again with the nodes that can.
             able = {self._node_id, *(each.holder for each in cluster.leases)}
-            plan = plan_leases(cluster.leases, [m for m in members if m.node_id in able], counts)
+            plan = plan_leases(cluster, [each for each in members if each.node_id in able])
         return [
             name
             for name, each in self._leases.items()
@@ -352,18 +295,15 @@ class EtcdLeases(LeaseStore):
         """Renew, take or give up a lease, unless another node has written it meanwhile."""
         before, key = self._leases[name], f"{self._prefix}lease/{name}".encode()
         epoch = before.value.epoch + (before.value.process != self._process)
-        value = _Value(holder=holder, epoch=epoch, process=self._process)
+        value = _LeaseValue(holder, epoch, self._process)
         unchanged = {"key": key, "target": "MOD", "mod_revision": before.revision}
         put = {"request_put": {"key": key, "value": msgspec.json.encode(value)}}
-        sent = self._clock()
-        transaction = {"compare": [unchanged], "success": [put]}
-        written = await self._etcd.call("kv/txn", transaction, _Written)
-        if not written.succeeded:
-            return
-        self._leases[name] = _Lease(value, written.header.revision, self._clock())
-        if holder is not None:
-            held = HeldLease(lease=name, epoch=epoch, until=sent + HELD_S)
-            self._held = {**self._held, name: held}
+        sent_at = uptime()
+        response = await self._etcd.call("kv/txn", compare=[unchanged], success=[put])
+        if response.succeeded:
+            self._leases[name] = _LeaseKey(uptime(), response.header.revision, value)
+            if holder is not None:
+                self._held[name] = HeldLease(epoch, sent_at + HELD_S)
 
 
 def _text(written: bytes) -> str:
@@ -371,18 +311,18 @@ def _text(written: bytes) -> str:
     return printable(written.decode(errors="replace"))
 
 
-def _below(prefix: str, keys: Iterable[str]) -> list[str]:
-    return [key.removeprefix(prefix) for key in keys if key.startswith(prefix)]
+def _below(prefix: str, keys: Iterable[_KeyValue]) -> dict[str, _KeyValue]:
+    named = {_text(each.key): each for each in keys}
+    return {name.removeprefix(prefix): named[name] for name in named if name.startswith(prefix)}
 
 
-def _value(key: _KeyValue, before: _Value) -> _Value:
+def _value(key: _KeyValue, last_epoch: int) -> _LeaseValue:
     """Parse a lease's key. An invalid value means no holder, and keeps the last epoch."""
     if not key.mod_revision:
-        return _NOTHING
+        return _LeaseValue(None, 0, "")
     try:
-        return msgspec.json.decode(key.value, type=_Value)
+        return msgspec.json.decode(key.value, type=_LeaseValue)
     except msgspec.MsgspecError as error:
-        log.warning(
-            "etcd: %s is not a valid lease and will be overwritten: %s", _text(key.key), error
-        )
-        return structs.replace(_NOTHING, epoch=before.epoch)
+        name = _text(key.key)
+        log.warning("etcd: %s is not a valid lease and will be overwritten: %s", name, error)
+        return _LeaseValue(None, last_epoch, "")

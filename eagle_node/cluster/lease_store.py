@@ -9,22 +9,25 @@ import asyncio
 import logging
 import time
 from abc import ABC, abstractmethod
-from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping
+from contextlib import AsyncExitStack, suppress
 from typing import Self
 
-from msgspec import Struct, field
+from msgspec import Struct
 
-from eagle_node.cluster.raft.messages import MAX_TEXT, ClusterId, ClusterState, LeaseRecord
+from eagle_node.cluster.raft.messages import MAX_TEXT, ClusterState, LeaseRecord
 from eagle_node.common.errors import Finding, UsageError
 from eagle_node.common.net import Address
-from eagle_node.common.tasks import Clock
+from eagle_node.common.tasks import TaskSet
 from eagle_node.common.values import NodeId
+from eagle_node.config.values import Role
 
 log = logging.getLogger(__name__)
+ROLE_COUNTS: Mapping[Role, int] = {Role.TRACKER: 3, Role.SEEDER: 2}
+"""How many nodes hold each role, unless the settings ``trackers`` and ``seeders`` say otherwise."""
 MAX_LEASES_PER_ROLE = 32
-"""Leases of one role."""
 VIP = "vip"
+VOTER = "voter"
 _SLOW = 1 / 3
 """A link below this fraction of the median rate is slow. Measured rates vary by half."""
 _FAST = 12_500_000
@@ -36,94 +39,89 @@ def uptime() -> float:
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
-class HeldLease(Struct, frozen=True, kw_only=True):
-    """A lease of this node."""
+class Candidate(Struct, frozen=True):
+    """A live member that may get leases, as gossip reports it."""
 
-    lease: str
+    node_id: NodeId
+    address: Address
+    """Of its raft port. Several nodes may share a host."""
+    zone: str = ""
+    rack: str = ""
+    able_roles: frozenset[str] = frozenset({*ROLE_COUNTS, VIP, VOTER})
+    fixed_roles: frozenset[str] = frozenset()
+    """Roles that its flags demand."""
+    current_roles: frozenset[str] = frozenset()
+    """Roles that it advertises, perhaps as a fallback holder."""
+    joined_at: float = 0.0
+    """When this node first saw it."""
+    upload_rate: int = 0
+    """Bytes/s that it can or may send; 0: unknown."""
+
+
+class HeldLease(Struct, frozen=True):
     epoch: int
     """The fencing token. A higher epoch of the same lease invalidates this holder."""
     until: float
-    """End of validity, by this node's clock."""
+    """End of validity, by this node's `uptime`."""
 
 
 class LeaseStatus(Struct, frozen=True, kw_only=True):
     """A snapshot of the leases and settings that this node knows."""
 
-    is_available: bool
+    is_available: bool = False
     """Whether leases can be granted now: raft has a leader, or etcd answers."""
-    leases: tuple[LeaseRecord, ...]
-    settings: Mapping[str, str]
-    held: Mapping[str, int]
-    """Leases that this node holds, and their epochs."""
-    cluster_id: ClusterId | None = None
+    leases: tuple[LeaseRecord, ...] = ()
+    settings: dict[str, str] = {}
+    held: dict[str, int] = {}
+    """The epochs of this node's leases. One may have just expired; `LeaseStore.held` is exact."""
     leader: NodeId | None = None
     term: int = 0
     voters: tuple[NodeId, ...] = ()
+    last_error: str = ""
+    """Why this node cannot vote or hold leases; empty if it can."""
 
 
 class LeaseStore(ABC):
-    """Leases and settings of the cluster, as an async context manager.
+    """Leases and settings of the cluster, as an async context manager. Exiting releases the leases.
 
     A lease never has two holders. A holder that cannot renew it releases it before it expires.
+
+    ``members`` includes this node. It is called often, and must return the same object until the
+    members change. Callbacks in ``on_change`` run in the event loop.
     """
 
-    def __init__(self, clock: Clock) -> None:
-        self._clock = clock
-        self._watchers: list[Callable[[LeaseStatus], None]] = []
-        self._state: LeaseStatus | None = None
-        self._held: Mapping[str, HeldLease] = {}
-        self.last_error = ""
-        """Why this node cannot vote or hold leases; empty if it can."""
+    def __init__(self, node_id: NodeId, members: Callable[[], tuple[Candidate, ...]]) -> None:
+        self.state = LeaseStatus()
+        self.on_change: list[Callable[[LeaseStatus], None]] = []
+        self._node_id = node_id
+        self._members = members
+        self._held: dict[str, HeldLease] = {}
+        self._changed = asyncio.Event()
+        self._tasks = TaskSet()
 
-    @abstractmethod
     async def __aenter__(self) -> Self:
-        """Start the store."""
+        async with AsyncExitStack() as stack:
+            await self._start(stack)
+            self._stack = stack.pop_all()
+        return self
 
-    @abstractmethod
     async def __aexit__(self, *_: object) -> None:
-        """Give up the leases, and stop."""
+        self.on_change.clear()
+        await self._stack.aclose()
 
-    @abstractmethod
-    def why_unavailable(self) -> Finding:
-        """The finding to show while `LeaseStatus.is_available` is false."""
-
-    @property
-    def state(self) -> LeaseStatus:
-        """The last status. Its held leases may have just expired; the method `held` is exact."""
-        if self._state is None:
-            self._state = self._status()
-        return self._state
-
-    def held(self) -> Mapping[str, HeldLease]:
-        """The leases that this node holds now. ``until`` is on this store's clock."""
-        now = self._clock()
+    def held(self) -> dict[str, HeldLease]:
+        """The leases that this node holds now."""
+        now = uptime()
         return {name: each for name, each in self._held.items() if now < each.until}
 
-    def lease_expires_in_s(self, lease: str) -> float:
-        """Seconds until this node's lease expires; 0 if it does not hold the lease."""
-        holding = self.held().get(lease)
-        return max(0.0, holding.until - self._clock()) if holding is not None else 0.0
-
-    def subscribe(self, watcher: Callable[[LeaseStatus], None]) -> Callable[[], None]:
-        """Call ``watcher`` in the event loop with each new state. Call the result to
-        unsubscribe."""
-        self._watchers.append(watcher)
-        return lambda: self._watchers.remove(watcher)
-
-    async def wait_for(self, predicate: Callable[[LeaseStatus], bool]) -> LeaseStatus:
-        """Wait for a state that satisfies ``predicate``."""
-        found: asyncio.Future[LeaseStatus] = asyncio.get_running_loop().create_future()
-
-        def watch(state: LeaseStatus) -> None:
-            if not found.done() and predicate(state):
-                found.set_result(state)
-
-        stop = self.subscribe(watch)
-        try:
-            watch(self.state)
-            return await found
-        finally:
-            stop()
+    async def wait_for(
+        self, predicate: Callable[[LeaseStatus], object], timeout_s: float | None = None
+    ) -> None:
+        """Return when the state satisfies ``predicate``, or after the timeout."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                while not predicate(self.state):
+                    await self._changed.wait()
 
     async def set_setting(self, key: str, value: str) -> None:
         """Set a cluster setting; an empty value removes it.
@@ -137,70 +135,31 @@ class LeaseStore(ABC):
         await self._set(key, value)
 
     @abstractmethod
+    def why_unavailable(self) -> Finding:
+        """The finding to show while `LeaseStatus.is_available` is false."""
+
+    @abstractmethod
+    async def _start(self, stack: AsyncExitStack) -> None:
+        """Start the store. ``stack`` is closed on exit."""
+
+    @abstractmethod
     async def _set(self, key: str, value: str) -> None:
         """Write a validated setting."""
 
-    @abstractmethod
-    def _status(self) -> LeaseStatus:
-        """The state as of now."""
+    def _held_epochs(self) -> dict[str, int]:
+        return {name: each.epoch for name, each in self.held().items()}
 
-    def _publish_status(self) -> None:
-        """Tell the watchers if the state has changed."""
-        state = self._status()
-        if state == self._state:
+    def _publish(self, state: LeaseStatus) -> None:
+        if state == self.state:
             return
-        self._state = state
-        for watcher in list(self._watchers):
+        self.state = state
+        self._changed.set()
+        self._changed.clear()
+        for callback in self.on_change:
             try:
-                watcher(state)
+                callback(state)
             except Exception:
                 log.exception("a watcher of the cluster state failed")
-
-
-class Candidate(Struct, frozen=True, kw_only=True):
-    """A member that may get leases, as gossip reports it."""
-
-    node_id: NodeId
-    address: Address
-    """The address of its raft port."""
-    alive: bool = True
-    zone: str = ""
-    rack: str = ""
-    host: str = ""
-    """Address of the machine: several nodes may share one."""
-    able_roles: frozenset[str] = frozenset({"seeder", "tracker", VIP})
-    """Roles (`role_of`) that it is able to hold."""
-    excluded_roles: frozenset[str] = frozenset()
-    """Roles that its flags exclude; ``voter`` is one."""
-    fixed_roles: frozenset[str] = frozenset()
-    """Roles that its flags demand."""
-    current_roles: frozenset[str] = frozenset()
-    """Roles that it advertises, perhaps as a fallback holder."""
-    joined_at: float = 0.0
-    """When this node first saw it."""
-    upload_rate: int = 0
-    """Bytes/s that it can or may send; 0: unknown."""
-
-    def can(self, role: str) -> bool:
-        """Whether it may hold ``role``."""
-        return role in (self.able_roles | self.fixed_roles) and role not in self.excluded_roles
-
-
-class RoleCounts(Struct, frozen=True, kw_only=True):
-    """How many nodes should hold each role."""
-
-    counts: Mapping[str, int] = field(default_factory=lambda: {"tracker": 3, "seeder": 2})
-
-    def with_settings(self, state: ClusterState) -> Mapping[str, int]:
-        """The counts, overridden by the cluster settings ``trackers``, ``seeders`` and ``vip``."""
-        counts = dict(self.counts)
-        for role in ("tracker", "seeder"):
-            text = state.setting(f"{role}s")
-            if text.isascii() and text.isdigit() and len(text) < 4:
-                counts[role] = min(int(text), MAX_LEASES_PER_ROLE)
-        if state.setting(VIP):
-            counts[VIP] = 1
-        return counts
 
 
 def role_of(lease: str) -> str:
@@ -208,125 +167,81 @@ def role_of(lease: str) -> str:
     return lease.partition("-")[0]
 
 
-def lease_names(role: str, count: int) -> list[str]:
-    """Names of the leases of a role."""
-    if role == VIP:
-        return [VIP] if count else []
-    return [f"{role}-{number}" for number in range(count)]
-
-
-def plan_leases(
-    records: Sequence[LeaseRecord], members: Iterable[Candidate], counts: Mapping[str, int]
-) -> dict[str, NodeId | None]:
+def plan_leases(state: ClusterState, members: Collection[Candidate]) -> dict[str, NodeId | None]:
     """The new holder of each lease that has to change.
 
-    ``members`` are the live ones; any other holder loses its lease. No node has two leases of one
-    role. Nodes with a fixed role come first, and each gets a lease.
+    A holder that is not among ``members`` loses its lease. No node has two leases of one role.
+    Nodes with a fixed role come first, and each gets a lease.
     """
-    alive = {each.node_id: each for each in members}
-    held = {record.name: record.holder for record in records}
-    wanted = dict.fromkeys((role_of(name) for name in held), 0) | dict(counts)
-    changes: dict[str, NodeId | None] = {}
-    for role, count in sorted(wanted.items()):
-        changes |= _plan_role(role, count, held, alive)
-    return changes
+    held = {record.name: record.holder for record in state.leases}
+    planned: dict[str, NodeId | None] = dict.fromkeys(held)
+    for role, count in [*ROLE_COUNTS.items(), (VIP, 1)]:
+        able = {each.node_id: each for each in members if role in each.able_roles}
+        fixed = {node for node, each in able.items() if role in each.fixed_roles}
+        if role == VIP:
+            holders = {VIP: held.get(VIP)}
+        else:
+            setting = state.settings.get(f"{role}s", "")
+            is_valid = setting.isascii() and setting.isdigit() and len(setting) < 4
+            wanted = min(max(int(setting) if is_valid else count, len(fixed)), MAX_LEASES_PER_ROLE)
+            holders = {f"{role}-{n}": held.get(f"{role}-{n}") for n in range(wanted)}
+            _remove_slow(able, holders.values(), fixed)
+        planned |= _assign(role, holders, able, fixed)
+    return {name: node for name, node in sorted(planned.items()) if node != held.get(name)}
 
 
-def _plan_role(
-    role: str, count: int, held: Mapping[str, NodeId | None], alive: Mapping[NodeId, Candidate]
-) -> dict[str, NodeId | None]:
-    able = {node: each for node, each in alive.items() if each.can(role)}
-    fixed = {node for node, each in able.items() if role in each.fixed_roles}
-    maximum = 1 if role == VIP else MAX_LEASES_PER_ROLE
-    names = lease_names(role, min(max(count, len(fixed)), maximum) if count or fixed else 0)
-    now = {name: held.get(name) for name in names}
-    if role != VIP:
-        able = _without_slow(able, len(names), fixed=fixed, holders=now.values())
-    keep: dict[str, NodeId] = {}
-    for name, node in sorted(now.items(), key=lambda each: (each[1] not in fixed, each[0])):
-        if node in able and node not in keep.values():
-            keep[name] = node
-    unassigned = sorted(fixed - set(keep.values()))
-    _free_leases(keep, len(unassigned) - (len(names) - len(keep)), fixed)
-    for name in (each for each in names if each not in keep):
-        node = unassigned.pop(0) if unassigned else _next_holder(role, able, keep.values())
-        if node is not None:
-            keep[name] = node
-    surplus = [name for name in sorted(held) if role_of(name) == role and name not in names]
-    return {name: keep.get(name) for name in (*names, *surplus) if keep.get(name) != held.get(name)}
-
-
-def _without_slow(
-    able: Mapping[NodeId, Candidate],
-    count: int,
-    *,
-    fixed: Collection[NodeId],
-    holders: Collection[NodeId | None],
-) -> dict[NodeId, Candidate]:
-    """Remove slow nodes, ``holders`` last, as long as ``count`` nodes remain.
+def _remove_slow(
+    able: dict[NodeId, Candidate], holders: Collection[NodeId | None], fixed: set[NodeId]
+) -> None:
+    """Remove slow nodes, ``holders`` last, as long as one node remains for each lease.
 
     A seeder's uplink limits every download of its blobs.
     """
     rates = sorted(each.upload_rate for each in able.values() if each.upload_rate)
     minimum = _SLOW * min(_FAST, rates[len(rates) // 2]) if rates else 0
-    slow = [
-        node
-        for node, each in sorted(able.items())
-        if 0 < each.upload_rate < minimum and node not in fixed
-    ]
-    slow.sort(key=lambda node: node in holders)
-    left_out = set(slow[: max(0, len(able) - count)])
-    return {node: each for node, each in able.items() if node not in left_out}
+    slow = {node for node, each in able.items() if 0 < each.upload_rate < minimum} - fixed
+    spare = max(0, len(able) - len(holders))
+    for node in sorted(slow, key=lambda node: (node in holders, node))[:spare]:
+        del able[node]
 
 
-def _free_leases(keep: dict[str, NodeId], missing: int, fixed: Collection[NodeId]) -> None:
-    """Free ``missing`` leases of nodes that do not have the role fixed."""
-    movable = [name for name, node in sorted(keep.items()) if node not in fixed]
-    for name in movable[: max(0, missing)]:
-        del keep[name]
+def _assign(
+    role: str, holders: dict[str, NodeId | None], able: dict[NodeId, Candidate], fixed: set[NodeId]
+) -> dict[str, NodeId]:
+    """A holder for as many of a role's leases as possible. Current ``holders`` stay if they can."""
+    assigned: dict[str, NodeId] = {}
+    for name, node in sorted(holders.items()):
+        if node in able and node not in assigned.values():
+            assigned[name] = node
+    waiting = sorted(fixed.difference(assigned.values()))
+    movable = [name for name, node in assigned.items() if node not in fixed]
+    for name in movable[: max(0, len(waiting) + len(assigned) - len(holders))]:
+        del assigned[name]
+    for name in [name for name in holders if name not in assigned]:
+        taken = set(assigned.values())
+        if waiting:
+            assigned[name] = waiting.pop(0)
+        elif rest := [each for node, each in able.items() if node not in taken]:
+            assigned[name] = best_spread(rest, [able[node] for node in taken], role)
+    return assigned
 
 
-def _next_holder(
-    role: str, able: Mapping[NodeId, Candidate], taken: Collection[NodeId]
-) -> NodeId | None:
-    rest = [each for node, each in sorted(able.items()) if node not in taken]
-    if not rest:
-        return None
-    return best_spread(rest, [able[node] for node in taken if node in able], role).node_id
-
-
-_LabelOf = Callable[[Candidate], object]
-_FAILURE_DOMAINS: tuple[_LabelOf, ...] = (
-    lambda each: each.zone,
-    lambda each: (each.zone, each.rack),
-    lambda each: each.host or each.address.host,
-)
-
-
-def _shared_domains(each: Candidate, others: Sequence[Candidate]) -> tuple[int, ...]:
-    """How many of ``others`` share its zone, its rack, its host."""
-    return tuple(Counter(map(domain, others))[domain(each)] for domain in _FAILURE_DOMAINS)
-
-
-def best_spread(
-    rest: Sequence[Candidate], chosen: Sequence[Candidate], role: str = ""
-) -> Candidate:
+def best_spread(rest: Iterable[Candidate], chosen: Collection[Candidate], role: str) -> NodeId:
     """The candidate that shares zone, rack and host with the fewest of ``chosen``.
 
     On a tie, a node that already has ``role`` wins, so that its work is not repeated. Then the
     oldest member wins.
     """
-    return min(
-        rest,
-        key=lambda each: (
-            _shared_domains(each, chosen),
-            role not in each.current_roles,
-            each.joined_at,
-            each.node_id,
-        ),
-    )
+
+    def rank(each: Candidate) -> tuple[tuple[int, ...], bool, float, NodeId]:
+        is_new = role not in each.current_roles
+        return shared_domains(each, chosen), is_new, each.joined_at, each.node_id
+
+    return min(rest, key=rank).node_id
 
 
-def worst_spread(chosen: Sequence[Candidate]) -> Candidate:
-    """The candidate that shares zone, rack and host with the most others."""
-    return max(chosen, key=lambda each: (_shared_domains(each, chosen), each.node_id))
+def shared_domains(each: Candidate, others: Collection[Candidate]) -> tuple[int, int, int]:
+    """How many of ``others`` share its zone, its rack, its host."""
+    racks = [other.rack for other in others if other.zone == each.zone]
+    hosts = [other.address.host for other in others]
+    return len(racks), racks.count(each.rack), hosts.count(each.address.host)

@@ -13,6 +13,7 @@ import socket
 from collections.abc import Callable
 from typing import Self, cast
 
+from eagle_node.cluster.raft.events import PeerLost, Received
 from eagle_node.cluster.raft.messages import (
     HEADER,
     PROTOCOL,
@@ -26,12 +27,11 @@ from eagle_node.cluster.raft.messages import (
 from eagle_node.common.dial import is_peer
 from eagle_node.common.errors import Malformed
 from eagle_node.common.net import Address, peer_address
-from eagle_node.common.tasks import Clock, TaskSet
+from eagle_node.common.tasks import TaskSet, monotonic
 from eagle_node.common.values import BoundedDict, NodeId
 from eagle_node.security.certificates import NodeIdentity
 
 log = logging.getLogger(__name__)
-
 _HELLO_S = 5.0
 """Timeout of the TLS handshake and of the hello. It allows for a busy host."""
 _DIAL_S = 2.0
@@ -53,8 +53,7 @@ _MAX_WAITING = 64
 _MAX_BUFFERED = 4 << 20
 """Bytes for a peer that does not read."""
 _MAX_CONNECTIONS = 4096
-
-
+_MAX_WARNINGS = 64
 _READ_BUFFER = memoryview(bytearray(16 << 10))
 """Shared by all connections. Without it asyncio allocates 256 KiB for each read."""
 
@@ -101,7 +100,12 @@ class _Connection(asyncio.BufferedProtocol):
                 del data[:end]
                 self._owner.on_frame(self, body)
         except Malformed as error:
-            self._owner.on_malformed(self, error)
+            if self.node is None:
+                self._owner.warn_once(f"closed {self.peer} on the raft port: {error}", "garbage")
+            else:
+                text = f"closed the connection with node {self.node}: {error}"
+                self._owner.warn_once(text, f"bad {self.node}")
+            self.transport.abort()
 
     def is_at(self, address: Address | None) -> bool:
         """Whether the connection leads to the node's address. Any host can claim its id."""
@@ -138,43 +142,36 @@ class Dials:
         return node in self._answered or in_progress < MAX_DIALS
 
     def answered(self, node: NodeId) -> None:
-        """Record a successful dial."""
         self._answered[node] = None
 
     def failed(self, node: NodeId, now: float) -> None:
-        """Record a failed dial."""
         _, before_s = self._failed.get(node, (0.0, _REDIAL_S / 2))
         pause_s = _REDIAL_S if node in self._answered else min(2 * before_s, _MAX_REDIAL_S)
         self._failed[node] = (now, pause_s)
 
 
 class RaftConnections:
-    """All connections of a node; ``received`` and ``lost`` are called in the event loop."""
+    """All connections of a node at ``host``. ``on_event`` is called in the event loop."""
 
     def __init__(
         self,
-        *,
         node_id: NodeId,
         cluster: str,
         listener: socket.socket,
         host: str,
         trust: NodeIdentity | None,
-        clock: Clock,
-        received: Callable[[NodeId, Message], None],
-        lost: Callable[[NodeId], None],
+        on_event: Callable[[Received | PeerLost], None],
     ) -> None:
         self._hello = Hello(protocol=PROTOCOL, name=cluster, node=node_id)
         self._host = host
         self._listener = listener
         self._server_tls = trust.ssl_context(server=True) if trust else None
         self._client_tls = trust.ssl_context(server=False) if trust else None
-        self._clock = clock
-        self._received = received
-        self._lost = lost
+        self._on_event = on_event
         self._tasks = TaskSet()
-        self._server: asyncio.Server | None = None
         self._connections: dict[NodeId, list[_Connection]] = {}
         self._dialling: dict[NodeId, list[bytes]] = {}
+        """The frames that wait for each dial."""
         self._dials = Dials()
         self._warned: set[str] = set()
         self._open: set[_Connection] = set()
@@ -194,8 +191,7 @@ class RaftConnections:
         await self._tasks.cancel()
         for connection in tuple(self._open):
             connection.transport.abort()
-        if self._server is not None:
-            self._server.close()
+        self._server.close()
         await asyncio.sleep(0)  # the transports close their sockets in the next iteration
 
     def send(self, node: NodeId, address: Address | None, message: Message) -> None:
@@ -207,7 +203,7 @@ class RaftConnections:
         try:
             data = frame(message)
         except Malformed as error:
-            self._warn_once(f"not sent to node {node}: {error}", f"long {type(message).__name__}")
+            self.warn_once(f"not sent to node {node}: {error}", f"long {type(message).__name__}")
             return
         connections = self._connections.get(node, [])
         known = [each for each in connections if each.is_at(address)]
@@ -219,7 +215,7 @@ class RaftConnections:
             if not connections:
                 waiting[:] = [*waiting, data][-_MAX_WAITING:]
         elif self._dials.may_dial(
-            node, self._clock(), in_progress=len(self._dialling), is_connected=bool(connections)
+            node, monotonic(), in_progress=len(self._dialling), is_connected=bool(connections)
         ):
             self._dialling[node] = [] if connections else [data]
             self._tasks.spawn(self._dial(node, address), name=f"raft dial {address}")
@@ -236,11 +232,11 @@ class RaftConnections:
     def on_frame(self, connection: _Connection, body: bytes) -> None:
         """Handle a hello or a message; raises `Malformed`."""
         if connection.node is not None:
-            self._received(connection.node, parse_message(body))
+            self._on_event(Received(connection.node, parse_message(body)))
             return
         hello = parse(body, Hello)
         if reason := self._why_refused(hello):
-            self._warn_once(f"refused {connection.peer}: {reason}", reason)
+            self.warn_once(f"refused {connection.peer}: {reason}", reason)
             connection.transport.abort()
             return
         connection.hello_timer.cancel()
@@ -253,14 +249,6 @@ class RaftConnections:
         elif connection.expected is not None:
             self._dial_failed(connection.expected)
 
-    def on_malformed(self, connection: _Connection, error: Malformed) -> None:
-        """Close a connection that has sent an invalid frame."""
-        if (node := connection.node) is None:
-            self._warn_once(f"closed {connection.peer} on the raft port: {error}", "garbage")
-        else:
-            self._warn_once(f"closed the connection with node {node}: {error}", f"bad {node}")
-        connection.transport.abort()
-
     def on_close(self, connection: _Connection) -> None:
         """Forget a connection, and report the loss of a node's last one."""
         if connection not in self._open:
@@ -271,7 +259,7 @@ class RaftConnections:
             self._connections[node].remove(connection)
             if not self._connections[node]:
                 del self._connections[node]
-                self._lost(node)
+                self._on_event(PeerLost(node))
         elif connection.expected is not None:
             self._dial_failed(connection.expected)
 
@@ -287,13 +275,13 @@ class RaftConnections:
                     address.port,
                     ssl=self._client_tls,
                 )
-        except (OSError, TimeoutError, OverflowError, UnicodeError):
+        except (OSError, OverflowError, UnicodeError):
             # The last two mean an invalid port or host name.
             self._dial_failed(node)
 
     def _dial_failed(self, node: NodeId) -> None:
         self._dialling.pop(node, None)
-        self._dials.failed(node, self._clock())
+        self._dials.failed(node, monotonic())
 
     def _why_refused(self, hello: Hello) -> str:
         """Why the other side cannot be a node of this cluster; empty if it can."""
@@ -306,8 +294,8 @@ class RaftConnections:
             return "it has this node's id; is its data directory a copy?"
         return ""
 
-    def _warn_once(self, text: str, kind: str) -> None:
+    def warn_once(self, text: str, kind: str) -> None:
         """Log each kind of warning once."""
-        if kind not in self._warned and len(self._warned) < _MAX_WAITING:
+        if kind not in self._warned and len(self._warned) < _MAX_WARNINGS:
             self._warned.add(kind)
             log.warning("%s", text)

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections import deque
+from collections.abc import Mapping
 
 from msgspec import Struct
 
 from eagle_node.cluster.lease_store import Candidate
-from eagle_node.cluster.raft.log import Persist
-from eagle_node.cluster.raft.messages import Message, Request, Response
+from eagle_node.cluster.raft.messages import Message, PersistentState, Request, Response
 from eagle_node.common.net import Address
 from eagle_node.common.values import NodeId
 
@@ -17,20 +17,17 @@ class Ticked(Struct, frozen=True):
     """Time has passed."""
 
 
-class Received(Struct, frozen=True, kw_only=True):
-    """A message of another node."""
-
+class Received(Struct, frozen=True):
     sender: NodeId
     message: Message
 
 
-class MembersChanged(Struct, frozen=True, kw_only=True):
-    """The members that gossip reports, including this node."""
-
+class MembersChanged(Struct, frozen=True):
     members: tuple[Candidate, ...]
+    """The live members that gossip reports, including this node."""
 
 
-class PeerLost(Struct, frozen=True, kw_only=True):
+class PeerLost(Struct, frozen=True):
     """The other side closed the last connection with a node."""
 
     node: NodeId
@@ -40,76 +37,46 @@ class StopRequested(Struct, frozen=True):
     """This node is about to stop. It releases its leases and tries to transfer leadership."""
 
 
-Event = Ticked | Received | MembersChanged | PeerLost | StopRequested | Request
-"""A `Request` is this node's own; a `Response` answers it."""
-
-
-class SendMessage(Struct, frozen=True, kw_only=True):
+class SendMessage(Struct, frozen=True):
     """A message for another node; it may get lost."""
 
     target: NodeId
     address: Address | None
-    """The target's address; None to use only an existing connection."""
+    """None to use only an existing connection."""
     message: Message
 
 
-class LogMessage(Struct, frozen=True, kw_only=True):
-    """A line for the program's log."""
-
+class LogMessage(Struct, frozen=True):
     text: str
 
 
-Effect = Persist | SendMessage | Response | LogMessage
+Event = Ticked | Received | MembersChanged | PeerLost | StopRequested | Request
+"""A `Request` is this node's own; a `Response` answers it."""
+Effect = PersistentState | SendMessage | Response | LogMessage
+"""A `PersistentState` must be on disk before any later effect is performed."""
 
 
 class Outbox:
-    """Collects the effects of one event in order, and knows the addresses of the members.
+    """Collects the effects of one event in order, and knows the addresses of the members."""
 
-    A message to the node itself is queued, not sent.
-    """
-
-    def __init__(self, me: NodeId) -> None:
+    def __init__(self, node_id: NodeId) -> None:
+        self.node_id = node_id
         self.members: Mapping[NodeId, Candidate] = {}
-        """The members that gossip last reported. This node may still be missing."""
-        self._me = me
-        self._effects: list[Effect] = []
-        self._local: list[Message] = []
+        """The live members. This node may still be missing."""
+        self.effects: list[Effect] = []
+        self.local: deque[Message] = deque()
+        """Messages of this node to itself."""
 
-    def others(self) -> list[Candidate]:
-        """Members that are alive, without this node."""
-        return [each for node, each in self.members.items() if each.alive and node != self._me]
+    def others(self) -> list[NodeId]:
+        return [node for node in self.members if node != self.node_id]
 
-    def add(self, effect: Effect) -> None:
-        """Append an effect."""
-        self._effects.append(effect)
-
-    def note(self, text: str) -> None:
-        """Append a log line."""
-        self.add(LogMessage(text=text))
+    def log(self, text: str) -> None:
+        self.effects.append(LogMessage(text))
 
     def send(self, target: NodeId, message: Message, address: Address | None = None) -> None:
-        """Send a message to the address that gossip reports for ``target``.
-
-        ``address`` is the fallback for an unknown node. Without any address only an existing
-        connection is used.
-        """
-        if target == self._me:
-            self._local.append(message)
-            return
-        known = self.members.get(target)
-        where = known.address if known is not None else address
-        self.add(SendMessage(target=target, address=where, message=message))
-
-    def next_local(self) -> Message | None:
-        """The oldest message of this node to itself; None: there is none."""
-        return self._local.pop(0) if self._local else None
-
-    def drain(self) -> Sequence[Effect]:
-        """Return and clear the effects."""
-        effects, self._effects = self._effects, []
-        return effects
-
-    def check(self) -> None:
-        """Assert that nothing has been left."""
-        assert not self._local
-        assert not self._effects
+        """Send a message to the address that gossip reports for ``target``, else to ``address``."""
+        if target == self.node_id:
+            self.local.append(message)
+        else:
+            known = self.members.get(target)
+            self.effects.append(SendMessage(target, known.address if known else address, message))

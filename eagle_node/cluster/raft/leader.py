@@ -1,341 +1,149 @@
-"""The leader's decisions: the set of voters and the holder of each lease. No I/O."""
+"""The leader's replies to other nodes, and its proposals. No I/O."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterable, Mapping
+from collections import deque
+from collections.abc import Iterable, Sequence
+from random import Random
 
-from msgspec import Struct
-from msgspec.structs import replace
-
-from eagle_node.cluster.lease_store import (
-    VIP,
-    Candidate,
-    RoleCounts,
-    best_spread,
-    plan_leases,
-    role_of,
-    worst_spread,
-)
-from eagle_node.cluster.raft.log import Followers, Log
+from eagle_node.cluster.raft.events import Outbox
 from eagle_node.cluster.raft.messages import (
     ChangeVoters,
     ClusterState,
-    Command,
+    ClusterView,
     Configuration,
-    GrantLease,
+    Entry,
     Heartbeat,
-    LeaseEpoch,
-    LeaseRecord,
-    MemberId,
-    RevokeLease,
+    HeartbeatReply,
+    LeaderProbe,
+    Request,
+    Response,
+    SetSetting,
     Voter,
-    node_of,
 )
-from eagle_node.cluster.raft.timing import RaftTiming, idle_heartbeat_s
+from eagle_node.cluster.raft.planner import Planner
+from eagle_node.cluster.raft.raft import Raft
+from eagle_node.cluster.raft.timing import RaftTiming
 from eagle_node.common.values import NodeId
 
-MAX_VOTERS = 5
-"""Five voters tolerate two failures. More would only slow down each write."""
-
-
-def plan_voters(current: Collection[NodeId], members: Iterable[Candidate]) -> frozenset[NodeId]:
-    """The members that should vote: an odd number of at most `MAX_VOTERS`.
-
-    An even number tolerates no more failures than the odd one below it. ``members`` are the live
-    ones. Current voters stay unless there are too many.
-    """
-    able = {each.node_id: each for each in members if "voter" not in each.excluded_roles}
-    count = min(MAX_VOTERS, len(able))
-    count -= (count + 1) % 2
-    kept = sorted(node for node in current if node in able)
-    chosen = [able[node] for node in kept]
-    while len(chosen) > max(count, 0):
-        chosen.remove(worst_spread(chosen))
-    rest = [each for node, each in sorted(able.items()) if node not in kept]
-    while len(chosen) < count:
-        best = best_spread(rest, chosen)
-        chosen.append(best)
-        rest.remove(best)
-    return frozenset(each.node_id for each in chosen)
-
-
-_MAX_MISSED_HEARTBEATS = 2.5
-"""A node that misses this many heartbeats gets no lease."""
-
-
-class Follower(Struct, kw_only=True):
-    """A node that follows this leader."""
-
-    voter: Voter
-    session: int
-    since: float
-    """When the first heartbeat of its current process arrived."""
-    seen_at: float
-    leaving: bool = False
-    is_silent: bool = False
-    """Whether it has stopped renewing a lease."""
+_MAX_PROBES = 64
+"""Per round, because each probe may need a new connection."""
 
 
 class Leader:
-    """The leader's state for one term. ``contact_at`` is the latest time of an earlier leadership.
+    """Exists from the commit of a term's first entry until this member stops leading.
 
-    Invariants: at most one command per lease is pending. A granted lease is free only after
-    ``lease_s`` without renewal, or when its holder has stopped.
+    So it knows all that former leaders committed before it grants or renews a lease.
     """
 
-    def __init__(self, *, timing: RaftTiming, contact_at: float, wanted: RoleCounts) -> None:
-        self.followers: dict[NodeId, Follower] = {}
+    def __init__(
+        self, me: Voter, raft: Raft, outbox: Outbox, timing: RaftTiming, rng: Random
+    ) -> None:
+        assert raft.leadership is not None
+        self.leadership = raft.leadership
+        self.plan_at = -math.inf
+        """When `reconcile` is due: at each heartbeat and each lease expiry."""
+        self._probe_at = -math.inf
+        self._me = me
+        self._raft = raft
+        self._outbox = outbox
         self._timing = timing
-        self._wanted = wanted
-        self._inherited_until = contact_at + timing.lease_s
-        """Until then, former leaders' leases may be valid."""
-        self._free_at: dict[str, float] = {}
-        """When each lease that this leader has renewed expires, by this leader's clock."""
-        self._granted_at: dict[str, float] = {}
-        self._pending: set[str] = set()
-        """Leases that are being granted or revoked."""
-        self._nothing_to_do: tuple[ClusterState, list[Candidate]] | None = None
-        """The inputs of the last plan, if it changed no lease."""
-        self._leaving: set[str] = set()
-        """Leases that are moving away from a live holder. They are not renewed."""
+        self._rng = rng
+        self._planner = Planner(timing, self.leadership.contact_at)
+        self._writes: dict[int, tuple[NodeId, Request]] = {}
+        """Requests that are in the log, by index."""
+        self._reads: deque[tuple[int, NodeId, Heartbeat | Request]] = deque()
+        """Reads and heartbeats, each with the broadcast that must confirm this leader."""
 
-    def heartbeat(self, heartbeat: Heartbeat, state: ClusterState, now: float) -> None:
-        """Record a heartbeat."""
-        node = node_of(heartbeat.me.member)
-        known = self.followers.get(node)
-        since = known.since if known and known.session == heartbeat.session else now
-        self.followers[node] = Follower(
-            voter=heartbeat.me,
-            session=heartbeat.session,
-            since=since,
-            seen_at=now,
-            leaving=heartbeat.leaving,
-        )
-        if heartbeat.leaving and now - since >= self._timing.lease_s:
-            for record in state.leases:
-                if record.holder == node:
-                    self._free_at[record.name] = now
-
-    def renew_leases(self, state: ClusterState, node: NodeId, now: float) -> tuple[LeaseEpoch, ...]:
-        """Renew the leases of a node and return them."""
-        held = [
-            record
-            for record in state.leases
-            if record.holder == node and record.name not in self._pending | self._leaving
-        ]
-        self._free_at.update((record.name, now + self._timing.lease_s) for record in held)
-        return tuple(LeaseEpoch(lease=record.name, epoch=record.epoch) for record in held)
-
-    def ended(self, command: Command) -> None:
-        """Record that a command was applied or rejected. Its lease may be planned again."""
-        if isinstance(command, GrantLease | RevokeLease):
-            self._pending.discard(command.lease)
-            self._leaving.discard(command.lease)
-
-    def commands(
-        self, state: ClusterState, members: Mapping[NodeId, Candidate], now: float
-    ) -> list[Command]:
-        """Grants and revocations that are due."""
-        for record in state.leases:
-            # A silent holder gets no lease until its next heartbeat.
-            if record.holder in self.followers and now >= self._holder_lost_at(record):
-                self.followers[record.holder].is_silent = True
-        eligible = list(self._eligible(state, members, now))
-        if (state, eligible) == self._nothing_to_do:
-            return []
-        changes = plan_leases(state.leases, eligible, self._wanted.with_settings(state))
-        self._nothing_to_do = None if changes else (state, eligible)
-        nodes = {each.node_id for each in eligible}
-        self._leaving.clear()
-        due: list[Command] = []
-        for lease, holder in changes.items():
-            record = state.lease(lease)
-            if record.holder in nodes:
-                self._leaving.add(lease)
-            if lease in self._pending or not self._is_free(record, now):
-                continue
-            self._pending.add(lease)
-            if holder is None:
-                due.append(RevokeLease(lease=lease, expected=record.epoch))
+    def receive(self, sender: NodeId, message: Heartbeat | Request, now: float) -> None:
+        """A write goes through the log. The rest waits until a quorum has confirmed this leader."""
+        if isinstance(message, Request) and message.key:
+            index = self._raft.propose(SetSetting(message.key, message.value), now)
+            if index is None:
+                self._outbox.send(sender, Response(message.number, "refused"))
             else:
-                self._granted_at[lease] = now
-                due.append(GrantLease(lease=lease, holder=holder, expected=record.epoch))
-        return due
+                self._writes[index] = (sender, message)
+            return
+        if isinstance(message, Heartbeat) and self._is_of_this_cluster(message):
+            self._planner.record(message, self._raft.state, now)
+        self._reads.append((self.leadership.read_round(), sender, message))
 
-    def reconfigure(
-        self,
-        log: Log,
-        leadership: Followers,
-        members: Mapping[NodeId, Candidate],
-        now: float,
-    ) -> ChangeVoters | MemberId | None:
-        """The next step towards the planned voters; None if there is none now.
+    def advance(self, applied: Sequence[tuple[Entry, ClusterState]], now: float) -> None:
+        """Answer the writes that are applied and the reads that are confirmed."""
+        for entry, state in applied:
+            self._planner.finished(entry.command)
+            if entry.index in self._writes:
+                sender, request = self._writes.pop(entry.index)
+                if state.settings.get(request.key, "") == request.value:
+                    self._outbox.send(sender, Response(request.number, "done", self._view()))
+                else:
+                    self._outbox.send(sender, Response(request.number, "full"))
+        if applied:
+            self.publish(self._planner.followers)
+        if not self._reads or self._reads[0][0] > self.leadership.round:
+            return
+        confirmed = self.leadership.confirmed_round()
+        while self._reads and self._reads[0][0] <= confirmed:
+            _, sender, message = self._reads.popleft()
+            if isinstance(message, Request):
+                self._outbox.send(sender, Response(message.number, "done", self._view()))
+            else:
+                self._outbox.send(sender, self._renew(sender, message, now))
 
-        A `MemberId` asks for a leadership transfer, so that this leader can be removed.
-        Configurations change one step at a time (Raft, section 6; thesis, 4.1).
-        """
-        configuration = log.configuration
-        reporting = self._reporting(len(members), now)
-        followers_alive = {n: members[n] for n in reporting if n in members and members[n].alive}
-        kept = self._kept_voters(configuration, leadership, members, followers_alive, now)
-        able = [each for node, each in followers_alive.items() if node not in kept]
-        able += [
-            members.get(node) or Candidate(node_id=node, address=voter.address)
-            for node, voter in kept.items()
-        ]
-        target = plan_voters(kept, able)
-        step = self._addition(configuration, leadership, log, target - kept.keys(), now)
-        if step is not None:
-            return step
-        known = {each.voter.member: each.voter for each in self.followers.values()}
-        moved = Configuration(
-            voters=tuple(known.get(each.member, each) for each in configuration.voters),
-            learners=tuple(known.get(each.member, each) for each in configuration.learners),
+    def reconcile(self, now: float) -> None:
+        """Plan leases and voters, and probe the members that do not follow."""
+        raft, planner, members = self._raft, self._planner, self._outbox.members
+        self.plan_at = min(self.leadership.heartbeat_at, planner.next_expiry(raft.state, now))
+        planner.forget_gone(members, now)
+        for command in planner.lease_commands(raft.state, members, now):
+            if raft.propose(command, now) is None:
+                planner.finished(command)
+        if raft.may_change_voters:
+            step = planner.next_configuration(self.leadership, members, now)
+            if not isinstance(step, Configuration):
+                raft.transfer(step, now)
+            elif step != raft.log.configuration:
+                raft.propose(ChangeVoters(step), now)
+        if now >= self._probe_at:
+            self._probe_at = now + self._timing.probe_s
+            probe, active = LeaderProbe(raft.cluster_id, self._me), planner.active(members, now)
+            missing = [node for node in self._outbox.others() if node not in active]
+            for node in self._rng.sample(missing, min(len(missing), _MAX_PROBES)):
+                self._outbox.send(node, probe)
+
+    def publish(self, nodes: Iterable[NodeId]) -> None:
+        """Send the current view to ``nodes`` and to this node."""
+        view = self._view()
+        for node in dict.fromkeys([*nodes, self._me.node]):
+            self._outbox.send(node, view)
+
+    def fail_requests(self) -> None:
+        """Call it when this member stops leading."""
+        for sender, request in self._writes.values():
+            self._outbox.send(sender, Response(request.number, "unknown"))
+        for _, sender, message in self._reads:
+            if isinstance(message, Request):
+                self._outbox.send(sender, Response(message.number, "refused"))
+
+    def _is_of_this_cluster(self, heartbeat: Heartbeat) -> bool:
+        theirs = heartbeat.cluster_id
+        return theirs is not None and theirs.cluster == self._raft.cluster_id.cluster
+
+    def _view(self) -> ClusterView:
+        raft = self._raft
+        return ClusterView(
+            raft.cluster_id, self._me, raft.term, raft.commit, raft.log.configuration, raft.state
         )
-        if moved != configuration:
-            return ChangeVoters(configuration=moved)
-        if target - kept.keys() or not target:
-            return None
-        staying = {kept[node].member for node in target}
-        surplus = [each for each in configuration.voters if each.member not in staying]
-        for voter in surplus:
-            if voter.member != leadership.me:
-                rest = tuple(each for each in configuration.voters if each != voter)
-                return ChangeVoters(configuration=replace(configuration, voters=rest))
-        if surplus:
-            return min(staying, key=lambda each: (-leadership.progress[each].match, each))
-        return None
 
-    def forget_gone(self, members: int, now: float) -> None:
-        """Forget the followers whose heartbeats stopped long ago."""
-        timeout_s = max(self._timing.dead_voter_timeout_s, self._heartbeat_timeout_s(members))
-        for node, each in list(self.followers.items()):
-            if each.seen_at < now - timeout_s:
-                del self.followers[node]
-
-    def not_following(self, members: Iterable[Candidate], now: float) -> list[Candidate]:
-        """Members that are alive and do not follow."""
-        members = list(members)
-        reporting = self._reporting(len(members), now)
-        return [each for each in members if each.alive and each.node_id not in reporting]
-
-    def next_expiry(self, state: ClusterState, now: float) -> float:
-        """When the next lease can move if its holder stays silent; infinity if none can."""
-        times = (
-            max(self._inherited_until, self._free_at.get(e.name, 0.0), self._holder_lost_at(e))
-            for e in state.leases
+    def _renew(self, sender: NodeId, heartbeat: Heartbeat, now: float) -> HeartbeatReply:
+        """The node's leases, and the view if it has an older one."""
+        follows = self._is_of_this_cluster(heartbeat)
+        holds = follows and not heartbeat.leaving
+        return HeartbeatReply(
+            session=heartbeat.session,
+            sequence=heartbeat.sequence,
+            epochs=self._planner.renew_leases(self._raft.state, sender, now) if holds else {},
+            lease_s=self._timing.lease_s,
+            view=None if follows and heartbeat.version == self._raft.commit else self._view(),
         )
-        return min((at for at in times if at > now), default=math.inf)
-
-    def _holder_lost_at(self, record: LeaseRecord) -> float:
-        """When a holder counts as silent. Its heartbeats are frequent in a cluster of any size."""
-        if record.holder is None or (holder := self.followers.get(record.holder)) is None:
-            return 0.0
-        since = max(holder.seen_at, self._granted_at.get(record.name, 0.0))
-        return since + self._heartbeat_timeout_s(members=1)
-
-    def _heartbeat_timeout_s(self, members: int) -> float:
-        return _MAX_MISSED_HEARTBEATS * idle_heartbeat_s(self._timing, members)
-
-    def _reporting(self, members: int, now: float) -> dict[NodeId, Follower]:
-        """The followers that have sent a heartbeat recently and are not stopping."""
-        since = now - self._heartbeat_timeout_s(members)
-        return {n: f for n, f in self.followers.items() if f.seen_at > since and not f.leaving}
-
-    def _eligible(
-        self, state: ClusterState, members: Mapping[NodeId, Candidate], now: float
-    ) -> Iterable[Candidate]:
-        """The members that may hold leases: those that are neither dead nor stopping.
-
-        A holder that gossip has lost keeps its leases while it sends heartbeats, but gets no
-        others.
-        """
-        holders = {record.holder for record in state.leases}
-        for node, follower in self._reporting(len(members), now).items():
-            if follower.is_silent:
-                continue
-            each = members.get(node)
-            if each is None:
-                if node not in holders:
-                    continue
-                held = {role_of(record.name) for record in state.leases if record.holder == node}
-                address = follower.voter.address
-                each = Candidate(node_id=node, address=address, able_roles=frozenset(held))
-            if each.alive or node in holders:
-                yield each
-
-    def _is_free(self, record: LeaseRecord, now: float) -> bool:
-        """Whether no node can still hold the lease.
-
-        Another cluster may have been created at the same time. The virtual IP waits until both can
-        have merged.
-        """
-        if record.holder is None and record.name != VIP:
-            return True
-        return now >= max(self._inherited_until, self._free_at.get(record.name, 0.0))
-
-    def _kept_voters(
-        self,
-        configuration: Configuration,
-        leadership: Followers,
-        members: Mapping[NodeId, Candidate],
-        followers_alive: Mapping[NodeId, Candidate],
-        now: float,
-    ) -> dict[NodeId, Voter]:
-        """The voters to keep: they still have their log and have not been silent for too long.
-
-        A voter that gossip reports dead is replaced at once if there is a spare node, because
-        further failures could cost the quorum.
-        """
-        voting = {node_of(each.member) for each in configuration.voters}
-        spare = sum(
-            node not in voting and "voter" not in c.excluded_roles
-            for node, c in followers_alive.items()
-        )
-        kept = {}
-        for voter in configuration.voters:
-            node = node_of(voter.member)
-            if voter.member == leadership.me:
-                kept[node] = voter
-                continue
-            silent_s = now - leadership.progress[voter.member].heard_at
-            known, follower = members.get(node), self.followers.get(node)
-            is_dead = (known is None or not known.alive) and (
-                silent_s >= self._timing.election_min_s
-            )
-            if is_dead and spare:
-                spare -= 1
-                continue
-            has_log = follower is None or follower.voter.member == voter.member
-            if has_log and silent_s < self._timing.dead_voter_timeout_s:
-                kept[node] = voter
-        return kept
-
-    def _addition(
-        self,
-        configuration: Configuration,
-        leadership: Followers,
-        log: Log,
-        wanted: frozenset[NodeId],
-        now: float,
-    ) -> ChangeVoters | None:
-        learners = configuration.learners
-        following = {each.voter.member for each in self.followers.values()}
-        rest = tuple(e for e in learners if node_of(e.member) in wanted and e.member in following)
-        if rest != learners:
-            return ChangeVoters(configuration=replace(configuration, learners=rest))
-        for learner in learners:
-            progress = leadership.progress[learner.member]
-            recent = now - progress.heard_at < self._timing.election_min_s
-            if recent and progress.match == log.last_index:
-                return ChangeVoters(
-                    configuration=Configuration(
-                        voters=(*configuration.voters, learner),
-                        learners=tuple(each for each in learners if each != learner),
-                    )
-                )
-        known = [self.followers[node].voter for node in sorted(wanted) if node in self.followers]
-        if not known or learners:
-            return None
-        return ChangeVoters(configuration=replace(configuration, learners=(known[0],)))

@@ -1,10 +1,11 @@
-"""The log in memory, its state machine, and the replication progress of each follower."""
+"""The log in memory, its state machine, and the leader's replication progress."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import assert_never
+from collections.abc import Callable
+from typing import TypeVar
 
+import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
@@ -12,295 +13,218 @@ from eagle_node.cluster.raft.messages import (
     Append,
     AppendReply,
     ChangeVoters,
-    ClusterSetting,
     ClusterState,
     Command,
     Configuration,
     Entry,
     GrantLease,
-    Identity,
     InstallSnapshot,
     LeaseRecord,
     MemberId,
-    Noop,
     RevokeLease,
     SetSetting,
     Snapshot,
-    render,
 )
 
-
-class Persist(Struct, frozen=True, kw_only=True):
-    """Changes that must be written in one transaction, before any later effect."""
-
-    identity: Identity | None = None
-    """The node's new identity. If it is set, everything stored is deleted first."""
-    term: int = 0
-    vote: MemberId | None = None
-    keep_below: int | None = None
-    """Entries from here on are replaced by ``entries``; None: they stay."""
-    entries: tuple[Entry, ...] = ()
-    snapshot: Snapshot | None = None
-    """Replaces the stored one, and the entries that it covers."""
+N = TypeVar("N", int, float)
+_MAX_ENTRIES = 64
+"""Per message."""
+MAX_SETTINGS = 256
+MAX_SETTINGS_BYTES = 256 << 10
+"""Encoded size of all settings. The state must fit into one message (`messages.MAX_FRAME`)."""
 
 
 class Log:
-    """Entries ``snapshot.index + 1`` to ``last_index``, without gaps, terms never falling."""
+    """Entries ``snapshot.index + 1`` to ``last_index``, without gaps, terms never falling.
 
-    def __init__(self, snapshot: Snapshot, entries: Sequence[Entry]) -> None:
-        self.snapshot = snapshot
-        self._entries = list(entries)
-        self._configured: list[tuple[int, Configuration]] = []
-        self._find_configurations()
+    ``configuration`` is the last one in the log, committed or not (Raft, section 6).
+    ``configured_at`` is its index.
+    """
 
-    @property
-    def last_index(self) -> int:
-        """Index of the last entry."""
-        return self.snapshot.index + len(self._entries)
+    def __init__(self, snapshot: Snapshot, entries: tuple[Entry, ...]) -> None:
+        self._set(snapshot, entries)
 
-    @property
-    def last_term(self) -> int:
-        """Term of the last entry."""
-        return self._entries[-1].term if self._entries else self.snapshot.term
+    def _set(self, snapshot: Snapshot, entries: tuple[Entry, ...]) -> None:
+        self.snapshot, self.entries = snapshot, entries
+        self.last_index = snapshot.index + len(entries)
+        self.last_term = entries[-1].term if entries else snapshot.term
+        self.configured_at, self.configuration = self._configuration_at(self.last_index)
 
-    @property
-    def configuration(self) -> Configuration:
-        """The last configuration in the log, committed or not (Raft, section 6)."""
-        return self._configured[-1][1]
-
-    @property
-    def configured_at(self) -> int:
-        """Index of the entry that holds it."""
-        return self._configured[-1][0]
+    def _configuration_at(self, index: int) -> tuple[int, Configuration]:
+        for entry in reversed(self.entries[: index - self.snapshot.index]):
+            if isinstance(entry.command, ChangeVoters):
+                return entry.index, entry.command.configuration
+        return self.snapshot.index, self.snapshot.configuration
 
     def term_at(self, index: int) -> int | None:
         """Term of an entry; None when it is not there, or within the snapshot."""
         if index == self.snapshot.index:
             return self.snapshot.term
         if self.snapshot.index < index <= self.last_index:
-            return self._entries[index - self.snapshot.index - 1].term
+            return self.entries[index - self.snapshot.index - 1].term
         return None
 
-    def since(self, index: int, maximum: int | None = None) -> tuple[Entry, ...]:
-        """Entries from ``index`` on; it must not be within the snapshot."""
-        start = index - self.snapshot.index - 1
-        assert start >= 0
-        return tuple(self._entries[start : None if maximum is None else start + maximum])
+    def indices_of_term(self, term: int) -> list[int]:
+        indices = range(self.snapshot.index, self.last_index + 1)
+        return [index for index in indices if self.term_at(index) == term]
 
-    def append(self, entries: Sequence[Entry]) -> None:
-        """Add entries at the end."""
-        for entry in entries:
-            assert entry.index == self.last_index + 1
-            self._entries.append(entry)
-            if isinstance(entry.command, ChangeVoters):
-                self._configured.append((entry.index, entry.command.configuration))
+    def after(self, index: int) -> tuple[Entry, ...]:
+        assert index >= self.snapshot.index
+        return self.entries[index - self.snapshot.index :]
 
-    def truncate(self, index: int) -> None:
-        """Remove ``index`` and all after it, and go back to the configuration before."""
-        del self._entries[index - self.snapshot.index - 1 :]
-        while self._configured[-1][0] >= index:
-            self._configured.pop()
-
-    def first_of_term(self, index: int) -> int:
-        """The first index of the term that the entry at ``index`` has."""
-        term = self.term_at(index)
-        while index > self.snapshot.index + 1 and self.term_at(index - 1) == term:
-            index -= 1
-        return index
-
-    def last_of_term(self, term: int) -> int | None:
-        """The last index of ``term``."""
-        for entry in reversed(self._entries):
-            if entry.term == term:
-                return entry.index
-            if entry.term < term:
-                break
-        return self.snapshot.index if self.snapshot.term == term else None
+    def write(self, entries: tuple[Entry, ...]) -> None:
+        """Add entries. They replace the entry at their first index and all after it."""
+        kept = entries[0].index - self.snapshot.index - 1
+        assert 0 <= kept <= len(self.entries)
+        self._set(self.snapshot, self.entries[:kept] + entries)
 
     def compact(self, index: int, state: ClusterState) -> None:
         """Replace the entries up to ``index`` by the state after it."""
         term = self.term_at(index)
         assert term is not None
-        configuration = [each for at, each in self._configured if at <= index][-1]
-        rest = self.since(index + 1)
-        self.snapshot = Snapshot(index=index, term=term, configuration=configuration, state=state)
-        self._entries = list(rest)
-        self._find_configurations()
+        self.install(Snapshot(index, term, self._configuration_at(index)[1], state))
 
     def install(self, snapshot: Snapshot) -> None:
         """Install a snapshot. Later entries stay if it matches the log (section 7)."""
-        agrees = self.term_at(snapshot.index) == snapshot.term
-        self._entries = list(self.since(snapshot.index + 1)) if agrees else []
-        self.snapshot = snapshot
-        self._find_configurations()
-
-    def check(self) -> None:
-        """Assert the invariants."""
-        terms = [self.snapshot.term, *(entry.term for entry in self._entries)]
-        assert terms == sorted(terms)
-        for index, entry in enumerate(self._entries, self.snapshot.index + 1):
-            assert entry.index == index
-
-    def _find_configurations(self) -> None:
-        self._configured = [(self.snapshot.index, self.snapshot.configuration)]
-        for entry in self._entries:
-            if isinstance(entry.command, ChangeVoters):
-                self._configured.append((entry.index, entry.command.configuration))
+        matches = self.term_at(snapshot.index) == snapshot.term
+        self._set(snapshot, self.after(snapshot.index) if matches else ())
 
 
-MAX_ENTRIES = 64
-"""Per message."""
+def is_consecutive(index: int, term: int, entries: tuple[Entry, ...]) -> bool:
+    """Whether ``entries`` can follow the entry ``index`` of ``term`` in a log."""
+    for entry in entries:
+        if entry.index != index + 1 or entry.term < term:
+            return False
+        index, term = entry.index, entry.term
+    return True
 
 
-class FollowerProgress(Struct, kw_only=True):
+class FollowerProgress(Struct):
     """One follower's nextIndex and matchIndex, and the time of its last reply."""
 
     next: int
+    heard_at: float
     match: int = 0
     round: int = 0
     """The last broadcast that it answered."""
-    heard_at: float
 
 
-class Followers(Struct, kw_only=True):
-    """The leader's replication state for one term.
+class Leadership:
+    """The leader's replication state for one term. It starts with the term's first entry."""
 
-    Invariants: ``match < next`` for every follower; rounds only grow; there is a `FollowerProgress`
-    for each other member of the configuration and for nobody else.
-    """
+    def __init__(self, me: MemberId, term: int, log: Log, contact_at: float, now: float) -> None:
+        self.me = me
+        self.log = log
+        self._term = term
+        self.start = log.last_index + 1
+        """Index of the term's first entry. Until it commits, ``commit`` may be stale (5.4.2)."""
+        self.contact_at = contact_at
+        """The last time that a voter of the electing quorum heard from an earlier leader."""
+        self.quorum_timer_start = now
+        """The quorum timeout starts no earlier than this."""
+        self.heartbeat_at = now
+        self.round = 0
+        """Number of the last broadcast."""
+        self.progress: dict[MemberId, FollowerProgress] = {}
+        """Of each other member of the configuration."""
+        self.successor: MemberId | None = None
+        self.transfer_until = now
 
-    me: MemberId
-    term: int
-    start: int
-    """Index of the leader's first entry. The commit index may be stale until it commits (5.4.2)."""
-    contact_at: float
-    """The last time that a voter of the electing quorum heard from an earlier leader."""
-    quorum_timer_start: float
-    """The quorum timeout starts no earlier than this."""
-    heartbeat_at: float = 0.0
-    """When the next heartbeat is due."""
-    round: int = 0
-    progress: dict[MemberId, FollowerProgress] = {}
-    successor: MemberId | None = None
-    succeeds_by: float = 0.0
-
-    def follow(self, configuration: Configuration, last_index: int, now: float) -> None:
-        """Keep track of the members of ``configuration``."""
-        others = {voter.member for voter in configuration.everyone} - {self.me}
+    def append(self, command: Command, now: float) -> int:
+        """Add an entry to the log; returns its index."""
+        index = self.log.last_index + 1
+        self.log.write((Entry(index, self._term, command),))
+        others = self._others()
         for member in self.progress.keys() - others:
             del self.progress[member]
         for member in sorted(others - self.progress.keys()):
-            self.progress[member] = FollowerProgress(next=last_index + 1, heard_at=now)
+            self.progress[member] = FollowerProgress(next=index, heard_at=now)
+        return index
 
-    def message_for(self, member: MemberId, log: Log, commit: int) -> Append | InstallSnapshot:
+    def message_for(self, member: MemberId, commit: int) -> Append | InstallSnapshot:
         """The entries or the snapshot that a follower needs; a heartbeat if it is up to date."""
         previous = self.progress[member].next - 1
-        previous_term = log.term_at(previous)
+        previous_term = self.log.term_at(previous)
         if previous_term is None:
-            return InstallSnapshot(term=self.term, snapshot=log.snapshot, round=self.round)
-        return Append(
-            term=self.term,
-            prev_index=previous,
-            prev_term=previous_term,
-            entries=log.since(previous + 1, MAX_ENTRIES),
-            commit=commit,
-            round=self.round,
-        )
+            return InstallSnapshot(self._term, self.log.snapshot, self.round)
+        entries = self.log.after(previous)[:_MAX_ENTRIES]
+        return Append(self._term, previous, previous_term, entries, commit, self.round)
 
-    def handle_reply(self, sender: MemberId, reply: AppendReply, log: Log, now: float) -> bool:
-        """Record a reply of this term; returns whether the follower needs more entries."""
+    def handle_reply(self, sender: MemberId, reply: AppendReply, now: float) -> bool:
+        """Record a reply of this term; returns whether to send more entries now."""
         progress = self.progress[sender]
         progress.heard_at = now
         progress.round = max(progress.round, min(reply.round, self.round))
         if reply.success:
-            progress.match = max(progress.match, min(reply.match, log.last_index))
-            progress.next = max(progress.next, progress.match + 1)
-            return progress.match < log.last_index
-        hint = reply.conflict_index
-        if reply.conflict_term and (last := log.last_of_term(reply.conflict_term)) is not None:
-            hint = last + 1
+            progress.match = max(progress.match, min(reply.index, self.log.last_index))
+            before, progress.next = progress.next, max(progress.next, progress.match + 1)
+            return before < progress.next <= self.log.last_index
+        own = self.log.indices_of_term(reply.conflict_term) if reply.conflict_term else []
+        hint = own[-1] + 1 if own else reply.index
         progress.next = max(progress.match + 1, min(hint, progress.next))
         return True
 
-    def committed(self, log: Log, commit: int) -> int:
-        """The highest index of this term that a majority stores, or ``commit`` (5.3, 5.4.2)."""
-        stored = sorted(
-            (self._match(voter.member, log) for voter in log.configuration.voters), reverse=True
-        )
-        if not stored:
-            return commit
-        index = stored[log.configuration.quorum() - 1]
-        return index if index > commit and log.term_at(index) == self.term else commit
+    def is_up_to_date(self, member: MemberId) -> bool:
+        return self.progress[member].match == self.log.last_index
 
-    def confirmed_round(self, configuration: Configuration) -> int:
+    def committed(self) -> int:
+        """The highest index that a majority stores if it is of this term, else 0 (5.3, 5.4.2)."""
+        index = self._of_majority(self.log.last_index, lambda each: each.match)
+        return index if self.log.term_at(index) == self._term else 0
+
+    def read_round(self) -> int:
+        """The broadcast that confirms a read which starts now (thesis, 6.4).
+
+        When `confirmed_round` reaches it, there was no other leader at this call. All reads share
+        the next heartbeat. A single voter needs none.
+        """
+        return self.round + bool(self.progress)
+
+    def confirmed_round(self) -> int:
         """The last broadcast that a majority has answered."""
-        rounds = sorted((self._round(voter.member) for voter in configuration.voters), reverse=True)
-        return rounds[configuration.quorum() - 1] if rounds else 0
+        return self._of_majority(self.round, lambda each: each.round)
 
-    def majority_heard_at(self, configuration: Configuration, now: float) -> float:
-        """The last time at which a quorum had replied."""
-        times = sorted(self._heard_at(voter.member, now) for voter in configuration.voters)
-        latest = times[-configuration.quorum()] if times else now
-        return max(latest, self.quorum_timer_start)
+    def majority_heard_at(self, now: float) -> float:
+        return max(self._of_majority(now, lambda each: each.heard_at), self.quorum_timer_start)
 
-    def check(self, log: Log) -> None:
+    def check(self) -> None:
         """Assert the invariants."""
-        others = {voter.member for voter in log.configuration.everyone} - {self.me}
-        assert self.progress.keys() == others
+        assert self.progress.keys() == self._others()
         for progress in self.progress.values():
             assert progress.match < progress.next
             assert progress.round <= self.round
 
-    def _match(self, member: MemberId, log: Log) -> int:
-        return log.last_index if member == self.me else self.progress[member].match
+    def _others(self) -> set[MemberId]:
+        configuration = self.log.configuration
+        return {each.member for each in configuration.voters + configuration.learners} - {self.me}
 
-    def _round(self, member: MemberId) -> int:
-        return self.round if member == self.me else self.progress[member].round
-
-    def _heard_at(self, member: MemberId, now: float) -> float:
-        return now if member == self.me else self.progress[member].heard_at
-
-
-MAX_SETTINGS = 256
-MAX_SETTINGS_BYTES = 256 << 10
-"""Encoded size of all settings. The state must fit into one message (`messages.MAX_FRAME`)."""
+    def _of_majority(self, own: N, value: Callable[[FollowerProgress], N]) -> N:
+        """The highest value that a majority of the voters has reached."""
+        values = [
+            own if voter.member == self.me else value(self.progress[voter.member])
+            for voter in self.log.configuration.voters
+        ]
+        return sorted(values, reverse=True)[len(values) // 2]
 
 
 def applied(state: ClusterState, command: Command) -> ClusterState:
     """The state after ``command``. It is deterministic."""
     match command:
-        case Noop() | ChangeVoters():
-            return state
-        case GrantLease():
-            record = state.lease(command.lease)
-            if record.epoch != command.expected:
-                return state
+        case GrantLease(lease, holder, expected) if state.lease(lease).epoch == expected:
             epoch = state.epoch + 1
-            granted = LeaseRecord(name=command.lease, holder=command.holder, epoch=epoch)
-            return replace(_with_lease(state, granted), epoch=epoch)
-        case RevokeLease():
-            record = state.lease(command.lease)
-            if record.epoch != command.expected:
-                return state
-            return _with_lease(state, replace(record, holder=None))
-        case SetSetting():
-            return _with_setting(state, command)
-        case _:
-            assert_never(command)
+            return replace(_with_lease(state, LeaseRecord(lease, holder, epoch)), epoch=epoch)
+        case RevokeLease(lease, expected) if state.lease(lease).epoch == expected:
+            return _with_lease(state, LeaseRecord(lease, None, expected))
+        case SetSetting(key, value):
+            settings = {
+                name: text for name, text in (state.settings | {key: value}).items() if text
+            }
+            size = len(msgspec.msgpack.encode(settings))
+            if not value or (len(settings) <= MAX_SETTINGS and size <= MAX_SETTINGS_BYTES):
+                return replace(state, settings=settings)
+    return state
 
 
 def _with_lease(state: ClusterState, record: LeaseRecord) -> ClusterState:
     others = [each for each in state.leases if each.name != record.name]
     return replace(state, leases=tuple(sorted([*others, record], key=lambda each: each.name)))
-
-
-def _with_setting(state: ClusterState, command: SetSetting) -> ClusterState:
-    settings = {each.key: each.value for each in state.settings}
-    settings[command.key] = command.value
-    if not command.value:
-        del settings[command.key]
-    new = tuple(ClusterSetting(key=key, value=value) for key, value in sorted(settings.items()))
-    size = sum(len(render(each)) for each in new)
-    if command.value and (len(new) > MAX_SETTINGS or size > MAX_SETTINGS_BYTES):
-        return state
-    return replace(state, settings=new)

@@ -7,8 +7,8 @@ a message.
 from __future__ import annotations
 
 import functools
-from collections.abc import Iterable
-from typing import Annotated, Any, NewType, cast
+from random import Random
+from typing import Annotated, Any, Literal, NewType, cast
 
 import msgspec
 from msgspec import Meta
@@ -17,6 +17,11 @@ from eagle_node.common.errors import Malformed
 from eagle_node.common.net import Address
 from eagle_node.common.values import NodeId
 
+PROTOCOL = 4
+"""Changes when an older node could not read what a newer one sends."""
+HEADER = 4
+MAX_FRAME = 1 << 20
+"""Bytes that a frame may have; a full snapshot has less."""
 MAX_TEXT = 1024
 Count = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
 Seconds = Annotated[float, Meta(ge=0, le=1e9)]
@@ -38,21 +43,27 @@ class Tagged(Record, frozen=True, tag=True):
     """A variant of a union. Its class name is encoded first."""
 
 
+def new_member(node: NodeId, rng: Random) -> MemberId:
+    return MemberId(f"{node}-{rng.getrandbits(32):08x}")
+
+
 def node_of(member: MemberId) -> NodeId:
-    """The node id in a member id."""
     return NodeId(member.rpartition("-")[0])
 
 
 class Voter(Record, frozen=True):
-    """A raft member and its address."""
+    """A raft member and the address of its raft port."""
 
     member: MemberName
     host: Text
     port: Count
 
     @property
+    def node(self) -> NodeId:
+        return node_of(self.member)
+
+    @property
     def address(self) -> Address:
-        """Host and raft port."""
         return Address(self.host, self.port)
 
 
@@ -64,25 +75,11 @@ class Configuration(Record, frozen=True):
 
     @property
     def voting(self) -> frozenset[MemberId]:
-        """Ids of the voters."""
         return frozenset(voter.member for voter in self.voters)
 
-    @property
-    def everyone(self) -> tuple[Voter, ...]:
-        """Voters, then learners."""
-        return (*self.voters, *self.learners)
-
-    def has(self, member: MemberId) -> bool:
-        """Whether ``member`` is a voter or a learner."""
-        return any(each.member == member for each in self.everyone)
-
-    def quorum(self) -> int:
-        """How many voters are a majority."""
-        return len(self.voters) // 2 + 1
-
-    def is_majority(self, members: Iterable[MemberId]) -> bool:
-        """Whether ``members`` hold a majority of the votes."""
-        return bool(self.voters) and len(self.voting & set(members)) >= self.quorum()
+    def find(self, member: MemberId | None) -> Voter | None:
+        """The voter or learner with this id."""
+        return next((each for each in self.voters + self.learners if each.member == member), None)
 
 
 class Noop(Tagged, frozen=True):
@@ -121,8 +118,6 @@ Command = Noop | ChangeVoters | GrantLease | RevokeLease | SetSetting
 
 
 class Entry(Record, frozen=True):
-    """One position of the log."""
-
     index: Count
     term: Count
     command: Command
@@ -136,20 +131,12 @@ class LeaseRecord(Record, frozen=True):
     epoch: Count
 
 
-class ClusterSetting(Record, frozen=True):
-    """A cluster setting."""
-
-    key: Text
-    value: Text
-
-
 class ClusterState(Record, frozen=True):
     """The state of the replicated state machine."""
 
     leases: tuple[LeaseRecord, ...] = ()
     """By name, each name once."""
-    settings: tuple[ClusterSetting, ...] = ()
-    """By key, each key once."""
+    settings: dict[Text, Text] = {}
     epoch: Count = 0
     """The highest epoch of any lease so far."""
 
@@ -157,10 +144,6 @@ class ClusterState(Record, frozen=True):
         """The record of a lease; an empty record if it was never granted."""
         empty = LeaseRecord(name=name, holder=None, epoch=0)
         return next((each for each in self.leases if each.name == name), empty)
-
-    def setting(self, key: str) -> str:
-        """A setting's value; empty when it is not set."""
-        return next((each.value for each in self.settings if each.key == key), "")
 
 
 class Snapshot(Record, frozen=True):
@@ -170,15 +153,6 @@ class Snapshot(Record, frozen=True):
     term: Count = 0
     configuration: Configuration = Configuration()
     state: ClusterState = ClusterState()
-
-
-class PersistentState(Record, frozen=True):
-    """A member's persistent state (Raft, figure 2) and its snapshot."""
-
-    term: Count = 0
-    vote: MemberName | None = None
-    snapshot: Snapshot = Snapshot()
-    entries: tuple[Entry, ...] = ()
 
 
 class ClusterId(Record, frozen=True):
@@ -195,19 +169,21 @@ class ClusterId(Record, frozen=True):
     """The bit length of the commit index. It only grows, and changes rarely."""
 
     def outranks(self, other: ClusterId) -> bool:
-        """Whether this cluster survives a merge with ``other``. This is a strict order."""
-        if self.cluster == other.cluster:
-            return False
+        """Whether this cluster survives a merge with another one."""
         mine = (-self.rank, self.created_ms, self.cluster)
         return mine < (-other.rank, other.created_ms, other.cluster)
 
 
-class Identity(Record, frozen=True):
-    """A node's member id and its cluster."""
+class PersistentState(Record, frozen=True):
+    """What a node keeps on disk (Raft, figure 2). It is small, so it is written as a whole."""
 
     member: MemberName
     cluster_id: ClusterId | None = None
     """None if the node has no log."""
+    term: Count = 0
+    vote: MemberName | None = None
+    snapshot: Snapshot = Snapshot()
+    entries: tuple[Entry, ...] = ()
 
 
 class RequestVote(Tagged, frozen=True):
@@ -223,14 +199,11 @@ class RequestVote(Tagged, frozen=True):
 
 
 class VoteReply(Tagged, frozen=True):
-    """The answer to `RequestVote`."""
-
     term: Count
     granted: bool
     pre: bool
     silence_s: Seconds
-    """Seconds since the voter last heard from a leader, or started. It bounds that leader's
-    leases."""
+    """Since the voter last heard from a leader, or started. It bounds that leader's leases."""
 
 
 class Append(Tagged, frozen=True):
@@ -249,14 +222,13 @@ class AppendReply(Tagged, frozen=True):
     """The answer to `Append` and `InstallSnapshot`."""
 
     term: Count
-    success: bool
-    match: Count
-    """On success, the last index at which the logs match."""
-    conflict_index: Count
-    """On failure, the first index of the conflicting term, or the index after the log (5.3)."""
-    conflict_term: Count
-    """The conflicting term; 0 if the log is too short."""
     round: Count
+    success: bool
+    index: Count
+    """On success, the last index at which the logs match. On failure, the first index of the
+    conflicting term, or the index after the log (5.3)."""
+    conflict_term: Count = 0
+    """0 if the log is too short."""
 
 
 class InstallSnapshot(Tagged, frozen=True):
@@ -293,17 +265,8 @@ class ClusterView(Tagged, frozen=True):
     term: Count
     version: Count
     """Index of the last entry that is in it."""
-    voters: tuple[Voter, ...]
-    learners: tuple[Voter, ...]
-    leases: tuple[LeaseRecord, ...]
-    settings: tuple[ClusterSetting, ...]
-
-
-class LeaseEpoch(Record, frozen=True):
-    """A lease and its fencing epoch."""
-
-    lease: Text
-    epoch: Count
+    configuration: Configuration
+    state: ClusterState
 
 
 class Heartbeat(Tagged, frozen=True):
@@ -329,7 +292,8 @@ class HeartbeatReply(Tagged, frozen=True):
 
     session: Count
     sequence: Count
-    leases: tuple[LeaseEpoch, ...]
+    epochs: dict[Text, Count]
+    """By lease."""
     lease_s: Seconds
     view: ClusterView | None
     """None if the node's view is current."""
@@ -348,7 +312,6 @@ class NotLeader(Tagged, frozen=True):
     cluster_id: ClusterId | None
     leader: Voter | None
     """None when it knows of no leader that is alive."""
-    me: Voter
 
 
 class Request(Tagged, frozen=True):
@@ -364,10 +327,11 @@ class Response(Tagged, frozen=True):
     """The outcome of a `Request`."""
 
     number: Count
-    status: Text
-    """``done``; ``refused``: not carried out, and it will not be; ``full``: there is no room for
-    the setting; ``unknown``: perhaps done."""
-    view: ClusterView | None
+    status: Literal["done", "refused", "full", "unknown"]
+    """``refused``: not carried out, and it will not be; ``full``: there is no room for the
+    setting; ``unknown``: perhaps done."""
+    view: ClusterView | None = None
+    """Set if the request is done."""
 
 
 Message = (
@@ -391,16 +355,9 @@ class Hello(Record, frozen=True):
     node: NodeName
 
 
-PROTOCOL = 3
-"""Changes when an older node could not read what a newer one sends."""
-MAX_FRAME = 1 << 20
-"""Bytes that a frame may have; a full snapshot has less."""
-HEADER = 4
-
-
 def frame(message: Message | Hello) -> bytes:
     """``message`` with its length before it."""
-    body = render(message)
+    body = msgspec.msgpack.encode(message)
     if len(body) > MAX_FRAME:
         raise Malformed(f"a {type(message).__name__} of {len(body)} bytes is too long to send")
     return len(body).to_bytes(HEADER) + body
@@ -415,17 +372,11 @@ def frame_length(header: bytes) -> int:
 
 
 def parse_message(body: bytes) -> Message:
-    """The message that a frame holds."""
     return cast(Message, parse(body, Message))
 
 
-def render(value: Record) -> bytes:
-    """Encode a struct for `parse`."""
-    return msgspec.msgpack.encode(value)
-
-
 def parse(body: bytes, kind: Any) -> Any:
-    """A struct of the given type, or one of a union of them."""
+    """A struct of the given type, or one of a union of them; raises `Malformed`."""
     try:
         return _decoder(kind).decode(body)
     except (msgspec.DecodeError, RecursionError) as error:

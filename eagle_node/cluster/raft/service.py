@@ -12,50 +12,36 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
-from typing import Self, assert_never
 
-from eagle_node.cluster.lease_store import (
-    Candidate,
-    LeaseStatus,
-    LeaseStore,
-    RoleCounts,
-    uptime,
-)
+from eagle_node.cluster.lease_store import Candidate, LeaseStatus, LeaseStore, uptime
 from eagle_node.cluster.raft.connections import RaftConnections
 from eagle_node.cluster.raft.events import (
     Effect,
     Event,
     LogMessage,
     MembersChanged,
-    PeerLost,
-    Received,
     SendMessage,
     StopRequested,
     Ticked,
 )
-from eagle_node.cluster.raft.log import MAX_SETTINGS, MAX_SETTINGS_BYTES, Persist
+from eagle_node.cluster.raft.log import MAX_SETTINGS, MAX_SETTINGS_BYTES
 from eagle_node.cluster.raft.messages import (
     ClusterView,
-    Identity,
-    MemberId,
-    Message,
     PersistentState,
     Request,
     Response,
-    Snapshot,
-    node_of,
+    new_member,
 )
 from eagle_node.cluster.raft.node import RaftNode
 from eagle_node.cluster.raft.storage import RaftStorage
 from eagle_node.cluster.raft.timing import RaftTiming
 from eagle_node.common.errors import Finding, NoSpace, StartError, Unavailable, UsageError, warning
 from eagle_node.common.net import Address
-from eagle_node.common.tasks import Clock, TaskSet
 from eagle_node.common.values import NodeId
 from eagle_node.security.certificates import NodeIdentity
 
 log = logging.getLogger(__name__)
-
+_TIMING = RaftTiming()
 _DISK_RETRY_S = 1.0
 """Interval of the checks whether the disk can be written again."""
 _FAILURES_WITHIN_S = 60.0
@@ -66,84 +52,65 @@ _RETRY_S = 0.1
 
 
 class RaftLeases(LeaseStore):
-    """Leases and settings in the built-in raft.
+    """Leases and settings in the built-in raft. ``listener`` is closed on exit.
 
-    ``members`` includes this node. It is called for each event, and must return the same object
-    until the members change. ``listener`` is closed on exit.
+    Entering raises `StartError` if the log is from a newer version.
     """
 
     def __init__(
         self,
-        *,
         node_id: NodeId,
+        members: Callable[[], tuple[Candidate, ...]],
+        *,
         cluster: str,
         listener: socket.socket,
         address: Address,
-        path: Path | None,
-        members: Callable[[], tuple[Candidate, ...]],
+        path: Path,
         trust: NodeIdentity | None = None,
-        timing: RaftTiming | None = None,
-        wanted: RoleCounts | None = None,
-        clock: Clock = uptime,
     ) -> None:
-        super().__init__(clock)
-        self._node_id = node_id
+        super().__init__(node_id, members)
         self._address = address
-        self._members = members
-        self._timing = timing or RaftTiming()
-        self._wanted = wanted or RoleCounts()
         self._rng = random.SystemRandom()
         self._storage = RaftStorage(path, node_id)
         self._connections = RaftConnections(
-            node_id=node_id,
-            cluster=cluster,
-            listener=listener,
-            host=address.host,
-            trust=trust,
-            clock=clock,
-            received=self._on_message,
-            lost=lambda node: self._put(PeerLost(node=node)),
+            node_id, cluster, listener, address.host, trust, self._put
         )
         self._node: RaftNode | None = None
+        """None after a failure, until it is restored from disk."""
         self._inbox: deque[Event] = deque()
         self._idle = asyncio.Event()
         """Set while events can be handled: the node runs and does not wait for the disk."""
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due = 0.0
-        self._status_inputs: object = None
+        self._published: object = None
         """The inputs of the last `LeaseStatus`."""
-        self._asked: dict[int, asyncio.Future[Response]] = {}
+        self._responses: dict[int, asyncio.Future[Response]] = {}
         self._numbers = itertools.count(self._rng.getrandbits(40))
         """The start is random, so that responses to an earlier process match no request."""
-        self._known: tuple[Candidate, ...] = ()
-        self._tasks = TaskSet()
-        self._stack = AsyncExitStack()
+        self._known_members: tuple[Candidate, ...] = ()
         self._failures: list[float] = []
         """The times of recent unexpected exceptions."""
 
-    async def __aenter__(self) -> Self:
-        async with AsyncExitStack() as stack:
-            await stack.enter_async_context(self._storage)
-            self._node = await self._restored()
-            await stack.enter_async_context(self._connections)
-            await stack.enter_async_context(self._tasks)
-            stack.callback(self._pause)
-            self._resume()
-            self._stack = stack.pop_all()
-        return self
+    async def _start(self, stack: AsyncExitStack) -> None:
+        stack.push_async_callback(self._storage.aclose)
+        await self._storage.open()
+        await self._restore()
+        await stack.enter_async_context(self._connections)
+        await stack.enter_async_context(self._tasks)
+        stack.push_async_callback(self._stop)
+        self._resume()
 
-    async def __aexit__(self, *_: object) -> None:
-        """Release the leases, transfer leadership, and stop."""
+    async def _stop(self) -> None:
+        """Release the leases and transfer leadership."""
         try:
             if self._node is not None:
                 self._put(StopRequested())
-                async with asyncio.timeout(1.0):
-                    await self._idle.wait()
+                await asyncio.wait_for(self._idle.wait(), 1.0)
         except TimeoutError:
             log.debug("the other nodes did not hear that this node stops")
         finally:
-            await self._stack.aclose()
-            for future in self._asked.values():
+            self._pause()
+            for future in self._responses.values():
                 future.cancel()
 
     def why_unavailable(self) -> Finding:
@@ -154,50 +121,40 @@ class RaftLeases(LeaseStore):
     # Requests
 
     async def _set(self, key: str, value: str) -> None:
-        answer = await self._ask(key, value)
-        if answer.status == "full":
+        status = (await self._ask(key, value)).status
+        if status == "full":
             raise UsageError(
                 f"there is no room for the setting {key}: a cluster has at most {MAX_SETTINGS}, of "
                 f"together {MAX_SETTINGS_BYTES >> 10} KiB; remove one by setting it to nothing"
             )
-        if answer.status != "done":
+        if status != "done":
             raise Unavailable(f"no answer from the leader: {key} may be set or not; ask again")
 
     async def current(self) -> ClusterView:
         """A linearizable read: the view contains every write that finished before the call."""
-        answer = await self._ask("", "")
-        if answer.view is None:
+        if (view := (await self._ask("", "")).view) is None:
             raise Unavailable("no answer from the leader; ask again")
-        return answer.view
-
-    # Event handling
+        return view
 
     async def _ask(self, key: str, value: str) -> Response:
-        deadline = self._clock() + _REQUEST_TIMEOUT_S
-        while True:
+        """Send a request, and again while it is refused."""
+        deadline = uptime() + _REQUEST_TIMEOUT_S
+        while uptime() < deadline:
             number = next(self._numbers)
-            future: asyncio.Future[Response] = asyncio.get_running_loop().create_future()
-            self._asked[number] = future
-            self._put(Request(number=number, key=key, value=value))
+            self._responses[number] = future = asyncio.get_running_loop().create_future()
+            self._put(Request(number, key, value))
             try:
-                async with asyncio.timeout(deadline - self._clock()):
-                    answer = await future
+                response: Response = await asyncio.wait_for(future, deadline - uptime())
             except TimeoutError:
-                return Response(number=number, status="unknown", view=None)
+                return Response(number, "unknown")
             finally:
-                self._asked.pop(number, None)
-            if answer.status != "refused" and (key or answer.view is not None):
-                return answer
-            if self._clock() + _RETRY_S >= deadline:
-                raise Unavailable("the cluster has no leader; nothing was changed")
+                del self._responses[number]
+            if response.status != "refused":
+                return response
             await asyncio.sleep(_RETRY_S)
+        raise Unavailable("the cluster has no leader; nothing was changed")
 
-    def _on_message(self, sender: NodeId, message: Message) -> None:
-        self._put(Received(sender=sender, message=message))
-
-    def _put(self, event: Event) -> None:
-        self._inbox.append(event)
-        self._handle_inbox()
+    # Events
 
     def _pause(self) -> None:
         self._idle.clear()
@@ -206,21 +163,23 @@ class RaftLeases(LeaseStore):
             self._timer = None
 
     def _resume(self) -> None:
+        self._publish_status()
         self._idle.set()
-        self._handle_inbox()
+        self._put()
 
-    def _handle_inbox(self) -> None:
-        """Handle the queued events until one needs the disk, then set the timer."""
+    def _put(self, *events: Event) -> None:
+        """Queue events. Handle the queue until an event needs the disk, then set the timer."""
+        self._inbox += events
         node = self._node
         if node is None or not self._idle.is_set():
             return
-        if (members := self._members()) is not self._known:
-            self._known = members
-            self._inbox.appendleft(MembersChanged(members=members))
+        if (members := self._members()) is not self._known_members:
+            self._known_members = members
+            self._inbox.appendleft(MembersChanged(members))
         while self._inbox:
             try:
-                effects = node.handle(self._inbox.popleft(), self._clock())
-                if Persist in map(type, effects):
+                effects = node.handle(self._inbox.popleft(), uptime())
+                if PersistentState in map(type, effects):
                     self._pause()
                     self._tasks.spawn(self._persist(effects), name="raft write", essential=True)
                     return
@@ -232,16 +191,13 @@ class RaftLeases(LeaseStore):
                 return
             self._publish_status()
         if self._timer is None or node.due != self._timer_due:
-            self._set_timer(node.due)
-
-    def _set_timer(self, due: float) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-        self._timer_due = due
-        self._timer = asyncio.get_running_loop().call_later(due - self._clock(), self._on_timer)
+            if self._timer is not None:
+                self._timer.cancel()
+            self._timer_due = node.due
+            self._timer = asyncio.get_running_loop().call_later(node.due - uptime(), self._on_timer)
 
     def _on_timer(self) -> None:
-        if self._clock() - self._timer_due > self._timing.heartbeat_s:
+        if uptime() - self._timer_due > _TIMING.heartbeat_s:
             # This process was stalled. The event loop reads the sockets before the next timer.
             self._timer = asyncio.get_running_loop().call_later(0, self._tick)
         else:
@@ -255,107 +211,83 @@ class RaftLeases(LeaseStore):
         """Perform effects of which some write to the disk, then resume."""
         try:
             for effect in effects:
-                if isinstance(effect, Persist):
+                if isinstance(effect, PersistentState):
                     await self._storage.persist(effect)
                 else:
                     self._perform(effect)
         except Exception as error:  # noqa: BLE001 - `_recover` logs it
             await self._recover(error)
         else:
-            self._publish_status()
             self._resume()
 
     def _perform(self, effect: Effect) -> None:
-        assert not isinstance(effect, Persist)
         match effect:
-            case SendMessage():
-                self._connections.send(effect.target, effect.address, effect.message)
-            case Response():
-                future = self._asked.get(effect.number)
-                if future is not None and not future.done():
+            case SendMessage(target, address, message):
+                self._connections.send(target, address, message)
+            case Response(number):
+                if (future := self._responses.get(number)) is not None and not future.done():
                     future.set_result(effect)
-            case LogMessage():
-                log.info("%s", effect.text)
-            case _:
-                assert_never(effect)
+            case LogMessage(text):
+                log.info("%s", text)
+
+    def _publish_status(self) -> None:
+        """Publish the node's state. Call it only after all effects of an event are performed."""
+        assert self._node is not None
+        client = self._node.client
+        self._held = client.held(uptime())
+        view, leader, held = client.view, client.leader, self._held_epochs()
+        if self._published == (view, leader, held):
+            return
+        self._published = (view, leader, held)
+        status = LeaseStatus(
+            is_available=leader is not None,
+            leases=view.state.leases if view else (),
+            settings=view.state.settings if view else {},
+            held=held,
+            leader=leader.node if leader else None,
+            term=view.term if view else 0,
+            voters=tuple(each.node for each in view.configuration.voters) if view else (),
+        )
+        self._publish(status)
+
+    # Failures
 
     async def _recover(self, error: Exception) -> None:
         """Stop the node, and restore it from disk once the disk can be written.
 
         State that was not persisted is lost. A log that causes repeated failures is set aside.
         """
-        if isinstance(error, NoSpace | Unavailable):
+        self._failures = [at for at in self._failures if at > uptime() - _FAILURES_WITHIN_S]
+        if isinstance(error, Unavailable):
             log.error("%s; this node does not vote, lead or hold leases until then", error)
         else:
             log.error("consensus failed; it starts again", exc_info=error)
-        self._node, self.last_error = None, str(error) or type(error).__name__
-        now = self._clock()
-        self._failures = [each for each in self._failures if each > now - _FAILURES_WITHIN_S]
-        if not isinstance(error, Unavailable):
-            self._failures.append(now)
-        for number, future in list(self._asked.items()):
-            if not future.done():
-                future.set_result(Response(number=number, status="unknown", view=None))
-        self._publish_status()
+            self._failures.append(uptime())
+        self._node, self._held = None, {}
+        self._publish(LeaseStatus(last_error=str(error) or type(error).__name__))
+        for number in self._responses:
+            self._perform(Response(number, "unknown"))
         while True:
             await asyncio.sleep(_DISK_RETRY_S)
             self._inbox.clear()
             try:
                 if len(self._failures) >= _MAX_FAILURES:
-                    await self._storage.reopen(aside=f"the log makes this node fail: {error}")
+                    await self._storage.set_aside(f"the log makes this node fail: {error}")
                     self._failures.clear()
-                elif not isinstance(error, NoSpace):
-                    await self._storage.reopen()
+                if not isinstance(error, NoSpace):
+                    await self._storage.open()
                 await self._storage.probe()
-                self._node = await self._restored()
+                await self._restore()
+                break
             except (Unavailable, StartError) as failure:
-                self.last_error = str(failure)
-                continue
-            break
-        self._known, self.last_error = (), ""
+                self._publish(LeaseStatus(last_error=str(failure)))
         log.info("the disk works again: this node votes")
         self._resume()
 
-    async def _restored(self) -> RaftNode:
-        stored = await self._storage.load()
-        if stored is None:
-            member = MemberId(f"{self._node_id}-{self._rng.getrandbits(32):08x}")
-            identity, durable = Identity(member=member), PersistentState()
-            await self._storage.persist(Persist(identity=identity, snapshot=Snapshot()))
-        else:
-            identity, durable = stored.identity, stored.durable
-        return RaftNode(
-            identity=identity,
-            durable=durable,
-            address=self._address,
-            created_ms=max(0, time.time_ns() // 1_000_000),
-            timing=self._timing,
-            wanted=self._wanted,
-            rng=self._rng,
-            now=self._clock(),
+    async def _restore(self) -> None:
+        stored = await self._storage.load() or PersistentState(new_member(self._node_id, self._rng))
+        created_ms = max(0, time.time_ns() // 1_000_000)
+        self._node = RaftNode(
+            stored, self._address, _TIMING, self._rng, created_ms=created_ms, now=uptime()
         )
-
-    def _status(self) -> LeaseStatus:
-        node = self._node
-        view = node.view if node is not None else None
-        leader = node.leader if node is not None else None
-        return LeaseStatus(
-            is_available=leader is not None,
-            cluster_id=view.cluster_id if view is not None else None,
-            leader=node_of(leader.member) if leader is not None else None,
-            term=view.term if view is not None else 0,
-            voters=tuple(node_of(each.member) for each in view.voters) if view else (),
-            leases=view.leases if view is not None else (),
-            settings={each.key: each.value for each in view.settings} if view else {},
-            held={name: each.epoch for name, each in self._held.items()},
-        )
-
-    def _publish_status(self) -> None:
-        """Publish the node's state. Call it only after all effects of an event are performed."""
-        node = self._node
-        self._held = node.held(self._clock()) if node is not None else {}
-        epochs = [(each.lease, each.epoch) for each in self._held.values()]
-        observed = node and (node.view, node.leader, epochs)
-        if observed != self._status_inputs or node is None:
-            self._status_inputs = observed
-            super()._publish_status()
+        self._known_members, self._published = (), None

@@ -5,7 +5,7 @@ A lease never has two valid holders:
 - A holder counts from when it *sent* a heartbeat. The leader replies after a quorum has answered a
   later broadcast. So every later quorum has a voter that heard from this leader after the heartbeat
   was sent.
-- A new leader learns that last contact from the votes (`Followers.contact_at`). It moves no lease
+- A new leader learns that last contact from the votes (`Leadership.contact_at`). It moves no lease
   until ``lease_s`` after it. Within one term the leader counts from its last reply to the holder.
 - A stopping node ignores further replies, so its leases are free at once. Its last heartbeat may
   arrive late, when the node's next process holds the lease. So it counts only if no other process
@@ -16,6 +16,9 @@ A lease never has two valid holders:
 from __future__ import annotations
 
 from msgspec import Struct
+
+_MAX_FULL_RATE_MEMBERS = 50
+"""Above this size the heartbeat interval grows. 50 heartbeats/s cost the leader 1 % of a core."""
 
 
 class RaftTiming(Struct, frozen=True, kw_only=True):
@@ -63,16 +66,6 @@ class RaftTiming(Struct, frozen=True, kw_only=True):
         assert self.election_max_s < self.lease_s
         assert self.renew_s < self.lease_s * (1 - self.drift) / 2
 
-    @property
-    def held_s(self) -> float:
-        """Validity of a lease from the sending of its renewal, by the holder's clock."""
-        return self.lease_s * (1 - self.drift)
-
-
-MAX_FULL_RATE_MEMBERS = 50
-"""Above this size the heartbeat interval grows. 50 heartbeats/s cost the leader 1 % of a core."""
-
-
-def idle_heartbeat_s(timing: RaftTiming, members: int) -> float:
-    """The heartbeat interval of nodes without a lease."""
-    return timing.idle_heartbeat_s * max(1.0, members / MAX_FULL_RATE_MEMBERS)
+    def idle_interval_s(self, members: int) -> float:
+        """The heartbeat interval of nodes without a lease, in a cluster of this size."""
+        return self.idle_heartbeat_s * max(1.0, members / _MAX_FULL_RATE_MEMBERS)
