@@ -134,7 +134,7 @@ async def _raft_responder(members: Sequence[Member]) -> asyncio.Server:
                 body = await reader.readexactly(length)
             match raft.parse_message(body):
                 case raft.LeaderProbe(cluster_id, leader):
-                    redirect = raft.frame(raft.NotLeader(cluster_id, leader, leader))
+                    redirect = raft.frame(raft.NotLeader(cluster_id, leader))
                 case raft.Heartbeat():
                     writer.write(redirect)
 

@@ -53,6 +53,8 @@ def _examples(about: Any) -> list[Any]:
             return _filled(about)
         case inspect.VarTupleType() | inspect.FrozenSetType():
             return [[each for each in _examples(about.item_type) if each is not None]]
+        case inspect.DictType():
+            return [{_examples(about.key_type)[0]: _examples(about.value_type)[0]}]
         case inspect.StrType():
             long_enough = [each for each in _TEXTS if len(each) >= (about.min_length or 0)]
             return [next(each for each in long_enough if re.search(about.pattern or "", each))]

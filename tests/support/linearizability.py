@@ -6,29 +6,29 @@ failed states that Lowe added ("Testing for linearizability", 2017).
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(slots=True)
 class Operation:
     """A write of ``wrote`` or a read that gave ``read``; times are of one clock."""
 
     start: float
-    end: float | None
+    end: float | None = None
     """None if the outcome is unknown. Such reads are ignored."""
-    wrote: str | None
-    read: str | None
+    wrote: str | None = None
+    read: str | None = None
 
 
-def is_linearizable(history: Sequence[Operation], *, initial: str = "") -> bool:
+def is_linearizable(history: Iterable[Operation]) -> bool:
     """Whether each operation can have had its effect at one moment between its start and end."""
     operations = sorted(history, key=lambda each: each.start)
     ends = [float("inf") if each.end is None else each.end for each in operations]
     everything = (1 << len(operations)) - 1
     optional = sum(1 << n for n, each in enumerate(operations) if each.end is None)
     tried: set[tuple[int, str]] = set()
-    stack = [(0, initial)]
+    stack = [(0, "")]
     while stack:
         done, value = state = stack.pop()
         if done | optional == everything:

@@ -59,6 +59,11 @@ class Host:
         """IPv6 address, which it has after `Network.add_ipv6`."""
         return f"fd77::{self.address.removeprefix('10.77.').replace('.', ':')}"
 
+    async def ip(self, *commands: str) -> str:
+        """Run ``ip`` with the words of each command; their output."""
+        done = [await run(["ip", "-n", self.namespace, *each.split()]) for each in commands]
+        return "".join(each.stdout for each in done)
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Traffic:

@@ -10,124 +10,93 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
 from eagle_node.cluster.etcd import HELD_S, EtcdLeases
-from eagle_node.cluster.lease_store import Candidate, RoleCounts, uptime
-from eagle_node.common.net import Address
+from eagle_node.cluster.lease_store import uptime
 from eagle_node.common.tasks import background
-from eagle_node.common.values import NodeId
-from eagle_node.config.config import OPTIONS
-from eagle_node.config.values import EtcdOption
+from eagle_node.config.load import load
 from tests.support.certificates import issue
 from tests.support.etcd import etcd
 from tests.support.faults import Fault, link
 from tests.support.waiting import until
-
-WANTED = RoleCounts(counts={"seeder": 2, "tracker": 1, "vip": 1})
-NODES = [
-    Candidate(node_id=NodeId(f"{number:032x}"), address=Address(f"10.0.0.{number}", 0))
-    for number in range(1, 4)
-]
-
-
-def option(url: str) -> EtcdOption:
-    """The parsed value of ``--lease-store URL``."""
-    value = OPTIONS["lease-store"].kind.parse(url)
-    assert isinstance(value, EtcdOption)
-    return value
+from tests.unit.cluster.raft.builders import node
 
 
 @asynccontextmanager
 async def nodes_of(*urls: str) -> AsyncIterator[list[EtcdLeases]]:
     """A node for each ``--lease-store``; no lease ever has two holders."""
+    members, nodes = tuple(map(node, range(len(urls)))), []
     async with AsyncExitStack() as stack:
-        nodes = [
-            await stack.enter_async_context(
-                EtcdLeases(
-                    option(url),
-                    node_id=node.node_id,
-                    cluster="test",
-                    members=lambda: NODES[: len(urls)],
-                    wanted=WANTED,
-                )
-            )
-            for node, url in zip(NODES, urls, strict=False)
-        ]
-        async with background(one_holder(nodes), name="holders") as watching:
+        for member, url in zip(members, urls, strict=True):
+            option = load(
+                {"lease-store": [url], "role": ["auto"]}, file=None, environment={}
+            ).lease_store
+            assert option is not None
+            store = EtcdLeases(member.node_id, lambda: members, cluster="test", option=option)
+            nodes.append(await stack.enter_async_context(store))
+        async with background(assert_one_holder(nodes), name="holders") as watching:
             yield nodes
             assert not watching.done(), watching.exception()
 
 
-async def one_holder(nodes: Sequence[EtcdLeases]) -> None:
-    """Fail once a lease has two holders."""
+async def assert_one_holder(nodes: Sequence[EtcdLeases]) -> None:
     while True:
-        held = [lease for node in nodes for lease in node.held()]
+        held = [lease for each in nodes for lease in each.held()]
         assert len(held) == len(set(held)), held
         await asyncio.sleep(0.01)
 
 
-async def holding(nodes: Sequence[EtcdLeases], count: int = 4) -> None:
-    """Wait until ``nodes`` hold so many leases, all together."""
+async def until_held(nodes: Sequence[EtcdLeases], count: int, *, since: float = -HELD_S) -> None:
+    """Wait until ``nodes`` together hold so many leases that were renewed after ``since``."""
 
-    async def hold() -> bool:
-        return sum(len(node.held()) for node in nodes) == count
+    def held() -> int:
+        return sum(lease.until > since + HELD_S for each in nodes for lease in each.held().values())
 
-    await until(hold, what=f"{count} leases to be held", timeout=60)
+    await until(lambda: held() == count, what=f"{count} leases to be held", timeout=60)
 
 
-async def test_leases_are_granted_and_released(tmp_path: Path) -> None:
-    """No node has two leases of one role. A node that cannot reach etcd loses its leases to the
-    other node. A setting changes their number.
-    """
-    async with etcd(tmp_path) as [server], link(server.port) as way:
-        urls = f"etcd://127.0.0.1:{way.port}", f"etcd://127.0.0.1:{server.port}"
+async def test_a_node_that_cannot_reach_etcd_loses_its_leases_to_another(tmp_path: Path) -> None:
+    async with etcd(tmp_path) as [server], link(server.port) as relay:
+        urls = f"etcd://127.0.0.1:{relay.port}", f"etcd://127.0.0.1:{server.port}"
         async with nodes_of(*urls) as nodes:
-            await holding(nodes)
+            await until_held(nodes, 5)
             assert all(len({"seeder-0", "seeder-1"} & set(each.held())) == 1 for each in nodes)
-            await way.set(Fault.SILENT)
-            await holding(nodes[:1], 0)
-            await holding(nodes[1:], 3)
-            await way.set(Fault.NONE)
-            await holding(nodes)
+            await relay.set(Fault.SILENT)
+            await until_held(nodes[:1], 0)
+            await until_held(nodes[1:], 3)
+            await relay.set(Fault.NONE)
+            await until_held(nodes, 5)
 
 
 async def test_roles_outlive_the_leader_of_etcd(tmp_path: Path) -> None:
     """Each member of three is paused for a while, then one is killed: leases are renewed."""
-
-    async def renewed(nodes: Sequence[EtcdLeases], since: float) -> None:
-        async def are_newer() -> bool:
-            held = [each for node in nodes for each in node.held().values()]
-            return len(held) == 4 and all(each.until > since + HELD_S for each in held)
-
-        await until(are_newer, what="all leases to be renewed", timeout=60)
-
     async with etcd(tmp_path, 3) as members:
         url = "etcd://" + ",".join(f"127.0.0.1:{each.port}" for each in members)
         async with nodes_of(url, url, url) as nodes:
-            await renewed(nodes, 0)
+            await until_held(nodes, 6)
             for member in members:
                 member.process.signal(signal.SIGSTOP)
-                await renewed(nodes, uptime())
+                await until_held(nodes, 6, since=uptime())
                 member.process.signal(signal.SIGCONT)
             await members[0].process.kill()
-            await renewed(nodes, uptime())
+            await until_held(nodes, 6, since=uptime())
 
 
 async def test_without_etcd_no_node_holds_a_lease(tmp_path: Path) -> None:
     """All leases expire. Nodes keep using the last holders, and recover when etcd returns."""
-    async with etcd(tmp_path) as [server]:
-        url = f"etcd://127.0.0.1:{server.port}"
-        async with nodes_of(url, url) as nodes:
-            await holding(nodes)
-            await nodes[0].wait_for(lambda state: all(each.holder for each in state.leases))
-            server.process.signal(signal.SIGSTOP)
-            await holding(nodes, 0)
-            assert "no answer in time" in nodes[0].why_unavailable().text
-            assert all(each.holder for each in nodes[0].state.leases)
-            server.process.signal(signal.SIGCONT)
-            await holding(nodes)
+    async with (
+        etcd(tmp_path) as [server],
+        nodes_of(*[f"etcd://127.0.0.1:{server.port}"] * 2) as nodes,
+    ):
+        await until_held(nodes, 5)
+        await nodes[0].wait_for(lambda state: all(each.holder for each in state.leases))
+        server.process.signal(signal.SIGSTOP)
+        await until_held(nodes, 0)
+        assert "no answer in time" in nodes[0].why_unavailable().text
+        assert all(each.holder for each in nodes[0].state.leases)
+        server.process.signal(signal.SIGCONT)
+        await until_held(nodes, 5)
 
 
-async def test_accounts_and_certificates(tmp_path: Path) -> None:
-    """etcd over TLS with users: a wrong password is named, the right one works."""
+async def test_over_tls_a_wrong_password_is_named_and_the_right_one_works(tmp_path: Path) -> None:
     tls = issue(tmp_path / "tls")
     async with etcd(tmp_path, tls=tls) as [server]:
         await server.call("auth/user/add", name="root", password="right")
@@ -135,12 +104,8 @@ async def test_accounts_and_certificates(tmp_path: Path) -> None:
         await server.call("auth/enable")
         at = f"127.0.0.1:{server.port}?ca-file={tls.authority}"
         async with nodes_of(f"etcds://root:wrong@{at}", f"etcds://root:right@{at}") as nodes:
-
-            async def is_reported() -> bool:
-                return "invalid user ID or password" in nodes[0].why_unavailable().text
-
-            await until(is_reported, what="the wrong password to be told", timeout=60)
-            await holding(nodes[1:], 3)
+            await until(lambda: "invalid user ID or password" in nodes[0].why_unavailable().text)
+            await until_held(nodes[1:], 3)
 
 
 async def test_invalid_values_in_etcd_are_tolerated(tmp_path: Path) -> None:
@@ -148,20 +113,15 @@ async def test_invalid_values_in_etcd_are_tolerated(tmp_path: Path) -> None:
     async with etcd(tmp_path) as [server]:
 
         async def put(key: bytes, value: bytes) -> None:
-            written = {"key": b"eagle-node/test/" + key, "value": value}
-            await server.call(
-                "kv/put", **{name: b64encode(each).decode() for name, each in written.items()}
-            )
+            name = b64encode(b"eagle-node/test/" + key).decode()
+            await server.call("kv/put", key=name, value=b64encode(value).decode())
 
         await put(b"setting/\xff", b"\x1b]0;a\xff")
-        async with nodes_of(f"etcd://127.0.0.1:{server.port}") as [node]:
-            await holding([node], 3)
-            assert node.state.settings == {"\ufffd": "\ufffd]0;a\ufffd"}
-            epoch = node.held()["vip"].epoch
+        async with nodes_of(f"etcd://127.0.0.1:{server.port}") as [store]:
+            await store.wait_for(lambda state: len(state.held) == 3)
+            for value, more in (("1", {"colour": "1"}), ("", {})):
+                await store.set_setting("colour", value)
+                assert store.state.settings == {"\ufffd": "\ufffd]0;a\ufffd", **more}
+            epoch = store.state.held["vip"]
             await put(b"lease/vip", b"{}")
-
-            async def is_taken_again() -> bool:
-                held = node.held().get("vip")
-                return held is not None and held.epoch > epoch
-
-            await until(is_taken_again, what="the lease to be held again", timeout=60)
+            await store.wait_for(lambda state: state.held.get("vip", 0) > epoch)

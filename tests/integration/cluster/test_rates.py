@@ -47,31 +47,11 @@ async def test_a_leader_with_a_slow_link_gives_its_roles_to_others(tmp_path: Pat
             members.append(member)
 
         leader = members[0]
-
-        def seeders() -> set[int]:
-            found = leader.holders.roles_of
-            return {n for n in range(3) if "seeder" in found(NodeId(f"{n:032x}"))}
-
-        async def leads() -> bool:
-            return len(seeders()) == 2 and 0 in seeders()
-
-        await until(leads, what="the first member to lead and to be a seeder")
+        await until(
+            lambda: "seeder" in leader.roles and leader.state and len(leader.state.voters) == 3
+        )
         for member in members[1:]:
             member.note_link_rate(FAST)
-
-        async def knows_all() -> bool:
-            metas = [each.meta for each in leader.members().values()]
-            state = leader.state
-            return (
-                sum(bool(meta.upload_rate) for meta in metas) == 2
-                and state is not None
-                and len(state.voters) == 3
-            )
-
-        await until(knows_all, what="the leader to know all voters and the others' links")
+        await until(lambda: sum(each.meta.upload_rate for each in leader.members().values()) > FAST)
         leader.note_link_rate(SLOW)
-
-        async def has_moved() -> bool:
-            return seeders() == {1, 2}
-
-        await until(has_moved, what="the other two to be the seeders")
+        await until(lambda: ["seeder" in each.roles for each in members] == [False, True, True])

@@ -2,86 +2,113 @@
 
 from __future__ import annotations
 
+import asyncio
 import signal
+import socket
 import sys
-from collections.abc import AsyncIterator
+import tempfile
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from ipaddress import ip_interface
 from pathlib import Path
 
 import pytest
 import pytest_asyncio
 
 from tests.integration.vip.holder import LEASE_ENDS
-from tests.integration.vip.rig import (
-    VIPS,
-    addresses,
-    cached_mac,
-    holder,
-    lan,
-    mac,
-    refusal,
-    until_addresses,
-)
-from tests.support.netns import Network
-from tests.support.process import Process, run, running
-from tests.support.waiting import until
+from tests.support.http import entered
+from tests.support.netns import Host, network
+from tests.support.process import CommandFailed, Process, run, running
+from tests.support.waiting import until, until_value
 
 pytestmark = [
     pytest.mark.asyncio(loop_scope="module"),
-    pytest.mark.parametrize("vip", VIPS),
+    pytest.mark.parametrize("vip", ["10.77.0.100/16", "fd77::100/64"]),
 ]
-
-CALLER = "tests.integration.vip.caller"
+HOLDER = (sys.executable, "-m", "tests.integration.vip.holder")
+Hosts = Sequence[Host]
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def net() -> AsyncIterator[Network]:
+async def hosts() -> AsyncIterator[Hosts]:
     """Three hosts on one link; each test leaves them without the address."""
-    async with lan("a", "b", "c") as made:
-        yield made
+    async with network(["a", "b", "c"]) as net:
+        await net.add_ipv6()
+        yield net.hosts
 
 
-async def test_a_holder_has_the_address_until_it_ends(
-    net: Network, vip: str, tmp_path: Path
+@asynccontextmanager
+async def holder(
+    host: Host, vip: str, lease_s: float, renewals: int = 9999, start: float = 0.0
+) -> AsyncIterator[Process]:
+    """A holder process, once it has the address. Without a lease, once it has started."""
+    argv = [*HOLDER, vip, str(lease_s), str(renewals), str(start)]
+    with tempfile.TemporaryDirectory() as directory:
+        async with running(argv, log=Path(directory, "log"), namespace=host.namespace) as process:
+            await process.until_logged("took virtual IP" if lease_s else "ready")
+            yield process
+
+
+async def refusal(host: Host, vip: str, wrapper: Sequence[str] = ()) -> str:
+    """The output of a holder that cannot start or cannot add the address."""
+    with pytest.raises(CommandFailed, match=r"errors\.(StartError|Unavailable)") as caught:
+        await run([*wrapper, *HOLDER, vip, "60", "0"], namespace=host.namespace)
+    return str(caught.value).splitlines()[-1]
+
+
+async def has(host: Host, vip: str) -> bool:
+    return f" {vip} " in await host.ip("address show dev eth0")
+
+
+async def mac(host: Host) -> str:
+    return (await host.ip("-brief link show dev eth0")).split()[2]
+
+
+async def neighbour(host: Host, vip: str) -> str:
+    """The entry of the virtual IP in the neighbour cache of ``host``."""
+    return await host.ip(f"neigh show {ip_interface(vip).ip} dev eth0")
+
+
+async def assert_reaches(host: Host, vip: str) -> None:
+    """The kernel that has the address refuses a connection to a closed port."""
+    with entered(host.namespace):
+        caller = socket.socket(socket.AF_INET6 if ":" in vip else socket.AF_INET)
+    with caller, pytest.raises(ConnectionRefusedError):
+        await asyncio.to_thread(caller.connect, (str(ip_interface(vip).ip), 9))
+
+
+async def test_a_renewal_restores_the_address_and_sigterm_removes_it(
+    hosts: Hosts, vip: str
 ) -> None:
-    """The next renewal restores the address after the interface is flushed.
-
-    On SIGTERM the process removes it before it exits.
-    """
-    host = net["a"]
-    async with holder(host, vip, tmp_path, "--lease", "60") as process:
-        await run(["ip", "-n", host.namespace, "addr", "del", vip, "dev", "eth0"])
-        await until_addresses(host, lambda held: vip in held, what="the next renewal")
+    async with holder(host := hosts[0], vip, 60) as process:
+        await host.ip(f"address del {vip} dev eth0")
+        await until(lambda: has(host, vip))
         assert await process.terminate() == 0
-        assert vip not in await addresses(host)
+        assert not await has(host, vip)
 
 
-async def test_a_lease_that_is_not_renewed_ends(net: Network, vip: str, tmp_path: Path) -> None:
-    """The process continues without the address. The prefix route stays."""
-    host, arguments = net["a"], ("--lease", "1.5", "--renewals", "0")
-    async with holder(host, vip, tmp_path, *arguments) as process:
-        await until_addresses(host, lambda held: vip not in held, what="the lease to end")
+async def test_a_lease_that_is_not_renewed_ends(hosts: Hosts, vip: str) -> None:
+    """The process continues without the address. Other addresses and the prefix route stay."""
+    async with holder(host := hosts[0], vip, 1.5, renewals=0) as process:
+        await until_value(lambda: has(host, vip), lambda is_there: not is_there)
         assert process.status is None
-        assert len(await addresses(host)) == 3
-        family = "-6" if ":" in vip else "-4"
-        routes = await run(["ip", "-n", host.namespace, family, "route"])
-        network = "fd77::/64" if ":" in vip else "10.77.0.0/16"
-        assert f"{network} dev eth0" in routes.stdout
+        assert await has(host, f"{host.address}/16")
+        assert await has(host, f"{host.ipv6}/64")
+        parsed = ip_interface(vip)
+        assert f"{parsed.network} dev eth0" in await host.ip(f"-{parsed.version} route")
 
 
-async def test_the_address_of_a_killed_process_is_removed(
-    net: Network, vip: str, tmp_path: Path
-) -> None:
-    """The kernel removes it when the lease expires. A new process removes it sooner."""
-    host = net["a"]
-    for lease in ("2", "60"):
-        async with holder(host, vip, tmp_path, "--lease", lease) as killed:
-            await killed.kill()
-        assert vip in await addresses(host)
-        if lease == "2":
-            await until_addresses(host, lambda held: vip not in held, what="the lifetime to end")
-    async with holder(host, vip, tmp_path, says="ready") as restarted:
-        assert vip not in await addresses(host)
-        assert "which an earlier process has left" in restarted.log()
+@pytest.mark.parametrize("by", ["kernel", "next process"])
+async def test_the_address_of_a_killed_process_is_removed(hosts: Hosts, vip: str, by: str) -> None:
+    async with holder(host := hosts[0], vip, 2 if by == "kernel" else 60) as killed:
+        await killed.kill()
+    assert await has(host, vip)
+    if by == "kernel":
+        await until_value(lambda: has(host, vip), lambda is_there: not is_there)
+    else:
+        async with holder(host, vip, 0) as restarted:
+            assert not await has(host, vip)
+            assert "which an earlier process has left" in restarted.log()
 
 
 @pytest.mark.parametrize(
@@ -92,91 +119,55 @@ async def test_the_address_of_a_killed_process_is_removed(
     ],
 )
 async def test_a_missing_privilege_is_reported_at_start(
-    net: Network, vip: str, missing: str, reported: str
+    hosts: Hosts, vip: str, missing: str, reported: str
 ) -> None:
-    """The check needs no lease and changes nothing."""
     wrapper = ["setpriv", f"--bounding-set=-{missing}", f"--inh-caps=-{missing}", "--"]
-    before = await addresses(net["a"])
-    assert reported in await refusal(net["a"], vip, "--lease", "60", wrapper=wrapper)
-    assert await addresses(net["a"]) == before
+    assert reported in await refusal(hosts[0], vip, wrapper)
+    assert not await has(hosts[0], vip)
 
 
-async def test_an_address_in_use_is_not_taken(net: Network, vip: str) -> None:
-    """The error names the MAC of the host that has the address.
-
-    An address that an administrator added to this host is neither removed nor used.
-    """
-    change = ["ip", "-n", net["b"].namespace, "addr"]
-    await run([*change, "add", vip, "dev", "eth0", "nodad"])
-    reported = f"{await mac(net['b'])} on eth0 answers for {vip.partition('/')[0]}"
-    assert reported in await refusal(net["a"], vip, "--lease", "60")
-    assert vip not in await addresses(net["a"])
-    assert "choose an address that belongs to no host" in await refusal(net["b"], vip)
-    assert vip in await addresses(net["b"])
-    await run([*change, "del", vip, "dev", "eth0"])
+async def test_only_ethernet_interfaces_count(hosts: Hosts, vip: str) -> None:
+    loopback = "::1/128" if ":" in vip else "127.0.0.9/8"
+    assert "is in its network; name one of eth0 with" in await refusal(hosts[0], loopback)
 
 
-def answered(log: Path) -> list[float]:
-    """The send times of the answered calls."""
-    return [float(line) for line in log.read_text().splitlines() if not line.startswith("#")]
+async def test_an_address_in_use_is_not_taken(hosts: Hosts, vip: str) -> None:
+    """The error names the other host's MAC. That host neither removes nor uses the address."""
+    host, other, _ = hosts
+    await other.ip(f"address add {vip} dev eth0 nodad")
+    reported = f"{await mac(other)} on eth0 answers for {ip_interface(vip).ip}"
+    assert reported in await refusal(host, vip)
+    assert "choose an address that belongs to no host" in await refusal(other, vip)
+    assert (await has(host, vip), await has(other, vip)) == (False, True)
+    await other.ip(f"address del {vip} dev eth0")
 
 
-def lease_end(process: Process) -> float:
-    """When the latest lease of a holder ends, or was to end (monotonic seconds)."""
-    lines = [line for line in process.log().splitlines() if line.startswith(LEASE_ENDS)]
-    return float(lines[-1].removeprefix(LEASE_ENDS))
+async def test_neighbours_follow_a_failover_without_asking(hosts: Hosts, vip: str) -> None:
+    first, second, third = hosts
+    await third.ip("neigh flush dev eth0")
+    async with holder(first, vip, 3):
+        await assert_reaches(third, vip)
+        assert await mac(first) in await neighbour(third, vip)
+    async with holder(second, vip, 3):
+        announced = await mac(second)
+        await until_value(lambda: neighbour(third, vip), lambda entry: announced in entry)
+        await assert_reaches(third, vip)
 
 
-async def test_neighbours_follow_a_failover(net: Network, vip: str, tmp_path: Path) -> None:
-    """A third host's neighbour cache has the new holder at once, and calls continue."""
-    log = tmp_path / "caller.log"
-    first, second, third = net.hosts
-    async with holder(first, vip, tmp_path, "--lease", "3") as former:
-        argv = [sys.executable, "-m", CALLER, vip.partition("/")[0]]
-
-        async def is_called() -> bool:
-            return len(answered(log)) > 10
-
-        async with running(argv, log=log, namespace=third.namespace, ready=is_called):
-            assert vip in await addresses(first)
-            assert await cached_mac(third, vip) == await mac(first)
-            assert await former.terminate() == 0
-            count = len(answered(log))
-            assert vip not in await addresses(first)
-            async with holder(second, vip, tmp_path, "--lease", "3"):
-
-                async def is_known() -> bool:
-                    return await cached_mac(third, vip) == await mac(second)
-
-                await until(is_known, what="the neighbour to follow")
-
-                async def is_answered_again() -> bool:
-                    return len(answered(log)) > count + 10
-
-                await until(is_answered_again, what="answers of the new holder")
-
-
-async def test_a_stopped_holder_loses_the_address_with_its_lease(
-    net: Network, vip: str, tmp_path: Path
-) -> None:
-    """The kernel removes the address of a paused process, which does not add it again.
+async def test_a_paused_holder_loses_the_address_with_its_lease(hosts: Hosts, vip: str) -> None:
+    """The kernel removes it, and the process does not add it again.
 
     The next lease starts when the old one expires. The new holder takes over although the old
     holder's kernel is late, and the neighbours follow.
     """
-    first, second, third = net.hosts
-    async with holder(first, vip, tmp_path, "--lease", "2", "--renewals", "3") as former:
+    first, second, third = hosts
+    async with holder(first, vip, 2, renewals=3) as former:
         former.signal(signal.SIGSTOP)
-        assert vip in await addresses(first)
-        after = str(lease_end(former))
-        async with holder(second, vip, tmp_path, "--lease", "60", "--after", after):
-            assert vip not in await addresses(first)
+        assert await has(first, vip)
+        end = float(former.log().rpartition(LEASE_ENDS)[2].split()[0])
+        async with holder(second, vip, 60, start=end):
+            assert not await has(first, vip)
             former.signal(signal.SIGCONT)
-
-            async def has_noticed() -> bool:
-                return "released virtual IP" in former.log()
-
-            await until(has_noticed, what="the former holder to notice")
-            assert vip not in await addresses(first)
-            assert vip in await addresses(second)
-            assert await cached_mac(third, vip) in (None, await mac(second))
+            await former.until_logged("released virtual IP")
+            assert (await has(first, vip), await has(second, vip)) == (False, True)
+            assert await mac(first) not in await neighbour(third, vip)

@@ -2,265 +2,167 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from random import Random
 
-from eagle_node.cluster.lease_store import RoleCounts
+import pytest
+
+from eagle_node.cluster.raft import messages as wire
 from eagle_node.cluster.raft.events import MembersChanged, Received, SendMessage, Ticked
-from eagle_node.cluster.raft.messages import (
-    ClusterId,
-    ClusterSetting,
-    ClusterView,
-    Configuration,
-    Envelope,
-    Heartbeat,
-    HeartbeatReply,
-    Identity,
-    InstallSnapshot,
-    LeaderProbe,
-    Message,
-    NotLeader,
-    PersistentState,
-    Snapshot,
-)
+from eagle_node.cluster.raft.messages import ClusterId, Heartbeat, LeaderProbe, NotLeader
 from eagle_node.cluster.raft.node import RaftNode
-from tests.unit.cluster.raft.builders import TIMING, member, node, voter
+from tests.unit.cluster.raft.builders import TIMING, member, node, node_id, voter, voters
 
-CLUSTER = ClusterId(cluster="a" * 32, created_ms=0)
-LARGER = ClusterId(cluster="b" * 32, created_ms=0, rank=20)
-SMALLER = ClusterId(cluster="c" * 32, created_ms=2, rank=0)
+LARGER = ClusterId("b" * 32, created_ms=0, rank=20)
+SMALLER = ClusterId("c" * 32, created_ms=2)
+STATE = wire.ClusterState(settings={"colour": "blue"})
 
 
-def view(
-    *voters: int, learners: Sequence[int] = (), version: int = 9, cluster_id: ClusterId = CLUSTER
-) -> ClusterView:
-    """The view of a cluster with these voters and node 2 as leader."""
-    return ClusterView(
-        cluster_id=cluster_id,
-        leader=voter(2),
-        term=1,
-        version=version,
-        voters=tuple(map(voter, voters)),
-        learners=tuple(map(voter, learners)),
-        leases=(),
-        settings=(ClusterSetting(key="colour", value=cluster_id.cluster[0]),),
-    )
+def view(configuration: wire.Configuration | None = None, version: int = 9) -> wire.ClusterView:
+    """A view of `LARGER`, which node 2 leads."""
+    return wire.ClusterView(LARGER, voter(2), 1, version, configuration or voters(2), STATE)
 
 
 class Driver:
-    """Node 1, and the time."""
+    """One node among ``others``, and the time."""
 
     def __init__(self, *others: int, number: int = 1) -> None:
+        stored, address = wire.PersistentState(member(number)), node(number).address
         self.now = 0.0
-        self.node = RaftNode(
-            identity=Identity(member=member(number)),
-            durable=PersistentState(),
-            address=node(number).address,
-            created_ms=1,
-            timing=TIMING,
-            wanted=RoleCounts(),
-            rng=Random(1),
-            now=0.0,
-        )
-        self.node.handle(MembersChanged(members=tuple(map(node, (number, *others)))), 0.0)
+        self.node = RaftNode(stored, address, TIMING, Random(1), created_ms=1, now=0.0)
+        self.node.handle(MembersChanged(tuple(map(node, (number, *others)))), 0.0)
 
-    def wait(self, seconds: float) -> None:
-        """Let time pass, tick by tick."""
+    def wait(self, seconds: float) -> ClusterId | None:
+        """Let time pass, tick by tick; returns the node's cluster."""
         until = self.now + seconds
         while self.now < until:
             self.now += TIMING.tick_s
             self.node.handle(Ticked(), self.now)
             self.node.check()
+        return self.node.cluster_id
 
-    def receive(self, message: Message, sender: int = 2) -> list[SendMessage]:
+    def receive(self, message: wire.Message, sender: int = 2) -> list[wire.Message]:
         """Deliver a message and return the messages that the node sends."""
-        effects = self.node.handle(Received(sender=node(sender).node_id, message=message), self.now)
+        effects = self.node.handle(Received(node_id(sender), message), self.now)
         self.node.check()
-        return [each for each in effects if isinstance(each, SendMessage)]
+        return [each.message for each in effects if isinstance(each, SendMessage)]
 
-    def has_log(self) -> bool:
-        """Whether it votes, or is about to."""
-        return self.node.raft is not None
-
-    @property
-    def cluster(self) -> str | None:
-        """The cluster that it follows."""
-        return self.node.cluster_id.cluster if self.node.cluster_id is not None else None
-
-    def answer(self, messages: Sequence[SendMessage], cluster_id: ClusterId) -> None:
-        """Reply to the heartbeat in ``messages`` as the leader of a cluster."""
-        heartbeat = next(each.message for each in messages if isinstance(each.message, Heartbeat))
-        self.receive(
-            HeartbeatReply(
-                session=heartbeat.session,
-                sequence=heartbeat.sequence,
-                leases=(),
-                lease_s=TIMING.lease_s,
-                view=view(2, cluster_id=cluster_id),
-            )
-        )
+    def join(self) -> None:
+        """The leader of `LARGER` probes the node, and replies to its heartbeat."""
+        sent = self.receive(LeaderProbe(LARGER, voter(2)))
+        heartbeat = next(each for each in sent if isinstance(each, Heartbeat))
+        self.receive(wire.HeartbeatReply(heartbeat.session, heartbeat.sequence, {}, 1.0, view()))
 
 
-def test_a_single_node_creates_a_cluster_after_the_bootstrap_delay() -> None:
-    """Other nodes may appear until then."""
-    one = Driver()
-    one.wait(TIMING.bootstrap_delay_s - TIMING.tick_s)
-    assert one.cluster is None
-    one.wait(2 * TIMING.tick_s)
-    assert one.node.leader == one.node.me
+@pytest.fixture
+def leader() -> Driver:
+    """A node that leads a cluster of its own."""
+    driver = Driver(2)
+    driver.wait(3.0)
+    return driver
 
 
-def test_the_node_with_the_lowest_id_creates_the_cluster() -> None:
-    """The others give it three times as long, in case it cannot."""
-    first, second = Driver(2, 3), Driver(1, 3, number=2)
-    first.wait(TIMING.bootstrap_delay_s + TIMING.tick_s)
-    second.wait(3 * TIMING.bootstrap_delay_s - TIMING.tick_s)
-    assert first.cluster is not None
-    assert second.cluster is None
-    second.wait(2 * TIMING.tick_s)
-    assert second.cluster is not None
+@pytest.fixture
+def follower() -> Driver:
+    """A node without a log in `LARGER`."""
+    driver = Driver(2, 3)
+    driver.join()
+    return driver
 
 
-def test_a_node_that_hears_of_a_cluster_waits_for_its_leader() -> None:
-    """The voters may be starting. The node waits at most ``forget_s``."""
-    one = Driver(2)
-    while one.now < TIMING.forget_s - 1.0:
-        one.wait(0.5)
-        one.receive(NotLeader(cluster_id=LARGER, leader=None, me=voter(2)))
-    assert one.cluster is None
-    one.wait(1.5)
-    assert one.cluster is not None
+@pytest.mark.parametrize(("others", "delays"), [((), 1), ((3, 4), 1), ((1, 3), 3)])
+def test_the_lowest_id_creates_the_cluster_and_others_wait_three_times_as_long(
+    others: tuple[int, ...], delays: int
+) -> None:
+    driver = Driver(*others, number=2)
+    assert driver.wait(delays * TIMING.bootstrap_delay_s - TIMING.tick_s) is None
+    driver.wait(2 * TIMING.tick_s)
+    assert driver.node.client.leader == driver.node.me
 
 
-def test_a_cluster_is_left_only_for_a_leader_that_answers() -> None:
+def test_a_node_that_hears_of_a_cluster_waits_a_bounded_time_for_its_leader() -> None:
+    driver = Driver(2)
+    while driver.now < TIMING.forget_s - 1.0:
+        assert driver.wait(0.5) is None
+        driver.receive(NotLeader(LARGER, None))
+    assert driver.wait(1.5) is not None
+
+
+@pytest.mark.parametrize(
+    "message", [LeaderProbe(LARGER, voter(2)), NotLeader(LARGER, voter(2)), view()]
+)
+def test_a_cluster_is_left_only_for_a_leader_that_answers(
+    leader: Driver, message: wire.Message
+) -> None:
     """Until the reply the node keeps its log, its leases and its leadership."""
-    one = Driver(2)
-    one.wait(3.0)
-    before = one.cluster
-    for message in (
-        LeaderProbe(cluster_id=LARGER, leader=voter(2)),
-        NotLeader(cluster_id=LARGER, leader=voter(2), me=voter(2)),
-        view(2, cluster_id=LARGER),
-    ):
-        one.wait(TIMING.reply_timeout_s)
-        held = one.node.held(one.now)
-        assert held
-        messages = one.receive(message)
-        assert one.cluster == before
-        assert one.node.held(one.now) == held
-        assert one.node.is_leader
-    one.answer(messages, LARGER)
-    assert one.cluster == LARGER.cluster
-    assert not one.node.held(one.now)
-    assert one.node.raft is None
+    client = leader.node.client
+    before, held = leader.node.cluster_id, client.held(leader.now)
+    assert held
+    (heartbeat,) = (each for each in leader.receive(message) if isinstance(each, Heartbeat))
+    leader.receive(wire.HeartbeatReply(1, heartbeat.sequence, {}, 1.0, view()))  # not its session
+    assert (leader.node.cluster_id, client.held(leader.now)) == (before, held)
+    assert client.leader == leader.node.me
+    leader.receive(wire.HeartbeatReply(heartbeat.session, heartbeat.sequence, {}, 1.0, view()))
+    assert (leader.node.cluster_id, client.held(leader.now), leader.node.raft) == (LARGER, {}, None)
 
 
-def test_a_node_of_another_cluster_gets_the_view_but_no_leases() -> None:
+def test_a_node_of_another_cluster_gets_the_view_but_no_leases(leader: Driver) -> None:
     """It may hold leases in its own cluster. A stopping node gets none either."""
-    one = Driver(2)
-    one.wait(3.0)
-    own = one.node.cluster_id
+    own = leader.node.cluster_id
     for cluster_id, leaving in ((own, False), (own, True), (LARGER, False), (None, False)):
-        heartbeat = Heartbeat(
-            cluster_id=cluster_id, me=voter(2), session=5, sequence=6, version=0, leaving=leaving
-        )
-        one.receive(heartbeat)
-        one.wait(2 * TIMING.heartbeat_s)
-        reply = next(each.message for each in one.receive(heartbeat))
-        assert isinstance(reply, HeartbeatReply)
+        heartbeat = Heartbeat(cluster_id, voter(2), 5, 6, version=0, leaving=leaving)
+        leader.receive(heartbeat)
+        leader.wait(2 * TIMING.heartbeat_s)
+        reply = leader.receive(heartbeat)[0]
+        assert isinstance(reply, wire.HeartbeatReply)
         assert reply.view is not None
-        assert bool(reply.leases) == (cluster_id is own and not leaving)
+        assert bool(reply.epochs) == (cluster_id is own and not leaving)
 
 
-def test_a_redirect_loop_is_not_followed() -> None:
-    """Two nodes name each other as leader."""
-    one = Driver(2, 3)
-    one.wait(1.0)
-    redirects = [NotLeader(cluster_id=LARGER, leader=voter(n), me=voter(5 - n)) for n in (2, 3)]
-    asked = [len(one.receive(redirect)) for redirect in redirects * 5]
+def test_a_redirect_loop_is_not_followed(leader: Driver) -> None:
+    asked = [len(leader.receive(NotLeader(LARGER, voter(number)))) for number in (2, 3) * 5]
     assert asked == [1, 1, *[0] * 8]
 
 
-def test_an_unrequested_reply_is_ignored() -> None:
-    """It does not move the node to another cluster."""
-    one = Driver(2)
-    one.wait(3.0)
-    before = one.cluster
-    reply = HeartbeatReply(
-        session=1, sequence=1, leases=(), lease_s=1.0, view=view(2, cluster_id=LARGER)
-    )
-    one.receive(reply)
-    assert one.cluster == before
+def test_a_cluster_of_lower_rank_is_redirected(leader: Driver) -> None:
+    redirect = NotLeader(leader.node.cluster_id, leader.node.me)
+    assert leader.receive(LeaderProbe(SMALLER, voter(2))) == [redirect]
 
 
-def test_a_cluster_of_lower_rank_is_ignored() -> None:
-    """So exactly one of two clusters survives a merge."""
-    one = Driver(2)
-    one.wait(3.0)
-    messages = one.receive(LeaderProbe(cluster_id=SMALLER, leader=voter(2)))
-    assert [type(each.message) for each in messages] == [NotLeader]
-
-
-def test_a_node_without_log_and_leader_joins_any_cluster() -> None:
+def test_a_node_without_log_and_leader_joins_any_cluster(follower: Driver) -> None:
     """It waits for four election timeouts first."""
-    one = Driver(2, 3)
-    one.answer(one.receive(LeaderProbe(cluster_id=LARGER, leader=voter(2))), LARGER)
-    one.wait(4 * TIMING.election_max_s - TIMING.tick_s)
-    assert not any(
-        isinstance(e.message, Heartbeat) for e in one.receive(_leader_probe(3), sender=3)
-    )
-    one.wait(0.5)
-    assert any(isinstance(e.message, Heartbeat) for e in one.receive(_leader_probe(3), sender=3))
+    for seconds, asks in ((4 * TIMING.election_max_s - TIMING.tick_s, False), (0.5, True)):
+        follower.wait(seconds)
+        sent = follower.receive(LeaderProbe(SMALLER, voter(3)), sender=3)
+        assert (Heartbeat in map(type, sent)) is asks
 
 
-def test_a_node_without_a_leader_creates_a_cluster_with_the_same_settings() -> None:
-    """It does so after a bounded time, although its old cluster had the highest rank."""
-    one = Driver(2)
-    one.answer(one.receive(LeaderProbe(cluster_id=LARGER, leader=voter(2))), LARGER)
-    one.wait(TIMING.forget_s - TIMING.tick_s)
-    assert one.cluster == LARGER.cluster
-    one.wait(TIMING.bootstrap_delay_s + 1.0)
-    assert one.node.leader == one.node.me
-    assert one.node.state.settings == view(2, cluster_id=LARGER).settings
+def test_a_node_without_a_leader_creates_a_cluster_with_the_same_settings(follower: Driver) -> None:
+    """It does so although its old cluster had the highest rank."""
+    assert follower.wait(TIMING.forget_s - TIMING.tick_s) == LARGER
+    follower.wait(TIMING.bootstrap_delay_s + 1.0)
+    created = follower.node.client.view
+    assert created is not None
+    assert (created.leader, created.state.settings) == (follower.node.me, STATE.settings)
 
 
-def test_a_paused_process_does_not_forget_its_cluster() -> None:
-    """The pause does not count as time without a leader."""
-    one = Driver(2)
-    one.answer(one.receive(LeaderProbe(cluster_id=LARGER, leader=voter(2))), LARGER)
-    one.now += 10 * TIMING.forget_s
-    one.wait(1.0)
-    assert one.cluster == LARGER.cluster
+def test_a_paused_process_does_not_forget_its_cluster(follower: Driver) -> None:
+    follower.now += 10 * TIMING.forget_s
+    assert follower.wait(1.0) == LARGER
 
 
-def test_a_voter_leaves_its_log_when_a_newer_view_is_without_it() -> None:
+def test_a_voter_drops_its_log_when_a_newer_view_is_without_it(follower: Driver) -> None:
     """A learner keeps its log. A view from before it was added does not count."""
-    one = Driver(2)
-    one.answer(one.receive(LeaderProbe(cluster_id=LARGER, leader=voter(2))), LARGER)
-    configuration = Configuration(voters=(voter(2), one.node.me))
-    snapshot = Snapshot(index=9, term=1, configuration=configuration)
-    body = InstallSnapshot(term=1, snapshot=snapshot, round=1)
-    envelope = Envelope(cluster_id=LARGER, sender=member(2), target=one.node.me.member, body=body)
-    one.receive(envelope)
-    assert one.has_log()
-    for stays in (
-        view(2, version=9, cluster_id=LARGER),
-        view(2, learners=(1,), version=10, cluster_id=LARGER),
-    ):
-        one.receive(stays)
-        assert one.has_log()
-    one.receive(view(2, version=11, cluster_id=LARGER))
-    assert not one.has_log()
-    assert one.node.me.member != envelope.target
+    body = wire.InstallSnapshot(1, wire.Snapshot(9, 1, voters(1, 2)), round=1)
+    follower.receive(wire.Envelope(LARGER, member(2), member(1), body))
+    as_learner = wire.Configuration((voter(2),), learners=(voter(1),))
+    for each, has_log in ((view(), True), (view(as_learner, 10), True), (view(version=11), False)):
+        follower.receive(each)
+        assert (follower.node.raft is not None) is has_log
+    assert follower.node.me.member != member(1)
 
 
 def test_a_node_of_a_large_cluster_stays_in_it_between_its_heartbeats() -> None:
     """With 5,000 members the heartbeat interval is longer than ``forget_s``."""
-    one = Driver(*range(2, 5000))
-    one.answer(one.receive(LeaderProbe(cluster_id=LARGER, leader=voter(2))), LARGER)
-    one.wait(TIMING.forget_s + 1.0)
-    assert one.cluster == LARGER.cluster
-
-
-def _leader_probe(number: int) -> LeaderProbe:
-    return LeaderProbe(cluster_id=SMALLER, leader=voter(number))
+    driver = Driver(*range(2, 5000))
+    driver.join()
+    assert driver.wait(TIMING.forget_s + 1.0) == LARGER

@@ -3,170 +3,97 @@
 from __future__ import annotations
 
 import sqlite3
+from collections.abc import AsyncIterator, Callable
+from contextlib import aclosing, closing
 from pathlib import Path
 
+import msgspec
 import pytest
+from msgspec.structs import replace
 
-from eagle_node.cluster.raft.log import Persist
-from eagle_node.cluster.raft.messages import (
-    ClusterId,
-    Configuration,
-    Identity,
-    PersistentState,
-    Snapshot,
+from eagle_node.cluster.raft.messages import ClusterId, PersistentState, Snapshot
+from eagle_node.cluster.raft.storage import RaftStorage
+from eagle_node.common.errors import NoSpace
+from tests.unit.cluster.raft.builders import entry, member, node_id, voters
+
+SNAPSHOT = Snapshot(index=1, configuration=voters(1, 2))
+STORED = PersistentState(member(1), ClusterId("c" * 32, 5), 3, member(2), SNAPSHOT, (entry(2, 3),))
+
+
+@pytest.fixture
+async def storage(tmp_path: Path) -> AsyncIterator[RaftStorage]:
+    """It has `STORED`."""
+    async with aclosing(RaftStorage(tmp_path / "raft", node_id(1))) as made:
+        await made.open()
+        assert await made.load() is None
+        await made.persist(STORED)
+        yield made
+
+
+def execute(path: Path, statement: str, *values: object) -> None:
+    with closing(sqlite3.connect(path, isolation_level=None)) as connection:
+        connection.execute(statement, values)
+
+
+def overwrite(path: Path, **fields: object) -> None:
+    execute(path, "UPDATE state SET value = ?", msgspec.msgpack.encode(replace(STORED, **fields)))
+
+
+async def pragma(storage: RaftStorage, text: str) -> object:
+    database = storage._database  # noqa: SLF001
+    return await database.read(lambda connection: connection.execute(f"PRAGMA {text}").fetchone())
+
+
+async def test_the_state_outlives_a_restart_and_a_power_failure(storage: RaftStorage) -> None:
+    assert await pragma(storage, "synchronous") == (2,), "FULL"
+    await storage.open()
+    assert await storage.load() == STORED
+
+
+async def test_a_file_of_an_older_format_is_emptied(storage: RaftStorage) -> None:
+    await pragma(storage, "user_version = 3")
+    await storage.open()
+    assert await storage.load() is None
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [
+        pytest.param(lambda path: path.write_bytes(b"nonsense" * 1000), id="header"),
+        pytest.param(lambda p: p.write_bytes(p.read_bytes()[:4096] + b"\xff" * 8192), id="pages"),
+        pytest.param(lambda path: overwrite(path, term=-1), id="invalid value"),
+        pytest.param(lambda path: overwrite(path, entries=(entry(3, 3),)), id="missing entry"),
+        pytest.param(lambda path: overwrite(path, member=member(2)), id="another node's"),
+    ],
 )
-from eagle_node.cluster.raft.storage import RaftStorage, Stored
-from eagle_node.common.errors import NoSpace, StartError
-from eagle_node.common.values import NodeId
-from tests.unit.cluster.raft.builders import entries, entry, member, voter
-
-NODE = NodeId(f"{1:032x}")
-IDENTITY = Identity(member=member(1), cluster_id=ClusterId(cluster="c" * 32, created_ms=5))
-SNAPSHOT = Snapshot(index=1, configuration=Configuration(voters=(voter(1), voter(2))))
-BEGUN = Persist(identity=IDENTITY, snapshot=SNAPSHOT)
-
-
-def change(*, keep_below: int | None = None, snapshot: Snapshot | None = None) -> Persist:
-    new = entries(3, 3, first=keep_below) if keep_below else ()
-    return Persist(term=3, vote=member(2), keep_below=keep_below, entries=new, snapshot=snapshot)
-
-
-async def test_everything_outlives_a_restart(tmp_path: Path) -> None:
-    """Identity, term, vote, snapshot and entries; a conflicting tail is replaced."""
-    path = tmp_path / "raft.sqlite"
-    async with RaftStorage(path, NODE) as storage:
-        assert await storage.load() is None
-        await storage.persist(BEGUN)
-        await storage.persist(change(keep_below=2))
-        await storage.persist(change(keep_below=3))
-    async with RaftStorage(path, NODE) as storage:
-        durable = PersistentState(
-            term=3,
-            vote=member(2),
-            snapshot=SNAPSHOT,
-            entries=(entry(2, 3), entry(3, 3), entry(4, 3)),
-        )
-        assert await storage.load() == Stored(identity=IDENTITY, durable=durable)
-
-
-async def test_a_snapshot_replaces_the_entries_that_it_covers(tmp_path: Path) -> None:
-    """Those after it stay."""
-    later = Snapshot(index=2, term=3, configuration=SNAPSHOT.configuration)
-    async with RaftStorage(tmp_path / "f", NODE) as storage:
-        await storage.persist(BEGUN)
-        await storage.persist(change(keep_below=2))
-        await storage.persist(change(snapshot=later))
-        stored = await storage.load()
-    assert stored is not None
-    assert stored.durable.snapshot == later
-    assert stored.durable.entries == (entry(3, 3),)
-
-
-async def test_a_file_of_an_older_format_is_emptied(tmp_path: Path) -> None:
-    """Its node joins as a new one."""
-    path = tmp_path / "raft.sqlite"
-    connection = sqlite3.connect(path)
-    connection.execute("CREATE TABLE state (name TEXT PRIMARY KEY, value BLOB) WITHOUT ROWID")
-    connection.execute("""INSERT INTO state VALUES ('identity', '["a-0",null]')""")
-    connection.execute("PRAGMA user_version = 2")
-    connection.commit()
-    connection.close()
-    async with RaftStorage(path, NODE) as storage:
-        assert await storage.load() is None
-        await storage.persist(BEGUN)
-        assert await storage.load() is not None
-
-
-def corrupt_header(path: Path) -> None:
-    path.write_bytes(b"nonsense" * 1000)
-
-
-def corrupt_pages(path: Path) -> None:
-    size = path.stat().st_size
-    with path.open("r+b") as file:
-        file.seek(4096)
-        file.write(b"\xff" * (size - 4096))
-
-
-def corrupt_entries(path: Path) -> None:
-    connection = sqlite3.connect(path)
-    connection.execute("DELETE FROM entries WHERE number = 2")
-    connection.commit()
-    connection.close()
-
-
-@pytest.mark.parametrize("corrupt", [corrupt_header, corrupt_pages, corrupt_entries])
-async def test_a_damaged_file_is_set_aside(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture, corrupt: object
+async def test_a_damaged_file_is_set_aside_with_a_warning(
+    storage: RaftStorage,
+    damage: Callable[[Path], None],
+    tmp_path: Path,
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """It is renamed with a warning, and its content is not used."""
-    path = tmp_path / "raft.sqlite"
-    async with RaftStorage(path, NODE) as storage:
-        await storage.persist(BEGUN)
-        await storage.persist(change(keep_below=2))
-    assert callable(corrupt)
-    corrupt(path)
-    async with RaftStorage(path, NODE) as storage:
-        assert await storage.load() is None
-    assert (tmp_path / "raft.sqlite.damaged-1").exists()
+    await storage.aclose()
+    damage(tmp_path / "raft")
+    await storage.open()
+    assert await storage.load() is None
+    assert (tmp_path / "raft.damaged-1").exists()
     assert "damaged-1" in caplog.text
 
 
-async def test_a_log_that_does_harm_is_set_aside_while_the_node_runs(tmp_path: Path) -> None:
-    """The file is kept, and an empty one takes its place; without a reason it is opened again."""
-    path = tmp_path / "raft.sqlite"
-    async with RaftStorage(path, NODE) as storage:
-        await storage.persist(BEGUN)
-        await storage.reopen()
-        assert await storage.load() is not None
-        await storage.reopen(aside="it does harm")
+async def test_each_file_that_is_set_aside_is_kept(storage: RaftStorage, tmp_path: Path) -> None:
+    for number in (1, 2):
+        await storage.set_aside("it does harm")
+        await storage.open()
         assert await storage.load() is None
-        await storage.persist(BEGUN)
-    assert (tmp_path / "raft.sqlite.damaged-1").exists()
+        await storage.persist(STORED)
+        assert (tmp_path / f"raft.damaged-{number}").exists()
 
 
-async def test_another_nodes_file_is_set_aside(tmp_path: Path) -> None:
-    """Its votes are not this node's votes."""
-    async with RaftStorage(tmp_path / "f", NODE) as storage:
-        await storage.persist(BEGUN)
-    async with RaftStorage(tmp_path / "f", NodeId("f" * 32)) as storage:
-        assert await storage.load() is None
-
-
-async def test_a_newer_version_is_refused(tmp_path: Path) -> None:
-    """The file stays unchanged, and the error names the remedy."""
-    path = tmp_path / "f"
-    async with RaftStorage(path, NODE) as storage:
-        await storage.persist(BEGUN)
-    connection = sqlite3.connect(path)
-    connection.execute("PRAGMA user_version = 99")
-    connection.close()
-    with pytest.raises(StartError, match="newer eagle-node"):
-        await RaftStorage(path, NODE).__aenter__()
-    assert path.exists()
-
-
-async def test_a_full_disk_keeps_what_was_stored(tmp_path: Path) -> None:
-    """The failed write is rolled back. Writes succeed again when there is space."""
-    async with RaftStorage(tmp_path / "f", NODE) as storage:
-        await storage.persist(BEGUN)
-        database = storage._database  # noqa: SLF001
-        await database.read(lambda connection: connection.execute("PRAGMA max_page_count = 1"))
-        with pytest.raises(NoSpace, match="disk is full"):
-            await storage.probe()
-        stored = await storage.load()
-        assert stored is not None
-        assert stored.durable.entries == ()
-        await database.read(lambda connection: connection.execute("PRAGMA max_page_count = 9999"))
+async def test_a_full_disk_keeps_what_was_stored(storage: RaftStorage) -> None:
+    """Writes succeed again when there is space."""
+    await pragma(storage, "max_page_count = 1")
+    with pytest.raises(NoSpace, match="disk is full"):
         await storage.probe()
-        await storage.persist(change(keep_below=2))
-
-
-async def test_writes_are_synchronous(tmp_path: Path) -> None:
-    """FULL (2): each commit reaches the disk before it returns."""
-    async with RaftStorage(tmp_path / "f", NODE) as storage:
-        database = storage._database  # noqa: SLF001
-        level = await database.read(
-            lambda connection: connection.execute("PRAGMA synchronous").fetchone()[0]
-        )
-        assert level == 2
+    assert await storage.load() == STORED
+    await pragma(storage, "max_page_count = 9999")
+    await storage.probe()

@@ -1,0 +1,55 @@
+"""One raft node as a process: ``python -m tests.integration.raft.member DIRECTORY NUMBER PORT...``.
+
+It answers one request per connection to its Unix socket, as JSON: ``status``, ``read``, or a value
+to write. The answer is empty if the request has failed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import sys
+from collections.abc import Sequence
+from contextlib import closing, suppress
+from pathlib import Path
+
+import msgspec
+
+from eagle_node.cluster.lease_store import Candidate
+from eagle_node.cluster.raft.service import RaftLeases
+from eagle_node.common.errors import Unavailable
+from eagle_node.common.net import Address, listen_tcp
+from tests.unit.cluster.raft.builders import node_id
+
+
+def raft_leases(directory: Path, number: int, ports: Sequence[int]) -> RaftLeases:
+    """Node ``number`` of a cluster whose members listen at ``ports``."""
+    members = tuple(Candidate(node_id(n), Address("127.0.0.1", p)) for n, p in enumerate(ports))
+    address = members[number].address
+    return RaftLeases(
+        node_id(number),
+        lambda: members,
+        cluster="test",
+        listener=listen_tcp(address, flag="test"),
+        address=address,
+        path=directory / f"{number}.sqlite",
+    )
+
+
+async def _serve(directory: Path, number: int, *ports: int) -> None:
+    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer), suppress(Unavailable):
+            request = (await reader.read()).decode()
+            if request not in ("status", "read"):
+                await leases.set_setting("register", request)
+            result = await leases.current() if request == "read" else leases.state
+            writer.write(msgspec.json.encode(result))
+
+    async with raft_leases(directory, number, ports) as leases:
+        server = await asyncio.start_unix_server(answer, f"\0raft-{ports[number]}")
+        await server.serve_forever()
+
+
+if __name__ == "__main__":
+    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
+    asyncio.run(_serve(Path(sys.argv[1]), *map(int, sys.argv[2:])))
