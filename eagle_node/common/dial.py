@@ -40,8 +40,7 @@ _ATTEMPT_TIMEOUT_S = 5.0
 """Connect timeout for every address but the last."""
 _TIMEOUT_S = 15.0
 """For looking up a name and trying all its addresses; clients give a proxy 30 s (Go's default)."""
-SocketAddress = tuple[str, int] | tuple[str, int, int, int]
-ResolvedAddress = tuple[socket.AddressFamily, SocketAddress]
+ResolvedAddress = tuple[socket.AddressFamily, tuple[str, int] | tuple[str, int, int, int]]
 """Address family and socket address; its port is 0."""
 
 

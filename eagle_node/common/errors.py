@@ -53,13 +53,8 @@ class Denied(EagleError):
 
     def copy(self) -> Denied:
         """A copy without traceback, to be cached or raised again."""
-        return Denied(
-            str(self),
-            status=self.status,
-            code=self.code,
-            challenge=self.challenge,
-            retry_after=self.retry_after,
-        )
+        headers = {"challenge": self.challenge, "retry_after": self.retry_after}
+        return Denied(str(self), status=self.status, code=self.code, **headers)
 
 
 class Unavailable(EagleError):

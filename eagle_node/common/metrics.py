@@ -49,7 +49,7 @@ class Format(enum.Enum):
 
 
 class Metrics:
-    """The instruments of one node, each made from its row of this table."""
+    """The instruments of one node, which `__init__` creates from the rows of this table."""
 
     registry_bytes = _counter("eagle_registry_bytes", "Bytes fetched from origin registries")
     registry_requests = _counter(

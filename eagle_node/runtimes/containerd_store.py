@@ -127,7 +127,7 @@ def blobs_directory(path: Path) -> Path:
 def list_store(path: Path, before: StoreListing | None, *, full_scan: bool) -> StoreListing:
     """List the store at ``path``; returns ``before`` if the directory is unchanged.
 
-    Only a ``full_scan`` scan calls stat on known files. Raises `StoreUnreadable`.
+    Only a ``full_scan`` calls stat on known files. Raises `StoreUnreadable`.
     """
     directory = blobs_directory(path)
     try:
@@ -316,7 +316,7 @@ class ContainerdStore:
                 await asyncio.sleep(self._scan_s)
 
     def offered(self) -> Mapping[Digest, Sequence[SegmentTorrent]]:
-        """Blobs that peers may take, with their torrents."""
+        """Blobs that peers may download, with their torrents."""
         return self._offers
 
     async def ready(self, digest: Digest) -> None:
@@ -347,7 +347,7 @@ class ContainerdStore:
         return torrents
 
     def _has_room(self, size: int) -> bool:
-        """Whether a blob of ``size`` bytes fits without taking another's place."""
+        """Whether a blob of ``size`` bytes fits without replacing another offer."""
         offered = sum(map(len, self._offers.values()))
         return offered + len(layout_of(size).segments) <= self._config.max_torrents
 
