@@ -23,15 +23,7 @@ from eagle_node.proxy.connections import client_location, credentials_of
 from eagle_node.proxy.tls_intercept import InterceptedHost
 from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.endpoints import to_registry, with_mount_source, with_moved_links
-from eagle_node.registry.names import (
-    READ_METHODS,
-    BlobRoute,
-    CatalogRoute,
-    PingRoute,
-    Route,
-    UploadRoute,
-    repository_of,
-)
+from eagle_node.registry.names import READ_METHODS, Route, repository_of
 from eagle_node.registry.responses import ForwardedResponse
 
 _UPLOAD_TIMEOUT_S = 300.0
@@ -46,10 +38,10 @@ class ReverseProxy(Struct, frozen=True):
 
     async def mirror(self, request: web.BaseRequest, route: Route) -> web.StreamResponse:
         """Forward a mirror request to its registry."""
-        if isinstance(route, PingRoute):
+        if route.kind == "ping":
             return web.json_response({}, headers=API_VERSION)
-        registry, query = _registry_of(route), request.rel_url.raw_query_string
-        if isinstance(route, UploadRoute):
+        registry, query = route.registry, request.rel_url.raw_query_string
+        if route.kind == "upload":
             query = with_mount_source(query, partial(repository_of, registry))
         await _send_continue(request)
         async with self.registry_client.forward(
@@ -111,7 +103,7 @@ def with_login_hint(denial: Denied, request: web.BaseRequest, route: Route) -> D
     """
     if denial.status != 401 or not _cannot_log_in(request, route):
         return denial
-    registry = _registry_of(route)
+    registry = route.registry
     remedy = f"use {registry} itself, with this node as HTTPS_PROXY"
     if request.method in READ_METHODS:
         remedy += ", or give the node credentials to pull with (--docker-config)"
@@ -128,16 +120,6 @@ def _cannot_log_in(request: web.BaseRequest, route: Route) -> bool:
     """Whether the client cannot answer a 401: it is anonymous, and the registry is in the path."""
     has_credentials = hdrs.AUTHORIZATION in request.headers
     return not has_credentials and "ns" not in request.query and len(request.path) > len(route.path)
-
-
-def _registry_of(route: Route) -> str:
-    match route:
-        case PingRoute(registry) | CatalogRoute(registry):
-            return registry
-        case BlobRoute(blob):
-            return blob.repository.registry
-        case _:
-            return route.repository.registry
 
 
 async def _send_continue(request: web.BaseRequest) -> None:

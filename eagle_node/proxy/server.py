@@ -50,9 +50,9 @@ from eagle_node.registry.names import (
     BlobRef,
     BlobRoute,
     ManifestRoute,
+    OtherRoute,
+    Repository,
     Route,
-    TagsRoute,
-    UploadRoute,
     oci_error,
     parse_route,
 )
@@ -205,7 +205,7 @@ class Proxy:
             default_registry=self._config.default_registry,
             named_by=client_location(request.transport),
         )
-        return type(route).__name__.removesuffix("Route").lower(), self._mirror(request, route)
+        return route.kind, self._mirror(request, route)
 
     async def _mirror(self, request: web.BaseRequest, route: Route) -> web.StreamResponse:
         if (response := self._check_image.handle(request, route)) is not None:
@@ -276,7 +276,7 @@ class Proxy:
         match route:
             case ManifestRoute(repository, reference):
                 self._manifests.manifests.invalidate(repository, reference)
-            case UploadRoute(repository):
+            case OtherRoute("upload", repository=Repository() as repository):
                 for name in ("digest", "mount"):
                     if looks_like_digest(digest := query.get(name, "")):
                         forget(BlobRef(repository, parse_digest(digest)), credentials)
@@ -343,7 +343,7 @@ class CheckImageHandler:
         if request.method not in READ_METHODS:
             return None
         match route:
-            case TagsRoute(repository) if repository.name == REPOSITORY:
+            case OtherRoute("tags", repository=Repository(name=name)) if name == REPOSITORY:
                 return web.json_response({"name": REPOSITORY, "tags": list(self._pulled)})
             case ManifestRoute(repository, reference) if repository.name == REPOSITORY:
                 digest = self._add(reference) if is_check_tag(reference) else Digest(reference)

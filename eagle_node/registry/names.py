@@ -12,7 +12,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
-from typing import ClassVar, NewType
+from typing import ClassVar, Literal, NewType
 from urllib.parse import parse_qsl
 
 from msgspec import Struct
@@ -222,20 +222,18 @@ _PORT_IN_PATH = re.compile(r"(localhost|[^_.]*\.[^_]*)__([0-9]{1,5})\Z")
 READ_METHODS = frozenset({"GET", "HEAD"})
 
 
-class PingRoute(Struct, frozen=True):
-    """``/v2/``, the API version check."""
-
-    registry: str
-    path: ClassVar[str] = "/v2/"
-
-
 class ManifestRoute(Struct, frozen=True):
     repository: Repository
     reference: Reference
+    kind: ClassVar[str] = "manifest"
 
     @property
     def is_digest(self) -> bool:
         return looks_like_digest(self.reference)
+
+    @property
+    def registry(self) -> str:
+        return self.repository.registry
 
     @property
     def path(self) -> str:
@@ -244,77 +242,38 @@ class ManifestRoute(Struct, frozen=True):
 
 class BlobRoute(Struct, frozen=True):
     blob: BlobRef
+    kind: ClassVar[str] = "blob"
+
+    @property
+    def registry(self) -> str:
+        return self.blob.repository.registry
 
     @property
     def path(self) -> str:
         return self.blob.path
 
 
-class TagsRoute(Struct, frozen=True):
-    repository: Repository
-
-    @property
-    def path(self) -> str:
-        return f"/v2/{self.repository.name}/tags/list"
+_OtherKind = Literal["ping", "catalog", "tags", "referrers", "upload", "otherdigest"]
 
 
-class ReferrersRoute(Struct, frozen=True):
-    """The manifests that refer to a manifest (signatures, SBOMs)."""
+class OtherRoute(Struct, frozen=True):
+    """An endpoint whose responses are not cached.
 
-    repository: Repository
-    digest: Digest
+    ``otherdigest`` is content whose digest is not sha256, which the node cannot verify.
+    """
 
-    @property
-    def path(self) -> str:
-        return f"/v2/{self.repository.name}/referrers/{self.digest}"
-
-
-class UploadRoute(Struct, frozen=True):
-    """The start of an upload, or the upload ``session`` when it is not empty."""
-
-    repository: Repository
-    session: str = ""
-
-    @property
-    def path(self) -> str:
-        return f"/v2/{self.repository.name}/blobs/uploads/{self.session}"
-
-
-class CatalogRoute(Struct, frozen=True):
-    """The list of a registry's repositories."""
-
+    kind: _OtherKind
     registry: str
-    path: ClassVar[str] = "/v2/_catalog"
+    path: str
+    repository: Repository | None = None
 
 
-class OtherDigestRoute(Struct, frozen=True):
-    """Content whose digest is not sha256. The node cannot verify it, so it forwards the request."""
-
-    repository: Repository
-    kind: str
-    """``blobs``, ``manifests`` or ``referrers``."""
-    digest: str
-
-    @property
-    def path(self) -> str:
-        return f"/v2/{self.repository.name}/{self.kind}/{self.digest}"
-
-
-Route = (
-    PingRoute
-    | ManifestRoute
-    | BlobRoute
-    | TagsRoute
-    | ReferrersRoute
-    | UploadRoute
-    | CatalogRoute
-    | OtherDigestRoute
-)
-_WRITE_METHODS: dict[type[Route], tuple[str, ...]] = {
-    ManifestRoute: ("PUT", "DELETE"),
-    BlobRoute: ("DELETE",),
-    UploadRoute: ("POST", "PUT", "PATCH", "DELETE"),
-    OtherDigestRoute: ("PUT", "DELETE"),
+Route = ManifestRoute | BlobRoute | OtherRoute
+_WRITE_METHODS = {
+    "manifest": ("PUT", "DELETE"),
+    "blob": ("DELETE",),
+    "upload": ("POST", "PUT", "PATCH", "DELETE"),
+    "otherdigest": ("PUT", "DELETE"),
 }
 
 
@@ -340,7 +299,7 @@ def parse_route(
     elements = _elements(path)
     named = parse_registry(query["ns"]) if "ns" in query else None
     route = _route(elements, named, default_registry, named_by)
-    if method not in READ_METHODS and method not in _WRITE_METHODS.get(type(route), ()):
+    if method not in READ_METHODS and method not in _WRITE_METHODS.get(route.kind, ()):
         raise BadName(f"{method[:20]} is not a method of {path}", code="UNSUPPORTED", status=405)
     return route
 
@@ -377,29 +336,33 @@ def _route(elements: list[str], named: str | None, default: str, named_by: Named
             name = ["library", *name]
         return Repository(registry, parse_repository_name("/".join(name)), named_by)
 
+    def other(kind: _OtherKind, name: list[str], rest: str) -> OtherRoute:
+        found = repository(name)
+        return OtherRoute(kind, found.registry, f"/v2/{found.name}/{rest}", found)
+
     match elements:
         case []:
-            return PingRoute(named or default)
+            return OtherRoute("ping", named or default, "/v2/")
         case ["_catalog"]:
-            return CatalogRoute(named or default)
+            return OtherRoute("catalog", named or default, "/v2/_catalog")
         case [first, "_catalog"] if named is None and (host := _host(first)) is not None:
-            return CatalogRoute(parse_registry(host))
+            return OtherRoute("catalog", parse_registry(host), "/v2/_catalog")
         case [*name, ("manifests" | "blobs" | "referrers") as kind, digest] if (
             is_of_other_algorithm(digest)
         ):
-            return OtherDigestRoute(repository(name), kind, digest)
+            return other("otherdigest", name, f"{kind}/{digest}")
         case [*name, "manifests", reference]:
             return ManifestRoute(repository(name), parse_reference(reference))
         case [*name, "blobs", "uploads", session]:
-            return UploadRoute(repository(name), _session(session))
+            return other("upload", name, f"blobs/uploads/{_session(session)}")
         case [*name, "blobs", "uploads"]:
-            return UploadRoute(repository(name))
+            return other("upload", name, "blobs/uploads/")
         case [*name, "blobs", digest]:
             return BlobRoute(BlobRef(repository(name), parse_digest(digest)))
         case [*name, "tags", "list"]:
-            return TagsRoute(repository(name))
+            return other("tags", name, "tags/list")
         case [*name, "referrers", digest]:
-            return ReferrersRoute(repository(name), parse_digest(digest))
+            return other("referrers", name, f"referrers/{parse_digest(digest)}")
     raise _unknown("/v2/" + "/".join(elements))
 
 

@@ -19,6 +19,7 @@ from eagle_node.registry import names
 from eagle_node.registry.names import (
     BadName,
     BlobRef,
+    OtherRoute,
     Repository,
     Route,
     Tag,
@@ -151,53 +152,49 @@ def test_a_blob_is_shown_as_users_write_it() -> None:
 @pytest.mark.parametrize(
     ("path", "expected"),
     [
-        ("/v2/", names.PingRoute("docker.io")),
-        ("/v2", names.PingRoute("docker.io")),
-        ("/v2/_catalog", names.CatalogRoute("docker.io")),
-        ("/v2/ghcr.io/_catalog", names.CatalogRoute("ghcr.io")),
+        ("/v2/", OtherRoute("ping", "docker.io", "/v2/")),
+        ("/v2", OtherRoute("ping", "docker.io", "/v2/")),
+        ("/v2/_catalog", OtherRoute("catalog", "docker.io", "/v2/_catalog")),
+        ("/v2/ghcr.io/_catalog", OtherRoute("catalog", "ghcr.io", "/v2/_catalog")),
         ("/v2/a/b/manifests/v1.0_A-b", names.ManifestRoute(HUB, Tag("v1.0_A-b"))),
         (f"/v2/a/b/manifests/{DIGEST}", names.ManifestRoute(HUB, DIGEST)),
         (f"/v2/a/b/blobs/{DIGEST}", names.BlobRoute(BlobRef(HUB, DIGEST))),
-        ("/v2/a/b/tags/list?n=3", names.TagsRoute(HUB)),
-        (f"/v2/a/b/referrers/{DIGEST}", names.ReferrersRoute(HUB, DIGEST)),
-        ("/v2/a/b/blobs/uploads/", names.UploadRoute(HUB)),
-        ("/v2/a/b/blobs/uploads", names.UploadRoute(HUB)),
-        ("/v2/a/b/blobs/uploads/1f-x_=", names.UploadRoute(HUB, "1f-x_=")),
+        ("/v2/a/b/tags/list?n=3", OtherRoute("tags", "docker.io", "/v2/a/b/tags/list", HUB)),
+        ("/v2/a/b/blobs/uploads", OtherRoute("upload", "docker.io", "/v2/a/b/blobs/uploads/", HUB)),
     ],
 )
 def test_each_endpoint_has_its_route(path: str, expected: Route) -> None:
     assert route(path) == expected
-    if isinstance(expected, names.UploadRoute):
+    if expected.kind == "upload":
         assert route(path, method="POST") == route(path, method="PATCH") == expected
     if isinstance(expected, names.ManifestRoute):
         assert expected.is_digest == path.endswith(DIGEST)
 
 
 @given(REGISTRIES.map(parse_registry), NAMES, TAGS, SESSIONS)
-def test_a_route_survives_its_path(registry: str, name: str, tag: Tag, session: str) -> None:
+def test_a_route_survives_its_path(registry: str, name: str, tag: str, session: str) -> None:
     """containerd names the registry in ``?ns=``, podman in the first element of the path."""
-    repository = Repository(registry, name)
-    assert route("/v2/", ns=registry) == names.PingRoute(registry)
-    for each in (
-        names.CatalogRoute(registry),
-        names.ManifestRoute(repository, tag),
-        names.BlobRoute(BlobRef(repository, DIGEST)),
-        names.TagsRoute(repository),
-        names.ReferrersRoute(repository, DIGEST),
-        names.UploadRoute(repository, session),
-    ):
-        assert route(each.path, ns=registry) == each
+    assert route("/v2/", ns=registry).registry == registry
+    for kind, rest in {
+        "catalog": "_catalog",
+        "manifest": f"{name}/manifests/{tag}",
+        "blob": f"{name}/blobs/{DIGEST}",
+        "tags": f"{name}/tags/list",
+        "referrers": f"{name}/referrers/{DIGEST}",
+        "upload": f"{name}/blobs/uploads/{session}",
+    }.items():
+        found = route(f"/v2/{rest}", ns=registry)
+        assert (found.kind, found.registry, found.path) == (kind, registry, f"/v2/{rest}")
         if "." in registry or ":" in registry:
-            assert route(f"/v2/{registry}{each.path.removeprefix('/v2')}") == each
+            assert route(f"/v2/{registry}/{rest}") == found
 
 
 @pytest.mark.parametrize("kind", ["blobs", "manifests", "referrers"])
 @pytest.mark.parametrize("digest", ["sha512:" + "0" * 128, "blake3:ab", "sha512+b64u:A-b_="])
 def test_other_algorithms_have_a_route_of_their_own(kind: str, digest: str) -> None:
     """Content that cannot be verified is not cached."""
-    expected = names.OtherDigestRoute(Repository("ghcr.io", "a/b"), kind, digest)
-    found = route(f"/v2/a/b/{kind}/{digest}", ns="ghcr.io")
-    assert (found, found.path) == (expected, f"/v2/a/b/{kind}/{digest}")
+    path = f"/v2/a/b/{kind}/{digest}"
+    assert route(path) == OtherRoute("otherdigest", "docker.io", path, HUB)
     with pytest.raises(BadDigest):
         route(f"/v2/a/b/{kind}/{digest.upper()}:")
 
@@ -231,7 +228,20 @@ def test_the_registry_is_ns_or_a_host_before_the_name_or_the_default(
 
 
 @pytest.mark.parametrize(
-    "name", ["a/../b/", "./a/", "/a/", "a//", "a%2Fb/", "A/", "a\\b/", "", "a/" * 1500, "é/"]
+    "name",
+    [
+        "a/../b/",
+        "./a/",
+        "/a/",
+        "a//",
+        "a%2Fb/",
+        "A/",
+        "a\\b/",
+        "",
+        "a/" * 1500,
+        "é/",
+        "a/blobs/uploads/a!b?",
+    ],
 )
 def test_an_ambiguous_path_is_a_400(name: str) -> None:
     for path in (f"/v2/{name}manifests/v1", "/v2/a/manifests/%2e%2e"):
