@@ -54,7 +54,6 @@ AuthorizationKey = NewType("AuthorizationKey", bytes)
 """A salted hash of credentials and repository, followed by one that includes the digest."""
 _GROUP = slice(16)
 """The part of a key that identifies credentials and repository."""
-_NEVER = (-math.inf, 0)
 _Subject = tuple[BlobRef | Repository, Credentials]
 
 
@@ -167,7 +166,7 @@ class _Decision(Struct, frozen=True, kw_only=True):
     size: int | None = None
     denial: Denied | None = None
     denials: int = 0
-    """Number of earlier denials for these credentials in this repository."""
+    """Number of earlier denials of any repository. A denial with a higher number is newer."""
 
 
 class AuthorizationMemory:
@@ -196,7 +195,11 @@ class AuthorizationMemory:
         self._salt = secrets.token_bytes(16)
         self._decisions = BoundedDict[AuthorizationKey, _Decision](limit)
         self._denied = BoundedDict[bytes, tuple[float, int]](limit)
-        """Time of the last denial and number of denials, by `_GROUP`."""
+        """Time and number of the last denial of a repository, by `_GROUP`."""
+        self._evicted_denial = (-math.inf, 0)
+        """It stands for the groups that have no entry, so that no revoked permission returns."""
+        self._denials = 0
+        self._limit = limit
 
     def key(self, blob: BlobRef, credentials: Credentials) -> AuthorizationKey:
         """The cache key. A signed URL is a credential too, so its query is included."""
@@ -248,12 +251,12 @@ class AuthorizationMemory:
             self._store.allowed(blob, credentials, size, age_s)
         key, decided_at = self.key(blob, credentials), self._clock() - age_s
         known = self._decisions.get(key)
-        denied_at, denials = self._denied.get(key[_GROUP], _NEVER)
+        denied_at, _ = self._denied.get(key[_GROUP], self._evicted_denial)
         if denied_at > decided_at or (known is not None and known.decided_at > decided_at):
             return
         if size is None and known is not None:
             size = known.size
-        self._decisions[key] = _Decision(decided_at=decided_at, size=size, denials=denials)
+        self._decisions[key] = _Decision(decided_at=decided_at, size=size, denials=self._denials)
 
     def forget(self, blob: BlobRef, credentials: Credentials) -> None:
         """Invalidate the cached decision."""
@@ -279,8 +282,10 @@ class AuthorizationMemory:
             self._store.revoke(blob, credentials, denial.status)
         key = self.key(blob, credentials)
         if denial.status in _REPOSITORY_DENIALS:
-            _, denials = self._denied.get(key[_GROUP], _NEVER)
-            self._denied[key[_GROUP]] = self._clock(), denials + 1
+            if len(self._denied) == self._limit and key[_GROUP] not in self._denied:
+                _, self._evicted_denial = self._denied.popitem(last=False)
+            self._denials += 1
+            self._denied[key[_GROUP]] = self._clock(), self._denials
         if (decision := self._decisions.get(key)) and decision.denial is None:
             del self._decisions[key]
 
@@ -289,8 +294,8 @@ class AuthorizationMemory:
         decision = self._decisions.get(key)
         if decision is None or decision.denial is not None:
             return decision
-        _, denials = self._denied.get(key[_GROUP], _NEVER)
-        return decision if decision.denials == denials else None
+        _, number = self._denied.get(key[_GROUP], self._evicted_denial)
+        return decision if number <= decision.denials else None
 
 
 CLOCK_SLACK_S = 300.0

@@ -195,6 +195,17 @@ async def test_the_least_recently_used_decision_is_evicted(env: Setup) -> None:
     assert (await env.check(ALICE), await env.check(others[0])) == ("fresh", "down")
 
 
+def test_a_revoked_permission_does_not_return_when_its_denial_is_evicted() -> None:
+    memory = AuthorizationMemory(300, 10, LIMIT_S, limit=8)
+    memory.put_allowed(BLOB, ALICE)
+    memory.revoke(SIBLING, ALICE, denied(403))
+    for number in range(8):
+        memory.revoke(BLOB, ClientCredentials(f"Bearer {number}"), denied(401))
+    assert memory.get(BLOB, ALICE) is None
+    memory.put_allowed(BLOB, ALICE)
+    assert memory.get(BLOB, ALICE) is not None
+
+
 def test_keys_are_salted() -> None:
     """A memory dump cannot be compared with known tokens."""
     one, other = (AuthorizationMemory(1, 1, 1).key(BLOB, TOKEN) for _ in range(2))
