@@ -1,7 +1,7 @@
 """Builds every part of a node from its configuration, and runs them.
 
 ``app``           builds the parts in dependency order, and runs them
-``parts``         the lower layers: ports, cache, registry clients, downloads
+``parts``         what the services use: ports, cache, registry clients, downloads
 ``identity``      node id, address, roles, the lock on the data directory
 ``api``           starts the control API and webhooks
 ``control``       answers of the control API

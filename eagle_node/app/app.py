@@ -17,23 +17,12 @@ from functools import partial
 from time import thread_time
 
 from aiohttp import web
-from msgspec.structs import asdict
 from yarl import URL
 
 from eagle_node.app.activity import JobEvents, PullReports
 from eagle_node.app.api import add_forwarded_api, serve, start_api, start_webhooks
-from eagle_node.app.identity import NodePorts, follow_address, lock_data_dir
-from eagle_node.app.parts import (
-    Base,
-    Content,
-    Registries,
-    Sharing,
-    open_base,
-    open_content,
-    open_registries,
-    open_sharing,
-    torrent_host,
-)
+from eagle_node.app.identity import follow_address, lock_data_dir
+from eagle_node.app.parts import Parts
 from eagle_node.common.files import write_atomically
 from eagle_node.common.http_server import csrf_middleware
 from eagle_node.common.net import Address, bound_address, end_lost_connections, is_loopback
@@ -43,7 +32,6 @@ from eagle_node.config.config import Config
 from eagle_node.config.values import Role
 from eagle_node.download.bandwidth_probe import BandwidthProbe
 from eagle_node.download.manager import DownloadManager
-from eagle_node.download.own_node import OwnNode
 from eagle_node.download.prefetcher import Prefetcher
 from eagle_node.download.segment_server import SegmentServer
 from eagle_node.preheat.jobs import JobStore, PreheatService
@@ -63,14 +51,13 @@ from eagle_node.seeder.service import SeederService
 from eagle_node.tracker.server import TrackerServer
 
 log = logging.getLogger(__name__)
-__all__ = ["NodePorts", "run_node"]
 _SHORT_GC_S = 0.02
 """A full garbage collection that takes longer delays the next one ..."""
 _GC_DELAY = 5000
 """... by this many collections of the middle generation for each further second."""
 
 
-async def run_node(config: Config, *, ready: Callable[[NodePorts], None] | None = None) -> None:
+async def run_node(config: Config, *, ready: Callable[[], None]) -> None:
     """Run a node until cancelled; ``ready`` is called once it serves.
 
     Raises `StartError` or `UsageError` if it cannot start. While it runs, ``ports.json`` in the
@@ -79,20 +66,19 @@ async def run_node(config: Config, *, ready: Callable[[NodePorts], None] | None 
     ports_file = config.data_dir / "ports.json"
     async with AsyncExitStack() as stack:
         stack.enter_context(lock_data_dir(config.data_dir))
-        _raise_file_limit()
+        _, max_files = resource.getrlimit(resource.RLIMIT_NOFILE)  # one per peer and open segment
+        resource.setrlimit(resource.RLIMIT_NOFILE, (max_files, max_files))
         ports_file.unlink(missing_ok=True)
         failed_tasks.set({})
-        base = await build(config, stack)
-        ports = NodePorts(**base.own.ports)
+        await build(parts := Parts(config, stack))
         stack.callback(ports_file.unlink, missing_ok=True)
-        write_atomically(ports_file, json.dumps(asdict(ports)).encode())
-        _log_start(base.own, ports, is_encrypted=base.identity is not None)
+        write_atomically(ports_file, json.dumps(parts.ports).encode())
+        _log_start(parts)
         stack.enter_context(_short_collections())
-        if ready is not None:
-            ready(ports)
+        ready()
         try:
             async with asyncio.TaskGroup() as tasks:
-                for name, work in base.work.items():
+                for name, work in parts.work.items():
                     tasks.create_task(work(), name=name)
         except asyncio.CancelledError:
             # Python 3.11.2 (Debian 12) lets timeouts end in CancelledError while a task counts as
@@ -102,194 +88,163 @@ async def run_node(config: Config, *, ready: Callable[[NodePorts], None] | None 
             raise
 
 
-async def build(config: Config, stack: AsyncExitStack) -> Base:
-    """All parts, listening; raises `StartError` or `UsageError` naming what is wrong."""
-    base = await open_base(config, stack)
-    content = await open_content(base)
-    registries = await open_registries(base, content)
-    sharing = await open_sharing(base, content, registries)
+async def build(parts: Parts) -> None:
+    """Open all parts and start the services; an error names what is wrong."""
+    await parts.open_all()
+    config, own = parts.config, parts.own
     if config.measure_bandwidth:
-        measure_bandwidth(base, registries, sharing)
-    await serve_nodes(base, content, sharing)
-    seeder = await start_seeder(base, content, registries, sharing)
-    await join_cluster(base, sharing)
-    preheater = await start_preheating(base, content, registries, sharing)
-    reports = PullReports(base.events)
-    await start_proxy(base, content, registries, sharing, seeder, reports)
-    await start_api(base, content, registries, sharing, preheater, reports)
-    await start_webhooks(base, preheater)
+        measure_bandwidth(parts)
+    await serve_nodes(parts)
+    seeder = await start_seeder(parts) if parts.runs(Role.SEEDER) else None
+    if own.cluster is not None:  # only now can this node answer in the roles that it may get
+        await parts.open(own.cluster)
+        parts.ports.update(own.cluster.ports)
+        own.cluster.on_change.append(lambda _: _roles_changed(parts))
+        parts.tracker.trackers = own.trackers()
+        parts.work["cluster"] = own.cluster.run
+    preheater, reports = await start_preheating(parts), PullReports(parts.events)
+    if parts.runs(Role.PROXY):
+        await start_proxy(parts, seeder, reports)
+    await start_api(parts, preheater, reports)
+    if config.webhook_listen is not None:
+        await start_webhooks(parts, config.webhook_listen, preheater)
     if not config.advertise:
-        base.work["address"] = partial(
-            follow_address,
-            *(config, base.own.host, base.own.other_hosts),
-            partial(move, base, content, sharing),
-        )
-    return base
+        moved = partial(move, parts)
+        parts.work["address"] = partial(follow_address, config, own.host, own.other_hosts, moved)
 
 
-def measure_bandwidth(base: Base, registries: Registries, sharing: Sharing) -> None:
+def measure_bandwidth(parts: Parts) -> None:
     """Measure this node's link against others, for the trackers and for the choice of seeders."""
     probe = BandwidthProbe(
-        own_node=base.own,
-        segments=sharing.context.segments,
-        is_idle=lambda: not sharing.downloads.running(),
-        metrics=base.metrics,
+        own_node=parts.own,
+        segments=parts.segments,
+        is_idle=lambda: not parts.downloads.running(),
+        metrics=parts.metrics,
     )
-    registries.origins.scheduler.link_rate = lambda: probe.rate
-    if base.own.cluster is not None:
-        probe.on_rate.append(base.own.cluster.note_link_rate)
-    sharing.announcer.measured = lambda: probe.results
-    sharing.announcer.on_probe_targets.append(probe.measure)
-    base.work["links"] = probe.run
+    parts.origins.scheduler.link_rate = lambda: probe.rate
+    if parts.own.cluster is not None:
+        probe.on_rate.append(parts.own.cluster.note_link_rate)
+    parts.announcer.measured = lambda: probe.results
+    parts.announcer.on_probe_targets.append(probe.measure)
+    parts.work["links"] = probe.run
 
 
-async def serve_nodes(base: Base, content: Content, sharing: Sharing) -> None:
+async def serve_nodes(parts: Parts) -> None:
     """Send segments over HTTP and, where the node may be a tracker, answer as one."""
-    config, listener = base.config, base.listeners.http
+    config, listener, identity = parts.config, parts.listeners["http"], parts.identity
     on_loopback = is_loopback(bound_address(listener).host)
     names = tuple(URL(url).host or "" for url in config.tracker) if on_loopback else None
     app = web.Application(middlewares=[csrf_middleware(names)])
-    if base.runs(Role.TRACKER):
-        database = config.data_dir / "tracker.sqlite"
-        tracker = await base.open(
-            TrackerServer(config, base.metrics, database, own_address=base.own.tracker_address)
-        )
-        app = tracker.app(names)
-        if base.identity is not None:
-            await add_forwarded_api(base, app)
-    segments = SegmentServer(
-        sharing.downloads,
-        upload=content.limiter.upload,
-        traffic=sharing.context.segments.traffic,
-    )
-    segments.add_to(app)
-    tls = base.identity.ssl_context(server=True) if base.identity is not None else None
-    await serve(base, app, listener, name="--tracker-port", tls=tls)
+    if parts.runs(Role.TRACKER):
+        database, address = config.data_dir / "tracker.sqlite", parts.own.tracker_address
+        tracker = TrackerServer(config, parts.metrics, database, own_address=address)
+        app = (await parts.open(tracker)).app(names)
+        if identity is not None:
+            await add_forwarded_api(parts, app)
+    upload, traffic = parts.limiter.upload, parts.segments.traffic
+    SegmentServer(parts.downloads, upload=upload, traffic=traffic).add_to(app)
+    tls = identity.ssl_context(server=True) if identity else None
+    await serve(parts, app, "http", tls)
 
 
-async def start_seeder(
-    base: Base, content: Content, registries: Registries, sharing: Sharing
-) -> SeederService | None:
-    """Start the gRPC services if this node can become a seeder."""
-    server = base.listeners.seeder
-    if server is None:
-        return None
+async def start_seeder(parts: Parts) -> SeederService:
+    """Start the gRPC services."""
     from eagle_node.rpc.server import add_services
 
-    config, origins = base.config, registries.origins
-    manager = DownloadManager(sharing.downloads, registries.authorizations, origins)
-    prefetcher = Prefetcher(manager, origins.scheduler, limit=config.prefetch)
-    base.stack.push_async_callback(prefetcher.aclose)
-    names = registries_by_origin(config.registry)
+    manager = DownloadManager(parts.downloads, parts.authorizations, parts.origins)
+    prefetcher = Prefetcher(manager, parts.origins.scheduler, limit=parts.config.prefetch)
+    parts.stack.push_async_callback(prefetcher.aclose)
+    names = registries_by_origin(parts.config.registry)
     service = SeederService(
         manager=manager,
         prefetcher=prefetcher,
-        scheduler=origins.scheduler,
-        own_node=base.own,
-        upload=content.limiter.upload,
-        remember_size=registries.client.remember_size,
+        scheduler=parts.origins.scheduler,
+        own_node=parts.own,
+        upload=parts.limiter.upload,
+        remember_size=parts.registry.remember_size,
         registry_at=lambda url: names.get(url, url.authority),
-        report=sharing.announcer.report_soon,
+        report=parts.announcer.report_soon,
     )
-    add_services(server, service, registries.gateway, sharing.files, base.tracer)
-    await server.start()
-    base.stack.push_async_callback(server.stop, 1.0)
+    add_services(parts.grpc_server, service, parts.gateway, parts.file_resolver, parts.tracer)
+    await parts.grpc_server.start()
+    parts.stack.push_async_callback(parts.grpc_server.stop, 1.0)
     return service
 
 
-async def join_cluster(base: Base, sharing: Sharing) -> None:
-    """Join the cluster. The services for other nodes must be running."""
-    own = base.own
-    if own.cluster is not None:
-        await base.open(own.cluster)
-        own.ports.update(own.cluster.ports)
-        own.cluster.on_change.append(lambda _: _roles_changed(own, sharing))
-        sharing.context.tracker.trackers = own.trackers()
-        base.work["cluster"] = own.cluster.run
-
-
-async def start_preheating(
-    base: Base, content: Content, registries: Registries, sharing: Sharing
-) -> PreheatService:
+async def start_preheating(parts: Parts) -> PreheatService:
     """Start this node's preheat jobs, and the worker for preheat tasks."""
-    worker = await base.open(
+    worker = await parts.open(
         PreheatWorker(
-            node_id=base.own.node_id,
-            tracker=sharing.context.tracker,
-            fetch=sharing.manager.fetch,
-            cached_bytes=content.held,
-            on_image=content.images.record_manifest,
+            node_id=parts.own.node_id,
+            tracker=parts.tracker,
+            fetch=parts.manager.fetch,
+            cached_bytes=parts.cached_bytes,
+            on_image=parts.images.record_manifest,
         )
     )
-    sharing.announcer.on_preheat_tasks.append(worker.check_trackers)
-    base.work["preheat_tasks"] = worker.run
-    store = await base.open(JobStore(base.config.data_dir / "preheat.sqlite"))
-    return await base.open(
+    parts.announcer.on_preheat_tasks.append(worker.check_trackers)
+    parts.work["preheat_tasks"] = worker.run
+    return await parts.open(
         PreheatService(
-            store=store,
-            registry_client=registries.client,
-            tracker=sharing.context.tracker,
-            node=base.own.info,
-            default_registry=base.config.default_registry,
-            is_encrypted=base.identity is not None,
+            store=await parts.open(JobStore(parts.config.data_dir / "preheat.sqlite")),
+            registry_client=parts.registry,
+            tracker=parts.tracker,
+            node=parts.own.info,
+            default_registry=parts.config.default_registry,
+            is_encrypted=parts.identity is not None,
             own_report=worker.report,
-            on_change=JobEvents(base.events).publish,
+            on_change=JobEvents(parts.events).publish,
         )
     )
 
 
-async def start_proxy(
-    base: Base,
-    content: Content,
-    registries: Registries,
-    sharing: Sharing,
-    seeder: SeederService | None,
-    reports: PullReports,
-) -> None:
+async def start_proxy(parts: Parts, seeder: SeederService | None, reports: PullReports) -> None:
     """Answer container runtimes."""
-    listener = base.listeners.proxy
-    if listener is None:
-        return
-    config, metrics = base.config, base.metrics
-    manager, seeders = sharing.manager, registries.seeders
+
+    def record_manifest(
+        repository: Repository, reference: str, digest: Digest | None, named: ManifestContent
+    ) -> None:
+        parts.images.record_manifest(repository, reference, digest, named, is_pull=True)
+        for blob in named.blobs:
+            parts.registry.remember_size(blob.digest, blob.size)
+
     prefetch = PrefetchNotifier(
-        order=base.own.owners,
-        notify=partial(_prefetch, registries, seeder),
-        has_blob=sharing.downloads.has,
-        memory=registries.memory,
+        order=parts.own.owners,
+        notify=partial(_prefetch, parts, seeder),
+        has_blob=parts.downloads.has,
+        memory=parts.memory,
     )
-    base.stack.push_async_callback(prefetch.aclose)
+    parts.stack.push_async_callback(prefetch.aclose)
     files_via_seeder = FilesViaSeeder(
-        sharing.files,
-        registries.client.own_login,
-        order=seeders.owners,
-        resolver_at=partial(seeders.at, sharing.files),
-        trust=seeders.trust,
+        parts.file_resolver,
+        parts.registry.own_login,
+        order=parts.seeders_for,
+        resolver_at=partial(parts.seeder_at, parts.file_resolver),
+        trust=parts.trust,
     )
-    pulls = Pulls(metrics, reports.publish)
-    manifests = ManifestCache(registries.via_seeder, registries.manifests, registries.memory)
-    await base.open(
+    pulls = Pulls(parts.metrics, reports.publish)
+    await parts.open(
         Proxy(
-            config,
-            listener,
-            blobs=BlobHandler(manager, registries.authorizations, metrics, pulls),
+            parts.config,
+            parts.listeners["proxy"],
+            blobs=BlobHandler(parts.manager, parts.authorizations, parts.metrics, pulls),
             manifests=ManifestHandler(
-                manifests,
-                metrics,
+                ManifestCache(parts.via_seeder, parts.manifests, parts.memory),
+                parts.metrics,
                 pulls,
-                on_body=prefetch.manifest_served if config.prefetch else None,
-                on_manifest=partial(_record_manifest, content, registries),
+                on_body=prefetch.manifest_served if parts.config.prefetch else None,
+                on_manifest=record_manifest,
             ),
-            resolver=ResolveHandler(files_via_seeder, registries.files),
-            registry_client=registries.client,
-            targets=registries.targets,
-            tracer=base.tracer,
+            resolver=ResolveHandler(files_via_seeder, parts.files),
+            registry_client=parts.registry,
+            targets=parts.targets,
+            tracer=parts.tracer,
         )
     )
 
 
 async def _prefetch(
-    registries: Registries,
+    parts: Parts,
     own: SeederService | None,
     seeder: Address,
     repository: Repository,
@@ -297,52 +252,36 @@ async def _prefetch(
     credentials: Credentials,
 ) -> None:
     """Ask a seeder, which may be this node, to prefetch blobs."""
-    registry, seeders = repository.registry, registries.seeders
-    if own is not None and seeders.own.is_self(seeder):
-        effective = await registries.client.effective_credentials(registry, credentials)
+    if own is not None and parts.own.is_self(seeder):
+        effective = await parts.registry.effective_credentials(repository.registry, credentials)
         own.prefetch(repository, blobs, effective)
-    elif seeders.own.shares(registry):
-        forwardable = await registries.forwarding.forwardable(registry, credentials)
-        forwarded = registries.forwarding.for_node(forwardable, seeder)
-        await seeders.client.prefetch(seeder, repository, blobs, forwarded)
+    elif parts.own.shares(repository.registry):
+        forwardable = await parts.forwarding.forwardable(repository.registry, credentials)
+        forwarded = parts.forwarding.for_node(forwardable, seeder)
+        await parts.seeder_client.prefetch(seeder, repository, blobs, forwarded)
 
 
-def _record_manifest(
-    content: Content,
-    registries: Registries,
-    repository: Repository,
-    reference: str,
-    digest: Digest | None,
-    named: ManifestContent,
-) -> None:
-    """Record the image name and blob sizes of a manifest that was served."""
-    content.images.record_pull(repository, reference, digest, named)
-    for blob in named.blobs:
-        registries.client.remember_size(blob.digest, blob.size)
-
-
-async def move(base: Base, content: Content, sharing: Sharing, host: str) -> None:
+async def move(parts: Parts, host: str) -> None:
     """Change the advertised address to ``host``. Running downloads continue."""
-    session, tracker = content.session, sharing.context.local_tracker
-    base.own.move(host)
-    session.move(host, listen_host=torrent_host(base.config, host))
-    await tracker.move(session.host)
-    session.replace_tracker(tracker.url)
+    parts.own.move(host)
+    parts.session.move(host, listen_host=parts.torrent_host())
+    await parts.local_tracker.move(parts.session.host)
+    parts.session.replace_tracker(parts.local_tracker.url)
     await asyncio.to_thread(end_lost_connections)
-    if base.own.cluster is not None:
-        base.own.cluster.move(host)
-    _roles_changed(base.own, sharing)
+    if parts.own.cluster is not None:
+        parts.own.cluster.move(host)
+    _roles_changed(parts)
 
 
-def _roles_changed(own: OwnNode, sharing: Sharing) -> None:
-    sharing.context.tracker.trackers = own.trackers()
-    sharing.announcer.roles_changed()
+def _roles_changed(parts: Parts) -> None:
+    parts.tracker.trackers = parts.own.trackers()
+    parts.announcer.roles_changed()
 
 
-def _log_start(own: OwnNode, ports: NodePorts, *, is_encrypted: bool) -> None:
-    listed = " ".join(f"{key}={port}" for key, port in asdict(ports).items() if port)
-    log.info("advertising %s; ports: %s", own.host, listed)
-    if not is_encrypted and len(own.seeders()) + len(own.trackers()) > 2:
+def _log_start(parts: Parts) -> None:
+    listed = " ".join(f"{name}={port}" for name, port in parts.ports.items() if port)
+    log.info("advertising %s; ports: %s", parts.own.host, listed)
+    if parts.identity is None and len(parts.own.seeders()) + len(parts.own.trackers()) > 2:
         log.warning(
             "no --cluster-key-file: any host that reaches the ports of this node can "
             "join and read blobs"
@@ -375,9 +314,3 @@ def _short_collections() -> Iterator[None]:
         yield
     finally:
         gc.callbacks.remove(pace)
-
-
-def _raise_file_limit() -> None:
-    """Raise the open file limit: each peer connection and open segment needs a descriptor."""
-    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))

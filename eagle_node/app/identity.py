@@ -6,28 +6,25 @@ import asyncio
 import fcntl
 import logging
 import os
+import re
+import stat
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Set
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from ipaddress import ip_address
 from pathlib import Path
 
-from msgspec import Struct
-
+from eagle_node.common import net
 from eagle_node.common.errors import StartError
 from eagle_node.common.files import write_atomically
-from eagle_node.common.net import (
-    Address,
-    InterfaceWatch,
-    interface_addresses,
-    is_loopback,
-    route_source,
-)
+from eagle_node.common.net import Address, is_loopback
 from eagle_node.common.values import NodeId, new_node_id
 from eagle_node.config.config import Config
 from eagle_node.config.values import HostTarget, is_ip
 
 log = logging.getLogger(__name__)
+PORT_NAMES = ("proxy", "api", "torrent", "seeder", "tracker", "gossip", "raft", "webhook", "http")
+"""The keys of ``ports.json``."""
 
 
 def node_id(data_dir: Path) -> NodeId:
@@ -43,12 +40,9 @@ def node_id(data_dir: Path) -> NodeId:
             raise StartError(f"cannot write {path}: {error.strerror}") from error
     except (OSError, UnicodeDecodeError) as error:
         raise StartError(f"cannot read {path}: {error}") from error
-    if len(text) != 32 or set(text) - set("0123456789abcdef"):
+    if not re.fullmatch("[0-9a-f]{32}", text):
         raise StartError(f"{path} holds no node id (32 hex digits); remove it to get a new one")
     return NodeId(text)
-
-
-_OTHERS = 0o007
 
 
 @contextmanager
@@ -58,43 +52,34 @@ def lock_data_dir(directory: Path) -> Iterator[None]:
     Meanwhile the umask follows the directory's mode: 0700, or with the group rights that an
     administrator has set.
     """
+    remedy = "choose another with --data-dir"
     try:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         mode = _restrict_mode(directory)
         descriptor = os.open(directory / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     except FileExistsError as error:
-        raise StartError(
-            f"data directory {directory} is a file; choose another with --data-dir"
-        ) from error
+        raise StartError(f"data directory {directory} is a file; {remedy}") from error
     except OSError as error:
-        raise StartError(
-            f"cannot use data directory {directory}: {error.strerror}; choose another with "
-            "--data-dir"
-        ) from error
-    try:
+        why = f"cannot use data directory {directory}: {error.strerror}"
+        raise StartError(f"{why}; {remedy}") from error
+    with ExitStack() as stack:
+        stack.callback(os.close, descriptor)
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
             holder = os.pread(descriptor, 32, 0).decode("ascii", "replace").strip() or "unknown"
-            raise StartError(
-                f"data directory {directory} is in use by process {holder}; stop it or choose "
-                "another with --data-dir"
-            ) from error
+            why = f"data directory {directory} is in use by process {holder}"
+            raise StartError(f"{why}; stop it or {remedy}") from error
         os.ftruncate(descriptor, 0)
         os.pwrite(descriptor, str(os.getpid()).encode(), 0)
-        umask = os.umask(0o077 & ~mode)
-        try:
-            yield
-        finally:
-            os.umask(umask)
-    finally:
-        os.close(descriptor)
+        stack.callback(os.umask, os.umask(0o077 & ~mode))
+        yield
 
 
 def _restrict_mode(directory: Path) -> int:
     """Set mode 0700 if all users have access. Returns the resulting mode."""
     mode = directory.stat().st_mode & 0o777
-    if not mode & _OTHERS:
+    if not mode & stat.S_IRWXO:
         return mode
     try:
         directory.chmod(0o700)
@@ -112,8 +97,6 @@ def _restrict_mode(directory: Path) -> int:
     return 0o700
 
 
-LOOPBACK = "127.0.0.1"
-"""Advertised while the host has no other address."""
 _POLL_S = 5.0
 """Interval of checks for new members, which may be reached from another address."""
 _SETTLE_S = 1.0
@@ -134,24 +117,31 @@ def advertised_host(config: Config, others: Set[str] = frozenset(), current: str
         return config.advertise
     if (only := config.bind) and not ip_address(only).is_unspecified:
         return only
-    sources = Counter(_sources(config, others))
-    if sources:
-        if current and sources[current] * 2 >= sources.total():
-            return current
-        return sources.most_common(1)[0][0]
-    for target in _DEFAULT_ROUTE_TARGETS:
-        if source := _source(target):
-            return source
-    found = list(interface_addresses())
-    return current if current in found else next(iter(found), LOOPBACK)
+    targets = [Address(host, 9) for host in sorted(others)[:_MAX_ROUTE_LOOKUPS]]
+    if not targets:
+        joined = (each.address for each in config.join if isinstance(each, HostTarget))
+        targets = [*config.seeder, *(each for each in joined if is_ip(each.host))]
+    vip = str(config.vip.ip) if config.vip is not None else ""
+    if sources := Counter(each for each in _route_sources(targets) if each != vip):
+        return current if sources[current] * 2 >= sources.total() else sources.most_common(1)[0][0]
+    if default := next(_route_sources(_DEFAULT_ROUTE_TARGETS), None):
+        return default
+    found = list(net.interface_addresses())
+    return current if current in found else next(iter(found), "127.0.0.1")
+
+
+def _route_sources(targets: Iterable[Address]) -> Iterator[str]:
+    """This host's address on each route that exists, unless it is a loopback address."""
+    for target in targets:
+        with suppress(OSError):
+            if not is_loopback(source := net.route_source(target)):
+                yield source
 
 
 def missing_family(own: Iterable[str], others: Iterable[str]) -> str:
     """``IPv4`` or ``IPv6``, if ``others`` has such addresses and ``own`` has none; else empty."""
-    ours = {":" in each for each in own}
-    for is_ipv6 in sorted({":" in each for each in others if not is_loopback(each)} - ours):
-        return "IPv6" if is_ipv6 else "IPv4"
-    return ""
+    theirs = {"IPv6" if ":" in each else "IPv4" for each in others if not is_loopback(each)}
+    return min(theirs - {"IPv6" if ":" in each else "IPv4" for each in own}, default="")
 
 
 async def follow_address(
@@ -165,15 +155,12 @@ async def follow_address(
     ``others`` gives the IP addresses of the other nodes that are known. A host that has no address
     any more keeps the last one.
     """
-    with InterfaceWatch() as interfaces:
+    with net.InterfaceWatch() as interfaces:
         known, changed = others(), True
         while True:
             if changed and (found := await _new_host(config, current, others)):
-                log.warning(
-                    "the address of this host has changed from %s to %s: advertising it",
-                    current,
-                    found,
-                )
+                text = "the address of this host has changed from %s to %s: advertising it"
+                log.warning(text, current, found)
                 current = found
                 await move(found)
             changed = await interfaces.wait(_POLL_S) or others() != known
@@ -191,39 +178,3 @@ async def _new_host(config: Config, current: str, others: Callable[[], Set[str]]
         if found == before:
             return found
         await asyncio.sleep(_SETTLE_S)
-
-
-def _sources(config: Config, others: Set[str]) -> Iterator[str]:
-    """This host's address on the route to each of the other nodes; no loopback address."""
-    targets = [Address(host, 9) for host in sorted(others)[:_MAX_ROUTE_LOOKUPS]]
-    if not targets:
-        joined = (each.address for each in config.join if isinstance(each, HostTarget))
-        targets = [*config.seeder, *(each for each in joined if is_ip(each.host))]
-    vip = str(config.vip.ip) if config.vip is not None else ""
-    for target in targets:
-        source = _source(target)
-        if source and source != vip:
-            yield source
-
-
-def _source(target: Address) -> str:
-    """The source address of the route to ``target``; empty if there is none or it is loopback."""
-    try:
-        source = route_source(target)
-    except OSError:
-        return ""
-    return "" if is_loopback(source) else source
-
-
-class NodePorts(Struct, frozen=True, kw_only=True):
-    """The content of ``ports.json``; 0 means not listening."""
-
-    proxy: int
-    api: int
-    torrent: int
-    seeder: int
-    tracker: int
-    gossip: int
-    raft: int
-    webhook: int
-    http: int

@@ -12,21 +12,20 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from aiohttp import ClientSession, DummyCookieJar, TCPConnector
-from msgspec import Struct
 
 from eagle_node import __version__
 from eagle_node.api.events import EventLog, log_events
-from eagle_node.app.activity import TrafficCounter
-from eagle_node.app.identity import NodePorts, advertised_host, node_id
+from eagle_node.app.identity import PORT_NAMES, advertised_host, node_id
 from eagle_node.app.images import KnownImages, SavedState
 from eagle_node.cache.cache import BlobCache
+from eagle_node.cache.partial_blob import PartialBlob
 from eagle_node.common.dial import DialPolicy
 from eagle_node.common.errors import StartError, UsageError
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import Address, bound_address, listen_tcp
 from eagle_node.common.tasks import RateLimit
 from eagle_node.common.tracing import Tracer
-from eagle_node.common.values import Digest, NodeId, rendezvous
+from eagle_node.common.values import Digest, rendezvous
 from eagle_node.config.config import Config
 from eagle_node.config.values import Role
 from eagle_node.download.announcer import Announcer
@@ -48,50 +47,38 @@ from eagle_node.registry.files import FileStore
 from eagle_node.registry.manifests import ManifestStore, manifest_bytes
 from eagle_node.rpc.client import SeederClient
 from eagle_node.rpc.remote_registry import RegistryViaSeeder, RemoteSeeder
-from eagle_node.security.certificates import SERVER_NAME, NodeIdentity, node_identity
+from eagle_node.security.certificates import SERVER_NAME, node_identity
 from eagle_node.security.cluster_key import ClusterKeyFile
 from eagle_node.seeder.gateway import FileResolver, RegistryGateway
 from eagle_node.torrent.bandwidth import ADJUST_INTERVAL_S, BandwidthLimiter, Limits
 from eagle_node.torrent.peers import LocalTracker
-from eagle_node.torrent.session import TorrentSession
+from eagle_node.torrent.session import TorrentSession, Traffic
 from eagle_node.tracker.client import TrackerClient
 
 if TYPE_CHECKING:
-    import grpc.aio
-
     from eagle_node.runtimes.containerd_store import ContainerdStore
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 
-class Listeners(Struct, frozen=True, kw_only=True):
-    """Bound ports; connections queue until they are served. None if the service is off."""
+class Parts:
+    """The parts that the node's services use. `open_all` builds each from earlier ones."""
 
-    proxy: socket.socket | None
-    api: socket.socket
-    webhook: socket.socket | None
-    http: socket.socket
-    """For other nodes: segments, and the tracker's if the node may be one."""
-    seeder: grpc.aio.Server | None
-
-
-class Base(Struct, frozen=True, kw_only=True):
-    """Shared by all parts."""
-
-    config: Config
-    stack: AsyncExitStack
-    """Closes the parts, the last one first."""
-    work: dict[str, Callable[[], Coroutine[Any, Any, None]]]
-    """Tasks that run as long as the node, by name."""
-    metrics: Metrics
-    events: EventLog
-    tracer: Tracer | None
-    """None if tracing is off."""
-    identity: NodeIdentity | None
-    """Certificates derived from the cluster key; None without a key."""
-    listeners: Listeners
-    own: OwnNode
+    def __init__(self, config: Config, stack: AsyncExitStack) -> None:
+        self.config = config
+        self.stack = stack
+        """Closes the parts, the last one first."""
+        self.work: dict[str, Callable[[], Coroutine[Any, Any, None]]] = {}
+        """Tasks that run as long as the node, by name."""
+        self.metrics = Metrics()
+        self.events = EventLog()
+        self.ports = dict.fromkeys(PORT_NAMES, 0)
+        """0: not listening."""
+        self.listeners: dict[str, socket.socket] = {}
+        """Bound sockets by the name of their port; connections queue until they are served."""
+        self.tracer: Tracer | None = None
+        self.containerd_store: ContainerdStore | None = None
 
     async def open(self, part: AbstractAsyncContextManager[T]) -> T:
         """Start a part; it is closed when the node stops."""
@@ -101,8 +88,274 @@ class Base(Struct, frozen=True, kw_only=True):
         """Whether the node holds ``role``, or may be given it."""
         return role in self.config.roles | self.config.elected
 
-    def node_session(self) -> ClientSession:
-        """An HTTP session to other nodes."""
+    async def open_all(self) -> None:
+        self.stack.enter_context(log_events(self.events))
+        self._open_node()
+        if self.config.otlp_endpoint:
+            await self._open_tracing()
+        await self._open_cache()
+        await self._open_registries()
+        await self._open_seeders()
+        await self._open_downloads()
+        if self.config.containerd_store is not None:
+            await self._open_containerd_store()
+
+    def _open_node(self) -> None:
+        """This node's id, keys and ports, and its cluster, which it has not joined yet."""
+        config = self.config
+        identifier, host = node_id(config.data_dir), advertised_host(config)
+        name, roles = f"{config.name} ({identifier[:8]})", ", ".join(sorted(config.roles))
+        log.info("eagle-node %s starts on %s; roles: %s", __version__, name, roles)
+        keys = ClusterKeyFile(config.cluster_key_file) if config.cluster_key_file else None
+        self.identity = node_identity(keys.keys) if keys else None
+        """Certificates derived from the cluster key; None without a key."""
+        self._open_ports()
+        cluster = None
+        if config.in_cluster:
+            from eagle_node.cluster.cluster import Cluster
+
+            cluster = Cluster(
+                config,
+                node_id=identifier,
+                host=host,
+                trust=self.identity,
+                keys=keys,
+                metrics=self.metrics,
+                ports=self.ports,
+            )
+        self.own = OwnNode(config, node_id=identifier, host=host, ports=self.ports, cluster=cluster)
+
+    def _open_ports(self) -> None:
+        """All but those of BitTorrent, gossip and raft. ``http`` has segments and the tracker."""
+        config = self.config
+        try:
+            self._listen("http", config.listen_address(config.tracker_port), "--tracker-port")
+        except StartError as error:
+            if self.runs(Role.TRACKER):
+                raise
+            log.info("%s; serving segments on a free port instead", error)
+            self._listen("http", config.listen_address(0), "--tracker-port")
+        if self.runs(Role.TRACKER):
+            self.ports["tracker"] = self.ports["http"]
+        if self.runs(Role.SEEDER):
+            from eagle_node.rpc.server import open_server
+
+            address = config.listen_address(config.seeder_port)
+            tls = self.identity.grpc_server_credentials() if self.identity else None
+            self.grpc_server, self.ports["seeder"] = open_server(address, tls, flag="--seeder-port")
+            self.stack.push_async_callback(self.grpc_server.stop, 1.0)
+        self._listen("api", config.api_listen, "--api-listen")
+        if self.runs(Role.PROXY):
+            self._listen("proxy", config.proxy_listen, "--proxy-listen")
+        if config.webhook_listen is not None:
+            self._listen("webhook", config.webhook_listen, "--webhook-listen")
+
+    def _listen(self, name: str, address: Address, flag: str) -> None:
+        self.listeners[name] = self.stack.enter_context(listen_tcp(address, flag=flag))
+        self.ports[name] = bound_address(self.listeners[name]).port
+
+    async def _open_tracing(self) -> None:
+        try:
+            from eagle_node.common.otel import open_tracing
+        except ImportError as error:
+            raise UsageError(
+                "traces need OpenTelemetry, which is not installed here: pip install "
+                "'eagle-node[otel]' (the packaged executables hold it), or leave out "
+                f"--otlp-endpoint (OTEL_EXPORTER_OTLP_ENDPOINT); {error}"
+            ) from error
+        about = {
+            "service.name": "eagle-node",
+            "service.version": __version__,
+            "service.instance.id": self.own.node_id,
+            "eagle.cluster": self.config.cluster,
+            "eagle.zone": self.config.zone,
+        }
+        self.tracer = await self.open(open_tracing(self.config.otlp_endpoint, about))
+
+    async def _open_cache(self) -> None:
+        """The blobs of this host, their image names, and the BitTorrent session."""
+        config, metrics, directory = self.config, self.metrics, self.config.data_dir
+        self.images = KnownImages()
+        self.saved = await self.open(SavedState(directory / "saved.sqlite", self.images, metrics))
+        self.work["saved state"] = self.saved.run
+        self.cache = await self.open(BlobCache(config, directory / "cache", metrics))
+        self.session = await self.open(
+            TorrentSession(
+                replace(config, bind=self.torrent_host()),
+                identity=self.identity.torrent_identity() if self.identity else None,
+                own_host=self.own.host,
+            )
+        )
+        self.ports["torrent"] = self.session.port
+        self.limiter = BandwidthLimiter(
+            Limits(upload=config.upload_limit, download=config.download_limit),
+            lambda upload, download: self.session.limit(upload=upload, download=download),
+        )
+        self._counted = Traffic(sent_payload=0, received_payload=0, sent=0, received=0)
+        self.session.on_traffic += [self.limiter.on_traffic, self._count_traffic]
+        self.watch_traffic()
+        self.limiter.start()
+
+    async def _open_registries(self) -> None:
+        """The client that asks registries directly, and the stores of their answers."""
+        config, directory = self.config, self.config.data_dir
+        self.targets = DialPolicy(self.ports.values)
+        self.registry = await self.open(
+            RegistryClient(
+                config,
+                metrics=self.metrics,
+                download=self.limiter.download,
+                timeout_s=config.registry_timeout,
+                user_agent=f"eagle-node/{__version__}",
+                targets=self.targets,
+            )
+        )
+        store = await self.open(AuthorizationStore(directory, config.stale_if_error))
+        self.memory = AuthorizationMemory(
+            config.authorization_ttl, config.denial_ttl, config.stale_if_error, store=store
+        )
+        max_bytes = manifest_bytes(config.cache_size)
+        self.manifests = ManifestStore(directory / "manifests.sqlite", max_bytes=max_bytes)
+        self.manifests.on_size.append(self.cache.set_manifest_bytes)
+        self.files = FileStore(directory / "files.sqlite")
+        if self.runs(Role.PROXY) or self.runs(Role.SEEDER):
+            await self.open(self.manifests)
+            await self.open(self.files)
+        self.gateway = RegistryGateway(
+            self.registry, self.manifests, config, store, on_image=self.images.record_manifest
+        )
+        """Sends registry requests for other nodes."""
+
+    async def _open_seeders(self) -> None:
+        """The clients that ask registries through seeders."""
+        config, identity = self.config, self.identity
+        self.seeder_client = await self.open(
+            SeederClient(
+                self.own.node_id,
+                credentials=identity.grpc_channel_credentials() if identity else None,
+                server_name=SERVER_NAME if identity else None,
+            )
+        )
+        self.work["prepare-metainfo"] = self.seeder_client.prepare
+        self.trust = SeederTrust(
+            is_encrypted=bool(identity), is_own=self.own.is_self, named=frozenset(config.seeder)
+        )
+        self.forwarding = CredentialForwarding(self.registry.own_login, self.trust)
+        self.via_seeder = RegistryViaSeeder(
+            self.registry,
+            order=self.seeders_for,
+            gateway_at=partial(self.seeder_at, self.gateway),
+            trust=self.trust,
+            tags=config.tag_ttl > 0,
+            metrics=self.metrics,
+        )
+        self.authorizations = AuthorizationCache(
+            self.via_seeder, self.memory, self.metrics, aliases=self.registry.endpoints.aliases
+        )
+
+    async def _open_downloads(self) -> None:
+        """The parts that download, upload and announce blobs."""
+        config, own, metrics = self.config, self.own, self.metrics
+        blob_store = await self._open_blob_store(config.blob_store) if config.blob_store else None
+        self.origins = OriginSource(self.registry, self.authorizations, config, blob_store)
+        self.downloads = await self.open(
+            Downloads(self.cache, self.session, metrics, max_torrents=config.max_torrents)
+        )
+        self.downloads.seeding.http_port = self.ports["http"]
+        self.work["seed-cache"] = self.downloads.seeding.seed_cache
+        self.tracker = await self.open(TrackerClient(own.trackers(), open_session=self._http))
+        self.announcer = Announcer(own.info, self.tracker, self.downloads, config.announce_interval)
+        self.work["announcer"] = self.announcer.run
+        self.segments = SegmentClient(
+            await self.open(self._http()),
+            own_node=own,
+            tls=self.identity.ssl_context(server=False) if self.identity else None,
+            download=self.limiter.download,
+            silence_s=config.source_timeout,
+            traffic=HttpTraffic(metrics),
+        )
+        self.local_tracker = await self.open(LocalTracker(self.session.host))
+        context = DownloadContext(
+            own_node=own,
+            session=self.session,
+            seeder_client=self.seeder_client,
+            tracker=self.tracker,
+            local_tracker=self.local_tracker,
+            segments=self.segments,
+            config=config,
+            metrics=metrics,
+            credential_forwarding=self.forwarding,
+            announcer=self.announcer,
+        )
+        self.manager = DownloadManager(self.downloads, self.authorizations, self.origins, context)
+        """Opens blobs for this node's clients: from other nodes, else from the registry."""
+        self.file_resolver = FileResolver(
+            registry_client=self.registry,
+            downloads=self.downloads,
+            authorizations=self.authorizations,
+            store=self.files,
+            config=config,
+        )
+
+    async def _open_blob_store(self, url: str) -> BlobStore:
+        from eagle_node.storage.interface import open_storage
+
+        is_on_host = url.startswith(("file:", "memory:"))
+        store = BlobStore(
+            await self.open(open_storage(url)),
+            self.cache,
+            self.metrics,
+            upload=RateLimit(0) if is_on_host else self.limiter.upload,
+            download=RateLimit(0) if is_on_host else self.limiter.download,
+        )
+        self.stack.push_async_callback(store.aclose)
+        self.cache.on_commit.append(store.upload)
+        return store
+
+    async def _open_containerd_store(self) -> None:
+        from eagle_node.runtimes.containerd_store import ContainerdStore
+
+        self.containerd_store = await self.open(
+            ContainerdStore(
+                self.config,
+                cache=self.cache,
+                downloads=self.downloads,
+                metrics=self.metrics,
+                index=self.config.data_dir / "containerd-store.sqlite",
+                root_certificate=self.session.root_certificate,
+            )
+        )
+        self.work["containerd store"] = self.containerd_store.run
+
+    def torrent_host(self) -> str:
+        """Where BitTorrent listens: ``--bind``, else the advertised host if local, else ""."""
+        return self.config.bind or (self.own.host if is_local(self.own.host) else "")
+
+    def watch_traffic(self) -> None:
+        """Poll the session's traffic, more often while a rate limit is set."""
+        self.session.watch_traffic(ADJUST_INTERVAL_S if self.limiter.active else 1.0)
+
+    def cached_bytes(self, digest: Digest) -> int:
+        if digest in self.cache:
+            return self.cache.size(digest)
+        partial_blob = self.cache.partial_blobs().get(digest)
+        return 0 if partial_blob is None else complete_bytes(partial_blob)
+
+    def seeders_for(self, repository: str) -> Sequence[Address]:
+        """The seeders for ``registry/repository`` in rendezvous order, unreachable ones last."""
+        if not self.own.shares(repository.partition("/")[0]):
+            return ()
+        return self.seeder_client.live_first(rendezvous(repository, self.own.seeders()))
+
+    def seeder_at(self, own: T, seeder: Address) -> T | RemoteSeeder:
+        """A client for ``seeder``, or ``own`` if that is this node."""
+        if self.own.is_self(seeder):
+            return own
+        authorizes = self.trust.may_authorize(seeder)
+        return RemoteSeeder(client=self.seeder_client, address=seeder, authorizes=authorizes)
+
+    def _http(self) -> ClientSession:
+        """A new HTTP session to other nodes."""
         context: ssl.SSLContext | bool = True
         if self.identity is not None:
             context = self.identity.ssl_context(server=False)
@@ -110,387 +363,13 @@ class Base(Struct, frozen=True, kw_only=True):
             context = ssl.create_default_context()
         return ClientSession(connector=TCPConnector(ssl=context), cookie_jar=DummyCookieJar())
 
-
-async def open_base(config: Config, stack: AsyncExitStack) -> Base:
-    """Open all ports but those of BitTorrent, gossip and raft."""
-    metrics, events = Metrics(), EventLog()
-    stack.enter_context(log_events(events))
-    identifier, host = node_id(config.data_dir), advertised_host(config)
-    name, roles = f"{config.name} ({identifier[:8]})", ", ".join(sorted(config.roles))
-    log.info("eagle-node %s starts on %s; roles: %s", __version__, name, roles)
-    keys = ClusterKeyFile(config.cluster_key_file) if config.cluster_key_file is not None else None
-    identity = node_identity(keys.keys) if keys is not None else None
-    listeners, ports = _listen(config, stack, identity)
-    cluster = None
-    if config.in_cluster:
-        from eagle_node.cluster.cluster import Cluster
-
-        cluster = Cluster(
-            config,
-            node_id=identifier,
-            host=host,
-            trust=identity,
-            keys=keys,
-            metrics=metrics,
-            ports=ports,
-        )
-    return Base(
-        config=config,
-        stack=stack,
-        work={},
-        metrics=metrics,
-        events=events,
-        tracer=await _open_tracing(config, stack, identifier),
-        identity=identity,
-        listeners=listeners,
-        own=OwnNode(config, node_id=identifier, host=host, ports=ports, cluster=cluster),
-    )
+    def _count_traffic(self, now: Traffic) -> None:
+        """Add what the BitTorrent session has moved to the metrics."""
+        before, self._counted = self._counted, now
+        self.metrics.peer_download_bytes.inc(max(0, now.received_payload - before.received_payload))
+        self.metrics.peer_upload_bytes.inc(max(0, now.sent_payload - before.sent_payload))
 
 
-def _listen(
-    config: Config, stack: AsyncExitStack, identity: NodeIdentity | None
-) -> tuple[Listeners, dict[str, int]]:
-    """The listeners, and every port by its name (`NodePorts`); 0: it is not open yet."""
-    runs = config.roles | config.elected
-    ports = dict.fromkeys(NodePorts.__struct_fields__, 0)
-
-    def listen(name: str, address: Address, flag: str) -> socket.socket:
-        listener = listen_tcp(address, flag=flag)
-        stack.callback(listener.close)
-        ports[name] = bound_address(listener).port
-        return listener
-
-    nodes = config.listen_address(config.tracker_port)
-    try:
-        http = listen("http", nodes, "--tracker-port")
-    except StartError as error:
-        if Role.TRACKER in runs:
-            raise
-        log.info("%s; serving segments on a free port instead", error)
-        http = listen("http", Address(nodes.host, 0), "--tracker-port")
-    if Role.TRACKER in runs:
-        ports["tracker"] = ports["http"]
-    seeder = None
-    if Role.SEEDER in runs:
-        from eagle_node.rpc.server import open_server
-
-        address = config.listen_address(config.seeder_port)
-        certificates = identity.grpc_server_credentials() if identity is not None else None
-        seeder, ports["seeder"] = open_server(address, certificates, flag="--seeder-port")
-        stack.push_async_callback(seeder.stop, 1.0)
-    api = listen("api", config.api_listen, "--api-listen")
-    proxy, webhook = None, None
-    if Role.PROXY in runs:
-        proxy = listen("proxy", config.proxy_listen, "--proxy-listen")
-    if config.webhook_listen is not None:
-        webhook = listen("webhook", config.webhook_listen, "--webhook-listen")
-    return Listeners(http=http, seeder=seeder, api=api, proxy=proxy, webhook=webhook), ports
-
-
-async def _open_tracing(config: Config, stack: AsyncExitStack, identifier: NodeId) -> Tracer | None:
-    if not config.otlp_endpoint:
-        return None
-    try:
-        from eagle_node.common.otel import open_tracing
-    except ImportError as error:
-        raise UsageError(
-            "traces need OpenTelemetry, which is not installed here: pip install "
-            "'eagle-node[otel]' (the packaged executables hold it), or leave out "
-            f"--otlp-endpoint (OTEL_EXPORTER_OTLP_ENDPOINT); {error}"
-        ) from error
-    about = {
-        "service.name": "eagle-node",
-        "service.version": __version__,
-        "service.instance.id": identifier,
-        "eagle.cluster": config.cluster,
-        "eagle.zone": config.zone,
-    }
-    return await stack.enter_async_context(open_tracing(config.otlp_endpoint, about))
-
-
-class Content(Struct, frozen=True, kw_only=True):
-    """The blobs of this host, the BitTorrent session that offers them, and their names."""
-
-    session: TorrentSession
-    limiter: BandwidthLimiter
-    cache: BlobCache
-    images: KnownImages
-    saved: SavedState
-
-    def held(self, digest: Digest) -> int:
-        """The cached bytes of a blob."""
-        if digest in self.cache:
-            return self.cache.size(digest)
-        partial_blob = self.cache.partial_blobs().get(digest)
-        if partial_blob is None:
-            return 0
-        return sum(partial_blob.layout.segments[index].length for index in partial_blob.have)
-
-    def watch_traffic(self) -> None:
-        """Poll the session's traffic, more often while a rate limit is set."""
-        self.session.watch_traffic(ADJUST_INTERVAL_S if self.limiter.active else 1.0)
-
-
-async def open_content(base: Base) -> Content:
-    """Open the cache and the BitTorrent session."""
-    config, metrics = base.config, base.metrics
-    images = KnownImages()
-    saved = await base.open(SavedState(config.data_dir / "saved.sqlite", images, metrics))
-    base.work["saved state"] = saved.run
-    cache = await base.open(BlobCache(config, config.data_dir / "cache", metrics))
-    session = await base.open(
-        TorrentSession(
-            replace(config, bind=torrent_host(config, base.own.host)),
-            identity=base.identity.torrent_identity() if base.identity else None,
-            own_host=base.own.host,
-        )
-    )
-    base.own.ports["torrent"] = session.port
-    limiter = BandwidthLimiter(
-        Limits(upload=config.upload_limit, download=config.download_limit),
-        lambda upload, download: session.limit(upload=upload, download=download),
-    )
-    session.on_traffic += [limiter.on_traffic, TrafficCounter(metrics).update]
-    content = Content(session=session, limiter=limiter, cache=cache, images=images, saved=saved)
-    content.watch_traffic()
-    limiter.start()
-    return content
-
-
-def torrent_host(config: Config, host: str) -> str:
-    """The BitTorrent bind address: ``--bind``, else ``host`` if it is local, else "" for all."""
-    return config.bind or (host if is_local(host) else "")
-
-
-class Seeders(Struct, frozen=True, kw_only=True):
-    """The seeders of the cluster, of which this node may be one."""
-
-    own: OwnNode
-    client: SeederClient
-    trust: SeederTrust
-
-    def owners(self, repository: str) -> Sequence[Address]:
-        """The seeders for ``registry/repository`` in rendezvous order, unreachable ones last."""
-        if not self.own.shares(repository.partition("/")[0]):
-            return ()
-        return self.client.live_first(rendezvous(repository, self.own.seeders()))
-
-    def at(self, own: T, seeder: Address) -> T | RemoteSeeder:
-        """A client for ``seeder``, or ``own`` if that is this node."""
-        if self.own.is_self(seeder):
-            return own
-        authorizes = self.trust.may_authorize(seeder)
-        return RemoteSeeder(client=self.client, address=seeder, authorizes=authorizes)
-
-
-class Registries(Struct, frozen=True, kw_only=True):
-    """Registry clients and their caches."""
-
-    client: RegistryClient
-    targets: DialPolicy
-    seeders: Seeders
-    forwarding: CredentialForwarding
-    manifests: ManifestStore
-    files: FileStore
-    gateway: RegistryGateway
-    """Sends registry requests for other nodes."""
-    via_seeder: RegistryViaSeeder
-    """Sends registry requests for this node's clients."""
-    memory: AuthorizationMemory
-    authorizations: AuthorizationCache
-    origins: OriginSource
-    """The registries and the blob store, as sources of downloads."""
-
-
-async def open_registries(base: Base, content: Content) -> Registries:
-    """Open the direct registry clients, then those that go through seeders."""
-    config, own = base.config, base.own
-    targets = DialPolicy(own.ports.values)
-    client = await base.open(
-        RegistryClient(
-            config,
-            metrics=base.metrics,
-            download=content.limiter.download,
-            timeout_s=config.registry_timeout,
-            user_agent=f"eagle-node/{__version__}",
-            targets=targets,
-        )
-    )
-    permissions = await base.open(AuthorizationStore(config.data_dir, config.stale_if_error))
-    manifests, files = await _open_stores(base, content)
-    gateway = RegistryGateway(
-        client, manifests, config, permissions, on_image=content.images.record_manifest
-    )
-    seeders = await _open_seeders(base)
-    via_seeder = RegistryViaSeeder(
-        client,
-        order=seeders.owners,
-        gateway_at=partial(seeders.at, gateway),
-        trust=seeders.trust,
-        tags=config.tag_ttl > 0,
-        metrics=base.metrics,
-    )
-    memory = AuthorizationMemory(
-        config.authorization_ttl, config.denial_ttl, config.stale_if_error, store=permissions
-    )
-    authorizations = AuthorizationCache(
-        via_seeder, memory, base.metrics, aliases=client.endpoints.aliases
-    )
-    return Registries(
-        client=client,
-        targets=targets,
-        manifests=manifests,
-        files=files,
-        gateway=gateway,
-        seeders=seeders,
-        forwarding=CredentialForwarding(client.own_login, seeders.trust),
-        via_seeder=via_seeder,
-        memory=memory,
-        authorizations=authorizations,
-        origins=await _open_origins(base, content, client, authorizations),
-    )
-
-
-async def _open_stores(base: Base, content: Content) -> tuple[ManifestStore, FileStore]:
-    """The manifest and file stores; only proxies and seeders open them."""
-    directory = base.config.data_dir
-    manifests = ManifestStore(
-        directory / "manifests.sqlite", max_bytes=manifest_bytes(base.config.cache_size)
-    )
-    manifests.on_size.append(content.cache.set_manifest_bytes)
-    files = FileStore(directory / "files.sqlite")
-    if base.runs(Role.PROXY) or base.runs(Role.SEEDER):
-        await base.open(manifests)
-        await base.open(files)
-    return manifests, files
-
-
-async def _open_seeders(base: Base) -> Seeders:
-    own, identity = base.own, base.identity
-    client = await base.open(
-        SeederClient(
-            own.node_id,
-            credentials=identity.grpc_channel_credentials() if identity else None,
-            server_name=SERVER_NAME if identity else None,
-        )
-    )
-    base.work["prepare-metainfo"] = client.prepare
-    trust = SeederTrust(
-        is_encrypted=identity is not None, is_own=own.is_self, named=frozenset(base.config.seeder)
-    )
-    return Seeders(own=own, client=client, trust=trust)
-
-
-async def _open_origins(
-    base: Base, content: Content, client: RegistryClient, authorizations: AuthorizationCache
-) -> OriginSource:
-    """The blob store, if there is one, and the registries."""
-    blob_store, url = None, base.config.blob_store
-    if url:
-        from eagle_node.storage.interface import open_storage
-
-        is_local = url.startswith(("file:", "memory:"))
-        blob_store = BlobStore(
-            await base.open(open_storage(url)),
-            content.cache,
-            base.metrics,
-            upload=RateLimit(0) if is_local else content.limiter.upload,
-            download=RateLimit(0) if is_local else content.limiter.download,
-        )
-        base.stack.push_async_callback(blob_store.aclose)
-        content.cache.on_commit.append(blob_store.upload)
-    return OriginSource(client, authorizations, base.config, blob_store)
-
-
-class Sharing(Struct, frozen=True, kw_only=True):
-    """The parts that download, upload and announce blobs."""
-
-    downloads: Downloads
-    containerd_store: ContainerdStore | None
-    """containerd's content store, if blobs are offered from there."""
-    files: FileResolver
-    announcer: Announcer
-    context: DownloadContext
-    """The clients of trackers, seeders and other nodes."""
-    manager: DownloadManager
-    """Opens blobs for this node's clients: from other nodes, else from the registry."""
-
-
-async def open_sharing(base: Base, content: Content, registries: Registries) -> Sharing:
-    config, own, cache = base.config, base.own, content.cache
-    downloads = await base.open(
-        Downloads(cache, content.session, base.metrics, max_torrents=config.max_torrents)
-    )
-    downloads.seeding.http_port = own.ports["http"]
-    base.work["seed-cache"] = downloads.seeding.seed_cache
-    tracker = await base.open(TrackerClient(own.trackers(), open_session=base.node_session))
-    announcer = Announcer(own.info, tracker, downloads, config.announce_interval)
-    base.work["announcer"] = announcer.run
-    context = await _open_context(base, content, registries, tracker, announcer)
-    manager = DownloadManager(downloads, registries.authorizations, registries.origins, context)
-    files = FileResolver(
-        registry_client=registries.client,
-        downloads=downloads,
-        authorizations=registries.authorizations,
-        store=registries.files,
-        config=config,
-    )
-    return Sharing(
-        downloads=downloads,
-        containerd_store=await _open_containerd_store(base, content, downloads),
-        files=files,
-        announcer=announcer,
-        context=context,
-        manager=manager,
-    )
-
-
-async def _open_context(
-    base: Base,
-    content: Content,
-    registries: Registries,
-    tracker: TrackerClient,
-    announcer: Announcer,
-) -> DownloadContext:
-    config, own, session = base.config, base.own, content.session
-    segments = SegmentClient(
-        await base.open(base.node_session()),
-        own_node=own,
-        tls=base.identity.ssl_context(server=False) if base.identity is not None else None,
-        download=content.limiter.download,
-        silence_s=config.source_timeout,
-        traffic=HttpTraffic(base.metrics),
-    )
-    return DownloadContext(
-        own_node=own,
-        session=session,
-        seeder_client=registries.seeders.client,
-        tracker=tracker,
-        local_tracker=await base.open(LocalTracker(session.host)),
-        segments=segments,
-        config=config,
-        metrics=base.metrics,
-        credential_forwarding=registries.forwarding,
-        announcer=announcer,
-    )
-
-
-async def _open_containerd_store(
-    base: Base, content: Content, downloads: Downloads
-) -> ContainerdStore | None:
-    if base.config.containerd_store is None:
-        return None
-    from eagle_node.runtimes.containerd_store import ContainerdStore
-
-    store = await base.open(
-        ContainerdStore(
-            base.config,
-            cache=content.cache,
-            downloads=downloads,
-            metrics=base.metrics,
-            index=base.config.data_dir / "containerd-store.sqlite",
-            root_certificate=content.session.root_certificate,
-        )
-    )
-    base.work["containerd store"] = store.run
-    return store
+def complete_bytes(blob: PartialBlob) -> int:
+    """The size of a partial blob's complete segments."""
+    return sum(blob.layout.segments[index].length for index in blob.have)

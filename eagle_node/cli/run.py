@@ -53,7 +53,7 @@ def run(arguments: argparse.Namespace) -> Exit:
         os.environ["SSL_CERT_FILE"] = certificates
     faulthandler.enable()  # systemd's watchdog sends SIGABRT
     manager = ServiceManager(os.environ)
-    work = run_node(config, ready=lambda _: manager.ready())
+    work = run_node(config, ready=manager.ready)
     return asyncio.run(until_signal(work, on_sigterm=Exit.OK, stopping=manager.stopping))
 
 

@@ -36,7 +36,7 @@ class OwnNode:
         ports: dict[str, int],
         cluster: Cluster | None,
     ) -> None:
-        """``ports``: as in `NodePorts`; ``cluster``: where roles are elected."""
+        """``ports``: as in ``ports.json``; ``cluster``: where roles are elected."""
         self._config = config
         self._is_encrypted = config.cluster_key_file is not None
         self.node_id = node_id

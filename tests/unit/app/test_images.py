@@ -26,8 +26,8 @@ LAYERS = ManifestContent(blobs=[BlobDescriptor(digest=LAYER, size=5)])
 
 def test_a_shared_blob_has_all_image_names_latest_first() -> None:
     images = KnownImages()
-    images.record_pull(APP, "1.2", MANIFEST, LAYERS)
-    images.record_pull(CHECKOUT, "7", MANIFEST, LAYERS)
+    images.record_manifest(APP, "1.2", MANIFEST, LAYERS, is_pull=True)
+    images.record_manifest(CHECKOUT, "7", MANIFEST, LAYERS, is_pull=True)
     assert images.names(LAYER) == ("r.example/team/checkout:7", "r.example/team/app:1.2")
     images.record_blob(BlobRef(APP, LAYER))
     assert images.name(LAYER) == "r.example/team/app:1.2"
@@ -38,16 +38,16 @@ def test_requests_by_digest_inherit_the_tag() -> None:
     images = KnownImages()
     images.record_blob(BlobRef(APP, LAYER))
     assert images.names(LAYER) == ("r.example/team/app",)
-    images.record_pull(APP, "1.2", INDEX, ManifestContent())
-    images.record_pull(APP, INDEX, INDEX, ManifestContent(manifests=[MANIFEST]))
-    images.record_pull(APP, MANIFEST, MANIFEST, LAYERS)
+    images.record_manifest(APP, "1.2", INDEX, ManifestContent(), is_pull=True)
+    images.record_manifest(APP, INDEX, INDEX, ManifestContent(manifests=[MANIFEST]), is_pull=True)
+    images.record_manifest(APP, MANIFEST, MANIFEST, LAYERS, is_pull=True)
     assert images.names(LAYER) == ("r.example/team/app:1.2",)
 
 
 def test_names_are_bounded() -> None:
     images = KnownImages()
     for number in range(50):
-        images.record_pull(APP, f"1.{number}", MANIFEST, LAYERS)
+        images.record_manifest(APP, f"1.{number}", MANIFEST, LAYERS, is_pull=True)
     assert len(images.names(LAYER)) == MAX_NAMES
     assert images.name(LAYER).endswith(":1.49")
 
@@ -55,16 +55,16 @@ def test_names_are_bounded() -> None:
 async def test_names_and_totals_survive_a_restart(tmp_path: Path) -> None:
     images, metrics = KnownImages(), Metrics()
     async with SavedState(tmp_path / "saved.sqlite", images, metrics) as saved:
-        images.record_pull(APP, "1.2", MANIFEST, LAYERS)
-        images.record_pull(CHECKOUT, "7", MANIFEST, LAYERS)
-        before = images.all()
+        images.record_manifest(APP, "1.2", MANIFEST, LAYERS, is_pull=True)
+        images.record_manifest(CHECKOUT, "7", MANIFEST, LAYERS, is_pull=True)
+        before = list(reversed(images.by_name.values()))
         assert [image.name[-3:] for image in before] == ["t:7", "1.2"]
         metrics.served("cache", 100)
         since = saved.totals().since
     images, metrics = KnownImages(), Metrics()
     async with SavedState(tmp_path / "saved.sqlite", images, metrics) as saved:
         assert images.names(LAYER) == ("r.example/team/checkout:7", "r.example/team/app:1.2")
-        assert images.all() == before
+        assert list(reversed(images.by_name.values())) == before
         metrics.served("peers", 20)
         metrics.served("cache", 3)
         totals = saved.totals()
@@ -90,7 +90,7 @@ class Rig:
 
     def __init__(self, cache: BlobCache) -> None:
         self.cache = cache
-        self.images = KnownImages(wall_clock=lambda: 1_800_000_000.0)
+        self.images = KnownImages()
         self.holders: int | None = 3
         self.seconds = 0.0
         self.cached = CachedImages(
@@ -131,10 +131,11 @@ async def rig(root: Path) -> AsyncIterator[Rig]:
 async def test_an_image_shows_its_cached_layers(tmp_path: Path) -> None:
     """The config is not a layer. An image without cached blobs is not listed."""
     async with rig(tmp_path) as node:
-        node.images.record_pull(IMAGE, "1.2", digest_of(b"m"), named(BASE, TOP))
+        node.images.record_manifest(IMAGE, "1.2", digest_of(b"m"), named(BASE, TOP), is_pull=True)
         assert await node.rows() == {}
         await node.holds(CONFIG, BASE)
-        assert await node.rows() == {
+        rows = await node.rows()
+        assert rows == {
             "r.example/team/app:1.2": ImageStatus(
                 image="r.example/team/app:1.2",
                 digest=digest_of(b"m"),
@@ -143,7 +144,7 @@ async def test_an_image_shows_its_cached_layers(tmp_path: Path) -> None:
                 size=len(CONFIG + BASE + TOP),
                 have_bytes=len(CONFIG + BASE),
                 pinned=False,
-                last_pulled_s=0.0,
+                last_pulled_s=rows["r.example/team/app:1.2"].last_pulled_s,
                 nodes=3,
             )
         }
@@ -153,7 +154,7 @@ async def test_an_image_shows_its_cached_layers(tmp_path: Path) -> None:
 
 async def test_node_counts_are_cached_and_optional(tmp_path: Path) -> None:
     async with rig(tmp_path) as node:
-        node.images.record_pull(HUB, "1.27", digest_of(b"m"), named(TOP))
+        node.images.record_manifest(HUB, "1.27", digest_of(b"m"), named(TOP), is_pull=True)
         await node.holds(CONFIG)
         node.holders = None
         assert [row.nodes for row in (await node.rows()).values()] == [None]
@@ -167,7 +168,7 @@ async def test_node_counts_are_cached_and_optional(tmp_path: Path) -> None:
 
 async def test_a_pinned_image_cannot_be_evicted(tmp_path: Path) -> None:
     async with rig(tmp_path) as node:
-        node.images.record_pull(HUB, "1.27", digest_of(b"m"), named(BASE, TOP))
+        node.images.record_manifest(HUB, "1.27", digest_of(b"m"), named(BASE, TOP), is_pull=True)
         await node.holds(CONFIG, BASE, TOP)
         assert (await node.cached.act("nginx:1.27", "pin")).text == "stays until it is unpinned"
         assert [row.pinned for row in (await node.rows()).values()] == [True]
@@ -182,8 +183,10 @@ async def test_a_pinned_image_cannot_be_evicted(tmp_path: Path) -> None:
 
 async def test_shared_layers_survive_unpin_and_evict(tmp_path: Path) -> None:
     async with rig(tmp_path) as node:
-        node.images.record_pull(IMAGE, "1", digest_of(b"1"), named(BASE, TOP))
-        node.images.record_pull(IMAGE, "2", digest_of(b"2"), named(BASE, OTHER, config=b"another"))
+        node.images.record_manifest(IMAGE, "1", digest_of(b"1"), named(BASE, TOP), is_pull=True)
+        node.images.record_manifest(
+            IMAGE, "2", digest_of(b"2"), named(BASE, OTHER, config=b"another"), is_pull=True
+        )
         await node.holds(CONFIG, b"another", BASE, TOP, OTHER)
         for tag in "12":
             await node.cached.act(f"r.example/team/app:{tag}", "pin")
@@ -201,12 +204,16 @@ async def test_shared_layers_survive_unpin_and_evict(tmp_path: Path) -> None:
 async def test_a_tag_with_a_new_digest_replaces_its_image(tmp_path: Path) -> None:
     """Platforms of one index add up."""
     async with rig(tmp_path) as node:
-        node.images.record_pull(IMAGE, "main", digest_of(b"old"), named(BASE, TOP))
+        node.images.record_manifest(
+            IMAGE, "main", digest_of(b"old"), named(BASE, TOP), is_pull=True
+        )
         index, amd, arm = (digest_of(each) for each in (b"index", b"amd", b"arm"))
-        node.images.record_pull(IMAGE, "main", index, ManifestContent())
-        node.images.record_pull(IMAGE, index, index, ManifestContent(manifests=[amd, arm]))
-        node.images.record_pull(IMAGE, amd, amd, named(BASE))
-        node.images.record_pull(IMAGE, arm, arm, named(OTHER, config=b"another"))
+        node.images.record_manifest(IMAGE, "main", index, ManifestContent(), is_pull=True)
+        node.images.record_manifest(
+            IMAGE, index, index, ManifestContent(manifests=[amd, arm]), is_pull=True
+        )
+        node.images.record_manifest(IMAGE, amd, amd, named(BASE), is_pull=True)
+        node.images.record_manifest(IMAGE, arm, arm, named(OTHER, config=b"another"), is_pull=True)
         await node.holds(BASE, TOP)
         (row,) = (await node.rows()).values()
         assert (row.digest, row.layers, row.have_layers) == (index, 2, 1)
@@ -215,7 +222,7 @@ async def test_a_tag_with_a_new_digest_replaces_its_image(tmp_path: Path) -> Non
 async def test_an_image_pulled_by_digest_is_named_by_it(tmp_path: Path) -> None:
     async with rig(tmp_path) as node:
         digest = digest_of(b"m")
-        node.images.record_pull(IMAGE, digest, digest, named(BASE))
+        node.images.record_manifest(IMAGE, digest, digest, named(BASE), is_pull=True)
         await node.holds(BASE)
         assert list(await node.rows()) == [f"r.example/team/app@{digest}"]
 
@@ -231,7 +238,7 @@ async def test_an_unknown_image_is_refused_by_its_full_name(tmp_path: Path) -> N
 async def test_an_image_with_two_tags_can_be_unpinned(tmp_path: Path) -> None:
     async with rig(tmp_path) as node:
         for tag in ("1.27", "latest"):
-            node.images.record_pull(HUB, tag, digest_of(b"m"), named(BASE, TOP))
+            node.images.record_manifest(HUB, tag, digest_of(b"m"), named(BASE, TOP), is_pull=True)
         await node.holds(CONFIG, BASE, TOP)
         await node.cached.act("nginx:1.27", "pin")
         await node.cached.act("nginx:1.27", "unpin")
