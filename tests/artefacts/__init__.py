@@ -4,12 +4,11 @@
 artefacts. They run with no variables, an empty home and no virtual environment. An artefact that
 bundles Python runs on a file system without one.
 
-    starts     how each artefact is started in its bare environment
-    journey    the end-to-end test: two nodes, a registry, a bucket, a client
-    engines    the image by docker-compose and by podman
-    systemd    the Debian package's lifecycle under systemd
-    hosts      the installer over ssh, on three hosts
-    emulated   a pex or a zipapp for another architecture, under qemu
-    machine    a Debian with systemd as PID 1, in namespaces
-    ways       the test environments, by artefact name
+    end_to_end     the test of each artefact: two nodes, a registry, a bucket, a client
+    environments   how each artefact is started in its bare environment
+    emulated       a pex or a zipapp for another architecture, under qemu
+    engines        the image by docker-compose and by podman
+    systemd        the Debian package under systemd, and the installer on three hosts
+    machine        a Debian with systemd as PID 1, in namespaces
+    system         what they share: the built files, bare Pythons, root file systems
 """

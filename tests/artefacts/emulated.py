@@ -9,16 +9,14 @@ from __future__ import annotations
 import shutil
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
 
-from tests.artefacts.machine import root_over
-from tests.artefacts.starts import CHROOT, MAKE_ROOT_S, RELEASE, bare, mounted
+from tests.artefacts.system import CHROOT, RELEASE, bare, debian, mounted, root_over
+from tests.support import write
+from tests.support.images import ARCHITECTURES
 from tests.support.process import run
 
-ARCHITECTURES = {"aarch64": "arm64", "x86_64": "amd64"}
-"""Maps kernel architecture names to Debian's."""
-
-PACKAGES = "ca-certificates,python3"
 PYTHON = "/usr/local/bin/python3"
 REAL_PYTHON = "/usr/bin/python3.11"
 STARTER = """\
@@ -27,7 +25,7 @@ import os, sys
 os.execv("{qemu}", ["qemu", "-0", "{python}", "{real}", *sys.argv[1:]])
 """
 UNPACK = 'dpkg-deb --fsys-tarfile "$0" | tar --extract --keep-directory-symlink --directory "$1"'
-AUTHORITIES = "usr/share/ca-certificates/mozilla/*.crt"
+AUTHORITIES = "usr/share/ca-certificates/mozilla"
 USERS = "root:x:0:0:root:/root:/bin/sh\n"
 
 
@@ -36,7 +34,8 @@ async def portable(
     file: Path, arch: str, work: Path, directory: Path
 ) -> AsyncIterator[Sequence[str]]:
     """A pex or a zipapp on a bare Debian of that architecture."""
-    base = await _debian(arch, work)
+    options = (f"--arch={ARCHITECTURES[arch]}", "--foreign", "--include=ca-certificates,python3")
+    base = await debian(work, f"debian-{RELEASE}-{arch}", *options, finish=partial(_unpack, arch))
     with root_over(base, directory) as root, mounted(root, directory):
         shutil.copy(file, root)
         caches = (f"EAGLE_UNPACK_DIR={directory}/unpacked", f"PEX_ROOT={directory}/unpacked")
@@ -44,30 +43,18 @@ async def portable(
         yield [*bare(directory / "home", *caches), *start]
 
 
-async def _debian(arch: str, work: Path) -> Path:
-    """A minimal Debian with Python; made once."""
-    root = work / f"debian-{RELEASE}-{arch}"
-    if not root.exists():
-        part = root.with_suffix(".part")
-        shutil.rmtree(part, ignore_errors=True)
-        options = [f"--arch={ARCHITECTURES[arch]}", "--foreign", "--variant=minbase"]
-        command = ["debootstrap", *options, f"--include={PACKAGES}", RELEASE, str(part)]
-        await run(command, timeout=MAKE_ROOT_S)
-        for package in sorted(part.glob("var/cache/apt/archives/*.deb")):
-            await run(["sh", "-c", UNPACK, str(package), str(part)])
-        qemu = f"/usr/bin/qemu-{arch}-static"
-        shutil.copy(qemu, part / qemu[1:])
-        starter = part / PYTHON[1:]
-        starter.parent.mkdir(parents=True, exist_ok=True)
-        starter.write_text(STARTER.format(qemu=qemu, python=PYTHON, real=REAL_PYTHON))
-        starter.chmod(0o755)
-        (part / "etc" / "passwd").write_text(USERS)
-        known = [file.read_text() for file in sorted(part.glob(AUTHORITIES))]
-        certificates = part / "etc" / "ssl" / "certs"
-        certificates.mkdir(parents=True, exist_ok=True)
-        (certificates / "ca-certificates.crt").write_text("".join(known))
-        if (part / "proc").is_symlink():  # debootstrap does this in a container
-            (part / "proc").unlink()
-            (part / "proc").mkdir()
-        part.rename(root)
-    return root
+async def _unpack(arch: str, root: Path) -> None:
+    """Do by hand what debootstrap's second stage would."""
+    for package in sorted((root / "var/cache/apt/archives").glob("*.deb")):
+        await run(["sh", "-c", UNPACK, str(package), str(root)])
+    qemu = f"/usr/bin/qemu-{arch}-static"
+    shutil.copy(qemu, root / qemu[1:])
+    write(root / PYTHON[1:], STARTER.format(qemu=qemu, python=PYTHON, real=REAL_PYTHON)).chmod(
+        0o755
+    )
+    write(root / "etc/passwd", USERS)
+    known = [file.read_text() for file in sorted((root / AUTHORITIES).glob("*.crt"))]
+    write(root / "etc/ssl/certs/ca-certificates.crt", "".join(known))
+    if (root / "proc").is_symlink():  # debootstrap does this in a container
+        (root / "proc").unlink()
+        (root / "proc").mkdir()

@@ -9,18 +9,14 @@ import json
 import resource
 from pathlib import Path
 
-from tests.artefacts.starts import IMAGE_USER, Dist
-from tests.support import http
+from tests.artefacts.system import IMAGE_USER, Dist, until_ready
+from tests.support import ROOT, write
 from tests.support.clients import dockerd
 from tests.support.clients.route import short_directory
 from tests.support.netns import network
 from tests.support.process import run
-from tests.support.waiting import until
 
-ROOT = Path(__file__).parents[2]
 COMPOSE = ROOT / "examples" / "compose" / "compose.yaml"
-READY = "http://127.0.0.1:43003/readyz"
-TIMEOUT_S = 90.0
 
 
 async def start(dist: Dist, directory: Path) -> None:
@@ -42,7 +38,7 @@ async def _compose(archive: Path, image: str, namespace: str, directory: Path) -
         await run([*compose, "up", "--detach"], env=env, timeout=300)
         (name,) = (await run([*compose, "ps", "--quiet"], env=env)).stdout.split()
         try:
-            await _is_ready(namespace)
+            await until_ready(namespace)
             ask = ["exec", "-T", "eagle-node", "eagle-node", "status", "--json"]
             status = json.loads((await run([*compose, *ask], env=env)).stdout)
             assert len(status["cluster"]["members"]) == 1, status
@@ -74,7 +70,7 @@ async def _podman(archive: Path, image: str, namespace: str, directory: Path) ->
         start = ["run", "--detach", "--name", "node", *flags, f"docker.io/library/{image}"]
         await run([*podman, *start, "run", "--role", "auto"], namespace=namespace, timeout=300)
         try:
-            await _is_ready(namespace)
+            await until_ready(namespace)
             await run([*podman, "stop", "--time", "30", "node"], namespace=namespace)
             asked = ["inspect", "--format", "{{.State.ExitCode}}", "node"]
             assert (await run([*podman, *asked])).stdout.strip() == "0"
@@ -82,19 +78,10 @@ async def _podman(archive: Path, image: str, namespace: str, directory: Path) ->
             await run([*podman, "rm", "--force", "--volumes", "node"], namespace=namespace)
 
 
-async def _is_ready(namespace: str) -> None:
-    async def answers() -> bool:
-        return await http.answers(READY, namespace=namespace)
-
-    await until(answers, what="readiness in the container", timeout=TIMEOUT_S)
-
-
 def _limits(directory: Path) -> Path:
     """Lower the example's open file limit if this machine cannot grant it."""
-    path = directory / "limits.json"
-    limits = {"nofile": _max_open_files()}
-    path.write_text(json.dumps({"services": {"eagle-node": {"ulimits": limits}}}))
-    return path
+    limits = {"services": {"eagle-node": {"ulimits": {"nofile": _max_open_files()}}}}
+    return write(directory / "limits.json", json.dumps(limits))
 
 
 def _max_open_files() -> int:

@@ -11,21 +11,19 @@ import asyncio
 import contextlib
 import itertools
 import os
-import shutil
-import subprocess
-from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from pathlib import Path
 
-from tests.artefacts.starts import CHROOT, MAKE_ROOT_S, RELEASE
-from tests.support.process import CommandFailed, Completed, Process, run, running
-from tests.support.waiting import until
+from tests.artefacts.system import CHROOT, MAKE_ROOT_S, RELEASE, debian
+from tests.support.process import CommandFailed, Process, run, running
+from tests.support.waiting import until, until_value
 
 BOOT = Path(__file__).with_name("boot.sh")
 BOOT_S = 120.0
 PATH = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
-PACKAGES = ("dbus", "iproute2", "systemd-sysv")
+PACKAGES = "dbus,iproute2,systemd-sysv"
 """Packages added to a minimal Debian for login and inspection."""
 KEPT_DEBS = ("adduser", "ca-certificates")
 """eagle-node's dependencies, downloaded but not installed, because apt is offline there."""
@@ -36,7 +34,8 @@ _sequence = itertools.count()
 class Machine:
     """A running system."""
 
-    def __init__(self, root: Path, init: int) -> None:
+    def __init__(self, root: Path, init: int, namespace: str) -> None:
+        self.namespace = namespace
         self.root = root
         """Its root directory, without its mounts."""
         self.enter = ["nsenter", f"--target={init}", "--all", "--wd=/", "env", "-i", PATH]
@@ -44,11 +43,8 @@ class Machine:
 
     async def run(self, *argv: str, timeout: float = 120.0) -> str:
         """Return a command's output, or raise `CommandFailed`."""
-        return (await self.done(*argv, timeout=timeout)).stdout
-
-    async def done(self, *argv: str, timeout: float = 120.0) -> Completed:
-        """Run a command to its end; `CommandFailed` if it fails."""
-        return await run([*self.enter, "LC_ALL=C.UTF-8", "SYSTEMD_PAGER=", *argv], timeout=timeout)
+        command = [*self.enter, "LC_ALL=C.UTF-8", "SYSTEMD_PAGER=", *argv]
+        return (await run(command, timeout=timeout)).stdout
 
     async def refuses(self, *argv: str) -> str:
         """Run a command that must fail and return its output."""
@@ -70,7 +66,9 @@ async def machine(root: Path, *, namespace: str, log: Path) -> AsyncIterator[Mac
         unshare = ["unshare", "-pmuiC", "--fork", "--kill-child", str(BOOT), str(root)]
         argv = ["sh", "-c", 'echo 0 >"$0/cgroup.procs"; exec "$@"', str(group), *unshare]
         async with running(argv, log=log, namespace=namespace) as process:
-            booted = Machine(root, await _first_child(process))
+            children = Path(f"/proc/{process.pid}/task/{process.pid}/children")
+            init = await until(children.read_text, what="PID 1 of the new namespace")
+            booted = Machine(root, int(init.split()[0]), namespace)
             await _until_booted(booted, process)
             try:
                 yield booted
@@ -80,36 +78,17 @@ async def machine(root: Path, *, namespace: str, log: Path) -> AsyncIterator[Mac
                     await asyncio.shield(process.wait(timeout=BOOT_S))
 
 
-@contextmanager
-def root_over(base: Path, directory: Path) -> Iterator[Path]:
-    """An overlay of ``base`` that stores its changes in ``directory``."""
-    root, changes, scratch = (directory / name for name in ("root", "changes", "scratch"))
-    for path in (root, changes, scratch):
-        path.mkdir(parents=True)
-    layers = f"lowerdir={base},upperdir={changes},workdir={scratch}"
-    subprocess.run(["mount", "-t", "overlay", "overlay", "-o", layers, str(root)], check=True)
-    try:
-        yield root
-    finally:
-        subprocess.run(["umount", "--lazy", str(root)], check=True)
-
-
 async def debian_with_systemd(work: Path) -> Path:
     """A minimal Debian with systemd and downloaded dependencies, built once."""
-    root = work / f"machine-{RELEASE}"
-    if not root.exists():
-        part = root.with_suffix(".part")
-        shutil.rmtree(part, ignore_errors=True)
-        include = f"--include={','.join(PACKAGES)}"
-        command = ["debootstrap", "--variant=minbase", include, RELEASE, str(part)]
-        await run(command, timeout=MAKE_ROOT_S)
-        inside = ["env", "-i", PATH, CHROOT, str(part)]
-        await run([*inside, "apt-get", "update"], timeout=MAKE_ROOT_S)
-        fetch = ["apt-get", "install", "--yes", "--no-install-recommends", "--download-only"]
-        await run([*inside, *fetch, *KEPT_DEBS], timeout=MAKE_ROOT_S)
-        (part / "etc" / "machine-id").write_text("")  # each gets its own (machine-id(5))
-        part.rename(root)
-    return root
+
+    async def finish(root: Path) -> None:
+        apt = ["env", "-i", PATH, CHROOT, str(root), "apt-get"]
+        await run([*apt, "update"], timeout=MAKE_ROOT_S)
+        fetch = ["install", "--yes", "--no-install-recommends", "--download-only", *KEPT_DEBS]
+        await run([*apt, *fetch], timeout=MAKE_ROOT_S)
+        (root / "etc" / "machine-id").write_text("")  # each gets its own (machine-id(5))
+
+    return await debian(work, f"machine-{RELEASE}", f"--include={PACKAGES}", finish=finish)
 
 
 @asynccontextmanager
@@ -121,11 +100,8 @@ async def _control_group() -> AsyncIterator[Path]:
         yield group
     finally:
         (group / "cgroup.kill").write_text("1")
-
-        async def is_empty() -> bool:
-            return "populated 0" in (group / "cgroup.events").read_text()
-
-        await asyncio.shield(until(is_empty, what=f"the end of all processes of {group}"))
+        events = group / "cgroup.events"
+        await asyncio.shield(until(lambda: "populated 0" in events.read_text(), what=str(events)))
         for below in sorted(group.rglob("*/"), reverse=True):
             below.rmdir()
         group.rmdir()
@@ -139,31 +115,13 @@ def _hierarchy() -> Path:
     return found[0]
 
 
-async def _first_child(process: Process) -> int:
-    """Wait for PID 1 of the new namespace."""
-    pid = process.pid
-
-    async def is_there() -> bool:
-        return bool(_children(pid))
-
-    await until(is_there, what=f"a child of {process.name}")
-    return _children(pid)[0]
-
-
-def _children(pid: int) -> list[int]:
-    return [int(word) for word in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
-
-
 async def _until_booted(booted: Machine, process: Process) -> None:
     """Wait until systemd has started all units and none has failed."""
-    state = ""
 
-    async def is_settled() -> bool:
-        nonlocal state
+    async def state() -> str:
         assert process.status is None, process.log_tail()
-        asked = await booted.done("sh", "-c", "systemctl is-system-running || true")
-        state = asked.stdout.strip()
-        return state in ("running", "degraded")
+        return (await booted.run("sh", "-c", "systemctl is-system-running || true")).strip()
 
-    await until(is_settled, what="systemd to have started everything", timeout=BOOT_S, interval=0.2)
-    assert state == "running", await booted.run("systemctl", "--failed")
+    settled = ("running", "degraded")
+    found = await until_value(state, lambda each: each in settled, timeout=BOOT_S, interval=0.2)
+    assert found == "running", await booted.run("systemctl", "--failed")

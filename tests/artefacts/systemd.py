@@ -1,32 +1,35 @@
 """Tests the lifecycle of the Debian package under systemd, installed by apt.
 
-It covers the unit's user, capabilities and sandbox, and start, restart, stop and removal.
+It covers the unit's user, capabilities and sandbox, start, restart, stop and removal,
+and the ssh installer.
 """
 
 from __future__ import annotations
 
 import json
 import re
+import shlex
 import shutil
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack, suppress
+from functools import partial
 from pathlib import Path
+from typing import Any
 
-from tests.artefacts.machine import Machine, debian_with_systemd, machine, root_over
-from tests.artefacts.starts import PURGED, Dist
-from tests.support import http
+from tests.artefacts.machine import Machine, debian_with_systemd, machine
+from tests.artefacts.system import PURGED, READY, TIMEOUT_S, Dist, root_over, until_ready
+from tests.support import ROOT, http, write
 from tests.support.images import files_image, push
 from tests.support.netns import Network, network
-from tests.support.process import run
+from tests.support.process import CommandFailed, run
 from tests.support.registry import docker_registry
-from tests.support.waiting import until
+from tests.support.waiting import until, until_value
 
-ROOT = Path(__file__).parents[2]
 DROP_INS = ROOT / "examples" / "systemd"
 NAME = "eagle-node"
 CONFIG = "etc/eagle-node/config.toml"
-READY = "http://127.0.0.1:43003/readyz"
 ADDRESS = "10.77.200.1"
-TIMEOUT_S = 90.0
-MOST_EXPOSED = 2.0
+MAX_EXPOSURE = 2.0
 """The highest accepted score of ``systemd-analyze security``, out of ten."""
 
 PROBE = """\
@@ -38,7 +41,7 @@ ExecStartPre=/bin/sh -c 'exec >%S/eagle-node/seen 2>&1; id -un; \\
 """
 """Attempts forbidden operations inside the service's sandbox."""
 
-SEEN = re.compile(
+PROBE_OUTPUT = re.compile(
     r"eagle-node\n"
     r"(touch: cannot touch '/[a-z/]+/x': (Read-only file system|Permission denied)\n){5}"
     r"(ls: cannot open directory '/(home|root)': Permission denied\n){2}"
@@ -47,7 +50,7 @@ SEEN = re.compile(
 )
 
 
-async def live(dist: Dist, directory: Path) -> None:
+async def lifecycle(dist: Dist, directory: Path) -> None:
     """Install, start, pull, kill, upgrade, reboot, stop, remove, purge."""
     base = await debian_with_systemd(dist.work)
     deb = dist.file("eagle-node_*.deb")
@@ -56,17 +59,45 @@ async def live(dist: Dist, directory: Path) -> None:
         with root_over(base, directory) as root:
             async with machine(root, namespace=namespace, log=directory / "boot.log") as host:
                 await _installs(host, deb)
-                await _starts(host, namespace)
+                await _starts(host)
                 await _pulls(host, net, directory)
-                await _check_restart(host, namespace)
-                await _check_sandbox(host, namespace)
-                await _check_virtual_ip(host, namespace)
-                await _check_config_error(host, namespace)
-                await _is_upgraded(host, namespace, deb)
+                await _check_restart(host)
+                await _check_sandbox(host)
+                await _check_virtual_ip(host)
+                await _check_config_error(host)
+                await _is_upgraded(host, deb)
             async with machine(root, namespace=namespace, log=directory / "boot.log") as host:
-                await _is_ready(namespace)  # enabled: it starts with the machine
+                await until_ready(host.namespace)  # enabled: it starts with the machine
                 await _stops(host)
-                await _check_removal(host, deb, namespace)
+                await _check_removal(host, deb)
+
+
+async def three_hosts(dist: Dist, directory: Path) -> None:
+    """The example's installer runs twice, with a script as its ssh; each host counts three."""
+    base, hosts = await debian_with_systemd(dist.work), {}
+    async with network(["a", "b", "c"]) as net, AsyncExitStack() as stack:
+        for at in net.hosts:
+            root = stack.enter_context(root_over(base, directory / at.address))
+            booting = machine(root, namespace=at.namespace, log=directory / f"{at.name}.log")
+            hosts[at.address] = await stack.enter_async_context(booting)
+        cases = "".join(
+            f'{a}) exec {shlex.join(h.enter)} sh -c "$2" ;;\n' for a, h in hosts.items()
+        )
+        script = f'#!/bin/sh\ncase $1 in\n{cases}*) echo "no host $1" >&2; exit 255 ;;\nesac\n'
+        write(directory / "remote", script).chmod(0o755)
+        env = {"REMOTE": f"{directory}/remote", "DEB": str(dist.file("eagle-node_*.deb"))}
+        installer = [str(ROOT / "examples" / "three-hosts" / "install.sh"), *hosts]
+        for _ in range(2):
+            output = (await run(installer, env=env, timeout=600)).stdout
+            assert output.count("== ") == len(hosts) + 1, output
+
+        async def are_one_cluster() -> bool:
+            with suppress(CommandFailed):
+                views = [(await _status(host))["cluster"]["members"] for host in hosts.values()]
+                return all(sum(m["state"] == "alive" for m in view) == 3 for view in views)
+            return False
+
+        await until(are_one_cluster, what="three members everywhere", timeout=90, interval=0.2)
 
 
 async def _installs(host: Machine, deb: Path) -> None:
@@ -80,13 +111,13 @@ async def _installs(host: Machine, deb: Path) -> None:
     assert "disabled" in await host.refuses("systemctl", "is-enabled", NAME)
 
 
-async def _starts(host: Machine, namespace: str) -> None:
+async def _starts(host: Machine) -> None:
     await host.run("systemctl", "enable", "--now", NAME)
-    await _is_ready(namespace)
+    await until_ready(host.namespace)
     text = await host.run("systemctl", "status", NAME)
     assert "Active: active (running)" in text, text
     assert " enabled; " in text, text
-    journal = await host.run("journalctl", "--unit", NAME, "--output", "cat")
+    journal = await _journal(host, "--output", "cat")
     assert "advertising " in journal, journal
     await host.run("eagle-node", "status")
     pid = await host.shows(NAME, "MainPID")
@@ -102,20 +133,17 @@ async def _pulls(host: Machine, net: Network, directory: Path) -> None:
         _configure(host, 'blob-store = "file:///var/lib/eagle-node/store"\n', first=True)
         _configure(host, f'[[registry]]\nname = "registry.example"\nurl = "{registry.url}"\n')
         await host.run("systemctl", "restart", NAME)
-        await _is_ready(net["host"].namespace)
+        await until_ready(host.namespace)
         reference = "registry.example/library/app:latest"
         await host.run("eagle-node", "get", reference, "--output", "/root/app")
-        status = json.loads(await host.run("eagle-node", "status", "--json"))
+        status = await _status(host)
         assert status["traffic"]["registry_bytes"] >= sum(layer.size for layer in image.layers)
-
-        async def are_stored() -> bool:
-            names = {path.name for path in (host.root / "var/lib/eagle-node/store").rglob("*")}
-            return names >= {blob.digest.removeprefix("sha256:") for blob in image.layers}
-
-        await until(are_stored, what="the layers in the blob store", timeout=TIMEOUT_S)
+        store = host.root / "var/lib/eagle-node/store"
+        names = {blob.digest.removeprefix("sha256:") for blob in image.layers}
+        await until(lambda: names <= {path.name for path in store.rglob("*")}, timeout=TIMEOUT_S)
 
 
-async def _check_restart(host: Machine, namespace: str) -> None:
+async def _check_restart(host: Machine) -> None:
     """systemd restarts a killed or frozen node, and the cache survives."""
     ends = (("KILL", "code=killed, status=9/KILL"), ("STOP", "Watchdog timeout"))
     for count, (signal, text) in enumerate(ends, 1):
@@ -125,84 +153,72 @@ async def _check_restart(host: Machine, namespace: str) -> None:
 
         async def is_another(old: str = old) -> bool:
             now = await host.shows(NAME, "MainPID")
-            return now not in ("0", old) and await http.answers(READY, namespace=namespace)
+            return now not in ("0", old) and await http.answers(READY, namespace=host.namespace)
 
         await until(is_another, what=f"a node after {signal}", timeout=TIMEOUT_S, interval=0.2)
         assert await host.shows(NAME, "NRestarts") == str(count)
-        journal = await host.run("journalctl", "--unit", NAME)
+        journal = await _journal(host)
         assert text in journal, journal
-    blobs = json.loads(await host.run("eagle-node", "status", "--json"))["cache"]["blobs"]
-    assert blobs > 0
+    assert (await _status(host))["cache"]["blobs"] > 0
 
 
-async def _check_sandbox(host: Machine, namespace: str) -> None:
+async def _check_sandbox(host: Machine) -> None:
     """The service has no capabilities, sees only its processes, and writes only its directory."""
     _drop_in(host, "probe.conf", PROBE)
-    await _restarts(host, namespace)
+    await _restarts(host)
     seen = (host.root / "var/lib/eagle-node/seen").read_text()
-    assert SEEN.fullmatch(seen), seen
+    assert PROBE_OUTPUT.fullmatch(seen), seen
     await _has_capabilities(host, 0)
     text = await host.run("systemd-analyze", "security", "--no-pager", NAME)
     level = re.search(r"exposure level for eagle-node.service: ([\d.]+)", text)
     assert level is not None, text
-    assert float(level[1]) <= MOST_EXPOSED, text
+    assert float(level[1]) <= MAX_EXPOSURE, text
     _drop_in(host, "probe.conf", None)
 
 
-async def _check_virtual_ip(host: Machine, namespace: str) -> None:
+async def _check_virtual_ip(host: Machine) -> None:
     """A drop-in grants the virtual IP's two capabilities. Without it, the node reports an error."""
     old = _configure(host, f'vip = "{ADDRESS}/16@eth0"\n', first=True)
     await host.refuses("systemctl", "restart", NAME)
-
-    async def is_told() -> bool:
-        return "with CAP_NET_ADMIN" in await host.run("journalctl", "--unit", NAME)
-
-    await until(is_told, what="the missing capability's name", timeout=TIMEOUT_S, interval=0.2)
+    await _until(lambda: _journal(host), lambda text: "with CAP_NET_ADMIN" in text)
     _drop_in(host, "vip.conf", (DROP_INS / "vip.conf").read_text())
-    await _restarts(host, namespace)
-
-    async def has_address() -> bool:
-        return ADDRESS in await _addresses(namespace)
-
-    await until(has_address, what=f"{ADDRESS} on eth0", timeout=TIMEOUT_S)
+    await _restarts(host)
+    addresses = partial(host.run, "ip", "-4", "address", "show", "eth0")
+    await _until(addresses, lambda text: f" {ADDRESS}/" in text)
     await _has_capabilities(host, 1 << 12 | 1 << 13)
     await host.run("systemctl", "stop", NAME)
-    assert not await has_address(), f"{ADDRESS} outlives its node"
+    assert f" {ADDRESS}/" not in await addresses(), f"{ADDRESS} outlives its node"
     (host.root / CONFIG).write_text(old)
     _drop_in(host, "vip.conf", None)
     for name in ("limits.conf", "containerd-store.conf"):
         _drop_in(host, name, (DROP_INS / name).read_text())
-    await _restarts(host, namespace)
+    await _restarts(host)
     await _has_capabilities(host, 1 << 2)
     for name in ("limits.conf", "containerd-store.conf"):
         _drop_in(host, name, None)
-    await _restarts(host, namespace)
+    await _restarts(host)
 
 
-async def _check_config_error(host: Machine, namespace: str) -> None:
+async def _check_config_error(host: Machine) -> None:
     """The node reports the line of a configuration error, and systemd does not restart it."""
     old = _configure(host, "cache-sise = 1\n", first=True)
     await host.refuses("systemctl", "restart", NAME)
-
-    async def has_failed() -> bool:
-        return await host.shows(NAME, "ActiveState") == "failed"
-
-    await until(has_failed, what="the service's failure", timeout=TIMEOUT_S, interval=0.2)
+    await _until(lambda: host.shows(NAME, "ActiveState"), lambda state: state == "failed")
     assert await host.shows(NAME, "ExecMainStatus") == "2"
     assert await host.shows(NAME, "NRestarts") == "0"
-    journal = await host.run("journalctl", "--unit", NAME, "--lines", "10")
+    journal = await _journal(host, "--lines", "10")
     assert "cache-sise" in journal, journal
     assert "cache-size" in journal, journal
     (host.root / CONFIG).write_text(old)
-    await _restarts(host, namespace)
+    await _restarts(host)
 
 
-async def _is_upgraded(host: Machine, namespace: str, deb: Path) -> None:
+async def _is_upgraded(host: Machine, deb: Path) -> None:
     """An upgrade restarts the node and keeps the host's configuration."""
     old, config = await host.shows(NAME, "MainPID"), (host.root / CONFIG).read_text()
     argv = ["apt-get", "install", "--yes", "--reinstall", f"/root/{deb.name}"]
     await host.run(*argv, timeout=300)
-    await _is_ready(namespace)
+    await until_ready(host.namespace)
     assert await host.shows(NAME, "MainPID") not in ("0", old)
     assert (host.root / CONFIG).read_text() == config
 
@@ -212,16 +228,16 @@ async def _stops(host: Machine) -> None:
     await host.run("systemctl", "stop", NAME)
     assert await host.shows(NAME, "Result") == "success"
     assert await host.shows(NAME, "ExecMainStatus") == "0"
-    journal = await host.run("journalctl", "--unit", NAME)
+    journal = await _journal(host)
     assert "Traceback" not in journal, journal
     await host.run("systemctl", "start", NAME)
 
 
-async def _check_removal(host: Machine, deb: Path, namespace: str) -> None:
+async def _check_removal(host: Machine, deb: Path) -> None:
     """A removal stops it and leaves configuration and cache; a purge leaves nothing."""
-    await _is_ready(namespace)
+    await until_ready(host.namespace)
     await host.run("apt-get", "remove", "--yes", NAME, timeout=300)
-    assert not await http.answers(READY, namespace=namespace)
+    assert not await http.answers(READY, namespace=host.namespace)
     assert (host.root / CONFIG).exists()
     assert (host.root / "var/lib/eagle-node").exists()
     links = await host.run("find", "/etc/systemd/system", "-name", f"{NAME}.service")
@@ -235,17 +251,22 @@ async def _check_removal(host: Machine, deb: Path, namespace: str) -> None:
     assert await host.shows(NAME, "LoadState") == "not-found"
 
 
-async def _restarts(host: Machine, namespace: str) -> None:
+async def _restarts(host: Machine) -> None:
     await host.run("systemctl", "daemon-reload")
     await host.run("systemctl", "restart", NAME)
-    await _is_ready(namespace)
+    await until_ready(host.namespace)
 
 
-async def _is_ready(namespace: str) -> None:
-    async def answers() -> bool:
-        return await http.answers(READY, namespace=namespace)
+async def _until(read: Callable[[], Awaitable[str]], fact: Callable[[str], bool]) -> None:
+    await until_value(read, fact, timeout=TIMEOUT_S, interval=0.2)
 
-    await until(answers, what="readiness under systemd", timeout=TIMEOUT_S, interval=0.2)
+
+async def _journal(host: Machine, *options: str) -> str:
+    return await host.run("journalctl", "--unit", NAME, *options)
+
+
+async def _status(host: Machine) -> Any:
+    return json.loads(await host.run("eagle-node", "status", "--json"))
 
 
 async def _has_capabilities(host: Machine, mask: int) -> None:
@@ -255,11 +276,6 @@ async def _has_capabilities(host: Machine, mask: int) -> None:
     held = f"{mask:016x}"
     for line in (f"CapEff:\t{held}", f"CapBnd:\t{held}", "NoNewPrivs:\t1", "Seccomp:\t2"):
         assert f"\n{line}\n" in state, state
-
-
-async def _addresses(namespace: str) -> list[str]:
-    text = (await run(["ip", "-n", namespace, "-j", "address", "show", "eth0"])).stdout
-    return [each["local"] for link in json.loads(text) for each in link["addr_info"]]
 
 
 def _configure(host: Machine, text: str, *, first: bool = False) -> str:
@@ -273,8 +289,7 @@ def _configure(host: Machine, text: str, *, first: bool = False) -> str:
 def _drop_in(host: Machine, name: str, text: str | None) -> None:
     """Install or remove a drop-in."""
     path = host.root / "etc/systemd/system/eagle-node.service.d" / name
-    path.parent.mkdir(exist_ok=True)
     if text is None:
         path.unlink()
     else:
-        path.write_text(text)
+        write(path, text)

@@ -11,10 +11,8 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import base64
 import gc
 import itertools
-import os
 import random
 import re
 import ssl
@@ -34,9 +32,10 @@ from eagle_node.tracker.nodes import location_of
 from eagle_node.tracker.postgres import PostgresEngine
 from eagle_node.tracker.state import announce_interval_s
 from eagle_node.tracker.tables import Connection, Engine, SqliteEngine, blob_keys, find_holders
-from tests.bench.report import Limit, Report, bench, cpu_seconds, peak_rss_mib
+from tests.bench.report import Limit, Report, bench
+from tests.bench.usage import cpu_seconds, peak_rss_mib
 from tests.support import http
-from tests.support.node import Node, eagle_node
+from tests.support.node import Node, cluster_key, eagle_node
 from tests.support.postgres import postgres
 
 LAYERS = 10
@@ -192,11 +191,7 @@ class Agents:
     async def until_queued(self, holdings: int) -> None:
         """Wait until the tracker has at most so many holdings left to write."""
         while True:
-            async with (
-                http.client() as client,
-                client.get(f"{self.tracker.api_url}/metrics", auto_decompress=True) as answer,
-            ):
-                metrics = await answer.read()
+            metrics = (await http.get(f"{self.tracker.api_url}/metrics", auto_decompress=True)).body
             if float(re.findall(rb"\neagle_tracker_queued_holdings (\S+)", metrics)[0]) <= holdings:
                 return
             await asyncio.sleep(0.2)
@@ -285,9 +280,7 @@ async def measure(options: argparse.Namespace, directory: Path) -> Report:
     look_ups = itertools.cycle([site.look_up() for _ in range(100_000)])
     gc.freeze()
     if options.cluster_key:
-        (key := directory / "key").touch(0o600)
-        key.write_bytes(base64.b64encode(os.urandom(32)))
-        flags += ["--cluster-key-file", str(key)]
+        flags += cluster_key(key := directory / "key")
         tls = node_identity(ClusterKeyFile(key).keys).ssl_context(server=False)
     async with AsyncExitStack() as stack:
         engine: Engine = SqliteEngine(directory / "data" / "tracker.sqlite")
@@ -304,15 +297,11 @@ async def measure(options: argparse.Namespace, directory: Path) -> Report:
         result |= await load(agents, site, look_ups, options.seconds, options.look_ups)
         result["peak_rss_mib"] = max(peak, peak_rss_mib(tracker.process.pid))
     return Report(
-        bench="control",
         parameters={"nodes": site.nodes, "store": options.store, "cluster_key": tls is not None},
-        limit=Limit(what="look-ups by the bare database", value=baseline, unit="1/s"),
+        limit=Limit("look-ups by the bare database", baseline, "1/s"),
         baseline={"look_ups_per_s": baseline},
         result=result,
         ratio=baseline / result["look_ups_per_s"],
-        columns=["", options.store],
-        rows=[["bare look_ups_per_s", f"{baseline:,.0f}"]]
-        + [[name, f"{value:,.1f}"] for name, value in result.items()],
     )
 
 

@@ -12,8 +12,6 @@ import asyncio
 import gc
 import statistics
 import time
-from collections.abc import Mapping
-from dataclasses import dataclass
 from pathlib import Path
 
 from eagle_tui.pages import PAGES
@@ -27,44 +25,21 @@ FRAME_LIMIT_MS = 100.0
 """The delay that people perceive as instant (Card, Robertson and Mackinlay 1991)."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Sample:
-    """Frame and page change times in milliseconds, and CPU seconds per second."""
-
-    frames_ms: list[float]
-    pages_ms: list[float]
-    cpu_share: float
-
-
 async def measure(options: argparse.Namespace, _: Path) -> Report:
     """The small fleet and the large one."""
     gc.freeze()  # as the command does
-    small = _summary(await _measure(20, 5, options))
-    large = _summary(await _measure(options.members, options.transfers, options))
+    small = await _measure(20, 5, options)
+    large = await _measure(options.members, options.transfers, options)
     return Report(
-        bench="dashboard",
         parameters={"members": options.members, "transfers": options.transfers},
-        limit=Limit(
-            what="a frame time that people perceive as instant", value=FRAME_LIMIT_MS, unit="ms"
-        ),
+        limit=Limit("a frame time that people perceive as instant", FRAME_LIMIT_MS, "ms"),
         baseline={"what": "20 members, 5 transfers", **small},
         result=large,
         ratio=large["frame_median_ms"] / FRAME_LIMIT_MS,
-        columns=["", "20 members", f"{options.members} members"],
-        rows=[
-            [name, f"{small[key]:.2f}", f"{large[key]:.2f}"]
-            for name, key in (
-                ("frame, median (ms)", "frame_median_ms"),
-                ("frame, worst (ms)", "frame_worst_ms"),
-                ("from a key to the new page, median (ms)", "page_median_ms"),
-                ("from a key to the new page, worst (ms)", "page_worst_ms"),
-                ("processors at 1 Hz", "cpu_share"),
-            )
-        ],
     )
 
 
-async def _measure(members: int, transfers: int, arguments: argparse.Namespace) -> Sample:
+async def _measure(members: int, transfers: int, arguments: argparse.Namespace) -> dict[str, float]:
     node = FakeNode(members=members, transfers=transfers, blobs=500)
     async with dashboard(node=node, size=(200, 50)) as ui:
         frames: list[float] = []
@@ -76,7 +51,13 @@ async def _measure(members: int, transfers: int, arguments: argparse.Namespace) 
             frames += [await _frame(ui, n) for n in range(arguments.frames)]
         await ui.pilot.press("2")
         share = await _share(ui, arguments.watch)
-    return Sample(frames_ms=frames, pages_ms=pages, cpu_share=share)
+    return {
+        "frame_median_ms": statistics.median(frames),
+        "frame_worst_ms": max(frames),
+        "page_median_ms": statistics.median(pages),
+        "page_worst_ms": max(pages),
+        "cpu_share": share,
+    }
 
 
 async def _page(ui: Driver, number: int) -> float:
@@ -110,16 +91,6 @@ async def _share(ui: Driver, seconds: float) -> float:
     before, begun = time.process_time(), time.perf_counter()
     await asyncio.sleep(seconds)
     return (time.process_time() - before) / (time.perf_counter() - begun)
-
-
-def _summary(sample: Sample) -> Mapping[str, float]:
-    return {
-        "frame_median_ms": statistics.median(sample.frames_ms),
-        "frame_worst_ms": max(sample.frames_ms),
-        "page_median_ms": statistics.median(sample.pages_ms),
-        "page_worst_ms": max(sample.pages_ms),
-        "cpu_share": sample.cpu_share,
-    }
 
 
 if __name__ == "__main__":

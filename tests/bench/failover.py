@@ -14,7 +14,7 @@ import argparse
 import asyncio
 import statistics
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -27,10 +27,7 @@ from tests.support.pulls import blob_url
 
 KINDS = ("leader", "seeder", "tracker", "vip")
 VIP = "10.77.0.100/16"
-_POLL_S = 0.05
-_GIVE_UP_S = 60.0
-
-Document = Mapping[str, Any]
+POLL_S = 0.05
 
 
 async def measure(options: argparse.Namespace, directory: Path) -> Report:
@@ -50,78 +47,45 @@ async def measure(options: argparse.Namespace, directory: Path) -> Report:
         result |= {f"{kind}_median_s": statistics.median(times), f"{kind}_worst_s": max(times)}
     longest = max(value for name, value in result.items() if name.endswith("_median_s"))
     return Report(
-        bench="failover",
         parameters={"nodes": options.nodes, "rounds": options.rounds},
-        limit=Limit(what="a lease that nobody renews", value=timing.lease_s, unit="s"),
+        limit=Limit("a lease that nobody renews", timing.lease_s, "s"),
         baseline={"lease_s": timing.lease_s, "election_min_s": timing.election_min_s},
         result=result,
         ratio=longest / timing.lease_s,
-        columns=["seconds to", "median", "worst"],
-        rows=[
-            *(
-                [kind, f"{statistics.median(times):.2f}", f"{max(times):.2f}"]
-                for kind, times in taken.items()
-            ),
-            ["usable after the start", f"{started_s:.2f}", ""],
-        ],
     )
 
 
 async def _round(nodes: Fleet, kind: str, digest: str) -> tuple[float, float]:
     """Kill a holder during a pull. Return the failover time and the longest stall, in seconds."""
-    victim = await _holder(nodes, kind)
+    if kind in ("leader", "vip"):
+        await nodes.agreed()
+        victim = await nodes.named(lambda status: _holders(status, kind) == {status["node"]["id"]})
+    else:
+        victim = await nodes.holder(kind)
     lost = (await victim.status())["node"]["id"]
     others = [node for node in nodes.nodes.values() if node is not victim]
     pulls = [asyncio.create_task(_longest_gap(node, digest)) for node in others]
     await asyncio.sleep(1.0)
     begun = time.monotonic()
     await victim.kill()
-    seconds = await _until_replaced(others, _FOUND[kind], lost, begun)
-    stall_s = max(await asyncio.gather(*pulls))
+    async with asyncio.timeout(60):
+        while True:
+            held = [_holders(await node.status(), kind) for node in others]
+            if all(each and lost not in each and each == held[0] for each in held):
+                break
+            await asyncio.sleep(POLL_S)
+    seconds, stall_s = time.monotonic() - begun, max(await asyncio.gather(*pulls))
     await victim.start()
     await nodes.agreed()
     return seconds, stall_s
 
 
-async def _holder(nodes: Fleet, kind: str) -> Node:
-    if kind == "leader":
-        return await nodes.leader()
-    if kind == "vip":
-        await nodes.agreed()
-        return await nodes.named(lambda each: _vip(each) == {each["node"]["id"]})
-    return await nodes.holder(kind)
-
-
-async def _until_replaced(
-    others: Sequence[Node], found: Callable[[Document], set[str]], lost: str, begun: float
-) -> float:
-    while time.monotonic() - begun < _GIVE_UP_S:
-        held = [found(await node.status()) for node in others]
-        now = time.monotonic()
-        if all(each and lost not in each and each == held[0] for each in held):
-            return now - begun
-        await asyncio.sleep(_POLL_S)
-    raise TimeoutError(f"nobody took over within {_GIVE_UP_S:.0f} s")
-
-
-def _vip(status: Document) -> set[str]:
-    return {status["cluster"]["vip"]["holder"]} - {None}
-
-
-def _role(role: str) -> Callable[[Document], set[str]]:
-    def found(status: Document) -> set[str]:
-        leases = [each for each in status["cluster"]["leases"] if each["name"].startswith(role)]
-        return {each["holder"] for each in leases} - {None}
-
-    return found
-
-
-_FOUND: Mapping[str, Callable[[Document], set[str]]] = {
-    "leader": lambda status: {status["cluster"]["leader"]} - {None},
-    "seeder": _role("seeder"),
-    "tracker": _role("tracker"),
-    "vip": _vip,
-}
+def _holders(status: Mapping[str, Any], kind: str) -> set[str]:
+    """The ids of the holders, as one node knows them."""
+    cluster = status["cluster"]
+    if kind in ("leader", "vip"):
+        return {cluster["leader"] if kind == "leader" else cluster["vip"]["holder"]} - {None}
+    return {each["holder"] for each in cluster["leases"] if each["name"].startswith(kind)} - {None}
 
 
 async def _longest_gap(node: Node, digest: str) -> float:

@@ -58,14 +58,11 @@ async def measure(options: argparse.Namespace, directory: Path) -> Report:
     floor = 2 * probe / SwimTiming().probe_interval_s
     costs = [value for name, value in result.items() if name.startswith("bytes_per_s")]
     return Report(
-        bench="gossip",
         parameters={"seconds": options.seconds, "burn": options.burn, "loss": options.loss},
-        limit=Limit(what="probes alone, sent and received", value=floor, unit="bytes/s"),
+        limit=Limit("probes alone, sent and received", floor, "bytes/s"),
         baseline={"bytes_per_s": floor},
         result=result,
         ratio=max(costs) / floor,
-        columns=["", ""],
-        rows=[[name, f"{value:.3f}"] for name, value in result.items()],
     )
 
 
@@ -115,7 +112,7 @@ def _node(host: Host, number: int, first: Host, directory: Path, burn: bool) -> 
 
 
 async def _until_members(nodes: Sequence[Process], count: int) -> None:
-    async def all_see() -> bool:
+    def all_see() -> bool:
         return all(sums and sums[-1]["members"] == count for sums in map(_sums, nodes))
 
     await until(all_see, what=f"{count} members in every view", timeout=60, interval=0.2)

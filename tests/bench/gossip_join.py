@@ -76,14 +76,11 @@ async def measure(options: argparse.Namespace, directory: Path) -> Report:
         result["leader_stall_ms"] = await _slowest_reply_ms(leader.api_url, 2)
         assert len((await node.status())["cluster"]["members"]) == options.members + 2
     return Report(
-        bench="gossip_join",
         parameters={"members": options.members, "seconds": options.seconds},
-        limit=Limit(what="the slowest reply after the join", value=idle_ms, unit="ms"),
+        limit=Limit("the slowest reply after the join", idle_ms, "ms"),
         baseline={"stall_ms": idle_ms},
         result=result,
         ratio=result["stall_ms"] / idle_ms,
-        columns=["", ""],
-        rows=[[name, f"{value:.1f}"] for name, value in result.items()],
     )
 
 

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import os
 import statistics
 import sys
 import time
@@ -21,12 +22,11 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
-from eagle_node.security.cluster_key import create_key_file
-from tests.bench.report import Limit, Report, bench, memory_mib, resident_mib, thread_count
+from tests.bench.report import Limit, Report, bench
+from tests.bench.usage import memory_mib, resident_mib
 from tests.support.fleet import fleet
-from tests.support.node import Node, eagle_node
-from tests.support.process import Process, running
-from tests.support.waiting import until
+from tests.support.node import Node, cluster_key, eagle_node
+from tests.support.process import running
 
 BARE = "import aiohttp.web, libtorrent, signal, grpc.aio; print('up', flush=True); signal.pause()"
 VIRTUAL = "10.77.1.200/24"
@@ -45,7 +45,7 @@ async def measure(options: argparse.Namespace, directory: Path) -> Report:
         passed_s, after = time.monotonic() - started, [_usage(pid) for pid in pids]
         memory = [resident_mib(pid) for pid in pids]
         private = max(memory_mib(pid)["RssAnon"] for pid in pids)
-        threads = max(thread_count(pid) for pid in pids)
+        threads = max(len(os.listdir(f"/proc/{pid}/task")) for pid in pids)
     cpu = [60 * (b[0] - a[0]) / passed_s for a, b in zip(before, after, strict=True)]
     wake_ups = [(b[1] - a[1]) / passed_s for a, b in zip(before, after, strict=True)]
     rows = sorted(zip(cpu, wake_ups, memory, roles, strict=True), reverse=True)
@@ -57,7 +57,6 @@ async def measure(options: argparse.Namespace, directory: Path) -> Report:
         result["others_median_cpu_s_per_minute"] = statistics.median(others)
         result["others_max_cpu_s_per_minute"] = max(others)
     return Report(
-        bench="idle",
         parameters={
             "seconds": options.seconds,
             "settle_s": options.settle,
@@ -65,18 +64,12 @@ async def measure(options: argparse.Namespace, directory: Path) -> Report:
             "everything": options.everything,
         },
         limit=Limit(
-            what="resident memory of aiohttp, libtorrent and grpc.aio imported and idle",
-            value=bare_mib,
-            unit="MiB",
+            "resident memory of aiohttp, libtorrent and grpc.aio imported and idle", bare_mib, "MiB"
         ),
         baseline={"rss_mib": bare_mib},
         result=result,
         ratio=max(memory) / bare_mib,
-        columns=["", "RSS MiB", "CPU s/minute", "wake-ups/s"],
-        rows=[
-            ["libraries alone", f"{bare_mib:.1f}", "", ""],
-            *([label, f"{mib:.1f}", f"{s:.3f}", f"{n:.1f}"] for s, n, mib, label in rows),
-        ],
+        table=[["CPU s/minute", "wake-ups/s", "RSS MiB", "roles"], *rows],
     )
 
 
@@ -109,25 +102,16 @@ async def _nodes(options: argparse.Namespace, directory: Path) -> AsyncIterator[
 
 
 def _all_options(directory: Path) -> Sequence[str]:
-    key = directory / "cluster.key"
-    create_key_file(key)
-    storage = directory / "storage"
-    storage.mkdir()
-    return (
-        *("--cluster-key-file", str(key), "--vip", VIRTUAL, "--blob-store", f"file://{storage}"),
-        *("--webhook-listen", "127.0.0.1:43004"),
-    )
+    (directory / "storage").mkdir()
+    store, key = f"--blob-store=file://{directory}/storage", cluster_key(directory / "key")
+    return (*key, "--vip", VIRTUAL, store, "--webhook-listen", "127.0.0.1:43004")
 
 
 async def _bare_mib(directory: Path) -> float:
     """Resident memory of an interpreter with nothing but the libraries."""
     async with running([sys.executable, "-c", BARE], log=directory / "bare.log") as bare:
-        await until(lambda: _is_up(bare), what="the imports")
+        await bare.until_logged("up")
         return resident_mib(bare.pid)
-
-
-async def _is_up(process: Process) -> bool:
-    return "up" in process.log()
 
 
 if __name__ == "__main__":

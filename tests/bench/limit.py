@@ -26,17 +26,11 @@ async def measure(options: argparse.Namespace, directory: Path) -> Report:
         *(_download(options, directory / each, each) for each in ("http", "bittorrent"))
     )
     return Report(
-        bench="limit",
         parameters={"limit": options.limit, "seconds": options.seconds},
-        limit=Limit(what="the download limit", value=options.limit, unit="bytes/s"),
+        limit=Limit("the download limit", options.limit, "bytes/s"),
         baseline=baseline,
         result=ours,
         ratio=1 / ours["share"],
-        columns=["", "share of the limit", "longest silence, s"],
-        rows=[
-            [name, *(f"{figure:.2f}" for figure in figures.values())]
-            for name, figures in (("http", ours), ("bittorrent", baseline))
-        ],
     )
 
 

@@ -12,116 +12,77 @@ from __future__ import annotations
 import argparse
 import asyncio
 import time
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 from statistics import median
-from typing import Any
 
 from tests.bench.report import Limit, Report, bench
 from tests.bench.wave_cases import CASES
-from tests.bench.wave_clients import REGISTRY, REPOSITORY
-from tests.bench.wave_rig import rig
-from tests.bench.wave_run import Wave
-from tests.bench.wave_scenario import Outcome, Scenario
+from tests.bench.wave_run import prepared_wave
 from tests.support import http
 from tests.support.images import push, random_image
+from tests.support.node import Node
+from tests.support.origin import NAME
+from tests.support.pulls import REPOSITORY
 
-_LOOK_S = 0.25
-_TIMEOUT_S = 300.0
-_TAG = "preheated"
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Preheated:
-    """Each node's start and finish time, in seconds after the job was submitted."""
-
-    begun: list[float]
-    done: list[float]
-    origin_copies: float
+POLL_S = 0.25
+TIMEOUT_S = 300.0
 
 
 async def measure(options: argparse.Namespace, directory: Path) -> Report:
     """A wave, and a preheat of another image."""
     flags = ("--announce-interval", f"{options.interval:g}")
-    scenario = replace(
-        CASES["layers-14"].scenario, nodes=options.nodes, rate=options.rate, flags=flags
-    )
-    async with rig(scenario, directory) as ready:
-        other = await asyncio.to_thread(
-            random_image, directory / "other", scenario.sizes, seed="other"
-        )
-        await push(other, ready.registry, REPOSITORY, _TAG)
-        wave, job = await ready.run(), await _preheat(ready)
-    return _report(scenario, wave, job, options.interval)
-
-
-async def _preheat(wave: Wave) -> Preheated:
-    """Submit the job to a node without a role, and poll until the job ends."""
-    node, before = wave.nodes[-1], sum((await wave.registry.blob_bytes()).values())
-    url, started = f"{node.api_url}/v1/preheat", time.monotonic()
-    begun: dict[str, float] = {}
-    done: dict[str, float] = {}
-    body = {"image": f"{REGISTRY}/{REPOSITORY}:{_TAG}"}
-    async with asyncio.timeout(_TIMEOUT_S), http.client(namespace=node.namespace) as session:
-        async with session.post(url, json=body) as answer:
-            job: dict[str, Any] = await answer.json()
-        while job["state"] not in ("succeeded", "failed", "cancelled"):
-            await asyncio.sleep(_LOOK_S)
-            async with session.get(f"{url}/{job['id']}") as answer:
-                job = await answer.json()
-            now = time.monotonic() - started
-            for target in job["targets"]:
-                if target["have_bytes"]:
-                    begun.setdefault(target["node"], now)
-                if target["state"] == "succeeded":
-                    done.setdefault(target["node"], now)
-    assert job["state"] == "succeeded", job
-    sent = sum((await wave.registry.blob_bytes()).values()) - before
-    return Preheated(
-        begun=sorted(begun.values()),
-        done=sorted(done.values()),
-        origin_copies=sent / wave.scenario.size,
-    )
-
-
-def _report(scenario: Scenario, wave: Outcome, job: Preheated, interval: float) -> Report:
-    pulled = [pull.finished for pull in wave.pulls if pull.finished is not None]
-    assert len(pulled) == len(job.done) == scenario.nodes, "every node has both images"
-    rows = [
-        ("one direct download", wave.direct_s, None, None),
-        ("cold wave", max(pulled), median(pulled), wave.origin_copies),
-        ("preheat, from the command on", job.done[-1], median(job.done), job.origin_copies),
-        ("preheat, from its first byte on", *_since(job.done, job.begun[0]), job.origin_copies),
-    ]
+    scenario = replace(CASES["layers-14"][0], nodes=options.nodes, rate=options.rate, flags=flags)
+    async with prepared_wave(scenario, directory) as wave:
+        other = await asyncio.to_thread(random_image, directory / "b", scenario.sizes, seed="other")
+        await push(other, wave.registry, REPOSITORY, "preheated")
+        outcome = await wave.run()
+        before = sum((await wave.registry.blob_bytes()).values())
+        first_byte_s, done = await _preheat(wave.nodes[-1], f"{NAME}/{REPOSITORY}:preheated")
+        sent = sum((await wave.registry.blob_bytes()).values()) - before
+    pulled = [pull.finished for pull in outcome.pulls if pull.finished is not None]
+    assert len(pulled) == len(done) == scenario.nodes, "every node has both images"
     return Report(
-        bench="preheat",
         parameters={
             "nodes": scenario.nodes,
             "rate_mbit_s": scenario.rate,
             "layers": len(scenario.sizes),
             "bytes": scenario.size,
-            "tracker_interval_s": interval,
+            "tracker_interval_s": options.interval,
         },
-        limit=Limit(what="one direct download", value=wave.direct_s, unit="s"),
+        limit=Limit("one direct download", outcome.direct_s, "s"),
         baseline={"wave_last_s": max(pulled), "wave_median_s": median(pulled)},
         result={
-            "last_s": job.done[-1],
-            "median_s": median(job.done),
-            "first_byte_s": job.begun[0],
-            "moving_s": job.done[-1] - job.begun[0],
-            "origin_copies": job.origin_copies,
+            "last_s": max(done),
+            "median_s": median(done),
+            "first_byte_s": first_byte_s,
+            "moving_s": max(done) - first_byte_s,
+            "origin_copies": sent / scenario.size,
         },
-        ratio=job.done[-1] / max(pulled),
-        columns=["", "last s", "median s", "origin / image"],
-        rows=[
-            [what, f"{last:.1f}", *("-" if each is None else f"{each:.2f}" for each in others)]
-            for what, last, *others in rows
-        ],
+        ratio=max(done) / max(pulled),
     )
 
 
-def _since(times: list[float], start: float) -> tuple[float, float]:
-    return times[-1] - start, median(times) - start
+async def _preheat(node: Node, image: str) -> tuple[float, list[float]]:
+    """Submit a job and poll until it ends; seconds to its first byte, and to each node's end."""
+    url, started = f"{node.api_url}/v1/preheat", time.monotonic()
+    begun: list[float] = []
+    done: dict[str, float] = {}
+    async with asyncio.timeout(TIMEOUT_S), http.client(namespace=node.namespace) as session:
+        async with session.post(url, json={"image": image}) as answer:
+            job = await answer.json()
+        while job["state"] not in ("succeeded", "failed", "cancelled"):
+            await asyncio.sleep(POLL_S)
+            async with session.get(f"{url}/{job['id']}") as answer:
+                job = await answer.json()
+            now = time.monotonic() - started
+            for target in job["targets"]:
+                if target["have_bytes"]:
+                    begun.append(now)
+                if target["state"] == "succeeded":
+                    done.setdefault(target["node"], now)
+    assert job["state"] == "succeeded", job
+    return min(begun), list(done.values())
 
 
 if __name__ == "__main__":

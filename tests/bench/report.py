@@ -1,13 +1,14 @@
-"""What every benchmark prints: a table for people, then one JSON object as the last line."""
+"""Runs a benchmark as a program. It prints a table for people, then one JSON object."""
 
 from __future__ import annotations
 
 import argparse
+import asyncio
 import json
-import os
+import signal
 import sys
 import tempfile
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
@@ -15,10 +16,8 @@ from typing import Any
 from rich.console import Console
 from rich.table import Table
 
-from tests.bench import interrupts
 
-
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class Limit:
     """The best possible result, measured in the same run."""
 
@@ -31,23 +30,14 @@ class Limit:
 class Report:
     """The outcome of a benchmark."""
 
-    bench: str
     parameters: Mapping[str, Any]
     limit: Limit
     baseline: Mapping[str, Any]
     result: Mapping[str, Any]
     ratio: float
     """Result to limit or baseline; lower is better."""
-    columns: Sequence[str] = ()
-    rows: Sequence[Sequence[str]] = ()
-    """The table for people."""
-
-    def to_json(self) -> str:
-        """One line; floats with four digits after the point."""
-        document = {
-            key: each for key, each in asdict(self).items() if key not in ("columns", "rows")
-        }
-        return json.dumps(_rounded(document))
+    table: Sequence[Sequence[object]] = ()
+    """A heading and rows for people. The default shows the result beside the baseline."""
 
 
 Measure = Callable[[argparse.Namespace, Path], Coroutine[Any, Any, Report]]
@@ -55,16 +45,17 @@ Measure = Callable[[argparse.Namespace, Path], Coroutine[Any, Any, Report]]
 
 
 def bench(measure: Measure, **options: tuple[Any, str]) -> None:
-    """Run a benchmark as a program. Print its table, unless only JSON is wanted, then the JSON.
+    """Run ``measure`` with the command line's options, and print its report.
 
     Each of the ``options`` is a default and a help text. A list default accepts several values, and
     False makes a switch.
     """
     program = sys.modules["__main__"]
+    name = Path(str(program.__file__)).stem
     parser = argparse.ArgumentParser(description=(program.__doc__ or "").partition("\n")[0])
     parser.add_argument("--json", action="store_true", help="only the JSON object")
-    for name, (default, text) in options.items():
-        flag = f"--{name.replace('_', '-')}"
+    for option, (default, text) in options.items():
+        flag = f"--{option.replace('_', '-')}"
         if default is False:
             parser.add_argument(flag, action="store_true", help=text)
             continue
@@ -72,69 +63,59 @@ def bench(measure: Measure, **options: tuple[Any, str]) -> None:
         help_text = f"{text} (default: {default})".strip()
         parser.add_argument(flag, type=type(first), nargs=several, default=default, help=help_text)
     arguments = parser.parse_args()
-    with tempfile.TemporaryDirectory(prefix=f"eagle-{Path(str(program.__file__)).stem}-") as name:
-        report = interrupts.run(measure(arguments, Path(name)))
+    with tempfile.TemporaryDirectory(prefix=f"eagle-{name}-") as directory:
+        report = asyncio.run(_until_signal(measure(arguments, Path(directory))))
+    if isinstance(report, signal.Signals):
+        print(f"interrupted by {report.name}; nothing was left behind", file=sys.stderr)
+        raise SystemExit(128 + report)
     if not arguments.json:
-        table = Table(title=report.bench)
-        for number, column in enumerate(report.columns):
-            table.add_column(column, justify="right" if number else "left")
-        for row in report.rows:
-            table.add_row(*row)
-        Console().print(table)
-    print(report.to_json())
+        Console().print(_table(name, report))
+    document = {"bench": name, **asdict(report)}
+    del document["table"]
+    print(json.dumps(_rounded(document)))
 
 
-def cpu_seconds(pid: int) -> float:
-    """User and system time of a process and all its threads so far (proc(5))."""
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+async def _until_signal(work: Coroutine[Any, Any, Report]) -> Report | signal.Signals:
+    """The first signal cancels the work, so that it cleans up. Further ones are ignored."""
+    task = asyncio.create_task(work)
+    caught: list[signal.Signals] = []
+
+    def stop(number: signal.Signals) -> None:
+        if not caught:
+            caught.append(number)
+            task.cancel()
+
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        asyncio.get_running_loop().add_signal_handler(number, stop, number)
+    await asyncio.wait([task])
+    return caught[0] if caught and task.cancelled() else task.result()
 
 
-def group_cpu_seconds(leader: int) -> float:
-    """CPU time of all processes in a process group, including reaped children."""
-    ticks = 0
-    for stat in Path("/proc").glob("[0-9]*/stat"):
-        try:
-            fields = stat.read_text().rpartition(")")[2].split()
-        except (FileNotFoundError, ProcessLookupError):
-            continue
-        if int(fields[2]) == leader:
-            ticks += sum(int(field) for field in fields[11:15])
-    return ticks / os.sysconf("SC_CLK_TCK")
+def _table(name: str, report: Report) -> Table:
+    baseline, result = dict(_flat(report.baseline)), dict(_flat(report.result))
+    figures = [[key, baseline.get(key, ""), result.get(key, "")] for key in baseline | result]
+    heading, *rows = report.table or [["", "baseline", "result"], *figures]
+    limit = f"{report.limit.what}: {_cell(report.limit.value)} {report.limit.unit}"
+    table = Table(*map(str, heading), title=name, caption=f"ratio {report.ratio:.3f}; {limit}")
+    for row in rows:
+        table.add_row(*map(_cell, row))
+    return table
 
 
-def memory_mib(pid: int) -> Mapping[str, float]:
-    """Every size of ``/proc/PID/status``, MiB: ``VmRSS``, ``VmHWM``, ``RssAnon``, ``RssFile`` …"""
-    lines = Path(f"/proc/{pid}/status").read_text().splitlines()
-    return {
-        name: int(value.split()[0]) / 1024
-        for name, _, value in (line.partition(":") for line in lines)
-        if value.endswith(" kB")
-    }
+def _flat(figures: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, object]]:
+    for key, value in figures.items():
+        yield from (
+            _flat(value, f"{prefix}{key}.") if isinstance(value, dict) else [(prefix + key, value)]
+        )
 
 
-def peak_rss_mib(pid: int) -> float:
-    """Peak resident memory in MiB since the start or `reset_peak_rss`."""
-    return memory_mib(pid)["VmHWM"]
-
-
-def reset_peak_rss(pid: int) -> None:
-    """Reset the peak to the current resident memory (proc(5), ``clear_refs``)."""
-    Path(f"/proc/{pid}/clear_refs").write_text("5")
-
-
-def resident_mib(pid: int) -> float:
-    """Resident memory of a process, MiB."""
-    return (
-        int(Path(f"/proc/{pid}/statm").read_text().split()[1])
-        * os.sysconf("SC_PAGE_SIZE")
-        / (1 << 20)
-    )
-
-
-def thread_count(pid: int) -> int:
-    """Threads of a process."""
-    return len(list(Path(f"/proc/{pid}/task").iterdir()))
+def _cell(value: object) -> str:
+    match value:
+        case float():
+            return f"{value:.3f}" if abs(value) < 1000 else f"{value:,.0f}"
+        case list():
+            return " ".join(map(_cell, value))
+    return "-" if value is None else str(value)
 
 
 def _rounded(value: Any) -> Any:

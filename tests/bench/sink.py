@@ -42,7 +42,9 @@ def _drain(connection: socket.socket, hasher: hashlib._Hash | None) -> None:
     """Read one answer to its end; ``MSG_TRUNC`` drops bytes without a copy (tcp(7))."""
     head = b""
     while b"\r\n\r\n" not in head:
-        head += _some(connection.recv(1 << 14))
+        if not (data := connection.recv(1 << 14)):
+            raise SystemExit("the connection was closed before the answer")
+        head += data
     headers, _, body = head.partition(b"\r\n\r\n")
     length = re.search(rb"(?i)\r\ncontent-length: *(\d+)", headers)
     if not headers.startswith(b"HTTP/1.1 200") or length is None:
@@ -59,12 +61,6 @@ def _drain(connection: socket.socket, hasher: hashlib._Hash | None) -> None:
         if hasher:
             hasher.update(buffer[:count])
         missing -= count
-
-
-def _some(data: bytes) -> bytes:
-    if not data:
-        raise SystemExit("the connection was closed before the answer")
-    return data
 
 
 if __name__ == "__main__":

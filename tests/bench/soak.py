@@ -12,7 +12,8 @@ import asyncio
 from contextlib import suppress
 from pathlib import Path
 
-from tests.bench.report import Limit, Report, bench, memory_mib
+from tests.bench.report import Limit, Report, bench
+from tests.bench.usage import memory_mib
 from tests.support.images import random_image
 from tests.support.pulls import pull_blob
 from tests.support.site import site
@@ -38,17 +39,11 @@ async def measure(options: argparse.Namespace, directory: Path) -> Report:
         after = [memory_mib(pid)["RssAnon"] for pid in pids]
         sockets = [_sockets(pid) for pid in pids]
     return Report(
-        bench="soak",
         parameters={"pulls": options.pulls, "blobs": options.blobs},
-        limit=Limit(what="private memory of an idle node", value=max(before), unit="MiB"),
+        limit=Limit("private memory of an idle node", max(before), "MiB"),
         baseline={"private_mib": before},
         result={"private_mib": after, "sockets": sockets},
         ratio=max(after) / max(before),
-        columns=["node", "MiB before", "MiB after", "sockets"],
-        rows=[
-            [node.directory.name, *(f"{figure:.0f}" for figure in figures)]
-            for node, *figures in zip(nodes, before, after, sockets, strict=True)
-        ],
     )
 
 

@@ -17,23 +17,21 @@ import shlex
 import statistics
 import sys
 import tempfile
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import asdict, replace
 from pathlib import Path
-from typing import Any
 
 import aiohttp
 
 from tests.bench.report import Limit, Report, bench
-from tests.bench.wave_cases import CASES
-from tests.bench.wave_clients import PullFailed
-from tests.bench.wave_rig import rig
-from tests.bench.wave_scenario import MBIT, MIB, TAR_BLOCK, Outcome, Scenario
-from tests.bench.wave_table import Measured, median_run, table_report
+from tests.bench.wave_cases import CASES, Runs, cases_report
+from tests.bench.wave_run import PullFailed, first_line, prepared_wave
+from tests.bench.wave_scenario import MBIT, TAR_BLOCK, Outcome, Scenario
+from tests.support import MIB
 
 LINK_OVERHEAD = 1.08
 """Link bytes per payload byte of one direct download (Ethernet, IP, TCP headers and acks), measured
-on this rig; used where a direct baseline is computed."""
+on these links; used where a direct baseline is computed."""
 BROKEN = (AssertionError, ExceptionGroup, OSError, aiohttp.ClientError, PullFailed)
 """Exceptions that mean the test setup failed (`tests.support` fails with assertions)."""
 WAVE = {
@@ -54,26 +52,22 @@ WAVE = {
     "warm": "the first node holds the image already",
 }
 """Fields of `Scenario` that are options."""
-RIG = {
-    "runtime": "the nodes' clients: http or containerd",
-    "congestion_control": "all hosts'",
-}
+SHARED = {"runtime": "the nodes' clients: http or containerd", "congestion_control": "all hosts'"}
 """Options that also apply to cases."""
 
 
 async def measure(options: argparse.Namespace, directory: Path) -> Report:
     """Run the scenario that the options describe, or the named cases."""
-    clients = {name: getattr(options, name) for name in RIG}
+    clients = {name: getattr(options, name) for name in SHARED}
     clients["flags"] = tuple(shlex.split(options.flags))
     if options.cases:
         names = list(CASES) if options.cases == "all" else options.cases.split(",")
-        cases = {name: CASES[name] for name in names}
-        return table_report(
-            {
-                name: await _case(name, replace(case.scenario, **clients), options.runs, directory)
-                for name, case in cases.items()
-            }
-        )
+        cases = {name: Runs(replace(CASES[name][0], **clients), CASES[name][1]) for name in names}
+        for name, runs in cases.items():
+            for number in range(1, options.runs + 1):
+                summary = await _add_run(runs, directory)
+                print(f"{name} {number}/{options.runs}: {summary}", file=sys.stderr, flush=True)
+        return cases_report(cases)
     layer = int(options.size * MIB / options.layers) // TAR_BLOCK * TAR_BLOCK
     chosen = {name: getattr(options, name) for name in WAVE}
     scenario = Scenario(**chosen, **clients, sizes=(layer,) * options.layers)
@@ -82,93 +76,60 @@ async def measure(options: argparse.Namespace, directory: Path) -> Report:
 
 async def _once(scenario: Scenario, directory: Path) -> Outcome:
     with tempfile.TemporaryDirectory(dir=directory) as name:
-        async with rig(scenario, Path(name)) as wave:
+        async with prepared_wave(scenario, Path(name)) as wave:
             return await wave.run()
 
 
-async def _case(name: str, scenario: Scenario, runs: int, directory: Path) -> Measured:
-    """Run a case several times, and record runs whose setup failed."""
-    outcomes, broken = [], []
-    for number in range(1, runs + 1):
-        try:
-            outcome = await _once(scenario, directory)
-        except BROKEN as error:
-            broken.append(_first_line(error))
-            summary = broken[-1]
-        else:
-            outcomes.append(outcome)
-            ratio = outcome.last_s / outcome.direct_s
-            summary = f"D {outcome.direct_s:.2f} s, last / D {ratio:.3f}, failed {outcome.failed}"
-        print(f"{name} {number}/{runs}: {summary}", file=sys.stderr, flush=True)
-    return Measured(bars=CASES[name].bars, scenario=scenario, outcomes=outcomes, broken=broken)
-
-
-def _first_line(error: BaseException) -> str:
-    """The first line of an error, or of the first one in a group."""
-    while isinstance(error, BaseExceptionGroup):
-        error = error.exceptions[0]
-    return f"{type(error).__name__}: {(str(error).splitlines() or [''])[0]}"
+async def _add_run(runs: Runs, directory: Path) -> str:
+    """Run a case once, and record the outcome or the failed setup; a line about it."""
+    try:
+        outcome = await _once(runs.scenario, directory)
+    except BROKEN as error:
+        runs.broken.append(first_line(error))
+        return runs.broken[-1]
+    runs.outcomes.append(outcome)
+    return f"D {outcome.direct_s:.2f} s, last / D {outcome.ratio:.3f}, failed {outcome.failed}"
 
 
 def _report(scenario: Scenario, outcomes: Sequence[Outcome]) -> Report:
-    """The median run's figures, and a row for each of its nodes."""
-    outcome = median_run(outcomes)
-    origin_rate = scenario.origin_rate or scenario.rate
-    from_origin = scenario.size * 8 * scenario.nodes / (origin_rate * MBIT)
+    """The median run's figures, and a row for each of its nodes. Runs with a failure rank worst."""
+    outcome = sorted(outcomes, key=lambda each: (each.failed, each.ratio))[len(outcomes) // 2]
+    took, origin_rate = outcome.finished, scenario.origin_rate or scenario.rate
+    what = f"one direct download by the same client ({scenario.runtime}) on the idle network"
+    rows = [
+        [p.node, p.started, p.finished, p.took and p.took / outcome.direct_s, p.excluded or p.error]
+        for p in outcome.pulls
+    ]
     return Report(
-        bench="wave",
         parameters={**asdict(scenario), "runs": len(outcomes)},
-        limit=Limit(
-            what=f"one direct download by the same client ({scenario.runtime}) on the idle rig",
-            value=outcome.direct_s,
-            unit="s",
-        ),
+        limit=Limit(what, outcome.direct_s, "s"),
         baseline={
             "what": "every node straight from the origin (computed from its link's rate)",
-            "last_s": from_origin * LINK_OVERHEAD,
+            "last_s": scenario.size * 8 * scenario.nodes / (origin_rate * MBIT) * LINK_OVERHEAD,
         },
         result={
-            **_result(scenario, outcome),
-            "ratios_of_all_runs": [each.last_s / each.direct_s for each in outcomes],
+            "last_s": outcome.last_s,
+            "median_s": statistics.median(took) if took else None,
+            "p99_s": took[int(len(took) * 0.99)] if took else None,
+            "origin_copies": outcome.origin_copies,
+            "origin_requests": outcome.origin_requests,
+            "seeder_copies": outcome.seeder_copies,
+            "zone_copies": outcome.zone_copies,
+            "failed": outcome.failed,
+            "errors": {p.node: p.error for p in outcome.pulls if p.error and not p.excluded},
+            "peak_rss_mib": outcome.peak_rss_mib,
+            "cpu_s_per_gb": outcome.cpu_s / (scenario.size * max(1, len(took)) / 1e9),
+            "ratios_of_all_runs": [each.ratio for each in outcomes],
         },
-        ratio=outcome.last_s / outcome.direct_s,
-        columns=["node", "started s", "finished s", "took s", "/ direct", ""],
-        rows=[
-            [
-                pull.node,
-                *(
-                    "-" if value is None else f"{value:.2f}"
-                    for value in (pull.started, pull.finished, pull.took)
-                ),
-                "-" if pull.took is None else f"{pull.took / outcome.direct_s:.3f}",
-                pull.fate or pull.error,
-            ]
-            for pull in outcome.pulls
-        ],
+        ratio=outcome.ratio,
+        table=[["node", "started s", "finished s", "took / direct", ""], *rows],
     )
-
-
-def _result(scenario: Scenario, outcome: Outcome) -> Mapping[str, Any]:
-    took = outcome.finished
-    return {
-        "last_s": outcome.last_s,
-        "median_s": statistics.median(took) if took else None,
-        "p99_s": took[min(len(took) - 1, int(len(took) * 0.99))] if took else None,
-        "origin_copies": outcome.origin_copies,
-        "origin_requests": outcome.origin_requests,
-        "seeder_copies": outcome.seeder_copies,
-        "zone_copies": outcome.zone_copies,
-        "failed": outcome.failed,
-        "errors": {pull.node: pull.error for pull in outcome.pulls if pull.counts and pull.error},
-        "peak_rss_mib": outcome.peak_rss_mib,
-        "cpu_s_per_gb": outcome.cpu_s / (scenario.size * max(1, len(took)) / 1e9),
-    }
 
 
 if __name__ == "__main__":
     bench(
         measure,
-        **{name: (getattr(Scenario(), name), text) for name, text in {**WAVE, **RIG}.items()},
+        **{name: (getattr(Scenario(), name), text) for name, text in {**WAVE, **SHARED}.items()},
         size=(64.0, "MiB of all layers together"),
         layers=(1, "equal layers, pulled at once"),
         flags=("", "extra flags for every node, in shell syntax"),

@@ -1,7 +1,7 @@
-"""Named scenarios of the wave benchmark, and the limit of each figure.
+"""Named scenarios of the wave benchmark, their figures, and the threshold of each figure.
 
 All nodes, their clients and the kernel's network share two cores. The rates are low enough that the
-links are the limit.
+links are the limit. D is one direct download by the same client on the idle network.
 
 Measured elsewhere: 2 GiB through one node (`tests.bench.memory`), two nodes (`tests.bench.pair`),
 1,000 nodes (``tests/sim``).
@@ -9,106 +9,166 @@ Measured elsewhere: 2 GiB through one node (`tests.bench.memory`), two nodes (`t
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass
+import enum
+import statistics
+from collections.abc import Iterable, Mapping
+from dataclasses import asdict, dataclass, field
 
-from tests.bench.wave_judges import Figure
-from tests.bench.wave_scenario import MIB, TAR_BLOCK, Scenario
+from tests.bench.report import Limit, Report
+from tests.bench.wave_scenario import SLOWNESS, TAR_BLOCK, Outcome, Pull, Scenario
+from tests.support import KIB, MIB
+
+OWN_D = 1.2
+"""The multiple of D that a node may take after its arrival, at any cluster size."""
+WAVE_END = 1.1
+"""A node may instead finish by this multiple of the wave's end, if that is later."""
+AT_THE_START = 0.05
+"""A node that arrives within this fraction of D counts as present from the start."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Case:
-    """A scenario and what it must reach; that no node fails is a bar of every case."""
+class Figure(enum.Enum):
+    """A metric of a run; lower is better. The value is its label in reports."""
 
-    what: str
-    scenario: Scenario
-    bars: Mapping[Figure, float]
-    """The most that a figure may be."""
+    LAST = "last node / D"
+    MEDIAN = "median node / D"
+    FIRST_BYTE = "first byte later than direct, ms"
+    ORIGIN = "origin bytes / image"
+    SEEDER = "seeder uploads / image"
+    BORDER = "bytes into the busiest zone / image"
+    ARRIVALS = "worst node / max(1.2 D from its arrival, 1.1 x the wave's end)"
+    FAST = "last fast node / D"
+    SLOW = "last slow node / its own D (computed)"
 
 
 THIRD = 64 * MIB // 3 // TAR_BLOCK * TAR_BLOCK
 """A third of 64 MiB, in whole tar blocks."""
-LIKE_A_REAL_IMAGE = tuple(
-    kib << 10 for kib in (28160, 15360, 9216, 5120, 3072, 2048, 1280, 640, 320, 160, 80, 48, 24, 8)
+REAL_IMAGE = tuple(
+    kib * KIB for kib in (28160, 15360, 9216, 5120, 3072, 2048, 1280, 640, 320, 160, 80, 48, 24, 8)
 )
 """Bytes of 14 layers, 64 MiB together: a base system, a language, its packages, small files."""
 
-CASES: Mapping[str, Case] = {
-    "cold-20": Case(
-        what="20 nodes, 10 Mbit/s, 64 MiB cold",
-        scenario=Scenario(rate=10),
-        bars={Figure.LAST: 1.06, Figure.MEDIAN: 1.05, Figure.ORIGIN: 1.01, Figure.SEEDER: 1.05},
+CASES: Mapping[str, tuple[Scenario, Mapping[Figure, float]]] = {
+    "cold-20": (
+        Scenario(rate=10),
+        {Figure.LAST: 1.06, Figure.MEDIAN: 1.05, Figure.ORIGIN: 1.01, Figure.SEEDER: 1.05},
     ),
-    "layers-3": Case(
-        what="the same in 3 layers at once",
-        scenario=Scenario(rate=10, sizes=(THIRD,) * 3),
-        bars={Figure.LAST: 1.15},
+    "layers-3": (Scenario(rate=10, sizes=(THIRD,) * 3), {Figure.LAST: 1.15}),
+    "layers-14": (Scenario(rate=10, sizes=REAL_IMAGE), {Figure.LAST: 1.3}),
+    "cold-40": (Scenario(nodes=40, rate=5, sizes=(32 * MIB,)), {Figure.LAST: 1.15}),
+    "fast-6": (Scenario(nodes=6, rate=50, sizes=(256 * MIB,)), {Figure.LAST: 1.08}),
+    # D goes through the slow origin.
+    "slow-origin": (Scenario(origin_rate=5, sizes=(32 * MIB,)), {Figure.LAST: 1.05}),
+    "spread": (Scenario(spread=29), {Figure.ARRIVALS: 1.0}),
+    "late": (Scenario(late=0.3), {Figure.ARRIVALS: 1.0}),
+    "churn": (
+        Scenario(killed=0.5, kill_seeder=True, kill_tracker=True, freeze=True, elected=True),
+        {Figure.LAST: 1.4},
     ),
-    "layers-14": Case(
-        what="the same in 14 layers, sizes like a real image",
-        scenario=Scenario(rate=10, sizes=LIKE_A_REAL_IMAGE),
-        bars={Figure.LAST: 1.3},
+    "unequal": (
+        Scenario(rate=10, slow=0.25, sizes=(32 * MIB,)),
+        {Figure.FAST: 1.15, Figure.SLOW: 1.15},
     ),
-    "cold-40": Case(
-        what="40 nodes, 5 Mbit/s, 32 MiB",
-        scenario=Scenario(nodes=40, rate=5, sizes=(32 * MIB,)),
-        bars={Figure.LAST: 1.15},
+    "sudden": (Scenario(rate=10, slow=0.1, sudden=True), {Figure.FAST: 1.5, Figure.SLOW: 1.15}),
+    # D goes through the border.
+    "zones": (Scenario(nodes=16, zones=2, border=10), {Figure.LAST: 1.15, Figure.BORDER: 1.02}),
+    "warm": (Scenario(rate=10, warm=True), {Figure.LAST: 1.05, Figure.ORIGIN: 0.0}),
+    "warm-14": (
+        Scenario(nodes=2, rate=1000, sizes=REAL_IMAGE, warm=True),
+        {Figure.LAST: 1.2, Figure.ORIGIN: 0.0},
     ),
-    "fast-6": Case(
-        what="6 nodes, 50 Mbit/s, 256 MiB",
-        scenario=Scenario(nodes=6, rate=50, sizes=(256 * MIB,)),
-        bars={Figure.LAST: 1.08},
-    ),
-    "slow-origin": Case(
-        what="origin at 5 Mbit/s, links at 20; D through that origin",
-        scenario=Scenario(origin_rate=5, sizes=(32 * MIB,)),
-        bars={Figure.LAST: 1.05},
-    ),
-    "spread": Case(
-        what="arrivals spread over the wave",
-        scenario=Scenario(spread=29),
-        bars={Figure.ARRIVALS: 1.0},
-    ),
-    "late": Case(
-        what="30 % of the nodes join after half the time",
-        scenario=Scenario(late=0.3),
-        bars={Figure.ARRIVALS: 1.0},
-    ),
-    "churn": Case(
-        what="10 of 20 nodes killed mid-wave, then seeder and tracker (elected); one frozen",
-        scenario=Scenario(
-            killed=0.5, kill_seeder=True, kill_tracker=True, freeze=True, elected=True
-        ),
-        bars={Figure.LAST: 1.4},
-    ),
-    "unequal": Case(
-        what="a quarter of 20 nodes at a quarter of the rate, 10 Mbit/s",
-        scenario=Scenario(rate=10, slow=0.25, sizes=(32 * MIB,)),
-        bars={Figure.FAST: 1.15, Figure.SLOW: 1.15},
-    ),
-    "sudden": Case(
-        what="a tenth of 20 nodes gets as slow when the wave begins, unmeasured, 10 Mbit/s",
-        scenario=Scenario(rate=10, slow=0.1, sudden=True),
-        bars={Figure.FAST: 1.5, Figure.SLOW: 1.15},
-    ),
-    "zones": Case(
-        what="two zones of 8 nodes, 10 Mbit/s between; D through the border is its limit",
-        scenario=Scenario(nodes=16, zones=2, border=10),
-        bars={Figure.LAST: 1.15, Figure.BORDER: 1.02},
-    ),
-    "warm": Case(
-        what="one node holds the image, 19 join, 10 Mbit/s",
-        scenario=Scenario(rate=10, warm=True),
-        bars={Figure.LAST: 1.05, Figure.ORIGIN: 0.0},
-    ),
-    "warm-14": Case(
-        what="14 layers from one node to another, 1 Gbit/s",
-        scenario=Scenario(nodes=2, rate=1000, sizes=LIKE_A_REAL_IMAGE, warm=True),
-        bars={Figure.LAST: 1.2, Figure.ORIGIN: 0.0},
-    ),
-    "one-node": Case(
-        what="one node, cold",
-        scenario=Scenario(nodes=1),
-        bars={Figure.LAST: 1.02, Figure.FIRST_BYTE: 50.0},
-    ),
+    "one-node": (Scenario(nodes=1), {Figure.LAST: 1.02, Figure.FIRST_BYTE: 50.0}),
 }
+"""Scenarios, and the most that their figures may be. No node may fail in any of them."""
+
+
+def figures(scenario: Scenario, outcome: Outcome) -> Mapping[Figure, float | None]:
+    """A run's figures. One that is missing or None was not measured, and misses its threshold."""
+    if not outcome.survivors:
+        return {}
+    first_bytes = [pull.first_byte for pull in outcome.survivors if pull.first_byte is not None]
+    first_byte_ms = None
+    if first_bytes and outcome.direct_first_byte_s is not None:
+        first_byte_ms = (max(first_bytes) - outcome.direct_first_byte_s) * 1000
+    return {
+        Figure.LAST: outcome.ratio,
+        Figure.MEDIAN: statistics.median(outcome.finished) / outcome.direct_s,
+        Figure.FIRST_BYTE: first_byte_ms,
+        Figure.ORIGIN: outcome.origin_copies,
+        Figure.SEEDER: outcome.seeder_copies,
+        Figure.BORDER: max(outcome.zone_copies.values(), default=None),
+        Figure.ARRIVALS: _arrivals(outcome),
+        Figure.FAST: _worst(outcome.pulls[: scenario.slow_from], outcome.direct_s),
+        # A slow link's direct download is computed, because it would take minutes.
+        Figure.SLOW: _worst(outcome.pulls[scenario.slow_from :], outcome.direct_s * SLOWNESS),
+    }
+
+
+def _arrivals(outcome: Outcome) -> float | None:
+    """Only nodes present at the start define the wave's end, and only `OWN_D` applies to them.
+
+    Otherwise a late node would extend its own deadline.
+    """
+    start = AT_THE_START * outcome.direct_s
+    ends = [pull.finished or 0.0 for pull in outcome.survivors if pull.started <= start]
+
+    def allowed(pull: Pull) -> float:
+        own = pull.started + OWN_D * outcome.direct_s
+        return own if pull.started <= start else max(own, WAVE_END * max(ends))
+
+    return max((p.finished or 0.0) / allowed(p) for p in outcome.survivors) if ends else None
+
+
+def _worst(pulls: Iterable[Pull], direct_s: float) -> float | None:
+    times = [pull.took for pull in pulls if not pull.excluded and pull.took is not None]
+    return max(times) / direct_s if times else None
+
+
+@dataclass(frozen=True, slots=True)
+class Runs:
+    """All runs of a case."""
+
+    scenario: Scenario
+    thresholds: Mapping[Figure, float]
+    outcomes: list[Outcome] = field(default_factory=list)
+    broken: list[str] = field(default_factory=list)
+    """The errors of aborted runs."""
+
+
+def cases_report(cases: Mapping[str, Runs]) -> Report:
+    """One row per threshold. The ratio is the worst median divided by its threshold.
+
+    A case misses all of its thresholds if a node has failed or a run was aborted.
+    """
+    ratios, missed = [0.0], []
+    rows: list[list[object]] = []
+    medians: dict[str, dict[str, float | None]] = {name: {} for name in cases}
+    for name, runs in cases.items():
+        failed = sum(outcome.failed for outcome in runs.outcomes)
+        notes = [f"{failed} node(s) failed"] * bool(failed) + runs.broken[:1]
+        for figure, threshold in runs.thresholds.items():
+            values = [figures(runs.scenario, outcome).get(figure) for outcome in runs.outcomes]
+            known = [value for value in values if value is not None]
+            median = statistics.median(known) if known and known == values else None
+            medians[name][figure.value], label = median, f"{name}: {figure.value}"
+            if median is not None and threshold:
+                ratios.append(median / threshold)
+            if notes or median is None or median > threshold:
+                missed.append(label)
+            verdict = ", ".join(["MISSED" if label in missed else "met", *notes])
+            rows.append([label, threshold, median, values, verdict])
+    return Report(
+        parameters={name: asdict(runs.scenario) for name, runs in cases.items()},
+        limit=Limit("thresholds of the cases", len(rows), "thresholds"),
+        baseline={
+            "what": "one direct download by the same client in the same run, s",
+            "direct_s": {name: [o.direct_s for o in runs.outcomes] for name, runs in cases.items()},
+        },
+        result={
+            "missed": missed,
+            "medians": medians,
+            "failed": sum(each.failed for runs in cases.values() for each in runs.outcomes),
+            "broken": [why for runs in cases.values() for why in runs.broken],
+        },
+        ratio=max(ratios),
+        table=[["case", "at most", "median", "all runs", ""], *rows],
+    )

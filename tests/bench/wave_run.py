@@ -1,73 +1,145 @@
-"""Runs one wave: the direct download, the pulls, the faults and the traffic counts."""
+"""One wave: real nodes, clients and an origin on shaped links; pulls, faults and counters."""
 
 from __future__ import annotations
 
 import asyncio
 import signal
 import time
-from collections.abc import Sequence
-from dataclasses import dataclass, field
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from dataclasses import dataclass
 from pathlib import Path
+from typing import Any, TypeVar
 
-import aiohttp
-
-from tests.bench.report import cpu_seconds, peak_rss_mib
-from tests.bench.wave_clients import Client, Place, PullFailed, client
-from tests.bench.wave_disturbance import Disturbance
+from tests.bench.usage import cpu_seconds, peak_rss_mib
+from tests.bench.wave_faults import NO_ANSWER, SEEDER_PORT, TRACKER_PORT, Fault, faults
 from tests.bench.wave_scenario import MBIT, SLOWNESS, Outcome, Pull, Scenario
 from tests.support import http
-from tests.support.images import Image
-from tests.support.netns import Network
+from tests.support.clients.containerd import Containerd, containerd
+from tests.support.clients.route import Route
+from tests.support.fleet import is_converged
+from tests.support.images import Image, push, random_image
+from tests.support.netns import Host, network
 from tests.support.node import Node
-from tests.support.registry import Registry
+from tests.support.origin import NAME
+from tests.support.process import CommandFailed
+from tests.support.pulls import REPOSITORY, traffic
+from tests.support.registry import Registry, docker_registry
+from tests.support.site import Site
+from tests.support.waiting import until_value
 
+AT_ONCE = 4
+"""Processes started at a time. More is no faster on two cores."""
 ANNOUNCED_S = 2.5
 """Seconds after which a holder is known to the tracker."""
 MAX_DIRECT_TIMES = 5
 """A pull times out after this multiple of the direct download plus 30 seconds."""
 
+T = TypeVar("T")
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+
+class PullFailed(Exception):
+    """A client did not get the image, or not the right bytes."""
+
+
+@dataclass(frozen=True, slots=True)
+class Client:
+    """Pulls the image once: with containerd, or else all layers at once by plain HTTP."""
+
+    image: Image
+    address: str
+    """``host:port`` of a node's proxy, or of the origin."""
+    namespace: str
+    containerd: Containerd | None
+
+    async def pull(self, pull: Pull, started: float) -> None:
+        """Record the times in ``pull`` or raise `PullFailed`. ``started`` is the wave's start."""
+        begun = time.monotonic()
+        pull.started = begun - started
+        try:
+            if self.containerd:
+                await self.containerd.fetch(f"{NAME}/{REPOSITORY}:latest", timeout=3600)
+            else:
+                async with asyncio.TaskGroup() as group:
+                    layers = [group.create_task(self._get(b.digest)) for b in self.image.layers]
+                pull.first_byte = min(layer.result() for layer in layers) - begun
+        except CommandFailed as error:
+            raise PullFailed(f"containerd: {str(error).splitlines()[-1]}") from None
+        except ExceptionGroup as errors:
+            raise PullFailed(first_line(errors)) from None
+        pull.finished = time.monotonic() - started
+
+    async def verify(self) -> None:
+        """Hash containerd's files, outside the timing. Plain HTTP has hashed the bytes."""
+        if self.containerd:
+            wanted = {self.image.digest, *(blob.digest for blob in self.image.blobs)}
+            if missing := wanted - await asyncio.to_thread(self.containerd.stored):
+                raise PullFailed(f"not in containerd's content store: {', '.join(sorted(missing))}")
+
+    async def _get(self, digest: str) -> float:
+        """The time of the first byte."""
+        begun, url = time.monotonic(), f"http://{self.address}/v2/{REPOSITORY}/blobs/{digest}"
+        got = await http.download(url, digest=digest, namespace=self.namespace)
+        return begun + got.first_byte_s
+
+
+@dataclass(frozen=True, slots=True)
 class _Counters:
     """Counters before or after a wave."""
 
     received: dict[str, int]
     """Bytes of TCP's payload into each zone."""
-    origin: tuple[int, int]
-    """Blob bytes and request count."""
+    origin_bytes: int
+    origin_requests: int
     uploaded: int | None
+    """Bytes that the seeder sent to peers; None if it is dead or elected."""
     cpu_s: float
 
 
-@dataclass(slots=True, kw_only=True)
 class Wave:
-    """Running nodes, ready for one wave."""
+    """The nodes of one wave, and their clients."""
 
-    scenario: Scenario
-    directory: Path
-    net: Network
-    registry: Registry
-    image: Image
-    nodes: Sequence[Node]
-    clients: Sequence[Client]
-    _ended_cpu_s: float = 0.0
-    """CPU time that killed nodes had used."""
-    _tasks: list[asyncio.Task[None]] = field(default_factory=list)
-    """One pull per node."""
+    def __init__(self, scenario: Scenario, site: Site[Registry], image: Image) -> None:
+        self.scenario, self._site, self._image = scenario, site, image
+        self.registry, self._net = site.registry, site.net
+        self.nodes: list[Node] = []
+        self._clients: list[Client] = []
+        self._killed_cpu_s = 0.0
+
+    async def start(self) -> None:
+        """Shape the links, and then start the nodes, as in production."""
+        scenario = self.scenario
+        await self._shape_origin()
+        for index in range(scenario.nodes):
+            rate = scenario.rate if scenario.sudden else scenario.rate_of(index)
+            await self._net.shape(f"n{index}", int(rate * MBIT))
+        for zone in range(scenario.zones) if scenario.border else ():
+            await self._net.shape(f"zone:z{zone}", int(scenario.border * MBIT))
+        await self._start_nodes()
+
+        async def start_client(index: int) -> Client:
+            name, address = f"n{index}", self.nodes[index].proxy_address
+            return await self._client(f"{name}/client", self._net[name], address, self._site.stack)
+
+        self._clients = await _in_batches(start_client, range(scenario.nodes))
 
     async def run(self) -> Outcome:
-        """One wave."""
-        direct = await self._direct()
+        """The direct download, then the wave."""
+        scenario, size, direct = self.scenario, self.scenario.size, await self._direct()
         assert direct.took is not None
-        if self.scenario.warm:
+        if scenario.warm:
             await self._warm_up()
-        if self.scenario.sudden:
-            await self._slow_down()
-        before = await self._account()
+        for index in range(scenario.slow_from, scenario.nodes) if scenario.sudden else ():
+            await self._net.shape(f"n{index}", int(scenario.rate_of(index) * MBIT))
+        before = await self._counters()
         pulls = await self._pull_all(direct.took)
-        after = await self._account()
-        await self._verify(pulls)
-        size = self.scenario.size
+        after = await self._counters()
+        for pull, client in zip(pulls, self._clients, strict=True):
+            try:
+                if not pull.excluded and pull.finished is not None:
+                    await client.verify()
+            except PullFailed as error:
+                pull.finished, pull.error = None, str(error)
         uploads = None
         if after.uploaded is not None and before.uploaded is not None:
             uploads = (after.uploaded - before.uploaded) / size
@@ -75,135 +147,159 @@ class Wave:
             direct_s=direct.took,
             direct_first_byte_s=direct.first_byte,
             pulls=pulls,
-            origin_copies=(after.origin[0] - before.origin[0]) / size,
-            origin_requests=after.origin[1] - before.origin[1],
+            origin_copies=(after.origin_bytes - before.origin_bytes) / size,
+            origin_requests=after.origin_requests - before.origin_requests,
             seeder_copies=uploads,
             zone_copies={
-                zone: (after.received[zone] - before.received[zone]) / size
-                for zone in after.received
+                zone: (n - before.received[zone]) / size for zone, n in after.received.items()
             },
             cpu_s=after.cpu_s - before.cpu_s,
-            peak_rss_mib=max((_peak_rss_mib(node) for node in self.nodes), default=0.0),
+            peak_rss_mib=max(map(peak_rss_mib, self._live_pids()), default=0.0),
         )
+
+    async def _start_nodes(self) -> None:
+        """Without elections the first node is seeder, and tracker unless that is killed."""
+        scenario, first = self.scenario, self._net["n0"].address
+        seeder, tracker = f"--seeder-port={SEEDER_PORT}", f"--tracker-port={TRACKER_PORT}"
+
+        async def start(index: int, *flags: str) -> Node:
+            zone = [f"--zone=z{scenario.zone_of(index)}"] if scenario.zones > 1 else []
+            return await self._site.node(f"n{index}", *zone, *flags)
+
+        others: Sequence[str]
+        if scenario.elected:
+            others = ("--role=auto", f"--join={first}:7946", seeder, tracker)
+            self.nodes.append(await start(0, *others))
+        elif scenario.kill_tracker:
+            second = f"http://{self._net['n1'].address}:{TRACKER_PORT}"
+            pins = (f"--seeder={first}:{SEEDER_PORT}", f"--tracker={second}")
+            self.nodes.append(await start(0, "--role=proxy,peer,seeder", seeder, *pins))
+            self.nodes.append(await start(1, "--role=proxy,peer,tracker", tracker, *pins))
+            others = ("--role=proxy,peer", *pins)
+        else:
+            self.nodes.append(await start(0))
+            others = self.nodes[0].pins
+        rest = range(len(self.nodes), scenario.nodes)
+        self.nodes += await _in_batches(lambda index: start(index, *others), rest)
+        if scenario.elected:
+            await until_value(
+                lambda: asyncio.gather(*map(Node.status, self.nodes)),
+                is_converged,
+                timeout=60,
+                interval=0.5,
+            )
+
+    async def _client(self, name: str, host: Host, address: str, stack: AsyncExitStack) -> Client:
+        daemon = None
+        if self.scenario.runtime != "http":
+            route, directory = Route(name=NAME, mirror=address), self._site.directory / name
+            started = containerd(directory, route, namespace=host.namespace)
+            daemon = await stack.enter_async_context(started)
+        return Client(self._image, address, host.namespace, daemon)
 
     async def _direct(self) -> Pull:
         """Download directly from the origin with the same client. A failure is a setup error."""
-        host = self.net["n1"] if self.scenario.nodes > 1 else self.net["n0"]
-        place = Place(
-            directory=self.directory / "direct",
-            namespace=host.namespace,
-            address=self.registry.address,
-        )
-        pull = Pull(node=host.name)
-        async with client(self.scenario.runtime, self.image, place) as straight:
-            await _timed(pull, straight, time.monotonic())
-            await straight.verify()
+        pull = Pull(node="n1" if self.scenario.nodes > 1 else "n0")
+        async with AsyncExitStack() as stack:
+            client = await self._client(
+                "direct", self._net[pull.node], self.registry.address, stack
+            )
+            await client.pull(pull, time.monotonic())
+            await client.verify()
         return pull
+
+    async def _shape_origin(self) -> None:
+        await self._net.shape(
+            "origin", int((self.scenario.origin_rate or self.scenario.rate) * MBIT)
+        )
 
     async def _warm_up(self) -> None:
         """Pull the image to the first node, with its link and the origin's unshaped."""
-        scenario = self.scenario
-        await self.net.shape("n0", None)
-        await self.net.shape("origin", None)
-        await self.clients[0].pull()
+        await self._net.shape("n0", None)
+        await self._net.shape("origin", None)
+        await self._clients[0].pull(Pull(node="n0"), time.monotonic())
         await asyncio.sleep(ANNOUNCED_S)
-        await self.net.shape("n0", int(scenario.rate_of(0) * MBIT))
-        await self.net.shape("origin", int((scenario.origin_rate or scenario.rate) * MBIT))
-
-    async def _slow_down(self) -> None:
-        """Reduce the slow nodes' link rate before any node can measure it."""
-        for index in range(self.scenario.slow_from, self.scenario.nodes):
-            await self.net.shape(f"n{index}", int(self.scenario.rate_of(index) * MBIT))
+        await self._net.shape("n0", int(self.scenario.rate_of(0) * MBIT))
+        await self._shape_origin()
 
     async def _pull_all(self, direct_s: float) -> list[Pull]:
+        """Pull on all nodes, and kill or freeze some meanwhile."""
         scenario, started = self.scenario, time.monotonic()
         pulls = [Pull(node=f"n{index}") for index in range(scenario.nodes)]
-        late = scenario.nodes - scenario.late_from
+        pulls[0].excluded = "warm" if scenario.warm else ""
         timeout_s = 30 + MAX_DIRECT_TIMES * direct_s * (SLOWNESS if scenario.slow else 1)
+
+        async def pull(index: int) -> None:
+            if pulls[index].excluded:
+                return
+            await asyncio.sleep(started + scenario.delay_s(index, direct_s) - time.monotonic())
+            try:
+                async with asyncio.timeout(timeout_s):
+                    await self._clients[index].pull(pulls[index], started)
+            except TimeoutError:
+                pulls[index].error = f"not done after {timeout_s:.0f} s"
+            except PullFailed as error:
+                pulls[index].error = str(error)
+
         async with asyncio.TaskGroup() as group:
-            for index, pull in enumerate(pulls):
-                delay = scenario.spread * index / max(1, scenario.nodes - 1)
-                if index >= scenario.late_from:
-                    delay = direct_s * (0.5 + 0.3 * (index - scenario.late_from) / late)
-                if scenario.warm and index == 0:
-                    pull.fate = "warm"
-                work = self._pull(pull, self.clients[index], started + delay, started, timeout_s)
-                self._tasks.append(group.create_task(work))
-            group.create_task(self._disturb(pulls, direct_s))
+            tasks = [group.create_task(pull(index)) for index in range(scenario.nodes)]
+            digest = self._image.layers[0].digest
+            async for fault, index in faults(scenario, self.nodes, digest, direct_s):
+                pulls[index].excluded, process = fault.value, self.nodes[index].process
+                tasks[index].cancel()
+                if fault is Fault.FREEZE:
+                    process.signal(signal.SIGSTOP)
+                else:
+                    self._killed_cpu_s += cpu_seconds(process.pid)
+                    await process.kill()
         return pulls
 
-    async def _pull(
-        self, pull: Pull, puller: Client, at: float, started: float, timeout_s: float
-    ) -> None:
-        if not pull.counts:
-            return
-        await asyncio.sleep(at - time.monotonic())
+    async def _counters(self) -> _Counters:
+        links, sent, uploaded = await self._net.traffic(), await self.registry.blob_bytes(), None
+        requests = len(await self.registry.accesses())
+        if not self.scenario.elected:
+            with suppress(*NO_ANSWER):
+                uploaded = (await asyncio.wait_for(traffic(self.nodes[0]), 5))["peer_upload_bytes"]
+        zones = {n: link.received_payload for n, link in links.items() if n.startswith("zone:z")}
+        cpu_s = self._killed_cpu_s + sum(map(cpu_seconds, self._live_pids()))
+        return _Counters(zones, sum(sent.values()), requests, uploaded, cpu_s)
+
+    def _live_pids(self) -> list[int]:
+        return [node.process.pid for node in self.nodes if node.process.status is None]
+
+
+@asynccontextmanager
+async def prepared_wave(scenario: Scenario, directory: Path) -> AsyncIterator[Wave]:
+    """The network, the origin with the image, nodes and clients, all ready."""
+    zones = {"origin": ["origin"]}
+    for index in range(scenario.nodes):
+        zones.setdefault(f"z{scenario.zone_of(index)}", []).append(f"n{index}")
+    async with (
+        network(zones, congestion_control=scenario.congestion_control) as net,
+        docker_registry(directory / "origin", on=net["origin"]) as registry,
+        AsyncExitStack() as stack,
+    ):
+        image = await asyncio.to_thread(random_image, directory / "image", scenario.sizes)
+        await push(image, registry, REPOSITORY)
+        flags = ("--default-registry", NAME, *scenario.flags)
+        wave = Wave(scenario, Site(directory, registry, flags, stack, net), image)
+        await wave.start()
         try:
-            async with asyncio.timeout(timeout_s):
-                await _timed(pull, puller, started)
-        except TimeoutError:
-            pull.error = f"not done after {timeout_s:.0f} s"
-        except PullFailed as error:
-            pull.error = str(error)
-
-    async def _verify(self, pulls: Sequence[Pull]) -> None:
-        for pull, puller in zip(pulls, self.clients, strict=True):
-            if pull.counts and pull.finished is not None:
-                try:
-                    await puller.verify()
-                except PullFailed as error:
-                    pull.finished, pull.error = None, str(error)
-
-    async def _disturb(self, pulls: Sequence[Pull], direct_s: float) -> None:
-        """Kill and freeze nodes during the wave."""
-        disturbance = Disturbance(
-            scenario=self.scenario, nodes=self.nodes, digest=self.image.layers[0].digest
-        )
-        async for act, index in disturbance.run(direct_s):
-            node = self.nodes[index]
-            if act.number is signal.SIGKILL:
-                self._ended_cpu_s += cpu_seconds(node.process.pid)
-            pulls[index].fate = act.value
-            node.process.signal(act.number)
-            self._tasks[index].cancel()
-            if act.number is signal.SIGKILL:
-                await node.process.wait()
-
-    async def _account(self) -> _Counters:
-        traffic = await self.net.traffic()
-        sent = await self.registry.blob_bytes()
-        alive = [node for node in self.nodes if node.process.status is None]
-        return _Counters(
-            received={
-                name: each.received_payload
-                for name, each in traffic.items()
-                if name.startswith("zone:z")
-            },
-            origin=(sum(sent.values()), len(await self.registry.accesses())),
-            uploaded=await self._uploaded(),
-            cpu_s=self._ended_cpu_s + sum(cpu_seconds(node.process.pid) for node in alive),
-        )
-
-    async def _uploaded(self) -> int | None:
-        """Bytes that the seeder sent to peers; None if it is dead or elected."""
-        if self.scenario.elected:
-            return None
-        try:
-            async with asyncio.timeout(5):
-                status = await self.nodes[0].status()
-        except (TimeoutError, OSError, aiohttp.ClientError, http.BadAnswer):
-            return None
-        return int(status["traffic"]["peer_upload_bytes"])
+            yield wave
+        finally:  # their data is discarded, and frozen nodes need SIGKILL
+            await asyncio.gather(*map(Node.kill, wave.nodes))
 
 
-async def _timed(pull: Pull, puller: Client, started: float) -> None:
-    """Pull and record the times. ``started`` is the wave's start."""
-    begun = time.monotonic()
-    pull.started = begun - started
-    first_byte = await puller.pull()
-    pull.finished = time.monotonic() - started
-    pull.first_byte = None if first_byte is None else first_byte - begun
+def first_line(error: BaseException) -> str:
+    """The first line of an error, or of the first one in a group."""
+    while isinstance(error, BaseExceptionGroup):
+        error = error.exceptions[0]
+    return f"{type(error).__name__}: {error}".splitlines()[0]
 
 
-def _peak_rss_mib(node: Node) -> float:
-    return peak_rss_mib(node.process.pid) if node.process.status is None else 0.0
+async def _in_batches(start: Callable[[int], Coroutine[Any, Any, T]], indices: range) -> list[T]:
+    tasks = []
+    for first in range(0, len(indices), AT_ONCE):
+        async with asyncio.TaskGroup() as group:
+            tasks += [group.create_task(start(index)) for index in indices[first:][:AT_ONCE]]
+    return [task.result() for task in tasks]

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from tests.support import MIB
+from tests.support.layers import SMALLEST_LAYER
 from tests.support.netns import CONGESTION_CONTROL
 
 MBIT = 1_000_000
-MIB = 1 << 20
 TAR_BLOCK = 512
 """Layers are tar archives: whole blocks of this many bytes (POSIX ustar)."""
-SMALLEST_LAYER = 4 * TAR_BLOCK
 SLOWNESS = 4
 """How many times slower a slow node's link is."""
 
@@ -51,7 +51,7 @@ class Scenario:
     warm: bool = False
     """The first node holds the image already."""
     runtime: str = "http"
-    """The nodes' clients: a name of `wave_clients.RUNTIMES`."""
+    """The nodes' clients: ``http`` or ``containerd``."""
     congestion_control: str = CONGESTION_CONTROL
     """The kernel's name of the algorithm for all hosts, including the origin."""
     flags: tuple[str, ...] = ()
@@ -86,6 +86,12 @@ class Scenario:
         """Mbit/s of a node's link."""
         return self.rate / SLOWNESS if index >= self.slow_from else self.rate
 
+    def delay_s(self, index: int, direct_s: float) -> float:
+        """When a node starts its pull."""
+        if index >= self.late_from:
+            return direct_s * (0.5 + 0.3 * (index - self.late_from) / (self.nodes - self.late_from))
+        return self.spread * index / max(1, self.nodes - 1)
+
     def zone_of(self, index: int) -> int:
         """The zone of a node. Zones are equal ranges of consecutive nodes."""
         return index * self.zones // self.nodes
@@ -95,7 +101,7 @@ class Scenario:
         rates = (self.rate, self.origin_rate or 1.0, self.border or 1.0)
         lost = self.killed_nodes + self.freeze
         ordinary = max(0, self.nodes - 2)
-        spent = len({0} if self.kill_seeder or self.warm else {}) + self.kill_tracker
+        spent = (self.kill_seeder or self.warm) + self.kill_tracker
         small = [size for size in self.sizes if size < SMALLEST_LAYER or size % TAR_BLOCK]
         return [
             (self.nodes < 1, "a wave needs at least one node: raise --nodes"),
@@ -138,13 +144,8 @@ class Pull:
     finished: float | None = None
     """Seconds after the wave's start."""
     error: str = ""
-    fate: str = ""
+    excluded: str = ""
     """Why the pull is excluded: the injected fault, or ``warm``. Empty if it counts."""
-
-    @property
-    def counts(self) -> bool:
-        """Whether it has to finish."""
-        return not self.fate
 
     @property
     def took(self) -> float | None:
@@ -165,14 +166,14 @@ class Outcome:
     seeder_copies: float | None
     """None when the seeder was killed, or was elected."""
     zone_copies: dict[str, float]
-    """TCP payload into each zone, divided by the image size."""
+    """TCP payload (image, metainfo, plans, gossip) into each zone, divided by the image size."""
     cpu_s: float
     peak_rss_mib: float
 
     @property
     def survivors(self) -> list[Pull]:
         """Pulls that have to finish and did."""
-        return [pull for pull in self.pulls if pull.counts and pull.finished is not None]
+        return [pull for pull in self.pulls if not pull.excluded and pull.finished is not None]
 
     @property
     def finished(self) -> list[float]:
@@ -187,9 +188,9 @@ class Outcome:
     @property
     def failed(self) -> int:
         """Nodes that should have finished with the right bytes and did not."""
-        return sum(1 for pull in self.pulls if pull.counts and pull.finished is None)
+        return sum(1 for pull in self.pulls if not pull.excluded and pull.finished is None)
 
     @property
-    def rank(self) -> tuple[int, float]:
-        """The sort key; the best outcome comes first."""
-        return self.failed, self.last_s / self.direct_s
+    def ratio(self) -> float:
+        """The last survivor's time, divided by the direct download's."""
+        return self.last_s / self.direct_s

@@ -1,36 +1,35 @@
-"""How waves are judged, on outcomes that are written down here."""
+"""The figures of waves, for outcomes that are written down here."""
 
 from __future__ import annotations
 
 import pytest
 
-from tests.bench.wave_judges import Figure, judge
+from tests.bench.wave_cases import Figure, Runs, cases_report, figures
 from tests.bench.wave_scenario import Contradiction, Outcome, Pull, Scenario
-from tests.bench.wave_table import Measured, table_report
 
 
-def _outcome(*pulls: Pull, direct_s: float = 10.0, seeder_copies: float | None = 1.0) -> Outcome:
+def _outcome(*pulls: Pull) -> Outcome:
     return Outcome(
-        direct_s=direct_s,
+        direct_s=10.0,
         direct_first_byte_s=0.01,
         pulls=list(pulls),
         origin_copies=1.0,
         origin_requests=1,
-        seeder_copies=seeder_copies,
+        seeder_copies=1.0,
         zone_copies={"zone:z0": 1.01, "zone:z1": 1.03},
         cpu_s=1.0,
         peak_rss_mib=90.0,
     )
 
 
-def _pull(started: float, finished: float | None, *, fate: str = "") -> Pull:
-    return Pull(node="n", started=started, first_byte=0.05, finished=finished, fate=fate)
+def _pull(started: float, finished: float | None, *, excluded: str = "") -> Pull:
+    return Pull(node="n", started=started, first_byte=0.05, finished=finished, excluded=excluded)
 
 
 def test_last_node_is_the_last_survivor() -> None:
     """Nodes that were killed or frozen do not count, even if they were done before."""
-    outcome = _outcome(_pull(0, 11), _pull(0, 14, fate="killed"), _pull(0, 12))
-    assert judge(Figure.LAST, Scenario(nodes=3), outcome) == pytest.approx(1.2)
+    outcome = _outcome(_pull(0, 11), _pull(0, 14, excluded="killed"), _pull(0, 12))
+    assert figures(Scenario(nodes=3), outcome)[Figure.LAST] == pytest.approx(1.2)
 
 
 @pytest.mark.parametrize(
@@ -42,33 +41,27 @@ def test_last_node_is_the_last_survivor() -> None:
         ([_pull(0, 10), _pull(5, 25.5)], 1.5),
     ],
 )
-def test_arrivals_are_judged_by_their_own_time(pulls: list[Pull], worst: float) -> None:
+def test_arrivals_count_from_their_own_time(pulls: list[Pull], worst: float) -> None:
     """1.2 D from a node's arrival; 1.1 x the end of those there at the start, for later ones."""
     outcome = _outcome(*pulls)
-    assert judge(Figure.ARRIVALS, Scenario(nodes=2), outcome) == pytest.approx(worst)
+    assert figures(Scenario(nodes=2), outcome)[Figure.ARRIVALS] == pytest.approx(worst)
 
 
-def test_slow_nodes_are_judged_by_their_own_links() -> None:
+def test_slow_nodes_are_compared_with_their_own_links() -> None:
     """The last quarter's links have a quarter of the rate, so D is four times as long."""
     scenario = Scenario(nodes=4, slow=0.25)
     outcome = _outcome(_pull(0, 11), _pull(0, 11.5), _pull(0, 11), _pull(0, 44))
-    assert judge(Figure.FAST, scenario, outcome) == pytest.approx(1.15)
-    assert judge(Figure.SLOW, scenario, outcome) == pytest.approx(1.1)
+    assert figures(scenario, outcome)[Figure.FAST] == pytest.approx(1.15)
+    assert figures(scenario, outcome)[Figure.SLOW] == pytest.approx(1.1)
 
 
-def test_the_report_names_the_missed_bars() -> None:
+def test_the_report_names_the_missed_thresholds() -> None:
     """Two good runs of three are enough; a node without the image is not outvoted."""
     good, bad = _outcome(_pull(0, 10.1)), _outcome(_pull(0, 13))
     failed = _outcome(_pull(0, 10.1), _pull(0, None))
     runs = {"good": [good, bad, good], "slow": [bad, bad, good], "failed": [good, good, failed]}
-    report = table_report(
-        {
-            name: Measured(
-                bars={Figure.LAST: 1.02}, scenario=Scenario(nodes=1), outcomes=outcomes, broken=[]
-            )
-            for name, outcomes in runs.items()
-        }
-    )
+    case = Scenario(nodes=1), {Figure.LAST: 1.02}
+    report = cases_report({name: Runs(*case, outcomes) for name, outcomes in runs.items()})
     assert report.result["missed"] == ["slow: last node / D", "failed: last node / D"]
     assert report.ratio == pytest.approx(1.3 / 1.02)
 
@@ -88,6 +81,5 @@ def test_the_report_names_the_missed_bars() -> None:
     ],
 )
 def test_scenarios_that_nobody_could_finish_are_refused(fields: dict[str, object]) -> None:
-    """A scenario is checked when it is made."""
     with pytest.raises(Contradiction):
         Scenario(**fields)  # type: ignore[arg-type]
