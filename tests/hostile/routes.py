@@ -18,6 +18,7 @@ from eagle_node.download.segment_server import SegmentServer
 from eagle_node.preheat.jobs import PreheatService
 from eagle_node.preheat.webhooks import Webhooks
 from eagle_node.tracker.server import TrackerServer
+from tests.support.node import Node
 
 LISTENERS = ("--bind", "127.0.0.1", "--webhook-listen", "127.0.0.1:0")
 """Flags that enable all listeners, on loopback."""
@@ -32,18 +33,21 @@ _PARTS = {
 }
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True)
 class HttpRoute:
     listener: str
     """Its name in ``ports.json``."""
     method: str
     path: str
 
+    def url(self, node: Node, scheme: str = "http") -> str:
+        return f"{scheme}://127.0.0.1:{node.port(self.listener)}{self.path}"
+
 
 def routes() -> Iterator[HttpRoute]:
     """The routes of the control API, the tracker and the webhooks, with placeholders filled in."""
     for route in ROUTES:
-        yield HttpRoute(listener="api", method=route.method, path=route.template.format(**_PARTS))
+        yield HttpRoute("api", route.method, route.template.format(**_PARTS))
     segments = web.Application()
     SegmentServer(
         cast(Downloads, None),
@@ -59,5 +63,4 @@ def routes() -> Iterator[HttpRoute]:
         for each in app.router.routes():
             path = each.resource.canonical if each.resource is not None else ""
             if each.method in ("GET", "POST") and "{token}" not in path:
-                path = path.format(**_PARTS)
-                yield HttpRoute(listener=listener, method=each.method, path=path)
+                yield HttpRoute(listener, each.method, path.format(**_PARTS))

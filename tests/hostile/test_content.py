@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from base64 import b64encode
+from itertools import product
 from pathlib import Path
 from urllib.parse import quote
 
@@ -16,7 +17,7 @@ from eagle_node.download.segment_client import segment_path
 from eagle_node.torrent.metainfo import leaf_hashes, piece_layer, torrent_from_piece_layer
 from tests.hostile.routes import routes
 from tests.support import http
-from tests.support.node import eagle_node
+from tests.support.node import cluster_key, eagle_node
 from tests.support.origin import scripted_origin
 from tests.support.pulls import pull_blob
 from tests.support.waiting import until
@@ -24,12 +25,6 @@ from tests.support.waiting import until
 SIZE = 3 << 20
 CLIENT = {"Authorization": "Basic YTpi"}
 ALL = ("--role", "proxy,peer,seeder,tracker")
-
-
-async def status_of(url: str, headers: dict[str, str] | None = None) -> int:
-    """The status of an anonymous GET."""
-    async with http.client() as session, session.get(url, headers=headers) as answer:
-        return answer.status
 
 
 async def test_trackers_never_learn_an_info_hash(tmp_path: Path) -> None:
@@ -47,35 +42,23 @@ async def test_trackers_never_learn_an_info_hash(tmp_path: Path) -> None:
     ):
         digest = origin.add_random(SIZE)
         await pull_blob(node, digest, headers=CLIENT)
-
-        async def is_announced() -> bool:
-            return any(digest in each for each in reported)
-
-        await until(is_announced, what="the blob to be announced")
+        await until(lambda: any(digest in each for each in reported), what="an announce")
         segment = layout_of(SIZE).segments[0]
         leaves = leaf_hashes(memoryview(origin.content(digest))[: segment.length])
         layer = piece_layer(leaves, segment.piece_length)
         info_hash = torrent_from_piece_layer(layer, digest, segment).info_hash
         at = f"http://127.0.0.1:{node.port('http')}"
         known = at + segment_path(digest, 0, info_hash)
-        assert await status_of(known) == 206
-        assert await status_of(known, {"Range": f"bytes={segment.length}-"}) == 416
-        assert await status_of(at + segment_path(digest, 0, InfoHash(bytes(20)))) == 404
+        assert (await http.get(known)).status == 206
+        assert (await http.get(known, headers={"Range": f"bytes={segment.length}-"})).status == 416
+        assert (await http.get(at + segment_path(digest, 0, InfoHash(bytes(20))))).status == 404
         spelled = (b64encode(info_hash).decode(), info_hash.hex(), quote(info_hash))
         assert not [each for each in reported if any(text in each for text in spelled)]
 
 
 async def test_with_a_cluster_key_every_route_requires_a_certificate(tmp_path: Path) -> None:
-    key = tmp_path / "cluster.key"
-    key.write_text("5" * 64)
-    key.chmod(0o600)
-    async with (
-        eagle_node(tmp_path, "--cluster-key-file", str(key)) as node,
-        http.client() as session,
-    ):
-        for route in routes():
+    async with eagle_node(tmp_path, *cluster_key(tmp_path / "cluster.key")) as node:
+        for route, scheme in product(routes(), ("http", "https")):
             if route.listener in ("http", "tracker"):
-                for scheme in ("http", "https"):
-                    url = f"{scheme}://127.0.0.1:{node.port(route.listener)}{route.path}"
-                    with pytest.raises(aiohttp.ClientError):
-                        await session.request(route.method, url, ssl=False)
+                with pytest.raises(aiohttp.ClientError):
+                    await http.request(route.method, route.url(node, scheme), ssl=False)

@@ -2,21 +2,18 @@
 
 from __future__ import annotations
 
+from functools import partial
 from itertools import product
 from pathlib import Path
 
 from tests.hostile.routes import LISTENERS, HttpRoute, routes
-from tests.support.http import client
-from tests.support.node import eagle_node
-from tests.support.origin import scripted_origin
+from tests.support import http
+from tests.support.site import pair
 
 PROXY = [
-    HttpRoute(listener="proxy", method=method, path=path)
-    for method, path in (
-        ("GET", "/v2/"),
-        ("GET", "/v2/a/b/tags/list"),
-        ("POST", "/eagle/v1/resolve?url=https://a.example/"),
-    )
+    HttpRoute("proxy", "GET", "/v2/"),
+    HttpRoute("proxy", "GET", "/v2/a/b/tags/list"),
+    HttpRoute("proxy", "POST", "/eagle/v1/resolve?url=https://a.example/"),
 ]
 HEALTH = ("/health", "/healthy")
 """The webhooks' health checks, which reveal nothing."""
@@ -29,36 +26,19 @@ PAGES = (
 )
 
 
-async def _status(method: str, url: str, headers: dict[str, str]) -> int:
-    """The status of a request. A POST has an empty document."""
-    body = b"{}" if method == "POST" else None
-    async with (
-        client() as browser,
-        browser.request(method, url, data=body, headers=headers) as answer,
-    ):
-        return answer.status
-
-
 async def test_pages_of_other_sites_are_refused_on_every_port(tmp_path: Path) -> None:
     """This covers DNS rebinding, foreign origins, and the content types of forms."""
-    async with (
-        scripted_origin() as origin,
-        eagle_node(tmp_path / "a", *origin.flags, *LISTENERS) as node,
-        eagle_node(tmp_path / "b", *node.pins, *LISTENERS) as peer,
-    ):
-        for each, route in product((node, peer), (*PROXY, *routes())):
-            url = f"http://127.0.0.1:{each.port(route.listener)}{route.path}"
-            if route.path in HEALTH or not each.port(route.listener):
+    async with pair(tmp_path, *LISTENERS) as nodes:
+        for node, route in product((nodes.seeder, nodes.child), (*PROXY, *routes())):
+            if route.path in HEALTH or not node.port(route.listener):
                 continue
+            body = b"{}" if route.method == "POST" else None
+            send = partial(http.request, route.method, route.url(node), data=body)
             for page in PAGES:
-                headers = {"Content-Type": "application/json", **page}
-                assert await _status(route.method, url, headers) == 403, (route, page)
+                answer = await send(headers={"Content-Type": "application/json", **page})
+                assert answer.status == 403, (route, page)
             if route.method == "POST" and route not in PROXY:
-                plain = {"Content-Type": "text/plain"}
-                assert await _status(route.method, url, plain) == 415, route
-        through = {"Origin": "http://pages.example", "Sec-Fetch-Site": "cross-site"}
-        async with (
-            client() as browser,
-            browser.get(f"{origin.url}/v2/", proxy=node.proxy_url, headers=through) as answer,
-        ):
-            assert answer.status == 200  # a browser that uses the proxy is the proxy's client
+                assert (await send(headers={"Content-Type": "text/plain"})).status == 415, route
+        # A browser that uses the proxy is the proxy's client.
+        url, proxy = f"{nodes.origin.url}/v2/", nodes.seeder.proxy_url
+        assert (await http.get(url, proxy=proxy, headers=PAGES[1])).status == 200

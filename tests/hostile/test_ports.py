@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import socket
 import ssl
 from base64 import b64encode
@@ -22,13 +23,14 @@ import msgspec
 import pytest
 
 from eagle_node.cluster.raft.messages import HEADER, PROTOCOL, Hello, frame
+from eagle_node.cluster.swim.messages import Member, NodeMetadata, PushPull, RawId, decode, encode
 from eagle_node.cluster.swim.transport import PacketCipher
+from eagle_node.common.net import Address
 from eagle_node.common.values import NodeId
 from eagle_node.security.certificates import node_identity
 from eagle_node.security.cluster_key import KeyRing
 from tests.fuzz import gossip, leases
 from tests.fuzz.parsers import PARSERS
-from tests.hostile.costs import cpu_s, memory_mib
 from tests.hostile.routes import LISTENERS, HttpRoute, routes
 from tests.support import http
 from tests.support.node import Node, eagle_node
@@ -47,18 +49,20 @@ MAX_MIB = 96
 MAX_CPU_S = 0.03
 """Average CPU time per request."""
 VALUES: tuple[object, ...] = (
-    "9" * 100_000,
-    -1,
-    2**70,
-    1e300,
-    None,
-    True,
-    "",
-    [],
-    {},
-    [[[]]] * 9999,
-    ["x"] * 9999,
+    *("9" * 100_000, -1, 2**70, 1e300, None, True, "", [], {}),
+    *([[[]]] * 9999, ["x"] * 9999),
 )
+
+
+def cpu_s(node: Node) -> float:
+    """Seconds of processor time since the node's start (proc(5))."""
+    fields = Path(f"/proc/{node.process.pid}/stat").read_text().rpartition(")")[2].split()
+    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+
+def memory_mib(node: Node) -> float:
+    status = Path(f"/proc/{node.process.pid}/status").read_text()
+    return int(status.partition("VmRSS:")[2].split()[0]) / 1024
 
 
 def noise() -> list[bytes]:
@@ -102,20 +106,19 @@ async def run_within_limits(node: Node, work: list[Any]) -> None:
     assert memory_mib(node) - before_mib < MAX_MIB
 
 
-def key_flags(directory: Path) -> tuple[str, str]:
-    """The flags of a node with the key `KEY`."""
+def flags(directory: Path, *, has_key: bool) -> tuple[str, ...]:
+    """`FLAGS`, and the cluster key `KEY` if the node has one."""
     path = directory / "cluster.key"
     path.write_bytes(b64encode(KEY.primary))
     path.chmod(0o600)
-    return "--cluster-key-file", str(path)
+    return (*FLAGS, "--cluster-key-file", str(path)) if has_key else FLAGS
 
 
 @pytest.mark.parametrize("has_key", [False, True])
 async def test_a_node_survives_any_bytes_on_any_tcp_or_udp_port(
     tmp_path: Path, has_key: bool
 ) -> None:
-    flags = key_flags(tmp_path) if has_key else ()
-    async with eagle_node(tmp_path, *FLAGS, *flags) as node:
+    async with eagle_node(tmp_path, *flags(tmp_path, has_key=has_key)) as node:
         ports = json.loads((tmp_path / "data" / "ports.json").read_text())
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as datagrams:
             for data in noise():
@@ -133,11 +136,9 @@ def documents() -> list[Any]:
 def changed(document: Any) -> Iterator[Any]:
     """``document`` with one value replaced, for each value in it and each of `VALUES`."""
     yield from VALUES
-    places: list[tuple[Any, Any]] = []
-    if isinstance(document, dict):
-        places = list(document.items())
-    elif isinstance(document, list):
-        places = list(enumerate(document))
+    places: Any = document.items() if isinstance(document, dict) else ()
+    if isinstance(document, list):
+        places = enumerate(document)
     for key, value in places:
         for other in changed(value):
             copy = document.copy()
@@ -157,11 +158,10 @@ def odd_messages(seeds: Iterable[bytes]) -> Iterator[bytes]:
 async def test_a_node_survives_any_gossip_or_raft_message_from_a_member(
     tmp_path: Path, has_key: bool
 ) -> None:
-    flags = key_flags(tmp_path) if has_key else ()
     tls = node_identity(KEY).ssl_context(server=False) if has_key else None
     cipher = PacketCipher("default", KEY if has_key else None)
     hello = frame(Hello(protocol=PROTOCOL, name="default", node=NodeId("9" * 32)))
-    async with eagle_node(tmp_path, *FLAGS, *flags) as node:
+    async with eagle_node(tmp_path, *flags(tmp_path, has_key=has_key)) as node:
         work = []
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as datagrams:
             for data in (*gossip.SEEDS, *odd_messages(gossip.SEEDS)):
@@ -180,12 +180,10 @@ async def test_no_json_value_causes_an_internal_error(tmp_path: Path) -> None:
         eagle_node(tmp_path, *FLAGS) as node,
         aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=10)) as session,
     ):
-        ports = json.loads((tmp_path / "data" / "ports.json").read_text())
 
         async def post(route: HttpRoute, document: Any) -> int:
-            url = f"http://127.0.0.1:{ports[route.listener]}{route.path}"
             try:
-                async with session.post(url, json=document) as answer:
+                async with session.post(route.url(node), json=document) as answer:
                     await answer.read()
             except TimeoutError:  # a plan is held until it changes
                 return 200
@@ -200,3 +198,31 @@ async def test_no_json_value_causes_an_internal_error(tmp_path: Path) -> None:
         assert len(work) > 500
         await run_within_limits(node, work)
     assert failed == []
+
+
+async def push_pull_cost_s(directory: Path, count: int) -> float:
+    """CPU seconds that a new node needs to merge ``count`` members, at which nobody listens."""
+    members = tuple(
+        Member(
+            id=RawId(number.to_bytes(16)),
+            address=Address(f"127.1.{number // 250}.{1 + number % 250}", 9),
+            meta=NodeMetadata(roles=("peer",), name=f"node-{number}"),
+        )
+        for number in range(count)
+    )
+    async with eagle_node(directory, *FLAGS) as node:
+        cipher, before = PacketCipher("default", None), cpu_s(node)
+        reader, writer = await asyncio.open_connection("127.0.0.1", node.port("gossip"))
+        request = bytes(16) + encode(PushPull(RawId(b"\xab" * 16), 1, members))
+        sealed = cipher.seal(request, b"push-pull ask" + await reader.readexactly(16))
+        writer.write(len(sealed).to_bytes(4) + sealed)
+        answer = await reader.readexactly(int.from_bytes(await reader.readexactly(4)))
+        writer.close()
+        reply = decode(cipher.open(answer, b"push-pull answer" + bytes(16)), PushPull)
+        assert len(reply.members) == count + 1
+        return cpu_s(node) - before
+
+
+async def test_the_cost_of_joining_is_linear_in_the_cluster_size(tmp_path: Path) -> None:
+    small_s = await push_pull_cost_s(tmp_path / "small", 750)
+    assert await push_pull_cost_s(tmp_path / "large", 3000) < 8 * small_s + 0.5

@@ -26,9 +26,12 @@ from eagle_node.rpc.messages import (
     HeartbeatEvent,
     InlineEvent,
     LayoutEvent,
-    ResolveFileReply,
     RootsReply,
     SegmentEvent,
+    message,
+    methods,
+    parsed,
+    serialized,
 )
 from eagle_node.rpc.server import add_services, open_server
 
@@ -62,12 +65,14 @@ MANIFEST = Manifest(
     warnings=('299 - "moving"',),
 )
 PERMISSION = BlobPermission(size=1 << 33, age_s=0.007, stale=True, rate_limited=True)
-RUN = ByteRange(1 << 33, (1 << 33) + 5)
+RANGE = ByteRange(1 << 33, (1 << 33) + 5)
 BYTES = (b"ab", b"cde")
-"""The bytes of `RUN`, as they are sent."""
+"""The bytes of `RANGE`, as they are sent."""
 ROOTS = RootsReply(roots={0: bytes(range(32)), 7: b"7" * 32}, node_id=NodeId("5" * 32))
 FILE = FileRef("files.example:8000", "/a.bin?x=1")
 FOUND = FileDigest(digest=digest_of(b"file"), size=1 << 33)
+METAINFO = bytes(6 << 20)
+"""More than gRPC's default limit of 4 MiB."""
 REPLIES: tuple[FetchReply, ...] = (
     LayoutEvent(size=1 << 33, version=1, bittorrent_port=61007, age_ms=1 << 33),
     HeartbeatEvent(received=0),
@@ -77,42 +82,33 @@ REPLIES: tuple[FetchReply, ...] = (
 
 
 class Handler(RegistryApi):
-    """Sends ``replies``, then raises ``error`` if there is one, or hangs if it is told to."""
+    """Sends ``replies``; then raises ``error``, or waits forever with ``hang``."""
 
     def __init__(
-        self,
-        *replies: FetchReply,
-        error: EagleError | None = None,
-        hang: bool = False,
-        metainfo: bytes = b"d4:infodee",
+        self, *replies: FetchReply, error: EagleError | None = None, hang: bool = False
     ) -> None:
         self._replies = replies
         self._error = error
         self._hang = hang
-        self._metainfo = metainfo
         self.asked: list[Any] = []
         """What each call was given."""
         self.cancelled = asyncio.Event()
 
     async def get_metainfo(self, url: str) -> bytes:
-        return await self._answer(self._metainfo, url)
+        return await self._answer(METAINFO, url)
 
-    async def fetch(self, request: FetchRequest) -> AsyncGenerator[FetchReply, None]:
-        async for reply in self._stream(self._replies, request):
-            yield reply
+    def fetch(self, request: FetchRequest) -> AsyncGenerator[FetchReply, None]:
+        return self._stream(self._replies, request)
 
     def prefetch(
         self, repository: Repository, blobs: Sequence[BlobDescriptor], credentials: Credentials
     ) -> None:
         self.asked.append((repository, blobs, credentials))
-        if self._error is not None:
-            raise self._error
 
-    async def read(
-        self, blob: BlobRef, credentials: Credentials, run: ByteRange
+    def read(
+        self, blob: BlobRef, credentials: Credentials, byte_range: ByteRange
     ) -> AsyncGenerator[bytes, None]:
-        async for data in self._stream(BYTES, blob, credentials, run):
-            yield data
+        return self._stream(BYTES, blob, credentials, byte_range)
 
     async def roots(self, blob: BlobRef, credentials: Credentials) -> RootsReply:
         return await self._answer(ROOTS, blob, credentials)
@@ -123,18 +119,14 @@ class Handler(RegistryApi):
     async def check_blob(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
         return await self._answer(PERMISSION, blob, credentials)
 
-    async def resolve(
-        self, file: FileRef, credentials: Credentials
-    ) -> AsyncGenerator[ResolveFileReply, None]:
-        found: tuple[ResolveFileReply, ...] = (HeartbeatEvent(received=0), FOUND)
-        async for reply in self._stream(found, file, credentials):
-            yield reply
+    def resolve(self, file: FileRef, credentials: Credentials) -> AsyncGenerator[Any, None]:
+        return self._stream((HeartbeatEvent(received=0), FOUND), file, credentials)
 
     async def _answer(self, reply: A, *asked: object) -> A:
         (answer,) = [each async for each in self._stream((reply,), *asked)]
         return answer
 
-    async def _stream(self, replies: Iterable[A], *asked: object) -> AsyncIterator[A]:
+    async def _stream(self, replies: Iterable[A], *asked: object) -> AsyncGenerator[A, None]:
         self.asked.append(asked if len(asked) > 1 else asked[0])
         try:
             for reply in replies:
@@ -148,12 +140,23 @@ class Handler(RegistryApi):
             raise
 
 
+async def raw_call(seeder: object, name: str, request: Any, **options: Any) -> list[Any]:
+    """The replies to a request, given as bytes or as fields. Raises gRPC's own errors."""
+    method = methods()[name]
+    raw = request if isinstance(request, bytes) else serialized(message(method.request, **request))
+    async with grpc.aio.insecure_channel(str(seeder)) as channel:
+        replies = channel.unary_stream(method.path)(raw, **options)
+        return [parsed(method.reply, each) async for each in replies]
+
+
+def generated_modules() -> Any:
+    """The messages and the stubs that protoc generates from the contract."""
+    return grpc.protos_and_services("eagle_node/rpc/metainfo.proto")
+
+
 @asynccontextmanager
 async def serving(
-    handler: Handler,
-    *,
-    port: int = 0,
-    credentials: grpc.ServerCredentials | None = None,
+    handler: Handler, *, port: int = 0, credentials: grpc.ServerCredentials | None = None
 ) -> AsyncIterator[Address]:
     """A gRPC server on loopback with the handler behind it."""
     server, bound = open_server(Address("127.0.0.1", port), credentials, flag="--seeder-port")

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import logging
-from collections.abc import AsyncGenerator, Sequence
-from typing import cast
+from collections.abc import AsyncGenerator
+from typing import Any, cast
 
 import pytest
 
@@ -34,80 +33,78 @@ from eagle_node.registry.files import FileDigest, FileRef
 from eagle_node.registry.manifests import ManifestQuery
 from eagle_node.registry.names import BlobRef, Repository, Tag
 from eagle_node.registry.responses import Manifest
-from eagle_node.rpc.messages import HeartbeatEvent, ResolveFileReply
+from eagle_node.rpc.messages import HeartbeatEvent
 from eagle_node.rpc.remote_registry import CHANGED_S, FilesViaSeeder, RegistryViaSeeder
 
 REPOSITORY = Repository("r.test", "team/app")
-BODY = b"{}"
-BLOB = BlobRef(REPOSITORY, digest_of(BODY))
-SEEDERS = [Address("127.0.0.1", port) for port in (1, 2, 3)]
-ALLOWED = BlobPermission(size=1)
-OLD = BlobPermission(size=2, age_s=9.0, stale=True)
-OWN = basic("node", "own")
-DOWN = Unavailable("registry r.test: cannot connect")
-SILENT = NoResponse("registry r.test through proxy http://p.test:3128: no data for 4 s")
-
-
-def denied(status: int) -> Denied:
-    return Denied("no", status=status, code="X", retry_after="9")
+BLOB = BlobRef(REPOSITORY, digest_of(b"{}"))
+FILE, SIGNED = (FileRef("files.example", path) for path in ("/a", "/a?X-Amz-Signature=5f"))
+FOUND = FileDigest(digest=BLOB.digest, size=2)
+SEEDERS = [Address("192.0.2.1", port) for port in (1, 2, 3)]
+DIRECT, ALLOWED = BlobPermission(size=0), BlobPermission(size=1)
+STALE = BlobPermission(size=2, age_s=9.0, stale=True)
+LIMITED = BlobPermission(size=3, stale=True, rate_limited=True)
+DOWN, SILENT = Unavailable("cannot connect"), NoResponse("no data for 4 s")
+DENIED = {status: Denied("no", status=status, code="X") for status in (401, 403, 404, 429)}
+CLIENT, LOGIN = ClientCredentials("Bearer a"), basic("node", "own")
+Answer = BlobPermission | EagleError | None
 
 
 class Gateway(RegistryApi):
-    """A scripted gateway that records the credentials of its requests."""
+    """Gives one answer to all requests, and records their credentials. None ends a file early."""
 
-    def __init__(self, answer: BlobPermission | EagleError) -> None:
-        self.answer = answer
-        self.own: RegistryLogin | None = None
-        self.readers: list[Credentials] = []
-        self.suspects: list[str] = []
-        self.alive: list[tuple[str, float]] = []
+    def __init__(self, answer: Answer, login: RegistryLogin | None = None) -> None:
+        self.answer, self.login = answer, login
+        self.asked: list[Credentials] = []
+        self.reports: list[tuple[str, float | None]] = []
+        """Registries that were reported alive, with the age; or silent."""
 
-    async def check_blob(self, _: BlobRef, credentials: Credentials) -> BlobPermission:
-        self.readers.append(credentials)
+    async def check_blob(self, _: BlobRef, credentials: Credentials) -> Any:
+        self.asked.append(credentials)
         if isinstance(self.answer, EagleError):
             raise self.answer
         return self.answer
 
-    async def manifest(self, asked: ManifestQuery) -> Manifest:
-        info = await self.check_blob(BLOB, asked.credentials)
-        return Manifest(digest=BLOB.digest, media_type="", size=info.size, stale=info.stale)
+    async def manifest(self, query: ManifestQuery) -> Manifest:
+        found = await self.check_blob(BLOB, query.credentials)
+        return Manifest(digest=BLOB.digest, media_type="", size=found.size)
+
+    async def resolve(self, _: FileRef, credentials: Credentials) -> AsyncGenerator[Any, None]:
+        yield HeartbeatEvent(received=1)
+        if await self.check_blob(BLOB, credentials) is not None:
+            yield FOUND
 
     def reported_silent(self, registry: str) -> None:
-        self.suspects.append(registry)
+        self.reports.append((registry, None))
 
     def reported_alive(self, registry: str, age_s: float) -> None:
-        self.alive.append((registry, age_s))
+        self.reports.append((registry, age_s))
 
-    async def effective_credentials(self, _: str, credentials: Credentials) -> Credentials:
-        return credentials
-
-    async def own_login(self, registry: str) -> RegistryLogin | None:
-        assert registry == REPOSITORY.registry
-        return self.own
+    async def own_login(self, _: str) -> RegistryLogin | None:
+        return self.login
 
 
-class Setup:
-    """A node, the registry, and a gateway at each of three seeders."""
+class Node:
+    """A node with its ``direct`` way to the registry, and three seeders, the owner first."""
 
     def __init__(
         self,
-        *,
-        private: bool = False,
+        *answers: Answer,
+        direct: Answer = DIRECT,
+        login: RegistryLogin | None = None,
         tags: bool = True,
-        named: Sequence[Address] = SEEDERS,
-        own: Sequence[Address] = (),
+        **trust: Any,
     ) -> None:
-        self.registry = Gateway(BlobPermission(size=0))
-        self.gateways = {seeder: Gateway(ALLOWED) for seeder in SEEDERS}
-        self.first, self.second, self.third = self.gateways.values()
-        self.now = 7.0
-        self.metrics = Metrics()
+        self.direct = Gateway(direct, login)
+        self.gateways = [Gateway(answer) for answer in (*answers, *[ALLOWED] * 3)[:3]]
+        self.now, self.metrics = 7.0, Metrics()
         self.keys: list[str] = []
-        self.via_seeder = RegistryViaSeeder(
-            cast(RegistryClient, self.registry),
+        self.trust = SeederTrust(**{"is_encrypted": False, "named": SEEDERS, **trust})
+        self.registry = RegistryViaSeeder(
+            cast(RegistryClient, self.direct),
             order=self._order,
-            gateway_at=self.gateways.__getitem__,
-            trust=SeederTrust(is_encrypted=private, named=named, is_own=own.__contains__),
+            gateway_at=self._at,
+            trust=self.trust,
             tags=tags,
             metrics=self.metrics,
             clock=lambda: self.now,
@@ -117,312 +114,198 @@ class Setup:
         self.keys.append(key)
         return SEEDERS
 
+    def _at(self, seeder: Address) -> Gateway:
+        return self.gateways[SEEDERS.index(seeder)]
 
-async def test_only_the_owner_of_the_repository_is_asked() -> None:
-    env = Setup()
-    assert await env.via_seeder.check_blob(BLOB, NODE_CREDENTIALS) == ALLOWED
-    assert env.keys == ["r.test/team/app"]
-    assert env.first.readers == [ANONYMOUS]
-    assert not env.second.readers + env.registry.readers
+    @property
+    def asked(self) -> str:
+        """Who was asked: the seeders by their numbers, and ``d`` for a direct request."""
+        named = zip("123d", (*self.gateways, self.direct), strict=True)
+        return "".join(name * len(gateway.asked) for name, gateway in named)
 
+    async def check(
+        self, credentials: Credentials = NODE_CREDENTIALS, blob: BlobRef = BLOB
+    ) -> Answer:
+        try:
+            return await self.registry.check_blob(blob, credentials)
+        except EagleError as error:
+            return error
 
-async def test_the_fallbacks_are_a_second_seeder_and_then_the_registry() -> None:
-    env = Setup()
-    env.first.answer = DOWN
-    assert await env.via_seeder.check_blob(BLOB, NODE_CREDENTIALS) == ALLOWED
-    env.second.answer = DOWN
-    assert await env.via_seeder.check_blob(BLOB, NODE_CREDENTIALS) == BlobPermission(size=0)
-    assert (len(env.first.readers), len(env.second.readers)) == (2, 2)
-    assert env.third.readers == []
-    assert by_label(env.metrics.relays) == {"failed": 3, "answered": 1}
+    async def manifest(self, reference: str) -> Manifest:
+        query = ManifestQuery(repository=REPOSITORY, reference=Tag(reference), method="GET")
+        return await self.registry.manifest(query)
 
-
-@pytest.mark.parametrize("status", [401, 403, 404, 429])
-async def test_a_trusted_seeders_denial_is_final(status: int) -> None:
-    env = Setup()
-    env.first.answer = denied(status)
-    with pytest.raises(Denied):
-        await env.via_seeder.check_blob(BLOB, NODE_CREDENTIALS)
-    assert not env.second.readers + env.registry.readers
-
-
-async def test_a_stale_response_is_used_only_if_the_direct_request_fails() -> None:
-    env = Setup()
-    env.first.answer = OLD
-    assert await env.via_seeder.check_blob(BLOB, NODE_CREDENTIALS) == ALLOWED
-    env.second.answer = OLD
-    assert await env.via_seeder.check_blob(BLOB, NODE_CREDENTIALS) == BlobPermission(size=0)
-    for failure in (DOWN, denied(429)):
-        env.registry.answer = failure
-        assert await env.via_seeder.check_blob(BLOB, NODE_CREDENTIALS) == OLD
-    env.registry.answer = denied(403)
-    with pytest.raises(Denied):
-        await env.via_seeder.check_blob(BLOB, NODE_CREDENTIALS)
-
-
-@pytest.mark.parametrize("answer", [OLD, NoResponse("no data")], ids=["old", "none"])
-async def test_a_timeout_at_the_seeders_shortens_the_direct_timeout(
-    answer: BlobPermission | EagleError,
-) -> None:
-    env = Setup()
-    env.first.answer = env.second.answer = answer
-    assert await env.via_seeder.check_blob(BLOB, NODE_CREDENTIALS) == BlobPermission(size=0)
-    assert set(env.registry.suspects) == {"r.test"}
-    env.first.answer = DOWN
-    env.registry.suspects.clear()
-    env.second.answer = ALLOWED
-    env.registry.alive.clear()
-    await env.via_seeder.check_blob(BLOB, NODE_CREDENTIALS)
-    assert env.registry.suspects == []
-    assert env.registry.alive == [("r.test", 0.0)]
-
-
-async def test_a_timeout_at_the_nodes_own_gateway_is_not_retried() -> None:
-    env = Setup(own=SEEDERS[:1])
-    env.first.answer = SILENT
-    with pytest.raises(NoResponse):
-        await env.via_seeder.check_blob(BLOB, NODE_CREDENTIALS)
-    assert not env.second.readers + env.registry.readers
-    env = Setup(own=SEEDERS[1:2])
-    env.first.answer, env.second.answer = OLD, SILENT
-    assert await env.via_seeder.check_blob(BLOB, NODE_CREDENTIALS) == OLD
-    assert not env.registry.readers
+    async def resolve(
+        self, credentials: Credentials = NODE_CREDENTIALS, file: FileRef = FILE
+    ) -> object:
+        own = self.direct
+        files = FilesViaSeeder(
+            own, own.own_login, order=self._order, resolver_at=self._at, trust=self.trust
+        )
+        try:
+            return [reply async for reply in files.resolve(file, credentials)][-1]
+        except EagleError as error:
+            return error
 
 
 @pytest.mark.parametrize(
-    ("error", "outcome"),
+    ("seeders", "direct", "result", "asked"),
     [
-        (SILENT, "silent"),
-        (DOWN, "failed"),
-        (Unreachable("seeder 127.0.0.1:1 is gone"), "unreachable"),
+        pytest.param([ALLOWED], DIRECT, ALLOWED, "1", id="only the owner is asked"),
+        pytest.param([DOWN], DIRECT, ALLOWED, "12", id="a second seeder follows"),
+        pytest.param([DOWN, DOWN], DIRECT, DIRECT, "12d", id="the registry follows"),
+        *(pytest.param([no], DIRECT, no, "1", id="a denial is final") for no in DENIED.values()),
+        pytest.param([LIMITED], DIRECT, LIMITED, "1", id="stale for a rate limit is used at once"),
+        pytest.param([STALE], DIRECT, ALLOWED, "12", id="a current seeder beats a stale one"),
+        pytest.param([STALE, STALE], DIRECT, DIRECT, "12d", id="so does the registry"),
+        pytest.param([STALE, STALE], DOWN, STALE, "12d", id="stale if the registry is down"),
+        pytest.param([STALE, STALE], DENIED[429], STALE, "12d", id="stale after a rate limit"),
+        pytest.param([STALE, STALE], DENIED[403], DENIED[403], "12d", id="not after a denial"),
     ],
-    ids=lambda each: str(each),
+)
+async def test_seeders_and_registry_are_asked_in_order(
+    seeders: list[Answer], direct: Answer, result: Answer, asked: str
+) -> None:
+    node = Node(*seeders, direct=direct)
+    assert (await node.check(), node.asked, node.keys) == (result, asked, ["r.test/team/app"])
+
+
+@pytest.mark.parametrize(
+    ("seeders", "ages"), [([STALE] * 2, [None] * 2), ([SILENT] * 2, [None] * 2), ([DOWN], [0.0])]
+)
+async def test_the_registry_client_learns_whether_the_registry_answers_seeders(
+    seeders: list[Answer], ages: list[float | None]
+) -> None:
+    """A timeout at the seeders shortens the direct timeout."""
+    node = Node(*seeders)
+    assert await node.check() in (DIRECT, ALLOWED)
+    assert node.direct.reports == [("r.test", age) for age in ages]
+
+
+@pytest.mark.parametrize(("seeders", "asked"), [([SILENT], "1"), ([STALE, SILENT], "12")])
+async def test_a_timeout_at_the_nodes_own_gateway_is_not_retried(
+    seeders: list[Answer], asked: str
+) -> None:
+    node = Node(*seeders, is_own=lambda seeder: seeder == SEEDERS[len(seeders) - 1])
+    assert (await node.check(), node.asked) == (seeders[0], asked)
+
+
+@pytest.mark.parametrize(
+    ("error", "outcome"), [(SILENT, "silent"), (DOWN, "failed"), (Unreachable("?"), "unreachable")]
 )
 async def test_a_failure_is_logged_once_and_counted_by_its_cause(
     error: EagleError, outcome: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    caplog.set_level(logging.INFO)
-    env = Setup()
-    for env.first.answer in (error, error, ALLOWED, ALLOWED):
-        await env.via_seeder.check_blob(BLOB, NODE_CREDENTIALS)
+    caplog.set_level("INFO")
+    node = Node()
+    for node.gateways[0].answer in (error, error, ALLOWED, ALLOWED):
+        await node.check()
     assert caplog.messages == [
-        f"registry r.test: request through seeder 127.0.0.1:1 failed: {error}",
-        "registry r.test: requests through seeder 127.0.0.1:1 succeed again",
+        f"registry r.test: request through seeder 192.0.2.1:1 failed: {error}",
+        "registry r.test: requests through seeder 192.0.2.1:1 succeed again",
     ]
-    assert by_label(env.metrics.relays) == {outcome: 2, "answered": 4}
-
-
-async def test_a_rate_limited_stale_response_is_used_at_once() -> None:
-    env = Setup()
-    env.first.answer = BlobPermission(size=2, stale=True, rate_limited=True)
-    assert (await env.via_seeder.check_blob(BLOB, NODE_CREDENTIALS)).rate_limited
-    assert not env.second.readers + env.registry.readers
-
-
-@pytest.mark.parametrize("private", [False, True])
-async def test_credentials_leave_the_node_over_tls_only(private: bool) -> None:
-    """Without a cluster key the registry is asked by the node itself."""
-    env = Setup(private=private)
-    await env.via_seeder.check_blob(BLOB, ClientCredentials("Bearer a"))
-    assert env.first.readers == ([ClientCredentials("Bearer a")] if private else [])
-    assert env.registry.readers == ([] if private else [ClientCredentials("Bearer a")])
+    assert by_label(node.metrics.relays) == {outcome: 2, "answered": 4}
 
 
 @pytest.mark.parametrize(
-    ("own", "private", "gateway", "registry"),
+    ("credentials", "login", "is_encrypted", "forwarded"),
     [
-        (OWN, True, [ClientCredentials(OWN.authorization)], []),
-        (OWN, False, [], [NODE_CREDENTIALS]),
-        (RegistryLogin(identity_token="t"), True, [], [NODE_CREDENTIALS]),
+        (CLIENT, None, True, CLIENT),
+        (CLIENT, None, False, None),
+        (NODE_CREDENTIALS, None, False, ANONYMOUS),
+        (NODE_CREDENTIALS, LOGIN, True, ClientCredentials(LOGIN.authorization)),
+        (NODE_CREDENTIALS, LOGIN, False, None),
+        (NODE_CREDENTIALS, RegistryLogin(identity_token="t"), True, None),
+        (ANONYMOUS, LOGIN, True, ANONYMOUS),
     ],
 )
-async def test_the_nodes_password_is_forwarded_over_tls_but_never_an_identity_token(
-    own: RegistryLogin, private: bool, gateway: list[Credentials], registry: list[Credentials]
+async def test_credentials_leave_the_node_over_tls_only_and_identity_tokens_never(
+    credentials: Credentials, login: RegistryLogin | None, is_encrypted: bool, forwarded: Any
 ) -> None:
-    env = Setup(private=private)
-    env.registry.own = own
-    await env.via_seeder.check_blob(BLOB, NODE_CREDENTIALS)
-    assert (env.first.readers, env.registry.readers) == (gateway, registry)
+    node = Node(DOWN, DOWN, login=login, is_encrypted=is_encrypted)
+    await node.check(credentials)
+    assert node.gateways[0].asked == ([] if forwarded is None else [forwarded])
+    assert node.direct.asked == [credentials]
 
 
-async def test_tags_can_bypass_the_seeders_while_digests_use_them() -> None:
-    env = Setup(tags=False)
-    asked = ManifestQuery(repository=REPOSITORY, reference=Tag("latest"), method="GET")
-    await env.via_seeder.manifest(asked)
-    assert (env.first.readers, env.registry.readers) == ([], [NODE_CREDENTIALS])
-    by_digest = ManifestQuery(repository=REPOSITORY, reference=BLOB.digest, method="GET")
-    await env.via_seeder.manifest(by_digest)
-    assert (env.first.readers, env.registry.readers) == ([ANONYMOUS], [NODE_CREDENTIALS])
+@pytest.mark.parametrize(("reference", "asked"), [("latest", "d"), (BLOB.digest, "1")])
+async def test_tags_can_bypass_the_seeders_while_digests_use_them(
+    reference: str, asked: str
+) -> None:
+    node = Node(tags=False)
+    await node.manifest(reference)
+    assert node.asked == asked
 
 
 async def test_a_repository_bypasses_the_seeders_for_a_while_after_a_push() -> None:
-    env = Setup()
-    other = BlobRef(Repository("r.test", "other"), BLOB.digest)
-    env.via_seeder.repository_changed(REPOSITORY)
-    await env.via_seeder.check_blob(BLOB, NODE_CREDENTIALS)
-    await env.via_seeder.check_blob(other, NODE_CREDENTIALS)
-    assert (env.first.readers, env.registry.readers) == ([ANONYMOUS], [NODE_CREDENTIALS])
-    env.now += CHANGED_S
-    await env.via_seeder.check_blob(BLOB, NODE_CREDENTIALS)
-    assert len(env.first.readers) == 2
+    node = Node()
+    node.registry.repository_changed(REPOSITORY)
+    assert await node.check() == DIRECT
+    assert await node.check(blob=BlobRef(Repository("r.test", "other"), BLOB.digest)) == ALLOWED
+    node.now += CHANGED_S
+    assert await node.check() == ALLOWED
 
 
 async def test_a_file_url_is_checked_directly() -> None:
-    env = Setup()
-    await env.via_seeder.check_blob(BlobRef(REPOSITORY, BLOB.digest, "/files/x"), NODE_CREDENTIALS)
-    assert env.first.readers == []
+    assert await Node().check(blob=BlobRef(REPOSITORY, BLOB.digest, "/files/x")) == DIRECT
 
 
-async def test_an_anonymous_request_never_uses_the_nodes_login() -> None:
-    env = Setup(private=True)
-    env.registry.own = OWN
-    await env.via_seeder.check_blob(BLOB, ANONYMOUS)
-    assert env.first.readers == [ANONYMOUS]
-    for gateway in env.gateways.values():
-        gateway.answer = DOWN
-    await env.via_seeder.check_blob(BLOB, ANONYMOUS)
-    assert env.registry.readers == [ANONYMOUS]
+@pytest.mark.parametrize(("is_encrypted", "asked"), [(False, "d"), (True, "1")])
+async def test_an_untrusted_seeder_is_not_asked_for_permissions(
+    is_encrypted: bool, asked: str
+) -> None:
+    node = Node(named=(), is_encrypted=is_encrypted)
+    await node.check()
+    assert node.asked == asked
 
 
-async def test_an_untrusted_seeder_is_not_asked_for_blob_permissions() -> None:
-    env = Setup(named=())
-    assert await env.via_seeder.check_blob(BLOB, NODE_CREDENTIALS) == BlobPermission(size=0)
-    assert env.first.readers + env.second.readers == []
-    env = Setup(named=(), private=True)
-    assert await env.via_seeder.check_blob(BLOB, NODE_CREDENTIALS) == ALLOWED
-
-
-@pytest.mark.parametrize("status", [401, 403, 404, 429])
+@pytest.mark.parametrize("status", [401, 403, 404])
 async def test_an_untrusted_seeders_denial_is_final_only_for_a_rate_limit(status: int) -> None:
-    env = Setup(named=())
-    env.first.answer = denied(status)
-    query = ManifestQuery(repository=REPOSITORY, reference=Tag("1"), method="HEAD")
-    if status == 429:
-        with pytest.raises(Denied):
-            await env.via_seeder.manifest(query)
-    else:
-        assert (await env.via_seeder.manifest(query)).size == 0
-    assert len(env.registry.readers) == (status != 429)
-    assert env.second.readers == []
-
-
-FILE = FileRef("files.example", "/a.bin")
-FOUND = FileDigest(digest=digest_of(b"file"), size=4)
-FILE_SEEDERS = [Address("192.0.2.1", 1), Address("192.0.2.2", 1), Address("192.0.2.3", 1)]
-
-
-ME = ClientCredentials("Bearer me")
-
-
-class Scripted:
-    """Yields a heartbeat, then a digest or an error."""
-
-    def __init__(self, error: EagleError | None = None, *, ends_early: bool = False) -> None:
-        self.error = error
-        self.ends_early = ends_early
-        self.asked: list[Credentials] = []
-
-    async def resolve(
-        self, file: FileRef, credentials: Credentials
-    ) -> AsyncGenerator[ResolveFileReply, None]:
-        self.asked.append(credentials)
-        yield HeartbeatEvent(received=1)
-        if self.error is not None:
-            raise self.error
-        if not self.ends_early:
-            yield FOUND
-
-
-def resolver_of(
-    own: Scripted,
-    others: list[Scripted],
-    *,
-    private: bool = False,
-    login: RegistryLogin | None = None,
-) -> FilesViaSeeder:
-    """A resolver with ``others`` as seeders, in ownership order, and the node's ``login``."""
-    at = dict(zip(FILE_SEEDERS, others, strict=False))
-
-    async def own_login(_: str) -> RegistryLogin | None:
-        return login
-
-    return FilesViaSeeder(
-        own,
-        own_login,
-        order=lambda name: list(at),
-        resolver_at=at.__getitem__,
-        trust=SeederTrust(is_encrypted=private),
-    )
-
-
-async def reported(
-    made: FilesViaSeeder, credentials: Credentials = NODE_CREDENTIALS, file: FileRef = FILE
-) -> ResolveFileReply:
-    """The last reply."""
-    return [reply async for reply in made.resolve(file, credentials)][-1]
-
-
-async def test_only_the_owner_resolves_a_file() -> None:
-    own, owner, next_one = Scripted(), Scripted(), Scripted()
-    assert await reported(resolver_of(own, [owner, next_one])) == FOUND
-    assert (own.asked, owner.asked, next_one.asked) == ([], [NODE_CREDENTIALS], [])
+    node = Node(DENIED[status], named=())
+    assert ((await node.manifest("1")).size, node.asked) == (DIRECT.size, "1d")
+    with pytest.raises(Denied):
+        await Node(DENIED[429], named=()).manifest("1")
 
 
 @pytest.mark.parametrize(
-    "broken",
+    ("seeders", "own", "result", "asked"),
     [
-        Scripted(Unavailable("down")),
-        Scripted(NoSpace("full")),
-        Scripted(ends_early=True),
+        pytest.param([], DIRECT, FOUND, "1", id="only the owner is asked"),
+        pytest.param([DOWN], DIRECT, FOUND, "12", id="a second seeder follows"),
+        pytest.param([NoSpace(), None], DIRECT, FOUND, "12d", id="this node follows"),
+        pytest.param([DENIED[403]], DIRECT, DENIED[403], "1", id="a denial is final"),
+        pytest.param([DOWN, DOWN], SILENT, SILENT, "12d", id="this node's error is raised"),
     ],
-    ids=["down", "full", "ends early"],
 )
-async def test_the_fallbacks_for_a_file_are_a_second_seeder_and_then_this_node(
-    broken: Scripted,
+async def test_a_file_is_resolved_by_seeders_and_then_by_this_node(
+    seeders: list[Answer], own: Answer, result: object, asked: str
 ) -> None:
-    own, fallback = Scripted(), Scripted()
-    assert await reported(resolver_of(own, [broken, fallback])) == FOUND
-    assert own.asked == []
-    third = Scripted()
-    assert await reported(resolver_of(own, [broken, broken, third])) == FOUND
-    assert (own.asked, third.asked) == ([NODE_CREDENTIALS], [])
+    node = Node(*seeders, direct=own)
+    assert (await node.resolve(), node.asked) == (result, asked)
 
 
-async def test_a_denial_of_a_file_is_final() -> None:
-    own = Scripted()
-    with pytest.raises(Denied):
-        await reported(resolver_of(own, [Scripted(Denied("no", status=403, code="DENIED"))]))
-    assert own.asked == []
-
-
-async def test_this_nodes_error_is_raised_if_all_resolvers_fail() -> None:
-    with pytest.raises(Unavailable, match="no route"):
-        await reported(
-            resolver_of(Scripted(Unavailable("no route")), [Scripted(Unavailable("down"))])
-        )
-
-
-async def test_only_client_credentials_are_forwarded_and_only_with_a_cluster_key() -> None:
-    own, owner = Scripted(), Scripted()
-    await reported(resolver_of(own, [owner]), ME)
-    assert (own.asked, owner.asked) == ([ME], [])
-    await reported(resolver_of(own, [owner], private=True), ME)
-    assert owner.asked == [ME]
-    await reported(resolver_of(own, [owner], private=True, login=basic("u", "p")))
-    assert own.asked == [ME, NODE_CREDENTIALS]
-    assert owner.asked == [ME]
-
-
-async def test_signed_urls_are_forwarded_like_credentials() -> None:
-    signed = FileRef("files.example", "/a.bin?X-Amz-Signature=5f")
-    own, owner = Scripted(), Scripted()
-    await reported(resolver_of(own, [owner]), file=signed)
-    assert (own.asked, owner.asked) == ([NODE_CREDENTIALS], [])
-    await reported(resolver_of(own, [owner], private=True), file=signed)
-    assert owner.asked == [NODE_CREDENTIALS]
+@pytest.mark.parametrize(
+    ("credentials", "file", "login", "is_encrypted", "is_forwarded"),
+    [
+        (CLIENT, FILE, None, False, False),
+        (CLIENT, FILE, None, True, True),
+        (NODE_CREDENTIALS, FILE, LOGIN, True, False),
+        (NODE_CREDENTIALS, SIGNED, None, False, False),
+        (NODE_CREDENTIALS, SIGNED, None, True, True),
+        (ANONYMOUS, FILE, LOGIN, False, True),
+    ],
+)
+async def test_client_credentials_and_signed_urls_need_a_cluster_key_and_the_login_stays(
+    credentials: Credentials, file: FileRef, login: Any, is_encrypted: bool, is_forwarded: bool
+) -> None:
+    node = Node(login=login, is_encrypted=is_encrypted, named=())
+    await node.resolve(credentials, file)
+    assert node.asked == ("1" if is_forwarded else "d")
+    assert node.gateways[0].asked + node.direct.asked == [credentials]
 
 
 async def test_a_seeder_skips_the_seeders_that_rank_after_it() -> None:
-    own = Scripted()
-    assert await reported(resolver_of(own, [own, Scripted(Unavailable("down"))])) == FOUND
-    assert own.asked == [NODE_CREDENTIALS]
+    node = Node()
+    node.gateways[0] = node.direct
+    assert (await node.resolve(), node.direct.asked) == (FOUND, [NODE_CREDENTIALS])
+    assert node.gateways[1].asked == []
