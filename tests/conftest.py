@@ -41,11 +41,11 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     side_by_side = "PYTEST_XDIST_WORKER" in os.environ
     items.sort(key=_rank, reverse=side_by_side)
     if side_by_side:
-        _mix(items)
+        _interleave(items)
     items.sort(key=_is_alone)
 
 
-def _mix(items: list[pytest.Item]) -> None:
+def _interleave(items: list[pytest.Item]) -> None:
     """Have tests that compute run beside tests that wait, so that no core is idle.
 
     Files whose tests share fixtures are first, since one worker has all of them. Short tests are
@@ -83,8 +83,8 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
     """Run a test that is marked ``alone`` while no other test of this run is under way."""
     if "PYTEST_XDIST_WORKER" not in os.environ:
         return (yield)
-    turns = Path(item.config.getoption("basetemp")).parent / "turns"
-    with turns.open("w") as file:
+    lock = Path(item.config.getoption("basetemp")).parent / "lock"
+    with lock.open("w") as file:
         fcntl.flock(file, fcntl.LOCK_EX if _is_alone(item) else fcntl.LOCK_SH)
         return (yield)
 

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import yaml
 
-from tests.chart.manifests import CHART, EXAMPLE, VALUES, complaints, digest
+from tests.chart.manifests import CHART, EXAMPLE, VALUES, digest, rejected
 
 HELM = "v4.3.2"
 IMAGE = {"image": {"repository": "registry.example/eagle-node"}}
@@ -54,7 +54,7 @@ def main(directory: Path) -> int:
         text = _rendered(program, [], {**IMAGE, **values})
         (directory / f"{name}.yaml").write_text(text)
         documents = [each for each in yaml.safe_load_all(text) if each]
-        found += [f"{name}: {complaint}" for complaint in complaints(documents)]
+        found += [f"{name}: {each}" for each in rejected(documents)]
     text = _rendered(program, ["--no-hooks"], yaml.safe_load(VALUES.read_text()))
     EXAMPLE.write_text(f"# `make chart` makes this file of the Helm chart {digest()}.\n{text}")
     print("\n".join(found) or f"{len(VARIANTS)} variants are valid; {EXAMPLE.name} is written")

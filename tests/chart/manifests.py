@@ -14,8 +14,8 @@ from eagle_node.common.errors import UsageError
 from eagle_node.config.config import OPTIONS, Config
 from eagle_node.config.load import load
 from eagle_node.runtimes.system_files import Runtime
+from tests.support import ROOT, write
 
-ROOT = Path(__file__).parents[2]
 CHART = ROOT / "packaging" / "charts" / "eagle-node"
 EXAMPLE = ROOT / "examples" / "kubernetes" / "eagle-node.yaml"
 VALUES = EXAMPLE.with_name("values.yaml")
@@ -46,12 +46,11 @@ def commands(node: object) -> Iterator[list[str]]:
 def configuration(document: Document) -> Config:
     """Parse the configuration file in a ConfigMap; `UsageError` if it is invalid."""
     with tempfile.TemporaryDirectory() as directory:
-        path = Path(directory) / "config.toml"
-        path.write_text(document["data"]["config.toml"])
+        path = write(Path(directory, "config.toml"), document["data"]["config.toml"])
         return load({}, file=str(path), environment={})
 
 
-def complaints(documents: Iterable[Document]) -> list[str]:
+def rejected(documents: Iterable[Document]) -> list[str]:
     """The arguments, runtimes, variables and configuration that the program would reject."""
     found = []
     variables = {option.variable for option in OPTIONS.values()}

@@ -16,18 +16,17 @@ import subprocess
 import sys
 import tempfile
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AsyncExitStack
 from pathlib import Path
 from xml.etree import ElementTree
 
-from tests.support import http
+from tests.support import http, write
 from tests.support.go_program import GoProgram
 from tests.support.netns import Host, network
 from tests.support.node import eagle_node
 from tests.support.process import running
-from tests.support.registry import CONFIG, docker_registry, free_port
+from tests.support.registry import CONFIG, free_port
 
 SUITE = GoProgram(
     package="github.com/opencontainers/distribution-spec/conformance",
@@ -48,45 +47,36 @@ START_S = 300.0
 RESULTS = {"passed": "passed", "skipped": "skipped", "disabled": "skipped"}
 """Maps the suite's result names. All other results are failures."""
 
-Serve = Callable[[Path, Host], AbstractAsyncContextManager[str]]
-"""Runs a registry in a directory, on a host; gives its ``host:port``."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Missing:
-    """A registry that is unavailable here."""
-
-    why: str
+Configure = Callable[[Path, str], Sequence[str]]
+"""A registry's arguments, for a directory and a ``host:port``."""
 
 
 async def main(argv: Sequence[str]) -> int:
     """Print a table. Return 1 if a test fails only through the node."""
-    parser = argparse.ArgumentParser(prog="python -m tests.conformance")
-    known: Mapping[str, Callable[[], Serve | Missing]] = {
-        "docker-registry": _debians,
-        "distribution": lambda: _built(DISTRIBUTION, _configure_distribution),
-        "zot": lambda: _built(ZOT, _configure_zot),
-        "olareg": lambda: _built(OLAREG, _configure_olareg),
+    known: Mapping[str, tuple[GoProgram | None, Configure]] = {
+        "docker-registry": (None, _configure_distribution),
+        "distribution": (DISTRIBUTION, _configure_distribution),
+        "zot": (ZOT, _configure_zot),
+        "olareg": (OLAREG, _configure_olareg),
     }
+    parser = argparse.ArgumentParser(prog="python -m tests.conformance")
     parser.add_argument("registries", nargs="*", default=list(known), metavar="REGISTRY")
     arguments = parser.parse_args(argv)
-    suite = _program(SUITE)
-    if isinstance(suite, Missing):
-        print(f"error: no conformance suite: {suite.why}", file=sys.stderr)
+    if (suite := _built(SUITE)) is None:
         return 1
     worse = 0
     print(f"OCI distribution-spec 1.1, suite {SUITE.version}", flush=True)
-    print("| registry | way | passed | failed | skipped |\n|---|---|---|---|---|", flush=True)
+    print("| registry | route | passed | failed | skipped |\n|---|---|---|---|---|", flush=True)
     for name in arguments.registries:
-        registry = known[name]()
-        if isinstance(registry, Missing):
-            print(f"{name} is left out: {registry.why}", file=sys.stderr, flush=True)
-            continue
-        worse += await _compare(name, suite, registry)
+        source, configure = known[name]
+        if program := _built(source) if source else shutil.which(name):
+            worse += await _compare(name, suite, program, configure)
+        else:
+            print(f"{name} is left out: it is neither built nor installed", file=sys.stderr)
     return int(worse > 0)
 
 
-async def _compare(name: str, suite: Path, serve: Serve) -> int:
+async def _compare(name: str, suite: str, program: str, configure: Configure) -> int:
     """Print a registry's rows; the number of tests that only fail through the node."""
     found: dict[str, Mapping[str, Counter[str]]] = {}
     async with AsyncExitStack() as stack:
@@ -94,38 +84,39 @@ async def _compare(name: str, suite: Path, serve: Serve) -> int:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="conformance-")))
         # Go sends nothing to loopback through a proxy, so the registry is on another host.
         net = await enter(network(["origin", "host"]))
-        address = await enter(serve(directory / "registry", net["origin"]))
-        node = await enter(
-            eagle_node(
-                directory / "node",
-                *("--registry", f"{address}=http://{address}", "--default-registry", address),
-                on=net["host"],
-                timeout=START_S,
-            )
+        origin, data = net["origin"], directory / "registry"
+        address = f"{origin.address}:{free_port(origin.address, origin.namespace)}"
+        data.mkdir()
+        registry = running(
+            [program, *configure(data, address)],
+            log=directory / "registry.log",
+            namespace=origin.namespace,
+            ready=lambda: http.answers(f"http://{address}/v2/", namespace=origin.namespace),
         )
-        for way, target, env in (
+        await enter(registry)
+        flags = ("--registry", f"{address}=http://{address}", "--default-registry", address)
+        node = await enter(eagle_node(directory / "node", *flags, on=net["host"], timeout=START_S))
+        for route, target, env in (
             ("direct", address, {}),
             ("mirror", node.proxy_address, {}),
             ("HTTP_PROXY", address, {"HTTP_PROXY": node.proxy_url, "NO_PROXY": ""}),
         ):
-            found[way] = await _results(suite, target, directory / way, net["host"], env)
-            count = sum(found[way].values(), Counter[str]())
-            print(
-                f"| {name} | {way} | {count['passed']} | {count['failed']} | {count['skipped']} |",
-                flush=True,
-            )
+            found[route] = await _results(suite, target, directory / route, net["host"], env)
+            count = sum(found[route].values(), Counter[str]())
+            cells = [name, route, count["passed"], count["failed"], count["skipped"]]
+            print("|", " | ".join(map(str, cells)), "|", flush=True)
     worse = 0
-    for way, results in found.items():
+    for route, results in found.items():
         for test, result in results.items():
             more = result["failed"] - found["direct"].get(test, Counter[str]())["failed"]
             if more > 0:
                 worse += more
-                print(f"{name}, {way}: fails only through the node: {test}", flush=True)
+                print(f"{name}, {route}: fails only through the node: {test}", flush=True)
     return worse
 
 
 async def _results(
-    suite: Path, target: str, directory: Path, host: Host, env: Mapping[str, str]
+    suite: str, target: str, directory: Path, host: Host, env: Mapping[str, str]
 ) -> Mapping[str, Counter[str]]:
     """How many of the tests of each name are ``passed``, ``failed`` and ``skipped``.
 
@@ -140,12 +131,8 @@ async def _results(
         "OCI_REPO1": f"{repository}/one",
         "OCI_REPO2": f"{repository}/two",
     }
-    async with running(
-        [str(suite)],
-        log=directory / "output.log",
-        namespace=host.namespace,
-        env={**settings, **env},
-    ) as process:
+    log, env = directory / "output.log", {**settings, **env}
+    async with running([suite], log=log, namespace=host.namespace, env=env) as process:
         await process.wait(timeout=SUITE_S)
     found: dict[str, Counter[str]] = {}
     for case in ElementTree.parse(directory / "junit.xml").iter("testcase"):
@@ -154,24 +141,9 @@ async def _results(
     return found
 
 
-def _debians() -> Serve | Missing:
-    if shutil.which("docker-registry") is None:
-        return Missing(why="apt install docker-registry")
-
-    @asynccontextmanager
-    async def serve(directory: Path, host: Host) -> AsyncIterator[str]:
-        async with docker_registry(directory, on=host) as registry:
-            yield registry.address
-
-    return serve
-
-
 def _configure_distribution(directory: Path, address: str) -> Sequence[str]:
-    config = directory / "config.yml"
-    config.write_text(
-        CONFIG.format(root=directory / "blobs", address=address, tls="", auth="", notify="")
-    )
-    return ["serve", str(config)]
+    text = CONFIG.format(root=directory / "blobs", address=address, tls="", auth="", notify="")
+    return ["serve", str(write(directory / "config.yml", text))]
 
 
 def _configure_zot(directory: Path, address: str) -> Sequence[str]:
@@ -181,9 +153,7 @@ def _configure_zot(directory: Path, address: str) -> Sequence[str]:
         "http": {"address": host, "port": port},
         "log": {"level": "error"},
     }
-    config = directory / "config.json"
-    config.write_text(json.dumps(settings))
-    return ["serve", str(config)]
+    return ["serve", str(write(directory / "config.json", json.dumps(settings)))]
 
 
 def _configure_olareg(directory: Path, address: str) -> Sequence[str]:
@@ -192,41 +162,15 @@ def _configure_olareg(directory: Path, address: str) -> Sequence[str]:
     return ["serve", "--addr", host, "--port", port, "--dir", str(directory), *deletion]
 
 
-def _built(program: GoProgram, configure: Callable[[Path, str], Sequence[str]]) -> Serve | Missing:
-    """Run a built registry. ``configure`` returns its arguments for a directory and an address."""
-    path = _program(program)
-    if isinstance(path, Missing):
-        return path
-
-    def command(directory: Path, address: str) -> Sequence[str]:
-        directory.mkdir()
-        return [str(path), *configure(directory, address)]
-
-    @asynccontextmanager
-    async def serve(directory: Path, host: Host) -> AsyncIterator[str]:
-        address = f"{host.address}:{free_port(host.address, host.namespace)}"
-
-        async def is_up() -> bool:
-            return await http.answers(f"http://{address}/v2/", namespace=host.namespace)
-
-        async with running(
-            command(directory, address),
-            log=directory / "registry.log",
-            namespace=host.namespace,
-            ready=is_up,
-        ):
-            yield address
-
-    return serve
-
-
-def _program(program: GoProgram) -> Path | Missing:
+def _built(program: GoProgram) -> str | None:
+    """The program's path; None, and a message, if it cannot be built."""
     if not program.path.exists():
         print(f"building {program.package}@{program.version}", file=sys.stderr, flush=True)
     try:
-        return program.build()
+        return str(program.build())
     except (OSError, subprocess.CalledProcessError) as error:
-        return Missing(why=str(error))
+        print(f"{program.package} cannot be built: {error}", file=sys.stderr, flush=True)
+        return None
 
 
 if __name__ == "__main__":

@@ -22,7 +22,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 RELEASES = ("bookworm", "trixie")
-PROOFS = {"demo": "verified blobs", "test": " passed"}
+EXPECTED = {"demo": "verified blobs", "test": " passed"}
 """Text that each target's output must contain."""
 
 CLONE = "root/eagle-node"
@@ -75,7 +75,7 @@ def bare_debian(release: str) -> Iterator[Path]:
         packages = "--include=ca-certificates,git,make,mount"
         command = ["debootstrap", "--variant=minbase", packages, release, str(root), *_mirror()]
         subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
-        _hand_over_settings(root)
+        _copy_settings(root)
         subprocess.run(["git", "clone", "--quiet", "--no-local", ROOT, root / CLONE], check=True)
         yield root
 
@@ -99,7 +99,7 @@ def succeeds(root: Path, target: str) -> bool:
             output += line
             print(line, end="", flush=True)
     print(f"== {time.monotonic() - began:.0f} s, exit status {process.returncode}", flush=True)
-    return process.returncode == 0 and PROOFS.get(target, "") in output
+    return process.returncode == 0 and EXPECTED.get(target, "") in output
 
 
 def _mirror() -> list[str]:
@@ -109,7 +109,7 @@ def _mirror() -> list[str]:
     return found[:1]
 
 
-def _hand_over_settings(root: Path) -> None:
+def _copy_settings(root: Path) -> None:
     """Copy the package download settings that `_environment` does not cover."""
     apt = subprocess.run(["apt-config", "dump"], check=True, capture_output=True, text=True).stdout
     lines = re.findall(r"^Acquire::(?:https?|Check-).*\n", apt, re.MULTILINE)
@@ -125,13 +125,13 @@ def _hand_over_settings(root: Path) -> None:
 
 
 def _environment() -> list[str]:
-    handed_over = {
+    kept = {
         name: value for name, value in os.environ.items() if re.fullmatch(PACKAGE_SETTINGS, name)
     }
     if ssl.get_default_verify_paths().cafile is not None:
-        handed_over |= {"PIP_CERT": CERTIFICATES, "SSL_CERT_FILE": CERTIFICATES}
+        kept |= {"PIP_CERT": CERTIFICATES, "SSL_CERT_FILE": CERTIFICATES}
     path = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
-    return [f"{k}={v}" for k, v in {"HOME": "/root", "PATH": path, **handed_over}.items()]
+    return [f"{k}={v}" for k, v in {"HOME": "/root", "PATH": path, **kept}.items()]
 
 
 if __name__ == "__main__":

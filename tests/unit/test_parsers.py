@@ -16,7 +16,7 @@ _SHORT, _LONG = 4 << 10, 16 << 10
 _SLOW_S = 0.05
 """CPU seconds for `_LONG` bytes below which nobody counts: a parser takes some microseconds."""
 _ATTEMPTS = 5
-_MOST_GROWTH = 8
+_MAX_GROWTH = 8
 """Four times the length costs four times as much; sixteen times in a quadratic parser."""
 _SEPARATORS = " \t,;:=/\\\"'<>[]{}().-_%&?*+0aA\r\n\0"
 
@@ -53,23 +53,15 @@ def test_parsers_take_time_in_proportion(name: str) -> None:
             if cost_s > _SLOW_S:
                 least_s = _cost_s(parser, short)
                 for _ in range(_ATTEMPTS):  # a busy machine costs time as well
-                    if cost_s < _MOST_GROWTH * least_s:
+                    if cost_s < _MAX_GROWTH * least_s:
                         break
                     cost_s = min(cost_s, _cost_s(parser, long))
-                assert cost_s < _MOST_GROWTH * least_s, f"{start!r} and many {unit!r}"
+                assert cost_s < _MAX_GROWTH * least_s, f"{start!r} and many {unit!r}"
 
 
 _PARTS = (b"[" * 2000, b'{"a":' * 2000, b"9" * 400, b"1e400", b"\\ud800", b"null", b"[]", b"{}")
 """Deep and odd JSON."""
-_UNITS = [each.encode() for each in _SEPARATORS] + [
-    b"a ",
-    b"a,",
-    b"a=",
-    b'a="',
-    b"<>",
-    b"a.",
-    b"0-,",
-]
+_UNITS = [each.encode() for each in (*_SEPARATORS, "a ", "a,", "a=", 'a="', "<>", "a.", "0-,")]
 
 
 def _cuts(seed: bytes) -> list[int]:

@@ -17,14 +17,14 @@ TAG = f"cp{sys.version_info.major}{sys.version_info.minor}"
 PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 
 
-@pytest.fixture
-def archive(tmp_path: Path) -> Path:
-    """A zipapp whose native part would be for this Python and for another one."""
-    return built(tmp_path)
-
-
-def built(directory: Path, *, pythons: str = PYTHON, arch: str = os.uname().machine) -> Path:
-    """The archive, for the Pythons and the machine that it says."""
+def started(
+    directory: Path,
+    unpack: Path,
+    *arguments: str,
+    pythons: str = PYTHON,
+    arch: str = os.uname().machine,
+) -> subprocess.CompletedProcess[str]:
+    """Build a zipapp for these Pythons and this machine, and run it with no other variable."""
     files: dict[str, Path | bytes] = {
         "common/eagle_node/__init__.py": b"",
         "common/eagle_node/cli/__init__.py": b"",
@@ -33,60 +33,46 @@ def built(directory: Path, *, pythons: str = PYTHON, arch: str = os.uname().mach
         "build.json": f'{{"id": "abc", "pythons": ["{pythons}"], "arch": "{arch}"}}'.encode(),
         "__main__.py": Path(bootstrap.__file__).read_bytes(),
     }
-    write_zip(directory / "eagle-node.pyz", files, epoch=0, head=zipapp.SHEBANG)
-    return directory / "eagle-node.pyz"
-
-
-def started(archive: Path, unpack: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
-    """The archive, run with nothing in its environment but where to unpack."""
-    return subprocess.run(
+    write_zip(archive := directory / "eagle-node.pyz", files, epoch=0, head=zipapp.SHEBANG)
+    argv, env = (
         [sys.executable, "-I", str(archive), *arguments],
-        env={bootstrap.UNPACK_VARIABLE: str(unpack)},
-        capture_output=True,
-        text=True,
+        {bootstrap.UNPACK_VARIABLE: str(unpack)},
     )
+    return subprocess.run(argv, env=env, capture_output=True, text=True)
 
 
-def test_it_unpacks_what_this_python_needs_and_runs(archive: Path, tmp_path: Path) -> None:
+def test_it_unpacks_what_this_python_needs_and_runs(tmp_path: Path) -> None:
     """Arguments and exit status pass; the second start finds the first one's files."""
+    where = tmp_path / "cache" / f"abc-{TAG}"
     for _ in range(2):
-        done = started(archive, tmp_path / "cache", "run", "--x")
-        where = tmp_path / "cache" / f"abc-{TAG}"
-        assert done.stdout == f"{where}/eagle_node/cli/main.py run --x\n", done.stderr
-        assert done.returncode == 3
-    assert [path.name for path in (tmp_path / "cache").iterdir()] == [where.name]
-    assert (tmp_path / "cache").stat().st_mode & 0o777 == 0o700
-
-
-def test_a_directory_that_others_can_write_is_refused(archive: Path, tmp_path: Path) -> None:
-    """Nobody else can have put code there."""
-    (tmp_path / "open").mkdir(mode=0o777)
-    (tmp_path / "open").chmod(0o777)
-    done = started(archive, tmp_path / "open")
-    assert done.returncode == 1
-    assert "not private to this user" in done.stderr
-    assert list((tmp_path / "open").iterdir()) == []
-
-
-def test_what_is_in_the_way_is_named(archive: Path, tmp_path: Path) -> None:
-    """The message has the path and the way out."""
-    (tmp_path / "file").write_text("")
-    done = started(archive, tmp_path / "file" / "below")
-    assert done.returncode == 1
-    assert str(tmp_path / "file" / "below") in done.stderr
-    assert bootstrap.UNPACK_VARIABLE in done.stderr
+        done = started(tmp_path, where.parent, "run", "--x")
+        assert (done.returncode, done.stdout) == (3, f"{where}/eagle_node/cli/main.py run --x\n")
+    assert list(where.parent.iterdir()) == [where]
+    assert where.parent.stat().st_mode & 0o777 == 0o700
 
 
 @pytest.mark.parametrize(
-    ("wrong", "said"),
-    [({"pythons": "2.7"}, "CPython 2.7"), ({"arch": "pdp11"}, "Linux on pdp11")],
+    ("unpack", "build", "message"),
+    [
+        ("open", {}, "not private to this user"),
+        ("file/below", {}, "file/below"),
+        ("file/below", {}, bootstrap.UNPACK_VARIABLE),
+        ("cache", {"pythons": "2.7"}, "CPython 2.7"),
+        ("cache", {"arch": "pdp11"}, "Linux on pdp11"),
+    ],
 )
-def test_the_wrong_machine_is_told(tmp_path: Path, wrong: dict[str, str], said: str) -> None:
-    """Another Python or processor gets a sentence, not a traceback."""
-    done = started(built(tmp_path, **wrong), tmp_path / "cache")
+def test_a_refusal_names_its_cause(
+    tmp_path: Path, unpack: str, build: dict[str, str], message: str
+) -> None:
+    """Others could put code into a directory that they can write, so none is unpacked there."""
+    (tmp_path / "file").touch()
+    (tmp_path / "open").mkdir()
+    (tmp_path / "open").chmod(0o777)
+    done = started(tmp_path, tmp_path / unpack, **build)
     assert done.returncode == 1
-    assert said in done.stderr
+    assert message in done.stderr
     assert "Traceback" not in done.stderr
+    assert list((tmp_path / "open").iterdir()) == []
 
 
 def test_wheels_that_all_pythons_share_go_in_once(tmp_path: Path) -> None:

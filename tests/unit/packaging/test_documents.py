@@ -1,4 +1,4 @@
-"""What the documents tell a reader to type, against the program's own grammar."""
+"""The commands, links, messages and names in the documents exist."""
 
 from __future__ import annotations
 
@@ -13,14 +13,17 @@ import pytest
 from eagle_node.cli.arguments import parse_arguments
 from eagle_node.common.errors import UsageError
 from eagle_node.config.config import OPTIONS
+from tests.support import ROOT
 
-ROOT = Path(__file__).parents[3]
 DOCUMENTS = [
     ROOT / "README.md",
     ROOT / "packaging" / "README.md",
     *sorted((ROOT / "docs").glob("*.md")),
     *sorted((ROOT / "examples").rglob("README.md")),
 ]
+LINKING = sorted(
+    {*DOCUMENTS, *ROOT.glob("*.md"), *ROOT.glob("examples/**/*.md"), *ROOT.glob("packaging/*.md")}
+)
 OPERATIONS = ROOT / "docs" / "operations.md"
 ARCHITECTURE = ROOT / "docs" / "architecture.md"
 THREATS = ROOT / "docs" / "threat-model.md"
@@ -44,16 +47,17 @@ def commands(text: str) -> Iterator[list[str]]:
         yield [word for word in words if word not in ("…", "...")]
 
 
-@pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: str(path.relative_to(ROOT)))
-def test_the_program_takes_what_documents_tell(document: Path) -> None:
-    """No command in a document has an unknown name, action or option."""
-    for words in commands(document.read_text()):
-        assert _complaint([word for word in words if word != "--help"]) == "", words
+def test_the_program_takes_the_commands_of_all_documents() -> None:
+    """None has an unknown name, action or option. A document may omit required arguments."""
+    calls = [words for document in DOCUMENTS for words in commands(document.read_text())]
+    names = {words[0] for words in calls}
+    assert {"ca", "doctor", "get", "keys", "mirror", "preheat", "run", "status", "tui"} <= names
+    for words in calls:
+        assert _error([word for word in words if word != "--help"]) == "", words
 
 
-@pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: str(path.relative_to(ROOT)))
+@pytest.mark.parametrize("document", LINKING, ids=lambda path: str(path.relative_to(ROOT)))
 def test_links_lead_to_files_and_headings_that_exist(document: Path) -> None:
-    """A reader who follows a link within the repository arrives."""
     for link in re.findall(r"\]\((?!https?://)([^)]+)\)", document.read_text()):
         name, _, anchor = link.partition("#")
         target = document.parent / name if name else document
@@ -62,14 +66,7 @@ def test_links_lead_to_files_and_headings_that_exist(document: Path) -> None:
             assert anchor in map(_anchor, re.findall(r"^#+ (.+)$", target.read_text(), re.M)), link
 
 
-def test_documents_have_commands() -> None:
-    """The check of commands has something to check."""
-    told = {words[0] for document in DOCUMENTS for words in commands(document.read_text())}
-    assert {"ca", "doctor", "get", "keys", "mirror", "preheat", "run", "status", "tui"} <= told
-
-
 def test_operations_names_options_that_exist() -> None:
-    """What the page calls an option of the file is one."""
     named = set(re.findall(r"`([a-z]+(?:-[a-z]+)+)`", OPERATIONS.read_text()))
     assert named - {"eagle-node"} <= set(OPTIONS), named - set(OPTIONS)
     assert {"cache-size", "upload-limit", "stale-if-error"} <= named
@@ -141,7 +138,7 @@ def _anchor(heading: str) -> str:
     return re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-")
 
 
-def _complaint(words: list[str]) -> str:
+def _error(words: list[str]) -> str:
     """Why the program would not take ``words``; one that a document shortens lacks nothing else."""
     try:
         parse_arguments(words)

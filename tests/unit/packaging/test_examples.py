@@ -17,18 +17,15 @@ from eagle_node.cli.arguments import parse_arguments
 from eagle_node.config.config import OPTIONS, Config
 from eagle_node.config.load import load
 from eagle_node.config.values import Role
+from tests.support import ROOT
 
-ROOT = Path(__file__).parents[3]
 EXAMPLES = ROOT / "examples"
 DEBIAN = ROOT / "packaging" / "debian"
 
 CONFIGURATIONS = [
-    *sorted((EXAMPLES / "two-zones").glob("*.toml")),
-    *sorted((EXAMPLES / "large-site").glob("*.toml")),
-    EXAMPLES / "s3" / "seeder.toml",
-    DEBIAN / "config.toml",
+    *sorted(EXAMPLES.glob("two-zones/*.toml")),
+    *sorted(EXAMPLES.glob("large-site/*.toml")),
 ]
-
 COMPOSE_KEYS = {
     *("image", "command", "network_mode", "restart", "stop_grace_period", "read_only", "cap_drop"),
     *("security_opt", "ulimits", "environment", "volumes", "tmpfs"),
@@ -43,7 +40,6 @@ def loaded(path: Path) -> Config:
 
 @pytest.mark.parametrize("path", CONFIGURATIONS, ids=lambda path: str(path.relative_to(ROOT)))
 def test_configurations_load(path: Path) -> None:
-    """Every file that an example tells to start a node with starts one."""
     loaded(path)
 
 
@@ -100,14 +96,6 @@ def test_every_example_is_in_the_list() -> None:
     """The list of examples has each directory, and no other."""
     listed = re.findall(r"\]\(([a-z0-9_-]+)\)", (EXAMPLES / "README.md").read_text())
     assert sorted(listed) == sorted(path.name for path in EXAMPLES.iterdir() if path.is_dir())
-
-
-def test_links_in_documents_arrive() -> None:
-    """Every file that a document of the project links to exists."""
-    documents = [*ROOT.glob("*.md"), *EXAMPLES.rglob("*.md"), *(ROOT / "packaging").glob("*.md")]
-    for document in documents:
-        links = re.findall(r"\]\((?!https?://|#)([^)#]+)(?:#[^)]*)?\)", document.read_text())
-        assert [link for link in links if not (document.parent / link).exists()] == [], document
 
 
 def test_the_drop_in_for_the_address_gives_what_the_unit_takes() -> None:

@@ -7,9 +7,7 @@ from __future__ import annotations
 
 import tomllib
 from pathlib import Path
-from typing import Any
 
-import pytest
 import yaml
 
 from eagle_node import __version__
@@ -24,26 +22,16 @@ from tests.chart.manifests import (
     EXAMPLE,
     Document,
     commands,
-    complaints,
     configuration,
     digest,
+    rejected,
 )
+from tests.support import write
 
-
-@pytest.fixture(scope="module")
-def documents() -> dict[str, Document]:
-    """By kind."""
-    found = list(yaml.safe_load_all(EXAMPLE.read_text()))
-    kinds = {document["kind"]: document for document in found}
-    assert len(kinds) == len(found)
-    return kinds
-
-
-@pytest.fixture(scope="module")
-def pod(documents: dict[str, Document]) -> dict[str, Any]:
-    """What runs on each host."""
-    spec: dict[str, Any] = documents["DaemonSet"]["spec"]["template"]["spec"]
-    return spec
+FOUND = list(yaml.safe_load_all(EXAMPLE.read_text()))
+DOCUMENTS = {document["kind"]: document for document in FOUND}
+POD = DOCUMENTS["DaemonSet"]["spec"]["template"]["spec"]
+[CONTAINER], [INIT_CONTAINER] = POD["containers"], POD["initContainers"]
 
 
 def test_the_manifests_are_made_of_the_present_chart() -> None:
@@ -57,12 +45,13 @@ def test_the_chart_has_the_programs_version() -> None:
     assert chart["version"] == chart["appVersion"] == __version__
 
 
-def test_the_program_takes_what_the_manifests_say(documents: dict[str, Document]) -> None:
+def test_the_program_takes_what_the_manifests_say() -> None:
     """Arguments, variables and the configuration file are the program's."""
-    assert complaints(documents.values()) == []
+    assert rejected(FOUND) == []
+    assert len(DOCUMENTS) == len(FOUND)
 
 
-def test_wrong_manifests_are_found(documents: dict[str, Document]) -> None:
+def test_wrong_manifests_are_found() -> None:
     """The check names an unknown option, runtime and variable, also in a patch."""
     container = {"args": ["run", "--rolle", "auto"], "env": [{"name": "EAGLE_NODE_ROLLE"}]}
     spec = {"template": {"spec": {"containers": [container]}}}
@@ -72,59 +61,51 @@ def test_wrong_manifests_are_found(documents: dict[str, Document]) -> None:
         {"kind": "Job", "command": ["kubectl", patch]},
         {"kind": "ConfigMap", "data": {"config.toml": "rolle = 1"}},
     ]
-    found = "\n".join(complaints(wrong))
+    found = "\n".join(rejected(wrong))
     for text in ("--rolle", "EAGLE_NODE_ROLLE", "contained", "config.toml"):
         assert text in found
 
 
-def test_nodes_find_each_other(documents: dict[str, Document]) -> None:
+def test_nodes_find_each_other() -> None:
     """They join by the headless service, which has pods that are not ready."""
-    service, config = documents["Service"], configuration(documents["ConfigMap"])
+    service, config = DOCUMENTS["Service"], configuration(DOCUMENTS["ConfigMap"])
     (target,) = config.join
     assert isinstance(target, DnsTarget)
     name, namespace = service["metadata"]["name"], service["metadata"]["namespace"]
     assert target.name == f"{name}.{namespace}.svc.cluster.local"
     assert service["spec"]["clusterIP"] == "None"
     assert service["spec"]["publishNotReadyAddresses"] is True
-    labels = documents["DaemonSet"]["spec"]["template"]["metadata"]["labels"]
+    labels = DOCUMENTS["DaemonSet"]["spec"]["template"]["metadata"]["labels"]
     assert service["spec"]["selector"].items() <= labels.items()
     ports = {port["port"] for port in service["spec"]["ports"]}
     assert ports == {config.listen_address(config.gossip_port).port}
 
 
-def test_the_nodes_files_are_mounted(documents: dict[str, Document], pod: dict[str, Any]) -> None:
+def test_the_nodes_files_are_mounted() -> None:
     """Its configuration, the cluster key and its data directory."""
-    (container,) = pod["containers"]
-    mounts = {mount["mountPath"] for mount in container["volumeMounts"]}
-    config = tomllib.loads(documents["ConfigMap"]["data"]["config.toml"])
-    assert str(Path(parse_arguments(container["args"]).config).parent) in mounts
+    mounts = {mount["mountPath"] for mount in CONTAINER["volumeMounts"]}
+    config = tomllib.loads(DOCUMENTS["ConfigMap"]["data"]["config.toml"])
+    assert str(Path(parse_arguments(CONTAINER["args"]).config).parent) in mounts
     assert str(Path(config["cluster-key-file"]).parent) in mounts
     assert "/var/lib/eagle-node" in mounts
 
 
-def test_containerd_is_configured_and_gets_its_files_back(
-    pod: dict[str, Any], tmp_path: Path
-) -> None:
+def test_containerd_is_configured_and_gets_its_files_back(tmp_path: Path) -> None:
     """The command of the init container writes below its mounts only; uninstall undoes it."""
-    (container,) = pod["initContainers"]
-    (command,) = commands(container)
-    assert container["args"] == command
-    for mount in container["volumeMounts"]:
-        (tmp_path / mount["mountPath"].lstrip("/")).mkdir(parents=True)
+    (command,) = commands(INIT_CONTAINER)
+    assert INIT_CONTAINER["args"] == command
+    mounted = [tmp_path / each["mountPath"].lstrip("/") for each in INIT_CONTAINER["volumeMounts"]]
+    for path in mounted:
+        path.mkdir(parents=True)
     host = tmp_path / "host"
-    config = host / "etc" / "containerd" / "config.toml"
-    config.write_text("version = 2\n")
-    private = config.parent / "certs.d" / "registry.example" / "hosts.toml"
-    private.parent.mkdir(parents=True)
-    private.write_text('ca = ["a.pem", "b.pem"]\n')
-    for name in ("a.pem", "b.pem"):
-        private.with_name(name).write_text(name)
+    write(host / "etc/containerd/config.toml", "version = 2\n")
+    for name, text in (("hosts.toml", 'ca = ["a.pem", "b.pem"]\n'), ("a.pem", "a"), ("b.pem", "b")):
+        write(host / "etc/containerd/certs.d/registry.example" / name, text)
     before = {path: path.is_file() and path.read_text() for path in host.rglob("*")}
     words = [str(host) if word == "/host" else word for word in command]
     assert main(words) == 0
     view = show(HostFiles(host), Runtime.CONTAINERD, Mirror())
     assert ALL_OTHERS in view.registries
-    mounted = [tmp_path / mount["mountPath"].lstrip("/") for mount in container["volumeMounts"]]
     files = [path for path in host.rglob("*") if path.is_file()]
     assert host / "etc/eagle-node/ca/registry.example.pem" in files
     assert all(any(path.is_relative_to(each) for each in mounted) for path in files)
@@ -132,11 +113,10 @@ def test_containerd_is_configured_and_gets_its_files_back(
     assert {path: path.is_file() and path.read_text() for path in host.rglob("*")} == before
 
 
-def test_probes_ask_the_control_api(pod: dict[str, Any]) -> None:
+def test_probes_ask_the_control_api() -> None:
     """Probes use the API's address and its two health routes; a start has two minutes."""
-    (container,) = pod["containers"]
     listen = Config().api_listen
-    probes = {name: container[f"{name}Probe"] for name in ("startup", "liveness", "readiness")}
+    probes = {name: CONTAINER[f"{name}Probe"] for name in ("startup", "liveness", "readiness")}
     for name, probe in probes.items():
         asked = probe["httpGet"]
         assert (asked["host"], asked["port"]) == (listen.host, listen.port)
@@ -144,28 +124,25 @@ def test_probes_ask_the_control_api(pod: dict[str, Any]) -> None:
     assert probes["startup"]["periodSeconds"] * probes["startup"]["failureThreshold"] == 120
 
 
-def test_the_ports_of_a_node_are_open(pod: dict[str, Any]) -> None:
+def test_the_ports_of_a_node_are_open() -> None:
     """Other nodes reach those, and no more."""
-    (container,) = pod["containers"]
     config = Config()
+    listeners = (config.gossip_port, config.seeder_port, config.tracker_port, config.raft_port)
+    gossip, *others = (config.listen_address(port).port for port in listeners)
     wanted = {
-        (config.torrent_tls_port, "TCP"),
-        (config.listen_address(config.seeder_port).port, "TCP"),
-        (config.listen_address(config.tracker_port).port, "TCP"),
-        (config.listen_address(config.gossip_port).port, "TCP"),
-        (config.listen_address(config.gossip_port).port, "UDP"),
-        (config.listen_address(config.raft_port).port, "TCP"),
+        (gossip, "UDP"),
+        *((port, "TCP") for port in (gossip, *others, config.torrent_tls_port)),
     }
-    ports = container["ports"]
+    ports = CONTAINER["ports"]
     assert {(port["containerPort"], port["protocol"]) for port in ports} == wanted
     assert all(port["hostPort"] == port["containerPort"] for port in ports)
 
 
-def test_pods_have_no_rights(documents: dict[str, Document], pod: dict[str, Any]) -> None:
+def test_pods_have_no_rights() -> None:
     """They cannot call the API server, and have no capability on the host."""
-    assert pod["serviceAccountName"] == documents["ServiceAccount"]["metadata"]["name"]
-    assert pod["automountServiceAccountToken"] is False
-    for container in (*pod["initContainers"], *pod["containers"]):
+    assert POD["serviceAccountName"] == DOCUMENTS["ServiceAccount"]["metadata"]["name"]
+    assert POD["automountServiceAccountToken"] is False
+    for container in (INIT_CONTAINER, CONTAINER):
         context = container["securityContext"]
         assert context["capabilities"] == {"drop": ["ALL"]}
         assert context["readOnlyRootFilesystem"] is True

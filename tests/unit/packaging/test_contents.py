@@ -1,4 +1,4 @@
-"""The bill of materials."""
+"""What the artefacts hold: the bill of materials, and what the .deb and the executable omit."""
 
 from __future__ import annotations
 
@@ -7,10 +7,13 @@ from email.parser import Parser
 from pathlib import Path
 
 import pytest
+from eagle_packaging.deb import examples
+from eagle_packaging.executable import excluded_but_needed
 from eagle_packaging.lock import Pin, runtime_pins
 from eagle_packaging.sbom import describe, licence_of
 
-ROOT = Path(__file__).parents[3]
+from tests.support import ROOT, write
+
 EPOCH = 1_700_000_000
 
 
@@ -41,7 +44,6 @@ def test_every_reference_is_to_a_component() -> None:
 
 
 def test_the_serial_number_follows_from_the_content() -> None:
-    """The same content has the same number, other content another one."""
     pins = [Pin(name="a", version="1", hashes=(), via=frozenset())]
     one = describe("1", None, pins, {}, epoch=EPOCH)
     assert json.dumps(one) == json.dumps(describe("1", None, pins, {}, epoch=EPOCH))
@@ -52,10 +54,7 @@ def test_the_serial_number_follows_from_the_content() -> None:
     ("metadata", "licence"),
     [
         ("License-Expression: MIT\nLicense: old text", "MIT"),
-        (
-            "Classifier: Topic :: X\nClassifier: License :: OSI Approved :: MIT License",
-            "MIT License",
-        ),
+        ("Classifier: X\nClassifier: License :: OSI Approved :: MIT License", "MIT License"),
         ("License: BSD", "BSD"),
         ("License: a long\n        text", None),
         ("Name: x", None),
@@ -64,3 +63,24 @@ def test_the_serial_number_follows_from_the_content() -> None:
 def test_licences_are_taken_from_metadata(metadata: str, licence: str | None) -> None:
     """An expression first, then classifiers, then a short text."""
     assert licence_of(Parser().parsestr(metadata)) == licence
+
+
+def test_what_trying_the_examples_leaves_is_not_packed(tmp_path: Path) -> None:
+    """An installed plug-in's build and caches stay out of the package."""
+    left = ("p/build/lib/x.py", "p/x.egg-info/PKG-INFO", "p/__pycache__/x.pyc")
+    for name in ("p/x.py", "README.md", *left):
+        write(tmp_path / name, name)
+    assert examples(tmp_path, "doc/") == {"doc/README.md": b"README.md", "doc/p/x.py": b"p/x.py"}
+
+
+WARNINGS = """\
+missing module named 'h2.events' - imported by urllib3.http2.connection (top-level)
+excluded module named _frozen_importlib - imported by importlib (optional), zipimport (top-level)
+excluded module named pip - imported by cffi.api (delayed), sqlite_utils.cli (optional)
+excluded module named unittest - imported by some.tests (delayed), links.socket (top-level)
+"""
+
+
+def test_a_module_that_others_cannot_do_without_is_not_left_out() -> None:
+    """An import at the top of a module fails at run time; others may be answered in another way."""
+    assert excluded_but_needed(WARNINGS) == ["unittest by links.socket"]
