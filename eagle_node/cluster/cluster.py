@@ -136,8 +136,11 @@ def node_metadata(
     )
 
 
-def candidate_of(member: Member, joined_at: float) -> Candidate:
+def candidate_of(member: Member, joined_at: float, *, in_raft: bool = True) -> Candidate | None:
+    """None if the member uses another lease store. A member without a raft port uses etcd."""
     meta = member.meta
+    if bool(meta.raft_port) != in_raft:
+        return None
     able = (*[role for role in ROLE_COUNTS if _port(meta, role)], *meta.fixed_roles, VIP, VOTER)
     return Candidate(
         node_id=member.node_id,
@@ -227,7 +230,7 @@ class Cluster:
         self._keys = keys
         self._metrics = metrics
         self._ports = dict(ports)
-        self._seen: dict[NodeId, tuple[Member, Candidate]] = {}
+        self._seen: dict[NodeId, tuple[Member, Candidate | None]] = {}
         self._candidates: tuple[Candidate, ...] = ()
         self._leases: LeaseStore | None = None
         self._vip: VirtualIp | None = None
@@ -499,9 +502,10 @@ class Cluster:
             self._update_candidates()  # membership reports the changes of others only
 
     def _remember(self, member: Member) -> None:
-        known = self._seen.get(member.node_id)
-        joined_at = known[1].joined_at if known else monotonic()
-        self._seen[member.node_id] = member, candidate_of(member, joined_at)
+        _, before = self._seen.get(member.node_id, (None, None))
+        joined_at = before.joined_at if before is not None else monotonic()
+        candidate = candidate_of(member, joined_at, in_raft=self._config.lease_store is None)
+        self._seen[member.node_id] = member, candidate
 
     def _update_candidates(self) -> None:
         members = self.members()
@@ -510,10 +514,7 @@ class Cluster:
         for node, member in members.items():
             if node not in self._seen or self._seen[node][0] is not member:
                 self._remember(member)
-        # A member without a raft port uses etcd. Members of the other lease store do not count.
-        uses_raft = self._config.lease_store is None
-        candidates = (each for _, each in self._seen.values())
-        self._candidates = tuple(e for e in candidates if bool(e.address.port) == uses_raft)
+        self._candidates = tuple(each for _, each in self._seen.values() if each is not None)
         self._check_vips(members)
 
     def _check_vips(self, members: Mapping[NodeId, Member]) -> None:

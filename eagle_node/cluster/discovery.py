@@ -11,7 +11,7 @@ import hashlib
 import logging
 import math
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from ipaddress import ip_address
 from itertools import islice
 from typing import TYPE_CHECKING, Self
@@ -21,7 +21,7 @@ from msgspec import Struct
 from eagle_node import __version__
 from eagle_node.common.dial import is_peer
 from eagle_node.common.errors import Unavailable
-from eagle_node.common.net import Address, is_of_this_host
+from eagle_node.common.net import Address, is_of_this_host, parse_ip
 from eagle_node.common.tasks import TaskSet
 from eagle_node.common.values import NodeId
 from eagle_node.config.values import DnsTarget, HostTarget, JoinTarget, MdnsTarget
@@ -301,11 +301,10 @@ class Discovery:
 
     async def _follow(self, target: HostTarget | DnsTarget) -> None:
         """Resolve a name again when its TTL expires. An error keeps the last addresses."""
-        if isinstance(target, HostTarget):
-            with suppress(ValueError):
-                ip_address(target.address.host)
-                self._set(target, frozenset({target.address}))
-                return self._record(target, "")
+        if isinstance(target, HostTarget) and parse_ip(target.address.host) is not None:
+            self._set(target, frozenset({target.address}))
+            self._record(target, "")
+            return
         dns = self._dns = self._dns or Dns(self._dns_server)
         while True:
             try:
