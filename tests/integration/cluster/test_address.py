@@ -2,108 +2,101 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from pathlib import Path
+from typing import Any
 
+from eagle_node.app.identity import advertised_host
+from eagle_node.config.load import load
+from tests.support import MIB
+from tests.support.http import entered
 from tests.support.images import push, random_image
-from tests.support.netns import Host, network
+from tests.support.netns import network
 from tests.support.node import Node, eagle_node
-from tests.support.process import run
 from tests.support.pulls import REPOSITORY, pull_blob
-from tests.support.registry import Registry, docker_registry
-from tests.support.waiting import until
+from tests.support.registry import docker_registry
+from tests.support.site import site
+
+SECOND_INTERFACE = (
+    "link add outside type bridge",
+    "address add 10.99.0.1/24 dev outside",
+    "link set outside up",
+    "route add default via 10.99.0.254",
+)
+"""It has the default route, and leads to no other node."""
 
 
-async def ip(host: Host, *words: str) -> None:
-    """Run ``ip`` on a host."""
-    await run(["ip", "-n", host.namespace, *words])
+async def until_at(nodes: dict[str, Node]) -> None:
+    """Wait until each node is a seeder at its key, and knows the others at theirs."""
+    for address, node in nodes.items():
+
+        def is_settled(status: dict[str, Any], address: str = address) -> bool:
+            own, members = status["node"], status["cluster"]["members"]
+            seen = {each["address"] for each in members if each["state"] == "alive"}
+            is_seeder = own["address"] == address and "seeder" in own["roles"]
+            return is_seeder and seen == nodes.keys() and not status["problems"]
+
+        await node.until_status(is_settled, timeout=60)
 
 
-@asynccontextmanager
-async def node(directory: Path, host: Host, registry: Registry, join: str) -> AsyncIterator[Node]:
-    """A node that finds out its address by itself."""
-    async with eagle_node(
-        directory,
-        *("--role", "auto", "--join", join, *registry.flags),
-        on=host,
-        advertise=False,
-    ) as started:
-        yield started
+async def test_a_node_advertises_an_address_that_others_reach() -> None:
+    """Without a default route it is the LAN address. With several, it leads to the join targets."""
+    async with network(["host"]) as net:
+        host = net["host"]
 
+        def advertised(*join: str) -> str:
+            config = load({"join": join} if join else {}, file=None, environment={})
+            with entered(host.namespace):
+                return advertised_host(config)
 
-async def are_at(nodes: dict[str, Node]) -> None:
-    """Wait until each node has its roles and knows all addresses, which are the keys."""
-
-    async def do_agree() -> bool:
-        for address, each in nodes.items():
-            status = await each.status()
-            members = status["cluster"]["members"]
-            seen = {member["address"] for member in members if member["state"] == "alive"}
-            if seen != nodes.keys() or status["node"]["address"] != address:
-                return False
-            if status["problems"] or "seeder" not in status["node"]["roles"]:
-                return False
-        return True
-
-    await until(do_agree, what=f"nodes at {', '.join(nodes)}", timeout=60)
+        assert advertised() == advertised("127.0.0.1", host.address) == host.address
+        await host.ip(*SECOND_INTERFACE)
+        assert (advertised(), advertised("10.77.9.9")) == ("10.99.0.1", host.address)
+        await host.ip("link set outside down")
+        assert advertised() == host.address
+        await host.ip("link set eth0 down")
+        assert advertised() == "127.0.0.1"
 
 
 async def test_nodes_follow_the_addresses_of_their_hosts(tmp_path: Path) -> None:
     """Nodes rejoin at their new addresses and exchange blobs there, without a restart."""
-    image = random_image(tmp_path / "image", [1 << 20] * 2)
+    image, moved = random_image(tmp_path / "image", [MIB] * 2), "10.77.9.9"
     early, late = (layer.digest for layer in image.layers)
-    async with network(["a", "b", "origin"]) as net:
-        a, b, origin = net.hosts
-        moved = "10.77.9.9"
-        await ip(a, "link", "add", "outside", "type", "bridge")
-        await ip(a, "address", "add", "10.99.0.1/24", "dev", "outside")
-        await ip(a, "link", "set", "outside", "up")
-        await ip(a, "route", "add", "default", "via", "10.99.0.254")
-        await ip(b, "address", "flush", "dev", "eth0")
-        async with (
-            docker_registry(tmp_path / "registry", on=origin) as registry,
-            node(tmp_path / "a", a, registry, join="10.99.0.7") as first,
-            node(tmp_path / "b", b, registry, join=a.address) as second,
-        ):
-            await push(image, registry, REPOSITORY)
-            assert (await first.status())["node"]["address"] == "10.99.0.1"
-            assert (await second.status())["node"]["address"] == "127.0.0.1"
-
-            await ip(b, "address", "add", f"{b.address}/16", "dev", "eth0")
-            await are_at({a.address: first, b.address: second})
-            await pull_blob(first, early)
-            await pull_blob(second, early)
-
-            await ip(b, "address", "flush", "dev", "eth0")
-            await ip(b, "address", "add", f"{moved}/16", "dev", "eth0")
-            await are_at({a.address: first, moved: second})
-            await pull_blob(second, late)
-            await pull_blob(first, late)
-
-            assert await registry.blob_requests() == {early: 1, late: 1}
-            assert second.log().count("starts on") == 1
-            assert f"has changed from {b.address} to {moved}" in second.log()
+    async with site(tmp_path, "--role", "auto", image=image, hosts=["a", "b"]) as here:
+        a, b, _ = here.net.hosts
+        await a.ip(*SECOND_INTERFACE)
+        await b.ip("address flush dev eth0")
+        first = await here.node("a", "--join", "10.99.0.7", advertise=False)
+        second = await here.node("b", "--join", a.address, advertise=False)
+        assert (await first.status())["node"]["address"] == "10.99.0.1"
+        assert (await second.status())["node"]["address"] == "127.0.0.1"
+        for address, digest, order in ((b.address, early, 1), (moved, late, -1)):
+            await b.ip("address flush dev eth0", f"address add {address}/16 dev eth0")
+            await until_at({a.address: first, address: second})
+            for node in (first, second)[::order]:
+                await pull_blob(node, digest)
+        assert await here.registry.blob_requests() == {early: 1, late: 1}
+        assert second.log().count("starts on") == 1
+        assert f"has changed from {b.address} to {moved}" in second.log()
 
 
 async def test_hosts_without_ipv4_share_blobs(tmp_path: Path) -> None:
-    """One host has IPv6 alone, and the others are told to look for nodes at IPv6 addresses."""
-    image = random_image(tmp_path / "image", [1 << 20])
-    (layer,) = (layer.digest for layer in image.layers)
-    async with docker_registry(tmp_path / "registry") as loopback:
+    """One host has only IPv6, and the join targets are IPv6 addresses."""
+    image, directory = random_image(tmp_path / "image", [MIB]), tmp_path / "registry"
+    async with docker_registry(directory) as loopback:
         await push(image, loopback, REPOSITORY)
     async with network(["a", "b", "origin"]) as net:
         await net.add_ipv6()
         a, b, origin = net.hosts
-        await ip(b, "-4", "address", "flush", "dev", "eth0")
-        async with (
-            docker_registry(
-                tmp_path / "registry", host=origin.ipv6, namespace=origin.namespace
-            ) as registry,
-            node(tmp_path / "a", a, registry, join=b.ipv6) as first,
-            node(tmp_path / "b", b, registry, join=a.ipv6) as second,
-        ):
-            await are_at({a.ipv6: first, b.ipv6: second})
-            await pull_blob(first, layer)
-            await pull_blob(second, layer)
-            assert await registry.blob_requests() == {layer: 1}
+        await b.ip("-4 address flush dev eth0")
+        async with docker_registry(
+            directory, host=origin.ipv6, namespace=origin.namespace
+        ) as registry:
+            flags = ("--role", "auto", *registry.flags, "--join")
+            async with (
+                eagle_node(tmp_path / "a", *flags, b.ipv6, on=a, advertise=False) as first,
+                eagle_node(tmp_path / "b", *flags, a.ipv6, on=b, advertise=False) as second,
+            ):
+                await until_at({a.ipv6: first, b.ipv6: second})
+                for node in (first, second):
+                    await pull_blob(node, image.layers[0].digest)
+            assert await registry.blob_requests() == {image.layers[0].digest: 1}

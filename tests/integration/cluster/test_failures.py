@@ -4,97 +4,66 @@ from __future__ import annotations
 
 import asyncio
 import signal
+from functools import partial
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from tests.support.fleet import BLOB, SEEDERS, Fleet, cut, fleet, heal
 from tests.support.node import Node
 from tests.support.pulls import traffic
-from tests.support.waiting import until
+from tests.support.waiting import until_value
 
 
-async def victim_of(nodes: Fleet, who: str) -> Node:
-    """The leader, the node that has the virtual IP, or a holder of a role."""
-    match who:
-        case "leader":
-            return await nodes.leader()
-        case "vip":
-            await nodes.agreed()
-            return await nodes.named(has_address)
-        case _:
-            return await nodes.holder(who)
-
-
-def has_address(status: dict[str, Any]) -> bool:
-    """Whether a node has the lease of the virtual IP."""
-    holder: str = status["cluster"]["vip"]["holder"]
-    own: str = status["node"]["id"]
-    return holder == own
-
-
-async def in_the_middle(nodes: Fleet, others: list[Node], digest: str) -> asyncio.Task[None]:
-    """Start a pull on all ``others``, and wait until each has received some bytes."""
-    pull = asyncio.create_task(nodes.pull(others, digest))
-    before = [(await traffic(node))["served_bytes"] for node in others]
-
-    async def has_some() -> bool:
-        served = [(await traffic(node))["served_bytes"] for node in others]
-        return all(now - then > BLOB // 8 for now, then in zip(served, before, strict=True))
-
-    await until(has_some, what="everybody to be in the middle")
+async def start_pulls(nodes: Fleet, others: list[Node]) -> asyncio.Task[None]:
+    """Start the first pull on all ``others``, and wait until each has received some bytes."""
+    pull = asyncio.create_task(nodes.pull(others, nodes.blobs[0]))
+    for node in others:
+        await until_value(partial(traffic, node), lambda found: found["served_bytes"] > BLOB // 8)
     return pull
 
 
-CASES = [("kill", "leader")]
-MORE = [
-    pytest.param(how, who, marks=pytest.mark.slow)
-    for how in ("kill", "freeze", "cut")
-    for who in ("leader", "seeder", "tracker", "vip")
-    if (how, who) not in CASES
-]
-
-
-@pytest.mark.parametrize(("how", "who"), [*CASES, *MORE])
+@pytest.mark.parametrize(
+    ("how", "who"),
+    [
+        pytest.param(how, who, marks=() if (how, who) == ("kill", "leader") else pytest.mark.slow)
+        for how in ("kill", "freeze", "cut")
+        for who in ("leader", "seeder", "tracker", "vip")
+    ],
+)
 async def test_pulls_continue_when_a_node_fails(how: str, who: str, tmp_path: Path) -> None:
     """The pulls succeed, other nodes take its roles, and it joins again."""
     async with fleet(tmp_path, 4, "--vip", "10.77.0.100/16", blobs=3) as nodes:
-        first, second, third = nodes.blobs
-        victim = await victim_of(nodes, who)
-        others = [node for node in nodes.nodes.values() if node is not victim]
-        pull = await in_the_middle(nodes, others, first)
-        if how == "kill":
-            await victim.kill()
-        elif how == "freeze":
-            victim.process.signal(signal.SIGSTOP)
+        if who == "vip":
+            await nodes.agreed()
+            victim = await nodes.named(lambda s: s["cluster"]["vip"]["holder"] == s["node"]["id"])
         else:
+            victim = await (nodes.leader() if who == "leader" else nodes.holder(who))
+        others = [node for node in nodes.nodes.values() if node is not victim]
+        pull = await start_pulls(nodes, others)
+        if how == "cut":
             await cut(nodes.host(victim))
+        else:
+            victim.process.signal(signal.SIGKILL if how == "kill" else signal.SIGSTOP)
         await pull
-        await nodes.pull(others, second)
+        await nodes.pull(others, nodes.blobs[1])
         await nodes.agreed(others)
-        if how == "kill":
-            await victim.start()
-        elif how == "freeze":
+        if how == "freeze":
             victim.process.signal(signal.SIGCONT)
         else:
-            await heal(nodes.host(victim))
+            await (victim.start() if how == "kill" else heal(nodes.host(victim)))
         await nodes.agreed()
-        await nodes.pull(list(nodes.nodes.values()), third)
+        await nodes.pull([*others, victim], nodes.blobs[2])
 
 
 @pytest.mark.slow
 async def test_a_successor_is_waited_for_when_all_seeders_die_at_once(tmp_path: Path) -> None:
     """One or two pulling nodes become seeders. The others do not contact the registry."""
     async with fleet(tmp_path, 6, blobs=1) as nodes:
-        statuses = await nodes.agreed()
-        roles = {
-            node: status["node"]["roles"]
-            for node, status in zip(nodes.nodes.values(), statuses, strict=True)
-        }
-        seeders = [node for node, held in roles.items() if "seeder" in held]
-        others = [node for node in roles if node not in seeders]
-        pull = await in_the_middle(nodes, others, nodes.blobs[0])
+        statuses = dict(zip(nodes.nodes.values(), await nodes.agreed(), strict=True))
+        seeders = [node for node in statuses if "seeder" in statuses[node]["node"]["roles"]]
+        others = [node for node in statuses if node not in seeders]
+        pull = await start_pulls(nodes, others)
         await asyncio.gather(*(node.kill() for node in seeders))
         await pull
         fetched = [(await traffic(node))["registry_bytes"] for node in others]

@@ -13,21 +13,19 @@ from typing import Any
 
 import pytest
 
-from tests.support import http
+from tests.support import MIB, http
 from tests.support.certificates import issue
 from tests.support.clients.containerd import Containerd, containerd
 from tests.support.fleet import is_converged
 from tests.support.forward_proxy import forward_proxy
 from tests.support.images import MANIFEST_TYPE, Image, push, random_image
-from tests.support.netns import Host, Network, network
+from tests.support.netns import Network, network
 from tests.support.node import Node, eagle_node
 from tests.support.origin import NAME
-from tests.support.process import run
 from tests.support.pulls import AT_ONCE, REPOSITORY, manifest_url, pull_blob
 from tests.support.registry import Registry, docker_registry
-from tests.support.waiting import until
+from tests.support.waiting import until_value
 
-MIB = 1 << 20
 RATE = 10_000_000
 """Bits/s of each link but one."""
 SLOW_RATE = RATE // 4
@@ -114,11 +112,8 @@ async def push_for_two_platforms(directory: Path) -> Mapping[str, Image]:
         index = {"schemaVersion": 2, "mediaType": INDEX_TYPE, "manifests": entries}
         url = f"{registry.url}/v2/{REPOSITORY}/manifests/latest"
         headers = {"Content-Type": INDEX_TYPE}
-        async with (
-            http.client() as session,
-            session.put(url, data=json.dumps(index), headers=headers) as answer,
-        ):
-            assert answer.status == 201, await answer.text()
+        answer = await http.request("PUT", url, data=json.dumps(index), headers=headers)
+        assert answer.status == 201, answer.text
     return images
 
 
@@ -136,10 +131,12 @@ async def start_all(
     proxy = await stack.enter_async_context(
         forward_proxy(places, host=office.address, namespace=office.namespace)
     )
-    await ip(net["late"], "address", "flush", "dev", "eth0")
-    await ip(net["ipv6"], "-4", "address", "flush", "dev", "eth0")
-    await ip(net["proxied"], "route", "add", "blackhole", f"{origin.ipv6}/128")
-    await add_interface(net["two"])
+    await net["late"].ip("address flush dev eth0")
+    await net["ipv6"].ip("-4 address flush dev eth0")
+    await net["proxied"].ip(f"route add blackhole {origin.ipv6}/128")
+    await net["two"].ip("link add outside type bridge", "link set outside up")
+    for own, gateway in (("10.99.0.1/24", "10.99.0.254"), ("fd99::1/64", "fd99::fe")):
+        await net["two"].ip(f"address add {own} dev outside", f"route add default via {gateway}")
 
     async def start(name: str) -> Node:
         host = f"[{origin.ipv6}]" if name != "proxied" else PROXIED
@@ -166,60 +163,40 @@ async def start_all(
     return registry, nodes
 
 
-async def ip(host: Host, *words: str) -> None:
-    """Run ``ip`` on a host."""
-    await run(["ip", "-n", host.namespace, *words])
-
-
-async def add_interface(host: Host) -> None:
-    """Add an interface that has the default routes and leads to no other node."""
-    await ip(host, "link", "add", "outside", "type", "bridge")
-    await ip(host, "link", "set", "outside", "up")
-    for own, gateway in (("10.99.0.1/24", "10.99.0.254"), ("fd99::1/64", "fd99::fe")):
-        await ip(host, "address", "add", own, "dev", "outside")
-        await ip(host, "route", "add", "default", "via", gateway)
-
-
 async def get_addresses(net: Network) -> None:
     """The late host gets its address, the moving one another."""
     late, moving = net["late"], net["moving"]
-    await ip(late, "address", "add", f"{late.address}/16", "dev", "eth0")
-    await ip(late, "address", "add", f"{late.ipv6}/64", "dev", "eth0", "nodad")
-    await ip(moving, "address", "del", f"{moving.ipv6}/64", "dev", "eth0")
-    await ip(moving, "address", "add", "fd77::9:9/64", "dev", "eth0", "nodad")
+    await late.ip(f"address add {late.address}/16 dev eth0")
+    await late.ip(f"address add {late.ipv6}/64 dev eth0 nodad")
+    await moving.ip(f"address del {moving.ipv6}/64 dev eth0")
+    await moving.ip("address add fd77::9:9/64 dev eth0 nodad")
 
 
 async def agree(nodes: Mapping[str, Node]) -> None:
     """Wait until the nodes, by their addresses, know each other there, and have all roles."""
-    found: list[dict[str, Any]] = []
-
-    async def is_whole_now() -> bool:
-        nonlocal found
-        found = await asyncio.gather(*(node.status() for node in nodes.values()))
-        reported = [status["node"]["address"] for status in found]
-        return reported == list(nodes) and is_converged(found)
-
-    try:
-        await until(is_whole_now, what="the nodes to agree", timeout=START_S, interval=0.5)
-    except AssertionError:
-        print(*(status["cluster"] for status in found), sep="\n")
-        raise
+    await until_value(
+        lambda: asyncio.gather(*(node.status() for node in nodes.values())),
+        lambda found: (
+            [each["node"]["address"] for each in found] == [*nodes] and is_converged(found)
+        ),
+        timeout=START_S,
+        interval=0.5,
+    )
 
 
 async def pull(node: Node, platform: str) -> None:
     """As a runtime does: the index, the manifest of its platform, a few blobs at a time."""
     accept = {"Accept": f"{INDEX_TYPE}, {MANIFEST_TYPE}"}
-    async with http.client(namespace=node.namespace) as session:
 
-        async def manifest(reference: str) -> Mapping[str, Any]:
-            async with session.get(manifest_url(node, reference), headers=accept) as answer:
-                assert answer.status == 200, await answer.text()
-                found: Mapping[str, Any] = await answer.json(content_type=None)
-                return found
+    async def manifest(reference: str) -> Any:
+        url = manifest_url(node, reference)
+        answer = await http.request("GET", url, headers=accept, namespace=node.namespace)
+        assert answer.status == 200, answer.text
+        return answer.json()
 
-        entries = (await manifest("latest"))["manifests"]
-        own = next(e for e in entries if e["platform"]["architecture"] == platform)
-        found = await manifest(own["digest"])
+    entries = (await manifest("latest"))["manifests"]
+    own = next(each for each in entries if each["platform"]["architecture"] == platform)
+    found = await manifest(own["digest"])
     turn = asyncio.Semaphore(AT_ONCE)
 
     async def fetch(digest: str) -> None:

@@ -20,17 +20,19 @@ async def test_the_virtual_ip_moves_when_its_holder_dies(tmp_path: Path) -> None
         async def holders() -> list[str]:
             return [each.name for each in nodes.net.hosts if VIP in await each.ip("address")]
 
-        async def pull(name: str, *flags: str) -> None:
+        async def pull(name: str, *flags: str) -> str:
             flags = (*nodes.registry.flags, *flags)
             async with eagle_node(tmp_path / name, *flags, on=nodes.net["client"]) as client:
                 await nodes.pull([client], nodes.blobs.pop())
+                return client.log()
 
         (first,) = await until_value(holders, lambda found: len(found) == 1, timeout=60)
         await pull("before", *PINS)
         await nodes.nodes.pop(first).kill()
         await until_value(holders, lambda found: len(found) == 1 and first not in found, timeout=60)
         await pull("after", *PINS)
-        await pull("joined", "--join", VIP)
+        log = await pull("joined", "--join", VIP, "--vip", "10.77.0.101/16")
+        assert log.count("nodes have different --vip") == 1
         for node in nodes.nodes.values():
             await node.terminate()
         assert await holders() == []

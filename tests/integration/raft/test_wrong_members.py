@@ -94,3 +94,22 @@ async def test_an_invalid_address_does_not_block_later_dials() -> None:
     async with endpoint(1) as (own, _, _), endpoint(2) as (_, address, events):
         own.send(OTHER, Address("127.0.0.1", 1 << 20), READ)
         await until_delivered(own, address, events)
+
+
+@pytest.mark.parametrize(
+    ("hello", "reason"),
+    [
+        (wire.Hello(wire.PROTOCOL, "red", OTHER), "it is in cluster 'red'"),
+        (wire.Hello(wire.PROTOCOL - 1, "test", OTHER), "run the same version everywhere"),
+        (wire.Hello(wire.PROTOCOL, "test", node_id(1)), "is its data directory a copy?"),
+    ],
+)
+async def test_a_wrong_hello_ends_the_connection(
+    hello: wire.Hello, reason: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with endpoint(1) as (_, address, events):
+        _, writer = await asyncio.open_connection(address.host, address.port)
+        with closing(writer):
+            writer.write(wire.frame(hello) + wire.frame(READ))
+            await until(lambda: reason in caplog.text)
+        assert not events

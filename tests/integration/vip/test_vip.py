@@ -49,10 +49,10 @@ async def holder(
             yield process
 
 
-async def refusal(host: Host, vip: str, wrapper: Sequence[str] = ()) -> str:
+async def refusal(host: Host, vip: str, wrapper: Sequence[str] = (), lease_s: float = 60) -> str:
     """The output of a holder that cannot start or cannot add the address."""
     with pytest.raises(CommandFailed, match=r"errors\.(StartError|Unavailable)") as caught:
-        await run([*wrapper, *HOLDER, vip, "60", "0"], namespace=host.namespace)
+        await run([*wrapper, *HOLDER, vip, str(lease_s), "0"], namespace=host.namespace)
     return str(caught.value).splitlines()[-1]
 
 
@@ -124,6 +124,14 @@ async def test_a_missing_privilege_is_reported_at_start(
     wrapper = ["setpriv", f"--bounding-set=-{missing}", f"--inh-caps=-{missing}", "--"]
     assert reported in await refusal(hosts[0], vip, wrapper)
     assert not await has(hosts[0], vip)
+
+
+async def test_the_lifetime_is_whole_seconds_within_the_lease(hosts: Hosts, vip: str) -> None:
+    """The probe takes 0.3 s of the lease."""
+    async with holder(hosts[0], vip, 60, renewals=0):
+        shown = (await hosts[0].ip("-oneline address")).partition(vip)[2]
+        assert 50 < int(shown.partition("valid_lft")[2].partition("sec")[0]) <= 59
+    assert "ends in less than a second" in await refusal(hosts[0], vip, lease_s=1.29)
 
 
 async def test_only_ethernet_interfaces_count(hosts: Hosts, vip: str) -> None:

@@ -107,6 +107,7 @@ def test_the_leader_learns_which_roles_a_node_may_and_must_have(
 ) -> None:
     meta = node_metadata(config(**flags), PORTS, [Role.SEEDER])
     candidate = candidate_of(member(A, meta), joined_at=0.0)
+    assert candidate is not None
     assert candidate.able_roles == able
     assert candidate.fixed_roles == fixed
     assert candidate.current_roles == {"peer", "proxy", "seeder"}
@@ -118,7 +119,13 @@ def test_the_leader_learns_the_link_rate_up_to_the_upload_limit(
     limit: str, rates: list[int]
 ) -> None:
     metas = [node_metadata(config(upload_limit=limit), PORTS, (), rate) for rate in (0, 500, 2000)]
-    assert [candidate_of(member(A, meta), 0.0).upload_rate for meta in metas] == rates
+    candidates = [candidate_of(member(A, meta), 0.0) for meta in metas]
+    assert [each and each.upload_rate for each in candidates] == rates
+
+
+def test_a_member_of_another_lease_store_is_no_candidate() -> None:
+    assert candidate_of(member(A, raft_port=0), 0.0) is None
+    assert candidate_of(member(A, raft_port=0), 0.0, in_raft=False) is not None
 
 
 def test_an_oversized_label_is_refused() -> None:

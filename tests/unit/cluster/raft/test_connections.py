@@ -36,6 +36,5 @@ def test_a_node_that_has_answered_is_dialled_at_once() -> None:
 
 
 def test_a_limited_number_of_unknown_nodes_is_dialled_at_a_time() -> None:
-    """The others are dialled once some of these have answered, or failed."""
     assert Dials().may_dial(NODE, 0.0, in_progress=MAX_DIALS - 1)
     assert not Dials().may_dial(NODE, 0.0, in_progress=MAX_DIALS)

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from eagle_node.cluster.raft.log import applied
 from eagle_node.cluster.raft.messages import (
     ClusterState,
     Command,
     GrantLease,
     Heartbeat,
     LeaseRecord,
+    RevokeLease,
 )
 from eagle_node.cluster.raft.planner import Planner, plan_voters
 from tests.unit.cluster.raft.builders import TIMING, node, node_id, voter
@@ -91,3 +93,8 @@ def test_a_holder_that_gossip_has_lost_keeps_its_lease_and_gets_no_other() -> No
     planner = Planner(TIMING, contact_at=-100.0)
     planner.record(Heartbeat(None, voter(2), 1, 1, 0, leaving=False), STATE, 0.0)
     assert planner.lease_commands(STATE, {}, 0.1) == []
+
+
+def test_a_command_for_an_older_epoch_changes_nothing() -> None:
+    for command in (GrantLease("seeder-0", node_id(3), 3), RevokeLease("seeder-0", 3)):
+        assert applied(STATE, command) == STATE
