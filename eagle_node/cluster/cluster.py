@@ -172,7 +172,7 @@ def why_alone(
     ``found`` and ``errors`` are the results of discovery. It is normal that no node answers by
     multicast DNS or at ``vip``.
     """
-    problems: list[tuple[str, str]] = []
+    findings = []
     silent: defaultdict[JoinFailure, set[str]] = defaultdict(set)
     for target, addresses in found.items():
         match target:
@@ -181,7 +181,8 @@ def why_alone(
             case HostTarget(address=Address(host=name)) | DnsTarget(name=name):
                 remedy = f"correct --join, or the records of {name} in DNS"
         if errors.get(target):
-            problems.append((f"--join {target}: {errors[target]}", remedy))
+            text = f"this node is alone: --join {target}: {errors[target]}"
+            findings.append(warning("cluster", text, remedy))
         for address in addresses:
             why = join_failures.get(address)
             if (
@@ -193,11 +194,9 @@ def why_alone(
     for why, names in silent.items():
         listed, more = ", ".join(sorted(names)[:_MAX_LISTED]), len(names) - _MAX_LISTED
         listed += f" and {more} more" if more > 0 else ""
-        problems.append((f"no other answers at {listed} ({why.reason})", why.remedy))
-    return [
-        warning("cluster", f"this node is alone: {text}", remedy)
-        for text, remedy in problems[:_MAX_FINDINGS]
-    ]
+        text = f"this node is alone: no other answers at {listed} ({why.reason})"
+        findings.append(warning("cluster", text, why.remedy))
+    return findings[:_MAX_FINDINGS]
 
 
 class Cluster:

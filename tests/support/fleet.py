@@ -57,6 +57,11 @@ class Fleet:
             print("\n".join(f"--- {node.host}\n{node.process.log_tail(30)}" for node in asked))
             raise
 
+    async def until_voters(self, count: int) -> None:
+        """Voters are added one at a time. Until all vote, one failure may cost the quorum."""
+        for node in self.nodes.values():
+            await node.until_status(lambda s: len(s["cluster"]["voters"]) == count, timeout=60)
+
     async def leader(self) -> Node:
         """The node that leads."""
         (status, *_) = await self.agreed()
@@ -110,7 +115,6 @@ async def fleet(
     *flags: str,
     blobs: int = 3,
     more: Sequence[str] = (),
-    own_flags: Callable[[Host, Network], Sequence[str]] = lambda host, net: (),
 ) -> AsyncIterator[Fleet]:
     """Start ``count`` nodes at once with ``--role auto`` and wait until they are ready.
 
@@ -123,7 +127,7 @@ async def fleet(
     flags = ("--role", "auto", "--measure-bandwidth", "false", *flags)
     async with site(directory, *flags, image=image, hosts=[*names, *more]) as here:
         net, prepared_s = here.net, time.monotonic() - begun
-        starts = (here.node(name, *own_flags(net[name], net)) for name in names)
+        starts = map(here.node, names)
         nodes = dict(zip(names, await asyncio.gather(*starts), strict=True))
         for name in names:
             await net.shape(name, RATE)

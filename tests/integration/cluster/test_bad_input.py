@@ -135,10 +135,7 @@ async def test_a_leader_whose_disk_is_full_steps_down(tmp_path: Path) -> None:
             await run(["mount", "-t", "tmpfs", "-o", "size=6m", "tmpfs", str(disk)])
             stack.push_async_callback(run, ["umount", "--lazy", str(disk)])
         nodes = await stack.enter_async_context(fleet(tmp_path, 3, "--cache-reserve", "0", blobs=1))
-        for node in nodes.nodes.values():
-            await node.until_status(
-                lambda status: len(status["cluster"]["voters"]) == 3, timeout=60
-            )
+        await nodes.until_voters(3)
         leader = await nodes.leader()
         others = [each for each in nodes.nodes.values() if each is not leader]
         with suppress(OSError):

@@ -34,6 +34,7 @@ async def start_pulls(nodes: Fleet, others: list[Node]) -> asyncio.Task[None]:
 async def test_pulls_continue_when_a_node_fails(how: str, who: str, tmp_path: Path) -> None:
     """The pulls succeed, other nodes take its roles, and it joins again."""
     async with fleet(tmp_path, 4, "--vip", "10.77.0.100/16", blobs=3) as nodes:
+        await nodes.until_voters(3)
         if who == "vip":
             await nodes.agreed()
             victim = await nodes.named(lambda s: s["cluster"]["vip"]["holder"] == s["node"]["id"])
@@ -60,6 +61,7 @@ async def test_pulls_continue_when_a_node_fails(how: str, who: str, tmp_path: Pa
 async def test_a_successor_is_waited_for_when_all_seeders_die_at_once(tmp_path: Path) -> None:
     """One or two pulling nodes become seeders. The others do not contact the registry."""
     async with fleet(tmp_path, 6, blobs=1) as nodes:
+        await nodes.until_voters(5)
         statuses = dict(zip(nodes.nodes.values(), await nodes.agreed(), strict=True))
         seeders = [node for node in statuses if "seeder" in statuses[node]["node"]["roles"]]
         others = [node for node in statuses if node not in seeders]

@@ -28,6 +28,7 @@ async def test_the_virtual_ip_moves_when_its_holder_dies(tmp_path: Path) -> None
 
         (first,) = await until_value(holders, lambda found: len(found) == 1, timeout=60)
         await pull("before", *PINS)
+        await nodes.until_voters(3)
         await nodes.nodes.pop(first).kill()
         await until_value(holders, lambda found: len(found) == 1 and first not in found, timeout=60)
         await pull("after", *PINS)
