@@ -3,402 +3,356 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from pathlib import Path
+import email
+from collections.abc import AsyncGenerator
+from dataclasses import dataclass
+from typing import Any
 
 import aiohttp
 import pytest
 from aiohttp import web
 
-from eagle_node.common.errors import Denied, DigestMismatch, NoSpace, Unavailable
+from eagle_node.cache.partial_blob import BLOCK, SegmentWriter
+from eagle_node.common.errors import Denied, DigestMismatch, EagleError, NoSpace, Unavailable
 from eagle_node.common.metrics import by_label
+from eagle_node.common.ranges import MAX_RANGES, ByteRange
 from eagle_node.common.values import digest_of
 from eagle_node.registry.credentials import NODE_CREDENTIALS
 from eagle_node.registry.names import BadName
 from tests.integration.registry.origin import NAME
+from tests.support.http import Response
 from tests.support.waiting import until
-from tests.unit.cache.builders import MIB, add_segments, content, ingest, write_segment
-from tests.unit.proxy.rig import Rig, ScriptedUncachedBlob, oci_code, proxying, raw
+from tests.unit.cache.builders import MIB, add_segments, begin_with, content, ingest
+from tests.unit.proxy.builders import RunningProxy, Start, blob_path, head, oci_error, read_response
 
 SIZE = 3 * MIB + 1000
 DATA = content(SIZE)
 DIGEST = digest_of(DATA)
-ETAG = f'"{DIGEST}"'
-DENIED = Denied("who are you", status=401, code="UNAUTHORIZED", challenge='Bearer realm="r"')
+PATH, ETAG = blob_path(DIGEST), f'"{DIGEST}"'
+BOTH_ENDS = f"bytes=0-1,{SIZE - 2}-{SIZE - 1}"
 
 
 async def origin(request: web.Request) -> web.StreamResponse:
-    """Serves the blob to clients without credentials or with the right ones."""
     if request.headers.get("Authorization") == "Basic wrong":
         return web.Response(status=401, headers={"WWW-Authenticate": 'Basic realm="r"'})
     return web.Response(body=DATA)
 
 
 @pytest.fixture
-async def proxy(tmp_path: Path) -> AsyncIterator[Rig]:
-    async with proxying(tmp_path, origin) as rig:
-        yield rig
-
-
-@pytest.fixture
-async def cached(proxy: Rig) -> Rig:
+async def cached(start: Start) -> RunningProxy:
+    proxy = await start(origin)
     await ingest(proxy.cache, DATA)
     return proxy
 
 
-async def test_a_whole_blob_is_a_200_with_length_digest_etag_and_accept_ranges(cached: Rig) -> None:
-    headers = {"Accept-Encoding": "gzip, zstd"}
-    async with cached.client.get(cached.blob(DIGEST), headers=headers) as answer:
-        assert answer.status == 200
-        assert answer.headers["Content-Length"] == str(SIZE)
-        assert answer.headers["Content-Type"] == "application/octet-stream"
-        assert answer.headers["Docker-Content-Digest"] == DIGEST
-        assert answer.headers["Accept-Ranges"] == "bytes"
-        assert answer.headers["ETag"] == ETAG
-        assert not answer.headers.keys() & {"Content-Encoding", "Transfer-Encoding"}
-        assert await answer.read() == DATA
-    assert cached.manager.asked == [(NODE_CREDENTIALS, True)]
-    cached.manager.size_of = SIZE
-    async with cached.client.head(cached.blob(DIGEST)):
-        assert by_label(cached.metrics.served_bytes) == {"cache": SIZE}
+def parts_of(response: Response) -> list[tuple[str, bytes]]:
+    """Content-Range and content of each part, as the standard library's MIME parser reads them."""
+    content_type = f"Content-Type: {response.headers['Content-Type']}\r\n\r\n"
+    parsed: Any = email.message_from_bytes(content_type.encode() + response.body)
+    assert (response.status, parsed.get_content_type()) == (206, "multipart/byteranges")
+    assert not parsed.defects
+    parts = parsed.get_payload()
+    assert {part.get_content_type() for part in parts} == {"application/octet-stream"}
+    return [(part["Content-Range"], part.get_payload(decode=True)) for part in parts]
+
+
+@pytest.mark.parametrize("method", ["GET", "HEAD"])
+async def test_a_blob_has_length_digest_etag_and_accept_ranges(
+    cached: RunningProxy, method: str
+) -> None:
+    """A HEAD starts no download."""
+    cached.manager.blob_size, is_get = SIZE, method == "GET"
+    answer = await cached.get(PATH, method, Accept_Encoding="gzip, zstd")
+    assert (answer.status, answer.body) == (200, DATA if is_get else b"")
+    assert answer.headers["Content-Length"] == str(SIZE)
+    assert answer.headers["Content-Type"] == "application/octet-stream"
+    assert answer.headers["Docker-Content-Digest"] == DIGEST
+    assert (answer.headers["Accept-Ranges"], answer.headers["ETag"]) == ("bytes", ETAG)
+    assert not answer.headers.keys() & {"Content-Encoding", "Transfer-Encoding"}
+    assert cached.manager.opened == [(NODE_CREDENTIALS, True)] * is_get
 
 
 @pytest.mark.parametrize(
-    ("header", "first", "last"),
+    ("ranges", "first", "last"),
     [
-        ("bytes=500-1499", 500, 1499),
-        ("bytes=500-", 500, SIZE - 1),
-        ("bytes=-500", SIZE - 500, SIZE - 1),
-        ("bytes=0-", 0, SIZE - 1),
-        ("bytes=0-1", 0, 1),
-        (f"bytes=1048570-{MIB + 10}", MIB - 6, MIB + 10),
-        (f"bytes={SIZE - 1}-{SIZE + 5000}", SIZE - 1, SIZE - 1),
+        ("500-1499", 500, 1499),
+        ("500-", 500, SIZE - 1),
+        ("-500", SIZE - 500, SIZE - 1),
+        ("0-", 0, SIZE - 1),
+        ("0-1", 0, 1),
+        (f"{MIB - 6}-{MIB + 10}", MIB - 6, MIB + 10),
+        (f"{SIZE - 1}-{SIZE + 5000}", SIZE - 1, SIZE - 1),
+        ("10-19,15-29", 10, 29),
+        ("20-29,10-20", 10, 29),
+        (f"10-19,{SIZE}-", 10, 19),
+        pytest.param(f"5-5{',5-5' * 100}", 5, 5, id="repeated"),
     ],
 )
-async def test_a_range_is_a_206_of_exactly_these_bytes(
-    cached: Rig, header: str, first: int, last: int
+async def test_ranges_that_merge_into_one_are_a_206_of_exactly_these_bytes(
+    cached: RunningProxy, ranges: str, first: int, last: int
 ) -> None:
-    """Content-Range and Content-Length agree with the body."""
-    async with cached.client.get(cached.blob(DIGEST), headers={"Range": header}) as answer:
-        assert answer.status == 206
-        assert answer.headers["Content-Range"] == f"bytes {first}-{last}/{SIZE}"
-        assert answer.headers["Content-Length"] == str(last - first + 1)
-        assert answer.headers["Content-Type"] == "application/octet-stream"
-        assert await answer.read() == DATA[first : last + 1]
+    """Only ``0-``, which containerd 2.1 sends with every GET, downloads the whole blob."""
+    answer = await cached.get(PATH, Range=f"bytes={ranges}")
+    assert (answer.status, answer.body) == (206, DATA[first : last + 1])
+    assert answer.headers["Content-Range"] == f"bytes {first}-{last}/{SIZE}"
+    assert answer.headers["Content-Length"] == str(last - first + 1)
+    assert answer.headers["Content-Type"] == "application/octet-stream"
+    assert cached.manager.opened == [(NODE_CREDENTIALS, ranges == "0-")]
+
+
+async def test_several_ranges_are_one_multipart_response_with_a_content_length(
+    cached: RunningProxy,
+) -> None:
+    answer = await cached.get(PATH, Range=f"bytes=0-1, {MIB - 5}-{MIB + 4}, -3")
+    assert parts_of(answer) == [
+        (f"bytes 0-1/{SIZE}", DATA[:2]),
+        (f"bytes {MIB - 5}-{MIB + 4}/{SIZE}", DATA[MIB - 5 : MIB + 5]),
+        (f"bytes {SIZE - 3}-{SIZE - 1}/{SIZE}", DATA[-3:]),
+    ]
+    assert answer.headers["Content-Length"] == str(len(answer.body))
+    assert "Content-Range" not in answer.headers
+    assert by_label(cached.metrics.served_bytes) == {"cache": 2 + 10 + 3}
+    assert cached.manager.opened == [(NODE_CREDENTIALS, False)]
+
+
+@pytest.mark.parametrize("ranges", [f"{SIZE}-", f"{SIZE}-,{SIZE + 5}-{SIZE + 9}"])
+async def test_ranges_beyond_the_end_are_a_416_with_the_size(
+    cached: RunningProxy, ranges: str
+) -> None:
+    answer = await cached.get(PATH, Range=f"bytes={ranges}")
+    assert oci_error(answer) == (416, "SIZE_INVALID")
+    assert answer.headers["Content-Range"] == f"bytes */{SIZE}"
+    assert not cached.cache.is_in_use(DIGEST)
+
+
+async def test_too_many_ranges_are_a_400(cached: RunningProxy) -> None:
+    """Lazy pullers then ask for one range at a time."""
+    most = "bytes=" + ",".join(f"{3 * n}-{3 * n}" for n in range(MAX_RANGES))
+    assert len(parts_of(await cached.get(PATH, Range=most))) == MAX_RANGES
+    assert oci_error(await cached.get(PATH, Range=f"{most},-1")) == (400, "SIZE_INVALID")
 
 
 @pytest.mark.parametrize(
-    ("header", "whole"),
+    "headers",
     [
-        (None, True),
-        ("bytes=0-", True),
-        ("bytes=0-1", False),
-        ("bytes=5-", False),
+        *({"Range": malformed} for malformed in ("bytes=0-1,x", "lines=0-1", "bytes=x-y")),
+        {"Range": "bytes=1-2", "If_Range": "Wed, 21 Oct 2015 07:28:00 GMT"},
+        {"Range": "bytes=1-2", "If_Range": f"W/{ETAG}"},
+        {"Range": "bytes=0-1,5-6", "If_Range": '"another"'},
+        {"If_None_Match": '"another"'},
     ],
 )
-async def test_only_a_request_for_all_bytes_downloads_the_whole_blob(
-    cached: Rig, header: str | None, whole: bool
+async def test_a_malformed_range_or_another_etag_gets_the_whole_blob(
+    cached: RunningProxy, headers: dict[str, str]
 ) -> None:
-    """containerd 2.1 sends ``bytes=0-`` with every GET."""
-    headers = {"Range": header} if header else {}
-    async with cached.client.get(cached.blob(DIGEST), headers=headers) as answer:
-        await answer.read()
-    assert cached.manager.asked == [(NODE_CREDENTIALS, whole)]
+    """RFC 9110 14.2. ``If-Range`` is a strong comparison (13.1.5)."""
+    answer = await cached.get(PATH, **headers)
+    assert (answer.status, answer.body) == (200, DATA)
 
 
-async def test_a_range_beyond_the_end_is_a_416(cached: Rig) -> None:
-    """With the size that there is, and an error that a registry's client can read."""
-    headers = {"Range": f"bytes={SIZE}-"}
-    async with cached.client.get(cached.blob(DIGEST), headers=headers) as answer:
-        assert answer.status == 416
-        assert answer.headers["Content-Range"] == f"bytes */{SIZE}"
-        assert oci_code(await answer.read()) == "SIZE_INVALID"
-    assert await cached.cache.drop(DIGEST)
+async def test_a_matching_if_range_gets_the_range(cached: RunningProxy) -> None:
+    assert (await cached.get(PATH, Range="bytes=1-2", If_Range=ETAG)).body == DATA[1:3]
 
 
-@pytest.mark.parametrize("header", ["bytes=0-1,x", "lines=0-1", "bytes=x-y"])
-async def test_a_range_that_is_malformed_is_ignored(cached: Rig, header: str) -> None:
-    """The whole is a correct answer to it (RFC 9110 14.2)."""
-    async with cached.client.get(cached.blob(DIGEST), headers={"Range": header}) as answer:
-        assert answer.status == 200
-        assert await answer.read() == DATA
-
-
-@pytest.mark.parametrize(
-    ("condition", "status"),
-    [(ETAG, 206), ('"another"', 200), ("Wed, 21 Oct 2015 07:28:00 GMT", 200), (f"W/{ETAG}", 200)],
-)
-async def test_if_range_gives_the_range_of_the_same_blob_only(
-    cached: Rig, condition: str, status: int
+@pytest.mark.parametrize("etags", [ETAG, f"W/{ETAG}", f'"other", {ETAG}', "*"])
+async def test_a_matching_etag_is_a_304_after_authorization(
+    cached: RunningProxy, etags: str
 ) -> None:
-    """A strong comparison (RFC 9110 13.1.5)."""
-    headers = {"Range": "bytes=1-2", "If-Range": condition}
-    async with cached.client.get(cached.blob(DIGEST), headers=headers) as answer:
-        assert answer.status == status
-        assert await answer.read() == (DATA[1:3] if status == 206 else DATA)
-
-
-@pytest.mark.parametrize("condition", [ETAG, f"W/{ETAG}", f'"other", {ETAG}', "*"])
-async def test_a_matching_etag_is_a_304_after_authorization(cached: Rig, condition: str) -> None:
-    url, headers = cached.blob(DIGEST), {"If-None-Match": condition}
-    async with cached.client.get(url, headers=headers) as answer:
-        assert (answer.status, await answer.read()) == (304, b"")
-        assert answer.headers["ETag"] == ETAG
-    assert cached.manager.asked == []
-    headers["Authorization"] = "Basic wrong"
-    async with cached.client.get(url, headers=headers) as answer:
-        assert answer.status == 401
-
-
-async def test_another_etag_gets_the_blob(cached: Rig) -> None:
-    headers = {"If-None-Match": '"another"'}
-    async with cached.client.get(cached.blob(DIGEST), headers=headers) as answer:
-        assert (answer.status, await answer.read()) == (200, DATA)
-
-
-async def test_head_returns_the_size_without_a_download(proxy: Rig) -> None:
-    proxy.manager.size_of = SIZE
-    for _ in range(2):
-        async with proxy.client.head(proxy.blob(DIGEST)) as answer:
-            assert answer.status == 200
-            assert answer.headers["Content-Length"] == str(SIZE)
-            assert answer.headers["Docker-Content-Digest"] == DIGEST
-            assert answer.headers["Accept-Ranges"] == "bytes"
-    assert proxy.manager.asked == []
+    answer = await cached.get(PATH, If_None_Match=etags)
+    assert (answer.status, answer.body, answer.headers["ETag"]) == (304, b"", ETAG)
+    assert cached.manager.opened == []
+    assert (await cached.get(PATH, If_None_Match=etags, Authorization="Basic wrong")).status == 401
 
 
 async def test_the_head_of_a_push_bypasses_the_cache_unless_the_registry_is_down(
-    tmp_path: Path,
+    start: Start,
 ) -> None:
     statuses = [404, 503]
 
-    async def registry(request: web.Request) -> web.StreamResponse:
+    async def registry(_: web.Request) -> web.StreamResponse:
         return web.Response(status=statuses.pop(0))
 
-    async with proxying(tmp_path, registry) as proxy:
-        proxy.manager.size_of = SIZE
-        url = f"{proxy.url}/v2/{NAME}/team/app/blobs/{DIGEST}"
-        async with proxy.client.head(url) as answer:
-            assert answer.status == 404
-        async with proxy.client.head(url) as answer:
-            assert (answer.status, answer.headers["Content-Length"]) == (200, str(SIZE))
+    proxy, path = await start(registry), f"/v2/{NAME}/team/app/blobs/{DIGEST}"
+    proxy.manager.blob_size = SIZE
+    assert (await proxy.get(path, "HEAD")).status == 404
+    assert (await proxy.get(path, "HEAD")).headers["Content-Length"] == str(SIZE)
 
 
-async def test_head_has_no_ranges(proxy: Rig) -> None:
+@pytest.mark.parametrize("size", [SIZE, None])
+async def test_head_ignores_ranges_and_omits_an_unknown_size(
+    proxy: RunningProxy, size: int | None
+) -> None:
     """Range is defined for GET alone (RFC 9110 14.2): lazy pullers learn the size by a HEAD."""
-    proxy.manager.size_of = SIZE
-    async with proxy.client.head(proxy.blob(DIGEST), headers={"Range": "bytes=0-1"}) as answer:
-        assert (answer.status, answer.headers["Content-Length"]) == (200, str(SIZE))
-        assert "Content-Range" not in answer.headers
-
-
-async def test_head_omits_an_unknown_content_length(proxy: Rig) -> None:
-    async with proxy.client.head(proxy.blob(DIGEST)) as answer:
-        assert answer.status == 200
-        assert "Content-Length" not in answer.headers
-        assert "Transfer-Encoding" not in answer.headers
+    proxy.manager.blob_size = size
+    answer = await proxy.get(PATH, "HEAD", Range="bytes=0-1")
+    assert (answer.status, answer.headers.get("Content-Length")) == (200, size and str(size))
+    assert not answer.headers.keys() & {"Content-Range", "Transfer-Encoding"}
 
 
 @pytest.mark.parametrize("headers", [{}, {"Range": "bytes=0-"}])
-async def test_an_empty_blob_is_an_empty_200(proxy: Rig, headers: dict[str, str]) -> None:
-    """Whatever range is asked for."""
-    digest = await ingest(proxy.cache, b"")
-    async with proxy.client.get(proxy.blob(digest), headers=headers) as answer:
-        assert (answer.status, answer.headers["Content-Length"]) == (200, "0")
-        assert await answer.read() == b""
+async def test_an_empty_blob_is_an_empty_200(proxy: RunningProxy, headers: dict[str, str]) -> None:
+    answer = await proxy.get(blob_path(await ingest(proxy.cache, b"")), **headers)
+    assert (answer.status, answer.headers["Content-Length"], answer.body) == (200, "0", b"")
 
 
-async def test_bytes_go_out_while_the_blob_arrives(proxy: Rig) -> None:
-    """The client has the first part before the second one is here."""
-    partial_blob = await proxy.cache.begin(DIGEST, SIZE)
-    verifier = asyncio.create_task(partial_blob.verify())
-    async with proxy.client.get(proxy.blob(DIGEST)) as answer:
-        write_segment(partial_blob, DATA, 0, count=1000)
-        partial_blob.bytes_written(0, 1000)
-        assert await answer.content.readexactly(1000) == DATA[:1000]
-        await add_segments(proxy.cache, partial_blob, DATA)
+async def test_parallel_ranges_make_up_the_blob(cached: RunningProxy) -> None:
+    step = SIZE // 16 + 1
+    ranges = (f"bytes={start}-{start + step - 1}" for start in range(0, SIZE, step))
+    answers = await asyncio.gather(*(cached.get(PATH, Range=each) for each in ranges))
+    assert b"".join(answer.body for answer in answers) == DATA
+
+
+async def test_one_connection_carries_many_requests(cached: RunningProxy) -> None:
+    reader, writer = await cached.send(b"")
+    for ranges, last in (
+        ("0-1,5-6", 6),
+        (f"{MIB - 1}-{MIB}", MIB),
+        ("0-1,-2", SIZE - 1),
+        ("7-8", 8),
+    ):
+        writer.write(head("GET", PATH, f"Range: bytes={ranges}"))
+        answer = await read_response(reader)
+        assert answer.status == 206
+        assert DATA[last - 1 : last + 1] in answer.body
+
+
+async def test_http_1_0_is_served_with_a_length(cached: RunningProxy) -> None:
+    assert (await cached.raw(f"GET {PATH} HTTP/1.0\r\n\r\n".encode())).body == DATA
+
+
+async def test_bytes_go_out_while_the_blob_arrives(proxy: RunningProxy) -> None:
+    blob = await proxy.cache.begin(DIGEST, SIZE)
+    async with proxy.client.get(proxy.url + PATH) as answer:
+        with SegmentWriter(blob, 0) as writer:
+            await writer.write(DATA[:1000])
+            assert await answer.content.readexactly(1000) == DATA[:1000]
+            await add_segments(proxy.cache, blob, DATA)
+        await blob.verify()
         assert await answer.read() == DATA[1000:]
-    await verifier
-    await proxy.cache.commit(partial_blob, b"le")
 
 
+async def test_all_ranges_of_a_partial_blob_are_requested_at_once(proxy: RunningProxy) -> None:
+    blob = await proxy.cache.begin(DIGEST, SIZE)
+    last = blob.layout.segments[-1].index  # of less than a block
+    client = asyncio.create_task(proxy.get(PATH, Range=BOTH_ENDS))
+    await blob.wait_changed()
+    assert (blob.missing_ranges(), blob.missing()) == ([ByteRange(0, BLOCK)], [last])
+    await add_segments(proxy.cache, blob, DATA, [last, 0])
+    assert [part for _, part in parts_of(await client)] == [DATA[:2], DATA[-2:]]
+    assert not blob.requests
+
+
+@pytest.mark.parametrize("ranges", ["bytes=0-", BOTH_ENDS])
 @pytest.mark.parametrize("error", [Unavailable("gone"), DigestMismatch("bad")])
 async def test_an_error_half_way_is_an_incomplete_body(
-    proxy: Rig, error: Unavailable | DigestMismatch
+    proxy: RunningProxy, error: EagleError, ranges: str
 ) -> None:
     """The connection closes short of Content-Length: clients resume, or fail, never accept it."""
-    partial_blob = await proxy.cache.begin(DIGEST, SIZE)
-    await add_segments(proxy.cache, partial_blob, DATA, [0])
-    async with proxy.client.get(proxy.blob(DIGEST)) as answer:
-        first = partial_blob.layout.segments[0].stop
-        assert await answer.content.readexactly(first) == DATA[:first]
-        partial_blob.fail(error)
+    blob = await begin_with(proxy.cache, DATA, [0])
+    async with proxy.client.get(proxy.url + PATH, headers={"Range": ranges}) as answer:
+        await answer.content.readuntil(DATA[:2])
+        blob.fail(error)
         with pytest.raises(aiohttp.ClientPayloadError):
             await answer.read()
-    assert not partial_blob.requests
-    assert partial_blob.readers == 0
+    assert (blob.requests, blob.readers) == ({}, 0)
 
 
-async def test_a_truncated_file_is_an_incomplete_body(cached: Rig) -> None:
-    path = cached.cache.directory(DIGEST).segment(1)
-    await asyncio.to_thread(path.write_bytes, DATA[MIB : MIB + 10])
-    async with asyncio.timeout(60), cached.client.get(cached.blob(DIGEST)) as answer:
-        with pytest.raises(aiohttp.ClientPayloadError):
-            await answer.read()
+async def test_a_truncated_file_is_an_incomplete_body(cached: RunningProxy) -> None:
+    cached.cache.directory(DIGEST).segment(1).write_bytes(bytes(10))
+    with pytest.raises(aiohttp.ClientPayloadError):
+        await cached.get(PATH)
 
 
-async def test_a_disconnect_releases_a_partial_blob_and_its_request(proxy: Rig) -> None:
-    partial_blob = await proxy.cache.begin(DIGEST, SIZE)
-    await add_segments(proxy.cache, partial_blob, DATA, [0])
-    answer = await proxy.client.get(proxy.blob(DIGEST))
-    assert await answer.content.readexactly(1000) == DATA[:1000]
-    assert partial_blob.readers == 1
-    answer.close()
-    async with asyncio.timeout(60):
-        while partial_blob.readers or partial_blob.requests:
-            await partial_blob.wait_changed()
+async def test_a_disconnect_releases_a_partial_blob_and_its_request(proxy: RunningProxy) -> None:
+    blob = await begin_with(proxy.cache, DATA, [0])
+    async with proxy.client.get(proxy.url + PATH) as answer:
+        assert (await answer.content.readexactly(1000), blob.readers) == (DATA[:1000], 1)
+    await until(lambda: not (blob.readers or blob.requests))
 
 
-async def test_a_disconnect_during_a_blocked_write_releases_the_blob(
-    cached: Rig,
-) -> None:
-    reader, writer = await asyncio.open_connection(cached.address.host, cached.address.port)
-    big = content(40 * MIB, 1)
-    digest = await ingest(cached.cache, big)
-    path = cached.blob(digest).removeprefix(cached.url)
-    writer.write(f"GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode())
+async def test_a_disconnect_during_a_blocked_write_releases_the_blob(proxy: RunningProxy) -> None:
+    digest = await ingest(proxy.cache, content(40 * MIB, 1))
+    reader, writer = await proxy.send(head("GET", blob_path(digest)))
     await reader.readuntil(b"\r\n\r\n")
-    await cached.manager.was_asked.wait()
-    assert not await cached.cache.drop(digest)
+    assert proxy.cache.is_in_use(digest)
     writer.transport.abort()
-    await until(lambda: cached.cache.drop(digest), what="the pin to go")
+    await until(lambda: not proxy.cache.is_in_use(digest))
 
 
-async def test_a_disconnect_cancels_the_open_and_is_not_a_server_error(
-    proxy: Rig,
-) -> None:
-    proxy.manager.may_open.clear()
-    asking = asyncio.create_task(proxy.client.get(proxy.blob(DIGEST)))
-    await proxy.manager.was_asked.wait()
-    asking.cancel()
-    async with asyncio.timeout(60):
-        await proxy.manager.cancelled.wait()
-    (requests,) = proxy.metrics.requests.collect()
-    counted = {(sample.labels["status"], sample.value) for sample in requests.samples}
-    assert ("499", 1.0) in counted
+async def test_a_disconnect_cancels_the_open_and_is_not_a_server_error(proxy: RunningProxy) -> None:
+    proxy.manager.hangs = True
+    _, writer = await proxy.send(head("GET", PATH))
+    await until(lambda: proxy.manager.opened)
+    writer.close()
+    value_of = proxy.metrics.registry.get_sample_value
+    await until(lambda: value_of("eagle_proxy_requests_total", {"kind": "blob", "status": "499"}))
 
 
 @pytest.mark.parametrize(
     ("error", "status", "code"),
     [
-        (DENIED, 401, "UNAUTHORIZED"),
+        (Denied("who?", status=401, code="UNAUTHORIZED", challenge="Bearer"), 401, "UNAUTHORIZED"),
         (Denied("gone", status=404, code="BLOB_UNKNOWN"), 404, "BLOB_UNKNOWN"),
-        (
-            Denied("slow", status=429, code="TOOMANYREQUESTS", retry_after="7"),
-            429,
-            "TOOMANYREQUESTS",
-        ),
+        (Denied("no", status=429, code="TOOMANYREQUESTS", retry_after="7"), 429, "TOOMANYREQUESTS"),
         (Unavailable("down"), 502, "UNAVAILABLE"),
         (DigestMismatch("bad"), 502, "DIGEST_INVALID"),
         (BadName("bad"), 400, "NAME_INVALID"),
     ],
 )
 async def test_errors_before_the_first_byte_are_oci_errors(
-    proxy: Rig, error: Denied | Unavailable, status: int, code: str
+    proxy: RunningProxy, error: EagleError, status: int, code: str
 ) -> None:
-    """GET tells the reason, HEAD the same status without a body."""
     proxy.manager.error = error
-    async with proxy.client.get(proxy.blob(DIGEST)) as answer:
-        assert answer.status == status
-        assert answer.content_type == "application/json"
-        assert oci_code(await answer.read()) == code
-        if status == 401:
-            assert answer.headers["WWW-Authenticate"] == 'Bearer realm="r"'
-        if status == 429:
-            assert answer.headers["Retry-After"] == "7"
-    async with proxy.client.head(proxy.blob(DIGEST)) as answer:
-        assert (answer.status, await answer.read()) == (status, b"")
+    answer = await proxy.get(PATH)
+    assert oci_error(answer) == (status, code)
+    assert answer.headers.get("WWW-Authenticate") == vars(error).get("challenge")
+    assert answer.headers.get("Retry-After") == vars(error).get("retry_after")
+    assert (await proxy.get(PATH, "HEAD")).status == status
 
 
-async def test_without_space_the_request_is_forwarded_to_the_registry(proxy: Rig) -> None:
+@dataclass
+class Uncached:
+    """Other nodes send ``data`` for the blob, and then fail if it is too short."""
+
+    data: bytes
+    size: int = SIZE
+
+    async def chunks(self, wanted: ByteRange) -> AsyncGenerator[bytes, None]:
+        for start in range(wanted.start, min(wanted.stop, len(self.data)), 1000):
+            yield self.data[start : min(start + 1000, wanted.stop)]
+        if len(self.data) < SIZE:
+            raise Unavailable("they are gone")
+
+
+@pytest.fixture
+async def full(start: Start) -> RunningProxy:
+    proxy = await start(origin)
     proxy.manager.error = NoSpace("the disk is full")
-    async with proxy.client.get(proxy.blob(DIGEST)) as answer:
-        assert (answer.status, await answer.read()) == (200, DATA)
-    assert by_label(proxy.metrics.fallbacks) == {"uncached": 1}
-    assert len(proxy.cache) == 0
+    return proxy
 
 
-async def test_without_space_blobs_and_ranges_are_streamed_from_other_nodes(proxy: Rig) -> None:
-    proxy.manager.error = NoSpace("the disk is full")
-    proxy.manager.passed = ScriptedUncachedBlob(size=SIZE, data=DATA)
-    async with proxy.client.get(proxy.blob(DIGEST)) as answer:
-        assert (answer.status, await answer.read()) == (200, DATA)
-        assert answer.content_length == SIZE
-    async with proxy.client.get(proxy.blob(DIGEST), headers={"Range": "bytes=5-2004"}) as answer:
-        assert (answer.status, await answer.read()) == (206, DATA[5:2005])
-    assert by_label(proxy.metrics.served_bytes)["peers"] == SIZE + 2000
-    assert proxy.origin.seen == []
-    assert len(proxy.cache) == 0
-
-
-@pytest.mark.parametrize(
-    "passed",
-    [
-        ScriptedUncachedBlob(size=SIZE, data=bytes(SIZE)),
-        ScriptedUncachedBlob(size=SIZE, data=DATA[:5000], error=Unavailable("they are gone")),
-    ],
-)
-async def test_a_short_or_corrupt_uncached_stream_is_an_incomplete_body(
-    proxy: Rig, passed: ScriptedUncachedBlob
+async def test_without_space_blobs_and_ranges_are_streamed_from_other_nodes(
+    full: RunningProxy,
 ) -> None:
-    proxy.manager.error = NoSpace("the disk is full")
-    proxy.manager.passed = passed
-    async with proxy.client.get(proxy.blob(DIGEST)) as answer:
-        with pytest.raises(aiohttp.ClientPayloadError):
-            await answer.read()
+    full.manager.uncached = Uncached(DATA)
+    whole, part = await full.get(PATH), await full.get(PATH, Range="bytes=5-2004")
+    assert (whole.status, whole.headers["Content-Length"], whole.body) == (200, str(SIZE), DATA)
+    assert (part.status, part.body) == (206, DATA[5:2005])
+    assert by_label(full.metrics.served_bytes) == {"peers": SIZE + 2000}
+    assert full.origin.seen == []
 
 
-async def test_an_uncached_stream_falls_back_to_the_registry_before_its_first_byte(
-    proxy: Rig,
+@pytest.mark.parametrize("sent", [bytes(SIZE), DATA[:5000]], ids=["wrong", "short"])
+async def test_a_bad_uncached_stream_is_an_incomplete_body(full: RunningProxy, sent: bytes) -> None:
+    full.manager.uncached = Uncached(sent)
+    with pytest.raises(aiohttp.ClientPayloadError):
+        await full.get(PATH)
+
+
+@pytest.mark.parametrize("uncached", [None, Uncached(b"")])
+async def test_without_space_and_other_nodes_the_request_is_forwarded(
+    full: RunningProxy, uncached: Uncached | None
 ) -> None:
-    proxy.manager.error = NoSpace("the disk is full")
-    proxy.manager.passed = ScriptedUncachedBlob(size=SIZE, data=b"", error=Unavailable("no seeder"))
-    async with proxy.client.get(proxy.blob(DIGEST)) as answer:
-        assert (answer.status, await answer.read()) == (200, DATA)
-    assert proxy.origin.seen
-
-
-async def test_parallel_ranges_make_up_the_blob(cached: Rig) -> None:
-    """Some clients fetch a layer in pieces over several connections."""
-    step = SIZE // 16 + 1
-
-    async def part(start: int) -> bytes:
-        headers = {"Range": f"bytes={start}-{start + step - 1}"}
-        async with cached.client.get(cached.blob(DIGEST), headers=headers) as answer:
-            assert answer.status == 206
-            return await answer.read()
-
-    parts = await asyncio.gather(*(part(start) for start in range(0, SIZE, step)))
-    assert b"".join(parts) == DATA
-
-
-async def test_one_connection_carries_many_requests(cached: Rig) -> None:
-    path = cached.blob(DIGEST).removeprefix(cached.url)
-    reader, writer = await asyncio.open_connection(cached.address.host, cached.address.port)
-    for start in (0, MIB - 1, SIZE - 2):
-        request = (
-            f"GET {path} HTTP/1.1\r\nHost: localhost\r\nRange: bytes={start}-{start + 1}\r\n\r\n"
-        )
-        writer.write(request.encode())
-        head = await reader.readuntil(b"\r\n\r\n")
-        assert head.startswith(b"HTTP/1.1 206")
-        assert await reader.readexactly(2) == DATA[start : start + 2]
-    writer.close()
-
-
-async def test_http_1_0_is_served_too(cached: Rig) -> None:
-    """With a length, and without keep-alive."""
-    path = cached.blob(DIGEST).removeprefix(cached.url)
-    status, headers, body = await raw(cached, f"GET {path} HTTP/1.0\r\n\r\n".encode())
-    assert (status, body) == (200, DATA)
-    assert headers["content-length"] == str(SIZE)
+    full.manager.uncached = uncached
+    assert (await full.get(PATH)).body == DATA
+    assert by_label(full.metrics.fallbacks) == {"uncached": 1}

@@ -1,248 +1,137 @@
-"""HTTPS through the proxy: tunnels that pass everything."""
+"""Detection of ``CONNECT``, and tunnels."""
 
 from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import AsyncIterator
+from asyncio import StreamReader, StreamWriter
+from contextlib import closing
+from http import HTTPStatus
 from pathlib import Path
 
 import pytest
 
+from eagle_node.common.http_server import Connections
 from eagle_node.common.metrics import Metrics, by_label
-from eagle_node.config.config import Config
-from eagle_node.config.values import TunnelPolicy
-from eagle_node.proxy.connections import Tunnel
-from tests.unit.proxy.https import (
-    BLOB,
-    ESTABLISHED,
-    connect,
-    connecting,
-    free_port,
+from eagle_node.proxy.connections import ProtocolDetector, Tunnel
+from tests.unit.cache.builders import MIB, content
+from tests.unit.proxy.builders import (
+    RunningProxy,
+    echo_line,
+    greet,
+    head,
     listening,
-    origin,
-    refusal,
+    proxying,
+    read_response,
+    reset,
 )
-from tests.unit.proxy.rig import Rig, proxying
 
-
-@pytest.fixture
-async def proxy(tmp_path: Path) -> AsyncIterator[Rig]:
-    """A proxy without a CA."""
-    async with proxying(tmp_path, origin) as rig:
-        yield rig
-
-
-async def test_a_tunnel_copies_both_directions_and_supports_half_close(proxy: Rig) -> None:
-
-    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        received = await reader.read()
-        writer.write(received[::-1])
-        writer.close()
-
-    async with listening(serve) as target, connecting(proxy, target) as (reader, writer):
-        writer.write(BLOB)
-        writer.write_eof()
-        assert await reader.read() == BLOB[::-1]
-    assert by_label(proxy.metrics.tunnel_bytes) == {
-        "from_client": len(BLOB),
-        "from_server": len(BLOB),
-    }
-
-
-async def test_bytes_that_come_with_the_head_are_forwarded(proxy: Rig) -> None:
-    """A client need not wait for the proxy's answer."""
-
-    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        writer.write(await reader.readexactly(10))
-        writer.close()
-
-    async with (
-        listening(serve) as target,
-        connecting(proxy, target, early=b"early") as (reader, writer),
-    ):
-        writer.write(b" late")
-        assert await reader.read() == b"early late"
-
-
-async def test_the_server_may_speak_first(proxy: Rig) -> None:
-    """As in protocols that are not TLS."""
-
-    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        writer.write(b"220 hello\r\n")
-        writer.close()
-
-    async with listening(serve) as target, connecting(proxy, target) as (reader, _):
-        assert await reader.read() == b"220 hello\r\n"
-
-
-async def test_a_reset_is_forwarded_as_a_reset(proxy: Rig) -> None:
-
-    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        await reader.readexactly(2)
-        made = writer.get_extra_info("socket")
-        made.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\1\0\0\0\0\0\0\0")
-        writer.transport.abort()
-
-    async with listening(serve) as target, connecting(proxy, target) as (reader, writer):
-        writer.write(b"go")
-        with pytest.raises(ConnectionResetError):
-            await reader.read()
-
-
-async def test_a_client_disconnect_closes_the_server_connection(proxy: Rig) -> None:
-    ended: asyncio.Future[Exception | None] = asyncio.get_running_loop().create_future()
-
-    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        writer.write(b"hello")
-        try:
-            await reader.read()
-        except ConnectionError as error:
-            ended.set_result(error)
-        else:
-            ended.set_result(None)
-        writer.close()
-
-    async with listening(serve) as target, connecting(proxy, target) as (reader, writer):
-        await reader.readexactly(5)
-        made = writer.get_extra_info("socket")
-        made.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\1\0\0\0\0\0\0\0")
-        writer.transport.abort()
-        assert isinstance(await ended, ConnectionResetError)
-
-
-async def test_a_slow_reader_slows_the_sender(proxy: Rig) -> None:
-    """The proxy's buffer is limited."""
-    size = 64 << 20
-    written = 0
-
-    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        nonlocal written
-        for _ in range(size >> 20):
-            writer.write(bytes(1 << 20))
-            await writer.drain()
-            written += 1 << 20
-        writer.close()
-
-    async with listening(serve) as target, connecting(proxy, target) as (reader, _):
-        await reader.readexactly(1)
-        before = -1
-        while before != written:  # until nothing moves
-            before = written
-            await asyncio.sleep(0.2)
-        assert written < size
-        received = 1
-        while chunk := await reader.read(1 << 20):
-            received += len(chunk)
-        assert received == size
-
-
-@pytest.mark.parametrize(
-    ("request_bytes", "status"),
-    [
-        (connect("nowhere.invalid:443"), 504),  # no DNS server answers
-        (connect("no-port"), 400),
-        (b"CONNECT http://x/ HTTP/1.1\r\n\r\n", 400),
-        (b"CONNECT " + b"x" * 20_000, 400),
-        (connect("evil\xff.test:443"), 400),
-    ],
-)
-async def test_an_invalid_target_is_refused_with_the_reason_in_the_status_line(
-    proxy: Rig, request_bytes: bytes, status: int
-) -> None:
-    answered, text = await refusal(proxy, request_bytes)
-    assert answered == status
-    assert text.endswith("\n")
-    async with proxy.client.get(f"{proxy.url}/v2/") as answer:
-        assert answer.status == 200
-
-
-async def test_an_unreachable_server_is_a_502_with_its_name_and_the_reason(proxy: Rig) -> None:
-    target = f"127.0.0.1:{free_port()}"
-    status, text = await refusal(proxy, connect(target))
-    assert (status, text) == (502, f"cannot connect to {target}: Connection refused\n")
-
-
-async def test_tunnels_may_be_forbidden(tmp_path: Path) -> None:
-    """The refusal names the host and the options."""
-    config = Config(allow_connect=TunnelPolicy.INTERCEPTED)
-    async with proxying(tmp_path, origin, config=config) as rig:
-        status, text = await refusal(rig, connect("other.test:443"))
-    assert status == 403
-    assert "--intercept-host other.test:443" in text
-
-
-async def test_connect_comes_first_on_a_connection(proxy: Rig) -> None:
-    """After another request it is refused, because aiohttp owns the connection."""
-    reader, writer = await asyncio.open_connection(proxy.address.host, proxy.address.port)
-    async with asyncio.timeout(30):
-        writer.write(b"GET /v2/ HTTP/1.1\r\nHost: localhost\r\n\r\n" + connect("a.test:443"))
-        head = await reader.readuntil(b"\r\n\r\n")
-        assert head.startswith(b"HTTP/1.1 200 ")
-        await reader.readexactly(2)
-        assert (await reader.readline()).startswith(b"HTTP/1.1 501 ")
-    writer.close()
+PING = head("GET", "/v2/")
 
 
 @pytest.mark.parametrize("size", [1, 3, 9])
-@pytest.mark.parametrize(
-    ("request_bytes", "answer"),
-    [
-        (b"GET /v2/ HTTP/1.1\r\nHost: localhost\r\n\r\n", b"HTTP/1.1 200 "),
-        (connect("no-port"), b"HTTP/1.1 400 "),
-    ],
-)
+@pytest.mark.parametrize(("sent", "status"), [(PING, 200), (head("CONNECT", "no-port"), 400)])
 async def test_a_head_may_come_in_pieces(
-    proxy: Rig, size: int, request_bytes: bytes, answer: bytes
+    proxy: RunningProxy, size: int, sent: bytes, status: int
 ) -> None:
-    """Whatever the request is."""
-    reader, writer = await asyncio.open_connection(proxy.address.host, proxy.address.port)
-    async with asyncio.timeout(30):
-        for start in range(0, len(request_bytes), size):
-            writer.write(request_bytes[start : start + size])
+    reader, writer = await proxy.send(b"")
+    for start in range(0, len(sent), size):
+        writer.write(sent[start : start + size])
+        await asyncio.sleep(0)
+    assert (await read_response(reader)).status == status
+
+
+async def test_connect_must_come_first_on_a_connection(proxy: RunningProxy) -> None:
+    """After another request aiohttp owns the connection."""
+    reader, _ = await proxy.send(PING + head("CONNECT", "a.test:443"))
+    assert [(await read_response(reader)).status for _ in range(2)] == [200, 501]
+
+
+async def test_refusing_a_disconnected_client_raises_no_error() -> None:
+    detectors: asyncio.Queue[ProtocolDetector] = asyncio.Queue()
+    made = ProtocolDetector(asyncio.Protocol, lambda d, _: detectors.put_nowait(d), Connections(8))
+    async with await asyncio.get_running_loop().create_server(lambda: made, "127.0.0.1") as server:
+        with socket.create_connection(server.sockets[0].getsockname()) as client:
+            client.sendall(head("CONNECT", "example.com:443"))
+            await detectors.get()
+        made.refuse(HTTPStatus.GATEWAY_TIMEOUT, "no answer within 15 s")
+        assert made.transport.is_closing()
+
+
+async def test_a_tunnel_copies_both_directions_and_supports_half_close(proxy: RunningProxy) -> None:
+    async def reverse(reader: StreamReader, writer: StreamWriter) -> None:
+        writer.write((await reader.read())[::-1])
+
+    async with listening(reverse) as target:
+        reader, writer = await proxy.tunnel(target)
+        writer.write(content(MIB))
+        writer.write_eof()
+        assert await reader.read() == content(MIB)[::-1]
+    assert by_label(proxy.metrics.tunnel_bytes) == {"from_client": MIB, "from_server": MIB}
+
+
+async def test_bytes_that_come_with_the_head_are_forwarded(proxy: RunningProxy) -> None:
+    async with listening(echo_line) as target:
+        reader, writer = await proxy.tunnel(target, early=b"early")
+        writer.write(b" late\n")
+        assert await reader.read() == b"early late\n"
+
+
+async def test_the_server_may_send_first(proxy: RunningProxy) -> None:
+    async with listening(greet) as target:
+        reader, _ = await proxy.tunnel(target)
+        assert await reader.read() == b"220 hello\r\n"
+
+
+@pytest.mark.parametrize("by_client", [True, False])
+async def test_a_reset_is_forwarded_as_a_reset(proxy: RunningProxy, by_client: bool) -> None:
+    accepted: asyncio.Queue[tuple[StreamReader, StreamWriter]] = asyncio.Queue()
+    with closing(await asyncio.start_server(lambda *s: accepted.put_nowait(s), "127.0.0.1")) as at:
+        ends = [
+            await proxy.tunnel(f"127.0.0.1:{at.sockets[0].getsockname()[1]}"),
+            await accepted.get(),
+        ]
+    (_, resetting), (reader, writer) = ends if by_client else ends[::-1]
+    resetting.write(b"go")
+    await reader.readexactly(2)
+    reset(resetting)
+    with closing(writer), pytest.raises(ConnectionResetError):
+        await reader.read()
+
+
+async def test_a_slow_reader_slows_the_sender(proxy: RunningProxy) -> None:
+    written_mib = 0
+
+    async def flood(_: StreamReader, writer: StreamWriter) -> None:
+        nonlocal written_mib
+        while written_mib < 64:
+            writer.write(bytes(MIB))
             await writer.drain()
-        assert (await reader.readline()).startswith(answer)
-    writer.close()
+            written_mib += 1
+
+    async with listening(flood) as target:
+        (reader, _), before = await proxy.tunnel(target), -1
+        while before != written_mib:  # until nothing moves
+            before = written_mib
+            await asyncio.sleep(0.2)
+        assert written_mib < 64
+        assert len(await reader.read()) == 64 * MIB
 
 
-async def test_an_idle_tunnel_is_closed(tmp_path: Path) -> None:
-    ended = asyncio.Event()
-
-    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        try:
-            await reader.read()
-        except ConnectionError:
-            ended.set()
-        writer.close()
-
-    async with listening(serve) as target, listening(serve) as other:
-        loop = asyncio.get_running_loop()
-        host, _, port = target.partition(":")
-        client, _ = await loop.create_connection(asyncio.Protocol, host, int(port))
-        client.pause_reading()
-        server = socket.create_connection((host, int(other.partition(":")[2])))
-        server.setblocking(False)
-        tunnel = Tunnel(Metrics(), idle_s=0.05)
-        async with asyncio.timeout(30):
-            await tunnel.run(client, server, b"")
-            await ended.wait()
+async def test_an_idle_tunnel_is_closed() -> None:
+    (client, at_client), (server, at_server) = socket.socketpair(), socket.socketpair()
+    with client, server:
+        transport, _ = await asyncio.get_running_loop().create_connection(
+            asyncio.Protocol, sock=at_client
+        )
+        await Tunnel(Metrics(), idle_s=0.05).run(transport, at_server, b"")
+        assert [await asyncio.to_thread(end.recv, 1) for end in (client, server)] == [b"", b""]
 
 
-async def test_a_proxy_that_stops_ends_its_tunnels(tmp_path: Path) -> None:
-
-    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        try:
-            await reader.read()
-        except ConnectionError:
-            pass
-        writer.close()
-
-    async with listening(serve) as target:
-        async with proxying(tmp_path, origin) as rig:
-            reader, writer = await asyncio.open_connection(rig.address.host, rig.address.port)
-            writer.write(connect(target))
-            assert await reader.readexactly(len(ESTABLISHED)) == ESTABLISHED
-        async with asyncio.timeout(30):
-            with pytest.raises(ConnectionResetError):
-                await reader.read()
-        writer.close()
+async def test_a_proxy_that_stops_resets_its_tunnels(tmp_path: Path) -> None:
+    async with listening(echo_line) as target, proxying(tmp_path) as proxy:
+        reader, writer = await asyncio.open_connection(proxy.address.host, proxy.address.port)
+        writer.write(head("CONNECT", target))
+        assert (await read_response(reader)).status == 200
+    with closing(writer), pytest.raises(ConnectionResetError):
+        await reader.read()

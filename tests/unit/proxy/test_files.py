@@ -1,39 +1,38 @@
-"""Files of any server through the swarm: what a request may name."""
+"""Files of any server: what a request may name, and trust on first use."""
 
 from __future__ import annotations
 
 import json
-from pathlib import Path
 from typing import Any
 
 import pytest
 
-from eagle_node.common.errors import BadDigest, Denied, Unavailable
-from eagle_node.common.values import digest_of, parse_digest
+from eagle_node.common.errors import Denied, EagleError, Unavailable
+from eagle_node.common.values import digest_of
 from eagle_node.config.values import RegistryConfig
-from eagle_node.proxy.files import HEADER, parse_url
-from eagle_node.proxy.files import _check_trust as check_trust
-from eagle_node.registry.files import FileDigest, FileRef, TrustedDigest
+from eagle_node.proxy.files import HEADER, PATH, RESOLVE_PATH, parse_url
+from eagle_node.registry.files import FileDigest
 from eagle_node.registry.names import BadName
-from eagle_node.rpc.messages import HeartbeatEvent
-from tests.unit.proxy.rig import Rig, proxying
+from eagle_node.rpc.messages import HeartbeatEvent, ResolveFileReply
+from tests.unit.proxy.builders import RunningProxy, oci_error
 
-DIGEST = "sha256:" + "0" * 64
 REGISTRIES = (RegistryConfig(name="files", url="http://10.0.0.1:8080"),)
 MARKED = {HEADER: "get"}
+FILE = {"url": "https://files.example/a?sig=secret"}
+OLD, NEW = (FileDigest(digest=digest_of(text), size=3) for text in (b"old", b"new"))
+HEARTBEAT, DOWN = HeartbeatEvent(received=2), Unavailable("down")
 
 
-def parse_file(query: Any, headers: Any, registries: Any) -> Any:
-    return parse_url(query, headers, registries)[0].blob(parse_digest(query.get("digest", "")))
-
-
-def test_a_url_is_a_blob_of_its_host() -> None:
-    """The path and query are kept as they are; a configured server has its configured name."""
-    query = {"url": "https://r.example/a%20b/c.bin?v=1", "digest": DIGEST}
-    blob = parse_file(query, MARKED, REGISTRIES)
-    assert (blob.repository.registry, blob.path) == ("r.example", "/a%20b/c.bin?v=1")
-    query = {"url": "http://10.0.0.1:8080/x", "digest": DIGEST}
-    assert parse_file(query, MARKED, REGISTRIES).repository.registry == "files"
+@pytest.mark.parametrize(
+    ("url", "registry", "path"),
+    [
+        ("https://r.example/a%20b/c.bin?v=1", "r.example", "/a%20b/c.bin?v=1"),
+        ("http://10.0.0.1:8080/x", "files", "/x"),
+    ],
+)
+def test_a_url_is_a_file_of_its_host_or_configured_name(url: str, registry: str, path: str) -> None:
+    file, _ = parse_url({"url": url}, MARKED, REGISTRIES)
+    assert (file.registry, file.url_path) == (registry, path)
 
 
 @pytest.mark.parametrize(
@@ -46,101 +45,70 @@ def test_a_url_is_a_blob_of_its_host() -> None:
         ("https:///x", 400),
         ("r.example/x", 400),
         ("", 400),
-        ("https://r.example/" + "x" * 5000, 400),
+        pytest.param("https://r.example/" + "x" * 5000, 400, id="long"),
     ],
 )
-def test_other_urls_are_refused(url: str, status: int) -> None:
-    """This covers unconfigured plain HTTP, other schemes, credentials and an empty URL."""
+def test_unconfigured_plain_http_and_invalid_urls_are_refused(url: str, status: int) -> None:
     with pytest.raises(BadName) as caught:
-        parse_file({"url": url, "digest": DIGEST}, MARKED, REGISTRIES)
+        parse_url({"url": url}, MARKED, REGISTRIES)
     assert caught.value.status == status
 
 
-def test_the_custom_header_is_required() -> None:
-    """A web page cannot send it to another origin."""
-    with pytest.raises(BadName, match=HEADER):
-        parse_file({"url": "https://r.example/x", "digest": DIGEST}, {}, REGISTRIES)
-
-
-def test_a_digest_is_required() -> None:
-    with pytest.raises(BadDigest):
-        parse_file({"url": "https://r.example/x"}, MARKED, REGISTRIES)
-
-
-OLD, NEW = (FileDigest(digest=digest_of(text), size=3) for text in (b"old", b"new"))
-FILE = FileRef("files.example", "/a?sig=secret")
-
-
-async def nothing(_: Any) -> Any:
-    """An origin that these tests never reach."""
-    raise AssertionError
-
-
-async def resolve_url(rig: Rig, **more: str) -> tuple[int, list[Any]]:
-    """Status and lines of an answer."""
-    query = {"url": "https://files.example/a", **more}
-    url, headers = f"{rig.url}/eagle/v1/resolve", {"X-Eagle-Node": "test"}
-    async with rig.client.post(url, params=query, headers=headers) as answer:
-        return answer.status, [json.loads(line) async for line in answer.content]
-
-
-async def test_the_first_digest_is_trusted_until_a_new_one_is_accepted(tmp_path: Path) -> None:
-    async with proxying(tmp_path, nothing) as rig:
-        rig.resolver.says = [HeartbeatEvent(received=2), OLD]
-        reported = {"digest": OLD.digest, "size": 3}
-        assert await resolve_url(rig) == (200, [{"received": 2}, {**reported, "trust": "first"}])
-        assert await resolve_url(rig) == (200, [{"received": 2}, {**reported, "trust": "recorded"}])
-        rig.resolver.says = [NEW]
-        status, (refusal,) = await resolve_url(rig)
-        assert status == 409
-        assert "--trust-new" in refusal["errors"][0]["message"]
-        rig.resolver.says = [HeartbeatEvent(received=2), NEW]
-        _, (_, late) = await resolve_url(rig)
-        assert late["status"] == 409
-        rig.resolver.says = [Unavailable("down")]
-        assert await resolve_url(rig) == (200, [{**reported, "trust": "recorded"}])
-        assert (await resolve_url(rig, accept="new"))[0] == 502
-        rig.resolver.says = [NEW]
-        reported = {"digest": NEW.digest, "size": 3}
-        assert await resolve_url(rig, accept="new") == (200, [{**reported, "trust": "new"}])
-        assert await resolve_url(rig) == (200, [{**reported, "trust": "recorded"}])
-
-
-async def test_an_outage_is_reported_and_a_denial_overrides_the_recorded_digest(
-    tmp_path: Path,
+@pytest.mark.parametrize(
+    ("method", "path", "headers", "error"),
+    [
+        ("GET", PATH, {}, (403, "DENIED")),
+        ("POST", RESOLVE_PATH, {}, (403, "DENIED")),
+        ("GET", PATH, MARKED, (400, "DIGEST_INVALID")),
+        ("GET", RESOLVE_PATH, MARKED, (404, "NAME_UNKNOWN")),
+    ],
+)
+async def test_the_custom_header_a_digest_and_the_right_method_are_required(
+    proxy: RunningProxy, method: str, path: str, headers: dict[str, str], error: tuple[int, str]
 ) -> None:
-    async with proxying(tmp_path, nothing) as rig:
-        rig.resolver.says = [Unavailable("down")]
-        assert (await resolve_url(rig))[0] == 502
-        rig.resolver.says = [OLD]
-        await resolve_url(rig)
-        rig.resolver.says = [Denied("no", status=403, code="DENIED")]
-        assert (await resolve_url(rig))[0] == 403
+    """A web page cannot send the header to another origin."""
+    assert oci_error(await proxy.request(method, path, params=FILE, headers=headers)) == error
 
 
-async def test_resolve_requires_post_and_the_custom_header(tmp_path: Path) -> None:
-    async with proxying(tmp_path, nothing) as rig:
-        rig.resolver.says = [OLD]
-        url = f"{rig.url}/eagle/v1/resolve?url=https://files.example/a"
-        async with rig.client.post(url) as answer:
-            assert answer.status == 403
-        async with rig.client.get(url, headers={"X-Eagle-Node": "test"}) as answer:
-            assert answer.status == 404
+async def resolve(
+    proxy: RunningProxy, *replies: ResolveFileReply | EagleError, **query: str
+) -> Any:
+    """The lines of the answer when the resolver sends ``replies``, or the status of an error."""
+    proxy.manager.file_replies = list(replies)
+    answer = await proxy.request("POST", RESOLVE_PATH, params=FILE | query, headers=MARKED)
+    return (
+        list(map(json.loads, answer.body.splitlines())) if answer.status == 200 else answer.status
+    )
 
 
-def test_a_changed_file_reports_both_digests_and_the_options_without_the_query() -> None:
-    trusted = TrustedDigest(digest=OLD.digest, size=3, at="2026-11-21 12:00 UTC")
-    found = FileDigest(digest=NEW.digest, size=5)
-    with pytest.raises(Denied) as raised:
-        check_trust(FILE, trusted, found, trust_new=False)
-    reported = str(raised.value)
-    for word in (
-        OLD.digest,
-        NEW.digest,
-        "2026-11-21",
-        "--trust-new",
-        "--digest",
-        "files.example/a",
-    ):
-        assert word in reported
-    assert "secret" not in reported
+def line(found: FileDigest, trust: str) -> dict[str, object]:
+    return {"digest": found.digest, "size": found.size, "trust": trust}
+
+
+async def test_the_first_digest_is_trusted_until_a_new_one_is_accepted(proxy: RunningProxy) -> None:
+    assert await resolve(proxy, HEARTBEAT, OLD) == [{"received": 2}, line(OLD, "first")]
+    assert await resolve(proxy, OLD) == [line(OLD, "recorded")]
+    assert await resolve(proxy, NEW) == 409
+    assert await resolve(proxy, NEW, accept="new") == [line(NEW, "new")]
+    assert await resolve(proxy, NEW) == [line(NEW, "recorded")]
+
+
+async def test_the_recorded_digest_is_used_in_an_outage_but_not_after_a_denial(
+    proxy: RunningProxy,
+) -> None:
+    assert await resolve(proxy, DOWN) == 502
+    await resolve(proxy, OLD)
+    assert await resolve(proxy, DOWN) == [line(OLD, "recorded")]
+    assert await resolve(proxy, DOWN, accept="new") == 502
+    assert await resolve(proxy, Denied("no", status=403, code="DENIED")) == 403
+
+
+async def test_a_changed_file_reports_both_digests_and_the_options_without_the_query(
+    proxy: RunningProxy,
+) -> None:
+    await resolve(proxy, OLD)
+    _, last = await resolve(proxy, HEARTBEAT, NEW)
+    assert last["status"] == 409
+    for word in (OLD.digest, NEW.digest, " UTC", "--trust-new", "--digest", "files.example/a"):
+        assert word in last["error"]
+    assert "secret" not in last["error"]

@@ -1,15 +1,14 @@
-"""Manifests, as an HTTP client sees them."""
+"""Manifests as an HTTP client sees them, and the prefetch requests that follow."""
 
 from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import AsyncIterator, Sequence
-from pathlib import Path
+from collections.abc import Sequence
+from typing import Any
 
 import pytest
 from aiohttp import web
-from multidict import CIMultiDict
 
 from eagle_node.common.errors import Unavailable
 from eagle_node.common.net import Address
@@ -20,36 +19,33 @@ from eagle_node.registry.credentials import Credentials, client_credentials
 from eagle_node.registry.images import BlobDescriptor
 from eagle_node.registry.names import Repository
 from tests.integration.registry.origin import NAME
-from tests.unit.proxy.rig import Rig, oci_code, proxying
+from tests.support.waiting import until
+from tests.unit.proxy.builders import RunningProxy, Start, manifest_path, oci_error
 
 TYPE = "application/vnd.oci.image.manifest.v1+json"
-BODY = json.dumps({"schemaVersion": 2, "mediaType": TYPE}).encode()
+BLOBS = [BlobDescriptor(digest=digest_of(bytes([n])), size=n, is_config=n == 0) for n in range(8)]
+CONFIG, *LAYERS = ({"mediaType": "x", "digest": each.digest, "size": each.size} for each in BLOBS)
+BODY = json.dumps({"mediaType": TYPE, "config": CONFIG, "layers": LAYERS}).encode()
 DIGEST = digest_of(BODY)
-REPOSITORY = Repository(NAME, "team/app")
+BY_TAG, BY_DIGEST = manifest_path("latest"), manifest_path(DIGEST)
 
 
 class Registry:
-    """An origin with one manifest. It can be down or slow, or omit the size."""
+    """Answers with ``status`` and ``body`` for any reference, once it ``may_answer``."""
 
     def __init__(self) -> None:
-        self.down = False
-        self.body = BODY
+        self.status, self.body = 200, BODY
+        self.headers = [("Content-Type", TYPE)]
+        self.digest: str | None = None
         self.may_answer = asyncio.Event()
         self.may_answer.set()
-        self.asked = asyncio.Event()
 
     async def __call__(self, request: web.Request) -> web.StreamResponse:
-        self.asked.set()
         await self.may_answer.wait()
-        if self.down:
-            return web.Response(status=503)
         if request.headers.get("Authorization") == "Basic wrong":
             return web.Response(status=403)
-        reference = request.path.rpartition("/")[2]
-        if reference not in ("latest", digest_of(self.body)):
-            return web.Response(status=404)
-        headers = {"Docker-Content-Digest": digest_of(self.body), "Content-Type": TYPE}
-        return web.Response(body=self.body, headers=headers)
+        headers = [("Docker-Content-Digest", self.digest or digest_of(self.body)), *self.headers]
+        return web.Response(status=self.status, body=self.body, headers=headers)
 
 
 @pytest.fixture
@@ -58,285 +54,185 @@ def registry() -> Registry:
 
 
 @pytest.fixture
-async def proxy(tmp_path: Path, registry: Registry) -> AsyncIterator[Rig]:
-    async with proxying(tmp_path, registry) as rig:
-        yield rig
+async def proxy(start: Start, registry: Registry) -> RunningProxy:
+    return await start(registry)
 
 
-async def get(proxy: Rig, reference: str, **headers: str) -> tuple[int, bytes]:
-    named = {name.replace("_", "-"): value for name, value in headers.items()}
-    async with proxy.client.get(proxy.manifest(reference), headers=named) as answer:
-        return answer.status, await answer.read()
-
-
-@pytest.mark.parametrize("reference", ["latest", DIGEST])
-async def test_a_manifest_has_its_type_length_and_digest(proxy: Rig, reference: str) -> None:
-    """For GET and HEAD alike; containerd needs all three."""
-    for method in ("HEAD", "GET"):
-        async with proxy.client.request(method, proxy.manifest(reference)) as answer:
-            assert answer.status == 200
-            assert answer.headers["Content-Type"] == TYPE
-            assert answer.headers["Content-Length"] == str(len(BODY))
-            assert answer.headers["Docker-Content-Digest"] == DIGEST
-            assert await answer.read() == (BODY if method == "GET" else b"")
-
-
-async def test_a_digest_is_asked_for_once(proxy: Rig) -> None:
-    """Its content cannot change, and the client's permission is cached."""
-    assert await get(proxy, DIGEST) == (200, BODY)
-    assert await get(proxy, DIGEST) == (200, BODY)
-    assert await get(proxy, DIGEST, If_None_Match=f'"{DIGEST}"') == (304, b"")
-    assert len(proxy.origin.seen) == 1
-
-
-async def test_a_stored_manifest_needs_a_permission_for_each_client(
-    proxy: Rig,
+@pytest.mark.parametrize("path", [BY_TAG, BY_DIGEST])
+@pytest.mark.parametrize("digest", [DIGEST, f"sha512:{'0' * 128}"], ids=["sha256", "sha512"])
+async def test_head_and_get_have_type_length_and_digest(
+    proxy: RunningProxy, registry: Registry, path: str, digest: str
 ) -> None:
-    assert await get(proxy, DIGEST) == (200, BODY)
-    status, body = await get(proxy, DIGEST, Authorization="Basic wrong")
-    assert (status, oci_code(body)) == (403, "DENIED")
+    """containerd needs all three. The request for a sha512 manifest is forwarded."""
+    registry.digest = digest
+    for method, body in (("HEAD", b""), ("GET", BODY)):
+        answer = await proxy.get(path.replace(DIGEST, digest), method)
+        assert (answer.status, answer.body, answer.headers["Content-Type"]) == (200, body, TYPE)
+        assert answer.headers["Content-Length"] == str(len(BODY))
+        assert answer.headers["Docker-Content-Digest"] == digest
 
 
-async def test_a_tag_is_asked_for_each_time(proxy: Rig, registry: Registry) -> None:
-    """It may name something else by now."""
-    assert await get(proxy, "latest") == (200, BODY)
-    registry.body = BODY + b"\n"
-    assert await get(proxy, "latest") == (200, BODY + b"\n")
+async def test_a_digest_is_asked_for_once_unless_the_client_says_no_cache(
+    proxy: RunningProxy,
+) -> None:
+    assert [(await proxy.get(BY_DIGEST)).body for _ in range(2)] == [BODY, BODY]
+    assert (await proxy.get(BY_DIGEST, If_None_Match=f'"{DIGEST}"')).status == 304
+    assert len(proxy.origin.seen) == 1
+    assert (await proxy.get(BY_DIGEST, Cache_Control="no-cache")).body == BODY
+    assert len(proxy.origin.seen) == 2
+
+
+async def test_a_stored_manifest_needs_a_permission_for_each_client(proxy: RunningProxy) -> None:
+    assert (await proxy.get(BY_DIGEST)).body == BODY
+    assert oci_error(await proxy.get(BY_DIGEST, Authorization="Basic wrong")) == (403, "DENIED")
+
+
+async def test_a_tag_is_asked_for_each_time(proxy: RunningProxy, registry: Registry) -> None:
+    for registry.body in (BODY, BODY + b"\n"):
+        assert (await proxy.get(BY_TAG)).body == registry.body
 
 
 async def test_concurrent_requests_for_a_tag_share_one_that_survives_a_disconnect(
-    proxy: Rig, registry: Registry
+    proxy: RunningProxy, registry: Registry
 ) -> None:
     registry.may_answer.clear()
-    clients = [asyncio.create_task(get(proxy, "latest")) for _ in range(10)]
-    await registry.asked.wait()
+    first, *others = [asyncio.create_task(proxy.get(BY_TAG)) for _ in range(10)]
+    await until(lambda: proxy.origin.seen)
     await asyncio.sleep(0.05)
-    clients[0].cancel()
+    first.cancel()
     registry.may_answer.set()
-    results = await asyncio.gather(*clients, return_exceptions=True)
-    assert results[1:] == [(200, BODY)] * 9
+    assert [answer.body for answer in await asyncio.gather(*others)] == [BODY] * 9
     assert len(proxy.origin.seen) == 1
 
 
-@pytest.mark.parametrize("reference", ["latest", DIGEST])
-async def test_authorized_clients_get_a_stale_manifest_while_the_origin_is_down(
-    tmp_path: Path, registry: Registry, reference: str
+@pytest.mark.parametrize("path", [BY_TAG, BY_DIGEST])
+async def test_only_authorized_clients_get_a_stale_manifest_while_the_origin_is_down(
+    proxy: RunningProxy, registry: Registry, path: str
 ) -> None:
-    async with proxying(tmp_path, registry) as proxy:
-        assert await get(proxy, "latest", Authorization="Basic right") == (200, BODY)
-        registry.down = True
-        shown = {"Authorization": "Basic right"}
-        async with proxy.client.get(proxy.manifest("latest"), headers=shown) as answer:
-            assert (answer.status, await answer.read()) == (200, BODY)
-            assert answer.headers["Warning"].startswith("110")
-            assert answer.headers["Age"].isdecimal()
-        for others in ({}, {"Authorization": "Basic other"}):
-            status, body = await get(proxy, reference, **others)
-            assert (status, oci_code(body)) == (502, "UNAVAILABLE")
-        assert (await get(proxy, reference, **shown))[0] == 200
+    await proxy.get(BY_TAG, Authorization="Basic right")
+    registry.status = 503
+    stale = await proxy.get(BY_TAG, Authorization="Basic right")
+    assert (stale.body, stale.headers["Warning"][:3]) == (BODY, "110")
+    assert stale.headers["Age"].isdecimal()
+    for others in ({}, {"Authorization": "Basic other"}):
+        assert oci_error(await proxy.get(path, **others)) == (502, "UNAVAILABLE")
+    assert (await proxy.get(path, Authorization="Basic right")).body == BODY
 
 
 async def test_a_public_manifest_is_served_stale_to_all_clients(
-    proxy: Rig, registry: Registry
+    proxy: RunningProxy, registry: Registry
 ) -> None:
-    assert await get(proxy, "latest") == (200, BODY)
-    registry.down = True
-    for reader in ({}, {"Authorization": "Basic other"}):
-        assert await get(proxy, "latest", **reader) == (200, BODY)
+    await proxy.get(BY_TAG)
+    registry.status = 503
+    for client in ({}, {"Authorization": "Basic other"}):
+        assert (await proxy.get(BY_TAG, **client)).body == BODY
 
 
-async def test_no_cache_bypasses_the_cache(proxy: Rig) -> None:
-    assert await get(proxy, DIGEST) == (200, BODY)
-    assert await get(proxy, DIGEST, Cache_Control="no-cache") == (200, BODY)
-    assert len(proxy.origin.seen) == 2
+async def test_only_the_head_of_a_push_asks_the_registry_for_a_stored_digest(
+    proxy: RunningProxy, registry: Registry
+) -> None:
+    """containerd's pulls are recognized by ``ns``."""
+    await proxy.get(BY_DIGEST)
+    for registry.status in (200, 404):
+        assert (await proxy.get(BY_DIGEST, "HEAD")).status == 200
+        pushed = await proxy.get(f"/v2/{NAME}/team/app/manifests/{DIGEST}", "HEAD")
+        assert pushed.status == registry.status
 
 
-async def test_a_head_by_digest_asks_the_registry(proxy: Rig, registry: Registry) -> None:
-    """A push needs the current state. containerd's pulls are recognized by ``ns``."""
-    assert await get(proxy, DIGEST) == (200, BODY)
-    named, unnamed = proxy.manifest(DIGEST), f"{proxy.url}/v2/{NAME}/team/app/manifests/{DIGEST}"
-    for url in (named, unnamed):
-        async with proxy.client.head(url) as answer:
-            assert answer.status == 200
-    assert len(proxy.origin.seen) == 2
-    registry.body = b"another"
-    async with proxy.client.head(unnamed) as answer:
-        assert answer.status == 404
+async def test_only_oci_warnings_are_forwarded(proxy: RunningProxy, registry: Registry) -> None:
+    warnings = ['299 - "moving"', '299 - "and soon"']
+    registry.headers += [("Warning", each) for each in ('110 cache "stale"', *warnings)]
+    for _ in range(2):  # the second one by a HEAD, with the manifest out of the store
+        headers = (await proxy.get(BY_TAG)).headers
+        assert [value for name, value in headers.items() if name == "Warning"] == warnings
 
 
-async def test_a_sha512_manifest_is_forwarded_and_not_stored(tmp_path: Path) -> None:
-    reported = {"Docker-Content-Digest": f"sha512:{'0' * 128}", "Content-Type": TYPE}
-
-    async def registry(request: web.Request) -> web.StreamResponse:
-        return web.Response(body=BODY, headers=reported)
-
-    async with proxying(tmp_path, registry) as proxy:
-        for method, body in (("HEAD", b""), ("GET", BODY)):
-            async with proxy.client.request(method, proxy.manifest("latest")) as answer:
-                assert (answer.status, await answer.read()) == (200, body)
-                assert answer.headers.items() >= reported.items()
-                assert answer.headers["Content-Length"] == str(len(BODY))
+async def test_an_unknown_manifest_is_a_404(proxy: RunningProxy, registry: Registry) -> None:
+    registry.status = 404
+    assert oci_error(await proxy.get(BY_TAG)) == (404, "MANIFEST_UNKNOWN")
 
 
-async def test_only_oci_warnings_are_forwarded(tmp_path: Path) -> None:
-    reported = [f'299 - "{text}"' for text in ("moving", "and soon")]
-
-    async def registry(request: web.Request) -> web.StreamResponse:
-        headers = CIMultiDict({"Content-Type": TYPE, "Docker-Content-Digest": DIGEST})
-        for warning in ('110 cache "stale"', *reported):
-            headers.add("Warning", warning)
-        return web.Response(body=BODY, headers=headers)
-
-    async with proxying(tmp_path, registry) as proxy:
-        for _ in range(2):  # the second one by a HEAD, with the manifest out of the store
-            async with proxy.client.get(proxy.manifest("latest")) as answer:
-                assert answer.headers.getall("Warning") == reported
+async def test_a_manifest_with_a_wrong_digest_is_a_502_and_not_stored(
+    proxy: RunningProxy, registry: Registry
+) -> None:
+    registry.body, registry.digest = b"{}", DIGEST
+    for _ in range(2):
+        assert oci_error(await proxy.get(BY_DIGEST)) == (502, "DIGEST_INVALID")
 
 
-async def test_an_unknown_manifest_is_a_404(proxy: Rig) -> None:
-    status, body = await get(proxy, "nothing")
-    assert (status, oci_code(body)) == (404, "MANIFEST_UNKNOWN")
+async def test_head_omits_an_unknown_content_length(start: Start) -> None:
+    async def without_length(_: web.Request) -> web.StreamResponse:
+        return web.StreamResponse(headers={"Content-Type": TYPE})
+
+    answer = await (await start(without_length)).get(BY_TAG, "HEAD")
+    assert (answer.status, answer.headers.get("Content-Length")) == (200, None)
 
 
-async def test_a_manifest_with_a_wrong_digest_is_a_502_and_not_stored(tmp_path: Path) -> None:
-
-    async def corrupt(request: web.Request) -> web.StreamResponse:
-        return web.Response(body=b"{}", headers={"Content-Type": TYPE})
-
-    async with proxying(tmp_path, corrupt) as proxy:
-        status, body = await get(proxy, DIGEST)
-        assert (status, oci_code(body)) == (502, "DIGEST_INVALID")
-        assert (await get(proxy, DIGEST))[0] == 502
-
-
-async def test_head_omits_an_unknown_content_length(tmp_path: Path) -> None:
-
-    async def silent(request: web.Request) -> web.StreamResponse:
-        response = web.StreamResponse(headers={"Content-Type": TYPE})
-        await response.prepare(request)
-        return response
-
-    async with (
-        proxying(tmp_path, silent) as proxy,
-        proxy.client.head(proxy.manifest("latest")) as answer,
-    ):
-        assert answer.status == 200
-        assert "Content-Length" not in answer.headers
-
-
-TEAM_REPOSITORY = Repository("registry.test", "team/app")
-BLOBS = [BlobDescriptor(digest=digest_of(bytes([n])), size=n, is_config=n == 0) for n in range(8)]
-TEAM_MANIFEST = json.dumps(
-    {
-        "config": {"mediaType": "c", "digest": BLOBS[0].digest, "size": BLOBS[0].size},
-        "layers": [{"mediaType": "l", "digest": b.digest, "size": b.size} for b in BLOBS[1:]],
-    }
-).encode()
-MANIFEST = digest_of(TEAM_MANIFEST)
+REPOSITORY = Repository(NAME, "team/app")
 SEEDERS = [Address("192.0.2.1", 1), Address("192.0.2.2", 1)]
 
 
-class Cluster:
-    """Two seeders that own alternate blobs, and record their prefetch requests."""
+class Seeders:
+    """They own alternate blobs, record their prefetch requests, and fail them."""
 
-    def __init__(self) -> None:
+    def __init__(self, addresses: Sequence[Address] = SEEDERS) -> None:
         self.now = 0.0
-        self.held: set[Digest] = set()
-        self.reported: list[tuple[Address, Sequence[BlobDescriptor], Credentials]] = []
-        self.was_reported = asyncio.Event()
-        self.error: Unavailable | None = None
-        self.seeders = SEEDERS
+        self.cached: set[Digest] = set()
+        self.requests: list[tuple[Address, Repository, Sequence[BlobDescriptor], Credentials]] = []
+        owners = {blob.digest: addresses[blob.size % 2 :] for blob in BLOBS}
         self.notifier = PrefetchNotifier(
-            order=self.order,
+            order=owners.__getitem__,
             notify=self.record,
-            has_blob=self.held.__contains__,
+            has_blob=self.cached.__contains__,
             memory=AuthorizationMemory(60.0, 10.0, 600.0),
             clock=lambda: self.now,
         )
 
-    def order(self, digest: Digest) -> list[Address]:
-        """Owner first."""
-        owner = [blob.digest for blob in BLOBS].index(digest) % 2
-        return [*self.seeders[owner:], *self.seeders[:owner]]
+    async def record(self, *request: Any) -> None:
+        self.requests.append(request)
+        raise Unavailable("down")
 
-    async def record(
-        self,
-        seeder: Address,
-        repository: Repository,
-        blobs: Sequence[BlobDescriptor],
-        credentials: Credentials,
-    ) -> None:
-        assert repository == TEAM_REPOSITORY
-        self.reported.append((seeder, blobs, credentials))
-        self.was_reported.set()
-        if self.error is not None:
-            raise self.error
-
-    async def serve(self, who: str | None = None) -> None:
-        """Serve the manifest, and wait until all prefetch requests are sent."""
-        self.notifier.manifest_served(
-            TEAM_REPOSITORY, MANIFEST, TEAM_MANIFEST, client_credentials(who)
-        )
-        for _ in range(3):
-            await asyncio.sleep(0)
-
-    def blobs(self) -> dict[Address, list[BlobDescriptor]]:
-        """The requested blobs of each seeder."""
-        shares: dict[Address, list[BlobDescriptor]] = {}
-        for seeder, blobs, _ in self.reported:
-            shares.setdefault(seeder, []).extend(blobs)
-        return shares
+    async def serve(self, authorization: str | None = None) -> int:
+        """Serve the manifest. Returns the number of prefetch requests so far."""
+        self.notifier.manifest_served(REPOSITORY, DIGEST, BODY, client_credentials(authorization))
+        await asyncio.sleep(0)
+        await self.notifier.aclose()
+        return len(self.requests)
 
 
-@pytest.fixture
-async def cluster() -> AsyncIterator[Cluster]:
-    running = Cluster()
-    yield running
-    await running.notifier.aclose()
+async def test_each_blob_is_prefetched_by_its_seeder_in_order_with_the_clients_credentials() -> (
+    None
+):
+    seeders, credentials = Seeders(), client_credentials("Basic right")
+    await seeders.serve("Basic right")
+    assert seeders.requests == [(SEEDERS[n], REPOSITORY, BLOBS[n::2], credentials) for n in (0, 1)]
 
 
-async def test_each_blob_is_prefetched_by_the_seeder_that_owns_it(cluster: Cluster) -> None:
-    """Once, in the order of the manifest, with the client's own credentials."""
-    await cluster.serve("Basic right")
-    assert cluster.blobs() == {SEEDERS[0]: BLOBS[0::2], SEEDERS[1]: BLOBS[1::2]}
-    assert {who for _, _, who in cluster.reported} == {client_credentials("Basic right")}
-
-
-async def test_cached_blobs_are_not_prefetched(cluster: Cluster) -> None:
+async def test_cached_blobs_are_not_prefetched() -> None:
     """A warm node that pulls again causes no traffic, whatever the seeders have evicted."""
-    cluster.held.update(blob.digest for blob in BLOBS[:-1])
-    await cluster.serve()
-    assert cluster.blobs() == {SEEDERS[1]: BLOBS[-1:]}
-    cluster.held.add(BLOBS[-1].digest)
-    await cluster.serve("Basic other")
-    assert len(cluster.reported) == 1
+    seeders = Seeders()
+    seeders.cached.update(blob.digest for blob in BLOBS[:-1])
+    await seeders.serve()
+    assert [request[2] for request in seeders.requests] == [BLOBS[-1:]]
+    seeders.cached.add(BLOBS[-1].digest)
+    assert await seeders.serve("Basic other") == 1
 
 
-async def test_a_manifest_starts_one_prefetch_per_client_and_minute(cluster: Cluster) -> None:
-    """Clients ask by tag, then by digest, and many at a time."""
-    for _ in range(5):
-        await cluster.serve()
-    assert len(cluster.reported) == 2
-    await cluster.serve("Basic other")
-    assert len(cluster.reported) == 4
-    cluster.now = 61.0
-    await cluster.serve()
-    assert len(cluster.reported) == 6
+async def test_a_manifest_starts_one_prefetch_per_client_and_minute() -> None:
+    seeders = Seeders()
+    assert [await seeders.serve(client) for client in (None, None, "Basic other")] == [2, 2, 4]
+    seeders.now = 61.0
+    assert await seeders.serve() == 6
 
 
-async def test_a_failed_prefetch_request_is_ignored(cluster: Cluster) -> None:
-    cluster.error = Unavailable("down")
-    await cluster.serve()
-    assert len(cluster.reported) == 2
+async def test_without_seeders_nothing_is_prefetched() -> None:
+    assert await Seeders([]).serve() == 0
 
 
-async def test_without_seeders_nothing_is_prefetched(cluster: Cluster) -> None:
-    cluster.seeders = []
-    await cluster.serve()
-    assert cluster.reported == []
-
-
-async def test_the_notifier_stores_no_credentials(cluster: Cluster) -> None:
-    await cluster.serve("Basic c2VjcmV0")
-    assert "c2VjcmV0" not in repr(vars(cluster.notifier))
-    assert "c2VjcmV0" not in repr(cluster.reported)
+async def test_a_failed_prefetch_logs_no_error_and_leaves_no_credentials(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    seeders = Seeders()
+    await seeders.serve("Basic c2VjcmV0")
+    assert "c2VjcmV0" not in repr((vars(seeders.notifier), seeders.requests))
+    assert not caplog.records

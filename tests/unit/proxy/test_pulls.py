@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
-import logging
-from collections.abc import AsyncIterator
 from contextlib import suppress
-from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 
-import aiohttp
 import pytest
 from aiohttp import web
 
@@ -17,12 +14,12 @@ from eagle_node.api.schema import ImagePull
 from eagle_node.cli.run import JsonLines
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.values import digest_of
-from eagle_node.proxy.pulls import Pulls
+from eagle_node.proxy.pulls import NODE_STOPPED, Pulls
 from eagle_node.registry.names import BlobRef, Repository
-from tests.integration.registry.origin import NAME, serving
+from tests.integration.registry.origin import NAME
 from tests.support.waiting import until
 from tests.unit.cache.builders import ingest
-from tests.unit.proxy.rig import Rig, proxying
+from tests.unit.proxy.builders import RunningProxy, Start, blob_path, manifest_path
 
 CONFIG, LAYER = b"{}" * 50, b"layer" * 1000
 TYPE = "application/vnd.oci.image.manifest.v1+json"
@@ -40,7 +37,10 @@ INDEX = json.dumps(
         "manifests": [{"mediaType": TYPE, "digest": digest_of(MANIFEST), "size": len(MANIFEST)}],
     }
 ).encode()
-AGENT = {"User-Agent": "containerd/v2.1.0 (linux; amd64)"}
+BY_DIGEST = manifest_path(digest_of(MANIFEST))
+CONFIG_PATH, LAYER_PATH = blob_path(digest_of(CONFIG)), blob_path(digest_of(LAYER))
+BLOB = BlobRef(Repository(NAME, "team/app"), digest_of(LAYER))
+REQUEST: Any = SimpleNamespace(remote="127.0.0.1", headers={})
 
 
 async def registry(request: web.Request) -> web.StreamResponse:
@@ -54,133 +54,83 @@ async def registry(request: web.Request) -> web.StreamResponse:
 
 
 @pytest.fixture
-async def proxy(tmp_path: Path) -> AsyncIterator[Rig]:
-    async with proxying(tmp_path, registry) as rig:
-        await ingest(rig.cache, CONFIG)
-        await ingest(rig.cache, LAYER)
-        yield rig
+async def proxy(start: Start, caplog: pytest.LogCaptureFixture) -> RunningProxy:
+    proxy = await start(registry)
+    proxy.client.headers["User-Agent"] = "containerd/v2.1.0 (linux; amd64)"
+    for data in (CONFIG, LAYER):
+        await ingest(proxy.cache, data)
+    caplog.set_level("INFO", "eagle_node.proxy.pulls")
+    return proxy
 
 
-async def ask(proxy: Rig, url: str, *, method: str = "GET", **headers: str) -> int:
-    """Status of the answer, which is read to its end."""
-    async with proxy.client.request(method, url, headers={**AGENT, **headers}) as answer:
-        await answer.read()
-        return answer.status
+async def pull(proxy: RunningProxy, *paths: str) -> ImagePull:
+    """Request ``paths``, and return the only pull that is reported."""
+    for path in paths:
+        await proxy.get(path)
+    (reported,) = await until(lambda: proxy.pulled)
+    return reported
 
 
-async def reported(proxy: Rig) -> ImagePull:
-    """The only reported pull."""
-
-    async def is_reported() -> bool:
-        return bool(proxy.pulled)
-
-    await until(is_reported, what="the pull to be reported")
-    (pull,) = proxy.pulled
-    return pull
-
-
-async def test_a_pull_is_one_line(proxy: Rig, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_pull_is_one_line(proxy: RunningProxy, caplog: pytest.LogCaptureFixture) -> None:
     """By tag, by digest, from the index to the manifest, then each blob, as containerd does."""
-    caplog.set_level(logging.INFO)
-    await ask(proxy, proxy.manifest("1.2"), method="HEAD")
-    await ask(proxy, proxy.manifest(digest_of(INDEX)))
-    await ask(proxy, proxy.manifest(digest_of(MANIFEST)))
-    await ask(proxy, proxy.blob(digest_of(CONFIG)))
-    assert not proxy.pulled
-    half = len(LAYER) // 2
-    await ask(proxy, proxy.blob(digest_of(LAYER)), Range=f"bytes=0-{half - 1}")
-    await ask(proxy, proxy.blob(digest_of(LAYER)), Range=f"bytes={half}-")
-    pull = await reported(proxy)
-    assert (pull.image, pull.error) == (f"{NAME}/team/app:1.2", "")
-    assert (pull.client, pull.agent) == ("127.0.0.1", "containerd/v2.1.0")
-    assert pull.served_from.cache == len(CONFIG) + len(LAYER)
-    assert pull.served_from.registry == len(INDEX) + len(MANIFEST)
-    (record,) = [each for each in caplog.records if each.getMessage().startswith("pulled ")]
-    line = record.getMessage()
-    assert json.loads(JsonLines().format(record))["pull"]["image"] == pull.image
-    assert f"pulled {NAME}/team/app:1.2 for 127.0.0.1 (containerd/v2.1.0): 5.5 KiB in " in line
+    await proxy.get(manifest_path("1.2"), "HEAD")
+    for path in (manifest_path(digest_of(INDEX)), BY_DIGEST, CONFIG_PATH):
+        await proxy.get(path)
+    for half in ("0-2499", "2500-"):
+        assert not proxy.pulled
+        await proxy.get(LAYER_PATH, Range=f"bytes={half}")
+    found = await pull(proxy)
+    assert (found.image, found.error) == (f"{NAME}/team/app:1.2", "")
+    assert (found.client, found.agent) == ("127.0.0.1", "containerd/v2.1.0")
+    assert found.served_from.cache == len(CONFIG) + len(LAYER)
+    assert found.served_from.registry == len(INDEX) + len(MANIFEST)
+    (record,) = caplog.records
+    assert json.loads(JsonLines().format(record))["pull"]["image"] == found.image
+    assert f"pulled {found.image} for 127.0.0.1 (containerd/v2.1.0): 5.5 KiB in " in record.message
 
 
-async def test_a_pull_of_some_layers_ends_when_the_client_is_idle(proxy: Rig) -> None:
-    await ask(proxy, proxy.manifest(digest_of(MANIFEST)))
-    await ask(proxy, proxy.blob(digest_of(CONFIG)))
-    pull = await reported(proxy)
-    assert pull.image == f"{NAME}/team/app@{digest_of(MANIFEST)}"
-    assert (pull.served_from.cache, pull.error) == (len(CONFIG), "")
+async def test_a_pull_of_some_layers_ends_when_the_client_is_idle(proxy: RunningProxy) -> None:
+    found = await pull(proxy, BY_DIGEST, CONFIG_PATH)
+    assert found.image == f"{NAME}/team/app@{digest_of(MANIFEST)}"
+    assert (found.served_from.cache, found.error) == (len(CONFIG), "")
 
 
 async def test_a_failed_pull_is_reported_with_its_reason(
-    proxy: Rig, caplog: pytest.LogCaptureFixture
+    proxy: RunningProxy, caplog: pytest.LogCaptureFixture
 ) -> None:
-    caplog.set_level(logging.INFO)
-    assert await ask(proxy, proxy.manifest("9.9")) == 404
-    pull = await reported(proxy)
-    assert "9.9" in pull.error
-    (line,) = [each for each in caplog.messages if each.startswith("pull failed: ")]
-    assert pull.error in line
+    found = await pull(proxy, manifest_path("9.9"))
+    assert "9.9" in found.error
+    assert caplog.messages == [
+        f"pull failed: {found.image} for 127.0.0.1 ({found.agent}): {found.error}"
+    ]
 
 
-async def test_a_successful_retry_clears_the_failure(proxy: Rig) -> None:
-    await ask(proxy, proxy.manifest(digest_of(MANIFEST)))
-    await ask(proxy, proxy.blob(digest_of(CONFIG)))
+async def test_a_successful_retry_clears_the_failure(proxy: RunningProxy) -> None:
     await proxy.cache.drop(digest_of(LAYER))
-    assert await ask(proxy, proxy.blob(digest_of(LAYER))) >= 500
+    statuses = [(await proxy.get(path)).status for path in (BY_DIGEST, CONFIG_PATH, LAYER_PATH)]
+    assert statuses == [200, 200, 502]
     await ingest(proxy.cache, LAYER)
-    await ask(proxy, proxy.blob(digest_of(LAYER)))
-    assert (await reported(proxy)).error == ""
+    assert (await pull(proxy, LAYER_PATH)).error == ""
 
 
-async def test_a_pull_that_the_shutdown_aborts_is_reported_as_failed() -> None:
-    """This holds even if another range of the same blob succeeds later."""
+async def test_lazy_reads_are_not_reported_as_pulls(proxy: RunningProxy) -> None:
+    await proxy.get(LAYER_PATH, Range="bytes=10-20")
+    assert (await pull(proxy, BY_DIGEST)).served_from.cache == 0
+
+
+async def test_a_pull_that_the_shutdown_aborts_fails_even_if_another_range_succeeds() -> None:
     reported: list[ImagePull] = []
     pulls = Pulls(Metrics(), reported.append)
-    blob = BlobRef(Repository(NAME, "team/app"), digest_of(LAYER))
-    is_cut, both = asyncio.Event(), asyncio.Barrier(2)
-
-    async def answer(request: web.Request) -> web.StreamResponse:
-        with pulls.blob(request, blob) as sent:
-            await both.wait()
-            sent.served("cache", 10)
-            if request.path == "/cut":
-                pulls.stop()
-                is_cut.set()
-                raise ConnectionResetError
-            await is_cut.wait()
-            return web.Response()
-
-    async with serving(answer) as node, aiohttp.ClientSession() as client:
-
-        async def get(path: str) -> None:
-            with suppress(aiohttp.ClientError):
-                async with client.get(node.url + path) as got:
-                    await got.read()
-
-        await asyncio.gather(get("/cut"), get("/whole"))
+    with pulls.blob(REQUEST, BLOB), suppress(ConnectionError), pulls.blob(REQUEST, BLOB):
+        pulls.stop()
+        raise ConnectionResetError
     pulls.close()
-    assert [each.error for each in reported] == ["this node was stopped"]
+    assert [each.error for each in reported] == [NODE_STOPPED]
 
 
 async def test_closing_fails_pulls_with_active_requests() -> None:
     reported: list[ImagePull] = []
     pulls = Pulls(Metrics(), reported.append)
-    blob = BlobRef(Repository(NAME, "team/app"), digest_of(LAYER))
-
-    async def answer(request: web.Request) -> web.StreamResponse:
-        with pulls.blob(request, blob):
-            pulls.close()
-        return web.Response()
-
-    async with (
-        serving(answer) as node,
-        aiohttp.ClientSession() as client,
-        client.get(node.url) as got,
-    ):
-        assert got.status == 200
-    assert [each.error for each in reported] == ["this node was stopped"]
-
-
-async def test_lazy_reads_are_not_reported_as_pulls(proxy: Rig) -> None:
-    await ask(proxy, proxy.blob(digest_of(LAYER)), Range="bytes=10-20")
-    await ask(proxy, proxy.manifest(digest_of(MANIFEST)))
-    await reported(proxy)
-    assert len(proxy.pulled) == 1
+    with pulls.blob(REQUEST, BLOB):
+        pulls.close()
+    assert [each.error for each in reported] == [NODE_STOPPED]

@@ -3,68 +3,58 @@
 from __future__ import annotations
 
 import asyncio
-import json
-import socket
+import datetime
 import ssl
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
-from dataclasses import replace
-from http import HTTPStatus
+from contextlib import closing, suppress
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
 from aiohttp import web
+from hypothesis import given
+from hypothesis import strategies as st
 from yarl import URL
 
 from eagle_node.common.dial import DialPolicy
 from eagle_node.common.http_server import Connections
 from eagle_node.common.metrics import Metrics, by_label
 from eagle_node.common.net import Address
+from eagle_node.common.values import digest_of
 from eagle_node.config.config import Config
-from eagle_node.config.values import HostPattern, RegistryConfig, TunnelPolicy, parse_pattern
+from eagle_node.config.values import RegistryConfig, TunnelPolicy, parse_pattern, parse_target
 from eagle_node.proxy.connections import ProtocolDetector
-from eagle_node.proxy.tls_intercept import (
-    ConnectHandler,
-    InterceptPolicy,
-    parse_head,
-)
+from eagle_node.proxy.tls_intercept import ConnectHandler, InterceptPolicy, parse_head
 from eagle_node.registry.names import BadName
-from eagle_node.security.local_ca import LocalCa, mark_trusted, save
-from tests.integration.registry.origin import NAME, at, serving
-from tests.unit.cache.builders import ingest
-from tests.unit.proxy.https import (
-    BLOB,
-    DIGEST,
-    ESTABLISHED,
+from eagle_node.security.local_ca import LocalCa, create, mark_trusted, save
+from tests.integration.registry.origin import NAME
+from tests.unit.cache.builders import content, ingest
+from tests.unit.proxy.builders import (
+    RunningProxy,
+    Start,
     Streams,
-    connect,
-    connecting,
+    echo_line,
+    greet,
+    head,
     listening,
-    new_ca,
-    origin,
-    put,
-    refusal,
-    trusting,
+    oci_error,
+    read_response,
+    reset,
 )
-from tests.unit.proxy.rig import Rig, oci_code, proxying
 
 HTTPS = RegistryConfig(name="one.test", url="https://10.0.0.5:5000/harbor/")
 PLAIN = RegistryConfig(name="two.test:8443", url="http://127.0.0.1:5000")
-ANYWHERE = Address("0.0.0.0", 43002)
-
-
-def policy_of(*patterns: str, **fields: object) -> InterceptPolicy:
-    """The policy of a node with the two registries."""
-    config = Config(
-        registry=(HTTPS, PLAIN),
-        intercept_host=tuple(map(parse_pattern, patterns)),
-        **fields,  # type: ignore[arg-type]
-    )
-    return InterceptPolicy(config)
+BLOB = content(600_000)
+BLOB_PATH = f"/v2/team/app/blobs/{digest_of(BLOB)}"
+TARGET = f"{NAME}:443"
+PING, GET_BLOB = head("GET", "/v2/", host=NAME), head("GET", BLOB_PATH, host=NAME)
+labels = st.from_regex(r"[a-z0-9]([a-z0-9-]{0,8}[a-z0-9])?", fullmatch=True)
+names = st.lists(labels).map(lambda each: ".".join([*each, "test"]))
+targets = st.builds(Address, names | st.ip_addresses().map(str), st.integers(1, 65535))
 
 
 @pytest.mark.parametrize(
-    ("head", "target"),
+    ("sent", "target"),
     [
         (b"CONNECT ghcr.io:443 HTTP/1.1\r\nHost: ghcr.io:443\r\n\r\n", ("ghcr.io", 443)),
         (b"CONNECT GHCR.io.:5000 HTTP/1.0\r\n\r\n", ("ghcr.io", 5000)),
@@ -72,39 +62,42 @@ def policy_of(*patterns: str, **fields: object) -> InterceptPolicy:
         (b"CONNECT 10.0.0.5:65535 HTTP/1.1\r\na: b\r\nc: \xe9\r\n\r\n", ("10.0.0.5", 65535)),
     ],
 )
-def test_a_target_is_host_and_port(head: bytes, target: tuple[str, int]) -> None:
+def test_a_target_is_host_and_port(sent: bytes, target: tuple[str, int]) -> None:
     """Names in lower case without the root's dot, addresses in their usual form."""
-    assert parse_head(head) == Address(*target)
+    assert parse_head(sent) == Address(*target)
+
+
+@given(targets, st.sampled_from(["1.0", "1.1"]))
+def test_every_host_and_port_is_a_target(target: Address, version: str) -> None:
+    assert parse_head(f"CONNECT {target} HTTP/{version}\r\nHost: x\r\n\r\n".encode()) == target
 
 
 @pytest.mark.parametrize(
-    "head",
+    "sent",
     [
-        b"CONNECT ghcr.io HTTP/1.1\r\n\r\n",
-        b"CONNECT ghcr.io: HTTP/1.1\r\n\r\n",
-        b"CONNECT :443 HTTP/1.1\r\n\r\n",
-        b"CONNECT ghcr.io:0 HTTP/1.1\r\n\r\n",
-        b"CONNECT ghcr.io:65536 HTTP/1.1\r\n\r\n",
-        b"CONNECT https://ghcr.io:443 HTTP/1.1\r\n\r\n",
-        b"CONNECT user@ghcr.io:443 HTTP/1.1\r\n\r\n",
-        b"CONNECT ghcr..io:443 HTTP/1.1\r\n\r\n",
-        b"CONNECT 1.2.3:443 HTTP/1.1\r\n\r\n",
-        b"CONNECT [::1:443 HTTP/1.1\r\n\r\n",
-        b"CONNECT ::1:443 HTTP/1.1\r\n\r\n",
-        b"CONNECT gh\x00cr:443 HTTP/1.1\r\n\r\n",
+        *(head("CONNECT", f"ghcr.io{port}") for port in ("", ":", ":0", ":65536")),
+        *(head("CONNECT", f"{host}:443") for host in ("", "ghcr..io", "1.2.3", "[::1", "::1")),
+        *(head("CONNECT", f"{odd}ghcr.io:443") for odd in ("https://", "user@", "\0", " ")),
+        head("CONNECT", "ghcr.io:443", "no colon"),
+        head("CONNECT", "ghcr.io:443", " folded: x"),
+        head("CONNECT", "a" * 400 + ":443"),
         b"CONNECT ghcr.io:443 HTTP/2\r\n\r\n",
-        b"CONNECT  ghcr.io:443 HTTP/1.1\r\n\r\n",
-        b"CONNECT ghcr.io:443 HTTP/1.1\r\nno colon\r\n\r\n",
-        b"CONNECT ghcr.io:443 HTTP/1.1\r\n folded: x\r\n\r\n",
         b"CONNECT ghcr.io:443 HTTP/1.1\nHost: x\n\n",
-        b"CONNECT " + b"a" * 400 + b":443 HTTP/1.1\r\n\r\n",
-        b"CONNECT " + b"y" * 20000,
     ],
 )
-def test_an_invalid_target_is_a_400(head: bytes) -> None:
+def test_an_invalid_head_is_a_400(sent: bytes) -> None:
     with pytest.raises(BadName) as caught:
-        parse_head(head)
+        parse_head(sent)
     assert caught.value.status == 400
+
+
+@given(
+    st.sampled_from([b"", b"CONNECT ", b"CONNECT a.test:1 HTTP/1.1\r\n"]), st.binary(max_size=200)
+)
+def test_any_bytes_are_parsed_or_refused(prefix: bytes, data: bytes) -> None:
+    with suppress(BadName):
+        target = parse_head(prefix + data)
+        assert parse_target(str(target)) == target
 
 
 @pytest.mark.parametrize(
@@ -119,6 +112,7 @@ def test_an_invalid_target_is_a_400(head: bytes) -> None:
         ("*.example.com", ("example.com", 443), False),
         ("*.example.com", ("badexample.com", 443), False),
         ("*.example.com:5000", ("a.example.com", 5000), True),
+        ("*.example.com", ("10.0.0.5", 443), False),
         ("[2001:db8:0::7]:5000", ("2001:db8::7", 5000), True),
         ("10.0.0.5:5000", ("10.0.0.5", 5000), True),
         ("localhost:5000", ("localhost", 5000), True),
@@ -140,37 +134,45 @@ def test_a_pattern_cannot_match_all_hosts_or_a_top_level_domain(text: str) -> No
         parse_pattern(text)
 
 
+@given(targets, targets)
+def test_a_pattern_matches_only_its_host_and_round_trips(one: Address, other: Address) -> None:
+    pattern = parse_pattern(str(one))
+    assert pattern.matches(one)
+    assert pattern.matches(other) == (one == other)
+    assert parse_pattern(str(pattern)) == pattern
+
+
+def policy_of(*patterns: str, **options: Any) -> InterceptPolicy:
+    listed = tuple(map(parse_pattern, patterns))
+    return InterceptPolicy(Config(registry=(HTTPS, PLAIN), intercept_host=listed, **options))
+
+
 def test_configured_registries_are_intercepted_by_name_and_https_url() -> None:
-    policy = policy_of()
-    assert list(map(str, policy.patterns)) == ["one.test", "10.0.0.5:5000", "two.test:8443"]
-    assert policy.is_listed(Address("one.test", 443))
-    assert not policy.is_listed(Address("ghcr.io", 443))
+    assert list(map(str, policy_of().patterns)) == ["one.test", "10.0.0.5:5000", "two.test:8443"]
 
 
 def test_an_intercept_list_replaces_the_default() -> None:
-    policy = policy_of("ghcr.io")
-    assert policy.is_listed(Address("ghcr.io", 443))
-    assert not policy.is_listed(Address("one.test", 443))
+    assert policy_of("ghcr.io").is_listed(Address("ghcr.io", 443))
+    assert not policy_of("ghcr.io").is_listed(Address("one.test", 443))
 
 
 @pytest.mark.parametrize(
-    ("listen", "tunnel", "way"),
+    ("listen", "tunnels", "is_open"),
     [
-        (Address("127.0.0.1", 43002), TunnelPolicy.AUTO, True),
-        (Address("::1", 43002), TunnelPolicy.AUTO, True),
-        (ANYWHERE, TunnelPolicy.AUTO, False),
-        (ANYWHERE, TunnelPolicy.ANY, True),
-        (Address("127.0.0.1", 43002), TunnelPolicy.INTERCEPTED, False),
-        (Address("127.0.0.1", 43002), TunnelPolicy.NONE, False),
+        ("127.0.0.1", TunnelPolicy.AUTO, True),
+        ("::1", TunnelPolicy.AUTO, True),
+        ("0.0.0.0", TunnelPolicy.AUTO, False),
+        ("0.0.0.0", TunnelPolicy.ANY, True),
+        ("127.0.0.1", TunnelPolicy.INTERCEPTED, False),
+        ("127.0.0.1", TunnelPolicy.NONE, False),
     ],
 )
 def test_a_proxy_on_a_public_address_is_not_an_open_proxy_by_default(
-    listen: Address, tunnel: TunnelPolicy, way: bool
+    listen: str, tunnels: TunnelPolicy, is_open: bool
 ) -> None:
-    policy = policy_of(proxy_listen=listen, allow_connect=tunnel)
-    assert policy.may_tunnel_others is way
-    assert policy.is_listed(Address("one.test", 443))
-    assert policy.may_tunnel_listed is (tunnel is not TunnelPolicy.NONE)
+    policy = policy_of(proxy_listen=Address(listen, 43002), allow_connect=tunnels)
+    assert policy.may_tunnel_others is is_open
+    assert policy.may_tunnel_listed is (tunnels is not TunnelPolicy.NONE)
 
 
 @pytest.mark.parametrize(
@@ -215,437 +217,310 @@ def test_the_host_header_must_match_the_intercepted_host(named: str, agrees: boo
     assert policy_of().intercepted_host(Address("one.test", 443)).is_host(named) is agrees
 
 
-@pytest.fixture
-async def proxy(tmp_path: Path) -> AsyncIterator[Rig]:
-    """A proxy without a CA."""
-    async with proxying(tmp_path, origin) as rig:
-        yield rig
-
-
-@pytest.fixture
-def ca(proxy: Rig) -> LocalCa:
-    """The proxy's CA, made while it runs, for the scripted origin's name."""
-    made = new_ca(NAME)
-    put(made, proxy.ca_file)
-    return made
-
-
-async def test_without_a_ca_a_listed_host_is_tunnelled(
-    proxy: Rig, caplog: pytest.LogCaptureFixture
+@pytest.mark.parametrize(
+    ("sent", "status", "reason"),
+    [
+        (head("CONNECT", "nowhere.invalid:443"), 504, "cannot be looked up"),
+        (head("CONNECT", "127.0.0.1:1"), 502, "connect to 127.0.0.1:1: Connection refused\n"),
+        (head("CONNECT", "http://x/"), 400, "invalid CONNECT target"),
+        (head("CONNECT", "evil\xff.test:443"), 400, "expected CONNECT"),
+        pytest.param(b"CONNECT " + b"x" * 20_000, 400, "expected CONNECT", id="long"),
+    ],
+)
+async def test_a_failed_connect_has_its_reason(
+    proxy: RunningProxy, sent: bytes, status: int, reason: str
 ) -> None:
-    """The log says once how to make one."""
-
-    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        writer.write(await reader.readexactly(4))
-        writer.close()
-
-    async with listening(serve) as target:
-        config = Config(intercept_host=(parse_pattern(target),))
-        async with proxying(proxy.ca_file.parent / "other", origin, config=config) as rig:
-            for _ in range(2):
-                async with connecting(rig, target) as (reader, writer):
-                    writer.write(b"\x16abc")
-                    assert await reader.read() == b"\x16abc"
-    said = [each.message for each in caplog.records if "ca init" in each.message]
-    assert len(said) == 1
-    assert target in said[0]
-
-
-async def test_a_ca_is_used_once_it_is_trusted(proxy: Rig) -> None:
-    """Between its making and its installation clients would fail: they are tunnelled meanwhile."""
-    made = new_ca(NAME)
-    save(made, proxy.ca_file)
-    status, text = await refusal(proxy, connect(f"{NAME}:443"))
-    assert status == 504
-    assert f"host name {NAME} cannot be looked up" in text
-    mark_trusted(made, proxy.ca_file)
-    async with intercepted(proxy, made):
-        pass
-    save(new_ca(NAME), proxy.ca_file)  # another one, which nobody trusts yet
-    assert (await refusal(proxy, connect(f"{NAME}:443")))[0] == 504
-
-
-async def test_without_a_ca_and_without_tunnels_a_listed_host_is_refused(tmp_path: Path) -> None:
-    config = Config(intercept_host=(HostPattern("a.test"),), allow_connect=TunnelPolicy.NONE)
-    async with proxying(tmp_path, origin, config=config) as rig:
-        status, text = await refusal(rig, connect("a.test:443"))
-    assert status == 403
-    assert "no local CA" in text
-
-
-async def test_blobs_come_from_the_cache(proxy: Rig, ca: LocalCa) -> None:
-    """A client that trusts the CA sees the registry; its bytes are ours."""
-    await ingest(proxy.cache, BLOB)
-    url = f"https://{NAME}/v2/team/app/blobs/{DIGEST}"
-    async with proxy.client.get(url, proxy=proxy.url, ssl=trusting(ca)) as answer:
-        assert answer.status == 200
-        assert await answer.read() == BLOB
-    async with proxy.client.get(
-        url, proxy=proxy.url, ssl=trusting(ca), headers={"Range": "bytes=5-9,-3"}
-    ) as answer:
-        assert answer.status == 206
-        body = await answer.read()
-        assert BLOB[5:10] in body
-    assert proxy.origin.seen == []
-    assert by_label(proxy.metrics.connects)["intercepted"] >= 1
-
-
-async def test_other_requests_are_forwarded_with_their_credentials(proxy: Rig, ca: LocalCa) -> None:
-    headers = {"Authorization": "Bearer secret"}
-    for method, path, body in (
-        ("GET", "/v2/", b""),
-        ("GET", "/v2/team/app/tags/list?n=1&last=a%2Fb", b""),
-        ("GET", "/token?service=x", b""),
-        ("POST", "/v2/team/app/blobs/uploads/", BLOB),
-    ):
-        async with proxy.client.request(
-            method,
-            URL(f"https://{NAME}{path}", encoded=True),
-            proxy=proxy.url,
-            ssl=trusting(ca),
-            headers=headers,
-            data=body or None,
-        ) as answer:
-            assert await answer.json() == {
-                "method": method,
-                "path": path,
-                "sent": len(body),
-                "authorization": "Bearer secret",
-            }
-
-
-async def test_links_lead_back_to_the_name_that_the_client_knows(tmp_path: Path) -> None:
-    """An upload goes on where it began, though the registry is reached elsewhere."""
-
-    async def redirecting(request: web.Request) -> web.StreamResponse:
-        base = f"http://{request.host}"
-        return web.Response(
-            status=202,
-            headers={
-                "Location": f"{base}/v2/app/blobs/uploads/1?state=x",
-                "Link": f'<{base}/v2/_catalog?last=b>; rel="next", <https://else.test/>; rel=x',
-            },
-        )
-
-    async with proxying(tmp_path, redirecting) as rig:
-        made = new_ca(NAME)
-        put(made, rig.ca_file)
-        url = f"https://{NAME}/v2/app/blobs/uploads/"
-        async with rig.client.post(url, proxy=rig.url, ssl=trusting(made)) as answer:
-            assert answer.headers["Location"] == f"https://{NAME}/v2/app/blobs/uploads/1?state=x"
-            assert answer.headers["Link"] == (
-                f'<https://{NAME}/v2/_catalog?last=b>; rel="next", <https://else.test/>; rel=x'
-            )
-
-
-@asynccontextmanager
-async def intercepted(
-    rig: Rig, ca: LocalCa, target: str = f"{NAME}:443", *, server_name: str | None = NAME
-) -> AsyncIterator[Streams]:
-    """A raw intercepted connection."""
-    context = trusting(ca)
-    context.check_hostname = server_name is not None
-    async with connecting(rig, target) as (reader, writer):
-        await writer.start_tls(context, server_hostname=server_name or "")
-        yield reader, writer
-
-
-async def answered(reader: asyncio.StreamReader) -> tuple[int, bytes]:
-    """Status and body of the next answer."""
-    head = (await reader.readuntil(b"\r\n\r\n")).decode().lower()
-    length = int(head.partition("content-length: ")[2].partition("\r\n")[0])
-    return int(head.split()[1]), await reader.readexactly(length)
-
-
-async def test_requests_may_be_pipelined(proxy: Rig, ca: LocalCa) -> None:
-    """Each is answered, in order, on the one connection."""
-    await ingest(proxy.cache, BLOB)
-    get = f"GET /v2/team/app/blobs/{DIGEST} HTTP/1.1\r\nHost: {NAME}\r\n\r\n".encode()
-    ping = f"GET /v2/ HTTP/1.1\r\nHost: {NAME}\r\n\r\n".encode()
-    async with intercepted(proxy, ca) as (reader, writer):
-        writer.write(get + ping + get)
-        assert await answered(reader) == (200, BLOB)
-        assert (await answered(reader))[0] == 200
-        assert await answered(reader) == (200, BLOB)
+    found, text = await proxy.refusal(sent)
+    assert (found, reason in text) == (status, True)
+    assert (await proxy.get("/v2/")).status == 200
 
 
 @pytest.mark.parametrize(
-    ("request_text", "status", "code"),
+    ("tunnels", "target", "reason"),
     [
-        ("GET /v2/ HTTP/1.1\r\nHost: other.test", 421, "NAME_INVALID"),
-        (f"GET /v2/ HTTP/1.1\r\nHost: {NAME}:8443", 421, "NAME_INVALID"),
-        (f"GET https://{NAME}/v2/ HTTP/1.1\r\nHost: {NAME}", 400, "NAME_INVALID"),
-        (f"CONNECT {NAME}:443 HTTP/1.1\r\nHost: {NAME}", 501, "UNSUPPORTED"),
+        (TunnelPolicy.INTERCEPTED, "other.test:443", "--intercept-host other.test:443"),
+        (TunnelPolicy.NONE, TARGET, "no local CA"),
+    ],
+)
+async def test_tunnels_may_be_forbidden(
+    start: Start, tunnels: TunnelPolicy, target: str, reason: str
+) -> None:
+    status, text = await (await start(allow_connect=tunnels)).refusal(head("CONNECT", target))
+    assert (status, reason in text) == (403, True)
+
+
+def new_ca(host: str = NAME, path: Path | None = None) -> LocalCa:
+    """A CA for ``host``. With a ``path``, the proxy intercepts with it."""
+    ca = create([host], now=datetime.datetime.now(datetime.UTC))
+    if path is not None:
+        save(ca, path)
+        mark_trusted(ca, path)
+    return ca
+
+
+def trusting(ca: LocalCa) -> ssl.SSLContext:
+    return ssl.create_default_context(cadata=ca.pem.decode())
+
+
+@pytest.fixture
+def tls(proxy: RunningProxy) -> ssl.SSLContext:
+    """A client's context that trusts the proxy's CA, which is made while the proxy runs."""
+    return trusting(new_ca(NAME, proxy.ca_file))
+
+
+async def intercepted(
+    proxy: RunningProxy, tls: ssl.SSLContext, target: str = TARGET, server_name: str = NAME
+) -> Streams:
+    reader, writer = await proxy.tunnel(target)
+    tls.check_hostname = bool(server_name)
+    await writer.start_tls(tls, server_hostname=server_name)
+    return reader, writer
+
+
+async def is_serving(proxy: RunningProxy, tls: ssl.SSLContext) -> bool:
+    reader, writer = await intercepted(proxy, tls)
+    writer.write(PING)
+    return (await read_response(reader)).status == 200
+
+
+@pytest.mark.parametrize(
+    ("ca_host", "first", "warning"),
+    [(None, b"\x16", "ca init"), ("other.test", b"\x16", "--replace"), ("127.0.0.1", b"GET", None)],
+    ids=["no CA", "a CA for other hosts", "not TLS"],
+)
+async def test_what_cannot_be_intercepted_is_tunnelled_with_one_warning(
+    start: Start,
+    tmp_path: Path,
+    caplog: pytest.LogCaptureFixture,
+    ca_host: str | None,
+    first: bytes,
+    warning: str | None,
+) -> None:
+    if ca_host is not None:
+        new_ca(ca_host, tmp_path / "local-ca.pem")
+    async with listening(echo_line) as target:
+        proxy = await start(intercept_host=(parse_pattern(target),))
+        for _ in range(2):
+            reader, writer = await proxy.tunnel(target)
+            writer.write(first + b"\n")
+            assert await reader.read() == first + b"\n"
+    assert by_label(proxy.metrics.connects) == {"tunnelled": 2}
+    assert [target in each and str(warning) in each for each in caplog.messages] == [True] * bool(
+        warning
+    )
+
+
+async def test_a_client_that_sends_nothing_is_tunnelled_after_a_timeout(tmp_path: Path) -> None:
+    new_ca("127.0.0.1", tmp_path / "local-ca.pem")
+    async with listening(greet) as target:
+        config = Config(intercept_host=(parse_pattern(target),), data_dir=tmp_path)
+        options: Any = {"targets": DialPolicy(), "proxy_to": lambda _: None, "hello_s": 0.05}
+        handler = ConnectHandler(config, Metrics(), lambda _: asyncio.Protocol(), **options)
+        detector = partial(ProtocolDetector, asyncio.Protocol, handler.begin, Connections(8))
+        with closing(await asyncio.get_running_loop().create_server(detector, "127.0.0.1")) as at:
+            reader, writer = await asyncio.open_connection(*at.sockets[0].getsockname())
+            writer.write(head("CONNECT", target))
+            assert (await reader.read()).endswith(b"established\r\n\r\n220 hello\r\n")
+        writer.close()
+        await handler.aclose()
+
+
+@pytest.mark.parametrize("listed", [["a.test"], []])
+async def test_only_an_intercept_list_without_a_ca_is_logged_at_the_start(
+    start: Start, caplog: pytest.LogCaptureFixture, listed: list[str]
+) -> None:
+    await start(intercept_host=tuple(map(parse_pattern, listed)), registry=(HTTPS,))
+    assert caplog.text.count("ca init") == len(listed)
+
+
+async def test_a_ca_is_used_once_it_is_trusted(proxy: RunningProxy) -> None:
+    """Until it is installed, clients would fail. They are tunnelled, here to no address."""
+    save(ca := new_ca(), proxy.ca_file)
+    assert (await proxy.refusal(head("CONNECT", TARGET)))[0] == 504
+    mark_trusted(ca, proxy.ca_file)
+    assert await is_serving(proxy, trusting(ca))
+    save(new_ca(), proxy.ca_file)
+    assert (await proxy.refusal(head("CONNECT", TARGET)))[0] == 504
+
+
+async def test_blobs_and_ranges_come_from_the_cache(
+    proxy: RunningProxy, tls: ssl.SSLContext
+) -> None:
+    await ingest(proxy.cache, BLOB)
+    get = partial(proxy.request, "GET", f"https://{NAME}{BLOB_PATH}", ssl=tls)
+    assert (await get()).body == BLOB
+    assert BLOB[5:10] in (await get(headers={"Range": "bytes=5-9,-3"})).body
+    assert (proxy.origin.seen, by_label(proxy.metrics.connects)) == ([], {"intercepted": 1})
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "body"),
+    [
+        ("GET", "/v2/", b""),
+        ("GET", "/v2/team/app/tags/list?n=1&last=a%2Fb", b""),
+        ("GET", "/token?service=x", b""),
+        pytest.param("POST", "/v2/team/app/blobs/uploads/", BLOB, id="upload"),
+    ],
+)
+async def test_other_requests_are_forwarded_with_their_credentials(
+    proxy: RunningProxy, tls: ssl.SSLContext, method: str, path: str, body: bytes
+) -> None:
+    url, headers = URL(f"https://{NAME}{path}", encoded=True), {"Authorization": "Bearer secret"}
+    assert (
+        await proxy.request(method, url, ssl=tls, headers=headers, data=body or None)
+    ).text == path
+    (seen,) = proxy.origin.seen
+    assert (seen.method, seen.body, seen.authorization) == (method, body, "Bearer secret")
+
+
+async def test_links_lead_back_to_the_name_that_the_client_knows(start: Start) -> None:
+    """An upload goes on where it began, though the registry is reached elsewhere."""
+
+    def links(base: str) -> dict[str, str]:
+        link = f'<{base}/v2/_catalog?last=b>; rel="next", <https://else.test/>; rel=x'
+        return {"Location": f"{base}/v2/app/blobs/uploads/1?state=x", "Link": link}
+
+    async def registry(request: web.Request) -> web.StreamResponse:
+        return web.Response(status=202, headers=links(f"http://{request.host}"))
+
+    proxy = await start(registry)
+    tls = trusting(new_ca(NAME, proxy.ca_file))
+    answer = await proxy.request("POST", f"https://{NAME}/v2/app/blobs/uploads/", ssl=tls)
+    assert {name: answer.headers[name] for name in ("Location", "Link")} == links(f"https://{NAME}")
+
+
+async def test_requests_may_be_pipelined(proxy: RunningProxy, tls: ssl.SSLContext) -> None:
+    await ingest(proxy.cache, BLOB)
+    reader, writer = await intercepted(proxy, tls)
+    writer.write(GET_BLOB + PING + GET_BLOB)
+    assert [(await read_response(reader)).body for _ in range(3)] == [BLOB, b"/v2/", BLOB]
+
+
+async def test_expect_100_continue_is_answered(proxy: RunningProxy, tls: ssl.SSLContext) -> None:
+    """curl sends it before large uploads."""
+    reader, writer = await intercepted(proxy, tls)
+    writer.write(head("PUT", "/v2/a/b", "Content-Length: 4", "Expect: 100-continue", host=NAME))
+    assert (await read_response(reader)).status == 100
+    writer.write(b"body")
+    assert ((await read_response(reader)).status, proxy.origin.seen[0].body) == (200, b"body")
+
+
+@pytest.mark.parametrize(
+    ("sent", "status", "code"),
+    [
+        (head("GET", "/v2/", host="other.test"), 421, "NAME_INVALID"),
+        (head("GET", "/v2/", host=f"{NAME}:8443"), 421, "NAME_INVALID"),
+        (head("GET", f"https://{NAME}/v2/", host=NAME), 400, "NAME_INVALID"),
+        (head("CONNECT", TARGET, host=NAME), 501, "UNSUPPORTED"),
     ],
 )
 async def test_a_request_for_another_host_is_refused(
-    proxy: Rig, ca: LocalCa, request_text: str, status: int, code: str
+    proxy: RunningProxy, tls: ssl.SSLContext, sent: bytes, status: int, code: str
 ) -> None:
-    async with intercepted(proxy, ca) as (reader, writer):
-        writer.write(f"{request_text}\r\n\r\n".encode())
-        answer, body = await answered(reader)
-        assert (answer, oci_code(body)) == (status, code)
-    assert proxy.origin.seen == []
+    reader, writer = await intercepted(proxy, tls)
+    writer.write(sent)
+    assert (oci_error(await read_response(reader)), proxy.origin.seen) == ((status, code), [])
 
 
-async def test_sni_of_another_host_gets_an_alert(proxy: Rig, ca: LocalCa) -> None:
+async def test_sni_of_another_host_gets_an_alert(proxy: RunningProxy, tls: ssl.SSLContext) -> None:
     with pytest.raises(ssl.SSLError, match=r"(?i)unrecognized.name"):
-        async with intercepted(proxy, ca, server_name="other.test"):
-            pass
+        await intercepted(proxy, tls, server_name="other.test")
 
 
-async def test_a_client_need_not_name_the_host_in_its_hello(proxy: Rig, ca: LocalCa) -> None:
-    """Without SNI it gets the certificate of the host that it has asked for."""
-    async with intercepted(proxy, ca, server_name=None) as (reader, writer):
-        tls = writer.get_extra_info("ssl_object")
-        assert tls.getpeercert()["subjectAltName"] == (("DNS", NAME),)
-        writer.write(f"GET /v2/ HTTP/1.0\r\nHost: {NAME}\r\n\r\n".encode())
-        assert (await reader.readline()).startswith(b"HTTP/1.0 200 ")
-
-
-async def test_ip_addresses_can_be_intercepted(tmp_path: Path) -> None:
-    async with serving(origin) as server, proxying(tmp_path, origin) as _:
-        host = server.host
-        config = Config(
-            registry=(at(server),),
-            intercept_host=(parse_pattern(f"[::1]:{host.rpartition(':')[2]}"),),
-        )
-        async with proxying(tmp_path / "second", origin, config=config) as rig:
-            made = new_ca("::1")
-            put(made, rig.ca_file)
-            async with intercepted(
-                rig, made, f"[0::1]:{host.rpartition(':')[2]}", server_name="::1"
-            ) as (_, writer):
-                tls = writer.get_extra_info("ssl_object")
-                assert tls.getpeercert()["subjectAltName"] == (("IP Address", "0:0:0:0:0:0:0:1"),)
-
-
-async def test_an_http2_preface_gets_an_http1_error(proxy: Rig, ca: LocalCa) -> None:
-    context = trusting(ca)
-    context.set_alpn_protocols(["h2"])
-    async with connecting(proxy, f"{NAME}:443") as (reader, writer):
-        await writer.start_tls(context, server_hostname=NAME)
-        assert writer.get_extra_info("ssl_object").selected_alpn_protocol() is None
-        writer.write(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")
-        assert (await reader.readline()).startswith(b"HTTP/1.0 400 ")
-    async with proxy.client.get(f"{proxy.url}/v2/") as answer:
-        assert answer.status == 200
-
-
-async def test_http1_is_chosen_when_offered(proxy: Rig, ca: LocalCa) -> None:
-    """By a client that could do both."""
-    context = trusting(ca)
-    context.set_alpn_protocols(["h2", "http/1.1"])
-    async with connecting(proxy, f"{NAME}:443") as (_, writer):
-        await writer.start_tls(context, server_hostname=NAME)
-        assert writer.get_extra_info("ssl_object").selected_alpn_protocol() == "http/1.1"
-
-
-async def test_a_client_that_does_not_trust_the_ca_is_noticed(
-    proxy: Rig, ca: LocalCa, caplog: pytest.LogCaptureFixture
+async def test_without_sni_the_certificate_is_that_of_the_target(
+    proxy: RunningProxy, tls: ssl.SSLContext
 ) -> None:
-    """The log says once how to have it trusted."""
-    outsider = new_ca(NAME)
+    reader, writer = await intercepted(proxy, tls, server_name="")
+    assert writer.get_extra_info("peercert")["subjectAltName"] == (("DNS", NAME),)
+    writer.write(f"GET /v2/ HTTP/1.0\r\nHost: {NAME}\r\n\r\n".encode())
+    assert (await read_response(reader)).status == 200
+
+
+async def test_ip_addresses_can_be_intercepted(start: Start) -> None:
+    proxy = await start(intercept_host=(parse_pattern("[::1]:5000"),))
+    _, writer = await intercepted(
+        proxy, trusting(new_ca("::1", proxy.ca_file)), "[0::1]:5000", "::1"
+    )
+    assert writer.get_extra_info("peercert")["subjectAltName"] == (
+        ("IP Address", "0:0:0:0:0:0:0:1"),
+    )
+
+
+@pytest.mark.parametrize(("offered", "chosen"), [(["h2"], None), (["h2", "http/1.1"], "http/1.1")])
+async def test_http2_is_never_chosen_and_its_preface_is_a_400(
+    proxy: RunningProxy, tls: ssl.SSLContext, offered: list[str], chosen: str | None
+) -> None:
+    tls.set_alpn_protocols(offered)
+    reader, writer = await intercepted(proxy, tls)
+    assert writer.get_extra_info("ssl_object").selected_alpn_protocol() == chosen
+    writer.write(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")
+    assert (await read_response(reader)).status == 400
+    assert await is_serving(proxy, tls)
+
+
+async def test_clients_that_do_not_trust_the_ca_cause_one_warning(
+    proxy: RunningProxy, tls: ssl.SSLContext, caplog: pytest.LogCaptureFixture
+) -> None:
     for _ in range(2):
         with pytest.raises(ssl.SSLError):
-            async with intercepted(proxy, outsider):
-                pass
-    async with intercepted(proxy, ca):  # its handshake came after the alerts of the others
-        pass
-    said = [each.message for each in caplog.records if "ca trust" in each.message]
-    assert len(said) == 1
-    assert NAME in said[0]
+            await intercepted(proxy, trusting(new_ca()))
+    assert await is_serving(proxy, tls)  # its handshake came after the alerts of the others
+    assert [NAME in each for each in caplog.messages if "ca trust" in each] == [True]
+
+
+async def test_an_invalid_tls_record_gets_a_fatal_alert(
+    proxy: RunningProxy, tls: ssl.SSLContext
+) -> None:
+    reader, _ = await proxy.tunnel(TARGET, early=b"\x16\x03\x01\x00\x05hello")
+    record = await reader.read()
+    assert (record[0], record[5]) == (0x15, 2)
 
 
 @pytest.mark.parametrize(
     "garbage",
-    [
-        b"\x16\x03\x01\x00\x05hello",
-        b"\x16" + b"\x00" * 5000,
-        b"\x16\x03\x01\xff\xff" + b"x" * 70_000,
-    ],
+    [b"\x16" + bytes(5000), b"\x16\x03\x01\xff\xff" + b"x" * 70_000],
+    ids=["zeros", "long"],
 )
-async def test_garbage_in_place_of_tls_ends_the_connection(
-    proxy: Rig, ca: LocalCa, garbage: bytes
+async def test_garbage_in_place_of_tls_ends_only_its_connection(
+    proxy: RunningProxy, tls: ssl.SSLContext, garbage: bytes
 ) -> None:
-    """With TLS's own alert, or none; the proxy goes on."""
-    async with connecting(proxy, f"{NAME}:443", early=garbage) as (reader, writer):
-        writer.write_eof()
-        try:
-            rest = await reader.read()
-        except ConnectionResetError:
-            rest = b""
-        assert rest == b"" or rest[0] == 0x15
-    async with intercepted(proxy, ca) as (reader, writer):
-        writer.write(f"GET /v2/ HTTP/1.1\r\nHost: {NAME}\r\n\r\n".encode())
-        assert (await answered(reader))[0] == 200
+    reader, writer = await proxy.tunnel(TARGET, early=garbage)
+    writer.write_eof()
+    with suppress(ConnectionResetError):
+        assert (await reader.read())[:1] in (b"", b"\x15")
+    assert await is_serving(proxy, tls)
 
 
-@pytest.mark.parametrize("abrupt", ["hello", "request", "answer"])
-async def test_the_proxy_survives_resets_in_handshake_request_and_response(
-    proxy: Rig, ca: LocalCa, abrupt: str
+@pytest.mark.parametrize("during", ["hello", "request", "response"])
+async def test_the_proxy_survives_a_reset(
+    proxy: RunningProxy, tls: ssl.SSLContext, during: str
 ) -> None:
     await ingest(proxy.cache, BLOB)
-    async with connecting(proxy, f"{NAME}:443") as (reader, writer):
-        if abrupt == "hello":
-            writer.write(b"\x16\x03\x01\x02\x00\x01\x00")
-        else:
-            await writer.start_tls(trusting(ca), server_hostname=NAME)
-            line = f"GET /v2/team/app/blobs/{DIGEST} HTTP/1.1\r\nHost: {NAME}\r\n"
-            writer.write(line.encode() + (b"\r\n" if abrupt == "answer" else b""))
-            if abrupt == "answer":
-                await reader.readexactly(1000)
-        await writer.drain()
-        made = writer.get_extra_info("socket")
-        made.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\1\0\0\0\0\0\0\0")
-        writer.transport.abort()
-    async with intercepted(proxy, ca) as (reader, writer):
-        writer.write(f"GET /v2/ HTTP/1.1\r\nHost: {NAME}\r\n\r\n".encode())
-        assert (await answered(reader))[0] == 200
+    reader, writer = await (proxy.tunnel(TARGET) if during == "hello" else intercepted(proxy, tls))
+    sent = {
+        "hello": b"\x16\x03\x01\x02\x00\x01\x00",
+        "request": GET_BLOB[:-2],
+        "response": GET_BLOB,
+    }
+    writer.write(sent[during])
+    await reader.readexactly(1000 if during == "response" else 0)
+    reset(writer)
+    assert await is_serving(proxy, tls)
 
 
-async def test_other_protocols_than_tls_are_tunnelled(tmp_path: Path) -> None:
-
-    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        line = await reader.readline()
-        writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n" + line)
-        writer.close()
-
-    async with listening(serve) as target:
-        config = Config(intercept_host=(parse_pattern(target),))
-        async with proxying(tmp_path, origin, config=config) as rig:
-            put(new_ca("127.0.0.1"), rig.ca_file)
-            async with connecting(rig, target) as (reader, writer):
-                writer.write(b"GET /secret HTTP/1.1\r\n\r\n")
-                assert (await reader.read()).endswith(b"GET /secret HTTP/1.1\r\n")
-    assert by_label(rig.metrics.connects) == {"tunnelled": 1}
-
-
-async def test_a_server_that_speaks_first_is_reached(tmp_path: Path) -> None:
-    """A client that says nothing to a listed host does not speak TLS; it is tunnelled after all."""
-
-    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        writer.write(b"220 hello\r\n")
-        writer.close()
-
-    put(new_ca("127.0.0.1"), tmp_path / "local-ca.pem")
-    loop = asyncio.get_running_loop()
-    async with listening(serve) as target:
-        config = Config(intercept_host=(parse_pattern(target),))
-        connect_handler = ConnectHandler(
-            replace(config, data_dir=tmp_path),
-            Metrics(),
-            lambda _: asyncio.Protocol(),
-            targets=DialPolicy(),
-            proxy_to=lambda _: None,
-            hello_s=0.05,
-        )
-        detectors = await loop.create_server(
-            lambda: ProtocolDetector(asyncio.Protocol, connect_handler.begin, Connections(8)),
-            "127.0.0.1",
-            0,
-        )
-        reader, writer = await asyncio.open_connection(*detectors.sockets[0].getsockname())
-        writer.write(connect(target))
-        async with asyncio.timeout(30):
-            assert await reader.read() == ESTABLISHED + b"220 hello\r\n"
-        writer.close()
-        detectors.close()
-        await connect_handler.aclose()
-
-
-async def test_expect_100_continue_is_answered(proxy: Rig, ca: LocalCa) -> None:
-    """curl sends it before large uploads."""
-    async with intercepted(proxy, ca) as (reader, writer):
-        writer.write(
-            f"PUT /v2/app/blobs/uploads/1 HTTP/1.1\r\nHost: {NAME}\r\nContent-Length: 4\r\n"
-            "Expect: 100-continue\r\n\r\n".encode()
-        )
-        assert await reader.readuntil(b"\r\n\r\n") == b"HTTP/1.1 100 Continue\r\n\r\n"
-        writer.write(b"body")
-        status, body = await answered(reader)
-    assert (status, json.loads(body)["sent"]) == (200, 4)
-
-
-async def test_hosts_that_the_ca_may_not_sign_are_tunnelled(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    """Clients would refuse such a certificate; the log says that another CA is needed."""
-
-    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        writer.write(await reader.readexactly(4))
-        writer.close()
-
-    async with listening(serve) as target:
-        config = Config(intercept_host=(parse_pattern(target),))
-        async with proxying(tmp_path, origin, config=config) as rig:
-            put(new_ca("other.test"), rig.ca_file)
-            async with connecting(rig, target) as (reader, writer):
-                writer.write(b"\x16abc")
-                assert await reader.read() == b"\x16abc"
-    assert any("--replace" in each.message for each in caplog.records)
-
-
-async def test_an_intercept_list_without_a_ca_is_logged_at_the_start(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    """Configured registries alone cause no warning."""
-    for config, times in (
-        (Config(intercept_host=(HostPattern("a.test"),)), 1),
-        (Config(registry=(RegistryConfig(name="a.test", url="https://a.test"),)), 0),
-    ):
-        caplog.clear()
-        async with proxying(tmp_path / str(times), origin, config=config):
-            said = [each.message for each in caplog.records if "ca init" in each.message]
-        assert len(said) == times
-
-
-async def test_a_hello_may_come_in_pieces(proxy: Rig, ca: LocalCa) -> None:
+async def test_a_hello_may_come_in_pieces(proxy: RunningProxy, tls: ssl.SSLContext) -> None:
     """A ClientHello with post-quantum keys spans several packets."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
-    client = trusting(ca).wrap_bio(to_client, to_server, server_hostname=NAME)
-    async with connecting(proxy, f"{NAME}:443") as (reader, writer):
-        while True:
-            try:
-                client.do_handshake()
-                break
-            except ssl.SSLWantReadError:
-                hello = to_server.read()
-                for start in range(0, len(hello), 100):
-                    writer.write(hello[start : start + 100])
-                    await writer.drain()
-                    await asyncio.sleep(0)
-                to_client.write(await reader.read(65536))
-        client.write(f"GET /v2/ HTTP/1.1\r\nHost: {NAME}\r\n\r\n".encode())
-        writer.write(to_server.read())
-        answer = b""
-        while b"HTTP/1.1 200 OK" not in answer:
+    client = tls.wrap_bio(to_client, to_server, server_hostname=NAME)
+    reader, writer = await proxy.tunnel(TARGET)
+    is_sent, answer = False, b""
+    while not answer:
+        with suppress(ssl.SSLWantReadError):
+            is_sent = is_sent or client.write(PING) > 0
+            answer = client.read(65536)
+        while piece := to_server.read(100):
+            writer.write(piece)
+            await asyncio.sleep(0)
+        if not answer:
             to_client.write(await reader.read(65536))
-            try:
-                answer += client.read(65536)
-            except ssl.SSLWantReadError:
-                continue
-
-
-async def test_an_invalid_tls_record_gets_an_alert(proxy: Rig, ca: LocalCa) -> None:
-    async with connecting(proxy, f"{NAME}:443", early=b"\x16\x03\x01\x00\x05hello") as (reader, _):
-        record = await reader.read()
-    assert (record[0], record[5]) == (0x15, 2)  # an alert, fatal
-
-
-async def test_refusing_a_disconnected_client_raises_no_error() -> None:
-    detectors: asyncio.Queue[ProtocolDetector] = asyncio.Queue()
-    server = await asyncio.get_running_loop().create_server(
-        lambda: ProtocolDetector(
-            asyncio.Protocol, lambda detector, _: detectors.put_nowait(detector), Connections(8)
-        ),
-        *("127.0.0.1", 0),
-    )
-    async with server:
-        host, port = server.sockets[0].getsockname()
-        client = socket.create_connection((host, port))
-        client.sendall(connect("example.com:443"))
-        detector = await detectors.get()
-        client.close()
-        detector.refuse(HTTPStatus.GATEWAY_TIMEOUT, "no answer within 15 s")
-        assert detector.transport.is_closing()
+    assert answer.startswith(b"HTTP/1.1 200 OK")

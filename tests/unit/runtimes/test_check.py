@@ -22,7 +22,7 @@ from eagle_node.runtimes.system_files import Runtime, RuntimeRegistry
 from tests.integration.registry.origin import NAME
 from tests.support.clients.route import short_directory
 from tests.support.process import running
-from tests.unit.proxy.rig import proxying
+from tests.unit.proxy.builders import proxying
 
 
 async def nothing(request: web.Request) -> web.StreamResponse:

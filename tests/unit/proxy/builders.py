@@ -1,0 +1,230 @@
+"""A proxy on loopback, with a real cache, a scripted download manager and a real HTTP origin."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, cast
+
+import aiohttp
+from aiohttp import web
+from multidict import CIMultiDict
+from yarl import URL
+
+from eagle_node.api.schema import ImagePull
+from eagle_node.cache.cache import BlobCache
+from eagle_node.cache.reader import BlobReader
+from eagle_node.common.dial import DialPolicy
+from eagle_node.common.errors import EagleError, Unavailable
+from eagle_node.common.metrics import Metrics
+from eagle_node.common.net import Address, bound_address, listen_tcp
+from eagle_node.config.config import Config
+from eagle_node.download.manager import DownloadManager
+from eagle_node.proxy.blobs import BlobHandler
+from eagle_node.proxy.files import ResolveHandler
+from eagle_node.proxy.manifests import ManifestHandler
+from eagle_node.proxy.pulls import Pulls
+from eagle_node.proxy.server import Proxy
+from eagle_node.registry.authorization import AuthorizationCache, AuthorizationMemory
+from eagle_node.registry.credentials import Credentials
+from eagle_node.registry.files import FileRef, FileStore
+from eagle_node.registry.manifests import ManifestCache, ManifestStore
+from eagle_node.registry.names import BlobRef
+from eagle_node.rpc.messages import ResolveFileReply
+from tests.integration.registry.origin import NAME, Handler, Origin, at, client_for, serving
+from tests.support.http import Response
+from tests.unit.cache.builders import make_cache
+
+Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+Start = Callable[..., Awaitable["RunningProxy"]]
+"""Takes the arguments of `proxying` after the directory."""
+
+
+@dataclass
+class ScriptedManager:
+    """The download manager and the file resolver. It has the blobs of a cache."""
+
+    cache: BlobCache
+    error: EagleError | None = None
+    blob_size: int | None = None
+    uncached: object = None
+    hangs: bool = False
+    file_replies: list[ResolveFileReply | EagleError] = field(default_factory=list)
+    opened: list[tuple[Credentials, bool]] = field(default_factory=list)
+    """The credentials of each `open`, and whether it was for the whole blob."""
+
+    async def open(self, blob: BlobRef, credentials: Credentials, *, whole: bool) -> BlobReader:
+        self.opened.append((credentials, whole))
+        if self.hangs:
+            await asyncio.Event().wait()
+        if self.error is not None or (reader := self.cache.open(blob.digest)) is None:
+            raise self.error or Unavailable(f"{blob} is not here")
+        return reader
+
+    async def open_uncached(self, *_: object) -> object:
+        return self.uncached
+
+    async def size(self, *_: object) -> int | None:
+        if self.error is not None:
+            raise self.error
+        return self.blob_size
+
+    async def resolve(self, file: FileRef, credentials: Credentials) -> AsyncGenerator[Any, None]:
+        for each in self.file_replies:
+            if isinstance(each, EagleError):
+                raise each
+            yield each
+
+
+@dataclass(frozen=True)
+class RunningProxy:
+    """A proxy and its clients. Their connections are closed before the proxy stops."""
+
+    address: Address
+    cache: BlobCache
+    manager: ScriptedManager
+    origin: Origin
+    metrics: Metrics
+    pulled: list[ImagePull]
+    client: aiohttp.ClientSession
+    ca_file: Path
+    stack: AsyncExitStack
+
+    @property
+    def url(self) -> str:
+        return f"http://{self.address}"
+
+    async def request(self, method: str, url: str | URL, **options: Any) -> Response:
+        """``url`` is a path at the mirror, or a URL that is requested through the forward proxy."""
+        target, proxy = (self.url + str(url), None) if str(url)[0] == "/" else (url, self.url)
+        async with self.client.request(method, target, proxy=proxy, **options) as answer:
+            return Response(answer.status, answer.headers, await answer.read())
+
+    async def get(self, url: str, method: str = "GET", **headers: str) -> Response:
+        """``If_Range`` is the header ``If-Range``."""
+        named = {name.replace("_", "-"): value for name, value in headers.items()}
+        return await self.request(method, url, headers=named)
+
+    async def send(self, data: bytes) -> Streams:
+        """A new connection, on which ``data`` is sent."""
+        reader, writer = await asyncio.open_connection(self.address.host, self.address.port)
+        self.stack.callback(writer.close)
+        writer.write(data)
+        return reader, writer
+
+    async def raw(self, request: bytes) -> Response:
+        """The response to bytes that no HTTP client would send."""
+        return await read_response((await self.send(request))[0])
+
+    async def tunnel(self, target: str, early: bytes = b"") -> Streams:
+        """An established ``CONNECT``, with whose head the ``early`` bytes were sent."""
+        reader, writer = await self.send(head("CONNECT", target) + early)
+        assert await reader.readuntil(b"\r\n\r\n") == b"HTTP/1.1 200 Connection established\r\n\r\n"
+        return reader, writer
+
+    async def refusal(self, request: bytes) -> tuple[int, str]:
+        """The status and reason of a refused ``CONNECT``. The reason is in the status line too."""
+        reader, _ = await self.send(request)
+        status_line, *_, reason = (await reader.read()).decode().split("\r\n")
+        assert status_line.partition(": ")[2] == reason.strip()[:300]
+        return int(status_line.split()[1]), reason
+
+
+async def echo(request: web.Request) -> web.StreamResponse:
+    """An origin that answers every request with its path."""
+    return web.Response(text=request.raw_path)
+
+
+@asynccontextmanager
+async def proxying(
+    directory: Path, handler: Handler = echo, **options: Any
+) -> AsyncIterator[RunningProxy]:
+    """A proxy before the registry `NAME`, which ``handler`` serves. `Config` has the options."""
+    async with AsyncExitStack() as stack:
+        enter = stack.enter_async_context
+        origin = await enter(serving(handler))
+        config = Config(**{"registry": (at(origin),), "data_dir": directory, **options})
+        client = await enter(client_for(config=config))
+        metrics, pulled, memory = Metrics(), list[ImagePull](), AuthorizationMemory(60, 10, 600)
+        pulls = Pulls(metrics, pulled.append, idle_s=0.2)
+        manager = ScriptedManager(cache := await enter(make_cache(directory / "cache")))
+        manifests = ManifestCache(
+            client, await enter(ManifestStore(directory / "m.sqlite")), memory
+        )
+        authorizations = AuthorizationCache(client, memory)
+        listener = listen_tcp(Address("127.0.0.1", 0), flag="--proxy-listen")
+        proxy = Proxy(
+            config,
+            listener,
+            blobs=BlobHandler(cast(DownloadManager, manager), authorizations, metrics, pulls),
+            manifests=ManifestHandler(manifests, metrics, pulls),
+            resolver=ResolveHandler(manager, await enter(FileStore(None))),
+            registry_client=client,
+            targets=DialPolicy(),
+        )
+        await enter(proxy)
+        session = await enter(aiohttp.ClientSession(auto_decompress=False))
+        address, ca_file = bound_address(listener), directory / "local-ca.pem"
+        yield RunningProxy(
+            address, cache, manager, origin, metrics, pulled, session, ca_file, stack
+        )
+
+
+def blob_path(digest: str) -> str:
+    """As containerd asks a mirror."""
+    return f"/v2/team/app/blobs/{digest}?ns={NAME}"
+
+
+def manifest_path(reference: str) -> str:
+    return f"/v2/team/app/manifests/{reference}?ns={NAME}"
+
+
+def head(method: str, target: str, *fields: str, host: str = "localhost") -> bytes:
+    """The head of an HTTP/1.1 request."""
+    return "\r\n".join((f"{method} {target} HTTP/1.1", f"Host: {host}", *fields, "\r\n")).encode()
+
+
+async def read_response(reader: asyncio.StreamReader) -> Response:
+    status_line, *lines = (await reader.readuntil(b"\r\n\r\n")).decode().strip().split("\r\n")
+    headers = CIMultiDict(line.partition(": ")[::2] for line in lines)
+    body = await reader.readexactly(int(headers.get("Content-Length", "0")))
+    return Response(int(status_line.split()[1]), headers, body)
+
+
+def oci_error(response: Response) -> tuple[int, str]:
+    """The status, and the code of the only error in an OCI error document."""
+    (error,) = response.json()["errors"]
+    assert error["message"]
+    assert response.headers["Content-Type"] == "application/json"
+    return response.status, error["code"]
+
+
+@asynccontextmanager
+async def listening(serve: Callable[..., Awaitable[object]]) -> AsyncIterator[str]:
+    """``host:port`` of a TCP server. A connection is closed when ``serve`` returns."""
+
+    async def serve_and_close(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer), suppress(ConnectionError):
+            await serve(reader, writer)
+
+    with closing(await asyncio.start_server(serve_and_close, "127.0.0.1", 0)) as server:
+        yield f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+
+
+async def echo_line(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    writer.write(await reader.readline())
+
+
+async def greet(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    writer.write(b"220 hello\r\n")
+
+
+def reset(writer: asyncio.StreamWriter) -> None:
+    """Close with a TCP reset."""
+    sock = writer.get_extra_info("socket")
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\1\0\0\0\0\0\0\0")
+    writer.transport.abort()

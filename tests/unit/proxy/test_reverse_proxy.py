@@ -1,0 +1,59 @@
+"""Mirror requests that the node forwards to the registry."""
+
+from __future__ import annotations
+
+import asyncio
+import gzip
+
+import pytest
+from aiohttp import web
+
+from tests.integration.registry.origin import NAME
+from tests.unit.cache.builders import content
+from tests.unit.proxy.builders import RunningProxy, Start, head
+
+TAGS, UPLOADS = "/v2/team/app/tags/list", "/v2/team/app/blobs/uploads/"
+
+
+@pytest.mark.parametrize("path", ["/v2/", "/v2"])
+async def test_ping_is_answered_without_the_origin(proxy: RunningProxy, path: str) -> None:
+    answer = await proxy.get(path)
+    assert (answer.status, proxy.origin.seen) == (200, [])
+    assert answer.headers["Docker-Distribution-Api-Version"] == "registry/2.0"
+
+
+async def test_a_tag_list_is_forwarded_without_the_registrys_name(proxy: RunningProxy) -> None:
+    assert (await proxy.get(f"{TAGS}?ns={NAME}&n=5")).text == f"{TAGS}?n=5"
+
+
+@pytest.mark.parametrize("headers", [{}, {"Content-Encoding": "gzip"}])
+async def test_an_upload_is_forwarded_with_its_body_unchanged(
+    proxy: RunningProxy, headers: dict[str, str]
+) -> None:
+    body = gzip.compress(content(300_000))
+    await proxy.request("POST", f"{UPLOADS}?ns={NAME}&mount=x", data=body, headers=headers)
+    seen = proxy.origin.seen[-1]
+    assert (seen.method, seen.target, seen.body) == ("POST", f"{UPLOADS}?mount=x", body)
+
+
+@pytest.mark.parametrize(
+    ("source", "forwarded"),
+    [(f"{NAME}/other", "other"), ("other", "other"), ("else.test/other", "else.test/other")],
+)
+async def test_a_mount_names_the_other_repository_as_the_registry_does(
+    proxy: RunningProxy, source: str, forwarded: str
+) -> None:
+    """Clients that put the registry into the path put it before both repositories."""
+    answer = await proxy.get(f"/v2/{NAME}/team/app/blobs/uploads/?mount=x&from={source}", "POST")
+    assert answer.text == f"{UPLOADS}?mount=x&from={forwarded}"
+
+
+async def test_an_origin_that_ends_early_is_an_incomplete_body(start: Start) -> None:
+    async def broken(_: web.Request) -> web.StreamResponse:
+        response = web.Response(body=b"half", headers={"Content-Length": "1000"})
+        response.force_close()
+        return response
+
+    with pytest.raises(asyncio.IncompleteReadError) as caught:
+        await (await start(broken)).raw(head("GET", f"{TAGS}?ns={NAME}"))
+    assert (caught.value.partial, caught.value.expected) == (b"half", 1000)
