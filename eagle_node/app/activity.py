@@ -15,7 +15,6 @@ from eagle_node.api.events import EventLog
 from eagle_node.api.schema import Event, History, ImagePull, PeerRate, PreheatJob, TransferStatus
 from eagle_node.app.images import traffic_status
 from eagle_node.app.parts import Parts, complete_bytes
-from eagle_node.cache.partial_blob import Phase
 from eagle_node.common.net import Address
 from eagle_node.common.tasks import Clock, monotonic
 from eagle_node.common.values import BoundedDict, Digest, InfoHash
@@ -232,7 +231,7 @@ class TransferRates:
         digest, ended = download.digest, download.finished
         if error := "cancelled" if ended.cancelled() else ended.exception():
             self._publish("download-failed", download, f"fetching {digest} failed: {error}")
-        elif download.has_begun and download.partial_blob.phase is Phase.VERIFIED:
+        elif download.has_begun and download.partial_blob.is_verified:
             seconds = monotonic() - progress.started_at
             self._publish("download-finished", download, f"fetched {digest} in {seconds:.1f} s")
         else:

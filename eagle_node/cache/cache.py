@@ -26,7 +26,7 @@ from eagle_node.cache.files import (
     SuspendedBlob,
     blob_directory,
 )
-from eagle_node.cache.partial_blob import PartialBlob, Phase
+from eagle_node.cache.partial_blob import PartialBlob
 from eagle_node.cache.reader import (
     BlobReader,
     CommittedReader,
@@ -179,7 +179,7 @@ class BlobCache:
                 self.remove_external(digest)
                 _notify(self.on_external_removed, digest)
         partial_blob = self._partial_blobs.get(digest)
-        if partial_blob is None or partial_blob.phase is Phase.FAILED:
+        if partial_blob is None or partial_blob.error is not None:
             return None
         return PartialBlobReader(partial_blob, self._acquire(digest))
 
@@ -340,7 +340,7 @@ class BlobCache:
 
     def segment_done(self, partial_blob: PartialBlob, index: int) -> None:
         """Mark a segment as complete: it is readable, and survives a crash after `_RECORD_S`."""
-        if partial_blob.phase is not Phase.DOWNLOADING or index in partial_blob.have:
+        if not partial_blob.is_downloading or index in partial_blob.have:
             return
         partial_blob.segment_done(index)
         if partial_blob not in self._unsaved_segments:
@@ -349,7 +349,7 @@ class BlobCache:
 
     async def segment_lost(self, partial_blob: PartialBlob, index: int) -> None:
         """Discard a complete segment that is unreadable, so that it is downloaded again."""
-        if partial_blob.phase is not Phase.DOWNLOADING or index not in partial_blob.have:
+        if not partial_blob.is_downloading or index not in partial_blob.have:
             return
         with suppress(OSError):
             partial_blob.directory.segment(index).unlink()
@@ -357,11 +357,11 @@ class BlobCache:
         await self._try_index(self._index.remove_segment(partial_blob.digest, index))
 
     async def commit(self, partial_blob: PartialBlob, torrents: bytes) -> None:
-        """Make a VERIFIED partial blob visible: marker by atomic rename, then the index.
+        """Make a verified partial blob visible: marker by atomic rename, then the index.
 
         The marker is authoritative. If the index fails, the blob is hashed at the next start.
         """
-        assert partial_blob.phase is Phase.VERIFIED
+        assert partial_blob.is_verified
         digest, size, origin = partial_blob.digest, partial_blob.layout.size, partial_blob.origin
         with _disk_errors(NoSpace, f"cannot commit {digest}"):
             await asyncio.to_thread(partial_blob.directory.commit, size, torrents)

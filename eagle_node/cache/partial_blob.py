@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import asyncio
 import bisect
-import enum
 import hashlib
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence, Set
@@ -69,14 +68,6 @@ class ReadRequest(Struct):
         return _aligned(max(self.offset, segment.start), self.wanted.stop, limit=segment.stop)
 
 
-class Phase(enum.Enum):
-    """The state of a partial blob. VERIFIED and FAILED are final."""
-
-    DOWNLOADING = enum.auto()
-    VERIFIED = enum.auto()
-    FAILED = enum.auto()
-
-
 class PartialBlob:
     """State of one partial blob; used from the event loop only.
 
@@ -92,9 +83,9 @@ class PartialBlob:
         self.layout = layout_of(resumed.size)
         self.origin = resumed.origin
         """The origin of all of its bytes, also of those from peers; empty if unknown."""
-        self.phase = Phase.DOWNLOADING
+        self.is_verified = False
         self.error: EagleError | None = None
-        """Set exactly in phase FAILED."""
+        """Why it has failed. Both outcomes are final."""
         self.source: Source = "registry"
         self.accepts_ranges = True
         """Whether the source can send ranges. Otherwise whole segments are fetched."""
@@ -123,6 +114,10 @@ class PartialBlob:
         self.readers = 0
         """Open readers, whether they wait for bytes or not."""
         self._changed = asyncio.Event()
+
+    @property
+    def is_downloading(self) -> bool:
+        return not self.is_verified and self.error is None
 
     def notify(self) -> None:
         """Wake all callers of `wait_changed`."""
@@ -322,14 +317,14 @@ class PartialBlob:
 
     def fail(self, error: EagleError) -> None:
         """No more bytes will come; readers get ``error``."""
-        if self.phase is Phase.DOWNLOADING:
-            self.phase, self.error = Phase.FAILED, error
+        if self.is_downloading:
+            self.error = error
         self.notify()
 
     async def verify(self) -> None:
-        """Hash the blob as it becomes contiguous; ends when it is VERIFIED or FAILED."""
+        """Hash the blob as it becomes contiguous; ends when it is verified or has failed."""
         hashed, count = hashlib.sha256(), 0
-        while count < len(self.layout.segments) and self.phase is Phase.DOWNLOADING:
+        while count < len(self.layout.segments) and self.is_downloading:
             if ready := list(takewhile(self.have.__contains__, range(count, count + _HASH_BATCH))):
                 await asyncio.to_thread(self.directory.hash_segments, ready, hashed)
                 count += len(ready)
@@ -338,8 +333,8 @@ class PartialBlob:
         if (found := f"sha256:{hashed.hexdigest()}") != self.digest:
             why = f"asked for {self.digest} but the bytes are {found}; discarded"
             self.fail(DigestMismatch(why))
-        elif self.phase is Phase.DOWNLOADING:
-            self.phase = Phase.VERIFIED
+        elif self.is_downloading:
+            self.is_verified = True
             self.notify()
 
     async def wait_readable(self, offset: int, stop: int) -> tuple[Path, int]:
@@ -350,7 +345,7 @@ class PartialBlob:
         segment = self.layout.at(offset)
         while True:
             file_of, end = self._locate(segment, offset)
-            if self.all_requested and self.phase is not Phase.VERIFIED:
+            if self.all_requested and not self.is_verified:
                 end = min(end, self.layout.size - 1)
             if end > offset and not isinstance(self.error, DigestMismatch):
                 return file_of(segment.index), min(end, stop)
@@ -374,7 +369,6 @@ class PartialBlob:
 
     def check(self) -> None:
         """Assert the invariants."""
-        assert (self.phase is Phase.FAILED) == (self.error is not None)
         assert all(0 <= index < len(self.layout.segments) for index in self.have)
         assert self.have.isdisjoint([*self._written, *self.writing])
         for each in self.ranges:

@@ -17,7 +17,7 @@ from typing import Any, Self
 from msgspec import Struct
 
 from eagle_node.cache.cache import BlobCache
-from eagle_node.cache.partial_blob import PartialBlob, Phase
+from eagle_node.cache.partial_blob import PartialBlob
 from eagle_node.common.errors import Denied, DigestMismatch, EagleError, NoSpace, Unavailable
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.ranges import ByteRange
@@ -477,7 +477,7 @@ class Downloads:
         try:
             await download.fill(self._linger_s)
             partial_blob = download.partial_blob
-            if partial_blob.phase is Phase.VERIFIED:
+            if partial_blob.is_verified:
                 await self._commit(download)
                 seconds, size = monotonic() - started_at, format_size(partial_blob.layout.size)
                 self.metrics.blob_seconds.observe(seconds)

@@ -6,7 +6,7 @@ import logging
 from collections.abc import Awaitable, Callable, Sequence
 
 from aiohttp import hdrs, web
-from msgspec import Struct
+from msgspec import Struct, field
 from multidict import CIMultiDict
 
 from eagle_node.common.errors import EagleError, Unverifiable
@@ -38,35 +38,27 @@ _MAX_PARALLEL = 64
 """Concurrent prefetch requests. Further ones are dropped, because the seeders are busy."""
 _STALE = '110 eagle-node "Response is Stale"'
 """RFC 7234 section 5.5.1; RFC 9111 has dropped the header, and no other says the same."""
-Notify = Callable[[Address, Repository, Sequence[BlobDescriptor], Credentials], Awaitable[None]]
 OnManifest = Callable[[Repository, str, Digest | None, ManifestContent], None]
 """Called for each served manifest with repository, reference, digest and descriptors."""
 ManifestServed = Callable[[Repository, Digest, bytes, Credentials], None]
 """Called for each served manifest body with repository, digest, body and credentials."""
 
 
-class PrefetchNotifier:
+class PrefetchNotifier(Struct, frozen=True, kw_only=True):
     """Asks the seeder of each blob of an image to prefetch it, with the client's credentials.
 
     A failed request is not retried. Its blobs are fetched when a client requests them.
     """
 
-    def __init__(
-        self,
-        *,
-        order: Callable[[Digest], Sequence[Address]],
-        notify: Notify,
-        has_blob: Callable[[Digest], bool],
-        memory: AuthorizationMemory,
-        clock: Clock = monotonic,
-    ) -> None:
-        self._order = order
-        self._notify = notify
-        self._has_blob = has_blob
-        self._memory = memory
-        self._clock = clock
-        self._quiet_until: BoundedDict[AuthorizationKey, float] = BoundedDict(_MAX_NOTIFIED)
-        self._tasks = TaskSet()
+    order: Callable[[Digest], Sequence[Address]]
+    notify: Callable[[Address, Repository, Sequence[BlobDescriptor], Credentials], Awaitable[None]]
+    has_blob: Callable[[Digest], bool]
+    memory: AuthorizationMemory
+    clock: Clock = monotonic
+    _tasks: TaskSet = field(default_factory=TaskSet)
+    _quiet_until: BoundedDict[AuthorizationKey, float] = field(
+        default_factory=lambda: BoundedDict(_MAX_NOTIFIED)
+    )
 
     async def aclose(self) -> None:
         await self._tasks.cancel()
@@ -78,19 +70,19 @@ class PrefetchNotifier:
 
         Blobs that this node has, or is downloading, are skipped.
         """
-        key = self._memory.key(BlobRef(repository, digest), credentials)
-        if self._clock() < self._quiet_until.get(key, 0.0):
+        key = self.memory.key(BlobRef(repository, digest), credentials)
+        if self.clock() < self._quiet_until.get(key, 0.0):
             return
-        self._quiet_until[key] = self._clock() + _DEDUPE_S
+        self._quiet_until[key] = self.clock() + _DEDUPE_S
         by_seeder: dict[Address, list[BlobDescriptor]] = {}
         for blob in image_blobs(body):
-            seeders = () if self._has_blob(blob.digest) else self._order(blob.digest)
+            seeders = () if self.has_blob(blob.digest) else self.order(blob.digest)
             if seeders:
                 by_seeder.setdefault(seeders[0], []).append(blob)
 
         async def send(seeder: Address) -> None:
             try:
-                await self._notify(seeder, repository, by_seeder[seeder], credentials)
+                await self.notify(seeder, repository, by_seeder[seeder], credentials)
             except EagleError as error:
                 log.debug("seeder %s: prefetch request failed: %s", seeder, error)
 

@@ -6,8 +6,10 @@ import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass
-from typing import Protocol, TypeVar
+from functools import partial
+from typing import Any, Protocol, TypeVar
 
+from msgspec import Struct, field
 from msgspec.structs import replace
 
 from eagle_node.common.errors import (
@@ -48,7 +50,7 @@ CHANGED_S = 30.0
 
 It is longer than they cache tags and denials (``--tag-ttl``, ``--denial-ttl``).
 """
-_MAX_REMEMBERED = 1024
+_bounded_dict: Callable[[], Any] = partial(BoundedDict, 1024)
 
 
 class FileResolverApi(Protocol):
@@ -60,8 +62,8 @@ class FileResolverApi(Protocol):
         """Yield heartbeats, then the file's digest. Raises `Denied` or `Unavailable`."""
 
 
-class RegistryViaSeeder(RegistryApi):
-    """Works like `RegistryClient`, through the seeder that owns the repository if possible.
+class RegistryViaSeeder(Struct, frozen=True):
+    """A `RegistryApi` that asks through the seeder that owns the repository, if possible.
 
     - A trusted seeder's denial is final, and so is any rate limit. After another denial this node
       asks the registry directly.
@@ -73,38 +75,28 @@ class RegistryViaSeeder(RegistryApi):
     - An untrusted seeder is not asked for blob permissions.
     """
 
-    def __init__(
-        self,
-        registry_client: RegistryClient,
-        *,
-        order: Callable[[str], Sequence[Address]],
-        gateway_at: Callable[[Address], RegistryApi],
-        trust: SeederTrust,
-        tags: bool,
-        metrics: Metrics,
-        clock: Clock = monotonic,
-    ) -> None:
-        self._registry_client = registry_client
-        self._order = order
-        self._gateway_at = gateway_at
-        self._trust = trust
-        self._tags = tags
-        self._metrics = metrics
-        self._clock = clock
-        self._failing: BoundedDict[tuple[Address, str], bool] = BoundedDict(_MAX_REMEMBERED)
-        self._changed_until: BoundedDict[Repository, float] = BoundedDict(_MAX_REMEMBERED)
+    registry_client: RegistryClient
+    order: Callable[[str], Sequence[Address]]
+    gateway_at: Callable[[Address], RegistryApi]
+    trust: SeederTrust
+    tags: bool
+    """Whether tags are requested through seeders too."""
+    metrics: Metrics
+    clock: Clock = monotonic
+    _failing: BoundedDict[tuple[Address, str], bool] = field(default_factory=_bounded_dict)
+    _changed_until: BoundedDict[Repository, float] = field(default_factory=_bounded_dict)
 
     async def effective_credentials(self, registry: str, credentials: Credentials) -> Credentials:
-        return await self._registry_client.effective_credentials(registry, credentials)
+        return await self.registry_client.effective_credentials(registry, credentials)
 
     def repository_changed(self, repository: Repository) -> None:
         """Bypass the seeders for a while, because they may have cached the old state."""
-        self._changed_until[repository] = self._clock() + CHANGED_S
+        self._changed_until[repository] = self.clock() + CHANGED_S
 
     async def check_blob(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
         seeders = [] if blob.url_path else self._seeders(blob.repository)
         return await self._request(
-            list(filter(self._trust.may_authorize, seeders)),
+            list(filter(self.trust.may_authorize, seeders)),
             blob.repository.registry,
             credentials,
             lambda api, sent: api.check_blob(blob, sent),
@@ -112,15 +104,15 @@ class RegistryViaSeeder(RegistryApi):
 
     async def manifest(self, query: ManifestQuery) -> Manifest:
         return await self._request(
-            self._seeders(query.repository) if self._tags or query.is_digest else [],
+            self._seeders(query.repository) if self.tags or query.is_digest else [],
             query.repository.registry,
             query.credentials,
             lambda api, sent: api.manifest(replace(query, credentials=sent)),
         )
 
     def _seeders(self, repository: Repository) -> Sequence[Address]:
-        is_changed = self._changed_until.get(repository, 0.0) > self._clock()
-        return [] if is_changed else self._order(str(repository))[:MAX_SEEDERS]
+        is_changed = self._changed_until.get(repository, 0.0) > self.clock()
+        return [] if is_changed else self.order(str(repository))[:MAX_SEEDERS]
 
     async def _request(
         self,
@@ -129,7 +121,7 @@ class RegistryViaSeeder(RegistryApi):
         credentials: Credentials,
         request: Callable[[RegistryApi, Credentials], Awaitable[T]],
     ) -> T:
-        client, trust = self._registry_client, self._trust
+        client, trust = self.registry_client, self.trust
         if not seeders:
             return await request(client, credentials)
         forwarded = await forwardable(client.own_login, registry, credentials)
@@ -138,7 +130,7 @@ class RegistryViaSeeder(RegistryApi):
         stale: T | None = None
         for seeder in seeders:
             try:
-                response = await request(self._gateway_at(seeder), forwarded)
+                response = await request(self.gateway_at(seeder), forwarded)
             except (Denied, Unverifiable) as error:
                 outcome = "refused" if isinstance(error, Denied) else "answered"
                 self._record(seeder, registry, outcome)
@@ -174,7 +166,7 @@ class RegistryViaSeeder(RegistryApi):
         self, seeder: Address, registry: str, outcome: str, error: EagleError | None = None
     ) -> None:
         """Count the outcome of a request, and log when failures begin and end."""
-        self._metrics.relays.labels(outcome).inc()
+        self.metrics.relays.labels(outcome).inc()
         key = (seeder, registry)
         if error is None:
             if self._failing.pop(key, None):
@@ -190,32 +182,23 @@ def _is_rate_limit(error: EagleError) -> bool:
     return isinstance(error, Denied) and error.status == 429
 
 
-class FilesViaSeeder:
+class FilesViaSeeder(Struct, frozen=True):
     """Resolves a file on the seeder that owns its name, or else on this node.
 
     A client's credentials are forwarded only with a cluster key. The node's login never is.
     """
 
-    def __init__(
-        self,
-        own: FileResolverApi,
-        own_login: OwnLogin,
-        *,
-        order: Callable[[str], Sequence[Address]],
-        resolver_at: Callable[[Address], FileResolverApi],
-        trust: SeederTrust,
-    ) -> None:
-        self._own = own
-        self._own_login = own_login
-        self._order = order
-        self._resolver_at = resolver_at
-        self._trust = trust
+    own: FileResolverApi
+    own_login: OwnLogin
+    order: Callable[[str], Sequence[Address]]
+    resolver_at: Callable[[Address], FileResolverApi]
+    trust: SeederTrust
 
     async def resolve(
         self, file: FileRef, credentials: Credentials
     ) -> AsyncGenerator[ResolveFileReply, None]:
         """Yield heartbeats, then the file's digest. Raises `Denied` or `Unavailable`."""
-        for resolver in [*await self._others(file, credentials), self._own]:
+        for resolver in [*await self._others(file, credentials), self.own]:
             try:
                 async with aclosing(resolver.resolve(file, credentials)) as replies:
                     async for reply in replies:
@@ -226,22 +209,22 @@ class FilesViaSeeder:
             except Denied:
                 raise
             except EagleError as error:
-                if resolver is self._own:
+                if resolver is self.own:
                     raise
                 log.warning("%s; trying the next source for file %s", error, file)
 
     async def _others(self, file: FileRef, credentials: Credentials) -> list[FileResolverApi]:
         """The usable seeders that rank before this node."""
         if credentials == NODE_CREDENTIALS:
-            is_secret = await self._own_login(file.registry) is not None
+            is_secret = await self.own_login(file.registry) is not None
         else:
-            is_secret = credentials != ANONYMOUS and not self._trust.is_encrypted
+            is_secret = credentials != ANONYMOUS and not self.trust.is_encrypted
         others: list[FileResolverApi] = []
-        for seeder in () if is_secret else self._order(file.name)[:MAX_SEEDERS]:
-            resolver = self._resolver_at(seeder)
-            if resolver is self._own:
+        for seeder in () if is_secret else self.order(file.name)[:MAX_SEEDERS]:
+            resolver = self.resolver_at(seeder)
+            if resolver is self.own:
                 break
-            if self._trust.may_see_url(seeder, file.url_path):
+            if self.trust.may_see_url(seeder, file.url_path):
                 others.append(resolver)
         return others
 

@@ -19,7 +19,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from eagle_node.cache.cache import BlobCache, blobs_to_evict
 from eagle_node.cache.files import CachedBlob
-from eagle_node.cache.partial_blob import PartialBlob, Phase
+from eagle_node.cache.partial_blob import PartialBlob
 from eagle_node.cache.reader import BlobReader
 from eagle_node.common.errors import DigestMismatch, NoSpace, Unavailable
 from eagle_node.common.layout import layout_of
@@ -231,7 +231,7 @@ async def test_a_suspended_blob_resumes_with_its_complete_segments(cache: BlobCa
     partial_blob = await begin_with(cache, DATA)
     assert partial_blob.resumed == {0, 2}
     await partial_blob.verify()
-    assert partial_blob.phase is Phase.VERIFIED
+    assert partial_blob.is_verified
 
 
 async def test_segments_that_are_lost_while_suspended_are_not_resumed(cache: BlobCache) -> None:
@@ -368,7 +368,7 @@ class CacheMachine(RuleBasedStateMachine):
         with suppress(NoSpace):
             await add_segments(self.cache, blob, self.sent[blob.digest])
             await blob.verify()
-        if blob.phase is Phase.VERIFIED:
+        if blob.is_verified:
             await self.cache.commit(blob, b"le")
         elif isinstance(blob.error, DigestMismatch):
             await self.suspend(blob)

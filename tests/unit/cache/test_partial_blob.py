@@ -13,7 +13,6 @@ from eagle_node.cache.cache import BlobCache
 from eagle_node.cache.partial_blob import (
     BLOCK,
     PartialBlob,
-    Phase,
     RangeWriter,
     ReadRequest,
     ranges_to_fetch,
@@ -237,7 +236,7 @@ async def test_a_range_without_readers_is_abandoned_except_for_its_last_block(
 async def test_only_the_digest_of_nothing_verifies_an_empty_blob(cache: BlobCache) -> None:
     right, wrong = await cache.begin(digest_of(b""), 0), await cache.begin(DIGEST, 0)
     await asyncio.gather(right.verify(), wrong.verify())
-    assert right.phase is Phase.VERIFIED
+    assert right.is_verified
     assert isinstance(wrong.error, DigestMismatch)
 
 

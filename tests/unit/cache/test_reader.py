@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from eagle_node.cache.cache import BlobCache
-from eagle_node.cache.partial_blob import PartialBlob, Phase, SegmentWriter
+from eagle_node.cache.partial_blob import PartialBlob, SegmentWriter
 from eagle_node.cache.reader import (
     BlobReader,
     ExternalBlob,
@@ -136,7 +136,7 @@ async def test_a_reader_fails_if_a_half_read_segment_is_rewritten(
         client = await reading(reader)
     await add_segments(cache, blob, DATA)
     await blob.verify()
-    assert blob.phase is Phase.VERIFIED
+    assert blob.is_verified
     with pytest.raises(Unavailable, match="replaced"):
         await client
     assert await reader.read() == DATA

@@ -11,6 +11,7 @@ from eagle_node.config.config import Config
 from eagle_node.config.values import RegistryConfig
 from eagle_node.proxy.forward_proxy import UrlRules
 from eagle_node.registry.names import BlobRef, BlobRoute, ManifestRoute, Repository, Route, Tag
+from tests.unit.proxy.builders import Start
 
 DIGEST = digest_of(b"blob")
 HEX = DIGEST[7:]
@@ -78,3 +79,12 @@ def test_a_write_changes_its_route_at_every_alias_of_the_registry(method: str) -
     assert rules.writes_at("alias.test", method, url) == routes
     assert rules.writes_at("alias.test", "GET", url) == []
     assert rules.writes_at("alias.test", method, URL(f"{BASE}/elsewhere")) == []
+
+
+async def test_a_blobs_head_is_answered_by_the_node_if_the_registry_is_unreachable(
+    start: Start,
+) -> None:
+    proxy = await start(registry=(RegistryConfig(name="down.test", url="http://127.0.0.1:1"),))
+    proxy.manager.blob_size = 7
+    answer = await proxy.get(f"http://127.0.0.1:1/v2/app/blobs/{DIGEST}", "HEAD")
+    assert (answer.status, answer.headers["Content-Length"]) == (200, "7")

@@ -234,5 +234,5 @@ async def test_a_failed_prefetch_logs_no_error_and_leaves_no_credentials(
 ) -> None:
     seeders = Seeders()
     await seeders.serve("Basic c2VjcmV0")
-    assert "c2VjcmV0" not in repr((vars(seeders.notifier), seeders.requests))
+    assert "c2VjcmV0" not in repr((seeders.notifier, seeders.requests))
     assert not caplog.records

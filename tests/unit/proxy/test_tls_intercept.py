@@ -325,11 +325,14 @@ async def test_a_client_that_sends_nothing_is_tunnelled_after_a_timeout(tmp_path
         await handler.aclose()
 
 
+@pytest.mark.parametrize("tunnels", [TunnelPolicy.ANY, TunnelPolicy.NONE])
 @pytest.mark.parametrize("listed", [["a.test"], []])
 async def test_only_an_intercept_list_without_a_ca_is_logged_at_the_start(
-    start: Start, caplog: pytest.LogCaptureFixture, listed: list[str]
+    start: Start, caplog: pytest.LogCaptureFixture, listed: list[str], tunnels: TunnelPolicy
 ) -> None:
-    await start(intercept_host=tuple(map(parse_pattern, listed)), registry=(HTTPS,))
+    await start(
+        intercept_host=tuple(map(parse_pattern, listed)), registry=(HTTPS,), allow_connect=tunnels
+    )
     assert caplog.text.count("ca init") == len(listed)
 
 
