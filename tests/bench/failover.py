@@ -37,6 +37,7 @@ async def measure(options: argparse.Namespace, directory: Path) -> Report:
     async with fleet(directory, options.nodes, "--vip", VIP, blobs=blobs) as nodes:
         await nodes.agreed()
         started_s = time.monotonic() - begun - nodes.prepared_s
+        await nodes.until_voters(min(5, options.nodes - (options.nodes + 1) % 2))
         for number, digest in enumerate(nodes.blobs):
             kind = KINDS[number % len(KINDS)]
             seconds, stall_s = await _round(nodes, kind, digest)

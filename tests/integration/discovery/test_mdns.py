@@ -19,7 +19,7 @@ from tests.support.netns import Host, network
 from tests.support.process import Process, running
 from tests.support.waiting import until
 
-SEEKER = (sys.executable, "-m", "tests.integration.discovery.seeker")
+MDNS_NODE = (sys.executable, "-m", "tests.integration.discovery.mdns_node")
 
 
 async def until_known(process: Process, *hosts: Host) -> None:
@@ -34,9 +34,9 @@ async def test_nodes_of_a_cluster_find_each_other(tmp_path: Path) -> None:
         a, b, c, d = net.hosts
         nodes = {}
         for host in net.hosts:
-            argv = [*SEEKER, host.name * 32, "theirs" if host is d else "ours", host.address]
-            seeker = running(argv, log=tmp_path / host.name, namespace=host.namespace)
-            nodes[host] = await stack.enter_async_context(seeker)
+            argv = [*MDNS_NODE, host.name * 32, "theirs" if host is d else "ours", host.address]
+            process = running(argv, log=tmp_path / host.name, namespace=host.namespace)
+            nodes[host] = await stack.enter_async_context(process)
         for host, known in ((a, [b, c]), (b, [a, c]), (c, [a, b]), (d, [])):
             await until_known(nodes[host], *known)
         nodes[c].signal(signal.SIGINT)

@@ -1,6 +1,6 @@
 """A process that looks for its cluster by mDNS and prints what it knows at each change.
 
-python -m tests.integration.discovery.seeker NODE_ID CLUSTER ADDRESS
+python -m tests.integration.discovery.mdns_node NODE_ID CLUSTER ADDRESS
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from eagle_node.common.values import NodeId
 from eagle_node.config.values import MdnsTarget
 
 
-async def _seek(node_id: str, cluster: str, host: str) -> None:
+async def _browse(node_id: str, cluster: str, host: str) -> None:
     own = LocalNode(NodeId(node_id), cluster, Address(host, 7946), "0.0.0.0")
     async with Discovery([MdnsTarget()], own) as discovery:
         await discovery.looked_up.wait()
@@ -26,4 +26,4 @@ async def _seek(node_id: str, cluster: str, host: str) -> None:
 
 if __name__ == "__main__":
     with suppress(KeyboardInterrupt):
-        asyncio.run(_seek(*sys.argv[1:]))
+        asyncio.run(_browse(*sys.argv[1:]))
