@@ -14,38 +14,37 @@ BLOB = Digest("sha256:" + "a" * 64)
 
 
 def test_a_peer_stays_listed_during_a_short_pause() -> None:
-    shares = PeerRates()
-    assert shares.smooth(BLOB, {"10.0.0.1": 1000}, 0.0) == [("10.0.0.1", 1000)]
-    ((host, rate),) = shares.smooth(BLOB, {}, 1.0)
+    rates = PeerRates()
+    assert rates.smooth(BLOB, {"10.0.0.1": 1000}, 0.0) == [("10.0.0.1", 1000)]
+    ((host, rate),) = rates.smooth(BLOB, {}, 1.0)
     assert host == "10.0.0.1"
     assert 500 < rate < 1000
 
 
 def test_an_idle_peer_is_removed() -> None:
-    shares = PeerRates()
-    shares.smooth(BLOB, {"10.0.0.1": 1000, "10.0.0.2": 10}, 0.0)
-    shares.smooth(BLOB, {"10.0.0.2": 10}, PEER_TTL_S)
-    assert shares.smooth(BLOB, {"10.0.0.2": 10}, PEER_TTL_S + 1) == [("10.0.0.2", 10)]
-    assert shares.smooth(BLOB, {}, 3 * PEER_TTL_S) == []
+    rates = PeerRates()
+    rates.smooth(BLOB, {"10.0.0.1": 1000, "10.0.0.2": 10}, 0.0)
+    rates.smooth(BLOB, {"10.0.0.2": 10}, PEER_TTL_S)
+    assert rates.smooth(BLOB, {"10.0.0.2": 10}, PEER_TTL_S + 1) == [("10.0.0.2", 10)]
+    assert rates.smooth(BLOB, {}, 3 * PEER_TTL_S) == []
 
 
 def test_rates_do_not_depend_on_the_number_of_samples() -> None:
-    shares = PeerRates()
-    shares.smooth(BLOB, {"10.0.0.1": 1000, "10.0.0.2": 10}, 0.0)
-    once = shares.smooth(BLOB, {"10.0.0.1": 0, "10.0.0.2": 4000}, 2.0)
-    assert once == shares.smooth(BLOB, {"10.0.0.1": 0, "10.0.0.2": 4000}, 2.0)
+    rates = PeerRates()
+    rates.smooth(BLOB, {"10.0.0.1": 1000, "10.0.0.2": 10}, 0.0)
+    once = rates.smooth(BLOB, {"10.0.0.1": 0, "10.0.0.2": 4000}, 2.0)
+    assert once == rates.smooth(BLOB, {"10.0.0.1": 0, "10.0.0.2": 4000}, 2.0)
     assert [host for host, _ in once] == ["10.0.0.2", "10.0.0.1"]
 
 
 def test_an_idle_blob_is_forgotten() -> None:
-    shares = PeerRates()
-    shares.smooth(BLOB, {"10.0.0.1": 1000}, 0.0)
-    shares.forget_old(PEER_TTL_S + 1)
-    assert shares.smooth(BLOB, {"10.0.0.1": 8}, PEER_TTL_S + 1) == [("10.0.0.1", 8)]
+    rates = PeerRates()
+    rates.smooth(BLOB, {"10.0.0.1": 1000}, 0.0)
+    rates.forget_old(PEER_TTL_S + 1)
+    assert rates.smooth(BLOB, {"10.0.0.1": 8}, PEER_TTL_S + 1) == [("10.0.0.1", 8)]
 
 
 def pull(image: str, error: str = "") -> ImagePull:
-    """One that has ended."""
     none = ServedFrom(cache=0, peers=0, registry=0)
     return ImagePull(
         image=image, client="127.0.0.1", agent="", seconds=1.0, served_from=none, error=error

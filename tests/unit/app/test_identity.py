@@ -1,25 +1,30 @@
-"""The node id and the advertised address."""
+"""The node id, the advertised address, and the lock on the data directory."""
 
 from __future__ import annotations
 
+import os
+import sys
 from pathlib import Path
+from stat import S_IMODE
+from subprocess import PIPE, Popen
 
 import pytest
 
-from eagle_node.app.identity import advertised_host, missing_family, node_id
+from eagle_node.app.identity import advertised_host, lock_data_dir, missing_family, node_id
 from eagle_node.common.errors import StartError
-from eagle_node.config.load import load
+from eagle_node.config.config import Config
+
+HOLDER = """
+import pathlib, sys
+from eagle_node.app.identity import lock_data_dir
+with lock_data_dir(pathlib.Path(sys.argv[1])):
+    input("held\\n")
+"""
 
 
-@pytest.mark.parametrize(
-    ("flags", "host"),
-    [
-        ({"bind": ["192.0.2.7"]}, "192.0.2.7"),
-        ({"bind": ["192.0.2.7"], "advertise": ["198.51.100.1"]}, "198.51.100.1"),
-    ],
-)
-def test_the_bind_address_is_advertised_by_default(flags: dict[str, list[str]], host: str) -> None:
-    assert advertised_host(load(flags, file=None, environment={})) == host
+def test_the_bind_address_is_advertised_by_default() -> None:
+    assert advertised_host(Config(bind="192.0.2.7")) == "192.0.2.7"
+    assert advertised_host(Config(bind="192.0.2.7", advertise="198.51.100.1")) == "198.51.100.1"
 
 
 @pytest.mark.parametrize(
@@ -40,3 +45,53 @@ def test_a_node_id_that_cannot_be_written_is_a_start_error(tmp_path: Path) -> No
     with pytest.raises(StartError, match=r"cannot write .*node-id"):
         node_id(tmp_path / "missing")
     assert node_id(tmp_path) == node_id(tmp_path)
+
+
+def test_a_process_holds_the_lock_until_it_is_killed(tmp_path: Path) -> None:
+    with Popen([sys.executable, "-c", HOLDER, tmp_path], stdin=PIPE, stdout=PIPE) as holder:
+        assert holder.stdout
+        assert holder.stdout.readline() == b"held\n"
+        message = f"{tmp_path} is in use by process {holder.pid}.*--data-dir"
+        with pytest.raises(StartError, match=message), lock_data_dir(tmp_path):
+            pass
+        holder.kill()
+    with lock_data_dir(tmp_path):
+        assert (tmp_path / "lock").read_text() == str(os.getpid())
+
+
+def test_the_lock_is_free_again_after_a_failure(tmp_path: Path) -> None:
+    for _ in range(2):
+        with pytest.raises(RuntimeError), lock_data_dir(tmp_path / "a" / "b"):
+            raise RuntimeError
+
+
+def test_a_file_in_place_of_the_directory_names_the_flag(tmp_path: Path) -> None:
+    (tmp_path / "file").touch()
+    with pytest.raises(StartError, match="--data-dir"), lock_data_dir(tmp_path / "file"):
+        pass
+
+
+@pytest.mark.parametrize("umask", [0o000, 0o022])
+def test_other_users_cannot_read_the_directory(tmp_path: Path, umask: int) -> None:
+    """This holds for any umask, and for new files."""
+    directory, before = tmp_path / "data", os.umask(umask)
+    try:
+        with lock_data_dir(directory):
+            (directory / "file").touch()
+            (directory / "inner").mkdir()
+    finally:
+        assert os.umask(before) == umask
+    assert not any(each.stat().st_mode & 0o077 for each in (directory, *directory.iterdir()))
+
+
+@pytest.mark.parametrize(("before", "after"), [(0o755, 0o700), (0o750, 0o750)])
+def test_a_world_readable_directory_is_restricted_with_a_warning(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, before: int, after: int
+) -> None:
+    """Group permissions alone are kept."""
+    tmp_path.chmod(before)
+    with lock_data_dir(tmp_path):
+        (tmp_path / "file").touch(0o666)
+    assert S_IMODE(tmp_path.stat().st_mode) == after
+    assert S_IMODE((tmp_path / "file").stat().st_mode) & ~after == 0
+    assert ("was open to every user" in caplog.text) == (before != after)
