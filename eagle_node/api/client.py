@@ -64,7 +64,7 @@ class ApiClient:
         self, url: str, *, timeout_s: float = 5.0, token: str | None = None, read_only: bool = False
     ) -> None:
         self.url = url.rstrip("/")
-        self._read_only = read_only
+        self.read_only = read_only
         self._timeout = aiohttp.ClientTimeout(total=timeout_s)
         self._headers = {"Authorization": f"Bearer {token}"} if token else {}
 
@@ -205,7 +205,7 @@ class ApiClient:
 
     async def _post(self, path: str, body: object, kind: type[D], *, waits: bool = False) -> D:
         """A request that ``waits`` has no timeout."""
-        if self._read_only:
+        if self.read_only:
             raise UsageError("nothing can be changed here (--read-only)")
         timeout = aiohttp.ClientTimeout(total=None) if waits else self._timeout
         json = msgspec.to_builtins(body)

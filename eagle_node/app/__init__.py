@@ -4,9 +4,8 @@
 ``parts``         what the services use: ports, cache, registry clients, downloads
 ``identity``      node id, address, roles, the lock on the data directory
 ``api``           starts the control API and webhooks
-``control``       answers of the control API
+``control``       answers of the control API; settings that can change at run time
 ``cluster_view``  members and leases as the control API shows them
 ``activity``      transfer rates and events
 ``images``        image names of cached blobs; pinning and evicting images
-``settings``      settings that can change at run time
 """

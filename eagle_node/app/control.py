@@ -1,7 +1,9 @@
-"""The node's side of the control API: status, problems and actions."""
+"""The node's side of the control API: status, problems, settings and actions."""
 
 from __future__ import annotations
 
+import logging
+import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from operator import attrgetter
@@ -21,15 +23,25 @@ from eagle_node.app.activity import PullReports, TransferRates
 from eagle_node.app.identity import missing_family
 from eagle_node.app.images import CachedImages, traffic_status
 from eagle_node.app.parts import Parts, complete_bytes
-from eagle_node.app.settings import change_setting, current_settings
 from eagle_node.cache.cache import BlobCache
 from eagle_node.cache.partial_blob import PartialBlob
-from eagle_node.common.errors import Finding, Level, NoSpace, Unavailable, error, warning
+from eagle_node.cluster.lease_store import ROLE_COUNTS
+from eagle_node.common.errors import (
+    Finding,
+    Level,
+    NoSpace,
+    Unavailable,
+    UsageError,
+    error,
+    warning,
+)
 from eagle_node.common.metrics import total
 from eagle_node.common.net import interface_addresses, is_loopback, is_of_this_host
 from eagle_node.common.tasks import failed_tasks, monotonic
-from eagle_node.common.text import format_size
+from eagle_node.common.text import format_exact_size, format_size, parse_size
 from eagle_node.common.values import Digest, parse_digest
+from eagle_node.config.config import OPTIONS
+from eagle_node.config.values import did_you_mean
 from eagle_node.preheat.jobs import PreheatService
 from eagle_node.registry.client import RegistryClient
 from eagle_node.tracker.client import TrackerClient
@@ -40,6 +52,9 @@ if TYPE_CHECKING:
     from eagle_node.runtimes.containerd_store import ContainerdStore
 
 
+log = logging.getLogger(__name__)
+_LEVELS = ("debug", "info", "warning", "error")
+_COUNTS = {f"{role}s": count for role, count in ROLE_COUNTS.items()}
 _RATE_SAMPLES = 5
 """A rate in a summary is the average of this many samples."""
 _MAX_PROBLEM_LENGTH = 300
@@ -167,11 +182,11 @@ class NodeControl:
         return await self._images.act(request.image, action)
 
     async def settings(self) -> schema.Settings:
-        return schema.Settings(settings=tuple(current_settings(self._parts).values()))
+        return schema.Settings(settings=tuple(_settings(self._parts).values()))
 
     async def change(self, change: schema.SettingChange) -> schema.Settings:
-        await change_setting(self._parts, change.key, change.value)
-        setting = current_settings(self._parts)[change.key]
+        await _change_setting(self._parts, change.key, change.value)
+        setting = _settings(self._parts)[change.key]
         text = f"{setting.key} is {setting.value or 'the default'}"
         event = Event(kind="setting-changed", subject=setting.key, text=text, setting=setting)
         self._parts.events.publish(event)
@@ -268,6 +283,60 @@ class NodeControl:
             stale_responses=total(self._parts.metrics.stale_responses),
             proxies=client.endpoints.proxies(),
         )
+
+
+def _settings(parts: Parts) -> dict[str, schema.Setting]:
+    """Every setting as it is now, by its key."""
+    values = {
+        "upload-limit": format_exact_size(parts.limiter.limits.upload),
+        "download-limit": format_exact_size(parts.limiter.limits.download),
+        "cache-size": format_exact_size(parts.cache.limit),
+        "log-level": logging.getLevelName(logging.root.level).lower(),
+    }
+    found, cluster = {}, parts.own.cluster
+    for key, value in values.items():
+        text = OPTIONS[key].help.partition(" (default")[0]
+        found[key] = schema.Setting(key=key, value=value, scope="node", changeable=True, help=text)
+    for key in ("trackers", "seeders"):
+        found[key] = schema.Setting(
+            key=key,
+            value=cluster.state.settings.get(key, "") if cluster and cluster.state else "",
+            scope="cluster",
+            changeable=cluster is not None,
+            help=f"Number of {key} in the cluster",
+            default=str(_COUNTS[key]) if cluster else "",
+        )
+    return found
+
+
+async def _change_setting(parts: Parts, key: str, value: str) -> None:
+    """Raises `UsageError` for an invalid value, `Unavailable` without a leader, else `ApiError`."""
+    try:
+        match key:
+            case "upload-limit" | "download-limit":
+                parts.limiter.change(**{key.removesuffix("-limit"): parse_size(value)})
+                parts.watch_traffic()
+            case "cache-size":
+                parts.cache.resize(parse_size(value))
+            case "log-level":
+                if value not in _LEVELS:
+                    raise ValueError(f"{value[:40]!r} is not one of {', '.join(_LEVELS)}")
+                logging.root.setLevel(value.upper())
+            case "trackers" | "seeders":
+                if parts.own.cluster is None:
+                    why = "the roles of this cluster are static"
+                    raise ApiError(f"{key} cannot be changed: {why}", status=409)
+                if not re.fullmatch(r"0*[0-9]{0,2}", value):
+                    raise ValueError(f"{value[:40]!r} is not a number from 0 to 99")
+                await parts.own.cluster.set_setting(key, value)
+            case _:
+                hint = did_you_mean(key, list(_settings(parts)))
+                raise ApiError(f"there is no setting {key[:40]!r}{hint}", status=404)
+    except ValueError as invalid:
+        raise UsageError(f"{key}: {invalid}") from invalid
+    except NoSpace as full:
+        raise ApiError(str(full), status=409) from full
+    log.info("%s is %s from now on", key, value or "the default")
 
 
 def _store_status(store: ContainerdStore) -> schema.ContainerdStatus:

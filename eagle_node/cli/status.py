@@ -101,26 +101,22 @@ def dashboard(arguments: argparse.Namespace) -> None:
     read_only = bool(arguments.web if arguments.read_only is None else arguments.read_only)
     client = api_client(arguments, read_only=read_only)
     show = _in_terminal if arguments.web is None else _in_browser
-    asyncio.run(show(arguments, client, read_only=read_only))
+    asyncio.run(show(arguments, client))
 
 
-async def _in_terminal(arguments: argparse.Namespace, api: ApiClient, *, read_only: bool) -> None:
+async def _in_terminal(arguments: argparse.Namespace, api: ApiClient) -> None:
     if not sys.stdout.isatty() and _DRIVER_VARIABLE not in os.environ:
         raise UsageError("tui needs a terminal; eagle-node status prints one screen")
     from eagle_tui.app import Dashboard
     from eagle_tui.pages import PAGES
 
-    driver, theme = None, _theme(arguments)
-    if _DRIVER_VARIABLE in os.environ:
-        from eagle_tui.page_driver import PageDriver
-
-        driver = PageDriver
+    theme = _theme(arguments)
     gc.freeze()  # else a full garbage collection holds up a key for 100 ms, now and then
     async with api:
-        await Dashboard(api, PAGES, theme=theme, read_only=read_only, driver=driver).run_async()
+        await Dashboard(api, PAGES, theme=theme).run_async()
 
 
-async def _in_browser(arguments: argparse.Namespace, api: ApiClient, *, read_only: bool) -> None:
+async def _in_browser(arguments: argparse.Namespace, api: ApiClient) -> None:
     from eagle_tui.web import serve
 
     address = parse_value(parse_address, arguments.web, "--web")
@@ -134,14 +130,14 @@ async def _in_browser(arguments: argparse.Namespace, api: ApiClient, *, read_onl
         command += ["--api-token-file", str(path.resolve())]
     if arguments.node:
         command += ["--node", arguments.node]
-    command += ["--theme", theme, "--read-only" if read_only else "--no-read-only"]
+    command += ["--theme", theme, "--read-only" if api.read_only else "--no-read-only"]
 
     def ready(url: str) -> None:
         print(f"open {url}", flush=True)
         if not is_loopback(host):
             print(
                 "eagle-node: this page is not encrypted: anyone who can read the traffic can "
-                f"{'see' if read_only else 'control'} the node. Safer: loopback, and ssh -L",
+                f"{'see' if api.read_only else 'control'} the node. Safer: loopback, and ssh -L",
                 file=sys.stderr,
             )
 

@@ -22,9 +22,9 @@ class Driver:
 
     pilot: Pilot[None]
 
-    def __init__(self, node: FakeNode, api: ApiClient, theme: str, read_only: bool) -> None:
+    def __init__(self, node: FakeNode, api: ApiClient, theme: str) -> None:
         self.node, self.now = node, 1000.0
-        self.app = Dashboard(api, PAGES, clock=lambda: self.now, theme=theme, read_only=read_only)
+        self.app = Dashboard(api, PAGES, clock=lambda: self.now, theme=theme)
 
     @property
     def table(self) -> VirtualTable[Any]:
@@ -80,7 +80,7 @@ async def dashboard(
     async with node or FakeNode() as node, ApiClient(node.url, read_only=read_only) as api:
         for event in EVENTS:
             node.events.publish(event)
-        ui = Driver(node, api, theme, read_only)
+        ui = Driver(node, api, theme)
         async with ui.app.run_test(size=size, notifications=True) as ui.pilot:
             await ui.until(lambda: len(ui.app.node.events) == len(EVENTS))
             await ui.poll(page)

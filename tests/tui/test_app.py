@@ -210,10 +210,12 @@ async def test_a_setting_is_changed_unless_the_node_refuses() -> None:
     async with dashboard("8") as ui:
         await ui.press("enter", "ctrl+u", *"soon", "enter")
         await ui.shows("is not a size")
-        await ui.press("c", "ctrl+u", *"20MB")
+        await ui.press("c", "ctrl+u", *"3145728")
         await ui.pilot.click(ui.app.screen.query(Button).last())
-        await ui.until(lambda: "20MB" in ui.row)
-        assert ui.node.changes == [("upload-limit", "20MB")]
+        await ui.until(lambda: "3145728" in ui.row)
+        assert ui.node.changes == [("upload-limit", "3145728")]
+        await ui.press("1")
+        assert "limit 3.0 MiB/s" in ui.text
 
 
 async def test_a_preheat_job_is_started_and_cancelled() -> None:
@@ -305,11 +307,10 @@ async def test_a_lost_connection_is_shown_and_recovers() -> None:
     async with dashboard(size=(120, 40)) as ui:
         await ui.node.stop()
         await ui.poll()
-        ui.now += 75
-        await ui.press()
-        assert re.search(
-            r"since [\d:]{8}: what you see is 1 min 15 s old. no node answers", ui.text
-        )
+        assert ui.app.node.lost_since
+        ui.app.node.lost_since, ui.now = "09:30:00", ui.now + 75
+        await ui.poll()
+        assert "since 09:30:00: what you see is 1 min 15 s old. no node answers" in ui.text
         assert "✖ not reachable" in ui.text.splitlines()[0]
         assert "93 %" in ui.text
         assert "● ready" not in ui.text

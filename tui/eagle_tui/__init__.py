@@ -8,5 +8,5 @@ It uses only the control API.
 ``widgets``     a table that draws visible rows only, and a widget for lines
 ``text``        styled lines, bars, charts, number formats; ``palette`` has the colours
 ``dialogs``     confirmation, input, details, help
-``web``         the dashboard in browsers; ``page_driver`` is the dashboard's end of that
+``web``         the dashboard in browsers
 """

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -61,7 +62,7 @@ class Page(Vertical):
         return str(self.id).title()
 
     def check_action(self, action: str, _: tuple[object, ...]) -> bool:
-        return not (self.dashboard.read_only and action in self.CHANGES)
+        return not (self.node.api.read_only and action in self.CHANGES)
 
     def enter(self) -> None:
         """Set the focus when the page becomes visible."""
@@ -251,11 +252,8 @@ class Dashboard(App[None]):
         *,
         clock: Callable[[], float] = monotonic,
         theme: str = DARK,
-        read_only: bool = False,
-        driver: type[Driver] | None = None,
     ) -> None:
-        super().__init__(driver_class=driver)
-        self.read_only = read_only
+        super().__init__(driver_class=_browser_driver() if "TEXTUAL_DRIVER" in os.environ else None)
         self.pages = {name: kind(id=name) for name, kind in pages.items()}
         self.page = self.pages["node"]
         """The visible page."""
@@ -357,10 +355,8 @@ class Dashboard(App[None]):
     def action_help(self) -> None:
         rows = _keys(VirtualTable) if isinstance(self.page, TablePage) else []
         everywhere = [*_keys(Dashboard), (f"1 … {len(self.pages)}", "Page")]
-        page = self.page.title
-        self.push_screen(
-            Help({page: _keys(type(self.page)), "rows": rows, "everywhere": everywhere})
-        )
+        own = _keys(type(self.page))
+        self.push_screen(Help({self.page.title: own, "rows": rows, "everywhere": everywhere}))
 
     def _watch_node(self, node: NodeState) -> None:
         self.workers.cancel_group(self, "node")
@@ -371,6 +367,20 @@ class Dashboard(App[None]):
     def _show_if_changed(self) -> None:
         if self.node.has_changed or self._clock() - self._shown_at >= _AGES_S:
             self.show()
+
+
+def _browser_driver() -> type[Driver]:
+    """The driver of a dashboard that ``web`` has started for a browser."""
+    from textual.drivers.web_driver import WebDriver
+
+    class PageDriver(WebDriver):
+        def run_input_thread(self) -> None:
+            """Exit at once if the web server is gone: every further write would fail."""
+            super().run_input_thread()
+            if not self.exit_event.is_set():
+                os._exit(os.EX_OK)
+
+    return PageDriver
 
 
 def _keys(kind: type[DOMNode]) -> Facts:

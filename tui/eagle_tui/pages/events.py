@@ -104,9 +104,8 @@ class EventsPage(SearchPage[Event]):
         levels = list(_LEVELS)[self._min_level :]
         rows = self.matching([each for each in self.node.events if _level(each) in levels], _fields)
         state = "following" if self.table.follows else "f: follow"
-        self.show_rows(
-            COLUMNS, rows, f"{count(len(rows), 'line')} · {levels[0]} and above · {state}"
-        )
+        subtitle = f"{count(len(rows), 'line')} · {levels[0]} and above · {state}"
+        self.show_rows(COLUMNS, rows, subtitle)
 
     def on_virtual_table_moved(self) -> None:
         if self.table.follows and self.table.cursor < len(self.table.rows) - 1:

@@ -47,10 +47,8 @@ def tree(node: NodeState, row: TransferStatus, cells: int, rows: int) -> list[Li
         left = [Style.CACHE("this node's cache")]
     elif row.source == "registry":
         left.insert(0, Style.REGISTRY("the registry"))
-    left = _cut(left or [Style.WARN("no source now")], rows)
-    right = _cut(
-        [peer(each, "↑") for each in row.receivers] or [Style.MUTED("no other node")], rows
-    )
+    right = [peer(each, "↑") for each in row.receivers] or [Style.MUTED("no other node")]
+    left, right = _cut(left or [Style.WARN("no source now")], rows), _cut(right, rows)
     name = node.name_of(node.id)
     name = name if 0 < len(name) <= max(9, cells - 2 * side - 15) else "this node"
     here = Style.STRONG(name) + _style(row)(f" {text.percent(_share(row))} ")
