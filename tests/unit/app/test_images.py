@@ -118,6 +118,9 @@ async def test_an_image_shows_its_cached_layers(node: CachedImages) -> None:
 
 
 async def test_node_counts_are_cached_and_optional(node: CachedImages) -> None:
+    holders: int | None = None
+    now = 0
+
     async def count_holders(digests: Iterable[Digest]) -> int:
         assert list(digests) == [digest_of(TOP)]
         if holders is None:
