@@ -37,8 +37,7 @@ from eagle_node.torrent.session import (
     TorrentFinished,
     TorrentProgressed,
 )
-from eagle_node.tracker.messages import PeerAddress
-from eagle_node.tracker.trees import MAX_PEERS
+from eagle_node.tracker.messages import MAX_PEERS, PeerAddress
 
 log = logging.getLogger(__name__)
 _SLOW_SEGMENT_S = 0.5

@@ -11,7 +11,7 @@ need. ``docs/tracker.md`` explains both.
                  ├► blob_swarm    one blob: its holders, and each downloader's parents
                  │    ├► peer_groups   groups of downloaders, and the source of each
                  │    └► trees         the parents within a group
-                 └► nodes         distance, bandwidth and complaints
+                 └► nodes         the live nodes: distance, bandwidth and complaints
 
 ``client``         the nodes' side: picks the tracker of a digest, fails over, backs off
 ``messages``       the JSON of all calls

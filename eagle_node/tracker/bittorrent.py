@@ -6,10 +6,9 @@ cut to 20 bytes). Queries are taken raw: info-hashes are percent-encoded bytes, 
 
 from __future__ import annotations
 
-import enum
 import heapq
-import ipaddress
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterator
+from ipaddress import ip_address
 from typing import Any
 from urllib.parse import unquote_to_bytes
 
@@ -22,57 +21,140 @@ from eagle_node.common.values import InfoHash
 from eagle_node.tracker.messages import canonical_ip
 from eagle_node.tracker.nodes import common_prefix
 
-DEFAULT_PEERS = 50
-MAX_PEERS = 200
+DEFAULT_NUMWANT = 50
+MAX_NUMWANT = 200
 MAX_SCRAPE = 74
 """Torrents in one scrape: the bound of UDP trackers (BEP 15) serves for HTTP, too."""
+MAX_TORRENTS = 8192
+MAX_CLIENTS = 1000
+"""Clients of a torrent; more of both are answered, not remembered."""
 _MAX_PARAMETERS = 128
 
 
-class AnnounceEvent(enum.Enum):
-    """Why a client announces; `NONE` is the periodic announce."""
+class ExternalClient(Struct, frozen=True, kw_only=True):
+    """A client as it describes itself."""
 
-    NONE = ""
-    STARTED = "started"
-    COMPLETED = "completed"
-    STOPPED = "stopped"
-    PAUSED = "paused"
-    """A partial seed (BEP 21)."""
+    host: str
+    """Canonical IP address that the client is reached at."""
+    port: int
+    peer_id: bytes
+    key: bytes
+    """Proves, across a change of address, that it is the same client; may be empty."""
+    is_complete: bool
 
 
 class Announce(Struct, frozen=True, kw_only=True):
     """One announce, checked."""
 
     info_hash: InfoHash
-    peer_id: bytes
-    host: str
-    """Canonical IP address that the client is reached at."""
-    port: int
-    left: int
-    """Bytes that it still lacks."""
-    event: AnnounceEvent = AnnounceEvent.NONE
-    wanted: int = DEFAULT_PEERS
-    compact: bool = True
-    no_peer_id: bool = False
-    key: bytes = b""
-    """Proves, across a change of address, that it is the same client."""
+    client: ExternalClient
+    event: bytes
+    """Only ``completed`` and ``stopped`` differ from a periodic announce."""
+    numwant: int
+    compact: bool
+    no_peer_id: bool
 
 
-class SwarmPeer(Struct, frozen=True, kw_only=True):
-    """A peer in a reply."""
-
-    host: str
-    port: int
-    peer_id: bytes
-
-
-class PeerCounts(Struct, frozen=True, kw_only=True):
-    """How many have a torrent, and how many are getting it."""
-
-    complete: int = 0
-    incomplete: int = 0
+class _Swarm(Struct):
+    clients: dict[tuple[str, int], tuple[ExternalClient, float]] = {}
+    """By address, with the time of the last announce."""
     downloaded: int = 0
     """Completions that were announced."""
+
+    def counts(self) -> dict[bytes, Any]:
+        complete = sum(client.is_complete for client, _ in self.clients.values())
+        return {b"complete": complete, b"incomplete": len(self.clients) - complete}
+
+
+class ExternalClients:
+    """Who has announced which torrent. Only one of the nodes' ``listeners`` can add a torrent.
+
+    Replies are bencoded, and so are failures.
+    """
+
+    def __init__(self, listeners: Container[tuple[str, int]], interval_s: float) -> None:
+        self._listeners = listeners
+        self._interval_s = interval_s
+        self._swarms: dict[InfoHash, _Swarm] = {}
+
+    def announce(self, query: str, remote: str, now: float) -> bytes:
+        """The reply to an announce: the nearest peers first. A seed gets only downloaders."""
+        try:
+            announce = parse_announce(query, remote)
+        except Malformed as error:
+            return _failure(str(error))
+        client, swarm = announce.client, self._swarms.get(announce.info_hash)
+        if swarm is None:
+            if (client.host, client.port) not in self._listeners:
+                return _failure("unknown torrent")
+            if len(self._swarms) >= MAX_TORRENTS:
+                return self._reply(announce, [], _Swarm())
+            swarm = self._swarms[announce.info_hash] = _Swarm()
+        _record(swarm, announce, now)
+        peers = [
+            other
+            for other, _ in swarm.clients.values()
+            if other is not client and not (client.is_complete and other.is_complete)
+        ]
+        count = 0 if announce.event == b"stopped" else announce.numwant
+        nearest = heapq.nlargest(count, peers, key=lambda p: common_prefix(p.host, client.host))
+        return self._reply(announce, nearest, swarm)
+
+    def scrape(self, query: str) -> bytes:
+        """The reply to a scrape."""
+        try:
+            known = {
+                each: self._swarms[each] for each in parse_scrape(query) if each in self._swarms
+            }
+        except Malformed as error:
+            return _failure(str(error))
+        files: Any = {each: s.counts() | {b"downloaded": s.downloaded} for each, s in known.items()}
+        return bytes(lt.bencode({b"files": files}))
+
+    def expire(self, before: float) -> None:
+        """Forget who has not announced since ``before``, and torrents without any client."""
+        for info_hash, swarm in list(self._swarms.items()):
+            swarm.clients = {at: each for at, each in swarm.clients.items() if each[1] >= before}
+            if not swarm.clients:
+                del self._swarms[info_hash]
+
+    def _reply(self, announce: Announce, peers: list[ExternalClient], swarm: _Swarm) -> bytes:
+        reply = swarm.counts() | {
+            b"interval": round(self._interval_s),
+            b"min interval": max(1, round(self._interval_s / 2)),
+            b"external ip": ip_address(announce.client.host).packed,
+        }
+        if announce.compact:
+            packed = [ip_address(peer.host).packed + peer.port.to_bytes(2) for peer in peers]
+            reply[b"peers"] = b"".join(peer for peer in packed if len(peer) == 6)
+            if six := b"".join(peer for peer in packed if len(peer) == 18):
+                reply[b"peers6"] = six
+        else:
+            reply[b"peers"] = [
+                {b"ip": peer.host.encode(), b"port": peer.port}
+                | ({} if announce.no_peer_id else {b"peer id": peer.peer_id})
+                for peer in peers
+            ]
+        return bytes(lt.bencode(reply))
+
+
+def _record(swarm: _Swarm, announce: Announce, now: float) -> None:
+    client, clients = announce.client, swarm.clients
+    address = client.host, client.port
+    if address not in clients and client.key:  # It may have changed its address.
+        for old, (other, _) in list(clients.items()):
+            if (other.peer_id, other.key) == (client.peer_id, client.key):
+                del clients[old]
+    if announce.event == b"stopped":
+        clients.pop(address, None)
+    elif address in clients or len(clients) < MAX_CLIENTS:
+        clients[address] = client, now
+    swarm.downloaded += announce.event == b"completed"
+
+
+def _failure(reason: str) -> bytes:
+    reply: dict[bytes, Any] = {b"failure reason": reason.encode()}
+    return bytes(lt.bencode(reply))
 
 
 def parse_announce(query: str, remote: str) -> Announce:
@@ -80,83 +162,47 @@ def parse_announce(query: str, remote: str) -> Announce:
 
     ``ip`` is honoured only from this machine: else anybody could point the swarm at a third party.
     """
-    given = dict(_pairs(query))
-    host = remote
-    if "ip" in given and is_loopback(remote):
-        host = given["ip"].decode("ascii", "replace")
+    given = dict(_parameters(query))
+    if b"ip" in given and is_loopback(remote):
+        remote = given[b"ip"].decode("ascii", "replace")
     try:
-        host = canonical_ip(host)
+        host = canonical_ip(remote)
     except ValueError as error:
         raise Malformed("ip: not an IP address") from error
-    wanted = _integer(given, "numwant", DEFAULT_PEERS, low=-1)
-    return Announce(
-        info_hash=_info_hash(given.get("info_hash", b"")),
-        peer_id=_peer_id(given.get("peer_id", b"")),
+    numwant = _integer("numwant", given.get(b"numwant", b"-1"), low=-1)
+    info_hash, peer_id = _info_hash(given.get(b"info_hash", b"")), given.get(b"peer_id", b"")
+    if len(peer_id) != 20:
+        raise Malformed("peer_id: expected 20 percent-encoded bytes")
+    client = ExternalClient(
         host=host,
-        port=_integer(given, "port", None, low=1, high=65535),
-        left=_integer(given, "left", 1),
-        event=_event(given.get("event", b"")),
-        wanted=DEFAULT_PEERS if wanted < 0 else min(wanted, MAX_PEERS),
-        compact=given.get("compact") != b"0",
-        no_peer_id=given.get("no_peer_id") == b"1",
-        key=given.get("key", b"")[:64],
+        port=_integer("port", given.get(b"port", b""), low=1, high=65535),
+        peer_id=peer_id,
+        key=given.get(b"key", b"")[:64],
+        is_complete=_integer("left", given.get(b"left", b"1")) == 0,
+    )
+    return Announce(
+        info_hash=info_hash,
+        client=client,
+        event=given.get(b"event", b""),
+        numwant=DEFAULT_NUMWANT if numwant < 0 else min(numwant, MAX_NUMWANT),
+        compact=given.get(b"compact") != b"0",
+        no_peer_id=given.get(b"no_peer_id") == b"1",
     )
 
 
-def parse_scrape(query: str) -> tuple[InfoHash, ...]:
+def parse_scrape(query: str) -> list[InfoHash]:
     """The info-hashes of a scrape; `Malformed` if none, as full scrapes are refused."""
-    hashes = tuple(_info_hash(value) for name, value in _pairs(query) if name == "info_hash")
+    hashes = [_info_hash(value) for name, value in _parameters(query) if name == b"info_hash"]
     if not 0 < len(hashes) <= MAX_SCRAPE:
         raise Malformed(f"info_hash: from 1 to {MAX_SCRAPE} are scraped at a time")
     return hashes
 
 
-def render_announce(
-    announce: Announce, peers: Iterable[SwarmPeer], tally: PeerCounts, interval_s: float
-) -> bytes:
-    """The reply to ``announce``, in the form that it asked for."""
-    peers = list(peers)
-    reply: dict[bytes, Any] = {
-        b"interval": round(interval_s),
-        b"min interval": max(1, round(interval_s / 2)),
-        b"complete": tally.complete,
-        b"incomplete": tally.incomplete,
-        b"external ip": ipaddress.ip_address(announce.host).packed,
-    }
-    if announce.compact:
-        packed = [_compact(peer) for peer in peers]
-        reply[b"peers"] = b"".join(peer for peer in packed if len(peer) == 6)
-        if six := b"".join(peer for peer in packed if len(peer) == 18):
-            reply[b"peers6"] = six
-    else:
-        reply[b"peers"] = [_verbose(peer, announce.no_peer_id) for peer in peers]
-    return bytes(lt.bencode(reply))
-
-
-def render_scrape(tallies: Sequence[tuple[InfoHash, PeerCounts]]) -> bytes:
-    """The reply to a scrape (BEP 48)."""
-    files: Any = {
-        info_hash: {
-            b"complete": tally.complete,
-            b"incomplete": tally.incomplete,
-            b"downloaded": tally.downloaded,
-        }
-        for info_hash, tally in tallies
-    }
-    return bytes(lt.bencode({b"files": files}))
-
-
-def render_failure(reason: str) -> bytes:
-    """The refusal of an announce or scrape."""
-    reply: dict[bytes, Any] = {b"failure reason": reason.encode()}
-    return bytes(lt.bencode(reply))
-
-
-def _pairs(query: str) -> Iterable[tuple[str, bytes]]:
+def _parameters(query: str) -> Iterator[tuple[bytes, bytes]]:
     parts = query.encode("utf-8", "surrogateescape").split(b"&", _MAX_PARAMETERS)
     for part in parts[:_MAX_PARAMETERS]:
         name, _, value = part.partition(b"=")
-        yield unquote_to_bytes(name).decode("ascii", "replace"), unquote_to_bytes(value)
+        yield unquote_to_bytes(name), unquote_to_bytes(value)
 
 
 def _info_hash(value: bytes) -> InfoHash:
@@ -165,122 +211,8 @@ def _info_hash(value: bytes) -> InfoHash:
     return InfoHash(value[:20])
 
 
-def _peer_id(value: bytes) -> bytes:
-    if len(value) != 20:
-        raise Malformed("peer_id: expected 20 percent-encoded bytes")
-    return value
-
-
-def _event(value: bytes) -> AnnounceEvent:
-    try:
-        return AnnounceEvent(value.decode("ascii", "replace"))
-    except ValueError:
-        return AnnounceEvent.NONE
-
-
-def _integer(
-    given: dict[str, bytes], name: str, default: int | None, *, low: int = 0, high: int = 1 << 63
-) -> int:
-    text = given.get(name)
-    if text is None and default is not None:
-        return default
-    digits = (text or b"").removeprefix(b"-")
-    if not digits.isdigit() or len(digits) > 19 or not low <= int(text or b"") <= high:
+def _integer(name: str, text: bytes, *, low: int = 0, high: int = 1 << 63) -> int:
+    digits = text.removeprefix(b"-")
+    if not digits.isdigit() or len(digits) > 19 or not low <= int(text) <= high:
         raise Malformed(f"{name}: expected an integer from {low} to {high}")
-    return int(text or b"")
-
-
-def _compact(peer: SwarmPeer) -> bytes:
-    return ipaddress.ip_address(peer.host).packed + peer.port.to_bytes(2, "big")
-
-
-def _verbose(peer: SwarmPeer, no_peer_id: bool) -> dict[bytes, Any]:
-    entry: dict[bytes, Any] = {b"ip": peer.host.encode(), b"port": peer.port}
-    if not no_peer_id:
-        entry[b"peer id"] = peer.peer_id
-    return entry
-
-
-MAX_TORRENTS = 8192
-MAX_CLIENTS = 1000
-"""Clients of a torrent; more of both are answered, not remembered."""
-
-
-class ExternalClient(Struct, frozen=True, kw_only=True):
-    """A client that has announced a torrent."""
-
-    peer: SwarmPeer
-    key: bytes
-    """Secret by which the client is known again at another address; may be empty."""
-    complete: bool
-    seen: float
-
-
-class ExternalClients:
-    """Who has announced which torrent, by address."""
-
-    def __init__(self) -> None:
-        self._by_torrent: dict[InfoHash, dict[tuple[str, int], ExternalClient]] = {}
-        self._downloads: dict[InfoHash, int] = {}
-
-    def __contains__(self, info_hash: InfoHash) -> bool:
-        return info_hash in self._by_torrent
-
-    def announce(self, announce: Announce, now: float) -> tuple[list[SwarmPeer], PeerCounts]:
-        """Take note of ``announce``; peers for its client, nearest first, and how many there are.
-
-        Who lacks nothing gets only those who do.
-        """
-        clients = self._by_torrent.get(announce.info_hash, {})
-        if len(self._by_torrent) < MAX_TORRENTS:
-            self._by_torrent[announce.info_hash] = clients
-        at = announce.host, announce.port
-        if at not in clients and announce.key:
-            _forget_moved(clients, announce)
-        if announce.event is AnnounceEvent.STOPPED:
-            clients.pop(at, None)
-        elif at in clients or len(clients) < MAX_CLIENTS:
-            clients[at] = ExternalClient(
-                peer=SwarmPeer(host=announce.host, port=announce.port, peer_id=announce.peer_id),
-                key=announce.key,
-                complete=announce.left == 0,
-                seen=now,
-            )
-        if announce.event is AnnounceEvent.COMPLETED and announce.info_hash in self:
-            self._downloads[announce.info_hash] = self._downloads.get(announce.info_hash, 0) + 1
-        peers = [
-            client.peer
-            for other, client in clients.items()
-            if other != at and (announce.left or not client.complete)
-        ]
-        wanted = 0 if announce.event is AnnounceEvent.STOPPED else announce.wanted
-        nearest = heapq.nsmallest(
-            wanted, peers, key=lambda peer: -common_prefix(peer.host, announce.host)
-        )
-        return nearest, self.count(announce.info_hash)
-
-    def count(self, info_hash: InfoHash) -> PeerCounts:
-        """How many have a torrent, and how many are getting it."""
-        complete = [client.complete for client in self._by_torrent.get(info_hash, {}).values()]
-        return PeerCounts(
-            complete=sum(complete),
-            incomplete=len(complete) - sum(complete),
-            downloaded=self._downloads.get(info_hash, 0),
-        )
-
-    def expire(self, before: float) -> None:
-        """Forget who has not announced since ``before``, and torrents without any client."""
-        for info_hash, clients in list(self._by_torrent.items()):
-            for at, client in list(clients.items()):
-                if client.seen < before:
-                    del clients[at]
-            if not clients:
-                del self._by_torrent[info_hash]
-                self._downloads.pop(info_hash, None)
-
-
-def _forget_moved(clients: dict[tuple[str, int], ExternalClient], announce: Announce) -> None:
-    """Remove the old address of a client that has changed it (BEP 3, ``key``)."""
-    for at, client in list(clients.items()):
-        if (client.peer.peer_id, client.key) == (announce.peer_id, announce.key):
-            del clients[at]
+    return int(text)

@@ -2,156 +2,122 @@
 
 from __future__ import annotations
 
+import bisect
 import logging
 import math
 from collections.abc import Collection, Iterator
-from itertools import chain, islice
+from itertools import islice
 
 from eagle_node.common.layout import segment_count
 from eagle_node.common.values import NodeId
-from eagle_node.tracker.messages import NodeInfo, PeerAddress, address_of, count
-from eagle_node.tracker.nodes import (
-    BAN_COMPLAINTS,
-    MedianRate,
-    NodeRecord,
-    ThroughputHistory,
-    complain,
-)
-from eagle_node.tracker.peer_groups import CompleteHolders, GroupScheduler, ShapeFor, SwarmMember
-from eagle_node.tracker.trees import SLOW, is_slow, order, shape_for
+from eagle_node.tracker.messages import MAX_PEERS, PeerAddress, address_of
+from eagle_node.tracker.nodes import SLOW, NodeRecord, SwarmKey, ThroughputHistory
+from eagle_node.tracker.peer_groups import DEFAULT_RATE, GroupScheduler, ShapeFor, SwarmMember
 
 log = logging.getLogger(__name__)
 
+_BAN_COMPLAINTS = 2
+"""Complaints by so many nodes keep a node out of every plan, unless it is a seeder."""
 _RATE_CHANGE = 0.1
 """When the median rate changes by this share, all members are compared with it again."""
 _MAX_SLOW_CHILDREN = 2
 """After so many children have fallen behind one parent, the parent counts as the slow one."""
+_ANCESTORS = 3
+"""Ancestors above the parent that a plan lists, beside the topmost one."""
+_MAX_DEPTH = 64
+"""Ancestors that are looked at. This bounds the cost of a plan."""
 
 
 class BlobSwarm:
-    """The holders and downloaders of one blob of ``size`` bytes.
+    """The holders and downloaders of one blob.
 
-    Methods that change the swarm return the members whose plans have changed.
+    It keeps `NodeRecord.swarms` up to date, and adds the members whose plans change to ``changed``.
     """
 
     def __init__(
-        self,
-        size: int,
-        now: float,
-        shape: ShapeFor = shape_for,
+        self, key: SwarmKey, shape_for: ShapeFor, changed: set[tuple[SwarmKey, NodeId]], now: float
     ) -> None:
-        self.size = size
-        self._segments = segment_count(size)
+        self._key, self._size = key, key[2]
+        self._changed = changed
         self.used = now
         """When somebody last asked for it."""
-        self._members: dict[NodeId, SwarmMember] = {}
-        self._holders = CompleteHolders()
-        self._rates = MedianRate()
-        self._compared = self._rates.median
-        """The median rate at the last comparison, bytes/s."""
-        self._groups = GroupScheduler(size, self._members, self._holders, self._rates, shape)
-
-    def __contains__(self, node_id: NodeId) -> bool:
-        return node_id in self._members
-
-    def __len__(self) -> int:
-        return len(self._members)
-
-    def __iter__(self) -> Iterator[NodeId]:
-        return iter(self._members)
+        self._groups = GroupScheduler(key, shape_for, changed)
+        self.members, self._holders = self._groups.members, self._groups.holders
+        self._rates: list[int] = []
+        """The known rates of the members, ascending."""
+        self._compared_rate = DEFAULT_RATE
+        """The median rate at the last comparison of all members."""
 
     @property
-    def downloading(self) -> bool:
-        """Whether somebody is getting the blob."""
-        return any(member.downloading for member in self._members.values())
+    def has_downloaders(self) -> bool:
+        return any(member.is_downloading for member in self.members.values())
 
     def has_seeder_for(self, joiner: NodeId) -> bool:
         """Whether a seeder is left when ``joiner`` becomes a downloader."""
-        return any(n != joiner or self._members[n].children for n in self._holders.seeders)
-
-    def is_downloading(self, node_id: NodeId, since: float) -> bool:
-        """Whether a node is getting the blob, and has joined or got something after ``since``."""
-        member = self._members.get(node_id)
-        return member is not None and member.downloading and member.progressed > since
-
-    def is_idle(self, node_id: NodeId) -> bool:
-        """Whether a member neither downloads nor uploads."""
-        member = self._members[node_id]
-        return not (member.downloading or member.children)
-
-    def is_stalled(self, node_id: NodeId, since: float) -> bool:
-        """Whether a node that joined before ``since`` has got nothing yet."""
-        member = self._members[node_id]
-        return member.downloading and not member.have and member.progressed <= since
-
-    def parents_of(self, node_id: NodeId) -> tuple[NodeId | None, ...]:
-        """A downloader's parent for each stripe."""
-        member = self._members.get(node_id)
-        return member.parents if member else ()
+        return any(m.node_id != joiner or m.children for m in self._holders.seeders.values())
 
     def hold(
         self,
         record: NodeRecord,
-        have: bytes | None,
+        segments: bytes | None,
+        port: int,
         now: float,
         *,
-        fetching: bool = False,
-        port: int = 0,
-    ) -> set[NodeId]:
-        """Record the segments that a node has (None: the verified blob).
-
-        ``fetching``: it gets the rest from the registry, so it can be the swarm's source. ``port``:
-        it offers the blob over HTTP there, and not by BitTorrent.
-        """
+        from_registry: bool = False,
+    ) -> None:
+        """Record what a node has, as in `HeldBlob`. One that uses the registry becomes a seeder."""
         member = self._member(record)
         if member.port != port:
             member.port = port
-            self._groups.changed.update(member.children)
-        begins = fetching and not member.fetching
-        member.fetching = fetching
-        if member.complete != (have is None) or member.have != have:
+            self._changed.update((self._key, child) for child in member.children)
+        if member.segments != segments:
             member.progressed = now
-        member.complete, member.have = have is None, have or b""
-        member.done = self._segments if have is None else count(have)
-        if member.complete:
+        becomes_seeder = from_registry and not member.from_registry
+        member.segments, member.from_registry = segments, from_registry
+        if segments is None:
+            member.segments_done = segment_count(self._size)
+            member.throughput, member.required_rate, member.slowed_down = None, 0.0, frozenset()
             if member.group is not None:
-                member.group.is_full = True
+                member.group.is_closed = True
             self._groups.stop(member)
-        elif begins:
-            self._groups.stop(member)
-            self._groups.leave(member)
+        else:
+            member.segments_done = int.from_bytes(segments).bit_count()
+            if becomes_seeder:
+                self._groups.stop(member)
+                self._groups.leave(member)
         self._holders.place(member)
-        if begins:
+        if becomes_seeder:
             self._groups.reassign(None)
-        self._observe_throughput(member, now)
-        return self._take_changed()
+        if segments is not None and (member.is_downloading or from_registry):
+            member.throughput = member.throughput or ThroughputHistory(self._size)
+            member.throughput.add(segments, member.parents, now)
+            if member.is_downloading:
+                self._check_throughput(member, member.throughput, now)
 
-    def expect(self, record: NodeRecord) -> set[NodeId]:
-        """A node, a seeder, will have the blob soon."""
-        self._holders.place(self._member(record))
+    def expect(self, seeder: NodeRecord) -> None:
+        """Add a seeder that will have the blob soon."""
+        self._holders.place(self._member(seeder))
         self._groups.reassign(None)
-        return self._take_changed()
 
-    def describe(self, record: NodeRecord, now: float) -> set[NodeId]:
-        """Update a member's rate and role. A former seeder without any segment is removed."""
-        member = self._members[record.info.node_id]
+    def update(self, node_id: NodeId, now: float) -> None:
+        """Follow a member's rate and role. A former seeder without any segment is removed."""
+        member = self.members[node_id]
         self._holders.place(member)
         self._update_rate(member, now)
-        if not (member.whole or member.downloading or member.have):
-            return self.drop(member.node_id)
-        return self._take_changed()
+        if member.segments == b"" and not (member.is_seeder or member.is_downloading):
+            self.drop(node_id)
 
-    def drop(self, node_id: NodeId) -> set[NodeId]:
+    def drop(self, node_id: NodeId) -> None:
         """Remove a member. Its children get other parents."""
-        member = self._members[node_id]
+        member = self.members[node_id]
         self._groups.stop(member)
         self._groups.leave(member)
         self._holders.remove(member)
-        self._rates.forget(node_id)
-        del self._members[node_id]
-        member.record.transfers -= {id(self._groups)}
+        self._count_rate(member, 0)
+        del self.members[node_id], member.record.swarms[self._key]
+        member.record.transfers -= {self._key}
         self._groups.reassign(node_id)
-        return self._take_changed() | {node_id}
+        self._changed.add((self._key, node_id))
 
     def join(
         self,
@@ -159,130 +125,154 @@ class BlobSwarm:
         failed: Collection[NodeId],
         now: float,
         *,
-        partial: bool = False,
-        done: int = 0,
-    ) -> set[NodeId]:
-        """Add a downloader; `peers` then gives its plan.
-
-        ``partial``: it wants a part of the blob, so it gets no children. ``done``: the number of
-        segments that it has, perhaps by another tracker's plan.
-        """
+        ranges_only: bool,
+        segments_done: int,
+    ) -> None:
+        """Add a downloader, as in `PlanRequest`, and count its complaints about ``failed``."""
         self.used = now
         member = self._member(record)
         member.failed = frozenset(failed)
-        is_partial = member.group is not None and member.group.is_partial
-        serving = member.seeder and bool(member.children)
-        if not serving and (not member.downloading or is_partial != partial):
+        had_ranges_only = member.group is not None and member.group.ranges_only
+        is_serving = member.is_seeder and member.children
+        if not is_serving and (not member.is_downloading or had_ranges_only != ranges_only):
             self._compare_all(now)
-            self._start(member, now, partial=partial, done=done)
-        for reported in failed:
-            if reported in self._members:
-                suspect = self._members[reported]
-                before = suspect.record.complaint_count(now)
-                complain(record, suspect.record, now)
-                if suspect.record.complaint_count(now) > before:
-                    self._demote(suspect, now)
-        return self._take_changed()
+            self._groups.leave(member)
+            if member.segments is None:
+                member.segments, member.segments_done = b"", 0
+            member.segments_done = max(member.segments_done, segments_done)
+            member.has_joined = member.is_downloading = True
+            member.from_registry, member.port, member.progressed = False, 0, now
+            self._holders.place(member)
+            self._groups.reassign(member.node_id)  # its children took it for complete
+            is_slow = self._is_slow(member, now)
+            self._groups.enter(member, now, is_slow=is_slow, ranges_only=ranges_only)
+        for peer in filter(None, map(self.members.get, failed)):
+            if peer.record.add_complaint(record, now):
+                self._demote(peer, now)
 
-    def peers(self, node_id: NodeId, now: float) -> tuple[tuple[NodeInfo, ...], ...]:
-        """A node's peers for each stripe, the parent first."""
-        member = self._members[node_id]
-        return tuple(
-            self._peers(member, stripe, now) for stripe in range(max(1, len(member.parents)))
-        )
+    def stripes(self, node_id: NodeId, now: float) -> tuple[tuple[PeerAddress, ...], ...]:
+        """A member's peers for each stripe: its parent, then the fallbacks.
 
-    def address_of(self, node: NodeInfo) -> PeerAddress:
-        """Where a member offers the blob."""
-        return address_of(node, self._members[node.node_id].port)
+        Ancestors come first, because they never wait for their descendants.
+        """
+        member, holders, stripes = self.members[node_id], self._holders, []
+        node, failed = member.record.info, member.failed
+        others = [*islice(holders.near(node), 2), *islice(holders.far(node), 1)]
+        others = [each for each in others if each.record.complaint_count(now) < _BAN_COMPLAINTS]
+        others = [
+            each
+            for each in (*others, *holders.seeders.values())
+            if not (each is member or each.node_id in member.children or each.node_id in failed)
+        ]
+        for stripe in range(max(1, len(member.parents))):
+            ancestors = islice(self._ancestors(member, stripe), _MAX_DEPTH)
+            usable = [each for each in ancestors if each.node_id not in failed]
+            path = [each for each in usable if not each.record.complaint_count(now)]
+            path += [each for each in usable if each.record.complaint_count(now) or each.is_seeder]
+            del path[_ANCESTORS + 1 : -1]
+            peers = islice({each.node_id: each for each in path + others}.values(), MAX_PEERS)
+            stripes.append(tuple(address_of(each.record.info, each.port) for each in peers))
+        return tuple(stripes)
 
     def check(self) -> None:
-        """Assert that the members, their groups and the index agree."""
-        for node_id, member in self._members.items():
-            assert member.node_id == node_id
-            assert not (member.downloading and member.complete)
+        """Assert that the members, their groups and their rates agree."""
+        members = self.members.values()
+        assert not any(each.is_downloading and each.segments is None for each in members)
+        assert self._rates == sorted(each.counted_rate for each in members if each.counted_rate)
         self._groups.check()
-        self._holders.check(self._members)
-        self._rates.check(self._members)
-
-    def _take_changed(self) -> set[NodeId]:
-        changed, self._groups.changed = self._groups.changed, set()
-        return changed
 
     def _member(self, record: NodeRecord) -> SwarmMember:
         node_id = record.info.node_id
-        if node_id not in self._members:
-            self._members[node_id] = SwarmMember(record)
-            self._rates.note(record.rated)
-        return self._members[node_id]
+        if node_id not in self.members:
+            self.members[node_id], record.swarms[self._key] = SwarmMember(node_id, record), None
+            self._count_rate(self.members[node_id], record.rate)
+        return self.members[node_id]
+
+    def _ancestors(self, member: SwarmMember, stripe: int) -> Iterator[SwarmMember]:
+        """The ancestors of ``member`` in ``stripe``, up to one that has the blob."""
+        while member.parents and (parent := member.parents[stripe % len(member.parents)]):
+            member = self.members[parent]
+            yield member
+
+    def _demote(self, member: SwarmMember, now: float) -> None:
+        """After one complaint a downloader moves to the end of its group, after two to a slow one.
+
+        Its child takes its position. Otherwise both would share their parent's uplink.
+        """
+        if member.group is None or not (member.group.is_regular and member.is_downloading):
+            return
+        if member.record.complaint_count(now) >= _BAN_COMPLAINTS:
+            self._groups.move(member, is_slow=True)
+        else:
+            self._groups.move_to_end(member.node_id, member.group)
+
+    # Slow members
+
+    def _is_slow(self, member: SwarmMember, now: float) -> bool:
+        """Whether nobody should wait for ``member``."""
+        is_banned = member.record.complaint_count(now) >= _BAN_COMPLAINTS
+        return is_banned or member.required_rate > 0 or self._groups.is_slow(member)
+
+    def _count_rate(self, member: SwarmMember, rate: int) -> None:
+        """Replace a member's part in the median rate."""
+        rates = self._rates
+        if member.counted_rate:
+            del rates[bisect.bisect_left(rates, member.counted_rate)]
+        if rate:
+            bisect.insort(rates, rate)
+        member.counted_rate = rate
+        self._groups.median_rate = rates[len(rates) // 2] if rates else DEFAULT_RATE
 
     def _update_rate(self, member: SwarmMember, now: float) -> None:
-        """Record a member's rate, and move members that have become slow or fast."""
-        self._rates.forget(member.node_id)
-        self._rates.note(member.record.rated)
+        self._count_rate(member, member.record.rate)
         self._compare(member, now)
         self._compare_all(now)
 
     def _compare_all(self, now: float) -> None:
         """Compare all members with the median rate, if that has changed."""
-        if abs(self._rates.median - self._compared) > _RATE_CHANGE * self._compared:
-            self._compared = self._rates.median
-            for each in list(self._members.values()):
-                self._compare(each, now)
+        if abs(self._groups.median_rate - self._compared_rate) > _RATE_CHANGE * self._compared_rate:
+            self._compared_rate = self._groups.median_rate
+            for member in self.members.values():
+                self._compare(member, now)
 
     def _compare(self, member: SwarmMember, now: float) -> None:
         """Move a slow downloader to a slow group, and a fast one back."""
         group, is_slow = member.group, self._is_slow(member, now)
-        if is_slow and member.complete and member.children:
+        if is_slow and member.segments is None and member.children:
             self._groups.reassign(member.node_id)
-        if group is None or group.is_partial or not member.downloading:
-            return
-        if is_slow and not group.is_slow:
-            self._groups.isolate(member)
-        elif group.is_slow and not is_slow:
-            self._groups.promote(member)
+        if member.is_downloading and group and not group.ranges_only and group.is_slow != is_slow:
+            self._groups.move(member, is_slow=is_slow)
 
-    def _observe_throughput(self, member: SwarmMember, now: float) -> None:
-        """Correct a member's rate by its observed throughput."""
-        if member.complete:
-            member.throughput = None
-            member.required_rate = 0.0
-            member.slowed_down.clear()
-            return
-        if not member.downloading and not member.fetching:
-            return
-        member.throughput = throughput = member.throughput or ThroughputHistory(self.size)
-        throughput.note(member.have, member.parents, now)
-        if not member.downloading:
-            return
-        at_least = throughput.at_least
-        if is_slow(member.record.rated, self._rates.median):
-            if at_least > member.record.rated.upload_rate:
-                member.record.record_rate(member.node_id, at_least, now, is_inbound=True)
+    def _check_throughput(
+        self, member: SwarmMember, history: ThroughputHistory, now: float
+    ) -> None:
+        """Correct a downloader's rate by its observed throughput."""
+        min_rate = history.min_rate()
+        if self._groups.is_slow(member):
+            if min_rate > member.record.rate:
+                member.record.record_rate(member.node_id, min_rate, now, is_inbound=True)
                 self._update_rate(member, now)
-        elif member.required_rate and at_least >= member.required_rate:
-            member.required_rate = 0.0
-            self._compare(member, now)
-        else:
-            self._check_lag(member, throughput, now)
+        elif 0 < member.required_rate <= min_rate:
+            self._require_rate(member, 0.0, now)
+        elif member.group is not None and member.group.is_regular:
+            self._check_lag(member, history, now)
 
-    def _check_lag(self, member: SwarmMember, throughput: ThroughputHistory, now: float) -> None:
+    def _check_lag(self, member: SwarmMember, history: ThroughputHistory, now: float) -> None:
         """Move a member to a slow group if it falls far behind parents that serve only it.
 
         If it is the third such child of a parent, the parent is moved instead. A parent in another
         zone proves nothing, nor does a link that carries other blobs.
         """
-        group = member.group
-        if group is None or group.is_slow or group.is_partial:
-            return
-        parents = [self._members[parent] for parent in {*member.parents} if parent is not None]
-        if any(each.record.transfers - {id(self._groups)} for each in (member, *parents)):
-            throughput.shared()
+        node = member.record.info
+        parents = [self.members[parent] for parent in {*member.parents} if parent is not None]
+        if any(each.record.transfers - {self._key} for each in (member, *parents)):
+            history.shared_until = now
             return
         rates = [
-            throughput.rate_behind(parent.throughput, SLOW)
+            history.rate_behind(parent.throughput)
             for parent in parents
             if parent.throughput is not None
-            and parent.info.zone == member.info.zone
+            and parent.record.info.zone == node.zone
             and parent.load <= len(member.parents)
         ]
         if not parents or len(rates) < len(parents) or not all(rates):
@@ -291,82 +281,21 @@ class BlobSwarm:
         for suspect in suspects:
             self._demote_parent(suspect, now)
         if not suspects:
-            hosts = ", ".join(parent.info.host for parent in parents)
-            log.info("%s is behind %s, and gets less than half as much", member.info.host, hosts)
-            member.required_rate = SLOW * min(rates)
+            hosts = ", ".join(parent.record.info.host for parent in parents)
+            log.info("%s is behind %s, and gets less than half as much", node.host, hosts)
             for parent in parents:
-                parent.slowed_down.add(member.node_id)
-            self._compare(member, now)
+                parent.slowed_down |= {member.node_id}
+            self._require_rate(member, SLOW * min(rates), now)
 
-    def _demote_parent(self, suspect: SwarmMember, now: float) -> None:
+    def _demote_parent(self, parent: SwarmMember, now: float) -> None:
         """Move a slow uploader to a slow group, and its former children back. A seeder stays."""
-        if not suspect.downloading:
-            return
-        log.info("%s uploads slowly; peers will avoid it", suspect.info.host)
-        suspect.required_rate = math.inf
-        self._compare(suspect, now)
-        for node_id in sorted(suspect.slowed_down):
-            if (child := self._members.get(node_id)) is not None:
-                child.required_rate = 0.0
-                self._compare(child, now)
-        suspect.slowed_down.clear()
+        if parent.is_downloading:
+            log.info("%s uploads slowly; peers will avoid it", parent.record.info.host)
+            self._require_rate(parent, math.inf, now)
+            for child in filter(None, map(self.members.get, sorted(parent.slowed_down))):
+                self._require_rate(child, 0.0, now)
+            parent.slowed_down = frozenset()
 
-    def _is_slow(self, member: SwarmMember, now: float) -> bool:
-        """Whether nobody should wait for ``member``."""
-        slow = is_slow(member.record.rated, self._rates.median) or member.required_rate > 0
-        return slow or member.record.complaint_count(now) >= BAN_COMPLAINTS
-
-    def _start(self, member: SwarmMember, now: float, *, partial: bool, done: int) -> None:
-        """``member`` downloads from now on."""
-        self._groups.leave(member)
-        if member.complete:
-            member.complete, member.have, member.done = False, b"", 0
-        member.done = max(member.done, done)
-        member.joined = member.downloading = True
-        member.fetching = False
-        member.port = 0
-        member.progressed = now
-        self._holders.place(member)
-        self._groups.reassign(member.node_id)  # its children took it for complete
-        is_slow = self._is_slow(member, now)
-        self._groups.enter(member, now, is_slow=is_slow, partial=partial)
-
-    def _peers(self, member: SwarmMember, stripe: int, now: float) -> tuple[NodeInfo, ...]:
-        ancestors = list(islice(self._ancestors(member, stripe), 64))
-        others = chain(
-            islice(self._holders.near(member.info), 2),
-            islice(self._holders.far(member.info), 1),
-            self._holders.seeders,
-        )
-        rest = [
-            self._members[n] for n in others if n != member.node_id and n not in member.children
-        ]
-        trusted = [s for s in rest if s.record.complaint_count(now) < BAN_COMPLAINTS or s.seeder]
-        return order(
-            [each.info for each in ancestors if not each.record.complaint_count(now)]
-            + [each.info for each in ancestors if each.record.complaint_count(now) or each.seeder],
-            [other.info for other in trusted],
-            member.failed,
-        )
-
-    def _ancestors(self, member: SwarmMember, stripe: int) -> Iterator[SwarmMember]:
-        """The ancestors of ``member`` in ``stripe``, up to one that has the blob."""
-        while member.downloading:
-            parent = member.parents[stripe % len(member.parents)]
-            if parent is None:
-                return
-            member = self._members[parent]
-            yield member
-
-    def _demote(self, member: SwarmMember, now: float) -> None:
-        """After one complaint a downloader moves to the end of its group, after two to a slow one.
-
-        Its child takes its position. Otherwise both would share their parent's uplink.
-        """
-        group = member.group
-        if group is None or group.is_slow or group.is_partial or not member.downloading:
-            return
-        if member.record.complaint_count(now) >= BAN_COMPLAINTS:
-            self._groups.isolate(member)
-        else:
-            self._groups.move_to_end(member)
+    def _require_rate(self, member: SwarmMember, rate: float, now: float) -> None:
+        member.required_rate = rate
+        self._compare(member, now)

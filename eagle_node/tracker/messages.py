@@ -15,6 +15,7 @@ from typing import Annotated, TypeVar
 
 import msgspec
 from msgspec import Meta, Struct
+from msgspec.structs import force_setattr
 
 from eagle_node.common import json
 from eagle_node.common.errors import Malformed
@@ -26,6 +27,8 @@ MAX_BODY = 8 << 20
 LONG_POLL_S = 8.0
 """How long a request waits for a plan to change; below the timeouts of HTTP proxies."""
 MAX_INTERVAL_S = 3600.0
+MAX_PEERS = 8
+"""Peers of a stripe in a plan."""
 MAX_MEASURED = 8
 MAX_UNREACHABLE = 16
 MAX_TRACKERS = 32
@@ -47,11 +50,7 @@ Seconds = Annotated[float, Meta(ge=0, lt=1e9)]
 _IPV6 = re.compile(r"[0-9a-fA-F:.]{2,45}(%[\w.-]{1,15})?", re.ASCII)
 """`ipaddress` takes any text as the zone of an address (RFC 4007)."""
 T = TypeVar("T")
-
-
-def encode(message: object) -> bytes:
-    """``message`` as JSON."""
-    return msgspec.json.encode(message)
+encode = msgspec.json.encode
 
 
 def decode(body: bytes, kind: type[T]) -> T:
@@ -77,7 +76,7 @@ class PeerAddress(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=Fals
     """It has the blob in containerd's content store, which libtorrent cannot read."""
 
     def __post_init__(self) -> None:
-        msgspec.structs.force_setattr(self, "host", canonical_ip(self.host))
+        force_setattr(self, "host", canonical_ip(self.host))
 
 
 class NodeInfo(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
@@ -99,7 +98,7 @@ class NodeInfo(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """TCP port at which it sends segments over HTTP; 0: none."""
 
     def __post_init__(self) -> None:
-        msgspec.structs.force_setattr(self, "host", canonical_ip(self.host))
+        force_setattr(self, "host", canonical_ip(self.host))
 
 
 class HeldBlob(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
@@ -193,9 +192,9 @@ class Announcement(Struct, frozen=True, kw_only=True, omit_defaults=True):
             raise ValueError("`blobs` has an invalid digest")
 
 
-def checksum_of(held: Mapping[Digest, HeldBlob]) -> int:
+def checksum_of(blobs: Mapping[Digest, HeldBlob]) -> int:
     """The same for the same blobs, in any order."""
-    return zlib.crc32(encode([held[digest] for digest in sorted(held)])) if held else 0
+    return zlib.crc32(encode([blobs[digest] for digest in sorted(blobs)])) if blobs else 0
 
 
 class TrackerAddress(Struct, frozen=True):
@@ -206,7 +205,7 @@ class TrackerAddress(Struct, frozen=True):
     port: Port
 
     def __post_init__(self) -> None:
-        msgspec.structs.force_setattr(self, "host", canonical_ip(self.host.partition("%")[0]))
+        force_setattr(self, "host", canonical_ip(self.host.partition("%")[0]))
 
 
 class AnnounceReply(Struct, frozen=True, kw_only=True):
@@ -240,7 +239,7 @@ class Holder(Struct, frozen=True, kw_only=True):
 
 
 class CountRequest(Struct, frozen=True, kw_only=True):
-    """Asks how many nodes have every one of some blobs."""
+    """Asks how many nodes have all of some blobs."""
 
     digests: Annotated[frozenset[CheckedDigest], Meta(max_length=MAX_COUNTED)]
 
@@ -330,16 +329,6 @@ def pack(numbers: Iterable[int], count: int) -> bytes:
     return bytes(bits)
 
 
-def unpack(bits: bytes) -> list[int]:
-    """The numbers whose bits are set, ascending."""
-    return [number for number in range(len(bits) * 8) if contains(bits, number)]
-
-
-def count(bits: bytes) -> int:
-    """How many bits are set."""
-    return int.from_bytes(bits).bit_count()
-
-
 def contains(bits: bytes, number: int) -> bool:
     """Whether the bit of ``number`` is set; numbers beyond the bitmap are not."""
     return number >> 3 < len(bits) and bool(bits[number >> 3] & (0x80 >> (number & 7)))
@@ -347,6 +336,5 @@ def contains(bits: bytes, number: int) -> bool:
 
 def fits(bits: bytes, count: int) -> bool:
     """Whether ``bits`` is a bitmap over ``count`` segments: right length, spare bits zero."""
-    if len(bits) != (count + 7) // 8:
-        return False
-    return count % 8 == 0 or not bits[-1] & (0xFF >> (count % 8))
+    spare = -count % 8
+    return 8 * len(bits) == count + spare and not (spare and bits[-1] & (1 << spare) - 1)

@@ -15,46 +15,51 @@ import bisect
 import math
 import socket
 import zlib
-from collections import deque
-from collections.abc import Collection, Hashable, Iterator, Mapping
+from collections import Counter, deque
+from collections.abc import Hashable, Iterator
 from itertools import islice
 
 from msgspec import Struct
-from msgspec.structs import replace
 
 from eagle_node.common.layout import segment_runs
-from eagle_node.common.values import NodeId
-from eagle_node.tracker.messages import MeasuredRate, NodeInfo
-from eagle_node.tracker.trees import DEFAULT_RATE, is_slow
+from eagle_node.common.values import Digest, NodeId
+from eagle_node.tracker.messages import NodeInfo
+
+SLOW = 0.5
+"""A node is slow if its rate is below this share of the median."""
+COMPLAINT_TTL_S = 60.0
+"""Seconds that a complaint counts."""
+MAX_COMPLAINTS = 4
+"""Complaints by one node that count at a time. With more, the fault is probably its own."""
+MEASUREMENT_TTL_S = 600.0
+"""Seconds that a measured rate counts."""
+MIN_PROBES = 2
+"""A rate counts after probes with so many peers. A single peer may be the slow end itself."""
+_MAX_PROBES = 4
+"""Peers that one node probes."""
+_NEIGHBOURS = 16
+"""Predecessors among which a node's probe targets are chosen."""
+SEEDER_BIT = 1 << 32
+"""Zero in every location. Setting it sorts a seeder behind the other nodes of its rack."""
+
+SwarmKey = tuple[str, Digest, int]
+"""Isolation group, digest and size. Nodes that disagree on the size are in different swarms."""
+
+
+def is_slow(rate: int, median_rate: int) -> bool:
+    """Whether a rate is known, and well below what is usual."""
+    return 0 < rate < median_rate * SLOW
 
 
 def distance(a: NodeInfo, b: NodeInfo) -> tuple[int, int]:
-    """Orders hosts by nearness: (0 same rack, 1 same zone, 2 elsewhere; minus common prefix bits).
-
-    Racks are at apart only within a zone. IPv4 and IPv6 addresses have no prefix in common.
-    """
-    labels = 2 if a.zone != b.zone else int(a.rack != b.rack)
-    return labels, -common_prefix(a.host, b.host)
+    """Sort key: 0 same rack, 1 same zone, 2 elsewhere; then minus the common prefix."""
+    return 2 if a.zone != b.zone else int(a.rack != b.rack), -common_prefix(a.host, b.host)
 
 
 def common_prefix(a: str, b: str) -> int:
-    """Leading bits that two IP addresses of one family share."""
-    width, left = _number(a)
-    other_width, right = _number(b)
-    if width != other_width:
-        return 0
-    return width - (left ^ right).bit_length()
-
-
-def _number(host: str) -> tuple[int, int]:
-    """The bits of an IP address, and its value."""
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    packed = socket.inet_pton(family, host.partition("%")[0])
-    return 8 * len(packed), int.from_bytes(packed)
-
-
-SEEDER_BIT = 1 << 32
-"""Zero in every location. Setting it sorts a seeder behind the other nodes of its rack."""
+    """Leading bits that two IP addresses share; 0 for different families."""
+    (width, left), (other_width, right) = _number(a), _number(b)
+    return width - (left ^ right).bit_length() if width == other_width else 0
 
 
 def location_of(node: NodeInfo) -> int:
@@ -72,16 +77,11 @@ def location_of(node: NodeInfo) -> int:
     return (group & 0xFF) << 55 | (zone & 0x3FF) << 45 | (rack & 0xFFF) << 33 | address
 
 
-COMPLAINT_TTL_S = 60.0
-"""Seconds that a complaint counts."""
-BAN_COMPLAINTS = 2
-"""Complaints by so many nodes keep a node out of every plan, unless it is a seeder."""
-MEASUREMENT_TTL_S = 600.0
-"""Seconds that a measured rate counts."""
-MIN_PROBES = 2
-"""A rate counts after probes with so many peers. A single peer may be the slow end itself."""
-MAX_COMPLAINTS = 4
-"""Complaints by one node that count at a time. With more, the fault is probably its own."""
+def _number(host: str) -> tuple[int, int]:
+    """The bits of an IP address, and its value."""
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    packed = socket.inet_pton(family, host.partition("%")[0])
+    return 8 * len(packed), int.from_bytes(packed)
 
 
 class NodeRecord(Struct, gc=False):
@@ -97,8 +97,10 @@ class NodeRecord(Struct, gc=False):
     """When it last called this process."""
     has_announced: bool = False
     """It has announced its blobs, or was asked to."""
-    transfers: frozenset[int] = frozenset()
-    """The swarms in which it downloads or uploads, by the `id` of their schedulers."""
+    swarms: dict[SwarmKey, None] = {}
+    """The swarms of which it is a member."""
+    transfers: frozenset[SwarmKey] = frozenset()
+    """The swarms in which it downloads or uploads."""
     complaints: dict[NodeId, float] = {}
     """The nodes that got no progress from it, and when they first reported that."""
     complained_at: tuple[float, ...] = ()
@@ -107,186 +109,123 @@ class NodeRecord(Struct, gc=False):
     """Bytes/s and the time of the report, by peer and direction (True: received from the peer)."""
 
     @property
-    def rated(self) -> NodeInfo:
-        """The node with its measured rate, capped by its upload limit."""
-        rates = {other: rate for (other, _), (rate, _) in self.measured.items() if rate}
-        if len(rates) < MIN_PROBES:
-            return self.info
-        measured = max(rate for rate, _ in self.measured.values())
-        return replace(self.info, upload_rate=min(self.info.upload_rate or measured, measured))
+    def rate(self) -> int:
+        """Its best measured rate in bytes/s, capped by its upload limit; 0 is unknown."""
+        peers = {peer for (peer, _), (rate, _) in self.measured.items() if rate}
+        if len(peers) < MIN_PROBES:
+            return self.info.upload_rate
+        best = max(rate for rate, _ in self.measured.values())
+        return min(self.info.upload_rate or best, best)
 
-    def has_probed(self, other: NodeId, now: float) -> bool:
-        """Whether it has probed ``other`` recently."""
-        _, at = self.measured.get((other, True), (0, -MEASUREMENT_TTL_S))
-        return now - at < MEASUREMENT_TTL_S
-
-    def probe_count(self, now: float) -> int:
-        """The number of its recent successful probes."""
-        return sum(
-            is_inbound and rate > 0 and self.has_probed(other, now)
-            for (other, is_inbound), (rate, _) in self.measured.items()
-        )
-
-    def record_rate(self, other: NodeId, rate: int, now: float, *, is_inbound: bool) -> None:
-        """Record the rate from ``other`` (``is_inbound``), or to it."""
-        self.measured = {
-            pair: (value, at)
-            for pair, (value, at) in self.measured.items()
-            if now - at < MEASUREMENT_TTL_S
+    def probed(self, now: float) -> dict[NodeId, int]:
+        """The results of its recent probes, by peer."""
+        return {
+            peer: rate
+            for (peer, is_inbound), (rate, at) in self.measured.items()
+            if is_inbound and now - at < MEASUREMENT_TTL_S
         }
-        self.measured[(other, is_inbound)] = (rate, now)
+
+    def record_rate(self, peer: NodeId, rate: int, now: float, *, is_inbound: bool) -> bool:
+        """Record the rate from ``peer`` (``is_inbound``), or to it; whether `rate` has changed."""
+        before, measured = self.rate, self.measured.items()
+        self.measured = {key: each for key, each in measured if now - each[1] < MEASUREMENT_TTL_S}
+        self.measured[peer, is_inbound] = rate, now
+        return self.rate != before
 
     def may_complain(self, now: float) -> bool:
         """Count a complaint by this node; False if it has made too many."""
-        self.complained_at = tuple(
-            when for when in self.complained_at if now - when < COMPLAINT_TTL_S
-        )
-        if len(self.complained_at) >= MAX_COMPLAINTS:
-            return False
-        self.complained_at += (now,)
-        return True
+        recent = [at for at in self.complained_at if now - at < COMPLAINT_TTL_S]
+        self.complained_at = (*recent, now)[:MAX_COMPLAINTS]
+        return len(recent) < MAX_COMPLAINTS
+
+    def add_complaint(self, reporter: NodeRecord, now: float) -> bool:
+        """Note that ``reporter`` got no progress from this node; whether that counts as new."""
+        recent = {peer: at for peer, at in self.complaints.items() if now - at < COMPLAINT_TTL_S}
+        is_new = reporter.info.node_id not in recent and reporter.may_complain(now)
+        if is_new:
+            self.complaints = recent | {reporter.info.node_id: now}
+        return is_new
 
     def complaint_count(self, now: float) -> int:
-        """Complaints that count: 0 trusted, 1 taken last, `BAN_COMPLAINTS` and more not at all."""
+        """The number of recent complaints about this node."""
         if not self.complaints:
             return 0
-        return sum(now - when < COMPLAINT_TTL_S for when in self.complaints.values())
+        return sum(now - at < COMPLAINT_TTL_S for at in self.complaints.values())
 
 
-def complain(reporter: NodeRecord, reported: NodeRecord, now: float) -> None:
-    """Note that ``reporter`` got no progress from ``reported``; saying it again adds nothing."""
-    since = reported.complaints.get(reporter.info.node_id)
-    if since is not None and now - since < COMPLAINT_TTL_S:
-        return
-    if reporter.may_complain(now):
-        reported.complaints = {
-            who: when for who, when in reported.complaints.items() if now - when < COMPLAINT_TTL_S
-        }
-        reported.complaints[reporter.info.node_id] = now
-
-
-class Rings:
-    """The ring of each group and zone."""
+class LiveNodes:
+    """The records of the live nodes, and their indexes."""
 
     def __init__(self) -> None:
-        self._members: dict[tuple[str, str], list[NodeId]] = {}
-        """Ascending."""
+        self.by_id: dict[NodeId, NodeRecord] = {}
+        self.listeners: dict[tuple[str, int], NodeId] = {}
+        """By host and BitTorrent port."""
+        self.hosts: Counter[str] = Counter()
+        self.seeders: set[NodeId] = set()
+        self.unreachable: set[NodeId] = set()
+        """Nodes that a peer has reported since their last call."""
+        self._rings: dict[tuple[str, str], list[NodeId]] = {}
+        """The ids of each group and zone, ascending."""
 
-    def add(self, node: NodeInfo) -> None:
-        """Add ``node`` to its ring."""
-        members = self._members.setdefault((node.group, node.zone), [])
-        if not members or members[-1] < node.node_id:  # a restart adds them in order
-            members.append(node.node_id)
-        elif members[at := bisect.bisect_left(members, node.node_id)] != node.node_id:
-            members.insert(at, node.node_id)
+    def add(self, record: NodeRecord) -> None:
+        node = record.info
+        self.by_id[node.node_id] = record
+        self.listeners[node.host, node.port] = node.node_id
+        self.hosts[node.host] += 1
+        if node.seeder:
+            self.seeders.add(node.node_id)
+        bisect.insort(self._rings.setdefault((node.group, node.zone), []), node.node_id)
 
-    def discard(self, node: NodeInfo) -> None:
-        """Remove ``node`` from its ring."""
-        members = self._members.get((node.group, node.zone), [])
-        at = bisect.bisect_left(members, node.node_id)
-        if members[at : at + 1] == [node.node_id]:
-            del members[at]
-        if not members:
-            self._members.pop((node.group, node.zone), None)
+    def remove(self, node: NodeInfo) -> None:
+        del self.by_id[node.node_id]
+        if self.listeners.get((node.host, node.port)) == node.node_id:
+            del self.listeners[node.host, node.port]
+        self.hosts[node.host] -= 1
+        if not self.hosts[node.host]:
+            del self.hosts[node.host]
+        self.seeders.discard(node.node_id)
+        self.unreachable.discard(node.node_id)
+        ring = self._rings[node.group, node.zone]
+        del ring[bisect.bisect_left(ring, node.node_id)]
+        if not ring:
+            del self._rings[node.group, node.zone]
 
-    def before(self, node: NodeInfo, count: int) -> Iterator[NodeId]:
-        """Up to ``count`` predecessors of ``node``, the nearest first."""
-        members = self._members.get((node.group, node.zone), [])
-        at = bisect.bisect_left(members, node.node_id)
-        return (members[at - step] for step in range(1, min(count, len(members) - 1) + 1))
-
-
-_NEIGHBOURS = 16
-"""Predecessors among which a node's probe targets are chosen."""
-_MAX_PROBES = 4
-"""Peers that one node probes."""
-
-
-class BandwidthMeasurements:
-    """Chooses probe targets among ``nodes``, and records the results."""
-
-    def __init__(self, nodes: Mapping[NodeId, NodeRecord], unreachable: Collection[NodeId]) -> None:
-        self._unreachable = unreachable
-        self._nodes = nodes
-        self._rings = Rings()
-
-    def add(self, info: NodeInfo) -> None:
-        """Make a node a possible target."""
-        self._rings.add(info)
-
-    def discard(self, info: NodeInfo) -> None:
-        """Remove a node from the possible targets."""
-        self._rings.discard(info)
-
-    def targets(self, record: NodeRecord, now: float) -> list[NodeInfo]:
+    def probe_targets(self, record: NodeRecord, now: float) -> list[NodeInfo]:
         """The peers that a node should probe. Both ends must be idle."""
         if record.transfers:
             return []
-        taken = record.probe_count(now)
+        probed = record.probed(now)
+        successes = sum(map(bool, probed.values()))
         others = (
             other
-            for other in self._neighbours(record)
-            if not (other.info.node_id in self._unreachable or other.transfers)
-            and other.info.host != record.info.host
-            and not record.has_probed(other.info.node_id, now)
+            for other in self._neighbours(record.info)
+            if not (other.transfers or other.info.host == record.info.host)
+            and not (other.info.node_id in self.unreachable or other.info.node_id in probed)
         )
-        if taken < MIN_PROBES:
-            return [other.info for other in islice(others, MIN_PROBES - taken)]
-        rated = record.rated
-        faster = (o.info for o in others if is_slow(rated, o.rated.upload_rate))
-        return list(islice(faster, max(0, _MAX_PROBES - taken)))
-
-    def add_result(
-        self, record: NodeRecord, measured: MeasuredRate, now: float
-    ) -> Iterator[NodeRecord]:
-        """Record a probe at both of its ends; yields each end whose rate has changed."""
-        other = self._nodes.get(measured.node_id)
-        if other is None or other is record or other.info.group != record.info.group:
-            return
-        for one, end, is_inbound in ((record, other, True), (other, record, False)):
-            before = one.rated
-            one.record_rate(end.info.node_id, measured.rate, now, is_inbound=is_inbound)
-            if one.rated != before:
-                yield one
+        if successes < MIN_PROBES:
+            return [other.info for other in islice(others, MIN_PROBES - successes)]
+        rate = record.rate
+        faster = (other.info for other in others if is_slow(rate, other.rate))
+        return list(islice(faster, max(0, _MAX_PROBES - successes)))
 
     def seems_slow(self, record: NodeRecord) -> bool:
         """Whether a node is slower than those around it, as far as is known."""
-        rates = sorted(other.rated.upload_rate for other in self._neighbours(record))
-        return bool(rates) and is_slow(record.rated, rates[len(rates) // 2])
+        rates = sorted(other.rate for other in self._neighbours(record.info))
+        return bool(rates) and is_slow(record.rate, rates[len(rates) // 2])
 
-    def _neighbours(self, record: NodeRecord) -> Iterator[NodeRecord]:
-        return (self._nodes[other] for other in self._rings.before(record.info, _NEIGHBOURS))
+    def check(self) -> None:
+        """Assert that the indexes agree with the records."""
+        nodes = [record.info for record in self.by_id.values()]
+        assert self.hosts == Counter(node.host for node in nodes)
+        assert self.seeders == {node.node_id for node in nodes if node.seeder}
+        assert self.listeners.items() <= {((node.host, node.port), node.node_id) for node in nodes}
+        assert sum(map(len, self._rings.values())) == len(nodes)
 
-
-class MedianRate:
-    """Known upload rates, bytes/s."""
-
-    def __init__(self) -> None:
-        self._of: dict[NodeId, int] = {}
-        self._rates: list[int] = []
-        """Ascending."""
-
-    @property
-    def median(self) -> int:
-        """The median of the known rates."""
-        return self._rates[len(self._rates) // 2] if self._rates else DEFAULT_RATE
-
-    def note(self, node: NodeInfo) -> None:
-        """Add the rate of ``node``, if it is known."""
-        if node.upload_rate:
-            self._of[node.node_id] = node.upload_rate
-            bisect.insort(self._rates, node.upload_rate)
-
-    def forget(self, node_id: NodeId) -> None:
-        """Remove a node's rate."""
-        rate = self._of.pop(node_id, None)
-        if rate is not None:
-            del self._rates[bisect.bisect_left(self._rates, rate)]
-
-    def check(self, nodes: Collection[NodeId]) -> None:
-        """Assert that the rates are those of ``nodes``."""
-        assert self._rates == sorted(self._of.values())
-        assert all(node_id in nodes for node_id in self._of)
+    def _neighbours(self, node: NodeInfo) -> Iterator[NodeRecord]:
+        """The predecessors of a node in its ring, the nearest first."""
+        ring = self._rings[node.group, node.zone]
+        at = bisect.bisect_left(ring, node.node_id)
+        return (self.by_id[ring[at - step]] for step in range(1, min(_NEIGHBOURS + 1, len(ring))))
 
 
 _MIN_WINDOW_S = 3.5
@@ -300,10 +239,9 @@ _MAX_SAMPLES = 16
 
 
 class _Sample(Struct, frozen=True):
-    """How much of a blob a node had, and when."""
+    """How many bytes of a blob a node had, and when."""
 
     size: int
-    """Bytes."""
     at: float
 
 
@@ -316,61 +254,48 @@ class ThroughputHistory:
         self._samples: deque[_Sample] = deque(maxlen=_MAX_SAMPLES)
         self._last = _Sample(0, 0.0)
         self._parents: Hashable = ()
-        self._alone_since = -math.inf
+        self.shared_until = -math.inf
+        """Other blobs have shared the link, so earlier samples do not prove that it is slow."""
 
-    def note(self, have: bytes, parents: Hashable, now: float) -> None:
+    def add(self, segments: bytes, parents: Hashable, now: float) -> None:
         """Record an announcement. The history restarts when ``parents`` change."""
         if parents != self._parents:
             self._samples.clear()
             self._parents = parents
-        size, bits, behind = 0, int.from_bytes(have), 8 * len(have)
-        for length, count in self._runs if have else ():
+        size, bits, behind = 0, int.from_bytes(segments), 8 * len(segments)
+        for length, count in self._runs if segments else ():
             behind -= count
             size += length * (bits >> behind & (1 << count) - 1).bit_count()
         self._last = _Sample(size, now)
         before = self._samples[-1] if self._samples else _Sample(-self._largest, -math.inf)
-        if self._last.size - before.size >= self._largest or before.at < self._alone_since:
+        if size - before.size >= self._largest or before.at < self.shared_until:
             self._samples.append(self._last)
 
-    def shared(self) -> None:
-        """Other blobs have shared the link, so earlier samples do not prove that it is slow."""
-        self._alone_since = self._last.at
-
-    @property
-    def at_least(self) -> int:
+    def min_rate(self) -> int:
         """A lower bound of its best rate in bytes/s; 0 if the history is too short."""
         in_flight = _IN_FLIGHT * self._largest
-        return max(
-            (int(self._rate(sample, in_flight)) for sample in self._old_samples()), default=0
-        )
+        return max((int(self._rate(each, in_flight)) for each in self._old_samples()), default=0)
 
-    def rate_behind(self, other: ThroughputHistory, share: float) -> float:
-        """The rate of ``other`` in bytes/s, if this node falls behind it; else 0.
+    def rate_behind(self, parent: ThroughputHistory) -> float:
+        """The rate of ``parent`` in bytes/s, if this node falls behind it; else 0.
 
-        It falls behind if ``other`` leads by `_LEAD` segments, and it got less than ``share`` of
-        that rate meanwhile.
+        It falls behind if the parent leads by `_LEAD` segments, and it got less than `SLOW` of that
+        rate meanwhile.
         """
-        lead = _LEAD * self._largest
-        ahead = next(
-            (sample for sample in other._old_samples() if other._last.size - sample.size >= lead),
-            None,
-        )
-        if ahead is None or other._last.size - self._last.size < lead:
+        behind = parent._last.size - _LEAD * self._largest
+        ahead = next((each for each in parent._old_samples() if each.size <= behind), None)
+        if ahead is None or self._last.size > behind:
             return 0.0
-        since = next((sample for sample in self._old_samples() if sample.at <= ahead.at), None)
-        if since is None or since.at < self._alone_since:
+        since = next((each for each in self._old_samples() if each.at <= ahead.at), None)
+        if since is None or since.at < self.shared_until:
             return 0.0
-        if self._rate(since, -self._largest) >= share * other._rate(ahead):
-            return 0.0
-        return other._rate(ahead)
+        rate = parent._rate(ahead)
+        return rate if self._rate(since, -self._largest) < SLOW * rate else 0.0
 
     def _old_samples(self) -> Iterator[_Sample]:
         """The samples that are old enough, the latest first."""
-        return (
-            sample
-            for sample in reversed(self._samples)
-            if self._last.at - sample.at >= _MIN_WINDOW_S
-        )
+        now = self._last.at
+        return (each for each in reversed(self._samples) if now - each.at >= _MIN_WINDOW_S)
 
     def _rate(self, since: _Sample, in_flight: int = 0) -> float:
         return (self._last.size - since.size - in_flight) / (self._last.at - since.at)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import re
 import socket
 import threading
 from collections.abc import Callable, Iterable, Sequence
@@ -23,8 +22,8 @@ if TYPE_CHECKING:
     import psycopg
 
 T = TypeVar("T")
-_TABLES = "eagle_node_3"
-"""Schema with the tables. Others get another one: old and new trackers run side by side."""
+_TABLES = "eagle_node_4"
+"""The schema. Each change of the tables gets a new one, so that releases run side by side."""
 _CONNECTIONS = 4
 _ANSWER_S = 10.0
 _LOOK_UP_S = 0.8
@@ -35,7 +34,7 @@ _DIALECT = {
     "group_concat": "string_agg",
     "?": "%s",
 }
-"""What PostgreSQL calls what the storage's statements have in SQLite's words."""
+"""SQLite's words in the statements, and PostgreSQL's."""
 _SETTINGS = (
     f"-c search_path={_TABLES} -c synchronous_commit=off"
     # Every query has an index; the statistics of a table that grows fast would hide that.
@@ -53,7 +52,7 @@ _REGISTER = (
 
 
 class PostgresEngine:
-    """The database at ``url``, which may be gone at times: each use connects anew if it has to.
+    """The `Engine` for the database at ``url``. Each use connects again if it has to.
 
     `Unavailable` names what is wrong; `UsageError` when the driver is not installed.
     """
@@ -64,9 +63,8 @@ class PostgresEngine:
     def __init__(self, url: str) -> None:
         self._url = url
         self._threads = ThreadPoolExecutor(_CONNECTIONS, thread_name_prefix="postgresql")
-        self._own = threading.local()
-        """``connection`` of each thread."""
-        self._open: set[_Connection] = set()
+        self._connections: dict[int, _PostgresConnection] = {}
+        """By thread."""
         self._look_ups: list[tuple[int, int, asyncio.Future[list[str]]]] = []
         self._has_look_ups = asyncio.Event()
         self._tasks = TaskSet()
@@ -84,18 +82,15 @@ class PostgresEngine:
 
     async def __aexit__(self, *_: object) -> None:
         await self._tasks.cancel()
-        for connection in tuple(self._open):
-            connection.interrupt()
+        self._interrupt()
         await asyncio.to_thread(self._threads.shutdown)
-        for connection in self._open:
+        for connection in self._connections.values():
             connection.raw.close()
 
     async def read(self, work: Callable[[Connection], T]) -> T:
-        """Run ``work``, which only reads."""
         return await self._submit(work, is_transaction=False)
 
     async def write(self, work: Callable[[Connection], T]) -> T:
-        """Run ``work`` in a transaction; again if that failed for another one's sake."""
         return await self._submit(work, is_transaction=True)
 
     async def look_up(self, blob: int, location: int) -> list[str]:
@@ -129,15 +124,13 @@ class PostgresEngine:
             waiting, self._look_ups = [each for each in self._look_ups if not each[2].done()], []
             find = partial(find_holders, look_ups=[each[:2] for each in waiting])
             try:
-                results = await self.read(find)
+                for (_, _, found), holdings in zip(waiting, await self.read(find), strict=True):
+                    if not found.done():
+                        found.set_result(holdings)
             except Unavailable as error:
                 for _, _, found in waiting:
                     if not found.done():
                         found.set_exception(Unavailable(str(error)))
-            else:
-                for (_, _, found), holdings in zip(waiting, results, strict=True):
-                    if not found.done():
-                        found.set_result(holdings)
 
     async def _submit(self, work: Callable[[Connection], T], *, is_transaction: bool) -> T:
         loop = asyncio.get_running_loop()
@@ -145,37 +138,35 @@ class PostgresEngine:
             async with asyncio.timeout(_ANSWER_S):
                 return await loop.run_in_executor(self._threads, self._use, work, is_transaction)
         except TimeoutError:
-            for connection in tuple(self._open):
-                connection.interrupt()
+            self._interrupt()
             raise Unavailable(f"PostgreSQL: no answer within {_ANSWER_S:g} s") from None
 
     def _use(self, work: Callable[[Connection], T], is_transaction: bool) -> T:
+        """Run ``work`` on this thread's connection, and once more on a new one if that fails.
+
+        The server may have ended the connection since its last use, or aborted the transaction.
+        """
         import psycopg
 
+        thread = threading.get_ident()
         while True:
-            record: _Connection | None = getattr(self._own, "connection", None)
+            existing = self._connections.get(thread)
             try:
-                connection = record or self._connect()
+                connection = existing or self._connect(thread)
                 with connection.raw.transaction() if is_transaction else nullcontext():
                     return work(connection)
             except psycopg.Error as error:
-                self._close()
-                if record is None:
+                if thread in self._connections:
+                    self._connections.pop(thread).raw.close()
+                if existing is None:
                     raise Unavailable(f"PostgreSQL: {first_line(str(error))}") from error
-                # It was ended since its last use, or this transaction for another one's sake.
 
-    def _connect(self) -> _Connection:
+    def _connect(self, thread: int) -> _PostgresConnection:
         """A connection for this thread, to a database that has the tables."""
         import psycopg
 
-        raw = psycopg.connect(
-            self._url,
-            autocommit=True,
-            connect_timeout=3,
-            options=_SETTINGS,
-        )
-        connection = self._own.connection = _Connection(raw)
-        self._open.add(connection)
+        raw = psycopg.connect(self._url, autocommit=True, connect_timeout=3, options=_SETTINGS)
+        connection = self._connections[thread] = _PostgresConnection(raw)
         with raw.transaction():
             raw.execute("SELECT pg_advisory_xact_lock(hashtext('eagle-node'))")
             if raw.execute("SELECT to_regclass('node')").fetchall() == [(None,)]:
@@ -184,30 +175,31 @@ class PostgresEngine:
                     connection.execute(statement)
         return connection
 
-    def _close(self) -> None:
-        """End this thread's connection, if it has one."""
-        connection: _Connection | None = getattr(self._own, "connection", None)
-        if connection is not None:
-            self._open.discard(connection)
-            self._own.connection = None
-            connection.raw.close()
+    def _interrupt(self) -> None:
+        """Make all threads fail that wait for an answer."""
+        import psycopg
+
+        for connection in tuple(self._connections.values()):
+            with (
+                suppress(OSError, psycopg.Error),
+                socket.socket(fileno=os.dup(connection.raw.fileno())) as duplicate,
+            ):
+                duplicate.shutdown(socket.SHUT_RDWR)
 
 
-class _Connection:
-    """A connection as the storage uses it."""
+class _PostgresConnection:
+    """A `Connection` to PostgreSQL."""
 
     def __init__(self, raw: psycopg.Connection) -> None:
         self.raw = raw
 
     def execute(self, query: str, values: Sequence[Any] = (), /) -> Iterable[tuple[Any, ...]]:
-        """The rows that a statement gives."""
         cursor = self.raw.execute(_translated(query), values)
         return cursor if cursor.description else ()
 
     def execute_with(
         self, query: str, rows: Sequence[tuple[Any, ...]], /, *values: object
     ) -> list[tuple[Any, ...]]:
-        """The same with a table of ``rows`` in the place of the braces."""
         if not rows:
             return []
         # One value of JSON: the driver takes longer to convert arrays than the server to answer.
@@ -220,23 +212,14 @@ class _Connection:
 
     def save_holdings(self, groups: Sequence[tuple[str, int, int, int, str]], /) -> None:
         rows = (
-            "SELECT json_array_elements_text(blobs::json)::bigint, location, node, port, have"
-            " FROM ({}) AS staged (blobs, location, node, port, have)"
+            "SELECT json_array_elements_text(blobs::json)::bigint, location, node, port, segments"
+            " FROM ({}) AS staged (blobs, location, node, port, segments)"
         )
         self.execute_with(SAVE_HOLDINGS.format(rows), groups)
-
-    def interrupt(self) -> None:
-        """Make whatever waits for an answer fail."""
-        import psycopg
-
-        with (
-            suppress(OSError, psycopg.Error),
-            socket.socket(fileno=os.dup(self.raw.fileno())) as own,
-        ):
-            own.shutdown(socket.SHUT_RDWR)
 
 
 @lru_cache
 def _translated(query: str) -> bytes:
-    record = "|".join(map(re.escape, _DIALECT))
-    return re.sub(record, lambda found: _DIALECT[found[0]], query).encode()
+    for sqlite, postgres in _DIALECT.items():
+        query = query.replace(sqlite, postgres)
+    return query.encode()

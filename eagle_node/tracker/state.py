@@ -6,16 +6,16 @@ The caller adds the stored holders of a blob (`TrackerState.load`) before it ask
 from __future__ import annotations
 
 import zlib
-from collections import Counter
 from collections.abc import Collection, Iterable
 from itertools import islice
 from operator import attrgetter
 
-from msgspec import Raw, Struct, structs
+from msgspec import Raw, Struct
+from msgspec.structs import replace
 
 from eagle_node.common.errors import Unavailable
 from eagle_node.common.layout import segment_count
-from eagle_node.common.values import Digest, NodeId, ranked
+from eagle_node.common.values import NodeId, rendezvous
 from eagle_node.tracker.blob_swarm import BlobSwarm
 from eagle_node.tracker.messages import (
     MAX_INTERVAL_S,
@@ -28,13 +28,15 @@ from eagle_node.tracker.messages import (
     address_of,
     fits,
 )
-from eagle_node.tracker.nodes import BandwidthMeasurements, NodeRecord
+from eagle_node.tracker.nodes import LiveNodes, NodeRecord, SwarmKey
 from eagle_node.tracker.peer_groups import ShapeFor
 from eagle_node.tracker.trees import shape_for
 
 SLOW_NODE_DELAY_S = 0.5
 """The delay of a slow node's first plan. Most nodes of a wave ask within it. It is shorter than a
 node waits before it downloads from the seeder."""
+MISSED_INTERVALS = 2
+"""A node that is silent for so many intervals is removed, with everything that is known of it."""
 MAX_NODES = 1 << 17
 """Each takes about 2 KB of memory."""
 MAX_NODES_OF_HOST = 256
@@ -50,380 +52,18 @@ _STALLED_INTERVALS = 5
 _MIN_DELAYS = 10
 """A plan is delayed only if the download takes so many times the delay."""
 
-SwarmKey = tuple[str, Digest, int]
-"""Isolation group, digest and size. Nodes that disagree on the size are in different swarms."""
-
 
 class Holding(Struct, frozen=True, kw_only=True, gc=False):
-    """A blob on a node, as it is stored."""
+    """A blob on a node, as it is stored. For ``segments`` and ``port`` see `HeldBlob`."""
 
     node_id: NodeId
-    have: bytes | None
+    segments: bytes | None = None
     port: int = 0
     group: str = ""
     location: int = 0
     """See `location_of`."""
     holder: Raw = Raw()
     """The `Holder` as JSON, ready for an answer."""
-
-
-class TrackerState:
-    """Nodes that miss two intervals disappear, with everything that is known of them."""
-
-    def __init__(
-        self,
-        *,
-        interval_s: float,
-        shape: ShapeFor = shape_for,
-        max_nodes: int = MAX_NODES,
-        max_swarms: int = MAX_SWARMS,
-    ) -> None:
-        self._min_interval_s = interval_s
-        self._max_nodes = max_nodes
-        self._max_swarms = max_swarms
-        self._shape = shape
-        self._nodes: dict[NodeId, NodeRecord] = {}
-        self._addresses: dict[tuple[str, int], NodeId] = {}
-        """BitTorrent listeners of the nodes."""
-        self._hosts: Counter[str] = Counter()
-        """Nodes by address."""
-        self.unreachable: set[NodeId] = set()
-        """Nodes that a peer has reported since their last call."""
-        self._bandwidth = BandwidthMeasurements(self._nodes, self.unreachable)
-        self._seeders: set[NodeId] = set()
-        self._swarms: dict[SwarmKey, BlobSwarm] = {}
-        self._swarms_of: dict[NodeId, dict[SwarmKey, None]] = {}
-        """The swarms of each node."""
-        self._changed: set[tuple[SwarmKey, NodeId]] = set()
-
-    def __len__(self) -> int:
-        return len(self._nodes)
-
-    @property
-    def interval_s(self) -> float:
-        """Seconds within which each node should call: the more nodes, the longer."""
-        return announce_interval_s(len(self._nodes), self._min_interval_s)
-
-    def take_changed(self) -> set[tuple[SwarmKey, NodeId]]:
-        """The swarms and nodes whose plans have changed since the last call."""
-        changed, self._changed = self._changed, set()
-        return changed
-
-    def restore(self, nodes: Collection[NodeInfo], now: float) -> None:
-        """Add the stored nodes, at the start. They have two intervals to call."""
-        expires = now + 2 * announce_interval_s(len(nodes), self._min_interval_s)
-        for info in sorted(nodes, key=attrgetter("node_id")):
-            self._nodes[info.node_id] = NodeRecord(info, expires, has_announced=True)
-            self._swarms_of[info.node_id] = {}
-            self._remember(info)
-
-    def check_limits(self, node: NodeInfo) -> None:
-        """`Unavailable` if ``node`` is a new one, and one too many."""
-        if node.node_id in self._nodes:
-            return
-        if len(self._nodes) >= self._max_nodes:
-            raise Unavailable(f"it knows {self._max_nodes} nodes already")
-        if self._hosts[node.host] >= MAX_NODES_OF_HOST:
-            raise Unavailable(f"it knows {MAX_NODES_OF_HOST} nodes at {node.host} already")
-
-    def is_loaded(self, key: SwarmKey) -> bool:
-        """Whether a blob has a swarm."""
-        return key in self._swarms
-
-    def is_downloading(self, key: SwarmKey, node_id: NodeId) -> bool:
-        """Whether a node has a plan for a blob."""
-        return key in self._swarms and bool(self._swarms[key].parents_of(node_id))
-
-    def load(self, key: SwarmKey, rows: Iterable[Holding], now: float) -> None:
-        """Add stored holders to a blob's swarm; `Unavailable` if there are too many swarms."""
-        if key not in self._swarms:
-            if len(self._swarms) >= self._max_swarms:
-                self._evict_swarm()
-            self._swarms[key] = BlobSwarm(key[2], now, self._shape)
-        segments = segment_count(key[2])
-        for row in rows:
-            record = self._nodes.get(row.node_id)
-            if row.have is not None and not fits(row.have, segments):
-                continue
-            if (
-                record is None
-                or row.node_id in self.unreachable
-                or row.node_id in self._swarms[key]
-            ):
-                continue
-            if record.info.group == key[0]:
-                self._hold(key, record, row.have, now, port=row.port)
-
-    def plan(self, request: PlanRequest, now: float) -> Plan:
-        """The plan of a node for a loaded blob.
-
-        A peer that it reports unreachable leaves the swarm at once.
-        """
-        record = self._register(request.node, now)
-        record.called = now
-        key = key_of(request)
-        swarm = self._swarms[key]
-        gone = self._still_gone(request.node, request.unreachable, now)
-        for node_id in gone:
-            self._report_gone(record, node_id, now)
-            if node_id in swarm:
-                self._drop(key, node_id)
-        if not swarm.has_seeder_for(request.node.node_id):
-            self._expect_seeder(key, record, request.seeder, exclude=gone)
-        self._swarms_of[request.node.node_id][key] = None
-        failed = frozenset((*request.stalled, *gone))
-        changed = swarm.join(
-            record, failed, now, partial=request.ranges_only, done=request.segments_done
-        )
-        self._note_changes(key, changed)
-        return self._plan(swarm, request.node.node_id, now)
-
-    def should_delay(self, request: PlanRequest) -> bool:
-        """Whether a node's first plan should wait for `SLOW_NODE_DELAY_S`.
-
-        Slow nodes download from the last fast one, which is known only after all have asked.
-        """
-        record, swarm = self._nodes.get(request.node.node_id), self._swarms.get(key_of(request))
-        if record is None or swarm is None or swarm.parents_of(request.node.node_id):
-            return False
-        if request.size < _MIN_DELAYS * SLOW_NODE_DELAY_S * record.rated.upload_rate:
-            return False
-        return self._bandwidth.seems_slow(record)
-
-    def current_plan(self, request: PlanRequest, now: float) -> Plan:
-        """A node's plan now; without stripes if it has finished or was removed."""
-        swarm, node_id = self._swarms.get(key_of(request)), request.node.node_id
-        if swarm is None or not swarm.parents_of(node_id):
-            return Plan(stripes=(), interval_s=self.interval_s)
-        return self._plan(swarm, node_id, now)
-
-    def announce(self, announcement: Announcement, now: float) -> bool:
-        """Apply an announcement; whether the node should send a full one."""
-        record = self._register(announcement.node, now)
-        is_new, record.has_announced, record.called = not record.has_announced, True, now
-        for unreachable in self._still_gone(announcement.node, announcement.unreachable, now):
-            self._report_gone(record, unreachable, now)
-        for each in announcement.measured_rates:
-            for one in self._bandwidth.add_result(record, each, now):
-                for key in list(self._swarms_of[one.info.node_id]):
-                    self._describe(key, one, now)
-        node_id, group = announcement.node.node_id, announcement.node.group
-        dropped = set(announcement.removed)
-        stalled_since = now - _STALLED_INTERVALS * self.interval_s
-        gone = {
-            key
-            for key in self._swarms_of[node_id]
-            if key[1] in dropped or self._swarms[key].is_stalled(node_id, stalled_since)
-        }
-        if announcement.replaces_all and self._swarms_of[node_id]:
-            recent = now - self.interval_s
-            named = {(group, held.digest, held.size) for held in announcement.blobs}
-            gone |= {
-                key
-                for key in self._swarms_of[node_id].keys() - named
-                if not self._swarms[key].is_downloading(node_id, recent)
-            }
-        for key in gone:
-            self._drop(key, node_id)
-        for held in announcement.blobs:
-            if (key := (group, held.digest, held.size)) in self._swarms:
-                self._hold(
-                    key, record, held.segments, now, fetching=held.from_registry, port=held.port
-                )
-        return is_new and not announcement.replaces_all
-
-    def probe_targets(self, node_id: NodeId, now: float) -> tuple[PeerAddress, ...]:
-        """The peers with which a node should measure its bandwidth."""
-        record = self._nodes.get(node_id)
-        if record is None:
-            return ()
-        return tuple(map(address_of, self._bandwidth.targets(record, now)))
-
-    def is_node(self, host: str, port: int) -> bool:
-        """Whether a live node has its BitTorrent listener there."""
-        return (host, port) in self._addresses
-
-    def nodes(self) -> list[NodeInfo]:
-        """All live nodes."""
-        return [record.info for record in self._nodes.values()]
-
-    def node(self, node_id: NodeId) -> NodeInfo | None:
-        """A live node."""
-        record = self._nodes.get(node_id)
-        return record.info if record else None
-
-    def expire(self, now: float) -> list[NodeId]:
-        """Remove unused swarms, and nodes that missed two intervals; returns those nodes."""
-        before = now - 2 * self.interval_s
-        expired = (node_id for node_id, record in self._nodes.items() if record.expires < now)
-        gone = list(islice(expired, MAX_EXPIRED))
-        for node_id in gone:
-            self._leave(node_id)
-            self._forget(self._nodes.pop(node_id).info)
-            del self._swarms_of[node_id]
-            self.unreachable.discard(node_id)
-        for key, swarm in list(self._swarms.items()):
-            if swarm.used < before and not swarm.downloading:
-                self._remove_swarm(key)
-        return gone
-
-    def check(self) -> None:
-        """Assert that swarms, their members and the nodes agree."""
-        assert self._nodes.keys() == self._swarms_of.keys()
-        assert self._hosts == Counter(record.info.host for record in self._nodes.values())
-        assert self._seeders == {n for n, record in self._nodes.items() if record.info.seeder}
-        for (host, port), node_id in self._addresses.items():
-            assert (self._nodes[node_id].info.host, self._nodes[node_id].info.port) == (host, port)
-        for node_id, keys in self._swarms_of.items():
-            assert all(node_id in self._swarms[key] for key in keys)
-            assert all(key[0] == self._nodes[node_id].info.group for key in keys)
-        for key, swarm in self._swarms.items():
-            swarm.check()
-            assert len(swarm) == sum(key in keys for keys in self._swarms_of.values())
-
-    def parents_of(self, node: NodeInfo, digest: Digest) -> tuple[NodeId | None, ...]:
-        """The parent of ``node`` for each stripe of a blob."""
-        swarms = (swarm for key, swarm in self._swarms.items() if key[:2] == (node.group, digest))
-        return next(
-            (swarm.parents_of(node.node_id) for swarm in swarms if node.node_id in swarm), ()
-        )
-
-    def _plan(self, swarm: BlobSwarm, node_id: NodeId, now: float) -> Plan:
-        stripes = tuple(tuple(map(swarm.address_of, peers)) for peers in swarm.peers(node_id, now))
-        return Plan(stripes=stripes, interval_s=self.interval_s, revision=_revision(stripes))
-
-    def _still_gone(
-        self, reporter: NodeInfo, peers: Iterable[UnreachablePeer], now: float
-    ) -> list[NodeId]:
-        """The reported peers of the reporter's group that have not called since."""
-        return [
-            each.node_id
-            for each in peers
-            if (record := self._nodes.get(each.node_id)) is not None
-            and each.node_id != reporter.node_id
-            and record.info.group == reporter.group
-            and record.called <= now - each.ago_s
-        ]
-
-    def _report_gone(self, reporter: NodeRecord, node_id: NodeId, now: float) -> None:
-        """Take a node out of new answers. Its running transfers stay: the report may be wrong."""
-        if node_id in self.unreachable or not reporter.may_complain(now):
-            return
-        self.unreachable.add(node_id)
-        for key in list(self._swarms_of[node_id]):
-            if self._swarms[key].is_idle(node_id):
-                self._drop(key, node_id)
-
-    def _evict_swarm(self) -> None:
-        """Remove the oldest swarm without a downloader."""
-        idle = next((key for key, swarm in self._swarms.items() if not swarm.downloading), None)
-        if idle is None:
-            raise Unavailable(f"nodes ask for {self._max_swarms} blobs already")
-        self._remove_swarm(idle)
-
-    def _remove_swarm(self, key: SwarmKey) -> None:
-        for node_id in self._swarms.pop(key):
-            self._swarms_of[node_id].pop(key, None)
-
-    def _register(self, info: NodeInfo, now: float) -> NodeRecord:
-        """Record a call of a node. If it has moved, it leaves its swarms."""
-        record = self._nodes.get(info.node_id)
-        if record is None:
-            record = self._nodes[info.node_id] = NodeRecord(info, now + 2 * self.interval_s)
-            self._swarms_of[info.node_id] = {}
-            self._remember(info)
-            return record
-        record.expires = now + 2 * self.interval_s
-        self.unreachable.discard(info.node_id)
-        if record.info == info:
-            return record
-        described = structs.replace(
-            record.info,
-            upload_rate=info.upload_rate,
-            seeder=info.seeder,
-            http_port=info.http_port,
-        )
-        if described == info:
-            self._update(record, info, now)
-            return record
-        self._leave(info.node_id)
-        self._forget(record.info)
-        record.info, record.has_announced = info, False
-        self._remember(info)
-        return record
-
-    def _update(self, record: NodeRecord, info: NodeInfo, now: float) -> None:
-        """Change a node's rate or role. It stays in its swarms."""
-        self._forget(record.info)
-        record.info = info
-        self._remember(info)
-        for key in list(self._swarms_of[info.node_id]):
-            self._describe(key, record, now)
-
-    def _describe(self, key: SwarmKey, record: NodeRecord, now: float) -> None:
-        self._note_changes(key, self._swarms[key].describe(record, now))
-        if record.info.node_id not in self._swarms[key]:
-            self._swarms_of[record.info.node_id].pop(key, None)
-
-    def _note_changes(self, key: SwarmKey, changed: Iterable[NodeId]) -> None:
-        self._changed.update((key, node_id) for node_id in changed)
-
-    def _remember(self, info: NodeInfo) -> None:
-        self._bandwidth.add(info)
-        self._hosts[info.host] += 1
-        self._addresses[(info.host, info.port)] = info.node_id
-        if info.seeder:
-            self._seeders.add(info.node_id)
-
-    def _forget(self, info: NodeInfo) -> None:
-        self._bandwidth.discard(info)
-        self._hosts[info.host] -= 1
-        if not self._hosts[info.host]:
-            del self._hosts[info.host]
-        self._seeders.discard(info.node_id)
-        if self._addresses.get((info.host, info.port)) == info.node_id:
-            del self._addresses[(info.host, info.port)]
-
-    def _hold(
-        self,
-        key: SwarmKey,
-        record: NodeRecord,
-        have: bytes | None,
-        now: float,
-        *,
-        fetching: bool = False,
-        port: int = 0,
-    ) -> None:
-        swarm = self._swarms[key]
-        self._note_changes(key, swarm.hold(record, have, now, fetching=fetching, port=port))
-        self._swarms_of[record.info.node_id][key] = None
-
-    def _drop(self, key: SwarmKey, node_id: NodeId) -> None:
-        self._note_changes(key, self._swarms[key].drop(node_id))
-        self._swarms_of[node_id].pop(key, None)
-
-    def _leave(self, node_id: NodeId) -> None:
-        for key in list(self._swarms_of[node_id]):
-            self._drop(key, node_id)
-
-    def _expect_seeder(
-        self, key: SwarmKey, joiner: NodeRecord, named: str, *, exclude: Collection[NodeId]
-    ) -> None:
-        """Add the seeder that the joiner has named, else one that the digest selects."""
-        group, digest, _ = key
-        seeders = [
-            node_id
-            for node_id in self._seeders
-            if (record := self._nodes[node_id]).info.group == group
-            and record is not joiner
-            and node_id not in self.unreachable
-            and node_id not in exclude
-        ]
-        for node_id in [named] if named in seeders else ranked(digest, seeders)[:1]:
-            if NodeId(node_id) not in self._swarms[key]:
-                expected = self._nodes[NodeId(node_id)]
-                self._note_changes(key, self._swarms[key].expect(expected))
-                self._swarms_of[NodeId(node_id)][key] = None
 
 
 def announce_interval_s(nodes: int, minimum_s: float) -> float:
@@ -439,7 +79,260 @@ def key_of(request: PlanRequest) -> SwarmKey:
     return request.node.group, request.digest, request.size
 
 
-def _revision(stripes: Iterable[tuple[PeerAddress, ...]]) -> str:
-    """A checksum of the parents and their addresses."""
-    firsts = ",".join(repr(peers[0]) if peers else "-" for peers in stripes)
-    return f"{zlib.crc32(firsts.encode()):08x}"
+class TrackerState:
+    """The live nodes, and the swarms of the blobs in demand."""
+
+    def __init__(
+        self,
+        *,
+        interval_s: float,
+        shape_for: ShapeFor = shape_for,
+        max_nodes: int = MAX_NODES,
+        max_swarms: int = MAX_SWARMS,
+    ) -> None:
+        self._min_interval_s = interval_s
+        self._shape_for = shape_for
+        self._max_nodes = max_nodes
+        self._max_swarms = max_swarms
+        self.nodes = LiveNodes()
+        self.swarms: dict[SwarmKey, BlobSwarm] = {}
+        self._changed: set[tuple[SwarmKey, NodeId]] = set()
+
+    @property
+    def interval_s(self) -> float:
+        """Seconds within which each node should call: the more nodes, the longer."""
+        return announce_interval_s(len(self.nodes.by_id), self._min_interval_s)
+
+    def take_changed(self) -> set[tuple[SwarmKey, NodeId]]:
+        """The swarms and nodes whose plans have changed since the last call."""
+        changed = self._changed.copy()
+        self._changed.clear()
+        return changed
+
+    def restore(self, nodes: Collection[NodeInfo], now: float) -> None:
+        """Add the stored nodes, at the start."""
+        expires = now + MISSED_INTERVALS * announce_interval_s(len(nodes), self._min_interval_s)
+        for node in sorted(nodes, key=attrgetter("node_id")):  # each is the last of its ring
+            self.nodes.add(NodeRecord(node, expires, has_announced=True))
+
+    def check_limits(self, node: NodeInfo) -> None:
+        """`Unavailable` if ``node`` is a new one, and one too many."""
+        if node.node_id in self.nodes.by_id:
+            return
+        if len(self.nodes.by_id) >= self._max_nodes:
+            raise Unavailable(f"it knows {self._max_nodes} nodes already")
+        if self.nodes.hosts[node.host] >= MAX_NODES_OF_HOST:
+            raise Unavailable(f"it knows {MAX_NODES_OF_HOST} nodes at {node.host} already")
+
+    def load(self, key: SwarmKey, holdings: Iterable[Holding], now: float) -> BlobSwarm:
+        """Add stored holders to a blob's swarm.
+
+        A new swarm may replace the oldest one without a downloader; else `Unavailable`.
+        """
+        if key not in self.swarms:
+            if len(self.swarms) >= self._max_swarms:
+                idle = next(
+                    (k for k, each in self.swarms.items() if not each.has_downloaders), None
+                )
+                if idle is None:
+                    raise Unavailable(f"nodes ask for {self._max_swarms} blobs already")
+                self._remove_swarm(idle)
+            self.swarms[key] = BlobSwarm(key, self._shape_for, self._changed, now)
+        swarm, (group, _, size) = self.swarms[key], key
+        for each in holdings:
+            record = self.record_in(group, each.node_id)
+            if record is None or key in record.swarms or each.node_id in self.nodes.unreachable:
+                continue
+            if each.segments is None or fits(each.segments, segment_count(size)):
+                swarm.hold(record, each.segments, each.port, now)
+        return swarm
+
+    def has_plan(self, request: PlanRequest) -> bool:
+        """Whether the node downloads the blob already."""
+        swarm = self.swarms.get(key_of(request))
+        member = swarm.members.get(request.node.node_id) if swarm else None
+        return member is not None and member.is_downloading
+
+    def should_delay(self, request: PlanRequest) -> bool:
+        """Whether a node's first plan should wait for `SLOW_NODE_DELAY_S`.
+
+        Slow nodes download from the last fast one, which is known only after all have asked.
+        """
+        record = self.nodes.by_id.get(request.node.node_id)
+        if record is None or self.has_plan(request):
+            return False
+        is_long = request.size >= _MIN_DELAYS * SLOW_NODE_DELAY_S * record.rate
+        return is_long and self.nodes.seems_slow(record)
+
+    def plan(self, request: PlanRequest, now: float) -> Plan:
+        """Add a node to a blob's swarm. A peer that it reports unreachable leaves that at once."""
+        swarm = self.load(key := key_of(request), (), now)
+        record = self._register(request.node, now)
+        unreachable = self._report_unreachable(record, request.unreachable, now, key)
+        if not swarm.has_seeder_for(request.node.node_id):
+            self._expect_seeder(swarm, request, unreachable)
+        swarm.join(
+            record,
+            frozenset((*request.stalled, *unreachable)),
+            now,
+            ranges_only=request.ranges_only,
+            segments_done=request.segments_done,
+        )
+        return self._plan_of(request, now)
+
+    def current_plan(self, request: PlanRequest, now: float) -> Plan:
+        """A node's plan now; without stripes if it has finished or was removed."""
+        if self.has_plan(request):
+            return self._plan_of(request, now)
+        return Plan(stripes=(), interval_s=self.interval_s)
+
+    def announce(self, announcement: Announcement, now: float) -> bool:
+        """Apply an announcement; whether the node should send a full one."""
+        node = announcement.node
+        record = self._register(node, now)
+        is_new, record.has_announced = not record.has_announced, True
+        self._report_unreachable(record, announcement.unreachable, now)
+        for each in announcement.measured_rates:
+            peer = self.record_in(node.group, each.node_id)
+            if peer is not None and peer is not record:
+                if record.record_rate(each.node_id, each.rate, now, is_inbound=True):
+                    self._update_swarms(record, now)
+                if peer.record_rate(node.node_id, each.rate, now, is_inbound=False):
+                    self._update_swarms(peer, now)
+        if record.swarms:
+            self._drop_ended(record, announcement, now)
+        for blob in announcement.blobs:
+            if swarm := self.swarms.get((node.group, blob.digest, blob.size)):
+                swarm.hold(record, blob.segments, blob.port, now, from_registry=blob.from_registry)
+        return is_new and not announcement.replaces_all
+
+    def probe_targets(self, node_id: NodeId, now: float) -> tuple[PeerAddress, ...]:
+        """The peers with which a node should measure its bandwidth."""
+        record = self.nodes.by_id.get(node_id)
+        return tuple(map(address_of, self.nodes.probe_targets(record, now))) if record else ()
+
+    def expire(self, now: float) -> list[NodeId]:
+        """Remove unused swarms, and nodes that missed two intervals; returns those nodes."""
+        unused_since = now - MISSED_INTERVALS * self.interval_s
+        records = self.nodes.by_id.values()
+        expired = list(islice((each for each in records if each.expires < now), MAX_EXPIRED))
+        for record in expired:
+            self._leave_swarms(record)
+            self.nodes.remove(record.info)
+        for key, swarm in list(self.swarms.items()):
+            if swarm.used < unused_since and not swarm.has_downloaders:
+                self._remove_swarm(key)
+        return [record.info.node_id for record in expired]
+
+    def check(self) -> None:
+        """Assert that swarms, their members and the nodes agree."""
+        self.nodes.check()
+        for swarm in self.swarms.values():
+            swarm.check()
+        members = {(key, n, key[0]) for key, swarm in self.swarms.items() for n in swarm.members}
+        records = self.nodes.by_id.items()
+        assert members == {(key, n, each.info.group) for n, each in records for key in each.swarms}
+
+    def _plan_of(self, request: PlanRequest, now: float) -> Plan:
+        """The revision is a checksum of the parents and their addresses."""
+        stripes = self.swarms[key_of(request)].stripes(request.node.node_id, now)
+        parents = ",".join(repr(peers[0]) if peers else "-" for peers in stripes)
+        revision = f"{zlib.crc32(parents.encode()):08x}"
+        return Plan(stripes=stripes, interval_s=self.interval_s, revision=revision)
+
+    def record_in(self, group: str, node_id: NodeId) -> NodeRecord | None:
+        """A live node of an isolation group."""
+        record = self.nodes.by_id.get(node_id)
+        return record if record is not None and record.info.group == group else None
+
+    def _register(self, node: NodeInfo, now: float) -> NodeRecord:
+        """Record a call of a node. It stays in its swarms if only its rate or role has changed."""
+        expires = now + MISSED_INTERVALS * self.interval_s
+        record = self.nodes.by_id.get(node.node_id)
+        if record is None:
+            self.nodes.add(record := NodeRecord(node, expires))
+        elif (old := record.info) != node:
+            rate, seeder, port = node.upload_rate, node.seeder, node.http_port
+            if replace(old, upload_rate=rate, seeder=seeder, http_port=port) != node:
+                self._leave_swarms(record)
+                record.has_announced = False
+            self.nodes.remove(old)
+            record.info = node
+            self.nodes.add(record)
+            self._update_swarms(record, now)
+        record.expires, record.called = expires, now
+        self.nodes.unreachable.discard(node.node_id)
+        return record
+
+    def _report_unreachable(
+        self,
+        reporter: NodeRecord,
+        peers: Iterable[UnreachablePeer],
+        now: float,
+        wanted: SwarmKey | None = None,
+    ) -> list[NodeId]:
+        """Take peers out of new answers, unless they have called since; returns those peers.
+
+        Their running transfers stay, except in the ``wanted`` swarm: the report may be wrong.
+        """
+        reported = []
+        for peer in peers:
+            node_id, record = peer.node_id, self.record_in(reporter.info.group, peer.node_id)
+            if record is None or record is reporter or record.called > now - peer.ago_s:
+                continue
+            reported.append(node_id)
+            if node_id not in self.nodes.unreachable and reporter.may_complain(now):
+                self.nodes.unreachable.add(node_id)
+                for key in [key for key in record.swarms if key not in record.transfers]:
+                    self.swarms[key].drop(node_id)
+            if wanted is not None and wanted in record.swarms:
+                self.swarms[wanted].drop(node_id)
+        return reported
+
+    def _expect_seeder(
+        self, swarm: BlobSwarm, request: PlanRequest, unreachable: Collection[NodeId]
+    ) -> None:
+        """Add the seeder that the request names, else the one that the digest selects."""
+        seeders = [
+            node_id
+            for node_id in self.nodes.seeders - {request.node.node_id, *unreachable}
+            if node_id not in self.nodes.unreachable and self.record_in(request.node.group, node_id)
+        ]
+        named = [node_id for node_id in seeders if node_id == request.seeder]
+        for node_id in named or rendezvous(request.digest, seeders)[:1]:
+            if node_id not in swarm.members:
+                swarm.expect(self.nodes.by_id[node_id])
+
+    def _drop_ended(self, record: NodeRecord, announcement: Announcement, now: float) -> None:
+        """Take a node out of the swarms whose blobs it has removed, or has never begun.
+
+        A full announcement removes the blobs that it omits, except for downloads that progress.
+        """
+        node, interval_s, removed = record.info, self.interval_s, set(announcement.removed)
+        stalled_since = now - _STALLED_INTERVALS * interval_s
+        omitted: Collection[SwarmKey] = ()
+        if announcement.replaces_all:
+            announced = {(node.group, blob.digest, blob.size) for blob in announcement.blobs}
+            omitted = record.swarms.keys() - announced
+        for key in list(record.swarms):
+            member = self.swarms[key].members[node.node_id]
+            if not member.is_downloading:
+                is_ended = key in omitted
+            elif key in omitted:
+                is_ended = member.progressed <= now - interval_s
+            else:
+                is_ended = not member.segments and member.progressed <= stalled_since
+            if is_ended or key[1] in removed:
+                self.swarms[key].drop(node.node_id)
+
+    def _update_swarms(self, record: NodeRecord, now: float) -> None:
+        for key in list(record.swarms):
+            self.swarms[key].update(record.info.node_id, now)
+
+    def _leave_swarms(self, record: NodeRecord) -> None:
+        for key in list(record.swarms):
+            self.swarms[key].drop(record.info.node_id)
+
+    def _remove_swarm(self, key: SwarmKey) -> None:
+        for member in self.swarms.pop(key).members.values():
+            del member.record.swarms[key]

@@ -39,7 +39,7 @@ _WRITE_WAIT_S = 0.5
 _RETRY_S = 1.0
 _PAUSE_PER_NODE_S = 0.05 / 100_000
 """The pause between transactions grows with the site, so that each has more updates."""
-_MAX_DROPPED = 50
+_MAX_DELETED = 50
 """Nodes that one transaction deletes."""
 _NODES_PER_TURN = 500
 """Nodes of a written batch that are handled before other tasks run."""
@@ -65,19 +65,18 @@ class HolderStorage:
         self._parsed: dict[str, Holding] = {}
         """The holdings of complete blobs by their text in a look-up: two for a node at most."""
         self._updates: dict[NodeId, list[Update]] = {}
-        self._dropped: list[_StoredNode] = []
+        self._forgotten: list[_StoredNode] = []
         self.queued = 0
         """Holdings that are not written yet (`Update.size`)."""
         self._has_writes = asyncio.Event()
-        self._flushes: set[asyncio.Future[None]] = set()
+        self._written = asyncio.Event()
+        """Set when everything that is queued now has been written."""
         self._stack = AsyncExitStack()
 
     async def __aenter__(self) -> Self:
-        async with AsyncExitStack() as stack:
-            await stack.enter_async_context(self._engine)
-            tasks = await stack.enter_async_context(TaskSet())
-            tasks.spawn(self._write_queue(), name="tracker writes", essential=True)
-            self._stack = stack.pop_all()
+        await self._stack.enter_async_context(self._engine)
+        tasks = await self._stack.enter_async_context(TaskSet())
+        tasks.spawn(self._write_queue(), name="tracker writes", essential=True)
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -122,19 +121,14 @@ class HolderStorage:
                 self._invalidate(node)
                 self._by_number.pop(node.number, None)
                 self.queued -= _size(self._updates.pop(node_id, ()))
-                if len(self._dropped) < MAX_NODES:  # else it expires after the next start
-                    self._dropped.append(node)
+                if len(self._forgotten) < MAX_NODES:  # else it expires after the next start
+                    self._forgotten.append(node)
                 self._has_writes.set()
 
     async def flush(self) -> None:
         """Wait until everything that is queued now is written, however long that takes."""
-        written = asyncio.get_running_loop().create_future()
-        self._flushes.add(written)
         self._has_writes.set()
-        try:
-            await written
-        finally:
-            self._flushes.discard(written)
+        await self._written.wait()
 
     async def holders(self, digest: Digest, near: NodeInfo) -> list[Holding]:
         """The nearest nodes that have a blob or parts of it, nearest first; `Unavailable`.
@@ -182,16 +176,16 @@ class HolderStorage:
         node = self._by_number.get(int(number))
         if node is None:
             return None
-        info, have = node.info, bytes.fromhex(bitmap) or None
+        info, segments = node.info, bytes.fromhex(bitmap) or None
         holding = Holding(
             node_id=info.node_id,
-            have=have,
+            segments=segments,
             port=int(port),
             group=info.group,
             location=location_of(info) | SEEDER_BIT * info.seeder,
-            holder=Raw(encode(Holder(peer=address_of(info, int(port)), segments=have))),
+            holder=Raw(encode(Holder(peer=address_of(info, int(port)), segments=segments))),
         )
-        if have is None and holding.port in (0, info.http_port):
+        if segments is None and holding.port in (0, info.http_port):
             self._parsed[text] = holding
         return holding
 
@@ -201,24 +195,19 @@ class HolderStorage:
 
     async def _write_queue(self) -> None:
         while await self._has_writes.wait():
-            await self._drop_nodes()
+            while some := self._forgotten[:_MAX_DELETED]:
+                versions = [(node.info.node_id, node.version) for node in some]
+                await self._write(partial(tables.drop_nodes, versions=versions))
+                del self._forgotten[: len(some)]
             batch = self._take_batch()
-            flushes = []
+            written = asyncio.Event()
             if not self._updates:
                 self._has_writes.clear()
-                flushes = list(self._flushes)
+                written, self._written = self._written, written
             await self._save(batch)
-            for written in flushes:
-                if not written.done():
-                    written.set_result(None)
+            written.set()
             if self.queued < self._engine.max_batch:
                 await asyncio.sleep(len(self._nodes) * _PAUSE_PER_NODE_S)
-
-    async def _drop_nodes(self) -> None:
-        while some := self._dropped[:_MAX_DROPPED]:
-            versions = [(node.info.node_id, node.version) for node in some]
-            await self._write(partial(tables.drop_nodes, versions=versions))
-            del self._dropped[: len(some)]
 
     def _take_batch(self) -> list[tuple[_StoredNode, list[Update]]]:
         batch, size = [], 0

@@ -24,7 +24,7 @@ from eagle_node.tracker.messages import Announcement, NodeInfo, decode, encode
 from eagle_node.tracker.nodes import location_of
 
 T = TypeVar("T")
-MAX_HELD = 8192
+MAX_BLOBS = 8192
 """Blobs that are stored for one node."""
 MAX_NEAR = 32
 """Holders that a look-up reads on each side of a location."""
@@ -42,11 +42,11 @@ SCHEMA = (
     " checksum BIGINT NOT NULL DEFAULT 0, version BIGINT NOT NULL DEFAULT 0)",
     "CREATE TABLE node_blobs (node BIGINT PRIMARY KEY, location BIGINT, blobs TEXT NOT NULL)",
     "CREATE TABLE holding (blob BIGINT, location BIGINT, node BIGINT, port INTEGER NOT NULL,"
-    " have TEXT NOT NULL, PRIMARY KEY (blob, location, node)) WITHOUT ROWID",
+    " segments TEXT NOT NULL, PRIMARY KEY (blob, location, node)) WITHOUT ROWID",
 )
-"""``blob``: see `blob_keys`. ``location``: see `location_of`. ``have``: a bitmap in hex, empty for
-a complete blob. ``version`` grows with each write of a node. ``node_blobs`` lists a node's blobs as
-JSON; a second index on ``holding`` would double the writes."""
+"""``blob``: see `blob_keys`. ``location``: see `location_of`. ``segments``: a bitmap in hex, empty
+for a complete blob. ``version`` grows with each write of a node. ``node_blobs`` lists a node's
+blobs as JSON; a second index on ``holding`` would double the writes."""
 
 NODES = (
     "SELECT group_concat('[' || info || ',' || number || ',' || checksum || ',' || version || ']',"
@@ -70,17 +70,18 @@ SAVE_BLOBS = (
     " DO UPDATE SET location = excluded.location, blobs = excluded.blobs"
 )
 SAVE_HOLDINGS = (
-    "INSERT INTO holding (blob, location, node, port, have) {} ORDER BY 1"
-    " ON CONFLICT (blob, location, node) DO UPDATE SET port = excluded.port, have = excluded.have"
-    " WHERE holding.port <> excluded.port OR holding.have <> excluded.have"
+    "INSERT INTO holding (blob, location, node, port, segments) {} ORDER BY 1"
+    " ON CONFLICT (blob, location, node)"
+    " DO UPDATE SET port = excluded.port, segments = excluded.segments"
+    " WHERE holding.port <> excluded.port OR holding.segments <> excluded.segments"
 )
 """Sorted by blob, so that a batch writes each page once."""
 DROP_HOLDINGS = "DELETE FROM holding WHERE blob IN ({}) AND location = ? AND node = ?"
 DROP_NODE = "DELETE FROM node WHERE id = ? AND version = ? RETURNING number"
 DROP_BLOBS = "DELETE FROM node_blobs WHERE node = ? RETURNING location, blobs"
 _SIDE = (
-    "coalesce((SELECT group_concat(node || ':' || port || ':' || have, ' ') FROM"
-    " (SELECT node, port, have FROM holding WHERE blob = wanted AND location {} near"
+    "coalesce((SELECT group_concat(node || ':' || port || ':' || segments, ' ') FROM"
+    " (SELECT node, port, segments FROM holding WHERE blob = wanted AND location {} near"
     f" ORDER BY location {{}} LIMIT {MAX_NEAR}) AS side), '')"
 )
 _AROUND = f"{_SIDE.format('<', 'DESC')} || ' ' || {_SIDE.format('>=', 'ASC')}"
@@ -91,12 +92,12 @@ HOLDERS = (
 )
 """Takes the same time for a blob with 64 holders and for one with 100,000."""
 COUNT_HOLDERS = (
-    "SELECT count(*) FROM (SELECT 1 FROM holding WHERE blob IN ({}) AND have = ''"
+    "SELECT count(*) FROM (SELECT 1 FROM holding WHERE blob IN ({}) AND segments = ''"
     " GROUP BY node HAVING count(*) = ?) AS complete"
 )
 
 Offer = tuple[int, str]
-"""How a node offers a blob: the columns ``port`` and ``have``."""
+"""How a node offers a blob: the columns ``port`` and ``segments``."""
 
 
 class Connection(Protocol):
@@ -142,8 +143,8 @@ class Update(Struct, frozen=True, gc=False):
     previous: int | None
     """The checksum that it applies to; None for a full announcement."""
     checksum: int
-    held: Mapping[Offer, Sequence[int]]
-    dropped: Sequence[int]
+    blobs: Mapping[Offer, Sequence[int]]
+    removed: Sequence[int]
     size: int
     """Its memory, in holdings."""
     resync: bool
@@ -151,14 +152,14 @@ class Update(Struct, frozen=True, gc=False):
     @classmethod
     def of(cls, announcement: Announcement) -> Self:
         digests: dict[tuple[int, bytes | None], list[Digest]] = defaultdict(list)
-        for held in announcement.blobs[:MAX_HELD]:
-            digests[held.port, held.segments].append(held.digest)
-        blobs = {(port, (have or b"").hex()): blob_keys(d) for (port, have), d in digests.items()}
-        dropped = blob_keys(announcement.removed[:MAX_HELD])
-        size = sum(OVERHEAD + len(have) // 8 + len(keys) for (_, have), keys in blobs.items())
+        for blob in announcement.blobs[:MAX_BLOBS]:
+            digests[blob.port, blob.segments].append(blob.digest)
+        blobs = {(port, (bits or b"").hex()): blob_keys(d) for (port, bits), d in digests.items()}
+        removed = blob_keys(announcement.removed[:MAX_BLOBS])
+        size = sum(OVERHEAD + len(bits) // 8 + len(keys) for (_, bits), keys in blobs.items())
         previous = None if announcement.replaces_all else announcement.previous
-        size += OVERHEAD + len(dropped)
-        return cls(previous, announcement.checksum, blobs, dropped, size, announcement.resync)
+        size += OVERHEAD + len(removed)
+        return cls(previous, announcement.checksum, blobs, removed, size, announcement.resync)
 
 
 class NodeRow(Struct, array_like=True, gc=False):
@@ -178,7 +179,7 @@ def blob_keys(digests: Iterable[Digest]) -> Sequence[int]:
 
 
 def find_holders(connection: Connection, look_ups: Sequence[tuple[int, int]]) -> list[list[str]]:
-    """For each blob and location, the holdings around it as ``node:port:have``."""
+    """For each blob and location, the holdings around it as ``node:port:segments``."""
     rows = connection.execute_with(HOLDERS, [(n, *each) for n, each in enumerate(look_ups)])
     found: list[list[str]] = [[] for _ in look_ups]
     for (text,) in rows:
@@ -241,19 +242,19 @@ def _merge(
             offers, stored_at = {}, location
         elif update.previous != checksum:
             continue
-        for blob in update.dropped:
+        for blob in update.removed:
             offers.pop(blob, None)
-        for offer, blobs in update.held.items():
+        for offer, blobs in update.blobs.items():
             offers |= dict.fromkeys(blobs, offer)
         checksum, has_changed = update.checksum, True
     if not has_changed:
         return row, {}
     added: dict[Offer, list[int]] = defaultdict(list)
-    for new, run in groupby(islice(offers, MAX_HELD), offers.get):
+    for new, run in groupby(islice(offers, MAX_BLOBS), offers.get):
         if new is not None:
             added[new] += run
     location = location if stored_at is None else stored_at
-    return NodeRow(row.number, checksum, row.version, location, tuple(offers)[:MAX_HELD]), added
+    return NodeRow(row.number, checksum, row.version, location, tuple(offers)[:MAX_BLOBS]), added
 
 
 def _drop(connection: Connection, node: int, location: int | None, blobs: Collection[int]) -> None:
@@ -268,8 +269,8 @@ def _chunks(items: Sequence[T], size: int) -> Iterator[Sequence[T]]:
     return (items[start : start + size] for start in range(0, len(items), size))
 
 
-_DROP = tuple(f"DROP TABLE IF EXISTS {table}" for table in ("torrent", "holding", "blob", "node"))
-MIGRATIONS = ((), (), (), (), (), (*_DROP, *SCHEMA))
+_OLD_TABLES = ("torrent", "holding", "blob", "node", "node_blobs")
+MIGRATIONS = (*[()] * 6, (*(f"DROP TABLE IF EXISTS {table}" for table in _OLD_TABLES), *SCHEMA))
 """Older tables are dropped: nodes announce their blobs again."""
 _READ_CACHE_KIB = 32 << 10
 """Holds the inner pages of 20 million holdings."""
@@ -286,7 +287,6 @@ class SqliteEngine:
         self._direct: sqlite3.Connection | None = None
         self._writer = Database(path, MIGRATIONS)
         self._reader = Database(path, MIGRATIONS) if path is not None else self._writer
-        self._stack = AsyncExitStack()
 
     async def __aenter__(self) -> Self:
         async with AsyncExitStack() as stack:
@@ -331,7 +331,7 @@ class SqliteEngine:
                 connection.execute(f"PRAGMA temp_store_directory = '{directory}'")
         connection.execute("PRAGMA threads = 2")
         connection.execute(f"PRAGMA journal_size_limit = {16 << 20}")
-        connection.execute("CREATE TEMP TABLE staged (blobs, location, node, port, have)")
+        connection.execute("CREATE TEMP TABLE staged (blobs, location, node, port, segments)")
 
 
 class _SqliteConnection:
@@ -350,6 +350,6 @@ class _SqliteConnection:
 
     def save_holdings(self, groups: Sequence[tuple[str, int, int, int, str]], /) -> None:
         self.execute_with("INSERT INTO staged {}", groups)
-        rows = "SELECT value, location, node, port, have FROM staged, json_each(blobs)"
+        rows = "SELECT value, location, node, port, segments FROM staged, json_each(blobs)"
         self.execute(SAVE_HOLDINGS.format(rows))
         self.execute("DELETE FROM staged")

@@ -69,7 +69,7 @@ class Simulation:
     ) -> None:
         self.hosts, self.network = hosts, network
         self.machine = (
-            TrackerState(interval_s=30.0, shape=lambda *_: shape)
+            TrackerState(interval_s=30.0, shape_for=lambda *_: shape)
             if shape
             else TrackerState(interval_s=30.0)
         )

@@ -48,7 +48,7 @@ async def table(engine: Engine) -> AsyncIterator[HolderStorage]:
 async def holders(table: HolderStorage, digest: Digest) -> dict[int, bytes | None]:
     """The holders of a blob by number, after the queue is written."""
     await table.flush()
-    return {int(row.node_id, 16): row.have for row in await table.holders(digest, node(0))}
+    return {int(row.node_id, 16): row.segments for row in await table.holders(digest, node(0))}
 
 
 async def counts(table: HolderStorage, engine: Engine) -> tuple[int, ...]:
@@ -221,7 +221,7 @@ async def test_the_port_of_a_holding_is_the_latest(table: HolderStorage) -> None
         await table.apply(Announcement(node=node(1), blobs=(replace(held, port=port),)))
         await table.flush()
         (row,) = await table.holders(blob(), node(2))
-        assert (row.have, row.port) == (None, port)
+        assert (row.segments, row.port) == (None, port)
 
 
 async def test_a_look_up_reads_only_the_nearest_of_many_holders(table: HolderStorage) -> None:
@@ -286,11 +286,11 @@ async def test_thousands_of_rows_are_one_transaction(table: HolderStorage, engin
 
 async def test_a_node_holds_a_limited_number_of_blobs(table: HolderStorage, engine: Engine) -> None:
     """The limit applies to full and incremental announcements. Earlier holdings stay."""
-    digests = [blob(str(n)) for n in range(tables.MAX_HELD + 10)]
+    digests = [blob(str(n)) for n in range(tables.MAX_BLOBS + 10)]
     part = pack([0], SEGMENTS)
     for some in (digests[:10], digests):
         await table.apply(holds(node(1), *some))
-    assert (await counts(table, engine))[1] == tables.MAX_HELD
+    assert (await counts(table, engine))[1] == tables.MAX_BLOBS
     await table.apply(holds(node(1), digests[0], digests[-1], have=part))
     assert await holders(table, digests[0]) == {1: part}
     assert await holders(table, digests[-1]) == {}
