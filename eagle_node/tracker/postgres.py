@@ -208,6 +208,8 @@ class _PostgresConnection:
             for at, each in enumerate(rows[0])
         )
         table = f"SELECT {columns} FROM jsonb_array_elements(?::jsonb)"
+        # As a join, the planner compares each given blob with each row of a small table.
+        query = query.replace("blob IN ({})", "blob = ANY (ARRAY({}))")
         return list(self.execute(query.format(table), [encode(rows).decode(), *values]))
 
     def save_holdings(self, groups: Sequence[tuple[str, int, int, int, str]], /) -> None:

@@ -1,140 +1,111 @@
-"""Whole waves, planned by the real tracker logic, over simulated links."""
+"""Whole waves, planned by the real tracker logic, over simulated links.
+
+Times are in direct downloads: what one node alone would need from the registry.
+"""
 
 from __future__ import annotations
 
+import math
 import random
-from dataclasses import replace
+from collections.abc import Iterable
+from functools import partial
 
 import pytest
-from msgspec import structs
+from msgspec.structs import replace
 
-from tests.sim.plan_compare import fleet
-from tests.sim.plan_hosts import Host, Network, Outcome, node
-from tests.sim.plan_sim import simulate
+from tests.sim.plan_model import RATE, Host, Network, fleet
+from tests.sim.plan_sim import STALL_S, Simulation
 
 MIB = 1 << 20
-RATE = 2_500_000
-EVEN = Network(size=64 * MIB, rate=RATE, hop_s=0.1, level_s=0.1)
+EVEN = Network(hop_s=0.1, level_s=0.1)
 """Every hop has the same delay, regardless of the number of children."""
-MEASURED = Network(size=64 * MIB, rate=RATE)
+REAL = Network()
 """A node with two children has the delay that was measured on real nodes."""
+slow = partial(pytest.param, marks=pytest.mark.slow)
 
 
-def run(hosts: list[Host], network: Network) -> Outcome:
-    """The outcome of a wave in which every node that lives gets the blob."""
-    outcome = simulate(hosts, network, limit_s=60 + 10 * network.direct_s)
-    living = {h.info.node_id for h in hosts[1:] if h.dies == float("inf") and not h.warm}
-    assert living <= outcome.finished.keys()
-    return outcome
+def run(hosts: list[Host], network: Network = EVEN) -> Simulation:
+    """A wave in which every node that lives gets the blob."""
+    wave = Simulation(hosts, network).run(60 + 10 * network.direct_s)
+    assert all(wave.done[at] for at, host in enumerate(hosts) if host.dies == math.inf)
+    return wave
+
+
+def took(wave: Simulation, numbers: Iterable[int] | None = None) -> float:
+    """When the last of some hosts, or of all, had the blob."""
+    times = [wave.finished[at] for at in (wave.finished if numbers is None else numbers)]
+    return max(times, default=0.0) / wave.network.direct_s
+
+
+def unequal(count: int, slow_count: int, seed: int, zones: int = 1) -> tuple[list[Host], set[int]]:
+    """A fleet that announces no rates, and its fast nodes: four times as fast as the rest."""
+    hosts, numbers = fleet(count, rate=0, seed=seed, zones=zones), range(1, count + 1)
+    for at in random.Random(seed).sample(numbers, slow_count):
+        hosts[at].rate = RATE / 4
+    return hosts, {at for at in numbers if not hosts[at].rate}
 
 
 @pytest.mark.parametrize(
-    ("count", "network"),
+    ("count", "rate", "network", "limit"),
     [
-        (20, MEASURED),
-        (200, EVEN),
-        pytest.param(1000, EVEN, marks=pytest.mark.slow),
-        pytest.param(1000, replace(MEASURED, size=256 * MIB), marks=pytest.mark.slow),
-        pytest.param(5000, replace(EVEN, size=256 * MIB), marks=pytest.mark.slow),
+        (1, 0, EVEN, 1.05),
+        (20, RATE, REAL, 1.1),
+        (200, RATE, EVEN, 1.1),
+        pytest.param(200, 0, EVEN, 1.2, id="unknown rates"),
+        pytest.param(500, 0, EVEN, 1.2, id="unknown rates form more groups"),
+        pytest.param(1000, RATE, REAL, 1.08 + 10 * REAL.level_s / REAL.direct_s, id="ten levels"),
+        slow(1000, RATE, EVEN, 1.1),
+        slow(1000, RATE, replace(REAL, size=256 * MIB), 1.1),
+        slow(5000, RATE, replace(EVEN, size=256 * MIB), 1.1),
     ],
 )
-def test_a_cold_wave_takes_about_one_direct_download(count: int, network: Network) -> None:
-    """All nodes of a cold wave have the blob within 1.1 x the time that one alone would need."""
-    outcome = run(fleet(count), network)
-    assert outcome.last_s <= 1.1 * network.direct_s
-    assert outcome.seeder_copies <= 1.01
+def test_a_cold_wave_takes_about_one_direct_download_and_one_copy_from_the_seeder(
+    count: int, rate: int, network: Network, limit: float
+) -> None:
+    wave = run(fleet(count, rate=rate), network)
+    assert took(wave) <= limit
+    assert wave.seeder_copies <= 1.01
 
 
-def test_unknown_rates_add_little_time() -> None:
-    """Peer groups of different shapes follow each other, and each forwards at the full rate."""
-    assert run(fleet(200, rate=0), EVEN).last_s <= 1.2 * EVEN.direct_s
+def test_a_small_blob_reaches_a_thousand_nodes_within_fifty_hops() -> None:
+    wave = run(fleet(1000, rate=125_000_000), replace(EVEN, size=4 * MIB, rate=125e6))
+    assert max(wave.finished.values()) <= 1.0 + 50 * EVEN.hop_s
 
 
-def test_each_tree_level_adds_its_measured_delay() -> None:
-    """A thousand nodes end ten levels after one direct download."""
-    outcome = run(fleet(1000), MEASURED)
-    assert outcome.last_s <= 1.08 * MEASURED.direct_s + 10 * MEASURED.level_s
-    assert outcome.seeder_copies <= 1.01
+@pytest.mark.parametrize(
+    ("count", "zones", "border_rate"), [(200, 2, math.inf), (200, 3, math.inf), (100, 2, RATE)]
+)
+def test_each_border_is_crossed_once(count: int, zones: int, border_rate: float) -> None:
+    """So a border as narrow as one link delays no node."""
+    wave = run(fleet(count, zones=zones), replace(EVEN, border_rate=border_rate))
+    assert wave.seeder_copies <= 1.01
+    assert max(wave.zone_copies) <= 1.02
+    assert took(wave) <= 1.25
 
 
-def test_a_small_blob_spreads_as_a_tree() -> None:
-    """A thousand nodes get a small blob far sooner than a chain of a thousand hops would take."""
-    network = Network(size=4 * MIB, rate=125e6, hop_s=0.1, level_s=0.1)
-    outcome = run(fleet(1000, rate=125_000_000), network)
-    assert outcome.last_s <= 1.0 + 50 * network.hop_s
-
-
-@pytest.mark.parametrize("zones", [2, 3])
-def test_each_border_is_crossed_once(zones: int) -> None:
-    outcome = run(fleet(200, zones=zones), EVEN)
-    assert outcome.seeder_copies <= 1.01
-    assert max(outcome.zone_copies.values()) <= 1.02
-    assert outcome.last_s <= 1.25 * EVEN.direct_s
-
-
-def test_a_border_as_narrow_as_one_link_delays_no_node() -> None:
-    network = replace(EVEN, border_rate=RATE)
-    outcome = run(fleet(100, zones=2), network)
-    assert outcome.last_s <= 1.25 * network.direct_s
-    assert max(outcome.zone_copies.values()) <= 1.02
-
-
-@pytest.mark.parametrize("every", [1, 2])
-def test_late_nodes_are_not_slower_than_the_wave(every: int) -> None:
-    """A node that joins halfway needs 1.2 direct downloads, and delays no other node."""
-    half = EVEN.direct_s / 2
+@pytest.mark.parametrize("late", [range(101, 201), range(2, 201, 2)], ids=str)
+def test_nodes_that_join_halfway_are_not_slower_and_delay_no_other(late: range) -> None:
     hosts = fleet(200)
-    late = set(range(101, 201) if every == 1 else range(2, 201, 2))
-    hosts = [
-        replace(host, joins=host.joins + half) if at in late else host
-        for at, host in enumerate(hosts)
-    ]
-    outcome = run(hosts, EVEN)
-    early = max(
-        outcome.finished[h.info.node_id] for at, h in enumerate(hosts[1:], 1) if at not in late
-    )
-    assert early <= 1.1 * EVEN.direct_s
-    bound = max(half + 1.2 * EVEN.direct_s, 1.1 * early)
-    assert outcome.last_s <= bound + 1.0
+    for at in late:
+        hosts[at].joins += EVEN.direct_s / 2
+    wave = run(hosts)
+    assert took(wave, set(range(1, 201)) - set(late)) <= 1.1
+    assert took(wave) <= 0.5 + 1.2 + 1.0 / EVEN.direct_s
 
 
 def test_nodes_that_join_one_by_one_each_take_one_direct_download() -> None:
-    hosts = fleet(200, within_s=EVEN.direct_s)
-    outcome = run(hosts, EVEN)
-    waits = [outcome.finished[host.info.node_id] - host.joins for host in hosts[1:]]
-    assert max(waits) <= 1.1 * EVEN.direct_s
-    assert outcome.seeder_copies <= 1.01
+    wave = run(hosts := fleet(200, within_s=EVEN.direct_s))
+    assert max(end - hosts[at].joins for at, end in wave.finished.items()) <= 1.1 * EVEN.direct_s
+    assert wave.seeder_copies <= 1.01
 
 
-def test_slow_nodes_do_not_delay_fast_ones() -> None:
-    """A quarter of the nodes are slow. Only their own links limit them."""
-    slow = RATE // 4
-    hosts = [
-        replace(h, rate=slow, info=structs.replace(h.info, upload_rate=slow)) if at % 4 == 3 else h
-        for at, h in enumerate(fleet(200))
-    ]
-    outcome = run(hosts, EVEN)
-    ended = [outcome.finished.get(host.info.node_id, 0.0) for host in hosts]
-    assert max(at for number, at in enumerate(ended) if number % 4 != 3) <= 1.15 * EVEN.direct_s
-    assert outcome.last_s <= 1.15 * EVEN.size / slow
-
-
-def unequal(
-    count: int, seed: int, zones: int = 1, slow_count: int | None = None
-) -> tuple[list[Host], set[int]]:
-    """A fleet that announces no rates, and its slow hosts: a quarter, or ``slow_count``."""
-    slow_count = count // 4 if slow_count is None else slow_count
-    slow = set(random.Random(seed).sample(range(1, count + 1), slow_count))
-    hosts = [
-        replace(host, rate=RATE / 4) if at in slow else host
-        for at, host in enumerate(fleet(count, rate=0, seed=seed, zones=zones))
-    ]
-    return hosts, slow
-
-
-def ends(hosts: list[Host], outcome: Outcome, which: set[int]) -> float:
-    """When the last of some hosts had the blob."""
-    return max(outcome.finished[hosts[at].info.node_id] for at in which)
+def test_nodes_that_announce_a_low_rate_do_not_delay_fast_ones() -> None:
+    hosts = fleet(200)
+    for host in hosts[3::4]:
+        host.rate, host.info = RATE // 4, replace(host.info, upload_rate=RATE // 4)
+    wave = run(hosts)
+    assert took(wave, (at for at in range(1, 201) if at % 4 != 3)) <= 1.15
+    assert took(wave) <= 1.15 * 4
 
 
 @pytest.mark.parametrize(
@@ -142,98 +113,78 @@ def ends(hosts: list[Host], outcome: Outcome, which: set[int]) -> float:
     [
         (20, 0),
         (200, 1),
-        *(pytest.param(20, seed, marks=pytest.mark.slow) for seed in (1, 2)),
-        *(pytest.param(200, seed, marks=pytest.mark.slow) for seed in range(2, 8)),
-        pytest.param(1000, 1, marks=pytest.mark.slow),
+        slow(20, 1),
+        slow(20, 2),
+        *(slow(200, n) for n in range(2, 8)),
+        slow(1000, 1),
     ],
 )
 def test_probed_slow_nodes_do_not_delay_fast_ones(count: int, seed: int) -> None:
-    hosts, slow = unequal(count, seed)
-    outcome = run(hosts, replace(EVEN, measured=True, seed=seed))
-    assert ends(hosts, outcome, set(range(1, count + 1)) - slow) <= 1.15 * EVEN.direct_s
-    assert ends(hosts, outcome, slow) <= 1.15 * 4 * EVEN.direct_s
-    assert outcome.seeder_copies <= 1.01
+    hosts, fast = unequal(count, count // 4, seed)
+    wave = run(hosts, replace(EVEN, is_measured=True, seed=seed))
+    assert took(wave, fast) <= 1.15
+    assert took(wave) <= 1.15 * 4
+    assert wave.seeder_copies <= 1.01
 
 
 @pytest.mark.parametrize(
-    ("count", "slow_count", "seed", "times"),
+    ("count", "slow_count", "seed", "limit"),
     [
         (20, 0, 1, 1.08),
         (20, 5, 1, 1.6),
-        *(pytest.param(20, 5, seed, 1.6, marks=pytest.mark.slow) for seed in (2, 3)),
-        pytest.param(200, 4, 1, 1.3, marks=pytest.mark.slow),
+        slow(20, 5, 2, 1.6),
+        slow(20, 5, 3, 1.6),
+        slow(200, 4, 1, 1.3),
     ],
 )
 def test_unprobed_slow_nodes_are_detected_during_the_wave(
-    count: int, slow_count: int, seed: int, times: float
+    count: int, slow_count: int, seed: int, limit: float
 ) -> None:
     """They are detected one by one. Otherwise the wave would take four times as long."""
-    network = replace(EVEN, size=512 * MIB, hop_s=0.4, level_s=0.4, seed=seed)
-    hosts, slow = unequal(count, seed, slow_count=slow_count)
-    outcome = run(hosts, network)
-    assert ends(hosts, outcome, set(range(1, count + 1)) - slow) <= times * network.direct_s
-    if slow:
-        assert ends(hosts, outcome, slow) <= 1.1 * 4 * network.direct_s
-    assert outcome.seeder_copies <= 1.15
+    hosts, fast = unequal(count, slow_count, seed)
+    wave = run(hosts, Network(size=512 * MIB, hop_s=0.4, level_s=0.4, seed=seed))
+    assert took(wave, fast) <= limit
+    assert took(wave) <= 1.1 * 4
+    assert wave.seeder_copies <= 1.15
 
 
 def test_slow_nodes_add_no_traffic_between_zones() -> None:
-    hosts, slow = unequal(40, 1, zones=2)
-    outcome = run(hosts, replace(EVEN, measured=True))
-    assert max(outcome.zone_copies.values()) <= 1.02
-    assert ends(hosts, outcome, set(range(1, 41)) - slow) <= 1.5 * EVEN.direct_s
-    assert ends(hosts, outcome, slow) <= 1.15 * 4 * EVEN.direct_s
+    hosts, fast = unequal(40, 10, 1, zones=2)
+    wave = run(hosts, replace(EVEN, is_measured=True))
+    assert max(wave.zone_copies) <= 1.02
+    assert took(wave, fast) <= 1.5
+    assert took(wave) <= 1.15 * 4
 
 
-@pytest.mark.parametrize("seed", [1, *(pytest.param(n, marks=pytest.mark.slow) for n in (2, 3))])
-def test_noisy_probes_delay_only_the_misjudged_nodes(seed: int) -> None:
+@pytest.mark.parametrize("seed", [1, slow(2), slow(3)])
+def test_noisy_probes_delay_only_the_nodes_that_seem_slow(seed: int) -> None:
     """Probes report 20 to 100 % of the true rate. Nine in ten nodes are not delayed."""
-    outcome = run(
-        fleet(200, rate=0), replace(EVEN, measured=True, min_probe_fraction=0.2, seed=seed)
+    wave = run(
+        fleet(200, rate=0), replace(EVEN, is_measured=True, min_probe_fraction=0.2, seed=seed)
     )
-    took = sorted(outcome.finished.values())
-    assert took[len(took) * 9 // 10] <= 1.15 * EVEN.direct_s
-    assert took[-1] <= 1.3 * EVEN.direct_s
+    assert sorted(wave.finished.values())[180] <= 1.15 * EVEN.direct_s
+    assert took(wave) <= 1.3
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.slow) for n in (1, 2))])
-def test_survivors_finish(seed: int) -> None:
-    """When half of the processes die at once in mid-wave, the others hardly lose time."""
-    victims = set(random.Random(seed).sample(range(1, 201), 100))
-    moment = 0.4 * EVEN.direct_s
-    hosts = [
-        replace(host, dies=moment) if at in victims else host
-        for at, host in enumerate(fleet(200, seed=seed))
-    ]
-    outcome = run(hosts, EVEN)
-    assert outcome.last_s <= 1.4 * EVEN.direct_s
-    assert outcome.seeder_copies <= 1.1
+@pytest.mark.parametrize("seed", [0, slow(1), slow(2)])
+def test_the_others_hardly_lose_time_when_half_of_the_processes_die(seed: int) -> None:
+    hosts = fleet(200, seed=seed)
+    for at in random.Random(seed).sample(range(1, 201), 100):
+        hosts[at].dies = 0.4 * EVEN.direct_s
+    wave = run(hosts)
+    assert took(wave) <= 1.4
+    assert wave.seeder_copies <= 1.1
 
 
-def test_a_silent_death_costs_one_stall() -> None:
-    """The descendants of the host wait for one stall timeout."""
-    hosts = [
-        replace(h, dies=8.0, silent=True) if at == 10 else h for at, h in enumerate(fleet(100))
-    ]
-    outcome = run(hosts, EVEN)
-    assert outcome.last_s <= 1.1 * EVEN.direct_s + 2 * EVEN.stall_s
+def test_a_silent_death_costs_its_descendants_one_stall() -> None:
+    hosts = fleet(100)
+    hosts[10].dies, hosts[10].is_silent = 8.0, True
+    assert took(run(hosts)) <= 1.1 + 2 * STALL_S / EVEN.direct_s
 
 
 def test_a_wave_uses_an_existing_holder_instead_of_the_seeder() -> None:
     hosts = fleet(100)
-    hosts[50] = replace(hosts[50], warm=True)
-    outcome = run(hosts, EVEN)
-    assert outcome.last_s <= 1.1 * EVEN.direct_s
-    assert outcome.seeder_copies == 0.0
-
-
-def test_unknown_rates_cost_depth_only() -> None:
-    """Nodes that announce no rate form more peer groups, and still get the blob once."""
-    outcome = run(fleet(500, rate=0), EVEN)
-    assert outcome.last_s <= 1.2 * EVEN.direct_s
-    assert outcome.seeder_copies <= 1.01
-
-
-def test_a_wave_of_one_is_a_direct_download() -> None:
-    outcome = run([Host(info=node(0, seeder=True)), Host(info=node(1))], EVEN)
-    assert outcome.last_s <= 1.05 * EVEN.direct_s
+    hosts[50].is_warm = True
+    wave = run(hosts)
+    assert took(wave) <= 1.1
+    assert wave.seeder_copies == 0.0

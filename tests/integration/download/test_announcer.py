@@ -11,7 +11,7 @@ from eagle_node.download import announcer
 from eagle_node.download.announcer import Announcer
 from eagle_node.download.download import Download
 from eagle_node.tracker.client import TrackerClient
-from eagle_node.tracker.messages import Announcement, PlanRequest, unpack
+from eagle_node.tracker.messages import Announcement, PlanRequest
 from tests.integration.download.builders import (
     Parts,
     add_segment,
@@ -63,7 +63,8 @@ class Listener(TrackerClient):
     async def announce(self, announcement: Announcement) -> bool:
         """Record an announcement."""
         for held in announcement.blobs:
-            self.heard.put_nowait(None if held.segments is None else len(unpack(held.segments)))
+            bits = held.segments
+            self.heard.put_nowait(None if bits is None else int.from_bytes(bits).bit_count())
         return False
 
 

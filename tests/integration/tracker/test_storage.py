@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import random
+import sqlite3
 from collections.abc import AsyncIterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -14,14 +16,14 @@ from msgspec.structs import replace
 from eagle_node.common.errors import Unavailable
 from eagle_node.common.values import Digest
 from eagle_node.tracker import tables
-from eagle_node.tracker.messages import Announcement, HeldBlob, checksum_of, pack
+from eagle_node.tracker.messages import Announcement, HeldBlob, checksum_of
 from eagle_node.tracker.postgres import PostgresEngine
 from eagle_node.tracker.storage import HolderStorage
 from eagle_node.tracker.tables import Engine, SqliteEngine
 from tests.support.faults import Fault, link
 from tests.support.postgres import Postgres, postgres
 from tests.support.registry import free_port
-from tests.unit.tracker.builders import SEGMENTS, blob, holds, node, node_id
+from tests.unit.tracker.builders import BLOB, NOTHING, blob, holds, node, node_id, number_of
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
@@ -29,6 +31,12 @@ async def server() -> AsyncIterator[Postgres]:
     """One server for all tests."""
     async with postgres() as running:
         yield running
+
+
+@pytest.fixture
+async def url(server: Postgres, tmp_path: Path) -> str:
+    """Of an empty database in PostgreSQL."""
+    return await server.make_database(tmp_path.name)
 
 
 @pytest.fixture(params=["sqlite", "postgresql"])
@@ -45,10 +53,10 @@ async def table(engine: Engine) -> AsyncIterator[HolderStorage]:
         yield storage
 
 
-async def holders(table: HolderStorage, digest: Digest) -> dict[int, bytes | None]:
+async def holders(table: HolderStorage, digest: Digest = BLOB) -> dict[int, bytes | None]:
     """The holders of a blob by number, after the queue is written."""
     await table.flush()
-    return {int(row.node_id, 16): row.segments for row in await table.holders(digest, node(0))}
+    return {number_of(row.node_id): row.segments for row in await table.holders(digest, node(0))}
 
 
 async def counts(table: HolderStorage, engine: Engine) -> tuple[int, ...]:
@@ -58,15 +66,17 @@ async def counts(table: HolderStorage, engine: Engine) -> tuple[int, ...]:
     return (await engine.read(lambda connection: list(connection.execute(query))))[0]
 
 
-FULL = replace(holds(node(1), blob(), full=True), checksum=7)
+FULL = replace(holds(node(1), full=True), checksum=7)
 KEEPALIVE = Announcement(node=node(1), previous=7, checksum=7)
 
 
-async def test_complete_and_partial_holders_are_stored(table: HolderStorage) -> None:
-    part = pack([0, 3], SEGMENTS)
-    await table.apply(holds(node(1), blob()))
-    await table.apply(holds(node(2), blob(), have=part))
-    assert await holders(table, blob()) == {1: None, 2: part}
+async def test_the_latest_segments_and_port_of_a_holding_are_stored(table: HolderStorage) -> None:
+    """Also when nothing but the port has changed."""
+    for segments, port in ((NOTHING, 0), (None, 0), (None, 61009), (None, 0)):
+        await table.apply(holds(node(1), segments=segments, port=port))
+        await table.flush()
+        (row,) = await table.holders(BLOB, node(2))
+        assert (row.node_id, row.segments, row.port) == (node_id(1), segments, port)
     assert await holders(table, blob("other")) == {}
 
 
@@ -74,17 +84,11 @@ async def test_only_nodes_with_all_blobs_of_an_image_are_counted(table: HolderSt
     await table.apply(holds(node(1), blob("a"), blob("b")))
     await table.apply(holds(node(2), blob("a"), blob("b"), blob("c")))
     await table.apply(holds(node(3), blob("a")))
-    await table.apply(holds(node(3), blob("b"), have=pack([0], SEGMENTS)))
+    await table.apply(holds(node(3), blob("b"), segments=NOTHING))
     await table.flush()
     counts = [await table.count_holders(set(map(blob, names))) for names in ("a", "ab", "abc")]
     assert counts == [3, 2, 1]
     assert await table.count_holders({blob("nobody's")}) == 0
-
-
-async def test_a_later_announcement_replaces_the_progress(table: HolderStorage) -> None:
-    await table.apply(holds(node(1), blob(), have=pack([0], SEGMENTS)))
-    await table.apply(holds(node(1), blob()))
-    assert await holders(table, blob()) == {1: None}
 
 
 async def test_a_full_announcement_drops_the_blobs_that_it_omits(table: HolderStorage) -> None:
@@ -108,17 +112,16 @@ async def test_holdings_survive_a_restart(tmp_path: Path) -> None:
     path = tmp_path / "tracker.sqlite"
     mine = node(1, zone="a", rack="r", group="g", upload_rate=5, seeder=True)
     async with HolderStorage(SqliteEngine(path)) as table:
-        await table.apply(holds(mine, blob()))
+        await table.apply(holds(mine))
         await table.flush()
     async with HolderStorage(SqliteEngine(path)) as table:
         assert await table.load_nodes() == [mine]
-        assert await holders(table, blob()) == {1: None}
+        assert await holders(table) == {1: None}
 
 
-async def test_trackers_that_share_a_database_agree(server: Postgres, tmp_path: Path) -> None:
+async def test_trackers_that_share_a_database_agree(url: str) -> None:
     """Both get the same changes, and each misses some. Two keepalives repair the table."""
-    url, rng = await server.make_database(tmp_path.name), random.Random(1)
-    digests = [blob(str(number)) for number in range(8)]
+    rng, digests = random.Random(1), [blob(str(number)) for number in range(8)]
     held: dict[int, dict[Digest, HeldBlob]] = {number: {} for number in range(10)}
 
     async def send(table: HolderStorage, number: int, announcement: Announcement) -> None:
@@ -130,7 +133,7 @@ async def test_trackers_that_share_a_database_agree(server: Postgres, tmp_path: 
         for _ in range(20):
             added, dropped = rng.sample(digests, 2)
             info = node(number, rack=rng.choice("aaab"))
-            change = holds(info, added, have=rng.choice([None, pack([1], SEGMENTS)]))
+            change = holds(info, added, segments=rng.choice([None, NOTHING]))
             previous = checksum_of(held[number])
             held[number].pop(dropped, None)
             held[number][added] = change.blobs[0]
@@ -150,9 +153,8 @@ async def test_trackers_that_share_a_database_agree(server: Postgres, tmp_path: 
         assert [table.queued for table in both] == [0, 0]
 
 
-async def test_a_node_stays_while_it_calls_one_tracker(server: Postgres, tmp_path: Path) -> None:
+async def test_a_node_stays_while_it_calls_one_tracker(url: str) -> None:
     """If another tracker deletes it all the same, it is asked for a full announcement."""
-    url = await server.make_database(tmp_path.name)
     async with (
         HolderStorage(PostgresEngine(url)) as one,
         HolderStorage(PostgresEngine(url)) as other,
@@ -163,7 +165,7 @@ async def test_a_node_stays_while_it_calls_one_tracker(server: Postgres, tmp_pat
                 await table.flush()
             one.forget([node_id(1)])
             await one.flush()
-            assert await holders(other, blob()) == left
+            assert await holders(other) == left
         await other.apply(KEEPALIVE)
         await other.flush()
         assert await other.apply(KEEPALIVE)
@@ -181,10 +183,7 @@ async def test_database_errors_give_the_cause_but_no_password(server: Postgres) 
             assert "wr0ng" not in str(caught.value)
 
 
-async def test_missing_privileges_are_reported_until_they_are_granted(
-    server: Postgres, tmp_path: Path
-) -> None:
-    url = await server.make_database(tmp_path.name)
+async def test_missing_privileges_are_reported_each_time(server: Postgres, url: str) -> None:
     async with HolderStorage(PostgresEngine(url)) as table:
         await server.execute("CREATE ROLE guest LOGIN PASSWORD 'guest'")
         guest = url.replace("postgres:secret", "guest:guest")
@@ -195,11 +194,10 @@ async def test_missing_privileges_are_reported_until_they_are_granted(
         assert await table.load_nodes() == []
 
 
-async def test_a_database_that_comes_back_is_used_again(server: Postgres, tmp_path: Path) -> None:
+async def test_a_database_that_comes_back_is_used_again(server: Postgres, url: str) -> None:
     """Look-ups fail meanwhile. Announcements wait in the queue."""
-    await server.make_database(tmp_path.name)
     async with link(server.port) as way:
-        url = f"postgresql://postgres:secret@127.0.0.1:{way.port}/{tmp_path.name}"
+        url = url.replace(f":{server.port}/", f":{way.port}/")
         async with HolderStorage(PostgresEngine(url)) as table:
             for fault, message in (
                 (Fault.DOWN, "Connection refused"),
@@ -209,19 +207,9 @@ async def test_a_database_that_comes_back_is_used_again(server: Postgres, tmp_pa
                 await way.set(fault)
                 await table.apply(holds(node(1), blob(message)))
                 with pytest.raises(Unavailable, match=message):
-                    await table.holders(blob(), node(2))
+                    await table.holders(BLOB, node(2))
                 await way.set(Fault.NONE)
                 assert await holders(table, blob(message)) == {1: None}
-
-
-async def test_the_port_of_a_holding_is_the_latest(table: HolderStorage) -> None:
-    """Also when nothing but the port has changed."""
-    (held,) = holds(node(1), blob()).blobs
-    for port in (0, 61009, 0):
-        await table.apply(Announcement(node=node(1), blobs=(replace(held, port=port),)))
-        await table.flush()
-        (row,) = await table.holders(blob(), node(2))
-        assert (row.segments, row.port) == (None, port)
 
 
 async def test_a_look_up_reads_only_the_nearest_of_many_holders(table: HolderStorage) -> None:
@@ -232,11 +220,11 @@ async def test_a_look_up_reads_only_the_nearest_of_many_holders(table: HolderSto
     assert await table.apply(replace(KEEPALIVE, node=moved))
     await table.apply(replace(FULL, node=moved))
     await table.flush()
-    found = [int(row.node_id, 16) for row in await table.holders(blob(), nodes[0])]
+    found = [number_of(row.node_id) for row in await table.holders(BLOB, nodes[0])]
     assert found[:6] == [0, 1, 60, 120, 180, 240]
     assert all(number % 3 == 0 for number in found[6 : tables.MAX_NEAR])
     assert len(found) <= 2 * tables.MAX_NEAR
-    assert await table.count_holders({blob()}) == 300
+    assert await table.count_holders({BLOB}) == 300
 
 
 async def test_a_lost_change_is_noticed(table: HolderStorage) -> None:
@@ -256,7 +244,7 @@ async def test_a_resync_restores_rows_that_the_checksum_hides(
     await table.flush()
     await engine.write(lambda connection: list(connection.execute("DELETE FROM holding")))
     await table.apply(replace(FULL, resync=True))
-    assert await holders(table, blob()) == {1: None}
+    assert await holders(table) == {1: None}
 
 
 async def test_a_move_is_remembered_through_a_restart(table: HolderStorage) -> None:
@@ -272,28 +260,21 @@ async def test_a_full_queue_defers_announcements(engine: Engine) -> None:
     """The node is asked again once there is room."""
     async with HolderStorage(engine, max_queued=1) as table:
         await asyncio.gather(table.apply(replace(FULL, node=node(2))), table.apply(FULL))
-        assert await holders(table, blob()) == {2: None}
+        assert await holders(table) == {2: None}
         assert await table.apply(KEEPALIVE)
 
 
-async def test_thousands_of_rows_are_one_transaction(table: HolderStorage, engine: Engine) -> None:
-    digests = [blob(str(n)) for n in range(5000)]
-    await table.apply(holds(node(1), *digests, full=True))
-    assert (await counts(table, engine))[1] == 5000
-    await table.apply(holds(node(1), *digests[:100], full=True))
-    assert await counts(table, engine) == (1, 100)
-
-
 async def test_a_node_holds_a_limited_number_of_blobs(table: HolderStorage, engine: Engine) -> None:
-    """The limit applies to full and incremental announcements. Earlier holdings stay."""
+    """Earlier holdings stay, until a full announcement omits them."""
     digests = [blob(str(n)) for n in range(tables.MAX_BLOBS + 10)]
-    part = pack([0], SEGMENTS)
     for some in (digests[:10], digests):
         await table.apply(holds(node(1), *some))
     assert (await counts(table, engine))[1] == tables.MAX_BLOBS
-    await table.apply(holds(node(1), digests[0], digests[-1], have=part))
-    assert await holders(table, digests[0]) == {1: part}
+    await table.apply(holds(node(1), digests[0], digests[-1], segments=NOTHING))
+    assert await holders(table, digests[0]) == {1: NOTHING}
     assert await holders(table, digests[-1]) == {}
+    await table.apply(holds(node(1), *digests[:100], full=True))
+    assert await counts(table, engine) == (1, 100)
 
 
 @pytest.mark.parametrize(
@@ -315,3 +296,12 @@ async def test_every_query_uses_an_index(name: str, row: str) -> None:
     small = ("CONSTANT", "VALUES", "complete", "given", "side")
     scans = [text for *_, text in steps if text.startswith("SCAN")]
     assert not [text for text in scans if not any(each in text for each in small)]
+
+
+async def test_the_tables_of_an_earlier_release_are_replaced(tmp_path: Path) -> None:
+    with closing(sqlite3.connect(path := tmp_path / "tracker.sqlite")) as old:
+        old.executescript(";".join(tables.SCHEMA).replace("segments", "have"))
+        old.execute("PRAGMA user_version = 6")
+    async with HolderStorage(SqliteEngine(path)) as table:
+        await table.apply(FULL)
+        assert await holders(table) == {1: None}

@@ -1,148 +1,154 @@
-"""Builders for the values in tracker tests."""
+"""Builders for tracker tests. A node is known by its number."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import Any
 
-from eagle_node.common.layout import layout_of
-from eagle_node.common.values import Digest, InfoHash, NodeId, digest_of
+from msgspec.structs import replace
+
+from eagle_node.common.layout import layout_of, segment_count
+from eagle_node.common.values import Digest, NodeId, digest_of
 from eagle_node.tracker.messages import (
     Announcement,
     HeldBlob,
     NodeInfo,
+    Plan,
     PlanRequest,
     UnreachablePeer,
     pack,
 )
 from eagle_node.tracker.state import TrackerState
-from eagle_node.tracker.trees import StripedTrees
 
-MIB = 1 << 20
-SIZE = 64 * MIB
-SEGMENTS = len(layout_of(SIZE).segments)
+SIZE = 64 << 20
+SEGMENTS = segment_count(SIZE)
 NOTHING = pack([], SEGMENTS)
 """What a node has of a blob whose download begins."""
 
 
 def node_id(number: int) -> NodeId:
-    """The id of the ``number``-th node."""
     return NodeId(f"{number:032x}")
 
 
-def node(
-    number: int,
-    *,
-    host: str | None = None,
-    zone: str = "",
-    rack: str = "",
-    group: str = "",
-    upload_rate: int = 0,
-    seeder: bool = False,
-) -> NodeInfo:
-    """The ``number``-th node."""
-    return NodeInfo(
-        node_id=node_id(number),
-        host=host or f"10.{number >> 16}.{number >> 8 & 255}.{number & 255}",
-        port=61007,
-        zone=zone,
-        rack=rack,
-        group=group,
-        upload_rate=upload_rate,
-        seeder=seeder,
-    )
+def number_of(node_id: NodeId) -> int:
+    return int(node_id, 16)
+
+
+def node(number: int, **fields: Any) -> NodeInfo:
+    host = f"10.{number >> 16}.{number >> 8 & 255}.{number & 255}"
+    return replace(NodeInfo(node_id=node_id(number), host=host, port=61007, zone="a"), **fields)
+
+
+def nodes(numbers: Iterable[int], **fields: Any) -> list[NodeInfo]:
+    return [node(number, **fields) for number in numbers]
 
 
 def blob(name: str = "blob") -> Digest:
-    """A digest."""
     return digest_of(name.encode())
 
 
 BLOB = blob()
 """The blob that a test is about, unless it says otherwise."""
+SEEDER = node(1, seeder=True)
 
 
-def info_hash(number: int) -> InfoHash:
-    """The ``number``-th info-hash, never all zero."""
-    return InfoHash((number + 1).to_bytes(20, "big"))
+def first_bytes(count: float) -> bytes | None:
+    """The segments of a node that has so many bytes of the blob."""
+    complete = [segment.index for segment in layout_of(SIZE).segments if segment.stop <= count]
+    return pack(complete, SEGMENTS) if count < SIZE else None
 
 
 def holds(
-    info: NodeInfo,
-    *digests: Digest,
-    have: bytes | None = None,
-    full: bool = False,
-    size: int = SIZE,
-    fetching: bool = False,
+    info: NodeInfo, *digests: Digest, full: bool = False, size: int = SIZE, **fields: Any
 ) -> Announcement:
-    """An announcement that ``info`` holds ``digests``."""
-    held = tuple(
-        HeldBlob(digest=d, size=size, segments=have, from_registry=fetching) for d in digests
+    """An announcement that ``info`` holds ``digests``; ``fields`` are those of `HeldBlob`."""
+    blobs = tuple(HeldBlob(digest=digest, size=size, **fields) for digest in digests or [BLOB])
+    return Announcement(node=info, replaces_all=full, blobs=blobs)
+
+
+def request(
+    info: int | NodeInfo,
+    *stalled: int,
+    unreachable: Iterable[int] = (),
+    ago_s: float = 0.0,
+    **fields: Any,
+) -> PlanRequest:
+    asked = PlanRequest(
+        node=node(info) if isinstance(info, int) else info,
+        digest=BLOB,
+        size=SIZE,
+        stalled=tuple(map(node_id, stalled)),
+        unreachable=tuple(UnreachablePeer(node_id=node_id(n), ago_s=ago_s) for n in unreachable),
     )
-    return Announcement(node=info, replaces_all=full, blobs=held)
+    return replace(asked, **fields)
 
 
-class Cluster:
-    """A tracker state that loads empty swarms on demand and is checked after each step."""
+def peers_of(plan: Plan) -> list[list[int]]:
+    """The peers of each stripe."""
+    return [[number_of(peer.node_id) for peer in peers] for peers in plan.stripes]
 
-    def __init__(self, *, interval_s: float = 30.0) -> None:
-        self.machine = TrackerState(interval_s=interval_s)
+
+class Tracker:
+    """A tracker state with a clock, checked after each step.
+
+    Methods take a node's description, or the number of a node that keeps its last one.
+    """
+
+    def __init__(self, *holders: int | NodeInfo, interval_s: float = 30.0) -> None:
+        self.state = TrackerState(interval_s=interval_s)
         self.now = 0.0
+        self._infos: dict[int, NodeInfo] = {}
+        for holder in holders:
+            self.holds(holder)
 
-    def holds(
-        self,
-        info: NodeInfo,
-        *,
-        have: bytes | None = None,
-        digest: Digest = BLOB,
-        fetching: bool = False,
-    ) -> bool:
-        """``info`` advertises the blob."""
-        self.load(info.group, digest)
-        return self.announce(holds(info, digest, have=have, fetching=fetching))
+    def info(self, who: int | NodeInfo) -> NodeInfo:
+        if isinstance(who, int):
+            return self._infos.get(who) or node(who)
+        self._infos[number_of(who.node_id)] = who
+        return who
 
-    def announce(self, announcement: Announcement) -> bool:
-        """Apply an announcement."""
-        wanted = self.machine.announce(announcement, self.now)
-        self.machine.check()
-        return wanted
+    def announce(self, who: int | NodeInfo, **fields: Any) -> bool:
+        resend_all = self.state.announce(Announcement(node=self.info(who), **fields), self.now)
+        self.state.check()
+        return resend_all
 
-    def joins(
-        self,
-        info: NodeInfo,
-        *failed: int,
-        gone: Iterable[int] = (),
-        ago_s: float = 0.0,
-        partial: bool = False,
-        done: int = 0,
-        size: int = SIZE,
-        digest: Digest = BLOB,
-    ) -> list[list[int]]:
-        """``info`` asks for a plan; the numbers of its peers, per stripe."""
-        self.load(info.group, digest, size)
-        request = PlanRequest(
-            node=info,
-            digest=digest,
-            size=size,
-            stalled=tuple(node_id(n) for n in failed),
-            unreachable=tuple(UnreachablePeer(node_id=node_id(n), ago_s=ago_s) for n in gone),
-            ranges_only=partial,
-            segments_done=done,
-        )
-        stripes = self.machine.plan(request, self.now).stripes
-        self.machine.check()
-        return [[int(peer.node_id, 16) for peer in peers] for peers in stripes]
+    def holds(self, who: int | NodeInfo, digest: Digest = BLOB, **fields: Any) -> None:
+        """A node announces a blob, whose swarm is loaded."""
+        self.state.load((self.info(who).group, digest, SIZE), (), self.now)
+        self.announce(who, blobs=holds(self.info(who), digest, **fields).blobs)
 
-    def parents(self, info: NodeInfo, digest: Digest = BLOB) -> list[int | None]:
-        """The numbers of the parents of ``info``, per stripe; empty unless it downloads."""
-        found = self.machine.parents_of(info, digest)
-        return [None if parent is None else int(parent, 16) for parent in found]
+    def plan(self, who: int | NodeInfo, *stalled: int, **fields: Any) -> Plan:
+        plan = self.state.plan(request(self.info(who), *stalled, **fields), self.now)
+        self.state.check()
+        return plan
 
-    def load(self, group: str, digest: Digest, size: int = SIZE) -> None:
-        """Load the blob's swarm without stored holders."""
-        if not self.machine.is_loaded((group, digest, size)):
-            self.machine.load((group, digest, size), (), self.now)
+    def peers(self, who: int | NodeInfo, *stalled: int, **fields: Any) -> list[list[int]]:
+        """A node asks for a plan; its peers in each stripe."""
+        return peers_of(self.plan(who, *stalled, **fields))
+
+    def join(self, *downloaders: int | NodeInfo) -> None:
+        for each in downloaders:
+            self.plan(each)
+
+    def parents(self, *numbers: int) -> list[int | None]:
+        """The parents of some nodes, one for each stripe; none unless a node downloads."""
+        members = self.state.swarms["", BLOB, SIZE].members
+        found = (members[each].parents for each in map(node_id, numbers) if each in members)
+        return [number_of(each) if each else None for parents in found for each in parents]
+
+    def changed(self) -> set[int]:
+        return {number_of(each) for _, each in self.state.take_changed()}
+
+    def expire(self, now: float) -> list[int]:
+        self.now = now
+        expired = self.state.expire(now)
+        self.state.check()
+        return list(map(number_of, expired))
 
 
-def edges(trees: StripedTrees) -> dict[tuple[NodeId, int], NodeId | None]:
-    """The parent of each member in each stripe."""
-    return {(m, stripe): trees.parent(m, stripe) for m in trees for stripe in range(trees.stripes)}
+def cold(*downloaders: int | NodeInfo) -> Tracker:
+    """A seeder that has nothing of the blob yet, and nodes that ask for it at the same time."""
+    tracker = Tracker()
+    tracker.holds(SEEDER, segments=NOTHING)
+    tracker.join(*downloaders)
+    return tracker

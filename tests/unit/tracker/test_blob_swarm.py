@@ -1,395 +1,246 @@
-"""The parents of one blob's downloaders: peer groups, their chain, and failures."""
+"""The fallbacks of a plan, complaints, and nodes that turn out slow."""
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Iterable, Sequence
-from fractions import Fraction
+from collections.abc import Collection
 from itertools import pairwise
 
 import pytest
 
-from eagle_node.tracker.messages import Announcement, NodeInfo
-from eagle_node.tracker.trees import DEFAULT_RATE, fan_out, open_for_s
-from tests.unit.tracker.builders import BLOB, NOTHING, SIZE, Cluster, node, node_id
+from tests.unit.tracker.builders import (
+    NOTHING,
+    SEEDER,
+    SIZE,
+    Tracker,
+    blob,
+    cold,
+    first_bytes,
+    node,
+    nodes,
+)
 
-FAST, LATE = 20_000_000, open_for_s(SIZE, DEFAULT_RATE) + 0.01
-"""The rate of a normal node in bytes/s; the seconds after which a peer group is closed."""
-ORIGIN = node(1, zone="a", seeder=True)
-
-
-def cold(*infos: NodeInfo) -> Cluster:
-    """A cold blob with its seeder, and nodes that request it at the same time."""
-    cluster = Cluster()
-    cluster.holds(ORIGIN, have=NOTHING)
-    for info in infos:
-        cluster.joins(info)
-    return cluster
+FAST, SLOW = 1_000_000, 240_000
+"""Bytes/s."""
 
 
-def many(numbers: Iterable[int], zone: str = "a", upload_rate: int = 0) -> list[NodeInfo]:
-    """Nodes of one zone."""
-    return [node(number, zone=zone, upload_rate=upload_rate) for number in numbers]
+@pytest.mark.parametrize(
+    ("number", "stalled", "peers"),
+    [
+        (2, [], [1]),
+        (6, [], [5, 4, 3, 2, 1]),
+        (21, [], [20, 19, 18, 17, 1]),
+        (21, [20, 19], [18, 17, 16, 15, 1]),
+        (21, [1], [20, 19, 18, 17, 2]),
+    ],
+)
+def test_a_plan_lists_the_parent_three_ancestors_and_the_root(
+    number: int, stalled: list[int], peers: list[int]
+) -> None:
+    """The root is left if all nearby nodes die. Stalled peers are left out."""
+    assert cold(*range(2, 22)).peers(number, *stalled) == [peers]
 
 
-def parents_of(cluster: Cluster, infos: Iterable[NodeInfo]) -> set[int | None]:
-    """The parents of all ``infos``."""
-    return {parent for info in infos for parent in cluster.parents(info)}
-
-
-def numbers(infos: Iterable[NodeInfo]) -> set[int]:
-    """The numbers of the nodes."""
-    return {int(info.node_id, 16) for info in infos}
-
-
-def loads(cluster: Cluster, infos: Iterable[NodeInfo]) -> dict[int | None, Fraction]:
-    """Copies of the blob that each node sends to ``infos``; 0 for all others."""
-    sent: dict[int | None, Fraction] = defaultdict(Fraction)
-    for info in infos:
-        for parent in (parents := cluster.parents(info)):
-            sent[parent] += Fraction(1, len(parents))
-    return sent
-
-
-def crossings(cluster: Cluster, infos: Sequence[NodeInfo]) -> dict[str, Fraction]:
-    """Copies of the blob that come into each zone from another one."""
-    zones = {int(info.node_id, 16): info.zone for info in [ORIGIN, *infos]}
-    crossed: dict[str, Fraction] = defaultdict(Fraction)
-    for info in infos:
-        for parent in (parents := cluster.parents(info)):
-            if parent is None or zones[parent] != info.zone:
-                crossed[info.zone] += Fraction(1, len(parents))
-    return crossed
-
-
-def test_the_first_node_downloads_from_the_seeder() -> None:
-    assert cold().joins(node(2, zone="a")) == [[1]]
-
-
-@pytest.mark.parametrize("size", [1, 2, 3, 10, 100])
-def test_the_seeders_uplink_carries_one_copy(size: int) -> None:
-    """Nodes that ask at one time form one group, which takes each byte from the seeder once."""
-    infos = many(range(2, 2 + size))
-    fed = loads(cold(*infos), infos)
-    assert fed[1] == 1
-    assert max(fed.values()) == 1
-
-
-def test_the_fallbacks_of_a_plan_end_at_the_seeder() -> None:
-    """The peers of each stripe are the node's ancestors, starting with its parent."""
-    infos = many(range(2, 40))
-    cluster = cold(*infos)
-    for info in infos:
-        for stripe, (parent, peers) in enumerate(
-            zip(cluster.parents(info), cluster.joins(info), strict=True)
-        ):
-            assert peers[0] == parent
+def test_each_stripe_lists_its_own_ancestors() -> None:
+    tracker = cold(*range(2, 60))
+    for number in range(2, 60):
+        for stripe, peers in enumerate(tracker.peers(number)):
             assert peers[-1] == 1
-            for below, above in pairwise(peers[:4]):
-                assert cluster.parents(node(below, zone="a"))[stripe] == above
+            for child, parent in pairwise([number, *peers[:4]]):
+                assert tracker.parents(child)[stripe] == parent
 
 
-def test_a_peer_group_that_grows_changes_its_shape() -> None:
-    """A few nodes form a chain. When many join, all get a new plan with stripes."""
-    infos = many(range(2, 102))
-    cluster = cold(*infos[:5])
-    assert [cluster.parents(info) for info in infos[:5]] == [[1], [2], [3], [4], [5]]
-    for info in infos[5:]:
-        cluster.joins(info)
-    assert {len(cluster.parents(info)) for info in infos} == {2}
-    changed = {member for _, member in cluster.machine.take_changed()}
-    assert changed == {info.node_id for info in infos}
+@pytest.mark.parametrize(
+    ("number", "peers"), [(3, [2, 1, 30, 31, 40, 50]), (21, [20, 19, 18, 17, 1, 30, 31, 40])]
+)
+def test_two_near_holders_a_far_one_and_the_seeders_follow_up_to_eight_peers(
+    number: int, peers: list[int]
+) -> None:
+    tracker = cold(*range(2, 22))
+    for holder in (*nodes((30, 31, 32)), *nodes((40, 41), zone="b"), node(50, seeder=True)):
+        tracker.holds(holder)
+    assert tracker.peers(number) == [peers]
 
 
-def test_asking_again_changes_nothing() -> None:
-    infos = many(range(2, 30))
-    cluster = cold(*infos)
-    before = {info.node_id: cluster.parents(info) for info in infos}
-    for info in infos:
-        cluster.joins(info)
-    assert {info.node_id: cluster.parents(info) for info in infos} == before
-
-
-def test_late_nodes_form_the_next_peer_group() -> None:
-    """They download from the closed group, and upload to none of its members."""
-    early, late = many(range(2, 10)), many(range(20, 28))
-    cluster = cold(*early)
-    before = [cluster.parents(info) for info in early]
-    cluster.now = LATE
-    for info in late:
-        cluster.joins(info)
-    assert [cluster.parents(info) for info in early] == before
-    outside = loads(cluster, late)
-    assert sum(outside[number] for number in numbers(early)) == 1
-    assert outside[1] == 0
-    assert max(loads(cluster, early + late).values()) == 1
-
-
-def test_successive_peer_groups_form_a_chain() -> None:
-    """The seeder uploads one copy for all of them."""
-    cluster, before = cold(), [ORIGIN]
-    everybody: list[NodeInfo] = []
-    for generation in range(6):
-        cluster.now = generation * LATE
-        infos = many(range(100 * generation + 2, 100 * generation + 9))
-        for info in infos:
-            cluster.joins(info)
-        outside = parents_of(cluster, infos) - numbers(infos)
-        assert outside <= numbers(before)
-        before = infos
-        everybody += infos
-    assert max(loads(cluster, everybody).values()) == 1
-
-
-def test_a_peer_group_closes_when_a_member_finishes() -> None:
-    infos = many(range(2, 6))
-    cluster = cold(*infos)
-    cluster.holds(infos[0])
-    before = [cluster.parents(info) for info in infos]
-    cluster.joins(node(9, zone="a"))
-    assert [cluster.parents(info)[0] for info in infos[1:]] == [
-        stripes[0] for stripes in before[1:]
-    ]
-    assert 9 not in parents_of(cluster, infos)
-
-
-@pytest.mark.parametrize("order", ["aabbcc", "abcabcabc", "cbabcacbb", "ccccba", "bcbcbcaa"])
-def test_each_zones_border_is_crossed_once(order: str) -> None:
-    """This holds for any order in which the nodes join."""
-    infos = [node(number, zone=zone) for number, zone in enumerate(order, start=2)]
-    cluster = cold(*infos)
-    assert crossings(cluster, infos) == {"b": 1, "c": 1}
-    assert max(loads(cluster, infos).values()) == 1
-
-
-@pytest.mark.parametrize("order", ["ab", "ba", "cba", "bca"])
-def test_the_seeders_zone_comes_first_even_if_it_joins_later(order: str) -> None:
-    infos = [node(number, zone=zone) for number, zone in enumerate(order, start=2)]
-    cluster = cold(*infos)
-    fed_by_seeder = {info.zone for info in infos if 1 in cluster.parents(info)}
-    assert fed_by_seeder == {"a"}
-
-
-def test_the_seeder_serves_another_zone_while_its_own_is_idle() -> None:
-    infos = many(range(2, 8), zone="b")
-    assert loads(cold(*infos), infos)[1] == 1
-
-
-def test_late_nodes_of_a_zone_download_from_their_zone() -> None:
-    infos = many(range(2, 5)) + many(range(10, 13), zone="b")
-    cluster = cold(*infos)
-    cluster.now = LATE
-    late = many(range(20, 23), zone="b") + many(range(30, 33))
-    for info in late:
-        cluster.joins(info)
-    assert crossings(cluster, infos + late) == {"b": 1}
-
-
-def test_slow_nodes_upload_only_to_slow_nodes() -> None:
-    infos = [
-        node(number, zone="a", upload_rate=FAST if number % 3 else 1_000_000)
-        for number in range(2, 40)
-    ]
-    slow = [info for info in infos if info.upload_rate < FAST]
-    usual = [info for info in infos if info.upload_rate == FAST]
-    cluster = cold(*infos)
-    assert not parents_of(cluster, usual) & numbers(slow)
-    outside = loads(cluster, slow)
-    assert sorted(outside[number] for number in numbers(usual))[-2:] == [
-        0,
-        fan_out(1_000_000, FAST),
-    ]
-
-
-def test_a_node_that_turns_out_slow_is_moved() -> None:
-    """It announces a low rate during the download, and loses its fast children."""
-    infos = many(range(2, 12), upload_rate=FAST)
-    cluster = cold(*infos)
-    assert parents_of(cluster, infos) & {2}
-    slow = node(2, zone="a", upload_rate=1_000_000)
-    cluster.announce(Announcement(node=slow))
-    assert not parents_of(cluster, infos[1:]) & {2}
-    assert set(cluster.parents(slow)) <= numbers(infos[1:])
-
-
-def test_one_complaint_puts_a_node_behind_its_peer_group() -> None:
-    """The complaining node takes its position. No node gets a second child."""
-    infos = many(range(2, 12))
-    cluster = cold(*infos)
-    complainant = next(info for info in infos if cluster.parents(info) == [2])
-    peers = cluster.joins(complainant, 2)
-    assert not any(2 in stripe for stripe in peers)
-    assert cluster.parents(complainant) == [1]
-    assert not parents_of(cluster, infos) & {2}
-    assert cluster.parents(infos[0]) != [1]
-
-
-def test_complaints_from_two_nodes_demote_a_node() -> None:
-    """It moves behind all others and has no children."""
-    infos = many(range(2, 12))
-    cluster = cold(*infos)
-    for complainant in (6, 7):
-        cluster.joins(node(complainant, zone="a"), 2)
-    assert not parents_of(cluster, infos) & {2}
-    assert set(cluster.parents(infos[0])) <= numbers(infos[1:])
-    assert not any(2 in stripe for stripe in cluster.joins(infos[5]))
-
-
-def test_repeated_complaints_from_one_node_count_once() -> None:
-    infos = many(range(2, 12))
-    cluster = cold(*infos)
+def test_complaints_from_one_node_put_a_peer_at_the_end_of_its_group() -> None:
+    """Its child takes its position. Later nodes still download from it."""
+    tracker = cold(2, 3, 4, 5)
     for _ in range(3):
-        cluster.joins(node(6, zone="a"), 2)
-    cluster.joins(node(12, zone="a"))
-    assert cluster.parents(node(12, zone="a")) == [2]
+        assert tracker.peers(3, 2) == [[1]]
+    tracker.join(6)
+    assert tracker.parents(3, 4, 5, 2, 6) == [1, 3, 4, 5, 2]
 
 
-def test_an_idle_holder_is_preferred_to_a_peer_group() -> None:
-    cluster = Cluster()
-    for holder in many((50, 51)):
-        cluster.holds(holder)
-    first, second, third = many(range(2, 5))
-    cluster.joins(first)
-    cluster.joins(second)
-    hosts = [set(cluster.parents(info)) for info in (first, second)]
-    assert sorted(hosts, key=str) == [{50}, {51}]
-    cluster.joins(third)
-    assert set(cluster.parents(third)) <= {2, 3}
-    assert max(loads(cluster, (first, second, third)).values()) == 1
+def test_complaints_from_two_nodes_put_a_peer_into_a_slow_group() -> None:
+    tracker = cold(2, 3, 4, 5)
+    tracker.plan(4, 2)
+    tracker.plan(5, 2)
+    assert tracker.peers(6) == [[5, 4, 3, 1]]
+    assert tracker.parents(2) == [6]
 
 
-def test_a_local_peer_group_is_preferred_to_an_idle_holder_in_another_zone() -> None:
-    infos = many(range(2, 5), zone="b")
-    cluster = cold(*infos)
-    cluster.holds(node(50, zone="c"))
-    cluster.joins(node(5, zone="b"))
-    assert set(cluster.parents(node(5, zone="b"))) <= numbers(infos)
+def test_two_complaints_ban_a_holder_until_they_expire() -> None:
+    tracker = Tracker(1, 2)
+    for number in (11, 12):
+        tracker.plan(number, 1)
+        tracker.holds(number)
+    assert 1 not in tracker.peers(20)[0]
+    tracker.now = 61.0
+    assert 1 in tracker.peers(21)[0]
 
 
-def test_a_partial_reader_has_no_children() -> None:
-    infos = many(range(2, 6))
-    cluster = cold(*infos)
-    reader = node(9, zone="a")
-    cluster.joins(reader, partial=True)
-    for info in many(range(10, 14)):
-        cluster.joins(info)
-    cluster.now = LATE
-    for info in many(range(20, 24)):
-        cluster.joins(info)
-    others = infos + many(range(10, 14)) + many(range(20, 24))
-    assert not parents_of(cluster, others) & {9}
-    assert set(cluster.parents(reader)) <= numbers(others)
+def test_a_seeder_is_never_banned() -> None:
+    """A slow registry makes everybody complain of the seeder; it stays the last resort."""
+    tracker = cold()
+    for number in (11, 12, 13):
+        tracker.plan(number, 1)
+    assert tracker.peers(20)[0][-1] == 1
 
 
-def test_a_partial_reader_joins_a_peer_group_when_it_wants_the_whole_blob() -> None:
-    reader = node(2, zone="a")
-    cluster = cold()
-    cluster.joins(reader, partial=True)
-    cluster.joins(reader)
-    infos = many(range(3, 9))
-    for info in infos:
-        cluster.joins(info)
-    assert parents_of(cluster, infos) & {2}
+def test_nodes_that_complain_about_all_others_cannot_take_them_out_of_the_plans() -> None:
+    tracker = Tracker(*range(1, 21))
+    for number in (31, 32):
+        tracker.plan(number, *range(1, 21))
+    assert set(tracker.peers(40)[0]) & set(range(1, 21))
 
 
-def test_a_finished_node_has_no_parent_and_keeps_its_children() -> None:
-    infos = many(range(2, 12))
-    cluster = cold(*infos)
-    before = [cluster.parents(info) for info in infos[1:]]
-    cluster.holds(infos[0])
-    assert cluster.parents(infos[0]) == []
-    assert [cluster.parents(info) for info in infos[1:]] == before
+def test_a_seeder_with_children_stays_the_root_when_it_requests_a_plan() -> None:
+    tracker = cold(2, 1)
+    assert (tracker.parents(1), tracker.parents(2)) == ([], [1])
 
 
-@pytest.mark.parametrize("size", [16, 64])
-@pytest.mark.parametrize("dead", [2, 3, 4, 8, 9, 16, 17])
-def test_a_dead_members_place_is_filled(dead: int, size: int) -> None:
-    """Its children get live parents, and the maximum upload load does not grow."""
-    infos = many(range(2, 2 + size))
-    cluster = cold(*infos)
-    left = [info for info in infos if info.node_id != node_id(dead)]
-    cluster.joins(left[-1], gone=[dead])
-    assert dead not in parents_of(cluster, left)
-    fed = loads(cluster, left)
-    assert max(fed.values()) == fed[1] == 1
-    assert cluster.parents(node(dead, zone="a")) == []
+def test_a_node_that_uses_the_registry_takes_the_seeders_place() -> None:
+    tracker = cold(2, 3, 4)
+    tracker.plan(2, unreachable=[1])
+    tracker.holds(3, segments=NOTHING, from_registry=True)
+    assert (tracker.parents(3), tracker.parents(2, 4)) == ([], [3, 2])
 
 
-def test_a_dead_node_is_in_no_plan() -> None:
-    infos = many(range(2, 18))
-    cluster = cold(*infos)
-    cluster.joins(infos[-1], gone=[4])
-    for info in infos:
-        if info.node_id != node_id(4):
-            assert not any(4 in peers for peers in cluster.joins(info))
+@pytest.mark.parametrize(
+    ("others", "rate", "is_slow"),
+    [
+        ([], 0, False),
+        ([1000, 0, 0], 499, True),
+        ([1000, 0, 0], 500, False),
+        ([1000, 1000], 0, False),
+        ([100, 100, 100, 10**9], 100, False),
+        ([100, 900, 500, 700], 249, True),
+    ],
+)
+def test_a_node_below_half_of_the_median_of_the_known_rates_is_slow(
+    others: list[int], rate: int, is_slow: bool
+) -> None:
+    """It announces its rate during the download, and loses its fast child."""
+    tracker = cold(2, 3, *(node(10 + at, upload_rate=each) for at, each in enumerate(others)))
+    tracker.announce(node(2, upload_rate=rate))
+    assert tracker.parents(3) == [1 if is_slow else 2]
 
 
-def test_a_peer_group_replaces_a_dead_source() -> None:
-    """The seeder is the last resort."""
-    cluster = cold()
-    for holder in many((50, 51)):
-        cluster.holds(holder)
-    first = node(2, zone="a")
-    cluster.joins(first)
-    assert set(cluster.parents(first)) <= {50, 51}
-    (host,) = set(cluster.parents(first))
-    other = {50, 51} - {host}
-    assert host is not None
-    cluster.announce(Announcement(node=node(host, zone="a"), removed=(BLOB,)))
-    assert set(cluster.parents(first)) == other
-    cluster.announce(Announcement(node=node(other.pop(), zone="a"), removed=(BLOB,)))
-    assert set(cluster.parents(first)) == {1}
+class Wave(Tracker):
+    """Nodes 2 to 9 in a chain behind the seeder; each has a link and an uplink."""
+
+    def __init__(self, in_other_zone: Collection[int] = ()) -> None:
+        super().__init__()
+        self.links = dict.fromkeys(range(1, 10), FAST)
+        self.uplinks = self.links.copy()
+        self.received = dict.fromkeys(self.links, 0.0)
+        self.holds(SEEDER, segments=NOTHING, from_registry=True)
+        self.join(*(node(n, zone="b" if n in in_other_zone else "a") for n in range(2, 10)))
+
+    def chain(self, last: int) -> list[int]:
+        """The path from the seeder's child to a node."""
+        (parent,) = self.parents(last)
+        assert parent is not None
+        return [last] if parent == 1 else [*self.chain(parent), last]
+
+    def run(self, seconds: int) -> None:
+        """All nodes download from their parents, and announce their progress every 4 s."""
+        received, children = self.received, list(self.links)[1:]
+        for _ in range(seconds // 4):
+            self.now += 4
+            received[1] += 4 * self.links[1]
+            for *_, parent, child in sorted(([1, *self.chain(n)] for n in children), key=len):
+                share = self.uplinks[parent] / self.parents(*children).count(parent)
+                wanted = received[child] + 4 * min(self.links[child], share)
+                received[child] = min(received[parent], wanted)
+            for number, size in received.items():
+                from_registry = number == 1 and size < SIZE
+                self.holds(number, segments=first_bytes(size), from_registry=from_registry)
 
 
-def test_a_peer_group_outlives_the_peer_group_it_downloads_from() -> None:
-    """When all members of the first group die, the second downloads from the seeder."""
-    early, late = many(range(2, 6)), many(range(20, 24))
-    cluster = cold(*early)
-    cluster.now = LATE
-    for info in late:
-        cluster.joins(info)
-    cluster.joins(late[0], gone=[2, 3, 4, 5])
-    assert parents_of(cluster, late) <= {1, *numbers(late)}
-    assert loads(cluster, late)[1] == 1
+CHAIN = list(range(2, 10))
 
 
-def test_the_seeders_death_leaves_the_roots_without_a_parent() -> None:
-    """The members still exchange what they have. The roots then use the next seeder."""
-    infos = many(range(2, 10))
-    cluster = cold(*infos)
-    before = [cluster.parents(info) for info in infos]
-    cluster.announce(Announcement(node=ORIGIN, removed=(BLOB,)))
-    orphaned = [[None if p == 1 else p for p in parents] for parents in before]
-    assert [cluster.parents(info) for info in infos] == orphaned
-    next_seeder = node(40, zone="a", seeder=True)
-    cluster.now = 50.0
-    for info in [next_seeder, *infos]:
-        cluster.announce(Announcement(node=info))
-    cluster.now = 70.0
-    assert cluster.machine.expire(cluster.now) == [ORIGIN.node_id]
-    cluster.joins(infos[-1])
-    assert loads(cluster, infos)[40] == 1
-    assert None not in parents_of(cluster, infos)
+def test_a_slow_registry_makes_no_node_slow() -> None:
+    wave = Wave()
+    wave.links[1] = SLOW
+    wave.run(60)
+    assert wave.chain(9) == CHAIN
 
 
-def test_only_nodes_with_changed_parents_are_notified() -> None:
-    """This includes dropped nodes."""
-    infos = many(range(2, 18))
-    cluster = cold(*infos)
-    before = {info.node_id: cluster.parents(info) for info in infos}
-    cluster.machine.take_changed()
-    cluster.joins(infos[-1], gone=[2])
-    changed = {info.node_id for info in infos if cluster.parents(info) != before[info.node_id]}
-    assert {member for _, member in cluster.machine.take_changed()} >= changed
-    assert node_id(2) in changed
-    assert len(changed) <= 9
-    assert cluster.machine.take_changed() == set()
+def test_a_slow_border_between_zones_makes_no_node_slow() -> None:
+    wave = Wave(in_other_zone=range(5, 10))
+    wave.uplinks[4] = SLOW
+    wave.run(40)
+    assert wave.chain(9) == CHAIN
 
 
-def test_nodes_are_ordered_by_their_progress() -> None:
-    """A tracker that takes over a wave learns of its nodes in any order."""
-    cluster = cold()
-    for number, done in ((2, 20), (3, 41), (4, 40), (5, 0), (6, 60)):
-        cluster.joins(node(number, zone="a"), done=done)
-    line = [cluster.parents(node(number, zone="a")) for number in (6, 3, 4, 2, 5)]
-    assert line == [[1], [6], [3], [4], [2]]
+def test_a_node_that_shares_its_parent_is_not_taken_for_slow() -> None:
+    """Node 9 uploads to a later group, and to a node that wants ranges."""
+    wave = Wave()
+    wave.plan(11, ranges_only=True)
+    wave.now = 10.0
+    wave.join(10)
+    wave.links[10], wave.received[10] = SLOW, 0.0
+    wave.run(24)
+    assert wave.parents(10, 11) == [9, 9]
+    assert wave.peers(12)[0][0] == 10
+
+
+def test_slow_nodes_move_to_the_end_one_by_one() -> None:
+    """A slow ancestor hides the rate of a node."""
+    wave = Wave()
+    wave.links[3] = wave.links[4] = wave.links[7] = SLOW
+    wave.run(8)
+    assert wave.chain(3) == [2, 4, 5, 6, 7, 8, 9, 3]
+    wave.run(24)
+    assert wave.chain(9) == [2, 5, 6, 8, 9]
+
+
+def test_a_slow_uplink_is_detected_after_three_slow_children() -> None:
+    """Two children may be slow themselves. After the third the parent moves, and they return."""
+    wave = Wave()
+    wave.uplinks[4] = SLOW
+    wave.run(16)
+    assert wave.parents(5) == [9]
+    wave.run(8)
+    assert wave.parents(6) == [5]
+    wave.run(8)
+    assert wave.chain(4) == [2, 3, 7, 8, 9, 5, 6, 4]
+
+
+@pytest.mark.parametrize("has_finished", [False, True])
+def test_a_slow_node_counts_as_fast_when_it_speeds_up_or_starts_again(has_finished: bool) -> None:
+    wave = Wave()
+    wave.links[4] = SLOW
+    wave.run(16)
+    assert wave.chain(4) == [2, 3, 5, 6, 7, 8, 9, 4]
+    if has_finished:
+        wave.holds(4)
+        wave.join(4)
+    else:
+        wave.links[4] = FAST
+        wave.run(12)
+    assert wave.peers(10)[0][0] == 4
+
+
+@pytest.mark.parametrize("busy", [3, 4])
+def test_progress_proves_nothing_while_another_blob_shares_a_link(busy: int) -> None:
+    """This holds for the links of both the child and the parent."""
+    wave = Wave()
+    wave.plan(busy, digest=blob("other"))
+    wave.links[4] = SLOW
+    wave.run(24)
+    wave.holds(busy, blob("other"))
+    assert wave.chain(9) == CHAIN
+    wave.run(8)
+    assert wave.parents(4) == [9]

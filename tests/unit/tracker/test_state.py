@@ -2,414 +2,360 @@
 
 from __future__ import annotations
 
-from msgspec import structs
+from collections import defaultdict
+from typing import Any
 
-from eagle_node.tracker.messages import Announcement, PlanRequest, pack
-from eagle_node.tracker.state import Holding
+import pytest
+from hypothesis import settings
+from hypothesis import strategies as st
+from hypothesis.stateful import RuleBasedStateMachine, rule
+
+from eagle_node.common.errors import Unavailable
+from eagle_node.common.layout import MAX_SIZE, layout_of, segment_count
+from eagle_node.common.values import Digest, NodeId
+from eagle_node.tracker.messages import MAX_PEERS, MeasuredRate, NodeInfo, pack
+from eagle_node.tracker.nodes import MAX_COMPLAINTS
+from eagle_node.tracker.state import MAX_EXPIRED, Holding, TrackerState
 from tests.unit.tracker.builders import (
     BLOB,
-    NOTHING,
+    SEEDER,
     SEGMENTS,
     SIZE,
-    Cluster,
+    Tracker,
     blob,
+    cold,
     holds,
     node,
     node_id,
+    nodes,
+    number_of,
+    peers_of,
+    request,
 )
 
-
-def peers_of(cluster: Cluster, number: int) -> set[int]:
-    """All peers that a node is given."""
-    return {peer for peers in cluster.joins(node(number)) for peer in peers}
+KEY = "", BLOB, SIZE
 
 
-def test_a_seeder_is_expected_before_it_advertises() -> None:
-    """A wave that no seeder has joined starts at the one that the digest's hash selects."""
-    cluster = Cluster()
-    for number in (1, 2, 3):
-        cluster.announce(Announcement(node=node(number, seeder=True)))
-    ((first,), *others) = cluster.joins(node(10))
-    assert first in (1, 2, 3)
-    assert all(peers == [first] for peers in others)
-    assert cluster.joins(node(11))[0] == [10, first]
+def announced(*infos: NodeInfo) -> Tracker:
+    tracker = Tracker()
+    for info in infos:
+        tracker.announce(info)
+    return tracker
+
+
+@pytest.mark.parametrize(("named", "seeders"), [(1, {1}), (2, {2}), (3, {1, 2}), (77, {1, 2})])
+def test_a_wave_starts_at_the_named_seeder_before_that_announces_the_blob(
+    named: int, seeders: set[int]
+) -> None:
+    """Only seeders can be named. Otherwise the digest selects one."""
+    tracker = announced(*nodes((1, 2), seeder=True), node(3))
+    ((first,),) = tracker.peers(9, seeder=node_id(named))
+    assert first in seeders
+    assert tracker.peers(10) == [[9, first]]
 
 
 def test_a_node_that_becomes_a_seeder_keeps_its_holdings_and_children() -> None:
-    cluster = Cluster()
-    cluster.holds(node(1))
-    cluster.joins(node(2))
+    tracker = Tracker(1)
+    tracker.join(2)
     for seeder in (True, False):
-        assert not cluster.announce(Announcement(node=node(1, seeder=seeder)))
-        assert cluster.parents(node(2)) == [1]
-        cluster.machine.check()
+        assert not tracker.announce(node(1, seeder=seeder))
+        assert tracker.parents(2) == [1]
 
 
 def test_an_expected_seeder_that_loses_its_role_is_replaced() -> None:
-    """It had nothing yet, so its children go to the next one."""
-    cluster = Cluster()
-    cluster.announce(Announcement(node=node(1, seeder=True)))
-    assert cluster.joins(node(10)) == [[1]]
-    cluster.announce(Announcement(node=node(1)))
-    cluster.announce(Announcement(node=node(2, seeder=True)))
-    assert cluster.joins(node(10)) == [[2]]
-    cluster.machine.check()
+    tracker = announced(SEEDER)
+    assert tracker.peers(10) == [[1]]
+    tracker.announce(node(1))
+    tracker.announce(node(2, seeder=True))
+    assert tracker.peers(10) == [[2]]
 
 
-def test_a_node_that_goes_to_the_origin_takes_the_seeders_place() -> None:
-    """It has no parent, its children take its old position, and the wave downloads from it."""
-    cluster = Cluster()
-    cluster.announce(Announcement(node=node(1, seeder=True)))
-    for number in (2, 3, 4):
-        cluster.joins(node(number))
-    assert [cluster.parents(node(n)) for n in (2, 3, 4)] == [[1], [2], [3]]
-    cluster.joins(node(2), gone=[1])
-    cluster.holds(node(3), have=pack([0], SEGMENTS), fetching=True)
-    assert cluster.parents(node(3)) == []
-    assert [cluster.parents(node(n)) for n in (2, 4)] == [[3], [2]]
-
-
-def test_a_node_that_fetched_from_the_origin_has_a_parent_again_at_once() -> None:
-    """Its next download starts at the expected seeder."""
-    cluster = Cluster()
-    cluster.joins(node(2))
-    cluster.holds(node(2), fetching=True)
-    cluster.announce(Announcement(node=node(1, seeder=True)))
-    assert cluster.joins(node(2)) == [[1]]
+def test_a_node_that_used_the_registry_starts_its_next_download_at_the_seeder() -> None:
+    tracker = Tracker()
+    tracker.join(2)
+    tracker.holds(2, from_registry=True)
+    tracker.announce(SEEDER)
+    assert tracker.peers(2) == [[1]]
 
 
 def test_an_unreachable_seeder_is_not_expected_until_it_calls() -> None:
-    cluster = Cluster()
-    cluster.announce(Announcement(node=node(1, seeder=True)))
-    cluster.joins(node(2), gone=[1])
-    assert cluster.joins(node(3)) == [[2]]
-    assert cluster.parents(node(2)) == [None]
-    cluster.announce(Announcement(node=node(1, seeder=True)))
-    cluster.joins(node(4))
-    assert cluster.parents(node(2)) == [1]
+    tracker = announced(SEEDER)
+    tracker.plan(2, unreachable=[1])
+    assert tracker.peers(3) == [[2]]
+    tracker.announce(1)
+    assert tracker.peers(4) == [[3, 2, 1]]
 
 
-def test_a_call_overrides_an_older_unreachable_report() -> None:
+def test_an_unreachable_node_returns_with_its_next_call() -> None:
     """The reporter repeats its report, because other trackers may need it."""
-    cluster = Cluster()
-    cluster.announce(Announcement(node=node(1, seeder=True)))
-    cluster.joins(node(2))
-    cluster.joins(node(3))
-    cluster.joins(node(3), gone=[2])
-    assert cluster.parents(node(3)) == [1]
-    cluster.now = 5.0
-    cluster.joins(node(2))
-    cluster.now = 8.0
-    cluster.joins(node(3), gone=[2], ago_s=8.0)
-    assert cluster.parents(node(2)) == [3]
-    cluster.joins(node(3), gone=[2], ago_s=2.0)
-    assert cluster.parents(node(2)) == []
+    tracker = cold(2, 3)
+    tracker.plan(3, unreachable=[2])
+    assert (tracker.parents(2), tracker.parents(3)) == ([], [1])
+    tracker.now = 5.0
+    tracker.join(2)
+    tracker.now = 8.0
+    for ago_s, parents in ((8.0, [3]), (2.0, [])):
+        tracker.plan(3, unreachable=[2], ago_s=ago_s)
+        assert tracker.parents(2) == parents
 
 
-def test_a_node_that_is_restored_from_the_table_has_not_called() -> None:
-    """A newly elected tracker accepts unreachable reports from before its election."""
-    cluster = Cluster()
-    cluster.now = 5.0
-    cluster.machine.restore([node(1), node(2)], cluster.now)
-    cluster.machine.load(("", BLOB, SIZE), [Holding(node_id=node_id(1), have=None)], cluster.now)
-    assert cluster.joins(node(3), gone=[1], ago_s=4.0) == [[]]
-
-
-def test_groups_do_not_see_each_other() -> None:
-    """Neither holders nor seeders nor downloaders of another group are in a plan."""
-    cluster = Cluster()
-    cluster.holds(node(1, group="blue", seeder=True))
-    cluster.joins(node(2, group="blue"))
-    assert cluster.joins(node(3, group="red")) == [[]]
-
-
-def test_a_stored_holder_is_used_in_plans() -> None:
-    """It must be alive and in the same group."""
-    cluster = Cluster()
-    cluster.machine.restore([node(1), node(2, group="red")], 0.0)
-    rows = [Holding(node_id=node_id(n), have=None) for n in (1, 2, 3)]
-    cluster.machine.load(("", blob(), SIZE), rows, 0.0)
-    assert cluster.joins(node(9)) == [[1]]
-
-
-def test_a_node_that_is_done_has_no_parents() -> None:
-    """It keeps its children."""
-    cluster = Cluster()
-    cluster.holds(node(1, seeder=True))
-    cluster.joins(node(2))
-    cluster.joins(node(3))
-    cluster.holds(node(2))
-    assert cluster.parents(node(2)) == []
-    assert cluster.parents(node(3))[0] == 2
-
-
-def test_a_node_that_drops_the_blob_loses_its_children() -> None:
-    cluster = Cluster()
-    cluster.holds(node(1, seeder=True))
-    others = [node(number) for number in range(2, 10)]
-    for info in others:
-        cluster.joins(info)
-    assert any(3 in cluster.parents(info) for info in others)
-    cluster.announce(Announcement(node=node(3), removed=(BLOB,)))
-    assert not any(3 in cluster.parents(info) for info in others)
-    assert cluster.parents(node(3)) == []
-
-
-def test_a_failed_parent_is_replaced_by_the_next_ancestor() -> None:
-    cluster = Cluster()
-    cluster.holds(node(1, seeder=True))
-    for number in range(2, 30):
-        cluster.joins(node(number))
-    line = cluster.joins(node(29))[0]
-    assert len(line) > 3
-    assert cluster.joins(node(29), line[0])[0][:2] == line[1:3]
-    above = cluster.joins(node(29), *line[:-1])[0]
-    assert above[0] == line[-2] - 1
-    assert above[-1] == 1
-
-
-def test_the_revision_of_a_plan_depends_on_its_parents() -> None:
-    cluster = Cluster()
-    cluster.holds(node(1, seeder=True))
-    for number in range(2, 10):
-        cluster.joins(node(number))
-    request = PlanRequest(node=node(9), digest=BLOB, size=SIZE)
-    revision = cluster.machine.plan(request, 0.0).revision
-    assert revision == cluster.machine.plan(request, 1.0).revision
-    failed = structs.replace(
-        request, stalled=(cluster.machine.plan(request, 1.0).stripes[0][0].node_id,)
-    )
-    assert revision != cluster.machine.plan(failed, 1.0).revision
-
-
-def test_a_parent_at_another_address_makes_another_revision() -> None:
-    """So a long poll returns the parent's new address."""
-    cluster = Cluster()
-    cluster.holds(node(1))
-    request = PlanRequest(node=node(2), digest=BLOB, size=SIZE)
-    before = cluster.machine.plan(request, 0.0)
-    cluster.holds(structs.replace(node(1), host="10.9.9.9"))
-    after = cluster.machine.current_plan(request, 0.0)
-    assert [peer.host for (peer, *_) in after.stripes] == ["10.9.9.9"]
-    assert after.revision != before.revision
-
-
-def test_the_current_plan_equals_the_last_one_if_nothing_changed() -> None:
-    cluster = Cluster()
-    cluster.holds(node(1, seeder=True))
-    cluster.joins(node(2))
-    request = PlanRequest(node=node(2), digest=BLOB, size=SIZE)
-    assert cluster.machine.current_plan(request, 0.0) == cluster.machine.plan(request, 0.0)
-
-
-def test_reading_the_current_plan_adds_no_node_to_the_swarm() -> None:
-    """A dropped, finished or unknown node gets a plan without stripes."""
-    cluster = Cluster()
-    cluster.holds(node(1, seeder=True))
-    for number in (2, 3, 4):
-        cluster.joins(node(number))
-    cluster.joins(node(4), gone=[2])
-    cluster.holds(node(3))
-    for number in (2, 3, 77):
-        request = PlanRequest(node=node(number), digest=BLOB, size=SIZE)
-        plan = cluster.machine.current_plan(request, 0.0)
-        assert (plan.stripes, plan.revision) == ((), "")
-        assert cluster.parents(node(number)) == []
-    elsewhere = PlanRequest(node=node(4), digest=blob("never asked for"), size=SIZE)
-    assert cluster.machine.current_plan(elsewhere, 0.0).stripes == ()
-
-
-def test_an_unreachable_node_returns_with_its_next_request() -> None:
-    cluster = Cluster()
-    cluster.holds(node(1, seeder=True))
-    for number in (2, 3, 4):
-        cluster.joins(node(number))
-    cluster.joins(node(4), gone=[2])
-    assert cluster.parents(node(2)) == []
-    assert all(cluster.joins(node(2)))
-    assert None not in cluster.parents(node(2))
+def test_a_new_tracker_accepts_unreachable_reports_from_before_its_start() -> None:
+    tracker = Tracker()
+    tracker.now = 5.0
+    tracker.state.restore([node(1)], 5.0)
+    tracker.state.load(KEY, [Holding(node_id=node_id(1))], 5.0)
+    assert tracker.peers(3, unreachable=[1], ago_s=4.0) == [[]]
 
 
 def test_a_node_cannot_report_itself_as_unreachable() -> None:
-    cluster = Cluster()
-    cluster.holds(node(1, seeder=True))
-    cluster.joins(node(2))
-    assert cluster.joins(node(2), gone=[2]) == [[1]]
+    assert cold(2, 3).peers(2, unreachable=[2]) == [[1]]
 
 
-def test_each_change_is_reported_once() -> None:
-    cluster = Cluster()
-    cluster.holds(node(1, seeder=True))
-    cluster.joins(node(2))
-    assert cluster.machine.take_changed() == {(("", BLOB, SIZE), node_id(2))}
-    assert cluster.machine.take_changed() == set()
+def test_one_plan_request_cannot_mark_all_nodes_unreachable() -> None:
+    tracker = Tracker(*range(1, 20))
+    tracker.plan(99, unreachable=range(1, 20))
+    assert len(tracker.state.nodes.unreachable) == MAX_COMPLAINTS
 
 
-def test_two_complaints_ban_a_node_for_a_while() -> None:
-    """The node is in no plan until the complaints expire."""
-    cluster = Cluster()
-    for number in (1, 2):
-        cluster.holds(node(number))
-    for complainant in (11, 12):
-        cluster.joins(node(complainant), 1)
-    cluster.holds(node(11))
-    cluster.holds(node(12))
-    assert 1 not in peers_of(cluster, 20)
-    cluster.now = 61.0
-    assert 1 in peers_of(cluster, 21)
+def test_groups_do_not_see_each_other() -> None:
+    tracker = Tracker(node(1, group="blue", seeder=True))
+    tracker.join(node(2, group="blue"))
+    assert tracker.peers(node(3, group="red")) == [[]]
 
 
-def test_a_node_that_complains_about_all_others_is_ignored() -> None:
-    """A node with a broken link of its own cannot take the others out of the plans."""
-    cluster = Cluster()
-    for number in range(1, 21):
-        cluster.holds(node(number))
-    for complainant in (31, 32):
-        cluster.joins(node(complainant), *range(1, 21))
-    assert peers_of(cluster, 40) & set(range(1, 21))
+def test_a_stored_holder_is_used_if_it_lives_in_the_same_group() -> None:
+    """It keeps its port. A bitmap for another size is ignored."""
+    tracker = announced(node(1), node(2, group="red"), node(4))
+    stored = [Holding(node_id=node_id(number), port=6969) for number in (1, 2, 3)]
+    tracker.state.load(KEY, [*stored, Holding(node_id=node_id(4), segments=b"\x80")], 0.0)
+    ((peer,),) = tracker.plan(9).stripes
+    assert (peer.node_id, peer.http_port) == (node_id(1), 6969)
+    assert tracker.state.swarms[KEY].members.keys() == {node_id(1), node_id(9)}
 
 
-def test_a_node_that_misses_two_intervals_is_gone() -> None:
-    """A silent node is removed from all swarms. Keepalives are enough to stay."""
-    cluster = Cluster(interval_s=10.0)
-    cluster.holds(node(1))
-    cluster.holds(node(2))
-    cluster.now = 15.0
-    cluster.announce(Announcement(node=node(2)))
-    assert 1 in peers_of(cluster, 3)
-    cluster.now = 20.5
-    assert cluster.machine.expire(cluster.now) == [node_id(1)]
-    cluster.machine.check()
-    assert peers_of(cluster, 9) == {2, 3}
+def test_a_node_that_removes_the_blob_loses_its_children() -> None:
+    tracker = cold(2, 3, 4)
+    tracker.announce(3, removed=(BLOB,))
+    assert (tracker.parents(3), tracker.parents(2, 4)) == ([], [1, 2])
 
 
-def test_a_wave_that_nobody_asks_for_is_forgotten() -> None:
-    """Memory is held only for blobs that were asked for within two intervals."""
-    cluster = Cluster(interval_s=10.0)
-    cluster.holds(node(1))
-    cluster.now = 20.5
-    cluster.announce(Announcement(node=node(1)))
-    cluster.machine.expire(cluster.now)
-    cluster.machine.check()
-    assert not cluster.machine.is_loaded(("", blob(), SIZE))
+def test_the_revision_of_a_plan_depends_on_its_parents_and_their_addresses() -> None:
+    tracker = Tracker(1)
+    first = tracker.plan(2)
+    assert tracker.plan(2) == tracker.state.current_plan(request(2), 0.0) == first
+    tracker.holds(node(1, host="10.9.9.9"))
+    moved = tracker.state.current_plan(request(2), 0.0)
+    assert moved.stripes[0][0].host == "10.9.9.9"
+    assert len({first.revision, moved.revision, tracker.plan(2, 1).revision}) == 3
 
 
-def test_an_unknown_node_is_asked_for_a_full_announcement() -> None:
-    """This happens after a restart of the tracker, and when a node has moved."""
-    cluster = Cluster()
-    assert cluster.announce(Announcement(node=node(1)))
-    assert not cluster.announce(Announcement(node=node(1)))
-    assert cluster.announce(Announcement(node=node(1, zone="b")))
-    assert not cluster.announce(Announcement(node=node(2), replaces_all=True))
+def test_a_blob_may_be_offered_over_http_only() -> None:
+    """Only the plans for that blob say so. The children are notified of a new revision."""
+    tracker = Tracker(node(1, http_port=6969))
+    tracker.holds(1, blob("other"))
+    before, _ = tracker.plan(2), tracker.changed()
+    tracker.holds(1, port=6969)
+    assert tracker.changed() == {2}
+    plans = before, tracker.plan(2), tracker.plan(2, digest=blob("other"))
+    assert [plan.stripes[0][0].is_http_only for plan in plans] == [False, True, False]
+    assert plans[1].revision != before.revision
 
 
-def test_a_plan_request_does_not_replace_the_full_announcement() -> None:
-    """The node had expired with all its holdings, for example after a pause of a minute."""
-    cluster = Cluster(interval_s=10.0)
-    cluster.holds(node(1))
-    cluster.now = 30.0
-    cluster.machine.expire(cluster.now)
-    cluster.joins(node(1), digest=blob("other"))
-    assert cluster.announce(Announcement(node=node(1)))
+def test_a_dropped_finished_or_unknown_node_has_a_current_plan_without_stripes() -> None:
+    tracker = cold(2, 3, 4)
+    tracker.plan(4, unreachable=[2])
+    tracker.holds(3)
+    for asked in (request(2), request(3), request(77), request(4, digest=blob("other"))):
+        plan = tracker.state.current_plan(asked, 0.0)
+        assert (plan.stripes, plan.revision) == ((), "")
+    assert tracker.parents(2, 3, 77) == []
+
+
+def test_a_node_that_misses_two_intervals_is_removed() -> None:
+    """Keepalives are enough to stay."""
+    tracker = Tracker(1, 2, interval_s=10.0)
+    tracker.now = 15.0
+    tracker.announce(2)
+    assert 1 in tracker.peers(3)[0]
+    assert tracker.expire(20.5) == [1]
+    assert set(tracker.peers(9)[0]) == {2, 3}
+
+
+def test_a_swarm_that_nobody_asks_for_within_two_intervals_is_removed() -> None:
+    tracker = Tracker(1, interval_s=10.0)
+    tracker.now = 20.5
+    tracker.announce(1)
+    assert (tracker.expire(20.5), tracker.state.swarms) == ([], {})
+
+
+def test_an_unknown_or_moved_node_is_asked_for_a_full_announcement() -> None:
+    """A plan request does not replace that."""
+    tracker = Tracker()
+    assert [tracker.announce(who) for who in (1, 1, node(1, zone="b"))] == [True, False, True]
+    assert not tracker.announce(2, replaces_all=True)
+    tracker.join(3)
+    assert tracker.announce(3)
 
 
 def test_nodes_with_another_blob_size_form_a_separate_swarm() -> None:
     """A wrong size from a registry or an attacker does not affect the other nodes."""
-    cluster = Cluster()
-    cluster.holds(node(1, seeder=True))
-    cluster.joins(node(8), size=SIZE // 8)
-    assert cluster.joins(node(2)) == [[1]]
-    assert cluster.joins(node(3)) == [[2, 1]]
-    cluster.holds(node(2), have=pack([SEGMENTS - 1], SEGMENTS))
-    cluster.announce(Announcement(node=node(8), removed=(BLOB,)))
-    assert cluster.parents(node(8)) == []
-    cluster.announce(Announcement(node=node(2), removed=(BLOB,)))
-    assert cluster.parents(node(3)) == [1]
+    tracker = cold()
+    tracker.plan(8, size=SIZE // 8)
+    assert (tracker.peers(2), tracker.peers(3)) == ([[1]], [[2, 1]])
+    tracker.announce(8, removed=(BLOB,))
+    assert not tracker.state.has_plan(request(8, size=SIZE // 8))
 
 
 def test_a_full_announcement_replaces_what_was_known() -> None:
-    cluster = Cluster()
-    cluster.holds(node(1))
-    cluster.announce(holds(node(1), blob("other"), full=True))
-    assert cluster.joins(node(9)) == [[]]
+    tracker = Tracker(1)
+    tracker.announce(1, replaces_all=True, blobs=holds(node(1), blob("other")).blobs)
+    assert tracker.peers(9) == [[]]
 
 
-def test_a_full_announcement_does_not_end_a_download() -> None:
-    """A node that has just joined a wave and has nothing yet stays in it."""
-    cluster = Cluster()
-    cluster.holds(node(1, seeder=True))
-    cluster.joins(node(2))
-    cluster.now = 1.0
-    cluster.announce(Announcement(node=node(2), replaces_all=True))
-    assert cluster.parents(node(2)) == [1]
+@pytest.mark.parametrize(
+    ("now", "is_full", "parents"),
+    [(29, True, [1]), (30, True, []), (149, False, [1]), (150, False, [])],
+)
+def test_a_download_without_progress_ends_after_some_intervals(
+    now: float, is_full: bool, parents: list[int]
+) -> None:
+    """A full announcement omits a download that has nothing yet."""
+    tracker = cold(2)
+    tracker.now = now
+    tracker.announce(2, replaces_all=is_full)
+    assert tracker.parents(2) == parents
 
 
-def test_a_seeder_with_children_stays_the_root_when_it_requests_a_plan() -> None:
-    cluster = Cluster()
-    origin = node(1, seeder=True)
-    cluster.holds(origin, have=NOTHING)
-    cluster.joins(node(2))
-    cluster.joins(origin)
-    assert cluster.parents(origin) == []
-    assert cluster.parents(node(2)) == [1]
+def test_the_announce_interval_grows_with_the_number_of_nodes() -> None:
+    """A node that was given a long interval does not expire early when others leave."""
+    tracker = Tracker(interval_s=10.0)
+    tracker.state.restore(nodes(range(2200)), 0.0)
+    assert tracker.state.interval_s == 20.0
+    tracker.now = 30.0
+    tracker.announce(1)
+    assert tracker.expire(39.0) == []
+    while expired := tracker.expire(50.0):
+        assert len(expired) <= MAX_EXPIRED
+    assert tracker.state.interval_s == 10.0
+    assert (tracker.expire(69.0), tracker.expire(71.0)) == ([], [1])
 
 
-def test_a_seeder_is_never_banned() -> None:
-    """A slow origin makes everybody complain of the seeder; it stays the last resort."""
-    cluster = Cluster()
-    cluster.holds(node(1, seeder=True), have=NOTHING)
-    for complainant in (11, 12, 13):
-        cluster.joins(node(complainant), 1)
-    assert all(peers[-1] == 1 for peers in cluster.joins(node(20)))
+def test_a_tracker_knows_a_limited_number_of_nodes_and_blobs() -> None:
+    """Swarms without a downloader make room for new ones."""
+    state = TrackerState(interval_s=10.0, max_nodes=100, max_swarms=2)
+    state.restore(nodes(range(100)), 0.0)
+    with pytest.raises(Unavailable, match="nodes already"):
+        state.check_limits(node(100))
+    for size in (1, 2):
+        state.load(("", BLOB, size), (), 0.0)
+    for size in (3, 4):
+        state.plan(request(1, size=size), 0.0)
+    with pytest.raises(Unavailable, match="blobs already"):
+        state.load(KEY, (), 0.0)
+    state.expire(30.0)
+    state.check_limits(node(100))
+    state.load(KEY, (), 30.0)
 
 
-def _parent(cluster: Cluster, number: int) -> tuple[str, int, str]:
-    """Address of the first peer that a node is given, and the plan's revision."""
-    cluster.load("", BLOB)
-    plan = cluster.machine.plan(PlanRequest(node=node(number), digest=BLOB, size=SIZE), cluster.now)
-    return plan.stripes[0][0].host, plan.stripes[0][0].port, plan.revision
+def test_a_huge_blob_costs_a_tracker_no_layout() -> None:
+    """The layout of a terabyte takes megabytes, and any caller can name such sizes."""
+    tracker, size, before = Tracker(), MAX_SIZE - 1, layout_of.cache_info()
+    tracker.plan(1, size=size)
+    tracker.holds(1, size=size, segments=pack([0], segment_count(size)))
+    assert layout_of.cache_info() == before
 
 
-def test_a_blob_may_be_offered_over_http_only() -> None:
-    """Only the plans for that blob say so. A change makes a new revision."""
-    cluster = Cluster()
-    cluster.holds(structs.replace(node(1), http_port=6969))
+numbers = st.integers(1, 12)
+digests = st.sampled_from([blob(name) for name in "abc"])
+rates = st.sampled_from([0, 100_000, 10_000_000, 20_000_000])
+bitmaps = st.sets(st.integers(0, SEGMENTS - 1)).map(lambda some: pack(some, SEGMENTS))
 
-    def is_http_only(name: str = "") -> bool:
-        asked = PlanRequest(node=node(2), digest=blob(name) if name else BLOB, size=SIZE)
-        return cluster.machine.plan(asked, cluster.now).stripes[0][0].is_http_only
 
-    before = _parent(cluster, 2)
-    assert not is_http_only()
-    cluster.machine.take_changed()
-    (held,) = holds(node(1), BLOB).blobs
-    announced = Announcement(node=node(1), blobs=(structs.replace(held, port=6969),))
-    cluster.announce(announced)
-    assert cluster.machine.take_changed() == {(("", BLOB, SIZE), node(2).node_id)}
-    assert is_http_only()
-    assert _parent(cluster, 2)[2] != before[2]
-    cluster.machine.load(
-        ("", blob("other"), SIZE), [Holding(node_id=node(1).node_id, have=None)], 0.0
+class AnyHistory(RuleBasedStateMachine):
+    """Nodes join, progress, fail, move and fall silent. Those above 9 are in another group."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.tracker = Tracker(interval_s=10.0)
+        self.stored: dict[Digest, dict[NodeId, bytes | None]] = defaultdict(dict)
+        for number in range(1, 13):
+            self.moves(number, "abc"[number % 3])
+
+    @rule(number=numbers, zone=st.sampled_from("abc"))
+    def moves(self, number: int, zone: str) -> None:
+        group, rate = "g" if number > 9 else "", (0, 10_000_000, 100_000)[number % 3]
+        fields = {"rack": "xy"[number % 2], "upload_rate": rate, "seeder": number in (1, 10)}
+        self.tracker.info(node(number, zone=zone, group=group, **fields))
+
+    @rule(
+        number=numbers,
+        digest=digests,
+        stalled=st.sets(numbers, max_size=3),
+        unreachable=st.sets(numbers, max_size=1),
+        ranges_only=st.sampled_from([False, False, True]),
+        size=st.sampled_from([SIZE, SIZE, SIZE, 1 << 20]),
     )
-    assert not is_http_only("other")
+    def joins(
+        self,
+        number: int,
+        digest: Digest,
+        stalled: set[int],
+        unreachable: set[int],
+        ranges_only: bool,
+        size: int,
+    ) -> None:
+        """A plan never names the joiner, a failed peer or another group; asking again agrees."""
+        tracker, info = self.tracker, self.tracker.info(number)
+        stored = [Holding(node_id=n, segments=s) for n, s in self.stored[digest].items()]
+        tracker.state.load((info.group, digest, size), stored, tracker.now)
+        wanted: dict[str, Any] = {"digest": digest, "size": size, "ranges_only": ranges_only}
+        plan = tracker.plan(number, *stalled, unreachable=unreachable, **wanted)
+        assert 1 <= len(plan.stripes) <= 2
+        for peers in peers_of(plan):
+            assert len(peers) == len(set(peers) - {number, *stalled, *unreachable}) <= MAX_PEERS
+            assert all((peer > 9) == (number > 9) for peer in peers)
+        again = tracker.plan(number, *stalled, unreachable=unreachable, **wanted)
+        current = tracker.state.current_plan(request(info, **wanted), tracker.now)
+        assert {again.revision, current.revision} - {""} == {plan.revision}
+
+    @rule(
+        number=numbers,
+        digest=digests,
+        segments=st.none() | bitmaps,
+        is_full=st.booleans(),
+        from_registry=st.booleans(),
+    )
+    def announces(
+        self,
+        number: int,
+        digest: Digest,
+        segments: bytes | None,
+        is_full: bool,
+        from_registry: bool,
+    ) -> None:
+        blobs = holds(node(number), digest, segments=segments, from_registry=from_registry).blobs
+        self.tracker.announce(number, replaces_all=is_full, blobs=blobs)
+        self.stored[digest][node_id(number)] = segments
+
+    @rule(number=numbers, peers=st.dictionaries(numbers, rates, max_size=3))
+    def measures(self, number: int, peers: dict[int, int]) -> None:
+        """The next probe targets are other nodes of the group."""
+        measured = [MeasuredRate(node_id=node_id(peer), rate=peers[peer]) for peer in peers]
+        self.tracker.announce(number, measured_rates=tuple(measured))
+        for peer in self.tracker.state.probe_targets(node_id(number), self.tracker.now):
+            assert number_of(peer.node_id) != number
+            assert (number_of(peer.node_id) > 9) == (number > 9)
+
+    @rule(number=numbers, digest=digests)
+    def removes(self, number: int, digest: Digest) -> None:
+        self.tracker.announce(number, removed=(digest,))
+        self.stored[digest].pop(node_id(number), None)
+
+    @rule(seconds=st.floats(0.1, 25.0))
+    def time_passes(self, seconds: float) -> None:
+        for number in self.tracker.expire(self.tracker.now + seconds):
+            assert node_id(number) not in self.tracker.state.nodes.by_id
 
 
-def test_a_port_of_a_holding_survives_in_the_table() -> None:
-    """A reloaded swarm uses the stored port."""
-    cluster = Cluster()
-    cluster.announce(Announcement(node=node(1)))
-    row = Holding(node_id=node(1).node_id, have=None, port=6969)
-    cluster.machine.load(("", BLOB, SIZE), [row], 0.0)
-    asked = PlanRequest(node=node(2), digest=BLOB, size=SIZE)
-    assert cluster.machine.plan(asked, cluster.now).stripes[0][0].http_port == 6969
-
-
-def test_the_seeder_that_a_node_names_is_its_parent() -> None:
-    """The tracker may not know yet which seeder has the blob. Only seeders can be named."""
-    for named, parents in ((1, {1}), (2, {2}), (3, {1, 2})):
-        cluster = Cluster()
-        cluster.machine.restore([node(1, seeder=True), node(2, seeder=True), node(3)], 0.0)
-        cluster.load("", BLOB)
-        request = PlanRequest(node=node(9), digest=BLOB, size=SIZE, seeder=node_id(named))
-        cluster.machine.plan(request, 0.0)
-        assert cluster.parents(node(9))[0] in parents
+AnyHistory.TestCase.settings = settings(stateful_step_count=40)
+TestAnyHistory = AnyHistory.TestCase

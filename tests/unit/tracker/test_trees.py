@@ -1,183 +1,167 @@
-"""The arithmetic of a peer group's trees."""
+"""The shapes of a peer group, and the arithmetic of its trees."""
 
 from __future__ import annotations
 
 from collections import Counter
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from eagle_node.common.values import NodeId
-from eagle_node.tracker.trees import StripedTrees
-from tests.unit.tracker.builders import edges, node_id
+from eagle_node.tracker.peer_groups import DEFAULT_RATE
+from eagle_node.tracker.trees import CHAIN, STRIPED, TREE, StripedTrees, TreeShape, shape_for
+from tests.unit.tracker.builders import SIZE, node_id
+
+Edges = dict[tuple[NodeId, int], NodeId | None]
 
 
-def make_trees(size: int, *, stripes: int = 2, arity: int = 2) -> StripedTrees:
+def make_trees(size: int, shape: TreeShape = STRIPED) -> StripedTrees:
     """Members 1 to ``size``, who joined in this order."""
-    trees = StripedTrees(stripes=stripes, arity=arity)
+    trees = StripedTrees(shape)
     for number in range(1, size + 1):
         trees.join(node_id(number))
     trees.check()
     return trees
 
 
-def loads(trees: StripedTrees) -> Counter[NodeId | None]:
-    """The stripes that each member uploads; None: those from outside."""
-    return Counter(edges(trees).values())
+def edges(trees: StripedTrees) -> Edges:
+    """The parent of each member in each stripe."""
+    return {(m, s): trees.parent(m, s) for m in trees for s in range(trees.shape.stripes)}
 
 
-def depth(trees: StripedTrees, stripe: int) -> int:
-    """Members above the deepest member of a stripe."""
-    deepest = 0
-    for member in trees:
-        above: list[NodeId] = []
-        at = trees.parent(member, stripe)
-        while at is not None:
-            assert at not in above, "a loop"
-            above.append(at)
-            at = trees.parent(at, stripe)
-        deepest = max(deepest, len(above))
-    return deepest
+def moved(before: Edges, trees: StripedTrees) -> set[NodeId]:
+    """The members with another parent than before."""
+    trees.check()
+    return {at[0] for at, parent in edges(trees).items() if before.get(at, parent) != parent}
 
 
-def test_an_empty_group_has_no_members_and_no_roots() -> None:
-    trees = make_trees(0)
-    assert (len(trees), list(trees), trees.roots()) == (0, [], set())
-    assert node_id(1) not in trees
+def depth(trees: StripedTrees) -> int:
+    """Members above the deepest member of any stripe."""
+    parents, levels = edges(trees), 0
+    level = set(parents)
+    while level := {(parent, stripe) for m, stripe in level if (parent := parents[m, stripe])}:
+        levels += 1
+        assert levels < len(trees), "a loop"
+    return levels
 
 
-def test_a_single_member_downloads_from_outside() -> None:
-    """It also uploads both stripes to the next group."""
-    trees = make_trees(1)
-    assert edges(trees) == {(node_id(1), 0): None, (node_id(1), 1): None}
-    assert trees.roots() == {node_id(1)}
-    assert [trees.spare(stripe, 0) for stripe in (0, 1)] == [node_id(1)] * 2
+def test_a_growing_peer_group_leaves_the_chain_once_for_two_stripes() -> None:
+    shapes = [shape_for(nodes, SIZE, DEFAULT_RATE) for nodes in range(2000)]
+    chains = shapes.count(CHAIN)
+    assert 10 < chains < 100
+    assert shapes == [CHAIN] * chains + [STRIPED] * (2000 - chains)
+
+
+@pytest.mark.parametrize("size", [0, 1, 256 << 10])
+def test_a_blob_of_one_segment_goes_through_one_tree_if_that_is_quick(size: int) -> None:
+    """One tree halves the rate: where a segment takes minutes, hundreds of hops are quicker."""
+    assert [shape_for(nodes, size, DEFAULT_RATE) for nodes in (2, 1000)] == [CHAIN, TREE]
+    assert shape_for(1000, size, 1000) == (CHAIN if size > 1 else TREE)
 
 
 @pytest.mark.parametrize("size", [2, 3, 7, 8, 31, 100, 1000])
-@pytest.mark.parametrize(("stripes", "arity"), [(1, 2), (2, 2), (3, 3), (4, 4)])
-def test_depth_is_logarithmic(size: int, stripes: int, arity: int) -> None:
-    """Apart from its last leaves, each tree is as shallow as a full tree of its arity."""
-    trees = make_trees(size, stripes=stripes, arity=arity)
+@pytest.mark.parametrize("shape", [TREE, STRIPED, TreeShape(3, 3), TreeShape(4, 4)], ids=str)
+def test_each_tree_is_as_shallow_as_a_full_one_but_for_its_last_leaves(
+    size: int, shape: TreeShape
+) -> None:
     full, levels = 1, 0
     while full < size:
-        full, levels = full * arity + 1, levels + 1
-    for stripe in range(stripes):
-        assert depth(trees, stripe) <= levels + 1
+        full, levels = full * shape.arity + 1, levels + 1
+    assert depth(make_trees(size, shape)) <= levels + 1
 
 
 def test_a_thousand_nodes_are_nine_hops_deep() -> None:
-    """The last of 1,000 is log2(1,000) hops below the root, in both stripes."""
-    trees = make_trees(1000)
-    assert [depth(trees, stripe) for stripe in (0, 1)] == [9, 9]
+    assert depth(make_trees(1000)) == 9
 
 
-@pytest.mark.parametrize("size", [2, 3, 10, 101, 500])
-def test_each_member_forwards_one_stripe(size: int) -> None:
-    """An inner node of one tree is a leaf of the other. Half of the members forward each."""
+@pytest.mark.parametrize("size", [*range(1, 20), 101, 200, 201, 500])
+def test_each_uplink_carries_one_copy_and_one_is_spare(size: int) -> None:
+    """Each stripe comes from outside once, and goes on to the next group."""
     trees = make_trees(size)
-    for (_, stripe), feeder in edges(trees).items():
-        assert feeder is None or trees.forwards(feeder) == stripe
-    shares = Counter(trees.forwards(member) for member in trees)
-    assert abs(shares[0] - shares[1]) <= 1
-
-
-@pytest.mark.parametrize("size", [1, 2, 3, 4, 10, 101, 500])
-def test_no_member_has_more_children_than_there_are_stripes(size: int) -> None:
-    """So each uplink carries at most one copy of the blob."""
-    trees = make_trees(size)
-    fed = loads(trees)
-    assert fed.pop(None) == 2
-    assert max(fed.values(), default=0) <= 2
-    assert all(trees.children(member) == fed[member] for member in trees)
-
-
-@pytest.mark.parametrize("size", [2, 3, 10, 101])
-def test_the_blob_comes_from_outside_once(size: int) -> None:
-    """Each stripe has one root, and the roots differ."""
-    trees = make_trees(size)
-    outside = [(member, stripe) for (member, stripe), feeder in edges(trees).items() if not feeder]
+    outside = [at for at, parent in edges(trees).items() if parent is None]
     assert sorted(stripe for _, stripe in outside) == [0, 1]
     assert {member for member, _ in outside} == trees.roots()
-    assert len(trees.roots()) == 2
+    assert len(trees.roots()) == min(2, size)
+    loads = Counter([*filter(None, edges(trees).values()), trees.spare(0, 0), trees.spare(1, 0)])
+    assert loads == dict.fromkeys(trees, 2)
 
 
-@pytest.mark.parametrize("size", [*range(1, 20), 200, 201])
-def test_there_is_one_uplink_to_spare(size: int) -> None:
-    """Another peer group gets both stripes, and no member has more than two children."""
-    trees = make_trees(size)
-    fed = loads(trees) + Counter(trees.spare(stripe, 0) for stripe in (0, 1))
-    fed.pop(None)
-    assert sum(fed.values()) == 2 * size
-    assert set(fed.values()) == {2}
-
-
-@pytest.mark.parametrize("guest", [1, 2, 10])
-def test_further_groups_are_served_without_a_spare_uplink(guest: int) -> None:
-    """The last forwarders upload more than their share."""
+@pytest.mark.parametrize("index", [1, 2, 10])
+def test_further_groups_are_served_without_a_spare_uplink(index: int) -> None:
     trees = make_trees(20)
-    assert all(trees.spare(stripe, guest) in trees for stripe in (0, 1))
-
-
-def test_a_join_changes_at_most_one_parent() -> None:
-    trees = make_trees(1)
-    for number in range(2, 200):
-        before = edges(trees)
-        touched = trees.join(node_id(number))
-        after = edges(trees)
-        changed = {at for at in before if before[at] != after[at]}
-        assert len(changed) <= 1
-        assert {member for member, _ in changed} | {node_id(number)} <= touched
-
-
-def test_a_death_changes_few_parents() -> None:
-    """Among a hundred nodes, about two per level get a new parent."""
-    for number in range(1, 101):
-        trees = make_trees(100)
-        before = edges(trees)
-        touched = trees.leave(node_id(number))
-        trees.check()
-        after = edges(trees)
-        changed = {member for (member, s), feeder in after.items() if before[member, s] != feeder}
-        assert changed <= touched
-        assert len(changed) <= 2 * len(trees).bit_length() + 8
-        assert node_id(number) not in trees
+    assert {trees.spare(0, index), trees.spare(1, index)} <= set(trees)
 
 
 def test_in_a_chain_a_death_changes_only_the_childs_parent() -> None:
     for number in range(1, 20):
-        trees = make_trees(20, stripes=1, arity=1)
+        before = edges(trees := make_trees(20, CHAIN))
         trees.leave(node_id(number))
-        trees.check()
-        order = [other for other in range(1, 21) if other != number]
-        feeders = [None, *map(node_id, order)][:-1]
-        assert [trees.parent(node_id(other), 0) for other in order] == feeders
+        assert moved(before, trees) == {node_id(number + 1)}
+
+
+def test_among_a_hundred_nodes_a_death_changes_about_two_parents_per_level() -> None:
+    for number in range(1, 101):
+        before = edges(trees := make_trees(100))
+        reported = trees.leave(node_id(number))
+        assert moved(before, trees) <= reported
+        assert len(moved(before, trees)) <= 22
 
 
 def test_a_group_that_shrinks_becomes_shallower() -> None:
     trees = make_trees(64)
     for number in (1, 2, 7, 30, 64):
         trees.leave(node_id(number))
-    assert len(trees) == 59
-    assert [depth(trees, stripe) for stripe in (0, 1)] == [5, 5]
-    assert loads(trees)[None] == 2
+    assert depth(trees) == 5
 
 
-@pytest.mark.parametrize("stripe", [0, 1])
-def test_forwarders_are_rebalanced_after_members_leave(stripe: int) -> None:
-    """When all forwarders of one stripe leave, half of the others take it over."""
+@pytest.mark.parametrize("leaving", [range(1, 41, 2), range(2, 41, 2), range(1, 41)], ids=str)
+def test_the_stripes_stay_balanced_when_all_forwarders_of_one_leave(leaving: range) -> None:
+    """An emptied group accepts new members as well."""
     trees = make_trees(40)
-    for member in [member for member in trees if trees.forwards(member) == stripe]:
-        trees.leave(member)
-        trees.check()
-    assert len(trees) == 20
-    assert Counter(trees.forwards(member) for member in trees) == {0: 10, 1: 10}
-
-
-def test_an_emptied_group_accepts_new_members() -> None:
-    trees = make_trees(5)
-    for number in (3, 1, 5, 2, 4):
+    for number in leaving:
         trees.leave(node_id(number))
         trees.check()
-    assert len(trees) == 0
-    assert trees.join(node_id(9)) == {node_id(9)}
+    assert node_id(99) in trees.join(node_id(99))
     trees.check()
+
+
+@given(
+    st.sampled_from([TREE, STRIPED]),
+    st.integers(0, 60),
+    st.lists(st.none() | st.integers(0, 1 << 16), max_size=60),
+)
+def test_joins_and_deaths_change_few_parents_and_report_them(
+    shape: TreeShape, first: int, history: list[int | None]
+) -> None:
+    """None in the history is a join, a number picks the member that leaves."""
+    trees = StripedTrees(shape)
+    for number, pick in enumerate([None] * first + history):
+        before, members = edges(trees), set(trees)
+        if pick is None or not members:
+            member = node_id(number)
+            reported, bound = trees.join(member), 1
+        else:
+            member = sorted(members)[pick % len(members)]
+            reported, bound = trees.leave(member), 2 * len(members).bit_length() + 8
+        assert moved(before, trees) <= reported <= set(trees) == members ^ {member}
+        assert len(moved(before, trees)) <= bound
+        assert depth(trees) <= len(trees).bit_length()
+        uploads = {(parent, stripe) for (_, stripe), parent in edges(trees).items() if parent}
+        assert len(dict(uploads)) == len(uploads), "a member forwards two stripes"
+        assert max(Counter(filter(None, edges(trees).values())).values(), default=0) <= 2
+
+
+@given(st.integers(1, 3), st.integers(1, 3), st.lists(st.integers(0, 9), max_size=40))
+def test_in_one_tree_no_parent_is_behind_its_child(
+    stripes: int, arity: int, progress: list[int]
+) -> None:
+    trees = StripedTrees(TreeShape(stripes, arity))
+    done = {node_id(number): each for number, each in enumerate(progress)}
+    for member, own in done.items():
+        trees.join(member)
+        before = edges(trees)
+        reported = trees.advance(member, {each for each in done if done[each] < own}.__contains__)
+        assert moved(before, trees) <= reported <= set(trees)
+        for (child, _), parent in edges(trees).items():
+            assert stripes > 1 or parent is None or done[parent] >= done[child]

@@ -1,0 +1,190 @@
+"""How a node chooses among several trackers, and fails over."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, suppress
+from functools import partial
+
+import pytest
+
+from eagle_node.common.errors import Unavailable
+from eagle_node.common.values import Digest, rendezvous
+from eagle_node.tracker.client import TrackerClient
+from eagle_node.tracker.messages import LONG_POLL_S, MAX_BODY, Announcement
+from tests.integration.tracker.support import RunningTracker, tracker
+from tests.support.postgres import postgres
+from tests.support.waiting import until
+from tests.unit.tracker.builders import BLOB, blob, holds, node, node_id, peers_of, request
+
+NOWHERE = "http://127.0.0.1:9"
+DIGESTS = [blob(str(number)) for number in range(40)]
+
+
+@pytest.fixture
+async def first() -> AsyncIterator[RunningTracker]:
+    """The tracker whose client and clock a test uses."""
+    async with tracker() as running:
+        yield running
+
+
+@pytest.fixture
+async def second() -> AsyncIterator[RunningTracker]:
+    async with tracker() as running:
+        yield running
+
+
+def digest_of(responsible: str, other: str) -> Digest:
+    """A blob for which one of two trackers is responsible."""
+    return next(each for each in DIGESTS if rendezvous(each, [other, responsible])[1] == other)
+
+
+def test_the_digest_picks_the_tracker_in_whatever_order_a_node_knows_them() -> None:
+    urls = [f"http://t{number}:6969" for number in range(5)]
+    orders = list(map(TrackerClient(urls).order, DIGESTS))
+    assert orders == list(map(TrackerClient([url + "/" for url in urls[::-1]]).order, DIGESTS))
+    assert {order[0] for order in orders} == set(urls)
+
+
+@pytest.mark.parametrize("urls", [[NOWHERE], []])
+async def test_calls_fail_without_a_reachable_tracker(urls: list[str]) -> None:
+    async with TrackerClient(urls) as client:
+        with pytest.raises(Unavailable, match="no tracker answers"):
+            await client.plan(request(1))
+        with pytest.raises(Unavailable, match=r"has just failed|none is known"):
+            await client.holders(BLOB, node(1))
+        with pytest.raises(Unavailable, match="no tracker takes announcements"):
+            await client.announce(holds(node(1)))
+        await client.cancel_task("a task expires where that fails")
+
+
+async def test_an_endless_response_costs_at_most_the_maximum_message_size() -> None:
+    sent = 0
+
+    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        nonlocal sent
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\n\r\n")
+        with suppress(ConnectionError):
+            while True:
+                writer.write(bytes(1 << 20))
+                await writer.drain()
+                sent += 1 << 20
+
+    async with await asyncio.start_server(answer, "127.0.0.1", 0) as server:
+        url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        async with TrackerClient([url], timeout_s=60) as client:
+            with pytest.raises(Unavailable, match=f"more than {MAX_BODY} bytes"):
+                await client.nodes()
+    assert sent < 4 * MAX_BODY
+
+
+async def test_the_next_tracker_answers_for_a_dead_one_which_is_asked_last(
+    first: RunningTracker,
+) -> None:
+    first.client.trackers = [first.url, NOWHERE]
+    await first.client.plan(request(2, digest=digest_of(NOWHERE, first.url)))
+    assert all(first.client.order(each) == [first.url, NOWHERE] for each in DIGESTS)
+
+
+async def test_an_unreachable_node_leaves_the_answers_of_all_trackers(
+    first: RunningTracker, second: RunningTracker
+) -> None:
+    """It is back with its next call. One node can report only a few others."""
+    client, urls = first.client, [first.url, second.url]
+    client.trackers, digests = urls, [digest_of(*urls), digest_of(*urls[::-1])]
+    for number in range(1, 6):
+        await client.announce(holds(node(number), *digests))
+        client.report_unreachable(node_id(number))
+    await client.announce(Announcement(node=node(9), unreachable=client.take_unreachable()))
+    await client.announce(Announcement(node=node(1)))
+    for digest in digests:
+        found = {holder.peer.node_id for holder in await client.holders(digest, node(9))}
+        assert found == {node_id(1), node_id(5)}
+        assert set(peers_of(await client.plan(request(9, digest=digest)))[0]) == {1, 5}
+
+
+async def test_one_address_leads_to_all_trackers_of_a_database() -> None:
+    """The node follows when a tracker is added, and when the one at that address stops."""
+
+    async def uses(*servers: RunningTracker) -> bool:
+        await client.announce(Announcement(node=node(1, host="127.0.0.1")))
+        return set(client.order(BLOB)) == {server.url for server in servers}
+
+    async with postgres() as database, AsyncExitStack() as stopped_first:
+        shared = partial(tracker, store=database.url(), interval_s=0.5)
+        first = await stopped_first.enter_async_context(shared())
+        url = f"http://localhost:{first.address.port}"
+        async with TrackerClient([url], timeout_s=60, clock=lambda: 0.0) as client:
+            await until(partial(uses, first), what="the address behind the name")
+            async with shared() as second:
+                await until(partial(uses, first, second), what="both trackers")
+                await stopped_first.aclose()
+                await until(partial(uses, second), what="the second tracker alone")
+
+
+async def test_a_blob_stays_with_the_tracker_that_plans_it(
+    first: RunningTracker, second: RunningTracker
+) -> None:
+    """A newly elected tracker does not know the swarm. It is asked when the first one is gone."""
+    for urls, plans in (([first.url], 0), ([first.url, second.url], 0), ([second.url], 1)):
+        first.client.trackers = urls
+        await first.client.plan(request(1, digest=digest_of(second.url, first.url)))
+        first.now += 11.0
+        assert second.plans == plans
+
+
+async def test_a_reelected_tracker_counts_as_new(
+    first: RunningTracker, second: RunningTracker
+) -> None:
+    """A starting node is briefly its own tracker. If elected later, it must not prefer itself."""
+    client, asked = first.client, request(1, digest=digest_of(second.url, first.url))
+    await client.announce(holds(node(2)))
+    client.trackers, first.now = [], 20.0
+    assert client.trackers_with_tasks() == []
+    for urls in ([first.url], [first.url, second.url]):
+        client.trackers = urls
+        await client.plan(asked)
+    assert (first.plans, second.plans) == (1, 1)
+
+
+async def test_a_long_poll_moves_to_a_newly_elected_tracker_that_ranks_first(
+    first: RunningTracker, second: RunningTracker
+) -> None:
+    """That tracker learns how many segments the node has by then."""
+    digest, segments = digest_of(second.url, first.url), set[int]()
+    await second.client.plan(request(3, digest=digest))
+    await first.client.announce(holds(node(2), digest))
+    revision = (await first.client.plan(request(1, digest=digest))).revision
+    asked = request(1, digest=digest, known_revision=revision)
+    poll = asyncio.create_task(first.client.plan(asked, segments=segments))
+    await asyncio.sleep(0)
+    first.client.trackers = [first.url, second.url]
+    segments.update(range(30))
+    await asyncio.wait_for(poll, LONG_POLL_S / 2)
+    assert peers_of(await second.client.plan(request(3, digest=digest))) == [[1]]
+
+
+async def test_a_new_tracker_gets_a_full_announcement(
+    first: RunningTracker, second: RunningTracker
+) -> None:
+    assert not await first.client.announce(holds(node(1), full=True))
+    first.client.trackers = [first.url, second.url]
+    assert await first.client.announce(holds(node(1), blob("b")))
+    assert not await first.client.announce(holds(node(1), BLOB, blob("b"), full=True))
+
+
+async def test_a_failed_tracker_is_left_out_and_gets_a_full_announcement_after_the_back_off(
+    first: RunningTracker, unused_tcp_port: int
+) -> None:
+    client = first.client
+    client.trackers = [first.url, f"http://127.0.0.1:{unused_tcp_port}"]
+    assert not await client.announce(holds(node(1), full=True))
+    async with tracker(port=unused_tcp_port) as back:
+        assert not await client.announce(holds(node(1), blob("b")))
+        assert await back.client.nodes() == []
+        first.now = 1.5
+        assert await client.announce(Announcement(node=node(1)))
+        assert not await client.announce(holds(node(1), BLOB, blob("b"), full=True))
+        assert len(await back.client.holders(BLOB, node(2))) == 1
