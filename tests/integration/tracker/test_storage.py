@@ -273,8 +273,9 @@ async def test_a_node_holds_a_limited_number_of_blobs(table: HolderStorage, engi
     await table.apply(holds(node(1), digests[0], digests[-1], segments=NOTHING))
     assert await holders(table, digests[0]) == {1: NOTHING}
     assert await holders(table, digests[-1]) == {}
-    await table.apply(holds(node(1), *digests[:100], full=True))
-    assert await counts(table, engine) == (1, 100)
+    async with asyncio.timeout(5):  # a nested loop over the deleted rows takes longer
+        await table.apply(holds(node(1), *digests[:100], full=True))
+        assert await counts(table, engine) == (1, 100)
 
 
 @pytest.mark.parametrize(
