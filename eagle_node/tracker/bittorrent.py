@@ -55,7 +55,7 @@ class Announce(Struct, frozen=True, kw_only=True):
     no_peer_id: bool
 
 
-class _Swarm(Struct):
+class _ClientSwarm(Struct):
     clients: dict[tuple[str, int], tuple[ExternalClient, float]] = {}
     """By address, with the time of the last announce."""
     downloaded: int = 0
@@ -75,7 +75,7 @@ class ExternalClients:
     def __init__(self, listeners: Container[tuple[str, int]], interval_s: float) -> None:
         self._listeners = listeners
         self._interval_s = interval_s
-        self._swarms: dict[InfoHash, _Swarm] = {}
+        self._swarms: dict[InfoHash, _ClientSwarm] = {}
 
     def announce(self, query: str, remote: str, now: float) -> bytes:
         """The reply to an announce: the nearest peers first. A seed gets only downloaders."""
@@ -88,8 +88,8 @@ class ExternalClients:
             if (client.host, client.port) not in self._listeners:
                 return _failure("unknown torrent")
             if len(self._swarms) >= MAX_TORRENTS:
-                return self._reply(announce, [], _Swarm())
-            swarm = self._swarms[announce.info_hash] = _Swarm()
+                return self._reply(announce, [], _ClientSwarm())
+            swarm = self._swarms[announce.info_hash] = _ClientSwarm()
         _record(swarm, announce, now)
         peers = [
             other
@@ -118,7 +118,7 @@ class ExternalClients:
             if not swarm.clients:
                 del self._swarms[info_hash]
 
-    def _reply(self, announce: Announce, peers: list[ExternalClient], swarm: _Swarm) -> bytes:
+    def _reply(self, announce: Announce, peers: list[ExternalClient], swarm: _ClientSwarm) -> bytes:
         reply = swarm.counts() | {
             b"interval": round(self._interval_s),
             b"min interval": max(1, round(self._interval_s / 2)),
@@ -138,7 +138,7 @@ class ExternalClients:
         return bytes(lt.bencode(reply))
 
 
-def _record(swarm: _Swarm, announce: Announce, now: float) -> None:
+def _record(swarm: _ClientSwarm, announce: Announce, now: float) -> None:
     client, clients = announce.client, swarm.clients
     address = client.host, client.port
     if address not in clients and client.key:  # It may have changed its address.

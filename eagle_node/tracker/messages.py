@@ -1,4 +1,4 @@
-"""What nodes and trackers tell each other, as JSON: `encode` writes a message, `decode` checks it.
+"""The JSON messages between nodes and trackers: `encode` writes a message, `decode` checks it.
 
 Unknown fields, of newer nodes, are ignored; new fields need a default. Sets of segment numbers are
 bytes, most significant bit first, spare bits zero (BEP 3).
@@ -93,7 +93,7 @@ class NodeInfo(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     upload_rate: Rate = 0
     """Bytes/s that it can or may send; 0 is unknown."""
     seeder: bool = False
-    """Whether it fetches from origins for the others."""
+    """Whether it downloads from registries for the other nodes."""
     http_port: OptionalPort = 0
     """TCP port at which it sends segments over HTTP; 0: none."""
 
@@ -175,8 +175,7 @@ class Announcement(Struct, frozen=True, kw_only=True, omit_defaults=True):
     blobs: tuple[HeldBlob, ...] = ()
     removed: tuple[CheckedDigest, ...] = ()
     checksum: Checksum = 0
-    """Of all that the node holds (`checksum_of`). A tracker that has stored another one asks for a
-    full announcement."""
+    """`checksum_of` all its blobs. A tracker that has another one asks for a full announcement."""
     previous: Checksum = 0
     """The checksum before these changes. They are stored only on top of it."""
     unreachable: Annotated[tuple[UnreachablePeer, ...], Meta(max_length=MAX_UNREACHABLE)] = ()
@@ -256,7 +255,7 @@ class PreheatTask(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Blobs of one repository, and the nodes that are to fetch them."""
 
     id: Text
-    """Of the job: its node's id, a dash and a number."""
+    """The id of the job's node, a dash and a number."""
     registry: Text
     repository: Text
     blobs: Annotated[tuple[TaskBlob, ...], Meta(max_length=4096)]
@@ -274,11 +273,11 @@ class PreheatTask(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class TaskReport(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """How far a node is with a preheat task."""
+    """A node's progress on a preheat task."""
 
     preheat_task: Text
     blobs: Size
-    """That it has verified."""
+    """The blobs that it has verified."""
     have_bytes: Size
     ended: bool = False
     """It will report nothing else: it has all blobs, or has failed."""

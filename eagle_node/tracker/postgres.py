@@ -16,7 +16,7 @@ from eagle_node.common.errors import Unavailable, UsageError
 from eagle_node.common.net import first_line
 from eagle_node.common.tasks import TaskSet
 from eagle_node.tracker.messages import TrackerAddress, encode
-from eagle_node.tracker.tables import SAVE_HOLDINGS, SCHEMA, Connection, find_holders
+from eagle_node.tracker.tables import SAVE_HOLDINGS, SCHEMA, SqlConnection, find_holders
 
 if TYPE_CHECKING:
     import psycopg
@@ -87,10 +87,10 @@ class PostgresEngine:
         for connection in self._connections.values():
             connection.raw.close()
 
-    async def read(self, work: Callable[[Connection], T]) -> T:
+    async def read(self, work: Callable[[SqlConnection], T]) -> T:
         return await self._submit(work, is_transaction=False)
 
-    async def write(self, work: Callable[[Connection], T]) -> T:
+    async def write(self, work: Callable[[SqlConnection], T]) -> T:
         return await self._submit(work, is_transaction=True)
 
     async def look_up(self, blob: int, location: int) -> list[str]:
@@ -108,14 +108,14 @@ class PostgresEngine:
     ) -> list[TrackerAddress]:
         """List ``own`` for ``ttl_s``; returns all listed trackers."""
 
-        def work(connection: Connection) -> list[TrackerAddress]:
+        def work(connection: SqlConnection) -> list[TrackerAddress]:
             if own is not None:
                 connection.execute(_REGISTER, (own.host, own.port, ttl_s))
             connection.execute("DELETE FROM tracker WHERE expires < now()")
             rows = connection.execute("SELECT host, port FROM tracker ORDER BY 1, 2")
             return [TrackerAddress(*row) for row in rows]
 
-        return await self._submit(work, is_transaction=False)
+        return await self.read(work)
 
     async def _answer_look_ups(self) -> None:
         """Answer all waiting look-ups with one query."""
@@ -132,7 +132,7 @@ class PostgresEngine:
                     if not found.done():
                         found.set_exception(Unavailable(str(error)))
 
-    async def _submit(self, work: Callable[[Connection], T], *, is_transaction: bool) -> T:
+    async def _submit(self, work: Callable[[SqlConnection], T], *, is_transaction: bool) -> T:
         loop = asyncio.get_running_loop()
         try:
             async with asyncio.timeout(_ANSWER_S):
@@ -141,7 +141,7 @@ class PostgresEngine:
             self._interrupt()
             raise Unavailable(f"PostgreSQL: no answer within {_ANSWER_S:g} s") from None
 
-    def _use(self, work: Callable[[Connection], T], is_transaction: bool) -> T:
+    def _use(self, work: Callable[[SqlConnection], T], is_transaction: bool) -> T:
         """Run ``work`` on this thread's connection, and once more on a new one if that fails.
 
         The server may have ended the connection since its last use, or aborted the transaction.
@@ -188,7 +188,7 @@ class PostgresEngine:
 
 
 class _PostgresConnection:
-    """A `Connection` to PostgreSQL."""
+    """A `SqlConnection` to PostgreSQL."""
 
     def __init__(self, raw: psycopg.Connection) -> None:
         self.raw = raw

@@ -12,7 +12,7 @@ import itertools
 import logging
 import random
 from collections.abc import Callable, Collection, Iterable
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack
 from functools import partial
 from typing import Self, TypeVar
 
@@ -20,13 +20,13 @@ import msgspec
 from msgspec import Raw, Struct
 
 from eagle_node.common.errors import Unavailable
-from eagle_node.common.tasks import TaskSet
+from eagle_node.common.tasks import TaskSet, wait_for_event
 from eagle_node.common.values import Digest, NodeId
 from eagle_node.tracker import tables
 from eagle_node.tracker.messages import Announcement, Holder, NodeInfo, address_of, encode
 from eagle_node.tracker.nodes import SEEDER_BIT, location_of
 from eagle_node.tracker.state import MAX_NODES, Holding
-from eagle_node.tracker.tables import Connection, Engine, NodeRow, Update, blob_keys
+from eagle_node.tracker.tables import Engine, NodeRow, QueuedUpdate, SqlConnection, blob_keys
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -64,10 +64,10 @@ class HolderStorage:
         self._by_number: dict[int, _StoredNode] = {}
         self._parsed: dict[str, Holding] = {}
         """The holdings of complete blobs by their text in a look-up: two for a node at most."""
-        self._updates: dict[NodeId, list[Update]] = {}
+        self._updates: dict[NodeId, list[QueuedUpdate]] = {}
         self._forgotten: list[_StoredNode] = []
         self.queued = 0
-        """Holdings that are not written yet (`Update.size`)."""
+        """Holdings that are not written yet (`QueuedUpdate.size`)."""
         self._has_writes = asyncio.Event()
         self._written = asyncio.Event()
         """Set when everything that is queued now has been written."""
@@ -105,13 +105,11 @@ class HolderStorage:
             return False
         is_stored = is_current and node.checksum and not announcement.resync
         if has_blobs and applies and not is_stored:
-            self._queue(node.info.node_id).append(update := Update.of(announcement))
+            self._queue(node.info.node_id).append(update := QueuedUpdate.of(announcement))
             self.queued += update.size
             node.checksum, has_changed, is_current = update.checksum, True, True
         if has_changed and is_short:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(_WRITE_WAIT_S):
-                    await self.flush()
+            await self.flush(_WRITE_WAIT_S)
         return not is_current
 
     def forget(self, nodes: Iterable[NodeId]) -> None:
@@ -125,10 +123,10 @@ class HolderStorage:
                     self._forgotten.append(node)
                 self._has_writes.set()
 
-    async def flush(self) -> None:
-        """Wait until everything that is queued now is written, however long that takes."""
+    async def flush(self, timeout_s: float | None = None) -> None:
+        """Wait until everything that is queued now is written, or for ``timeout_s``."""
         self._has_writes.set()
-        await self._written.wait()
+        await wait_for_event(self._written, timeout_s)
 
     async def holders(self, digest: Digest, near: NodeInfo) -> list[Holding]:
         """The nearest nodes that have a blob or parts of it, nearest first; `Unavailable`.
@@ -166,7 +164,7 @@ class HolderStorage:
             self._queue(info.node_id)
         return node, has_changed
 
-    def _queue(self, node_id: NodeId) -> list[Update]:
+    def _queue(self, node_id: NodeId) -> list[QueuedUpdate]:
         self._has_writes.set()
         return self._updates.setdefault(node_id, [])
 
@@ -209,7 +207,7 @@ class HolderStorage:
             if self.queued < self._engine.max_batch:
                 await asyncio.sleep(len(self._nodes) * _PAUSE_PER_NODE_S)
 
-    def _take_batch(self) -> list[tuple[_StoredNode, list[Update]]]:
+    def _take_batch(self) -> list[tuple[_StoredNode, list[QueuedUpdate]]]:
         batch, size = [], 0
         for node_id, updates in self._updates.items():
             batch.append((self._nodes[node_id], updates))
@@ -220,16 +218,16 @@ class HolderStorage:
             del self._updates[node.info.node_id]
         return batch
 
-    async def _save(self, batch: list[tuple[_StoredNode, list[Update]]]) -> None:
+    async def _save(self, batch: list[tuple[_StoredNode, list[QueuedUpdate]]]) -> None:
         nodes = [(node.info, updates) for node, updates in batch]
         rows = await self._write(partial(tables.save_nodes, nodes=nodes))
         for count, (node, updates) in enumerate(batch, 1):
             self.queued -= _size(updates)
-            self._saved(node, rows[node.info.node_id])
+            self._follow(node, rows[node.info.node_id])
             if not count % _NODES_PER_TURN:
                 await asyncio.sleep(0)
 
-    def _saved(self, node: _StoredNode, row: NodeRow) -> None:
+    def _follow(self, node: _StoredNode, row: NodeRow) -> None:
         """Follow the database: another tracker or a restore may have changed the node there."""
         node_id, node.version = node.info.node_id, row.version
         if self._nodes.get(node_id) is not node:
@@ -243,7 +241,7 @@ class HolderStorage:
         if not self._updates.get(node_id) and node.checksum != tables.UNKNOWN:
             node.checksum = row.checksum
 
-    async def _write(self, work: Callable[[Connection], T]) -> T:
+    async def _write(self, work: Callable[[SqlConnection], T]) -> T:
         """Try until the database takes it."""
         for attempt in itertools.count():
             try:
@@ -258,5 +256,5 @@ class HolderStorage:
         return result
 
 
-def _size(updates: Iterable[Update]) -> int:
+def _size(updates: Iterable[QueuedUpdate]) -> int:
     return sum([update.size for update in updates])

@@ -100,7 +100,7 @@ Offer = tuple[int, str]
 """How a node offers a blob: the columns ``port`` and ``segments``."""
 
 
-class Connection(Protocol):
+class SqlConnection(Protocol):
     """A connection within a transaction. Statements are in SQLite's dialect."""
 
     def execute(self, query: str, values: Sequence[Any] = (), /) -> Iterable[tuple[Any, ...]]:
@@ -127,17 +127,17 @@ class Engine(Protocol):
 
     async def __aexit__(self, *_: object) -> None: ...
 
-    async def read(self, work: Callable[[Connection], T]) -> T:
+    async def read(self, work: Callable[[SqlConnection], T]) -> T:
         """Run ``work``, which only reads."""
 
-    async def write(self, work: Callable[[Connection], T]) -> T:
+    async def write(self, work: Callable[[SqlConnection], T]) -> T:
         """Run ``work`` in a transaction."""
 
     async def look_up(self, blob: int, location: int) -> list[str]:
         """`find_holders` for one blob."""
 
 
-class Update(Struct, frozen=True, gc=False):
+class QueuedUpdate(Struct, frozen=True, gc=False):
     """An announcement that waits to be written, at 8 bytes for each blob."""
 
     previous: int | None
@@ -178,7 +178,7 @@ def blob_keys(digests: Iterable[Digest]) -> Sequence[int]:
     return array("q", unpack(f">{len(prefixes) // 8}q", prefixes))
 
 
-def find_holders(connection: Connection, look_ups: Sequence[tuple[int, int]]) -> list[list[str]]:
+def find_holders(connection: SqlConnection, look_ups: Sequence[tuple[int, int]]) -> list[list[str]]:
     """For each blob and location, the holdings around it as ``node:port:segments``."""
     rows = connection.execute_with(HOLDERS, [(n, *each) for n, each in enumerate(look_ups)])
     found: list[list[str]] = [[] for _ in look_ups]
@@ -189,7 +189,7 @@ def find_holders(connection: Connection, look_ups: Sequence[tuple[int, int]]) ->
 
 
 def save_nodes(
-    connection: Connection, nodes: Iterable[tuple[NodeInfo, Sequence[Update]]]
+    connection: SqlConnection, nodes: Iterable[tuple[NodeInfo, Sequence[QueuedUpdate]]]
 ) -> dict[NodeId, NodeRow]:
     """Write nodes and their updates; returns their rows without the blobs."""
     saved: dict[NodeId, NodeRow] = {}
@@ -217,7 +217,7 @@ def save_nodes(
     return saved
 
 
-def drop_nodes(connection: Connection, versions: Iterable[tuple[NodeId, int]]) -> None:
+def drop_nodes(connection: SqlConnection, versions: Iterable[tuple[NodeId, int]]) -> None:
     """Delete nodes and their holdings. A node stays if another tracker has written it since."""
     for version in sorted(versions):
         for (number,) in list(connection.execute(DROP_NODE, version)):
@@ -226,7 +226,7 @@ def drop_nodes(connection: Connection, versions: Iterable[tuple[NodeId, int]]) -
 
 
 def _merge(
-    row: NodeRow, updates: Iterable[Update], location: int
+    row: NodeRow, updates: Iterable[QueuedUpdate], location: int
 ) -> tuple[NodeRow, Mapping[Offer, list[int]]]:
     """A node's row after ``updates`` (``row`` itself if none applies), and the holdings to write.
 
@@ -257,7 +257,9 @@ def _merge(
     return NodeRow(row.number, checksum, row.version, location, tuple(offers)[:MAX_BLOBS]), added
 
 
-def _drop(connection: Connection, node: int, location: int | None, blobs: Collection[int]) -> None:
+def _drop(
+    connection: SqlConnection, node: int, location: int | None, blobs: Collection[int]
+) -> None:
     connection.execute_with(DROP_HOLDINGS, [(blob,) for blob in blobs], location, node)
 
 
@@ -302,10 +304,10 @@ class SqliteEngine:
     async def __aexit__(self, *_: object) -> None:
         await self._stack.aclose()
 
-    async def read(self, work: Callable[[Connection], T]) -> T:
+    async def read(self, work: Callable[[SqlConnection], T]) -> T:
         return await self._reader.read(lambda connection: work(_SqliteConnection(connection)))
 
-    async def write(self, work: Callable[[Connection], T]) -> T:
+    async def write(self, work: Callable[[SqlConnection], T]) -> T:
         return await self._writer.write(lambda connection: work(_SqliteConnection(connection)))
 
     async def look_up(self, blob: int, location: int) -> list[str]:

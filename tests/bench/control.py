@@ -31,7 +31,7 @@ from eagle_node.tracker.messages import HeldBlob, NodeInfo, encode
 from eagle_node.tracker.nodes import location_of
 from eagle_node.tracker.postgres import PostgresEngine
 from eagle_node.tracker.state import announce_interval_s
-from eagle_node.tracker.tables import Connection, Engine, SqliteEngine, blob_keys, find_holders
+from eagle_node.tracker.tables import Engine, SqlConnection, SqliteEngine, blob_keys, find_holders
 from tests.bench.report import Limit, Report, bench
 from tests.bench.usage import cpu_seconds, peak_rss_mib
 from tests.support import http
@@ -265,7 +265,7 @@ async def bare(engine: Engine, site: Site) -> float:
     blobs = blob_keys(site.any_blob() for _ in range(10_000))
     wanted = [(blob, location_of(site.node(site.any_node()))) for blob in blobs]
 
-    def ask(connection: Connection) -> float:
+    def ask(connection: SqlConnection) -> float:
         begun = time.perf_counter()
         found = sum(len(find_holders(connection, [each])[0]) for each in wanted)
         assert found > 18 * len(wanted), "holdings are missing"

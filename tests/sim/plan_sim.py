@@ -68,9 +68,11 @@ class Simulation:
         """When a stripe last received data, changed its parent, or had nothing to receive."""
         self.since = np.zeros(table)
         """When a node took its parent."""
-        self.done = np.array([host.info.seeder or host.is_warm for host in hosts])
+        self.done: NDArray[np.bool_] = np.array(
+            [host.info.seeder or host.is_warm for host in hosts]
+        )
         self.joined = self.done.copy()
-        self.dies = np.array([host.dies for host in hosts])
+        self.dies: Floats = np.array([host.dies for host in hosts])
         self.noticed_s = np.array([STALL_S if host.is_silent else _RESET_S for host in hosts])
         self.link = np.array([host.rate or network.rate for host in hosts], dtype=np.float64)
         phase = random.Random(network.seed)
@@ -125,7 +127,7 @@ class Simulation:
 
     @property
     def _downloading(self) -> NDArray[np.bool_]:
-        return np.logical_and(self.joined & ~self.done, self.dies > self.now)
+        return self.joined & ~self.done & (self.dies > self.now)
 
     def _flow(self, tick: int) -> None:
         size = self.network.size

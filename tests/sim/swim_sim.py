@@ -25,7 +25,7 @@ _ALL_FAULTS = ("crash", "leave", "pause", "metadata", "partition", "heal", "rest
 
 def run_scenario(seed: int) -> Net:
     """Run the scenario of a seed. A failure has the trace and the command to repeat it."""
-    rng = random.Random(f"story {seed}")
+    rng = random.Random(f"scenario {seed}")
     net = Net(seed, timing=SwimTiming(reconnect_interval_s=4.0, push_pull_interval_s=6.0))
     try:
         is_mild = rng.random() < 0.4
