@@ -14,8 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.browser import admitted, page_shows, served
-from tests.support.chromium import tab
+from tests.support.browser import admitted, page_shows, served, tab
 from tests.support.fake_node import FakeNode
 from tests.support.http import get
 from tests.support.process import CommandFailed, run

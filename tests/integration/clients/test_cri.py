@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+import grpc.aio
 import pytest
 
 from tests.integration.pull.token_auth import token_site
 from tests.integration.runtimes.host import containerd_config, host
 from tests.support import KIB, write
 from tests.support.certificates import issue, trusted_ca
-from tests.support.cri import pull_with_secret
 from tests.support.images import files_image, push
 from tests.support.process import CommandFailed
 from tests.support.pulls import REPOSITORY, traffic
@@ -19,7 +19,30 @@ from tests.support.registry import Credentials, docker_registry
 
 PROXIED, MIRRORED, TOKEN = "registry.test", "mirrored.test", "token.test"
 """No DNS knows them. The first is reached by HTTPS_PROXY, the others by the mirror."""
+_PULL = "/runtime.v1.ImageService/PullImage"
 USER = Credentials(user="alice", password="s3cret-of-alice")
+
+
+async def pull_with_secret(socket: Path, reference: str, user: str) -> None:
+    """The kubelet's call (CRI ``runtime.v1``). ``user`` is ``name:password``, or empty."""
+    image_spec = _field(1, reference.encode())
+    name, _, password = user.partition(":")
+    auth = _field(1, name.encode()) + _field(2, password.encode())
+    request = _field(1, image_spec) + (_field(2, auth) if user else b"")
+    async with grpc.aio.insecure_channel(f"unix://{socket}") as channel:
+        try:
+            await channel.unary_unary(_PULL)(request, timeout=300)
+        except grpc.aio.AioRpcError as error:
+            raise CommandFailed(f"CRI cannot pull {reference}: {error.details()}") from error
+
+
+def _field(number: int, content: bytes) -> bytes:
+    """A length-delimited field (protobuf, "Encoding")."""
+    size, varint = len(content), b""
+    while size > 0x7F:
+        varint += bytes([size & 0x7F | 0x80])
+        size >>= 7
+    return bytes([number << 3 | 2]) + varint + bytes([size]) + content
 
 
 async def test_a_pull_secret_reaches_the_registry(tmp_path: Path) -> None:

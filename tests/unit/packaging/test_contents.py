@@ -33,7 +33,7 @@ def test_every_runtime_pin_is_a_component() -> None:
 
 
 def test_every_reference_is_to_a_component() -> None:
-    """The graph is closed, and says what CycloneDX 1.6 wants said."""
+    """The graph is closed, and has the fields that CycloneDX 1.6 requires."""
     document = describe("1.2", None, runtime_pins(ROOT), {}, epoch=EPOCH)
     assert (document["bomFormat"], document["specVersion"]) == ("CycloneDX", "1.6")
     assert document["metadata"]["timestamp"] == "2023-11-14T22:13:20Z"
