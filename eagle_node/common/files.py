@@ -30,8 +30,9 @@ def write_atomically(
         with os.fdopen(descriptor, "wb") as file:
             if owner is not None and os.geteuid() == 0:
                 os.fchown(descriptor, owner.st_uid, owner.st_gid)
-            os.fchmod(descriptor, mode)
-            if template is not None:
+            if template is None:
+                os.fchmod(descriptor, mode)
+            else:  # never more open than the template: a reader could keep its descriptor
                 os.fchown(descriptor, template.stat().st_uid, template.stat().st_gid)
                 shutil.copystat(template, part)
                 os.utime(descriptor)
