@@ -17,10 +17,10 @@ from pathlib import Path
 from eagle_node.common import net
 from eagle_node.common.errors import StartError
 from eagle_node.common.files import write_atomically
-from eagle_node.common.net import Address, is_loopback
+from eagle_node.common.net import Address, is_loopback, parse_ip
 from eagle_node.common.values import NodeId, new_node_id
 from eagle_node.config.config import Config
-from eagle_node.config.values import HostTarget, is_ip
+from eagle_node.config.values import HostTarget
 
 log = logging.getLogger(__name__)
 PORT_NAMES = ("proxy", "api", "torrent", "seeder", "tracker", "gossip", "raft", "webhook", "http")
@@ -120,7 +120,7 @@ def advertised_host(config: Config, others: Set[str] = frozenset(), current: str
     targets = [Address(host, 9) for host in sorted(others)[:_MAX_ROUTE_LOOKUPS]]
     if not targets:
         joined = (each.address for each in config.join if isinstance(each, HostTarget))
-        targets = [*config.seeder, *(each for each in joined if is_ip(each.host))]
+        targets = [*config.seeder, *(each for each in joined if parse_ip(each.host))]
     vip = str(config.vip.ip) if config.vip is not None else ""
     if sources := Counter(each for each in _route_sources(targets) if each != vip):
         return current if sources[current] * 2 >= sources.total() else sources.most_common(1)[0][0]

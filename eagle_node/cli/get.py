@@ -117,6 +117,7 @@ class _GetCommand:
         self._arguments = arguments
         self._out = None if arguments.format == "cache" else out
         self._baseline: dict[str, int] | None = dict.fromkeys(_SOURCES, 0)
+        """The node's counters when `run` began; None if its control API did not answer."""
 
     async def run(
         self, wanted: ImageReference | Source | str, proxy: str, authorization: str | None
@@ -129,8 +130,9 @@ class _GetCommand:
             if isinstance(wanted, ImageReference):
                 digest, size = await self._get_image(fetcher, wanted)
             else:
+                digest = wanted.digest
                 async with self._progress(wanted.size) as bars:
-                    with bars.bar(digest := wanted.digest, wanted.size) as advance:
+                    with bars.bar(digest, wanted.size) as advance:
                         size = await fetcher.download(wanted, self._destination(), advance)
         await self._print_result(digest, size, time.monotonic() - started, trust)
 

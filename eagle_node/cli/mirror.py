@@ -83,7 +83,7 @@ def _change(
         verify = partial(confirm, files) if installs and Runtime.CONTAINERD in runtimes else None
         mirrors.apply(files, plan, url=wanted.url, confirm=verify)
     notes = [*plan.notes]
-    if installs and files.root == Path("/"):
+    if installs and files.is_this_host:
         node = asyncio.run(check_node(wanted.url))
         notes += [f"{node.text}; {node.remedy}"] if node.remedy else []
     if arguments.json:
@@ -95,9 +95,10 @@ def _change(
         print("".join(line for change in plan.needed for line in _diff(change)), end="")
     for change in plan.needed:
         print(f"{change.path}: {_describe(change, backup, installs=installs, dry_run=dry_run)}")
-    for runtime in () if plan.needed else runtimes:
-        is_configured = installs and mirrors.show(files, runtime, wanted).registries
-        print(f"{runtime}: {'already configured' if is_configured else 'not configured'}")
+    if not plan.needed:
+        for runtime in runtimes:
+            is_configured = installs and mirrors.show(files, runtime, wanted).registries
+            print(f"{runtime}: {'already configured' if is_configured else 'not configured'}")
     for note in notes:
         print(f"note: {note}")
     for name, command in plan.activations.items():

@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import asyncio
 import gc
-import ipaddress
 import json
 import os
 import sys
@@ -20,9 +19,9 @@ from eagle_node.api.schema import ClusterSummary, Readiness, Status
 from eagle_node.cli.node_api import api_client, api_url, token_file
 from eagle_node.cli.output import new_console, own_command, print_json
 from eagle_node.common.errors import Unavailable, UsageError
-from eagle_node.common.net import is_loopback, listen_tcp, parse_address
+from eagle_node.common.net import is_loopback, listen_tcp, parse_address, parse_ip
 from eagle_node.config.load import parse_value
-from eagle_node.config.values import did_you_mean, is_ip
+from eagle_node.config.values import did_you_mean
 
 _Answer = tuple[Status, Readiness | ClusterSummary]
 _DRIVER_VARIABLE = "TEXTUAL_DRIVER"
@@ -121,7 +120,7 @@ async def _in_browser(arguments: argparse.Namespace, api: ApiClient) -> None:
 
     address = parse_value(parse_address, arguments.web, "--web")
     host = address.host
-    if is_ip(host) and ipaddress.ip_address(host).is_unspecified:
+    if (ip := parse_ip(host)) and ip.is_unspecified:
         remedy = "write the address that they use"
         raise UsageError(f"--web: browsers cannot connect to {host}; {remedy}")
     theme = _theme(arguments)

@@ -12,7 +12,6 @@ it.
 from __future__ import annotations
 
 import asyncio
-import ipaddress
 import logging
 import os
 import re
@@ -355,8 +354,8 @@ def _is_allowed_host(header: str, names: tuple[str, ...]) -> bool:
     (RFC 6761 section 6.3).
     """
     host = _host_of(header)
-    if parse_ip(host):
-        return ipaddress.ip_address(host).is_loopback or host in names
+    if ip := parse_ip(host):
+        return ip.is_loopback or host in names
     name = host.removesuffix(".")
     return name == "localhost" or name.endswith(".localhost") or name in names
 

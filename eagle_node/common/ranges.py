@@ -148,7 +148,7 @@ class IntervalSet:
         """Remove a range."""
         if run.stop <= run.start:
             return
-        self.add(run)
+        self.add(run)  # one run now holds it; that run's two ends stay
         at = bisect.bisect_right(self._starts, run.start) - 1
         start, stop = self._starts.pop(at), self._stops.pop(at)
         self.add(ByteRange(start, run.start))
@@ -168,6 +168,6 @@ class IntervalSet:
         offset = run.start
         while (offset := self.end_of(offset)) < run.stop:
             after = bisect.bisect_left(self._starts, offset)
-            stop = min([run.stop, *self._starts[after : after + 1]])
+            stop = min(run.stop, self._starts[after]) if after < len(self._starts) else run.stop
             yield ByteRange(offset, stop)
             offset = stop

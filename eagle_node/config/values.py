@@ -16,7 +16,7 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 
 from msgspec import Struct
 
-from eagle_node.common.net import Address, is_loopback, parse_address
+from eagle_node.common.net import Address, is_loopback, parse_address, parse_ip
 from eagle_node.common.text import parse_size
 
 HTTPS_PORT = 443
@@ -301,28 +301,19 @@ def _names(text: str, known: Sequence[str], expected: str) -> frozenset[str]:
     return frozenset(names)
 
 
-def is_ip(host: str) -> bool:
-    """Whether a host is an address, not a name."""
-    try:
-        ipaddress.ip_address(host)
-    except ValueError:
-        return False
-    return True
-
-
 def _is_unicast(text: str) -> bool:
     ip = ipaddress.ip_address(text)
     return not (ip.is_unspecified or ip.is_multicast)
 
 
-def _parse_ip(text: str) -> str:
-    if not is_ip(text):
+def _parse_any_ip(text: str) -> str:
+    if not parse_ip(text):
         raise ValueError(f"{text!r} is not an IP address; write 192.0.2.7 or 2001:db8::7")
     return str(ipaddress.ip_address(text))
 
 
 def _parse_reachable_ip(text: str) -> str:
-    if not _is_unicast(ip := _parse_ip(text)):
+    if not _is_unicast(ip := _parse_any_ip(text)):
         raise ValueError(f"{text!r} is not a unicast address; write the IP address of an interface")
     return ip
 
@@ -330,7 +321,7 @@ def _parse_reachable_ip(text: str) -> str:
 def _parse_address(text: str, default_port: int) -> Address:
     with suppress(ValueError):
         parsed = parse_address(text, default_port=default_port)
-        if _HOST_NAME.match(parsed.host) or is_ip(parsed.host):
+        if _HOST_NAME.match(parsed.host) or parse_ip(parsed.host):
             return parsed
     raise ValueError(
         f"{text!r} is not an address; write host:port, 192.0.2.7:port or [2001:db8::7]:port"
@@ -363,7 +354,7 @@ def parse_pattern(text: str) -> HostPattern:
     below = text.startswith("*.")
     with suppress(ValueError):
         target = parse_target(text.removeprefix("*."), default_port=HTTPS_PORT)
-        if not below or ("." in target.host and not is_ip(target.host)):
+        if not below or ("." in target.host and not parse_ip(target.host)):
             return HostPattern(target.host, target.port, below)
     raise ValueError(
         f"{text[:80]!r} is not a host pattern; write registry.example, registry.example:5000, "
@@ -390,10 +381,10 @@ def _parse_join(text: str) -> JoinTarget:
         raise ValueError(f"{text!r} has the invalid port 0; {forms}")
     if is_dns:
         name = parsed.host.removesuffix(".")
-        if is_ip(name) or not all(map(_LABEL.match, name.split("."))):
+        if parse_ip(name) or not all(map(_LABEL.match, name.split("."))):
             raise ValueError(f"{text!r} is not a DNS name; write dns:NAME[:PORT]")
         return DnsTarget(name=parsed.host, port=parsed.port)
-    if is_ip(parsed.host) and not _is_unicast(parsed.host):
+    if parse_ip(parsed.host) and not _is_unicast(parsed.host):
         raise ValueError(f"{text!r} is not a unicast address; {forms}")
     return HostTarget(address=parsed)
 
@@ -401,7 +392,7 @@ def _parse_join(text: str) -> JoinTarget:
 def _parse_dns_server(text: str) -> Address:
     with suppress(ValueError):
         parsed = parse_address(text, default_port=53)
-        if is_ip(parsed.host) and parsed.port:
+        if parse_ip(parsed.host) and parsed.port:
             return parsed
     raise ValueError(f"{text!r} is not a DNS server; write IP[:PORT], like 10.0.0.53")
 
@@ -531,7 +522,7 @@ SWITCH = ValueType("true|false", _parse_boolean, (bool,), "true or false")
 REGEX = ValueType("REGEX", _parse_regex)
 ROLES = ValueType("auto|LIST", _parse_roles)
 EXCLUDED_ROLES = ValueType("LIST", _parse_excluded_roles, unset=frozenset())
-IP = ValueType("IP", _parse_ip, unset="")
+IP = ValueType("IP", _parse_any_ip, unset="")
 REACHABLE_IP = ValueType("IP", _parse_reachable_ip, unset="")
 HOST_PATTERN = ValueType("HOST[:PORT]", parse_pattern)
 HOSTS = ValueType("HOSTS", _parse_hosts, unset="")

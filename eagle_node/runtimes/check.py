@@ -361,7 +361,7 @@ def listener_started(path: Path) -> float | None:
         with socket.socket(socket.AF_UNIX) as probe:
             probe.settimeout(5.0)
             probe.connect(str(path))
-            raw = probe.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)
+            raw = probe.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i"))
         pid, _, _ = struct.unpack("3i", raw)  # struct ucred (unix(7))
         text = Path(f"/proc/{pid}/stat").read_text()
     except OSError:

@@ -80,12 +80,17 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
         is_mirrored = name in selected or files.read(path) != base
         if not is_mirrored and not mirror.registries:
             is_mirrored = not (upstream.unsupported or is_host_local(name))
-            plan.notes.extend([] if is_mirrored else [_bypass_note(upstream)])
+            if not is_mirrored:
+                plan.notes.append(_bypass_note(upstream))
         if is_mirrored:
             plan.upstreams.append(upstream)
-            plan.notes.extend([_unreachable_note(upstream)] if upstream.unsupported else [])
+            if upstream.unsupported:
+                plan.notes.append(
+                    f"the node may not reach {name}: {_difference(upstream)}; if so, containerd "
+                    "pulls directly, and `eagle-node mirror check` shows why"
+                )
             content = _with_host(content, mirror.url, path)
-        elif source.startswith(f"{roots[0]}/"):
+        elif source.startswith(f"{roots[0]}/"):  # other roots are copied, also without the node
             continue
         if base is None:  # a copy: all of it is ours
             lines = content.decode().splitlines()
@@ -134,13 +139,6 @@ def unread_files(files: HostFiles, changes: Sequence[Change]) -> list[str]:
         for _, path in hosts_files(files, root)
         if after.get(path, b"") is not None
     ]
-
-
-def _unreachable_note(upstream: RuntimeRegistry) -> str:
-    return (
-        f"the node may not reach {upstream.name}: {_difference(upstream)}; if so, containerd "
-        "pulls directly, and `eagle-node mirror check` shows why"
-    )
 
 
 def _bypass_note(upstream: RuntimeRegistry) -> str:

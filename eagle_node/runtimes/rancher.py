@@ -120,7 +120,7 @@ def _mirrors(content: bytes | None) -> dict[str, str]:
     """The text of each ``mirrors`` entry without comments; none if not in block style."""
     lines = [line for line in toml_blocks.split(content) if not line.lstrip().startswith("#")]
     try:
-        entries = _keys(lines, replace(_keys(lines)["mirrors"], value=""))
+        entries = _keys(lines, replace(_keys(lines)["mirrors"], value=""))  # it may be an anchor
     except (KeyError, ValueError):
         return {}
     return {name: "".join(lines[key.line : key.stop]).rstrip() for name, key in entries.items()}

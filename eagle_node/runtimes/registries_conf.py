@@ -181,8 +181,8 @@ def _blocks(lines: Sequence[str], number: int, body: Sequence[str]) -> Iterator[
     """Blocks after the keys of table ``number``: before its first mirror, or at its end."""
     headers = dict(toml_blocks.headers(lines))
     starts = [line for line, header in headers.items() if header == {"registry": [{}]}]
-    for start in starts[number : number + 1]:
-        end = next((line for line in headers if line > start), len(lines))
+    if number < len(starts):  # else the tables are written inline
+        end = next((line for line in headers if line > starts[number]), len(lines))
         if headers.get(end) == {"registry": {"mirror": [{}]}}:
             yield from toml_blocks.blocks_before(lines, end, body)
         while lines[end - 1].strip()[:1] in ("", "#"):

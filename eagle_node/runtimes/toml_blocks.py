@@ -111,7 +111,8 @@ def original(files: HostFiles, path: str) -> bytes | None:
     """
     content = files.read(path)
     kept: list[str] = []
-    begin, flags, is_new, open_end = 0, "", content is None, -1
+    begin, flags = 0, ""  # line number and flags of the block that is being read; 0: none
+    is_new, open_end = content is None, -1
     for number, line in enumerate(split(content), 1):
         if line.startswith(BEGIN):
             if begin:
@@ -123,7 +124,9 @@ def original(files: HostFiles, path: str) -> bytes | None:
         elif line.startswith(_KEPT):
             kept.append(line.removeprefix(_KEPT))
         elif line.startswith(END):
-            begin, open_end = 0, len(kept) if flags == _OPEN else open_end
+            begin = 0
+            if flags == _OPEN:
+                open_end = len(kept)
     if begin:
         raise MirrorError(
             f"{path}, line {begin}: the block of eagle-node mirror has no end mark; put the line "
