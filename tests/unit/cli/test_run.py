@@ -74,6 +74,11 @@ def test_neither_a_traceback_nor_a_client_can_forge_lines(formatter: logging.For
     assert "KeyError: 'digest" in line
 
 
+@pytest.mark.parametrize("formatter", [TextLines(), JsonLines()])
+def test_log_lines_have_no_secrets(formatter: logging.Formatter) -> None:
+    assert "http://***@host" in formatter.format(record("GET %s", "http://user:sesame@host"))
+
+
 @pytest.mark.parametrize(("number", "status"), [(signal.SIGTERM, 0), (signal.SIGINT, 130)])
 @pytest.mark.parametrize("stop_s", ["0", "0.2"])
 async def test_a_duplicated_signal_counts_once(

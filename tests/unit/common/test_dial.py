@@ -27,6 +27,7 @@ from eagle_node.common.dial import (
     peer_filter,
 )
 from eagle_node.common.net import Address
+from tests.support.process import run
 from tests.support.waiting import until
 
 RESTRICTED = [
@@ -35,6 +36,7 @@ RESTRICTED = [
     *("::", "::1", "fe80::1", "fe80::1%eth0", "ff02::1", "fd00:ec2::254"),
     *("::ffff:127.0.0.1", "::127.0.0.1", "::ffff:a9fe:a9fe"),
     *("64:ff9b::7f00:1", "64:ff9b:1::a9fe:a9fe", "2002:7f00:1::", "2002:a9fe:a9fe:1::5"),
+    "2002:6464:64c8:1::5",
 ]
 OTHERS = [
     *("10.0.0.5", "172.17.0.2", "192.168.1.1", "100.64.0.1", "1.1.1.1", "255.255.255.254"),
@@ -75,12 +77,19 @@ def test_only_loopback_clients_count_as_this_host() -> None:
         assert NamedBy.peer(far) is NamedBy.ANOTHER_HOST
 
 
-def test_other_hosts_cannot_reach_the_nodes_own_ports_through_it() -> None:
+async def test_other_hosts_cannot_reach_the_nodes_own_ports_through_it() -> None:
     targets = DialPolicy(lambda: (43003,))
     targets.check(("127.0.0.1", 43003), NamedBy.THIS_HOST)
     targets.check(("192.0.2.1", 43003), NamedBy.ANOTHER_HOST)  # not this host's
     with pytest.raises(RefusedAddress, match="is a loopback"):
         targets.check(("127.0.0.1", 5000), NamedBy.ANOTHER_HOST)
+    await run(["ip", "address", "add", "192.0.2.99/32", "dev", "lo"])
+    try:
+        targets.check(("192.0.2.99", 5000), NamedBy.ANOTHER_HOST)
+        with pytest.raises(RefusedAddress, match="is this node itself"):
+            targets.check(("192.0.2.99", 43003), NamedBy.ANOTHER_HOST)
+    finally:
+        await run(["ip", "address", "delete", "192.0.2.99/32", "dev", "lo"])
 
 
 @pytest.mark.parametrize(

@@ -52,7 +52,9 @@ def test_no_options_give_the_defaults_with_all_four_roles() -> None:
 
 def test_flag_wins_over_environment_over_file_over_default(file: Path) -> None:
     file.write_text("cache-size = 1\nupload-limit = 1\ndownload-limit = 1\n")
-    config = loaded("cache-size=3", file, EAGLE_NODE_CACHE_SIZE="2", EAGLE_NODE_UPLOAD_LIMIT="2")
+    config = loaded(
+        "cache-size=4 cache-size=3", file, EAGLE_NODE_CACHE_SIZE="2", EAGLE_NODE_UPLOAD_LIMIT="2"
+    )
     assert (config.cache_size, config.upload_limit, config.download_limit) == (3, 2, 1)
     assert config.cache_reserve == 1 << 30
 

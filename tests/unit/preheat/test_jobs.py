@@ -54,7 +54,12 @@ def test_an_invalid_selection_lists_the_valid_forms(text: str) -> None:
 @pytest.mark.parametrize(
     ("ended", "live", "now", "error"),
     [
-        (True, {"a"}, 2.0, "1 of 1 nodes failed; host: it has not verified every blob"),
+        (
+            True,
+            set(),
+            MISSING_TIMEOUT_S + 1,
+            "1 of 1 nodes failed; host: it has not verified every blob",
+        ),
         (False, set(), MISSING_TIMEOUT_S + 1, "1 of 1 nodes failed; host: the node is gone"),
         (False, None, STALL_TIMEOUT_S + 2, "no node has reported progress"),
     ],

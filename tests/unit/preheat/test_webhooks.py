@@ -12,6 +12,7 @@ from eagle_node.api.schema import PreheatJob
 from eagle_node.api.server import ApiError
 from eagle_node.common.errors import UsageError
 from eagle_node.preheat.webhooks import (
+    MAX_EVENTS,
     PushEvent,
     RateLimiter,
     parse_distribution,
@@ -59,6 +60,11 @@ def test_other_and_malformed_events_are_ignored(changes: dict[str, object]) -> N
     assert parse_distribution(notification(**changes)) == []
 
 
+def test_the_number_of_events_is_bounded() -> None:
+    events = [{"action": "push", "target": TARGET}] * (MAX_EVENTS + 1)
+    assert len(parse_distribution(json.dumps({"events": events}).encode())) == MAX_EVENTS
+
+
 def test_kraken_writes_capitals_and_no_media_type() -> None:
     """Harbor says that everything is docker's; an OCI image is preheated all the same."""
     target = {"MediaType": "x", "Digest": DIGEST, "Repository": "team/app", "Url": URL}
@@ -97,8 +103,9 @@ def dragonfly_request(**changes: Any) -> bytes:
 def test_a_dragonfly_request_has_image_nodes_and_credentials() -> None:
     image = PushEvent(("r.example:5000",), "team/app", "1.2")
     assert parse_dragonfly(dragonfly_request()) == (image, "all", ClientCredentials("Bearer x"))
-    request = dragonfly_request(scope="single_seed_peer", headers=None)
-    assert parse_dragonfly(request) == (image, "seeders", NODE_CREDENTIALS)
+    for headers in (None, {"Authorization": "x\r\nHost: a"}):
+        request = dragonfly_request(scope="single_seed_peer", headers=headers)
+        assert parse_dragonfly(request) == (image, "seeders", NODE_CREDENTIALS)
 
 
 @pytest.mark.parametrize(

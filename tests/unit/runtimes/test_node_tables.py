@@ -33,6 +33,8 @@ def upstream(hosts: str, name: str = "r.example") -> RuntimeRegistry:
         ('server = "http://r.example"', "http://r.example"),
         ('[host."http://r.example"]\nskip_verify = true', "http://r.example"),
         ('[host."https://cache.example"]', ""),
+        ('[host."http://r.example"]\ncapabilities = ["pull"]', ""),
+        ('[host."http://127.0.0.1:5000/v2/hub"]\noverride_path = true', ""),
         ('[host."https://harbor.test/v2/hub"]\noverride_path = true', "https://harbor.test/v2/hub"),
         ('server = "https://nexus.test/repository/hub"', "https://nexus.test/repository/hub"),
     ],

@@ -43,6 +43,7 @@ def test_a_configured_registry_keeps_its_table_and_gets_a_first_mirror(mirrors: 
     ours = f'[[registry.mirror]]\nlocation = "{NODE}/hub.corp/docker"\ninsecure = true\n'
     ((path, after),) = written(planned({MAIN: text}, "docker.io")).items()
     assert (path, tomllib.loads(after)) == (MAIN, tomllib.loads(text.replace(hub, hub + ours)))
+    assert "# next\n[[registry]]" in after, "a comment stays with its table"
 
 
 def test_the_mirror_goes_into_the_last_table_of_a_registry() -> None:

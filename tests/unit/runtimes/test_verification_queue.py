@@ -89,6 +89,8 @@ def test_an_unreadable_file_releases_clients_and_is_retried(queue: VerificationQ
     queue.request(A, NOW)
     assert next_of(queue) == [A]
     queue.failed(A, NOW, changed=False)
+    queue.listed({A: file(1)})
+    assert next_of(queue) == []
     assert next_of(queue, NOW + RETRY_S) == [A]
 
 
