@@ -9,7 +9,6 @@ import logging
 import math
 import re
 from collections.abc import Awaitable, Callable, Collection
-from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from subprocess import DEVNULL, PIPE
@@ -78,7 +77,8 @@ HELPER_TTL_S = 60.0
 """A helper's result is cached this long, because a process per blob is too expensive."""
 _HUB_SERVER = "https://index.docker.io/v1/"
 """The name that credential helpers know Docker Hub by, from the days of the v1 protocol."""
-_HELPER = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*\Z")
+_HELPER = re.compile(r"(?:[A-Za-z0-9][A-Za-z0-9._-]*)?\Z")
+"""The name of a credential helper. An empty one means the logins in the file."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -97,7 +97,7 @@ class RegistryLogin:
 
 def basic(user: str, password: str) -> RegistryLogin:
     """The credential of a user name and password (RFC 7617, UTF-8)."""
-    encoded = base64.b64encode(f"{user}:{password}".encode()).decode()
+    encoded = base64.b64encode(f"{user}:{password}".encode(errors="surrogateescape")).decode()
     return RegistryLogin(authorization=f"Basic {encoded}")
 
 
@@ -141,7 +141,7 @@ def parse_docker_config(text: str) -> DockerConfig:
         file = msgspec.json.decode(text, type=_ConfigJson)
     except (msgspec.DecodeError, RecursionError) as error:
         raise ValueError(str(error)) from None
-    config = DockerConfig(default_helper=_helper_name(file.creds_store) if file.creds_store else "")
+    config = DockerConfig(default_helper=_helper_name(file.creds_store or ""))
     for key, entry in sorted((file.auths or {}).items(), reverse=True):
         if entry is None or (login := _login(key, entry)) is None:
             continue
@@ -157,15 +157,17 @@ def parse_docker_config(text: str) -> DockerConfig:
     return config
 
 
-def parse_helper_reply(text: str) -> RegistryLogin:
+def parse_helper_reply(text: str) -> RegistryLogin | None:
     """The login in a helper's answer to ``get`` (docker-credential-helpers); else ValueError."""
-    with suppress(msgspec.DecodeError, RecursionError):
+    try:
         reply = msgspec.json.decode(text, type=_HelperReply)
-        if reply.secret and reply.username == "<token>":
-            return RegistryLogin(identity_token=reply.secret)
-        if reply.secret:
-            return basic(reply.username, reply.secret)
-    raise ValueError("its output is not a credential")
+    except (msgspec.DecodeError, RecursionError):
+        raise ValueError("its output is not a credential") from None
+    if not reply.secret:  # older versions of docker-credential-pass report "not found" so
+        return None
+    if reply.username == "<token>":
+        return RegistryLogin(identity_token=reply.secret)
+    return basic(reply.username, reply.secret)
 
 
 def _matches(registry: str, pattern: str) -> bool:
@@ -193,7 +195,8 @@ def _login(key: str, value: object) -> RegistryLogin | None:
     if not entry.auth:
         return basic(entry.username, entry.password or "") if entry.username else None
     try:
-        user, password = base64.b64decode(entry.auth, validate=True).decode().split(":", 1)
+        decoded = base64.b64decode(entry.auth, validate=True)
+        user, password = decoded.decode(errors="surrogateescape").split(":", 1)
     except ValueError:
         raise ValueError(f"auths[{key!r}].auth is not user:password in base64") from None
     return basic(user, password.rstrip("\0")) if user else None

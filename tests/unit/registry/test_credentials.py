@@ -77,6 +77,7 @@ def test_each_form_of_credential_is_read() -> None:
             "https://b.test/v2/": {"username": "user", "password": "päss"},
             "c.test:5000": auth("x:y") | {"identitytoken": "token"},
             "d.test": {},
+            "latin1.test": {"auth": "dTpw5HNz"},
             "https://index.docker.io/v1/": auth("hub:secret"),
             "e.test/only/one/repository": auth("x:y"),
         }
@@ -86,6 +87,7 @@ def test_each_form_of_credential_is_read() -> None:
         "b.test": basic("user", "päss"),
         "c.test:5000": RegistryLogin(identity_token="token"),
         "docker.io": basic("hub", "secret"),
+        "latin1.test": RegistryLogin(authorization="Basic dTpw5HNz"),
     }
 
 
@@ -199,8 +201,22 @@ async def test_a_registrys_own_helper_comes_before_the_store(config: Path, helpe
     assert await credentials.effective("b.test", NODE_CREDENTIALS) == NODE_CREDENTIALS
 
 
-async def test_the_file_is_used_if_the_helper_has_no_login(config: Path, helper: Install) -> None:
-    helper("echo 'credentials not found in native keychain'; exit 1")
+async def test_an_empty_helper_name_selects_the_file(config: Path) -> None:
+    write(config, credHelpers={"a.test": ""}, credsStore="missing", auths={"a.test": auth("u:p")})
+    assert await DockerCredentials(config).get("a.test") == basic("u", "p")
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        "echo 'credentials not found in native keychain'; exit 1",
+        """echo '{"ServerURL": "a.test", "Username": "", "Secret": ""}'""",
+    ],
+)
+async def test_the_file_is_used_if_the_helper_has_no_login(
+    config: Path, helper: Install, script: str
+) -> None:
+    helper(script)
     write(config, credsStore="test", auths={"a.test": auth("user:file")})
     credentials = DockerCredentials(config)
     assert await credentials.get("a.test") == basic("user", "file")
