@@ -246,7 +246,8 @@ class BlobCache:
         """Make a blob the most recently used one."""
         latest = next(reversed(self._blobs.values())).used if self._blobs else 0
         self._blobs.pop(digest, None)
-        return self._blobs.setdefault(digest, CachedBlob(size, latest + 1))
+        blob = self._blobs[digest] = CachedBlob(size, latest + 1)
+        return blob
 
     async def _keep_saving_recency(self) -> None:
         while True:

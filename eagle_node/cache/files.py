@@ -89,7 +89,7 @@ class BlobDirectory(Struct, frozen=True):
 
     @property
     def torrents(self) -> Path:
-        """The file with the segments' metainfo."""
+        """The file with the segments' piece hashes."""
         return self.path / "torrents"
 
     def commit(self, size: int, torrents: bytes) -> None:

@@ -175,7 +175,8 @@ async def _send_chunks(
         await response.write(pending)
         progress.served("peers", len(pending))
         pending = chunk
-    if digest not in (None, found := f"sha256:{hashed.hexdigest()}"):
+    found = f"sha256:{hashed.hexdigest()}"
+    if digest is not None and found != digest:
         progress.metrics.digest_mismatches.labels("peers").inc()
         raise DigestMismatch(f"asked for {digest} but the bytes are {found}")
     await response.write_eof(pending)

@@ -134,9 +134,9 @@ class Endpoints:
         if proxy is None:
             return None
         address = numeric_address(host)
-        if is_host_local(host) if address is None else is_restricted(address):
-            return None
-        return proxy if own or not in_no_proxy(self._config.no_proxy, host, url.port) else None
+        is_local = is_host_local(host) if address is None else is_restricted(address)
+        is_excluded = not own and in_no_proxy(self._config.no_proxy, host, url.port)
+        return None if is_local or is_excluded else proxy
 
     def proxies(self) -> tuple[str, ...]:
         """The URLs of all proxies, without credentials."""

@@ -180,7 +180,9 @@ class RegistryHealth:
                 breaker = self._record_failure(registry, str(error))
                 if self._answered_at.get(registry, -math.inf) < permit.issued_at:
                     breaker.timed_out(permit, self._clock())
-            case Unavailable() if not isinstance(error, RefusedAddress):  # the client's fault
+            case RefusedAddress():  # caused by the client, not by the registry
+                breaker.cancelled(permit)
+            case Unavailable():
                 self._record_failure(registry, str(error)).answered()
             case Denied(status=status, retry_after=retry_after):
                 self._record_response(registry)

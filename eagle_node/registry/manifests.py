@@ -124,8 +124,9 @@ class ManifestStore(TableStore):
             if row is None:
                 return None
             media_type, body = row
-            found = Manifest(digest=digest, media_type=media_type, size=len(body), body=body)
-            return replace(found, source="cache")
+            return Manifest(
+                digest=digest, media_type=media_type, size=len(body), body=body, source="cache"
+            )
 
         return await self._optional.attempt(self._database.write(work))
 
@@ -267,7 +268,9 @@ class ManifestCache:
 
         A denied HEAD is repeated as GET, whose body contains the reason.
         """
-        for digest in await self._last_digests(query) if query.method != "HEAD" else ():
+        if query.method == "HEAD":
+            return None
+        for digest in await self._last_digests(query):
             if await self._store.get(digest, query.repository.registry) is not None:
                 break
         else:

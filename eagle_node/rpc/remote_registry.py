@@ -125,7 +125,8 @@ class RegistryViaSeeder(Struct, frozen=True):
         if not seeders:
             return await request(client, credentials)
         forwarded = await forwardable(client.own_login, registry, credentials)
-        if forwarded == NODE_CREDENTIALS or not (forwarded == ANONYMOUS or trust.is_encrypted):
+        is_identity_token = forwarded == NODE_CREDENTIALS
+        if is_identity_token or (forwarded != ANONYMOUS and not trust.is_encrypted):
             return await request(client, credentials)
         stale: T | None = None
         for seeder in seeders:
