@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from eagle_node.cli.doctor import check_registries
-from eagle_node.common.dial import RefusedAddress
+from eagle_node.common.dial import DialPolicy, NamedBy, RefusedAddress
 from eagle_node.common.errors import Unavailable
 from eagle_node.config.config import Config
 from eagle_node.config.values import RegistryConfig
@@ -66,6 +67,18 @@ async def test_a_registry_behind_a_local_proxy_cannot_name_loopback(servers: Ser
     with pytest.raises(RefusedAddress):
         await read(await servers.client(registry))
     assert not inner.seen
+
+
+async def test_an_address_in_a_url_is_checked_before_the_proxy_gets_it(servers: Servers) -> None:
+    class Policy(DialPolicy):
+        def check(self, sockaddr: Sequence[object], named_by: NamedBy) -> None:
+            if sockaddr[0] == "192.0.2.1":
+                raise RefusedAddress("this node itself")
+
+    proxy = await servers.enter_async_context(forward_proxy({}))
+    registry = RegistryConfig(name=NAME, url="http://192.0.2.1", proxy=f"http://{proxy.address}")
+    with pytest.raises(RefusedAddress):
+        await read(await servers.client(registry, targets=Policy()))
 
 
 async def test_a_whole_node_behind_a_proxy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -15,6 +15,7 @@ from eagle_node.config.values import RegistryConfig
 from eagle_node.registry.authenticator import BearerChallenge, parse_challenge
 from eagle_node.registry.credentials import ClientCredentials, basic
 from eagle_node.registry.names import Repository
+from eagle_node.storage.conformance import chunked
 from tests.integration.registry.origin import (
     BLOB,
     CONTENT,
@@ -169,6 +170,22 @@ async def test_a_cached_challenge_is_dropped_when_its_realm_fails(servers: Serve
     with pytest.raises(Unavailable):
         await read(client)
     assert await read(client) == CONTENT
+
+
+async def test_the_challenge_of_a_redirect_target_is_not_answered(servers: Servers) -> None:
+    """Its token service would get the registry's password."""
+    service = await servers.serve(counting())
+    _, client = await servers.connect(redirect((await servers.serve(Guarded(service.url))).url))
+    with pytest.raises(Unavailable, match="answered 401"):
+        await read(client, basic("user", "secret").authorization)
+    assert service.seen == []
+
+
+async def test_a_request_with_a_body_is_not_repeated_with_a_token(servers: Servers) -> None:
+    origin, client = await servers.connect(Guarded((await servers.serve(counting())).url))
+    own = ClientCredentials(basic("user", "secret").authorization)
+    async with client.forward("PUT", NAME, "/v2/a", {}, chunked(b"once"), own) as reply:
+        assert (reply.status, len(origin.seen)) == (401, 1)
 
 
 async def test_a_refresh_token_follows_no_redirect(servers: Servers, tmp_path: Path) -> None:

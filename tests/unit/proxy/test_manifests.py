@@ -200,9 +200,7 @@ class Seeders:
         return len(self.requests)
 
 
-async def test_each_blob_is_prefetched_by_its_seeder_in_order_with_the_clients_credentials() -> (
-    None
-):
+async def test_each_seeder_prefetches_its_blobs_in_order_with_the_clients_credentials() -> None:
     seeders, credentials = Seeders(), client_credentials("Basic right")
     await seeders.serve("Basic right")
     assert seeders.requests == [(SEEDERS[n], REPOSITORY, BLOBS[n::2], credentials) for n in (0, 1)]
@@ -223,6 +221,13 @@ async def test_a_manifest_starts_one_prefetch_per_client_and_minute() -> None:
     assert [await seeders.serve(client) for client in (None, None, "Basic other")] == [2, 2, 4]
     seeders.now = 61.0
     assert await seeders.serve() == 6
+
+
+async def test_at_most_64_prefetch_requests_run_at_a_time() -> None:
+    seeders = Seeders()
+    for number in range(40):
+        seeders.notifier.manifest_served(REPOSITORY, DIGEST, BODY, client_credentials(str(number)))
+    assert await seeders.serve() == 64
 
 
 async def test_without_seeders_nothing_is_prefetched() -> None:

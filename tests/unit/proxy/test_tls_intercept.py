@@ -194,6 +194,12 @@ def test_an_intercepted_host_maps_to_its_configured_registry(
     assert (opened.registry, opened.base) == (registry, URL(base))
 
 
+def test_a_wildcard_lifts_the_address_check_for_no_host() -> None:
+    policy = policy_of("exact.test", "*.corp.test")
+    hosts = ("exact.test", "corp.test", "a.corp.test")
+    assert [policy.is_configured(Address(host, 443)) for host in hosts] == [True, False, False]
+
+
 def test_an_unconfigured_intercepted_host_can_be_excluded_from_caching() -> None:
     opened = policy_of("ghcr.io", only_configured_registries=True).intercepted_host(
         Address("ghcr.io", 443)
@@ -308,6 +314,15 @@ async def test_what_cannot_be_intercepted_is_tunnelled_with_one_warning(
     assert [target in each and str(warning) in each for each in caplog.messages] == [True] * bool(
         warning
     )
+
+
+async def test_without_tunnels_a_client_that_speaks_no_tls_is_disconnected(start: Start) -> None:
+    proxy = await start(allow_connect=TunnelPolicy.NONE)
+    new_ca(NAME, proxy.ca_file)
+    reader, _ = await proxy.tunnel(TARGET, early=b"GET")
+    with suppress(ConnectionResetError):
+        assert await reader.read() == b""
+    assert by_label(proxy.metrics.connects) == {"refused": 1}
 
 
 async def test_a_client_that_sends_nothing_is_tunnelled_after_a_timeout(tmp_path: Path) -> None:

@@ -290,6 +290,15 @@ async def test_stored_permissions_are_used_only_during_an_outage(env: Setup) -> 
             assert error is not DOWN or await env.check(BOB) == "down"
 
 
+async def test_a_permission_from_before_a_denial_is_not_cached(env: Setup) -> None:
+    """A seeder may report it late."""
+    async with env.store() as store:
+        memory = AuthorizationMemory(300, 10, LIMIT_S, env.clock, store=store)
+        memory.revoke(SIBLING, TOKEN, denied(403))
+        memory.put_allowed(BLOB, TOKEN, age_s=1)
+        assert await memory.get_stale(BLOB, TOKEN) is None
+
+
 async def test_a_repository_denial_survives_a_restart(env: Setup) -> None:
     async with env.store() as store:
         for reader in (PASSWORD, TOKEN):

@@ -231,6 +231,15 @@ async def test_a_denial_revokes_the_clients_permissions_by_tag_and_digest(
     assert await env.outcomes(TAG, BY_DIGEST, by=BOB) == {"stale"}
 
 
+async def test_a_deleted_tag_is_revoked_for_every_accept_header(env: Setup) -> None:
+    env.response = INDEX
+    await env.get(BOTH)
+    env.error, env.now = denied(404), env.now + 5
+    assert await env.outcomes(SINGLE) == {404}
+    env.error = DOWN
+    assert await env.outcomes(BOTH) == {"down"}
+
+
 async def test_an_untrusted_seeder_cannot_authorize_a_stored_manifest(env: Setup) -> None:
     """A node without a cluster key may name a private manifest's digest for any tag."""
     await env.get(BY_DIGEST, BOB)

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import aiohttp
+import grpc
 import libtorrent as lt
 import pytest
 from cryptography import x509
@@ -124,10 +125,14 @@ async def test_nodes_of_a_cluster_talk_over_grpc() -> None:
         assert [each async for each in client.fetch(seeder, REQUEST)] == list(REPLIES)
 
 
-@pytest.mark.parametrize("plain", [False, True], ids=["another cluster", "no tls"])
-async def test_non_members_are_refused_over_grpc(plain: bool) -> None:
+@pytest.mark.parametrize("kind", ["another cluster", "no certificate", "no tls"])
+async def test_non_members_are_refused_over_grpc(kind: str) -> None:
     handler = Handler(*REPLIES)
-    foreign = None if plain else node_identity(FOREIGN).grpc_channel_credentials()
+    foreign = {
+        "another cluster": node_identity(FOREIGN).grpc_channel_credentials(),
+        "no certificate": grpc.ssl_channel_credentials(node_identity(KEY).root),
+        "no tls": None,
+    }[kind]
     client = SeederClient(credentials=foreign, server_name=SERVER_NAME)
     credentials = node_identity(KEY).grpc_server_credentials()
     async with serving(handler, credentials=credentials) as seeder, client:

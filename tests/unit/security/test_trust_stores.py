@@ -58,6 +58,14 @@ def test_removing_restores_the_stores_and_preserves_other_files(
     assert stores.remove() == []
 
 
+def test_a_changed_record_removes_no_other_file(stores: TrustStores, tmp_path: Path) -> None:
+    """The node's user can write the record, and root runs the removal."""
+    other = tmp_path / "passwd"
+    other.touch()
+    (tmp_path / RECORD).write_text(f'{{"files": ["{other}"], "directories": []}}')
+    assert (stores.remove(), other.exists()) == ([], True)
+
+
 def test_a_created_directory_stays_if_it_has_other_files(stores: TrustStores, root: Path) -> None:
     stores.install(PEM, ["ghcr.io"])
     other = root / "etc/docker/certs.d/ghcr.io/ca.crt"
