@@ -11,7 +11,7 @@
 ``segment_client``     receives, verifies and writes them
 ``range_source``       small ranges of segments
 ``origin_source``      blob store and registry
-``origin_scheduler``   which downloads may use the link to the registry now
+``origin_scheduler``   resumes byte streams; which downloads may use the link to the registry now
 ``prefetcher``         blobs that a manifest names, before they are asked for
 ``blob_store``         the blob store behind a seeder
 ``seeding``            which torrents this node offers; ``announcer`` tells the trackers

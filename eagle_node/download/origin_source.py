@@ -13,6 +13,8 @@ from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from functools import partial
 
+from msgspec import Struct
+
 from eagle_node.cache.partial_blob import RangeWriter, SegmentWriter
 from eagle_node.cache.reader import OriginCheck
 from eagle_node.common.errors import Denied, NoSpace, Unavailable
@@ -55,27 +57,51 @@ _SOON_SEGMENTS = 2
 """... or this many segments before it."""
 
 
+class _Connection(Struct, eq=False):
+    """Where a connection writes. A new connection continues there after a failure."""
+
+    index: int | None
+    """The segment that it writes, or is about to."""
+    offset: int = 0
+    """The next byte of the blob that it writes."""
+    received: int = 0
+    writer: SegmentWriter | None = None
+    """The writer of the incomplete segment."""
+
+    def reaches(self, segment: Segment) -> bool:
+        """Whether it writes ``segment``, or will soon."""
+        if self.index is None:
+            return False
+        ahead = segment.start - self.offset
+        return 0 <= segment.index - self.index <= _SOON_SEGMENTS or 0 <= ahead <= _SOON
+
+
 class OriginFetch:
     """Fills one download from one `ByteSource`."""
 
     def __init__(self, download: Download, source: ByteSource, retries: int) -> None:
         self.download = download
-        self.source = source
-        self.retries = retries
-        self.has_ranges = True
+        self._source = source
+        self._retries = retries
+        self._has_ranges = True
         """Whether the source supports ranges. If not, connections read from the start."""
-        self._connections: set[_OriginConnection] = set()
+        self._connections: set[_Connection] = set()
 
     async def run(self) -> None:
         """Fetch all that is requested and missing; raises the first error."""
         download = self.download
         try:
             async with asyncio.TaskGroup() as group:
-                self._start_connection(group, 0)
+                self._connect(group, 0)
                 if not download.has_begun:
                     await asyncio.wait([download.opened])
                 while download.has_begun:
-                    self._dispatch(group)
+                    download.partial_blob.accepts_ranges &= self._has_ranges
+                    download.fetch_ranges(group, self._fetch_range)
+                    urgent = self._out_of_reach(self._connections)
+                    maximum = _MAX_CONNECTIONS if self._has_ranges else 1
+                    if urgent is not None and len(self._connections) < maximum:
+                        self._connect(group, urgent)
                     if not self._connections and not download.fetching_ranges:
                         return
                     await download.partial_blob.wait_changed()
@@ -92,25 +118,6 @@ class OriginFetch:
                         await writer.write(chunk)
             await self.download.segment_written(index)
 
-    def is_claimed(self, index: int) -> bool:
-        """Whether a connection writes this segment, or is about to."""
-        return any(connection.index == index for connection in self._connections)
-
-    def next_for(self, connection: _OriginConnection) -> int | None:
-        """The next segment for a connection that has finished; None if the others suffice."""
-        if others := self._connections - {connection}:
-            return self._out_of_reach(others)
-        return next(iter(self.download.partial_blob.missing()), None)
-
-    def _dispatch(self, group: asyncio.TaskGroup) -> None:
-        """Start connections for what readers need next."""
-        self.download.partial_blob.accepts_ranges &= self.has_ranges
-        self.download.fetch_ranges(group, self._fetch_range)
-        urgent = self._out_of_reach(self._connections)
-        maximum = _MAX_CONNECTIONS if self.has_ranges else 1
-        if urgent is not None and len(self._connections) < maximum:
-            self._start_connection(group, urgent)
-
     async def _fetch_range(self, run: ByteRange) -> None:
         """Fetch ``run`` while a reader waits for its next byte."""
         try:
@@ -121,13 +128,110 @@ class OriginFetch:
             await self.download.range_written(run)
         except RangesNotSupported as error:
             log.info("%s", error)
-            self.has_ranges = False
+            self._has_ranges = False
 
     def _read(self, start: int, stop: int) -> AsyncGenerator[bytes, None]:
         size, digest = self.download.partial_blob.layout.size, self.download.digest
-        return resumed(self.source, start, stop, size=size, retries=self.retries, subject=digest)
+        return resumed(self._source, start, stop, size=size, retries=self._retries, subject=digest)
 
-    def _out_of_reach(self, connections: set[_OriginConnection]) -> int | None:
+    def _connect(self, group: asyncio.TaskGroup, first: int) -> None:
+        connection = _Connection(first)
+        self._connections.add(connection)
+        group.create_task(self._fetch_segments(connection), name="origin-connection")
+
+    async def _fetch_segments(self, connection: _Connection) -> None:
+        """Fetch until nothing is left; `Unavailable` after retries without progress."""
+        download, failures = self.download, 0
+        try:
+            while True:
+                before = connection.received
+                try:
+                    if not await self._fetch_run(connection):
+                        return
+                    failures = 0
+                except NoSpace:
+                    raise
+                except RangesNotSupported as error:
+                    log.info("%s", error)
+                    self._has_ranges = False
+                except (Unavailable, Denied) as error:
+                    if isinstance(error, Denied) and not download.has_begun:
+                        raise
+                    failures = 1 if connection.received > before else failures + 1
+                    retries = self._retries if download.has_begun else _RETRIES_AT_START
+                    await backoff(error, failures, retries, download.digest, connection.offset)
+        finally:
+            self._connections.discard(connection)
+            if connection.writer is not None:
+                connection.writer.close()
+            if download.has_begun:
+                download.partial_blob.notify()
+
+    async def _fetch_run(self, connection: _Connection) -> bool:
+        """Fetch consecutive segments with one request; False if there are none."""
+        download, stop = self.download, None
+        if download.has_begun:
+            if connection.writer is None and not self._choose_segment(connection):
+                return False
+            stop = self._stop_of_run(connection.offset)
+        elif download.needs_only_some_segments:
+            stop = _PROBE
+        start, stop = (connection.offset, stop) if self._has_ranges else (0, None)
+        async with self._source(start, stop) as stream:
+            if stream.ignores_range:  # use this response instead of a second request
+                self._has_ranges, start, stop = False, 0, None
+                download.request_all()
+            if not download.has_begun:
+                await download.begin(stream.size)
+                if stop is not None or not self._may_write(connection, 0):
+                    return stream.size > 0
+            await self._copy(stream, connection, skip=connection.offset - start)
+        return True
+
+    async def _copy(self, stream: ByteStream, connection: _Connection, *, skip: int) -> None:
+        """Discard the first ``skip`` bytes of the stream, and write the rest."""
+        partial_blob, before, began = self.download.partial_blob, connection.received, monotonic()
+        async for chunk in stream.chunks:
+            data = chunk[skip:]
+            skip -= len(chunk) - len(data)
+            connection.received += len(data)
+            partial_blob.received += len(data)
+            while data:
+                if connection.writer is None:
+                    index = partial_blob.layout.at(connection.offset).index
+                    if not self._may_write(connection, index):
+                        connection.index = None
+                        return
+                    connection.index, connection.writer = index, SegmentWriter(partial_blob, index)
+                left = await connection.writer.write(data)
+                connection.offset += len(data) - len(left)
+                data = left
+                if connection.writer.is_whole:
+                    connection.writer.close()
+                    connection.writer = None
+                    assert connection.index is not None
+                    await self.download.segment_written(connection.index)
+            # Pause on a slow link, where each packet would be a write; not at a segment's end.
+            if connection.writer is not None and (took_s := monotonic() - began) > 10 * _COLLECT_S:
+                collected = (connection.received - before) / took_s * _COLLECT_S
+                stop = partial_blob.layout.at(connection.offset).stop
+                if collected < min(stop - connection.offset, _MAX_COLLECTED):
+                    await asyncio.sleep(_COLLECT_S)
+        if connection.writer is not None or connection.received == before:
+            raise Unavailable(f"the source of {partial_blob.digest} ended early")
+
+    def _choose_segment(self, connection: _Connection) -> bool:
+        """Move to a missing segment; False if the other connections suffice."""
+        missing = self.download.partial_blob.missing()
+        if connection.index not in missing:
+            others = self._connections - {connection}
+            connection.index = self._out_of_reach(others) if others else next(iter(missing), None)
+        if connection.index is None:
+            return False
+        connection.offset = self.download.partial_blob.layout.segments[connection.index].start
+        return True
+
+    def _out_of_reach(self, connections: set[_Connection]) -> int | None:
         """A segment that a reader needs next, and that none of ``connections`` reaches soon."""
         segments = self.download.partial_blob.layout.segments
         for index in self.download.partial_blob.urgent():
@@ -135,151 +239,21 @@ class OriginFetch:
                 return index
         return None
 
-    def _start_connection(self, group: asyncio.TaskGroup, first: int) -> None:
-        connection = _OriginConnection(self, first)
-        self._connections.add(connection)
-        group.create_task(self._run(connection), name="origin-connection")
+    def _is_claimed(self, index: int) -> bool:
+        return any(connection.index == index for connection in self._connections)
 
-    async def _run(self, connection: _OriginConnection) -> None:
-        try:
-            await connection.run()
-        finally:
-            self._connections.discard(connection)
-            if self.download.has_begun:
-                self.download.partial_blob.notify()
+    def _may_write(self, connection: _Connection, index: int) -> bool:
+        is_free = index == connection.index or not self._is_claimed(index)
+        return is_free and index in self.download.partial_blob.missing()
 
-
-class _OriginConnection:
-    """One connection at a time, writing runs of missing segments."""
-
-    def __init__(self, fetch: OriginFetch, first: int) -> None:
-        self._fetch = fetch
-        self._download = fetch.download
-        self._received = 0
-        self._writer: SegmentWriter | None = None
-        """The writer of the incomplete segment."""
-        self.index: int | None = first
-        """Segment being written, or about to be."""
-        self.offset = 0
-        """Next byte of the blob that this connection will write."""
-
-    def reaches(self, segment: Segment) -> bool:
-        """Whether this connection writes ``segment``, or will soon."""
-        if self.index is None:
-            return False
-        ahead = segment.start - self.offset
-        return 0 <= segment.index - self.index <= _SOON_SEGMENTS or 0 <= ahead <= _SOON
-
-    async def run(self) -> None:
-        """Fetch until nothing is left; `Unavailable` after retries without progress."""
-        failures = 0
-        try:
-            while True:
-                before = self._received
-                try:
-                    if not await self._fetch_run():
-                        return
-                    failures = 0
-                except NoSpace:
-                    raise
-                except RangesNotSupported as error:
-                    log.info("%s", error)
-                    self._fetch.has_ranges = False
-                except (Unavailable, Denied) as error:
-                    begun = self._download.has_begun
-                    failures = 1 if self._received > before else failures + 1
-                    if isinstance(error, Denied) and not begun:
-                        raise
-                    retries = self._fetch.retries if begun else _RETRIES_AT_START
-                    await backoff(error, failures, retries, self._download.digest, self.offset)
-        finally:
-            if self._writer is not None:
-                self._writer.close()
-
-    async def _fetch_run(self) -> bool:
-        """Fetch one run of segments; False if there is none."""
-        download = self._download
-        stop = None
-        if download.has_begun:
-            if self._writer is None and not self._choose():
-                return False
-            stop = self._stop_of_run()
-        elif download.needs_only_some_segments:
-            stop = _PROBE
-        start = self.offset
-        if not self._fetch.has_ranges:
-            start, stop = 0, None
-        async with self._fetch.source(start, stop) as stream:
-            if stream.ignores_range:  # use this response instead of a second request
-                self._fetch.has_ranges, start, stop = False, 0, None
-                download.request_all()
-            if not download.has_begun:
-                await download.begin(stream.size)
-                if stop is not None or not self._may_write(0):
-                    return stream.size > 0
-            await self._copy(stream, skip=self.offset - start)
-        return True
-
-    async def _copy(self, stream: ByteStream, *, skip: int) -> None:
-        """Discard the first ``skip`` bytes of the stream, and write the rest."""
-        layout, before = self._download.partial_blob.layout, self._received
-        began = monotonic()
-        async for chunk in stream.chunks:
-            data = chunk[skip:]
-            skip -= len(chunk) - len(data)
-            self._received += len(data)
-            self._download.partial_blob.received += len(data)
-            while data:
-                if self._writer is None:
-                    index = layout.at(self.offset).index
-                    if not self._may_write(index):
-                        self.index = None
-                        return
-                    self.index = index
-                    self._writer = SegmentWriter(self._download.partial_blob, index)
-                left = await self._writer.write(data)
-                self.offset += len(data) - len(left)
-                data = left
-                if self._writer.is_whole:
-                    self._writer.close()
-                    self._writer = None
-                    await self._download.segment_written(layout.at(self.offset - 1).index)
-            if self._writer is not None:
-                await self._let_chunks_collect(self._received - before, monotonic() - began)
-        if self._writer is not None or self._received == before:
-            raise Unavailable(f"the source of {self._download.digest} ended early")
-
-    async def _let_chunks_collect(self, received: int, elapsed_s: float) -> None:
-        """Pause on a slow link, where each packet would be a write; not at a segment's end."""
-        if elapsed_s > 10 * _COLLECT_S:
-            left = self._download.partial_blob.layout.at(self.offset).stop - self.offset
-            if received / elapsed_s * _COLLECT_S < min(left, _MAX_COLLECTED):
-                await asyncio.sleep(_COLLECT_S)
-
-    def _may_write(self, index: int) -> bool:
-        if index != self.index and self._fetch.is_claimed(index):
-            return False
-        return index in self._download.partial_blob.missing()
-
-    def _choose(self) -> bool:
-        """Move to a missing segment that no other connection fetches."""
-        if self.index not in self._download.partial_blob.missing():
-            self.index = None
-            self.index = self._fetch.next_for(self)
-        if self.index is None:
-            return False
-        self.offset = self._download.partial_blob.layout.segments[self.index].start
-        return True
-
-    def _stop_of_run(self) -> int | None:
-        """The end of the range to request; None for the whole blob."""
-        layout = self._download.partial_blob.layout
-        wanted = set(self._download.partial_blob.missing())
-        last = layout.at(self.offset).index
-        while last + 1 in wanted and not self._fetch.is_claimed(last + 1):
+    def _stop_of_run(self, offset: int) -> int | None:
+        """The end of the range to request from ``offset`` on; None for the whole blob."""
+        layout = self.download.partial_blob.layout
+        wanted, last = set(self.download.partial_blob.missing()), layout.at(offset).index
+        while last + 1 in wanted and not self._is_claimed(last + 1):
             last += 1
         stop = layout.segments[last].stop
-        return None if (self.offset, stop) == (0, layout.size) else stop
+        return None if (offset, stop) == (0, layout.size) else stop
 
 
 _KEEPALIVE_S = 10.0

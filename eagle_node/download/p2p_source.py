@@ -14,13 +14,7 @@ from msgspec import Struct
 
 from eagle_node.cache.partial_blob import PartialBlob, SegmentWriter
 from eagle_node.cache.reader import CompareWithOrigin, OriginCheck
-from eagle_node.common.errors import (
-    Denied,
-    DigestMismatch,
-    EagleError,
-    NoSpace,
-    Unavailable,
-)
+from eagle_node.common.errors import Denied, DigestMismatch, EagleError, NoSpace, Unavailable
 from eagle_node.common.layout import LAYOUT_VERSION, layout_of
 from eagle_node.common.net import Address
 from eagle_node.common.tasks import TaskSet, background
@@ -60,7 +54,7 @@ from eagle_node.rpc.messages import (
     LayoutEvent,
     SegmentEvent,
 )
-from eagle_node.torrent.metainfo import SegmentTorrent, torrent_from_root
+from eagle_node.torrent.metainfo import torrent_from_root
 from eagle_node.torrent.session import (
     PeerDisconnected,
     PieceRejected,
@@ -113,20 +107,26 @@ class P2PSource:
         self.ranges = RangeSource(context, blob, failover, self.forwarded)
 
     async def __call__(self, download: Download) -> None:
-        registry = self.blob.repository.registry
-        self._forwardable = await self.context.credential_forwarding.forwardable(
-            registry, self._credentials
-        )
-        try:
-            if not self._is_private:
-                await self._fetch_from_peers(download)
-                return
-        except Denied as error:
-            if not self._would_hide_credentials():
-                raise
-            self._is_private = True
-            log.info("%s comes from its registry, as a private blob: %s", self.blob, error)
-        await self._fetch_from_origin(download)
+        forwarding, registry = self.context.credential_forwarding, self.blob.repository.registry
+        self._forwardable = await forwarding.forwardable(registry, self._credentials)
+        if not self._is_private:
+            match await self._fetch_only_ranges(download) or await P2PRun(self, download).run():
+                case Finish():
+                    return
+                case Fail(Denied() as denial) if self._would_hide_credentials():
+                    self._is_private = True
+                    log.info("%s comes from its registry, as a private blob: %s", self.blob, denial)
+                case Fail(error):
+                    raise error
+                case FallBackToOrigin(reason):
+                    log.warning("%s: %s; falling back to the registry", download.digest, reason)
+                    self.context.metrics.fallbacks.labels("registry").inc()
+                    download.announced.clear()  # it may be wrong, so a later run gets it again
+        async with TaskSet() as tasks:
+            if download.has_begun:
+                download.partial_blob.source = "registry"
+                tasks.spawn(self.context.announcer.report_soon(), name="download-report")
+            await self._origin(download)
 
     def forwarded(self, seeder: Address) -> Credentials:
         """The credentials that ``seeder`` may get."""
@@ -137,45 +137,17 @@ class P2PSource:
         forwarding = self.context.credential_forwarding
         return any(forwarding.would_hide(self._forwardable, each) for each in self.failover.order())
 
-    async def _fetch_from_peers(self, download: Download) -> None:
-        only_ranges = download.has_begun and not download.partial_blob.missing()
-        if only_ranges and await self._ranges_suffice(download):
-            return
-        match await P2PRun(self, download).run():
-            case Fail(error):
-                raise error
-            case FallBackToOrigin(reason):
-                # The metainfo may be wrong, so a later attempt gets it again.
-                download.announced.clear()
-                await self._fall_back_to_origin(download, reason)
-
-    async def _ranges_suffice(self, download: Download) -> bool:
-        """Fetch the requested ranges. Returns False as soon as a whole segment is requested."""
+    async def _fetch_only_ranges(self, download: Download) -> Ending | None:
+        """Fetch the requested ranges. None as soon as the size or a whole segment is needed."""
+        if not download.has_begun or download.partial_blob.missing():
+            return None
         partial_blob = download.partial_blob
         partial_blob.source = "peers"
         try:
-            if not await _ends_first(
-                self.ranges.fetch(download), _segment_is_missing(partial_blob)
-            ):
-                return False
-        except (Denied, NoSpace):
-            raise
+            is_done = await _ends_first(self.ranges.fetch(download), _wait_missing(partial_blob))
         except EagleError as error:
-            await self._fall_back_to_origin(download, str(error))
-            return True
-        return not partial_blob.missing()
-
-    async def _fall_back_to_origin(self, download: Download, reason: str) -> None:
-        log.warning("%s: %s; falling back to the registry", self.blob.digest, reason)
-        self.context.metrics.fallbacks.labels("registry").inc()
-        await self._fetch_from_origin(download)
-
-    async def _fetch_from_origin(self, download: Download) -> None:
-        async with TaskSet() as tasks:
-            if download.has_begun:
-                download.partial_blob.source = "registry"
-                tasks.spawn(self.context.announcer.report_soon(), name="download-report")
-            await self._origin(download)
+            return _ranges_failed(error)
+        return Finish() if is_done and not partial_blob.missing() else None
 
 
 class P2PRun:
@@ -188,6 +160,7 @@ class P2PRun:
         self._source = source
         self._context = context = source.context
         self._download = download
+        self._digest = download.digest
         self._failover = source.failover
         self._plan = source.plan
         window = context.config.parallel_segments
@@ -219,9 +192,7 @@ class P2PRun:
                 return await self._ending
         finally:
             if self._wrong_pieces > 1:
-                log.warning(
-                    "%s: peers sent %d wrong pieces", self._download.digest, self._wrong_pieces
-                )
+                log.warning("%s: peers sent %d wrong pieces", self._digest, self._wrong_pieces)
             self._context.receiving.discard(self._download)
             if self._download.has_begun:
                 self._download.partial_blob.notify()
@@ -299,7 +270,7 @@ class P2PRun:
                 if self._download.partial_blob.missing_ranges():
                     await self._source.ranges.fetch(self._download)
             except EagleError as error:
-                self._perform(self._scheduler.ranges_failed(error))
+                self._perform([_ranges_failed(error)])
                 return
             await self._download.partial_blob.wait_changed()
 
@@ -317,7 +288,7 @@ class P2PRun:
         if action.parent_failed and (parent := self._transfers.parent_of(stripe)) is not None:
             self._context.metrics.fallbacks.labels("parent").inc()
             what = "no answer from" if action.is_unreachable else "no progress from"
-            log.info("%s: %s %s:%d", self._download.digest, what, parent.host, parent.port)
+            log.info("%s: %s %s:%d", self._digest, what, parent.host, parent.port)
             self._plan.mark_failed(parent, is_unreachable=action.is_unreachable)
             if action.is_unreachable:
                 self._transfers.parent_unreachable(parent)
@@ -351,10 +322,15 @@ class P2PRun:
                 case TorrentFailed(error=error):
                     self._perform([Fail(error)])
                 case PeerDisconnected(host=host, port=port):
-                    for stripe in self._transfers.stripes_from(host, port):
-                        self._perform(self._scheduler.parent_lost(stripe))
+                    self._peer_disconnected(host, port)
                 case PieceRejected(piece=piece):
                     self._reject(piece)
+
+    def _peer_disconnected(self, host: str, port: int) -> None:
+        for stripe in range(self._plan.stripes):
+            parent = self._transfers.parent_of(stripe)
+            if parent is not None and (parent.host, parent.port) == (host, port):
+                self._perform(self._scheduler.parent_lost(stripe))
 
     def _bytes_arrived(self, index: int, count: int) -> None:
         """Report progress, multiplied by the number of downloads that share the link.
@@ -369,7 +345,7 @@ class P2PRun:
 
     def _segment_finished(self, index: int) -> None:
         try:
-            self._download.segment_verified(self._transfers.finished(index))
+            self._transfers.finish(index)
         except EagleError as error:
             self._perform([Fail(error)])
         else:
@@ -380,11 +356,11 @@ class P2PRun:
         self._context.metrics.piece_hash_failures.inc()
         self._wrong_pieces += 1
         if self._wrong_pieces == 1:
-            log.warning("%s: a peer sent a wrong piece %d", self._download.digest, piece)
+            log.warning("%s: a peer sent a wrong piece %d", self._digest, piece)
 
     async def _read_seeder(self, seeder: Address) -> None:
         """Read metainfo, and tell the scheduler how the stream has ended."""
-        log.debug("%s: asking seeder %s", self._download.digest, seeder)
+        log.debug("%s: asking seeder %s", self._digest, seeder)
         error: EagleError | None = None
         try:
             await self._read_metainfo(seeder)
@@ -394,7 +370,7 @@ class P2PRun:
                 reason = str(error)
                 if str(seeder) not in reason:
                     reason = f"seeder {seeder}: {reason}"
-                log.info("%s: %s", self._download.digest, reason)
+                log.info("%s: %s", self._digest, reason)
         self._perform(self._scheduler.stream_ended(error))
 
     async def _read_metainfo(self, seeder: Address) -> None:
@@ -418,15 +394,14 @@ class P2PRun:
             await partial_blob.wait_changed()
 
     async def _fetch_metainfo(self, seeder: Address, wanted: Sequence[int], *, whole: bool) -> None:
+        blob = self._source.blob
         request = FetchRequest(
-            blob=self._source.blob,
+            blob=blob,
             credentials=self._source.forwarded(seeder),
             urgent_segments=tuple(wanted[:_URGENT_SEGMENTS] if whole else wanted),
             only_urgent=not whole,
         )
-        with span(
-            "seeder stream", "client", {**self._source.blob.attributes, **peer_attributes(seeder)}
-        ):
+        with span("seeder stream", "client", {**blob.attributes, **peer_attributes(seeder)}):
             async for reply in self._context.seeder_client.fetch(seeder, request):
                 await self._handle(reply, seeder)
 
@@ -435,29 +410,22 @@ class P2PRun:
             case LayoutEvent(size=size, version=version, age_ms=age_ms):
                 if version != LAYOUT_VERSION:
                     raise Unavailable(f"seeder {seeder} speaks layout version {version}")
-                self._set_authorized(seeder, age_ms)
                 self._plan.seeder = reply.node_id
-                await self._begin(size, has_torrents=True)
+                await self._begin(seeder, size, age_ms, has_torrents=True)
                 self._spawn(self._use_seeder(seeder, reply), name="download-first-parent")
             case SegmentEvent(index=index, root=root):
                 self._add_torrent(index, root)
                 self._perform(self._scheduler.metainfo_arrived(index))
             case InlineEvent(data=data, age_ms=age_ms):
-                self._set_authorized(seeder, age_ms)
-                await self._begin(len(data), has_torrents=False)
+                await self._begin(seeder, len(data), age_ms, has_torrents=False)
                 await self._write_inline(data)
             case HeartbeatEvent(received=received, queued=queued):
                 self._failover.heartbeat(received, queued=queued)
 
-    def _set_authorized(self, seeder: Address, age_ms: int) -> None:
-        """Record the client's permission, which is ``age_ms`` old.
-
-        A permission from an untrusted seeder counts as expired.
-        """
-        trusted = self._context.credential_forwarding.trust.may_authorize(seeder)
-        self._download.set_authorized(age_ms / 1000 if trusted else math.inf)
-
-    async def _begin(self, size: int, *, has_torrents: bool) -> None:
+    async def _begin(self, seeder: Address, size: int, age_ms: int, *, has_torrents: bool) -> None:
+        """The client's permission is ``age_ms`` old; from an untrusted seeder it has expired."""
+        is_trusted = self._context.credential_forwarding.trust.may_authorize(seeder)
+        self._download.set_authorized(age_ms / 1000 if is_trusted else math.inf)
         partial_blob = await self._download.begin(size)
         partial_blob.source = "peers"
         segments = len(partial_blob.layout.segments)
@@ -493,7 +461,7 @@ class P2PRun:
         certificate = self._context.session.root_certificate
         try:
             torrent = torrent_from_root(
-                root, self._download.digest, segments[index], root_certificate=certificate
+                root, self._digest, segments[index], root_certificate=certificate
             )
         except DigestMismatch as error:
             raise Unavailable(f"a seeder sent broken metainfo: {error}") from error
@@ -511,6 +479,11 @@ class P2PRun:
             self._perform(self._scheduler.segment_arrived(segment.index))
 
 
+def _ranges_failed(error: EagleError) -> Ending:
+    """No seeder can give the requested ranges."""
+    return Fail(error) if isinstance(error, Denied | NoSpace) else FallBackToOrigin(str(error))
+
+
 async def _ends_first(work: Coroutine[Any, Any, None], other: Coroutine[Any, Any, None]) -> bool:
     """Run both until one ends; whether ``work`` has ended. Raises its error."""
     async with (
@@ -523,7 +496,7 @@ async def _ends_first(work: Coroutine[Any, Any, None], other: Coroutine[Any, Any
         return first.done()
 
 
-async def _segment_is_missing(partial_blob: PartialBlob) -> None:
+async def _wait_missing(partial_blob: PartialBlob) -> None:
     """Wait until a whole segment is wanted that is not here."""
     while not partial_blob.missing():
         await partial_blob.wait_changed()
@@ -547,54 +520,41 @@ class SeederOriginCheck(Struct, frozen=True):
     seeding: Seeding
     otherwise: CompareWithOrigin
 
-    async def __call__(self, origin_check: OriginCheck) -> None:
-        torrents = await self.seeding.torrents_of(origin_check.digest)
+    async def __call__(self, check: OriginCheck) -> None:
+        roots = [torrent.root for torrent in await self.seeding.torrents_of(check.digest)]
         for seeder in self.context.seeder_client.live_first(self.seeders)[:MAX_SEEDERS]:
             try:
-                await self._ask(seeder, origin_check, torrents)
+                await self._ask(seeder, check, roots)
             except NoSpace:
                 raise
             except EagleError as error:
                 log.info("%s: origin check with seeder %s failed: %s", self.blob, seeder, error)
-            if origin_check.is_whole:
+            if check.is_whole:
                 return
-        await self.otherwise(origin_check)
+        await self.otherwise(check)
 
-    async def _ask(
-        self, seeder: Address, origin_check: OriginCheck, torrents: Sequence[SegmentTorrent]
-    ) -> None:
+    async def _ask(self, seeder: Address, check: OriginCheck, roots: Sequence[bytes]) -> None:
         forwarding = self.context.credential_forwarding
         forwardable = await forwarding.forwardable(self.blob.repository.registry, self.credentials)
         request = FetchRequest(blob=self.blob, credentials=forwarding.for_node(forwardable, seeder))
-        matched: set[int] = set()
+        unmatched = {each.index: each.start for each in layout_of(check.size).segments}
         async with aclosing(self.context.seeder_client.fetch(seeder, request)) as replies:
             try:
                 async with asyncio.timeout(_FIRST_REPLY_S):
                     reply: FetchReply | None = await anext(replies, None)
             except TimeoutError:
                 raise Unavailable("it does not answer") from None
-            while reply is not None and not origin_check.is_whole:
-                await self._handle(reply, origin_check, torrents, matched)
+            while reply is not None and not check.is_whole:
+                match reply:
+                    case InlineEvent(data=data):
+                        if not await check.is_content(data):
+                            raise DigestMismatch("it sent other bytes")
+                        check.reached(check.size)
+                    case LayoutEvent(size=size) if size != check.size:
+                        raise DigestMismatch(f"there it has {size} bytes")
+                    case SegmentEvent(index=index, root=root):
+                        if index >= len(roots) or roots[index] != root:
+                            raise DigestMismatch(f"there segment {index} has another hash")
+                        unmatched.pop(index, None)
+                        check.reached(next(iter(unmatched.values()), check.size))
                 reply = await anext(replies, None)
-
-    async def _handle(
-        self,
-        reply: FetchReply,
-        origin_check: OriginCheck,
-        torrents: Sequence[SegmentTorrent],
-        matched: set[int],
-    ) -> None:
-        match reply:
-            case InlineEvent(data=data):
-                if not await origin_check.is_content(data):
-                    raise DigestMismatch("it sent other bytes")
-                origin_check.reached(origin_check.size)
-            case LayoutEvent(size=size) if size != origin_check.size:
-                raise DigestMismatch(f"there it has {size} bytes")
-            case SegmentEvent(index=index, root=root):
-                if index >= len(torrents) or torrents[index].root != root:
-                    raise DigestMismatch(f"there segment {index} has another hash")
-                matched.add(index)
-                segments = layout_of(origin_check.size).segments
-                first = next((s for s in segments if s.index not in matched), None)
-                origin_check.reached(origin_check.size if first is None else first.start)

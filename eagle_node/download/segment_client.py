@@ -265,6 +265,11 @@ class SegmentRequest(Struct):
     available: int | None = None
     """Bytes of the segment that the peer says it has; None: it has not answered."""
 
+    @property
+    def has_unsent_bytes(self) -> bool:
+        """Whether the peer has more than it has sent, or has not answered."""
+        return self.available is None or self.available > max(self.received, self.verified)
+
 
 class ResponseHead(Struct, frozen=True):
     """What a peer sends before the bytes of a segment."""
@@ -329,6 +334,11 @@ class SegmentConnection:
         """Queue a request."""
         self.requests[request.torrent.segment.index] = request
         self._unsent.put(request)
+
+    @property
+    def current(self) -> SegmentRequest:
+        """The request whose response is due; there must be one."""
+        return next(iter(self.requests.values()))
 
     def accepts(self, index: int, stripes: int) -> bool:
         """Whether the peer gets this segment after the requested ones, so that none blocks it."""

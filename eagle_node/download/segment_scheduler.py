@@ -96,12 +96,10 @@ class ParentState(enum.Enum):
 
     NONE = enum.auto()
     """Nobody is connected, and the tracker knows nobody."""
-    DISCONNECTED = enum.auto()
-    """Nobody is connected."""
     NOTHING_NEW = enum.auto()
     """They have no missing piece: one of their ancestors is at fault."""
     STALLED = enum.auto()
-    """One has a missing piece and does not send it."""
+    """One has a missing piece and does not send it, or nobody is connected."""
 
 
 _PROBE_S = (0.02, 0.32)
@@ -275,12 +273,6 @@ class SegmentScheduler:
         if self._lacks_metainfo() and not lacked:
             self._failover.heard_at = self._clock()  # the wait for the seeder starts now
         return self._fill_window()
-
-    def ranges_failed(self, error: EagleError) -> list[Action]:
-        """No seeder can give the ranges that are wanted."""
-        if isinstance(error, Denied | NoSpace):
-            return [Fail(error)]
-        return [FallBackToOrigin(str(error))]
 
     def metainfo_arrived(self, index: int) -> list[Action]:
         """The seeder has sent a segment's metainfo."""

@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Self
 
@@ -29,7 +29,6 @@ from eagle_node.download.segment_scheduler import ParentState
 from eagle_node.torrent.metainfo import SegmentTorrent
 from eagle_node.torrent.peers import PROBE_TIMEOUT_S, is_alive
 from eagle_node.torrent.session import (
-    Observer,
     PeerDisconnected,
     PieceRejected,
     TorrentEvent,
@@ -40,163 +39,18 @@ from eagle_node.torrent.session import (
 from eagle_node.tracker.messages import MAX_PEERS, PeerAddress
 
 log = logging.getLogger(__name__)
-_SLOW_SEGMENT_S = 0.5
-"""If a segment takes longer, clients may read its pieces before it is whole."""
-
-
-class HttpProgressed(TorrentProgressed, frozen=True):
-    """The progress of a segment over HTTP, which is independent of its torrent's."""
-
-
-class HttpTransport:
-    """Usually one connection for each stripe. A new parent continues after the verified pieces."""
-
-    def __init__(
-        self, context: DownloadContext, download: Download, plan: PlanFollower, observer: Observer
-    ) -> None:
-        self._context = context
-        self._download = download
-        self._plan = plan
-        self._observer = observer
-        self._tasks = TaskSet()
-        self._connections: dict[SegmentConnection, asyncio.Task[None]] = {}
-        self._sources: dict[int, PeerAddress] = {}
-        """The peer of each requested segment, also while the connection is lost."""
-        self._missed: Counter[PeerAddress] = Counter()
-        """How many of a peer's segments have come by BitTorrent instead, since its last piece."""
-        self._finished_at = context.clock()
-
-    async def aclose(self) -> None:
-        """Close all connections."""
-        self._connections.clear()
-        await self._tasks.cancel()
-
-    def request(self, index: int, peer: PeerAddress) -> None:
-        """Get a segment from ``peer``, instead of any other."""
-        if self._sources.get(index) != peer:
-            self.cancel(index)
-            self._sources[index] = peer
-        if self._connection_of(index) is None:
-            self._send(index, peer)
-
-    def cancel(self, index: int) -> None:
-        """Withdraw a request. In HTTP/1.1 this takes a new connection for the other requests."""
-        self._sources.pop(index, None)
-        if (connection := self._connection_of(index)) is not None:
-            self._connections.pop(connection).cancel()
-            for other in sorted(connection.requests.keys() - {index}):
-                self._send(other, connection.peer)
-
-    def finish(self, index: int) -> SegmentTorrent | None:
-        """Forget a whole segment. Returns its torrent, unless it came by BitTorrent."""
-        self._finished_at = self._context.clock()
-        if (peer := self._sources.get(index)) is not None:
-            self._missed[peer] += 1
-            if self._missed[peer] >= self._context.config.parallel_segments:
-                self._context.segments.avoid(peer)
-        self.cancel(index)
-        return self._download.promote(index)
-
-    def offers(self, indices: Collection[int]) -> list[bool]:
-        """For each connection of these segments: whether its peer has unsent bytes."""
-        current = (
-            next(iter(connection.requests.values()))
-            for connection in self._connections
-            if not connection.requests.keys().isdisjoint(indices)
-        )
-        return [
-            each.available is None or each.available > max(each.received, each.verified)
-            for each in current
-        ]
-
-    def report_progress(self) -> None:
-        """Report the bytes of unfinished segments. Clients may read those of slow ones."""
-        is_slow = self._context.clock() - self._finished_at >= _SLOW_SEGMENT_S
-        for connection in self._connections:
-            for index, request in connection.requests.items():
-                if request.received:
-                    self._observer(HttpProgressed(request.torrent.info_hash, request.received))
-                if is_slow:
-                    self._download.make_pieces_readable(index)
-
-    def _connection_of(self, index: int) -> SegmentConnection | None:
-        return next((each for each in self._connections if index in each.requests), None)
-
-    def _send(self, index: int, peer: PeerAddress) -> None:
-        download = self._download
-        torrent, verified = download.announced[index], download.verified_bytes(index)
-        if verified == torrent.segment.length:
-            self._observer(TorrentFinished(torrent.info_hash))
-            return
-        node = Address(peer.host, peer.port)
-        log.debug("%s: segment %d requested over HTTP from node %s", torrent.digest, index, node)
-        stripes = self._plan.stripes
-        usable = [c for c in self._connections if c.peer == peer and c.accepts(index, stripes)]
-        connection = (
-            max(usable, key=lambda each: len(each.requests)) if usable else self._open(peer)
-        )
-        path = download.partial_blob.directory.piece_file(index)
-        connection.request(SegmentRequest(torrent, path, verified))
-
-    def _open(self, peer: PeerAddress) -> SegmentConnection:
-        size, limit = self._download.partial_blob.layout.size, self._context.segments.limit
-        connection = SegmentConnection(peer, size, limit, self._on_verified)
-        self._connections[connection] = self._tasks.spawn(self._run(connection), name="segments")
-        return connection
-
-    def _on_verified(
-        self, connection: SegmentConnection, request: SegmentRequest, count: int
-    ) -> None:
-        torrent, verified, index = request.torrent, request.verified, request.torrent.segment.index
-        self._context.segments.traffic.count_received(torrent.digest, connection.address, count)
-        if connection not in self._connections or connection.requests.get(index) is not request:
-            return
-        self._missed.pop(connection.peer, None)
-        self._download.pieces_verified(torrent, verified)
-        if verified == torrent.segment.length:
-            del connection.requests[index], self._sources[index]
-            self._observer(TorrentFinished(torrent.info_hash))
-
-    async def _run(self, connection: SegmentConnection) -> None:
-        try:
-            with await self._context.segments.connect(connection.peer) as connected:
-                await connection.run(connected)
-        except (OSError, EagleError) as error:
-            if self._connections.pop(connection, None) and connection.requests:
-                self._report_failure(
-                    connection.peer, next(iter(connection.requests.values())), error
-                )
-        finally:
-            # The thread may have created a piece file after another source finished the segment.
-            for index in connection.requests.keys() & self._download.seeded:
-                self._download.partial_blob.directory.remove_partial_files(index)
-
-    def _report_failure(
-        self, peer: PeerAddress, request: SegmentRequest, error: OSError | EagleError
-    ) -> None:
-        torrent = request.torrent
-        if isinstance(error, OSError):
-            log.debug("%s: node %s: %s", torrent.digest, peer.host, error_text(error))
-        elif isinstance(error, Unreachable):
-            log.info("%s: %s", torrent.digest, error)
-            self._context.segments.avoid(peer)
-        elif isinstance(error, DigestMismatch):
-            log.info("%s: node %s: %s", torrent.digest, peer.host, error)
-            self._context.segments.avoid(peer)
-            piece = request.verified // torrent.segment.piece_length
-            self._observer(PieceRejected(torrent.info_hash, piece))
-        else:
-            self._observer(TorrentFailed(torrent.info_hash, error))
-            return
-        self._observer(PeerDisconnected(torrent.info_hash, peer.host, peer.port))
-
-
 QUIET_S = 0.75
 """After so long without progress, the state of the parent is checked."""
 CHANGE_PARENT_S = 2.0
 """How long a torrent may stay with its parent after the plan has changed."""
 _HTTP_PROBE_S = 0.3
 """The part of `PROBE_TIMEOUT_S` that the HTTP port gets."""
+_SLOW_SEGMENT_S = 0.5
+"""If a segment takes longer, clients may read its pieces before it is whole."""
+
+
+class HttpProgressed(TorrentProgressed, frozen=True):
+    """The progress of a segment over HTTP, which is independent of its torrent's."""
 
 
 class _Transfer(Struct):
@@ -206,6 +60,8 @@ class _Transfer(Struct):
     done: dict[type[TorrentProgressed], int] = {}
     """The most bytes that each transport has had."""
     parent: PeerAddress | None = None
+    is_http: bool = False
+    """It was requested from its parent over HTTP, even if that connection is lost."""
     replanned_at: float | None = None
     """Since when the parent has differed from the plan."""
 
@@ -220,9 +76,14 @@ class SegmentTransfers:
         self.events: asyncio.Queue[TorrentEvent] = asyncio.Queue()
         """The events of both transports."""
         self._active: dict[int, _Transfer] = {}
-        self._http = HttpTransport(context, download, plan, self.events.put_nowait)
         self._torrents: dict[int, set[tuple[str, int]]] = {}
         """The segments in libtorrent, and whom each has dialled. Its other peers are children."""
+        self._tasks = TaskSet()
+        self._connections: dict[SegmentConnection, asyncio.Task[None]] = {}
+        """Usually one for each stripe."""
+        self._missed: Counter[PeerAddress] = Counter()
+        """How many of a peer's segments have come by BitTorrent instead, since its last piece."""
+        self._finished_at = context.clock()
 
     async def __aenter__(self) -> Self:
         return self
@@ -232,7 +93,10 @@ class SegmentTransfers:
             self._remove_torrent(index)
             self._download.partial_blob.writing.discard(index)
         self._download.downloading.clear()
-        await self._http.aclose()
+        self._connections.clear()
+        await self._tasks.cancel()
+
+    # Segments
 
     def prepare(self, index: int) -> None:
         """Reserve space for a segment, and let children connect for it. Raises `NoSpace`."""
@@ -248,6 +112,48 @@ class SegmentTransfers:
         if planned := self._plan.planned(index):
             self._connect(index, planned[0])
 
+    def tick(self) -> None:
+        """Report the progress over HTTP, and follow the plan. Call it a few times a second."""
+        is_slow = self._context.clock() - self._finished_at >= _SLOW_SEGMENT_S
+        for connection in self._connections:
+            for index, request in connection.requests.items():
+                if received := request.received:
+                    self.events.put_nowait(HttpProgressed(request.torrent.info_hash, received))
+                if is_slow:
+                    self._download.make_pieces_readable(index)
+        self.follow_plan()
+
+    def progressed(self, index: int, event: TorrentProgressed) -> int:
+        """How many more bytes of a segment the transport has than ever before.
+
+        A segment that gets wrong bytes again and again makes no progress.
+        """
+        transfer = self._active.get(index)
+        if transfer is None or (more := event.done - transfer.done.get(type(event), 0)) <= 0:
+            return 0
+        transfer.done[type(event)] = event.done
+        transfer.progress_at = self._context.clock()
+        return more
+
+    def finish(self, index: int) -> None:
+        """End the transfer of a whole segment, and offer it. Raises an `EagleError`."""
+        download, transfer = self._download, self._active.pop(index, None)
+        self._finished_at = self._context.clock()
+        self._cancel_request(index)
+        if (torrent := download.promote(index)) is not None:
+            self._remove_torrent(index)
+        else:  # it came by BitTorrent
+            torrent = self._stop_dialling(index)
+            if transfer is not None and transfer.is_http and transfer.parent is not None:
+                self._missed[transfer.parent] += 1
+                if self._missed[transfer.parent] >= self._context.config.parallel_segments:
+                    self._context.segments.avoid(transfer.parent)
+        del download.downloading[torrent.info_hash]
+        log.debug("%s: segment %d finished", torrent.digest, index)
+        download.segment_verified(torrent)
+
+    # Parents
+
     def dial(self, stripe: int, parent: PeerAddress) -> None:
         """Request the active segments of a stripe from ``parent``."""
         for index in self._active_of(stripe):
@@ -258,11 +164,6 @@ class SegmentTransfers:
         swarm = [peer for peer in self._plan.planned(stripe)[:MAX_PEERS] if not peer.is_http_only]
         for index in self._active_of(stripe) if swarm else ():
             self._dial_torrent(index, swarm)
-
-    def tick(self) -> None:
-        """Report progress, and follow the plan. Call it a few times a second."""
-        self._http.report_progress()
-        self.follow_plan()
 
     def follow_plan(self) -> None:
         """Move active segments to their planned parent.
@@ -282,57 +183,31 @@ class SegmentTransfers:
             if transfer.parent is None or index not in self._torrents or now >= due:
                 self._connect(index, planned[0])
 
-    def finished(self, index: int) -> SegmentTorrent:
-        """End the transfer of a whole segment, and return its torrent. Raises `Unavailable`."""
-        self._active.pop(index, None)
-        if (torrent := self._http.finish(index)) is not None:
-            self._remove_torrent(index)
-        else:
-            torrent = self._stop_dialling(index)
-        del self._download.downloading[torrent.info_hash]
-        log.debug("%s: segment %d finished", torrent.digest, index)
-        return torrent
-
-    def progressed(self, index: int, event: TorrentProgressed) -> int:
-        """How many more bytes of a segment the transport has than ever before.
-
-        A segment that gets wrong bytes again and again makes no progress.
-        """
-        transfer = self._active.get(index)
-        if transfer is None or (more := event.done - transfer.done.get(type(event), 0)) <= 0:
-            return 0
-        transfer.done[type(event)] = event.done
-        transfer.progress_at = self._context.clock()
-        return more
-
     def parent_of(self, stripe: int) -> PeerAddress | None:
         """The parent of a stripe's first active segment, else the planned one."""
         parents = [self._active[index].parent for index in sorted(self._active_of(stripe))]
         return next(filter(None, [*parents, *self._plan.planned(stripe)]), None)
-
-    def stripes_from(self, host: str, port: int) -> list[int]:
-        """The stripes whose parent has this BitTorrent address."""
-        parents = {stripe: self.parent_of(stripe) for stripe in range(self._plan.stripes)}
-        return [
-            stripe
-            for stripe, parent in parents.items()
-            if parent is not None and (parent.host, parent.port) == (host, port)
-        ]
 
     def parent_unreachable(self, parent: PeerAddress) -> None:
         """Stop waiting for ``parent``, even if the plan names no other."""
         for index, transfer in self._active.items():
             if transfer.parent == parent:
                 transfer.parent = None
-                self._http.cancel(index)
+                self._cancel_request(index)
 
     def parent_state(self, stripe: int) -> ParentState:
-        """Whether the connected peers have missing pieces."""
-        active = self._active_of(stripe)
-        offers = [*self._http.offers(active), *self._torrent_offers(active)]
-        if not offers:
-            return ParentState.DISCONNECTED if self._plan.planned(stripe) else ParentState.NONE
-        return ParentState.STALLED if any(offers) else ParentState.NOTHING_NEW
+        """Whether the connected parents have bytes that are missing here."""
+        active, offers = self._active_of(stripe), list[bool]()
+        for connection in self._connections:
+            if not connection.requests.keys().isdisjoint(active):
+                offers.append(connection.current.has_unsent_bytes)
+        for index in self._torrents.keys() & active:
+            info_hash = self._download.announced[index].info_hash
+            peers = self._context.session.connections.offers(info_hash)
+            offers += [has_more for peer, has_more in peers if peer in self._torrents[index]]
+        if not offers and not self._plan.planned(stripe):
+            return ParentState.NONE
+        return ParentState.NOTHING_NEW if offers and not any(offers) else ParentState.STALLED
 
     async def is_alive(self, peer: PeerAddress) -> bool:
         """Whether the process of ``peer`` responds.
@@ -351,22 +226,103 @@ class SegmentTransfers:
         stripes = self._plan.stripes
         return [index for index in self._active if index % stripes == stripe % stripes]
 
+    def _uses_http(self, peer: PeerAddress) -> bool:
+        is_wanted = self._context.config.transport == "http" and peer.http_port != 0
+        return peer.is_http_only or (is_wanted and not self._context.segments.is_avoided(peer))
+
     def _connect(self, index: int, parent: PeerAddress) -> None:
-        self._active[index].parent = parent
-        if self._uses_http(parent):
-            self._http.request(index, parent)
-        else:
-            self._http.cancel(index)
+        transfer = self._active[index]
+        transfer.parent, transfer.is_http = parent, self._uses_http(parent)
+        if not transfer.is_http:
+            self._cancel_request(index)
             self._dial_torrent(index, [parent])
+        elif (connection := self._connection_of(index)) is None:
+            self._request(index, parent)
+        elif connection.peer != parent:
+            self._cancel_request(index)
+            self._request(index, parent)
+
+    # HTTP
+
+    def _connection_of(self, index: int) -> SegmentConnection | None:
+        return next((each for each in self._connections if index in each.requests), None)
+
+    def _request(self, index: int, peer: PeerAddress) -> None:
+        """Request the rest of a segment: a new parent continues after the verified pieces."""
+        download, stripes = self._download, self._plan.stripes
+        torrent, verified = download.announced[index], download.verified_bytes(index)
+        if verified == torrent.segment.length:
+            self.events.put_nowait(TorrentFinished(torrent.info_hash))
+            return
+        node = Address(peer.host, peer.port)
+        log.debug("%s: segment %d requested over HTTP from node %s", torrent.digest, index, node)
+        if usable := [c for c in self._connections if c.peer == peer and c.accepts(index, stripes)]:
+            connection = max(usable, key=lambda each: len(each.requests))
+        else:
+            size, limit = download.partial_blob.layout.size, self._context.segments.limit
+            connection = SegmentConnection(peer, size, limit, self._on_verified)
+            task = self._tasks.spawn(self._run(connection), name="segments")
+            self._connections[connection] = task
+        path = download.partial_blob.directory.piece_file(index)
+        connection.request(SegmentRequest(torrent, path, verified))
+
+    def _cancel_request(self, index: int) -> None:
+        """In HTTP/1.1 this takes a new connection for the other requests."""
+        if (connection := self._connection_of(index)) is not None:
+            self._connections.pop(connection).cancel()
+            for other in sorted(connection.requests.keys() - {index}):
+                self._request(other, connection.peer)
+
+    def _on_verified(
+        self, connection: SegmentConnection, request: SegmentRequest, count: int
+    ) -> None:
+        torrent, verified, index = request.torrent, request.verified, request.torrent.segment.index
+        self._context.segments.traffic.count_received(torrent.digest, connection.address, count)
+        if connection not in self._connections or connection.requests.get(index) is not request:
+            return
+        self._missed.pop(connection.peer, None)
+        self._download.pieces_verified(torrent, verified)
+        if verified == torrent.segment.length:
+            del connection.requests[index]
+            self.events.put_nowait(TorrentFinished(torrent.info_hash))
+
+    async def _run(self, connection: SegmentConnection) -> None:
+        try:
+            with await self._context.segments.connect(connection.peer) as connected:
+                await connection.run(connected)
+        except (OSError, EagleError) as error:
+            if self._connections.pop(connection, None) and connection.requests:
+                self._report_failure(connection, error)
+        finally:
+            # The thread may have created a piece file after another source finished the segment.
+            for index in connection.requests.keys() & self._download.seeded:
+                self._download.partial_blob.directory.remove_partial_files(index)
+
+    def _report_failure(self, connection: SegmentConnection, error: OSError | EagleError) -> None:
+        peer, torrent = connection.peer, connection.current.torrent
+        if isinstance(error, OSError):
+            log.debug("%s: node %s: %s", torrent.digest, peer.host, error_text(error))
+        elif isinstance(error, Unreachable):
+            log.info("%s: %s", torrent.digest, error)
+            self._context.segments.avoid(peer)
+        elif isinstance(error, DigestMismatch):
+            log.info("%s: node %s: %s", torrent.digest, peer.host, error)
+            self._context.segments.avoid(peer)
+            piece = connection.current.verified // torrent.segment.piece_length
+            self.events.put_nowait(PieceRejected(torrent.info_hash, piece))
+        else:
+            self.events.put_nowait(TorrentFailed(torrent.info_hash, error))
+            return
+        self.events.put_nowait(PeerDisconnected(torrent.info_hash, peer.host, peer.port))
+
+    # BitTorrent
 
     def _add_torrent(self, index: int) -> None:
         """Add a segment's torrent, without peers."""
         if index not in self._torrents:
             self._torrents[index] = set()
-            torrent, path = (
-                self._download.announced[index],
-                self._download.partial_blob.directory.path,
-            )
+            torrent = self._download.announced[index]
+            path = self._download.partial_blob.directory.path
             self._context.session.prepare(torrent, path, observer=self.events.put_nowait)
 
     def _dial_torrent(self, index: int, peers: Sequence[PeerAddress]) -> None:
@@ -392,17 +348,3 @@ class SegmentTransfers:
     def _remove_torrent(self, index: int) -> None:
         if index in self._torrents:
             self._context.session.remove(self._stop_dialling(index).info_hash)
-
-    def _torrent_offers(self, indices: Collection[int]) -> list[bool]:
-        """For each connected parent of these segments: whether it has a missing piece."""
-        connections, torrents = self._context.session.connections, self._download.announced
-        return [
-            has_more
-            for index in self._torrents.keys() & indices
-            for endpoint, has_more in connections.offers(torrents[index].info_hash)
-            if endpoint in self._torrents[index]
-        ]
-
-    def _uses_http(self, peer: PeerAddress) -> bool:
-        is_wanted = self._context.config.transport == "http" and peer.http_port != 0
-        return peer.is_http_only or (is_wanted and not self._context.segments.is_avoided(peer))

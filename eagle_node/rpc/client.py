@@ -120,8 +120,7 @@ class SeederClient:
     def fetch(self, seeder: Address, request: FetchRequest) -> AsyncGenerator[FetchReply, None]:
         """Stream the metainfo of a blob's segments as they become ready.
 
-        The caller limits the time until the first reply: the seeder may have to ask a registry, or
-        to hash what it holds.
+        The caller limits the time until the first reply.
         """
         fields = {
             "blob": _blob_fields(request.blob),

@@ -46,8 +46,7 @@ from eagle_node.torrent.metainfo import (
     BlobHasher,
     BlobHashes,
     SegmentTorrent,
-    split_layers,
-    torrent_from_piece_layer,
+    torrents_from_layers,
 )
 
 log = logging.getLogger(__name__)
@@ -336,9 +335,10 @@ class ContainerdStore:
             raise Unavailable(f"{digest} is not in {self._path} any more")
         if external.size <= INLINE_LIMIT:
             return []
-        layers = split_layers(await self._index.layers(digest), external.size)
-        layers = layers or split_layers((await self._hash(external)).layers, external.size)
-        torrents = await asyncio.to_thread(_assemble, external, layers, self._root_certificate)
+        size, root = external.size, self._root_certificate
+        make = partial(torrents_from_layers, digest=digest, size=size, root_certificate=root)
+        if not (torrents := await asyncio.to_thread(make, await self._index.layers(digest))):
+            torrents = await asyncio.to_thread(make, (await self._hash(external)).layers)
         if self._cache.external_blobs().get(digest) != external:
             raise Unavailable(f"{digest} has just been removed from {self._path}")
         while self._offers and not self._has_room(external.size):
@@ -543,12 +543,3 @@ def _next_step(steps: Iterator[int]) -> int:
         if total >= _STEP:
             break
     return total
-
-
-def _assemble(
-    external: ExternalBlob, layers: Sequence[bytes], root_certificate: bytes
-) -> Sequence[SegmentTorrent]:
-    return [
-        torrent_from_piece_layer(layer, external.digest, segment, root_certificate=root_certificate)
-        for layer, segment in zip(layers, layout_of(external.size).segments, strict=True)
-    ]

@@ -47,8 +47,6 @@ _CHUNK_SIZE = 256 << 10
 """Bytes per message of `SeederService.read`."""
 _MAX_AGE_MS = (1 << 64) - 1
 """The largest value of the uint64 field."""
-
-
 T = TypeVar("T")
 
 
@@ -116,7 +114,7 @@ class SeederService:
         if download is not None:
             await download.wait_finished()
         with self._origin_check(blob, ANONYMOUS) as origin_check:
-            await _wait_matched(origin_check, origin_check.size if origin_check else 0)
+            await _wait_matched(origin_check)
         trackers = self._own_node.announce_urls()
         return await self._downloads.seeding.whole_torrent(blob.digest, trackers)
 
@@ -223,7 +221,7 @@ class SeederService:
             )
             if reader.size <= INLINE_LIMIT:
                 data = await reader.read()
-                await _wait_matched(check, reader.size)
+                await _wait_matched(check)
                 await self._count_upload(len(data))
                 replies.send(InlineEvent(data=data, age_ms=_age_ms(authorized_at)))
                 return
@@ -297,10 +295,10 @@ class SeederService:
         return route.blob
 
 
-async def _wait_matched(origin_check: OriginCheck | None, stop: int) -> None:
-    """Wait until the bytes before ``stop`` have matched."""
-    while origin_check is not None and origin_check.matched < stop:
-        await origin_check.wait_beyond(origin_check.matched)
+async def _wait_matched(check: OriginCheck | None, stop: float = math.inf) -> None:
+    """Wait until the bytes before ``stop`` have matched; by default all."""
+    while check is not None and check.matched < min(stop, check.size):
+        await check.wait_beyond(check.matched)
 
 
 def _in_order(torrents: Sequence[SegmentTorrent], request: FetchRequest) -> list[SegmentTorrent]:

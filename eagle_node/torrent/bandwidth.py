@@ -38,9 +38,8 @@ _MIN_SHARE = 8
 class _Direction(Struct):
     """One direction of traffic. ``budget`` limits everything outside of libtorrent."""
 
-    limit: int
-    """The target rate in bytes/s; 0: unlimited."""
     budget: RateLimit
+    """Its rate is the target in bytes/s; 0: unlimited."""
     libtorrent_total: int = 0
     other_total: int = 0
     other_rate: float = 0.0
@@ -54,25 +53,25 @@ class _Direction(Struct):
 
     def share(self, libtorrent_total: int, elapsed_s: float) -> int:
         """Count libtorrent's traffic; return its next limit in bytes/s (0: unlimited)."""
-        session = libtorrent_total - self.libtorrent_total
+        limit, session = self.budget.rate, libtorrent_total - self.libtorrent_total
         self.budget.charge(session)
         self.libtorrent_total = libtorrent_total
         taken = self.budget.taken
-        earned = self.limit * elapsed_s - session - (taken - self.other_total)
-        is_fast = 2 * session > self.limit * elapsed_s
+        earned = limit * elapsed_s - session - (taken - self.other_total)
+        is_fast = 2 * session > limit * elapsed_s
         self.idle_s = 0.0 if is_fast else self.idle_s + elapsed_s
         max_credit_s = _BUSY_CREDIT_S if self.idle_s < _BUSY_S else _CREDIT_S
-        self.credit = min(max_credit_s * self.limit, max(-self.limit, self.credit + earned))
+        self.credit = min(max_credit_s * limit, max(-limit, self.credit + earned))
         rate = (taken - self.other_total) / elapsed_s
         self.other_total = taken
         self.other_rate = 0.5 * self.other_rate + 0.5 * rate
-        if not self.limit:
+        if not limit:
             return 0
         if self.budget.waiting:
             self.credit = 0.0
-            return max(1, self.limit // 2)
-        share = max(self.limit // 2, int(self.limit - self.other_rate))
-        return max(1, self.limit // _MIN_SHARE, share + int(self.credit / _SETTLE_S))
+            return max(1, limit // 2)
+        share = max(limit // 2, int(limit - self.other_rate))
+        return max(1, limit // _MIN_SHARE, share + int(self.credit / _SETTLE_S))
 
 
 class Limits(Struct, frozen=True, kw_only=True):
@@ -86,24 +85,19 @@ class BandwidthLimiter:
     """Applies `Limits`; ``apply(upload, download)`` sets libtorrent's own limits."""
 
     def __init__(
-        self,
-        limits: Limits,
-        apply: Callable[[int, int], None],
-        *,
-        clock: Clock = monotonic,
+        self, limits: Limits, apply: Callable[[int, int], None], *, clock: Clock = monotonic
     ) -> None:
         self._apply = apply
         self._clock = clock
         self._updated = clock()
         self._set = (-1, -1)
-        self.upload = RateLimit(limits.upload, clock=clock)
-        """Limits all uploads outside of libtorrent."""
         self.limits = limits
         """The limits that are in force."""
+        self.upload = RateLimit(limits.upload, clock=clock)
+        """Limits all uploads outside of libtorrent."""
         self.download = RateLimit(_target(limits.download), clock=clock)
         """Limits all downloads outside of libtorrent."""
-        self._up = _Direction(limits.upload, self.upload)
-        self._down = _Direction(_target(limits.download), self.download)
+        self._up, self._down = _Direction(self.upload), _Direction(self.download)
 
     def change(self, *, upload: int | None = None, download: int | None = None) -> None:
         """Set new limits in bytes/s; 0: unlimited; None: unchanged."""
@@ -113,15 +107,14 @@ class BandwidthLimiter:
         )
         targets = (self.limits.upload, _target(self.limits.download))
         for direction, limit in zip((self._up, self._down), targets, strict=True):
-            if direction.limit != limit:
-                direction.limit = direction.budget.rate = limit
-                direction.credit = 0.0
+            if direction.budget.rate != limit:
+                direction.budget.rate, direction.credit = limit, 0.0
         self.start()
 
     @property
     def active(self) -> bool:
         """Whether a limit is set."""
-        return bool(self._up.limit or self._down.limit)
+        return bool(self.upload.rate or self.download.rate)
 
     def on_traffic(self, traffic: Traffic) -> None:
         """Divide the limit anew; called with fresh totals every `ADJUST_INTERVAL_S`."""
@@ -138,7 +131,7 @@ class BandwidthLimiter:
 
     def start(self) -> None:
         """Apply the limits before the first traffic."""
-        self._set = (self._up.limit, self._down.limit)
+        self._set = (self.upload.rate, self.download.rate)
         self._apply(*self._set)
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
+from io import BytesIO
 from typing import Any, BinaryIO
 
 import libtorrent as lt
@@ -258,6 +259,21 @@ def torrent_from_piece_layer(
     return replace(torrent, layer=layer)
 
 
+def torrents_from_layers(
+    layers: bytes, digest: Digest, size: int, *, root_certificate: bytes = b""
+) -> list[SegmentTorrent]:
+    """A blob's torrents from the piece hashes of all segments; empty if their number is wrong."""
+    segments, read = layout_of(size).segments, BytesIO(layers).read
+    if len(layers) != _HASH * sum(map(pieces_of, segments)):
+        return []
+    return [
+        torrent_from_piece_layer(
+            read(_HASH * pieces_of(segment)), digest, segment, root_certificate=root_certificate
+        )
+        for segment in segments
+    ]
+
+
 def pack_torrents(torrents: Sequence[SegmentTorrent]) -> bytes:
     """What is stored beside a blob: a SHA-256 checksum, then the piece hashes of all segments."""
     layers = b"".join(torrent.layer for torrent in torrents)
@@ -271,12 +287,7 @@ def unpack_torrents(
     checksum, layers = data[:_HASH], data[_HASH:]
     if hashlib.sha256(layers).digest() != checksum:
         return []
-    return [
-        torrent_from_piece_layer(layer, digest, segment, root_certificate=root_certificate)
-        for layer, segment in zip(
-            split_layers(layers, size), layout_of(size).segments, strict=False
-        )
-    ]
+    return torrents_from_layers(layers, digest, size, root_certificate=root_certificate)
 
 
 def _info_hash(info: Any) -> InfoHash:
@@ -316,22 +327,12 @@ class BlobHashes(Struct, frozen=True, kw_only=True):
 
     digest: Digest
     layers: bytes
-    """The piece hashes of all segments, in order (`torrent_from_piece_layer`)."""
+    """The piece hashes of all segments, in order (`torrents_from_layers`)."""
 
 
 def pieces_of(segment: Segment) -> int:
     """The number of pieces in a segment."""
     return -(-segment.length // segment.piece_length)
-
-
-def split_layers(layers: bytes, size: int) -> list[bytes]:
-    """The layer of each segment of a blob of ``size`` bytes; empty when they do not fit."""
-    found, offset = [], 0
-    for segment in layout_of(size).segments:
-        found.append(layers[offset : offset + _HASH * pieces_of(segment)])
-        offset += len(found[-1])
-    expected = sum(pieces_of(segment) for segment in layout_of(size).segments)
-    return found if len(layers) == offset == _HASH * expected else []
 
 
 class BlobHasher:
