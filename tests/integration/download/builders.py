@@ -103,9 +103,8 @@ class Parts:
 
     def segment_server(self, *, upload: int = 0, timeout_s: float = 60.0) -> web.Application:
         app, limit, traffic = web.Application(), RateLimit(upload), HttpTraffic(self.metrics)
-        SegmentServer(self.downloads, upload=limit, traffic=traffic, timeout_s=timeout_s).add_to(
-            app
-        )
+        server = SegmentServer(self.downloads, upload=limit, traffic=traffic, timeout_s=timeout_s)
+        server.add_to(app)
         return app
 
 

@@ -6,16 +6,14 @@ import asyncio
 
 import pytest
 
+from eagle_node.common.tasks import background
 from eagle_node.common.values import digest_of
 from eagle_node.download import announcer
 from eagle_node.download.announcer import Announcer
 from eagle_node.download.download import Download
 from eagle_node.tracker.client import TrackerClient
 from eagle_node.tracker.messages import Announcement, PlanRequest
-from tests.integration.download.builders import (
-    Parts,
-    add_segment,
-)
+from tests.integration.download.builders import Parts, add_segment
 from tests.integration.tracker.support import tracker
 from tests.unit.cache.builders import content
 from tests.unit.tracker.builders import node, node_id
@@ -35,22 +33,17 @@ async def test_a_node_that_stops_is_in_no_plan_any_more(local: Parts) -> None:
     async with tracker() as server, TrackerClient([server.url]) as client:
         await local.seed(DATA)
         announcing = Announcer(lambda: node(1), client, local.downloads, 30.0)
-        running = asyncio.create_task(announcing.run(), name="announcing")
-        await announcing.report_soon()
-        assert node_id(1) in await planned(client, 2)
-        running.cancel()
-        await asyncio.gather(running, return_exceptions=True)
+        async with background(announcing.run(), name="announcing"):
+            await announcing.report_soon()
+            assert node_id(1) in await planned(client, 2)
         assert node_id(1) not in await planned(client, 3)
 
 
 async def test_stopping_does_not_wait_for_trackers_that_are_gone(local: Parts) -> None:
     async with TrackerClient(["http://127.0.0.1:9"]) as client:
         announcing = Announcer(lambda: node(1), client, local.downloads, 30.0)
-        running = asyncio.create_task(announcing.run(), name="announcing")
-        await announcing.report_soon()
-        running.cancel()
-        async with asyncio.timeout(30):
-            await asyncio.gather(running, return_exceptions=True)
+        async with asyncio.timeout(30), background(announcing.run(), name="announcing"):
+            await announcing.report_soon()
 
 
 class Listener(TrackerClient):
@@ -84,10 +77,9 @@ async def test_progress_is_announced_periodically_and_completion_at_once(
             await add_segment(download, DATA, index)
             written.put_nowait(index)
 
-    async with asyncio.timeout(60):
-        listener = Listener()
-        announcing = Announcer(lambda: node(1), listener, local.downloads, 1e6)
-        running = asyncio.create_task(announcing.run(), name="announcing")
+    listener = Listener()
+    announcing = Announcer(lambda: node(1), listener, local.downloads, 1e6)
+    async with asyncio.timeout(60), background(announcing.run(), name="announcing") as running:
         await local.start(DATA, source)
         assert await listener.heard.get() == 0
         for _ in range(2):
@@ -100,5 +92,3 @@ async def test_progress_is_announced_periodically_and_completion_at_once(
         may_write.release()
         may_write.release()
         assert await listener.heard.get() is None
-        running.cancel()
-        await asyncio.gather(running, return_exceptions=True)

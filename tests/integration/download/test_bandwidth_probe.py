@@ -9,15 +9,10 @@ from aiohttp import web
 
 from eagle_node.common.errors import Unavailable
 from eagle_node.common.metrics import Metrics, total
+from eagle_node.common.tasks import background
 from eagle_node.download.bandwidth_probe import MAX_RATE, BandwidthProbe, measure_bandwidth
 from eagle_node.tracker.messages import PeerAddress
-from tests.integration.download.builders import (
-    LOOPBACK,
-    Parts,
-    own_node,
-    segment_client,
-    serving,
-)
+from tests.integration.download.builders import LOOPBACK, Parts, own_node, segment_client, serving
 from tests.unit.tracker.builders import node_id
 
 ELSEWHERE = "127.0.0.2"
@@ -53,40 +48,25 @@ async def test_a_probe_fails_if_the_peer_sends_no_data() -> None:
 
 async def test_a_node_measures_when_nothing_uses_its_link(local: Parts) -> None:
     """It records results and failures, and skips nodes on its own host."""
-    busy, metrics = True, Metrics()
-    async with (
-        serving(local.segment_server(), host=ELSEWHERE) as other,
-        segment_client() as client,
-    ):
-        links = BandwidthProbe(
-            own_node=own_node(),
-            segments=client,
-            is_idle=lambda: not busy,
-            metrics=metrics,
+    is_idle, metrics = False, Metrics()
+    async with serving(local.segment_server(), host=ELSEWHERE) as other, segment_client() as client:
+
+        def peer(number: int, host: str = ELSEWHERE, port: int = other.http_port) -> PeerAddress:
+            return PeerAddress(node_id=node_id(number), host=host, port=9, http_port=port)
+
+        probe = BandwidthProbe(
+            own_node=own_node(), segments=client, is_idle=lambda: is_idle, metrics=metrics
         )
-        told: asyncio.Queue[int] = asyncio.Queue()
-        links.on_rate.append(told.put_nowait)
-        running = asyncio.create_task(links.run(), name="links")
-        peers = [
-            PeerAddress(node_id=node_id(number), host=host, port=9, http_port=port)
-            for number, host, port in (
-                (2, ELSEWHERE, other.http_port),
-                (3, ELSEWHERE, 9),
-                (4, LOOPBACK, other.http_port),
-            )
-        ]
-        links.measure(peers)
-        await links.settled()
-        assert not links.results
-        busy = False
-        links.measure(peers)
-        await links.settled()
-        found = {each.node_id: each.rate for each in links.results}
-        assert found.keys() == {node_id(2), node_id(3)}
-        assert found[node_id(2)] > found[node_id(3)] == 0
-        assert total(metrics.link_bytes_per_second) == found[node_id(2)]
-        fifth = PeerAddress(node_id=node_id(5), host=ELSEWHERE, port=9, http_port=other.http_port)
-        links.measure([fifth])
-        assert await told.get() >= found[node_id(2)], "the better of two"
-        running.cancel()
-        await asyncio.gather(running, return_exceptions=True)
+        rates: asyncio.Queue[int] = asyncio.Queue()
+        probe.on_rate.append(rates.put_nowait)
+        async with background(probe.run(), name="probe"):
+            for is_idle in (False, True):
+                probe.measure([peer(2), peer(3, port=9), peer(4, LOOPBACK)])
+                await probe.settled()
+                assert bool(probe.results) == is_idle
+            found = {each.node_id: each.rate for each in probe.results}
+            assert found.keys() == {node_id(2), node_id(3)}
+            assert found[node_id(2)] > found[node_id(3)] == 0
+            assert total(metrics.link_bytes_per_second) == found[node_id(2)]
+            probe.measure([peer(5)])
+            assert await rates.get() >= found[node_id(2)], "the better of two"

@@ -17,12 +17,7 @@ from eagle_node.common.ranges import ByteRange
 from eagle_node.common.values import digest_of
 from eagle_node.download.download import Download
 from eagle_node.torrent.metainfo import INLINE_LIMIT, pack_torrents
-from tests.integration.download.builders import (
-    Parts,
-    Script,
-    parts,
-    refusal,
-)
+from tests.integration.download.builders import Parts, Script, parts, refusal
 from tests.unit.cache.builders import MIB, bytes_on_disk, content, ingest, read_back
 
 SIZE = 4 * MIB + 9
@@ -240,15 +235,12 @@ async def test_a_segment_made_of_ranges_completes_after_its_last_reader_leaves(
 
 async def test_a_denied_source_is_replaced_by_that_of_another_reader(local: Parts) -> None:
     """An expired token does not fail the download if another reader has a valid one."""
-    first, second = Script(DATA, refusal()), Script(DATA)
-    first.may_write.clear()
+    first, second = Script(DATA, refusal(), before="write"), Script(DATA)
     download = await local.start(DATA, first, credentials="old")
     await download.wait_opened()
     third = Script(DATA, refusal())
-    for claim, source in (("older", third), ("old", Script(DATA)), ("new", second)):
-        assert (
-            await local.downloads.start(DIGEST, source, whole=True, credentials=claim) is download
-        )
+    for token, source in (("older", third), ("old", Script(DATA)), ("new", second)):
+        assert await local.start(DATA, source, credentials=token) is download
     first.proceed()
     assert await local.read_whole(download) == DATA
     assert (first.calls, second.calls, third.calls) == (1, 1, 0)

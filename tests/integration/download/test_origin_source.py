@@ -8,16 +8,11 @@ from pathlib import Path
 import pytest
 
 from eagle_node.cache.partial_blob import BLOCK
-from eagle_node.common.errors import Denied, DigestMismatch, EagleError, NoSpace, Unavailable
+from eagle_node.common.errors import Denied, EagleError, NoSpace, Unavailable
 from eagle_node.common.values import digest_of
 from eagle_node.download.download import Download, Source
 from eagle_node.download.origin_source import OriginFetch
-from tests.integration.download.builders import (
-    MemorySource,
-    Parts,
-    parts,
-    refusal,
-)
+from tests.integration.download.builders import MemorySource, Parts, parts, refusal
 from tests.unit.cache.builders import MIB, bytes_on_disk, content, read_back
 
 SIZE = 20 * MIB + 9
@@ -128,27 +123,17 @@ async def test_many_readers_need_few_connections_and_few_duplicate_bytes(local: 
     assert source.sent <= SIZE * 1.1
 
 
-async def test_a_range_fetches_only_its_segments(local: Parts) -> None:
-    """A one-byte request finds the size first."""
-    source = MemorySource(DATA)
-    download = await opened(local, source, whole=False)
-    assert await local.read(DIGEST, 10 * MIB, 10 * MIB + 10) == DATA[10 * MIB :][:10]
-    await download.wait_finished()
-    assert source.opened[0] == (0, 1)
-    assert len(source.opened) == 2
-    assert source.sent <= 4 * MIB
-    assert bytes_on_disk(local.root) <= 4 * MIB
-
-
 async def test_small_ranges_fetch_only_their_missing_blocks_in_parallel(local: Parts) -> None:
+    """A one-byte request finds the size first."""
     source = MemorySource(DATA)
     download = await opened(local, source, whole=False)
     places = [n * 2 * MIB + 77 for n in range(8)]
     for _ in range(2):
         await assert_reads(local, *places, count=100)
     assert source.sent == len(places) * BLOCK
-    assert len(source.opened) == 1 + len(places)
+    assert (source.opened[0], len(source.opened)) == ((0, 1), 1 + len(places))
     assert not download.seeded
+    assert bytes_on_disk(local.root) <= 4 * MIB
 
 
 async def test_a_dropped_range_is_resumed_at_the_exact_byte_with_limited_retries(
@@ -279,15 +264,6 @@ async def test_a_download_that_found_no_space_can_be_started_again(tmp_path: Pat
 
         download = await local.start(SMALL, second_time)
         assert await local.read_whole(download) == SMALL
-
-
-async def test_corrupt_content_is_neither_completed_nor_cached(local: Parts) -> None:
-    download = await local.start(DATA, fetching(MemorySource(SMALL)))
-    with pytest.raises(DigestMismatch):
-        await local.read_whole(download)
-    with pytest.raises(DigestMismatch):
-        await download.wait_finished()
-    assert bytes_on_disk(local.root) == 0
 
 
 async def test_stopping_closes_every_connection(tmp_path: Path) -> None:

@@ -196,10 +196,8 @@ async def test_prefetching_stays_within_its_share_of_the_cache_and_its_limit(
         seeder.note(0, 1)
         await seeder.until_cached(*range(started))
         await settle()
-        assert (len(seeder.registry.fetched), seeder.outcomes()["no_space"]) == (
-            started,
-            2 - started,
-        )
+        assert len(seeder.registry.fetched) == started
+        assert seeder.outcomes()["no_space"] == 2 - started
 
 
 @pytest.mark.parametrize("mib", range(4))

@@ -32,13 +32,7 @@ from eagle_node.torrent.metainfo import (
     torrent_from_root,
 )
 from eagle_node.tracker.messages import PeerAddress
-from tests.integration.download.builders import (
-    LOOPBACK,
-    Parts,
-    Script,
-    segment_client,
-    serving,
-)
+from tests.integration.download.builders import LOOPBACK, Parts, Script, segment_client, serving
 from tests.support.waiting import until
 from tests.unit.cache.builders import content
 

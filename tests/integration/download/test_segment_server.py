@@ -30,12 +30,7 @@ from eagle_node.security.certificates import node_identity
 from eagle_node.security.cluster_key import new_key
 from eagle_node.torrent.metainfo import SegmentTorrent
 from eagle_node.tracker.messages import PeerAddress
-from tests.integration.download.builders import (
-    LOOPBACK,
-    Parts,
-    segment_client,
-    serving,
-)
+from tests.integration.download.builders import LOOPBACK, Parts, segment_client, serving
 from tests.support.waiting import until
 from tests.unit.cache.builders import MIB, content
 
@@ -176,10 +171,7 @@ async def test_a_probe_that_nobody_reads_takes_little_memory_and_ends(local: Par
 
 
 async def test_only_a_few_probes_are_sent_at_a_time(local: Parts) -> None:
-    async with (
-        serving(local.segment_server(upload=1)) as at,
-        AsyncExitStack() as stack,
-    ):
+    async with serving(local.segment_server(upload=1)) as at, AsyncExitStack() as stack:
         client = await stack.enter_async_context(segment_client())
         answers = [await stack.enter_async_context(client.get(at, PROBE_PATH)) for _ in range(17)]
         assert [each.status for each in answers] == [200] * 16 + [429]

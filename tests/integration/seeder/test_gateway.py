@@ -20,9 +20,7 @@ from eagle_node.registry.authorization import AuthorizationCache, AuthorizationM
 from eagle_node.registry.credentials import NODE_CREDENTIALS, ClientCredentials
 from eagle_node.registry.files import FileDigest, FileRef, FileStore
 from eagle_node.seeder.gateway import FileResolver, copy_file
-from tests.integration.download.builders import (
-    Parts,
-)
+from tests.integration.download.builders import Parts
 from tests.integration.registry.origin import NAME, Handler, Origin, at, client_for, serving
 from tests.unit.cache.builders import MIB, content, read_back
 

@@ -82,7 +82,7 @@ class Seeder:
         self.reports += 1
 
     def fetch(self, **fields: Any) -> AsyncGenerator[FetchReply, None]:
-        """A peer's call, with the right credentials unless told otherwise."""
+        """A peer's call, with the right credentials by default."""
         return self.service.fetch(replace(FetchRequest(blob=BLOB, credentials=RIGHT), **fields))
 
     async def all(self, **fields: Any) -> list[FetchReply]:
@@ -241,20 +241,20 @@ async def test_metainfo_from_another_seeder_is_forwarded_before_its_bytes_arrive
 
 async def test_a_peer_retries_a_download_that_was_denied_to_another_client(seeder: Seeder) -> None:
     refusing = seeder.origin.for_wrong
-    outsider = asyncio.create_task(seeder.all(credentials=WRONG))
+    denied = asyncio.create_task(seeder.all(credentials=WRONG))
     await refusing.called.wait()
-    friend = asyncio.create_task(seeder.all())
+    allowed = asyncio.create_task(seeder.all())
     await seeder.registry.was_checked.wait()
     await asyncio.sleep(0.05)
     refusing.proceed()
     with pytest.raises(Denied):
-        await outsider
-    assert sorted(numbers(await friend)) == ALL
+        await denied
+    assert sorted(numbers(await allowed)) == ALL
 
 
 async def test_heartbeats_continue_while_a_peer_is_authorized_again(seeder: Seeder) -> None:
     refusing = seeder.origin.for_wrong
-    outsider = asyncio.create_task(seeder.all(credentials=WRONG))
+    denied = asyncio.create_task(seeder.all(credentials=WRONG))
     await refusing.called.wait()
     replies = seeder.fetch()
     async with asyncio.timeout(60):
@@ -263,7 +263,7 @@ async def test_heartbeats_continue_while_a_peer_is_authorized_again(seeder: Seed
         seeder.registry.may_answer.clear()
         refusing.proceed()
         with pytest.raises(Denied):
-            await outsider
+            await denied
         assert isinstance(await anext(replies), HeartbeatEvent)
         assert seeder.registry.checked == [RIGHT, RIGHT]
         seeder.registry.may_answer.set()

@@ -16,10 +16,7 @@ import pytest
 from eagle_node.common.values import InfoHash, NodeId
 from eagle_node.torrent.peers import LocalTracker, is_alive
 from eagle_node.tracker.messages import PeerAddress
-from tests.integration.download.builders import (
-    LOOPBACK,
-    Parts,
-)
+from tests.integration.download.builders import LOOPBACK, Parts
 
 HASH = InfoHash(bytes(range(236, 256)))
 

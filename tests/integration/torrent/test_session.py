@@ -29,11 +29,7 @@ from eagle_node.torrent.session import (
     Traffic,
 )
 from eagle_node.tracker.messages import PeerAddress
-from tests.integration.download.builders import (
-    LOOPBACK,
-    Parts,
-    session_config,
-)
+from tests.integration.download.builders import LOOPBACK, Parts, session_config
 from tests.integration.torrent.scripted_seed import connect_corrupt_peer
 from tests.support.waiting import until
 from tests.unit.cache.builders import MIB, content
@@ -57,9 +53,7 @@ class Peer:
         for torrent in torrents:
             announced = torrent_from_root(torrent.root, torrent.digest, torrent.segment)
             self.session.prepare(announced, self.directory, observer=self.events.append)
-            self.tracker.peers[torrent.info_hash] = (
-                [peer(parent.port)] if parent is not None else []
-            )
+            self.tracker.peers[torrent.info_hash] = [] if parent is None else [peer(parent.port)]
             self.session.start(torrent.info_hash, self.tracker.url)
 
     def dial(self, parent: TorrentSession) -> None:

@@ -79,6 +79,10 @@ class Scenario:
         """The seeder sends the metainfo of segments."""
         return [action for index in indices for action in self.scheduler.metainfo_arrived(index)]
 
+    def complete(self, *indices: int) -> list[Action]:
+        """Segments arrive."""
+        return [action for index in indices for action in self.scheduler.segment_arrived(index)]
+
     def seeder_dies(self) -> list[Action]:
         """The seeder becomes unreachable."""
         return self.scheduler.stream_ended(UNREACHABLE)
@@ -110,6 +114,15 @@ def downloading(*announced: int, **options: Any) -> Scenario:
     return scenario
 
 
+def with_two_stripes(**options: Any) -> Scenario:
+    """A download that has all metainfo, and has started two segments of each stripe."""
+    scenario = Scenario(**options)
+    scenario.lay_out(planned=False)
+    scenario.metainfo(*range(8))
+    assert started(scenario.scheduler.planned(2)) == [0, 1, 2, 3]
+    return scenario
+
+
 def started(actions: Sequence[Action]) -> list[int]:
     return [action.index for action in actions if isinstance(action, StartSegment)]
 
@@ -132,7 +145,7 @@ def test_a_small_blob_needs_no_plan() -> None:
     scenario = Scenario(segments=1)
     assert scenario.scheduler.layout_arrived(1, (), has_torrents=False) == []
     scenario.scheduler.requests_changed((0,))
-    assert scenario.scheduler.segment_arrived(0) == [Finish()]
+    assert scenario.complete(0) == [Finish()]
 
 
 def test_an_empty_blob_is_finished_at_once() -> None:
@@ -147,7 +160,7 @@ def test_segments_start_in_the_order_in_which_they_are_wanted() -> None:
     scenario.scheduler.requests_changed((5, 6, 0, 1, 2, 3, 4, 7))
     actions = scenario.metainfo(0, 1, 5)
     assert started(actions) == [0, 1]
-    assert started(scenario.scheduler.segment_arrived(0)) == [5]
+    assert started(scenario.complete(0)) == [5]
 
 
 def test_at_most_the_window_is_active_and_a_few_more_are_prepared() -> None:
@@ -156,7 +169,7 @@ def test_at_most_the_window_is_active_and_a_few_more_are_prepared() -> None:
     actions = scenario.metainfo(*range(40))
     assert started(actions) == [0, 1, 2]
     assert prepared(actions) == list(range(3 + LOOKAHEAD))
-    actions = scenario.scheduler.segment_arrived(1)
+    actions = scenario.complete(1)
     assert (prepared(actions), started(actions)) == ([3 + LOOKAHEAD], [3])
 
 
@@ -164,8 +177,8 @@ def test_a_download_finishes_when_all_wanted_segments_are_complete() -> None:
     scenario = downloading(have=[3])
     scenario.scheduler.requests_changed((1, 3))
     scenario.metainfo(0, 1)
-    assert scenario.scheduler.segment_arrived(0) == []
-    assert scenario.scheduler.segment_arrived(1) == [Finish()]
+    assert scenario.complete(0) == []
+    assert scenario.complete(1) == [Finish()]
 
 
 def test_each_stall_escalates_to_the_next_fallback() -> None:
@@ -235,10 +248,8 @@ def test_a_parent_without_data_gets_more_time_and_no_complaint() -> None:
     scenario = downloading(0, 1)
     scenario.scheduler.bytes_arrived(0)
     assert scenario.quiet(STALL, ParentState.NOTHING_NEW) == []
-    assert scenario.quiet(STALL, ParentState.NOTHING_NEW) == [
-        RequestPlan(parent_failed=False),
-        ConnectToAllPeers(),
-    ]
+    actions = scenario.quiet(STALL, ParentState.NOTHING_NEW)
+    assert actions == [RequestPlan(parent_failed=False), ConnectToAllPeers()]
 
 
 def test_a_parent_is_not_blamed_for_the_time_in_which_it_had_nothing() -> None:
@@ -252,10 +263,8 @@ def test_a_parent_is_not_blamed_for_the_time_in_which_it_had_nothing() -> None:
 def test_the_end_of_a_long_chain_waits_longer_for_its_first_byte() -> None:
     scenario = downloading(0, 1)
     assert scenario.quiet(4 * STALL, ParentState.NOTHING_NEW) == []
-    assert scenario.quiet(STALL, ParentState.NOTHING_NEW) == [
-        RequestPlan(parent_failed=False),
-        ConnectToAllPeers(),
-    ]
+    actions = scenario.quiet(STALL, ParentState.NOTHING_NEW)
+    assert actions == [RequestPlan(parent_failed=False), ConnectToAllPeers()]
 
 
 def test_a_parent_that_is_gone_is_replaced_at_once() -> None:
@@ -334,10 +343,7 @@ def test_a_quiet_parent_is_probed_every_second() -> None:
 
 
 def test_stripes_fail_over_independently() -> None:
-    scenario = Scenario()
-    scenario.lay_out(planned=False)
-    scenario.metainfo(*range(8))
-    assert started(scenario.scheduler.planned(2)) == [0, 1, 2, 3]
+    scenario = with_two_stripes()
     actions: list[Action] = []
     for _ in range(round(STALL)):
         scenario.wait(1.0).scheduler.bytes_arrived(2)
@@ -348,31 +354,17 @@ def test_stripes_fail_over_independently() -> None:
 
 def test_stripes_that_stall_together_ask_one_more_seeder() -> None:
     """If each stripe asked one, the second of two seeders would be skipped for the origin."""
-    scenario = Scenario(seeders=2)
-    scenario.lay_out(planned=False)
-    scenario.metainfo(*range(8))
-    scenario.scheduler.planned(2)
+    scenario = with_two_stripes(seeders=2)
     scenario.quiet(2 * STALL)
-    actions = scenario.quiet(STALL)
-    assert [action for action in actions if action != ConnectToAllPeers(0)] == [
-        OpenStream(B),
-        ConnectToAllPeers(1),
-    ]
+    assert scenario.quiet(STALL) == [ConnectToAllPeers(0), OpenStream(B), ConnectToAllPeers(1)]
     assert scenario.quiet(STALL - 0.25) == []
     assert scenario.quiet(0.25) == [FallBackToOrigin("the swarm makes no progress")]
 
 
 def test_stripes_have_a_window_each() -> None:
     """A stripe that is quick goes on while the other one waits."""
-    scenario = Scenario(segments=12)
-    scenario.lay_out(planned=False)
-    scenario.metainfo(*range(12))
-    scenario.scheduler.planned(2)
-    assert [started(scenario.scheduler.segment_arrived(index)) for index in (1, 3, 0)] == [
-        [5],
-        [7],
-        [4],
-    ]
+    scheduler = with_two_stripes().scheduler
+    assert [started(scheduler.segment_arrived(index)) for index in (1, 3, 0)] == [[5], [7], [4]]
 
 
 def test_a_plan_with_more_stripes_keeps_the_active_segments() -> None:
@@ -385,17 +377,14 @@ def test_a_plan_with_more_stripes_keeps_the_active_segments() -> None:
 @pytest.mark.parametrize("laid_out", [False, True])
 def test_a_denial_by_the_origin_fails_the_download_at_once(laid_out: bool) -> None:
     """No other source can do better."""
-    scenario = Scenario()
-    if laid_out:
-        scenario.lay_out()
-        scenario.metainfo(0)
+    scenario = downloading(0) if laid_out else Scenario()
     assert scenario.scheduler.stream_ended(DENIED) == [Fail(DENIED)]
 
 
 def test_a_digest_mismatch_at_the_seeder_is_handled_at_once() -> None:
     """Received segments are wrong as well. If there are none, the origin is tried."""
     scenario = downloading(*range(8))
-    scenario.scheduler.segment_arrived(0)
+    scenario.complete(0)
     assert scenario.scheduler.stream_ended(WRONG) == [Fail(WRONG)]
     scenario = downloading(*range(8))
     assert scenario.scheduler.stream_ended(WRONG) == [FallBackToOrigin("the bytes are others")]
@@ -435,23 +424,22 @@ def test_a_seeder_that_has_sent_all_metainfo_is_no_longer_needed(
     """If it dies, the peers continue among themselves instead of all using the origin."""
     scenario = downloading(*range(8), seeders=1)
     assert scenario.scheduler.stream_ended(error) == []
-    for index in range(7):
-        scenario.scheduler.segment_arrived(index)
-    assert scenario.scheduler.segment_arrived(7) == [Finish()]
+    scenario.complete(*range(7))
+    assert scenario.complete(7) == [Finish()]
 
 
 def test_the_last_seeder_dies_before_it_has_sent_all_metainfo() -> None:
     """The swarm supplies what it has, and the origin the rest."""
     scenario = downloading(0, 1, seeders=1)
     assert scenario.scheduler.stream_ended(BROKEN) == []
-    assert scenario.scheduler.segment_arrived(0) == []
-    assert isinstance(scenario.scheduler.segment_arrived(1)[0], FallBackToOrigin)
+    assert scenario.complete(0) == []
+    assert isinstance(scenario.complete(1)[0], FallBackToOrigin)
 
 
 def test_a_seeder_that_ends_early_without_an_error_is_replaced() -> None:
     scenario = downloading(0, seeders=2)
     assert scenario.scheduler.stream_ended(None) == []
-    assert scenario.scheduler.segment_arrived(0) == [OpenStream(B)]
+    assert scenario.complete(0) == [OpenStream(B)]
 
 
 def test_another_seeder_is_asked_while_the_swarm_goes_on() -> None:
@@ -476,10 +464,8 @@ def test_the_next_seeder_in_line_does_not_wait_for_nodes_that_wait_for_it() -> N
 
 def after_seeder_death(*, laid_out: bool = True) -> Scenario:
     """A download with two active segments whose only seeder has died."""
-    scenario = Scenario(seeders=1, elected=True)
-    if laid_out:
-        scenario.lay_out()
-        scenario.metainfo(0, 1)
+    options: Any = {"seeders": 1, "elected": True}
+    scenario = downloading(0, 1, **options) if laid_out else Scenario(**options)
     assert scenario.seeder_dies() == []
     return scenario
 
@@ -512,8 +498,7 @@ def test_the_wait_for_a_successor_is_bounded() -> None:
     (action,) = scenario.quiet(2.5)
     assert isinstance(action, FallBackToOrigin)
     scenario = after_seeder_death()
-    for index in (0, 1):
-        scenario.scheduler.segment_arrived(index)
+    scenario.complete(0, 1)
     for _ in range(int(ELECTION_S) - 1):
         assert scenario.quiet(1) == [OpenStream(A)]
         assert scenario.seeder_dies() == []
@@ -523,14 +508,12 @@ def test_the_wait_for_a_successor_is_bounded() -> None:
 def test_a_seeder_that_was_restarted_is_asked_again() -> None:
     """It keeps its role, so there is no election."""
     scenario = after_seeder_death()
-    for index in (0, 1):
-        scenario.scheduler.segment_arrived(index)
+    scenario.complete(0, 1)
     assert scenario.quiet(1) == [OpenStream(A)]
     assert scenario.seeder_dies() == []
     assert scenario.quiet(1) == [OpenStream(A)]
     assert started(scenario.metainfo(2, 3)) == [2, 3]
-    for index in (2, 3):
-        scenario.scheduler.segment_arrived(index)
+    scenario.complete(2, 3)
     assert scenario.quiet(3 * STALL - 0.25) == []
 
 

@@ -71,6 +71,10 @@ class Scenario:
             self.torrents.start(index)
             assert self.offers.get(bytes([index]), []) == [*parents]
 
+    def progress(self, index: int) -> None:
+        """A segment has more bytes than at any earlier time."""
+        self.torrents.progressed(index, TorrentProgressed(InfoHash(b""), 1 + int(self.now * 16384)))
+
     async def plan(self, *parents: PeerAddress) -> None:
         """The tracker names a parent."""
         self.planned = parents
@@ -89,7 +93,7 @@ async def test_a_stalled_segment_switches_to_the_planned_parent(scenario: Scenar
     """Its old parent may now be a descendant. Segments that make progress do not switch."""
     await scenario.plan(NEW)
     scenario.now = QUIET_S
-    scenario.torrents.progressed(1, TorrentProgressed(InfoHash(b""), 16384))
+    scenario.progress(1)
     scenario.torrents.follow_plan()
     assert scenario.announced == [0]
     assert scenario.offers[b"\0"] == [NEW]
@@ -115,12 +119,12 @@ async def test_a_progressing_segment_switches_after_a_grace_period(scenario: Sce
     await scenario.plan(NEW)
     for moment in (0.0, 0.5, 1.0, 1.5, 2.0):
         scenario.now = moment
-        scenario.torrents.progressed(1, TorrentProgressed(InfoHash(b""), 1 + int(moment * 16384)))
+        scenario.progress(1)
         scenario.torrents.follow_plan()
         assert (1 in scenario.announced) is (moment >= CHANGE_PARENT_S)
     assert scenario.offers[b"\1"] == [NEW]
     scenario.now = 10.0
-    scenario.torrents.progressed(1, TorrentProgressed(InfoHash(b""), 1 << 20))
+    scenario.progress(1)
     scenario.torrents.follow_plan()
     assert scenario.announced.count(1) == 1
 
@@ -130,10 +134,8 @@ async def test_a_plan_that_changes_back_switches_no_segment(scenario: Scenario) 
     for moment, parent in ((0.0, NEW), (1.5, OLD), (1.6, NEW), (3.0, NEW)):
         scenario.now = moment
         await scenario.plan(parent)
-        for index in (0, 1):
-            scenario.torrents.progressed(
-                index, TorrentProgressed(InfoHash(b""), 1 + int(moment * 16384))
-            )
+        scenario.progress(0)
+        scenario.progress(1)
         scenario.torrents.follow_plan()
     assert scenario.announced == []
 

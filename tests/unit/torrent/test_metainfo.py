@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from io import BytesIO
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,7 @@ from eagle_node.common.layout import Segment, layout_of
 from eagle_node.common.values import digest_of
 from eagle_node.torrent.metainfo import (
     BLOCK,
+    BlobHasher,
     add_piece_layer,
     leaf_hashes,
     make_torrent,
@@ -23,6 +25,7 @@ from eagle_node.torrent.metainfo import (
     piece_layer,
     torrent_from_piece_layer,
     torrent_from_root,
+    torrents_from_layers,
     unpack_torrents,
 )
 from tests.unit.cache.builders import MIB, content
@@ -85,7 +88,8 @@ def test_damaged_piece_hashes_give_no_torrents(directory: BlobDirectory) -> None
     torrents = [make_torrent(directory, segment) for segment in LAYOUT.segments]
     stored = pack_torrents(torrents)
     flipped = stored[:-1] + bytes([stored[-1] ^ 1])
-    for damaged in (b"", b"garbage", stored[:-1], flipped, pack_torrents(torrents[:-1])):
+    fewer, more = pack_torrents(torrents[:-1]), pack_torrents([*torrents, torrents[0]])
+    for damaged in (b"", b"garbage", stored[:-1], flipped, fewer, more, pack_torrents([])):
         assert unpack_torrents(damaged, DIGEST, SIZE) == []
 
 
@@ -101,6 +105,23 @@ def test_root_and_piece_hashes_rebuild_the_same_torrent(tmp_path: Path, size: in
             assert bool(fetched.layer) == (segment.length <= segment.piece_length)
             leaves = leaf_hashes(memoryview(data)[segment.start : segment.stop])
             assert add_piece_layer(fetched, piece_layer(leaves, segment.piece_length)) == made
+
+
+@pytest.mark.parametrize(
+    "size", [0, 1, BLOCK, BLOCK + 1, 200_000, 256 << 10, (256 << 10) + 5, 3 * MIB + 7, 40 * MIB]
+)
+def test_one_file_gives_the_same_torrents_as_segment_files(tmp_path: Path, size: int) -> None:
+    directory = write(tmp_path, data := content(size))
+    hasher = BlobHasher(BytesIO(data), size)
+    assert sum(hasher) == size
+    made = [make_torrent(directory, segment) for segment in layout_of(size).segments]
+    assert hasher.result().digest == directory.digest
+    assert torrents_from_layers(hasher.result().layers, directory.digest, size) == made
+
+
+def test_a_file_that_ends_early_is_an_error() -> None:
+    with pytest.raises(EOFError, match="ended before its 300000 bytes"):
+        sum(BlobHasher(BytesIO(bytes(200_000)), 300_000))
 
 
 def test_hashes_of_other_bytes_do_not_complete_a_torrent(directory: BlobDirectory) -> None:
