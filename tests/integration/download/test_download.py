@@ -367,6 +367,7 @@ async def test_a_restart_seeds_what_the_cache_holds(tmp_path: Path) -> None:
         async with parts(tmp_path) as local:
             await local.downloads.seeding.seed_cache()
             assert local.downloads.seeding.seeded() == {DIGEST: before}
+            assert local.downloads.seeding.offered(DIGEST)[0].hashed_here == (damage is not None)
             assert len(local.session) == COUNT
 
 

@@ -203,6 +203,7 @@ async def test_authorization_alone_does_not_open_a_copy_from_another_registry(
     with pytest.raises(UnverifiedOrigin):
         await client.open(whole=False)
     assert await client.manager.size(BLOB, RIGHT) is None
+    assert not local.cache.is_in_use(BLOB.digest)
 
 
 async def test_a_registry_with_the_same_bytes_opens_the_copy(local: Parts, client: Client) -> None:

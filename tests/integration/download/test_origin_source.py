@@ -23,6 +23,10 @@ RETRIES = 2
 BROKEN = Unavailable("the connection broke")
 
 
+def limited(retry_after: str | None) -> Denied:
+    return Denied("slow down", status=429, code="TOOMANYREQUESTS", retry_after=retry_after)
+
+
 def fetching(source: MemorySource) -> Source:
     return lambda download: OriginFetch(download, source, RETRIES).run()
 
@@ -61,7 +65,7 @@ async def test_a_whole_blob_takes_one_connection(local: Parts, size: int) -> Non
     assert (source.opened, source.sent, source.live) == ([(0, None)], size, 0)
 
 
-@pytest.mark.parametrize(("error", "attempts"), [(BROKEN, 2), (refusal(), 1)])
+@pytest.mark.parametrize(("error", "attempts"), [(BROKEN, 2), (refusal(), 1), (limited("1"), 1)])
 async def test_a_source_that_never_responds_is_retried_once_and_a_denial_never(
     local: Parts, error: EagleError, attempts: int
 ) -> None:
@@ -192,9 +196,8 @@ async def test_a_short_rate_limit_in_the_middle_is_waited_for(
     local: Parts, retry_after: str | None, *, waits: bool
 ) -> None:
     """A second of delay is better for the client than an aborted body."""
-    limited = Denied("slow down", status=429, code="TOOMANYREQUESTS", retry_after=retry_after)
     source = breaking(DATA, {0: 10 * MIB})
-    source.refusals = {1: limited}
+    source.refusals = {1: limited(retry_after)}
     download = await opened(local, source)
     if waits:
         assert await local.read_whole(download) == DATA

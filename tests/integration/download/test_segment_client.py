@@ -159,6 +159,7 @@ async def test_pieces_of_a_failed_download_are_not_resumed(local: Parts) -> None
     download = await local.start(DATA, fail)
     with pytest.raises(Unavailable):
         await download.wait_finished()
+    assert not download.partial_blob.readable_pieces
     assert not list((await local.cache.begin(TORRENT.digest, len(DATA))).directory.path.iterdir())
 
 

@@ -152,6 +152,18 @@ async def test_a_file_that_changes_during_the_download_is_not_recorded(local: Pa
         assert local.cache.used == 0
 
 
+async def test_a_file_with_a_new_validator_is_downloaded_again(local: Parts) -> None:
+    versions: list[bytes] = []
+
+    async def serve(_: web.Request) -> web.Response:
+        return file_response(versions[-1], len(versions))
+
+    async with resolving(local, serve) as (resolver, _):
+        for data in (DATA, DATA[::-1]):
+            versions.append(data)
+            assert (await resolver.digest_of(FILE, NODE_CREDENTIALS)).digest == digest_of(data)
+
+
 async def test_authorized_clients_get_the_last_digest_while_the_server_is_down(
     local: Parts,
 ) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing
 from pathlib import Path
 from typing import Any
 
@@ -12,10 +13,11 @@ import libtorrent as lt
 import pytest
 from msgspec.structs import replace
 
+from eagle_node.cache.reader import UnverifiedOrigin
 from eagle_node.common.errors import BadDigest, Denied, DigestMismatch, Unavailable
 from eagle_node.common.layout import LAYOUT_VERSION, layout_of
 from eagle_node.common.tasks import RateLimit
-from eagle_node.common.values import Digest, NodeId, digest_of
+from eagle_node.common.values import Digest, NodeId, Origin, digest_of
 from eagle_node.download.download import Download
 from eagle_node.download.manager import DownloadManager
 from eagle_node.download.origin_scheduler import OriginScheduler
@@ -63,13 +65,13 @@ class Seeder:
         self.local = local
         self.registry, self.origin = ScriptedRegistry(), ScriptedOrigin(DATA)
         self.reports = 0
-        self.upload = RateLimit(0)
+        self.upload, self.scheduler = RateLimit(0), OriginScheduler()
         manager = DownloadManager(local.downloads, self.registry.authorizations(), self.origin)
-        self.prefetcher = Prefetcher(manager, OriginScheduler(), limit=64 * MIB)
+        self.prefetcher = Prefetcher(manager, self.scheduler, limit=64 * MIB)
         self.service = SeederService(
             manager=manager,
             prefetcher=self.prefetcher,
-            scheduler=OriginScheduler(),
+            scheduler=self.scheduler,
             own_node=own_node(trackers=("http://192.0.2.1:6969",)),
             upload=self.upload,
             remember_size=lambda digest, size: None,
@@ -130,6 +132,30 @@ async def test_a_cached_blob_is_authorized_and_its_urgent_segments_come_first(
     for who in (WRONG, ANONYMOUS):
         with pytest.raises(Denied):
             await seeder.all(credentials=who)
+
+
+@pytest.mark.parametrize("size", [INLINE_LIMIT, SIZE])
+async def test_a_copy_from_another_registry_is_sent_only_as_far_as_it_has_matched(
+    seeder: Seeder, size: int
+) -> None:
+    """The client may control its registry, which here knows only the first bytes."""
+    blob = blob_of(DATA[:size])
+    await ingest(seeder.local.cache, DATA[:size], Origin("other.test"))
+    seeder.origin.compared_with = DATA[:9]
+    with pytest.raises(UnverifiedOrigin, match="from another origin"):
+        await seeder.all(blob=blob, only_urgent=True, urgent_segments=(0,))
+    replies = seeder.fetch(blob=blob)
+    with pytest.raises(Unavailable):
+        await anext(each async for each in replies if isinstance(each, SegmentEvent | InlineEvent))
+
+
+async def test_heartbeats_say_that_a_blob_is_queued(seeder: Seeder) -> None:
+    """So the peer does not take the silence for a stall."""
+    seeder.origin.use(Script(DATA, before="write"))
+    seeder.local.downloads.on_start.append(seeder.scheduler.queued.add)
+    async with aclosing(seeder.fetch()) as replies:
+        await until_announced(replies, 0)
+        assert await anext(replies) == HeartbeatEvent(received=0, queued=True)
 
 
 @pytest.mark.parametrize("size", [0, 1, INLINE_LIMIT])

@@ -133,10 +133,10 @@ def test_hashes_of_other_bytes_do_not_complete_a_torrent(directory: BlobDirector
             add_piece_layer(fetched, piece_layer(wrong, segment.piece_length))
 
 
-@pytest.mark.parametrize("length", [0, 31, 33, 64])
-def test_a_malformed_root_is_refused(length: int) -> None:
+@pytest.mark.parametrize("root", [b"", b"7" * 31, b"7" * 33, b"7" * 64, bytes(32)])
+def test_a_malformed_root_is_refused(root: bytes) -> None:
     with pytest.raises(DigestMismatch, match="not the root"):
-        torrent_from_root(bytes(length), DIGEST, LAYOUT.segments[0])
+        torrent_from_root(root, DIGEST, LAYOUT.segments[0])
 
 
 @pytest.mark.parametrize("length", [0, 31, 33, 32 * 17])
