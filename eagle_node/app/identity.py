@@ -49,7 +49,7 @@ def node_id(data_dir: Path) -> NodeId:
 def lock_data_dir(directory: Path) -> Iterator[None]:
     """Lock ``directory`` with flock(2). `StartError` names the process that holds the lock.
 
-    Meanwhile the umask follows the directory's mode: 0700, or with the group rights that an
+    Meanwhile the umask follows the directory's mode: 0700, or with the group permissions that an
     administrator has set.
     """
     remedy = "choose another with --data-dir"

@@ -236,7 +236,7 @@ class Parts:
                 server_name=SERVER_NAME if identity else None,
             )
         )
-        self.work["prepare-metainfo"] = self.seeder_client.prepare
+        self.work["load gRPC"] = self.seeder_client.prepare
         self.trust = SeederTrust(
             is_encrypted=bool(identity), is_own=self.own.is_self, named=frozenset(config.seeder)
         )

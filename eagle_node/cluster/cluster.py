@@ -270,7 +270,7 @@ class Cluster:
                 cluster=config.cluster,
                 keys=self._keys.keys if self._keys is not None else None,
                 metrics=self._metrics,
-                incarnation=next_incarnation(config.data_dir / "lives"),
+                incarnation=next_incarnation(config.data_dir / "incarnation"),
             )
             await stack.enter_async_context(membership)
             stack.push_async_callback(membership.leave)

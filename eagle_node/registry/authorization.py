@@ -330,8 +330,8 @@ class AuthorizationStore(TableStore):
     MIGRATIONS = (_CREATE, _ADD_REFUSALS, _RENAME)
 
     def __init__(self, directory: Path, limit_s: float, clock: Clock = time.time) -> None:
-        super().__init__(directory / "rights.sqlite")
-        self._secret_file = directory / "rights.key"
+        super().__init__(directory / "permissions.sqlite")
+        self._secret_file = directory / "permissions.key"
         self._limit_s = limit_s
         self._clock = clock
         self._secret = b""

@@ -82,7 +82,7 @@ async def test_remote_clients_cannot_reach_local_services(tmp_path: Path) -> Non
             for target in (f"{name}:{local.port}" for name in SPELLED):
                 assert (await get(f"http://{target}/")).status in (403, 502), target
                 assert await _connected((place.address, 43002), client, target) in (400, 403)
-            assert (await get(f"http://{node.metainfo}/")).status == 403
+            assert (await get(f"http://{node.seeder_address}/")).status == 403
             assert local.asked == []
             assert (await get(f"http://{place.address}:{local.port}/")).body == b"local"
 
@@ -146,6 +146,6 @@ async def test_other_nodes_cannot_probe_a_seeders_local_ports(tmp_path: Path) ->
         for host in ("127.0.0.1", "localhost", "sub.localhost"):
             for name, fields in _calls(f"{host}:{local.port}"):
                 with suppress(grpc.aio.AioRpcError):
-                    await raw_call(node.metainfo, name, fields)
+                    await raw_call(node.seeder_address, name, fields)
         assert "is a loopback, link-local or metadata address" in node.log()
         assert local.asked == []

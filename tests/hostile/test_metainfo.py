@@ -21,7 +21,7 @@ BLOBS = f"/v2/{REPOSITORY}/blobs"
 
 
 async def _metainfo(node: Node, url: str) -> bytes:
-    (reply,) = await raw_call(node.metainfo, "GetMetaInfo", {"url": url}, timeout=30)
+    (reply,) = await raw_call(node.seeder_address, "GetMetaInfo", {"url": url}, timeout=30)
     return bytes(reply.metainfo)
 
 

@@ -56,8 +56,8 @@ class Node:
         return f"http://127.0.0.1:{self._ports['api']}"
 
     @property
-    def metainfo(self) -> str:
-        """``host:port`` of the seeder's metainfo service, as ``--seeder`` takes it."""
+    def seeder_address(self) -> str:
+        """``host:port`` of the seeder's gRPC service, as ``--seeder`` takes it."""
         return f"{self.host}:{self._ports['seeder']}"
 
     @property
@@ -78,7 +78,7 @@ class Node:
     def pins(self) -> tuple[str, ...]:
         """Flags of a node that is proxy and peer only and uses this seeder and tracker."""
         roles = ("--role", "proxy,peer")
-        return (*roles, "--seeder", self.metainfo, "--tracker", self.tracker_url)
+        return (*roles, "--seeder", self.seeder_address, "--tracker", self.tracker_url)
 
     def log(self) -> str:
         """All output of all starts."""

@@ -50,7 +50,7 @@ async def test_a_data_directory_in_use_is_named_with_its_process(tmp_path: Path)
 
 
 @pytest.mark.parametrize(
-    "name", ["cache/index.sqlite", "manifests.sqlite", "rights.sqlite", "tracker.sqlite"]
+    "name", ["cache/index.sqlite", "manifests.sqlite", "permissions.sqlite", "tracker.sqlite"]
 )
 @pytest.mark.parametrize("newer", [True, False], ids=["newer", "damaged"])
 async def test_a_database_that_cannot_be_used(tmp_path: Path, name: str, newer: bool) -> None:
@@ -90,7 +90,7 @@ async def test_a_database_that_was_removed_is_made_again(tmp_path: Path) -> None
 
 
 async def test_a_data_directory_that_cannot_be_used(tmp_path: Path) -> None:
-    """A file in its place, and a directory without rights for this user."""
+    """A file in its place, and a directory without permissions for this user."""
     file = tmp_path / "file"
     file.touch()
     assert "--data-dir" in await _failure(file)
@@ -98,8 +98,10 @@ async def test_a_data_directory_that_cannot_be_used(tmp_path: Path) -> None:
         closed = tmp_path / "closed"
         closed.mkdir(mode=0o700)
         os.chown(closed, NOBODY, NOBODY)
-        rights = "-dac_override,-dac_read_search"  # with which root may read and write anything
-        without = ("setpriv", f"--bounding-set={rights}", f"--inh-caps={rights}", "--")
+        capabilities = (
+            "-dac_override,-dac_read_search"  # with which root may read and write anything
+        )
+        without = ("setpriv", f"--bounding-set={capabilities}", f"--inh-caps={capabilities}", "--")
         line = await _failure(closed, prefix=without)
         assert "ermission denied" in line
         assert "--data-dir" in line

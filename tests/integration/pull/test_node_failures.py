@@ -69,7 +69,7 @@ async def test_a_pull_outlives_its_seeders(tmp_path: Path, end: Signals) -> None
             here.registry.script(digest, Behaviour(rate=4 * MIB))
         tracker = f"--tracker={(await here.node('tracker')).tracker_url}"
         started = [await here.node(name, tracker, "--role=seeder") for name in ("s1", "s2")]
-        seeders = {seeder.metainfo: seeder for seeder in started}
+        seeders = {seeder.seeder_address: seeder for seeder in started}
         pins = [f"--seeder={address}" for address in seeders]
         child = await here.node("child", tracker, *pins, "--source-timeout=2", "--role=proxy,peer")
         owner, fallback = (seeders[each] for each in ranked(first, seeders))
@@ -120,7 +120,7 @@ async def test_a_pull_outlives_its_tracker(tmp_path: Path, end: Signals) -> None
         origin.script(first, Behaviour(rate=4 * MIB))
         at = f"--tracker={tracker.tracker_url}"
         seeder = await here.node("a", "--role=seeder", at)
-        child = await here.node("b", "--role=proxy,peer", f"--seeder={seeder.metainfo}", at)
+        child = await here.node("b", "--role=proxy,peer", f"--seeder={seeder.seeder_address}", at)
         pull = await _begin_pull(child, first, MIB)
         tracker.process.signal(end)
         await asyncio.wait_for(pull, 60)

@@ -105,7 +105,7 @@ async def test_permissions_survive_a_restart_during_an_outage(tmp_path: Path, im
                 await refusal(url, status=502, headers=headers)
         await node.terminate()
         assert not _leaked(_secrets(AUTH), _written(node))
-        assert stat.S_IMODE((node.directory / "data" / "rights.key").stat().st_mode) == 0o600
+        assert stat.S_IMODE((node.directory / "data" / "permissions.key").stat().st_mode) == 0o600
 
 
 async def test_without_a_key_credentials_go_to_the_registry_alone(

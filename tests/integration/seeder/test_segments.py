@@ -55,7 +55,7 @@ class Seeder:
     def fetch(self, **fields: Any) -> AsyncGenerator[FetchReply, None]:
         """The stream of one call."""
         request = FetchRequest(blob=BLOB, credentials=ANONYMOUS, **fields)
-        return self.client.fetch(parse_address(self.node.metainfo), request)
+        return self.client.fetch(parse_address(self.node.seeder_address), request)
 
     async def request(self, *indices: int) -> None:
         """Request segments, and wait until the seeder has named these, and no others."""
@@ -103,7 +103,7 @@ async def test_a_prefetch_call_fetches_the_blob_once_and_gives_no_permission(
     seeder: Seeder,
 ) -> None:
     node, blobs = seeder.node, [BlobDescriptor(digest=DIGEST, size=SIZE)]
-    address = parse_address(node.metainfo)
+    address = parse_address(node.seeder_address)
     prefetch = partial(seeder.client.prefetch, address, BLOB.repository, blobs, ANONYMOUS)
     await asyncio.gather(*(prefetch() for _ in range(8)))
     await node.until_cached(1)

@@ -255,16 +255,16 @@ async def test_members_are_on_loopback_together_or_not_at_all(host: str) -> None
 
 
 def test_each_start_has_a_higher_incarnation_than_all_earlier_ones(tmp_path: Path) -> None:
-    starts = [next_incarnation(tmp_path / "lives") for _ in range(3)]
+    starts = [next_incarnation(tmp_path / "incarnation") for _ in range(3)]
     assert starts == [1 << START_SHIFT, 2 << START_SHIFT, 3 << START_SHIFT]
 
 
 @pytest.mark.parametrize("text", [b"", b"x", b"-1", b"\xff", b"9" * 4000], ids=len)
 def test_a_damaged_start_counter_is_reset(tmp_path: Path, text: bytes) -> None:
-    (tmp_path / "lives").write_bytes(text)
-    assert next_incarnation(tmp_path / "lives") == 1 << START_SHIFT
+    (tmp_path / "incarnation").write_bytes(text)
+    assert next_incarnation(tmp_path / "incarnation") == 1 << START_SHIFT
 
 
 def test_an_unwritable_start_counter_is_reported(tmp_path: Path) -> None:
-    with pytest.raises(StartError, match=r"cannot write .*missing/lives"):
-        next_incarnation(tmp_path / "missing" / "lives")
+    with pytest.raises(StartError, match=r"cannot write .*missing/incarnation"):
+        next_incarnation(tmp_path / "missing" / "incarnation")

@@ -274,7 +274,7 @@ async def test_the_files_contain_no_secrets_or_names(env: Setup) -> None:
     content = b"".join(path.read_bytes() for path in env.directory.iterdir())
     for secret in (PASSWORD.authorization[6:], "marked-token", "team/app", BLOB.digest[7:]):
         assert secret.encode() not in content
-    key = env.directory / "rights.key"
+    key = env.directory / "permissions.key"
     assert key.stat().st_mode & 0o777 == 0o600
     key.write_bytes(b"damaged")
     async with env.store() as store:
