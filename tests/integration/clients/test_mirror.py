@@ -21,6 +21,7 @@ from tests.support.images import (
     CONFIG_TYPE,
     LAYER_TYPE,
     MANIFEST_TYPE,
+    Descriptor,
     Image,
     files_image,
     many_layers_image,
@@ -47,10 +48,13 @@ async def _compressed(image: Image, kind: str) -> Image:
     await run([*copy, f"--dest-compress-format={kind}", image.source, made.source])
     [named] = json.loads((made.layout / "index.json").read_text())["manifests"]
     manifest = replace(image.manifest, digest=named["digest"])
-    [layer] = json.loads(made.content(manifest).read_text())["layers"]
-    assert layer["mediaType"].endswith("+zstd")
-    layers = (replace(image.layers[0], digest=layer["digest"], size=layer["size"]),)
-    return replace(made, manifest=manifest, layers=layers)
+    document = json.loads(made.content(manifest).read_text())
+    config, layer = (
+        Descriptor(media_type=each["mediaType"], digest=each["digest"], size=each["size"])
+        for each in (document["config"], *document["layers"])
+    )
+    assert layer.media_type.endswith("+zstd")
+    return replace(made, manifest=manifest, config=config, layers=(layer,))
 
 
 @pytest.mark.parametrize("name", LINUX_CLIENTS)
@@ -170,9 +174,9 @@ async def test_podman_gets_the_files_of_a_chunked_layer_by_ranges(tmp_path: Path
         pulled = await run(["podman", "--log-level=debug", "pull", policy, REFERENCE], env=env)
         assert "Retrieved partial blob" in pulled.stderr
         sent = await here.registry.blob_bytes()
-        assert len(sent) == len(image.blobs)
+        assert sent.keys() == {blob.digest for blob in image.blobs}
         # A range that is asked for before the rest is on its way is sent with it once more.
-        assert sent[image.layers[0].digest] <= 2 * image.layers[0].size
+        assert all(sent[blob.digest] <= 2 * blob.size for blob in image.blobs)
 
 
 async def test_containerd_goes_on_at_the_registry_where_the_node_broke_off(tmp_path: Path) -> None:

@@ -48,6 +48,7 @@ class Mirrors:
         errors = []
 
         async def is_pulled() -> bool:
+            await self.image.pull(self.warm)  # a cached image is served all the while
             try:
                 return await image.pull(node) == [None, None] or not fresh
             except http.BadAnswer as error:
@@ -119,10 +120,8 @@ async def test_pulls_succeed_while_the_registry_goes_up_and_down(here: Mirrors) 
     other = ScriptedImage(here.origin, "flapping")
     flapping = asyncio.create_task(here.link.flap(1.0))
     try:
-        await here.image.pull(here.warm)
         errors = await here.until_pulled(other, here.cold, fresh=False)
-        for node in (here.warm, here.cold):
-            await here.image.pull(node)
+        await here.image.pull(here.cold)
     finally:
         flapping.cancel()
     assert all(": 502, not 200" in each for each in errors), errors

@@ -131,14 +131,16 @@ async def test_a_token_that_expires_in_the_middle_of_a_blob_is_renewed(tmp_path:
     """Each token is good for one request, which ends after 400 KiB. The client notices nothing."""
     content, tokens = os.urandom(1000 * KIB), itertools.count()
     starts: dict[str, int] = {}
+    scope = f"repository:{REPOSITORY}:pull"
 
-    async def token(_: web.Request) -> web.Response:
+    async def token(request: web.Request) -> web.Response:
+        assert request.query["scope"] == scope
         return web.json_response({"token": str(next(tokens)), "expires_in": 3600})
 
     async def blob(request: web.Request) -> web.StreamResponse:
         bearer, size = request.headers.get("Authorization"), len(content)
         if bearer is None or bearer in starts:
-            challenge = f'Bearer realm="{service}/token",service="s"'
+            challenge = f'Bearer realm="{service}/token",service="s",scope="{scope}"'
             return web.Response(status=401, headers={"WWW-Authenticate": challenge})
         start = starts[bearer] = request.http_range.start or 0
         response = web.StreamResponse(headers={"Content-Length": str(size - start)})

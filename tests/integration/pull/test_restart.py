@@ -66,7 +66,9 @@ async def test_a_killed_seeder_resumes_at_the_origin(tmp_path: Path) -> None:
         await _crash_during_pull(node, digest, 5 * MIB)
         await pull_blob(node, digest)
         assert (await traffic(node))["registry_bytes"] <= SIZE - MIB
-        assert here.registry.gets(digest)[-1].first >= MIB
+        resumed = here.registry.gets(digest)[-1]
+        assert resumed.first >= MIB
+        assert resumed.sent <= SIZE - MIB
 
 
 async def test_a_killed_peer_resumes_in_the_swarm(tmp_path: Path) -> None:
