@@ -75,11 +75,10 @@ async def _check_dashboard(program: Sequence[str], node: Node, directory: Path) 
 
 async def _check_schemes(program: Sequence[str], data: Path) -> None:
     """Check that every storage driver is found by name."""
-    listen = ("--proxy-listen", "127.0.0.1:0", "--api-listen", "127.0.0.1:0", *ANY_PORT)
     message = ""
     try:
         await run(
-            [*program, "run", *listen, "--blob-store", "nowhere://x", "--data-dir", str(data)]
+            [*program, "run", *ANY_PORT, "--blob-store", "nowhere://x", "--data-dir", str(data)]
         )
     except CommandFailed as error:
         message = str(error)

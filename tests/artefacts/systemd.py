@@ -131,7 +131,7 @@ async def _pulls(host: Machine, net: Network, directory: Path) -> None:
     async with docker_registry(directory / "registry", on=there) as registry:
         await push(image, registry, "library/app")
         _configure(host, 'blob-store = "file:///var/lib/eagle-node/store"\n', first=True)
-        _configure(host, f'[[registry]]\nname = "registry.example"\nurl = "{registry.url}"\n')
+        _configure(host, registry.table("registry.example"))
         await host.run("systemctl", "restart", NAME)
         await until_ready(host.namespace)
         reference = "registry.example/library/app:latest"

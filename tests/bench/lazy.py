@@ -55,7 +55,7 @@ async def _hold(holder: Node, seeder: Node, digest: str) -> None:
     """Pull the blob, and wait until the tracker lists both nodes as complete."""
     await pull_blob(holder, digest)
     await until_value(
-        lambda: http.get_json(f"{seeder.tracker_url}/v1/holders/{digest}"),
+        lambda: seeder.holders(digest),
         lambda found: sum(each["segments"] is None for each in found) > 1,
     )
 

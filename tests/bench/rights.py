@@ -24,12 +24,11 @@ from tests.support.images import files_image
 from tests.support.origin import Behaviour
 from tests.support.process import Process
 from tests.support.pulls import REPOSITORY, blob_url, pull_blob, resolve_and_pull
-from tests.support.registry import Credentials, Registry
+from tests.support.registry import USER, Registry
 from tests.support.scripted_image import ScriptedImage
 from tests.support.site import scripted_site, site
 
-AUTH = Credentials(user="reader", password="reader")
-HEADERS = {"Authorization": AUTH.header}
+HEADERS = {"Authorization": USER.header}
 SIZES = [number * 40 * KIB + 1 for number in range(1, 9)]
 """The layers of a wave's image."""
 
@@ -51,7 +50,7 @@ async def measure(options: argparse.Namespace, directory: Path) -> Report:
 async def _hits(directory: Path, count: int) -> dict[str, dict[str, float]]:
     image = files_image(directory / "image", [4 * KIB])
     blob = image.layers[0].digest
-    async with site(directory, image=image, auth=AUTH) as here:
+    async with site(directory, image=image, auth=USER) as here:
         registry, direct = here.registry, f"{here.registry.url}/v2/{REPOSITORY}/blobs/{blob}"
         found = {"registry": await _timed(registry, registry.process, direct, count)}
         for what, *flags in (["remembered"], ["asked each time", "--authorization-ttl=0.000001"]):

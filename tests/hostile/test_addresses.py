@@ -4,22 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import AsyncIterator, Iterator, Mapping
-from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass, field
+from collections.abc import Iterator
+from contextlib import suppress
 from functools import partial
 from itertools import product
 from pathlib import Path
 from typing import Any
 
 import grpc.aio
-from aiohttp import web
 
 from eagle_node.common.layout import LAYOUT_VERSION
 from eagle_node.common.values import digest_of
 from tests.support import http
-from tests.support.netns import Host, network
+from tests.support.netns import network
 from tests.support.node import eagle_node
+from tests.support.origin import Behaviour, scripted_origin
 from tests.support.pulls import blob_url
 from tests.unit.rpc.examples import raw_call
 
@@ -30,35 +29,6 @@ SPELLED = [
 ]
 REDIRECT = (307, "Location", "http://{local}/x")
 REALM = (401, "WWW-Authenticate", 'Bearer realm="http://{local}/token",service="s"')
-
-
-@dataclass(slots=True)
-class Service:
-    """A web server that gives one answer, and records the paths of its requests."""
-
-    port: int = 0
-    status: int = 200
-    headers: Mapping[str, str] = field(default_factory=dict)
-    asked: list[str] = field(default_factory=list)
-
-    async def answer(self, request: web.BaseRequest) -> web.Response:
-        self.asked.append(request.path)
-        return web.Response(status=self.status, headers=self.headers, text="local")
-
-
-@asynccontextmanager
-async def service(host: Host | None = None) -> AsyncIterator[Service]:
-    """On all IPv4 addresses of a host; on this machine's loopback without one."""
-    with http.entered(host.namespace if host else None):
-        listener = socket.create_server(("0.0.0.0" if host else "127.0.0.1", 0))
-    made = Service(listener.getsockname()[1])
-    runner = web.ServerRunner(web.Server(made.answer))
-    await runner.setup()
-    try:
-        await web.SockSite(runner, listener).start()
-        yield made
-    finally:
-        await runner.cleanup()
 
 
 async def _connected(proxy: tuple[str, int], namespace: str, target: str) -> int:
@@ -74,7 +44,10 @@ async def _connected(proxy: tuple[str, int], namespace: str, target: str) -> int
 
 async def test_remote_clients_cannot_reach_local_services(tmp_path: Path) -> None:
     """This holds for plain HTTP and for tunnels. Local clients can reach them."""
-    async with network(["node", "client"]) as net, service(net["node"]) as local:
+    async with (
+        network(["node", "client"]) as net,
+        scripted_origin(namespace=net["node"].namespace) as local,
+    ):
         place, client = net["node"], net["client"].namespace
         flags = ("--proxy-listen", f"{place.address}:43002", "--allow-connect", "any")
         get = partial(http.get, namespace=client, proxy=f"http://{place.address}:43002")
@@ -83,8 +56,8 @@ async def test_remote_clients_cannot_reach_local_services(tmp_path: Path) -> Non
                 assert (await get(f"http://{target}/")).status in (403, 502), target
                 assert await _connected((place.address, 43002), client, target) in (400, 403)
             assert (await get(f"http://{node.seeder_address}/")).status == 403
-            assert local.asked == []
-            assert (await get(f"http://{place.address}:{local.port}/")).body == b"local"
+            assert local.requests == []
+            assert (await get(f"http://{place.address}:{local.port}/v2/")).body == b"{}"
 
 
 async def test_a_tracker_replaces_a_false_address_with_the_source_address(tmp_path: Path) -> None:
@@ -105,8 +78,8 @@ async def test_a_tracker_replaces_a_false_address_with_the_source_address(tmp_pa
 async def test_redirects_and_token_realms_cannot_point_to_local_services(tmp_path: Path) -> None:
     async with (
         network(["node", "registry"]) as net,
-        service(net["node"]) as local,
-        service(net["registry"]) as registry,
+        scripted_origin(namespace=net["node"].namespace) as local,
+        scripted_origin(namespace=net["registry"].namespace) as registry,
     ):
         place = net["node"]
         url = f"http://{net['registry'].address}:{registry.port}"
@@ -114,18 +87,19 @@ async def test_redirects_and_token_realms_cannot_point_to_local_services(tmp_pat
 
             async def pull(repository: str, head: tuple[int, str, str], where: str) -> int:
                 """The status of a blob's GET, while the registry answers with ``head``."""
-                registry.status, name, value = head
-                registry.headers = {name: value.format(local=f"{where}:{local.port}")}
+                status, name, value = head
+                headers = {name: value.format(local=f"{where}:{local.port}")}
+                registry.always(DIGEST, Behaviour(status=status, headers=headers))
                 blob = blob_url(node, DIGEST, repository=repository, ns="there")
                 return (await http.get(blob, namespace=place.namespace)).status
 
             for number, (head, name) in enumerate(product((REDIRECT, REALM), SPELLED)):
                 assert await pull(f"team/app{number}", head, name) in (403, 502)
-                assert f"team/app{number}/" in registry.asked[-1]
-            assert local.asked == []
+                assert f"team/app{number}/" in registry.requests[-1].path
+            assert local.requests == []
             for number, head in enumerate((REDIRECT, REALM)):
                 await pull(f"team/other{number}", head, place.address)
-            assert set(local.asked) == {"/x", "/token"}
+            assert {each.path.partition("?")[0] for each in local.requests} == {"/x", "/token"}
 
 
 def _calls(registry: str) -> Iterator[tuple[str, dict[str, Any]]]:
@@ -142,10 +116,10 @@ def _calls(registry: str) -> Iterator[tuple[str, dict[str, Any]]]:
 
 
 async def test_other_nodes_cannot_probe_a_seeders_local_ports(tmp_path: Path) -> None:
-    async with service() as local, eagle_node(tmp_path) as node:
+    async with scripted_origin() as local, eagle_node(tmp_path) as node:
         for host in ("127.0.0.1", "localhost", "sub.localhost"):
             for name, fields in _calls(f"{host}:{local.port}"):
                 with suppress(grpc.aio.AioRpcError):
                     await raw_call(node.seeder_address, name, fields)
         assert "is a loopback, link-local or metadata address" in node.log()
-        assert local.asked == []
+        assert local.requests == []

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
 import socket
 import ssl
 from base64 import b64encode
@@ -29,10 +28,11 @@ from eagle_node.common.net import Address
 from eagle_node.common.values import NodeId
 from eagle_node.security.certificates import node_identity
 from eagle_node.security.cluster_key import KeyRing
+from tests.bench.usage import cpu_seconds, resident_mib
 from tests.fuzz import gossip, leases
 from tests.fuzz.parsers import PARSERS
 from tests.hostile.routes import LISTENERS, HttpRoute, routes
-from tests.support import http
+from tests.support import MIB, http
 from tests.support.node import Node, eagle_node
 
 FLAGS = (
@@ -40,7 +40,6 @@ FLAGS = (
     *LISTENERS,
 )
 KEY = KeyRing(primary=b"k" * 32)
-MIB = 1 << 20
 SILENCE_S = 0.3
 """A response counts as complete after this time without data."""
 MAX_PARALLEL = 32
@@ -52,17 +51,6 @@ VALUES: tuple[object, ...] = (
     *("9" * 100_000, -1, 2**70, 1e300, None, True, "", [], {}),
     *([[[]]] * 9999, ["x"] * 9999),
 )
-
-
-def cpu_s(node: Node) -> float:
-    """Seconds of processor time since the node's start (proc(5))."""
-    fields = Path(f"/proc/{node.process.pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
-
-
-def memory_mib(node: Node) -> float:
-    status = Path(f"/proc/{node.process.pid}/status").read_text()
-    return int(status.partition("VmRSS:")[2].split()[0]) / 1024
 
 
 def noise() -> list[bytes]:
@@ -92,7 +80,7 @@ async def say(port: int, data: bytes, tls: ssl.SSLContext | None = None) -> None
 
 async def run_within_limits(node: Node, work: list[Any]) -> None:
     """Do the ``work``, some of it at a time; the node stays ready, and it costs little."""
-    cpu_before_s, before_mib = cpu_s(node), memory_mib(node)
+    cpu_before_s, before_mib = cpu_seconds(node.process.pid), resident_mib(node.process.pid)
     permits = asyncio.Semaphore(MAX_PARALLEL)
 
     async def one(each: Any) -> None:
@@ -102,8 +90,8 @@ async def run_within_limits(node: Node, work: list[Any]) -> None:
     await asyncio.gather(*map(one, work))
     assert await http.answers(f"{node.api_url}/readyz")
     assert "Traceback" not in node.log()
-    assert cpu_s(node) - cpu_before_s < MAX_CPU_S * len(work) + 2
-    assert memory_mib(node) - before_mib < MAX_MIB
+    assert cpu_seconds(node.process.pid) - cpu_before_s < MAX_CPU_S * len(work) + 2
+    assert resident_mib(node.process.pid) - before_mib < MAX_MIB
 
 
 def flags(directory: Path, *, has_key: bool) -> tuple[str, ...]:
@@ -211,7 +199,7 @@ async def push_pull_cost_s(directory: Path, count: int) -> float:
         for number in range(count)
     )
     async with eagle_node(directory, *FLAGS) as node:
-        cipher, before = PacketCipher("default", None), cpu_s(node)
+        cipher, before = PacketCipher("default", None), cpu_seconds(node.process.pid)
         reader, writer = await asyncio.open_connection("127.0.0.1", node.port("gossip"))
         request = bytes(16) + encode(PushPull(RawId(b"\xab" * 16), 1, members))
         sealed = cipher.seal(request, b"push-pull ask" + await reader.readexactly(16))
@@ -220,7 +208,7 @@ async def push_pull_cost_s(directory: Path, count: int) -> float:
         writer.close()
         reply = decode(cipher.open(answer, b"push-pull answer" + bytes(16)), PushPull)
         assert len(reply.members) == count + 1
-        return cpu_s(node) - before
+        return cpu_seconds(node.process.pid) - before
 
 
 async def test_the_cost_of_joining_is_linear_in_the_cluster_size(tmp_path: Path) -> None:

@@ -15,8 +15,8 @@ from msgspec.structs import replace
 
 from tests.sim.plan_model import RATE, Host, Network, fleet
 from tests.sim.plan_sim import STALL_S, Simulation
+from tests.support import MIB
 
-MIB = 1 << 20
 EVEN = Network(hop_s=0.1, level_s=0.1)
 """Every hop has the same delay, regardless of the number of children."""
 REAL = Network()

@@ -7,7 +7,7 @@ process holds the other end of a pipe). All traffic stays on loopback or inside 
 - `site`: a registry with nodes before it; `fleet`: the same with elected roles. Start here.
 - `node`: a real eagle-node process; `pulls`: what a container client asks it
 - `registry`: Debian's docker-registry; `origin`: a scripted one; `images`: what they hold
-- `bucket`, `postgres`, `etcd`, `dns`, `forward_proxy`: other servers that nodes use
+- `tokens`, `bucket`, `postgres`, `etcd`, `dns`, `forward_proxy`: other servers that nodes use
 - `clients`: containerd, dockerd, podman and skopeo; `http`: a plain client and a server
 - `process`: child processes and their logs; `waiting`: polls for a condition
 - `netns`: shaped network namespaces with byte counters; `faults`: a TCP relay that breaks

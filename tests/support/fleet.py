@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from tests.support import http
+from tests.support import MIB, http
 from tests.support.images import random_image
 from tests.support.netns import Host, Network
 from tests.support.node import Node
@@ -20,7 +20,6 @@ from tests.support.registry import Registry
 from tests.support.site import site
 from tests.support.waiting import until_value
 
-MIB = 1 << 20
 RATE = 20_000_000
 """Bits/s of each node's link: a blob of `BLOB` takes about two seconds."""
 BLOB = 4 * MIB

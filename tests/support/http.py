@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import email
 import hashlib
 import json
 import os
@@ -58,6 +59,16 @@ class Response:
     def json(self) -> Any:
         """The decoded body."""
         return json.loads(self.body)
+
+    def parts(self) -> list[tuple[str, bytes]]:
+        """Content-Range and content of each part, as the standard library reads them."""
+        content_type = f"Content-Type: {self.headers['Content-Type']}\r\n\r\n"
+        parsed: Any = email.message_from_bytes(content_type.encode() + self.body)
+        assert (self.status, parsed.get_content_type()) == (206, "multipart/byteranges")
+        assert not parsed.defects
+        parts = parsed.get_payload()
+        assert {part.get_content_type() for part in parts} == {"application/octet-stream"}
+        return [(part["Content-Range"], part.get_payload(decode=True)) for part in parts]
 
 
 @asynccontextmanager
@@ -162,15 +173,20 @@ async def answers(url: str, *, namespace: str | None = None, status: int = 200) 
 
 @asynccontextmanager
 async def web_server(
-    *routes: web.RouteDef, tls: ssl.SSLContext | None = None, port: int = 0
+    *routes: web.RouteDef,
+    tls: ssl.SSLContext | None = None,
+    port: int = 0,
+    namespace: str | None = None,
 ) -> AsyncIterator[str]:
-    """Serve ``routes`` on a loopback port, a free one unless it is given; yields the base URL."""
+    """Serve ``routes`` on loopback, or on all addresses of a namespace; yields the base URL."""
     app = web.Application(client_max_size=64 << 20)
     app.add_routes(routes)
     runner = web.AppRunner(app, access_log=None, shutdown_timeout=0.5, auto_decompress=False)
     await runner.setup()
     try:
-        await web.TCPSite(runner, "127.0.0.1", port, ssl_context=tls).start()
+        with entered(namespace):
+            listener = socket.create_server(("0.0.0.0" if namespace else "127.0.0.1", port))
+        await web.SockSite(runner, listener, ssl_context=tls).start()
         yield f"{'https' if tls else 'http'}://127.0.0.1:{runner.addresses[0][1]}"
     finally:
         await runner.cleanup()

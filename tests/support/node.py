@@ -19,6 +19,7 @@ from tests.support.waiting import until_value
 EAGLE_NODE = (sys.executable, "-m", "eagle_node")
 """The command."""
 ANY_PORT = (
+    *("--proxy-listen", "127.0.0.1:0", "--api-listen", "127.0.0.1:0"),
     *("--torrent-port", "0", "--torrent-tls-port", "0"),
     *("--seeder-port", "0", "--tracker-port", "0"),
 )
@@ -96,6 +97,12 @@ class Node:
         """The document of ``/v1/status``."""
         return dict(await self.api("/v1/status"))
 
+    async def holders(self, digest: str) -> Any:
+        """The holders of a blob that the node's tracker knows."""
+        return await http.get_json(
+            f"{self.tracker_url}/v1/holders/{digest}", namespace=self.namespace
+        )
+
     async def until_status(
         self, fact: Callable[[dict[str, Any]], object], *, timeout: float = 30.0
     ) -> dict[str, Any]:
@@ -170,7 +177,6 @@ async def eagle_node(
     argv = [
         *[*program, "run", "--data-dir", str(directory / "data")],
         *(["--advertise", host] if advertise else []),
-        *["--proxy-listen", "127.0.0.1:0", "--api-listen", "127.0.0.1:0"],
         *ANY_PORT,
         *flags,
     ]

@@ -6,9 +6,10 @@ import asyncio
 import json
 import re
 from collections import defaultdict, deque
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
+from typing import Any
 
 from aiohttp import web
 
@@ -20,6 +21,9 @@ NAME = "origin.test"
 """The registry name that nodes know a scripted origin by."""
 PAGE = "<html><title>Please log in</title></html>"
 
+CLOSING = web.RequestKey("closing", asyncio.Event)
+"""The request's event that is set when the test is over. Handlers that stall wait for it."""
+Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 _CHUNK = 64 << 10
 _RANGE = re.compile(r"bytes=(\d+)-(\d*)\Z")
 
@@ -48,13 +52,15 @@ class Behaviour:
     """Base URL of the server to redirect to, by a 307."""
 
 
-@dataclass(slots=True, kw_only=True)
+@dataclass(slots=True)
 class Exchange:
     """A request, and how much of its answer's body has been sent."""
 
     method: str
     path: str
+    """With the query, undecoded."""
     headers: Mapping[str, str]
+    body: bytes
     sent: int = 0
 
     @property
@@ -65,9 +71,10 @@ class Exchange:
 
 
 class Origin:
-    """A running blob server, with its ``host:port`` and request log."""
+    """A server that records its requests. Without a ``handler`` it serves blobs and manifests."""
 
-    def __init__(self) -> None:
+    def __init__(self, handler: Handler | None = None) -> None:
+        self._handler = handler
         self.url = ""
         """Base URL without a trailing slash."""
         self.requests: list[Exchange] = []
@@ -78,6 +85,11 @@ class Origin:
         self.closing = asyncio.Event()
 
     @property
+    def host(self) -> str:
+        """``host:port``."""
+        return self.url.partition("//")[2]
+
+    @property
     def port(self) -> int:
         """The port on loopback."""
         return int(self.url.rpartition(":")[2])
@@ -86,6 +98,14 @@ class Origin:
     def flags(self) -> tuple[str, str]:
         """Node flags that configure this origin."""
         return "--registry", f"{NAME}={self.url}"
+
+    @property
+    def methods(self) -> list[str]:
+        return [each.method for each in self.requests]
+
+    @property
+    def authorizations(self) -> list[str | None]:
+        return [each.headers.get("Authorization") for each in self.requests]
 
     def add(self, content: bytes) -> Digest:
         """Add a blob."""
@@ -133,16 +153,17 @@ class Origin:
 
     async def serve(self, request: web.Request) -> web.StreamResponse:
         """Answer one request; a client that goes away is no error."""
+        exchange = Exchange(request.method, request.raw_path, request.headers, await request.read())
+        self.requests.append(exchange)
+        request[CLOSING] = self.closing
         try:
-            return await self._answer(request)
+            return await (
+                self._handler(request) if self._handler else self._answer(request, exchange)
+            )
         except ConnectionError:
             return web.Response(status=499)
 
-    async def _answer(self, request: web.Request) -> web.StreamResponse:
-        exchange = Exchange(
-            method=request.method, path=request.raw_path, headers=request.headers.copy()
-        )
-        self.requests.append(exchange)
+    async def _answer(self, request: web.Request, exchange: Exchange) -> web.StreamResponse:
         kind, _, name = request.path.rpartition("/")
         if request.path == "/v2/":
             return web.json_response({})
@@ -207,10 +228,10 @@ def _media_type(path: str, content: bytes) -> str:
 
 
 @asynccontextmanager
-async def scripted_origin(*, port: int = 0) -> AsyncIterator[Origin]:
-    """An origin on a loopback port, a free one unless it is given."""
-    origin = Origin()
-    async with http.web_server(web.route("*", "/{path:.*}", origin.serve), port=port) as origin.url:
+async def scripted_origin(handler: Handler | None = None, **options: Any) -> AsyncIterator[Origin]:
+    """A running origin; `http.web_server` has the options."""
+    origin = Origin(handler)
+    async with http.web_server(web.route("*", "/{path:.*}", origin.serve), **options) as origin.url:
         try:
             yield origin
         finally:

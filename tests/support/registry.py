@@ -6,6 +6,7 @@ import asyncio
 import base64
 import contextlib
 import ctypes
+import json
 import random
 import re
 import secrets
@@ -67,6 +68,9 @@ class Credentials:
     def header(self) -> str:
         """The value of an ``Authorization`` header (RFC 7617)."""
         return "Basic " + base64.b64encode(self.login.encode()).decode()
+
+
+USER = Credentials(user="alice", password="marked-secret-of-alice-6021")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -140,7 +144,11 @@ class Registry:
         while log != before:
             await asyncio.sleep(_QUIET_S)
             before, log = log, self.process.log()
-        return [each for each in parse_accesses(log) if not each.path.startswith("/v2/marker-")]
+        return [
+            Access(method, path, int(status), int(size), agent)
+            for method, path, status, size, agent in _ACCESS.findall(log)
+            if not path.startswith("/v2/marker-")
+        ]
 
     async def blob_requests(self) -> Mapping[str, int]:
         """GETs of blobs that were answered with content, by digest."""
@@ -161,14 +169,6 @@ class Registry:
         ]
 
 
-def parse_accesses(log: str) -> list[Access]:
-    """The requests in a registry's log."""
-    return [
-        Access(method, path, int(status), int(size), agent)
-        for method, path, status, size, agent in _ACCESS.findall(log)
-    ]
-
-
 @asynccontextmanager
 async def docker_registry(
     directory: Path,
@@ -177,6 +177,7 @@ async def docker_registry(
     host: str = "127.0.0.1",
     port: int = 0,
     auth: Credentials | None = None,
+    tokens: Mapping[str, str] | None = None,
     tls: TlsFiles | None = None,
     notify: Notify | None = None,
     namespace: str | None = None,
@@ -184,8 +185,8 @@ async def docker_registry(
     """Run a registry whose blobs live in ``directory``; port 0 picks a free one.
 
     The same ``directory`` and ``port`` restart the same registry and continue its access log.
-    ``auth`` enables basic authentication on every request. ``on`` selects a test network host's
-    address and namespace.
+    ``auth`` enables basic authentication on every request, ``tokens`` are the settings of a token
+    service. ``on`` selects a test network host's address and namespace.
     """
     if on is not None:
         host, namespace = on.address, on.namespace
@@ -197,6 +198,8 @@ async def docker_registry(
         auth=_htpasswd(directory, auth) if auth else "",
         notify=_notifications(notify) if notify else "",
     )
+    if tokens:
+        text += f"auth: {json.dumps({'token': tokens})}\n"
     async with running(
         ["docker-registry", "serve", str(write(directory / "config.yml", text))],
         log=directory / "registry.log",

@@ -14,7 +14,7 @@ from eagle_node.common.errors import StartError
 from eagle_node.common.sqlite import Database
 from eagle_node.tracker.client import TrackerClient
 from tests.integration.tracker.support import tracker
-from tests.support import http
+from tests.support import MIB, http
 from tests.support.images import files_image
 from tests.support.origin import Origin
 from tests.support.process import run
@@ -23,7 +23,6 @@ from tests.support.site import Site, scripted_site, site
 from tests.support.waiting import until
 from tests.unit.tracker.builders import blob, holds, node
 
-MIB = 1 << 20
 DISK = 20 * MIB
 
 

@@ -10,7 +10,7 @@ import aiohttp
 import pytest
 import pytest_asyncio
 
-from tests.support import http
+from tests.support import MIB, http
 from tests.support.node import Node
 from tests.support.origin import Behaviour, scripted_origin
 from tests.support.pulls import blob_url, manifest_url, pull_blob, refusal, traffic
@@ -19,7 +19,6 @@ from tests.support.waiting import until, until_value
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
-MIB = 1 << 20
 SIZE = 3 * MIB
 QUICK = (
     *("--registry-timeout", "2", "--registry-retries", "1"),

@@ -13,14 +13,13 @@ import pytest
 import pytest_asyncio
 from yarl import URL
 
-from tests.support import http
+from tests.support import MIB, http
 from tests.support.origin import NAME
 from tests.support.pulls import blob_url, pull_blob, refusal, traffic
 from tests.support.site import Pair, pair
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
-MIB = 1 << 20
 DIGEST = "sha256:" + "0" * 64
 
 

@@ -15,7 +15,6 @@ from tests.support.origin import scripted_origin
 from tests.support.process import CommandFailed, run
 from tests.support.pulls import pull_blob
 
-LISTENERS = ("--proxy-listen", "127.0.0.1:0", "--api-listen", "127.0.0.1:0")
 NOBODY = 65534
 
 
@@ -23,7 +22,7 @@ async def _failure(data: Path, *flags: str, prefix: Sequence[str] = (), status: 
     """The last line that a node prints that does not start."""
     argv = [*prefix, *EAGLE_NODE, "run", "--data-dir", str(data), "--advertise", "127.0.0.1"]
     with pytest.raises(CommandFailed, match=f"status {status}") as caught:
-        await run([*argv, *LISTENERS, *ANY_PORT, *flags], timeout=30)
+        await run([*argv, *ANY_PORT, *flags], timeout=30)
     lines = str(caught.value).splitlines()
     assert not any("Traceback" in line for line in lines)
     assert lines[-1].startswith("eagle-node: ")

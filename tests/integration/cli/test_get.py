@@ -18,7 +18,7 @@ from aiohttp import web
 from eagle_node.api.client import ApiClient
 from eagle_node.cli.download_image import Fetcher
 from eagle_node.common.values import digest_of
-from tests.support import http
+from tests.support import MIB, http
 from tests.support.images import Image, many_layers_image
 from tests.support.node import EAGLE_NODE, Node, eagle_node
 from tests.support.origin import NAME
@@ -27,7 +27,6 @@ from tests.support.pulls import REPOSITORY, traffic
 from tests.support.site import scripted_site, site
 from tests.support.waiting import until
 
-MIB = 1 << 20
 IMAGE = f"{NAME}/{REPOSITORY}:latest"
 CREDENTIALS = ("-H", "Authorization: Bearer me")
 

@@ -8,19 +8,18 @@ from pathlib import Path
 import grpc.aio
 import pytest
 
-from tests.integration.pull.token_auth import token_site
 from tests.integration.runtimes.host import containerd_config, host
 from tests.support import KIB, write
 from tests.support.certificates import issue, trusted_ca
 from tests.support.images import files_image, push
 from tests.support.process import CommandFailed
 from tests.support.pulls import REPOSITORY, traffic
-from tests.support.registry import Credentials, docker_registry
+from tests.support.registry import USER, docker_registry
+from tests.support.tokens import token_site
 
 PROXIED, MIRRORED, TOKEN = "registry.test", "mirrored.test", "token.test"
 """No DNS knows them. The first is reached by HTTPS_PROXY, the others by the mirror."""
 _PULL = "/runtime.v1.ImageService/PullImage"
-USER = Credentials(user="alice", password="s3cret-of-alice")
 
 
 async def pull_with_secret(socket: Path, reference: str, user: str) -> None:
@@ -62,7 +61,7 @@ async def test_a_pull_secret_reaches_the_registry(tmp_path: Path) -> None:
 
     async with token_site(tmp_path, {"c": images["c"]}, USER) as (here, _):
         tls = issue(tmp_path / "tls")
-        registry = await here.enter(docker_registry(tmp_path / "registry", tls=tls, auth=USER))
+        registry = await here.enter(docker_registry(tmp_path / "private", tls=tls, auth=USER))
         for tag in "abd":
             await push(images[tag], registry, REPOSITORY, tag)
         tables = registry.table(PROXIED) + registry.table(MIRRORED) + here.registry.table(TOKEN)

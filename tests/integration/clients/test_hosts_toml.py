@@ -15,7 +15,7 @@ from tests.support.images import files_image, push
 from tests.support.node import Node
 from tests.support.process import CommandFailed
 from tests.support.pulls import REPOSITORY, traffic
-from tests.support.registry import Credentials, Registry, docker_registry
+from tests.support.registry import USER, Registry, docker_registry
 from tests.support.site import site
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -23,7 +23,6 @@ pytestmark = pytest.mark.asyncio(loop_scope="module")
 PULLS = 'capabilities = ["pull", "resolve"]\n'
 PRIVATE = "private.example"
 NAMES = ("colon.example:5000", "underscore.example:5000", "default.example", "path.example")
-AUTH = Credentials(user="reader", password="of-the-header")
 
 
 @dataclass
@@ -51,7 +50,7 @@ class Host:
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def host(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Host]:
     async with site(tmp_path_factory.mktemp("hosts")) as here:
-        private = await here.enter(docker_registry(here.directory / "private", auth=AUTH))
+        private = await here.enter(docker_registry(here.directory / "private", auth=USER))
         registries = dict.fromkeys(NAMES, here.registry) | {PRIVATE: private}
         node = await here.node("node", *(f"--registry={n}={r.url}" for n, r in registries.items()))
         yield Host(await here.enter(containerd(here.directory / "containerd")), node, registries)
@@ -82,7 +81,7 @@ async def test_a_header_can_carry_credentials(host: Host) -> None:
     host.client.configure(PRIVATE, hosts)
     with pytest.raises(CommandFailed, match=r"authorization failed|401"):
         await host.client.pull(f"{PRIVATE}/{REPOSITORY}:latest")
-    header = f'[host."{host.node.proxy_url}".header]\nauthorization = "{AUTH.header}"\n'
+    header = f'[host."{host.node.proxy_url}".header]\nauthorization = "{USER.header}"\n'
     host.client.configure(PRIVATE, hosts + header)
     await host.pull(PRIVATE)
 

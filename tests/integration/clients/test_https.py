@@ -21,14 +21,13 @@ from tests.support.netns import network
 from tests.support.node import Node, eagle_node
 from tests.support.process import CommandFailed, run
 from tests.support.pulls import traffic
-from tests.support.registry import Credentials, Registry, docker_registry
+from tests.support.registry import USER, Registry, docker_registry
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 NAME = "registry.test"
 """The registry's name in image references; no DNS knows it, only the node."""
 BASE = f"https://{NAME}/v2/team/app"
-USER = Credentials(user="alice", password="s3cret-of-alice")
 
 
 @dataclass

@@ -12,11 +12,10 @@ from tests.support.images import MANIFEST_TYPE, Image, copy_image, files_image
 from tests.support.origin import NAME
 from tests.support.process import CommandFailed
 from tests.support.pulls import manifest_url, traffic
-from tests.support.registry import Credentials
+from tests.support.registry import USER
 from tests.support.site import site
 
-AUTH = Credentials(user="pusher", password="marked-secret-of-the-pusher-4471")
-LOGIN = f"--dest-creds={AUTH.login}"
+LOGIN = f"--dest-creds={USER.login}"
 ACCEPT = {"Accept": f"{MANIFEST_TYPE}, application/vnd.docker.distribution.manifest.v2+json"}
 
 
@@ -45,7 +44,7 @@ async def test_a_private_push_to_the_mirror_fails_with_a_remedy(
 
     So does a pull. Clients that name the registry by ``ns`` get its own challenge.
     """
-    async with site(tmp_path, auth=AUTH) as here:
+    async with site(tmp_path, auth=USER) as here:
         node = await here.node("node")
         with pytest.raises(
             CommandFailed, match=f"use {NAME} itself, with this node as HTTPS_PROXY"
@@ -62,7 +61,7 @@ async def test_a_private_push_to_the_mirror_fails_with_a_remedy(
             assert by_path.status == by_ns.status == 401
             assert "HTTPS_PROXY" in by_path.headers["WWW-Authenticate"]
             assert by_ns.headers["WWW-Authenticate"] == 'Basic realm="tests"'
-        assert AUTH.password not in node.log()
+        assert USER.password not in node.log()
 
 
 async def test_clients_push_to_a_private_registry_by_the_proxy(
@@ -72,7 +71,7 @@ async def test_clients_push_to_a_private_registry_by_the_proxy(
 
     Go's clients use no proxy for loopback addresses, so the registry is a host of its own.
     """
-    async with site(tmp_path, image=image, hosts=["host"], auth=AUTH) as here:
+    async with site(tmp_path, image=image, hosts=["host"], auth=USER) as here:
         at, url = here.registry.address, here.registry.url
         here.flags = (f"--registry={at}={url}", "--log-level=debug")
         node = await here.node("host")
@@ -81,13 +80,13 @@ async def test_clients_push_to_a_private_registry_by_the_proxy(
         await copy_image(image.source, f"docker://{at}/skopeo:v1", LOGIN, namespace=inside, env=env)
         for name, start in (("podman", podman), ("docker", dockerd)):
             async with start(tmp_path / name, Route(name=at), namespace=inside, env=env) as client:
-                await client.pull(reference, user=AUTH.login)
-                await client.push(reference, f"{at}/{name}:v1", user=AUTH.login)
-        headers = ACCEPT | {"Authorization": AUTH.header}
+                await client.pull(reference, user=USER.login)
+                await client.push(reference, f"{at}/{name}:v1", user=USER.login)
+        headers = ACCEPT | {"Authorization": USER.header}
         for name in ("skopeo", "podman", "docker"):
             got = await http.get(f"{url}/v2/{name}/manifests/v1", headers=headers, namespace=inside)
             assert all(layer.digest in got.text for layer in image.layers)
         assert (await traffic(node))["served_bytes"] >= 2 * image.size, "they pulled by the node"
         agents = {each.agent.split("/")[0] for each in await here.registry.accesses()}
         assert {"docker", "containers"} <= agents
-        assert AUTH.password not in node.log()
+        assert USER.password not in node.log()

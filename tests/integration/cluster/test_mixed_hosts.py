@@ -24,6 +24,7 @@ from tests.support.node import Node, eagle_node
 from tests.support.origin import NAME
 from tests.support.pulls import AT_ONCE, REPOSITORY, manifest_url, pull_blob
 from tests.support.registry import Registry, docker_registry
+from tests.support.upload import upload_manifest
 from tests.support.waiting import until_value
 
 RATE = 10_000_000
@@ -110,10 +111,9 @@ async def push_for_two_platforms(directory: Path) -> Mapping[str, Image]:
             for platform, image in images.items()
         ]
         index = {"schemaVersion": 2, "mediaType": INDEX_TYPE, "manifests": entries}
-        url = f"{registry.url}/v2/{REPOSITORY}/manifests/latest"
-        headers = {"Content-Type": INDEX_TYPE}
-        answer = await http.request("PUT", url, data=json.dumps(index), headers=headers)
-        assert answer.status == 201, answer.text
+        await upload_manifest(
+            registry, REPOSITORY, json.dumps(index).encode(), INDEX_TYPE, "latest"
+        )
     return images
 
 

@@ -10,7 +10,6 @@ import json
 import re
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
-from email import message_from_bytes
 from pathlib import Path
 
 import pytest
@@ -31,7 +30,7 @@ from tests.integration.content.documents import (
     index,
     referring,
 )
-from tests.support import http
+from tests.support import MIB, http
 from tests.support.layers import random_bytes
 from tests.support.node import Node
 from tests.support.origin import NAME, scripted_origin
@@ -42,7 +41,6 @@ from tests.support.upload import upload_blob
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
-MIB = 1 << 20
 SIZE = 3000
 LAZY_SIZE = 3 * MIB + 17
 """The size of an uncached blob that a lazy puller reads."""
@@ -313,27 +311,6 @@ async def test_stargz_and_soci_begin_with_two_bytes(here: Cluster) -> None:
     assert size.headers["Content-Length"] == str(LAZY_SIZE)
     footer = await here.ask(path, Range=f"bytes={LAZY_SIZE - 51}-{LAZY_SIZE - 1}")
     assert (footer.status, footer.body) == (206, content[-51:])
-
-
-async def test_several_ranges_are_one_multipart_response(here: Cluster) -> None:
-    path, content = await here.upload(LAZY_SIZE, "several")
-    wanted = [(0, 99), (MIB, MIB + 4095), (LAZY_SIZE - 10, LAZY_SIZE - 1)]
-    header = "bytes=" + ",".join(f"{first}-{last}" for first, last in wanted)
-    for _ in range(2):
-        answer = await here.ask(path, Range=header)
-        assert answer.status == 206
-        kind = answer.headers["Content-Type"]
-        assert kind.startswith("multipart/byteranges; boundary=")
-        parts = message_from_bytes(f"Content-Type: {kind}\r\n\r\n".encode() + answer.body)
-        found = [
-            (part["Content-Range"], part.get_payload(decode=True))
-            for part in parts.walk()
-            if not part.is_multipart()
-        ]
-        assert found == [
-            (f"bytes {first}-{last}/{LAZY_SIZE}", content[first : last + 1])
-            for first, last in wanted
-        ]
 
 
 async def test_a_manifest_has_no_ranges(here: Cluster) -> None:

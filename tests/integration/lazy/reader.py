@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import email
-import email.message
 import random
 from dataclasses import dataclass
 
 import aiohttp
 from yarl import URL
+
+from tests.support.http import Response
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -35,21 +35,14 @@ class SeekableBlob:
             answer.close()
             return body
 
-    async def several(self, *spans: tuple[int, int]) -> dict[tuple[int, int], bytes]:
+    async def several(self, *spans: tuple[int, int]) -> list[bytes]:
         """Spans that lie apart, in one request."""
-        wanted = ",".join(f"{start}-{stop - 1}" for start, stop in spans)
-        async with self.session.get(self.url, headers={"Range": f"bytes={wanted}"}) as answer:
-            assert answer.status == 206
-            head = f"Content-Type: {answer.headers['Content-Type']}\r\n\r\n".encode()
-            parsed = email.message_from_bytes(head + await answer.read())
-        found = {}
-        for part in parsed.get_payload():
-            assert isinstance(part, email.message.Message)
-            body = part.get_payload(decode=True)
-            assert isinstance(body, bytes)
-            start, last = part["Content-Range"].split()[1].partition("/")[0].split("-")
-            found[int(start), int(last) + 1] = body
-        return found
+        wanted = [f"{start}-{stop - 1}" for start, stop in spans]
+        headers = {"Range": f"bytes={','.join(wanted)}"}
+        async with self.session.get(self.url, headers=headers) as answer:
+            parts = dict(Response(answer.status, answer.headers, await answer.read()).parts())
+        assert list(parts) == [f"bytes {each}/{self.size}" for each in wanted]
+        return list(parts.values())
 
     async def _part(self, header: str, start: int, stop: int) -> bytes:
         async with self.session.get(self.url, headers={"Range": header}) as answer:
@@ -74,8 +67,7 @@ async def jump_around(blob: SeekableBlob, content: bytes, *, seed: int, reads: i
                 if start <= other + length and other <= start + length:
                     continue
                 spans = [(start, start + length), (other, other + length)]
-                found = await blob.several(*spans)
-                assert found == {(first, stop): content[first:stop] for first, stop in spans}
+                assert await blob.several(*spans) == [content[first:stop] for first, stop in spans]
                 asked += length
             case _:
                 assert await blob.span(start, start + length) == content[start : start + length]

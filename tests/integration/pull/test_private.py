@@ -18,21 +18,20 @@ from eagle_node.common.values import Digest
 from eagle_node.security.certificates import node_identity
 from eagle_node.security.cluster_key import ClusterKeyFile
 from eagle_node.torrent.metainfo import unpack_torrents
-from tests.integration.pull.token_auth import token_site
 from tests.support import KIB, MIB, http, write
 from tests.support.capture import capture
 from tests.support.images import MANIFEST_TYPE, Image, random_image
 from tests.support.node import Node, cluster_key
 from tests.support.origin import NAME
 from tests.support.pulls import blob_url, manifest_url, pull_blob, pull_image, refusal, traffic
-from tests.support.registry import Credentials
+from tests.support.registry import USER, Credentials
 from tests.support.site import scripted_site, site
+from tests.support.tokens import token_site
 from tests.support.waiting import until
 
-AUTH = Credentials(user="reader", password="marked-secret-of-the-reader-6021")
 OWN = Credentials(user="robot", password="marked-secret-of-the-node-8830")
-RIGHT = {"Authorization": AUTH.header}
-WRONG = {"Authorization": Credentials(user=AUTH.user, password="guess").header}
+RIGHT = {"Authorization": USER.header}
+WRONG = {"Authorization": Credentials(user=USER.user, password="guess").header}
 WITHHELD = "credentials stay on this node"
 HOSTS = ("seeder", "node")
 PROTOCOL = b"\x13BitTorrent protocol"
@@ -74,7 +73,7 @@ async def test_a_cached_private_blob_needs_the_password_on_every_node(
             assert answer.headers["WWW-Authenticate"].startswith("Basic realm=")
             await refusal(manifest_url(node, "latest"), status=401, headers=headers)
 
-    async with site(tmp_path, "--log-level", "debug", image=image, auth=AUTH) as here:
+    async with site(tmp_path, "--log-level", "debug", image=image, auth=USER) as here:
         first, child = await here.nodes("a", "b")
         await assert_refused()
         await pull_image(child, image, headers=RIGHT)
@@ -85,13 +84,13 @@ async def test_a_cached_private_blob_needs_the_password_on_every_node(
         assert "team/other" in await refusal(elsewhere, status=404, headers=RIGHT)
         for node in (first, child):
             await node.terminate()
-            assert not _leaked(_secrets(AUTH), _written(node))
+            assert not _leaked(_secrets(USER), _written(node))
         assert await here.registry.blob_requests() == {blob.digest: 1 for blob in image.blobs}
 
 
 async def test_permissions_survive_a_restart_during_an_outage(tmp_path: Path, image: Image) -> None:
     """Other clients are still denied, and no secret is on disk."""
-    async with site(tmp_path, image=image, auth=AUTH) as here:
+    async with site(tmp_path, image=image, auth=USER) as here:
         node = await here.node("a")
         await pull_image(node, image, headers=RIGHT)
         await here.registry.process.terminate()
@@ -104,7 +103,7 @@ async def test_permissions_survive_a_restart_during_an_outage(tmp_path: Path, im
             for headers in ({}, WRONG):
                 await refusal(url, status=502, headers=headers)
         await node.terminate()
-        assert not _leaked(_secrets(AUTH), _written(node))
+        assert not _leaked(_secrets(USER), _written(node))
         assert stat.S_IMODE((node.directory / "data" / "permissions.key").stat().st_mode) == 0o600
 
 
@@ -113,7 +112,7 @@ async def test_without_a_key_credentials_go_to_the_registry_alone(
 ) -> None:
     """The node fetches private blobs itself. The test captures its traffic to the seeder."""
     digest = image.layers[0].digest
-    async with site(tmp_path, image=image, hosts=HOSTS, auth=AUTH) as here:
+    async with site(tmp_path, image=image, hosts=HOSTS, auth=USER) as here:
         seeder, node = await here.nodes(*HOSTS)
         async with capture(here.net["seeder"], other=here.net["node"]) as wire:
             await pull_image(node, image, headers=RIGHT)
@@ -123,7 +122,7 @@ async def test_without_a_key_credentials_go_to_the_registry_alone(
             assert (await seeder.status())["cache"]["blobs"] == 0
             assert (await traffic(seeder))["registry_bytes"] < 2048  # the registry's refusals
         assert wire.holds(digest)
-        assert not _leaked(_secrets(AUTH), wire.frames)
+        assert not _leaked(_secrets(USER), wire.frames)
         assert node.log().count(WITHHELD) == 1
         assert "--cluster-key-file" in node.log()
 
@@ -139,7 +138,7 @@ async def test_without_a_key_the_seeder_fetches_public_blobs_anonymously(
         assert (await traffic(node))["registry_bytes"] == 0
         assert (await traffic(node))["peer_download_bytes"] >= layer.size
         assert await here.registry.blob_requests() == {layer.digest: 1}
-        assert not _leaked(_secrets(AUTH), wire.frames)
+        assert not _leaked(_secrets(USER), wire.frames)
 
 
 @pytest.mark.slow
@@ -147,13 +146,13 @@ async def test_with_a_key_credentials_reach_the_seeder_encrypted(
     tmp_path: Path, image: Image
 ) -> None:
     key = cluster_key(tmp_path / "key")
-    async with site(tmp_path, *key, image=image, hosts=HOSTS, auth=AUTH) as here:
+    async with site(tmp_path, *key, image=image, hosts=HOSTS, auth=USER) as here:
         _, node = await here.nodes(*HOSTS)
         async with capture(here.net["seeder"], other=here.net["node"]) as wire:
             await pull_image(node, image, headers=RIGHT)
         assert (await traffic(node))["registry_bytes"] <= 2 * image.manifest.size + 4096
         assert wire.frames
-        assert not _leaked([image.layers[0].digest, *_secrets(AUTH)], wire.frames)
+        assert not _leaked([image.layers[0].digest, *_secrets(USER)], wire.frames)
         assert WITHHELD not in node.log()
 
 
@@ -165,9 +164,9 @@ async def test_a_seeders_own_credentials_are_for_its_own_clients(
 
     A node with its own login forwards it to the seeder.
     """
-    digest, auths = image.layers[0].digest, {NAME: {"auth": AUTH.header.removeprefix("Basic ")}}
+    digest, auths = image.layers[0].digest, {NAME: {"auth": USER.header.removeprefix("Basic ")}}
     login = f"--docker-config={write(tmp_path / 'config.json', json.dumps({'auths': auths}))}"
-    async with site(tmp_path, "--authorization-ttl", "0.01", image=image, auth=AUTH) as here:
+    async with site(tmp_path, "--authorization-ttl", "0.01", image=image, auth=USER) as here:
         seeder = await here.node("seeder", login)
         url = blob_url(await here.node("anonymous", *seeder.pins), digest)
         if is_cached:
@@ -197,7 +196,7 @@ async def test_secrets_are_written_nowhere(tmp_path: Path) -> None:
     config = write(tmp_path / "config.json", json.dumps({"credHelpers": {NAME: "marked"}}))
     flags = ("--log-level", "debug", *cluster_key(tmp_path / "key"))
     env, contents = {"PATH": f"{tmp_path}:{os.environ['PATH']}"}, []
-    async with token_site(tmp_path, {"latest": image}, AUTH, OWN) as (here, service):
+    async with token_site(tmp_path, {"latest": image}, USER, OWN) as (here, service):
         seeder = await here.node("seeder", *flags)
         node = await here.node("node", *flags, f"--docker-config={config}", *seeder.pins, env=env)
         await pull_image(node, image, headers=RIGHT)
@@ -214,7 +213,7 @@ async def test_secrets_are_written_nowhere(tmp_path: Path) -> None:
             contents += _written(each)
     signatures = [token.rpartition(".")[2] for token in service.issued]
     assert signatures
-    assert not _leaked([*_secrets(AUTH), *_secrets(OWN), *signatures], contents)
+    assert not _leaked([*_secrets(USER), *_secrets(OWN), *signatures], contents)
 
 
 async def _gets_handshake(node: Node, digest: Digest, size: int, root: bytes = b"") -> bool:

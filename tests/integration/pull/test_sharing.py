@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.pull.token_auth import token_site
 from tests.support import KIB, MIB, http
 from tests.support.images import MANIFEST_TYPE, Image, files_image, many_layers_image
 from tests.support.node import Node, cluster_key
@@ -23,11 +22,11 @@ from tests.support.pulls import (
     resolve_and_pull,
     traffic,
 )
-from tests.support.registry import Credentials, parse_accesses
+from tests.support.registry import USER, Credentials
 from tests.support.scripted_image import ScriptedImage
 from tests.support.site import pair, scripted_site, site
+from tests.support.tokens import token_site
 
-READER = Credentials(user="reader", password="of-the-reader")
 OTHER = Credentials(user="other", password="of-the-other")
 ACCEPT = {"Accept": MANIFEST_TYPE}
 LONG_TTL = ("--tag-ttl", "120")
@@ -93,8 +92,8 @@ async def test_a_private_image_costs_the_registry_the_same_for_any_number(tmp_pa
     Every node denies other users and anonymous clients, although the image is cached.
     """
     images = {tag: files_image(tmp_path / tag, [300 * KIB], seed=tag) for tag in ("one", "three")}
-    headers, log, counts = ACCEPT | {"Authorization": READER.header}, tmp_path / "token.log", []
-    async with token_site(tmp_path, images, READER) as (here, service):
+    headers, counts = ACCEPT | {"Authorization": USER.header}, []
+    async with token_site(tmp_path, images, USER) as (here, service):
         service.passwords[OTHER.user] = OTHER.password
         service.permissions[OTHER.user] = {"team/other": ["pull"]}
         key = cluster_key(tmp_path / "key")
@@ -103,12 +102,14 @@ async def test_a_private_image_costs_the_registry_the_same_for_any_number(tmp_pa
         for node in nodes:  # connects each to the seeder
             await refusal(manifest_url(node, "nothing"), status=404, headers=headers)
         for (tag, image), group in zip(images.items(), (nodes[2:], nodes), strict=True):
-            since, blobs = len(log.read_text()), [blob.digest for blob in image.blobs]
+            since, blobs = (
+                len(await here.registry.accesses()),
+                [blob.digest for blob in image.blobs],
+            )
             pulls = (resolve_and_pull(node, tag, image.digest, blobs, headers) for node in group)
             await asyncio.gather(*pulls)
-            counts.append(
-                Counter((a.method, a.path) for a in parse_accesses(log.read_text()[since:]))
-            )
+            accesses = (await here.registry.accesses())[since:]
+            counts.append(Counter((each.method, each.path) for each in accesses))
         assert len(service.issued) == 1
         for node in nodes:
             for reference in (images["three"].digest, "three"):
@@ -158,16 +159,16 @@ async def test_a_manifest_request_prefetches_each_layer_once(tmp_path: Path) -> 
 
 async def test_private_layers_are_prefetched_with_the_clients_credentials(tmp_path: Path) -> None:
     image = many_layers_image(tmp_path / "image", count=5, size=2 * MIB)
-    async with site(tmp_path, image=image, auth=READER) as here:
+    async with site(tmp_path, image=image, auth=USER) as here:
         seeder, node = await here.nodes("a", "b")
         await refusal(manifest_url(node, "latest"), status=401)
-        await _read_manifest(node, image, "latest", Authorization=READER.header)
+        await _read_manifest(node, image, "latest", Authorization=USER.header)
         await seeder.until_cached(len(image.blobs))
         for blob in image.layers[:2]:
             for each in (node, seeder):
                 await refusal(blob_url(each, blob.digest), status=401)
         assert await here.registry.blob_requests() == {blob.digest: 1 for blob in image.blobs}
-        await pull_blob(node, image.layers[0].digest, headers={"Authorization": READER.header})
+        await pull_blob(node, image.layers[0].digest, headers={"Authorization": USER.header})
 
 
 async def test_nothing_is_prefetched_for_a_head_or_an_index_or_when_off(tmp_path: Path) -> None:

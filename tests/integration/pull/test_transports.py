@@ -261,9 +261,8 @@ async def test_the_seeder_replaces_a_holder_that_ends(tmp_path: Path, end: signa
         reader = await here.node("c", *seeder.pins, *READER)
         await holder.until_status(lambda status: status["containerd"]["blobs"] == 1)
         await pull_blob(seeder, digest)
-        url = f"{seeder.tracker_url}/v1/holders/{digest}"
         await until_value(
-            lambda: http.get_json(url, namespace=seeder.namespace),
+            lambda: seeder.holders(digest),
             lambda holders: [each["segments"] for each in holders] == [None, None],
         )
         pull = asyncio.create_task(pull_blob(reader, digest))

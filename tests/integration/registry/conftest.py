@@ -2,7 +2,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from tests.integration.registry.origin import Servers
+from tests.integration.registry.builders import Servers
 
 
 @pytest.fixture

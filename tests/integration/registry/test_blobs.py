@@ -16,10 +16,9 @@ from eagle_node.registry.credentials import ANONYMOUS
 from eagle_node.registry.files import FileRef, FileState
 from eagle_node.registry.images import parse_image, resolve_image
 from eagle_node.registry.responses import MAX_MANIFEST
-from tests.integration.registry.origin import (
+from tests.integration.registry.builders import (
     BLOB,
     CONTENT,
-    NAME,
     USER_AGENT,
     Servers,
     check,
@@ -30,6 +29,7 @@ from tests.integration.registry.origin import (
     read,
     respond,
 )
+from tests.support.origin import NAME
 
 SIZE = len(CONTENT)
 PACKED = gzip.compress(CONTENT[:1000]) + gzip.compress(CONTENT[1000:])
@@ -44,8 +44,8 @@ async def test_a_range_takes_one_request(servers: Servers, start: int, stop: int
     async with client.open_blob(BLOB, start=start, stop=stop) as stream:
         assert await joined(stream.chunks()) == CONTENT[start:stop]
     assert (stream.size, stream.start, stream.ignores_range) == (SIZE, start, False)
-    [seen] = origin.seen
-    assert (seen.method, seen.target) == ("GET", BLOB.path)
+    [seen] = origin.requests
+    assert (seen.method, seen.path) == ("GET", BLOB.path)
     assert (seen.headers["Accept-Encoding"], seen.headers["User-Agent"]) == ("identity", USER_AGENT)
 
 
@@ -173,7 +173,7 @@ async def test_a_url_signed_for_get_is_checked_with_get(servers: Servers, status
     origin, client = await servers.connect(get_only(status))
     assert await client.file_state(SIGNED, ANONYMOUS) == FileState(size=SIZE, validator='"1"')
     assert await check(client, blob=SIGNED.blob(BLOB.digest)) == SIZE
-    assert {seen.headers.get("Range") for seen in origin.seen} == {None, "bytes=0-0"}
+    assert {seen.headers.get("Range") for seen in origin.requests} == {None, "bytes=0-0"}
     with pytest.raises(Denied if status < 500 else Unavailable, match=f"answered {status}"):
         await check(client)
     assert origin.methods == ["HEAD", "GET", "HEAD", "GET", "HEAD"]
@@ -199,7 +199,7 @@ async def test_a_manifest_must_have_the_requested_and_reported_digest(servers: S
     for reference in ("v1", digest_of(b"another")):
         with pytest.raises(DigestMismatch):
             await manifest(client, reference)
-    assert origin.seen[0].headers["Accept"] == "a/b, c/d"
+    assert origin.requests[0].headers["Accept"] == "a/b, c/d"
 
 
 async def test_a_manifest_has_at_most_4_mib_with_or_without_a_length(servers: Servers) -> None:

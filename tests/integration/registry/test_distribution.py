@@ -15,10 +15,9 @@ from eagle_node.registry.credentials import NODE_CREDENTIALS, ClientCredentials,
 from eagle_node.registry.manifests import ManifestQuery
 from eagle_node.registry.names import parse_reference
 from eagle_node.registry.responses import OCI_MANIFEST, Manifest
-from tests.integration.registry.origin import (
+from tests.integration.registry.builders import (
     BLOB,
     CONTENT,
-    NAME,
     Servers,
     at,
     check,
@@ -29,6 +28,7 @@ from tests.integration.registry.origin import (
     with_login,
 )
 from tests.support.certificates import issue
+from tests.support.origin import NAME
 from tests.support.registry import Credentials, docker_registry
 from tests.support.upload import upload_manifest
 

@@ -13,9 +13,8 @@ from eagle_node.common.errors import Denied
 from eagle_node.config.config import Config
 from eagle_node.registry.credentials import NODE_CREDENTIALS, ClientCredentials
 from eagle_node.storage.conformance import chunked
-from tests.integration.registry.origin import (
+from tests.integration.registry.builders import (
     CONTENT,
-    NAME,
     Servers,
     at,
     joined,
@@ -24,6 +23,7 @@ from tests.integration.registry.origin import (
     well_behaved,
     with_login,
 )
+from tests.support.origin import NAME
 
 HERE = NamedBy.THIS_HOST
 
@@ -38,9 +38,9 @@ async def test_a_request_is_forwarded_without_ns_and_hop_by_hop_headers(servers:
         assert (reply.status, await joined(reply.chunks())) == (202, b"done")
     assert reply.headers["Location"] == "/v2/a/blobs/uploads/2?ns=origin.test"
     assert (reply.headers["X-Own"], reply.headers.get("Keep-Alive")) == ("1", None)
-    [seen] = origin.seen
-    assert (seen.method, seen.target, seen.body) == ("PATCH", path, b"one two")
-    assert (seen.authorization, seen.headers["Host"]) == ("Bearer own", origin.host)
+    [seen] = origin.requests
+    assert (seen.method, seen.path, seen.body) == ("PATCH", path, b"one two")
+    assert (seen.headers["Authorization"], seen.headers["Host"]) == ("Bearer own", origin.host)
     assert not {"X-Hop", "Expect"} & set(seen.headers)
 
 
@@ -56,7 +56,7 @@ async def test_a_path_cannot_change_the_server(servers: Servers) -> None:
     origin, client = await servers.connect()
     with pytest.raises(ValueError, match="absolute path"):
         await client.forward("GET", NAME, "@evil.test/", {}, None, NODE_CREDENTIALS).__aenter__()
-    assert origin.seen == []
+    assert origin.requests == []
 
 
 async def test_a_proxy_request_is_forwarded_unchanged(servers: Servers) -> None:
@@ -69,8 +69,8 @@ async def test_a_proxy_request_is_forwarded_unchanged(servers: Servers) -> None:
     async with client.forward_url("GET", url, headers, None, named_by=HERE) as reply:
         assert await joined(reply.chunks()) == b"\x1f\x8b"
     assert reply.headers["Content-Encoding"] == "gzip"
-    [seen] = server.seen
-    assert (seen.target, seen.authorization) == ("/file?a=%2F", "Basic x")
+    [seen] = server.requests
+    assert (seen.path, seen.headers["Authorization"]) == ("/file?a=%2F", "Basic x")
     assert "Proxy-Authorization" not in seen.headers
 
 

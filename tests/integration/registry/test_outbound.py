@@ -13,13 +13,14 @@ from eagle_node.common.dial import DialPolicy, NamedBy, RefusedAddress
 from eagle_node.common.errors import Unavailable
 from eagle_node.config.config import Config
 from eagle_node.config.values import RegistryConfig
-from tests.integration.registry.origin import CONTENT, NAME, Servers, read, redirect, server_context
+from tests.integration.registry.builders import CONTENT, Servers, read, redirect, server_context
 from tests.support import http
 from tests.support.certificates import issue
 from tests.support.forward_proxy import forward_proxy
 from tests.support.images import MANIFEST_TYPE, files_image, push, random_image
 from tests.support.netns import network
 from tests.support.node import eagle_node
+from tests.support.origin import NAME
 from tests.support.pulls import REPOSITORY, blob_url, manifest_url, pull_image
 from tests.support.registry import Credentials, docker_registry
 
@@ -42,7 +43,7 @@ async def test_http_and_https_go_through_the_proxy(servers: Servers, tmp_path: P
     assert proxy.asked == ["GET plain.test", "CONNECT tls.test:443"]
     [finding] = await check_registries(config)
     assert finding.text == f"https://tls.test through proxy http://{proxy.address} answers"
-    assert not any("Proxy-Authorization" in seen.headers for seen in encrypted.seen)
+    assert not any("Proxy-Authorization" in seen.headers for seen in encrypted.requests)
 
 
 async def test_proxy_errors_name_its_address_without_the_password(servers: Servers) -> None:
@@ -66,7 +67,7 @@ async def test_a_registry_behind_a_local_proxy_cannot_name_loopback(servers: Ser
     registry = RegistryConfig(name=NAME, url="http://r.test", proxy=f"http://{proxy.address}")
     with pytest.raises(RefusedAddress):
         await read(await servers.client(registry))
-    assert not inner.seen
+    assert not inner.requests
 
 
 async def test_an_address_in_a_url_is_checked_before_the_proxy_gets_it(servers: Servers) -> None:

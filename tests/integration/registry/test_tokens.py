@@ -16,11 +16,9 @@ from eagle_node.registry.authenticator import BearerChallenge, parse_challenge
 from eagle_node.registry.credentials import ClientCredentials, basic
 from eagle_node.registry.names import Repository
 from eagle_node.storage.conformance import chunked
-from tests.integration.registry.origin import (
+from tests.integration.registry.builders import (
     BLOB,
     CONTENT,
-    NAME,
-    Handler,
     Servers,
     at,
     check,
@@ -30,7 +28,8 @@ from tests.integration.registry.origin import (
     respond,
     with_login,
 )
-from tests.integration.registry.token_service import TokenService, token_registry, token_service
+from tests.support.origin import NAME, Handler
+from tests.support.tokens import TokenService, token_site
 
 PUBLIC = replace(BLOB, repository=Repository(NAME, "public/app"))
 SCOPE = "repository:team/app:pull"
@@ -40,14 +39,13 @@ Real = tuple[TokenService, RegistryConfig]
 @pytest.fixture
 async def real(servers: Servers, tmp_path: Path) -> Real:
     """A registry and its token service. `BLOB` is private."""
-    service = await servers.enter_async_context(token_service())
+    here, service = await servers.enter_async_context(token_site(tmp_path, {}))
     service.passwords["user"], service.refresh_tokens["refresh"] = "secret", "user"
     service.permissions[""] = {"public/app": ["pull"]}
     service.permissions["user"] = {
         name: ["pull", "push"] for name in ("public/app", "team/app", "team/b")
     }
-    url = await servers.enter_async_context(token_registry(tmp_path, service))
-    registry = RegistryConfig(name=NAME, url=url)
+    registry = at(here.registry)
     token = service.token("user", [f"{SCOPE},push", "repository:public/app:pull,push"])
     for blob in (PUBLIC, BLOB):
         await push_blob(await servers.client(registry), blob, f"Bearer {token}")
@@ -80,7 +78,7 @@ async def test_a_clients_token_is_never_replaced(servers: Servers, real: Real) -
         with pytest.raises(Denied, match="401") as caught:
             await check(client, f"Bearer {refused}", blob)
         assert (caught.value.challenge or "").startswith("Bearer realm=")
-    assert service.origin.seen == []
+    assert service.origin.requests == []
 
 
 async def test_the_nodes_login_serves_clients_without_credentials(
@@ -145,7 +143,7 @@ async def test_a_token_is_renewed_shortly_before_it_expires(servers: Servers) ->
     _, client = await servers.connect(registry, clock=lambda: now)
     for pause_s, tokens in ((0, 1), (49, 1), (1, 2)):
         now += pause_s
-        assert (await read(client), len(service.seen)) == (CONTENT, tokens)
+        assert (await read(client), len(service.requests)) == (CONTENT, tokens)
 
 
 @pytest.mark.parametrize(
@@ -178,14 +176,14 @@ async def test_the_challenge_of_a_redirect_target_is_not_answered(servers: Serve
     _, client = await servers.connect(redirect((await servers.serve(Guarded(service.url))).url))
     with pytest.raises(Unavailable, match="answered 401"):
         await read(client, basic("user", "secret").authorization)
-    assert service.seen == []
+    assert service.requests == []
 
 
 async def test_a_request_with_a_body_is_not_repeated_with_a_token(servers: Servers) -> None:
     origin, client = await servers.connect(Guarded((await servers.serve(counting())).url))
     own = ClientCredentials(basic("user", "secret").authorization)
     async with client.forward("PUT", NAME, "/v2/a", {}, chunked(b"once"), own) as reply:
-        assert (reply.status, len(origin.seen)) == (401, 1)
+        assert (reply.status, len(origin.requests)) == (401, 1)
 
 
 async def test_a_refresh_token_follows_no_redirect(servers: Servers, tmp_path: Path) -> None:
@@ -194,5 +192,5 @@ async def test_a_refresh_token_follows_no_redirect(servers: Servers, tmp_path: P
     config = with_login(tmp_path, at(await servers.serve(Guarded(service.url))), identitytoken="x")
     with pytest.raises(Unavailable, match="307"):
         await read(await servers.client(config=config))
-    assert service.seen[0].body.count(b"refresh_token=x") == 1
-    assert other.seen == []
+    assert service.requests[0].body.count(b"refresh_token=x") == 1
+    assert other.requests == []

@@ -16,11 +16,9 @@ from eagle_node.common.errors import NoResponse, Unavailable
 from eagle_node.common.tasks import background
 from eagle_node.config.values import RegistryConfig
 from eagle_node.registry.client import RegistryClient
-from tests.integration.registry.origin import (
+from tests.integration.registry.builders import (
     BLOB,
-    CLOSING,
     CONTENT,
-    NAME,
     Servers,
     at,
     check,
@@ -30,10 +28,10 @@ from tests.integration.registry.origin import (
     redirect,
     respond,
     server_context,
-    serving,
     well_behaved,
 )
 from tests.support.certificates import issue
+from tests.support.origin import CLOSING, NAME, scripted_origin
 
 BASIC = "Basic dXNlcjpwYXNz"
 START = b"HTTP/1.1 200 OK\r\nContent-Length: 1000000\r\n\r\nfirst bytes"
@@ -154,7 +152,7 @@ async def test_an_outage_and_its_end_are_logged_once(
 ) -> None:
     caplog.set_level("INFO", "eagle_node.registry")
     reason = "registry origin.test: cannot connect: Connection refused"
-    async with serving(well_behaved) as origin:
+    async with scripted_origin(well_behaved) as origin:
         client = await servers.client(at(origin))
     for _ in range(3):
         with pytest.raises(Unavailable, match=reason):
@@ -170,8 +168,8 @@ async def test_credentials_do_not_follow_to_another_port(servers: Servers, statu
     origin, client = await servers.connect(redirect(f"{storage.url}/bucket/x?sig=a%2Fb", status))
     assert await read(client, BASIC, start=5, stop=10) == CONTENT[5:10]
     assert (origin.authorizations, storage.authorizations) == ([BASIC], [None])
-    [seen] = storage.seen
-    assert (seen.target, seen.headers["Range"]) == ("/bucket/x?sig=a%2Fb", "bytes=5-9")
+    [seen] = storage.requests
+    assert (seen.path, seen.headers["Range"]) == ("/bucket/x?sig=a%2Fb", "bytes=5-9")
 
 
 @pytest.mark.parametrize(("leaves", "second"), [(False, BASIC), (True, None)])
@@ -198,7 +196,7 @@ async def test_redirects_are_bounded(
     origin, client = await servers.connect(redirect(location))
     with pytest.raises(Unavailable, match=reason):
         await read(client)
-    assert len(origin.seen) == requests
+    assert len(origin.requests) == requests
 
 
 async def test_a_denial_by_the_redirect_target_is_unavailable(servers: Servers) -> None:
@@ -213,7 +211,7 @@ async def test_storage_that_signs_for_get_is_checked_with_get(servers: Servers) 
     storage = await servers.serve(get_only(403))
     _, client = await servers.connect(redirect(storage.url))
     assert await check(client) == len(CONTENT)
-    assert storage.seen[-1].headers["Range"] == "bytes=0-0"
+    assert storage.requests[-1].headers["Range"] == "bytes=0-0"
 
 
 async def test_only_the_registry_gets_a_client_certificate(

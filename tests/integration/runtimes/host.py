@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shutil
-import sys
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -11,9 +10,12 @@ from pathlib import Path
 import pytest
 
 from eagle_node.runtimes.check import pull_image
+from tests.support import write
+from tests.support.clients.containerd import Containerd
 from tests.support.clients.dockerd import Dockerd
 from tests.support.clients.registries_conf import write_policy
 from tests.support.clients.route import OFFLINE, short_directory
+from tests.support.node import EAGLE_NODE
 from tests.support.process import CommandFailed, Process, run, running
 
 CONTAINERD = """\
@@ -58,10 +60,7 @@ class Host:
 
     def write(self, path: str, text: str) -> Path:
         """A file below its ``/etc``."""
-        place = self.etc / path
-        place.parent.mkdir(parents=True, exist_ok=True)
-        place.write_text(text)
-        return place
+        return write(self.etc / path, text)
 
     def tree(self) -> dict[str, bytes | None]:
         """Its runtimes' configuration: files' content, and directories."""
@@ -79,7 +78,7 @@ class Host:
 
     async def mirror(self, *arguments: str) -> str:
         """Run ``eagle-node mirror``; raises `CommandFailed`."""
-        reported = await self.run(sys.executable, "-m", "eagle_node", "mirror", *arguments)
+        reported = await self.run(*EAGLE_NODE, "mirror", *arguments)
         return " ".join(reported.split())
 
     async def failing(self, *arguments: str) -> str:
@@ -91,22 +90,14 @@ class Host:
     @asynccontextmanager
     async def containerd(self) -> AsyncIterator[Process]:
         """Its containerd, with CRI."""
-
-        async def is_up() -> bool:
-            try:
-                await run(["ctr", "--address", str(self.containerd_socket), "version"])
-            except CommandFailed:
-                return False
-            return True
-
+        client = Containerd(self.directory, self.containerd_socket, None, {})
         async with running(
             ["containerd", "--config", "/etc/containerd/config.toml"],
             etc=self.etc,
             log=self.directory / "containerd.log",
             namespace=self.namespace,
             env=self.env,
-            ready=is_up,
-            timeout=60.0,
+            ready=client.is_up,
         ) as process:
             yield process
 
@@ -118,21 +109,13 @@ class Host:
     async def dockerd(self, env: Mapping[str, str]) -> AsyncIterator[tuple[Process, Dockerd]]:
         """Its dockerd."""
         client = Dockerd(self.short / "docker.sock")
-        data, sockets = self.directory / "docker", self.short
         async with running(
-            [
-                *["dockerd", "--config-file", "/etc/docker/daemon.json"],
-                *["--host", f"unix://{sockets / 'docker.sock'}"],
-                *["--data-root", str(data), "--exec-root", str(sockets / "exec")],
-                *["--pidfile", str(sockets / "docker.pid"), "--bridge=none"],
-                *["--iptables=false", "--ip6tables=false", "--ip-forward=false"],
-            ],
+            client.command(Path("/etc/docker/daemon.json"), self.directory / "docker"),
             etc=self.etc,
             log=self.directory / "dockerd.log",
             namespace=self.namespace,
             env={**self.env, **env},
             ready=client.is_up,
-            timeout=60.0,
             grace=20.0,
         ) as process:
             yield process, client

@@ -5,22 +5,20 @@ from __future__ import annotations
 import os
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from tests.support import http
+from tests.support import MIB, http
 from tests.support.clients.containerd import Containerd, containerd
 from tests.support.clients.route import Route
 from tests.support.images import Image, random_image
 from tests.support.node import Node, cluster_key
 from tests.support.origin import NAME
 from tests.support.pulls import REPOSITORY, blob_url, pull_blob, refusal, traffic
-from tests.support.registry import Credentials, Registry
+from tests.support.registry import USER, Registry
 from tests.support.site import Site, site
 from tests.support.waiting import until_value
 
-MIB = 1 << 20
 REFERENCE = f"{NAME}/{REPOSITORY}:latest"
 LAYERS = (3 * MIB, 2 * MIB)
 
@@ -43,10 +41,6 @@ async def sources(node: Node) -> dict[str, str]:
     """Where each blob of the node is."""
     blobs = (await node.api("/v1/blobs?limit=1000"))["blobs"]
     return {row["digest"]: row.get("source") for row in blobs}
-
-
-async def holders(node: Node, digest: str) -> Any:
-    return await http.get_json(f"{node.tracker_url}/v1/holders/{digest}")
 
 
 async def until_only_in_containerd(node: Node, *digests: str) -> None:
@@ -104,7 +98,7 @@ async def test_containerd_decides_how_long_blobs_stay(tmp_path: Path, image: Ima
         node, runtime = await node_and_containerd(here, "--containerd-dedupe")
         await runtime.fetch(REFERENCE)
         await until_only_in_containerd(node, layer)
-        assert len(await holders(node, layer)) == 1
+        assert len(await node.holders(layer)) == 1
     async with site(tmp_path) as here:
         node, runtime = await node_and_containerd(here, "--containerd-dedupe")
         await until_only_in_containerd(node, *digests)
@@ -112,7 +106,7 @@ async def test_containerd_decides_how_long_blobs_stay(tmp_path: Path, image: Ima
         await runtime.remove(REFERENCE)
         await until_value(partial(sources, node), lambda found: found.keys().isdisjoint(digests))
         for digest in digests:
-            await until_value(partial(holders, node, digest), lambda found: not found, timeout=60)
+            await until_value(partial(node.holders, digest), lambda found: not found, timeout=60)
         before = await node.status()
         assert before["containerd"]["error"] == ""
         await pull_blob(node, layer)
@@ -135,19 +129,19 @@ async def test_a_flipped_bit_is_never_served(tmp_path: Path, image: Image) -> No
         done = {"corrupt": 2, "unverified": 0}.items()
         await node.until_status(lambda status: done <= status["containerd"].items(), timeout=60)
         assert second not in await sources(node)
-        assert await holders(node, second) == []
+        assert await node.holders(second) == []
         await pull_blob(node, second)
         assert "does not match its digest" in node.log()
 
 
 async def test_blobs_in_the_store_still_need_authorization(tmp_path: Path, image: Image) -> None:
-    auth, layer = Credentials(user="alice", password="secret"), image.layers[0].digest
-    async with site(tmp_path, image=image, auth=auth) as here:
+    layer = image.layers[0].digest
+    async with site(tmp_path, image=image, auth=USER) as here:
         node, runtime = await node_and_containerd(here)
-        await runtime.fetch(REFERENCE, user="alice:secret")
+        await runtime.fetch(REFERENCE, user=USER.login)
         await evict(node, layer)
         before = await here.registry.blob_bytes()
         await refusal(blob_url(node, layer), status=401)
         await refusal(blob_url(node, layer, repository="team/other"), status=401)
-        await pull_blob(node, layer, headers={"Authorization": auth.header})
+        await pull_blob(node, layer, headers={"Authorization": USER.header})
         assert await here.registry.blob_bytes() == before

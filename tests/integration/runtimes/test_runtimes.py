@@ -216,9 +216,7 @@ async def test_docker_uses_the_node_and_falls_back(tmp_path: Path, images: list[
             docker_registry(tmp_path / "hub", port=443, tls=tls, namespace=net.namespace)
         )
         await push_all(images, hub, "library/app")
-        (config := tmp_path / "node.toml").write_text(
-            f'[[registry]]\nname = "docker.io"\nurl = "{hub.url}"\nca-file = "{tls.authority}"\n'
-        )
+        (config := tmp_path / "node.toml").write_text(hub.table("docker.io"))
         node = await enter(eagle_node(tmp_path / "node", "--config", str(config), on=net))
         machine = await enter(host(tmp_path / "host", namespace=net.namespace))
         machine.write("hosts", "127.0.0.1 localhost registry-1.docker.io\n")

@@ -21,7 +21,8 @@ from eagle_node.registry.credentials import NODE_CREDENTIALS, ClientCredentials
 from eagle_node.registry.files import FileDigest, FileRef, FileStore
 from eagle_node.seeder.gateway import FileResolver, copy_file
 from tests.integration.download.builders import Parts
-from tests.integration.registry.origin import NAME, Handler, Origin, at, client_for, serving
+from tests.integration.registry.builders import at, client_for
+from tests.support.origin import NAME, Handler, Origin, scripted_origin
 from tests.unit.cache.builders import MIB, content, read_back
 
 DATA = content(300_000)
@@ -39,7 +40,7 @@ async def resolving(
         return file_response(serve) if isinstance(serve, bytes) else await serve(request)
 
     async with (
-        serving(handle) as origin,
+        scripted_origin(handle) as origin,
         client_for(at(origin)) as client,
         FileStore(None) as store,
     ):
@@ -61,7 +62,7 @@ def file_response(data: bytes = DATA, version: int = 1) -> web.Response:
 
 def gets(origin: Origin) -> list[str | None]:
     """The ranges of all GETs."""
-    return [seen.headers.get("Range") for seen in origin.seen if seen.method == "GET"]
+    return [seen.headers.get("Range") for seen in origin.requests if seen.method == "GET"]
 
 
 async def test_a_caller_with_a_valid_signature_retries_after_anothers_denial(local: Parts) -> None:

@@ -33,16 +33,12 @@ from eagle_node.cluster.swim.transport import PacketCipher, dial
 from eagle_node.common.errors import StartError
 from eagle_node.common.metrics import Metrics, by_label
 from eagle_node.common.net import Address, bound_address
-from eagle_node.common.values import NodeId
 from eagle_node.security.cluster_key import KeyRing
 from tests.support.waiting import until
+from tests.unit.tracker.builders import node_id
 
 LOOPBACK = "127.0.0.1"
 KEY, OTHER_KEY = KeyRing(primary=bytes(32)), KeyRing(primary=bytes(range(32)))
-
-
-def node_id(number: int) -> NodeId:
-    return NodeId(f"{number:032x}")
 
 
 @asynccontextmanager

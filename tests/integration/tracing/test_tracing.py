@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import http
+from tests.support import MIB, http
 from tests.support.collector import Collector, Span, collector
 from tests.support.node import ANY_PORT, Node
 from tests.support.origin import Behaviour, Origin, scripted_origin
@@ -18,7 +18,6 @@ from tests.support.process import CommandFailed, run
 from tests.support.pulls import blob_url, pull_blob
 from tests.support.site import Site, scripted_site
 
-MIB = 1 << 20
 SERVER, CLIENT = 2, 3
 """Kinds of spans (opentelemetry-proto, ``SpanKind``)."""
 TRACE = "4bf92f3577b34da6a3ce929d0e0e4736"
@@ -157,8 +156,8 @@ async def test_a_hanging_collector_blocks_neither_pulls_nor_shutdown(here: Site[
 
 @pytest.mark.parametrize("by_flag", [True, False])
 async def test_a_node_without_the_extra_says_what_to_install(tmp_path: Path, by_flag: bool) -> None:
-    local = ("--proxy-listen", "127.0.0.1:0", "--api-listen", "127.0.0.1:0", *ANY_PORT)
-    argv, url = [*WITHOUT_EXTRA, "run", "--data-dir", str(tmp_path), *local], "http://127.0.0.1:1"
+    argv = [*WITHOUT_EXTRA, "run", "--data-dir", str(tmp_path), *ANY_PORT]
+    url = "http://127.0.0.1:1"
     env = {} if by_flag else {"OTEL_EXPORTER_OTLP_ENDPOINT": url}
     with pytest.raises(CommandFailed, match="status 2") as caught:
         await run([*argv, "--otlp-endpoint", url] if by_flag else argv, env=env)

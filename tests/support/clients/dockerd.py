@@ -29,6 +29,18 @@ class Dockerd:
         """What ``DOCKER_HOST`` takes."""
         return f"unix://{self._socket}"
 
+    def command(self, config: Path, data: Path) -> list[str]:
+        """The daemon's command line: no bridge, no firewall rules."""
+        argv = ["dockerd", f"--config-file={config}", f"--host={self.url}", f"--data-root={data}"]
+        argv += [f"--exec-root={self._socket.parent}/exec", f"--pidfile={self._socket}.pid"]
+        return [
+            *argv,
+            "--bridge=none",
+            "--iptables=false",
+            "--ip6tables=false",
+            "--ip-forward=false",
+        ]
+
     async def is_up(self) -> bool:
         """Whether it answers."""
         try:
@@ -70,7 +82,7 @@ class Dockerd:
 async def dockerd(
     directory: Path, *routes: Route, namespace: str | None = None, env: Mapping[str, str] = OFFLINE
 ) -> AsyncIterator[Dockerd]:
-    """Run dockerd, which starts a containerd of its own; no bridge, no firewall rules.
+    """Run dockerd, which starts a containerd of its own.
 
     ``env`` holds its proxy settings, such as a node's forward proxy.
     """
@@ -82,10 +94,7 @@ async def dockerd(
     config, log = write(directory / "daemon.json", json.dumps(settings)), directory / "dockerd.log"
     with short_directory() as sockets:
         client = Dockerd(sockets / "docker.sock")
-        argv = ["dockerd", f"--config-file={config}", f"--host={client.url}", "--bridge=none"]
-        argv += [f"--data-root={directory}/data", f"--exec-root={sockets}/exec"]
-        argv += [f"--pidfile={directory}/docker.pid", "--iptables=false", "--ip6tables=false"]
-        argv += ["--ip-forward=false"]
+        argv = client.command(config, directory / "data")
         async with running(
             argv, log=log, namespace=namespace, env=env, ready=client.is_up, grace=20
         ):

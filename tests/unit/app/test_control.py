@@ -7,7 +7,7 @@ from pathlib import Path
 from eagle_node.api.schema import NodeProblem
 from eagle_node.app.control import Problems
 from eagle_node.common.tasks import failed_tasks
-from tests.integration.registry.origin import client_for
+from tests.integration.registry.builders import client_for
 from tests.unit.cache.builders import make_cache
 
 

@@ -13,9 +13,9 @@ from eagle_node.api.schema import NodeProblem, Readiness, ServedFrom, Status
 from eagle_node.cli.images import table
 from eagle_node.cli.output import new_console
 from eagle_node.cli.screens import screen, with_stale_notice
+from tests.support import GIB
 from tests.support.fake_node import IMAGES, FakeNode
 
-GIB = 1 << 30
 READY = Readiness(ready=True, reasons=())
 ALONE = NodeProblem(level="warning", subject="cluster", text="alone", remedy="correct --join")
 

@@ -5,8 +5,8 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from eagle_node.common.layout import LAYOUT_VERSION, MAX_SIZE, layout_of
+from tests.support import GIB, MIB
 
-MIB, GIB = 1 << 20, 1 << 30
 sizes = st.integers(0, 40 * MIB) | st.integers(0, 10 * GIB)
 
 

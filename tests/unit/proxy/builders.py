@@ -35,8 +35,9 @@ from eagle_node.registry.files import FileRef, FileStore
 from eagle_node.registry.manifests import ManifestCache, ManifestStore
 from eagle_node.registry.names import BlobRef
 from eagle_node.rpc.messages import ResolveFileReply
-from tests.integration.registry.origin import NAME, Handler, Origin, at, client_for, serving
+from tests.integration.registry.builders import at, client_for
 from tests.support.http import Response
+from tests.support.origin import NAME, Handler, Origin, scripted_origin
 from tests.unit.cache.builders import make_cache
 
 Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
@@ -146,7 +147,7 @@ async def proxying(
     """A proxy before the registry `NAME`, which ``handler`` serves. `Config` has the options."""
     async with AsyncExitStack() as stack:
         enter = stack.enter_async_context
-        origin = await enter(serving(handler))
+        origin = await enter(scripted_origin(handler))
         config = Config(**{"registry": (at(origin),), "data_dir": directory, **options})
         client = await enter(client_for(config=config))
         metrics, pulled, memory = Metrics(), list[ImagePull](), AuthorizationMemory(60, 10, 600)

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import email
 from collections.abc import AsyncGenerator
 from dataclasses import dataclass
-from typing import Any
 
 import aiohttp
 import pytest
@@ -19,8 +17,7 @@ from eagle_node.common.ranges import MAX_RANGES, ByteRange
 from eagle_node.common.values import digest_of
 from eagle_node.registry.credentials import NODE_CREDENTIALS
 from eagle_node.registry.names import BadName
-from tests.integration.registry.origin import NAME
-from tests.support.http import Response
+from tests.support.origin import NAME
 from tests.support.waiting import until
 from tests.unit.cache.builders import MIB, add_segments, begin_with, content, ingest
 from tests.unit.proxy.builders import RunningProxy, Start, blob_path, head, oci_error, read_response
@@ -43,17 +40,6 @@ async def cached(start: Start) -> RunningProxy:
     proxy = await start(origin)
     await ingest(proxy.cache, DATA)
     return proxy
-
-
-def parts_of(response: Response) -> list[tuple[str, bytes]]:
-    """Content-Range and content of each part, as the standard library's MIME parser reads them."""
-    content_type = f"Content-Type: {response.headers['Content-Type']}\r\n\r\n"
-    parsed: Any = email.message_from_bytes(content_type.encode() + response.body)
-    assert (response.status, parsed.get_content_type()) == (206, "multipart/byteranges")
-    assert not parsed.defects
-    parts = parsed.get_payload()
-    assert {part.get_content_type() for part in parts} == {"application/octet-stream"}
-    return [(part["Content-Range"], part.get_payload(decode=True)) for part in parts]
 
 
 @pytest.mark.parametrize("method", ["GET", "HEAD"])
@@ -104,7 +90,7 @@ async def test_several_ranges_are_one_multipart_response_with_a_content_length(
     cached: RunningProxy,
 ) -> None:
     answer = await cached.get(PATH, Range=f"bytes=0-1, {MIB - 5}-{MIB + 4}, -3")
-    assert parts_of(answer) == [
+    assert answer.parts() == [
         (f"bytes 0-1/{SIZE}", DATA[:2]),
         (f"bytes {MIB - 5}-{MIB + 4}/{SIZE}", DATA[MIB - 5 : MIB + 5]),
         (f"bytes {SIZE - 3}-{SIZE - 1}/{SIZE}", DATA[-3:]),
@@ -128,7 +114,7 @@ async def test_ranges_beyond_the_end_are_a_416_with_the_size(
 async def test_too_many_ranges_are_a_400(cached: RunningProxy) -> None:
     """Lazy pullers then ask for one range at a time."""
     most = "bytes=" + ",".join(f"{3 * n}-{3 * n}" for n in range(MAX_RANGES))
-    assert len(parts_of(await cached.get(PATH, Range=most))) == MAX_RANGES
+    assert len((await cached.get(PATH, Range=most)).parts()) == MAX_RANGES
     assert oci_error(await cached.get(PATH, Range=f"{most},-1")) == (400, "SIZE_INVALID")
 
 
@@ -238,7 +224,7 @@ async def test_all_ranges_of_a_partial_blob_are_requested_at_once(proxy: Running
     await blob.wait_changed()
     assert (blob.missing_ranges(), blob.missing()) == ([ByteRange(0, BLOCK)], [last])
     await add_segments(proxy.cache, blob, DATA, [last, 0])
-    assert [part for _, part in parts_of(await client)] == [DATA[:2], DATA[-2:]]
+    assert [part for _, part in (await client).parts()] == [DATA[:2], DATA[-2:]]
     assert not blob.requests
 
 
@@ -339,7 +325,7 @@ async def test_without_space_blobs_and_ranges_are_streamed_from_other_nodes(
     assert (whole.status, whole.headers["Content-Length"], whole.body) == (200, str(SIZE), DATA)
     assert (part.status, part.body) == (206, DATA[5:2005])
     assert by_label(full.metrics.served_bytes) == {"peers": SIZE + 2000}
-    assert full.origin.seen == []
+    assert full.origin.requests == []
 
 
 @pytest.mark.parametrize("sent", [bytes(SIZE), DATA[:5000]], ids=["wrong", "short"])

@@ -18,7 +18,7 @@ from eagle_node.registry.authorization import AuthorizationMemory
 from eagle_node.registry.credentials import Credentials, client_credentials
 from eagle_node.registry.images import BlobDescriptor
 from eagle_node.registry.names import Repository
-from tests.integration.registry.origin import NAME
+from tests.support.origin import NAME
 from tests.support.waiting import until
 from tests.unit.proxy.builders import RunningProxy, Start, manifest_path, oci_error
 
@@ -77,9 +77,9 @@ async def test_a_digest_is_asked_for_once_unless_the_client_says_no_cache(
 ) -> None:
     assert [(await proxy.get(BY_DIGEST)).body for _ in range(2)] == [BODY, BODY]
     assert (await proxy.get(BY_DIGEST, If_None_Match=f'"{DIGEST}"')).status == 304
-    assert len(proxy.origin.seen) == 1
+    assert len(proxy.origin.requests) == 1
     assert (await proxy.get(BY_DIGEST, Cache_Control="no-cache")).body == BODY
-    assert len(proxy.origin.seen) == 2
+    assert len(proxy.origin.requests) == 2
 
 
 async def test_a_stored_manifest_needs_a_permission_for_each_client(proxy: RunningProxy) -> None:
@@ -97,12 +97,12 @@ async def test_concurrent_requests_for_a_tag_share_one_that_survives_a_disconnec
 ) -> None:
     registry.may_answer.clear()
     first, *others = [asyncio.create_task(proxy.get(BY_TAG)) for _ in range(10)]
-    await until(lambda: proxy.origin.seen)
+    await until(lambda: proxy.origin.requests)
     await asyncio.sleep(0.05)
     first.cancel()
     registry.may_answer.set()
     assert [answer.body for answer in await asyncio.gather(*others)] == [BODY] * 9
-    assert len(proxy.origin.seen) == 1
+    assert len(proxy.origin.requests) == 1
 
 
 @pytest.mark.parametrize("path", [BY_TAG, BY_DIGEST])

@@ -16,7 +16,7 @@ from eagle_node.common.metrics import Metrics
 from eagle_node.common.values import digest_of
 from eagle_node.proxy.pulls import NODE_STOPPED, Pulls
 from eagle_node.registry.names import BlobRef, Repository
-from tests.integration.registry.origin import NAME
+from tests.support.origin import NAME
 from tests.support.waiting import until
 from tests.unit.cache.builders import ingest
 from tests.unit.proxy.builders import RunningProxy, Start, blob_path, manifest_path

@@ -8,7 +8,7 @@ import gzip
 import pytest
 from aiohttp import web
 
-from tests.integration.registry.origin import NAME
+from tests.support.origin import NAME
 from tests.unit.cache.builders import content
 from tests.unit.proxy.builders import RunningProxy, Start, head
 
@@ -18,7 +18,7 @@ TAGS, UPLOADS = "/v2/team/app/tags/list", "/v2/team/app/blobs/uploads/"
 @pytest.mark.parametrize("path", ["/v2/", "/v2"])
 async def test_ping_is_answered_without_the_origin(proxy: RunningProxy, path: str) -> None:
     answer = await proxy.get(path)
-    assert (answer.status, proxy.origin.seen) == (200, [])
+    assert (answer.status, proxy.origin.requests) == (200, [])
     assert answer.headers["Docker-Distribution-Api-Version"] == "registry/2.0"
 
 
@@ -32,8 +32,8 @@ async def test_an_upload_is_forwarded_with_its_body_unchanged(
 ) -> None:
     body = gzip.compress(content(300_000))
     await proxy.request("POST", f"{UPLOADS}?ns={NAME}&mount=x", data=body, headers=headers)
-    seen = proxy.origin.seen[-1]
-    assert (seen.method, seen.target, seen.body) == ("POST", f"{UPLOADS}?mount=x", body)
+    seen = proxy.origin.requests[-1]
+    assert (seen.method, seen.path, seen.body) == ("POST", f"{UPLOADS}?mount=x", body)
 
 
 @pytest.mark.parametrize(

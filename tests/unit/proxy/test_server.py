@@ -6,7 +6,7 @@ import pytest
 
 from eagle_node.common.check_image import REPOSITORY, check_image
 from eagle_node.common.values import digest_of
-from tests.integration.registry.origin import NAME
+from tests.support.origin import NAME
 from tests.unit.proxy.builders import RunningProxy, blob_path, head, oci_error
 
 DIGEST = digest_of(b"blob")
@@ -88,7 +88,7 @@ async def test_other_tags_and_blobs_of_the_check_repository_are_not_served(
     proxy: RunningProxy, path: str
 ) -> None:
     await proxy.get(f"/v2/{REPOSITORY}/{path}?ns={NAME}")
-    assert proxy.origin.seen or proxy.manager.opened
+    assert proxy.origin.requests or proxy.manager.opened
 
 
 async def test_the_list_of_check_tags_is_bounded(proxy: RunningProxy) -> None:

@@ -27,7 +27,7 @@ from eagle_node.proxy.connections import ProtocolDetector
 from eagle_node.proxy.tls_intercept import ConnectHandler, InterceptPolicy, parse_head
 from eagle_node.registry.names import BadName
 from eagle_node.security.local_ca import LocalCa, create, mark_trusted, save
-from tests.integration.registry.origin import NAME
+from tests.support.origin import NAME
 from tests.unit.cache.builders import content, ingest
 from tests.unit.proxy.builders import (
     RunningProxy,
@@ -368,7 +368,7 @@ async def test_blobs_and_ranges_come_from_the_cache(
     get = partial(proxy.request, "GET", f"https://{NAME}{BLOB_PATH}", ssl=tls)
     assert (await get()).body == BLOB
     assert BLOB[5:10] in (await get(headers={"Range": "bytes=5-9,-3"})).body
-    assert (proxy.origin.seen, by_label(proxy.metrics.connects)) == ([], {"intercepted": 1})
+    assert (proxy.origin.requests, by_label(proxy.metrics.connects)) == ([], {"intercepted": 1})
 
 
 @pytest.mark.parametrize(
@@ -387,8 +387,12 @@ async def test_other_requests_are_forwarded_with_their_credentials(
     assert (
         await proxy.request(method, url, ssl=tls, headers=headers, data=body or None)
     ).text == path
-    (seen,) = proxy.origin.seen
-    assert (seen.method, seen.body, seen.authorization) == (method, body, "Bearer secret")
+    (seen,) = proxy.origin.requests
+    assert (seen.method, seen.body, seen.headers["Authorization"]) == (
+        method,
+        body,
+        "Bearer secret",
+    )
 
 
 async def test_links_lead_back_to_the_name_that_the_client_knows(start: Start) -> None:
@@ -420,7 +424,7 @@ async def test_expect_100_continue_is_answered(proxy: RunningProxy, tls: ssl.SSL
     writer.write(head("PUT", "/v2/a/b", "Content-Length: 4", "Expect: 100-continue", host=NAME))
     assert (await read_response(reader)).status == 100
     writer.write(b"body")
-    assert ((await read_response(reader)).status, proxy.origin.seen[0].body) == (200, b"body")
+    assert ((await read_response(reader)).status, proxy.origin.requests[0].body) == (200, b"body")
 
 
 @pytest.mark.parametrize(
@@ -437,7 +441,7 @@ async def test_a_request_for_another_host_is_refused(
 ) -> None:
     reader, writer = await intercepted(proxy, tls)
     writer.write(sent)
-    assert (oci_error(await read_response(reader)), proxy.origin.seen) == ((status, code), [])
+    assert (oci_error(await read_response(reader)), proxy.origin.requests) == ((status, code), [])
 
 
 async def test_sni_of_another_host_gets_an_alert(proxy: RunningProxy, tls: ssl.SSLContext) -> None:

@@ -24,9 +24,9 @@ from eagle_node.registry.manifests import (
 )
 from eagle_node.registry.names import BlobRef, Repository, Tag
 from eagle_node.registry.responses import OCI_INDEX, OCI_MANIFEST, Manifest
+from tests.support import MIB
 from tests.unit.registry.source import ALICE, BOB, DOWN, MANIFEST, Source, denied, outcome
 
-MIB = 1 << 20
 REGISTRY = "r.test"
 REPOSITORY = Repository(REGISTRY, "app")
 DIGEST = digest_of(MANIFEST.body)

@@ -19,8 +19,8 @@ from eagle_node.runtimes.check import (
     split_image,
 )
 from eagle_node.runtimes.system_files import Runtime, RuntimeRegistry
-from tests.integration.registry.origin import NAME
 from tests.support.clients.route import short_directory
+from tests.support.origin import NAME
 from tests.support.process import running
 from tests.unit.proxy.builders import proxying
 

@@ -6,8 +6,9 @@ import base64
 import datetime
 import json
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from pathlib import Path
 
 from aiohttp import web
@@ -16,10 +17,12 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.utils import decode_dss_signature
 
 from eagle_node.security.certificates import issue
-from tests.integration.registry.origin import Origin, serving
-from tests.support.http import answers
-from tests.support.process import running
-from tests.support.registry import free_port
+from tests.support import write
+from tests.support.images import Image, push
+from tests.support.origin import Origin, scripted_origin
+from tests.support.pulls import REPOSITORY
+from tests.support.registry import Credentials, Registry
+from tests.support.site import Site, site
 
 SERVICE = "test-registry"
 ISSUER = "test-issuer"
@@ -103,35 +106,24 @@ class TokenService:
 
 
 @asynccontextmanager
-async def token_service() -> AsyncIterator[TokenService]:
-    """Run a token service on loopback."""
-    service = TokenService()
-    async with serving(service.handle) as service.origin:
-        yield service
-
-
-@asynccontextmanager
-async def token_registry(directory: Path, service: TokenService) -> AsyncIterator[str]:
-    """Run Debian's docker-registry behind ``service``; yields its base URL."""
-    address = f"127.0.0.1:{free_port()}"
-    config, bundle = directory / "token.yml", directory / "bundle.pem"
-    bundle.write_bytes(service.signer.pem)
-    token = {"realm": service.realm, "service": SERVICE, "issuer": ISSUER}
-    settings = {
-        "version": "0.1",
-        "log": {"level": "error"},
-        "storage": {"filesystem": {"rootdirectory": str(directory / "blobs")}},
-        "http": {"addr": address, "secret": "tests"},
-        "auth": {"token": token | {"rootcertbundle": str(bundle)}},
-    }
-    config.write_text(json.dumps(settings))
-
-    async def is_up() -> bool:
-        return await answers(f"http://{address}/v2/", status=401)
-
-    command = ["docker-registry", "serve", str(config)]
-    async with running(command, log=directory / "token.log", ready=is_up, grace=1.0):
-        yield f"http://{address}"
+async def token_site(
+    directory: Path, images: Mapping[str, Image], *users: Credentials
+) -> AsyncIterator[tuple[Site[Registry], TokenService]]:
+    """A site whose registry wants tokens. ``users`` may pull ``images``, by tag."""
+    service, owner = TokenService(), Credentials(user="owner", password="owner")
+    for each in (owner, *users):
+        service.passwords[each.user] = each.password
+        service.permissions[each.user] = {
+            REPOSITORY: ["pull", "push"] if each is owner else ["pull"]
+        }
+    bundle = write(directory / "bundle.pem", service.signer.pem.decode())
+    async with scripted_origin(service.handle) as service.origin:
+        tokens = {"realm": service.realm, "service": SERVICE, "issuer": ISSUER}
+        async with site(directory, tokens=tokens | {"rootcertbundle": str(bundle)}) as here:
+            for tag, image in images.items():
+                await push(image, replace(here.registry, auth=owner), REPOSITORY, tag)
+            service.issued.clear()
+            yield here, service
 
 
 def _base64url(data: bytes) -> str:

@@ -1,13 +1,11 @@
-"""A scripted origin: a real HTTP server that records its requests."""
+"""Registry clients in this process, and handlers for the origins that they call."""
 
 from __future__ import annotations
 
-import asyncio
 import json
 import ssl
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from contextlib import AsyncExitStack, asynccontextmanager
-from dataclasses import dataclass
+from collections.abc import AsyncIterator, Mapping
+from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
 
@@ -24,79 +22,12 @@ from eagle_node.registry.manifests import ManifestQuery
 from eagle_node.registry.names import BlobRef, Repository, parse_reference
 from eagle_node.registry.responses import Manifest
 from eagle_node.storage import conformance
-from tests.support.http import web_server
+from tests.support.origin import NAME, Handler, Origin, scripted_origin
 from tests.support.registry import Registry, TlsFiles
-
-NAME = "origin.test"
-"""The registry name that scripted origins are configured under."""
 
 CONTENT = bytes(range(256)) * 400
 BLOB = BlobRef(Repository(NAME, "team/app"), digest_of(CONTENT))
 USER_AGENT = "eagle-node/test"
-
-
-@dataclass(frozen=True, slots=True)
-class Seen:
-    """A request as it arrived."""
-
-    method: str
-    target: str
-    """Path and query, undecoded."""
-    headers: Mapping[str, str]
-    body: bytes
-
-    @property
-    def authorization(self) -> str | None:
-        return self.headers.get("Authorization")
-
-
-class Origin:
-    """A running server."""
-
-    def __init__(self) -> None:
-        self.url = ""
-        """Base URL without a trailing slash."""
-        self.seen: list[Seen] = []
-        self.closing = asyncio.Event()
-        """Set when the test is over: what handlers that stall wait for."""
-
-    @property
-    def host(self) -> str:
-        """``host:port``."""
-        return self.url.partition("//")[2]
-
-    @property
-    def methods(self) -> list[str]:
-        return [seen.method for seen in self.seen]
-
-    @property
-    def authorizations(self) -> list[str | None]:
-        return [seen.authorization for seen in self.seen]
-
-
-CLOSING = web.RequestKey("closing", asyncio.Event)
-"""Key of the request under which handlers find `Origin.closing`."""
-Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
-
-
-@asynccontextmanager
-async def serving(
-    handler: Handler, *, tls: ssl.SSLContext | None = None, port: int = 0
-) -> AsyncIterator[Origin]:
-    """Serve every request with ``handler`` on a loopback port, a free one unless it is given."""
-    origin = Origin()
-
-    async def handle(request: web.Request) -> web.StreamResponse:
-        body = await request.read()
-        origin.seen.append(Seen(request.method, request.raw_path, request.headers.copy(), body))
-        request[CLOSING] = origin.closing
-        return await handler(request)
-
-    async with web_server(web.route("*", "/{path:.*}", handle), tls=tls, port=port) as origin.url:
-        try:
-            yield origin
-        finally:
-            origin.closing.set()
 
 
 def client_for(
@@ -163,7 +94,7 @@ class Servers(AsyncExitStack):
     """Starts origins and clients that run until the test ends."""
 
     async def serve(self, handler: Handler = well_behaved, **options: Any) -> Origin:
-        return await self.enter_async_context(serving(handler, **options))
+        return await self.enter_async_context(scripted_origin(handler, **options))
 
     async def client(self, *registries: RegistryConfig, **options: Any) -> RegistryClient:
         return await self.enter_async_context(client_for(*registries, **options))
