@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, Set
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack
 from functools import lru_cache
 from typing import Self
 
@@ -34,7 +34,7 @@ from eagle_node.cluster.virtual_ip import VirtualIp
 from eagle_node.common.errors import Finding, Unavailable, error, warning
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import Address, bound_address, listen_tcp
-from eagle_node.common.tasks import TaskSet, background, monotonic
+from eagle_node.common.tasks import TaskSet, background, monotonic, wait_for_event
 from eagle_node.common.values import NodeId, ranked
 from eagle_node.config.config import Config
 from eagle_node.config.values import ELECTABLE, DnsTarget, HostTarget, JoinTarget, MdnsTarget, Role
@@ -185,11 +185,8 @@ def why_alone(
             findings.append(warning("cluster", text, remedy))
         for address in addresses:
             why = join_failures.get(address)
-            if (
-                why
-                and address.host != vip
-                and (why.is_foreign or not isinstance(target, MdnsTarget))
-            ):
+            may_be_stale = isinstance(target, MdnsTarget) and not (why and why.is_foreign)
+            if why and address.host != vip and not may_be_stale:
                 silent[why].add(str(address))
     for why, names in silent.items():
         listed, more = ", ".join(sorted(names)[:_MAX_LISTED]), len(names) - _MAX_LISTED
@@ -414,11 +411,9 @@ class Cluster:
 
     async def _run_leases(self) -> None:
         # Look for other nodes first. Otherwise this node creates a cluster that must be merged.
-        with suppress(TimeoutError):
-            await asyncio.wait_for(self._discovery.looked_up.wait(), _DISCOVERY_TIMEOUT_S)
+        await wait_for_event(self._discovery.looked_up, _DISCOVERY_TIMEOUT_S)
         if self._discovery.addresses():
-            with suppress(TimeoutError):
-                await asyncio.wait_for(self._has_member.wait(), _JOIN_TIMEOUT_S)
+            await wait_for_event(self._has_member, _JOIN_TIMEOUT_S)
         async with self._build_lease_store() as leases, AsyncExitStack() as stack:
             self._leases = leases
             leases.on_change.append(self._state_changed)

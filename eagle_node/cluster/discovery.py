@@ -103,13 +103,12 @@ class Dns:
         lookups = [self._find_host(*each) for each in services.items() if each[0].host.strip(".")]
         results = await asyncio.gather(*lookups, return_exceptions=True)
         answers = [each for each in results if isinstance(each, dict)]
-        for error in results:
-            if isinstance(error, BaseException) and not (
-                answers and isinstance(error, Unavailable)
-            ):
+        errors = [each for each in results if isinstance(each, BaseException)]
+        for error in errors:
+            if not answers or not isinstance(error, Unavailable):
                 raise error
         found = {address: ttl_s for each in answers for address, ttl_s in each.items()}
-        return found if len(answers) == len(results) else dict.fromkeys(found, 0.0)
+        return dict.fromkeys(found, 0.0) if errors else found
 
 
 @contextmanager
@@ -270,12 +269,7 @@ class Discovery:
 
     async def __aenter__(self) -> Self:
         for target in self.targets:
-            work = (
-                self._follow_mdns(target)
-                if isinstance(target, MdnsTarget)
-                else self._follow(target)
-            )
-            self._tasks.spawn(work, name=f"discovery by {target}", essential=True)
+            self._tasks.spawn(self._follow(target), name=f"discovery by {target}", essential=True)
         if not self.targets:
             self.looked_up.set()
         return self
@@ -299,12 +293,17 @@ class Discovery:
                 reported = addresses
                 yield addresses
 
-    async def _follow(self, target: HostTarget | DnsTarget) -> None:
-        """Resolve a name again when its TTL expires. An error keeps the last addresses."""
-        if isinstance(target, HostTarget) and parse_ip(target.address.host) is not None:
+    async def _follow(self, target: JoinTarget) -> None:
+        if isinstance(target, MdnsTarget):
+            await self._follow_mdns(target)
+        elif isinstance(target, HostTarget) and parse_ip(target.address.host) is not None:
             self._set(target, frozenset({target.address}))
             self._record(target, "")
-            return
+        else:
+            await self._follow_name(target)
+
+    async def _follow_name(self, target: HostTarget | DnsTarget) -> None:
+        """Resolve a name again when its TTL expires. An error keeps the last addresses."""
         dns = self._dns = self._dns or Dns(self._dns_server)
         while True:
             try:

@@ -256,14 +256,11 @@ class EtcdLeases(LeaseStore):
         self._settings = {name: _text(each.value) for name, each in settings.items()}
         leases, now = _below(f"{self._prefix}lease/", found), uptime()
         for name in {*self._leases, *leases}:
-            key, before = (
-                leases.get(name, _KeyValue()),
-                self._leases.setdefault(name, _LeaseKey(now)),
-            )
+            key = leases.get(name, _KeyValue())
+            before = self._leases.setdefault(name, _LeaseKey(now))
             if key.mod_revision != before.revision:
-                self._leases[name] = _LeaseKey(
-                    now, key.mod_revision, _value(key, before.value.epoch)
-                )
+                value = _value(key, before.value.epoch)
+                self._leases[name] = _LeaseKey(now, key.mod_revision, value)
 
     def _cluster(self) -> ClusterState:
         """The state that was read, without the holders of expired leases."""

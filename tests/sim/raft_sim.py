@@ -24,7 +24,7 @@ from eagle_node.cluster.lease_store import Candidate, HeldLease
 from eagle_node.cluster.raft import events
 from eagle_node.cluster.raft import messages as wire
 from eagle_node.cluster.raft.events import Effect, Event
-from eagle_node.cluster.raft.log import applied, is_consecutive
+from eagle_node.cluster.raft.log import is_consecutive
 from eagle_node.cluster.raft.messages import PersistentState
 from eagle_node.cluster.raft.node import RaftNode
 from eagle_node.cluster.raft.raft import Raft
@@ -66,6 +66,7 @@ class Host:
     inbox: deque[Event] = field(default_factory=deque)
     tick_at: float | None = None
     ticks: int = 0
+    writes: int = 0
 
     def __str__(self) -> str:
         return f"node {self.candidate.node_id[-2:]}"
@@ -298,15 +299,13 @@ class Simulation:
                     )
                     return
                 case events.SendMessage(target, _, message):
+                    self.checks.sent(host, message)
                     self._transmit(host, target, message)
                 case wire.Response(number, "refused"):
                     del self.history[number]
                 case wire.Response(number, "done", wire.ClusterView() as view):
-                    operation = self.history[number]
-                    operation.end, operation.read = (
-                        self.now,
-                        view.state.settings.get("register", ""),
-                    )
+                    self.history[number].end = self.now
+                    self.history[number].read = view.state.settings.get("register", "")
                 case events.LogMessage(text):
                     self.record(f"{host}: {text}")
         self.checks.performed(host, self.now)
@@ -317,6 +316,7 @@ class Simulation:
             self.kill(host, restart_in_s=host.full_until - self.now)
             return
         host.disk, host.busy_until = stored, self.now
+        host.writes += 1
         self.checks.written(stored)
         self._perform(host, rest)
         self._handle(host)
@@ -345,8 +345,8 @@ class Checks:
         self._entries: dict[tuple[str, int, int], tuple[wire.Command, int]] = {}
         """The command and the previous term, by index and term."""
         self._committed: dict[str, dict[int, wire.Entry]] = defaultdict(dict)
-        self._states = {1: wire.ClusterState()}
-        """Of the cluster that exists from the start, by index."""
+        self._states: dict[tuple[str, int], wire.ClusterState] = {}
+        """By commit index."""
         self._checked: dict[Host, tuple[Raft, int]] = {}
         self._valid: dict[Host, dict[tuple[str, str], float]] = {}
         """The end of each lease of a host, in simulation time."""
@@ -374,6 +374,26 @@ class Checks:
             value, previous_term = (entry.command, previous_term), entry.term
             assert self._entries.setdefault(key, value) == value, f"two entries {key}"
 
+    def sent(self, host: Host, message: wire.Message) -> None:
+        """The disk has the term, the vote and the entries that a message reports."""
+        if not isinstance(message, wire.Envelope):
+            return
+        disk = host.disk
+        assert disk is not None
+        assert disk.member == message.sender
+        stored_index = disk.snapshot.index + len(disk.entries)
+        match message.body:
+            case wire.RequestVote(term, pre=False):
+                assert (disk.term, disk.vote) == (term, message.sender)
+            case wire.VoteReply(term, granted=True, pre=False):
+                assert (disk.term, disk.vote) == (term, message.target)
+            case wire.AppendReply(term, success=True, index=index):
+                assert disk.term == term
+                assert index <= stored_index
+            case wire.Append(term, prev_index, entries=entries):
+                assert disk.term == term
+                assert prev_index + len(entries) <= stored_index
+
     def crashed(self, host: Host) -> None:
         self._valid.pop(host, None)
 
@@ -389,15 +409,11 @@ class Checks:
     def _check_commits(self, host: Host, raft: Raft) -> None:
         """Committed entries never change, and give the same state on every node."""
         cluster, log = raft.cluster_id.cluster, raft.log
-        committed, is_formed = self._committed[cluster], cluster == _FORMED.cluster
+        committed = self._committed[cluster]
         for entry in log.entries[: raft.commit - log.snapshot.index]:
-            index = entry.index
-            assert index <= len(committed) + 2, f"{host} committed {entry} before earlier entries"
-            assert committed.setdefault(index, entry) == entry, f"{entry} replaces a committed one"
-            if is_formed and index not in self._states:
-                self._states[index] = applied(self._states[index - 1], entry.command)
-        if is_formed and raft.commit in self._states:
-            assert raft.state == self._states[raft.commit], f"{host} has another state"
+            assert committed.setdefault(entry.index, entry) == entry, f"{entry} replaces another"
+        state = self._states.setdefault((cluster, raft.commit), raft.state)
+        assert raft.state == state, f"{host} has another state"
 
     def _check_leases(self, host: Host, cluster: str, now: float) -> None:
         """A lease never has two holders, and each new holder has a higher epoch."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from eagle_node.cluster.raft import raft
 from eagle_node.cluster.raft.timing import RaftTiming
 from tests.sim.raft_sim import Simulation, run_scenario
 from tests.unit.cluster.raft.builders import node
@@ -11,9 +12,12 @@ from tests.unit.cluster.raft.builders import node
 SEEDS = [*range(3), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(3, 10))]
 
 
-@pytest.mark.parametrize("first", range(0, 100, 50))
-def test_the_invariants_hold_in_every_scenario(first: int) -> None:
+@pytest.mark.parametrize(("first", "compact_after"), [(0, raft.COMPACT_AFTER), (50, 2)])
+def test_the_invariants_hold_in_every_scenario(
+    first: int, compact_after: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Each term has one leader, no committed entry is lost, and no lease has two holders."""
+    monkeypatch.setattr(raft, "COMPACT_AFTER", compact_after)
     for seed in range(first, first + 50):
         run_scenario(seed, seconds=4.0)
 
@@ -157,13 +161,14 @@ def test_forged_clusters_change_neither_leader_nor_leases() -> None:
     assert (sim.leaders(), sim.leases()) == before
 
 
-def test_idle_nodes_sleep_until_their_next_heartbeat() -> None:
+def test_idle_nodes_write_nothing_and_sleep_until_their_next_heartbeat() -> None:
     """A voter without a lease needs no timer: the leader's heartbeats wake it."""
     sim = Simulation(1, size=9, formed=5)
     sim.run(8.0)
     for host in sim.hosts:
-        host.ticks = 0
+        host.ticks = host.writes = 0
     sim.run(10.0)
+    assert not any(host.writes for host in sim.hosts)
     *others, leader = sorted(host.ticks for host in sim.hosts)
     assert others[0] == 0
     assert others[-1] <= 17

@@ -159,6 +159,7 @@ class Leadership:
             progress.match = max(progress.match, min(reply.index, self.log.last_index))
             before, progress.next = progress.next, max(progress.next, progress.match + 1)
             return before < progress.next <= self.log.last_index
+        # Continue after this log's last entry of the conflicting term, else before that term (5.3).
         own = self.log.indices_of_term(reply.conflict_term) if reply.conflict_term else []
         hint = own[-1] + 1 if own else reply.index
         progress.next = max(progress.match + 1, min(hint, progress.next))
@@ -216,9 +217,9 @@ def applied(state: ClusterState, command: Command) -> ClusterState:
         case RevokeLease(lease, expected) if state.lease(lease).epoch == expected:
             return _with_lease(state, LeaseRecord(lease, None, expected))
         case SetSetting(key, value):
-            settings = {
-                name: text for name, text in (state.settings | {key: value}).items() if text
-            }
+            settings = state.settings | {key: value}
+            if not value:
+                del settings[key]
             size = len(msgspec.msgpack.encode(settings))
             if not value or (len(settings) <= MAX_SETTINGS and size <= MAX_SETTINGS_BYTES):
                 return replace(state, settings=settings)

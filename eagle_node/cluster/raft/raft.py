@@ -36,8 +36,8 @@ from eagle_node.cluster.raft.messages import (
 )
 from eagle_node.cluster.raft.timing import RaftTiming
 
-COMPACT_AFTER = 256
-"""The log is compacted after this many applied entries. A snapshot is smaller than they are."""
+COMPACT_AFTER = 32
+"""Applied entries that the log keeps. They are few because each write stores the whole log."""
 _STALLED_TICKS = 4
 """A gap of this many ticks means that this process stalled, not that others are silent."""
 _AFTER_LOSS_S = 0.3
@@ -124,9 +124,8 @@ class Raft:
         self._stored = replace(
             before, term=self.term, vote=self.vote, snapshot=log.snapshot, entries=log.entries
         )
-        ready = Ready(
-            None if self._stored == before else self._stored, self._messages, self._applied
-        )
+        persist = self._stored if self._stored != before else None
+        ready = Ready(persist, self._messages, self._applied)
         self._messages, self._applied = [], []
         return ready
 
@@ -287,7 +286,8 @@ class Raft:
         if not self.is_voter(sender):
             return
         pre = self.role is RaftRole.PRE_CANDIDATE
-        if reply.granted and reply.pre == pre and reply.term == self.term + pre:
+        requested_term = self.term + 1 if pre else self.term
+        if reply.granted and reply.pre == pre and reply.term == requested_term:
             self._votes.add(sender)
             heard_at = now - reply.silence_s * (1 - self._timing.drift)
             self._voters_contact_at = max(self._voters_contact_at, heard_at)

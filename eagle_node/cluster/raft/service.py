@@ -37,6 +37,7 @@ from eagle_node.cluster.raft.storage import RaftStorage
 from eagle_node.cluster.raft.timing import RaftTiming
 from eagle_node.common.errors import Finding, NoSpace, StartError, Unavailable, UsageError, warning
 from eagle_node.common.net import Address
+from eagle_node.common.tasks import wait_for_event
 from eagle_node.common.values import NodeId
 from eagle_node.security.certificates import NodeIdentity
 
@@ -49,6 +50,7 @@ _MAX_FAILURES = 5
 """After this many failures within that time, the log counts as damaged."""
 _REQUEST_TIMEOUT_S = 10.0
 _RETRY_S = 0.1
+_STOP_TIMEOUT_S = 1.0
 
 
 class RaftLeases(LeaseStore):
@@ -105,9 +107,8 @@ class RaftLeases(LeaseStore):
         try:
             if self._node is not None:
                 self._put(StopRequested())
-                await asyncio.wait_for(self._idle.wait(), 1.0)
-        except TimeoutError:
-            log.debug("the other nodes did not hear that this node stops")
+                if not await wait_for_event(self._idle, _STOP_TIMEOUT_S):
+                    log.debug("the other nodes did not hear that this node stops")
         finally:
             self._pause()
             for future in self._responses.values():
@@ -144,7 +145,8 @@ class RaftLeases(LeaseStore):
             self._responses[number] = future = asyncio.get_running_loop().create_future()
             self._put(Request(number, key, value))
             try:
-                response: Response = await asyncio.wait_for(future, deadline - uptime())
+                async with asyncio.timeout(deadline - uptime()):
+                    response: Response = await future
             except TimeoutError:
                 return Response(number, "unknown")
             finally:

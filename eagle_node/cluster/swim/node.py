@@ -488,10 +488,10 @@ class SwimNode:
         joins = self.join_addresses - self.others.addresses() if self.join_addresses else ()
         lost = [*sorted(joins, key=str), *(member.address for member in self.others.dead())]
         lost = [address for address in lost if address not in self._own_addresses]
-        count = _MAX_DIALS
-        if live := len(self.others.live):
-            count = int(self._rng.random() <= (len(lost) + 1) / (len(lost) + live))
-        for address in self._rng.sample(lost, min(count, len(lost))):
+        live = len(self.others.live)
+        if live and self._rng.random() > (len(lost) + 1) / (len(lost) + live):
+            return
+        for address in self._rng.sample(lost, min(1 if live else _MAX_DIALS, len(lost))):
             self._connect(StartPushPull(address, is_full=True))
 
     def _schedule_reconnect(self) -> None:

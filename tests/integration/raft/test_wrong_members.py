@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from eagle_node.cluster.lease_store import LeaseStatus
 from eagle_node.cluster.raft import messages as wire
 from eagle_node.cluster.raft.connections import RaftConnections
 from eagle_node.cluster.raft.log import MAX_SETTINGS
@@ -57,6 +58,19 @@ async def test_settings_above_the_size_limit_are_refused(leader: RaftLeases) -> 
         await leader.set_setting("more", "1")
     await leader.set_setting("0", "")
     await leader.set_setting("more", "1")
+
+
+async def test_a_request_is_cancelled_even_as_its_response_arrives(leader: RaftLeases) -> None:
+    """`asyncio.wait_for` of Python 3.11 would lose this cancellation."""
+
+    def cancel(state: LeaseStatus) -> None:
+        if state.settings:
+            request.cancel()
+
+    leader.on_change.append(cancel)
+    request = asyncio.create_task(leader.set_setting("colour", "green"))
+    await asyncio.wait([request])
+    assert request.cancelled()
 
 
 @asynccontextmanager
