@@ -125,8 +125,9 @@ class VirtualIp:
             self._route = await stack.enter_async_context(AsyncIPRoute())
             await self._check_privileges()
             addresses = [each async for each in await self._route.addr("dump")]
+            own = _own_addresses(addresses)
             interfaces = [
-                Interface(link["index"], link.get("ifname"), _own_addresses(link, addresses))
+                Interface(link["index"], link.get("ifname"), tuple(own.get(link["index"], ())))
                 async for link in await self._route.link("dump")
                 if link["ifi_type"] == _ARPHRD_ETHER
             ]
@@ -313,11 +314,12 @@ class VirtualIp:
         return 0
 
 
-def _own_addresses(
-    link: Any, addresses: Sequence[Any]
-) -> tuple[IPv4Interface | IPv6Interface, ...]:
-    own = [each for each in addresses if each["index"] == link["index"] and not _is_ours(each)]
-    return tuple(ip_interface((_ip_of(each), each["prefixlen"])) for each in own)
+def _own_addresses(addresses: Sequence[Any]) -> dict[int, list[IPv4Interface | IPv6Interface]]:
+    """By interface index, without virtual IPs."""
+    own: dict[int, list[IPv4Interface | IPv6Interface]] = {}
+    for each in itertools.filterfalse(_is_ours, addresses):
+        own.setdefault(each["index"], []).append(ip_interface((_ip_of(each), each["prefixlen"])))
+    return own
 
 
 def _ip_of(address: Any) -> str:

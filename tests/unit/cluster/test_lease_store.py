@@ -44,6 +44,19 @@ def test_holders_are_spread(label: str) -> None:
     assert seeders(members, setting="3") == [0, 4, 8]
 
 
+def test_holders_are_on_different_hosts() -> None:
+    assert seeders([node(1), Candidate(node_id(2), node(1).address), node(3)]) == [1, 3]
+
+
+def test_a_role_has_at_most_32_leases() -> None:
+    assert len(seeders(map(node, range(40)), setting="40")) == 32
+
+
+def test_a_link_of_100_mbit_is_never_slow() -> None:
+    rates = enumerate((12_500_000, 10**9, 10**9), 1)
+    assert seeders([node(n, upload_rate=rate) for n, rate in rates], 1, 2) == [1, 2]
+
+
 def test_a_dead_holder_is_replaced_and_its_return_changes_nothing() -> None:
     assert seeders(map(node, (2, 3)), 1, 2) == [3, 2]
     assert seeders(map(node, (1, 2, 3)), 3, 2) == [3, 2]

@@ -118,6 +118,18 @@ def test_a_node_of_another_cluster_gets_the_view_but_no_leases(leader: Driver) -
         assert bool(reply.epochs) == (cluster_id is own and not leaving)
 
 
+def test_a_message_in_the_name_of_another_node_is_ignored(leader: Driver) -> None:
+    assert (own := leader.node.cluster_id) is not None
+    append = wire.Envelope(own, member(3), member(1), wire.Append(9, 0, 0, (), 0, round=1))
+    for message in (Heartbeat(own, voter(3), 5, 6, 0, leaving=False), append):
+        assert not leader.receive(message, sender=2)
+
+
+def test_a_holder_allows_for_clock_drift(leader: Driver) -> None:
+    until = max(each.until for each in leader.node.client.held(leader.now).values())
+    assert until == pytest.approx(leader.node.client.last_answer_at + 0.95 * TIMING.lease_s)
+
+
 def test_a_redirect_loop_is_not_followed(leader: Driver) -> None:
     asked = [len(leader.receive(NotLeader(LARGER, voter(number)))) for number in (2, 3) * 5]
     assert asked == [1, 1, *[0] * 8]

@@ -28,9 +28,9 @@ def test_voters_are_one_three_or_five() -> None:
 
 def test_no_zone_has_two_voters_while_another_has_none() -> None:
     members = [node(n, zone="abc"[n // 4]) for n in range(12)]
-    chosen = plan_voters((), members)
-    zones = [each.zone for each in members if each.node_id in chosen]
-    assert sorted(map(zones.count, "abc")) == [1, 2, 2]
+    for current in ((), [each.node_id for each in members]):
+        zones = [each.zone for each in members if each.node_id in plan_voters(current, members)]
+        assert sorted(map(zones.count, "abc")) == [1, 2, 2]
 
 
 def test_only_a_dead_voter_is_replaced() -> None:
@@ -86,6 +86,14 @@ def test_a_new_leader_waits_until_earlier_leases_have_expired() -> None:
 def test_a_lease_that_is_being_granted_to_another_node_is_not_renewed() -> None:
     planner = Planner(TIMING, contact_at=-LEASE_S)
     assert commands(planner, 1.0) == MOVED
+    assert heartbeat(planner, 1.1) == {}
+
+
+def test_a_lease_that_has_to_move_is_not_renewed() -> None:
+    """Otherwise it would never expire."""
+    planner = Planner(TIMING, contact_at=-LEASE_S)
+    assert heartbeat(planner, 1.0) == HELD
+    assert not planner.lease_commands(STATE, {node_id(2): node(2, able_roles=frozenset())}, 1.0)
     assert heartbeat(planner, 1.1) == {}
 
 

@@ -336,6 +336,11 @@ def test_a_follower_that_is_far_behind_gets_a_snapshot() -> None:
     assert sent(ready, AppendReply)[0].index == index
 
 
+def test_a_snapshot_that_conflicts_with_the_log_replaces_all_of_it() -> None:
+    deliver(follower := raft(1, 1, 1), InstallSnapshot(2, Snapshot(3, 2, voters(1, 2, 3)), round=1))
+    assert (follower.log.last_index, follower.log.last_term) == (3, 2)
+
+
 def test_a_late_snapshot_reverts_nothing() -> None:
     deliver(follower := raft(1, 1, 1), append(1, prev=(4, 1), commit=4))
     deliver(follower, InstallSnapshot(1, Snapshot(2, 1, voters(1, 2, 3)), round=2))

@@ -187,13 +187,14 @@ def test_a_ping_is_answered_unless_it_is_for_another_id() -> None:
     assert driver.sent(Ack) == [(1, Ack(77))]
 
 
-def test_a_helper_pings_and_forwards_the_ack() -> None:
+def test_a_helper_pings_and_forwards_only_the_targets_ack() -> None:
     driver = Driver(2)
     driver.receive(message=PingReq(77, node_id(2), address(2)))
     ((receiver, ping),) = driver.sent(Ping)
     assert (receiver, ping.target) == (2, node_id(2))
-    driver.receive(message=Ack(ping.nonce), sender=2)
-    assert driver.sent(Ack) == [(1, Ack(77))]
+    for sender, forwarded in ((1, []), (2, [(1, Ack(77))])):
+        driver.receive(message=Ack(ping.nonce), sender=sender)
+        assert driver.sent(Ack) == forwarded
 
 
 # SWIM, section 4.1: dissemination
@@ -211,6 +212,7 @@ def test_an_update_is_sent_a_bounded_number_of_times() -> None:
     driver.receive(alive(9))
     driver.run(30)
     assert driver.updates().count(alive(9)) == NO_PROBES.transmissions(10)
+    assert alive(8) not in driver.updates(), "the cluster knew it before this node joined"
 
 
 def test_the_least_sent_update_goes_first() -> None:
