@@ -119,7 +119,8 @@ def test_a_node_of_another_cluster_gets_the_view_but_no_leases(leader: Driver) -
 
 
 def test_a_message_in_the_name_of_another_node_is_ignored(leader: Driver) -> None:
-    assert (own := leader.node.cluster_id) is not None
+    own = leader.node.cluster_id
+    assert own is not None
     append = wire.Envelope(own, member(3), member(1), wire.Append(9, 0, 0, (), 0, round=1))
     for message in (Heartbeat(own, voter(3), 5, 6, 0, leaving=False), append):
         assert not leader.receive(message, sender=2)

@@ -294,6 +294,13 @@ def test_the_same_update_wins_in_any_order(
         assert driver[1].precedence == winner
 
 
+def test_a_member_gets_another_address_only_after_its_death() -> None:
+    driver, moved = Driver(2), Member(id=node_id(2), address=address(9), incarnation=2)
+    for before, entry in (((), member(2)), ((dead(2),), moved)):
+        driver.receive(*before, Alive(moved))
+        assert driver[2] == entry
+
+
 def test_only_an_alive_update_adds_a_member() -> None:
     driver = Driver(1)
     driver.receive(suspect(6), dead(7), left(8), alive(9))
