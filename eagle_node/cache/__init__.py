@@ -3,5 +3,5 @@
 ``cache``         opens, commits and evicts blobs, within the limits of size and disk
 ``partial_blob``  a blob that is being downloaded: which bytes are here, reserved and requested
 ``reader``        bytes of a blob in order, as slices of files
-``files``         directories, segment files, the index in SQLite
+``files``         directories, segment files, markers; pins and origins in SQLite
 """

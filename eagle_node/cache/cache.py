@@ -10,6 +10,7 @@ import asyncio
 import logging
 import os
 import tempfile
+import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, suppress
@@ -21,10 +22,11 @@ from weakref import WeakValueDictionary
 from eagle_node.cache.files import (
     MAX_ORIGINS,
     BlobDirectory,
-    CachedBlob,
     CacheIndex,
     SuspendedBlob,
     blob_directory,
+    recover,
+    save_uses,
 )
 from eagle_node.cache.partial_blob import PartialBlob
 from eagle_node.cache.reader import (
@@ -47,8 +49,8 @@ from eagle_node.common.values import UNKNOWN, BoundedDict, Digest, Origin
 from eagle_node.config.config import Config
 
 log = logging.getLogger(__name__)
-_RECORD_S = 0.5
-"""Complete segments are collected for so long, and written to the index together."""
+_SAVE_USES_S = 5.0
+"""The LRU order is saved at this interval."""
 _MIN_FREE_INODES = 100
 """A blob needs one inode per segment, and a few more."""
 
@@ -58,24 +60,19 @@ class BlobCache:
 
     Invariant: ``used`` never exceeds the limit, and reservations leave ``--cache-reserve`` free on
     the disk. After the limit is lowered, blobs in use are evicted when they are released. Until
-    then no new blob is admitted. The LRU order is saved every ``recency_flush_s``.
+    then no new blob is admitted.
     """
 
-    def __init__(
-        self, config: Config, root: Path, metrics: Metrics, *, recency_flush_s: float = 5.0
-    ) -> None:
+    def __init__(self, config: Config, root: Path, metrics: Metrics) -> None:
         self._root = root
         self._metrics = metrics
-        self._recency_flush_s = recency_flush_s
         self._tasks = TaskSet()
         self._resources = AsyncExitStack()
-        self._index = CacheIndex(root)
+        self._index = CacheIndex(root / "index.sqlite")
         self._try_index = OptionalStore("the cache index").attempt
-        """For writes whose loss the next start repairs, from the files on disk."""
-        self._try_recency = OptionalStore("when blobs were last used").attempt
 
-        self._blobs: dict[Digest, CachedBlob] = {}
-        """Committed blobs, most recently used last."""
+        self._blobs: dict[Digest, int] = {}
+        """The sizes of the committed blobs, most recently used last."""
         self._partial_blobs: dict[Digest, PartialBlob] = {}
         self._suspended: dict[Digest, SuspendedBlob] = {}
         self._external: dict[Digest, ExternalBlob] = {}
@@ -83,8 +80,8 @@ class BlobCache:
         self._readers: Counter[Digest] = Counter()
         self._pins: set[Digest] = set()
         """The pin of a missing blob applies once the blob is committed."""
-        self._unsaved_uses: set[Digest] = set()
-        self._unsaved_segments: dict[PartialBlob, set[int]] = {}
+        self._unsaved_uses: dict[Digest, int] = {}
+        """When blobs were last used, in nanoseconds of the wall clock."""
         self._origins: BoundedDict[tuple[Digest, Origin], None] = BoundedDict(MAX_ORIGINS)
         """The origins that have sent each blob completely. Entries outlive eviction."""
         self._origin_checks = WeakValueDictionary[tuple[Digest, Origin], OriginCheck]()
@@ -112,7 +109,7 @@ class BlobCache:
             with _disk_errors(StartError, f"cannot use cache directory {self._root}"):
                 self._root.mkdir(parents=True, exist_ok=True)
                 await resources.enter_async_context(self._index)
-                self._blobs, self._suspended = await self._index.recover()
+                self._blobs, self._suspended = await asyncio.to_thread(recover, self._root)
             self._pins = await self._index.pins()
             self._origins.update(dict.fromkeys(await self._index.origins()))
             self._resources = resources.pop_all()
@@ -126,8 +123,6 @@ class BlobCache:
         self._is_over_limit = False
         async with self._resources:
             await self._tasks.cancel()
-            for partial_blob in list(self._unsaved_segments):
-                await self._save_segments(partial_blob, after_s=0)
             await self._save_recency()
 
     # Whole blobs
@@ -138,8 +133,8 @@ class BlobCache:
     def __len__(self) -> int:
         return len(self._blobs)
 
-    def blobs(self) -> dict[Digest, CachedBlob]:
-        """Committed blobs, most recently used last."""
+    def blobs(self) -> dict[Digest, int]:
+        """The sizes of the committed blobs, most recently used last."""
         return dict(self._blobs)
 
     def has_own_copy(self, digest: Digest) -> bool:
@@ -148,7 +143,7 @@ class BlobCache:
 
     def size(self, digest: Digest) -> int:
         """The size of a whole blob. Raises `KeyError` if it is not cached."""
-        return (self._blobs.get(digest) or self._external[digest]).size
+        return self._blobs[digest] if digest in self._blobs else self._external[digest].size
 
     def directory(self, digest: Digest) -> BlobDirectory:
         return blob_directory(self._root, digest)
@@ -167,10 +162,9 @@ class BlobCache:
 
     def open(self, digest: Digest) -> BlobReader | None:
         """A reader of a committed, external or partial blob, or None. It prevents eviction."""
-        if (blob := self._blobs.get(digest)) is not None:
-            self._set_used(digest, blob.size)
-            self._unsaved_uses.add(digest)
-            return CommittedReader(self.directory(digest), blob.size, self._acquire(digest))
+        if (size := self._blobs.get(digest)) is not None:
+            self._set_used(digest, size)
+            return CommittedReader(self.directory(digest), size, self._acquire(digest))
         if (external := self._external.get(digest)) is not None:
             try:
                 return ExternalReader(external)
@@ -209,7 +203,7 @@ class BlobCache:
 
         Open readers continue. Raises `KeyError` if it is not cached.
         """
-        size, release = self._blobs[digest].size, self._acquire(digest)
+        size, release = self._blobs[digest], self._acquire(digest)
         try:
             is_intact = await asyncio.to_thread(self.directory(digest).has_digest, size)
         finally:
@@ -242,23 +236,20 @@ class BlobCache:
             if self._is_over_limit:
                 self._trim()
 
-    def _set_used(self, digest: Digest, size: int) -> CachedBlob:
+    def _set_used(self, digest: Digest, size: int) -> None:
         """Make a blob the most recently used one."""
-        latest = next(reversed(self._blobs.values())).used if self._blobs else 0
         self._blobs.pop(digest, None)
-        blob = self._blobs[digest] = CachedBlob(size, latest + 1)
-        return blob
+        self._blobs[digest], self._unsaved_uses[digest] = size, time.time_ns()
 
     async def _keep_saving_recency(self) -> None:
         while True:
-            await asyncio.sleep(self._recency_flush_s)
+            await asyncio.sleep(_SAVE_USES_S)
             await self._save_recency()
 
     async def _save_recency(self) -> None:
-        used = {each: self._blobs[each] for each in self._unsaved_uses if each in self._blobs}
-        self._unsaved_uses.clear()
-        if used and not await self._try_recency(self._index.save_recency(used)):
-            self._unsaved_uses.update(used)
+        used_ns, self._unsaved_uses = self._unsaved_uses, {}
+        if used_ns:
+            await run_in_thread(save_uses, self._root, used_ns)
 
     # Origins
 
@@ -328,48 +319,24 @@ class BlobCache:
         partial_blob = PartialBlob(directory, resumed, partial(self._make_space, digest))
         self._partial_blobs[digest] = partial_blob
         try:
-            intact = await run_in_thread(directory.prune, resumed)
-            await self._index.begin(digest, size, origin)
-        except OSError as error:
-            self._close_partial(digest)
-            raise NoSpace(f"cannot use {directory.path}: {error.strerror}") from error
+            with _disk_errors(NoSpace, f"cannot use {directory.path}"):
+                intact = await run_in_thread(directory.begin, resumed)
         except BaseException:
             self._close_partial(digest, resumed)
             raise
         partial_blob.resume_only(intact)
         return partial_blob
 
-    def segment_done(self, partial_blob: PartialBlob, index: int) -> None:
-        """Mark a segment as complete: it is readable, and survives a crash after `_RECORD_S`."""
-        if not partial_blob.is_downloading or index in partial_blob.have:
-            return
-        partial_blob.segment_done(index)
-        if partial_blob not in self._unsaved_segments:
-            self._tasks.spawn(self._save_segments(partial_blob), name="record-segments")
-        self._unsaved_segments.setdefault(partial_blob, set()).add(index)
-
-    async def segment_lost(self, partial_blob: PartialBlob, index: int) -> None:
-        """Discard a complete segment that is unreadable, so that it is downloaded again."""
-        if not partial_blob.is_downloading or index not in partial_blob.have:
-            return
-        with suppress(OSError):
-            partial_blob.directory.segment(index).unlink()
-        partial_blob.segment_lost(index)
-        await self._try_index(self._index.remove_segment(partial_blob.digest, index))
-
     async def commit(self, partial_blob: PartialBlob, torrents: bytes) -> None:
-        """Make a verified partial blob visible: marker by atomic rename, then the index.
-
-        The marker is authoritative. If the index fails, the blob is hashed at the next start.
-        """
+        """Make a verified partial blob visible. Raises `NoSpace`."""
         assert partial_blob.is_verified
         digest, size, origin = partial_blob.digest, partial_blob.layout.size, partial_blob.origin
         with _disk_errors(NoSpace, f"cannot commit {digest}"):
             await asyncio.to_thread(partial_blob.directory.commit, size, torrents)
         self._close_partial(digest)
+        self._set_used(digest, size)
         if origin:
-            self._origins[digest, origin] = None
-        await self._try_index(self._index.commit(digest, self._set_used(digest, size), origin))
+            await self.add_origin(digest, origin)
         if digest in self._blobs:
             self._tasks.spawn(self._flush(digest), name=f"flush-{digest[7:19]}")
             _notify(self.on_commit, digest)
@@ -388,10 +355,8 @@ class BlobCache:
         try:
             if have or ranges:
                 await run_in_thread(directory.prune, kept)
-                await self._try_index(self._index.add_segments(digest, have))
             else:
                 await run_in_thread(directory.remove)
-                await self._try_index(self._index.forget([digest], keep_pins=True))
         except OSError as error:
             log.warning("cannot clean up %s: %s", directory.path, error)
         finally:
@@ -404,20 +369,12 @@ class BlobCache:
         if kept is not None and (kept.segments or kept.ranges):
             self._suspended[digest] = kept
 
-    async def _save_segments(self, partial_blob: PartialBlob, after_s: float = _RECORD_S) -> None:
-        await asyncio.sleep(after_s)
-        digest, indices = partial_blob.digest, self._unsaved_segments.pop(partial_blob)
-        if self._partial_blobs.get(digest) is partial_blob and partial_blob.error is None:
-            await self._try_index(self._index.add_segments(digest, indices & partial_blob.have))
-
     async def _flush(self, digest: Digest) -> None:
         try:
             await asyncio.to_thread(self.directory(digest).sync)
         except OSError as error:
             if digest in self._blobs:
                 log.warning("cannot flush %s to disk: %s", digest, error)
-        else:
-            await self._try_index(self._index.set_flushed(digest))
 
     # Space
 
@@ -425,14 +382,14 @@ class BlobCache:
     def used(self) -> int:
         """Bytes of committed blobs, reservations and temporary files."""
         reserved = sum(each.reserved_size for each in self._partial_blobs.values())
-        return self._temporary_bytes + reserved + sum(each.size for each in self._blobs.values())
+        return self._temporary_bytes + reserved + sum(self._blobs.values())
 
     def resize(self, size: int) -> None:
         """Set the limit; 0 means unlimited. Raises `NoSpace` if the pinned blobs need more.
 
         Blobs above the limit are evicted now, or when they are released.
         """
-        pinned = sum(blob.size for digest, blob in self._blobs.items() if digest in self._pins)
+        pinned = sum(self._blobs.get(digest, 0) for digest in self._pins)
         if 0 < size < pinned:
             raise NoSpace(
                 f"pinned blobs hold {format_size(pinned)}, more than {format_size(size)}: unpin or "
@@ -494,7 +451,7 @@ class BlobCache:
         self._evict_suspended(self._shortfall(needed))
         shortfall = self._shortfall(needed)
         chosen = self._evictable(shortfall)
-        if sum(self._blobs[digest].size for digest in chosen) < shortfall:
+        if sum(self._blobs[digest] for digest in chosen) < shortfall:
             raise NoSpace(
                 f"no space for {format_size(needed)} of {what}: the cache holds "
                 f"{format_size(self.used)} of {format_size(self.limit)} (--cache-size), the disk "
@@ -534,26 +491,23 @@ class BlobCache:
         while self._suspended and needed > 0:
             digest = next(iter(self._suspended))
             needed -= self._suspended.pop(digest).bytes_on_disk
-            self._delete(digest, keep_pin=True)
+            with suppress(OSError):
+                self.directory(digest).remove()
 
     def _evict(self, digest: Digest, *, is_duplicate: bool = False) -> None:
         done = "dropped the copy of" if is_duplicate else "evicted"
-        log.info("%s %s (%s)", done, digest, format_size(self._blobs.pop(digest).size))
-        self._pins.discard(digest)
+        log.info("%s %s (%s)", done, digest, format_size(self._blobs.pop(digest)))
+        if digest in self._pins:
+            self._pins.remove(digest)
+            self._tasks.spawn(self._forget_pin(digest), name=f"unpin-{digest[7:19]}")
         if not is_duplicate:
             self._metrics.cache_evictions.inc()
         _notify(self.on_drop, digest)
-        self._delete(digest, keep_pin=False)
-
-    def _delete(self, digest: Digest, *, keep_pin: bool) -> None:
-        """Delete the files at once, so that the space is free. The index follows later."""
-
-        async def forget() -> None:
-            await self._try_index(self._index.forget([digest], keep_pins=keep_pin))
-
         with suppress(OSError):
             self.directory(digest).remove()
-        self._tasks.spawn(forget(), name=f"forget-{digest[7:19]}")
+
+    async def _forget_pin(self, digest: Digest) -> None:
+        await self._try_index(self._index.pin(digest, pinned=False))
 
     def _lacks_inodes(self) -> bool:
         """File systems without a limit of inodes report a total of 0."""
@@ -570,16 +524,16 @@ class BlobCache:
 
 
 def blobs_to_evict(
-    blobs: Mapping[Digest, CachedBlob], needed: int, is_protected: Callable[[Digest], bool]
+    blobs: Mapping[Digest, int], needed: int, is_protected: Callable[[Digest], bool]
 ) -> list[Digest]:
     """The first unprotected ``blobs`` that have ``needed`` bytes. They may not be enough."""
     chosen = []
-    for digest, blob in blobs.items():
+    for digest, size in blobs.items():
         if needed <= 0:
             break
         if not is_protected(digest):
             chosen.append(digest)
-            needed -= blob.size
+            needed -= size
     return chosen
 
 

@@ -1,55 +1,59 @@
-"""The cache on disk: a directory per blob, a file per segment, and an index in SQLite.
+"""The cache on disk: a directory per blob, a file per segment; pins and origins in SQLite.
 
     CACHE/ab/<hex>/<hex>.0000 …       segment files, as BitTorrent names them
     CACHE/ab/<hex>/<hex>.0007.ranges  ranges of an incomplete segment; has holes
     CACHE/ab/<hex>/<hex>.0007.pieces  the first pieces of an incomplete segment
+    CACHE/ab/<hex>/partial            the marker of a partial blob
+    CACHE/ab/<hex>/have               a byte for each of its segments, 1 if that is complete
     CACHE/ab/<hex>/torrents           the segments' piece hashes, with a checksum
-    CACHE/ab/<hex>/whole              JSON; appears by an atomic rename once the digest is verified
+    CACHE/ab/<hex>/whole              the marker of a verified blob; its mtime is the last use
+    CACHE/ab/<hex>/flushed            empty; exists once the other files survive a power loss
 
-A directory without ``whole`` is a partial blob. Paths never change, so an open torrent survives the
-commit. After a start the disk is compared with the index; the disk decides.
+Markers appear by an atomic rename. Paths never change, so an open torrent survives the commit.
 """
 
 from __future__ import annotations
 
-import asyncio
 import errno
 import hashlib
-import json
 import logging
 import os
 import shutil
-from collections.abc import Iterable, Iterator, Mapping, Set
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from functools import lru_cache
+from functools import cache, lru_cache
 from io import FileIO
+from itertools import compress, count
 from pathlib import Path
+from typing import Annotated
 
+import msgspec
 from msgspec import Struct
-from msgspec.structs import replace
 
 from eagle_node.common.errors import BadDigest, NoSpace, Unavailable
 from eagle_node.common.files import write_atomically
-from eagle_node.common.layout import LAYOUT_VERSION, MAX_SIZE, Segment, layout_of
+from eagle_node.common.layout import LAYOUT_VERSION, MAX_SIZE, Segment, layout_of, segment_count
 from eagle_node.common.ranges import ByteRange
-from eagle_node.common.sqlite import Statement, TableStore
+from eagle_node.common.sqlite import TableStore
 from eagle_node.common.text import format_size
-from eagle_node.common.values import Digest, Origin, digest_hex, parse_digest
+from eagle_node.common.values import UNKNOWN, Digest, Origin, digest_hex, parse_digest
 
 log = logging.getLogger(__name__)
 MAX_ORIGINS = 65536
 """Pairs of blob and origin that are remembered; the oldest go first."""
-_MARKER = "whole"
+_WHOLE, _PARTIAL, _HAVE, _FLUSHED = "whole", "partial", "have", "flushed"
 _HASH_CHUNK = 256 << 10
 """Bytes that are read and hashed at a time: they stay in a core's second-level cache."""
 
 
-class CachedBlob(Struct, frozen=True):
-    """A committed blob."""
+class _Marker(Struct, frozen=True):
+    """The JSON of a marker file."""
 
-    size: int
-    used: int
-    """Recency: larger is later."""
+    size: Annotated[int, msgspec.Meta(ge=0, le=MAX_SIZE)]
+    layout: int
+    boot: str = ""
+    """The boot in which the files were written."""
+    origin: Origin = UNKNOWN
 
 
 class SuspendedBlob(Struct, frozen=True):
@@ -61,7 +65,7 @@ class SuspendedBlob(Struct, frozen=True):
     segments: frozenset[int] = frozenset()
     """The complete segments."""
     ranges: tuple[ByteRange, ...] = ()
-    """Ranges of the other segments. They are not stored in the index."""
+    """Ranges of the other segments. They do not survive a restart."""
 
     @property
     def bytes_on_disk(self) -> int:
@@ -92,11 +96,27 @@ class BlobDirectory(Struct, frozen=True):
         """The file with the segments' piece hashes."""
         return self.path / "torrents"
 
+    def begin(self, blob: SuspendedBlob) -> frozenset[int]:
+        """Delete all files but those of ``blob``, and mark it as partial. Returns as `prune`."""
+        (self.path / _PARTIAL).unlink(missing_ok=True)
+        intact = self.prune(blob)
+        have = bytes(index in intact for index in range(segment_count(blob.size)))
+        (self.path / _HAVE).write_bytes(have)
+        self._write_marker(_PARTIAL, blob.size, blob.origin)
+        return intact
+
+    def record_segment(self, index: int, *, is_complete: bool) -> None:
+        """Tell the next start about a segment, if that is possible."""
+        with suppress(OSError), FileIO(_joined(self.path, _HAVE), "r+") as file:
+            os.pwrite(file.fileno(), bytes([is_complete]), index)
+
     def commit(self, size: int, torrents: bytes) -> None:
         """Make the blob visible: all of its segments are here and verified."""
+        (self.path / _FLUSHED).unlink(missing_ok=True)
         write_atomically(self.torrents, torrents)
-        marker = json.dumps({"size": size, "layout": LAYOUT_VERSION}).encode()
-        write_atomically(self.path / _MARKER, marker)
+        self._write_marker(_WHOLE, size)
+        for name in (_PARTIAL, _HAVE):
+            (self.path / name).unlink(missing_ok=True)
 
     def sync(self) -> None:
         """Flush the files and the directory to disk, so that they survive a power loss."""
@@ -106,10 +126,11 @@ class BlobDirectory(Struct, frozen=True):
                 os.fsync(descriptor)
             finally:
                 os.close(descriptor)
+        (self.path / _FLUSHED).touch()
 
     def remove(self) -> None:
         """Delete everything of the blob; the marker goes first."""
-        (self.path / _MARKER).unlink(missing_ok=True)
+        (self.path / _WHOLE).unlink(missing_ok=True)
         shutil.rmtree(self.path, ignore_errors=True)
 
     def remove_partial_files(self, index: int) -> None:
@@ -126,7 +147,7 @@ class BlobDirectory(Struct, frozen=True):
             for each in layout.segments
             if each.index in blob.segments and self._has(each)
         )
-        kept = set(map(self.segment, intact))
+        kept = {*map(self.segment, intact), self.path / _PARTIAL, self.path / _HAVE}
         for each in blob.ranges:
             kept.update(self.range_file(s.index) for s in layout.covering(each.start, each.stop))
         self.path.mkdir(parents=True, exist_ok=True)
@@ -134,17 +155,26 @@ class BlobDirectory(Struct, frozen=True):
             shutil.rmtree(entry) if entry.is_dir() else entry.unlink()
         return intact
 
-    def committed_size(self) -> int | None:
-        """Bytes of a whole blob of this layout version; None for anything else."""
-        size, layout = self._read_marker()
-        if size is None or layout != LAYOUT_VERSION:
-            return None
-        return size if all(map(self._has, layout_of(size).segments)) else None
+    def is_whole(self, marker: _Marker) -> bool:
+        """Whether all bytes are here. They are hashed if a power loss may have damaged them."""
+        if not all(map(self._has, layout_of(marker.size).segments)):
+            return False
+        if marker.boot == _boot_id() or (self.path / _FLUSHED).exists():
+            return True
+        if is_intact := self.has_digest(marker.size):
+            with suppress(OSError):
+                self.sync()
+        return is_intact
 
-    def outdated_size(self) -> int | None:
-        """Bytes of a blob that was whole in another layout version; None for anything else."""
-        size, layout = self._read_marker()
-        return None if layout == LAYOUT_VERSION else size
+    def resume(self) -> SuspendedBlob | None:
+        """The intact part of a partial blob of this boot and layout. Other files are deleted."""
+        marker = self.read_marker(_PARTIAL)
+        if marker is not None and (marker.layout, marker.boot) == (LAYOUT_VERSION, _boot_id()):
+            with suppress(FileNotFoundError):
+                have = frozenset(compress(count(), (self.path / _HAVE).read_bytes()))
+                if intact := self.prune(SuspendedBlob(marker.size, marker.origin, have)):
+                    return SuspendedBlob(marker.size, marker.origin, intact)
+        return None
 
     def hash_segments(self, indices: Iterable[int], hashed: hashlib._Hash) -> None:
         """Add the files of these segments to ``hashed``. Raises `Unavailable`."""
@@ -152,8 +182,8 @@ class BlobDirectory(Struct, frozen=True):
         try:
             for index in indices:
                 with self.segment(index).open("rb", buffering=0) as file:
-                    while count := file.readinto(chunk):
-                        hashed.update(chunk[:count])
+                    while length := file.readinto(chunk):
+                        hashed.update(chunk[:length])
         except OSError as error:
             raise Unavailable(f"cannot read back {self.path}: {error}") from error
 
@@ -173,13 +203,16 @@ class BlobDirectory(Struct, frozen=True):
         except OSError:
             return False
 
-    def _read_marker(self) -> tuple[int | None, object]:
-        """Size and layout version from the marker. The size is None without a valid marker."""
-        with suppress(OSError, ValueError, KeyError, TypeError):
-            marker = json.loads((self.path / _MARKER).read_bytes())
-            if isinstance(size := marker["size"], int) and 0 <= size <= MAX_SIZE:
-                return size, marker["layout"]
-        return None, None
+    def _write_marker(self, name: str, size: int, origin: Origin = UNKNOWN) -> None:
+        marker = _Marker(size, LAYOUT_VERSION, _boot_id(), origin)
+        write_atomically(self.path / name, msgspec.json.encode(marker))
+
+    def read_marker(self, name: str) -> _Marker | None:
+        """None if it is missing or malformed."""
+        try:
+            return msgspec.json.decode((self.path / name).read_bytes(), type=_Marker)
+        except (OSError, ValueError, msgspec.MsgspecError):
+            return None
 
 
 def segment_name(digest: Digest, index: int) -> str:
@@ -204,6 +237,39 @@ def scan(root: Path) -> Iterator[BlobDirectory]:
         for entry in sorted(prefix.iterdir()):
             with suppress(BadDigest):
                 yield BlobDirectory(entry, parse_digest(f"sha256:{entry.name}"))
+
+
+def recover(root: Path) -> tuple[dict[Digest, int], dict[Digest, SuspendedBlob]]:
+    """The sizes of the whole blobs, most recently used last, and the suspended blobs.
+
+    Unusable files are deleted. Raises `OSError`.
+    """
+    whole, suspended, outdated = [], {}, []
+    for directory in scan(root):
+        if (marker := directory.read_marker(_WHOLE)) is None:
+            if (blob := directory.resume()) is not None:
+                suspended[directory.digest] = blob
+                continue
+        elif marker.layout != LAYOUT_VERSION:
+            outdated.append(marker.size)
+        elif directory.is_whole(marker):
+            used_ns = (directory.path / _WHOLE).stat().st_mtime_ns
+            whole.append((used_ns, directory.digest, marker.size))
+            continue
+        else:
+            log.warning("cached blob %s is damaged on disk; dropped", directory.digest)
+        directory.remove()
+    if outdated:
+        text = "%d blobs of another layout (%s) are dropped, and fetched again when asked for"
+        log.info(text, len(outdated), format_size(sum(outdated)))
+    return {digest: size for _, digest, size in sorted(whole)}, suspended
+
+
+def save_uses(root: Path, used_ns: Mapping[Digest, int]) -> None:
+    """Record when whole blobs were last used. A failure changes only the order of eviction."""
+    for digest, at in used_ns.items():
+        with suppress(OSError):
+            os.utime(blob_directory(root, digest).path / _WHOLE, ns=(at, at))
 
 
 def open_for_writing(path: Path) -> FileIO:
@@ -234,6 +300,7 @@ def write_errors(path: Path) -> Iterator[None]:
         raise Unavailable(f"cannot write {path}: {error.strerror}") from error
 
 
+@cache
 def _boot_id() -> str:
     """The kernel's boot id. Unflushed data of another boot may be lost."""
     try:
@@ -242,173 +309,43 @@ def _boot_id() -> str:
         return "unknown"
 
 
-def boot_and_layout(layout: int = LAYOUT_VERSION) -> str:
+def boot_and_layout() -> str:
     """Unflushed segments are valid only while this value is unchanged.
 
     In another layout version, the same segment number means other bytes.
     """
-    return f"{_boot_id()} layout {layout}"
+    return f"{_boot_id()} layout {LAYOUT_VERSION}"
 
 
 class CacheIndex(TableStore):
-    """What the files of a cache do not tell: recency, pins, origins, complete segments.
-
-    ``committed.boot`` is NULL once the blob is flushed. ``arriving`` has the partial blobs.
-    """
+    """What outlives the directory of a blob: its pin and its origins."""
 
     MIGRATIONS = (
+        *[()] * 3,
         (
-            "CREATE TABLE committed (digest TEXT PRIMARY KEY, size INTEGER NOT NULL,"
-            " used INTEGER NOT NULL, boot TEXT) WITHOUT ROWID",
-            "CREATE TABLE arriving (digest TEXT PRIMARY KEY, size INTEGER NOT NULL,"
-            " boot TEXT NOT NULL) WITHOUT ROWID",
-            "CREATE TABLE segment (digest TEXT, number INTEGER, PRIMARY KEY (digest, number))"
-            " WITHOUT ROWID",
-        ),
-        ("CREATE TABLE pinned (digest TEXT PRIMARY KEY) WITHOUT ROWID",),
-        (
-            "ALTER TABLE arriving ADD COLUMN origin TEXT NOT NULL DEFAULT ''",
-            "CREATE TABLE came_from (digest TEXT NOT NULL, origin TEXT NOT NULL,"
+            *(f"DROP TABLE IF EXISTS {old}" for old in ("committed", "arriving", "segment")),
+            "CREATE TABLE IF NOT EXISTS pinned (digest TEXT PRIMARY KEY) WITHOUT ROWID",
+            "CREATE TABLE IF NOT EXISTS came_from (digest TEXT NOT NULL, origin TEXT NOT NULL,"
             " PRIMARY KEY (digest, origin))",
         ),
     )
 
-    def __init__(self, root: Path) -> None:
-        super().__init__(root / "index.sqlite")
-        self._root = root
-        self._boot = _boot_id()
-        self._written_by = boot_and_layout()
-
-    async def recover(self) -> tuple[dict[Digest, CachedBlob], dict[Digest, SuspendedBlob]]:
-        """Compare the index with the disk, and delete unusable rows and files. Raises `OSError`.
-
-        Returns the committed blobs, most recently used last, and the suspended ones.
-        """
-        rows = await self._rows("SELECT digest, used, boot FROM committed ORDER BY used")
-        durable = {digest for digest, _, boot in rows if boot in (None, self._boot)}
-        whole, suspended, outdated = await asyncio.to_thread(
-            _recover_files, self._root, durable, await self._suspended()
-        )
-        blobs = {}
-        for digest, used, _ in rows:
-            if digest in whole:
-                blobs[digest] = CachedBlob(whole.pop(digest), used)
-            elif digest not in outdated:
-                log.warning("cached blob %s is gone or damaged; removed from the index", digest)
-                await self.forget([digest], keep_pins=False)
-        for used, (digest, size) in enumerate(whole.items(), rows[-1][1] + 1 if rows else 1):
-            blobs[digest] = CachedBlob(size, used)
-            await self.commit(digest, blobs[digest])
-        if outdated:
-            await self.forget(outdated, keep_pins=True)
-            log.info(
-                "%d blobs of another layout (%s) are dropped, and fetched again when asked for",
-                len(outdated),
-                format_size(sum(outdated.values())),
-            )
-        return blobs, suspended
-
-    async def _suspended(self) -> dict[Digest, SuspendedBlob]:
-        """The partial blobs of this boot and layout. Other rows are deleted."""
-        await self._execute(
-            ("DELETE FROM arriving WHERE boot <> ?", [(self._written_by,)]),
-            ("DELETE FROM segment WHERE digest NOT IN (SELECT digest FROM arriving)", [()]),
-        )
-        rows = await self._rows(
-            "SELECT digest, size, origin, group_concat(number)"
-            " FROM arriving JOIN segment USING (digest) GROUP BY digest"
-        )
-        return {
-            digest: SuspendedBlob(size, origin, frozenset(map(int, numbers.split(","))))
-            for digest, size, origin, numbers in rows
-        }
-
-    async def begin(self, digest: Digest, size: int, origin: Origin) -> None:
-        """Record that a download starts or resumes."""
-        row = (digest, size, self._written_by, origin)
-        await self._execute(
-            (
-                "DELETE FROM segment WHERE digest = ? AND digest NOT IN"
-                " (SELECT digest FROM arriving WHERE size = ? AND boot = ? AND origin = ?)",
-                [row],
-            ),
-            ("INSERT OR REPLACE INTO arriving VALUES (?, ?, ?, ?)", [row]),
-        )
-
-    async def add_segments(self, digest: Digest, numbers: Iterable[int]) -> None:
-        rows = [(digest, number) for number in numbers]
-        await self._execute(("INSERT OR IGNORE INTO segment VALUES (?, ?)", rows))
-
-    async def remove_segment(self, digest: Digest, number: int) -> None:
-        rows = [(digest, number)]
-        await self._execute(("DELETE FROM segment WHERE digest = ? AND number = ?", rows))
-
-    async def commit(self, digest: Digest, blob: CachedBlob, origin: Origin | None = None) -> None:
-        row = (digest, blob.size, blob.used, self._boot)
-        await self._execute(
-            *_deletions([digest], "segment", "arriving"),
-            ("INSERT OR REPLACE INTO committed VALUES (?, ?, ?, ?)", [row]),
-            *(_origin_insertion(digest, origin) if origin else ()),
-        )
-
-    async def set_flushed(self, digest: Digest) -> None:
-        await self._execute(("UPDATE committed SET boot = NULL WHERE digest = ?", [(digest,)]))
-
-    async def save_recency(self, blobs: Mapping[Digest, CachedBlob]) -> int:
-        """Store when blobs were last used. Returns their number."""
-        rows = [(blob.used, digest) for digest, blob in blobs.items()]
-        await self._execute(("UPDATE committed SET used = ? WHERE digest = ?", rows))
-        return len(rows)
-
     async def origins(self) -> list[tuple[Digest, Origin]]:
-        """Which blobs came from where, the oldest first. The rows outlive eviction."""
+        """Which blobs came from where, the oldest first."""
         return await self._rows("SELECT digest, origin FROM came_from ORDER BY rowid")
 
     async def add_origin(self, digest: Digest, origin: Origin) -> None:
-        await self._execute(*_origin_insertion(digest, origin))
+        oldest = "DELETE FROM came_from WHERE rowid <= (SELECT max(rowid) FROM came_from) - ?"
+        await self._execute(
+            ("INSERT OR REPLACE INTO came_from VALUES (?, ?)", [(digest, origin)]),
+            (oldest, [(MAX_ORIGINS,)]),
+        )
 
     async def pins(self) -> set[Digest]:
         return {digest for (digest,) in await self._rows("SELECT digest FROM pinned")}
 
     async def pin(self, digest: Digest, *, pinned: bool) -> None:
-        insertion = ("INSERT OR IGNORE INTO pinned VALUES (?)", [(digest,)])
-        await self._execute(*([insertion] if pinned else _deletions([digest], "pinned")))
-
-    async def forget(self, digests: Iterable[Digest], *, keep_pins: bool) -> None:
-        tables = ("committed", "arriving", "segment", *(() if keep_pins else ("pinned",)))
-        await self._execute(*_deletions(digests, *tables))
-
-
-def _deletions(digests: Iterable[Digest], *tables: str) -> list[Statement]:
-    rows = [(digest,) for digest in digests]
-    return [(f"DELETE FROM {table} WHERE digest = ?", rows) for table in tables]
-
-
-def _origin_insertion(digest: Digest, origin: Origin) -> list[Statement]:
-    oldest = "DELETE FROM came_from WHERE rowid <= (SELECT max(rowid) FROM came_from) - ?"
-    return [
-        ("INSERT OR REPLACE INTO came_from VALUES (?, ?)", [(digest, origin)]),
-        (oldest, [(MAX_ORIGINS,)]),
-    ]
-
-
-def _recover_files(
-    root: Path, durable: Set[Digest], indexed: Mapping[Digest, SuspendedBlob]
-) -> tuple[dict[Digest, int], dict[Digest, SuspendedBlob], dict[Digest, int]]:
-    """Delete unusable files. Whole blobs are hashed unless they are ``durable``.
-
-    Returns the sizes of the whole blobs, the intact part of the ``indexed`` blobs, and the sizes
-    of the deleted blobs of another layout.
-    """
-    whole, suspended, outdated = {}, {}, {}
-    for directory in scan(root):
-        digest, size = directory.digest, directory.committed_size()
-        if size is not None and (digest in durable or directory.has_digest(size)):
-            whole[digest] = size
-        elif digest in indexed and (intact := directory.prune(indexed[digest])):
-            suspended[digest] = replace(indexed[digest], segments=intact)
-        else:
-            if (size := directory.outdated_size()) is not None:
-                outdated[digest] = size
-            directory.remove()
-    return whole, suspended, outdated
+        insert = "INSERT OR IGNORE INTO pinned VALUES (?)"
+        await self._execute(
+            (insert if pinned else "DELETE FROM pinned WHERE digest = ?", [(digest,)])
+        )

@@ -19,7 +19,7 @@ import bisect
 import hashlib
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence, Set
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from itertools import filterfalse, islice, takewhile
 from pathlib import Path
 
@@ -298,8 +298,11 @@ class PartialBlob:
         self.bytes_written(index, byte_range.length)
 
     def segment_done(self, index: int) -> None:
-        """Mark a segment as complete. `BlobCache.segment_done` also records it."""
+        """Mark a segment as complete: it is readable, and survives a crash of the process."""
+        if not self.is_downloading or index in self.have:
+            return
         self.have.add(index)
+        self.directory.record_segment(index, is_complete=True)
         self.writing.discard(index)
         self.ranges.discard(self._range_of(index))
         self._reserved_ranges.discard(self._range_of(index))
@@ -309,7 +312,12 @@ class PartialBlob:
         self.notify()
 
     def segment_lost(self, index: int) -> None:
-        """Mark a complete segment as missing again."""
+        """Discard a complete segment that is unreadable, so that it is downloaded again."""
+        if not self.is_downloading or index not in self.have:
+            return
+        self.directory.record_segment(index, is_complete=False)
+        with suppress(OSError):
+            self.directory.segment(index).unlink()
         self.have.discard(index)
         self.resumed -= {index}
         self.rewrites[index] += 1
@@ -381,7 +389,7 @@ class SegmentWriter(AbstractContextManager["SegmentWriter"]):
     """Writes one segment from its start. Raises `NoSpace` or `Unavailable`.
 
     Bytes are readable as soon as they are written. Once the segment `is_whole`, and the file
-    closed, the next call is `BlobCache.segment_done`.
+    closed, the next call is `PartialBlob.segment_done`.
     """
 
     def __init__(self, partial_blob: PartialBlob, index: int) -> None:

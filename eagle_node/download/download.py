@@ -208,7 +208,7 @@ class Download:
                 await self._hash_and_offer(index)
             except Unavailable as error:
                 log.warning("%s is fetched again in part: %s", self.digest, error)
-                await self._cache.segment_lost(self.partial_blob, index)
+                self.partial_blob.segment_lost(index)
 
     async def _verify(self, resuming: asyncio.Task[None]) -> None:
         """Verify the blob, after unreadable resumed segments have been dropped."""
@@ -270,7 +270,7 @@ class Download:
     def segment_verified(self, torrent: SegmentTorrent) -> None:
         """Offer a complete segment to peers and readers."""
         self._offer(torrent)
-        self._cache.segment_done(self.partial_blob, torrent.segment.index)
+        self.partial_blob.segment_done(torrent.segment.index)
 
     def fetch_ranges(
         self, group: asyncio.TaskGroup, fetch: Callable[[ByteRange], Coroutine[Any, Any, None]]
@@ -344,7 +344,7 @@ class Download:
         except BaseException:
             self.partial_blob.write_aborted(index)
             raise
-        self._cache.segment_done(self.partial_blob, index)
+        self.partial_blob.segment_done(index)
 
     async def _hash_and_offer(self, index: int) -> None:
         if self.has_torrents:

@@ -109,8 +109,8 @@ class Seeding:
 
     async def seed_cache(self) -> None:
         """Offer what the cache holds, most recently used first, up to the torrent limit."""
-        for digest, cached in reversed(self._cache.blobs().items()):
-            if len(self._session) + len(layout_of(cached.size).segments) > self._max_torrents:
+        for digest, size in reversed(self._cache.blobs().items()):
+            if len(self._session) + len(layout_of(size).segments) > self._max_torrents:
                 log.info("seeding %d torrents; older blobs wait for use", len(self._session))
                 return
             try:
@@ -134,9 +134,9 @@ class Seeding:
         self._trim(digest)
 
     def _size_of(self, digest: Digest) -> int:
-        if (cached := self._cache.blobs().get(digest)) is None:
+        if (size := self._cache.blobs().get(digest)) is None:
             raise Unavailable(f"{digest} is not in the cache")
-        return cached.size
+        return size
 
     def _load(self, digest: Digest, size: int) -> list[SegmentTorrent]:
         """The stored torrents of a blob, else new ones; blocks."""

@@ -160,7 +160,8 @@ async def test_pieces_of_a_failed_download_are_not_resumed(local: Parts) -> None
     with pytest.raises(Unavailable):
         await download.wait_finished()
     assert not download.partial_blob.readable_pieces
-    assert not list((await local.cache.begin(TORRENT.digest, len(DATA))).directory.path.iterdir())
+    directory = (await local.cache.begin(TORRENT.digest, len(DATA))).directory
+    assert not list(directory.path.glob("*.pieces"))
 
 
 async def test_a_segment_may_finish_over_http_after_another_source_has_completed_it(

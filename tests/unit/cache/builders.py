@@ -28,21 +28,21 @@ def content(size: int, seed: int = 0) -> bytes:
     return random_bytes(size, seed)
 
 
-def make_cache(root: Path, *, limit: int = 0, reserve: int = 0, **options: float) -> BlobCache:
+def make_cache(root: Path, *, limit: int = 0, reserve: int = 0) -> BlobCache:
     """A cache that has not been entered yet."""
-    return BlobCache(Config(cache_size=limit, cache_reserve=reserve), root, Metrics(), **options)
+    return BlobCache(Config(cache_size=limit, cache_reserve=reserve), root, Metrics())
 
 
 def write_segment(
     partial_blob: PartialBlob, data: bytes, index: int, *, count: int | None = None
 ) -> None:
-    """Write a segment, or its first ``count`` bytes, without notifying the cache."""
+    """Write a segment, or its first ``count`` bytes, without marking it."""
     segment = partial_blob.layout.segments[index]
     partial_blob.directory.segment(index).write_bytes(data[segment.start : segment.stop][:count])
 
 
-async def add_segments(
-    cache: BlobCache, partial_blob: PartialBlob, data: bytes, indices: Iterable[int] | None = None
+def add_segments(
+    partial_blob: PartialBlob, data: bytes, indices: Iterable[int] | None = None
 ) -> None:
     """Reserve, write and complete segments; all that are missing by default."""
     wanted = range(len(partial_blob.layout.segments)) if indices is None else indices
@@ -50,7 +50,7 @@ async def add_segments(
     partial_blob.reserve(missing)
     for index in missing:
         write_segment(partial_blob, data, index)
-        cache.segment_done(partial_blob, index)
+        partial_blob.segment_done(index)
 
 
 async def begin_with(
@@ -59,7 +59,7 @@ async def begin_with(
     """A partial blob with these segments of ``data``; with all by default."""
     partial_blob = await cache.begin(digest_of(data), len(data), origin)
     try:
-        await add_segments(cache, partial_blob, data, indices)
+        add_segments(partial_blob, data, indices)
     except NoSpace:
         await cache.suspend(partial_blob)
         raise

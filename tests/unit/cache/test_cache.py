@@ -18,7 +18,6 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from eagle_node.cache.cache import BlobCache, blobs_to_evict
-from eagle_node.cache.files import CachedBlob
 from eagle_node.cache.partial_blob import PartialBlob
 from eagle_node.cache.reader import BlobReader
 from eagle_node.common.errors import DigestMismatch, NoSpace, Unavailable
@@ -65,10 +64,10 @@ async def test_the_least_recently_used_blob_is_evicted_first(root: Path) -> None
 def test_eviction_takes_the_oldest_unprotected_blobs_and_no_more_than_needed(
     drawn: list[tuple[int, bool]], needed: int
 ) -> None:
-    blobs = {Digest(str(used)): CachedBlob(size, used) for used, (size, _) in enumerate(drawn)}
+    blobs = {Digest(str(used)): size for used, (size, _) in enumerate(drawn)}
     free = [digest for digest in blobs if not drawn[int(digest)][1]]
     chosen = blobs_to_evict(blobs, needed, lambda digest: digest not in free)
-    sizes = [blobs[digest].size for digest in chosen]
+    sizes = [blobs[digest] for digest in chosen]
     assert chosen == free[: len(chosen)]
     assert sum(sizes) >= needed or chosen == free
     assert not chosen or sum(sizes[:-1]) < needed
@@ -214,7 +213,7 @@ async def test_wrong_content_is_deleted_instead_of_suspended(cache: BlobCache) -
     dropped: list[Digest] = []
     cache.on_drop.append(dropped.append)
     partial_blob = await cache.begin(DIGEST, MIB)
-    await add_segments(cache, partial_blob, DATA)
+    add_segments(partial_blob, DATA)
     await partial_blob.verify()
     await cache.suspend(partial_blob)
     assert (dropped, cache.resumable(DIGEST)) == ([DIGEST], None)
@@ -356,9 +355,7 @@ class CacheMachine(RuleBasedStateMachine):
             blob.reserve(missing)
             for index in missing:
                 write_segment(blob, self.sent[blob.digest], index, count=7)
-            await add_segments(
-                self.cache, blob, self.sent[blob.digest], missing if are_whole else ()
-            )
+            add_segments(blob, self.sent[blob.digest], missing if are_whole else ())
 
     @with_partial_blobs
     @rule(pick=picks)
@@ -366,7 +363,7 @@ class CacheMachine(RuleBasedStateMachine):
     async def finish(self, pick: int) -> None:
         blob = self.partial_blob(pick)
         with suppress(NoSpace):
-            await add_segments(self.cache, blob, self.sent[blob.digest])
+            add_segments(blob, self.sent[blob.digest])
             await blob.verify()
         if blob.is_verified:
             await self.cache.commit(blob, b"le")
@@ -421,10 +418,10 @@ class CacheMachine(RuleBasedStateMachine):
     @invariant()
     @in_loop
     async def committed_blobs_have_the_right_bytes(self) -> None:
-        for digest, blob in self.cache.blobs().items():
-            indices = range(len(layout_of(blob.size).segments))
+        for digest, size in self.cache.blobs().items():
+            indices = range(len(layout_of(size).segments))
             paths = map(self.cache.directory(digest).segment, indices)
-            assert blob.size == len(BLOBS[digest])
+            assert size == len(BLOBS[digest])
             assert b"".join(map(Path.read_bytes, paths)) == BLOBS[digest]
         for reader in self.readers:
             assert reader.digest not in self.cache or await reader.read() == BLOBS[reader.digest]

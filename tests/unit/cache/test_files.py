@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from eagle_node.cache.files import BlobDirectory, blob_directory, boot_and_layout, scan
+from eagle_node.cache.files import BlobDirectory, blob_directory, scan
 from eagle_node.common.errors import StartError
 from eagle_node.common.layout import LAYOUT_VERSION, layout_of
 from eagle_node.common.values import Digest, Origin, digest_of
@@ -31,6 +31,7 @@ from tests.unit.cache.builders import (
     ingest,
     make_cache,
     read_back,
+    write_segment,
 )
 
 DATA, OTHER = content(3 * MIB), content(MIB, 1)
@@ -46,15 +47,9 @@ async def store(root: Path, *blobs: bytes, pinned: bool = False) -> None:
             await cache.pin(await ingest(cache, data), pinned=pinned)
 
 
-def sql(root: Path, statement: str) -> list[Any]:
-    with closing(sqlite3.connect(root / "index.sqlite", isolation_level=None)) as connection:
-        return connection.execute(statement).fetchall()
-
-
-def refuse(root: Path, change: str) -> None:
-    """Make the index refuse ``change`` of its table of whole blobs, as on a full disk."""
-    abort = "BEGIN SELECT RAISE(ABORT, 'disk is full'); END"
-    sql(root, f"CREATE TRIGGER refusal BEFORE {change} ON committed {abort}")
+def rewrite(path: Path, **changes: object) -> None:
+    """Change fields of a marker."""
+    path.write_text(json.dumps(json.loads(path.read_text()) | changes))
 
 
 def marker(document: object) -> Change:
@@ -74,7 +69,7 @@ async def test_a_committed_blob_survives_a_restart(root: Path, data: bytes) -> N
     name = digest_of(data)[7:]
     segments = {f"{name}.{each.index:04d}" for each in layout_of(len(data)).segments}
     found = {path.name for path in (root / name[:2] / name).iterdir()}
-    assert found == {"whole", "torrents", *segments}
+    assert found - {"flushed"} == {"whole", "torrents", *segments}
     async with make_cache(root) as cache:
         assert (len(cache), cache.used) == (1, len(data))
         assert await read_back(cache, digest_of(data)) == data
@@ -88,16 +83,26 @@ async def test_a_restart_in_the_same_boot_resumes_the_complete_segments(root: Pa
     (directory.path / "other").mkdir()
     async with make_cache(root) as cache:
         assert cache.resumable(DIGEST) == len(DATA)
-        assert list(directory.path.iterdir()) == [directory.segment(1)]
+        found = {path.name for path in directory.path.iterdir()}
+        assert found == {directory.segment(1).name, "partial", "have"}
         assert (await cache.begin(DIGEST, len(DATA))).resumed == {1}
 
 
-@pytest.mark.parametrize("boot", ["earlier", boot_and_layout(0)], ids=["boot", "layout"])
-async def test_segments_of_another_boot_or_layout_are_deleted(root: Path, boot: str) -> None:
+async def test_a_lost_segment_is_not_resumed_whatever_the_size_of_its_file(root: Path) -> None:
+    async with make_cache(root) as cache:
+        partial_blob = await begin_with(cache, DATA, [0, 1])
+        partial_blob.segment_lost(0)
+        write_segment(partial_blob, DATA, 0)
+    async with make_cache(root) as cache:
+        assert (await cache.begin(DIGEST, len(DATA))).resumed == {1}
+
+
+@pytest.mark.parametrize("change", [{"boot": "earlier"}, {"layout": 0}], ids=["boot", "layout"])
+async def test_segments_of_another_boot_or_layout_are_deleted(root: Path, change: Any) -> None:
     """Unflushed data may be lost, and equal segment numbers may name other bytes."""
     async with make_cache(root) as cache:
         await begin_with(cache, DATA, [0])
-    sql(root, f"UPDATE arriving SET boot = '{boot}'")
+    rewrite(blob_directory(root, DIGEST).path / "partial", **change)
     async with make_cache(root) as cache:
         assert (cache.resumable(DIGEST), bytes_on_disk(root)) == (None, 0)
         assert not (await cache.begin(DIGEST, len(DATA))).resumed
@@ -126,19 +131,30 @@ async def test_origins_survive_eviction_and_a_restart(root: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "change", ["UPDATE committed SET boot = 'earlier'", "DELETE FROM committed"]
+    ("is_rebooted", "is_flushed", "is_hashed"),
+    [(True, False, True), (True, True, False), (False, False, False)],
 )
-async def test_blobs_of_an_earlier_boot_or_without_a_row_are_hashed(
-    root: Path, change: str
+async def test_only_unflushed_blobs_of_an_earlier_boot_are_hashed(
+    root: Path, is_rebooted: bool, is_flushed: bool, is_hashed: bool
 ) -> None:
-    """A power loss damages unflushed files. A crash between marker and index loses no blob."""
-    await store(root, DATA, OTHER)
-    sql(root, change)
-    damaged = blob_directory(root, digest_of(OTHER))
+    """A power loss damages unflushed files."""
+    intact, damaged = directories = [blob_directory(root, digest_of(d)) for d in (DATA, OTHER)]
+    async with make_cache(root) as cache:
+        for data in (DATA, OTHER):
+            await ingest(cache, data)
+        await until(lambda: all((each.path / "flushed").exists() for each in directories))
+    for each in directories:
+        if is_rebooted:
+            rewrite(each.path / "whole", boot="earlier")
+        if not is_flushed:
+            (each.path / "flushed").unlink()
     damaged.segment(0).write_bytes(bytes(damaged.segment(0).stat().st_size))
     async with make_cache(root) as cache:
-        assert list(cache.blobs()) == [DIGEST]
-    assert not damaged.path.exists()
+        assert (DIGEST in cache, damaged.digest in cache) == (True, not is_hashed)
+    assert (damaged.path.exists(), (intact.path / "flushed").exists()) == (
+        not is_hashed,
+        is_rebooted,
+    )
 
 
 @pytest.mark.parametrize(
@@ -208,34 +224,14 @@ async def test_a_blob_is_committed_by_its_marker_even_if_the_index_fails(
     committed: list[Digest] = []
     async with make_cache(root) as cache:
         cache.on_commit.append(committed.append)
-        refuse(root, "INSERT")
+        with closing(sqlite3.connect(root / "index.sqlite", isolation_level=None)) as index:
+            abort = "BEGIN SELECT RAISE(ABORT, 'disk is full'); END"
+            index.execute(f"CREATE TRIGGER refusal BEFORE INSERT ON came_from {abort}")
         assert await read_back(cache, await ingest(cache, DATA)) == DATA
     assert committed == [DIGEST]
     assert "disk is full" in caplog.text
-    sql(root, "DROP TRIGGER refusal")
     async with make_cache(root) as cache:
         assert await read_back(cache, DIGEST) == DATA
-
-
-async def test_a_failed_recency_write_is_logged_once_and_retried(
-    root: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    caplog.set_level("INFO")
-    await store(root, DATA, OTHER)
-    refuse(root, "UPDATE OF used")
-    async with make_cache(root, recency_flush_s=0.01) as cache:
-        await read_back(cache, DIGEST)
-        await until(lambda: "cannot save when blobs were last used" in caplog.text)
-        sql(root, "DROP TRIGGER refusal")
-        await until(lambda: "saving when blobs were last used again" in caplog.text)
-        assert sql(root, "SELECT digest FROM committed ORDER BY used")[-1] == (DIGEST,)
-    assert caplog.text.count("cannot save") == 1
-
-
-async def test_a_cache_closes_on_a_full_disk(root: Path) -> None:
-    async with make_cache(root) as cache:
-        await read_back(cache, await ingest(cache, DATA))
-        refuse(root, "UPDATE OF used")
 
 
 async def test_a_file_in_the_place_of_the_cache_is_a_start_error(root: Path) -> None:
@@ -262,7 +258,7 @@ async def test_a_killed_process_leaves_whole_blobs_or_none(root: Path) -> None:
         )
         async with make_cache(root, limit=10 * MIB) as cache:
             cache.check()
-            visible = {each.digest for each in scan(root) if each.committed_size() is not None}
+            visible = {each.digest for each in scan(root) if each.read_marker("whole")}
             assert visible == set(cache.blobs()) != set()
             for digest in visible:
                 assert digest_of(await read_back(cache, digest) or b"") == digest

@@ -150,7 +150,7 @@ async def test_a_reader_switches_from_a_range_file_to_the_complete_segment(
     client = asyncio.create_task(read_back(cache, DIGEST, blocks(0, 4)))
     await write(blob, blocks(0, 1))
     assert cache.used == BLOCK
-    await add_segments(cache, blob, DATA, [BIG.index])
+    add_segments(blob, DATA, [BIG.index])
     assert await client == bytes_of(blocks(0, 4))
     assert cache.used == BIG.length
     assert not blob.directory.range_file(BIG.index).exists()
@@ -177,7 +177,7 @@ async def test_ranges_that_cover_a_segment_become_the_segment_unless_it_has_a_wr
     assert not blob.ranges_cover(BIG.index)
     blob.promote(BIG.index, blob.directory.range_file(BIG.index))
     assert await read_back(cache, DIGEST, blocks(0, 32)) == bytes_of(blocks(0, 32))
-    cache.segment_done(blob, BIG.index)
+    blob.segment_done(BIG.index)
     assert blob.directory.segment(BIG.index).read_bytes() == bytes_of(blocks(0, 32))
     assert cache.used == BIG.length
 

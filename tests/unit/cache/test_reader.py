@@ -55,7 +55,7 @@ async def test_bytes_are_read_in_order_while_segments_arrive_in_any_order(
 ) -> None:
     client, verifier = await reading(reader), asyncio.create_task(blob.verify())
     for index in random.Random(5).sample(ALL, len(ALL)):
-        await add_segments(cache, blob, DATA, [index])
+        add_segments(blob, DATA, [index])
         await asyncio.sleep(0)
     assert await client == DATA
     await verifier
@@ -76,7 +76,7 @@ async def test_bytes_of_an_incomplete_segment_are_readable_as_they_come(
 async def test_the_last_byte_is_readable_only_after_verification(
     cache: BlobCache, blob: PartialBlob, reader: BlobReader
 ) -> None:
-    await add_segments(cache, blob, DATA)
+    add_segments(blob, DATA)
     client = await reading(reader)
     assert [request.offset for request in blob.requests.values()] == [SIZE - 1]
     await blob.verify()
@@ -87,7 +87,7 @@ async def test_a_range_with_the_last_byte_needs_no_verification(
     cache: BlobCache, blob: PartialBlob, reader: BlobReader
 ) -> None:
     """Lazy pullers keep an index at the end of a blob that is never fetched whole."""
-    await add_segments(cache, blob, DATA, ALL[-1:])
+    add_segments(blob, DATA, ALL[-1:])
     assert await reader.read(ByteRange(SIZE - 10, SIZE)) == DATA[-10:]
 
 
@@ -96,7 +96,7 @@ async def test_a_wrong_body_never_ends_cleanly(
 ) -> None:
     """Readers that have got all but a byte get the error instead of it; so do new ones."""
     clients = [await reading(reader), await reading(reader, ByteRange(SIZE - 10, SIZE))]
-    await add_segments(cache, blob, bytes(SIZE))
+    add_segments(blob, bytes(SIZE))
     await blob.verify()
     errors = await asyncio.gather(*clients, reader.read(ByteRange(0, 10)), return_exceptions=True)
     assert {type(error) for error in errors} == {DigestMismatch}
@@ -106,7 +106,7 @@ async def test_a_wrong_body_never_ends_cleanly(
 async def test_a_failure_reaches_readers_after_the_bytes_that_are_here(
     cache: BlobCache, blob: PartialBlob, reader: BlobReader
 ) -> None:
-    await add_segments(cache, blob, DATA, [0])
+    add_segments(blob, DATA, [0])
     client, first = await reading(reader), blob.layout.segments[0].stop
     blob.fail(Unavailable("the origin went away"))
     with pytest.raises(Unavailable, match="origin went away"):
@@ -134,7 +134,7 @@ async def test_a_reader_fails_if_a_half_read_segment_is_rewritten(
     with SegmentWriter(blob, 0) as writer:
         await writer.write(bytes(1000))
         client = await reading(reader)
-    await add_segments(cache, blob, DATA)
+    add_segments(blob, DATA)
     await blob.verify()
     assert blob.is_verified
     with pytest.raises(Unavailable, match="replaced"):
@@ -145,7 +145,7 @@ async def test_a_reader_fails_if_a_half_read_segment_is_rewritten(
 async def test_a_deleted_file_is_unavailable_for_readers_and_verification(
     cache: BlobCache, blob: PartialBlob, reader: BlobReader
 ) -> None:
-    await add_segments(cache, blob, DATA)
+    add_segments(blob, DATA)
     blob.directory.segment(2).unlink()
     with pytest.raises(Unavailable, match="cannot be read"):
         await reader.read()

@@ -212,7 +212,7 @@ async def test_bytes_go_out_while_the_blob_arrives(proxy: RunningProxy) -> None:
         with SegmentWriter(blob, 0) as writer:
             await writer.write(DATA[:1000])
             assert await answer.content.readexactly(1000) == DATA[:1000]
-            await add_segments(proxy.cache, blob, DATA)
+            add_segments(blob, DATA)
         await blob.verify()
         assert await answer.read() == DATA[1000:]
 
@@ -223,7 +223,7 @@ async def test_all_ranges_of_a_partial_blob_are_requested_at_once(proxy: Running
     client = asyncio.create_task(proxy.get(PATH, Range=BOTH_ENDS))
     await blob.wait_changed()
     assert (blob.missing_ranges(), blob.missing()) == ([ByteRange(0, BLOCK)], [last])
-    await add_segments(proxy.cache, blob, DATA, [last, 0])
+    add_segments(blob, DATA, [last, 0])
     assert [part for _, part in (await client).parts()] == [DATA[:2], DATA[-2:]]
     assert not blob.requests
 
