@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from itertools import cycle, islice
 from types import ModuleType
 from typing import Any
@@ -84,3 +84,17 @@ def _filled(about: Any) -> list[Any]:
     tagged = {} if tag is None else {about.tag_field: tag}
     found = [tagged | dict(zip(columns, row, strict=True)) for row in rows] or [tagged]
     return [list(each.values()) for each in found] if getattr(about, "array_like", False) else found
+
+
+def changed(document: Any, values: Sequence[object]) -> Iterator[Any]:
+    """``document`` with one value, at any depth, left out or replaced by one of ``values``."""
+    yield from values
+    if isinstance(document, dict):
+        for key, value in document.items():
+            yield {other: each for other, each in document.items() if other != key}
+            yield from (document | {key: each} for each in changed(value, values))
+    elif isinstance(document, list):
+        for at, value in enumerate(document):
+            yield from (
+                [*document[:at], each, *document[at + 1 :]] for each in changed(value, values)
+            )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import socket
 from collections.abc import Iterator
 from contextlib import suppress
@@ -19,7 +20,8 @@ from tests.support import http
 from tests.support.netns import network
 from tests.support.node import eagle_node
 from tests.support.origin import Behaviour, scripted_origin
-from tests.support.pulls import blob_url
+from tests.support.pulls import blob_url, pull_blob, refusal
+from tests.support.site import scripted_site
 from tests.unit.rpc.examples import raw_call
 
 DIGEST = digest_of(b"local")
@@ -123,3 +125,14 @@ async def test_other_nodes_cannot_probe_a_seeders_local_ports(tmp_path: Path) ->
                     await raw_call(node.seeder_address, name, fields)
         assert "is a loopback, link-local or metadata address" in node.log()
         assert local.requests == []
+
+
+async def test_registries_that_are_not_configured_can_be_refused(tmp_path: Path) -> None:
+    """``ns`` is a look-up key: the origin's own address is no registry's name here."""
+    async with scripted_site(tmp_path, "--only-configured-registries") as here:
+        node, digest = await here.node("a"), here.registry.add(b"local")
+        for name in (here.registry.host, "169.254.169.254", "other.test"):
+            assert "not configured" in await refusal(blob_url(node, digest, ns=name), status=404)
+        assert here.registry.requests == []
+        await pull_blob(node, digest)
+        assert not re.search(r"(WARNING|ERROR)(?!.*no --cluster-key-file)", node.log())

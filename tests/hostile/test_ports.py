@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import json
+import random
 import socket
 import ssl
 from base64 import b64encode
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from itertools import islice, product
 from pathlib import Path
 from typing import Any
@@ -30,15 +31,15 @@ from eagle_node.security.certificates import node_identity
 from eagle_node.security.cluster_key import KeyRing
 from tests.bench.usage import cpu_seconds, resident_mib
 from tests.fuzz import gossip, leases
+from tests.fuzz.examples import changed
 from tests.fuzz.parsers import PARSERS
 from tests.hostile.routes import LISTENERS, HttpRoute, routes
 from tests.support import MIB, http
-from tests.support.node import Node, eagle_node
+from tests.support.node import ELECTED, Node, eagle_node
+from tests.support.pulls import pull_blob, traffic
+from tests.support.site import pair
 
-FLAGS = (
-    *("--role", "auto", "--join", "127.0.0.1:1", "--gossip-port", "0", "--raft-port", "0"),
-    *LISTENERS,
-)
+FLAGS = (*ELECTED, *LISTENERS)
 KEY = KeyRing(primary=b"k" * 32)
 SILENCE_S = 0.3
 """A response counts as complete after this time without data."""
@@ -53,11 +54,25 @@ VALUES: tuple[object, ...] = (
 )
 
 
+def garbage() -> list[bytes]:
+    """Random bytes, silence, and beginnings of the protocols that a node speaks."""
+    rng, host = random.Random(7), b" HTTP/1.1\r\nHost: localhost\r\n"
+    return [
+        *(b"", bytes(70_000), rng.randbytes(100_000), b"\r\n" * 10_000),
+        b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03" + rng.randbytes(300),
+        b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + rng.randbytes(5_000),
+        b"\x13BitTorrent protocol" + rng.randbytes(48) + b"\xff" * 5_000,
+        b"GET /announce?info_hash=%ff&port=-1&compact=x" + host + b"\r\n",
+        b"POST /v1/announce" + host + b"Content-Length: 5\r\n\r\n{{{{{",
+        b"GET /" + b"a" * 200_000 + b" HTTP/1.1\r\n\r\n",
+    ]
+
+
 def noise() -> list[bytes]:
     """Valid messages of every protocol, mostly at the wrong port, and garbage."""
     head = b"GET / HTTP/1.1\r\nHost: localhost\r\n"
     found = [seed for parser in PARSERS.values() for seed in parser.seeds]
-    found += [b"", head, head + b"X: " + b"a" * MIB, head + b"X: a\r\n" * 50_000]
+    found += [*garbage(), head, head + b"X: " + b"a" * MIB, head + b"X: a\r\n" * 50_000]
     found += [b"POST / HTTP/1.1\r\nContent-Length: 99999999999999999999\r\n\r\n"]
     found += [unit * (MIB // len(unit)) for unit in (b"\0", b"\xff", b"A", b"[", b"\r\n", b"d1:a")]
     return found
@@ -115,28 +130,30 @@ async def test_a_node_survives_any_bytes_on_any_tcp_or_udp_port(
         await run_within_limits(node, [say(port, data) for port in open_ports for data in noise()])
 
 
+async def test_nodes_pull_after_garbage_and_beside_unfinished_requests(tmp_path: Path) -> None:
+    async with pair(tmp_path) as here:
+        node, digest = here.seeder, here.origin.add_random(3 * MIB)
+        ports = map(node.port, ("proxy", "api", "seeder", "tracker", "torrent"))
+        await run_within_limits(node, [say(port, data) for port in ports for data in garbage()])
+        with ExitStack() as stack:
+            for _ in range(200):
+                held = socket.create_connection((node.host, node.port("proxy")))
+                stack.enter_context(held).sendall(b"GET /v2/ HTTP/1.1\r\nX: unfinished")
+            await pull_blob(here.child, digest)
+            await pull_blob(node, digest)
+        assert (await traffic(here.child))["registry_bytes"] == 0
+        assert len(node.log().splitlines()) < 200
+
+
 def documents() -> list[Any]:
     """The JSON documents among the messages that are known."""
     seeds = (seed for parser in PARSERS.values() for seed in parser.seeds)
     return [json.loads(seed) for seed in seeds if seed.startswith(b"{")]
 
 
-def changed(document: Any) -> Iterator[Any]:
-    """``document`` with one value replaced, for each value in it and each of `VALUES`."""
-    yield from VALUES
-    places: Any = document.items() if isinstance(document, dict) else ()
-    if isinstance(document, list):
-        places = enumerate(document)
-    for key, value in places:
-        for other in changed(value):
-            copy = document.copy()
-            copy[key] = other
-            yield copy
-
-
 def odd_messages(seeds: Iterable[bytes]) -> Iterator[bytes]:
     """Some hundred MessagePack messages, each a valid one with one value replaced."""
-    found = (each for seed in seeds for each in changed(msgspec.msgpack.decode(seed)))
+    found = (each for seed in seeds for each in changed(msgspec.msgpack.decode(seed), VALUES))
     for document in islice(found, 0, None, 15):
         with suppress(OverflowError):
             yield msgspec.msgpack.encode(document)
@@ -182,7 +199,7 @@ async def test_no_json_value_causes_an_internal_error(tmp_path: Path) -> None:
         work = []
         for route, document in product(routes(), documents()):
             if route.method == "POST" and await post(route, document) < 400:
-                work += [post(route, each) for each in changed(document)]
+                work += [post(route, each) for each in changed(document, VALUES)]
         assert len(work) > 500
         await run_within_limits(node, work)
     assert failed == []

@@ -23,6 +23,8 @@ ANY_PORT = (
     *("--torrent-port", "0", "--torrent-tls-port", "0"),
     *("--seeder-port", "0", "--tracker-port", "0"),
 )
+ELECTED = ("--role", "auto", "--join", "127.0.0.1:1", "--gossip-port", "0", "--raft-port", "0")
+"""Flags of a node that is a cluster of one."""
 
 
 @dataclass(eq=False)

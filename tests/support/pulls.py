@@ -8,6 +8,9 @@ from typing import Any
 
 from yarl import URL
 
+from eagle_node.common.values import Digest, NodeId
+from eagle_node.tracker.client import TrackerClient
+from eagle_node.tracker.messages import Announcement, HeldBlob, NodeInfo
 from tests.support import http
 from tests.support.images import MANIFEST_TYPE, Image
 from tests.support.node import Node
@@ -47,6 +50,13 @@ async def pull_image(
     for reference in (tag, image.digest):
         url = manifest_url(node, reference)
         await http.download(url, digest=image.digest, headers=accept, namespace=node.namespace)
+    await pull_blobs(node, [blob.digest for blob in image.blobs], headers)
+
+
+async def pull_blobs(
+    node: Node, digests: Sequence[str], headers: Mapping[str, str] | None = None
+) -> None:
+    """Pull blobs, a few at a time."""
     turn = asyncio.Semaphore(AT_ONCE)
 
     async def pull(digest: str) -> None:
@@ -54,8 +64,8 @@ async def pull_image(
             await pull_blob(node, digest, headers=headers)
 
     async with asyncio.TaskGroup() as group:
-        for blob in image.blobs:
-            group.create_task(pull(blob.digest))
+        for digest in digests:
+            group.create_task(pull(digest))
 
 
 async def resolve_and_pull(
@@ -90,3 +100,11 @@ async def refusal(url: str | URL, *, status: int, headers: Mapping[str, str] | N
     error = answer.json()["errors"][0]
     assert error["code"].isupper()
     return str(error["message"])
+
+
+async def announce(at: Node, digest: Digest, size: int, **ports: Any) -> None:
+    """Make a node's tracker believe that a node on loopback has the blob."""
+    node = NodeInfo(node_id=NodeId("1" * 32), host="127.0.0.1", **ports)
+    blobs = (HeldBlob(digest=digest, size=size),)
+    async with TrackerClient([at.tracker_url]) as tracker:
+        await tracker.announce(Announcement(node=node, replaces_all=True, blobs=blobs))

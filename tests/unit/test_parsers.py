@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Iterator
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tests.fuzz.examples import changed
 from tests.fuzz.parsers import PARSERS, Parser
 
 _SHORT, _LONG = 4 << 10, 16 << 10
@@ -87,22 +87,11 @@ _ODD_VALUES: tuple[object, ...] = (
 )
 
 
-def _with_one_odd_value(document: object) -> Iterator[object]:
-    yield from _ODD_VALUES
-    if isinstance(document, dict):
-        for key, value in document.items():
-            yield {other: each for other, each in document.items() if other != key}
-            yield from (document | {key: each} for each in _with_one_odd_value(value))
-    elif isinstance(document, list):
-        for value in document:
-            yield from ([each] for each in _with_one_odd_value(value))
-
-
 @pytest.mark.parametrize(
     "name", [name for name, each in PARSERS.items() if each.seeds[0].startswith((b'{"', b"[{"))]
 )
 def test_any_json_value_in_any_field_is_read_or_refused(name: str) -> None:
     """A fuzzer that mutates bytes seldom turns a string into an array."""
     for seed in PARSERS[name].seeds:
-        for document in _with_one_odd_value(json.loads(seed)):
+        for document in changed(json.loads(seed), _ODD_VALUES):
             PARSERS[name].try_input(json.dumps(document).encode())

@@ -12,8 +12,8 @@ import pytest_asyncio
 
 from tests.support import MIB, http
 from tests.support.node import Node
-from tests.support.origin import Behaviour, scripted_origin
-from tests.support.pulls import blob_url, manifest_url, pull_blob, refusal, traffic
+from tests.support.origin import Behaviour
+from tests.support.pulls import blob_url, manifest_url, pull_blob, refusal
 from tests.support.site import Pair, pair
 from tests.support.waiting import until, until_value
 
@@ -117,28 +117,3 @@ async def test_a_refusal_keeps_the_origins_status_and_headers(here: Pair) -> Non
         assert len(here.origin.gets(digest)) <= 4
         here.origin.always(digest, Behaviour())
         await until(partial(http.answers, blob_url(here.child, digest)))
-
-
-async def test_credentials_do_not_follow_a_redirect(here: Pair) -> None:
-    before = (await traffic(here.child))["registry_bytes"]
-    async with scripted_origin() as elsewhere:
-        digest = here.origin.add_random(SIZE, seed="redirected")
-        elsewhere.add(here.origin.content(digest))
-        here.origin.always(digest, Behaviour(redirect=elsewhere.url))
-        secret = {"Authorization": "Basic cmVhZGVyOnB3"}
-        await pull_blob(here.child, digest, headers=secret)
-        assert here.origin.gets(digest)[0].headers["Authorization"] == secret["Authorization"]
-        assert len(elsewhere.gets(digest)) == 1
-        assert not any("Authorization" in seen.headers for seen in elsewhere.requests)
-        assert (await traffic(here.child))["registry_bytes"] == before
-
-
-async def test_a_manifest_of_another_digest_is_refused(here: Pair) -> None:
-    """Asked for by digest it must have that digest: 502, and not remembered."""
-    right = b'{"schemaVersion": 2}'
-    digest = here.origin.add_manifest("latest", right)
-    here.origin.add_manifest(digest, b'{"schemaVersion": 1}')
-    url = manifest_url(here.child, digest)
-    assert digest in await refusal(url, status=502)
-    here.origin.add_manifest(digest, right)
-    await http.download(url, digest=digest)

@@ -6,11 +6,13 @@ import os
 import socket
 import sqlite3
 from collections.abc import Sequence
+from contextlib import closing
+from itertools import product
 from pathlib import Path
 
 import pytest
 
-from tests.support.node import ANY_PORT, EAGLE_NODE, eagle_node
+from tests.support.node import ANY_PORT, EAGLE_NODE, ELECTED, eagle_node
 from tests.support.origin import scripted_origin
 from tests.support.process import CommandFailed, run
 from tests.support.pulls import pull_blob
@@ -30,12 +32,20 @@ async def _failure(data: Path, *flags: str, prefix: Sequence[str] = (), status: 
 
 
 @pytest.mark.parametrize(
-    "flag", ["--proxy-listen", "--api-listen", "--torrent-port", "--seeder-port", "--tracker-port"]
+    "flag",
+    [
+        "--proxy-listen",
+        "--api-listen",
+        *(f"--{name}-port" for name in ("torrent", "seeder", "tracker", "raft", "gossip")),
+    ],
 )
 async def test_a_port_in_use_is_named_with_its_flag(tmp_path: Path, flag: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = str(taken.getsockname()[1])
-        line = await _failure(tmp_path, flag, port if "port" in flag else f"127.0.0.1:{port}")
+        roles = ELECTED if flag in ELECTED else ()
+        line = await _failure(
+            tmp_path, *roles, flag, port if "port" in flag else f"127.0.0.1:{port}"
+        )
     assert port in line
     assert flag in line
 
@@ -49,22 +59,24 @@ async def test_a_data_directory_in_use_is_named_with_its_process(tmp_path: Path)
 
 
 @pytest.mark.parametrize(
-    "name", ["cache/index.sqlite", "manifests.sqlite", "permissions.sqlite", "tracker.sqlite"]
+    ("name", "newer"),
+    [
+        *product(("cache/index", "manifests", "permissions", "tracker"), (True, False)),
+        ("raft", True),
+    ],
 )
-@pytest.mark.parametrize("newer", [True, False], ids=["newer", "damaged"])
 async def test_a_database_that_cannot_be_used(tmp_path: Path, name: str, newer: bool) -> None:
     """A newer version's file is left as it is, a damaged one too; the line names the file."""
-    async with eagle_node(tmp_path) as node:
+    flags, path = ELECTED if name == "raft" else (), tmp_path / "data" / f"{name}.sqlite"
+    async with eagle_node(tmp_path, *flags) as node:
         await node.terminate()
-    path = tmp_path / "data" / name
     if newer:
-        with sqlite3.connect(path) as connection:
+        with closing(sqlite3.connect(path)) as connection:
             connection.execute("PRAGMA user_version = 9999")
-        connection.close()
     else:
         path.write_bytes(b"this is no database" * 1000)
     before = path.read_bytes()
-    line = await _failure(tmp_path / "data")
+    line = await _failure(tmp_path / "data", *flags)
     assert str(path) in line
     assert "--data-dir" in line
     assert ("newer eagle-node" in line) is newer
@@ -88,22 +100,14 @@ async def test_a_database_that_was_removed_is_made_again(tmp_path: Path) -> None
         assert len(origin.gets(digest)) == 2
 
 
-async def test_a_data_directory_that_cannot_be_used(tmp_path: Path) -> None:
-    """A file in its place, and a directory without permissions for this user."""
-    file = tmp_path / "file"
-    file.touch()
-    assert "--data-dir" in await _failure(file)
-    if os.getuid() == 0:
-        closed = tmp_path / "closed"
-        closed.mkdir(mode=0o700)
-        os.chown(closed, NOBODY, NOBODY)
-        capabilities = (
-            "-dac_override,-dac_read_search"  # with which root may read and write anything
-        )
-        without = ("setpriv", f"--bounding-set={capabilities}", f"--inh-caps={capabilities}", "--")
-        line = await _failure(closed, prefix=without)
-        assert "ermission denied" in line
-        assert "--data-dir" in line
+async def test_a_data_directory_of_another_user_cannot_be_used(tmp_path: Path) -> None:
+    (closed := tmp_path / "closed").mkdir(mode=0o700)
+    os.chown(closed, NOBODY, NOBODY)
+    dropped = "-dac_override,-dac_read_search"  # with which root may read and write anything
+    without = ("setpriv", f"--bounding-set={dropped}", f"--inh-caps={dropped}", "--")
+    line = await _failure(closed, prefix=without)
+    assert "ermission denied" in line
+    assert "--data-dir" in line
 
 
 async def test_a_damaged_node_id(tmp_path: Path) -> None:

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import shutil
-import sqlite3
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, closing, suppress
+from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -15,7 +13,7 @@ import pytest
 from tests.support.fleet import change_setting, fleet, is_converged
 from tests.support.netns import Network, network
 from tests.support.node import EAGLE_NODE, Node, cluster_key, eagle_node
-from tests.support.process import CommandFailed, run
+from tests.support.process import run
 from tests.support.waiting import until, until_value
 
 YEARS_AGO = ("env", "FAKETIME_DONT_FAKE_MONOTONIC=1", "faketime", "-f", "-6000d", *EAGLE_NODE)
@@ -94,30 +92,6 @@ async def test_a_clock_in_the_past(wrong: str, hosts: Hosts, tmp_path: Path) -> 
         nodes[name] = await hosts.node(name, *key, join="a", program=program)
     await converged(*nodes.values())
     assert any(line.startswith("201") for line in nodes[wrong].log().splitlines())
-
-
-async def test_both_nodes_report_a_copied_data_directory(hosts: Hosts, tmp_path: Path) -> None:
-    first = await hosts.node("a")
-    (tmp_path / "b" / "data").mkdir(parents=True)
-    shutil.copy(tmp_path / "a" / "data" / "node-id", tmp_path / "b" / "data")
-    for node in (first, await hosts.node("b", join="a")):
-        await node.until_logged("was the data directory copied?")
-
-
-async def test_start_errors_name_their_cause(hosts: Hosts, tmp_path: Path) -> None:
-    """A port that is in use names its flag. A log of a newer version stays unchanged."""
-    first = await hosts.node("a")
-    for flags, reported in (((), "--raft-port"), (("--raft-port", "0"), "--gossip-port")):
-        with pytest.raises(CommandFailed, match=reported):
-            await hosts.node("b", *flags, on=hosts.net["a"])
-    await first.terminate()
-    log = tmp_path / "a" / "data" / "raft.sqlite"
-    with closing(sqlite3.connect(log)) as database:
-        database.execute("PRAGMA user_version = 99")
-    before = log.read_bytes()
-    with pytest.raises(CommandFailed, match=r"eagle-node: .*raft\.sqlite.*newer"):
-        await first.start()
-    assert log.read_bytes() == before
 
 
 async def test_two_clusters_become_one_through_a_node_that_knows_both(hosts: Hosts) -> None:

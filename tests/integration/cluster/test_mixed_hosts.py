@@ -22,7 +22,7 @@ from tests.support.images import MANIFEST_TYPE, Image, push, random_image
 from tests.support.netns import Network, network
 from tests.support.node import Node, eagle_node
 from tests.support.origin import NAME
-from tests.support.pulls import AT_ONCE, REPOSITORY, manifest_url, pull_blob
+from tests.support.pulls import REPOSITORY, manifest_url, pull_blobs
 from tests.support.registry import Registry, docker_registry
 from tests.support.upload import upload_manifest
 from tests.support.waiting import until_value
@@ -197,15 +197,7 @@ async def pull(node: Node, platform: str) -> None:
     entries = (await manifest("latest"))["manifests"]
     own = next(each for each in entries if each["platform"]["architecture"] == platform)
     found = await manifest(own["digest"])
-    turn = asyncio.Semaphore(AT_ONCE)
-
-    async def fetch(digest: str) -> None:
-        async with turn:
-            await pull_blob(node, digest)
-
-    async with asyncio.TaskGroup() as group:
-        for blob in (found["config"], *found["layers"]):
-            group.create_task(fetch(blob["digest"]))
+    await pull_blobs(node, [blob["digest"] for blob in (found["config"], *found["layers"])])
 
 
 async def pull_as_k3s(runtime: Containerd, node: Node) -> None:

@@ -73,24 +73,22 @@ class Cluster:
         expected = await self.ask(path, self.registry, method, **headers)
         for node in (self.peer, self.seeder, self.peer):
             found = await self.ask(path, node, method, **headers)
-            assert (found.status, media_type(found)) == (expected.status, media_type(expected)), (
-                path
-            )
+            assert found.status == expected.status, path
+            assert media_type(found) == media_type(expected), path
             if expected.status < 300:
                 assert found.body == expected.body, path
                 for name in COMPARED:
                     assert found.headers.get(name) == expected.headers.get(name), (path, name)
             elif found.body != expected.body:
-                assert found.json()["errors"][0]["code"].isupper()
+                code, theirs = (each.json()["errors"][0]["code"] for each in (found, expected))
+                assert code == theirs if expected.status == 404 else code.isupper()
         return expected
 
     async def upload(self, size: int, seed: str) -> tuple[str, bytes]:
         """Path and content of a new blob."""
         content = random_bytes(size, seed)
-        return (
-            f"{REPOSITORY}/blobs/{await upload_blob(self.registry, REPOSITORY, content)}",
-            content,
-        )
+        digest = await upload_blob(self.registry, REPOSITORY, content)
+        return f"{REPOSITORY}/blobs/{digest}", content
 
 
 def media_type(response: http.Response) -> str:
@@ -217,13 +215,6 @@ async def test_a_sha512_blob_is_forwarded_and_never_cached(here: Cluster) -> Non
     absent = f"sha512:{'0' * 128}"
     for kind in ("blobs", "manifests"):
         assert (await here.agree(f"{REPOSITORY}/{kind}/{absent}", method="HEAD")).status == 404
-
-
-async def test_the_version_check_succeeds(here: Cluster) -> None:
-    """``GET /v2/`` is a 200, with the header that old clients look for."""
-    answer = await here.ask("")
-    assert answer.status == 200
-    assert answer.headers["Docker-Distribution-Api-Version"] == "registry/2.0"
 
 
 @pytest.mark.parametrize("method", ["HEAD", "GET"])

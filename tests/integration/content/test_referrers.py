@@ -24,12 +24,11 @@ from tests.integration.content.documents import (
 from tests.support import http
 from tests.support.node import Node, eagle_node
 from tests.support.origin import NAME
-from tests.support.pulls import refusal
+from tests.support.pulls import REPOSITORY, refusal
 from tests.support.referrers_registry import ReferrersRegistry, referrers_registry
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
-REPOSITORY = "team/app"
 OLDER = "older.test"
 
 

@@ -15,15 +15,13 @@ from eagle_node.cache.partial_blob import BLOCK
 from eagle_node.common.values import digest_of
 from eagle_node.security.certificates import node_identity
 from eagle_node.security.cluster_key import ClusterKeyFile
-from eagle_node.tracker.client import TrackerClient
-from eagle_node.tracker.messages import Announcement, HeldBlob, NodeInfo
 from tests.integration.download.builders import serving
 from tests.integration.lazy.reader import SeekableBlob
 from tests.support import MIB, http
 from tests.support.layers import random_bytes
 from tests.support.node import Node, cluster_key
 from tests.support.origin import Origin
-from tests.support.pulls import blob_url, pull_blob, traffic, until_traffic
+from tests.support.pulls import announce, blob_url, pull_blob, traffic, until_traffic
 from tests.support.site import Site, scripted_site
 from tests.support.waiting import until
 
@@ -101,9 +99,6 @@ async def test_a_corrupt_range_from_a_peer_is_replaced_by_the_seeders(tmp_path: 
 
     async with scripted_site(tmp_path) as here, serving(send_zeros) as peer:
         seeder, reader = await start(here, holders=1)
-        node = NodeInfo(node_id=peer.node_id, host=peer.host, port=peer.port, http_port=peer.port)
-        held = HeldBlob(digest=DIGEST, size=SIZE)
-        async with TrackerClient([seeder.tracker_url]) as tracker:
-            await tracker.announce(Announcement(node=node, replaces_all=True, blobs=(held,)))
+        await announce(seeder, DIGEST, SIZE, port=peer.port, http_port=peer.port)
         await read(reader)
         assert reader.log().count("sent a wrong range") == 1

@@ -40,17 +40,8 @@ async def _make(target: str, dist: Path) -> tuple[str, list[str]]:
 async def test_every_artefact_is_built_and_pulls_an_image(tmp_path: Path) -> None:
     output, _ = await _make("package", tmp_path)
     assert "FAILED" not in output
-    for label in (
-        "wheel",
-        "pex",
-        "pyz",
-        "executable",
-        "deb",
-        "image",
-        "engines",
-        "systemd",
-        "hosts",
-    ):
+    labels = ("wheel", "pex", "pyz", "executable", "deb", "image", "engines", "systemd", "hosts")
+    for label in labels:
         assert f"\n{label}, " in output, output
 
 

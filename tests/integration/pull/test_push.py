@@ -11,6 +11,7 @@ import pytest_asyncio
 from yarl import URL
 
 from eagle_node.common.values import digest_of
+from tests.integration.content.documents import descriptor
 from tests.support import http
 from tests.support.images import CONFIG_TYPE, MANIFEST_TYPE, PLAIN_LAYER_TYPE
 from tests.support.node import Node
@@ -74,10 +75,7 @@ class Client:
 
     async def put(self, tag: str, **annotations: str) -> str:
         """Upload a manifest of `CONFIG` and `LAYER`; its digest."""
-        config, layer = (
-            {"mediaType": kind, "digest": digest_of(content), "size": len(content)}
-            for kind, content in ((CONFIG_TYPE, CONFIG), (PLAIN_LAYER_TYPE, LAYER))
-        )
+        config, layer = descriptor(CONFIG_TYPE, CONFIG), descriptor(PLAIN_LAYER_TYPE, LAYER)
         document = {"schemaVersion": 2, "mediaType": MANIFEST_TYPE, "annotations": annotations}
         body = json.dumps(document | {"config": config, "layers": [layer]}).encode()
         headers = {"Content-Type": MANIFEST_TYPE}

@@ -111,25 +111,20 @@ def store(tmp_path: Path) -> Path:
     return tmp_path / "store"
 
 
-async def _until_stored(store: Path, digest: str) -> Path:
+async def _until_stored(store: Path, digest: str) -> None:
     name = digest.removeprefix("sha256:")
     path = store / "sha256" / name[:2] / name
     await until(lambda: path.exists() and path.stat().st_size == STORED)
-    return path
 
 
 async def test_a_fresh_seeder_finds_blobs_in_the_store(tmp_path: Path, store: Path) -> None:
-    """If the registry allows the request, another node reads the blob from the store.
-
-    A blob that the registry has deleted is a 404. A corrupt stored copy aborts the response and is
-    deleted, and the next pull uses the registry.
-    """
+    """A blob that the registry has deleted is a 404 all the same."""
     async with scripted_site(tmp_path, f"--blob-store=file://{store}") as here:
         origin, first = here.registry, await here.node("a")
-        kept, deleted, altered = (origin.add_random(STORED, seed=seed) for seed in range(3))
-        for digest in (kept, deleted, altered):
+        kept, deleted = (origin.add_random(STORED, seed=seed) for seed in range(2))
+        for digest in (kept, deleted):
             await pull_blob(first, digest)
-            path = await _until_stored(store, digest)
+            await _until_stored(store, digest)
         await first.terminate()
 
         fresh, child = await here.nodes("b", "c")
@@ -137,16 +132,8 @@ async def test_a_fresh_seeder_finds_blobs_in_the_store(tmp_path: Path, store: Pa
         assert (await traffic(fresh))["registry_bytes"] == 0
         await pull_blob(fresh, kept)
         assert len(origin.gets(kept)) == 1
-
         origin.remove(deleted)
         assert "404" in await refusal(blob_url(fresh, deleted), status=404)
-
-        path.write_bytes(bytes(STORED))
-        with pytest.raises((aiohttp.ClientError, AssertionError)):
-            await pull_blob(fresh, altered)
-        await until(lambda: not path.exists())
-        await pull_blob(fresh, altered)
-        assert len(origin.gets(altered)) == 2
 
 
 async def test_the_store_bypasses_no_permission_in_an_outage(tmp_path: Path, store: Path) -> None:

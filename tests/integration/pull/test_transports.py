@@ -8,26 +8,23 @@ import signal
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any
 
 import pytest
 from aiohttp import web
 
 from eagle_node.cache.files import blob_directory
 from eagle_node.common.layout import Segment, layout_of
-from eagle_node.common.values import Digest, NodeId
+from eagle_node.common.values import Digest
 from eagle_node.download.segment_client import AVAILABLE, PIECE_LAYER
 from eagle_node.runtimes.containerd_store import STORE
 from eagle_node.torrent.metainfo import leaf_hashes, make_torrent, piece_layer
-from eagle_node.tracker.client import TrackerClient
-from eagle_node.tracker.messages import Announcement, HeldBlob, NodeInfo
 from tests.integration.download.builders import Answer, serving
 from tests.integration.torrent.scripted_seed import connect_corrupt_peer, scripted_seed
 from tests.support import KIB, MIB, http
 from tests.support.images import random_image
 from tests.support.node import Node, cluster_key
 from tests.support.process import run
-from tests.support.pulls import blob_url, pull_blob, traffic
+from tests.support.pulls import announce, blob_url, pull_blob, traffic
 from tests.support.site import pair, scripted_site, site
 from tests.support.waiting import until_value
 
@@ -54,17 +51,8 @@ async def scripted_parent(
     """A holder without BitTorrent, which the tracker prefers to the seeder."""
     app = web.Application(handler_args={"handler_cancellation": True})
     app.router.add_get("/v1/segments/{digest}/{index}/{info_hash}", answer)
-    async with serving(app) as at, announced(seeder, digest, size, port=1, http_port=at.http_port):
-        yield
-
-
-@asynccontextmanager
-async def announced(seeder: Node, digest: Digest, size: int, **ports: Any) -> AsyncIterator[None]:
-    """Make the tracker believe that a node on loopback has the blob."""
-    async with TrackerClient([seeder.tracker_url]) as tracker:
-        node = NodeInfo(node_id=NodeId("1" * 32), host="127.0.0.1", **ports)
-        held = HeldBlob(digest=digest, size=size)
-        await tracker.announce(Announcement(node=node, replaces_all=True, blobs=(held,)))
+    async with serving(app) as at:
+        await announce(seeder, digest, size, port=1, http_port=at.http_port)
         yield
 
 
@@ -198,8 +186,8 @@ async def test_a_parent_that_sends_corrupt_pieces_is_replaced(tmp_path: Path) ->
     ):
         digest = here.origin.add_random(size)
         await pull_blob(here.seeder, digest)
-        async with announced(here.seeder, digest, size, port=corrupt.address.port):
-            await pull_blob(here.child, digest)
+        await announce(here.seeder, digest, size, port=corrupt.address.port)
+        await pull_blob(here.child, digest)
         assert corrupt.requests
         assert "sent a wrong piece" in here.child.log()
         assert here.origin.sent(digest) == size

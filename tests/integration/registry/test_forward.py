@@ -10,7 +10,6 @@ from yarl import URL
 
 from eagle_node.common.dial import NamedBy, RefusedAddress
 from eagle_node.common.errors import Denied
-from eagle_node.config.config import Config
 from eagle_node.registry.credentials import NODE_CREDENTIALS, ClientCredentials
 from eagle_node.storage.conformance import chunked
 from tests.integration.registry.builders import (
@@ -89,8 +88,3 @@ async def test_an_anonymous_rate_limit_spares_the_login(servers: Servers, tmp_pa
     with pytest.raises(Denied, match="next attempt in"):
         await client.forward_url("GET", url, {}, None, named_by=HERE).__aenter__()
     assert await read(client) == CONTENT
-
-
-async def test_unconfigured_registries_can_be_refused(servers: Servers) -> None:
-    with pytest.raises(Denied, match=r"origin\.test is not configured"):
-        await read(await servers.client(config=Config(only_configured_registries=True)))

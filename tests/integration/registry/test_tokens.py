@@ -1,4 +1,4 @@
-"""Bearer tokens: with a real registry, and with services that misbehave."""
+"""Passwords and bearer tokens: with a real registry, and with services that misbehave."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from aiohttp import web
 from eagle_node.common.errors import Denied, Unavailable
 from eagle_node.config.values import RegistryConfig
 from eagle_node.registry.authenticator import BearerChallenge, parse_challenge
-from eagle_node.registry.credentials import ClientCredentials, basic
+from eagle_node.registry.credentials import NODE_CREDENTIALS, ClientCredentials, basic
 from eagle_node.registry.names import Repository
 from eagle_node.storage.conformance import chunked
 from tests.integration.registry.builders import (
@@ -29,6 +29,7 @@ from tests.integration.registry.builders import (
     with_login,
 )
 from tests.support.origin import NAME, Handler
+from tests.support.registry import Credentials, docker_registry
 from tests.support.tokens import TokenService, token_site
 
 PUBLIC = replace(BLOB, repository=Repository(NAME, "public/app"))
@@ -50,6 +51,26 @@ async def real(servers: Servers, tmp_path: Path) -> Real:
     for blob in (PUBLIC, BLOB):
         await push_blob(await servers.client(registry), blob, f"Bearer {token}")
     return service, registry
+
+
+async def test_a_clients_password_has_priority_over_the_nodes_login_which_never_writes(
+    servers: Servers, tmp_path: Path
+) -> None:
+    user = Credentials(user="user", password="pass:word")
+    registry = await servers.enter_async_context(docker_registry(tmp_path / "registry", auth=user))
+    config = with_login(tmp_path, at(registry), username=user.user, password=user.password)
+    client, node = await servers.client(at(registry)), await servers.client(config=config)
+    await push_blob(client, BLOB, user.header)
+    assert await read(client, user.header) == await read(node) == await read(node) == CONTENT
+    wrong = basic(user.user, "wrong").authorization
+    for caller, authorization in ((client, None), (client, wrong), (node, wrong)):
+        with pytest.raises(Denied) as caught:
+            await check(caller, authorization)
+        assert (caught.value.status, caught.value.challenge) == (401, 'Basic realm="tests"')
+    async with node.forward("DELETE", NAME, BLOB.path, {}, None, NODE_CREDENTIALS) as reply:
+        assert reply.status == 401
+    refused = [a.path for a in await registry.accesses() if (a.status, a.method) == (401, "GET")]
+    assert refused.count(BLOB.path) == 1
 
 
 async def test_public_content_needs_one_anonymous_token(servers: Servers, real: Real) -> None:

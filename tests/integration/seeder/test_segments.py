@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +15,6 @@ from eagle_node.common.layout import layout_of
 from eagle_node.common.net import parse_address
 from eagle_node.common.values import digest_of
 from eagle_node.registry.credentials import ANONYMOUS
-from eagle_node.registry.images import BlobDescriptor
 from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.rpc.client import SeederClient
 from eagle_node.rpc.messages import (
@@ -28,7 +26,7 @@ from eagle_node.rpc.messages import (
 )
 from tests.support.node import Node
 from tests.support.origin import NAME
-from tests.support.pulls import REPOSITORY, blob_url, pull_blob, refusal
+from tests.support.pulls import REPOSITORY, pull_blob
 from tests.support.registry import Registry
 from tests.support.site import site
 from tests.support.upload import upload_blob
@@ -97,18 +95,3 @@ async def test_peers_that_request_the_same_segment_share_one_get(seeder: Seeder)
     assert await seeder.has_sent(PROBE + SEGMENTS[5].length)
     assert (await seeder.registry.blob_requests())[DIGEST] == 2
     assert sum(each.method == "HEAD" for each in await seeder.registry.accesses()) <= 1
-
-
-async def test_a_prefetch_call_fetches_the_blob_once_and_gives_no_permission(
-    seeder: Seeder,
-) -> None:
-    node, blobs = seeder.node, [BlobDescriptor(digest=DIGEST, size=SIZE)]
-    address = parse_address(node.seeder_address)
-    prefetch = partial(seeder.client.prefetch, address, BLOB.repository, blobs, ANONYMOUS)
-    await asyncio.gather(*(prefetch() for _ in range(8)))
-    await node.until_cached(1)
-    await prefetch()
-    await refusal(blob_url(node, DIGEST, repository="team/other"), status=404)
-    await pull_blob(node, DIGEST)
-    assert await seeder.registry.blob_requests() == {DIGEST: 1}
-    assert await seeder.has_sent(SIZE)

@@ -174,6 +174,7 @@ async def test_a_copied_data_directory_is_reported(caplog: pytest.LogCaptureFixt
             await until(lambda: f"at {two.address} and also at {copy.address}" in caplog.text)
             await until(lambda: f"at {copy.address} and also at {two.address}" in caplog.text)
             assert one.members()[node_id(2)].address == two.address
+    assert "was the data directory copied?" in caplog.text
 
 
 @pytest.mark.parametrize(

@@ -55,14 +55,14 @@ def below(child: Span, parent: Span) -> bool:
 async def test_a_pull_is_one_trace_over_two_nodes_and_the_registry(
     here: Site[Origin], node: Node, traces: Collector
 ) -> None:
-    """The trace context is not sent to the target of a redirect."""
+    """Neither the trace context nor credentials are sent to the target of a redirect."""
     flags = (*node.pins, "--otlp-endpoint", f"{traces.url}/v1/traces")
     peer, storage = await here.node("peer", *flags, env=SOON), await here.enter(scripted_origin())
     digest = here.registry.add_random(MIB)
     storage.add(here.registry.content(digest))
     here.registry.always(digest, Behaviour(redirect=storage.url))
     headers = {"traceparent": PARENT, "tracestate": "rojo=1", "X-Request-Id": "pull-88"}
-    await pull_blob(peer, digest, headers=headers)
+    await pull_blob(peer, digest, headers=headers | {"Authorization": "Basic YTpi"})
     peer_id, seeder_id = [(await each.status())["node"]["id"] for each in (peer, node)]
     (request,) = await traces.wait("client request", trace=TRACE, node=peer_id)
     (stream,) = await traces.wait("seeder stream", trace=TRACE, node=peer_id)
@@ -78,6 +78,7 @@ async def test_a_pull_is_one_trace_over_two_nodes_and_the_registry(
     (at_origin,), (at_storage,) = here.registry.gets(digest), storage.gets(digest)
     assert at_origin.headers["traceparent"] in {f"00-{TRACE}-{each.span}-01" for each in asked}
     assert at_origin.headers["tracestate"] == "rojo=1"
+    assert (here.registry.authorizations[-1], storage.authorizations) == ("Basic YTpi", [None])
     assert not any(name in at_storage.headers for name in ("traceparent", "tracestate"))
 
 

@@ -6,17 +6,14 @@ import json
 import re
 import tomllib
 from dataclasses import replace
-from pathlib import Path
-
-import pytest
 
 from eagle_node.common.net import Address
 from eagle_node.config.config import OPTIONS, Config
 from eagle_node.config.documents import options_page, reference_file
 from eagle_node.config.load import load
 from eagle_node.config.values import Role
+from tests.support import ROOT
 
-ROOT = Path(__file__).parents[3]
 EXAMPLES = ROOT / "examples"
 REGISTRY_KEYS = ("name", "url", "ca-file", "client-cert-file", "client-key-file")
 
@@ -50,11 +47,6 @@ def test_the_example_nodes_form_a_cluster() -> None:
     assert other.tracker == (f"http://{first.advertise}:{first.tracker_port}",)
     (registry,) = other.registry
     assert registry.ca_file == EXAMPLES / "config" / "registry-ca.pem"
-
-
-@pytest.mark.parametrize("path", sorted((EXAMPLES / "config").glob("*.toml")), ids=lambda p: p.name)
-def test_every_example_loads(path: Path) -> None:
-    loaded(path.name)
 
 
 def test_runtimes_are_pointed_at_the_default_port() -> None:

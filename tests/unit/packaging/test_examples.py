@@ -23,8 +23,9 @@ EXAMPLES = ROOT / "examples"
 DEBIAN = ROOT / "packaging" / "debian"
 
 CONFIGURATIONS = [
-    *sorted(EXAMPLES.glob("two-zones/*.toml")),
-    *sorted(EXAMPLES.glob("large-site/*.toml")),
+    path
+    for name in ("config", "two-zones", "large-site")
+    for path in sorted((EXAMPLES / name).glob("*.toml"))
 ]
 COMPOSE_KEYS = {
     *("image", "command", "network_mode", "restart", "stop_grace_period", "read_only", "cap_drop"),

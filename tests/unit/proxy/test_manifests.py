@@ -157,7 +157,10 @@ async def test_a_manifest_with_a_wrong_digest_is_a_502_and_not_stored(
 ) -> None:
     registry.body, registry.digest = b"{}", DIGEST
     for _ in range(2):
-        assert oci_error(await proxy.get(BY_DIGEST)) == (502, "DIGEST_INVALID")
+        assert oci_error(answer := await proxy.get(BY_DIGEST)) == (502, "DIGEST_INVALID")
+        assert DIGEST in answer.text
+    registry.body = BODY
+    assert (await proxy.get(BY_DIGEST)).body == BODY
 
 
 async def test_head_omits_an_unknown_content_length(start: Start) -> None:

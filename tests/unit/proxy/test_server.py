@@ -11,31 +11,45 @@ from tests.unit.proxy.builders import RunningProxy, blob_path, head, oci_error
 
 DIGEST = digest_of(b"blob")
 CHECK, TAG = f"/v2/r.example/{REPOSITORY}", "check-0123456789abcdef"
+BAD_NAME = 400, "NAME_INVALID"
+BAD_NS = ("", f"http://{NAME}", f"{NAME}/../x", f"user:pw@{NAME}")
+BAD_DIGESTS = (
+    *(f"blobs/{each}" for each in (DIGEST[:-1], f"sha256:{'G' * 64}", f"Sha512:{'0' * 128}", "v1")),
+    "manifests/sha256:12",
+)
 
 
 @pytest.mark.parametrize(
-    ("target", "status", "code"),
+    ("target", "error", "reason"),
     [
-        ("/v2/app/blobs/sha256:short", 400, "DIGEST_INVALID"),
-        ("/v2/APP/blobs/" + DIGEST, 400, "NAME_INVALID"),
-        (f"/v2/app/blobs/{DIGEST}?ns=http://evil", 400, "NAME_INVALID"),
-        (f"/v2/app/blobs/{DIGEST}?ns=", 400, "NAME_INVALID"),
-        ("/v2/../../etc/passwd", 400, "NAME_INVALID"),
-        ("/v2/a%2f..%2fb/blobs/" + DIGEST, 400, "NAME_INVALID"),
-        ("/v2//blobs/" + DIGEST, 400, "NAME_INVALID"),
-        ("/v2/" + "a/" * 2000 + "blobs/" + DIGEST, 400, "NAME_INVALID"),
-        ("/v2/app/manifests/" + "x" * 129, 404, "MANIFEST_UNKNOWN"),
-        ("/", 404, "NAME_UNKNOWN"),
-        ("/v1/_ping", 404, "NAME_UNKNOWN"),
-        ("/v2/app/unknown/thing", 404, "NAME_UNKNOWN"),
-        ("https://example.com/", 400, "NAME_INVALID"),
-        ("ftp://example.com/x", 400, "NAME_INVALID"),
+        *((f"/v2/app/{rest}", (400, "DIGEST_INVALID"), "not a digest") for rest in BAD_DIGESTS),
+        *((f"/v2/app/blobs/{DIGEST}?ns={ns}", BAD_NAME, "not a registry name") for ns in BAD_NS),
+        (f"/v2/app/blobs/{DIGEST}?ns={NAME}:99999", BAD_NAME, "port out of range"),
+        (f"/v2/APP/blobs/{DIGEST}", BAD_NAME, "not a repository name"),
+        ("/v2/../../etc/passwd", BAD_NAME, "relative element"),
+        *((f"/v2/{name}/blobs/{DIGEST}", BAD_NAME, "empty or a relative") for name in ("", "a//b")),
+        *(
+            (f"/v2/a{e}/blobs/{DIGEST}", BAD_NAME, "characters that")
+            for e in ("%2f..%2fb", "/%2e%2e")
+        ),
+        (f"/v2/{'a' * 300}/blobs/{DIGEST}", BAD_NAME, "longer than 255"),
+        (f"/v2/{'a/' * 2000}blobs/{DIGEST}", BAD_NAME, "longer than 2048"),
+        (f"/v2/app/manifests/{'x' * 129}", (404, "MANIFEST_UNKNOWN"), "not a tag"),
+        *((path, (404, "NAME_UNKNOWN"), "endpoint") for path in ("/", "/v1/_ping", "/v2/app/a/b")),
+        *((url, BAD_NAME, "") for url in ("https://example.com/", "ftp://example.com/x")),
     ],
 )
 async def test_a_malformed_or_unknown_path_is_an_oci_error(
-    proxy: RunningProxy, target: str, status: int, code: str
+    proxy: RunningProxy,
+    target: str,
+    error: tuple[int, str],
+    reason: str,
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
-    assert oci_error(await proxy.raw(head("GET", target))) == (status, code)
+    """A client's mistake is not logged as a warning."""
+    answer = await proxy.raw(head("GET", target))
+    assert (oci_error(answer), caplog.records) == (error, [])
+    assert reason in answer.text
 
 
 @pytest.mark.parametrize(
