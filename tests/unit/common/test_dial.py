@@ -141,8 +141,7 @@ async def test_concurrent_callers_share_one_lookup(server: Server) -> None:
 @pytest.mark.parametrize("literal", ["192.0.2.7", "2001:db8::7", "::1"])
 async def test_an_ip_literal_needs_no_lookup(server: Server, literal: str) -> None:
     [(_, where)] = await Resolver(ask=server.ask).addresses(literal)
-    assert where[0] == literal
-    assert server.asked == []
+    assert (where[0], server.asked) == (literal, [])
 
 
 @pytest.mark.parametrize(("later_s", "lookups"), [(1.0, 1), (LATE_RESULT_TTL_S, 2)])

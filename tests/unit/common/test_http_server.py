@@ -27,6 +27,8 @@ from eagle_node.common.tasks import TaskSet, background
 
 GET = b"GET /%s HTTP/1.1\r\nHost: a\r\n\r\n"
 Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+Link = tuple[asyncio.Transport, asyncio.StreamReader, asyncio.StreamWriter]
+Names = tuple[str, ...] | None
 OWN = "localhost:43002"
 LINK = {"Sec-Fetch-Site": "cross-site", "Sec-Fetch-Mode": "navigate", "Sec-Fetch-Dest": "document"}
 CONTENT = random.Random(7).randbytes(9 << 20)
@@ -127,9 +129,6 @@ def file(tmp_path: Path) -> Iterator[BinaryIO]:
         yield opened
 
 
-Link = tuple[asyncio.Transport, asyncio.StreamReader, asyncio.StreamWriter]
-
-
 @pytest.fixture
 async def link() -> AsyncIterator[Link]:
     """A server's transport, and the streams of its client."""
@@ -190,40 +189,23 @@ async def test_a_cancelled_transfer_leaves_the_connection_usable(
     assert received == CONTENT[: len(received) - 7] + b"the end"
 
 
-def refused(
-    names: tuple[str, ...] | None = (),
-    method: str = "GET",
-    *,
-    has_pages: bool = False,
-    **headers: str,
-) -> bool:
+def refused(names: Names = (), method: str = "GET", has_pages: bool = False, **sent: str) -> bool:
     """Whether a request with these headers is refused; ``_`` stands for ``-``."""
-    fields = CIMultiDict((name.replace("_", "-"), value) for name, value in headers.items())
+    fields = CIMultiDict((name.replace("_", "-"), value) for name, value in sent.items())
     return bool(csrf_error(method, fields, names=names, has_pages=has_pages))
 
 
-@pytest.mark.parametrize(
-    "host",
-    [
-        *("localhost", OWN, "LOCALHOST.", "node.localhost:1", "127.0.0.1", "127.8.0.1:80"),
-        *("[::1]", "[::1]:43002", "mirror.corp:43002"),
-    ],
-)
-def test_loopback_accepts_its_names_on_any_port(host: str) -> None:
-    assert not refused(("mirror.corp",), host=host)
+def test_loopback_accepts_its_names_on_any_port() -> None:
+    names = ["localhost", OWN, "LOCALHOST.", "node.localhost:1", "mirror.corp:43002"]
+    for host in (*names, "127.0.0.1", "127.8.0.1:80", "[::1]", "[::1]:43002"):
+        assert not refused(("mirror.corp",), host=host), host
 
 
-@pytest.mark.parametrize(
-    "host",
-    [
-        *("pages.example", "pages.example:43002", "127.0.0.1.pages.example", "localhost.example"),
-        *("10.0.0.1", "[2001:db8::1]:1", "", "xlocalhost", "0x7f000001"),
-    ],
-)
-def test_loopback_refuses_other_host_names(host: str) -> None:
+def test_loopback_refuses_other_host_names() -> None:
     """This prevents DNS rebinding. Other listeners accept any name."""
-    assert refused(host=host)
-    assert not refused(None, host=host)
+    names = ["pages.example", "pages.example:43002", "127.0.0.1.pages.example", "localhost.example"]
+    for host in (*names, "10.0.0.1", "[2001:db8::1]:1", "", "xlocalhost", "0x7f000001"):
+        assert (refused(host=host), refused(None, host=host)) == (True, False), host
 
 
 @pytest.mark.parametrize("host", ["pages.example:43002", "mirror.corp", "10.0.0.1.pages.example"])
@@ -243,14 +225,13 @@ def test_programs_are_served() -> None:
 
 
 @pytest.mark.parametrize("names", [(), None])
-def test_cross_site_requests_are_refused(names: tuple[str, ...] | None) -> None:
+@pytest.mark.parametrize("has_pages", [False, True])
+def test_cross_site_requests_are_refused(names: Names, has_pages: bool) -> None:
     """Another port of the same host counts as another site."""
     for site in ("cross-site", "same-site"):
-        assert refused(names, host=OWN, sec_fetch_site=site)
-        assert refused(names, host=OWN, sec_fetch_site=site, has_pages=True)
+        assert refused(names, host=OWN, sec_fetch_site=site, has_pages=has_pages)
     for origin in ("http://pages.example", "null", "http://localhost:3000", "http://localhost"):
-        assert refused(names, "POST", host=OWN, origin=origin)
-        assert refused(names, "POST", host=OWN, origin=origin, has_pages=True)
+        assert refused(names, "POST", host=OWN, origin=origin, has_pages=has_pages)
 
 
 def test_a_server_with_pages_allows_its_own_origin_and_links() -> None:

@@ -6,7 +6,6 @@ import json
 import re
 from collections.abc import Iterable
 from itertools import product
-from pathlib import Path
 
 import pytest
 import yaml
@@ -16,8 +15,9 @@ from prometheus_client.openmetrics import parser as openmetrics
 from prometheus_client.parser import text_string_to_metric_families
 
 from eagle_node.common.metrics import Format, Metrics, accepts_gzip, choose_format
+from tests.support import ROOT
 
-MONITORING = Path(__file__).parents[3] / "examples" / "monitoring"
+MONITORING = ROOT / "examples" / "monitoring"
 DASHBOARD = json.loads((MONITORING / "grafana.json").read_text())
 GROUPS = yaml.safe_load((MONITORING / "alerts.yml").read_text())["groups"]
 ALERTS = [rule for group in GROUPS for rule in group["rules"]]

@@ -9,18 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from eagle_node.common import net
 from eagle_node.common.errors import StartError
-from eagle_node.common.net import (
-    Address,
-    bound_address,
-    error_text,
-    is_host_local,
-    is_loopback,
-    listen_tcp,
-    parse_address,
-    peer_address,
-    route_source,
-)
+from eagle_node.common.net import Address
 
 
 @pytest.mark.parametrize(
@@ -38,7 +29,7 @@ from eagle_node.common.net import (
 )
 def test_an_address_is_a_host_and_a_port(text: str, host: str, port: int) -> None:
     """IPv6 literals lose their brackets; a missing port is the default one."""
-    assert parse_address(text, default_port=7) == Address(host, port)
+    assert net.parse_address(text, default_port=7) == Address(host, port)
 
 
 @pytest.mark.parametrize(
@@ -52,21 +43,21 @@ def test_an_address_is_a_host_and_a_port(text: str, host: str, port: int) -> Non
 )
 def test_invalid_addresses_are_refused(text: str) -> None:
     with pytest.raises(ValueError, match="no port" if text == "host" else None):
-        parse_address(text)
+        net.parse_address(text)
 
 
 @given(st.ip_addresses().map(str), st.integers(0, 65535))
 def test_an_ip_address_is_read_with_and_without_port(host: str, port: int) -> None:
     address = Address(host, port)
-    assert parse_address(str(address)) == parse_address(host, default_port=port) == address
+    assert net.parse_address(str(address)) == net.parse_address(host, default_port=port) == address
 
 
 @given(st.text(max_size=40) | st.from_regex(r"[\[\]:%a-f0-9. /@-]{0,20}", fullmatch=True))
 def test_any_text_is_a_value_error_or_an_address_that_can_be_written(text: str) -> None:
     with suppress(ValueError):
-        address = parse_address(text, default_port=1)
+        address = net.parse_address(text, default_port=1)
         assert 0 <= address.port <= 65535
-        assert parse_address(str(address)) == address
+        assert net.parse_address(str(address)) == address
 
 
 @pytest.mark.parametrize(
@@ -79,39 +70,39 @@ def test_any_text_is_a_value_error_or_an_address_that_can_be_written(text: str) 
 )
 def test_a_listener_that_fails_names_the_reason_and_the_flag(host: str, reason: str) -> None:
     with (
-        listen_tcp(Address("127.0.0.1", 0), flag="--other") as other,
+        net.listen_tcp(Address("127.0.0.1", 0), flag="--other") as other,
         pytest.raises(StartError, match=f"{reason}.*--proxy-listen"),
     ):
-        listen_tcp(Address(host, bound_address(other).port), flag="--proxy-listen")
+        net.listen_tcp(Address(host, net.bound_address(other).port), flag="--proxy-listen")
 
 
 def test_the_ipv6_wildcard_accepts_ipv4_too() -> None:
     with (
-        listen_tcp(Address("::", 0), flag="--x") as listener,
-        socket.create_connection(("127.0.0.1", bound_address(listener).port)) as caller,
+        net.listen_tcp(Address("::", 0), flag="--x") as listener,
+        socket.create_connection(("127.0.0.1", net.bound_address(listener).port)) as caller,
     ):
         listener.setblocking(True)
         accepted, where = listener.accept()
         accepted.close()
-        assert peer_address(where) == Address(*caller.getsockname())
+        assert net.peer_address(where) == Address(*caller.getsockname())
 
 
 def test_loopback_is_recognized_by_address_and_by_name() -> None:
-    assert all(map(is_loopback, ["127.0.0.1", "127.1.2.3", "::1", "localhost"]))
-    assert is_loopback("::ffff:127.0.0.1")
-    assert not any(map(is_loopback, ["0.0.0.0", "::", "192.0.2.1", "localhost.example"]))
+    assert all(map(net.is_loopback, ["127.0.0.1", "127.1.2.3", "::1", "localhost"]))
+    assert net.is_loopback("::ffff:127.0.0.1")
+    assert not any(map(net.is_loopback, ["0.0.0.0", "::", "192.0.2.1", "localhost.example"]))
 
 
 def test_only_loopback_names_are_host_local() -> None:
     names = ["localhost:5000", "LOCALHOST", "registry.localhost:80", "localhost.localdomain"]
     addresses = ["127.0.0.1:5000", "127.9.9.9", "0.0.0.0:5000", "[::1]:5000", "[::ffff:127.0.0.1]"]
     others = ["localhost.example", "docker.io", "10.0.0.1:5000", "[fd::1]"]
-    assert list(filter(is_host_local, names + addresses + others)) == names + addresses
+    assert list(filter(net.is_host_local, names + addresses + others)) == names + addresses
 
 
 def test_the_route_to_loopback_starts_at_loopback() -> None:
     """The kernel's routing table names the source address; no packet is sent."""
-    assert route_source(Address("127.0.0.1", 9)) == "127.0.0.1"
+    assert net.route_source(Address("127.0.0.1", 9)) == "127.0.0.1"
 
 
 @pytest.mark.parametrize(
@@ -127,4 +118,4 @@ def test_the_route_to_loopback_starts_at_loopback() -> None:
     ],
 )
 def test_a_connection_error_has_the_system_message(error: Exception, words: str) -> None:
-    assert error_text(error) == words
+    assert net.error_text(error) == words

@@ -47,11 +47,11 @@ def test_a_satisfiable_range_is_cut_to_the_content(header: str, start: int, stop
 
 
 @pytest.mark.parametrize(
-    "ranges", ["3000-", "3000-4000", "-0", "5-4", f"{HUGE}-", "3000-,-0,4000-5000"]
+    "spec", ["3000-", "3000-4000", "-0", "5-4", f"{HUGE}-", "3000-,-0,4000-5000"]
 )
-def test_a_range_without_a_byte_is_unsatisfiable(ranges: str) -> None:
+def test_a_range_without_a_byte_is_unsatisfiable(spec: str) -> None:
     with pytest.raises(Unsatisfiable):
-        resolve_range(f"bytes={ranges}", 3000)
+        resolve_range(f"bytes={spec}", 3000)
 
 
 @pytest.mark.parametrize(

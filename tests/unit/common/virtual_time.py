@@ -16,9 +16,7 @@ _TURN_S = 1e-7
 class _Selector(selectors.SelectSelector):
     """Waits for nothing, and remembers how long it should have waited."""
 
-    def __init__(self) -> None:
-        super().__init__()
-        self.now = 0.0
+    now = 0.0
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         self.now += max(timeout or 0.0, _TURN_S)
