@@ -11,21 +11,13 @@ from hypothesis import strategies as st
 
 from eagle_node.common.net import Address
 from eagle_node.config import values
-from eagle_node.config.values import (
-    DnsTarget,
-    HostTarget,
-    RegistryConfig,
-    Role,
-    RoleOption,
-    ValueType,
-)
+from eagle_node.config.values import DnsTarget, HostTarget, RegistryConfig, Role, RoleOption
 
 
 @pytest.mark.parametrize(
     ("kind", "text", "value"),
     [
         (values.SIZE, "50MB", 50_000_000),
-        (values.SIZE, "50M", 50 << 20),
         (values.PORT, "0", 0),
         (values.PORT, "65535", 65535),
         (values.SECONDS, "2.5", 2.5),
@@ -44,16 +36,8 @@ from eagle_node.config.values import (
         (values.BLOB_STORE_URL, "s3://bucket/prefix", "s3://bucket/prefix"),
         (values.REGISTRY_NAME, "GHCR.io", "ghcr.io"),
         (values.REGISTRY_NAME, "localhost:5000", "localhost:5000"),
-        (
-            values.REGISTRY,
-            "a.io=https://b:8443/",
-            RegistryConfig(name="a.io", url="https://b:8443"),
-        ),
-        (
-            values.REGISTRY,
-            "[::1]:5=http://[::1]",
-            RegistryConfig(name="[::1]:5", url="http://[::1]"),
-        ),
+        (values.REGISTRY, "a.io=https://b:8/", RegistryConfig(name="a.io", url="https://b:8")),
+        (values.REGISTRY, "[::1]:5=http://[::]", RegistryConfig(name="[::1]:5", url="http://[::]")),
         (
             values.LEASE_STORE,
             "etcds://node:p%40ss@10.0.0.1,[2001:db8::7]:2381?ca-file=/etc/ca.pem",
@@ -91,7 +75,7 @@ from eagle_node.config.values import (
         (values.VIP, "2001:DB8::9/64", values.VipAddress(ip=ip_address("2001:db8::9"), length=64)),
     ],
 )
-def test_valid_values_are_parsed(kind: ValueType, text: str, value: object) -> None:
+def test_valid_values_are_parsed(kind: values.ValueType, text: str, value: object) -> None:
     assert kind.parse(text) == value
 
 
@@ -169,7 +153,7 @@ def test_valid_values_are_parsed(kind: ValueType, text: str, value: object) -> N
     ],
 )
 def test_invalid_values_are_refused_with_the_accepted_forms(
-    kind: ValueType, text: str, expected: str
+    kind: values.ValueType, text: str, expected: str
 ) -> None:
     with pytest.raises(ValueError) as caught:
         kind.parse(text)

@@ -45,16 +45,7 @@ def test_tar_files_have_root_own_what_nobody_else_does(tmp_path: Path) -> None:
     content = write_tar(files, epoch=EPOCH, owned={"home/me": 7})
     with tarfile.open(fileobj=io.BytesIO(content)) as archive:
         members = {member.name: member for member in archive}
-    assert list(members) == [
-        "home",
-        "home/me",
-        "tmp",
-        "usr",
-        "usr/a",
-        "usr/b",
-        "usr/b/run",
-        "usr/link",
-    ]
+    assert " ".join(members) == "home home/me tmp usr usr/a usr/b usr/b/run usr/link"
     assert {member.mtime for member in members.values()} == {EPOCH}
     assert {name for name, member in members.items() if member.uid} == {"home/me"}
     assert [members[name].mode for name in ("usr/a", "usr/b/run", "tmp")] == [0o644, 0o755, 0o1777]
@@ -118,10 +109,8 @@ def test_other_files_are_compared_by_their_bytes(tmp_path: Path, other: str, tex
 
 def test_the_table_has_a_line_for_each_file(tmp_path: Path) -> None:
     """Word, size, hash and name; what differs stands below."""
-    differences = {tmp_path / "one": "", tmp_path / "other": "from byte 2 on"}
-    for path in differences:
-        path.write_bytes(b"abc")
-    assert table(differences).splitlines() == [
+    one, other = (write(tmp_path / name, "abc") for name in ("one", "other"))
+    assert table({one: "", other: "from byte 2 on"}).splitlines() == [
         "identical            3  ba7816bf8f01cfea  one",
         "different            3  ba7816bf8f01cfea  other",
         "           from byte 2 on",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import sys
@@ -18,26 +19,21 @@ PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 
 
 def started(
-    directory: Path,
-    unpack: Path,
-    *arguments: str,
-    pythons: str = PYTHON,
-    arch: str = os.uname().machine,
+    directory: Path, unpack: Path, *arguments: str, **build: object
 ) -> subprocess.CompletedProcess[str]:
-    """Build a zipapp for these Pythons and this machine, and run it with no other variable."""
+    """Build a zipapp, by default for this Python and machine, and run it with no other variable."""
+    build = {"id": "abc", "pythons": [PYTHON], "arch": os.uname().machine} | build
     files: dict[str, Path | bytes] = {
         "common/eagle_node/__init__.py": b"",
         "common/eagle_node/cli/__init__.py": b"",
         f"{TAG}/eagle_node/cli/main.py": PROGRAM,
         "cp27/eagle_node/cli/main.py": b"wrong",
-        "build.json": f'{{"id": "abc", "pythons": ["{pythons}"], "arch": "{arch}"}}'.encode(),
+        "build.json": json.dumps(build).encode(),
         "__main__.py": Path(bootstrap.__file__).read_bytes(),
     }
     write_zip(archive := directory / "eagle-node.pyz", files, epoch=0, head=zipapp.SHEBANG)
-    argv, env = (
-        [sys.executable, "-I", str(archive), *arguments],
-        {bootstrap.UNPACK_VARIABLE: str(unpack)},
-    )
+    argv = [sys.executable, "-I", str(archive), *arguments]
+    env = {bootstrap.UNPACK_VARIABLE: str(unpack)}
     return subprocess.run(argv, env=env, capture_output=True, text=True)
 
 
@@ -57,12 +53,12 @@ def test_it_unpacks_what_this_python_needs_and_runs(tmp_path: Path) -> None:
         ("open", {}, "not private to this user"),
         ("file/below", {}, "file/below"),
         ("file/below", {}, bootstrap.UNPACK_VARIABLE),
-        ("cache", {"pythons": "2.7"}, "CPython 2.7"),
+        ("cache", {"pythons": ["2.7"]}, "CPython 2.7"),
         ("cache", {"arch": "pdp11"}, "Linux on pdp11"),
     ],
 )
 def test_a_refusal_names_its_cause(
-    tmp_path: Path, unpack: str, build: dict[str, str], message: str
+    tmp_path: Path, unpack: str, build: dict[str, object], message: str
 ) -> None:
     """Others could put code into a directory that they can write, so none is unpacked there."""
     (tmp_path / "file").touch()

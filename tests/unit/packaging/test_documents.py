@@ -13,6 +13,7 @@ import pytest
 from eagle_node.cli.arguments import parse_arguments
 from eagle_node.common.errors import UsageError
 from eagle_node.config.config import OPTIONS
+from eagle_node.config.documents import options_page, reference_file
 from tests.support import ROOT
 
 DOCUMENTS = [
@@ -47,6 +48,12 @@ def commands(text: str) -> Iterator[list[str]]:
         yield [word for word in words if word not in ("…", "...")]
 
 
+def test_the_generated_documents_are_up_to_date() -> None:
+    """Run ``make docs`` if this fails."""
+    assert (ROOT / "docs" / "options.md").read_text() == options_page()
+    assert (ROOT / "examples" / "config" / "reference.toml").read_text() == reference_file()
+
+
 def test_the_program_takes_the_commands_of_all_documents() -> None:
     """None has an unknown name, action or option. A document may omit required arguments."""
     calls = [words for document in DOCUMENTS for words in commands(document.read_text())]
@@ -78,9 +85,7 @@ def test_every_symptom_has_a_command_and_a_remedy() -> None:
     rows = [line for line in text.splitlines() if line.startswith("| ") and "---" not in line]
     assert len(rows) > 25
     for row in rows:
-        cells = [cell.strip() for cell in row.strip("|").split("|")]
-        assert len(cells) == 3, row
-        assert all(cells), row
+        assert [bool(cell.strip()) for cell in row.strip("|").split("|")] == [True] * 3, row
 
 
 def test_quoted_messages_are_the_programs_own() -> None:
@@ -124,13 +129,10 @@ def _texts(package: Path) -> Iterator[str]:
     for path in package.rglob("*.py"):
         for node in ast.walk(ast.parse(path.read_text())):
             if isinstance(node, ast.JoinedStr):
-                yield "".join(_constant(part) or "\0" for part in node.values)
-            elif text := _constant(node):
-                yield text
-
-
-def _constant(node: ast.AST) -> str:
-    return node.value if isinstance(node, ast.Constant) and isinstance(node.value, str) else ""
+                parts = (p.value if isinstance(p, ast.Constant) else "\0" for p in node.values)
+                yield "".join(map(str, parts))
+            elif isinstance(node, ast.Constant) and isinstance(node.value, str):
+                yield node.value
 
 
 def _anchor(heading: str) -> str:

@@ -6,14 +6,17 @@ schemas (``make package-check``).
 
 from __future__ import annotations
 
+import json
 import re
 import tomllib
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 import yaml
 
 from eagle_node.cli.arguments import parse_arguments
+from eagle_node.common.net import Address
 from eagle_node.config.config import OPTIONS, Config
 from eagle_node.config.load import load
 from eagle_node.config.values import Role
@@ -21,12 +24,8 @@ from tests.support import ROOT
 
 EXAMPLES = ROOT / "examples"
 DEBIAN = ROOT / "packaging" / "debian"
-
-CONFIGURATIONS = [
-    path
-    for name in ("config", "two-zones", "large-site")
-    for path in sorted((EXAMPLES / name).glob("*.toml"))
-]
+REFERENCE = EXAMPLES / "config" / "reference.toml"
+REGISTRY_KEYS = ("name", "url", "ca-file", "client-cert-file", "client-key-file")
 COMPOSE_KEYS = {
     *("image", "command", "network_mode", "restart", "stop_grace_period", "read_only", "cap_drop"),
     *("security_opt", "ulimits", "environment", "volumes", "tmpfs"),
@@ -39,18 +38,49 @@ def loaded(path: Path) -> Config:
     return load({}, file=str(path), environment={})
 
 
-@pytest.mark.parametrize("path", CONFIGURATIONS, ids=lambda path: str(path.relative_to(ROOT)))
-def test_configurations_load(path: Path) -> None:
-    loaded(path)
+@pytest.mark.parametrize("directory", ["config", "two-zones", "large-site"])
+def test_configurations_load(directory: str) -> None:
+    assert [loaded(path) for path in (EXAMPLES / directory).glob("*.toml")]
 
 
-def test_what_the_packages_file_comments_out_is_right() -> None:
-    """The lines that an administrator would uncomment are options with values that they take."""
-    text = (DEBIAN / "config.toml").read_text()
-    offered = re.findall(r"^# ([a-z-]+ = .*)$", text, re.MULTILINE)
-    names = {next(iter(tomllib.loads(line))) for line in offered}
-    assert names <= {*OPTIONS, "name", "url", "ca-file"}
-    assert {"join", "zone", "cluster-key-file"} <= names
+def test_the_reference_file_has_the_defaults() -> None:
+    assert replace(loaded(REFERENCE), name="") == Config()
+
+
+@pytest.mark.parametrize("path", [REFERENCE, DEBIAN / "config.toml"], ids=lambda path: path.name)
+def test_commented_settings_are_options(path: Path) -> None:
+    offered = re.findall(r"^# ([a-z-]+ = .*)$", path.read_text(), re.MULTILINE)
+    names = {name for line in offered for name in tomllib.loads(line)}
+    assert {"join", "zone", "cluster-key-file"} <= names <= {*OPTIONS, *REGISTRY_KEYS}
+
+
+def test_the_example_nodes_form_a_cluster() -> None:
+    """The first node holds every role; the other one finds its seeder and tracker there."""
+    first, other = (loaded(EXAMPLES / f"config/{name}-node.toml") for name in ("first", "other"))
+    assert first.roles == frozenset(Role)
+    assert other.roles == {Role.PROXY, Role.PEER}
+    assert other.seeder == (Address(first.advertise, first.seeder_port),)
+    assert other.tracker == (f"http://{first.advertise}:{first.tracker_port}",)
+    (registry,) = other.registry
+    assert registry.ca_file == EXAMPLES / "config" / "registry-ca.pem"
+
+
+def test_runtimes_are_pointed_at_the_default_port() -> None:
+    """containerd, docker and podman find a node that runs with its defaults."""
+    proxy = str(Config().proxy_listen)
+    hosts = tomllib.loads((EXAMPLES / "containerd" / "hosts.toml").read_text())
+    assert hosts == {"host": {f"http://{proxy}": {"capabilities": ["pull", "resolve"]}}}
+    docker = json.loads((EXAMPLES / "docker" / "daemon.json").read_text())
+    assert docker == {"registry-mirrors": [f"http://{proxy}"]}
+    https = EXAMPLES / "https-proxy"
+    proxies = json.loads((https / "daemon.json").read_text())["proxies"]
+    assert proxies["https-proxy"] == proxies["http-proxy"] == f"http://{proxy}"
+    assert f'"HTTPS_PROXY=http://{proxy}"' in (https / "proxy.conf").read_text()
+    podman = tomllib.loads((EXAMPLES / "podman" / "eagle-node.conf").read_text())
+    for registry in podman["registry"]:
+        assert registry["location"] == registry["prefix"]
+        (mirror,) = registry["mirror"]
+        assert mirror == {"location": f"{proxy}/{registry['prefix']}", "insecure": True}
 
 
 def test_the_package_elects_its_roles_and_stays_on_loopback() -> None:

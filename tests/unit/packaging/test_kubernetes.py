@@ -129,10 +129,7 @@ def test_the_ports_of_a_node_are_open() -> None:
     config = Config()
     listeners = (config.gossip_port, config.seeder_port, config.tracker_port, config.raft_port)
     gossip, *others = (config.listen_address(port).port for port in listeners)
-    wanted = {
-        (gossip, "UDP"),
-        *((port, "TCP") for port in (gossip, *others, config.torrent_tls_port)),
-    }
+    wanted = {(gossip, "UDP"), *((p, "TCP") for p in (gossip, *others, config.torrent_tls_port))}
     ports = CONTAINER["ports"]
     assert {(port["containerPort"], port["protocol"]) for port in ports} == wanted
     assert all(port["hostPort"] == port["containerPort"] for port in ports)
