@@ -5,6 +5,7 @@ from __future__ import annotations
 import shlex
 from pathlib import Path
 
+from tests.support import write
 from tests.support.node import EAGLE_NODE
 from tests.support.process import run
 from tests.support.terminal import terminal
@@ -22,9 +23,7 @@ LINES = {
 
 
 async def script(shell: str, directory: Path) -> Path:
-    path = directory / "_eagle-node"
-    path.write_text((await run([*EAGLE_NODE, "completion", shell])).stdout)
-    return path
+    return write(directory / "_eagle-node", (await run([*EAGLE_NODE, "completion", shell])).stdout)
 
 
 def offers(output: str) -> list[str]:
@@ -61,8 +60,7 @@ async def test_zsh_completes_on_a_terminal(tmp_path: Path) -> None:
 
 async def test_the_manual_is_well_formed(tmp_path: Path) -> None:
     """The formatter has nothing to warn of, and shows every command."""
-    page = tmp_path / "eagle-node.1"
-    page.write_text((await run([*EAGLE_NODE, "man"])).stdout)
+    page = write(tmp_path / "eagle-node.1", (await run([*EAGLE_NODE, "man"])).stdout)
     done = await run(["groff", "-man", "-ww", "-Tutf8", "-P-cbou", str(page)])
     assert done.stderr == ""
     for words in ("eagle-node mirror install", "--upload-limit SIZE", "exit codes"):

@@ -9,9 +9,8 @@ from typing import Any
 
 import pytest
 from aiohttp import web
-from msgspec import to_builtins
 
-from eagle_node.api.schema import NodeProblem, Readiness
+from eagle_node.api.schema import NodeProblem
 from eagle_node.cli.doctor import check_nodes, check_registries, check_status
 from eagle_node.cli.doctor_host import RunningNode
 from eagle_node.common.errors import Finding, error, warning
@@ -42,9 +41,8 @@ async def test_each_tls_failure_has_its_remedy(tmp_path: Path) -> None:
         (trusted,) = await check(registry.url, ca_file=tls.authority)
         (unknown_ca,) = await check(registry.url)
         (wrong_ca,) = await check(registry.url, ca_file=other.authority)
-        (wrong_key,) = await check(
-            registry.url, client_cert_file=tls.certificate, client_key_file=other.key
-        )
+        pair = {"client_cert_file": tls.certificate, "client_key_file": other.key}
+        (wrong_key,) = await check(registry.url, **pair)
         assert await check(registry.url, ca_file=tls.key) == [], "the file checks report this"
     assert trusted.level == "ok"
     assert "is not trusted" in unknown_ca.text
@@ -80,16 +78,11 @@ async def test_static_seeders_and_trackers_are_checked() -> None:
 async def test_the_nodes_problems_are_shown_with_their_remedies() -> None:
     full = NodeProblem(level="error", subject="disk", text="it is full", remedy="make room")
     alone = NodeProblem(level="warning", subject="cluster", text="alone", remedy="correct --join")
-    readiness = Readiness(ready=False, reasons=("it is full",), problems=(alone, full))
-    status = await FakeNode().status()
-
-    async def answer(request: web.Request) -> web.Response:
-        return web.json_response(to_builtins(readiness if request.path == "/readyz" else status))
-
-    async with http.web_server(web.get("/{path:.*}", answer)) as url:
-        node = RunningNode(pid=1, ports={"api": int(url.rpartition(":")[2])})
+    async with FakeNode() as fake:
+        node = RunningNode(pid=1, ports={"api": int(fake.url.rpartition(":")[2])})
+        fake.found_problems = [alone, full]
         first, second, *rest = await check_status(Config(), node)
-        readiness = Readiness(ready=True, reasons=(), problems=(alone,))
+        fake.found_problems = [alone]
         assert (await check_status(Config(), node))[0].level == "ok"
     assert first == error("disk", "the node is not ready: it is full", "make room")
     assert second == warning("cluster", "alone", "correct --join")
@@ -117,6 +110,4 @@ async def test_an_unreachable_registry_is_status_1(tmp_path: Path) -> None:
     with pytest.raises(CommandFailed, match="status 1") as caught:
         await run([*DOCTOR, "--data-dir", str(tmp_path), "--registry", f"r=http://{CLOSED}"])
     assert f"no node runs on {tmp_path}" in str(caught.value)
-    assert caught.match(
-        r"✗ registry r .*does not answer.*\n +→ check DNS, routes.*--registry r=URL"
-    )
+    caught.match(r"✗ registry r .*does not answer.*\n +→ check DNS, routes.*--registry r=URL")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 from eagle_node.cli.main import main
@@ -31,3 +33,10 @@ class Cli:
 @pytest.fixture
 def cli(capsys: pytest.CaptureFixture[str]) -> Cli:
     return Cli(capsys)
+
+
+@pytest.fixture(autouse=True)
+def in_tmp_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The test's directory is the working directory and the data directory."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("EAGLE_NODE_DATA_DIR", str(tmp_path))

@@ -20,22 +20,20 @@ from eagle_node.config.config import Config
 from eagle_node.config.values import ContainerdStoreOption, RegistryConfig, Role
 from eagle_node.runtimes.containerd_store import STORE
 from eagle_node.security.cluster_key import create_key_file
+from tests.support import write
 from tests.support.certificates import issue
 
 ANY = Address("127.0.0.1", 0)
-PORTS: dict[str, Any] = {
-    f"{name}_port": 0 for name in ("torrent", "seeder", "tracker", "gossip", "raft")
-}
+PORTS: Any = {f"{name}_port": 0 for name in ("torrent", "seeder", "tracker", "gossip", "raft")}
 NODE = Config(data_dir=Path(), proxy_listen=ANY, api_listen=ANY, bind=ANY.host, **PORTS)
+REGISTRY = RegistryConfig(name="r", url="https://r")
 LEAN: dict[str, Any] = {"roles": {Role.PROXY, Role.PEER}}
+CLUSTERED: dict[str, Any] = {"in_cluster": True, "elected": {Role.SEEDER}}
 
 
 @pytest.fixture(autouse=True)
-def in_data_dir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It has a file and a directory that are open to every user."""
-    monkeypatch.chdir(tmp_path)
-    Path("file").write_text("no PEM")
-    Path("file").chmod(0o644)
+def open_to_every_user(in_tmp_path: None) -> None:
+    write(Path("file"), "no PEM").chmod(0o644)
     Path("open").mkdir()
     Path("open").chmod(0o777)
 
@@ -54,10 +52,7 @@ def about(subject: str, **options: Any) -> list[Finding]:
         ({}, "api torrent proxy seeder tracker"),
         (LEAN, "api torrent proxy"),
         ({**LEAN, "webhook_listen": ANY}, "api torrent proxy webhook"),
-        (
-            {**LEAN, "in_cluster": True, "elected": {Role.SEEDER}},
-            "api torrent proxy seeder gossip raft",
-        ),
+        ({**LEAN, **CLUSTERED}, "api torrent proxy seeder gossip raft"),
     ],
 )
 def test_the_free_ports_of_the_roles_are_one_finding(options: dict[str, Any], names: str) -> None:
@@ -105,12 +100,11 @@ def test_the_ports_of_a_running_node_are_compared_with_the_configuration(tmp_pat
         ("cluster key", {"cluster_key_file": Path("missing")}, "error", "cannot read missing"),
         ("cluster key", {"cluster_key_file": Path("file")}, "error", "chmod o= file"),
         ("credentials", {"docker_config": Path("file")}, "warning", "file is open to every user"),
+        ("registry r", {"registry": (replace(REGISTRY, ca_file=Path("file")),)}, "error", "file"),
         ("api token", {"api_token_file": Path("missing")}, "error", "cannot read missing"),
     ],
 )
-def test_an_option_has_a_finding(
-    subject: str, options: dict[str, Any], level: str, text: str
-) -> None:
+def test_an_option_has_a_finding(subject: str, options: Any, level: str, text: str) -> None:
     finding = about(subject, **options)[-1]
     assert finding.level == level
     assert text in finding.text
@@ -132,18 +126,11 @@ def test_the_cluster_key_is_named_by_its_id() -> None:
 
 
 @pytest.mark.parametrize(("days", "level"), [(-40, "ok"), (0, "warning"), (40, "error")])
-def test_a_certificate_is_a_warning_in_its_last_month(
-    tmp_path: Path, days: int, level: str
-) -> None:
-    registry = RegistryConfig(name="r", url="https://r", ca_file=issue(tmp_path / "tls").authority)
+def test_a_certificate_is_a_warning_in_its_last_month(days: int, level: str) -> None:
+    registry = replace(REGISTRY, ca_file=issue(Path("tls")).authority)
     now = datetime.now(UTC) + timedelta(days=days)
     (finding,) = check_secrets(replace(NODE, registry=(registry,)), now=now)
     assert (finding.subject, finding.level) == ("registry r", level)
-
-
-def test_a_ca_file_without_certificates_is_an_error() -> None:
-    registry = RegistryConfig(name="r", url="https://r", ca_file=Path("file"))
-    assert [each.level for each in about("registry r", registry=(registry,))] == ["error"]
 
 
 def test_the_content_store_is_counted_or_reported_with_a_remedy(tmp_path: Path) -> None:
@@ -151,8 +138,6 @@ def test_the_content_store_is_counted_or_reported_with_a_remedy(tmp_path: Path) 
     (missing,) = about("content store", containerd_store=store)
     assert (missing.level, "root does not exist" in missing.text) == ("warning", True)
     assert "--containerd-store" in missing.remedy
-    blobs = tmp_path / "root" / STORE / "blobs" / "sha256"
-    blobs.mkdir(parents=True)
-    (blobs / ("0" * 64)).write_bytes(bytes(1 << 20))
+    write(tmp_path / "root" / STORE / "blobs" / "sha256" / ("0" * 64), "x" * (1 << 20))
     (found,) = about("content store", containerd_store=store)
     assert (found.level, "1 blobs, 1.0 MiB" in found.text) == ("ok", True)

@@ -11,15 +11,10 @@ from cryptography import x509
 
 from eagle_node.security import local_ca
 from eagle_node.security.cluster_key import KeyRing, create_key_file, load_key_file
+from tests.support import write
 from tests.unit.cli.conftest import Cli
 
 KEY, CA = Path("key"), Path(local_ca.FILE_NAME)
-
-
-@pytest.fixture(autouse=True)
-def in_data_dir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("EAGLE_NODE_DATA_DIR", str(tmp_path))
 
 
 def saved_ca() -> local_ca.LocalCa:
@@ -45,8 +40,7 @@ def test_the_key_in_use_is_listed_first(cli: Cli) -> None:
 
 def test_a_rotation_leaves_only_the_new_key(cli: Cli) -> None:
     old, other = create_key_file(KEY), Path("other")
-    other.write_text(KEY.read_text())
-    other.chmod(0o640)
+    write(other, KEY.read_text()).chmod(0o640)
     cli("keys add key")
     cli("keys add other --from key")
     new = load_key_file(KEY).ring()[1]
@@ -63,10 +57,8 @@ def test_a_rotation_leaves_only_the_new_key(cli: Cli) -> None:
 @pytest.mark.parametrize(
     ("line", "expected"),
     [
-        (
-            "keys generate key",
-            "eagle-node keys list key; to add a new key: eagle-node keys add key",
-        ),
+        ("keys generate key", "key already exists"),
+        ("keys generate key", "keys list key; to add a new key: eagle-node keys add key"),
         ("keys remove key {id}", "is in use; use another key first: eagle-node keys use key KEY"),
         ("keys use key nothex", "has no key 'nothex'; see them with: eagle-node keys list key"),
         ("keys remove key nothex", "has no key 'nothex'; see them with: eagle-node keys list key"),

@@ -5,21 +5,10 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-import pytest
-
+from tests.support import write
 from tests.unit.cli.conftest import Cli
 
 DOCKER, K3S = Path("etc/docker/daemon.json"), Path("etc/rancher/k3s/registries.yaml")
-
-
-@pytest.fixture(autouse=True)
-def in_root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(tmp_path)
-
-
-def write(path: Path, text: str) -> None:
-    path.parent.mkdir(parents=True)
-    path.write_text(text)
 
 
 def test_a_dry_run_prints_a_diff_and_changes_nothing(cli: Cli) -> None:

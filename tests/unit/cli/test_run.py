@@ -48,13 +48,8 @@ def record(message: str, *args: object, **more: object) -> logging.LogRecord:
 def test_a_log_line_has_time_level_logger_and_message() -> None:
     sent = record("sent %d bytes", 7)
     assert TextLines().format(sent) == f"{TIME} WARNING proxy.server sent 7 bytes"
-    line = json.loads(JsonLines().format(sent))
-    assert line == {
-        "time": TIME,
-        "level": "warning",
-        "logger": sent.name,
-        "message": "sent 7 bytes",
-    }
+    expected = {"time": TIME, "level": "warning", "logger": sent.name, "message": "sent 7 bytes"}
+    assert json.loads(JsonLines().format(sent)) == expected
 
 
 def test_log_lines_have_the_request_id() -> None:

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from rich.console import RenderableType
 
 from eagle_node.api import schema
-from eagle_node.api.schema import NodeProblem, Readiness, ServedFrom, Status
+from eagle_node.api.schema import ContainerdStatus, NodeProblem, Readiness, ServedFrom, Status
 from eagle_node.cli.images import table
 from eagle_node.cli.output import new_console
 from eagle_node.cli.screens import screen, with_stale_notice
@@ -90,30 +90,20 @@ def test_saved_is_counted_from_the_first_start(status: Status) -> None:
 def test_problems_are_shown_with_their_remedy(status: Status) -> None:
     full = NodeProblem(level="error", subject="disk", text="the disk is full", remedy="make room")
     output = printed(status, Readiness(ready=False, reasons=("…",), problems=(full, ALONE)))
-    for expected in (
-        "✖ not ready, up",
-        "✖ the disk is full",
-        "→ make room",
-        "▲ alone",
-        "→ correct",
-    ):
-        assert expected in output
+    for line in ("✖ not ready, up", "✖ the disk is full", "→ make room", "▲ alone", "→ correct"):
+        assert line in output
     assert "▲ ready, with warnings" in printed(status, replace(READY, problems=(ALONE,)))
 
 
 def test_a_long_problem_wraps(status: Status) -> None:
     name = "registry.of-a-long-name.in-a-long-domain.example:5000"
-    problem = replace(
-        ALONE, subject=name, text=f"registry {name}: cannot connect: No route to host"
-    )
+    problem = replace(ALONE, subject=name, text=f"registry {name}: cannot connect: no route to it")
     output = printed(status, replace(READY, problems=(problem,)), rows=0)
     assert (output.count(name), "…" in output) == (1, False)
 
 
 def test_the_containerd_store_has_its_own_row(status: Status) -> None:
-    store = schema.ContainerdStatus(
-        path="/c", error="", blobs=12, bytes=GIB, unverified=2, corrupt=1
-    )
+    store = ContainerdStatus(path="/c", error="", blobs=12, bytes=GIB, unverified=2, corrupt=1)
     output = printed(replace(status, containerd=store))
     assert "1.0 GiB in its store, 12 blobs; 2 to be verified; 1 damaged" in output
 
@@ -129,10 +119,8 @@ def test_the_leader_is_marked_by_name_or_short_id(status: Status, name: str, sho
 
 
 def test_members_that_have_left_are_not_counted(status: Status) -> None:
-    members = [
-        replace(status.cluster.members[0], state=each) for each in ("alive", "alive", "left")
-    ]
-    assert ": 2 nodes;" in printed(status, members=members)
+    alive = replace(status.cluster.members[0], state="alive")
+    assert ": 2 nodes;" in printed(status, members=[alive, alive, replace(alive, state="left")])
 
 
 def test_addresses_and_names_are_neither_emoji_nor_markup(status: Status) -> None:
@@ -160,10 +148,8 @@ def test_a_joining_node_does_not_show_static_roles(
 
 
 def test_the_cluster_screen_lists_unhealthy_nodes_first(status: Status) -> None:
-    members = tuple(
-        replace(status.cluster.members[0], id=f"{number}", name=f"host-{number}", state=state)
-        for number, state in enumerate(("alive", "alive", "alive", "dead", "left"))
-    )
+    first, states = status.cluster.members[0], enumerate(["alive"] * 3 + ["dead", "left"])
+    members = tuple(replace(first, id=f"{n}", name=f"host-{n}", state=state) for n, state in states)
     quiet = schema.NodeSummary(
         id="0",
         served_from=ServedFrom(cache=GIB, peers=2 * GIB, registry=GIB),
