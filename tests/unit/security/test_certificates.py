@@ -117,28 +117,19 @@ async def test_nodes_at_neighbouring_steps_of_a_key_rotation_accept_each_other()
         assert await is_accepted(client_context(after), before)
 
 
-async def test_nodes_of_a_cluster_talk_over_grpc() -> None:
-    credentials = node_identity(KEY).grpc_server_credentials()
-    own = node_identity(KEY).grpc_channel_credentials()
-    client = SeederClient(credentials=own, server_name=SERVER_NAME)
-    async with serving(Handler(*REPLIES), credentials=credentials) as seeder, client:
-        assert [each async for each in client.fetch(seeder, REQUEST)] == list(REPLIES)
+async def test_only_nodes_of_the_cluster_are_served_over_grpc() -> None:
+    async def fetch(credentials: grpc.ChannelCredentials | None) -> list[object]:
+        async with SeederClient(credentials=credentials, server_name=SERVER_NAME) as client:
+            return [each async for each in client.fetch(seeder, REQUEST)]
 
-
-@pytest.mark.parametrize("kind", ["another cluster", "no certificate", "no tls"])
-async def test_non_members_are_refused_over_grpc(kind: str) -> None:
-    handler = Handler(*REPLIES)
-    foreign = {
-        "another cluster": node_identity(FOREIGN).grpc_channel_credentials(),
-        "no certificate": grpc.ssl_channel_credentials(node_identity(KEY).root),
-        "no tls": None,
-    }[kind]
-    client = SeederClient(credentials=foreign, server_name=SERVER_NAME)
-    credentials = node_identity(KEY).grpc_server_credentials()
-    async with serving(handler, credentials=credentials) as seeder, client:
-        with pytest.raises(Unavailable):
-            assert [each async for each in client.fetch(seeder, REQUEST)] == []
-    assert handler.asked == []
+    handler, own = Handler(*REPLIES), node_identity(KEY)
+    foreign = node_identity(FOREIGN).grpc_channel_credentials()
+    async with serving(handler, credentials=own.grpc_server_credentials()) as seeder:
+        for credentials in (foreign, grpc.ssl_channel_credentials(own.root), None):
+            with pytest.raises(Unavailable):
+                await fetch(credentials)
+        assert handler.asked == []
+        assert await fetch(node_identity(KEY).grpc_channel_credentials()) == list(REPLIES)
 
 
 class TorrentNode:

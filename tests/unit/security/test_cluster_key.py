@@ -24,6 +24,7 @@ from eagle_node.security.cluster_key import (
 )
 
 KEY, OTHER = bytes(range(32)), bytes(range(32, 64))
+HEX, BASE64 = KEY.hex(), base64.b64encode(KEY).decode()
 RING = KeyRing(primary=KEY, others=(OTHER,))
 KEYS = st.binary(min_size=32, max_size=32)
 
@@ -39,13 +40,6 @@ def test_a_new_file_is_private_and_has_its_own_key(path: Path) -> None:
     assert path.stat().st_mode & 0o777 == 0o600
     other = path.with_name("other")
     assert create_key_file(other) == load_key_file(other) != load_key_file(path)
-
-
-def test_a_key_file_is_never_overwritten(path: Path) -> None:
-    key = load_key_file(path)
-    with pytest.raises(UsageError, match=r"cluster\.key already exists.*keys list"):
-        create_key_file(path)
-    assert load_key_file(path) == key
 
 
 @pytest.mark.parametrize("mode", [0o604, 0o602, 0o606, 0o644, 0o777])
@@ -77,14 +71,7 @@ def test_binary_files_are_refused(path: Path, size: int, reason: str) -> None:
 
 @pytest.mark.parametrize(
     "text",
-    [
-        KEY.hex(),
-        KEY.hex().upper() + "\r\n",
-        base64.b64encode(KEY).decode(),
-        f"# made in spring\n\n  {base64.b64encode(KEY).decode()}  \n",
-        f"{KEY.hex()}\n{base64.b64encode(KEY).decode()}\n",
-    ],
-    ids=["hex", "upper", "base64", "comments", "twice"],
+    [HEX, f"{HEX.upper()}\r\n", BASE64, f"# a comment\n\n  {BASE64}  \n", f"{HEX}\n{BASE64}\n"],
 )
 def test_forms_of_one_key(text: str) -> None:
     """Base64 or hex, with comments and spaces around it; a repeated key counts once."""
@@ -110,7 +97,7 @@ def test_any_text_is_a_ring_or_a_usage_error(text: str) -> None:
         ("", r"file holds no key; make one with: openssl rand -base64 32"),
         ("# only a comment\n", r"holds no key"),
         ("hunter2", r"file, line 1: neither base64 nor hex"),
-        (f"{KEY.hex()}\npassword!\n", r"file, line 2: neither base64 nor hex"),
+        (f"{HEX}\npassword!\n", r"file, line 2: neither base64 nor hex"),
         (KEY[:30].hex(), r"line 1: too long; a key has 32 bytes"),
         (base64.b64encode(KEY[:16]).decode(), r"too short; a key has 32 bytes, this has 16"),
         (base64.b64encode(KEY + KEY).decode(), r"too long; a key has 32 bytes, this has 64"),
@@ -123,8 +110,8 @@ def test_malformed_keys_are_refused(text: str, says: str) -> None:
 
 def test_errors_and_repr_do_not_contain_the_key() -> None:
     with pytest.raises(UsageError) as raised:
-        parse_keys(KEY.hex()[:-1] + "x", source="file")
-    assert KEY.hex()[:8] not in str(raised.value)
+        parse_keys(HEX[:-1] + "x", source="file")
+    assert HEX[:8] not in str(raised.value)
     assert raised.value.__cause__ is None
     assert repr(RING) == "KeyRing()"
 

@@ -14,24 +14,14 @@ from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from eagle_node.common.errors import UsageError
-from eagle_node.security.local_ca import (
-    HOST_VALID_FOR,
-    CannotIntercept,
-    HostCertificates,
-    LocalCa,
-    LocalCaFile,
-    create,
-    load,
-    mark_trusted,
-    save,
-    unmark_trusted,
-)
+from eagle_node.security import local_ca
+from eagle_node.security.local_ca import CannotIntercept, HostCertificates, LocalCa, LocalCaFile
 
 NOW = datetime.datetime.now(datetime.UTC).replace(microsecond=0)
 
 
-def new_ca(*hosts: str) -> LocalCa:
-    return create(hosts or ["ghcr.io"], now=NOW)
+def new_ca(host: str = "ghcr.io") -> LocalCa:
+    return local_ca.create([host], now=NOW)
 
 
 @pytest.fixture
@@ -57,33 +47,27 @@ def shake_hands(
 
 
 @pytest.mark.parametrize(
-    "host",
-    ["ghcr.io", "a.example.com", "a.b.example.com", "10.0.0.5", "2001:db8::7", "localhost"],
+    "host", ["ghcr.io", "a.example.com", "a.b.example.com", "10.0.0.5", "2001:db8::7", "localhost"]
 )
 def test_clients_accept_its_certificates(host: str) -> None:
     """A CA without constraints signs any host."""
     hosts = ["10.0.0.5", "2001:db8::7", "example.com", "ghcr.io", "localhost"]
     for named in (hosts, None):
-        ca = create(named, now=NOW)
+        ca = local_ca.create(named, now=NOW)
         assert (ca.permits(host), ca.hosts and sorted(ca.hosts)) == (True, named)
         assert shake_hands(HostCertificates(ca), host)
 
 
 @pytest.mark.parametrize(
-    ("hosts", "host"),
+    ("permitted", "host"),
     [
-        (["ghcr.io"], "evil.test"),
-        (["ghcr.io"], "notghcr.io"),
-        (["ghcr.io"], "10.0.0.5"),
-        (["ghcr.io"], "2001:db8::7"),
-        (["10.0.0.5"], "10.0.0.6"),
-        (["10.0.0.5"], "2001:db8::7"),
-        (["10.0.0.5"], "ghcr.io"),
-        (["2001:db8::7"], "10.0.0.5"),
+        *[("ghcr.io", host) for host in ("evil.test", "notghcr.io", "10.0.0.5", "2001:db8::7")],
+        *[("10.0.0.5", host) for host in ("10.0.0.6", "2001:db8::7", "ghcr.io")],
+        ("2001:db8::7", "10.0.0.5"),
     ],
 )
-def test_clients_enforce_its_name_constraints(hosts: list[str], host: str) -> None:
-    ca = new_ca(*hosts)
+def test_clients_enforce_its_name_constraints(permitted: str, host: str) -> None:
+    ca = new_ca(permitted)
     assert not ca.permits(host)
     with pytest.raises(ssl.SSLCertVerificationError, match=r"permitted subtree|excluded subtree"):
         shake_hands(HostCertificates(ca), host)
@@ -113,12 +97,12 @@ def test_a_hello_that_names_another_host_is_refused() -> None:
 
 
 def test_certificates_are_cached_and_renewed_before_they_expire() -> None:
-    now = NOW - HOST_VALID_FOR / 2
-    ca = create(["ghcr.io"], now=now)
+    now = NOW - local_ca.HOST_VALID_FOR / 2
+    ca = local_ca.create(["ghcr.io"], now=now)
     certificates = HostCertificates(ca, clock=lambda: now)
     first = shake_hands(certificates, "ghcr.io")
     assert shake_hands(certificates, "ghcr.io") == first
-    now += HOST_VALID_FOR / 2
+    now += local_ca.HOST_VALID_FOR / 2
     assert shake_hands(certificates, "ghcr.io") != first
 
 
@@ -133,8 +117,8 @@ def test_the_certificate_cache_is_bounded() -> None:
 
 def test_the_file_is_private_and_reads_back(tmp_path: Path) -> None:
     path, ca = tmp_path / "data" / "local-ca.pem", new_ca()
-    save(ca, path)
-    loaded = load(path)
+    local_ca.save(ca, path)
+    loaded = local_ca.load(path)
     assert loaded is not None
     assert (loaded.pem, loaded.key_pem, path.stat().st_mode & 0o777) == (ca.pem, ca.key_pem, 0o600)
     assert [each.name for each in path.parent.iterdir()] == [path.name]
@@ -143,23 +127,23 @@ def test_the_file_is_private_and_reads_back(tmp_path: Path) -> None:
 def test_the_file_has_the_owner_of_its_directory(path: Path) -> None:
     """A node that is not root reads the CA that root has made for it."""
     os.chown(path.parent, 12345, 23456)
-    save(new_ca(), path)
+    local_ca.save(new_ca(), path)
     assert (path.stat().st_uid, path.stat().st_gid) == (12345, 23456)
 
 
 def test_a_malformed_file_is_named_without_its_content(path: Path) -> None:
-    assert load(path) is None
+    assert local_ca.load(path) is None
     one, two = new_ca(), new_ca()
-    save(LocalCa(certificate=one.certificate, private_key=two.private_key), path)
+    local_ca.save(LocalCa(certificate=one.certificate, private_key=two.private_key), path)
     with pytest.raises(UsageError, match="does not match its certificate"):
-        load(path)
+        local_ca.load(path)
     path.chmod(0o640)
     with pytest.raises(UsageError, match=f"chmod 600 {path}"):
-        load(path)
+        local_ca.load(path)
     path.chmod(0o600)
     path.write_bytes(b"secret")
     with pytest.raises(UsageError, match="holds no key and certificate") as caught:
-        load(path)
+        local_ca.load(path)
     assert "secret" not in str(caught.value)
 
 
@@ -176,23 +160,21 @@ async def test_a_running_node_reloads_the_file(path: Path) -> None:
     """The CA is created, trusted, damaged, replaced and removed. Each error names the remedy."""
     file = LocalCaFile(path)
     assert f"ca init --data-dir {path.parent}" in await why_unusable(file)
-    one = new_ca()
-    save(one, path)
+    local_ca.save(one := new_ca(), path)
     assert f"ca trust --data-dir {path.parent}" in await why_unusable(file)
-    mark_trusted(one, path)
+    local_ca.mark_trusted(one, path)
     first = await file.certificates("ghcr.io")
     assert await file.certificates("ghcr.io") is first
     assert "--replace" in await why_unusable(file, "quay.io")
     os.chmod(path, 0o644)
     assert "chmod 600" in await why_unusable(file)
-    other = new_ca()
-    save(other, path)
+    local_ca.save(other := new_ca(), path)
     assert "ca trust" in await why_unusable(file)
-    mark_trusted(other, path)
+    local_ca.mark_trusted(other, path)
     both = await asyncio.gather(file.certificates("ghcr.io"), file.certificates("ghcr.io"))
     assert both[0] is both[1]
     assert both[0].ca.pem == other.pem
-    unmark_trusted(path)
+    local_ca.unmark_trusted(path)
     assert "ca trust" in await why_unusable(file)
     os.remove(path)
     assert "--replace" not in await why_unusable(file)
@@ -201,10 +183,9 @@ async def test_a_running_node_reloads_the_file(path: Path) -> None:
 async def test_an_expired_ca_is_not_used_and_the_log_warns_in_advance(
     path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    now = NOW
-    made = new_ca()
-    save(made, path)
-    mark_trusted(made, path)
+    now, made = NOW, new_ca()
+    local_ca.save(made, path)
+    local_ca.mark_trusted(made, path)
     assert await why_unusable(LocalCaFile(path, clock=lambda: now)) == ""
     assert "expires on" not in caplog.text
     now = made.expires - datetime.timedelta(days=30)

@@ -8,6 +8,7 @@ import pytest
 
 from eagle_node.common.errors import StartError
 from eagle_node.security.trust_stores import NAME, RECORD, TrustStores
+from tests.support import write
 
 PEM = b"-----BEGIN CERTIFICATE-----\n"
 SYSTEM = f"usr/local/share/ca-certificates/{NAME}"
@@ -39,16 +40,13 @@ def test_the_ca_is_installed_for_each_present_program(stores: TrustStores, root:
         f"etc/docker/certs.d/ghcr.io/{NAME}",
         f"etc/docker/certs.d/registry.test:5000/{NAME}",
     }
-    assert {each.read_bytes() for each in written} == {PEM}
-    assert {each.stat().st_mode & 0o777 for each in written} == {0o644}
+    assert {(each.read_bytes(), each.stat().st_mode & 0o777) for each in written} == {(PEM, 0o644)}
 
 
 def test_removing_restores_the_stores_and_preserves_other_files(
     stores: TrustStores, root: Path, tmp_path: Path
 ) -> None:
-    other = root / "etc/docker/certs.d/ghcr.io/ca.crt"
-    other.parent.mkdir(parents=True)
-    other.write_text("another CA")
+    other = write(root / "etc/docker/certs.d/ghcr.io/ca.crt", "another CA")
     before = everything(root)
     stores.install(PEM, ["ghcr.io", "registry.test:5000"])
     assert len(stores.remove()) == 3
@@ -60,16 +58,14 @@ def test_removing_restores_the_stores_and_preserves_other_files(
 
 def test_a_changed_record_removes_no_other_file(stores: TrustStores, tmp_path: Path) -> None:
     """The node's user can write the record, and root runs the removal."""
-    other = tmp_path / "passwd"
-    other.touch()
+    other = write(tmp_path / "passwd", "")
     (tmp_path / RECORD).write_text(f'{{"files": ["{other}"], "directories": []}}')
     assert (stores.remove(), other.exists()) == ([], True)
 
 
 def test_a_created_directory_stays_if_it_has_other_files(stores: TrustStores, root: Path) -> None:
     stores.install(PEM, ["ghcr.io"])
-    other = root / "etc/docker/certs.d/ghcr.io/ca.crt"
-    other.write_text("another CA")
+    other = write(root / "etc/docker/certs.d/ghcr.io/ca.crt", "another CA")
     stores.remove()
     assert other.exists()
 
