@@ -18,6 +18,7 @@ from eagle_node.runtimes.system_files import (
     Runtime,
     read_backup,
 )
+from tests import support
 
 ALL = (Runtime.CONTAINERD, Runtime.DOCKER, Runtime.PODMAN)
 
@@ -80,7 +81,4 @@ def tree(root: Path) -> dict[Path, tuple[int, bytes | None]]:
 
 
 def write(root: Path, path: str, text: str) -> Path:
-    file = root / path.lstrip("/")
-    file.parent.mkdir(parents=True, exist_ok=True)
-    file.write_text(text)
-    return file
+    return support.write(root / path.lstrip("/"), text)

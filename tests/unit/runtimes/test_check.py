@@ -12,12 +12,7 @@ from aiohttp import web
 from yarl import URL
 
 from eagle_node.common.errors import Level
-from eagle_node.runtimes.check import (
-    check_upstream,
-    image_per_registry,
-    listener_started,
-    split_image,
-)
+from eagle_node.runtimes import check
 from eagle_node.runtimes.system_files import Runtime, RuntimeRegistry
 from tests.support.clients.route import short_directory
 from tests.support.origin import NAME
@@ -25,20 +20,19 @@ from tests.support.process import running
 from tests.unit.proxy.builders import proxying
 
 
-async def nothing(request: web.Request) -> web.StreamResponse:
-    """A registry without images."""
-    return web.json_response({"errors": [{"code": "MANIFEST_UNKNOWN"}]}, status=404)
-
-
 async def test_the_missing_setting_is_named(tmp_path: Path) -> None:
     """It comes from the runtime's files, or else from the node's error."""
+
+    async def nothing(_: web.Request) -> web.StreamResponse:
+        return web.json_response({"errors": [{"code": "MANIFEST_UNKNOWN"}]}, status=404)
+
     async with proxying(tmp_path, nothing) as proxy:
         # By its name: at loopback addresses registries are assumed to speak plain HTTP.
         image, plain = "team/app:v1", f"{gethostname()}:{URL(proxy.origin.url).port}"
-        reached = await check_upstream(Runtime.CONTAINERD, proxy.url, NAME, image, [])
-        guessed = await check_upstream(Runtime.CONTAINERD, proxy.url, plain, image, [])
+        reached = await check.check_upstream(Runtime.CONTAINERD, proxy.url, NAME, image, [])
+        guessed = await check.check_upstream(Runtime.CONTAINERD, proxy.url, plain, image, [])
         theirs = RuntimeRegistry(name=plain, url="http://r.example", ca_files=["/tls/ca.pem"])
-        reported = await check_upstream(Runtime.CONTAINERD, proxy.url, plain, image, [theirs])
+        reported = await check.check_upstream(Runtime.CONTAINERD, proxy.url, plain, image, [theirs])
     assert (reached.level, reached.text) == (Level.OK, f"the node reaches {NAME}")
     assert guessed.level is Level.ERROR
     assert f'with name = "{plain}", url = "http://{plain}"; then' in guessed.remedy
@@ -53,7 +47,7 @@ async def test_a_failing_registry_is_not_blamed_on_a_setting(
         return web.Response(status=status)
 
     async with proxying(tmp_path, failing) as proxy:
-        found = await check_upstream(Runtime.CONTAINERD, proxy.url, NAME, "team/app:v1", [])
+        found = await check.check_upstream(Runtime.CONTAINERD, proxy.url, NAME, "team/app:v1", [])
     assert remedy in found.remedy
     assert "[[registry]]" not in found.remedy
 
@@ -69,12 +63,12 @@ async def test_a_failing_registry_is_not_blamed_on_a_setting(
     ],
 )
 def test_short_image_names_belong_to_docker_hub(name: str, parts: tuple[str, str]) -> None:
-    assert split_image(name) == parts
+    assert check.split_image(name) == parts
 
 
 def test_one_tagged_image_per_registry_is_tested() -> None:
     images = ["r.example/a:<none>", "r.example/b:1", "r.example/c:2", "other.example/d:3"]
-    found = image_per_registry(images, ["r.example", "new.example"])
+    found = check.image_per_registry(images, ["r.example", "new.example"])
     assert found["r.example"] == "b:1"
     assert list(found) == ["r.example", "new.example"]
 
@@ -82,10 +76,10 @@ def test_one_tagged_image_per_registry_is_tested() -> None:
 async def test_the_start_time_of_a_listener_is_found(tmp_path: Path) -> None:
     with short_directory() as directory:
         path, before = directory / "a b.sock", time.time()
-        assert listener_started(path) is None
+        assert check.listener_started(path) is None
         listen = f"s = socket(AF_UNIX); s.bind({str(path)!r}); s.listen()"
         argv = [sys.executable, "-c", f"from socket import *; {listen}\nwhile True: s.accept()"]
-        async with running(argv, log=tmp_path / "log", ready=lambda: listener_started(path)):
-            assert before - 0.05 <= (listener_started(path) or 0) <= time.time()
+        async with running(argv, log=tmp_path / "log", ready=lambda: check.listener_started(path)):
+            assert before - 0.05 <= (check.listener_started(path) or 0) <= time.time()
         assert path.exists()
-        assert listener_started(path) is None
+        assert check.listener_started(path) is None

@@ -18,7 +18,7 @@ from eagle_node.runtimes.system_files import (
     MirrorError,
     Runtime,
 )
-from tests.unit.runtimes.files import MemoryFiles, plan_for
+from tests.unit.runtimes.files import MemoryFiles, plan_for, written
 
 CONFIG = rancher.config(Runtime.K3S)
 GENERATED = f"{rancher.certs(Runtime.K3S)}/priv.example:5443/hosts.toml"
@@ -43,8 +43,7 @@ def test_a_new_file_names_the_node_for_all_registries() -> None:
     assert mirrors(after({}, "ghcr.io")) == {"ghcr.io": NODE}
 
 
-def test_another_registry_is_added() -> None:
-    """Those of an earlier install stay."""
+def test_registries_of_an_earlier_install_stay() -> None:
     assert mirrors(after({CONFIG: after({})}, "ghcr.io")) == {"ghcr.io": NODE, "*": NODE}
 
 
@@ -52,9 +51,7 @@ def test_existing_settings_are_kept() -> None:
     theirs = 'configs:\n  "priv.example:5443":\n    tls:\n      ca_file: /tls/ca.pem'
     text = after({CONFIG: theirs})
     assert yaml.safe_load(text) == {**yaml.safe_load(theirs), "mirrors": {"*": NODE}}
-    files = MemoryFiles({CONFIG: text})
-    (change,) = uninstall(files, [Runtime.K3S], {}).needed
-    assert change.after == theirs.encode()
+    assert written(uninstall(MemoryFiles({CONFIG: text}), [Runtime.K3S], {})) == {CONFIG: theirs}
 
 
 THEIRS = """\
@@ -94,8 +91,7 @@ def test_the_node_goes_before_existing_endpoints() -> None:
     mirrored = expected["mirrors"].keys() - {"*", "localhost:5000"} | {ALL_OTHERS}
     assert show(files, Runtime.K3S, Mirror()).registries.keys() == mirrored
     assert after({CONFIG: text}) == text
-    (change,) = uninstall(files, [Runtime.K3S], {}).needed
-    assert (change.after or b"").decode() == THEIRS
+    assert written(uninstall(files, [Runtime.K3S], {})) == {CONFIG: THEIRS}
 
 
 def test_only_the_named_registry_changes() -> None:
