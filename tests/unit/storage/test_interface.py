@@ -14,8 +14,9 @@ from eagle_node.common.errors import UsageError
 from eagle_node.storage.conformance import StorageConformance, chunked
 from eagle_node.storage.interface import Storage, check_name, open_storage
 from eagle_node.storage.obstore import ObstoreStorage
+from tests.support import ROOT, write
 
-EXAMPLE = Path(__file__).parents[3] / "examples" / "storage_plugin"
+EXAMPLE = ROOT / "examples" / "storage_plugin"
 
 
 @pytest.fixture
@@ -24,8 +25,7 @@ def plugins(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     groups = tomllib.loads((EXAMPLE / "pyproject.toml").read_text())["project"]["entry-points"]
     entries = groups["eagle_node.storage"] | {"lost": "none:open_lost", "memory": "none:open"}
     metadata = tmp_path / "plugins-1.0.dist-info"
-    metadata.mkdir()
-    (metadata / "METADATA").write_text("Metadata-Version: 2.1\nName: plugins\nVersion: 1.0\n")
+    write(metadata / "METADATA", "Metadata-Version: 2.1\nName: plugins\nVersion: 1.0\n")
     lines = [f"{name} = {target}" for name, target in entries.items()]
     (metadata / "entry_points.txt").write_text("\n".join(["[eagle_node.storage]", *lines]))
     (tmp_path / "eagle_shards.py").write_bytes((EXAMPLE / "eagle_shards.py").read_bytes())
@@ -99,23 +99,9 @@ def test_ordinary_names_are_accepted(name: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "name",
-    [
-        "",
-        "/a",
-        "a/",
-        "a//b",
-        "..",
-        "a/./b",
-        ".hidden",
-        "a b",
-        "ü",
-        "a#1",
-        "a\x7f",
-        "a\n",
-        "x" * 513,
-    ],
+    "name", ["..", "a/./b", ".hidden", "a b", "a#1", "a\x7f", "a\n", "x" * 513]
 )
 def test_names_that_any_store_would_mishandle_are_refused(name: str) -> None:
+    """The conformance suite has empty path elements and other characters."""
     with pytest.raises(ValueError, match="cannot name"):
         check_name(name)

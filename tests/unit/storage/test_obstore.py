@@ -16,7 +16,13 @@ from eagle_node.common.errors import NoSpace, StartError, Unavailable
 from eagle_node.storage.conformance import NAME, StorageConformance, chunked
 from eagle_node.storage.interface import BlobNotFound, Storage, open_storage
 from eagle_node.storage.obstore import first_line, translated
+from tests.support import write
 from tests.support.waiting import until
+
+
+def _files(directory: Path) -> dict[str, bytes]:
+    files = filter(Path.is_file, directory.rglob("*"))
+    return {str(path.relative_to(directory)): path.read_bytes() for path in files}
 
 
 class TestMemory(StorageConformance):
@@ -46,11 +52,7 @@ class TestDirectory(StorageConformance):
         assert _files(tmp_path) == {}
 
     async def test_old_files_of_killed_uploads_are_removed(self, tmp_path: Path) -> None:
-        directory = tmp_path / "sha256"
-        directory.mkdir()
-        old, new, blob = (directory / name for name in ("a#1", "a#2", "a"))
-        for path in (old, new, blob):
-            path.write_bytes(b"part")
+        old, new, blob = (write(tmp_path / "sha256" / name, "part") for name in ("a#1", "a#2", "a"))
         for path in (old, blob):
             os.utime(path, (1, 1))
         async with open_storage(f"file://{tmp_path}") as storage:
@@ -131,8 +133,3 @@ async def test_a_cancellation_in_the_source_propagates() -> None:
     async with open_storage("memory://") as storage:
         with pytest.raises(asyncio.CancelledError):
             await storage.upload(NAME, source(), size=5)
-
-
-def _files(directory: Path) -> dict[str, bytes]:
-    files = filter(Path.is_file, directory.rglob("*"))
-    return {str(path.relative_to(directory)): path.read_bytes() for path in files}
