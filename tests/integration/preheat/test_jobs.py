@@ -57,9 +57,8 @@ async def test_a_wave_after_a_preheat_asks_the_registry_for_no_blob(
     job = decode((await run(command(nodes[1], IMAGE, "--json"))).stdout, PreheatJob)
     assert (job.state, job.digest, job.error) == ("succeeded", image.digest, "")
     assert (job.blobs, job.size_bytes) == (len(image.blobs), image.size)
-    assert [(each.state, each.have_bytes) for each in job.targets] == [
-        ("succeeded", image.size)
-    ] * 3
+    targets = [(each.state, each.have_bytes) for each in job.targets]
+    assert targets == [("succeeded", image.size)] * 3
     async with ApiClient(nodes[2].api_url) as api:
         (row,) = (await until_value(api.images, lambda found: found.images[0].nodes == 3)).images
     assert (row.image, row.have_layers, row.layers, row.last_pulled_s) == (IMAGE, 4, 4, None)
@@ -86,9 +85,8 @@ async def test_a_job_resumes_after_a_crash_of_its_node(here: Site[Registry], ima
         with pytest.raises(ApiRefused, match="has ended: cancelled"):
             await api.cancel_preheat(other.id)
         await api.change("download-limit", "0")
-        await until_value(
-            partial(api.preheat_job, 1), lambda job: job.state == "succeeded", timeout=60
-        )
+        read = partial(api.preheat_job, 1)
+        await until_value(read, lambda job: job.state == "succeeded", timeout=60)
         assert (await api.preheat_job(other.id)).state == "cancelled"
         assert (await api.blobs()).total == len(image.blobs)
 
@@ -121,10 +119,8 @@ async def test_invalid_images_nodes_and_platforms_are_reported(here: Site[Regist
 
 
 async def test_a_running_node_forgets_its_oldest_jobs(tmp_path: Path) -> None:
-    async with (
-        eagle_node(tmp_path, "--only-configured-registries") as node,
-        ApiClient(node.api_url) as api,
-    ):
+    flag = "--only-configured-registries"
+    async with eagle_node(tmp_path, flag) as node, ApiClient(node.api_url) as api:
         for number in range(MAX_HISTORY + 5):
             await api.preheat(f"{NAME}/app:{number}")
         assert len((await api.preheat_jobs()).jobs) == MAX_HISTORY

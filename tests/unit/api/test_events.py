@@ -108,27 +108,23 @@ async def test_events_are_filtered_by_kind(node: FakeNode, client: ApiClient) ->
 
 async def test_a_browser_resumes_with_last_event_id(node: FakeNode) -> None:
     first, second = replayed(publish(node.events, 1, 2))
-    async with aiohttp.request(
-        "GET", f"{node.url}/v1/events", headers={"Last-Event-ID": first.id}
-    ) as answer:
-        assert await answer.content.readuntil(b"{") == (
-            f": beat\n\nid: {second.id}\nevent: log\ndata: {{".encode()
-        )
+    headers = {"Last-Event-ID": first.id}
+    async with aiohttp.request("GET", f"{node.url}/v1/events", headers=headers) as answer:
+        start = await answer.content.readuntil(b"{")
+    assert start.decode() == f": beat\n\nid: {second.id}\nevent: log\ndata: {{"
 
 
 async def test_the_client_resumes_a_broken_stream(node: FakeNode, client: ApiClient) -> None:
     calls: list[None] = []
     publish(node.events, 1)
-    async with aclosing(
-        client.events(replay=True, on_connection=lambda: calls.append(None))
-    ) as found:
+    found = client.events(replay=True, on_connection=lambda: calls.append(None))
+    async with aclosing(found):
         assert (await anext(found)).text == "1"
         assert node.runner.server
         node.runner.server.connections[0].force_close()
-        publish(node.events, 2)
-        assert (await anext(found)).text == "2"
-        publish(node.events, 3)
-        assert (await anext(found)).text == "3"
+        for text in "23":
+            publish(node.events, text)
+            assert (await anext(found)).text == text
     assert len(calls) == 3, "opened, failed, opened"
 
 

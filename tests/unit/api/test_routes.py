@@ -50,14 +50,10 @@ async def test_the_served_document_is_valid_and_has_all_routes(node: FakeNode) -
 
     validate(served := (await get(f"{node.url}/v1/openapi.json")).json())
     assert served == document()
-    assert {
-        (method.upper(), path) for path, each in served["paths"].items() for method in each
-    } == {
-        (route.method, resource.canonical)
-        for resource in node.runner.app.router.resources()
-        for route in resource
-        if route.method != "HEAD"
-    }
+    listed = {(method.upper(), path) for path, each in served["paths"].items() for method in each}
+    routes = node.runner.app.router.routes()
+    real = {(each.method, each.resource.canonical) for each in routes if each.resource}
+    assert listed == {(method, path) for method, path in real if method != "HEAD"}
 
 
 @pytest.mark.parametrize("route", JSON_ROUTES, ids=lambda route: route.name)

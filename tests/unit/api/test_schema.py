@@ -35,9 +35,7 @@ def test_control_characters_are_replaced(sign: str) -> None:
     document = {"id": "1", "kind": "log", "subject": "", "text": f"a\n{sign}ü"}
     for body in (json.dumps(document), json.dumps(document, ensure_ascii=False)):
         text = decode(body, Event).text
-        assert text.startswith("a\n")
-        assert text.endswith("ü")
-        assert sign not in text
+        assert (text[:2], text[-1], sign in text) == ("a\n", "ü", False)
 
 
 @pytest.mark.parametrize(

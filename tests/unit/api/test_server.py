@@ -21,12 +21,12 @@ from tests.support.fake_node import IMAGES, FakeNode, event, node_id, problem
 from tests.support.http import get, request, web_server
 
 CHANGE = b'{"key": "upload-limit", "value": "1"}'
-ID = "X-Request-Id"
+ID, TOKEN = "X-Request-Id", "s3cret"
 
 
 @pytest.fixture
 async def guarded() -> AsyncIterator[FakeNode]:
-    async with FakeNode(token="s3cret") as node:
+    async with FakeNode(token=TOKEN) as node:
         yield node
 
 
@@ -53,9 +53,8 @@ async def test_metrics_are_negotiated(node: FakeNode, media_type: str, encoding:
     node.metrics.served("peers", 7)
     is_open = media_type != "text/plain"
     accept = f"{media_type};version=1.0.0,text/plain;q=0.5" if is_open else "*/*"
-    answer = await get(
-        f"{node.url}/metrics", headers={"Accept": accept, "Accept-Encoding": encoding}
-    )
+    headers = {"Accept": accept, "Accept-Encoding": encoding}
+    answer = await get(f"{node.url}/metrics", headers=headers)
     assert answer.headers["Content-Type"].startswith(f"{media_type}; version=")
     assert answer.headers.get("Content-Encoding", "identity") == encoding
     assert answer.headers["Vary"] == "Accept, Accept-Encoding"
@@ -119,10 +118,7 @@ async def test_an_unknown_request_field_is_refused(node: FakeNode) -> None:
 
 async def test_only_health_and_readiness_need_no_token(guarded: FakeNode) -> None:
     guarded.found_problems = [problem("warning", "image a/b:c")]
-    async with (
-        ApiClient(guarded.url) as anonymous,
-        ApiClient(guarded.url, token="s3cret") as client,
-    ):
+    async with ApiClient(guarded.url) as anonymous, ApiClient(guarded.url, token=TOKEN) as client:
         with pytest.raises(ApiRefused, match="answered 401: this API needs its token"):
             await anonymous.change("upload-limit", "4")
         assert await anonymous.ready() == Readiness(ready=True, reasons=())

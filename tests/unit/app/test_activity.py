@@ -46,9 +46,7 @@ def test_an_idle_blob_is_forgotten() -> None:
 
 def pull(image: str, error: str = "") -> ImagePull:
     none = ServedFrom(cache=0, peers=0, registry=0)
-    return ImagePull(
-        image=image, client="127.0.0.1", agent="", seconds=1.0, served_from=none, error=error
-    )
+    return ImagePull(image=image, client="::1", agent="", seconds=1, served_from=none, error=error)
 
 
 def test_a_failed_pull_is_reported_until_it_succeeds_or_expires() -> None:
@@ -65,9 +63,7 @@ def test_a_failed_pull_is_reported_until_it_succeeds_or_expires() -> None:
 
 
 @pytest.mark.parametrize(
-    ("image", "error"),
-    [("r/a:1", CLIENT_GONE), (f"r/a:sha256-{'a' * 64}.sig", "404")],
-    ids=["client-gone", "signature"],
+    ("image", "error"), [("r/a:1", CLIENT_GONE), (f"r/a:sha256-{'a' * 64}.sig", "404")]
 )
 def test_disconnects_and_missing_signatures_are_not_reported(image: str, error: str) -> None:
     reports = PullReports(EventLog())

@@ -22,17 +22,13 @@ from eagle_node.preheat.webhooks import (
     render_dragonfly,
 )
 from eagle_node.registry.credentials import NODE_CREDENTIALS, ClientCredentials
+from tests.support.images import MANIFEST_TYPE
 
 DIGEST = "sha256:" + "0" * 64
 PUSHED = PushEvent(("r.example:5000",), "team/app", DIGEST)
 URL = "https://r.example:5000/v2/team/app/manifests/1.2"
-TARGET = {
-    "mediaType": "application/vnd.oci.image.manifest.v1+json",
-    "digest": DIGEST,
-    "repository": "team/app",
-    "url": URL,
-    "tag": "1.2",
-}
+TARGET = {"mediaType": MANIFEST_TYPE, "digest": DIGEST, "repository": "team/app", "url": URL}
+TARGET["tag"] = "1.2"
 
 
 def notification(**changes: object) -> bytes:
