@@ -11,25 +11,14 @@ from typing import Any
 import msgspec
 from msgspec import Struct, inspect
 
-_TEXTS = (
-    "192.0.2.7",
-    "peer",
-    "ab" * 16,
-    "sha256:" + "5f" * 32,
-    "ab" * 16 + "-1",
-)
+_TEXTS = ("192.0.2.7", "peer", "ab" * 16, "sha256:" + "5f" * 32, "ab" * 16 + "-1")
 """One for each pattern that a text may have to match."""
 
 
 def messages_of(module: ModuleType) -> Iterator[type[Struct]]:
     """The messages that ``module`` defines and that are no part of another one."""
-    kinds = [
-        each
-        for each in vars(module).values()
-        if isinstance(each, type)
-        and issubclass(each, Struct)
-        and each.__module__ == module.__name__
-    ]
+    classes = [each for each in vars(module).values() if isinstance(each, type)]
+    kinds = [c for c in classes if issubclass(c, Struct) and c.__module__ == module.__name__]
     parts = {name for kind in kinds for name in _parts(kind)}
     return (kind for kind in kinds if kind.__name__ not in parts)
 

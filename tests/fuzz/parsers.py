@@ -38,51 +38,23 @@ from eagle_node.common.ranges import TooManyRanges, Unsatisfiable, resolve_range
 from eagle_node.common.text import printable, without_secrets
 from eagle_node.common.values import Digest, parse_digest
 from eagle_node.download.segment_client import BadResponse, parse_response_head
+from eagle_node.preheat import webhooks
 from eagle_node.preheat.jobs import parse_selection
-from eagle_node.preheat.webhooks import (
-    parse_distribution,
-    parse_dragonfly,
-    parse_harbor,
-    parse_kraken,
-)
 from eagle_node.proxy.files import HEADER, parse_url
 from eagle_node.proxy.tls_intercept import parse_head
+from eagle_node.registry import images, names, responses
 from eagle_node.registry.authenticator import parse_challenge, parse_token
 from eagle_node.registry.credentials import parse_docker_config, parse_helper_reply
 from eagle_node.registry.endpoints import with_mirror_links
 from eagle_node.registry.health import PullLimits, retry_after_s
-from eagle_node.registry.images import (
-    config_platform,
-    image_blobs,
-    image_config,
-    index_entries,
-    parse_image,
-)
-from eagle_node.registry.names import (
-    parse_reference,
-    parse_registry,
-    parse_repository_name,
-    parse_route,
-)
-from eagle_node.registry.responses import (
-    RequestedRange,
-    error_for_status,
-    manifest_response,
-    registry_warnings,
-    whole_size,
-)
+from eagle_node.registry.responses import RequestedRange
 from eagle_node.registry.transport import end_to_end, next_url
 from eagle_node.rpc.messages import decode_error, methods, parsed, serialized
 from eagle_node.rpc.messages import message as message_of
 from eagle_node.runtimes import containerd, docker, rancher
 from eagle_node.runtimes.mirrors import install
 from eagle_node.runtimes.system_files import Mirror, Runtime
-from eagle_node.torrent.metainfo import (
-    add_piece_layer,
-    pack_torrents,
-    torrent_from_piece_layer,
-    unpack_torrents,
-)
+from eagle_node.torrent import metainfo
 from eagle_node.tracker import messages as tracker_messages
 from eagle_node.tracker.bittorrent import parse_announce, parse_scrape
 from eagle_node.tracker.messages import Holder, NodeInfo, Summary
@@ -100,7 +72,8 @@ _MDNS = AsyncServiceInfo(
     server="a.local.",
     addresses=[IPv4Address("192.0.2.7").packed],
 )
-_TORRENT = torrent_from_piece_layer(b"7" * 32 * 13, _DIGEST, layout_of(200 << 10).segments[0])
+_SIZE = 200 << 10
+_TORRENT = metainfo.torrent_from_piece_layer(b"7" * 32 * 13, _DIGEST, layout_of(_SIZE).segments[0])
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -116,10 +89,8 @@ class Parser:
 
     def try_input(self, data: bytes) -> None:
         """Read ``data``; only an error that no caller expects comes out."""
-        try:
+        with suppress(*self.refuses):
             self.read(data)
-        except self.refuses:
-            pass
 
 
 def _text(read: Callable[[str], object], *seeds: str, refuses: Any = (EagleError,)) -> Parser:
@@ -144,22 +115,16 @@ def _json(read: Callable[[bytes], object], *seeds: str) -> Parser:
     return Parser(read=read, seeds=tuple(seed.encode() for seed in seeds))
 
 
-def _message(kind: Any, *, many: bool = False) -> Parser:
+def _message(kind: Any) -> Parser:
     """A message between nodes and trackers, or a list of them."""
-    seeds = examples(tuple[kind, ...] if many else kind)
-    return Parser(
-        read=partial(tracker_messages.decode, kind=tuple[kind, ...] if many else kind),
-        seeds=tuple(map(msgspec.json.encode, seeds)),
-    )
+    seeds = tuple(map(msgspec.json.encode, examples(kind)))
+    return Parser(read=partial(tracker_messages.decode, kind=kind), seeds=seeds)
 
 
 def _document(kind: type[Struct]) -> Parser:
     """A document of the control API."""
-    return Parser(
-        read=partial(schema.decode, kind=kind),
-        seeds=tuple(map(msgspec.json.encode, examples(kind))),
-        refuses=(ValueError,),
-    )
+    seeds = tuple(map(msgspec.json.encode, examples(kind)))
+    return Parser(read=partial(schema.decode, kind=kind), seeds=seeds, refuses=(ValueError,))
 
 
 def _query(kind: type[Struct]) -> Parser:
@@ -179,18 +144,9 @@ def _configuration(runtime: Runtime, path: str, *seeds: str) -> Parser:
     )
 
 
-def _filled(kind: str) -> bytes:
-    """A message of the metainfo service in which every field has a value."""
-    made = message_of(kind)
-    _fill(made)
-    return serialized(made)
-
-
-def _fill(made: Any) -> None:
-    texts: dict[str, object] = {
-        "digest": _DIGEST,
-        "node_id": "ab" * 16,
-    }
+def _fill(made: Any) -> Any:
+    """Give every field of a protobuf message a value."""
+    texts: dict[str, object] = {"digest": _DIGEST, "node_id": "ab" * 16}
     for field in made.DESCRIPTOR.fields:
         values = getattr(made, field.name)
         if field.message_type is not None:
@@ -203,11 +159,12 @@ def _fill(made: Any) -> None:
             values.append(value)
         else:
             setattr(made, field.name, value)
+    return made
 
 
 def _manifest(body: bytes) -> object:
     headers = {"Content-Type": "application/json"}
-    return manifest_response(headers, body, reference="1", source="a registry")
+    return responses.manifest_response(headers, body, reference="1", source="a registry")
 
 
 _IMAGE = (
@@ -229,7 +186,7 @@ _HEADERS: Mapping[str, Parser] = {
         'Negotiate, NTLM TlRM==, Basic realm="a \\" b"',
     ),
     "content-range": _text(
-        lambda text: whole_size(
+        lambda text: responses.whole_size(
             RequestedRange(start=5, stop=9), {"Content-Range": text}, source="a", subject="b"
         ),
         "bytes 5-8/9",
@@ -251,7 +208,9 @@ _HEADERS: Mapping[str, Parser] = {
         ),
         "100;w=21600",
     ),
-    "warning": _text(lambda text: registry_warnings([text]), '299 - "it will be switched off"'),
+    "warning": _text(
+        lambda text: responses.registry_warnings([text]), '299 - "it will be switched off"'
+    ),
     "host": _text(
         lambda text: csrf_error("GET", {"Host": text, "Accept-Language": "en"}, names=("a.test",)),
         "localhost:43002",
@@ -262,21 +221,21 @@ _HEADERS: Mapping[str, Parser] = {
     ),
 }
 _NAMES: Mapping[str, Parser] = {
-    "registry": _text(parse_registry, "registry.test:5000", "[2001:db8::1]:443"),
-    "repository": _text(parse_repository_name, "team/app_a/b-c.d__e"),
-    "reference": _text(parse_reference, "v1.2_3", _DIGEST),
+    "registry": _text(names.parse_registry, "registry.test:5000", "[2001:db8::1]:443"),
+    "repository": _text(names.parse_repository_name, "team/app_a/b-c.d__e"),
+    "reference": _text(names.parse_reference, "v1.2_3", _DIGEST),
     "digest": _text(parse_digest, _DIGEST),
     "route": _text(
-        lambda text: parse_route("GET", text, {}, default_registry="docker.io"),
+        lambda text: names.parse_route("GET", text, {}, default_registry="docker.io"),
         f"/v2/a/b/blobs/{_DIGEST}",
         "/v2/registry.test__5000/a/manifests/1",
     ),
     "ns": _text(
-        lambda text: parse_route("GET", "/v2/", {"ns": text}, default_registry="docker.io"),
+        lambda text: names.parse_route("GET", "/v2/", {"ns": text}, default_registry="docker.io"),
         "registry.test:5000",
     ),
     "image": _text(
-        lambda text: parse_image(text, default_registry="docker.io"),
+        lambda text: images.parse_image(text, default_registry="docker.io"),
         f"registry.test:5000/a/b:1@{_DIGEST}",
         refuses=(EagleError, ValueError),
     ),
@@ -291,34 +250,34 @@ _NAMES: Mapping[str, Parser] = {
 }
 _DOCUMENTS: Mapping[str, Parser] = {
     "manifest": _json(_manifest, _IMAGE),
-    "manifest-blobs": _json(image_blobs, _IMAGE),
-    "manifest-config": _json(image_config, _IMAGE),
-    "index": _json(index_entries, _INDEX, _IMAGE),
-    "config": _json(config_platform, '{"os":"linux","architecture":"arm","variant":"v7"}'),
+    "manifest-blobs": _json(images.image_blobs, _IMAGE),
+    "manifest-config": _json(images.image_config, _IMAGE),
+    "index": _json(images.index_entries, _INDEX, _IMAGE),
+    "config": _json(images.config_platform, '{"os":"linux","architecture":"arm","variant":"v7"}'),
     "token": _json(
         partial(parse_token, source="a token service"), '{"token":"x","expires_in":300}'
     ),
     "refusal": _json(
-        lambda body: error_for_status(404, {}, body, source="a", subject="b"),
+        lambda body: responses.error_for_status(404, {}, body, source="a", subject="b"),
         '{"errors":[{"code":"DENIED","message":"no"}]}',
     ),
     "distribution": _json(
-        parse_distribution,
+        webhooks.parse_distribution,
         '{"events":[{"action":"push","target":{"mediaType":'
         f'"application/vnd.oci.image.manifest.v1+json","digest":"{_DIGEST}","repository":"a/b",'
         '"url":"https://a.test/v2/a"},"request":{"host":"a.test"}}]}',
     ),
     "kraken": _json(
-        parse_kraken,
+        webhooks.parse_kraken,
         '{"Events":[{"Action":"push","Target":{"Repository":"a","Tag":"1","URL":"http://a/b"}}]}',
     ),
     "harbor": _json(
-        parse_harbor,
+        webhooks.parse_harbor,
         '{"type":"PUSH_ARTIFACT","event_data":{"repository":{"repo_full_name":"a/b"},'
         f'"resources":[{{"digest":"{_DIGEST}","tag":"1","resource_url":"a.test/a/b:1"}}]}}}}',
     ),
     "dragonfly": _json(
-        parse_dragonfly,
+        webhooks.parse_dragonfly,
         '{"type":"preheat","args":{"type":"image","url":"https://a.test/v2/a/b/manifests/1",'
         '"headers":{"Authorization":"Basic x"},"scope":"all_peers"}}',
     ),
@@ -359,8 +318,8 @@ _FILES: Mapping[str, Parser] = {
         "mirrors:\n  docker.io:\n    endpoint:\n      - https://a.test\n",
     ),
     "piece-hashes": Parser(
-        read=lambda data: unpack_torrents(data, _DIGEST, 200 << 10),
-        seeds=(pack_torrents([_TORRENT]),),
+        read=lambda data: metainfo.unpack_torrents(data, _DIGEST, _SIZE),
+        seeds=(metainfo.pack_torrents([_TORRENT]),),
     ),
 }
 _CONTROL: Mapping[str, Parser] = {
@@ -371,18 +330,15 @@ _CONTROL: Mapping[str, Parser] = {
 }
 _TRACKER: Mapping[str, Parser] = {
     **{kind.__name__: _message(kind) for kind in messages_of(tracker_messages)},
-    **{f"{kind.__name__}-list": _message(kind, many=True) for kind in (Holder, NodeInfo, Summary)},
+    "Holder-list": _message(tuple[Holder, ...]),
+    "NodeInfo-list": _message(tuple[NodeInfo, ...]),
+    "Summary-list": _message(tuple[Summary, ...]),
     "announce": _text(
         lambda text: parse_announce(text, "127.0.0.1"),
         f"info_hash={'%5f' * 20}&peer_id={'a' * 20}&port=6881&left=0&event=started&ip=192.0.2.1",
     ),
     "scrape": _text(parse_scrape, f"info_hash={'%5f' * 20}"),
 }
-
-
-def _segment_response(data: bytes) -> None:
-    with suppress(BadResponse):
-        parse_response_head(data)
 
 
 _WIRE: Mapping[str, Parser] = {
@@ -392,11 +348,13 @@ _WIRE: Mapping[str, Parser] = {
         seeds=tuple(each[54:] for each in announcements(bytes(6), IPv6Address("2001:db8::1"))),
     ),
     "segment-response": Parser(
-        read=_segment_response,
+        read=parse_response_head,
+        refuses=(BadResponse,),
         seeds=(b"HTTP/1.1 206 OK\r\nContent-Length: 7\r\nAvailable-Bytes: 3\r\nPiece-Layer: AAAA",),
     ),
     "piece-layer": Parser(
-        read=partial(add_piece_layer, replace(_TORRENT, layer=b"")), seeds=(_TORRENT.layer,)
+        read=partial(metainfo.add_piece_layer, replace(_TORRENT, layer=b"")),
+        seeds=(_TORRENT.layer,),
     ),
     "gossip": Parser(read=gossip.one_input, seeds=gossip.SEEDS),
     "raft": Parser(read=leases.one_input, seeds=leases.SEEDS),
@@ -419,20 +377,17 @@ def _mdns_seed() -> bytes:
     return packet.packets()[0]
 
 
-def _metainfo() -> Mapping[str, Parser]:
-    """A parser for each message of the metainfo service.
+def _protobuf(kind: str, read: Callable[[bytes], object], refuses: type[Exception]) -> Parser:
+    """A message of the metainfo service."""
+    return Parser(read=read, seeds=(serialized(_fill(message_of(kind))),), refuses=(refuses,))
 
-    Whoever calls them answers a ValueError with its text.
-    """
-    kinds = {kind for method in methods().values() for kind in (method.request, method.reply)}
-    error = Parser(
-        read=lambda data: decode_error("UNKNOWN", "", data),
-        seeds=(_filled("Error"),),
-    )
-    return {"Error": error} | {
-        kind: Parser(read=partial(parsed, kind), seeds=(_filled(kind),), refuses=(ValueError,))
-        for kind in sorted(kinds)
-    }
+
+_RPC = sorted({kind for method in methods().values() for kind in (method.request, method.reply)})
+_SEEDER: Mapping[str, Parser] = {
+    "Error": _protobuf("Error", partial(decode_error, "UNKNOWN", ""), EagleError),
+    # Callers answer a ValueError with its text.
+    **{kind: _protobuf(kind, partial(parsed, kind), ValueError) for kind in _RPC},
+}
 
 
 GROUPS: Mapping[str, Mapping[str, Parser]] = {
@@ -443,7 +398,7 @@ GROUPS: Mapping[str, Mapping[str, Parser]] = {
     "control": _CONTROL,
     "tracker": _TRACKER,
     "wire": {**_WIRE, "mdns": Parser(read=_mdns, seeds=(_mdns_seed(),))},
-    "seeder": _metainfo(),
+    "seeder": _SEEDER,
 }
 """Parsers by group and name."""
 PARSERS = {name: parser for group in GROUPS.values() for name, parser in group.items()}
