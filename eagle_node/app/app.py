@@ -44,7 +44,7 @@ from eagle_node.proxy.server import Proxy
 from eagle_node.registry.credentials import Credentials
 from eagle_node.registry.endpoints import registries_by_origin
 from eagle_node.registry.images import BlobDescriptor, ManifestContent
-from eagle_node.registry.manifests import ManifestCache
+from eagle_node.registry.manifests import ManifestCache, ManifestQuery
 from eagle_node.registry.names import Repository
 from eagle_node.rpc.remote_registry import FilesViaSeeder
 from eagle_node.seeder.service import SeederService
@@ -200,19 +200,11 @@ async def start_preheating(parts: Parts) -> PreheatService:
 
 async def start_proxy(parts: Parts, seeder: SeederService | None, reports: PullReports) -> None:
     """Answer container runtimes."""
-
-    def record_manifest(
-        repository: Repository, reference: str, digest: Digest | None, named: ManifestContent
-    ) -> None:
-        parts.images.record_manifest(repository, reference, digest, named, is_pull=True)
-        for blob in named.blobs:
-            parts.registry.remember_size(blob.digest, blob.size)
-
     prefetch = PrefetchNotifier(
         order=parts.own.owners,
         notify=partial(_prefetch, parts, seeder),
         has_blob=parts.downloads.has,
-        memory=parts.memory,
+        authorizations=parts.authorizations,
     )
     parts.stack.push_async_callback(prefetch.aclose)
     files_via_seeder = FilesViaSeeder(
@@ -222,19 +214,22 @@ async def start_proxy(parts: Parts, seeder: SeederService | None, reports: PullR
         resolver_at=partial(parts.seeder_at, parts.file_resolver),
         trust=parts.trust,
     )
+
+    def on_manifest(query: ManifestQuery, digest: Digest | None, named: ManifestContent) -> None:
+        parts.images.record_manifest(query.repository, query.reference, digest, named, is_pull=True)
+        for blob in named.blobs:
+            parts.registry.remember_size(blob.digest, blob.size)
+        if parts.config.prefetch and digest is not None and named.blobs:
+            prefetch.manifest_served(query, digest, named.blobs)
+
+    manifests = ManifestCache(parts.authorizations, parts.manifests)
     pulls = Pulls(parts.metrics, reports.publish)
     await parts.open(
         Proxy(
             parts.config,
             parts.listeners["proxy"],
             blobs=BlobHandler(parts.manager, parts.authorizations, parts.metrics, pulls),
-            manifests=ManifestHandler(
-                ManifestCache(parts.via_seeder, parts.manifests, parts.memory),
-                parts.metrics,
-                pulls,
-                on_body=prefetch.manifest_served if parts.config.prefetch else None,
-                on_manifest=record_manifest,
-            ),
+            manifests=ManifestHandler(manifests, parts.metrics, pulls, on_manifest),
             resolver=ResolveHandler(files_via_seeder, parts.files),
             registry_client=parts.registry,
             targets=parts.targets,

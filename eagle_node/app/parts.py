@@ -24,7 +24,6 @@ from eagle_node.common.errors import StartError, UsageError
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import Address, bound_address, listen_tcp
 from eagle_node.common.tasks import RateLimit
-from eagle_node.common.tracing import Tracer
 from eagle_node.common.values import Digest, rendezvous
 from eagle_node.config.config import Config
 from eagle_node.config.values import Role
@@ -36,15 +35,11 @@ from eagle_node.download.manager import DownloadManager
 from eagle_node.download.origin_source import OriginSource
 from eagle_node.download.own_node import OwnNode, is_local
 from eagle_node.download.segment_client import HttpTraffic, SegmentClient
-from eagle_node.registry.authorization import (
-    AuthorizationCache,
-    AuthorizationMemory,
-    AuthorizationStore,
-)
+from eagle_node.registry.authorization import AuthorizationCache, AuthorizationStore
 from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.credentials import CredentialForwarding, SeederTrust
 from eagle_node.registry.files import FileStore
-from eagle_node.registry.manifests import ManifestStore, manifest_bytes
+from eagle_node.registry.manifests import ManifestCache, ManifestStore, manifest_bytes
 from eagle_node.rpc.client import SeederClient
 from eagle_node.rpc.remote_registry import RegistryViaSeeder, RemoteSeeder
 from eagle_node.security.certificates import SERVER_NAME, node_identity
@@ -56,6 +51,7 @@ from eagle_node.torrent.session import TorrentSession, Traffic
 from eagle_node.tracker.client import TrackerClient
 
 if TYPE_CHECKING:
+    from eagle_node.common.otel import Tracer
     from eagle_node.runtimes.containerd_store import ContainerdStore
 
 log = logging.getLogger(__name__)
@@ -201,19 +197,9 @@ class Parts:
         config, directory = self.config, self.config.data_dir
         self.targets = DialPolicy(self.ports.values)
         self.registry = await self.open(
-            RegistryClient(
-                config,
-                metrics=self.metrics,
-                download=self.limiter.download,
-                timeout_s=config.registry_timeout,
-                user_agent=f"eagle-node/{__version__}",
-                targets=self.targets,
-            )
+            RegistryClient(config, self.metrics, self.limiter.download, self.targets)
         )
-        store = await self.open(AuthorizationStore(directory, config.stale_if_error))
-        self.memory = AuthorizationMemory(
-            config.authorization_ttl, config.denial_ttl, config.stale_if_error, store=store
-        )
+        self._permissions = await self.open(AuthorizationStore(directory, config.stale_if_error))
         max_bytes = manifest_bytes(config.cache_size)
         self.manifests = ManifestStore(directory / "manifests.sqlite", max_bytes=max_bytes)
         self.manifests.on_size.append(self.cache.set_manifest_bytes)
@@ -221,8 +207,10 @@ class Parts:
         if self.runs(Role.PROXY) or self.runs(Role.SEEDER):
             await self.open(self.manifests)
             await self.open(self.files)
+        for_others = AuthorizationCache(self.registry, config, self._permissions)
+        manifests = ManifestCache(for_others, self.manifests, tag_ttl_s=config.tag_ttl)
         self.gateway = RegistryGateway(
-            self.registry, self.manifests, config, store, on_image=self.images.record_manifest
+            self.registry.endpoints, for_others, manifests, self.images.record_manifest
         )
         """Sends registry requests for other nodes."""
 
@@ -249,8 +237,9 @@ class Parts:
             tags=config.tag_ttl > 0,
             metrics=self.metrics,
         )
+        aliases = self.registry.endpoints.aliases
         self.authorizations = AuthorizationCache(
-            self.via_seeder, self.memory, self.metrics, aliases=self.registry.endpoints.aliases
+            self.via_seeder, config, self._permissions, self.metrics, aliases=aliases
         )
 
     async def _open_downloads(self) -> None:
@@ -290,11 +279,7 @@ class Parts:
         self.manager = DownloadManager(self.downloads, self.authorizations, self.origins, context)
         """Opens blobs for this node's clients: from other nodes, else from the registry."""
         self.file_resolver = FileResolver(
-            registry_client=self.registry,
-            downloads=self.downloads,
-            authorizations=self.authorizations,
-            store=self.files,
-            config=config,
+            self.registry, self.downloads, self.authorizations, self.files, config
         )
 
     async def _open_blob_store(self, url: str) -> BlobStore:

@@ -29,8 +29,7 @@ from eagle_node.common.errors import StartError, Unavailable
 from eagle_node.common.text import format_size
 from eagle_node.common.values import Digest
 from eagle_node.config.config import ENVIRONMENT_PREFIX
-from eagle_node.registry.images import ImageReference
-from eagle_node.registry.names import Repository, Tag
+from eagle_node.registry.names import ImageReference, Repository, Tag
 
 _REPOSITORY = Repository("registry.demo", REPOSITORY)
 _START_TIMEOUT_S = 120

@@ -7,13 +7,13 @@ import asyncio
 import logging
 import os
 from collections.abc import Iterator
+from dataclasses import replace
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
 
 import aiohttp
 from yarl import URL
 
-from eagle_node import __version__
 from eagle_node.api.client import ApiClient
 from eagle_node.api.schema import Readiness, Status
 from eagle_node.api.server import read_token
@@ -35,7 +35,7 @@ from eagle_node.common.text import format_size
 from eagle_node.config.config import Config
 from eagle_node.config.load import load, service_file
 from eagle_node.config.values import Role
-from eagle_node.registry.endpoints import Endpoints, RegistryEndpoint
+from eagle_node.registry.endpoints import RegistryEndpoint
 from eagle_node.registry.transport import RegistryRequest, Transport
 from eagle_node.runtimes.check import check
 from eagle_node.runtimes.mirrors import installed_runtimes
@@ -73,30 +73,20 @@ async def check_registries(config: Config) -> list[Finding]:
     names = [registry.name for registry in config.registry]
     if not config.only_configured_registries:
         names.append(config.default_registry)
-    endpoints = Endpoints(config)
-    transport = Transport(
-        metrics=Metrics(),
-        download=RateLimit(0),
-        timeout_s=_TIMEOUT_S,
-        user_agent=f"eagle-node/{__version__}",
-        targets=DialPolicy(),
-        endpoints=endpoints,
-    )
-    async with transport:
+    config = replace(config, registry_timeout=_TIMEOUT_S)
+    async with Transport(config, Metrics(), RateLimit(0), DialPolicy()) as transport:
         found = await asyncio.gather(
-            *(_registry(endpoints.of(name), transport, endpoints) for name in dict.fromkeys(names))
+            *(_registry(transport.endpoints.of(name), transport) for name in dict.fromkeys(names))
         )
     return [finding for findings in found for finding in findings]
 
 
-async def _registry(
-    endpoint: RegistryEndpoint, transport: Transport, endpoints: Endpoints
-) -> list[Finding]:
+async def _registry(endpoint: RegistryEndpoint, transport: Transport) -> list[Finding]:
     subject, url = f"registry {endpoint.name}", endpoint.url("/v2/")
     request = RegistryRequest(
         endpoint=endpoint, method="GET", url=url, follow=False, named_by=NamedBy.THIS_HOST
     )
-    proxy = endpoints.proxy_to(url, endpoint)
+    proxy = transport.endpoints.proxy_to(url, endpoint)
     where = str(url.origin()) if proxy is None else f"{url.origin()} through proxy {proxy}"
     try:
         async with transport.send(request) as reply:

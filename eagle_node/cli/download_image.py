@@ -29,8 +29,8 @@ from eagle_node.common.tasks import first_error
 from eagle_node.common.text import format_size
 from eagle_node.common.values import Digest, digest_hex, digest_of, parse_digest
 from eagle_node.registry import images
-from eagle_node.registry.images import BlobDescriptor, ImageReference
-from eagle_node.registry.names import Repository
+from eagle_node.registry.images import BlobDescriptor
+from eagle_node.registry.names import ImageReference, Repository
 from eagle_node.registry.responses import MANIFESTS, OCI_INDEX
 
 T = TypeVar("T")

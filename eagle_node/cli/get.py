@@ -31,8 +31,8 @@ from eagle_node.common.text import format_size
 from eagle_node.common.values import Digest, digest_hex, parse_digest
 from eagle_node.config.load import parse_value
 from eagle_node.config.values import parse_http_url
-from eagle_node.registry.images import ImageReference, parse_image, parse_platform
-from eagle_node.registry.names import DOCKER_HUB, BadName
+from eagle_node.registry.images import parse_image, parse_platform
+from eagle_node.registry.names import DOCKER_HUB, BadName, ImageReference
 from eagle_node.runtimes.system_files import DEFAULT_PROXY
 
 _STDOUT = "-"

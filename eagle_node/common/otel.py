@@ -24,7 +24,7 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 
 from eagle_node.common.errors import EagleError, UsageError
 from eagle_node.common.tasks import start_daemon_thread
-from eagle_node.common.tracing import Attributes, SpanKind, Tracer
+from eagle_node.common.tracing import Attributes, SpanKind
 
 log = logging.getLogger(__name__)
 _W3C = TraceContextTextMapPropagator()
@@ -41,7 +41,7 @@ async def open_tracing(endpoint: str, about: Mapping[str, str]) -> AsyncIterator
     try:
         exporter = _Exporter(endpoint)
         queue = BatchSpanProcessor(exporter)
-        tracer = OtelTracer(queue, about)
+        tracer = Tracer(queue, about)
     except ValueError as error:
         raise UsageError(f"OpenTelemetry's variables (OTEL_…) are wrong: {error}") from error
     library = logging.getLogger("opentelemetry")  # it logs every failure; `_Exporter` only changes
@@ -57,8 +57,8 @@ async def open_tracing(endpoint: str, about: Mapping[str, str]) -> AsyncIterator
             log.info("the trace collector did not accept the last spans in time: dropped them")
 
 
-class OtelTracer:
-    """A `Tracer` that passes its spans to ``processor``."""
+class Tracer:
+    """Records spans, and passes them to ``processor``."""
 
     def __init__(self, processor: SpanProcessor, about: Mapping[str, str]) -> None:
         if name := os.environ.get("OTEL_SERVICE_NAME"):

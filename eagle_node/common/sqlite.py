@@ -141,7 +141,7 @@ Statement = tuple[str, Sequence[tuple[object, ...]]]
 """SQL, and the rows of values that it runs with, once each."""
 
 
-class TableStore:
+class TableStore(Database):
     """Tables in one SQLite file; an async context manager. ``path`` None: in memory.
 
     Every method of a store is one transaction; errors are those of `Database`.
@@ -150,17 +150,10 @@ class TableStore:
     MIGRATIONS: ClassVar[Sequence[Migration]]
 
     def __init__(self, path: Path | None) -> None:
-        self._database = Database(path, self.MIGRATIONS)
-
-    async def __aenter__(self) -> Self:
-        await self._database.__aenter__()
-        return self
-
-    async def __aexit__(self, *error: object) -> None:
-        await self._database.__aexit__(*error)
+        super().__init__(path, self.MIGRATIONS)
 
     async def _rows(self, query: str, *values: object) -> list[tuple[Any, ...]]:
-        return await self._database.read(lambda connection: list(connection.execute(query, values)))
+        return await self.read(lambda connection: list(connection.execute(query, values)))
 
     async def _row(self, query: str, *values: object) -> tuple[Any, ...] | None:
         return next(iter(await self._rows(query, *values)), None)
@@ -170,7 +163,7 @@ class TableStore:
             for statement, rows in statements:
                 connection.executemany(statement, rows)
 
-        await self._database.write(work)
+        await self.write(work)
 
 
 class OptionalStore:

@@ -11,12 +11,12 @@ import secrets
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Literal, Protocol
+from typing import TYPE_CHECKING, Literal
 
 from eagle_node.common.net import Address
 
 if TYPE_CHECKING:
-    from eagle_node.common.otel import Span
+    from eagle_node.common.otel import Span, Tracer
 
 REQUEST_ID_HEADER = "X-Request-Id"
 _REQUEST_ID = re.compile(r"[A-Za-z0-9._:@/+=-]{1,64}\Z")
@@ -34,13 +34,6 @@ Attributes = Mapping[str, str | int]
 """Span attributes. They must not contain credentials or URL queries."""
 TRACE_HEADERS = ("traceparent", "tracestate")
 """W3C Trace Context."""
-
-
-class Tracer(Protocol):
-    """Records spans; `otel` has the implementation, which needs an extra."""
-
-    def serve(self, name: str, headers: Mapping[str, str], attributes: Attributes) -> Span:
-        """A span for a request with these headers, in its sender's trace or in a new one."""
 
 
 _current: ContextVar[Span | None] = ContextVar("span", default=None)

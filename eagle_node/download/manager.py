@@ -31,9 +31,10 @@ from eagle_node.download.origin_source import OriginSource
 from eagle_node.download.p2p_source import P2PSource, SeederOriginCheck
 from eagle_node.download.range_source import read_from_seeders
 from eagle_node.download.seeder_failover import MAX_SEEDERS, SeederFailover, SeederOrder
-from eagle_node.registry.authorization import AuthorizationCache, BlobPermission
+from eagle_node.registry.authorization import AuthorizationCache
 from eagle_node.registry.credentials import Credentials
 from eagle_node.registry.names import BlobRef
+from eagle_node.registry.responses import BlobPermission
 
 log = logging.getLogger(__name__)
 _OWN_DOWNLOAD_TIMEOUT_S = 15.0

@@ -111,7 +111,7 @@ class JobStore(TableStore):
             jobs.delete(number)
             return number
 
-        return await self._database.write(work)
+        return await self.write(work)
 
     async def save(self, job: PreheatJob) -> None:
         """Store a job, and delete the oldest ones beyond the limit."""
@@ -121,7 +121,7 @@ class JobStore(TableStore):
             jobs = tables(connection).table("job")
             jobs.insert(row, replace=True).delete_where("id <= ?", [job.id - MAX_HISTORY])
 
-        await self._database.write(work)
+        await self.write(work)
 
 
 class _JobOptions(Struct, frozen=True):

@@ -33,10 +33,9 @@ from eagle_node.config.values import RegistryConfig
 from eagle_node.preheat.jobs import PreheatService
 from eagle_node.registry.credentials import NODE_CREDENTIALS, Credentials, client_credentials
 from eagle_node.registry.endpoints import registries_by_origin
-from eagle_node.registry.images import ImageReference
 from eagle_node.registry.names import (
     BadName,
-    ManifestRoute,
+    ImageReference,
     Repository,
     authority_of,
     parse_reference,
@@ -134,7 +133,7 @@ def parse_dragonfly(body: bytes) -> tuple[PushEvent, str, Credentials]:
         route = parse_route("GET", parsed.raw_path, {}, default_registry="localhost")
     except (ValueError, BadName, BadDigest) as error:
         raise UsageError(f"args.url: {url[:200]!r} is not a manifest URL: {error}") from error
-    if not isinstance(route, ManifestRoute) or not parsed.host:
+    if not isinstance(route, ImageReference) or not parsed.host:
         raise UsageError(f"args.url: {url[:200]!r} is not a manifest URL")
     if scope not in ("", *_SCOPES):
         raise UsageError(f"args.scope: {str(scope)[:40]!r} is none of {', '.join(_SCOPES)}")

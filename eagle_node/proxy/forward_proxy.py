@@ -25,8 +25,7 @@ from eagle_node.registry.names import (
     READ_METHODS,
     BadName,
     BlobRef,
-    BlobRoute,
-    ManifestRoute,
+    ImageReference,
     Repository,
     Route,
     parse_route,
@@ -56,12 +55,12 @@ class UrlRules:
 
     def route_at(
         self, registry: str, method: str, url: URL, named_by: NamedBy = NamedBy.ANOTHER_HOST
-    ) -> BlobRoute | ManifestRoute | None:
+    ) -> BlobRef | ImageReference | None:
         """The blob or manifest that a request reads. None: the request is forwarded."""
         if method not in READ_METHODS:
             return None
         route = _parsed(method, registry, url, named_by)
-        if isinstance(route, BlobRoute | ManifestRoute):
+        if isinstance(route, BlobRef | ImageReference):
             return route
         for pattern in self._patterns if method == hdrs.METH_GET else ():
             if (match := pattern.search(str(url))) is None:
@@ -69,7 +68,7 @@ class UrlRules:
             named = match.groupdict().get("digest")
             if found := _HEX.search(str(url) if named is None else named):
                 repository = Repository(registry, url.raw_path.strip("/"), named_by)
-                return BlobRoute(BlobRef(repository, Digest(f"sha256:{found[0]}"), url.raw_path_qs))
+                return BlobRef(repository, Digest(f"sha256:{found[0]}"), url.raw_path_qs)
         return None
 
     def writes_at(self, registry: str, method: str, url: URL) -> list[Route]:

@@ -18,16 +18,15 @@ from eagle_node.common.values import BoundedDict, Digest
 from eagle_node.proxy.blobs import API_VERSION, Forward, head_response, none_match_fails
 from eagle_node.proxy.connections import credentials_of, may_push
 from eagle_node.proxy.pulls import Pulls
-from eagle_node.registry.authorization import AuthorizationKey, AuthorizationMemory
+from eagle_node.registry.authorization import AuthorizationCache, AuthorizationKey
 from eagle_node.registry.credentials import Credentials
 from eagle_node.registry.images import (
     BlobDescriptor,
     ManifestContent,
-    image_blobs,
     manifest_content,
 )
 from eagle_node.registry.manifests import ManifestCache, ManifestQuery
-from eagle_node.registry.names import BlobRef, ManifestRoute, Repository
+from eagle_node.registry.names import BlobRef, ImageReference, Repository
 from eagle_node.registry.responses import Manifest
 
 log = logging.getLogger(__name__)
@@ -38,10 +37,6 @@ _MAX_PARALLEL = 64
 """Concurrent prefetch requests. Further ones are dropped, because the seeders are busy."""
 _STALE = '110 eagle-node "Response is Stale"'
 """RFC 7234 section 5.5.1; RFC 9111 has dropped the header, and no other says the same."""
-OnManifest = Callable[[Repository, str, Digest | None, ManifestContent], None]
-"""Called for each served manifest with repository, reference, digest and descriptors."""
-ManifestServed = Callable[[Repository, Digest, bytes, Credentials], None]
-"""Called for each served manifest body with repository, digest, body and credentials."""
 
 
 class PrefetchNotifier(Struct, frozen=True, kw_only=True):
@@ -53,7 +48,7 @@ class PrefetchNotifier(Struct, frozen=True, kw_only=True):
     order: Callable[[Digest], Sequence[Address]]
     notify: Callable[[Address, Repository, Sequence[BlobDescriptor], Credentials], Awaitable[None]]
     has_blob: Callable[[Digest], bool]
-    memory: AuthorizationMemory
+    authorizations: AuthorizationCache
     clock: Clock = monotonic
     _tasks: TaskSet = field(default_factory=TaskSet)
     _quiet_until: BoundedDict[AuthorizationKey, float] = field(
@@ -64,18 +59,19 @@ class PrefetchNotifier(Struct, frozen=True, kw_only=True):
         await self._tasks.cancel()
 
     def manifest_served(
-        self, repository: Repository, digest: Digest, body: bytes, credentials: Credentials
+        self, query: ManifestQuery, digest: Digest, blobs: Sequence[BlobDescriptor]
     ) -> None:
         """Start the prefetch requests for a manifest. Returns at once and never fails.
 
         Blobs that this node has, or is downloading, are skipped.
         """
-        key = self.memory.key(BlobRef(repository, digest), credentials)
+        repository, credentials = query.repository, query.credentials
+        key = self.authorizations.key(BlobRef(repository, digest), credentials)
         if self.clock() < self._quiet_until.get(key, 0.0):
             return
         self._quiet_until[key] = self.clock() + _DEDUPE_S
         by_seeder: dict[Address, list[BlobDescriptor]] = {}
-        for blob in image_blobs(body):
+        for blob in blobs:
             seeders = () if self.has_blob(blob.digest) else self.order(blob.digest)
             if seeders:
                 by_seeder.setdefault(seeders[0], []).append(blob)
@@ -100,13 +96,13 @@ class ManifestHandler(Struct, frozen=True):
     manifests: ManifestCache
     metrics: Metrics
     pulls: Pulls
-    on_body: ManifestServed | None = None
-    on_manifest: OnManifest | None = None
+    on_manifest: Callable[[ManifestQuery, Digest | None, ManifestContent], None]
+    """Called for each served manifest. The content is empty for a HEAD."""
     _stale: set[str] = set()
     """The registries whose last response was stale."""
 
     async def handle(
-        self, request: web.BaseRequest, route: ManifestRoute, forward: Forward
+        self, request: web.BaseRequest, route: ImageReference, forward: Forward
     ) -> web.StreamResponse:
         """Serve the manifest. If it cannot be verified, forward the request."""
         repository, is_get = route.repository, request.method == hdrs.METH_GET
@@ -120,7 +116,7 @@ class ManifestHandler(Struct, frozen=True):
             or (route.is_digest and may_push(request)),
         )
         note({**repository.attributes, "oci.manifest.reference": str(route.reference)})
-        with self.pulls.manifest(request, repository, route.reference) as progress:
+        with self.pulls.manifest(request, route) as progress:
             try:
                 manifest = await self.manifests.get(query)
             except Unverifiable as error:
@@ -130,20 +126,17 @@ class ManifestHandler(Struct, frozen=True):
             digest, headers = manifest.digest, _headers(manifest)
             content = manifest_content(manifest.body) if is_get else ManifestContent()
             progress.add_manifest(digest, content)
-            if self.on_manifest is not None:
-                self.on_manifest(repository, route.reference, digest, content)
+            self.on_manifest(query, digest, content)
             if digest is not None and none_match_fails(request, digest):
                 return web.Response(status=304, headers=headers)
             if not is_get:
                 return head_response(headers, manifest.size)
             progress.served(manifest.source, len(manifest.body))
-            if self.on_body is not None and digest is not None:
-                self.on_body(repository, digest, manifest.body, query.credentials)
             return web.Response(body=manifest.body, headers=headers)
 
-    def _record_staleness(self, route: ManifestRoute, manifest: Manifest) -> None:
+    def _record_staleness(self, route: ImageReference, manifest: Manifest) -> None:
         """Count stale responses, and log when they begin and end for a registry."""
-        registry = route.repository.registry
+        registry = route.registry
         if manifest.stale:
             self.metrics.stale_responses.labels("digest" if route.is_digest else "tag").inc()
             if registry not in self._stale:

@@ -22,9 +22,9 @@ from eagle_node.common.errors import EagleError
 from eagle_node.common.metrics import Metrics, Source
 from eagle_node.common.tasks import monotonic
 from eagle_node.common.text import format_size
-from eagle_node.common.values import Digest, looks_like_digest
+from eagle_node.common.values import Digest
 from eagle_node.registry.images import ManifestContent
-from eagle_node.registry.names import BlobRef, Repository
+from eagle_node.registry.names import BlobRef, ImageReference, Repository
 
 log = logging.getLogger(__name__)
 
@@ -119,12 +119,11 @@ class Pulls:
 
     @contextmanager
     def manifest(
-        self, request: web.BaseRequest, repository: Repository, reference: str
+        self, request: web.BaseRequest, image: ImageReference
     ) -> Iterator[ResponseProgress]:
         """Track a manifest request for the duration of the block."""
-        client = _client(request)
-        image = f"{repository}{'@' if looks_like_digest(reference) else ':'}{reference}"
-        pull = self._find(client, repository, reference) or self._begin(client, repository, image)
+        client, repository, reference = _client(request), image.repository, image.reference
+        pull = self._find(client, repository, reference) or self._begin(client, image)
         pull.known.add(reference)
         with self._track(pull, reference) as progress:
             yield progress
@@ -140,7 +139,7 @@ class Pulls:
         pull = (
             self._find(client, blob.repository, blob.digest)
             or self._find(client, blob.repository)
-            or self._begin(client, blob.repository, str(blob))
+            or self._begin(client, blob)
         )
         with self._track(pull, blob.digest) as progress:
             yield progress
@@ -159,10 +158,10 @@ class Pulls:
                 return pull
         return None
 
-    def _begin(self, client: tuple[str, str], repository: Repository, image: str) -> _Pull:
+    def _begin(self, client: tuple[str, str], name: ImageReference | BlobRef) -> _Pull:
         if len(self._pulls) >= _MAX_PULLS:
             self._end(self._pulls[0])
-        self._pulls.append(_Pull(image, repository, client))
+        self._pulls.append(_Pull(str(name), name.repository, client))
         return self._pulls[-1]
 
     @contextmanager

@@ -9,7 +9,7 @@ So it sends none, and its 401 says what to do instead.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator
 from functools import partial
 
 from aiohttp import hdrs, web
@@ -24,7 +24,7 @@ from eagle_node.proxy.tls_intercept import InterceptedHost
 from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.endpoints import to_registry, with_mount_source, with_moved_links
 from eagle_node.registry.names import READ_METHODS, Route, repository_of
-from eagle_node.registry.responses import ForwardedResponse
+from eagle_node.registry.transport import Reply
 
 _UPLOAD_TIMEOUT_S = 300.0
 """Read timeout of an upload. It is long because the client may be compressing a layer."""
@@ -55,7 +55,7 @@ class ReverseProxy(Struct, frozen=True):
         ) as received:
             if received.status == 401 and _cannot_log_in(request, route):
                 raise Denied("the registry answered 401", status=401, code="UNAUTHORIZED")
-            return await self._send(request, received, received.headers)
+            return await self._send(request, received)
 
     async def to_url(
         self, request: web.BaseRequest, url: URL, intercepted: InterceptedHost | None = None
@@ -68,16 +68,14 @@ class ReverseProxy(Struct, frozen=True):
         async with self.registry_client.forward_url(
             request.method, url, request.headers, body, named_by=client_location(request.transport)
         ) as received:
-            headers = received.headers
             if intercepted is not None:
-                headers = with_moved_links(headers, base=intercepted.base, to=intercepted.origin)
-            return await self._send(request, received, headers)
+                base, origin = intercepted.base, intercepted.origin
+                received.headers = with_moved_links(received.headers, base=base, to=origin)
+            return await self._send(request, received)
 
-    async def _send(
-        self, request: web.BaseRequest, received: ForwardedResponse, headers: Mapping[str, str]
-    ) -> web.StreamResponse:
+    async def _send(self, request: web.BaseRequest, received: Reply) -> web.StreamResponse:
         """Pass a response on. If it breaks off, the client's connection is closed."""
-        status = received.status
+        status, headers = received.status, received.headers
         has_body = request.method != hdrs.METH_HEAD and status >= 200 and status not in (204, 304)
         response = web.StreamResponse(status=status, headers=headers)
         if has_body and hdrs.CONTENT_LENGTH not in headers:

@@ -8,7 +8,7 @@ import socket
 from collections.abc import Awaitable, Mapping
 from contextlib import AsyncExitStack, suppress
 from functools import partial
-from typing import Self, cast
+from typing import TYPE_CHECKING, Self, cast
 
 from aiohttp import hdrs, web
 
@@ -26,7 +26,6 @@ from eagle_node.common.net import bound_address, is_loopback
 from eagle_node.common.tasks import monotonic
 from eagle_node.common.tracing import (
     REQUEST_ID_HEADER,
-    Tracer,
     note,
     note_failure,
     request_id,
@@ -48,14 +47,16 @@ from eagle_node.registry.names import (
     READ_METHODS,
     BadName,
     BlobRef,
-    BlobRoute,
-    ManifestRoute,
+    ImageReference,
     OtherRoute,
     Repository,
     Route,
     oci_error,
     parse_route,
 )
+
+if TYPE_CHECKING:
+    from eagle_node.common.otel import Tracer
 
 log = logging.getLogger(__name__)
 _CLIENT_GONE = 499
@@ -213,12 +214,12 @@ class Proxy:
         forward = partial(self._reverse_proxy.mirror, request, route)
         try:
             match route:
-                case BlobRoute(blob) if request.method == hdrs.METH_HEAD:
+                case BlobRef() as blob if request.method == hdrs.METH_HEAD:
                     registry = self._registry_client if may_push(request) else None
                     return await self._blobs.head(request, blob, registry)
-                case BlobRoute(blob) if request.method == hdrs.METH_GET:
+                case BlobRef() as blob if request.method == hdrs.METH_GET:
                     return await self._blobs.get(request, blob, forward)
-                case ManifestRoute() if request.method in READ_METHODS:
+                case ImageReference() if request.method in READ_METHODS:
                     return await self._manifests.handle(request, route, forward)
             response = await forward()
         except Denied as error:
@@ -237,15 +238,15 @@ class Proxy:
             return await forward()
         named_by = client_location(request.transport)
         match self._rules.route_at(registry, request.method, url, named_by):
-            case BlobRoute(blob) if request.method == hdrs.METH_HEAD:
+            case BlobRef() as blob if request.method == hdrs.METH_HEAD:
                 try:
                     # A 404 must not be cached: a push sends HEAD first, then uploads the blob.
                     return await forward()
                 except Unavailable:
                     return await self._blobs.head(request, blob)
-            case BlobRoute(blob):
+            case BlobRef() as blob:
                 return await self._blobs.get(request, blob, forward)
-            case ManifestRoute() as manifest:
+            case ImageReference() as manifest:
                 return await self._manifests.handle(request, manifest, forward)
         response = await forward()
         for route in self._rules.writes_at(registry, request.method, url):
@@ -274,13 +275,13 @@ class Proxy:
             return
         forget, credentials = self._blobs.authorizations.forget, credentials_of(request)
         match route:
-            case ManifestRoute(repository, reference):
+            case ImageReference(repository, reference):
                 self._manifests.manifests.invalidate(repository, reference)
             case OtherRoute("upload", repository=Repository() as repository):
                 for name in ("digest", "mount"):
                     if looks_like_digest(digest := query.get(name, "")):
                         forget(BlobRef(repository, parse_digest(digest)), credentials)
-            case BlobRoute(blob):
+            case BlobRef() as blob:
                 forget(blob, credentials)
 
 
@@ -345,10 +346,10 @@ class CheckImageHandler:
         match route:
             case OtherRoute("tags", repository=Repository(name=name)) if name == REPOSITORY:
                 return web.json_response({"name": REPOSITORY, "tags": list(self._pulled)})
-            case ManifestRoute(repository, reference) if repository.name == REPOSITORY:
+            case ImageReference(repository, reference) if repository.name == REPOSITORY:
                 digest = self._add(reference) if is_check_tag(reference) else Digest(reference)
                 return self._respond(request, digest, MANIFEST_TYPE)
-            case BlobRoute(blob) if blob.repository.name == REPOSITORY:
+            case BlobRef() as blob if blob.repository.name == REPOSITORY:
                 return self._respond(request, blob.digest, "application/octet-stream")
         return None
 

@@ -23,7 +23,6 @@ from eagle_node.common.dial import (
     ConnectTimeout,
     DialPolicy,
     NamedBy,
-    RefusedAddress,
     Resolver,
     dial,
 )
@@ -42,7 +41,7 @@ from eagle_node.config.values import (
 )
 from eagle_node.proxy.connections import ProtocolDetector, Tunnel, client_location
 from eagle_node.registry.endpoints import OutboundProxy, connect_through, registries_by_origin
-from eagle_node.registry.names import BadName, parse_registry
+from eagle_node.registry.names import BadName, oci_error, parse_registry
 from eagle_node.security.local_ca import FILE_NAME, CannotIntercept, HostCertificates, LocalCaFile
 
 log = logging.getLogger(__name__)
@@ -322,7 +321,7 @@ class ConnectHandler:
 
     def _record_failure(self, error: EagleError) -> HTTPStatus:
         """Log and count an error. Returns the status of its response."""
-        status = _status_of(error)
+        status = HTTPStatus(504 if isinstance(error, ConnectTimeout) else oci_error(error)[0])
         log.info("CONNECT: %d %s", status, error)
         self._metrics.connects.labels("refused" if status < 500 else "failed").inc()
         return status
@@ -368,19 +367,6 @@ async def _accept_tls(
 
 def _denied(text: str) -> Denied:
     return Denied(text, status=403, code="DENIED")
-
-
-def _status_of(error: EagleError) -> HTTPStatus:
-    match error:
-        case Denied() | BadName():
-            return HTTPStatus(error.status)
-        case RefusedAddress():
-            return HTTPStatus.FORBIDDEN
-        case ConnectTimeout():
-            return HTTPStatus.GATEWAY_TIMEOUT
-        case Unavailable():
-            return HTTPStatus.BAD_GATEWAY
-    return HTTPStatus.INTERNAL_SERVER_ERROR
 
 
 def _tls_reason(error: OSError) -> str:

@@ -32,6 +32,7 @@ from eagle_node.common.sqlite import OptionalStore, TableStore
 from eagle_node.common.tasks import Clock, SingleFlight, TaskSet, monotonic
 from eagle_node.common.tracing import span
 from eagle_node.common.values import BoundedDict, Origin
+from eagle_node.config.config import Config
 from eagle_node.registry.credentials import (
     ANONYMOUS,
     NODE_CREDENTIALS,
@@ -40,10 +41,10 @@ from eagle_node.registry.credentials import (
     identity_of,
 )
 from eagle_node.registry.names import BlobRef, Repository
+from eagle_node.registry.responses import BlobPermission, Manifest
 
 if TYPE_CHECKING:
     from eagle_node.registry.manifests import ManifestQuery
-    from eagle_node.registry.responses import Manifest
 
 DENIAL_STATUSES = frozenset({401, 403, 404})
 """Statuses that deny the request. Other errors say nothing about permissions."""
@@ -55,19 +56,6 @@ AuthorizationKey = NewType("AuthorizationKey", bytes)
 _GROUP = slice(16)
 """The part of a key that identifies credentials and repository."""
 _Subject = tuple[BlobRef | Repository, Credentials]
-
-
-class BlobPermission(Struct, frozen=True, kw_only=True):
-    """The permission to read a blob."""
-
-    size: int | None
-    """Size of the blob, if the registry sent it."""
-    age_s: float = 0.0
-    """Seconds since the registry gave the permission."""
-    stale: bool = False
-    """Whether it has expired, and is used because the registry is unavailable."""
-    rate_limited: bool = False
-    """Whether it is stale because of a rate limit. Other nodes should not retry then."""
 
 
 class RegistryApi(Protocol):
@@ -88,77 +76,6 @@ class RegistryApi(Protocol):
         return
 
 
-class AuthorizationCache:
-    """Asks the registry whether a client may read a blob, and caches the decision."""
-
-    def __init__(
-        self,
-        source: RegistryApi,
-        memory: AuthorizationMemory,
-        metrics: Metrics | None = None,
-        *,
-        aliases: Callable[[str], Sequence[str]] = lambda registry: (registry,),
-    ) -> None:
-        """``aliases`` returns all names of a registry, starting with its argument."""
-        self._source = source
-        self._aliases = aliases
-        self._metrics = metrics
-        self._memory = memory
-        self._in_flight = SingleFlight[_Subject, BlobPermission]("authorization check")
-        self.get = memory.get
-        self.put_allowed = memory.put_allowed
-
-    def origins(self, blob: BlobRef) -> tuple[Origin, ...]:
-        """All names of the blob's origin.
-
-        The origin's permission is valid for a cached copy that came from one of them.
-        """
-        return tuple(map(blob.origin, self._aliases(blob.repository.registry)))
-
-    async def effective_credentials(self, blob: BlobRef, credentials: Credentials) -> Credentials:
-        """The credentials that the registry will see. Decisions are cached under them."""
-        return await self._source.effective_credentials(blob.repository.registry, credentials)
-
-    async def check(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
-        """The client's permission to read ``blob``. Raises `Denied` if the registry denies it.
-
-        While the registry is down or rate-limits, a stale permission is returned. Without one,
-        `Unavailable` or `Denied` with 429 is raised.
-        """
-        with span("authorization check", "internal", blob.attributes):
-            credentials = await self.effective_credentials(blob, credentials)
-            if (known := self._memory.get(blob, credentials)) is not None:
-                return known
-            subject = (blob, credentials)
-            return await self._in_flight.run(subject, lambda: self._ask(*subject))
-
-    def forget(self, blob: BlobRef, credentials: Credentials) -> None:
-        """Invalidate the decision after this client has pushed or deleted ``blob``.
-
-        Seeders may have cached the old decision, so they are bypassed for a while.
-        """
-        for identity in {credentials, ANONYMOUS}:
-            self._memory.forget(blob, identity)
-        self._source.repository_changed(blob.repository)
-
-    async def _ask(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
-        try:
-            found = await self._source.check_blob(blob, credentials)
-            self._memory.put_allowed(blob, credentials, found.size, age_s=found.age_s)
-        except (Denied, Unavailable) as error:
-            if isinstance(error, Denied):
-                self._memory.put_denied(blob, credentials, error)
-                if error.status != 429:
-                    raise
-            stale = await self._memory.get_stale(blob, credentials)
-            if stale is None:
-                raise
-            found = replace(stale, rate_limited=isinstance(error, Denied))
-        if found.stale and self._metrics is not None:
-            self._metrics.stale_responses.labels("blob").inc()
-        return found
-
-
 class _Decision(Struct, frozen=True, kw_only=True):
     """The registry's last decision: a denial, or else a permission."""
 
@@ -169,29 +86,34 @@ class _Decision(Struct, frozen=True, kw_only=True):
     """Number of earlier denials of any repository. A denial with a higher number is newer."""
 
 
-class AuthorizationMemory:
-    """An LRU cache of ``limit`` registry decisions, backed by ``store``.
+class AuthorizationCache:
+    """Asks ``source`` whether a client may read a blob. Caches the last ``limit`` decisions.
 
-    A permission is valid for ``allow_ttl_s``, and for ``stale_limit_s`` while the registry is down.
-    A denial is valid for ``deny_ttl_s`` and replaces the permission. A 401 or 403 revokes all
-    earlier permissions of the credentials in the repository. Times are seconds of ``clock``.
+    A permission is valid for ``--authorization-ttl``, and for ``--stale-if-error`` while the
+    registry is down. A denial is valid for ``--denial-ttl`` and replaces the permission. A 401 or
+    403 revokes all earlier permissions of the credentials in the repository.
     """
 
     def __init__(
         self,
-        allow_ttl_s: float,
-        deny_ttl_s: float,
-        stale_limit_s: float,
-        clock: Clock = monotonic,
-        *,
-        limit: int = _MAX_PERMISSIONS,
+        source: RegistryApi,
+        config: Config,
         store: AuthorizationStore | None = None,
+        metrics: Metrics | None = None,
+        *,
+        aliases: Callable[[str], Sequence[str]] = lambda registry: (registry,),
+        clock: Clock = monotonic,
+        limit: int = _MAX_PERMISSIONS,
     ) -> None:
-        self._allow_ttl_s = allow_ttl_s
-        self._deny_ttl_s = deny_ttl_s
-        self._stale_limit_s = stale_limit_s
-        self._clock = clock
+        """``aliases`` returns all names of a registry, starting with its argument."""
+        self.source = source
+        self._config = config
         self._store = store
+        self._metrics = metrics
+        self._aliases = aliases
+        self._clock = clock
+        self._limit = limit
+        self._in_flight = SingleFlight[_Subject, BlobPermission]("authorization check")
         self._salt = secrets.token_bytes(16)
         self._decisions = BoundedDict[AuthorizationKey, _Decision](limit)
         self._denied = BoundedDict[bytes, tuple[float, int]](limit)
@@ -199,7 +121,61 @@ class AuthorizationMemory:
         self._evicted_denial = (-math.inf, 0)
         """It stands for the groups that have no entry, so that no revoked permission returns."""
         self._denials = 0
-        self._limit = limit
+
+    def origins(self, blob: BlobRef) -> tuple[Origin, ...]:
+        """All names of the blob's origin.
+
+        The origin's permission is valid for a cached copy that came from one of them.
+        """
+        return tuple(map(blob.origin, self._aliases(blob.registry)))
+
+    async def effective_credentials(self, blob: BlobRef, credentials: Credentials) -> Credentials:
+        """The credentials that the registry will see. Decisions are cached under them."""
+        return await self.source.effective_credentials(blob.registry, credentials)
+
+    async def check(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
+        """The client's permission to read ``blob``. Raises `Denied` if the registry denies it.
+
+        While the registry is down or rate-limits, a stale permission is returned. Without one,
+        `Unavailable` or `Denied` with 429 is raised.
+        """
+        with span("authorization check", "internal", blob.attributes):
+            credentials = await self.effective_credentials(blob, credentials)
+            if (known := self.get(blob, credentials)) is not None:
+                return known
+            subject = (blob, credentials)
+            return await self._in_flight.run(subject, lambda: self._ask(*subject))
+
+    def forget(self, blob: BlobRef, credentials: Credentials) -> None:
+        """Invalidate the decision after this client has pushed or deleted ``blob``.
+
+        Seeders may have cached the old decision, so they are bypassed for a while.
+        """
+        for identity in {credentials, ANONYMOUS}:
+            self._decisions.pop(self.key(blob, identity), None)
+            if self._store is not None:
+                self._store.revoke(blob, identity)
+        self.source.repository_changed(blob.repository)
+
+    async def _ask(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
+        try:
+            found = await self.source.check_blob(blob, credentials)
+            self.put_allowed(blob, credentials, found.size, age_s=found.age_s)
+        except (Denied, Unavailable) as error:
+            if isinstance(error, Denied):
+                if error.status in DENIAL_STATUSES:
+                    denial = _Decision(decided_at=self._clock(), denial=error.copy())
+                    self._decisions[self.key(blob, credentials)] = denial
+                    self.revoke(blob, credentials, error)
+                if error.status != 429:
+                    raise
+            stale = await self.get_stale(blob, credentials)
+            if stale is None:
+                raise
+            found = replace(stale, rate_limited=isinstance(error, Denied))
+        if found.stale and self._metrics is not None:
+            self._metrics.stale_responses.labels("blob").inc()
+        return found
 
     def key(self, blob: BlobRef, credentials: Credentials) -> AuthorizationKey:
         """The cache key. A signed URL is a credential too, so its query is included."""
@@ -221,7 +197,8 @@ class AuthorizationMemory:
         if (decision := self._last(key)) is None:
             return None
         age_s = self._clock() - decision.decided_at
-        if age_s >= (self._allow_ttl_s if decision.denial is None else self._deny_ttl_s):
+        config = self._config
+        if age_s >= (config.authorization_ttl if decision.denial is None else config.denial_ttl):
             return None
         self._decisions.move_to_end(key)
         if decision.denial is not None:
@@ -239,7 +216,7 @@ class AuthorizationMemory:
             decision = self._last(self.key(blob, identity))
             if decision is None or decision.denial is not None:
                 continue
-            if (age_s := self._clock() - decision.decided_at) < self._stale_limit_s:
+            if (age_s := self._clock() - decision.decided_at) < self._config.stale_if_error:
                 return BlobPermission(size=decision.size, age_s=age_s, stale=True)
         return await self._store.get(blob, *identities) if self._store is not None else None
 
@@ -258,24 +235,8 @@ class AuthorizationMemory:
             size = known.size
         self._decisions[key] = _Decision(decided_at=decided_at, size=size, denials=self._denials)
 
-    def forget(self, blob: BlobRef, credentials: Credentials) -> None:
-        """Invalidate the cached decision."""
-        self._decisions.pop(self.key(blob, credentials), None)
-        if self._store is not None:
-            self._store.revoke(blob, credentials)
-
-    def put_denied(self, blob: BlobRef, credentials: Credentials, denial: Denied) -> None:
-        """Cache a denial if its status is 401, 403 or 404."""
-        if denial.status in DENIAL_STATUSES:
-            decision = _Decision(decided_at=self._clock(), denial=denial.copy())
-            self._decisions[self.key(blob, credentials)] = decision
-            self.revoke(blob, credentials, denial)
-
     def revoke(self, blob: BlobRef, credentials: Credentials, denial: Denied) -> None:
-        """Revoke the permissions that ``denial`` contradicts.
-
-        Unlike `put_denied`, this caches no denial: the next request goes to the registry.
-        """
+        """Revoke the permissions that ``denial`` contradicts. The denial itself is not cached."""
         if denial.status not in DENIAL_STATUSES:
             return
         if self._store is not None:
@@ -306,17 +267,12 @@ _RENEW_S = 60.0
 _KEY_SIZE = 32
 _SCRYPT = {"n": 1 << 14, "r": 8, "p": 1, "maxmem": 64 << 20}
 """RFC 7914: 16 MiB and some 50 ms for each guess."""
-_CREATE = (
-    "CREATE TABLE word (name BLOB PRIMARY KEY, said_at REAL NOT NULL, size INTEGER) WITHOUT ROWID",
-    "CREATE INDEX word_said ON word (said_at)",
-)
-_ADD_REFUSALS = (
-    "CREATE TABLE refusal (name BLOB PRIMARY KEY, said_at REAL NOT NULL) WITHOUT ROWID",
-)
-_RENAME = (
-    "ALTER TABLE word RENAME TO permission",
-    "ALTER TABLE permission RENAME COLUMN said_at TO decided_at",
-    "ALTER TABLE refusal RENAME COLUMN said_at TO decided_at",
+_SCHEMA = (
+    *(f"DROP TABLE IF EXISTS {old}" for old in ("word", "refusal")),
+    "CREATE TABLE permission (name BLOB PRIMARY KEY, decided_at REAL NOT NULL, size INTEGER)"
+    " WITHOUT ROWID",
+    "CREATE INDEX permission_decided ON permission (decided_at)",
+    "CREATE TABLE refusal (name BLOB PRIMARY KEY, decided_at REAL NOT NULL) WITHOUT ROWID",
 )
 
 
@@ -327,7 +283,7 @@ class AuthorizationStore(TableStore):
     ``limit_s`` are deleted.
     """
 
-    MIGRATIONS = (_CREATE, _ADD_REFUSALS, _RENAME)
+    MIGRATIONS = ((), (), _SCHEMA)
 
     def __init__(self, directory: Path, limit_s: float, clock: Clock = time.time) -> None:
         super().__init__(directory / "permissions.sqlite")
@@ -395,7 +351,7 @@ class AuthorizationStore(TableStore):
                         return BlobPermission(size=size, age_s=max(0.0, age_s), stale=True)
             return None
 
-        return await self._optional.attempt(self._database.read(work))
+        return await self._optional.attempt(self.read(work))
 
     async def _flush_periodically(self) -> None:
         while True:
@@ -429,7 +385,7 @@ class AuthorizationStore(TableStore):
             connection.execute("DELETE FROM refusal WHERE decided_at < ?", (oldest,))
 
         if pending:
-            await self._optional.attempt(self._database.write(work))
+            await self._optional.attempt(self.write(work))
 
     def _row_key(self, resource: BlobRef | Repository, identity: Credentials) -> bytes:
         text = "\0".join(resource.permission_key).encode("utf-8", "surrogateescape")

@@ -19,14 +19,14 @@ from eagle_node.common.tasks import Clock, RateLimit, SingleFlight, monotonic
 from eagle_node.common.values import BoundedDict, Digest
 from eagle_node.config.config import Config
 from eagle_node.registry.authenticator import Authenticator
-from eagle_node.registry.authorization import BlobPermission, RegistryApi
+from eagle_node.registry.authorization import RegistryApi
 from eagle_node.registry.credentials import (
     NODE_CREDENTIALS,
     Credentials,
     DockerCredentials,
     forwarded_credentials,
 )
-from eagle_node.registry.endpoints import Endpoints, with_mirror_links, without_ns
+from eagle_node.registry.endpoints import with_mirror_links, without_ns
 from eagle_node.registry.files import FileRef, FileState
 from eagle_node.registry.health import PullLimits, RegistryHealth
 from eagle_node.registry.manifests import ManifestQuery
@@ -34,8 +34,8 @@ from eagle_node.registry.names import READ_METHODS, BlobRef, Repository
 from eagle_node.registry.responses import (
     MAX_ERROR_BODY,
     MAX_MANIFEST,
+    BlobPermission,
     BlobStream,
-    ForwardedResponse,
     Manifest,
     RangesNotSupported,
     RequestedRange,
@@ -89,34 +89,24 @@ class RegistryClient(RegistryApi):
     """Sends requests to registries, with the client's credentials or the node's.
 
     Every method raises `Denied` if the registry refuses, and `Unavailable` if it fails.
-    ``timeout_s`` limits each wait for data, not the whole request. The constructor raises
-    `UsageError` for a malformed ``--registry``.
+    The constructor raises `UsageError` for a malformed ``--registry``.
     """
 
     def __init__(
         self,
         config: Config,
-        *,
         metrics: Metrics,
         download: RateLimit,
-        timeout_s: float,
-        user_agent: str,
-        targets: DialPolicy | None = None,
+        targets: DialPolicy,
+        *,
         ping_after_s: float = PING_AFTER_S,
         clock: Clock = monotonic,
     ) -> None:
-        self.endpoints = Endpoints(config)
+        self._transport = Transport(config, metrics, download, targets)
+        self.endpoints = self._transport.endpoints
         self.health = RegistryHealth(clock)
         self.pull_limits = PullLimits(metrics.pulls_remaining, clock)
         self._logins = DockerCredentials(config.docker_config, clock=clock)
-        self._transport = Transport(
-            metrics=metrics,
-            download=download,
-            timeout_s=timeout_s,
-            user_agent=user_agent,
-            targets=targets or DialPolicy(),
-            endpoints=self.endpoints,
-        )
         self._authenticator = Authenticator(self._transport, self._logins, clock)
         self._ping_after_s = ping_after_s
         self._pings = SingleFlight[str, None]("registry ping")
@@ -144,12 +134,11 @@ class RegistryClient(RegistryApi):
 
     async def manifest(self, query: ManifestQuery) -> Manifest:
         """GET or HEAD a manifest. Raises `DigestMismatch` if the digest does not match."""
-        path = f"/v2/{query.repository.name}/manifests/{query.reference}"
         subject = f"manifest {query}"
-        resource = _Resource(query.repository, path, subject, query.credentials)
+        resource = _Resource(query.repository, query.path, subject, query.credentials)
         accept = {"Accept": ", ".join(query.accept) or "*/*"}
         async with self._read(query.method, resource, accept) as reply:
-            self.pull_limits.record(query.repository.registry, reply.headers)
+            self.pull_limits.record(query.registry, reply.headers)
             if reply.status != 200:
                 await _raise_for_status(reply, subject, "MANIFEST_UNKNOWN")
             check_content_type(reply, subject)
@@ -200,7 +189,7 @@ class RegistryClient(RegistryApi):
         credentials: Credentials,
         *,
         named_by: NamedBy = NamedBy.ANOTHER_HOST,
-    ) -> AsyncIterator[ForwardedResponse]:
+    ) -> AsyncIterator[Reply]:
         """Forward a request to a registry, and yield its response, whatever the status.
 
         ``path_and_query`` is percent-encoded and has no registry prefix; ``ns`` is dropped. The
@@ -214,8 +203,8 @@ class RegistryClient(RegistryApi):
         request = RegistryRequest(endpoint, method, url, headers, body, named_by, follow=False)
         async with self._send(request, credentials, protection_space=path) as reply:
             received = end_to_end(reply.headers)
-            rewritten = with_mirror_links(received, base=endpoint.base, registry=registry)
-            yield ForwardedResponse(reply.status, rewritten, reply.chunks)
+            reply.headers = with_mirror_links(received, base=endpoint.base, registry=registry)
+            yield reply
 
     @asynccontextmanager
     async def forward_url(
@@ -226,7 +215,7 @@ class RegistryClient(RegistryApi):
         body: AsyncIterable[bytes] | None,
         *,
         named_by: NamedBy = NamedBy.ANOTHER_HOST,
-    ) -> AsyncIterator[ForwardedResponse]:
+    ) -> AsyncIterator[Reply]:
         """Forward a proxy request to any server, with its credentials unchanged.
 
         Requests to configured registries go through the circuit breaker.
@@ -240,7 +229,8 @@ class RegistryClient(RegistryApi):
         else:
             sending = self._transport.send(request)
         async with sending as reply:
-            yield ForwardedResponse(reply.status, end_to_end(reply.headers), reply.chunks)
+            reply.headers = end_to_end(reply.headers)
+            yield reply
 
     async def _state(self, resource: _Resource) -> FileState:
         """Size and validator from a HEAD, or from a one-byte GET if the URL is signed for GET."""

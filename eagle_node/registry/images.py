@@ -27,6 +27,7 @@ from eagle_node.registry.names import (
     DOCKER_HUB,
     BadName,
     BlobRef,
+    ImageReference,
     Reference,
     Repository,
     Tag,
@@ -35,17 +36,6 @@ from eagle_node.registry.names import (
     parse_repository_name,
 )
 from eagle_node.registry.responses import DOCKER_LIST, MANIFESTS, OCI_INDEX, Manifest
-
-
-class ImageReference(Struct, frozen=True):
-    """A manifest, by tag or digest."""
-
-    repository: Repository
-    reference: Reference
-
-    def __str__(self) -> str:
-        sign = "@" if ":" in self.reference else ":"
-        return f"{self.repository}{sign}{self.reference}"
 
 
 def parse_image(text: str, *, default_registry: str) -> ImageReference:
@@ -121,11 +111,6 @@ def manifest_content(body: bytes) -> ManifestContent:
             digests = [each.digest for each in map(_blob, manifests) if each is not None]
             return ManifestContent(manifests=digests[:_MAX_BLOBS])
     return ManifestContent()
-
-
-def image_blobs(body: bytes) -> Sequence[BlobDescriptor]:
-    """Config and layers of an image manifest; empty for other content."""
-    return manifest_content(body).blobs
 
 
 def all_image_blobs(body: bytes, *, image: str) -> Sequence[BlobDescriptor]:

@@ -12,18 +12,16 @@ from msgspec.structs import replace
 from eagle_node.common.errors import Denied, DigestMismatch, Unavailable
 from eagle_node.common.sqlite import OptionalStore, TableStore
 from eagle_node.common.tasks import Clock, SingleFlight, monotonic
-from eagle_node.common.values import BoundedDict, Digest, digest_of, looks_like_digest, parse_digest
-from eagle_node.registry.authorization import AuthorizationMemory, BlobPermission, RegistryApi
+from eagle_node.common.values import BoundedDict, Digest, digest_of, parse_digest
+from eagle_node.registry.authorization import AuthorizationCache
 from eagle_node.registry.credentials import NODE_CREDENTIALS, Credentials
-from eagle_node.registry.names import BlobRef, Reference, Repository
-from eagle_node.registry.responses import Manifest, accepted, is_same_response
+from eagle_node.registry.names import BlobRef, ImageReference, Repository
+from eagle_node.registry.responses import BlobPermission, Manifest, accepted, is_same_response
 
 
-class ManifestQuery(Struct, frozen=True):
+class ManifestQuery(ImageReference, frozen=True):
     """A client's request for a manifest."""
 
-    repository: Repository
-    reference: Reference
     method: str
     """GET or HEAD."""
     accept: tuple[str, ...] = ()
@@ -31,13 +29,6 @@ class ManifestQuery(Struct, frozen=True):
     credentials: Credentials = NODE_CREDENTIALS
     no_cache: bool = False
     """Whether caches are bypassed, as for ``Cache-Control: no-cache``."""
-
-    @property
-    def is_digest(self) -> bool:
-        return looks_like_digest(self.reference)
-
-    def __str__(self) -> str:
-        return f"{self.repository}{'@' if self.is_digest else ':'}{self.reference}"
 
 
 MAX_BYTES = 256 << 20
@@ -62,38 +53,20 @@ class TagResponse(Struct, frozen=True):
     """The media types that were accepted: see `responses.accepted`."""
 
 
-_CREATE = (
+_SCHEMA = (
+    *(f"DROP TABLE IF EXISTS {old}" for old in ("manifest", "tag", "came_from")),
     "CREATE TABLE manifest (digest TEXT PRIMARY KEY, media_type TEXT NOT NULL,"
-    " body BLOB NOT NULL, used INTEGER NOT NULL)",
-    "CREATE INDEX manifest_used ON manifest (used)",
-    "CREATE TABLE tag (registry TEXT, repository TEXT, tag TEXT, digest TEXT NOT NULL,"
-    " PRIMARY KEY (registry, repository, tag)) WITHOUT ROWID",
-)
-_ADD_ORIGINS = (
+    " body BLOB NOT NULL, used INTEGER NOT NULL, size INTEGER NOT NULL)",
+    "CREATE INDEX manifest_used ON manifest (used, size)",  # sums sizes without reading bodies
     "CREATE TABLE came_from (digest TEXT, registry TEXT, PRIMARY KEY (digest, registry))"
     " WITHOUT ROWID",
     "CREATE TRIGGER forget_origins AFTER DELETE ON manifest"
     " BEGIN DELETE FROM came_from WHERE digest = old.digest; END",
-)
-_ADD_SIZES = (
-    "ALTER TABLE manifest ADD COLUMN size INTEGER NOT NULL DEFAULT 0",
-    "UPDATE manifest SET size = length(body)",
-    "DROP INDEX manifest_used",
-    "CREATE INDEX manifest_used ON manifest (used, size)",
-    "ALTER TABLE tag ADD COLUMN used INTEGER NOT NULL DEFAULT 0",
-    "CREATE INDEX tag_used ON tag (used)",
-)
-"""Sizes can be summed without reading the bodies, and tags get an LRU order."""
-_ADD_ACCEPTED = (
     "CREATE TABLE tag_answer (registry TEXT, repository TEXT, tag TEXT, accepts TEXT,"
     " digest TEXT NOT NULL, media_type TEXT NOT NULL, used INTEGER NOT NULL,"
     " PRIMARY KEY (registry, repository, tag, accepts)) WITHOUT ROWID",
-    "INSERT INTO tag_answer SELECT registry, repository, tag, '', tag.digest, media_type,"
-    " tag.used FROM tag JOIN manifest ON manifest.digest = tag.digest",
-    "DROP TABLE tag",
     "CREATE INDEX tag_answer_used ON tag_answer (used)",
 )
-"""A registry's response for a tag depends on ``Accept``."""
 
 
 class ManifestStore(TableStore):
@@ -102,7 +75,7 @@ class ManifestStore(TableStore):
     It holds at most ``max_bytes`` of manifests, and evicts the least recently used entries.
     """
 
-    MIGRATIONS = (_CREATE, _ADD_ORIGINS, _ADD_SIZES, _ADD_ACCEPTED)
+    MIGRATIONS = ((), (), (), _SCHEMA)
 
     def __init__(self, path: Path | None, *, max_bytes: int = MAX_BYTES) -> None:
         super().__init__(path)
@@ -128,7 +101,7 @@ class ManifestStore(TableStore):
                 digest=digest, media_type=media_type, size=len(body), body=body, source="cache"
             )
 
-        return await self._optional.attempt(self._database.write(work))
+        return await self._optional.attempt(self.write(work))
 
     async def put(self, manifest: Manifest, registry: str) -> None:
         """Store a verified manifest from ``registry``, and evict others above the limit."""
@@ -153,7 +126,7 @@ class ManifestStore(TableStore):
                 total -= size
             return int(total)
 
-        if (total := await self._optional.attempt(self._database.write(work))) is not None:
+        if (total := await self._optional.attempt(self.write(work))) is not None:
             for callback in self.on_size:
                 callback(total)
 
@@ -201,16 +174,15 @@ class ManifestCache:
 
     def __init__(
         self,
-        source: RegistryApi,
+        authorizations: AuthorizationCache,
         store: ManifestStore,
-        memory: AuthorizationMemory,
         *,
         tag_ttl_s: float = 0.0,
         clock: Clock = monotonic,
     ) -> None:
-        self._source = source
+        self._source = authorizations.source
         self._store = store
-        self._memory = memory
+        self._authorizations = authorizations
         self._tag_ttl_s = tag_ttl_s
         self._clock = clock
         self._recent = BoundedDict[bytes, tuple[float, Manifest | Denied]](_MAX_RECENT)
@@ -232,10 +204,10 @@ class ManifestCache:
         query = replace(query, credentials=credentials, no_cache=query.no_cache or is_written)
         if query.is_digest and not query.no_cache:
             blob = _blob(query, parse_digest(reference))
-            if found := await self._stored(blob, self._memory.get(blob, credentials)):
+            if found := await self._stored(blob, self._authorizations.get(blob, credentials)):
                 return found
         parts = (repository.registry, repository.name, reference, *sorted(accepted(query.accept)))
-        key = self._memory.salted(*parts, credentials=credentials).digest()
+        key = self._authorizations.salted(*parts, credentials=credentials).digest()
         recent = None if query.no_cache else self._get_recent(key)
         if recent is not None and (found := await self._with_body(query, recent)):
             return found
@@ -252,7 +224,7 @@ class ManifestCache:
                 raise
             for digest in await self._last_digests(query):
                 blob = _blob(query, digest)
-                permission = await self._memory.get_stale(blob, query.credentials)
+                permission = await self._authorizations.get_stale(blob, query.credentials)
                 if found := await self._stored(blob, permission):
                     return replace(found, stale=True, rate_limited=isinstance(error, Denied))
             raise
@@ -271,7 +243,7 @@ class ManifestCache:
         if query.method == "HEAD":
             return None
         for digest in await self._last_digests(query):
-            if await self._store.get(digest, query.repository.registry) is not None:
+            if await self._store.get(digest, query.registry) is not None:
                 break
         else:
             return None
@@ -291,7 +263,7 @@ class ManifestCache:
             return result
         if result.digest is None or not result.authorizes:
             return None
-        stored = await self._store.get(result.digest, query.repository.registry)
+        stored = await self._store.get(result.digest, query.registry)
         return stored and replace(
             result, media_type=stored.media_type, size=stored.size, body=stored.body, source="cache"
         )
@@ -300,14 +272,14 @@ class ManifestCache:
         """The stored manifest, if there is a permission and it came from this registry."""
         if permission is None:
             return None
-        stored = await self._store.get(blob.digest, blob.repository.registry)
+        stored = await self._store.get(blob.digest, blob.registry)
         return stored and replace(stored, age_s=permission.age_s)
 
     async def _revoke(self, query: ManifestQuery, denial: Denied) -> None:
         """Revoke the client's permissions for the digest, or for all digests of the tag."""
         # The denial of the repository is recorded even if no digest is known.
         for digest in await self._last_digests(query, any_accept=True) or [digest_of(b"")]:
-            self._memory.revoke(_blob(query, digest), query.credentials, denial)
+            self._authorizations.revoke(_blob(query, digest), query.credentials, denial)
 
     async def _last_digests(self, query: ManifestQuery, any_accept: bool = False) -> list[Digest]:
         """The requested digest, or the tag's stored digests that match ``Accept``, newest first."""
@@ -322,9 +294,11 @@ class ManifestCache:
 
     async def _save(self, query: ManifestQuery, result: Manifest, digest: Digest) -> None:
         if result.body and result.source != "cache":
-            await self._store.put(result, query.repository.registry)
+            await self._store.put(result, query.registry)
         if result.authorizes:
-            self._memory.put_allowed(_blob(query, digest), query.credentials, age_s=result.age_s)
+            self._authorizations.put_allowed(
+                _blob(query, digest), query.credentials, age_s=result.age_s
+            )
         if not query.is_digest:
             response = TagResponse(digest, result.media_type, accepted(query.accept))
             await self._store.tag(query.repository, query.reference, response)

@@ -98,6 +98,11 @@ class BlobRef:
     """The key that chooses its seeder; empty for the digest."""
     is_manifest: bool = False
     """Whether it is asked for as a manifest: registries do not serve these as blobs."""
+    kind: ClassVar[str] = "blob"
+
+    @property
+    def registry(self) -> str:
+        return self.repository.registry
 
     @property
     def path(self) -> str:
@@ -133,6 +138,30 @@ class BlobRef:
 
     def __str__(self) -> str:
         return f"{self.repository}@{self.digest}"
+
+
+class ImageReference(Struct, frozen=True):
+    """A manifest, by tag or digest."""
+
+    repository: Repository
+    reference: Reference
+    kind: ClassVar[str] = "manifest"
+
+    @property
+    def is_digest(self) -> bool:
+        return looks_like_digest(self.reference)
+
+    @property
+    def registry(self) -> str:
+        return self.repository.registry
+
+    @property
+    def path(self) -> str:
+        """Its path at its registry."""
+        return f"/v2/{self.repository.name}/manifests/{self.reference}"
+
+    def __str__(self) -> str:
+        return f"{self.repository}{'@' if self.is_digest else ':'}{self.reference}"
 
 
 def file_name(server: str, url_path: str) -> str:
@@ -222,37 +251,6 @@ _PORT_IN_PATH = re.compile(r"(localhost|[^_.]*\.[^_]*)__([0-9]{1,5})\Z")
 READ_METHODS = frozenset({"GET", "HEAD"})
 
 
-class ManifestRoute(Struct, frozen=True):
-    repository: Repository
-    reference: Reference
-    kind: ClassVar[str] = "manifest"
-
-    @property
-    def is_digest(self) -> bool:
-        return looks_like_digest(self.reference)
-
-    @property
-    def registry(self) -> str:
-        return self.repository.registry
-
-    @property
-    def path(self) -> str:
-        return f"/v2/{self.repository.name}/manifests/{self.reference}"
-
-
-class BlobRoute(Struct, frozen=True):
-    blob: BlobRef
-    kind: ClassVar[str] = "blob"
-
-    @property
-    def registry(self) -> str:
-        return self.blob.repository.registry
-
-    @property
-    def path(self) -> str:
-        return self.blob.path
-
-
 _OtherKind = Literal["ping", "catalog", "tags", "referrers", "upload", "otherdigest"]
 
 
@@ -268,7 +266,7 @@ class OtherRoute(Struct, frozen=True):
     repository: Repository | None = None
 
 
-Route = ManifestRoute | BlobRoute | OtherRoute
+Route = ImageReference | BlobRef | OtherRoute
 _WRITE_METHODS = {
     "manifest": ("PUT", "DELETE"),
     "blob": ("DELETE",),
@@ -352,13 +350,13 @@ def _route(elements: list[str], named: str | None, default: str, named_by: Named
         ):
             return other("otherdigest", name, f"{kind}/{digest}")
         case [*name, "manifests", reference]:
-            return ManifestRoute(repository(name), parse_reference(reference))
+            return ImageReference(repository(name), parse_reference(reference))
         case [*name, "blobs", "uploads", session]:
             return other("upload", name, f"blobs/uploads/{_session(session)}")
         case [*name, "blobs", "uploads"]:
             return other("upload", name, "blobs/uploads/")
         case [*name, "blobs", digest]:
-            return BlobRoute(BlobRef(repository(name), parse_digest(digest)))
+            return BlobRef(repository(name), parse_digest(digest))
         case [*name, "tags", "list"]:
             return other("tags", name, "tags/list")
         case [*name, "referrers", digest]:

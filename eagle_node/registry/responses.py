@@ -9,11 +9,10 @@ from __future__ import annotations
 import json
 import re
 import zlib
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Set
+from collections.abc import AsyncIterator, Iterable, Mapping, Set
 from itertools import islice
 
 from msgspec import Struct
-from multidict import CIMultiDict
 
 from eagle_node.common.errors import (
     BadDigest,
@@ -71,16 +70,6 @@ def is_same_response(accepts: Set[str], media_type: str, accepted_then: Set[str]
         return False
     indexes = INDEXES if ANY in accepts else INDEXES & accepts
     return media_type in INDEXES or indexes <= accepted_then
-
-
-class ForwardedResponse(Struct, frozen=True):
-    """A response to forward."""
-
-    status: int
-    headers: CIMultiDict[str]
-    """The end-to-end ones; ``Content-Length`` is there if the origin sent it."""
-    chunks: Callable[[], AsyncIterator[bytes]]
-    """Streams the body without decoding it. Raises `Unavailable` if it is aborted."""
 
 
 _CONTENT_RANGE = re.compile(r"bytes ([0-9]{1,19})-([0-9]{1,19})/([0-9]{1,19})\Z", re.IGNORECASE)
@@ -216,23 +205,28 @@ _WARNING = re.compile(r'299 - "[\x20-\x7e]{1,250}"\Z')
 _MAX_WARNINGS = 4
 
 
-class Manifest(Struct, frozen=True, kw_only=True):
+class BlobPermission(Struct, frozen=True, kw_only=True):
+    """The permission to read a blob or a manifest."""
+
+    size: int | None
+    """Its size, if the registry sent it."""
+    age_s: float = 0.0
+    """Seconds since the registry gave the permission."""
+    stale: bool = False
+    """Whether it has expired, and is used because the registry is unavailable."""
+    rate_limited: bool = False
+    """Whether it is stale because of a rate limit. Other nodes should not retry then."""
+
+
+class Manifest(BlobPermission, frozen=True, kw_only=True):
     """A manifest that the client may read. After a HEAD it has only metadata."""
 
     digest: Digest | None
     """None if a HEAD response has no digest."""
     media_type: str
     """Without parameters; empty if the registry sent none."""
-    size: int | None
-    """None if a HEAD response has no length."""
     body: bytes = b""
     """Matches the digest. It may be empty only after a HEAD."""
-    age_s: float = 0.0
-    """Seconds since the registry's response."""
-    stale: bool = False
-    """Whether it has expired, and is used because the registry is unavailable."""
-    rate_limited: bool = False
-    """Whether it is stale because of a rate limit. Other nodes should not retry then."""
     authorizes: bool = True
     """Whether its sender is trusted to authorize the client for cached copies of this digest."""
     warnings: tuple[str, ...] = ()

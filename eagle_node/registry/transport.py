@@ -22,9 +22,10 @@ from aiohttp.abc import AbstractResolver, ResolveResult
 from aiohttp.connector import Connection
 from msgspec import Struct
 from msgspec.structs import replace
-from multidict import CIMultiDict
+from multidict import CIMultiDict, MultiMapping
 from yarl import URL
 
+from eagle_node import __version__
 from eagle_node.common import tracing
 from eagle_node.common.dial import (
     DNS_TIMEOUT_S,
@@ -41,10 +42,12 @@ from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import Address, error_text, first_line, parse_url
 from eagle_node.common.tasks import RateLimit
 from eagle_node.common.values import BoundedDict
+from eagle_node.config.config import Config
 from eagle_node.registry.endpoints import Endpoints, OutboundProxy, RegistryEndpoint, same_origin
 from eagle_node.registry.names import READ_METHODS, authority_of
 
 log = logging.getLogger(__name__)
+USER_AGENT = f"eagle-node/{__version__}"
 MAX_REDIRECTS = 5
 _REDIRECTS = frozenset({301, 302, 303, 307, 308})
 _STORAGE_HINT = "to allow it: plain-http-storage = true in the [[registry]] table"
@@ -130,7 +133,7 @@ class Reply:
         """Whether it comes from another origin than the ``first`` URL."""
         self.sender = response.sender
         self.status = response.status
-        self.headers = response.headers
+        self.headers: MultiMapping[str] = response.headers
         self.challenge = ", ".join(self.headers.getall("WWW-Authenticate", [])) or None
 
     async def chunks(self) -> AsyncIterator[bytes]:
@@ -161,33 +164,25 @@ class Transport:
     """Sends requests, follows redirects, and applies timeouts and the download limit.
 
     Credentials and client certificates go only to the origin of the first URL. A request fails
-    after ``timeout_s`` without data, in any phase. aiohttp retries a GET or HEAD once on a dropped
-    keep-alive connection. ``targets`` checks each address before connecting. Behind a proxy only IP
-    addresses in URLs are checked, because the proxy resolves the names.
+    after ``--registry-timeout`` without data, in any phase. aiohttp retries a GET or HEAD once on a
+    dropped keep-alive connection. ``targets`` checks each address before connecting. Behind a proxy
+    only IP addresses in URLs are checked, because the proxy resolves the names.
     """
 
     def __init__(
-        self,
-        *,
-        metrics: Metrics,
-        download: RateLimit,
-        timeout_s: float,
-        user_agent: str,
-        targets: DialPolicy,
-        endpoints: Endpoints,
+        self, config: Config, metrics: Metrics, download: RateLimit, targets: DialPolicy
     ) -> None:
+        self.endpoints = Endpoints(config)
+        self._timeout_s = config.registry_timeout
         self._metrics = metrics
         self._download = download
-        self._timeout_s = timeout_s
-        self._user_agent = user_agent
         self._targets = targets
-        self._endpoints = endpoints
         self._tls: dict[tuple[Path | None, ...], tuple[object, ssl.SSLContext]] = {}
         """The versions of its files and the TLS context, by these files."""
         self._sessions: dict[NamedBy, aiohttp.ClientSession] = {}
         """One connection pool per `NamedBy`, because a reused connection is not checked again."""
         # DNS times out before the connection attempt, so that the error names the cause.
-        self._resolver = Resolver(timeout_s=min(DNS_TIMEOUT_S, 0.9 * timeout_s))
+        self._resolver = Resolver(timeout_s=min(DNS_TIMEOUT_S, 0.9 * self._timeout_s))
         self._unreachable = BoundedDict[str, bool](_MAX_WARNED)
 
     async def __aenter__(self) -> Self:
@@ -262,7 +257,7 @@ class Transport:
         name, named_by = request.name, request.named_by
         if endpoint.is_configured and request.is_at_registry:
             named_by = NamedBy.THIS_HOST  # a configured registry may have any address
-        if (proxy := self._endpoints.proxy_to(url, endpoint)) is not None:
+        if (proxy := self.endpoints.proxy_to(url, endpoint)) is not None:
             self._targets.check_named(target, named_by)
             name, named_by = f"{name} through proxy {proxy}", NamedBy.THIS_HOST
         context = await self._tls_context(request) if url.scheme == "https" else None
@@ -315,7 +310,7 @@ class Transport:
     def _headers(self, request: RegistryRequest, proxy: OutboundProxy | None) -> CIMultiDict[str]:
         """The headers to send. Only the registry gets request id and trace headers."""
         headers = CIMultiDict(request.headers)
-        headers.setdefault("User-Agent", self._user_agent)
+        headers.setdefault("User-Agent", USER_AGENT)
         if proxy is not None and request.url.scheme != "https":  # else they go in the CONNECT only
             headers.update(proxy.headers)
         if not request.is_at_registry:

@@ -15,13 +15,12 @@ from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import Clock, monotonic
 from eagle_node.common.tracing import peer_attributes, request_id, span, trace_headers
 from eagle_node.common.values import NodeId, parse_digest
-from eagle_node.registry.authorization import BlobPermission
 from eagle_node.registry.credentials import Credentials, authorization_of
 from eagle_node.registry.files import FileRef
 from eagle_node.registry.images import BlobDescriptor
 from eagle_node.registry.manifests import ManifestQuery, verify_manifest
 from eagle_node.registry.names import BlobRef, Repository
-from eagle_node.registry.responses import Manifest, registry_warnings
+from eagle_node.registry.responses import BlobPermission, Manifest, registry_warnings
 from eagle_node.rpc.messages import (
     AUTHORIZATION,
     NODE_ID,

@@ -24,7 +24,7 @@ from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import Address
 from eagle_node.common.tasks import Clock, monotonic
 from eagle_node.common.values import BoundedDict
-from eagle_node.registry.authorization import BlobPermission, RegistryApi
+from eagle_node.registry.authorization import RegistryApi
 from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.credentials import (
     ANONYMOUS,
@@ -37,7 +37,7 @@ from eagle_node.registry.credentials import (
 from eagle_node.registry.files import FileDigest, FileRef
 from eagle_node.registry.manifests import ManifestQuery
 from eagle_node.registry.names import BlobRef, Repository
-from eagle_node.registry.responses import Manifest
+from eagle_node.registry.responses import BlobPermission, Manifest
 from eagle_node.rpc.client import SeederClient
 from eagle_node.rpc.messages import ResolveFileReply
 

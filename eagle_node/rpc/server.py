@@ -25,14 +25,13 @@ from eagle_node.common.net import (
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tracing import (
     TRACE_HEADERS,
-    Tracer,
     note,
     request_id,
     serving,
     valid_request_id,
 )
 from eagle_node.common.values import parse_digest
-from eagle_node.registry.authorization import BlobPermission, RegistryApi
+from eagle_node.registry.authorization import RegistryApi
 from eagle_node.registry.credentials import Credentials, forwarded_credentials
 from eagle_node.registry.files import FileRef
 from eagle_node.registry.images import BlobDescriptor
@@ -45,7 +44,7 @@ from eagle_node.registry.names import (
     parse_registry,
     parse_repository_name,
 )
-from eagle_node.registry.responses import Manifest
+from eagle_node.registry.responses import BlobPermission
 from eagle_node.rpc.messages import (
     AUTHORIZATION,
     NODE_ID,
@@ -65,6 +64,8 @@ from eagle_node.rpc.remote_registry import FileResolverApi
 
 if TYPE_CHECKING:
     import grpc.aio
+
+    from eagle_node.common.otel import Tracer
 
 log = logging.getLogger(__name__)
 _OPTIONS: tuple[tuple[str, int], ...] = (
@@ -223,7 +224,7 @@ class _Handlers(Struct):
                 yield event_fields(event)
 
 
-def _check_reply(found: BlobPermission | Manifest) -> dict[str, Any]:
+def _check_reply(found: BlobPermission) -> dict[str, Any]:
     return {
         "has_size": found.size is not None,
         "size": found.size,

@@ -12,87 +12,65 @@ import logging
 import os
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, ExitStack, aclosing, asynccontextmanager
+from dataclasses import dataclass
 from functools import partial
 from io import FileIO
 from typing import BinaryIO
 
+from msgspec import Struct, field
+
 from eagle_node.cache.partial_blob import SegmentWriter
 from eagle_node.common.errors import Denied, NoSpace, Unavailable
-from eagle_node.common.tasks import Clock, SingleFlight, monotonic, run_in_thread
+from eagle_node.common.tasks import SingleFlight, run_in_thread
 from eagle_node.common.values import Digest
 from eagle_node.config.config import Config
 from eagle_node.download.download import Download, Downloads
 from eagle_node.download.origin_scheduler import registry_stream, resumed
-from eagle_node.registry.authorization import (
-    AuthorizationCache,
-    AuthorizationMemory,
-    AuthorizationStore,
-    BlobPermission,
-    RegistryApi,
-)
+from eagle_node.registry.authorization import AuthorizationCache, RegistryApi
 from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.credentials import ANONYMOUS, Credentials
+from eagle_node.registry.endpoints import Endpoints
 from eagle_node.registry.files import FileDigest, FileRef, FileState, FileStore
 from eagle_node.registry.images import ManifestContent, manifest_content
-from eagle_node.registry.manifests import ManifestCache, ManifestQuery, ManifestStore
+from eagle_node.registry.manifests import ManifestCache, ManifestQuery
 from eagle_node.registry.names import BlobRef, Repository
-from eagle_node.registry.responses import Manifest
+from eagle_node.registry.responses import BlobPermission, Manifest
 from eagle_node.rpc.messages import HeartbeatEvent, ResolveFileReply
 from eagle_node.seeder.service import Replies
 
 log = logging.getLogger(__name__)
 
 
+@dataclass(frozen=True, slots=True)
 class RegistryGateway(RegistryApi):
     """Sends registry requests for the clients of all nodes, and caches the responses.
 
     A client without credentials is anonymous here, because this node's login is only for its own
     clients. For the same reason the gateway has its own authorization cache.
-
-    ``on_image`` is called for each public manifest with repository, reference, digest and
-    descriptors.
     """
 
-    def __init__(
-        self,
-        registry_client: RegistryClient,
-        store: ManifestStore,
-        config: Config,
-        authorization_store: AuthorizationStore | None = None,
-        *,
-        on_image: Callable[[Repository, str, Digest | None, ManifestContent], None] | None = None,
-        clock: Clock = monotonic,
-    ) -> None:
-        memory = AuthorizationMemory(
-            config.authorization_ttl,
-            config.denial_ttl,
-            config.stale_if_error,
-            clock,
-            store=authorization_store,
-        )
-        self._registry_client = registry_client
-        self._on_image = on_image
-        self._authorizations = AuthorizationCache(registry_client, memory)
-        self._manifests = ManifestCache(
-            registry_client, store, memory, tag_ttl_s=config.tag_ttl, clock=clock
-        )
+    endpoints: Endpoints
+    authorizations: AuthorizationCache
+    manifests: ManifestCache
+    on_image: Callable[[Repository, str, Digest | None, ManifestContent], None]
+    """Called for each public manifest with repository, reference, digest and descriptors."""
 
     async def check_blob(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
         self._require_served(blob.repository)
-        return await self._authorizations.check(blob, credentials)
+        return await self.authorizations.check(blob, credentials)
 
     async def manifest(self, query: ManifestQuery) -> Manifest:
         self._require_served(query.repository)
-        found = await self._manifests.get(query)
-        if self._on_image is not None and query.credentials == ANONYMOUS:
+        found = await self.manifests.get(query)
+        if query.credentials == ANONYMOUS:
             content = manifest_content(found.body)
-            self._on_image(query.repository, query.reference, found.digest, content)
+            self.on_image(query.repository, query.reference, found.digest, content)
         return found
 
     def _require_served(self, repository: Repository) -> None:
         """Raise `Unavailable` if this node does not allow the registry. The caller's node may."""
         try:
-            self._registry_client.endpoints.of(repository.registry)
+            self.endpoints.of(repository.registry)
         except Denied as error:
             raise Unavailable(str(error)) from error
 
@@ -100,29 +78,19 @@ class RegistryGateway(RegistryApi):
 _CHUNK_SIZE = 1 << 20
 
 
-class FileResolver:
+class FileResolver(Struct, frozen=True):
     """Resolves file URLs to digests. Concurrent callers share one download.
 
     Raises `Denied` if the server refuses the credentials, and `Unavailable`.
     """
 
-    def __init__(
-        self,
-        *,
-        registry_client: RegistryClient,
-        downloads: Downloads,
-        authorizations: AuthorizationCache,
-        store: FileStore,
-        config: Config,
-    ) -> None:
-        self._registry_client = registry_client
-        self._cache = downloads.cache
-        self._downloads = downloads
-        self._authorizations = authorizations
-        self._store = store
-        self._config = config
-        self._flights: SingleFlight[str, FileDigest] = SingleFlight("resolve-file")
-        self._received: dict[str, int] = {}
+    registry_client: RegistryClient
+    downloads: Downloads
+    authorizations: AuthorizationCache
+    store: FileStore
+    config: Config
+    _flights: SingleFlight[str, FileDigest] = field(default_factory=lambda: SingleFlight("file"))
+    _received: dict[str, int] = {}
 
     def resolve(
         self, file: FileRef, credentials: Credentials
@@ -139,17 +107,17 @@ class FileResolver:
     async def digest_of(self, file: FileRef, credentials: Credentials) -> FileDigest:
         """The file's digest. While its server is down, the last one, given a stale permission."""
         try:
-            state = await self._registry_client.file_state(file, credentials)
+            state = await self.registry_client.file_state(file, credentials)
         except Unavailable:
-            old = await self._store.last_fetch(file.name)
+            old = await self.store.last_fetch(file.name)
             if old is None:
                 raise
-            await self._authorizations.check(file.blob(old.digest), credentials)
+            await self.authorizations.check(file.blob(old.digest), credentials)
             return old
-        found = await self._store.last_fetch(file.name, state)
+        found = await self.store.last_fetch(file.name, state)
         if found is None:
             found = await self._fetch_shared(file, credentials, state)
-        self._authorizations.put_allowed(file.blob(found.digest), credentials, size=found.size)
+        self.authorizations.put_allowed(file.blob(found.digest), credentials, size=found.size)
         return found
 
     async def _fetch_shared(
@@ -180,16 +148,16 @@ class FileResolver:
         try:
             async with self._temporary_file(file, state.size) as temporary:
                 digest = await self._read(file, credentials, state.size, temporary)
-                if await self._registry_client.file_state(file, credentials) != state:
+                if await self.registry_client.file_state(file, credentials) != state:
                     raise Unavailable(f"file {file} changed while it was read; ask again")
                 blob = file.blob(digest)
-                await self._cache.add_origin(digest, self._authorizations.origins(blob)[0])
+                await self.downloads.cache.add_origin(digest, self.authorizations.origins(blob)[0])
                 if temporary is not None:
                     await self._add_to_cache(blob, temporary, state.size)
         finally:
             del self._received[file.name]
         found = FileDigest(digest=digest, size=state.size)
-        await self._store.record_fetch(file.name, found, state.validator)
+        await self.store.record_fetch(file.name, found, state.validator)
         log.info("file %s is %s", file, digest)
         return found
 
@@ -204,13 +172,13 @@ class FileResolver:
             if temporary is not None:
                 os.pwrite(temporary.fileno(), chunk, offset)
 
-        open_file = partial(self._registry_client.open_file, file, credentials=credentials)
+        open_file = partial(self.registry_client.open_file, file, credentials=credentials)
         chunks = resumed(
             lambda start, _: registry_stream(open_file(start=start)),
             0,
             size,
             size=size,
-            retries=self._config.registry_retries,
+            retries=self.config.registry_retries,
             subject=f"file {file}",
         )
         async with aclosing(chunks):
@@ -225,18 +193,18 @@ class FileResolver:
         async with AsyncExitStack() as stack:
             temporary = None
             try:
-                self._cache.check_space()
-                temporary = await stack.enter_async_context(self._cache.reserve_file(size))
+                self.downloads.cache.check_space()
+                temporary = await stack.enter_async_context(self.downloads.cache.reserve_file(size))
             except NoSpace as error:
                 log.warning("file %s: not cached: %s", file, error)
             yield temporary
 
     async def _add_to_cache(self, blob: BlobRef, temporary: BinaryIO, size: int) -> None:
-        digest, origins = blob.digest, self._authorizations.origins(blob)
+        digest, origins = blob.digest, self.authorizations.origins(blob)
         with ExitStack() as stack:
             duplicate = stack.enter_context(FileIO(os.dup(temporary.fileno())))
             source = partial(copy_file, duplicate, size)
-            download = await self._downloads.start(digest, source, whole=True, origins=origins)
+            download = await self.downloads.start(digest, source, whole=True, origins=origins)
             if download is None:
                 return
             # The download continues if the caller is cancelled.

@@ -28,7 +28,7 @@ from eagle_node.download.own_node import OwnNode
 from eagle_node.download.prefetcher import Prefetcher
 from eagle_node.registry.credentials import ANONYMOUS, Credentials
 from eagle_node.registry.images import BlobDescriptor
-from eagle_node.registry.names import BadName, BlobRef, BlobRoute, Repository, parse_route
+from eagle_node.registry.names import BadName, BlobRef, Repository, parse_route
 from eagle_node.rpc.messages import (
     FetchReply,
     FetchRequest,
@@ -290,9 +290,9 @@ class SeederService:
         except ValueError as error:
             raise BadName(f"{url[:200]!r} is not a blob's URL: {error}") from error
         route = parse_route("GET", parsed.raw_path, {"ns": registry}, default_registry=registry)
-        if not isinstance(route, BlobRoute):
+        if not isinstance(route, BlobRef):
             raise BadName(f"{url[:200]!r} is not a blob's URL")
-        return route.blob
+        return route
 
 
 async def _wait_matched(check: OriginCheck | None, stop: float = math.inf) -> None:

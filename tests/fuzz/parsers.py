@@ -250,7 +250,7 @@ _NAMES: Mapping[str, Parser] = {
 }
 _DOCUMENTS: Mapping[str, Parser] = {
     "manifest": _json(_manifest, _IMAGE),
-    "manifest-blobs": _json(images.image_blobs, _IMAGE),
+    "manifest-blobs": _json(images.manifest_content, _IMAGE),
     "manifest-config": _json(images.image_config, _IMAGE),
     "index": _json(images.index_entries, _INDEX, _IMAGE),
     "config": _json(images.config_platform, '{"os":"linux","architecture":"arm","variant":"v7"}'),

@@ -29,13 +29,10 @@ from eagle_node.download.origin_source import OriginSource
 from eagle_node.download.own_node import OwnNode
 from eagle_node.download.segment_client import HttpTraffic, SegmentClient
 from eagle_node.download.segment_server import SegmentServer
-from eagle_node.registry.authorization import (
-    AuthorizationCache,
-    AuthorizationMemory,
-    BlobPermission,
-)
+from eagle_node.registry.authorization import AuthorizationCache
 from eagle_node.registry.credentials import ClientCredentials, Credentials
 from eagle_node.registry.names import BlobRef, Repository
+from eagle_node.registry.responses import BlobPermission
 from eagle_node.torrent.metainfo import SegmentTorrent
 from eagle_node.torrent.session import TorrentSession
 from eagle_node.tracker.messages import PeerAddress
@@ -252,7 +249,8 @@ class ScriptedRegistry:
 
     def authorizations(self, ttl_s: float = 0.0, **options: Any) -> AuthorizationCache:
         client: Any = self
-        return AuthorizationCache(client, AuthorizationMemory(ttl_s, ttl_s, ttl_s, **options))
+        config = Config(authorization_ttl=ttl_s, denial_ttl=ttl_s, stale_if_error=ttl_s)
+        return AuthorizationCache(client, config, **options)
 
     def origin(
         self, authorizations: AuthorizationCache, store: BlobStore | None = None

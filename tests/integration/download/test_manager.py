@@ -17,7 +17,6 @@ from eagle_node.config.config import Config
 from eagle_node.download.announcer import Announcer
 from eagle_node.download.context import DownloadContext
 from eagle_node.download.manager import DownloadManager
-from eagle_node.registry.authorization import BlobPermission
 from eagle_node.registry.credentials import (
     ANONYMOUS,
     CredentialForwarding,
@@ -25,6 +24,7 @@ from eagle_node.registry.credentials import (
     SeederTrust,
 )
 from eagle_node.registry.names import BlobRef, Repository
+from eagle_node.registry.responses import BlobPermission
 from eagle_node.rpc.client import SeederClient
 from eagle_node.rpc.messages import FetchReply, InlineEvent, LayoutEvent
 from eagle_node.torrent.peers import LocalTracker

@@ -6,11 +6,13 @@ import json
 import ssl
 from collections.abc import AsyncIterator, Mapping
 from contextlib import AsyncExitStack
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from aiohttp import web
 
+from eagle_node.common.dial import DialPolicy
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.tasks import RateLimit
 from eagle_node.common.values import digest_of
@@ -27,15 +29,18 @@ from tests.support.registry import Registry, TlsFiles
 
 CONTENT = bytes(range(256)) * 400
 BLOB = BlobRef(Repository(NAME, "team/app"), digest_of(CONTENT))
-USER_AGENT = "eagle-node/test"
 
 
 def client_for(
-    *registries: RegistryConfig, config: Config | None = None, **options: Any
+    *registries: RegistryConfig,
+    config: Config | None = None,
+    timeout_s: float = 5.0,
+    **options: Any,
 ) -> RegistryClient:
     """A client of ``registries``, or of those in ``config``."""
-    options = {"metrics": Metrics(), "download": RateLimit(0), "timeout_s": 5.0, **options}
-    return RegistryClient(config or Config(registry=registries), user_agent=USER_AGENT, **options)
+    options = {"metrics": Metrics(), "download": RateLimit(0), "targets": DialPolicy(), **options}
+    config = replace(config or Config(registry=registries), registry_timeout=timeout_s)
+    return RegistryClient(config, **options)
 
 
 def at(origin: Origin | Registry) -> RegistryConfig:

@@ -16,10 +16,10 @@ from eagle_node.registry.credentials import ANONYMOUS
 from eagle_node.registry.files import FileRef, FileState
 from eagle_node.registry.images import parse_image, resolve_image
 from eagle_node.registry.responses import MAX_MANIFEST
+from eagle_node.registry.transport import USER_AGENT
 from tests.integration.registry.builders import (
     BLOB,
     CONTENT,
-    USER_AGENT,
     Servers,
     check,
     chunked,

@@ -16,7 +16,7 @@ from eagle_node.common.errors import Denied, Unavailable
 from eagle_node.common.values import digest_of
 from eagle_node.config.config import Config
 from eagle_node.download.download import Download
-from eagle_node.registry.authorization import AuthorizationCache, AuthorizationMemory
+from eagle_node.registry.authorization import AuthorizationCache
 from eagle_node.registry.credentials import NODE_CREDENTIALS, ClientCredentials
 from eagle_node.registry.files import FileDigest, FileRef, FileStore
 from eagle_node.seeder.gateway import FileResolver, copy_file
@@ -47,7 +47,7 @@ async def resolving(
         resolver = FileResolver(
             registry_client=client,
             downloads=local.downloads,
-            authorizations=AuthorizationCache(client, AuthorizationMemory(60.0, 1.0, 600.0)),
+            authorizations=AuthorizationCache(client, Config()),
             store=store,
             config=Config(registry_retries=2),
         )

@@ -22,10 +22,10 @@ from eagle_node.download.download import Download
 from eagle_node.download.manager import DownloadManager
 from eagle_node.download.origin_scheduler import OriginScheduler
 from eagle_node.download.prefetcher import Prefetcher
-from eagle_node.registry.authorization import BlobPermission
 from eagle_node.registry.credentials import ANONYMOUS
 from eagle_node.registry.images import BlobDescriptor
 from eagle_node.registry.names import BadName
+from eagle_node.registry.responses import BlobPermission
 from eagle_node.rpc.messages import (
     FetchReply,
     FetchRequest,

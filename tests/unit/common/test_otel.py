@@ -12,7 +12,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from opentelemetry.trace import StatusCode
 
 from eagle_node.common.errors import Unavailable
-from eagle_node.common.otel import OtelTracer
+from eagle_node.common.otel import Tracer
 from eagle_node.common.tracing import serving, trace_headers
 
 TRACE = "4bf92f3577b34da6a3ce929d0e0e4736"
@@ -22,7 +22,7 @@ CALLER = "00f067aa0ba902b7"
 def serve(parent: str, error: BaseException | None = None) -> tuple[str, tuple[ReadableSpan, ...]]:
     """A request with this ``traceparent``: the one that it sends on, and the recorded spans."""
     kept = InMemorySpanExporter()
-    tracer = OtelTracer(SimpleSpanProcessor(kept), {})
+    tracer = Tracer(SimpleSpanProcessor(kept), {})
     with suppress(type(error or Exception())), serving(tracer, "a", {"traceparent": parent}, {}):
         sent = trace_headers()["traceparent"]
         if error:

@@ -29,7 +29,7 @@ from eagle_node.proxy.files import ResolveHandler
 from eagle_node.proxy.manifests import ManifestHandler
 from eagle_node.proxy.pulls import Pulls
 from eagle_node.proxy.server import Proxy
-from eagle_node.registry.authorization import AuthorizationCache, AuthorizationMemory
+from eagle_node.registry.authorization import AuthorizationCache
 from eagle_node.registry.credentials import Credentials
 from eagle_node.registry.files import FileRef, FileStore
 from eagle_node.registry.manifests import ManifestCache, ManifestStore
@@ -150,19 +150,17 @@ async def proxying(
         origin = await enter(scripted_origin(handler))
         config = Config(**{"registry": (at(origin),), "data_dir": directory, **options})
         client = await enter(client_for(config=config))
-        metrics, pulled, memory = Metrics(), list[ImagePull](), AuthorizationMemory(60, 10, 600)
+        metrics, pulled = Metrics(), list[ImagePull]()
         pulls = Pulls(metrics, pulled.append, idle_s=0.2)
         manager = ScriptedManager(cache := await enter(make_cache(directory / "cache")))
-        manifests = ManifestCache(
-            client, await enter(ManifestStore(directory / "m.sqlite")), memory
-        )
-        authorizations = AuthorizationCache(client, memory)
+        authorizations = AuthorizationCache(client, config)
+        manifests = ManifestCache(authorizations, await enter(ManifestStore(None)))
         listener = listen_tcp(Address("127.0.0.1", 0), flag="--proxy-listen")
         proxy = Proxy(
             config,
             listener,
             blobs=BlobHandler(cast(DownloadManager, manager), authorizations, metrics, pulls),
-            manifests=ManifestHandler(manifests, metrics, pulls),
+            manifests=ManifestHandler(manifests, metrics, pulls, lambda *_: None),
             resolver=ResolveHandler(manager, await enter(FileStore(None))),
             registry_client=client,
             targets=DialPolicy(),

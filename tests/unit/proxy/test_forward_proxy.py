@@ -10,7 +10,7 @@ from eagle_node.common.values import digest_of
 from eagle_node.config.config import Config
 from eagle_node.config.values import RegistryConfig
 from eagle_node.proxy.forward_proxy import UrlRules
-from eagle_node.registry.names import BlobRef, BlobRoute, ManifestRoute, Repository, Route, Tag
+from eagle_node.registry.names import BlobRef, ImageReference, Repository, Route, Tag
 from tests.unit.proxy.builders import Start
 
 DIGEST = digest_of(b"blob")
@@ -28,7 +28,7 @@ def route_of(method: str, url: str, *patterns: str) -> Route | None:
 
 @pytest.mark.parametrize("method", ["GET", "HEAD"])
 @pytest.mark.parametrize(
-    "route", [BlobRoute(BlobRef(REPOSITORY, DIGEST)), ManifestRoute(REPOSITORY, Tag("1"))]
+    "route", [BlobRef(REPOSITORY, DIGEST), ImageReference(REPOSITORY, Tag("1"))]
 )
 def test_blobs_and_manifests_of_a_configured_registry_are_served(method: str, route: Route) -> None:
     assert route_of(method, BASE + route.path) == route
@@ -62,8 +62,8 @@ def test_other_methods_paths_and_servers_are_forwarded(method: str, url: str) ->
 def test_a_pattern_names_a_blob_by_the_hex_digits_in_its_url(pattern: str, path: str) -> None:
     """It is fetched from where it was asked for, query included."""
     route = route_of("GET", BASE + path, pattern)
-    assert isinstance(route, BlobRoute)
-    assert (route.blob.digest, route.path) == (DIGEST, path)
+    assert isinstance(route, BlobRef)
+    assert (route.digest, route.path) == (DIGEST, path)
 
 
 def test_an_invalid_regular_expression_is_a_usage_error() -> None:
@@ -75,7 +75,7 @@ def test_an_invalid_regular_expression_is_a_usage_error() -> None:
 def test_a_write_changes_its_route_at_every_alias_of_the_registry(method: str) -> None:
     rules = UrlRules(Config(registry=(REGISTRY, RegistryConfig(name="alias.test", url=BASE))))
     url, names = URL(f"{BASE}/v2/app/manifests/1"), ("alias.test", "registry.test")
-    routes = [ManifestRoute(Repository(name, "app"), Tag("1")) for name in names]
+    routes = [ImageReference(Repository(name, "app"), Tag("1")) for name in names]
     assert rules.writes_at("alias.test", method, url) == routes
     assert rules.writes_at("alias.test", "GET", url) == []
     assert rules.writes_at("alias.test", method, URL(f"{BASE}/elsewhere")) == []

@@ -13,14 +13,17 @@ from aiohttp import web
 from eagle_node.common.errors import Unavailable
 from eagle_node.common.net import Address
 from eagle_node.common.values import Digest, digest_of
+from eagle_node.config.config import Config
 from eagle_node.proxy.manifests import PrefetchNotifier
-from eagle_node.registry.authorization import AuthorizationMemory
+from eagle_node.registry.authorization import AuthorizationCache
 from eagle_node.registry.credentials import Credentials, client_credentials
 from eagle_node.registry.images import BlobDescriptor
+from eagle_node.registry.manifests import ManifestQuery
 from eagle_node.registry.names import Repository
 from tests.support.origin import NAME
 from tests.support.waiting import until
 from tests.unit.proxy.builders import RunningProxy, Start, manifest_path, oci_error
+from tests.unit.registry.source import Source
 
 TYPE = "application/vnd.oci.image.manifest.v1+json"
 BLOBS = [BlobDescriptor(digest=digest_of(bytes([n])), size=n, is_config=n == 0) for n in range(8)]
@@ -187,7 +190,7 @@ class Seeders:
             order=owners.__getitem__,
             notify=self.record,
             has_blob=self.cached.__contains__,
-            memory=AuthorizationMemory(60.0, 10.0, 600.0),
+            authorizations=AuthorizationCache(Source(), Config()),
             clock=lambda: self.now,
         )
 
@@ -195,9 +198,13 @@ class Seeders:
         self.requests.append(request)
         raise Unavailable("down")
 
+    def start(self, authorization: str | None) -> None:
+        query = ManifestQuery(REPOSITORY, DIGEST, "GET", (), client_credentials(authorization))
+        self.notifier.manifest_served(query, DIGEST, BLOBS)
+
     async def serve(self, authorization: str | None = None) -> int:
         """Serve the manifest. Returns the number of prefetch requests so far."""
-        self.notifier.manifest_served(REPOSITORY, DIGEST, BODY, client_credentials(authorization))
+        self.start(authorization)
         await asyncio.sleep(0)
         await self.notifier.aclose()
         return len(self.requests)
@@ -229,7 +236,7 @@ async def test_a_manifest_starts_one_prefetch_per_client_and_minute() -> None:
 async def test_at_most_64_prefetch_requests_run_at_a_time() -> None:
     seeders = Seeders()
     for number in range(40):
-        seeders.notifier.manifest_served(REPOSITORY, DIGEST, BODY, client_credentials(str(number)))
+        seeders.start(str(number))
     assert await seeders.serve() == 64
 
 

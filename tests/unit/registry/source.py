@@ -10,7 +10,8 @@ from msgspec.structs import replace
 
 from eagle_node.common.errors import Denied, EagleError, Unavailable
 from eagle_node.common.values import digest_of
-from eagle_node.registry.authorization import BlobPermission, RegistryApi
+from eagle_node.config.config import Config
+from eagle_node.registry.authorization import RegistryApi
 from eagle_node.registry.credentials import (
     ANONYMOUS,
     NODE_CREDENTIALS,
@@ -19,12 +20,13 @@ from eagle_node.registry.credentials import (
 )
 from eagle_node.registry.manifests import ManifestQuery
 from eagle_node.registry.names import BlobRef, Repository
-from eagle_node.registry.responses import Manifest
+from eagle_node.registry.responses import BlobPermission, Manifest
 
 T = TypeVar("T")
 ALICE, BOB = ClientCredentials("Basic a"), ClientCredentials("Basic b")
 DOWN = Unavailable("down")
 MANIFEST = Manifest(digest=digest_of(b"{}"), media_type="a/b", size=2, body=b"{}")
+CONFIG = Config(authorization_ttl=300.0, denial_ttl=10.0, stale_if_error=3600.0)
 
 
 def denied(status: int) -> Denied:

@@ -10,13 +10,7 @@ import pytest
 
 from eagle_node.common.errors import Denied, EagleError
 from eagle_node.common.values import digest_of
-from eagle_node.registry.authorization import (
-    CLOCK_SLACK_S,
-    AuthorizationCache,
-    AuthorizationMemory,
-    AuthorizationStore,
-    BlobPermission,
-)
+from eagle_node.registry.authorization import CLOCK_SLACK_S, AuthorizationCache, AuthorizationStore
 from eagle_node.registry.credentials import (
     ANONYMOUS,
     NODE_CREDENTIALS,
@@ -25,7 +19,8 @@ from eagle_node.registry.credentials import (
     client_credentials,
 )
 from eagle_node.registry.names import BlobRef, Repository
-from tests.unit.registry.source import ALICE, BOB, DOWN, Source, denied, outcome
+from eagle_node.registry.responses import BlobPermission
+from tests.unit.registry.source import ALICE, BOB, CONFIG, DOWN, Source, denied, outcome
 
 BLOB = BlobRef(Repository("r.test", "team/app"), digest_of(b"blob"))
 SIBLING = replace(BLOB, digest=digest_of(b"other"))
@@ -33,7 +28,7 @@ ELSEWHERE = replace(BLOB, repository=Repository("r.test", "team/other"))
 UNSIGNED, SIGNED, SIGNED_ANEW = (replace(BLOB, url_path=f"/a{q}") for q in ("", "?sig=1", "?sig=2"))
 PASSWORD = ClientCredentials("Basic bWFya2VkOnNlY3JldA==")
 TOKEN = ClientCredentials("Bearer marked-token")
-LIMIT_S = 3600.0
+LIMIT_S = CONFIG.stale_if_error
 
 
 class Setup(Source):
@@ -45,8 +40,7 @@ class Setup(Source):
         self.restart()
 
     def restart(self, store: AuthorizationStore | None = None) -> None:
-        memory = AuthorizationMemory(300.0, 10.0, LIMIT_S, self.clock, limit=8, store=store)
-        self.cache = AuthorizationCache(self, memory)
+        self.cache = AuthorizationCache(self, CONFIG, store, clock=self.clock, limit=8)
 
     def store(self) -> AuthorizationStore:
         return AuthorizationStore(self.directory, LIMIT_S, self.clock)
@@ -196,19 +190,19 @@ async def test_the_least_recently_used_decision_is_evicted(env: Setup) -> None:
 
 
 def test_a_revoked_permission_does_not_return_when_its_denial_is_evicted() -> None:
-    memory = AuthorizationMemory(300, 10, LIMIT_S, limit=8)
-    memory.put_allowed(BLOB, ALICE)
-    memory.revoke(SIBLING, ALICE, denied(403))
+    cache = AuthorizationCache(Source(), CONFIG, limit=8)
+    cache.put_allowed(BLOB, ALICE)
+    cache.revoke(SIBLING, ALICE, denied(403))
     for number in range(8):
-        memory.revoke(BLOB, ClientCredentials(f"Bearer {number}"), denied(401))
-    assert memory.get(BLOB, ALICE) is None
-    memory.put_allowed(BLOB, ALICE)
-    assert memory.get(BLOB, ALICE) is not None
+        cache.revoke(BLOB, ClientCredentials(f"Bearer {number}"), denied(401))
+    assert cache.get(BLOB, ALICE) is None
+    cache.put_allowed(BLOB, ALICE)
+    assert cache.get(BLOB, ALICE) is not None
 
 
 def test_keys_are_salted() -> None:
     """A memory dump cannot be compared with known tokens."""
-    one, other = (AuthorizationMemory(1, 1, 1).key(BLOB, TOKEN) for _ in range(2))
+    one, other = (AuthorizationCache(Source(), CONFIG).key(BLOB, TOKEN) for _ in range(2))
     assert one != other
     assert one.find(b"Bearer") == -1
 
@@ -293,10 +287,10 @@ async def test_stored_permissions_are_used_only_during_an_outage(env: Setup) -> 
 async def test_a_permission_from_before_a_denial_is_not_cached(env: Setup) -> None:
     """A seeder may report it late."""
     async with env.store() as store:
-        memory = AuthorizationMemory(300, 10, LIMIT_S, env.clock, store=store)
-        memory.revoke(SIBLING, TOKEN, denied(403))
-        memory.put_allowed(BLOB, TOKEN, age_s=1)
-        assert await memory.get_stale(BLOB, TOKEN) is None
+        cache = AuthorizationCache(env, CONFIG, store, clock=env.clock)
+        cache.revoke(SIBLING, TOKEN, denied(403))
+        cache.put_allowed(BLOB, TOKEN, age_s=1)
+        assert await cache.get_stale(BLOB, TOKEN) is None
 
 
 async def test_a_repository_denial_survives_a_restart(env: Setup) -> None:

@@ -16,8 +16,8 @@ from eagle_node.registry.images import (
     all_image_blobs,
     best_platform,
     config_platform,
-    image_blobs,
     index_entries,
+    manifest_content,
     normalized,
     parse_image,
     parse_platform,
@@ -49,7 +49,7 @@ def names(*contents: bytes) -> list[BlobDescriptor]:
 
 def test_config_and_layers_are_listed_in_order_and_once() -> None:
     body = manifest(layer(b"one"), layer(b""), layer(b"one"), layer(b"three"))
-    assert image_blobs(body) == names(b"config", b"one", b"", b"three")
+    assert manifest_content(body).blobs == names(b"config", b"one", b"", b"three")
 
 
 @pytest.mark.parametrize("foreign", [FOREIGN, OCI + "layer.nondistributable.v1.tar+gzip"])
@@ -57,14 +57,18 @@ def test_config_and_layers_are_listed_in_order_and_once() -> None:
 def test_layers_of_a_foreign_media_type_are_skipped(foreign: str, urls: list[str]) -> None:
     """The registry does not have them. URLs say only where else a layer is."""
     body = manifest(layer(b"f", foreign), layer(b"own", urls=urls))
-    assert image_blobs(body) == all_image_blobs(body, image="app") == names(b"config", b"own")
+    assert (
+        manifest_content(body).blobs
+        == all_image_blobs(body, image="app")
+        == names(b"config", b"own")
+    )
 
 
 def test_only_all_image_blobs_has_no_bound() -> None:
     many = [str(n).encode() for n in range(1000)]
     body = manifest(*map(layer, many))
     assert all_image_blobs(body, image="app") == names(b"config", *many)
-    assert len(image_blobs(body)) == 256
+    assert len(manifest_content(body).blobs) == 256
 
 
 def test_all_image_blobs_skips_nothing_that_is_malformed() -> None:
@@ -89,7 +93,7 @@ def test_all_image_blobs_skips_nothing_that_is_malformed() -> None:
     ],
 )
 def test_a_malformed_descriptor_is_skipped(odd: Any) -> None:
-    assert image_blobs(manifest(odd, layer(b"own"))) == names(b"config", b"own")
+    assert manifest_content(manifest(odd, layer(b"own"))).blobs == names(b"config", b"own")
 
 
 @pytest.mark.parametrize(
@@ -107,7 +111,7 @@ def test_a_malformed_descriptor_is_skipped(odd: Any) -> None:
     ids=["empty", "list", "no text", "deep", "index", "schema 1", "odd", "huge"],
 )
 def test_other_content_than_an_image_manifest_has_no_blobs(body: bytes) -> None:
-    assert image_blobs(body) == ()
+    assert manifest_content(body).blobs == ()
 
 
 @pytest.mark.parametrize(

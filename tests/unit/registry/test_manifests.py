@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import AsyncIterator
-from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -13,7 +11,7 @@ from msgspec.structs import replace
 from eagle_node.common.errors import DigestMismatch, EagleError, Unavailable
 from eagle_node.common.sqlite import Database
 from eagle_node.common.values import digest_of
-from eagle_node.registry.authorization import AuthorizationMemory
+from eagle_node.registry.authorization import AuthorizationCache
 from eagle_node.registry.credentials import Credentials
 from eagle_node.registry.manifests import (
     ManifestCache,
@@ -25,7 +23,7 @@ from eagle_node.registry.manifests import (
 from eagle_node.registry.names import BlobRef, Repository, Tag
 from eagle_node.registry.responses import OCI_INDEX, OCI_MANIFEST, Manifest
 from tests.support import MIB
-from tests.unit.registry.source import ALICE, BOB, DOWN, MANIFEST, Source, denied, outcome
+from tests.unit.registry.source import ALICE, BOB, CONFIG, DOWN, MANIFEST, Source, denied, outcome
 
 REGISTRY = "r.test"
 REPOSITORY = Repository(REGISTRY, "app")
@@ -44,8 +42,8 @@ class Setup(Source):
     def __init__(self, store: ManifestStore, ttl_s: float = 5.0) -> None:
         super().__init__()
         self.store = store
-        self.memory = AuthorizationMemory(300.0, 10.0, 3600.0, self.clock)
-        self.cache = ManifestCache(self, store, self.memory, tag_ttl_s=ttl_s, clock=self.clock)
+        self.authorizations = AuthorizationCache(self, CONFIG, clock=self.clock)
+        self.cache = ManifestCache(self.authorizations, store, tag_ttl_s=ttl_s, clock=self.clock)
 
     async def get(self, query: ManifestQuery, reader: Credentials = ALICE) -> Manifest:
         return await self.cache.get(replace(query, credentials=reader))
@@ -124,8 +122,8 @@ async def test_a_permission_does_not_apply_to_another_client(env: Setup) -> None
 
 async def test_a_manifest_permission_does_not_apply_to_a_blob_with_its_digest(env: Setup) -> None:
     await env.get(BY_DIGEST)
-    assert env.memory.get(BlobRef(REPOSITORY, DIGEST), ALICE) is None
-    assert await env.memory.get_stale(BlobRef(REPOSITORY, DIGEST), ALICE) is None
+    assert env.authorizations.get(BlobRef(REPOSITORY, DIGEST), ALICE) is None
+    assert await env.authorizations.get_stale(BlobRef(REPOSITORY, DIGEST), ALICE) is None
 
 
 async def test_a_denial_is_cached_for_the_tag_ttl_but_a_rate_limit_is_not(env: Setup) -> None:
@@ -290,15 +288,9 @@ async def test_the_store_keeps_manifests_and_tags_over_a_restart(tmp_path: Path)
         assert await store.tagged(Repository("other.test", "app"), "latest") == []
 
 
-async def test_tags_of_an_older_schema_are_migrated_without_accept(tmp_path: Path) -> None:
-    path = tmp_path / "manifests.sqlite"
-    async with Database(path, ManifestStore.MIGRATIONS[:3]):
+async def test_the_tables_of_an_older_schema_are_replaced(tmp_path: Path) -> None:
+    async with Database(path := tmp_path / "m.sqlite", [["CREATE TABLE manifest (digest)"]]):
         pass
-    with closing(sqlite3.connect(path)) as file, file:
-        file.execute("INSERT INTO manifest VALUES (?, 'a/b', '{}', 1, 2)", (DIGEST,))
-        for tag, named in (("1", DIGEST), ("2", digest_of(b"never read"))):
-            row = (REGISTRY, REPOSITORY.name, tag, named)
-            file.execute("INSERT INTO tag VALUES (?, ?, ?, ?, 1)", row)
     async with ManifestStore(path) as store:
-        assert await store.tagged(REPOSITORY, "1") == [TagResponse(DIGEST, "a/b", frozenset())]
-        assert await store.tagged(REPOSITORY, "2") == []
+        await store.put(MANIFEST, REGISTRY)
+        assert await store.get(DIGEST, REGISTRY) is not None

@@ -156,9 +156,9 @@ def test_a_blob_is_shown_as_users_write_it() -> None:
         ("/v2", OtherRoute("ping", "docker.io", "/v2/")),
         ("/v2/_catalog", OtherRoute("catalog", "docker.io", "/v2/_catalog")),
         ("/v2/ghcr.io/_catalog", OtherRoute("catalog", "ghcr.io", "/v2/_catalog")),
-        ("/v2/a/b/manifests/v1.0_A-b", names.ManifestRoute(HUB, Tag("v1.0_A-b"))),
-        (f"/v2/a/b/manifests/{DIGEST}", names.ManifestRoute(HUB, DIGEST)),
-        (f"/v2/a/b/blobs/{DIGEST}", names.BlobRoute(BlobRef(HUB, DIGEST))),
+        ("/v2/a/b/manifests/v1.0_A-b", names.ImageReference(HUB, Tag("v1.0_A-b"))),
+        (f"/v2/a/b/manifests/{DIGEST}", names.ImageReference(HUB, DIGEST)),
+        (f"/v2/a/b/blobs/{DIGEST}", BlobRef(HUB, DIGEST)),
         ("/v2/a/b/tags/list?n=3", OtherRoute("tags", "docker.io", "/v2/a/b/tags/list", HUB)),
         ("/v2/a/b/blobs/uploads", OtherRoute("upload", "docker.io", "/v2/a/b/blobs/uploads/", HUB)),
     ],
@@ -167,7 +167,7 @@ def test_each_endpoint_has_its_route(path: str, expected: Route) -> None:
     assert route(path) == expected
     if expected.kind == "upload":
         assert route(path, method="POST") == route(path, method="PATCH") == expected
-    if isinstance(expected, names.ManifestRoute):
+    if isinstance(expected, names.ImageReference):
         assert expected.is_digest == path.endswith(DIGEST)
 
 
@@ -224,7 +224,7 @@ def test_the_registry_is_ns_or_a_host_before_the_name_or_the_default(
 ) -> None:
     """podman refuses a mirror whose path holds a colon, so ``__`` may stand for it."""
     found = route(f"/v2/{name}/manifests/v1", **({"ns": ns} if ns else {}))
-    assert found == names.ManifestRoute(Repository(*repository), Tag("v1"))
+    assert found == names.ImageReference(Repository(*repository), Tag("v1"))
 
 
 @pytest.mark.parametrize(

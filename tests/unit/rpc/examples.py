@@ -13,13 +13,13 @@ from eagle_node.common.errors import EagleError
 from eagle_node.common.net import Address
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.values import NodeId, digest_of
-from eagle_node.registry.authorization import BlobPermission, RegistryApi
+from eagle_node.registry.authorization import RegistryApi
 from eagle_node.registry.credentials import ClientCredentials, Credentials
 from eagle_node.registry.files import FileDigest, FileRef
 from eagle_node.registry.images import BlobDescriptor
 from eagle_node.registry.manifests import ManifestQuery
 from eagle_node.registry.names import BlobRef, Repository, Tag
-from eagle_node.registry.responses import Manifest
+from eagle_node.registry.responses import BlobPermission, Manifest
 from eagle_node.rpc.messages import (
     FetchReply,
     FetchRequest,

@@ -18,7 +18,7 @@ from eagle_node.common.errors import (
 from eagle_node.common.metrics import Metrics, by_label
 from eagle_node.common.net import Address
 from eagle_node.common.values import digest_of
-from eagle_node.registry.authorization import BlobPermission, RegistryApi
+from eagle_node.registry.authorization import RegistryApi
 from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.credentials import (
     ANONYMOUS,
@@ -32,7 +32,7 @@ from eagle_node.registry.credentials import (
 from eagle_node.registry.files import FileDigest, FileRef
 from eagle_node.registry.manifests import ManifestQuery
 from eagle_node.registry.names import BlobRef, Repository, Tag
-from eagle_node.registry.responses import Manifest
+from eagle_node.registry.responses import BlobPermission, Manifest
 from eagle_node.rpc.messages import HeartbeatEvent
 from eagle_node.rpc.remote_registry import CHANGED_S, FilesViaSeeder, RegistryViaSeeder
 
