@@ -103,11 +103,10 @@ class ExternalClients:
     def scrape(self, query: str) -> bytes:
         """The reply to a scrape."""
         try:
-            known = {
-                each: self._swarms[each] for each in parse_scrape(query) if each in self._swarms
-            }
+            hashes = parse_scrape(query)
         except Malformed as error:
             return _failure(str(error))
+        known = {each: self._swarms[each] for each in hashes if each in self._swarms}
         files: Any = {each: s.counts() | {b"downloaded": s.downloaded} for each, s in known.items()}
         return bytes(lt.bencode({b"files": files}))
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 import bisect
 import logging
 import math
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from itertools import islice
 
 from eagle_node.common.layout import segment_count
 from eagle_node.common.values import NodeId
-from eagle_node.tracker.messages import MAX_PEERS, PeerAddress, address_of
+from eagle_node.tracker.messages import MAX_PEERS, PeerAddress, PlanRequest, address_of
 from eagle_node.tracker.nodes import SLOW, NodeRecord, SwarmKey, ThroughputHistory
-from eagle_node.tracker.peer_groups import DEFAULT_RATE, GroupScheduler, ShapeFor, SwarmMember
+from eagle_node.tracker.peer_groups import DEFAULT_RATE, GroupScheduler, SwarmMember
 
 log = logging.getLogger(__name__)
 
@@ -34,14 +34,12 @@ class BlobSwarm:
     It keeps `NodeRecord.swarms` up to date, and adds the members whose plans change to ``changed``.
     """
 
-    def __init__(
-        self, key: SwarmKey, shape_for: ShapeFor, changed: set[tuple[SwarmKey, NodeId]], now: float
-    ) -> None:
+    def __init__(self, key: SwarmKey, changed: set[tuple[SwarmKey, NodeId]], now: float) -> None:
         self._key, self._size = key, key[2]
         self._changed = changed
         self.used = now
         """When somebody last asked for it."""
-        self._groups = GroupScheduler(key, shape_for, changed)
+        self._groups = GroupScheduler(key, changed)
         self.members, self._holders = self._groups.members, self._groups.holders
         self._rates: list[int] = []
         """The known rates of the members, ascending."""
@@ -99,11 +97,11 @@ class BlobSwarm:
         self._holders.place(self._member(seeder))
         self._groups.reassign(None)
 
-    def update(self, node_id: NodeId, now: float) -> None:
+    def update(self, node_id: NodeId) -> None:
         """Follow a member's rate and role. A former seeder without any segment is removed."""
         member = self.members[node_id]
         self._holders.place(member)
-        self._update_rate(member, now)
+        self._update_rate(member)
         if member.segments == b"" and not (member.is_seeder or member.is_downloading):
             self.drop(node_id)
 
@@ -120,37 +118,39 @@ class BlobSwarm:
         self._changed.add((self._key, node_id))
 
     def join(
-        self,
-        record: NodeRecord,
-        failed: Collection[NodeId],
-        now: float,
-        *,
-        ranges_only: bool,
-        segments_done: int,
+        self, record: NodeRecord, request: PlanRequest, failed: frozenset[NodeId], now: float
     ) -> None:
-        """Add a downloader, as in `PlanRequest`, and count its complaints about ``failed``."""
+        """Add a downloader. Its plans leave out the peers that have ``failed``."""
         self.used = now
         member = self._member(record)
-        member.failed = frozenset(failed)
+        member.failed, ranges_only = failed, request.ranges_only
         had_ranges_only = member.group is not None and member.group.ranges_only
         is_serving = member.is_seeder and member.children
         if not is_serving and (not member.is_downloading or had_ranges_only != ranges_only):
-            self._compare_all(now)
+            self._compare_all()
             self._groups.leave(member)
             if member.segments is None:
                 member.segments, member.segments_done = b"", 0
-            member.segments_done = max(member.segments_done, segments_done)
+            member.segments_done = max(member.segments_done, request.segments_done)
             member.has_joined = member.is_downloading = True
             member.from_registry, member.port, member.progressed = False, 0, now
             self._holders.place(member)
             self._groups.reassign(member.node_id)  # its children took it for complete
-            is_slow = self._is_slow(member, now)
-            self._groups.enter(member, now, is_slow=is_slow, ranges_only=ranges_only)
-        for peer in filter(None, map(self.members.get, failed)):
-            if peer.record.add_complaint(record, now):
-                self._demote(peer, now)
+            self._groups.enter(member, now, is_slow=self._is_slow(member), ranges_only=ranges_only)
 
-    def stripes(self, node_id: NodeId, now: float) -> tuple[tuple[PeerAddress, ...], ...]:
+    def demote(self, member: SwarmMember) -> None:
+        """After one complaint a downloader moves to the end of its group, after two to a slow one.
+
+        Its child takes its position. Otherwise both would share their parent's uplink.
+        """
+        if member.group is None or not (member.group.is_regular and member.is_downloading):
+            return
+        if len(member.record.complaints) >= _BAN_COMPLAINTS:
+            self._groups.move(member, is_slow=True)
+        else:
+            self._groups.move_to_end(member.node_id, member.group)
+
+    def stripes(self, node_id: NodeId) -> tuple[tuple[PeerAddress, ...], ...]:
         """A member's peers for each stripe: its parent, then the fallbacks.
 
         Ancestors come first, because they never wait for their descendants.
@@ -158,7 +158,7 @@ class BlobSwarm:
         member, holders, stripes = self.members[node_id], self._holders, []
         node, failed = member.record.info, member.failed
         others = [*islice(holders.near(node), 2), *islice(holders.far(node), 1)]
-        others = [each for each in others if each.record.complaint_count(now) < _BAN_COMPLAINTS]
+        others = [each for each in others if len(each.record.complaints) < _BAN_COMPLAINTS]
         others = [
             each
             for each in (*others, *holders.seeders.values())
@@ -167,8 +167,8 @@ class BlobSwarm:
         for stripe in range(max(1, len(member.parents))):
             ancestors = islice(self._ancestors(member, stripe), _MAX_DEPTH)
             usable = [each for each in ancestors if each.node_id not in failed]
-            path = [each for each in usable if not each.record.complaint_count(now)]
-            path += [each for each in usable if each.record.complaint_count(now) or each.is_seeder]
+            path = [each for each in usable if not each.record.complaints]
+            path += [each for each in usable if each.record.complaints or each.is_seeder]
             del path[_ANCESTORS + 1 : -1]
             peers = islice({each.node_id: each for each in path + others}.values(), MAX_PEERS)
             stripes.append(tuple(address_of(each.record.info, each.port) for each in peers))
@@ -194,23 +194,11 @@ class BlobSwarm:
             member = self.members[parent]
             yield member
 
-    def _demote(self, member: SwarmMember, now: float) -> None:
-        """After one complaint a downloader moves to the end of its group, after two to a slow one.
-
-        Its child takes its position. Otherwise both would share their parent's uplink.
-        """
-        if member.group is None or not (member.group.is_regular and member.is_downloading):
-            return
-        if member.record.complaint_count(now) >= _BAN_COMPLAINTS:
-            self._groups.move(member, is_slow=True)
-        else:
-            self._groups.move_to_end(member.node_id, member.group)
-
     # Slow members
 
-    def _is_slow(self, member: SwarmMember, now: float) -> bool:
+    def _is_slow(self, member: SwarmMember) -> bool:
         """Whether nobody should wait for ``member``."""
-        is_banned = member.record.complaint_count(now) >= _BAN_COMPLAINTS
+        is_banned = len(member.record.complaints) >= _BAN_COMPLAINTS
         return is_banned or member.required_rate > 0 or self._groups.is_slow(member)
 
     def _count_rate(self, member: SwarmMember, rate: int) -> None:
@@ -223,21 +211,21 @@ class BlobSwarm:
         member.counted_rate = rate
         self._groups.median_rate = rates[len(rates) // 2] if rates else DEFAULT_RATE
 
-    def _update_rate(self, member: SwarmMember, now: float) -> None:
+    def _update_rate(self, member: SwarmMember) -> None:
         self._count_rate(member, member.record.rate)
-        self._compare(member, now)
-        self._compare_all(now)
+        self._compare(member)
+        self._compare_all()
 
-    def _compare_all(self, now: float) -> None:
+    def _compare_all(self) -> None:
         """Compare all members with the median rate, if that has changed."""
         if abs(self._groups.median_rate - self._compared_rate) > _RATE_CHANGE * self._compared_rate:
             self._compared_rate = self._groups.median_rate
             for member in self.members.values():
-                self._compare(member, now)
+                self._compare(member)
 
-    def _compare(self, member: SwarmMember, now: float) -> None:
+    def _compare(self, member: SwarmMember) -> None:
         """Move a slow downloader to a slow group, and a fast one back."""
-        group, is_slow = member.group, self._is_slow(member, now)
+        group, is_slow = member.group, self._is_slow(member)
         if is_slow and member.segments is None and member.children:
             self._groups.reassign(member.node_id)
         if member.is_downloading and group and not group.ranges_only and group.is_slow != is_slow:
@@ -251,9 +239,9 @@ class BlobSwarm:
         if self._groups.is_slow(member):
             if min_rate > member.record.rate:
                 member.record.record_rate(member.node_id, min_rate, now, is_inbound=True)
-                self._update_rate(member, now)
+                self._update_rate(member)
         elif 0 < member.required_rate <= min_rate:
-            self._require_rate(member, 0.0, now)
+            self._require_rate(member, 0.0)
         elif member.group is not None and member.group.is_regular:
             self._check_lag(member, history, now)
 
@@ -279,23 +267,23 @@ class BlobSwarm:
             return
         suspects = [parent for parent in parents if len(parent.slowed_down) >= _MAX_SLOW_CHILDREN]
         for suspect in suspects:
-            self._demote_parent(suspect, now)
+            self._demote_parent(suspect)
         if not suspects:
             hosts = ", ".join(parent.record.info.host for parent in parents)
             log.info("%s is behind %s, and gets less than half as much", node.host, hosts)
             for parent in parents:
                 parent.slowed_down |= {member.node_id}
-            self._require_rate(member, SLOW * min(rates), now)
+            self._require_rate(member, SLOW * min(rates))
 
-    def _demote_parent(self, parent: SwarmMember, now: float) -> None:
+    def _demote_parent(self, parent: SwarmMember) -> None:
         """Move a slow uploader to a slow group, and its former children back. A seeder stays."""
         if parent.is_downloading:
             log.info("%s uploads slowly; peers will avoid it", parent.record.info.host)
-            self._require_rate(parent, math.inf, now)
+            self._require_rate(parent, math.inf)
             for child in filter(None, map(self.members.get, sorted(parent.slowed_down))):
-                self._require_rate(child, 0.0, now)
+                self._require_rate(child, 0.0)
             parent.slowed_down = frozenset()
 
-    def _require_rate(self, member: SwarmMember, rate: float, now: float) -> None:
+    def _require_rate(self, member: SwarmMember, rate: float) -> None:
         member.required_rate = rate
-        self._compare(member, now)
+        self._compare(member)

@@ -101,8 +101,8 @@ class NodeRecord(Struct, gc=False):
     """The swarms of which it is a member."""
     transfers: frozenset[SwarmKey] = frozenset()
     """The swarms in which it downloads or uploads."""
-    complaints: dict[NodeId, float] = {}
-    """The nodes that got no progress from it, and when they first reported that."""
+    complaints: tuple[NodeId, ...] = ()
+    """The nodes that got no progress from it within `COMPLAINT_TTL_S`, the earliest first."""
     complained_at: tuple[float, ...] = ()
     """The times of its own recent complaints."""
     measured: dict[tuple[NodeId, bool], tuple[int, float]] = {}
@@ -138,20 +138,6 @@ class NodeRecord(Struct, gc=False):
         self.complained_at = (*recent, now)[:MAX_COMPLAINTS]
         return len(recent) < MAX_COMPLAINTS
 
-    def add_complaint(self, reporter: NodeRecord, now: float) -> bool:
-        """Note that ``reporter`` got no progress from this node; whether that counts as new."""
-        recent = {peer: at for peer, at in self.complaints.items() if now - at < COMPLAINT_TTL_S}
-        is_new = reporter.info.node_id not in recent and reporter.may_complain(now)
-        if is_new:
-            self.complaints = recent | {reporter.info.node_id: now}
-        return is_new
-
-    def complaint_count(self, now: float) -> int:
-        """The number of recent complaints about this node."""
-        if not self.complaints:
-            return 0
-        return sum(now - at < COMPLAINT_TTL_S for at in self.complaints.values())
-
 
 class LiveNodes:
     """The records of the live nodes, and their indexes."""
@@ -166,6 +152,8 @@ class LiveNodes:
         """Nodes that a peer has reported since their last call."""
         self._rings: dict[tuple[str, str], list[NodeId]] = {}
         """The ids of each group and zone, ascending."""
+        self._complaints: deque[tuple[float, NodeRecord]] = deque()
+        """The time of each complaint that counts, and the node that it is about."""
 
     def add(self, record: NodeRecord) -> None:
         node = record.info
@@ -189,6 +177,19 @@ class LiveNodes:
         del ring[bisect.bisect_left(ring, node.node_id)]
         if not ring:
             del self._rings[node.group, node.zone]
+
+    def add_complaint(self, record: NodeRecord, reporter: NodeRecord, now: float) -> bool:
+        """Note that ``reporter`` got no progress from a node; whether that counts as new."""
+        if reporter.info.node_id in record.complaints or not reporter.may_complain(now):
+            return False
+        record.complaints += (reporter.info.node_id,)
+        self._complaints.append((now, record))
+        return True
+
+    def expire_complaints(self, now: float) -> None:
+        while self._complaints and now - self._complaints[0][0] >= COMPLAINT_TTL_S:
+            _, record = self._complaints.popleft()
+            record.complaints = record.complaints[1:]
 
     def probe_targets(self, record: NodeRecord, now: float) -> list[NodeInfo]:
         """The peers that a node should probe. Both ends must be idle."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import enum
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain, islice, takewhile
 from operator import attrgetter
 
@@ -14,7 +14,7 @@ from eagle_node.common.layout import segment_count
 from eagle_node.common.values import NodeId
 from eagle_node.tracker.messages import NodeInfo
 from eagle_node.tracker.nodes import NodeRecord, SwarmKey, ThroughputHistory, distance, is_slow
-from eagle_node.tracker.trees import CHAIN, StripedTrees, TreeShape
+from eagle_node.tracker.trees import CHAIN, StripedTrees, shape_for
 
 DEFAULT_RATE = 12_500_000
 """Bytes/s that are assumed while no rate is known: 100 Mbit/s."""
@@ -32,9 +32,6 @@ _MAX_CANDIDATES = 32
 """Sources of each kind that are compared. This bounds the cost of a plan."""
 _MAX_COMPARED = 64
 """Holders that are sorted by distance."""
-
-ShapeFor = Callable[[int, int, int], TreeShape]
-"""The shape for so many nodes, bytes of the blob, and usual bytes/s of a link."""
 
 
 def open_for_s(size: int, median_rate: int) -> float:
@@ -247,11 +244,8 @@ class GroupScheduler:
     It adds the downloaders whose parents change to ``changed``.
     """
 
-    def __init__(
-        self, key: SwarmKey, shape_for: ShapeFor, changed: set[tuple[SwarmKey, NodeId]]
-    ) -> None:
+    def __init__(self, key: SwarmKey, changed: set[tuple[SwarmKey, NodeId]]) -> None:
         self._key, self._size = key, key[2]
-        self._shape_for = shape_for
         self._changed = changed
         self.members: dict[NodeId, SwarmMember] = {}
         self.holders = CompleteHolders()
@@ -345,8 +339,8 @@ class GroupScheduler:
             self._groups.append(group)
         member.group, moved = group, group.trees.join(member.node_id)
         if len(group.trees) == 1:
-            self._rechain(group)
-        shape = self._shape_for(len(group.trees), self._size, self.median_rate)
+            self._rechain(group, node)
+        shape = shape_for(len(group.trees), self._size, self.median_rate)
         if shape != group.trees.shape:
             members, group.trees = list(group.trees), StripedTrees(shape)
             for each in members:
@@ -361,7 +355,7 @@ class GroupScheduler:
         zones need this zone's spare capacity as well.
         """
         node = member.record.info
-        if not is_slow and not all(map(self.is_slow, self.holders.idle_in_zone(node))):
+        if not is_slow and self._has_idle_holder(node):
             return None
         current = list(self._last_generation())
         fitting = [
@@ -378,15 +372,29 @@ class GroupScheduler:
     def _last_generation(self) -> Iterator[PeerGroup]:
         return takewhile(lambda group: group.order[0] == self._generation, reversed(self._groups))
 
-    def _rechain(self, first: PeerGroup) -> None:
-        """Choose new sources for ``first`` and the groups behind it, in order."""
+    def _rechain(self, first: PeerGroup, node: NodeInfo) -> None:
+        """Choose new sources for ``first``, the new group of ``node``, and those behind it."""
         behind = [group for group in self._last_generation() if group.order >= first.order]
+        if self._has_idle_holder(node):  # ``first`` needs no other group's holder
+            behind = [group for group in behind if not self._has_good_holder(group)]
         behind.sort(key=attrgetter("order"))
         for group in behind:
             group.set_upstream(None)
             self._refresh(group, group.trees.roots())
         for group in behind:
             self._choose_upstream(group)
+
+    def _has_idle_holder(self, node: NodeInfo) -> bool:
+        """Whether a fast holder in a node's zone has no children."""
+        return not all(map(self.is_slow, self.holders.idle_in_zone(node)))
+
+    def _has_good_holder(self, group: PeerGroup) -> bool:
+        """Whether a group's source is a fast holder of its zone. No new group is better."""
+        if not isinstance(group.upstream, str):
+            return False
+        holder = self.members[group.upstream]
+        is_good = not (holder.is_seeder or holder.record.complaints or self.is_slow(holder))
+        return is_good and holder.record.info.zone == group.zone
 
     def _prune(self, group: PeerGroup | NodeId | None) -> None:
         """Remove ``group`` and its upstream groups, unless a downloader needs them."""
@@ -461,17 +469,14 @@ class GroupScheduler:
     def _set_parents(self, member: SwarmMember, parents: tuple[NodeId | None, ...]) -> None:
         if parents == member.parents:
             return
-        for node_id in set(filter(None, member.parents)):
+        before, member.parents = member.parents, parents
+        for node_id in filter(None, (*before, *parents)):
             if (parent := self.members.get(node_id)) is not None:
                 parent.children.pop(member.node_id, None)
+                if node_id in parents:
+                    parent.children[member.node_id] = parents.count(node_id)
                 self.holders.place(parent)
                 self._note_transfer(parent)
-        member.parents = parents
-        for node_id in set(filter(None, parents)):
-            parent = self.members[node_id]
-            parent.children[member.node_id] = parents.count(node_id)
-            self.holders.place(parent)
-            self._note_transfer(parent)
         self._note_transfer(member)
         if parents:
             self._changed.add((self._key, member.node_id))

@@ -61,7 +61,8 @@ class PreheatTasks:
 
     def cancel(self, task_id: str) -> None:
         """Remove a task, if it is here."""
-        for node in self._by_id.pop(task_id).task.targets if task_id in self._by_id else ():
+        waiting = self._by_id.pop(task_id, None)
+        for node in waiting.task.targets if waiting else ():
             del self._by_target[node][task_id]
             if not self._by_target[node]:
                 del self._by_target[node]

@@ -100,7 +100,8 @@ class Caller(Struct, frozen=True, gc=False):
 
     def is_same(self, other: Caller) -> bool:
         """Whether both are one node: a restart changes its certificate, a move its address."""
-        return self.host == other.host or "" != self.certificate == other.certificate
+        has_same_certificate = self.certificate != "" and self.certificate == other.certificate
+        return self.host == other.host or has_same_certificate
 
 
 class TrackerServer:
@@ -196,7 +197,7 @@ class TrackerServer:
         finally:
             if self._long_polls.get(poll) is changed:
                 del self._long_polls[poll]
-        return state.current_plan(request, self._clock())
+        return state.current_plan(request)
 
     async def announce(self, announcement: Announcement) -> bool:
         """Apply an announcement; whether the node should send a full one."""

@@ -29,8 +29,6 @@ from eagle_node.tracker.messages import (
     fits,
 )
 from eagle_node.tracker.nodes import LiveNodes, NodeRecord, SwarmKey
-from eagle_node.tracker.peer_groups import ShapeFor
-from eagle_node.tracker.trees import shape_for
 
 SLOW_NODE_DELAY_S = 0.5
 """The delay of a slow node's first plan. Most nodes of a wave ask within it. It is shorter than a
@@ -82,18 +80,8 @@ def key_of(request: PlanRequest) -> SwarmKey:
 class TrackerState:
     """The live nodes, and the swarms of the blobs in demand."""
 
-    def __init__(
-        self,
-        *,
-        interval_s: float,
-        shape_for: ShapeFor = shape_for,
-        max_nodes: int = MAX_NODES,
-        max_swarms: int = MAX_SWARMS,
-    ) -> None:
+    def __init__(self, *, interval_s: float) -> None:
         self._min_interval_s = interval_s
-        self._shape_for = shape_for
-        self._max_nodes = max_nodes
-        self._max_swarms = max_swarms
         self.nodes = LiveNodes()
         self.swarms: dict[SwarmKey, BlobSwarm] = {}
         self._changed: set[tuple[SwarmKey, NodeId]] = set()
@@ -119,8 +107,8 @@ class TrackerState:
         """`Unavailable` if ``node`` is a new one, and one too many."""
         if node.node_id in self.nodes.by_id:
             return
-        if len(self.nodes.by_id) >= self._max_nodes:
-            raise Unavailable(f"it knows {self._max_nodes} nodes already")
+        if len(self.nodes.by_id) >= MAX_NODES:
+            raise Unavailable(f"it knows {MAX_NODES} nodes already")
         if self.nodes.hosts[node.host] >= MAX_NODES_OF_HOST:
             raise Unavailable(f"it knows {MAX_NODES_OF_HOST} nodes at {node.host} already")
 
@@ -130,14 +118,12 @@ class TrackerState:
         A new swarm may replace the oldest one without a downloader; else `Unavailable`.
         """
         if key not in self.swarms:
-            if len(self.swarms) >= self._max_swarms:
-                idle = next(
-                    (k for k, each in self.swarms.items() if not each.has_downloaders), None
-                )
-                if idle is None:
-                    raise Unavailable(f"nodes ask for {self._max_swarms} blobs already")
-                self._remove_swarm(idle)
-            self.swarms[key] = BlobSwarm(key, self._shape_for, self._changed, now)
+            if len(self.swarms) >= MAX_SWARMS:
+                idle = (each for each, swarm in self.swarms.items() if not swarm.has_downloaders)
+                if (oldest := next(idle, None)) is None:
+                    raise Unavailable(f"nodes ask for {MAX_SWARMS} blobs already")
+                self._remove_swarm(oldest)
+            self.swarms[key] = BlobSwarm(key, self._changed, now)
         swarm, (group, _, size) = self.swarms[key], key
         for each in holdings:
             record = self.record_in(group, each.node_id)
@@ -171,19 +157,17 @@ class TrackerState:
         unreachable = self._report_unreachable(record, request.unreachable, now, key)
         if not swarm.has_seeder_for(request.node.node_id):
             self._expect_seeder(swarm, request, unreachable)
-        swarm.join(
-            record,
-            frozenset((*request.stalled, *unreachable)),
-            now,
-            ranges_only=request.ranges_only,
-            segments_done=request.segments_done,
-        )
-        return self._plan_of(request, now)
+        failed = frozenset((*request.stalled, *unreachable))
+        swarm.join(record, request, failed, now)
+        for peer in filter(None, map(swarm.members.get, failed)):
+            if self.nodes.add_complaint(peer.record, record, now):
+                swarm.demote(peer)
+        return self._plan_of(request)
 
-    def current_plan(self, request: PlanRequest, now: float) -> Plan:
+    def current_plan(self, request: PlanRequest) -> Plan:
         """A node's plan now; without stripes if it has finished or was removed."""
         if self.has_plan(request):
-            return self._plan_of(request, now)
+            return self._plan_of(request)
         return Plan(stripes=(), interval_s=self.interval_s)
 
     def announce(self, announcement: Announcement, now: float) -> bool:
@@ -196,9 +180,9 @@ class TrackerState:
             peer = self.record_in(node.group, each.node_id)
             if peer is not None and peer is not record:
                 if record.record_rate(each.node_id, each.rate, now, is_inbound=True):
-                    self._update_swarms(record, now)
+                    self._update_swarms(record)
                 if peer.record_rate(node.node_id, each.rate, now, is_inbound=False):
-                    self._update_swarms(peer, now)
+                    self._update_swarms(peer)
         if record.swarms:
             self._drop_ended(record, announcement, now)
         for blob in announcement.blobs:
@@ -213,6 +197,7 @@ class TrackerState:
 
     def expire(self, now: float) -> list[NodeId]:
         """Remove unused swarms, and nodes that missed two intervals; returns those nodes."""
+        self.nodes.expire_complaints(now)
         unused_since = now - MISSED_INTERVALS * self.interval_s
         records = self.nodes.by_id.values()
         expired = list(islice((each for each in records if each.expires < now), MAX_EXPIRED))
@@ -224,6 +209,11 @@ class TrackerState:
                 self._remove_swarm(key)
         return [record.info.node_id for record in expired]
 
+    def record_in(self, group: str, node_id: NodeId) -> NodeRecord | None:
+        """A live node of an isolation group."""
+        record = self.nodes.by_id.get(node_id)
+        return record if record is not None and record.info.group == group else None
+
     def check(self) -> None:
         """Assert that swarms, their members and the nodes agree."""
         self.nodes.check()
@@ -233,20 +223,16 @@ class TrackerState:
         records = self.nodes.by_id.items()
         assert members == {(key, n, each.info.group) for n, each in records for key in each.swarms}
 
-    def _plan_of(self, request: PlanRequest, now: float) -> Plan:
+    def _plan_of(self, request: PlanRequest) -> Plan:
         """The revision is a checksum of the parents and their addresses."""
-        stripes = self.swarms[key_of(request)].stripes(request.node.node_id, now)
+        stripes = self.swarms[key_of(request)].stripes(request.node.node_id)
         parents = ",".join(repr(peers[0]) if peers else "-" for peers in stripes)
         revision = f"{zlib.crc32(parents.encode()):08x}"
         return Plan(stripes=stripes, interval_s=self.interval_s, revision=revision)
 
-    def record_in(self, group: str, node_id: NodeId) -> NodeRecord | None:
-        """A live node of an isolation group."""
-        record = self.nodes.by_id.get(node_id)
-        return record if record is not None and record.info.group == group else None
-
     def _register(self, node: NodeInfo, now: float) -> NodeRecord:
         """Record a call of a node. It stays in its swarms if only its rate or role has changed."""
+        self.nodes.expire_complaints(now)
         expires = now + MISSED_INTERVALS * self.interval_s
         record = self.nodes.by_id.get(node.node_id)
         if record is None:
@@ -259,7 +245,7 @@ class TrackerState:
             self.nodes.remove(old)
             record.info = node
             self.nodes.add(record)
-            self._update_swarms(record, now)
+            self._update_swarms(record)
         record.expires, record.called = expires, now
         self.nodes.unreachable.discard(node.node_id)
         return record
@@ -325,9 +311,9 @@ class TrackerState:
             if is_ended or key[1] in removed:
                 self.swarms[key].drop(node.node_id)
 
-    def _update_swarms(self, record: NodeRecord, now: float) -> None:
+    def _update_swarms(self, record: NodeRecord) -> None:
         for key in list(record.swarms):
-            self.swarms[key].update(record.info.node_id, now)
+            self.swarms[key].update(record.info.node_id)
 
     def _leave_swarms(self, record: NodeRecord) -> None:
         for key in list(record.swarms):

@@ -57,9 +57,8 @@ class _StoredNode(Struct, array_like=True, gc=False):
 class HolderStorage:
     """The holdings of all nodes; an async context manager."""
 
-    def __init__(self, engine: Engine, *, max_queued: int = MAX_QUEUED) -> None:
+    def __init__(self, engine: Engine) -> None:
         self._engine = engine
-        self._max_queued = max_queued
         self._nodes: dict[NodeId, _StoredNode] = {}
         self._by_number: dict[int, _StoredNode] = {}
         self._parsed: dict[str, Holding] = {}
@@ -101,7 +100,7 @@ class HolderStorage:
         is_current = node.checksum == announcement.checksum
         has_blobs = announcement.replaces_all or announcement.blobs or announcement.removed
         applies = announcement.replaces_all or announcement.previous == node.checksum
-        if self.queued >= self._max_queued:
+        if self.queued >= MAX_QUEUED:
             return False
         is_stored = is_current and node.checksum and not announcement.resync
         if has_blobs and applies and not is_stored:

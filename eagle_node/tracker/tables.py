@@ -237,7 +237,7 @@ def _merge(
     stored_at, has_changed = row.location, checksum != row.checksum
     for update in updates:
         if update.previous is None:
-            if 0 != update.checksum == checksum and not update.resync:
+            if checksum and update.checksum == checksum and not update.resync:
                 continue
             offers, stored_at = {}, location
         elif update.previous != checksum:
@@ -273,7 +273,7 @@ def _chunks(items: Sequence[T], size: int) -> Iterator[Sequence[T]]:
 
 _OLD_TABLES = ("torrent", "holding", "blob", "node", "node_blobs")
 MIGRATIONS = (*[()] * 6, (*(f"DROP TABLE IF EXISTS {table}" for table in _OLD_TABLES), *SCHEMA))
-"""Older tables are dropped: nodes announce their blobs again."""
+"""Version 7 drops the tables of all earlier ones: nodes announce their blobs again."""
 _READ_CACHE_KIB = 32 << 10
 """Holds the inner pages of 20 million holdings."""
 

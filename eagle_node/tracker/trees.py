@@ -161,9 +161,8 @@ class StripedTrees:
 
     def roots(self) -> set[NodeId]:
         """The members that download a stripe from outside the group."""
-        return {
-            m for tree in self._trees for m in (tree.heap[:1] if tree.forwarders else tree.heap)
-        }
+        tops = (tree.heap[:1] if tree.forwarders else tree.heap for tree in self._trees)
+        return {member for top in tops for member in top}
 
     def spare(self, stripe: int, index: int) -> NodeId | None:
         """The member that uploads ``stripe`` to the downstream group number ``index``.
@@ -183,9 +182,8 @@ class StripedTrees:
             assert sorted(tree.heap) == sorted(self)
             assert tree.positions == {member: at for at, member in enumerate(tree.heap)}
             assert tree.forwarders - len(self) // len(self._trees) in (0, 1)
-        assert sorted(m for tree in self._trees for m in tree.heap[: tree.forwarders]) == sorted(
-            self
-        )
+        forwarders = [member for tree in self._trees for member in tree.heap[: tree.forwarders]]
+        assert sorted(forwarders) == sorted(self)
 
     def _forwarded_by(self, member: NodeId) -> _Tree:
         return next(tree for tree in self._trees if tree.positions[member] < tree.forwarders)

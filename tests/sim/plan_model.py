@@ -15,6 +15,7 @@ from eagle_node.tracker.messages import NodeInfo, pack
 from eagle_node.tracker.trees import HOP_S, LEVEL_S
 from tests.unit.tracker.builders import node
 
+Flags = NDArray[np.bool_]
 Floats = NDArray[np.float64]
 Indices = NDArray[np.intp]
 RATE = 2_500_000

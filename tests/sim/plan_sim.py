@@ -5,24 +5,20 @@ A node downloads each stripe in order from one parent. It can forward data after
 speed, has sent all of it. A node uses a new parent from the next segment on. If its parent has no
 new data for twice `STALL_S`, it takes one segment from another peer of its plan. Time advances in
 steps of half a hop.
-
-``python -m tests.sim.plan_sim [NODES ...]`` compares shapes of the trees.
 """
 
 from __future__ import annotations
 
 import math
 import random
-import sys
 from collections.abc import Sequence
 
 import numpy as np
-from numpy.typing import NDArray
 
 from eagle_node.tracker.messages import Announcement, MeasuredRate, Plan, PlanRequest
 from eagle_node.tracker.state import SLOW_NODE_DELAY_S, TrackerState
-from eagle_node.tracker.trees import CHAIN, STRIPED, TREE, TreeShape, shape_for
-from tests.sim.plan_model import EPSILON, Floats, Host, Indices, Network, Stripes, allocate, fleet
+from eagle_node.tracker.trees import STRIPED
+from tests.sim.plan_model import EPSILON, Flags, Floats, Host, Indices, Network, Stripes, allocate
 from tests.unit.tracker.builders import BLOB, holds, number_of, peers_of, request
 
 STALL_S = 3.0
@@ -42,20 +38,15 @@ _NOBODY = -1
 
 
 class Simulation:
-    """One wave; host 0 is the seeder. Arrays are indexed by host, or by host and stripe.
+    """One wave; host 0 is the seeder. Arrays are indexed by host, or by host and stripe."""
 
-    ``shape``: of the trees, instead of the one that the tracker chooses.
-    """
-
-    def __init__(
-        self, hosts: Sequence[Host], network: Network, shape: TreeShape | None = None
-    ) -> None:
+    def __init__(self, hosts: Sequence[Host], network: Network) -> None:
         self.hosts, self.network, self.now = hosts, network, 0.0
-        self.tracker = TrackerState(interval_s=30.0, shape_for=lambda *a: shape or shape_for(*a))
+        self.tracker = TrackerState(interval_s=30.0)
         self.tracker.load(("", BLOB, network.size), (), 0.0)
         self.dt = network.hop_s / 2
         self.level_steps = round(network.level_s / self.dt)
-        self.stripes = Stripes(network.size, (shape or STRIPED).stripes)
+        self.stripes = Stripes(network.size, STRIPED.stripes)
         table = (len(hosts), len(self.stripes.lengths))
         self.have = np.zeros(table)
         self.past = np.zeros((max(2, self.level_steps), *table))
@@ -68,9 +59,7 @@ class Simulation:
         """When a stripe last received data, changed its parent, or had nothing to receive."""
         self.since = np.zeros(table)
         """When a node took its parent."""
-        self.done: NDArray[np.bool_] = np.array(
-            [host.info.seeder or host.is_warm for host in hosts]
-        )
+        self.done: Flags = np.array([host.info.seeder or host.is_warm for host in hosts])
         self.joined = self.done.copy()
         self.dies: Floats = np.array([host.dies for host in hosts])
         self.noticed_s = np.array([STALL_S if host.is_silent else _RESET_S for host in hosts])
@@ -86,8 +75,6 @@ class Simulation:
         """Copies of the blob that the seeder has sent."""
         self.zone_copies = np.zeros(len(zones))
         """Copies of the blob that have entered each zone."""
-        self.depth = 0
-        """Hops to the farthest node, when the last one had joined."""
 
     def run(self, limit_s: float) -> Simulation:
         """Run until every living host has the blob, or ``limit_s``."""
@@ -98,7 +85,7 @@ class Simulation:
             self._announce_blob(at, is_complete=self.hosts[at].is_warm)
         joins = sorted(np.flatnonzero(~self.done).tolist(), key=lambda at: -self.hosts[at].joins)
         delayed: dict[int, float] = {}
-        keepalives_at, settled_at = 0.0, math.inf
+        keepalives_at = 0.0
         for tick in range(int(limit_s / self.dt)):
             self.now = now = tick * self.dt
             while joins and self.hosts[joins[-1]].joins <= now:
@@ -107,10 +94,8 @@ class Simulation:
                     delayed[at] = now + SLOW_NODE_DELAY_S
                 else:
                     self._plan(at)
-                settled_at = now + 2 * _LONG_POLL_S
             for at in _take_due(delayed, now):
                 self._plan(at)
-                settled_at = now + 2 * _LONG_POLL_S
             self._flow(tick)
             self._announce_progress()
             self._switch_parents()
@@ -119,14 +104,12 @@ class Simulation:
             if now >= keepalives_at:
                 self._send_keepalives()
                 keepalives_at += _KEEPALIVE_S
-            if not joins and now >= settled_at:
-                self.depth, settled_at = self._depth(), math.inf
             if not joins and np.all(self.done | (self.dies <= now)):
                 break
         return self
 
     @property
-    def _downloading(self) -> NDArray[np.bool_]:
+    def _downloading(self) -> Flags:
         return self.joined & ~self.done & (self.dies > self.now)
 
     def _flow(self, tick: int) -> None:
@@ -158,9 +141,8 @@ class Simulation:
             counted = parent[(parent >= 0) & is_new & ~self.done]
             children += np.bincount(counted, minlength=len(self.hosts))
         steps = np.where(children > 1, self.level_steps, 2)[self.parent]
-        offered: Floats = self.past[
-            (tick + 1 - steps) % len(self.past), self.parent, range(stripes)
-        ]
+        ticks = (tick + 1 - steps) % len(self.past)
+        offered: Floats = self.past[ticks, self.parent, range(stripes)]
         return offered
 
     def _announce_progress(self) -> None:
@@ -185,9 +167,8 @@ class Simulation:
         """Report dead parents, and take a segment from another peer where nothing arrives."""
         now, have = self.now, self.have
         wanting = self._downloading[:, None] & (have < self.stripes.lengths - EPSILON)
-        noticed = (
-            now - np.maximum(self.since, self.dies[self.parent]) >= self.noticed_s[self.parent]
-        )
+        dead_s = now - np.maximum(self.since, self.dies[self.parent])
+        noticed = dead_s >= self.noticed_s[self.parent]
         for at, stripe in np.argwhere(wanting & noticed & (self.parent >= 0)).tolist():
             if self.dies[parent := int(self.parent[at, stripe])] <= now:
                 self.failed[at].add(parent)
@@ -205,7 +186,7 @@ class Simulation:
         for at in _take_due(self.notified, self.now):
             if self.done[at] or self.dies[at] <= self.now:
                 continue
-            if not (plan := self.tracker.current_plan(self._request(at), self.now)).stripes:
+            if not (plan := self.tracker.current_plan(self._request(at))).stripes:
                 self._plan(at)
                 continue
             for stripe, parent in enumerate(self._parents(plan)):
@@ -269,31 +250,9 @@ class Simulation:
                 rates.append(MeasuredRate(node_id=peer.node_id, rate=int(rate)))
             self.tracker.announce(Announcement(node=host.info, measured_rates=tuple(rates)), 0.0)
 
-    def _depth(self) -> int:
-        """Hops of the longest way from a host that has no parent."""
-        up = np.where(self.done[:, None], _NOBODY, self.parent)
-        at, hops = up[self.joined], 0
-        while np.any(at >= 0) and hops < len(self.hosts):
-            at, hops = np.where(at >= 0, up[at, range(up.shape[1])], _NOBODY), hops + 1
-        return hops
-
 
 def _take_due(times: dict[int, float], now: float) -> list[int]:
     due = [at for at, when in times.items() if when <= now]
     for at in due:
         del times[at]
     return due
-
-
-def compare_shapes(counts: Sequence[int], network: Network) -> None:
-    """Print the last node's time in direct downloads, the depth, and the seeder's copies."""
-    for count in counts:
-        for shape in (None, CHAIN, TREE, STRIPED, TreeShape(3, 3), TreeShape(4, 4)):
-            wave = Simulation(fleet(count), network, shape).run(5 * network.direct_s)
-            last_s = max(wave.finished.values()) if len(wave.finished) == count else math.inf
-            figures = f"{last_s / network.direct_s:6.3f} {wave.depth:4} {wave.seeder_copies:5.2f}"
-            print(f"{count:5} nodes {figures}  {shape or 'as planned'}")
-
-
-if __name__ == "__main__":
-    compare_shapes([*map(int, sys.argv[1:])] or [20, 40, 200, 1000], Network())

@@ -110,14 +110,8 @@ def test_nodes_that_announce_a_low_rate_do_not_delay_fast_ones() -> None:
 
 @pytest.mark.parametrize(
     ("count", "seed"),
-    [
-        (20, 0),
-        (200, 1),
-        slow(20, 1),
-        slow(20, 2),
-        *(slow(200, n) for n in range(2, 8)),
-        slow(1000, 1),
-    ],
+    [(20, 0), (200, 1), slow(20, 1), slow(20, 2), slow(1000, 1)]
+    + [slow(200, seed) for seed in range(2, 8)],
 )
 def test_probed_slow_nodes_do_not_delay_fast_ones(count: int, seed: int) -> None:
     hosts, fast = unequal(count, count // 4, seed)
@@ -129,13 +123,8 @@ def test_probed_slow_nodes_do_not_delay_fast_ones(count: int, seed: int) -> None
 
 @pytest.mark.parametrize(
     ("count", "slow_count", "seed", "limit"),
-    [
-        (20, 0, 1, 1.08),
-        (20, 5, 1, 1.6),
-        slow(20, 5, 2, 1.6),
-        slow(20, 5, 3, 1.6),
-        slow(200, 4, 1, 1.3),
-    ],
+    [(20, 0, 1, 1.08), (20, 5, 1, 1.6), slow(200, 4, 1, 1.3)]
+    + [slow(20, 5, seed, 1.6) for seed in (2, 3)],
 )
 def test_unprobed_slow_nodes_are_detected_during_the_wave(
     count: int, slow_count: int, seed: int, limit: float

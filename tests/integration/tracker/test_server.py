@@ -102,9 +102,12 @@ async def test_holders_are_listed_by_rack_then_zone_with_seeders_last(
 
 
 async def test_a_restart_keeps_the_holdings_for_two_intervals(tmp_path: Path) -> None:
+    holder = node(1, rack="r", upload_rate=5, seeder=True)
     async with tracker(tmp_path / "tracker.sqlite") as server:
-        await server.client.announce(holds(node(1)))
+        await server.client.announce(holds(holder))
     async with tracker(tmp_path / "tracker.sqlite") as server:
+        assert await server.client.nodes() == [holder]
+        assert await holders(server, node(2)) == [1]
         assert peers_of(await server.client.plan(request(2))) == [[1]]
         await server.expire(61)
         assert peers_of(await server.client.plan(request(3))) == [[]]

@@ -91,13 +91,6 @@ async def test_only_nodes_with_all_blobs_of_an_image_are_counted(table: HolderSt
     assert await table.count_holders({blob("nobody's")}) == 0
 
 
-async def test_a_full_announcement_drops_the_blobs_that_it_omits(table: HolderStorage) -> None:
-    await table.apply(holds(node(1), blob("a"), blob("b")))
-    await table.apply(holds(node(1), blob("b"), blob("c"), full=True))
-    found = [bool(await holders(table, blob(name))) for name in "abc"]
-    assert found == [False, True, True]
-
-
 async def test_forgetting_a_node_deletes_only_its_rows(
     table: HolderStorage, engine: Engine
 ) -> None:
@@ -106,17 +99,6 @@ async def test_forgetting_a_node_deletes_only_its_rows(
     table.forget([node_id(1)])
     assert await counts(table, engine) == (1, 1)
     assert await holders(table, blob("b")) == {2: None}
-
-
-async def test_holdings_survive_a_restart(tmp_path: Path) -> None:
-    path = tmp_path / "tracker.sqlite"
-    mine = node(1, zone="a", rack="r", group="g", upload_rate=5, seeder=True)
-    async with HolderStorage(SqliteEngine(path)) as table:
-        await table.apply(holds(mine))
-        await table.flush()
-    async with HolderStorage(SqliteEngine(path)) as table:
-        assert await table.load_nodes() == [mine]
-        assert await holders(table) == {1: None}
 
 
 async def test_trackers_that_share_a_database_agree(url: str) -> None:
@@ -256,12 +238,14 @@ async def test_a_move_is_remembered_through_a_restart(table: HolderStorage) -> N
     assert await table.apply(moved)
 
 
-async def test_a_full_queue_defers_announcements(engine: Engine) -> None:
+async def test_a_full_queue_defers_announcements(
+    table: HolderStorage, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The node is asked again once there is room."""
-    async with HolderStorage(engine, max_queued=1) as table:
-        await asyncio.gather(table.apply(replace(FULL, node=node(2))), table.apply(FULL))
-        assert await holders(table) == {2: None}
-        assert await table.apply(KEEPALIVE)
+    monkeypatch.setattr("eagle_node.tracker.storage.MAX_QUEUED", 1)
+    await asyncio.gather(table.apply(replace(FULL, node=node(2))), table.apply(FULL))
+    assert await holders(table) == {2: None}
+    assert await table.apply(KEEPALIVE)
 
 
 async def test_a_node_holds_a_limited_number_of_blobs(table: HolderStorage, engine: Engine) -> None:

@@ -88,6 +88,17 @@ def test_two_complaints_ban_a_holder_until_they_expire() -> None:
     assert 1 in tracker.peers(21)[0]
 
 
+@pytest.mark.parametrize(("now", "parent"), [(59.0, 1), (60.0, 50)])
+def test_a_holder_with_one_complaint_is_the_last_choice_until_that_expires(
+    now: float, parent: int
+) -> None:
+    tracker = Tracker(SEEDER, 50)
+    tracker.plan(2, 50)
+    tracker.announce(2, removed=(blob(),))
+    tracker.now = now
+    assert tracker.peers(3)[0][0] == parent
+
+
 def test_a_seeder_is_never_banned() -> None:
     """A slow registry makes everybody complain of the seeder; it stays the last resort."""
     tracker = cold()

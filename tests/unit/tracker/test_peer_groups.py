@@ -204,6 +204,22 @@ def test_an_idle_holder_is_preferred_to_a_peer_group() -> None:
     assert tracker.parents(2, 3, 4) == [50, 51, 3]
 
 
+def test_a_new_peer_group_leaves_the_others_at_the_holders_of_their_zones() -> None:
+    """Otherwise each plan would take time in proportion to the number of groups."""
+    tracker = Tracker(node(1, seeder=True), 50, node(51, zone="b"))
+    tracker.join(node(2, zone="b"))
+    tracker.changed()
+    tracker.join(3)
+    assert (tracker.parents(2, 3), tracker.changed()) == ([51, 50], {3})
+
+
+def test_a_new_peer_group_takes_the_only_holder_from_a_node_that_wants_ranges() -> None:
+    tracker = Tracker(50)
+    tracker.plan(2, ranges_only=True)
+    tracker.join(3)
+    assert tracker.parents(3, 2) == [50, 3]
+
+
 def test_a_local_peer_group_is_preferred_to_an_idle_holder_in_another_zone() -> None:
     tracker = cold(*nodes((2, 3, 4), zone="b"))
     tracker.holds(node(50, zone="c"))

@@ -15,7 +15,7 @@ from eagle_node.common.layout import MAX_SIZE, layout_of, segment_count
 from eagle_node.common.values import Digest, NodeId
 from eagle_node.tracker.messages import MAX_PEERS, MeasuredRate, NodeInfo, pack
 from eagle_node.tracker.nodes import MAX_COMPLAINTS
-from eagle_node.tracker.state import MAX_EXPIRED, Holding, TrackerState
+from eagle_node.tracker.state import MAX_EXPIRED, Holding, TrackerState, key_of
 from tests.unit.tracker.builders import (
     BLOB,
     SEEDER,
@@ -142,9 +142,9 @@ def test_a_node_that_removes_the_blob_loses_its_children() -> None:
 def test_the_revision_of_a_plan_depends_on_its_parents_and_their_addresses() -> None:
     tracker = Tracker(1)
     first = tracker.plan(2)
-    assert tracker.plan(2) == tracker.state.current_plan(request(2), 0.0) == first
+    assert tracker.plan(2) == tracker.state.current_plan(request(2)) == first
     tracker.holds(node(1, host="10.9.9.9"))
-    moved = tracker.state.current_plan(request(2), 0.0)
+    moved = tracker.state.current_plan(request(2))
     assert moved.stripes[0][0].host == "10.9.9.9"
     assert len({first.revision, moved.revision, tracker.plan(2, 1).revision}) == 3
 
@@ -166,7 +166,7 @@ def test_a_dropped_finished_or_unknown_node_has_a_current_plan_without_stripes()
     tracker.plan(4, unreachable=[2])
     tracker.holds(3)
     for asked in (request(2), request(3), request(77), request(4, digest=blob("other"))):
-        plan = tracker.state.current_plan(asked, 0.0)
+        plan = tracker.state.current_plan(asked)
         assert (plan.stripes, plan.revision) == ((), "")
     assert tracker.parents(2, 3, 77) == []
 
@@ -240,9 +240,13 @@ def test_the_announce_interval_grows_with_the_number_of_nodes() -> None:
     assert (tracker.expire(69.0), tracker.expire(71.0)) == ([], [1])
 
 
-def test_a_tracker_knows_a_limited_number_of_nodes_and_blobs() -> None:
+def test_a_tracker_knows_a_limited_number_of_nodes_and_blobs(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """Swarms without a downloader make room for new ones."""
-    state = TrackerState(interval_s=10.0, max_nodes=100, max_swarms=2)
+    monkeypatch.setattr("eagle_node.tracker.state.MAX_NODES", 100)
+    monkeypatch.setattr("eagle_node.tracker.state.MAX_SWARMS", 2)
+    state = TrackerState(interval_s=10.0)
     state.restore(nodes(range(100)), 0.0)
     with pytest.raises(Unavailable, match="nodes already"):
         state.check_limits(node(100))
@@ -295,27 +299,18 @@ class AnyHistory(RuleBasedStateMachine):
         ranges_only=st.sampled_from([False, False, True]),
         size=st.sampled_from([SIZE, SIZE, SIZE, 1 << 20]),
     )
-    def joins(
-        self,
-        number: int,
-        digest: Digest,
-        stalled: set[int],
-        unreachable: set[int],
-        ranges_only: bool,
-        size: int,
-    ) -> None:
+    def joins(self, number: int, stalled: set[int], unreachable: set[int], **wanted: Any) -> None:
         """A plan never names the joiner, a failed peer or another group; asking again agrees."""
-        tracker, info = self.tracker, self.tracker.info(number)
+        tracker, info, digest = self.tracker, self.tracker.info(number), wanted["digest"]
         stored = [Holding(node_id=n, segments=s) for n, s in self.stored[digest].items()]
-        tracker.state.load((info.group, digest, size), stored, tracker.now)
-        wanted: dict[str, Any] = {"digest": digest, "size": size, "ranges_only": ranges_only}
+        tracker.state.load(key_of(request(info, **wanted)), stored, tracker.now)
         plan = tracker.plan(number, *stalled, unreachable=unreachable, **wanted)
         assert 1 <= len(plan.stripes) <= 2
         for peers in peers_of(plan):
             assert len(peers) == len(set(peers) - {number, *stalled, *unreachable}) <= MAX_PEERS
             assert all((peer > 9) == (number > 9) for peer in peers)
         again = tracker.plan(number, *stalled, unreachable=unreachable, **wanted)
-        current = tracker.state.current_plan(request(info, **wanted), tracker.now)
+        current = tracker.state.current_plan(request(info, **wanted))
         assert {again.revision, current.revision} - {""} == {plan.revision}
 
     @rule(
@@ -325,17 +320,10 @@ class AnyHistory(RuleBasedStateMachine):
         is_full=st.booleans(),
         from_registry=st.booleans(),
     )
-    def announces(
-        self,
-        number: int,
-        digest: Digest,
-        segments: bytes | None,
-        is_full: bool,
-        from_registry: bool,
-    ) -> None:
-        blobs = holds(node(number), digest, segments=segments, from_registry=from_registry).blobs
+    def announces(self, number: int, digest: Digest, is_full: bool, **held: Any) -> None:
+        blobs = holds(node(number), digest, **held).blobs
         self.tracker.announce(number, replaces_all=is_full, blobs=blobs)
-        self.stored[digest][node_id(number)] = segments
+        self.stored[digest][node_id(number)] = held["segments"]
 
     @rule(number=numbers, peers=st.dictionaries(numbers, rates, max_size=3))
     def measures(self, number: int, peers: dict[int, int]) -> None:
