@@ -133,9 +133,9 @@ async def test_nodes_expire_while_the_table_is_not_writable(
 async def test_a_tracker_without_its_database_stays_in_use() -> None:
     """It plans from memory, and no failed query makes the node back off."""
     async with tracker(store="postgresql://eagle@127.0.0.1:9/eagle") as server:
-        assert await holders(server, node(2)) == []
         with pytest.raises(Unavailable, match="its database"):
             await server.client.count_holders([BLOB])
+        assert await holders(server, node(2)) == []
         await server.client.plan(request(1))
         await server.client.announce(holds(node(1)))
         assert peers_of(await server.client.plan(request(2))) == [[1]]
@@ -151,6 +151,22 @@ async def test_a_host_announces_a_limited_number_of_nodes(server: RunningTracker
         await server.client.announce(Announcement(node=each))
     with pytest.raises(Unavailable, match=r"status 503: .* nodes at 10\.1\.1\.1 already"):
         await server.client.plan(request(new))
+
+
+async def test_without_a_key_a_node_is_listed_where_it_calls_from(
+    server: RunningTracker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise a host could point the swarm at a third party."""
+    monkeypatch.setattr("eagle_node.tracker.server.is_loopback", lambda _: False)
+    await server.client.announce(holds(node(1)))
+    await server.client.plan(request(2))
+    assert await server.client.nodes() == nodes((1, 2), host="127.0.0.1")
+
+
+async def test_a_node_ignores_peers_that_it_may_not_dial(server: RunningTracker) -> None:
+    await server.client.announce(holds(node(1, host="127.0.0.1")))
+    assert await holders(server, node(2)) == []
+    assert peers_of(await server.client.plan(request(2))) == [[]]
 
 
 async def test_clients_find_each_other_once_a_node_offers_a_torrent(server: RunningTracker) -> None:
@@ -201,6 +217,7 @@ async def test_only_a_node_itself_reports_and_ends_its_jobs(server: RunningTrack
     task = PreheatTask(id=task_id, registry="r", repository="a", blobs=(), targets=targets)
     report = TaskReport(preheat_task=task_id, blobs=1, have_bytes=5, ended=True)
     claim = TaskClaim(node_id=node_id(target), reports=(report,))
+    assert await post(owner, "preheat-tasks", task) == 403
     for host, number in ((owner, owner), (target, target), (other, owner), (other, target)):
         assert await post(host, "announce", Announcement(node=node(number))) == 200
     assert await server.client.add_task(task) == {}
@@ -272,6 +289,12 @@ async def test_long_polls_return_when_another_node_reports_a_peer(chain: Chain) 
     await chain.service.plan(request(5, unreachable=[3]))
     assert (await soon(reported), await soon(child)) == ([], [[2, 1]])
     assert await soon(chain.service.plan(request(4))) == [[2, 1]]
+
+
+async def test_a_long_poll_returns_when_its_node_expires(chain: Chain) -> None:
+    poll = await chain.long_poll(3)
+    await chain.server.expire(61)
+    assert await soon(poll) == []
 
 
 async def test_a_long_poll_ignores_changes_for_other_blobs(chain: Chain) -> None:

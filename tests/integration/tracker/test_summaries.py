@@ -10,11 +10,12 @@ from eagle_node.app.control import Summaries
 from eagle_node.cache.cache import BlobCache
 from eagle_node.common.values import NodeId
 from eagle_node.tracker.client import TrackerClient
-from eagle_node.tracker.messages import MAX_SUMMARY, Announcement, NodeInfo
+from eagle_node.tracker.messages import MAX_SUMMARY, Announcement
 from tests.integration.tracker.support import tracker
 from tests.unit.cache.builders import make_cache
+from tests.unit.tracker.builders import node
 
-OWN, OTHER, BROKEN = (NodeId(digit * 32) for digit in "abc")
+OWN, OTHER = node(1).node_id, node(2).node_id
 SERVED = ServedFrom(cache=3, peers=2, registry=1)
 
 
@@ -49,24 +50,15 @@ def summaries(
     )
 
 
-def announcement(node_id: NodeId, summary: str) -> Announcement:
-    """A keepalive with a summary."""
-    node = NodeInfo(node_id=node_id, host="127.0.0.1", port=7000)
-    return Announcement(node=node, replaces_all=True, summary=summary)
-
-
 async def test_a_node_gets_the_summaries_of_all_others(tmp_path: Path) -> None:
     """The tracker identifies each sender. Malformed summaries and expired nodes are left out."""
     full = NodeProblem(level="error", subject="disk", text='"full" ' * 400, remedy="make room")
-    async with (
-        make_cache(tmp_path) as cache,
-        tracker() as running,
-        TrackerClient([running.url]) as client,
-    ):
+    async with make_cache(tmp_path) as cache, tracker() as running:
+        client = running.client
         text = summaries(OWN, client, cache, full).text()
         assert len(text) <= MAX_SUMMARY
-        await client.announce(announcement(OTHER, text))
-        await client.announce(announcement(BROKEN, '{"id": 7}'))
+        await client.announce(Announcement(node=node(2), summary=text))
+        await client.announce(Announcement(node=node(3), summary='{"id": 7}'))
         own, other = (await summaries(OWN, client, cache).all()).nodes
         assert (own.id, own.errors, own.problem) == (OWN, 0, "")
         assert (own.in_rate, own.out_rate) == (30, 10)
@@ -74,8 +66,7 @@ async def test_a_node_gets_the_summaries_of_all_others(tmp_path: Path) -> None:
         assert other.served_from == SERVED
         alone = await summaries(OWN, client, cache, departed=[OTHER]).all()
         assert [each.id for each in alone.nodes] == [OWN]
-        running.now = 1000.0
-        await running.service.expire()
+        await running.expire(1000.0)
         assert [each.id for each in (await summaries(OWN, client, cache).all()).nodes] == [OWN]
 
 

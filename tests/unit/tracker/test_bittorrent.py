@@ -176,6 +176,7 @@ def test_clients_and_torrents_above_the_limits_are_answered_but_not_stored(
 ) -> None:
     replies = [announce(clients, "::1", f"&port={n + 1}&numwant=0") for n in range(MAX_CLIENTS)]
     assert replies[-2][b"incomplete"] == replies[-1][b"incomplete"] == MAX_CLIENTS
+    assert announce(clients, NODE, "&left=0")[b"complete"] == 1
     replies = [announce(clients, NODE, f"&info_hash={n:020}") for n in range(MAX_TORRENTS)]
     assert [reply[b"incomplete"] for reply in replies[-2:]] == [1, 0]
     assert scrape(clients, f"{MAX_TORRENTS - 1:020}") == {b"files": {}}

@@ -50,7 +50,7 @@ def test_reports_of_other_nodes_or_for_unknown_tasks_are_ignored(tasks: PreheatT
 
 
 def test_a_task_ends_when_it_is_not_renewed_or_cancelled(tasks: PreheatTasks) -> None:
-    tasks.add(task("y"), 10.0)
+    tasks.add(task("y", targets=(A, A)), 10.0)
     assert [each.id for each in tasks.claim(A, [], KEEP_S + 1)] == ["y"]
     for _ in range(2):
         tasks.cancel("y")

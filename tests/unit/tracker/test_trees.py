@@ -87,10 +87,9 @@ def test_each_uplink_carries_one_copy_and_one_is_spare(size: int) -> None:
     assert loads == dict.fromkeys(trees, 2)
 
 
-@pytest.mark.parametrize("index", [1, 2, 10])
-def test_further_groups_are_served_without_a_spare_uplink(index: int) -> None:
+def test_further_groups_are_served_without_a_spare_uplink() -> None:
     trees = make_trees(20)
-    assert {trees.spare(0, index), trees.spare(1, index)} <= set(trees)
+    assert {trees.spare(stripe, index) for stripe in (0, 1) for index in (1, 2, 10)} <= set(trees)
 
 
 def test_in_a_chain_a_death_changes_only_the_childs_parent() -> None:
