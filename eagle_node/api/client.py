@@ -175,19 +175,20 @@ class ApiClient:
         *,
         kinds: Iterable[str] = (),
         replay: bool = False,
+        after: str = "",
         on_connection: Callable[[], None] = lambda: None,
     ) -> AsyncGenerator[schema.Event, None]:
         """Stream events, reconnecting and resuming as needed; only `ApiRefused` ends it.
 
-        ``events-missed`` marks lost events. ``replay`` starts with the buffered ones.
-        ``on_connection`` is called when a connection opens or fails.
+        ``events-missed`` marks lost events. The stream starts after the id ``after``, or else with
+        ``replay`` at the oldest event. ``on_connection`` runs when a connection opens or fails.
         """
-        query, attempt = {"kinds": ",".join(kinds), "replay": str(replay).lower(), "after": ""}, 0
+        query, attempt = {"kinds": ",".join(kinds), "replay": str(replay).lower()}, 0
         while True:
             with suppress(aiohttp.ClientError, TimeoutError, ValueError):
                 async with self._session.get(
                     f"{self.url}/v1/events",
-                    params=query,
+                    params=query | {"after": after},
                     timeout=_EVENTS_TIMEOUT,
                     read_bufsize=_MAX_EVENT_BYTES,
                 ) as response:
@@ -197,7 +198,7 @@ class ApiClient:
                     async for line in response.content:
                         if line.startswith(b"data: "):
                             event = schema.decode(line.removeprefix(b"data: "), schema.Event)
-                            query["after"], attempt = event.id or query["after"], 0
+                            after, attempt = event.id or after, 0
                             yield event
             on_connection()
             await asyncio.sleep(_BACKOFF_S[min(attempt, len(_BACKOFF_S) - 1)])

@@ -66,8 +66,8 @@ class EventLog:
     @contextmanager
     def subscribed(self, *, after: str = "", replay: bool = False) -> Iterator[Subscription]:
         """Subscribe, resuming after the id ``after``, or with ``replay`` from the oldest event."""
-        queue = Subscription()
-        for event in self._since(after) if after else self._ring if replay else ():
+        queue, buffered = Subscription(), self._ring if replay else ()
+        for event in self._since(after) if after else buffered:
             queue.put_nowait(event)
         self._subscriptions.add(queue)
         if self._closed:

@@ -229,7 +229,8 @@ class TransferRates:
 
     def _finished(self, download: Download, progress: _Progress) -> None:
         digest, ended = download.digest, download.finished
-        if error := "cancelled" if ended.cancelled() else ended.exception():
+        error = "cancelled" if ended.cancelled() else ended.exception()
+        if error is not None:
             self._publish("download-failed", download, f"fetching {digest} failed: {error}")
         elif download.has_begun and download.partial_blob.is_verified:
             seconds = monotonic() - progress.started_at

@@ -226,14 +226,14 @@ class SavedState(TableStore):
         keys, known.unsaved = known.unsaved, set()
         names = [(key, "\n".join(each)) for key in keys if (each := known.names(Digest(key)))]
         images = [_row(image) for name, image in known.by_name.items() if name in keys]
-        oldest = "SELECT rowid FROM {0} ORDER BY rowid DESC LIMIT 1 OFFSET ?"
-        trim = f"DELETE FROM {{0}} WHERE rowid <= ({oldest})"
+        oldest = "SELECT rowid FROM {table} ORDER BY rowid DESC LIMIT 1 OFFSET ?"
+        trim = "DELETE FROM {table} WHERE rowid <= (" + oldest + ")"
         try:
             await self._execute(
                 ("INSERT OR REPLACE INTO image VALUES (?, ?)", names),
-                (trim.format("image"), [(MAX_BLOBS,)]),
+                (trim.format(table="image"), [(MAX_BLOBS,)]),
                 ("INSERT OR REPLACE INTO known_image VALUES (?, ?, ?, ?)", images),
-                (trim.format("known_image"), [(MAX_IMAGES,)]),
+                (trim.format(table="known_image"), [(MAX_IMAGES,)]),
                 ("INSERT OR REPLACE INTO total VALUES (?, ?)", list(totals.items())),
             )
         except Unavailable:
@@ -357,7 +357,7 @@ class CachedImages(Struct, frozen=True):
         if len(dropped) < len(free):
             raise ApiError(f"{freed}; the rest is being read: try again later", status=409)
         self.images.forget(image.name)
-        stay = f"; {shared} blobs stay, as other images need them" if shared else ""
+        stay = f"; other images need {shared} of its blobs" if shared else ""
         return f"evicted, {freed}{stay}"
 
     async def _count(self, image: KnownImage) -> None:

@@ -1,4 +1,4 @@
-"""Pictures of the dashboard: ``python -m tests.tui.pictures DIRECTORY | --goldens``.
+"""Pictures of the dashboard: ``python -m tests.tui.pictures [DIRECTORY | --goldens]``.
 
 Writes each as SVG and as text into DIRECTORY. ``--goldens`` writes what the tests compare with: the
 texts, and the README's picture. Look at their difference before you commit it.
@@ -60,7 +60,7 @@ async def readme_picture() -> str:
     return svg.replace("font-family: Fira Code, monospace", f"font-family: {fonts}") + "\n"
 
 
-async def main(target: str) -> None:
+async def main(target: str = "build/screenshots") -> None:
     directory = GOLDENS if target == "--goldens" else Path(target)
     if directory is GOLDENS:
         README.write_text(await readme_picture())

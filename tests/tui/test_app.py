@@ -12,7 +12,7 @@ from textual.widgets import Button
 from eagle_node.api.schema import Status
 from eagle_node.api.server import ApiError
 from eagle_node.common.errors import UsageError
-from tests.support.fake_node import IMAGES, FakeNode, event, node_id, problem
+from tests.support.fake_node import EVENTS, IMAGES, FakeNode, event, node_id, problem
 from tests.tui.driver import dashboard
 
 
@@ -46,6 +46,7 @@ async def test_a_search_narrows_members_and_escape_ends_it() -> None:
         await ui.press(*"/suspect")
         assert len(ui.table.rows) == 1
         assert "1 of 12 members" in ui.text
+        assert ui.table.outer_size.width == 80
         await ui.press("escape")
         assert len(ui.table.rows) == 12
 
@@ -173,6 +174,9 @@ async def test_a_member_opens_its_own_pages_and_escape_leads_back() -> None:
         assert "through" not in ui.text
         await ui.poll("5")
         assert len(ui.table.rows) == 40
+        ui.node.events.publish(event("blob-added", "the newest"))
+        await ui.until(lambda: ui.app.node.events[-1].text == "the newest")
+        assert len(ui.app.node.events) == len(EVENTS) + 1, "none is listed twice"
 
 
 async def test_an_unreachable_member_shows_the_reason() -> None:
@@ -316,8 +320,10 @@ async def test_a_lost_connection_is_shown_and_recovers() -> None:
         assert "● ready" not in ui.text
         assert re.findall(r"(\w+) [\d.]+ MiB/s", ui.text) == ["peak", "peak"]
         assert ui.text.count("MiB/s") == 2
+        await ui.press("3")
+        assert "B/s" not in ui.text
         await ui.node.start()
-        await ui.poll()
+        await ui.poll("1")
         assert "● connected" in ui.text
         assert "● ready" in ui.text
         assert "not reachable" not in ui.text

@@ -387,7 +387,7 @@ def _keys(kind: type[DOMNode]) -> Facts:
     """The keys and descriptions of a widget's bindings, without those of Textual."""
     keys = defaultdict(list)
     for base in kind.__mro__:
-        for each in vars(base).get("BINDINGS", ()) if "eagle_tui" in base.__module__ else ():
-            if each.description:
+        for each in vars(base).get("BINDINGS", ()):
+            if base.__module__.startswith("eagle_tui") and each.description:
                 keys[each.description].append(each.key_display or each.key.replace(",", " "))
     return [(" ".join(names), description) for description, names in keys.items()]

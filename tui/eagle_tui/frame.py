@@ -60,7 +60,7 @@ Screen.-tall #tree { height: 14; }
 #job { height: 8; }
 Screen.-tall #job { height: 16; }
 
-#search { height: 1; display: none; background: $panel; margin: 0 1; }
+#search { height: 1; display: none; background: $panel; padding: 0 1; }
 
 ModalScreen { align: center middle; background: $background 60%; }
 .dialog {

@@ -160,10 +160,12 @@ class NodeState:
             self.errors[document] = error_text(error)
 
     async def follow(self) -> None:
-        """Apply events, starting with the buffered ones, until cancelled."""
+        """Apply events, starting with the buffered ones that are new here, until cancelled."""
         while True:
+            last = self.events[-1].id if self.events else ""
+            events = self.api.events(replay=True, after=last, on_connection=self.poll_now)
             try:
-                async for event in self.api.events(replay=True, on_connection=self.poll_now):
+                async for event in events:
                     self.errors.pop("events", None)
                     self.apply(event)
             except EagleError as error:

@@ -130,7 +130,7 @@ async def test_the_client_resumes_a_broken_stream(node: FakeNode, client: ApiCli
 
 async def test_a_restart_of_the_node_gives_events_missed(node: FakeNode, client: ApiClient) -> None:
     publish(node.events, 1)
-    async with aclosing(client.events(replay=True)) as found:
+    async with aclosing(client.events(kinds=["log"], replay=True)) as found:
         assert (await anext(found)).text == "1"
         await node.stop()
         node.events = EventLog()

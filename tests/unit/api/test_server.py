@@ -15,8 +15,9 @@ from eagle_node.api.client import ApiClient, ApiRefused
 from eagle_node.api.routes import BlobQuery
 from eagle_node.api.schema import Readiness, Status
 from eagle_node.api.server import MAX_RESPONSE_BYTES, ApiError, read_token
-from eagle_node.common.errors import Denied, Unavailable, UsageError
+from eagle_node.common.errors import BadDigest, Denied, Unavailable, UsageError
 from eagle_node.common.tracing import request_id
+from tests.support import write
 from tests.support.fake_node import IMAGES, FakeNode, event, node_id, problem
 from tests.support.http import get, request, web_server
 
@@ -82,6 +83,7 @@ async def test_router_errors_are_problem_documents(
     [
         (Unavailable("no"), 503),
         (UsageError("no"), 400),
+        (BadDigest("no"), 400),
         (Denied("no", status=401, code="UNAUTHORIZED"), 403),
         (Denied("no", status=404, code="NAME_UNKNOWN"), 404),
     ],
@@ -133,7 +135,7 @@ async def test_only_health_and_readiness_need_no_token(guarded: FakeNode) -> Non
 )
 async def test_a_wrong_token_is_refused(guarded: FakeNode, shown: str) -> None:
     answer = await get(f"{guarded.url}/v1/status", headers={"Authorization": shown, ID: "look-33"})
-    assert (answer.status, answer.json()["title"]) == (401, "Unauthorized")
+    assert (answer.status, answer.headers["WWW-Authenticate"]) == (401, 'Bearer realm="eagle-node"')
     assert answer.json()["request_id"] == answer.headers[ID] == "look-33"
 
 
@@ -145,6 +147,21 @@ async def test_without_a_token_only_loopback_names_are_accepted(node: FakeNode) 
         assert (answer.status, "--api-token-file" in answer.text) == (403, True), host
     for host in ("localhost:43003", "127.0.0.1", "127.0.0.53:1", "[::1]:43003"):
         assert (await get(f"{node.url}/v1/status", headers={"Host": host})).status == 200, host
+
+
+async def test_with_a_token_any_name_is_accepted(guarded: FakeNode) -> None:
+    headers = {"Host": "node.example", "Authorization": "Bearer s3cret"}
+    assert (await get(f"{guarded.url}/v1/status", headers=headers)).status == 200
+
+
+async def test_errors_and_events_mask_the_token(node: FakeNode, tmp_path: Path) -> None:
+    token = read_token(write(tmp_path / "token", "the-api-token\n"))
+    assert token == "the-api-token"
+    node.error = Unavailable(token)
+    assert token not in (await get(f"{node.url}/v1/status")).text
+    with node.events.subscribed() as queue:
+        node.events.publish(event("log", token))
+        assert token not in repr(queue.get_nowait())
 
 
 async def test_cross_origin_requests_are_refused(node: FakeNode) -> None:
@@ -173,8 +190,6 @@ def test_a_token_file_is_one_word(tmp_path: Path, content: bytes | None) -> None
         path.write_bytes(content)
     with pytest.raises(UsageError, match=str(path)):
         read_token(path)
-    path.write_text("s3cret\n")
-    assert read_token(path) == "s3cret"
 
 
 async def test_every_response_has_the_callers_request_id(node: FakeNode) -> None:
@@ -262,3 +277,6 @@ async def test_an_image_action_runs_on_all_live_nodes(node: FakeNode, client: Ap
     assert found["eu-1-web-0000"].images == (node.image_rows[IMAGES[0]],)
     with pytest.raises(Unavailable, match=f"^evicted on 1 node, failed on 4: {why}$"):
         await client.act_on_image_everywhere(IMAGES[0], "evict")
+    node.others.clear()
+    with pytest.raises(Unavailable, match="no node has nginx in its cache"):
+        await client.act_on_image_everywhere("nginx", "pin")

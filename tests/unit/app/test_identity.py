@@ -65,9 +65,10 @@ def test_the_lock_is_free_again_after_a_failure(tmp_path: Path) -> None:
             raise RuntimeError
 
 
-def test_a_file_in_place_of_the_directory_names_the_flag(tmp_path: Path) -> None:
+@pytest.mark.parametrize("name", ["file", "file/data"])
+def test_a_file_in_place_of_a_directory_names_the_flag(tmp_path: Path, name: str) -> None:
     (tmp_path / "file").touch()
-    with pytest.raises(StartError, match="--data-dir"), lock_data_dir(tmp_path / "file"):
+    with pytest.raises(StartError, match="--data-dir"), lock_data_dir(tmp_path / name):
         pass
 
 

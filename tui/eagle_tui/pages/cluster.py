@@ -59,7 +59,7 @@ def _counted(found: Counter[str]) -> Line:
 def _health(members: Iterable[MemberStatus], cells: int) -> Line:
     found = Counter(member.state for member in members)
     counts, parts = [], []
-    for state in filter(found.get, {**_STATES, **found}):
+    for state in [each for each in {**_STATES, **found} if each in found]:  # known states first
         glyph, style = _STATES.get(state, _UNKNOWN)
         counts.append(line(style(glyph), f"{found[state]:,} ", Style.MUTED(state)))
         parts.append((found[state], style, "━" if state == "alive" else "╍"))

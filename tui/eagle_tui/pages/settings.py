@@ -57,7 +57,6 @@ class SettingsPage(TablePage[Setting]):
         self.ask(dialog, f"change {row.key}", lambda answers: self._change(row.key, answers[0]))
 
     async def _change(self, key: str, value: str) -> str:
-        values = {
-            each.key: each.value for each in (await self.node.api.change(key, value)).settings
-        }
+        changed = await self.node.api.change(key, value)
+        values = {each.key: each.value for each in changed.settings}
         return f"{key} is {values.get(key) or 'the default'}"

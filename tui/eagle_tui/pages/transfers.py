@@ -74,7 +74,10 @@ def _branch(y: int, branches: int, first_middle_last: str) -> str:
     """The box-drawing character of branch ``y``."""
     if y >= branches:
         return " "
-    return "─" if branches == 1 else first_middle_last[(y > 0) + (y == branches - 1)]
+    first, middle, last = first_middle_last
+    if y == 0:
+        return first if branches > 1 else "─"
+    return middle if y < branches - 1 else last
 
 
 def _share(row: TransferStatus) -> float | None:
