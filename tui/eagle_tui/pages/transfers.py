@@ -74,10 +74,8 @@ def _branch(y: int, branches: int, first_middle_last: str) -> str:
     """The box-drawing character of branch ``y``."""
     if y >= branches:
         return " "
-    first, middle, last = first_middle_last
-    if y == 0:
-        return first if branches > 1 else "─"
-    return middle if y < branches - 1 else last
+    position = 0 if y == 0 else 1 if y < branches - 1 else 2
+    return "─" if branches == 1 else first_middle_last[position]
 
 
 def _share(row: TransferStatus) -> float | None:
