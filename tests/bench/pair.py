@@ -108,13 +108,9 @@ async def _through_nodes(
     """
     node = await here.node("reader", *holder.pins)
     await asyncio.to_thread(_touch_memory, here.directory / "touched", 2 * blob.size)
-    url, pids = (
-        blob_url(node, blob.digest),
-        {"holder": holder.process.pid, "reader": node.process.pid},
-    )
-    fetched = await fetch(
-        url, pids, digest=blob.digest if hashed else None, namespace=node.namespace
-    )
+    url, digest = blob_url(node, blob.digest), blob.digest if hashed else None
+    pids = {"holder": holder.process.pid, "reader": node.process.pid}
+    fetched = await fetch(url, pids, digest=digest, namespace=node.namespace)
     origin_bytes = (await traffic(node))["registry_bytes"]
     await fetch(url, {}, digest=blob.digest, namespace=node.namespace)
     await node.aclose()

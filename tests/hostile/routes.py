@@ -50,9 +50,7 @@ def routes() -> Iterator[HttpRoute]:
         yield HttpRoute("api", route.method, route.template.format(**_PARTS))
     segments = web.Application()
     SegmentServer(
-        cast(Downloads, None),
-        upload=RateLimit(0),
-        traffic=HttpTraffic(Metrics()),
+        cast(Downloads, None), upload=RateLimit(0), traffic=HttpTraffic(Metrics())
     ).add_to(segments)
     apps: dict[str, web.Application] = {
         "http": segments,

@@ -109,11 +109,7 @@ def is_converged(statuses: Sequence[dict[str, Any]]) -> bool:
 
 @asynccontextmanager
 async def fleet(
-    directory: Path,
-    count: int,
-    *flags: str,
-    blobs: int = 3,
-    more: Sequence[str] = (),
+    directory: Path, count: int, *flags: str, blobs: int = 3, more: Sequence[str] = ()
 ) -> AsyncIterator[Fleet]:
     """Start ``count`` nodes at once with ``--role auto`` and wait until they are ready.
 

@@ -108,10 +108,8 @@ async def test_a_child_with_a_full_disk_serves_without_caching(
 
 
 async def test_a_disk_that_fills_up_fails_one_request(here: Site[Origin], disk: Path) -> None:
-    digest, parent = (
-        here.registry.add_random(4 * MIB),
-        await here.node("a", "--upload-limit", "2MB"),
-    )
+    digest = here.registry.add_random(4 * MIB)
+    parent = await here.node("a", "--upload-limit", "2MB")
     child = await here.node("disk/b", *parent.pins)
     async with http.client() as session, session.get(blob_url(child, digest)) as answer:
         await answer.content.readexactly(MIB // 4)

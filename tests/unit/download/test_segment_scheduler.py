@@ -418,9 +418,7 @@ def test_the_silence_of_a_seeder_counts_from_the_request() -> None:
 
 
 @pytest.mark.parametrize("error", [None, BROKEN])
-def test_a_seeder_that_has_sent_all_metainfo_is_no_longer_needed(
-    error: EagleError | None,
-) -> None:
+def test_a_seeder_that_has_sent_all_metainfo_is_no_longer_needed(error: EagleError | None) -> None:
     """If it dies, the peers continue among themselves instead of all using the origin."""
     scenario = downloading(*range(8), seeders=1)
     assert scenario.scheduler.stream_ended(error) == []
