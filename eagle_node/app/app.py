@@ -173,14 +173,12 @@ async def start_seeder(parts: Parts) -> SeederService:
 
 async def start_preheating(parts: Parts) -> PreheatService:
     """Start this node's preheat jobs, and the worker for preheat tasks."""
-    worker = await parts.open(
-        PreheatWorker(
-            node_id=parts.own.node_id,
-            tracker=parts.tracker,
-            fetch=parts.manager.fetch,
-            cached_bytes=parts.cached_bytes,
-            on_image=parts.images.record_manifest,
-        )
+    worker = PreheatWorker(
+        node_id=parts.own.node_id,
+        tracker=parts.tracker,
+        fetch=parts.manager.fetch,
+        cached_bytes=parts.cached_bytes,
+        on_image=parts.images.record_manifest,
     )
     parts.announcer.on_preheat_tasks.append(worker.check_trackers)
     parts.work["preheat_tasks"] = worker.run
@@ -190,8 +188,7 @@ async def start_preheating(parts: Parts) -> PreheatService:
             registry_client=parts.registry,
             tracker=parts.tracker,
             node=parts.own.info,
-            default_registry=parts.config.default_registry,
-            is_encrypted=parts.identity is not None,
+            config=parts.config,
             own_report=worker.report,
             on_change=JobEvents(parts.events).publish,
         )
@@ -208,11 +205,7 @@ async def start_proxy(parts: Parts, seeder: SeederService | None, reports: PullR
     )
     parts.stack.push_async_callback(prefetch.aclose)
     files_via_seeder = FilesViaSeeder(
-        parts.file_resolver,
-        parts.registry.own_login,
-        order=parts.seeders_for,
-        resolver_at=partial(parts.seeder_at, parts.file_resolver),
-        trust=parts.trust,
+        parts.file_resolver, parts.seeder_client, parts.seeders_for, parts.trust
     )
 
     def on_manifest(query: ManifestQuery, digest: Digest | None, named: ManifestContent) -> None:
@@ -251,8 +244,8 @@ async def _prefetch(
         effective = await parts.registry.effective_credentials(repository.registry, credentials)
         own.prefetch(repository, blobs, effective)
     elif parts.own.shares(repository.registry):
-        forwardable = await parts.forwarding.forwardable(repository.registry, credentials)
-        forwarded = parts.forwarding.for_node(forwardable, seeder)
+        forwardable = await parts.trust.forwardable(repository.registry, credentials)
+        forwarded = parts.trust.for_node(forwardable, seeder)
         await parts.seeder_client.prefetch(seeder, repository, blobs, forwarded)
 
 

@@ -8,7 +8,6 @@ import ssl
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from dataclasses import replace
-from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from aiohttp import ClientSession, DummyCookieJar, TCPConnector
@@ -24,7 +23,7 @@ from eagle_node.common.errors import StartError, UsageError
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import Address, bound_address, listen_tcp
 from eagle_node.common.tasks import RateLimit
-from eagle_node.common.values import Digest, rendezvous
+from eagle_node.common.values import Digest
 from eagle_node.config.config import Config
 from eagle_node.config.values import Role
 from eagle_node.download.announcer import Announcer
@@ -37,12 +36,12 @@ from eagle_node.download.own_node import OwnNode, is_local
 from eagle_node.download.segment_client import HttpTraffic, SegmentClient
 from eagle_node.registry.authorization import AuthorizationCache, AuthorizationStore
 from eagle_node.registry.client import RegistryClient
-from eagle_node.registry.credentials import CredentialForwarding, SeederTrust
+from eagle_node.registry.credentials import SeederTrust
 from eagle_node.registry.files import FileStore
 from eagle_node.registry.manifests import ManifestCache, ManifestStore, manifest_bytes
 from eagle_node.rpc.client import SeederClient
-from eagle_node.rpc.remote_registry import RegistryViaSeeder, RemoteSeeder
-from eagle_node.security.certificates import SERVER_NAME, node_identity
+from eagle_node.rpc.remote_registry import RegistryViaSeeder
+from eagle_node.security.certificates import node_identity
 from eagle_node.security.cluster_key import ClusterKeyFile
 from eagle_node.seeder.gateway import FileResolver, RegistryGateway
 from eagle_node.torrent.bandwidth import ADJUST_INTERVAL_S, BandwidthLimiter, Limits
@@ -217,22 +216,20 @@ class Parts:
     async def _open_seeders(self) -> None:
         """The clients that ask registries through seeders."""
         config, identity = self.config, self.identity
-        self.seeder_client = await self.open(
-            SeederClient(
-                self.own.node_id,
-                credentials=identity.grpc_channel_credentials() if identity else None,
-                server_name=SERVER_NAME if identity else None,
-            )
-        )
+        tls = identity.grpc_channel_credentials() if identity else None
+        self.seeder_client = await self.open(SeederClient(self.own.node_id, credentials=tls))
         self.work["load gRPC"] = self.seeder_client.prepare
         self.trust = SeederTrust(
-            is_encrypted=bool(identity), is_own=self.own.is_self, named=frozenset(config.seeder)
+            own_login=self.registry.own_login,
+            is_encrypted=bool(identity),
+            is_own=self.own.is_self,
+            named=frozenset(config.seeder),
         )
-        self.forwarding = CredentialForwarding(self.registry.own_login, self.trust)
         self.via_seeder = RegistryViaSeeder(
             self.registry,
+            self.seeder_client,
+            self.gateway,
             order=self.seeders_for,
-            gateway_at=partial(self.seeder_at, self.gateway),
             trust=self.trust,
             tags=config.tag_ttl > 0,
             metrics=self.metrics,
@@ -273,7 +270,7 @@ class Parts:
             segments=self.segments,
             config=config,
             metrics=metrics,
-            credential_forwarding=self.forwarding,
+            trust=self.trust,
             announcer=self.announcer,
         )
         self.manager = DownloadManager(self.downloads, self.authorizations, self.origins, context)
@@ -330,14 +327,7 @@ class Parts:
         """The seeders for ``registry/repository`` in rendezvous order, unreachable ones last."""
         if not self.own.shares(repository.partition("/")[0]):
             return ()
-        return self.seeder_client.live_first(rendezvous(repository, self.own.seeders()))
-
-    def seeder_at(self, own: T, seeder: Address) -> T | RemoteSeeder:
-        """A client for ``seeder``, or ``own`` if that is this node."""
-        if self.own.is_self(seeder):
-            return own
-        authorizes = self.trust.may_authorize(seeder)
-        return RemoteSeeder(client=self.seeder_client, address=seeder, authorizes=authorizes)
+        return self.seeder_client.live_first(self.own.owners(repository))
 
     def _http(self) -> ClientSession:
         """A new HTTP session to other nodes."""

@@ -35,7 +35,7 @@ from eagle_node.common.errors import Finding, Unavailable, error, warning
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import Address, bound_address, listen_tcp
 from eagle_node.common.tasks import TaskSet, background, monotonic, wait_for_event
-from eagle_node.common.values import NodeId, ranked
+from eagle_node.common.values import NodeId, rendezvous
 from eagle_node.config.config import Config
 from eagle_node.config.values import ELECTABLE, DnsTarget, HostTarget, JoinTarget, MdnsTarget, Role
 from eagle_node.security.certificates import NodeIdentity
@@ -89,7 +89,7 @@ def role_holders(
         holders[role] = asked = (
             {node for node, meta in able.items() if node in leased or role in meta.fixed_roles}
             or {node for node in advertisers if node in able and role in able[node].roles}
-            or set(map(NodeId, ranked(cluster, able)[:count]))
+            or set(rendezvous(cluster, able)[:count])
         )
         if role is Role.TRACKER:
             asked = asked | {e.holder for e in leases if e.name == VIP and e.holder in able}

@@ -81,11 +81,6 @@ def rendezvous(key: str, nodes: Iterable[T], *, name: Callable[[T], str] = str) 
     return sorted(nodes, key=weight, reverse=True)
 
 
-def ranked(key: str, names: Iterable[str]) -> list[str]:
-    """`rendezvous` over names that may repeat; the result holds each of them once."""
-    return rendezvous(key, set(names))
-
-
 class BoundedDict(OrderedDict[T, V]):
     """A mapping of up to ``max_size`` entries that evicts the oldest write.
 

@@ -53,7 +53,7 @@ class UncachedBlob(Struct, frozen=True):
 
     def chunks(self, run: ByteRange) -> AsyncGenerator[bytes, None]:
         """The bytes of ``run``, as `read_from_seeders` gives them."""
-        forwarded = partial(self.context.credential_forwarding.for_node, self.credentials)
+        forwarded = partial(self.context.trust.for_node, self.credentials)
         return read_from_seeders(self.context, self.seeders, self.blob, forwarded, run)
 
 
@@ -222,12 +222,12 @@ class DownloadManager:
         permission = await self.authorize(blob, credentials)
         if self._context is None or not permission.size:
             return None
-        own_node, forwarding = self._context.own_node, self._context.credential_forwarding
-        forwardable = await forwarding.forwardable(blob.repository.registry, credentials)
+        own_node, trust = self._context.own_node, self._context.trust
+        forwardable = await trust.forwardable(blob.repository.registry, credentials)
         others = [
             each
             for each in _owners(self._context, blob)
-            if not own_node.is_self(each) and not forwarding.would_hide(forwardable, each)
+            if not own_node.is_self(each) and not trust.would_hide(forwardable, each)
         ]
         if not others:
             return None
@@ -261,8 +261,7 @@ def _owners(context: DownloadContext, blob: BlobRef) -> list[Address]:
     if not context.own_node.shares(blob.repository.registry):
         return []
     owners = context.own_node.owners(blob.owner_key or blob.digest)
-    trust = context.credential_forwarding.trust
-    return [each for each in owners if trust.may_see_url(each, blob.url_path)]
+    return [each for each in owners if context.trust.may_see_url(each, blob.url_path)]
 
 
 def _seeder_order(context: DownloadContext, blob: BlobRef) -> SeederOrder:

@@ -15,7 +15,7 @@ from eagle_node.common.net import (
     is_of_this_host,
     parse_address,
 )
-from eagle_node.common.values import NodeId, ranked
+from eagle_node.common.values import NodeId, rendezvous
 from eagle_node.config.config import Config
 from eagle_node.config.values import Role
 from eagle_node.tracker.messages import NodeInfo, TrackerAddress
@@ -119,8 +119,7 @@ class OwnNode:
 
     def owners(self, key: str) -> list[Address]:
         """All seeders, in the order to ask them for ``key``, a digest or a file's name."""
-        seeders = {str(seeder): seeder for seeder in self.seeders()}
-        return [seeders[each] for each in ranked(key, seeders)]
+        return rendezvous(key, self.seeders())
 
     def trackers(self) -> Sequence[str]:
         """Base URLs of the cluster's trackers; this node's own among them if it is a tracker."""

@@ -107,8 +107,8 @@ class P2PSource:
         self.ranges = RangeSource(context, blob, failover, self.forwarded)
 
     async def __call__(self, download: Download) -> None:
-        forwarding, registry = self.context.credential_forwarding, self.blob.repository.registry
-        self._forwardable = await forwarding.forwardable(registry, self._credentials)
+        trust, registry = self.context.trust, self.blob.repository.registry
+        self._forwardable = await trust.forwardable(registry, self._credentials)
         if not self._is_private:
             match await self._fetch_only_ranges(download) or await P2PRun(self, download).run():
                 case Finish():
@@ -130,12 +130,12 @@ class P2PSource:
 
     def forwarded(self, seeder: Address) -> Credentials:
         """The credentials that ``seeder`` may get."""
-        return self.context.credential_forwarding.for_node(self._forwardable, seeder)
+        return self.context.trust.for_node(self._forwardable, seeder)
 
     def _would_hide_credentials(self) -> bool:
         """Whether some seeder does not get this client's credentials."""
-        forwarding = self.context.credential_forwarding
-        return any(forwarding.would_hide(self._forwardable, each) for each in self.failover.order())
+        trust = self.context.trust
+        return any(trust.would_hide(self._forwardable, each) for each in self.failover.order())
 
     async def _fetch_only_ranges(self, download: Download) -> Ending | None:
         """Fetch the requested ranges. None as soon as the size or a whole segment is needed."""
@@ -424,7 +424,7 @@ class P2PRun:
 
     async def _begin(self, seeder: Address, size: int, age_ms: int, *, has_torrents: bool) -> None:
         """The client's permission is ``age_ms`` old; from an untrusted seeder it has expired."""
-        is_trusted = self._context.credential_forwarding.trust.may_authorize(seeder)
+        is_trusted = self._context.trust.may_authorize(seeder)
         self._download.set_authorized(age_ms / 1000 if is_trusted else math.inf)
         partial_blob = await self._download.begin(size)
         partial_blob.source = "peers"
@@ -534,9 +534,9 @@ class SeederOriginCheck(Struct, frozen=True):
         await self.otherwise(check)
 
     async def _ask(self, seeder: Address, check: OriginCheck, roots: Sequence[bytes]) -> None:
-        forwarding = self.context.credential_forwarding
-        forwardable = await forwarding.forwardable(self.blob.repository.registry, self.credentials)
-        request = FetchRequest(blob=self.blob, credentials=forwarding.for_node(forwardable, seeder))
+        trust = self.context.trust
+        forwardable = await trust.forwardable(self.blob.repository.registry, self.credentials)
+        request = FetchRequest(blob=self.blob, credentials=trust.for_node(forwardable, seeder))
         unmatched = {each.index: each.start for each in layout_of(check.size).segments}
         async with aclosing(self.context.seeder_client.fetch(seeder, request)) as replies:
             try:

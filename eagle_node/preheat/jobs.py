@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Self
 
 import msgspec
-from msgspec import Struct
+from msgspec import Struct, field
 from msgspec.structs import replace
 
 from eagle_node.api.events import wall_clock
@@ -22,7 +22,8 @@ from eagle_node.api.server import ApiError
 from eagle_node.common.errors import EagleError, Unavailable, UsageError
 from eagle_node.common.sqlite import TableStore, tables
 from eagle_node.common.tasks import TaskSet, monotonic
-from eagle_node.common.values import NodeId, ranked
+from eagle_node.common.values import NodeId, rendezvous
+from eagle_node.config.config import Config
 from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.credentials import NODE_CREDENTIALS, Credentials, authorization_of
 from eagle_node.registry.images import parse_image, parse_platform, resolve_image
@@ -71,7 +72,7 @@ class Selection(Struct, frozen=True, kw_only=True):
             and self.node in (None, node.node_id, node.host)
         }
         count = -(-len(found) * self.percent // 100)
-        return [found[NodeId(node_id)] for node_id in sorted(ranked(key, found)[:count])]
+        return [found[node_id] for node_id in sorted(rendezvous(key, found)[:count])]
 
 
 def parse_selection(text: str) -> Selection:
@@ -181,41 +182,28 @@ class JobProgress:
         )
 
 
-class PreheatService:
+class PreheatService(Struct, frozen=True, kw_only=True):
     """Runs jobs; an async context manager that resumes unfinished jobs.
 
-    This node sends a request's ``credentials`` to the registry. The targets get them only if
-    ``is_encrypted`` (TLS to the trackers), and otherwise use their own logins.
+    This node sends a request's ``credentials`` to the registry. The targets get them only with a
+    cluster key (TLS to the trackers), and otherwise use their own logins.
     """
 
-    def __init__(
-        self,
-        *,
-        store: JobStore,
-        registry_client: RegistryClient,
-        tracker: TrackerClient,
-        node: Callable[[], NodeInfo],
-        default_registry: str,
-        is_encrypted: bool,
-        own_report: Callable[[str], TaskReport | None],
-        on_change: Callable[[PreheatJob], None],
-    ) -> None:
-        self._store = store
-        self._registry_client = registry_client
-        self._tracker = tracker
-        self._node = node
-        self._default_registry = default_registry
-        self._is_encrypted = is_encrypted
-        self._own_report = own_report
-        """Returns this node's progress. The trackers' reports about this node are ignored."""
-        self._on_change = on_change
-        self._jobs: dict[int, PreheatJob] = {}
-        self._running: dict[int, asyncio.Task[None]] = {}
-        self._slots = asyncio.Semaphore(MAX_PARALLEL)
-        self._tasks = TaskSet()
+    store: JobStore
+    registry_client: RegistryClient
+    tracker: TrackerClient
+    node: Callable[[], NodeInfo]
+    config: Config
+    own_report: Callable[[str], TaskReport | None]
+    """Returns this node's progress. The trackers' reports about this node are ignored."""
+    on_change: Callable[[PreheatJob], None]
+    _jobs: dict[int, PreheatJob] = {}
+    _running: dict[int, asyncio.Task[None]] = {}
+    _slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(MAX_PARALLEL))
+    _tasks: TaskSet = field(default_factory=TaskSet)
 
     async def __aenter__(self) -> Self:
-        for job in await self._store.load():
+        for job in await self.store.load():
             self._jobs[job.id] = job
             if job.state not in ENDED:
                 self._spawn(job.id, _JobOptions())
@@ -242,7 +230,7 @@ class PreheatService:
     ) -> PreheatJob:
         """Start a job, or return an equal unfinished one. Raises `UsageError` or `ApiError`."""
         try:
-            image = str(parse_image(request.image, default_registry=self._default_registry))
+            image = str(parse_image(request.image, default_registry=self.config.default_registry))
         except BadName as error:
             raise UsageError(str(error)) from error
         nodes = parse_selection(request.nodes).text
@@ -260,7 +248,7 @@ class PreheatService:
             )
         now = wall_clock()
         job = PreheatJob(
-            id=await self._store.next_number(),
+            id=await self.store.next_number(),
             image=image,
             nodes=nodes,
             platform=platform,
@@ -283,7 +271,7 @@ class PreheatService:
             raise ApiError(f"preheat job {number} has ended: {job.state}", status=409)
         task.cancel()
         await asyncio.wait([task])
-        await self._tracker.cancel_task(self._task_id(number))
+        await self.tracker.cancel_task(self._task_id(number))
         if self.job(number).state not in ENDED:
             await self._update(number, state="cancelled")
         return self.job(number)
@@ -301,9 +289,7 @@ class PreheatService:
                 try:
                     await self._until_ended(number, task)
                 finally:
-                    self._tasks.spawn(
-                        self._tracker.cancel_task(task.id), name="preheat-task-cancel"
-                    )
+                    self._tasks.spawn(self.tracker.cancel_task(task.id), name="preheat-task-cancel")
                 await self._update(number, state="succeeded")
         except EagleError as error:
             await self._update(number, state="failed", error=str(error))
@@ -313,9 +299,9 @@ class PreheatService:
 
     async def _prepare(self, job: PreheatJob, options: _JobOptions) -> PreheatTask:
         """Resolve the image and select the targets. A resumed job keeps its earlier selection."""
-        image = parse_image(job.image, default_registry=self._default_registry)
+        image = parse_image(job.image, default_registry=self.config.default_registry)
         resolved = await resolve_image(
-            self._registry_client,
+            self.registry_client,
             image,
             platform=job.platform,
             credentials=options.credentials,
@@ -333,6 +319,7 @@ class PreheatService:
                 for node, host in hosts.items()
             ),
         )
+        authorization = authorization_of(options.credentials)
         return PreheatTask(
             id=self._task_id(job.id),
             registry=image.repository.registry,
@@ -344,16 +331,16 @@ class PreheatService:
             targets=tuple(map(NodeId, hosts)),
             reference=image.reference,
             manifest=resolved.digest,
-            authorization=authorization_of(options.credentials) if self._is_encrypted else "",
+            authorization=authorization if self.config.cluster_key_file else "",
         )
 
     async def _select(self, job: PreheatJob) -> dict[str, str]:
         """The address of each selected node."""
         for _ in range(_MAX_EMPTY_POLLS):  # at least this node will announce
-            if known := await self._tracker.nodes():
+            if known := await self.tracker.nodes():
                 break
             await asyncio.sleep(_POLL_S)
-        found = parse_selection(job.nodes).of(known, group=self._node().group, key=job.image)
+        found = parse_selection(job.nodes).of(known, group=self.node().group, key=job.image)
         if not found:
             raise Unavailable(f"none of the {len(known)} nodes matches {job.nodes}")
         return {node.node_id: node.host for node in found}
@@ -364,12 +351,12 @@ class PreheatService:
         while True:
             reports, live = {}, None
             try:
-                reports = await self._tracker.add_task(task)
-                live = {node.node_id for node in await self._tracker.nodes()}
+                reports = await self.tracker.add_task(task)
+                live = {node.node_id for node in await self.tracker.nodes()}
             except Unavailable as error:
                 log.debug("preheat job %d: %s", number, error)
-            reports.pop(own := self._node().node_id, None)
-            if (report := self._own_report(task.id)) is not None:
+            reports.pop(own := self.node().node_id, None)
+            if (report := self.own_report(task.id)) is not None:
                 reports[own] = report
             progress.update(reports, live, monotonic())
             if (targets := tuple(progress.targets.values())) != self._jobs[number].targets:
@@ -386,8 +373,8 @@ class PreheatService:
         for number in self._jobs.keys() - self._running.keys():
             if number <= job.id - MAX_HISTORY:
                 del self._jobs[number]
-        await self._store.save(job)
-        self._on_change(job)
+        await self.store.save(job)
+        self.on_change(job)
 
     def _task_id(self, number: int) -> str:
-        return f"{self._node().node_id}-{number}"
+        return f"{self.node().node_id}-{number}"

@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 
-from msgspec import Struct
+from msgspec import Struct, field
 from msgspec.structs import asdict
 
 from eagle_node.common.errors import EagleError, Unavailable
@@ -34,11 +34,6 @@ _MAX_FAILURES = 10
 """Polling of a tracker stops after this many consecutive failures, until it signals a task."""
 _MAX_ERROR = 250
 
-Fetch = Callable[[BlobRef, Credentials], Awaitable[None]]
-"""Downloads a whole blob into the cache. Raises an `EagleError` on failure."""
-OnImage = Callable[[Repository, str, Digest, ManifestContent], None]
-"""Called for each image with repository, reference, digest and descriptors."""
-
 
 class _RunningTask(Struct):
     """The progress of a running or finished task."""
@@ -53,34 +48,23 @@ class _RunningTask(Struct):
     work: asyncio.Task[None] | None = None
 
 
-class PreheatWorker:
-    def __init__(
-        self,
-        *,
-        node_id: NodeId,
-        tracker: TrackerClient,
-        fetch: Fetch,
-        cached_bytes: Callable[[Digest], int],
-        on_image: OnImage,
-    ) -> None:
-        self._node_id = node_id
-        self._tracker = tracker
-        self._fetch = fetch
-        self._cached_bytes = cached_bytes
-        self._on_image = on_image
-        self._started: BoundedDict[str, _RunningTask] = BoundedDict(_MAX_REMEMBERED)
-        self._polled: dict[str, int] = {}
-        """The trackers to poll, with their consecutive failures."""
-        self._woken = asyncio.Event()
-        self._download_lock = asyncio.Lock()
-        """One task downloads at a time."""
-        self._tasks = TaskSet()
-
-    async def __aenter__(self) -> PreheatWorker:
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        await self._tasks.cancel()
+class PreheatWorker(Struct, frozen=True, kw_only=True):
+    node_id: NodeId
+    tracker: TrackerClient
+    fetch: Callable[[BlobRef, Credentials], Awaitable[None]]
+    """Downloads a whole blob into the cache. Raises an `EagleError` on failure."""
+    cached_bytes: Callable[[Digest], int]
+    on_image: Callable[[Repository, str, Digest, ManifestContent], None]
+    """Called for each image with repository, reference, digest and descriptors."""
+    _started: BoundedDict[str, _RunningTask] = field(
+        default_factory=lambda: BoundedDict(_MAX_REMEMBERED)
+    )
+    _polled: dict[str, int] = {}
+    """The trackers to poll, with their consecutive failures."""
+    _woken: asyncio.Event = field(default_factory=asyncio.Event)
+    _download_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    """One task downloads at a time."""
+    _tasks: TaskSet = field(default_factory=TaskSet)
 
     def check_trackers(self, trackers: Sequence[str]) -> None:
         """Start to poll ``trackers``, which have tasks for this node."""
@@ -95,17 +79,19 @@ class PreheatWorker:
         return TaskReport(
             preheat_task=task_id,
             blobs=running.verified,
-            have_bytes=running.verified_bytes + sum(map(self._cached_bytes, running.current)),
+            have_bytes=running.verified_bytes + sum(map(self.cached_bytes, running.current)),
             ended=running.ended,
             error=running.error,
         )
 
     async def run(self) -> None:
-        while True:
-            await wait_for_event(self._woken, _REPORT_S if self._polled else None)
-            self._woken.clear()
-            if self._polled:
-                await self._poll()
+        """Poll until cancelled, which also cancels the running tasks."""
+        async with self._tasks:
+            while True:
+                await wait_for_event(self._woken, _REPORT_S if self._polled else None)
+                self._woken.clear()
+                if self._polled:
+                    await self._poll()
 
     async def _poll(self) -> None:
         """Send progress to the trackers, start their new tasks and cancel the withdrawn ones."""
@@ -115,7 +101,7 @@ class PreheatWorker:
         all_answered = True
         for url in list(self._polled):
             try:
-                waiting = await self._tracker.claim(url, self._node_id, reports)
+                waiting = await self.tracker.claim(url, self.node_id, reports)
             except Unavailable as error:
                 all_answered = False
                 self._polled[url] += 1
@@ -148,7 +134,7 @@ class PreheatWorker:
         async def fetch_blobs(repository: Repository) -> None:
             for blob in left:
                 running.current.add(blob.digest)
-                await self._fetch(BlobRef(repository, blob.digest), credentials)
+                await self.fetch(BlobRef(repository, blob.digest), credentials)
                 running.current.discard(blob.digest)
                 running.verified += 1
                 running.verified_bytes += blob.size
@@ -159,7 +145,7 @@ class PreheatWorker:
             if task.reference:
                 reference, digest = parse_reference(task.reference), parse_digest(task.manifest)
                 blobs = [BlobDescriptor(**asdict(blob)) for blob in task.blobs]
-                self._on_image(repository, reference, digest, ManifestContent(blobs=blobs))
+                self.on_image(repository, reference, digest, ManifestContent(blobs=blobs))
             async with self._download_lock, asyncio.TaskGroup() as group:
                 for _ in range(MAX_PARALLEL):
                     group.create_task(fetch_blobs(repository), name=f"preheat-{task.id}")

@@ -268,7 +268,6 @@ _KEY_SIZE = 32
 _SCRYPT = {"n": 1 << 14, "r": 8, "p": 1, "maxmem": 64 << 20}
 """RFC 7914: 16 MiB and some 50 ms for each guess."""
 _SCHEMA = (
-    *(f"DROP TABLE IF EXISTS {old}" for old in ("word", "refusal")),
     "CREATE TABLE permission (name BLOB PRIMARY KEY, decided_at REAL NOT NULL, size INTEGER)"
     " WITHOUT ROWID",
     "CREATE INDEX permission_decided ON permission (decided_at)",
@@ -283,7 +282,7 @@ class AuthorizationStore(TableStore):
     ``limit_s`` are deleted.
     """
 
-    MIGRATIONS = ((), (), _SCHEMA)
+    MIGRATIONS = (_SCHEMA,)
 
     def __init__(self, directory: Path, limit_s: float, clock: Clock = time.time) -> None:
         super().__init__(directory / "permissions.sqlite")

@@ -112,8 +112,6 @@ class RegistryClient(RegistryApi):
         self._pings = SingleFlight[str, None]("registry ping")
         self._sizes = BoundedDict[str, int](_MAX_SIZES)
         self.own_login = self._logins.get
-        self.reported_silent = self.health.reported_silent
-        self.reported_alive = self.health.reported_alive
 
     async def __aenter__(self) -> Self:
         await self._transport.__aenter__()

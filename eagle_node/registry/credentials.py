@@ -309,36 +309,22 @@ class DockerCredentials:
             raise Unavailable(f"{program} gave no credential for {registry}") from None
 
 
-OwnLogin = Callable[[str], Awaitable[RegistryLogin | None]]
-"""Returns this node's login for a registry."""
-
-
-async def forwardable(own: OwnLogin, registry: str, credentials: Credentials) -> Credentials:
-    """Replace `NODE_CREDENTIALS` with the node's login, so that they can be sent to a seeder.
-
-    An identity token is not replaced, because it allows more than reading. Raises like
-    `DockerCredentials.get`.
-    """
-    if credentials != NODE_CREDENTIALS:
-        return credentials
-    if (login := await own(registry)) is None:
-        return ANONYMOUS
-    return ClientCredentials(login.authorization) if login.authorization else credentials
-
-
-class SeederTrust(Struct, frozen=True, kw_only=True):
+class SeederTrust(Struct, kw_only=True):
     """Which seeders are trusted, and with what.
 
     With a cluster key all seeders are trusted. Without one any host can claim the role in the
     gossip, so only this process and the seeders of ``--seeder`` are trusted.
     """
 
+    own_login: Callable[[str], Awaitable[RegistryLogin | None]]
+    """Returns this node's login for a registry. Raises like `DockerCredentials.get`."""
     is_encrypted: bool
     """Whether there is a cluster key, so that all connections between nodes use mutual TLS."""
     is_own: Callable[[Address], bool] = lambda _: False
     """Whether a seeder is this process."""
     named: Collection[Address] = ()
     """The addresses of ``--seeder``."""
+    _has_warned: bool = False
 
     def may_see_credentials(self, seeder: Address) -> bool:
         """Whether credentials can be sent to ``seeder`` without exposing them."""
@@ -353,29 +339,23 @@ class SeederTrust(Struct, frozen=True, kw_only=True):
         """Whether this node serves cached content on a permission that ``seeder`` reports."""
         return self.is_encrypted or seeder in self.named or self.is_own(seeder)
 
-
-class CredentialForwarding:
-    """Forwards credentials only to trusted seeders.
-
-    For a client without credentials, this node's login is forwarded. A seeder uses its own login
-    only for its own clients.
-    """
-
-    def __init__(self, own: OwnLogin, trust: SeederTrust) -> None:
-        self._own = own
-        self.trust = trust
-        self._is_logged = False
-
     async def forwardable(self, registry: str, credentials: Credentials) -> Credentials:
-        """As the function `forwardable`, with this node's login."""
-        return await forwardable(self._own, registry, credentials)
+        """Replace `NODE_CREDENTIALS` with the node's login: a seeder does not use its own.
+
+        An identity token is not replaced, because it allows more than reading.
+        """
+        if credentials != NODE_CREDENTIALS:
+            return credentials
+        if (login := await self.own_login(registry)) is None:
+            return ANONYMOUS
+        return ClientCredentials(login.authorization) if login.authorization else credentials
 
     def for_node(self, credentials: Credentials, node: Address) -> Credentials:
         """The credentials to send to ``node``."""
-        if self.trust.may_see_credentials(node):
+        if self.may_see_credentials(node):
             return forwarded_credentials(authorization_of(credentials))
-        if credentials != ANONYMOUS and not self._is_logged:
-            self._is_logged = True
+        if credentials != ANONYMOUS and not self._has_warned:
+            self._has_warned = True
             log.warning(
                 "credentials stay on this node, because traffic between nodes is not encrypted: "
                 "private images come straight from their registry; with --cluster-key-file, "

@@ -75,11 +75,9 @@ class FileDigest(Struct, frozen=True, kw_only=True):
     size: int
 
 
-class TrustedDigest(Struct, frozen=True, kw_only=True):
+class TrustedDigest(FileDigest, frozen=True, kw_only=True):
     """The digest that a file must have, recorded at its first fetch."""
 
-    digest: Digest
-    size: int
     at: str
     """When it was recorded, in UTC, for messages."""
 

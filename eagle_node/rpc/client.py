@@ -37,6 +37,7 @@ from eagle_node.rpc.messages import (
     parsed,
     serialized,
 )
+from eagle_node.security.certificates import SERVER_NAME
 
 if TYPE_CHECKING:
     import grpc
@@ -71,9 +72,8 @@ Forwarded = Callable[[Address], Credentials]
 class SeederClient:
     """Calls to seeders, over one channel each; an async context manager.
 
-    ``server_name`` is the name in seeders' certificates. The caller passes only credentials that
-    the seeder may see. A call raises the seeder's error, `Unreachable` if the connection fails or
-    times out, or `Unavailable`.
+    The caller passes only credentials that the seeder may see. A call raises the seeder's error,
+    `Unreachable` if the connection fails or times out, or `Unavailable`.
     """
 
     def __init__(
@@ -81,16 +81,12 @@ class SeederClient:
         node_id: str = "",
         *,
         credentials: grpc.ChannelCredentials | None = None,
-        server_name: str | None = None,
         connect_timeout_s: float = 2.0,
         heartbeat_timeout_s: float = HEARTBEAT_TIMEOUT_S,
         clock: Clock = monotonic,
     ) -> None:
         self._node_id = node_id
         self._credentials = credentials
-        self._options = _OPTIONS
-        if server_name is not None:
-            self._options += (("grpc.ssl_target_name_override", server_name),)
         self._connect_timeout_s = connect_timeout_s
         self._heartbeat_timeout_s = heartbeat_timeout_s
         self._clock = clock
@@ -307,7 +303,8 @@ class SeederClient:
 
         if self._credentials is None:
             return grpc.aio.insecure_channel(str(seeder), options=_OPTIONS)
-        return grpc.aio.secure_channel(str(seeder), self._credentials, options=self._options)
+        options = (*_OPTIONS, ("grpc.ssl_target_name_override", SERVER_NAME))
+        return grpc.aio.secure_channel(str(seeder), self._credentials, options=options)
 
     def _unreachable(self, seeder: Address, text: str) -> Unreachable:
         self._failed_at[seeder] = self._clock()

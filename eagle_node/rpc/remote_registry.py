@@ -5,8 +5,8 @@ from __future__ import annotations
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import aclosing
-from dataclasses import dataclass
 from functools import partial
+from itertools import takewhile
 from typing import Any, Protocol, TypeVar
 
 from msgspec import Struct, field
@@ -30,9 +30,7 @@ from eagle_node.registry.credentials import (
     ANONYMOUS,
     NODE_CREDENTIALS,
     Credentials,
-    OwnLogin,
     SeederTrust,
-    forwardable,
 )
 from eagle_node.registry.files import FileDigest, FileRef
 from eagle_node.registry.manifests import ManifestQuery
@@ -76,8 +74,10 @@ class RegistryViaSeeder(Struct, frozen=True):
     """
 
     registry_client: RegistryClient
+    seeder_client: SeederClient
+    gateway: RegistryApi
+    """This node's own, for the repositories that it owns."""
     order: Callable[[str], Sequence[Address]]
-    gateway_at: Callable[[Address], RegistryApi]
     trust: SeederTrust
     tags: bool
     """Whether tags are requested through seeders too."""
@@ -94,21 +94,26 @@ class RegistryViaSeeder(Struct, frozen=True):
         self._changed_until[repository] = self.clock() + CHANGED_S
 
     async def check_blob(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
+        async def ask(seeder: Address, sent: Credentials) -> BlobPermission:
+            if self.trust.is_own(seeder):
+                return await self.gateway.check_blob(blob, sent)
+            return await self.seeder_client.check_blob(seeder, blob, sent)
+
         seeders = [] if blob.url_path else self._seeders(blob.repository)
-        return await self._request(
-            list(filter(self.trust.may_authorize, seeders)),
-            blob.repository.registry,
-            credentials,
-            lambda api, sent: api.check_blob(blob, sent),
-        )
+        trusted = list(filter(self.trust.may_authorize, seeders))
+        direct = partial(self.registry_client.check_blob, blob, credentials)
+        return await self._request(trusted, blob.registry, credentials, ask, direct)
 
     async def manifest(self, query: ManifestQuery) -> Manifest:
-        return await self._request(
-            self._seeders(query.repository) if self.tags or query.is_digest else [],
-            query.repository.registry,
-            query.credentials,
-            lambda api, sent: api.manifest(replace(query, credentials=sent)),
-        )
+        async def ask(seeder: Address, sent: Credentials) -> Manifest:
+            if self.trust.is_own(seeder):
+                return await self.gateway.manifest(replace(query, credentials=sent))
+            found = await self.seeder_client.manifest(seeder, replace(query, credentials=sent))
+            return replace(found, authorizes=self.trust.may_authorize(seeder))
+
+        seeders = self._seeders(query.repository) if self.tags or query.is_digest else []
+        direct = partial(self.registry_client.manifest, query)
+        return await self._request(seeders, query.registry, query.credentials, ask, direct)
 
     def _seeders(self, repository: Repository) -> Sequence[Address]:
         is_changed = self._changed_until.get(repository, 0.0) > self.clock()
@@ -119,19 +124,20 @@ class RegistryViaSeeder(Struct, frozen=True):
         seeders: Sequence[Address],
         registry: str,
         credentials: Credentials,
-        request: Callable[[RegistryApi, Credentials], Awaitable[T]],
+        ask: Callable[[Address, Credentials], Awaitable[T]],
+        direct: Callable[[], Awaitable[T]],
     ) -> T:
-        client, trust = self.registry_client, self.trust
+        health, trust = self.registry_client.health, self.trust
         if not seeders:
-            return await request(client, credentials)
-        forwarded = await forwardable(client.own_login, registry, credentials)
+            return await direct()
+        forwarded = await trust.forwardable(registry, credentials)
         is_identity_token = forwarded == NODE_CREDENTIALS
         if is_identity_token or (forwarded != ANONYMOUS and not trust.is_encrypted):
-            return await request(client, credentials)
+            return await direct()
         stale: T | None = None
         for seeder in seeders:
             try:
-                response = await request(self.gateway_at(seeder), forwarded)
+                response = await ask(seeder, forwarded)
             except (Denied, Unverifiable) as error:
                 outcome = "refused" if isinstance(error, Denied) else "answered"
                 self._record(seeder, registry, outcome)
@@ -144,20 +150,20 @@ class RegistryViaSeeder(Struct, frozen=True):
                     if stale is None:
                         raise
                     return stale
-                client.reported_silent(registry)
+                health.reported_silent(registry)
             except EagleError as error:
                 outcome = "unreachable" if isinstance(error, Unreachable) else "failed"
                 self._record(seeder, registry, outcome, error)
             else:
                 self._record(seeder, registry, "stale" if response.stale else "answered")
                 if not response.stale:
-                    client.reported_alive(registry, response.age_s)
+                    health.reported_alive(registry, response.age_s)
                 if not response.stale or response.rate_limited:
                     return response
-                client.reported_silent(registry)
+                health.reported_silent(registry)
                 stale = stale or response
         try:
-            return await request(client, credentials)
+            return await direct()
         except EagleError as error:
             if stale is not None and (isinstance(error, Unavailable) or _is_rate_limit(error)):
                 return stale
@@ -190,18 +196,19 @@ class FilesViaSeeder(Struct, frozen=True):
     """
 
     own: FileResolverApi
-    own_login: OwnLogin
+    seeder_client: SeederClient
     order: Callable[[str], Sequence[Address]]
-    resolver_at: Callable[[Address], FileResolverApi]
     trust: SeederTrust
 
     async def resolve(
         self, file: FileRef, credentials: Credentials
     ) -> AsyncGenerator[ResolveFileReply, None]:
         """Yield heartbeats, then the file's digest. Raises `Denied` or `Unavailable`."""
-        for resolver in [*await self._others(file, credentials), self.own]:
+        for seeder in await self._others(file, credentials):
             try:
-                async with aclosing(resolver.resolve(file, credentials)) as replies:
+                async with aclosing(
+                    self.seeder_client.resolve(seeder, file, credentials)
+                ) as replies:
                     async for reply in replies:
                         yield reply
                         if isinstance(reply, FileDigest):
@@ -210,42 +217,18 @@ class FilesViaSeeder(Struct, frozen=True):
             except Denied:
                 raise
             except EagleError as error:
-                if resolver is self.own:
-                    raise
                 log.warning("%s; trying the next source for file %s", error, file)
+        async with aclosing(self.own.resolve(file, credentials)) as replies:
+            async for reply in replies:
+                yield reply
 
-    async def _others(self, file: FileRef, credentials: Credentials) -> list[FileResolverApi]:
+    async def _others(self, file: FileRef, credentials: Credentials) -> list[Address]:
         """The usable seeders that rank before this node."""
+        trust = self.trust
         if credentials == NODE_CREDENTIALS:
-            is_secret = await self.own_login(file.registry) is not None
+            is_secret = await trust.own_login(file.registry) is not None
         else:
-            is_secret = credentials != ANONYMOUS and not self.trust.is_encrypted
-        others: list[FileResolverApi] = []
-        for seeder in () if is_secret else self.order(file.name)[:MAX_SEEDERS]:
-            resolver = self.resolver_at(seeder)
-            if resolver is self.own:
-                break
-            if self.trust.may_see_url(seeder, file.url_path):
-                others.append(resolver)
-        return others
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RemoteSeeder(RegistryApi):
-    """The registry gateway and file resolver of another node."""
-
-    client: SeederClient
-    address: Address
-    authorizes: bool
-    """See `SeederTrust.may_authorize`."""
-
-    async def check_blob(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
-        return await self.client.check_blob(self.address, blob, credentials)
-
-    async def manifest(self, query: ManifestQuery) -> Manifest:
-        return replace(await self.client.manifest(self.address, query), authorizes=self.authorizes)
-
-    def resolve(
-        self, file: FileRef, credentials: Credentials
-    ) -> AsyncGenerator[ResolveFileReply, None]:
-        return self.client.resolve(self.address, file, credentials)
+            is_secret = credentials != ANONYMOUS and not trust.is_encrypted
+        seeders = () if is_secret else self.order(file.name)[:MAX_SEEDERS]
+        before = takewhile(lambda seeder: not trust.is_own(seeder), seeders)
+        return [seeder for seeder in before if trust.may_see_url(seeder, file.url_path)]

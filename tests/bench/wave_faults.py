@@ -12,7 +12,7 @@ from typing import Any
 import aiohttp
 
 from eagle_node.cluster.lease_store import role_of
-from eagle_node.common.values import ranked
+from eagle_node.common.values import rendezvous
 from tests.bench.wave_scenario import Scenario
 from tests.support import http
 from tests.support.node import Node
@@ -75,7 +75,7 @@ async def _holders(live: Mapping[int, Node], digest: str) -> dict[Fault, int]:
     for fault, (role, name) in _ROLES.items():
         hosts = [at.get(e["holder"]) for e in cluster["leases"] if role_of(e["name"]) == role]
         if held := {name.format(host): indices[host] for host in hosts if host in indices}:
-            holders[fault] = held[ranked(digest, held)[0]]
+            holders[fault] = held[rendezvous(digest, held)[0]]
     return holders
 
 

@@ -17,12 +17,7 @@ from eagle_node.config.config import Config
 from eagle_node.download.announcer import Announcer
 from eagle_node.download.context import DownloadContext
 from eagle_node.download.manager import DownloadManager
-from eagle_node.registry.credentials import (
-    ANONYMOUS,
-    CredentialForwarding,
-    Credentials,
-    SeederTrust,
-)
+from eagle_node.registry.credentials import ANONYMOUS, Credentials, SeederTrust
 from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.registry.responses import BlobPermission
 from eagle_node.rpc.client import SeederClient
@@ -258,7 +253,7 @@ async def test_an_authorization_from_a_seeder_keeps_its_age(
             segments=http,
             config=Config(),
             metrics=local.metrics,
-            credential_forwarding=CredentialForwarding(no_login, SeederTrust(is_encrypted=has_key)),
+            trust=SeederTrust(own_login=no_login, is_encrypted=has_key),
         )
         manager = DownloadManager(
             local.downloads, authorizations, ScriptedOrigin(b"small"), context

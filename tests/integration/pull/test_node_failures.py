@@ -8,7 +8,7 @@ from signal import SIGKILL, SIGSTOP, Signals
 
 import pytest
 
-from eagle_node.common.values import ranked
+from eagle_node.common.values import rendezvous
 from tests.support import MIB
 from tests.support.http import Download
 from tests.support.images import random_image
@@ -72,7 +72,7 @@ async def test_a_pull_outlives_its_seeders(tmp_path: Path, end: Signals) -> None
         seeders = {seeder.seeder_address: seeder for seeder in started}
         pins = [f"--seeder={address}" for address in seeders]
         child = await here.node("child", tracker, *pins, "--source-timeout=2", "--role=proxy,peer")
-        owner, fallback = (seeders[each] for each in ranked(first, seeders))
+        owner, fallback = (seeders[each] for each in rendezvous(first, seeders))
 
         pull = await _begin_pull(child, first)
         owner.process.signal(end)

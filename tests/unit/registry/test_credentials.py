@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from eagle_node.common.errors import Unavailable
 from eagle_node.common.net import Address
@@ -22,7 +23,6 @@ from eagle_node.registry.credentials import (
     HELPER_TTL_S,
     NODE_CREDENTIALS,
     ClientCredentials,
-    CredentialForwarding,
     DockerCredentials,
     RegistryLogin,
     SeederTrust,
@@ -274,18 +274,14 @@ HERE, THERE = Address("127.0.0.1", 1), Address("192.0.2.1", 1)
 OWN = basic("node", "own")
 
 
-def forwarding(
-    own: RegistryLogin | None = None, *, encrypted: bool = False
-) -> CredentialForwarding:
-    """The forwarding of a node with this login and two configured seeders."""
+def trust_of(own: RegistryLogin | None = None, *, encrypted: bool = False) -> SeederTrust:
+    """The trust of a node with this login and two configured seeders."""
 
     async def credential(registry: str) -> RegistryLogin | None:
         assert registry == "r.test"
         return own
 
-    return CredentialForwarding(
-        credential, SeederTrust(is_encrypted=encrypted, named=(HERE, THERE))
-    )
+    return SeederTrust(own_login=credential, is_encrypted=encrypted, named=(HERE, THERE))
 
 
 @pytest.mark.parametrize(("encrypted", "node"), [(True, THERE), (False, HERE)])
@@ -298,7 +294,7 @@ async def test_credentials_are_forwarded_over_protected_connections(
         (OWN, NODE_CREDENTIALS, ClientCredentials(OWN.authorization)),
         (OWN, ClientCredentials("Bearer x"), ClientCredentials("Bearer x")),
     ):
-        ours = forwarding(own, encrypted=encrypted)
+        ours = trust_of(own, encrypted=encrypted)
         reader = await ours.forwardable("r.test", shown)
         assert ours.for_node(reader, node) == expected
         assert not ours.would_hide(reader, node)
@@ -307,11 +303,11 @@ async def test_credentials_are_forwarded_over_protected_connections(
 async def test_credentials_are_not_forwarded_in_clear_text_and_this_is_logged_once(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    nobody = forwarding()
+    nobody = trust_of()
     for nothing in (NODE_CREDENTIALS, ANONYMOUS):
         assert not nobody.would_hide(await nobody.forwardable("r.test", nothing), THERE)
     assert not caplog.records
-    ours = forwarding(OWN)
+    ours = trust_of(OWN)
     for shown in (NODE_CREDENTIALS, ClientCredentials("Basic x"), ClientCredentials("Bearer x")):
         reader = await ours.forwardable("r.test", shown)
         assert ours.for_node(reader, THERE) == ANONYMOUS
@@ -323,15 +319,15 @@ async def test_credentials_are_not_forwarded_in_clear_text_and_this_is_logged_on
 def test_a_signed_url_is_a_credential() -> None:
     """It is not sent to untrusted seeders."""
     signed = "/a?X-Amz-Signature=5f"
-    trust = forwarding().trust
+    trust = trust_of()
     assert [trust.may_see_url(each, signed) for each in (HERE, THERE)] == [True, False]
     assert trust.may_see_url(THERE, "/a?version=2")
-    assert forwarding(encrypted=True).trust.may_see_url(THERE, signed)
+    assert trust_of(encrypted=True).may_see_url(THERE, signed)
 
 
 async def test_an_identity_token_goes_to_no_other_node() -> None:
     for encrypted in (True, False):
-        ours = forwarding(RegistryLogin(identity_token="refresh"), encrypted=encrypted)
+        ours = trust_of(RegistryLogin(identity_token="refresh"), encrypted=encrypted)
         reader = await ours.forwardable("r.test", NODE_CREDENTIALS)
         assert ours.for_node(reader, HERE) == ANONYMOUS
         assert ours.would_hide(reader, HERE)
@@ -339,10 +335,10 @@ async def test_an_identity_token_goes_to_no_other_node() -> None:
 
 def test_without_a_key_a_seeder_from_the_gossip_is_untrusted_even_on_loopback() -> None:
     own, gossip = Address("192.0.2.7", 2), Address("127.0.0.1", 2)
-    trust = SeederTrust(is_encrypted=False, is_own=own.__eq__, named=(HERE, THERE))
+    trust = replace(trust_of(), is_own=own.__eq__)
     reported = (own, HERE, THERE, gossip)
     assert [each for each in reported if trust.may_see_credentials(each)] == [own, HERE]
     assert [each for each in reported if trust.may_authorize(each)] == [own, HERE, THERE]
-    encrypted = SeederTrust(is_encrypted=True)
+    encrypted = trust_of(encrypted=True)
     assert all(map(encrypted.may_see_credentials, reported))
     assert all(map(encrypted.may_authorize, reported))

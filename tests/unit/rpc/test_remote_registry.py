@@ -33,6 +33,7 @@ from eagle_node.registry.files import FileDigest, FileRef
 from eagle_node.registry.manifests import ManifestQuery
 from eagle_node.registry.names import BlobRef, Repository, Tag
 from eagle_node.registry.responses import BlobPermission, Manifest
+from eagle_node.rpc.client import SeederClient
 from eagle_node.rpc.messages import HeartbeatEvent
 from eagle_node.rpc.remote_registry import CHANGED_S, FilesViaSeeder, RegistryViaSeeder
 
@@ -58,6 +59,7 @@ class Gateway(RegistryApi):
         self.asked: list[Credentials] = []
         self.reports: list[tuple[str, float | None]] = []
         """Registries that were reported alive, with the age; or silent."""
+        self.health = self
 
     async def check_blob(self, _: BlobRef, credentials: Credentials) -> Any:
         self.asked.append(credentials)
@@ -84,6 +86,19 @@ class Gateway(RegistryApi):
         return self.login
 
 
+class Seeders(list[Gateway]):
+    """The client of the gateways at `SEEDERS`."""
+
+    async def check_blob(self, seeder: Address, blob: BlobRef, credentials: Credentials) -> Any:
+        return await self[SEEDERS.index(seeder)].check_blob(blob, credentials)
+
+    async def manifest(self, seeder: Address, query: ManifestQuery) -> Manifest:
+        return await self[SEEDERS.index(seeder)].manifest(query)
+
+    def resolve(self, seeder: Address, file: FileRef, credentials: Credentials) -> Any:
+        return self[SEEDERS.index(seeder)].resolve(file, credentials)
+
+
 class Node:
     """A node with its ``direct`` way to the registry, and three seeders, the owner first."""
 
@@ -93,17 +108,22 @@ class Node:
         direct: Answer = DIRECT,
         login: RegistryLogin | None = None,
         tags: bool = True,
+        own: int | None = None,
         **trust: Any,
     ) -> None:
         self.direct = Gateway(direct, login)
-        self.gateways = [Gateway(answer) for answer in (*answers, *[ALLOWED] * 3)[:3]]
+        self.gateways = Seeders(map(Gateway, (*answers, *[ALLOWED] * 3)[:3]))
         self.now, self.metrics = 7.0, Metrics()
         self.keys: list[str] = []
-        self.trust = SeederTrust(**{"is_encrypted": False, "named": SEEDERS, **trust})
+        trust = {"is_encrypted": False, "named": SEEDERS, **trust}
+        self.trust = SeederTrust(
+            own_login=self.direct.own_login, is_own=lambda at: SEEDERS.index(at) == own, **trust
+        )
         self.registry = RegistryViaSeeder(
             cast(RegistryClient, self.direct),
+            cast(SeederClient, self.gateways),
+            self.gateways[own or 0],
             order=self._order,
-            gateway_at=self._at,
             trust=self.trust,
             tags=tags,
             metrics=self.metrics,
@@ -113,9 +133,6 @@ class Node:
     def _order(self, key: str) -> list[Address]:
         self.keys.append(key)
         return SEEDERS
-
-    def _at(self, seeder: Address) -> Gateway:
-        return self.gateways[SEEDERS.index(seeder)]
 
     @property
     def asked(self) -> str:
@@ -138,10 +155,8 @@ class Node:
     async def resolve(
         self, credentials: Credentials = NODE_CREDENTIALS, file: FileRef = FILE
     ) -> object:
-        own = self.direct
-        files = FilesViaSeeder(
-            own, own.own_login, order=self._order, resolver_at=self._at, trust=self.trust
-        )
+        client = cast(SeederClient, self.gateways)
+        files = FilesViaSeeder(self.direct, client, self._order, self.trust)
         try:
             return [reply async for reply in files.resolve(file, credentials)][-1]
         except EagleError as error:
@@ -186,7 +201,7 @@ async def test_the_registry_client_learns_whether_the_registry_answers_seeders(
 async def test_a_timeout_at_the_nodes_own_gateway_is_not_retried(
     seeders: list[Answer], asked: str
 ) -> None:
-    node = Node(*seeders, is_own=lambda seeder: seeder == SEEDERS[len(seeders) - 1])
+    node = Node(*seeders, own=len(seeders) - 1)
     assert (await node.check(), node.asked) == (seeders[0], asked)
 
 
@@ -305,7 +320,10 @@ async def test_client_credentials_and_signed_urls_need_a_cluster_key_and_the_log
 
 
 async def test_a_seeder_skips_the_seeders_that_rank_after_it() -> None:
-    node = Node()
-    node.gateways[0] = node.direct
-    assert (await node.resolve(), node.direct.asked) == (FOUND, [NODE_CREDENTIALS])
-    assert node.gateways[1].asked == []
+    node = Node(own=0)
+    assert (await node.resolve(), node.asked) == (FOUND, "d")
+
+
+@pytest.mark.parametrize(("named", "authorizes"), [((), False), (SEEDERS, True)])
+async def test_only_a_trusted_seeders_manifest_authorizes(named: Any, authorizes: bool) -> None:
+    assert (await Node(named=named).manifest("1")).authorizes is authorizes

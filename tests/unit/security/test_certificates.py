@@ -119,7 +119,7 @@ async def test_nodes_at_neighbouring_steps_of_a_key_rotation_accept_each_other()
 
 async def test_only_nodes_of_the_cluster_are_served_over_grpc() -> None:
     async def fetch(credentials: grpc.ChannelCredentials | None) -> list[object]:
-        async with SeederClient(credentials=credentials, server_name=SERVER_NAME) as client:
+        async with SeederClient(credentials=credentials) as client:
             return [each async for each in client.fetch(seeder, REQUEST)]
 
     handler, own = Handler(*REPLIES), node_identity(KEY)
