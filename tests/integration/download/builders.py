@@ -22,7 +22,9 @@ from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import RateLimit
 from eagle_node.common.values import Digest, NodeId, digest_of
 from eagle_node.config.config import Config
+from eagle_node.download.announcer import Announcer
 from eagle_node.download.blob_store import BlobStore
+from eagle_node.download.context import DownloadContext
 from eagle_node.download.download import LINGER_S, Download, Downloads, Source
 from eagle_node.download.origin_scheduler import ByteStream
 from eagle_node.download.origin_source import OriginSource
@@ -30,13 +32,21 @@ from eagle_node.download.own_node import OwnNode
 from eagle_node.download.segment_client import HttpTraffic, SegmentClient
 from eagle_node.download.segment_server import SegmentServer
 from eagle_node.registry.authorization import AuthorizationCache
-from eagle_node.registry.credentials import ClientCredentials, Credentials
+from eagle_node.registry.credentials import (
+    ClientCredentials,
+    Credentials,
+    DockerCredentials,
+    SeederTrust,
+)
 from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.registry.responses import BlobPermission
+from eagle_node.rpc.client import SeederClient
 from eagle_node.torrent.metainfo import SegmentTorrent
+from eagle_node.torrent.peers import LocalTracker
 from eagle_node.torrent.session import TorrentSession
+from eagle_node.tracker.client import TrackerClient
 from eagle_node.tracker.messages import PeerAddress
-from tests.unit.cache.builders import MIB, ingest, write_segment
+from tests.unit.cache.builders import MIB, ingest, reader_of, write_segment
 
 LOOPBACK = "127.0.0.1"
 REPOSITORY = Repository("registry.test", "team/app")
@@ -81,6 +91,20 @@ class Parts:
         assert download is not None
         return download
 
+    async def open(self, data: bytes, source: Source, **options: Any) -> Download:
+        """Start a download, and wait until its size is known."""
+        download = await self.start(data, source, **options)
+        await download.wait_opened()
+        return download
+
+    async def finish(self, data: bytes, source: Source | None = None) -> None:
+        """Download a blob that nobody reads."""
+        await (await self.start(data, source or Script(data))).wait_finished()
+
+    async def fetch(self, data: bytes, source: Source | None = None) -> bytes:
+        """Download a blob, and read it meanwhile."""
+        return await self.read_whole(await self.start(data, source or Script(data)))
+
     async def read_whole(self, download: Download) -> bytes:
         """Read the whole blob, and wait until it is committed."""
         body = await self.read(download.digest, 0, (await download.wait_opened()).layout.size)
@@ -89,9 +113,7 @@ class Parts:
 
     async def read(self, digest: Digest, start: int, stop: int) -> bytes:
         """Read a range of a blob that is cached or being downloaded."""
-        reader = self.cache.open(digest)
-        assert reader is not None
-        with closing(reader):
+        with closing(reader_of(self.cache, digest)) as reader:
             return await reader.read(ByteRange(start, stop))
 
     async def seed(self, data: bytes) -> list[SegmentTorrent]:
@@ -107,12 +129,12 @@ class Parts:
 
 @asynccontextmanager
 async def parts(
-    root: Path, *, limit: int = 0, max_torrents: int = 4000, linger_s: float = LINGER_S
+    root: Path, *, max_torrents: int = 4000, linger_s: float = LINGER_S
 ) -> AsyncIterator[Parts]:
     """Run `Parts` with the cache in ``root``."""
     metrics = Metrics()
     async with (
-        BlobCache(Config(cache_size=limit, cache_reserve=0), root, metrics) as cache,
+        BlobCache(Config(cache_reserve=0), root, metrics) as cache,
         TorrentSession(session_config()) as session,
         Downloads(cache, session, metrics, max_torrents=max_torrents, linger_s=linger_s) as running,
     ):
@@ -340,4 +362,24 @@ async def segment_client(
     async with ClientSession(connector=TCPConnector(ssl=tls or True)) as http:
         yield SegmentClient(
             http, own_node=own_node(), tls=tls, download=limit, silence_s=silence_s, traffic=traffic
+        )
+
+
+@asynccontextmanager
+async def download_context(
+    local: Parts, own: OwnNode, tracker: TrackerClient, *, has_key: bool = False
+) -> AsyncIterator[DownloadContext]:
+    """For downloads by BitTorrent, on a node without logins."""
+    async with SeederClient() as rpc, segment_client() as http, LocalTracker() as local_tracker:
+        yield DownloadContext(
+            own_node=own,
+            session=local.session,
+            seeder_client=rpc,
+            tracker=tracker,
+            announcer=Announcer(own.info, tracker, local.downloads, 30.0),
+            local_tracker=local_tracker,
+            segments=http,
+            config=session_config(),
+            metrics=local.metrics,
+            trust=SeederTrust(own_login=DockerCredentials(None).get, is_encrypted=has_key),
         )

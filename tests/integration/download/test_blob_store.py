@@ -74,12 +74,22 @@ class Store(ObstoreStorage):
         await super().delete(name)
         self.deleted.set()
 
+    async def uploaded(self) -> bytes:
+        """The blob, once it has been uploaded."""
+        await self.upload_done.wait()
+        return b"".join([chunk async for chunk in self.download(OBJECT)])
+
+    async def put(self, data: bytes = DATA, origin: Origin = ORIGIN) -> None:
+        """Store bytes under the blob's name, as what ``origin`` has sent."""
+        await self.memory.put_async(OBJECT, data)
+        await self.memory.put_async(origin_name(BLOB.digest, origin), b"")
+
 
 class Seeder:
     """A node with a blob store, in front of a registry."""
 
     def __init__(self, local: Parts, store: Store) -> None:
-        self.local = local
+        self.local, self.store = local, store
         self.registry = ScriptedRegistry()
         self.source = self.registry.add(DATA, hold_at=None)
         self.authorizations = self.registry.authorizations(300.0)
@@ -98,86 +108,63 @@ class Seeder:
 
 
 @pytest.fixture
-def store() -> Store:
-    return Store()
-
-
-@pytest.fixture
-async def seeder(local: Parts, store: Store) -> AsyncIterator[Seeder]:
-    running = Seeder(local, store)
+async def seeder(local: Parts) -> AsyncIterator[Seeder]:
+    running = Seeder(local, Store())
     yield running
     await running.blob_store.aclose()
 
 
-async def stored(store: Store) -> bytes:
-    """The blob, once it has been uploaded."""
-    await store.upload_done.wait()
-    return b"".join([chunk async for chunk in store.download(OBJECT)])
+async def test_a_committed_blob_is_uploaded_in_the_background(seeder: Seeder) -> None:
+    assert await seeder.read() == await seeder.store.uploaded() == DATA
 
 
-async def put(store: Store, data: bytes = DATA, origin: Origin = ORIGIN) -> None:
-    """Store bytes under the blob's name, as what ``origin`` has sent."""
-    await store.memory.put_async(OBJECT, data)
-    await store.memory.put_async(origin_name(BLOB.digest, origin), b"")
-
-
-async def test_a_committed_blob_is_uploaded_in_the_background(seeder: Seeder, store: Store) -> None:
-    assert await seeder.read() == await stored(store) == DATA
-
-
-async def test_a_blob_that_is_in_the_store_is_not_fetched_again(
-    seeder: Seeder, store: Store
-) -> None:
+async def test_a_blob_that_is_in_the_store_is_not_fetched_again(seeder: Seeder) -> None:
     """The origin is asked whether this client may read it, and for no byte; nothing is uploaded."""
-    await put(store)
+    await seeder.store.put()
     assert await seeder.read() == DATA
     assert (seeder.registry.fetched, seeder.registry.checked) == ([], [RIGHT])
-    assert (total(seeder.local.metrics.blob_store_bytes), store.uploads) == (len(DATA), 0)
+    assert (total(seeder.local.metrics.blob_store_bytes), seeder.store.uploads) == (len(DATA), 0)
 
 
-async def test_the_store_does_not_renew_a_stale_permission(seeder: Seeder, store: Store) -> None:
-    await put(store)
+async def test_the_store_does_not_renew_a_stale_permission(seeder: Seeder) -> None:
+    await seeder.store.put()
     seeder.authorizations.put_allowed(BLOB, RIGHT, age_s=200.0)
     download = await seeder.start()
     await download.wait_finished()
     assert 200 <= monotonic() - download.authorized_at < 260
 
 
-async def test_a_stored_blob_is_denied_if_the_registry_denies_it(
-    seeder: Seeder, store: Store
-) -> None:
-    await put(store)
+async def test_a_stored_blob_is_denied_if_the_registry_denies_it(seeder: Seeder) -> None:
+    await seeder.store.put()
     with pytest.raises(Denied):
         await (await seeder.start(WRONG)).wait_opened()
 
 
-async def test_a_corrupt_stored_blob_is_deleted_and_fetched_again(
-    seeder: Seeder, store: Store
-) -> None:
-    await put(store, bytes(len(DATA)))
+async def test_a_corrupt_stored_blob_is_deleted_and_fetched_again(seeder: Seeder) -> None:
+    await seeder.store.put(bytes(len(DATA)))
     with pytest.raises(DigestMismatch):
         await seeder.read()
-    await store.deleted.wait()
+    await seeder.store.deleted.wait()
     assert await seeder.blob_store.find(BLOB.digest, [ORIGIN]) is None
-    assert await seeder.read() == await stored(store) == DATA
+    assert await seeder.read() == await seeder.store.uploaded() == DATA
     assert seeder.source.opened == [(0, None)]
 
 
 async def test_a_store_that_is_down_costs_nothing_but_a_warning(
-    seeder: Seeder, store: Store, caplog: pytest.LogCaptureFixture
+    seeder: Seeder, caplog: pytest.LogCaptureFixture
 ) -> None:
-    await put(store)
-    store.down = True
+    await seeder.store.put()
+    seeder.store.down = True
     assert (await seeder.read(), seeder.source.opened) == (DATA, [(0, None)])
     assert "the store is down" in caplog.text
 
 
 @pytest.mark.parametrize("after", [MIB, 2 * MIB + 55])
 async def test_the_registry_continues_a_failed_download_from_the_store(
-    seeder: Seeder, store: Store, after: int
+    seeder: Seeder, after: int
 ) -> None:
-    await put(store)
-    store.break_at = after
+    await seeder.store.put()
+    seeder.store.break_at = after
     await (await seeder.start()).wait_finished()
     assert seeder.source.opened == [(layout_of(len(DATA)).at(after).start, len(DATA))]
     assert BLOB.digest in seeder.local.cache
@@ -195,33 +182,26 @@ async def test_an_object_that_vanishes_is_fetched_from_the_origin(local: Parts) 
     await seeder.blob_store.aclose()
 
 
-async def test_a_full_cache_causes_no_fallback_to_the_registry(
-    seeder: Seeder, store: Store
-) -> None:
-    await put(store)
+async def test_a_full_cache_causes_no_fallback_to_the_registry(seeder: Seeder) -> None:
+    await seeder.store.put()
     seeder.local.cache.resize(MIB)
     with pytest.raises(NoSpace):
         await seeder.read()
     assert seeder.source.opened == []
 
 
-@pytest.mark.usefixtures("seeder")
-async def test_a_blob_that_is_evicted_before_its_upload_is_skipped(
-    local: Parts, store: Store
-) -> None:
-    await local.cache.drop(await ingest(local.cache, DATA))
+async def test_a_blob_that_is_evicted_before_its_upload_is_skipped(seeder: Seeder) -> None:
+    await seeder.local.cache.drop(await ingest(seeder.local.cache, DATA))
     await asyncio.sleep(0.05)
-    assert store.uploads == 0
+    assert seeder.store.uploads == 0
 
 
-async def test_a_stored_blob_is_used_only_for_registries_that_have_sent_it(
-    seeder: Seeder, store: Store
-) -> None:
-    await put(store, DATA, Origin("other.test"))
+async def test_a_stored_blob_is_used_only_for_registries_that_have_sent_it(seeder: Seeder) -> None:
+    await seeder.store.put(DATA, Origin("other.test"))
     assert await seeder.blob_store.find(BLOB.digest, [ORIGIN]) is None
     assert (await seeder.read(), seeder.source.opened) == (DATA, [(0, None)])
 
     async def is_noted() -> bool:
-        return origin_name(BLOB.digest, ORIGIN) in [each.name async for each in store.list()]
+        return origin_name(BLOB.digest, ORIGIN) in [each.name async for each in seeder.store.list()]
 
     await until(is_noted, what="the store to know the second registry")

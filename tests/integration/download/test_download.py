@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -18,7 +19,7 @@ from eagle_node.common.values import digest_of
 from eagle_node.download.download import Download
 from eagle_node.torrent.metainfo import INLINE_LIMIT, pack_torrents
 from tests.integration.download.builders import Parts, Script, parts, refusal
-from tests.unit.cache.builders import MIB, bytes_on_disk, content, ingest, read_back
+from tests.unit.cache.builders import MIB, bytes_on_disk, content, ingest, read_back, reader_of
 
 SIZE = 4 * MIB + 9
 DATA = content(SIZE)
@@ -27,23 +28,20 @@ SEGMENTS = layout_of(SIZE).segments
 COUNT = len(SEGMENTS)
 
 
-async def read_whole_until_broken(local: Parts) -> None:
-    """Fail a download after its first segment, so that it can be resumed."""
-    download = await local.start(DATA, Script(DATA, Unavailable("broken off")))
+async def leave_the_first_segment(local: Parts) -> None:
     with pytest.raises(Unavailable, match="broken off"):
-        await download.wait_finished()
+        await local.finish(DATA, Script(DATA, Unavailable("broken off")))
+
+
+def offers_nothing(local: Parts) -> bool:
+    return (len(local.session), local.downloads.seeding.seeded()) == (0, {})
 
 
 async def test_concurrent_clients_share_one_download(local: Parts) -> None:
     """Each gets the whole blob, which is then cached and seeded."""
     source = Script(DATA)
-
-    async def client() -> bytes:
-        return await local.read_whole(await local.start(DATA, source))
-
-    bodies = await asyncio.gather(*(client() for _ in range(30)))
-    assert set(bodies) == {DATA}
-    assert source.calls == 1
+    bodies = await asyncio.gather(*(local.fetch(DATA, source) for _ in range(30)))
+    assert (set(bodies), source.calls) == ({DATA}, 1)
     assert DIGEST in local.cache
     assert len(local.downloads.seeding.seeded()[DIGEST]) == len(local.session) == COUNT
     assert not local.downloads.running()
@@ -65,20 +63,19 @@ async def test_a_source_error_reaches_all_clients_and_is_not_cached(local: Parts
     broken.proceed()
     results = await asyncio.gather(*waiting, return_exceptions=True)
     assert {str(error) for error in results} == {"the origin is down"}
-    assert await local.read_whole(await local.start(DATA, Script(DATA))) == DATA
+    assert await local.fetch(DATA) == DATA
 
 
 async def test_a_failed_download_keeps_its_complete_segments(local: Parts) -> None:
     """The next download fetches only the rest. Until then nothing is seeded."""
-    broken = Script(DATA, Unavailable("broken off"))
-    download = await local.start(DATA, broken)
+    download = await local.start(DATA, Script(DATA, Unavailable("broken off")))
     with pytest.raises(Unavailable, match="broken off"):
         await local.read_whole(download)
     await asyncio.wait([download.finished])
     assert len(local.session) == 0
     assert local.cache.resumable(DIGEST) == SIZE
     source = Script(DATA)
-    assert await local.read_whole(await local.start(DATA, source)) == DATA
+    assert await local.fetch(DATA, source) == DATA
     assert source.written == list(range(1, COUNT))
     assert len(local.session) == COUNT
 
@@ -86,23 +83,20 @@ async def test_a_failed_download_keeps_its_complete_segments(local: Parts) -> No
 async def test_an_unexpected_exception_fails_all_clients_and_the_next_download_works(
     local: Parts, caplog: pytest.LogCaptureFixture
 ) -> None:
-    broken = Script(DATA, ZeroDivisionError("a bug"))
-    download = await local.start(DATA, broken)
     with pytest.raises(Unavailable, match="cancelled"):
-        await local.read_whole(download)
-    assert await local.read_whole(await local.start(DATA, Script(DATA))) == DATA
+        await local.fetch(DATA, Script(DATA, ZeroDivisionError("a bug")))
+    assert await local.fetch(DATA) == DATA
     assert "a bug" in caplog.text
 
 
 async def test_wrong_content_withdraws_the_torrents(local: Parts) -> None:
     """The cache keeps nothing either."""
-    wrong = Script(content(SIZE, 1))
-    download = await local.start(DATA, wrong)
+    download = await local.start(DATA, Script(content(SIZE, 1)))
     with pytest.raises(DigestMismatch):
         await local.read_whole(download)
     with pytest.raises(DigestMismatch):
         await download.wait_finished()
-    assert (len(local.session), local.downloads.seeding.seeded()) == (0, {})
+    assert offers_nothing(local)
     assert (len(local.cache), local.cache.resumable(DIGEST)) == (0, None)
     assert bytes_on_disk(local.root) == 0
     assert total(local.metrics.digest_mismatches) == 1
@@ -111,9 +105,7 @@ async def test_wrong_content_withdraws_the_torrents(local: Parts) -> None:
 @pytest.mark.parametrize("size", [0, 1, INLINE_LIMIT - 1, INLINE_LIMIT, INLINE_LIMIT + 1])
 async def test_only_blobs_beyond_the_inline_limit_have_torrents(local: Parts, size: int) -> None:
     """Smaller blobs, including empty ones, are sent in the seeder's reply."""
-    data = content(size)
-    download = await local.start(data, Script(data))
-    await download.wait_finished()
+    await local.finish(data := content(size))
     assert await read_back(local.cache, digest_of(data)) == data
     assert len(await local.downloads.seeding.torrents_of(digest_of(data))) == (size > INLINE_LIMIT)
     assert len(local.session) == (size > INLINE_LIMIT)
@@ -122,16 +114,14 @@ async def test_only_blobs_beyond_the_inline_limit_have_torrents(local: Parts, si
 async def test_a_range_downloads_only_its_own_segments(local: Parts) -> None:
     """A download without readers is suspended. The next range resumes it."""
     source = Script(DATA)
-    download = await local.start(DATA, source, whole=False)
-    await download.wait_opened()
+    download = await local.open(DATA, source, whole=False)
     start, stop = SEGMENTS[1].start, SEGMENTS[1].stop
     assert await local.read(DIGEST, start, start + 5) == DATA[start : start + 5]
     assert source.written == [1]
     await download.wait_finished()
     assert not local.cache.partial_blobs()
     again = Script(DATA)
-    download = await local.start(DATA, again, whole=False)
-    await download.wait_opened()
+    download = await local.open(DATA, again, whole=False)
     assert await local.read(DIGEST, 0, stop) == DATA[:stop]
     assert again.written == [0]
     await local.start(DATA, again)
@@ -140,14 +130,11 @@ async def test_a_range_downloads_only_its_own_segments(local: Parts) -> None:
 
 
 async def test_an_open_reader_keeps_a_download_alive(local: Parts) -> None:
-    download = await local.start(DATA, Script(DATA), whole=False)
-    await download.wait_opened()
-    reader = local.cache.open(DIGEST)
-    assert reader is not None
-    await asyncio.sleep(0.4)
-    assert not download.closing
-    assert await reader.read() == DATA
-    reader.close()
+    download = await local.open(DATA, Script(DATA), whole=False)
+    with closing(reader_of(local.cache, DIGEST)) as reader:
+        await asyncio.sleep(0.4)
+        assert not download.closing
+        assert await reader.read() == DATA
 
 
 async def test_a_request_during_the_suspension_starts_the_next_download(tmp_path: Path) -> None:
@@ -157,13 +144,10 @@ async def test_a_request_during_the_suspension_starts_the_next_download(tmp_path
         await asyncio.sleep(0.002 * number)
         start = number % 4 * MIB
         while True:
-            download = await local.start(DATA, Script(DATA), whole=False)
-            await download.wait_opened()
-            if (reader := local.cache.open(DIGEST)) is None:
-                continue
-            body = await reader.read(ByteRange(start, start + 9))
-            reader.close()
-            return body
+            await local.open(DATA, Script(DATA), whole=False)
+            if (reader := local.cache.open(DIGEST)) is not None:
+                with closing(reader):
+                    return await reader.read(ByteRange(start, start + 9))
 
     async with parts(tmp_path, linger_s=0.05) as local:
         bodies = await asyncio.gather(*(client(number) for number in range(60)))
@@ -182,9 +166,8 @@ async def test_a_cancelled_begin_can_be_repeated(local: Parts) -> None:
             await asyncio.wait([starting])
         await Script(DATA)(download)
 
-    await read_whole_until_broken(local)
-    download = await local.start(DATA, impatient)
-    assert await local.read_whole(download) == DATA
+    await leave_the_first_segment(local)
+    assert await local.fetch(DATA, impatient) == DATA
 
 
 async def test_an_unreadable_stored_segment_is_downloaded_again(
@@ -200,9 +183,8 @@ async def test_an_unreadable_stored_segment_is_downloaded_again(
         partial_blob.directory.segment(0).unlink()
         await source(download)
 
-    await read_whole_until_broken(local)
-    download = await local.start(DATA, losing_a_segment)
-    await download.wait_finished()
+    await leave_the_first_segment(local)
+    await local.finish(DATA, losing_a_segment)
     assert await read_back(local.cache, DIGEST) == DATA
     assert sorted(source.written) == list(range(COUNT))
     assert len(local.session) == COUNT
@@ -228,16 +210,14 @@ async def test_a_segment_made_of_ranges_completes_after_its_last_reader_leaves(
         await source(download)
 
     source = Script(DATA)
-    download = await local.start(DATA, in_parts)
-    assert await local.read_whole(download) == DATA
+    assert await local.fetch(DATA, in_parts) == DATA
     assert source.written == list(range(1, COUNT))
 
 
 async def test_a_denied_source_is_replaced_by_that_of_another_reader(local: Parts) -> None:
     """An expired token does not fail the download if another reader has a valid one."""
     first, second = Script(DATA, refusal(), before="write"), Script(DATA)
-    download = await local.start(DATA, first, credentials="old")
-    await download.wait_opened()
+    download = await local.open(DATA, first, credentials="old")
     third = Script(DATA, refusal())
     for token, source in (("older", third), ("old", Script(DATA)), ("new", second)):
         assert await local.start(DATA, source, credentials=token) is download
@@ -254,52 +234,46 @@ async def test_two_sources_have_to_agree_on_the_size(local: Parts) -> None:
         await download.begin(SIZE)
         await download.begin(SIZE + 1)
 
-    download = await local.start(DATA, divided)
     with pytest.raises(Unavailable, match="disagree on the size"):
-        await download.wait_finished()
+        await local.finish(DATA, divided)
 
 
-async def test_lack_of_space_is_detected_before_the_first_byte(tmp_path: Path) -> None:
+async def test_lack_of_space_is_detected_before_the_first_byte(local: Parts) -> None:
     """Every source fails at once. Ranges may still fit."""
-    async with parts(tmp_path, limit=2 * MIB, linger_s=0.05) as local:
 
-        async def retrying(download: Download) -> None:
-            for _ in range(3):
-                with pytest.raises(NoSpace):
-                    await download.begin(SIZE)
-            await download.begin(SIZE)
+    async def retrying(download: Download) -> None:
+        for _ in range(3):
+            with pytest.raises(NoSpace):
+                await download.begin(SIZE)
+        await download.begin(SIZE)
 
-        download = await local.start(DATA, retrying)
+    local.cache.resize(2 * MIB)
+    download = await local.start(DATA, retrying)
+    for wait in (download.wait_opened, download.wait_finished):
         with pytest.raises(NoSpace, match="--cache-size"):
-            await download.wait_opened()
-        with pytest.raises(NoSpace):
-            await download.wait_finished()
-        download = await local.start(DATA, Script(DATA), whole=False)
-        await download.wait_opened()
-        assert await local.read(DIGEST, MIB, MIB + 5) == DATA[MIB : MIB + 5]
+            await wait()
+    await local.open(DATA, Script(DATA), whole=False)
+    assert await local.read(DIGEST, MIB, MIB + 5) == DATA[MIB : MIB + 5]
 
 
-async def test_an_evicted_blob_is_not_offered_any_more(tmp_path: Path) -> None:
+async def test_an_evicted_blob_is_not_offered_any_more(local: Parts) -> None:
     """Its torrents, including the whole-blob torrent, are removed before its files."""
-    async with parts(tmp_path, limit=5 * MIB) as local:
-        await local.read_whole(await local.start(DATA, Script(DATA)))
-        await local.downloads.seeding.whole_torrent(DIGEST, [])
-        assert len(local.session) == COUNT + 1
-        other = content(MIB, 3)
-        await ingest(local.cache, other)
-        assert DIGEST not in local.cache
-        assert (len(local.session), local.downloads.seeding.seeded()) == (0, {})
-        with pytest.raises(Unavailable, match="not in the cache"):
-            await local.downloads.seeding.torrents_of(DIGEST)
+    local.cache.resize(5 * MIB)
+    await local.fetch(DATA)
+    await local.downloads.seeding.whole_torrent(DIGEST, [])
+    assert len(local.session) == COUNT + 1
+    await ingest(local.cache, content(MIB, 3))
+    assert offers_nothing(local)
+    with pytest.raises(Unavailable, match="not in the cache"):
+        await local.downloads.seeding.torrents_of(DIGEST)
 
 
 async def drop_own_copy(local: Parts, directory: Path) -> None:
     """Delete the cache's copy of a blob that is also in an external store."""
     path = directory / "external"
     path.write_bytes(DATA)
-    local.cache.add_external(
-        ExternalBlob(digest=DIGEST, path=path, identity=FileIdentity.of(path.stat()))
-    )
+    identity = FileIdentity.of(path.stat())
+    local.cache.add_external(ExternalBlob(digest=DIGEST, path=path, identity=identity))
     assert await local.cache.drop(DIGEST, is_duplicate=True)
 
 
@@ -321,7 +295,7 @@ async def test_a_copy_that_is_dropped_while_its_torrents_are_made_is_not_offered
     await drop_own_copy(local, tmp_path)
     with pytest.raises(Unavailable):
         await making
-    assert (len(local.session), seeding.seeded()) == (0, {})
+    assert offers_nothing(local)
 
 
 async def test_a_copy_that_is_dropped_as_it_is_committed_is_not_offered(
@@ -332,7 +306,7 @@ async def test_a_copy_that_is_dropped_as_it_is_committed_is_not_offered(
         await asyncio.wait([download.finished], timeout=0)
     await drop_own_copy(local, tmp_path)
     await download.wait_finished()
-    assert (len(local.session), local.downloads.seeding.seeded()) == (0, {})
+    assert offers_nothing(local)
 
 
 async def test_the_torrent_limit_is_enforced(tmp_path: Path) -> None:
@@ -342,8 +316,7 @@ async def test_the_torrent_limit_is_enforced(tmp_path: Path) -> None:
     max_torrents = 2 * each + 1
     async with parts(tmp_path, max_torrents=max_torrents) as local:
         for blob in blobs:
-            download = await local.start(blob, Script(blob))
-            await download.wait_finished()
+            await local.finish(blob)
             assert len(local.session) <= max_torrents
         assert local.downloads.seeding.seeded().keys() == {digest_of(blob) for blob in blobs[2:]}
         await local.downloads.seeding.torrents_of(digest_of(blobs[0]))
@@ -358,7 +331,7 @@ async def test_the_torrent_limit_is_enforced(tmp_path: Path) -> None:
 async def test_a_restart_seeds_what_the_cache_holds(tmp_path: Path) -> None:
     """It uses the stored piece hashes, or hashes again if they are damaged."""
     async with parts(tmp_path) as local:
-        await local.read_whole(await local.start(DATA, Script(DATA)))
+        await local.fetch(DATA)
         before = local.downloads.seeding.seeded()[DIGEST]
         path = local.cache.directory(DIGEST).torrents
     for damage in (None, b"", b"garbage", pack_torrents(before[:2]), pack_torrents(before)[::-1]):

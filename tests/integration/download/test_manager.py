@@ -7,22 +7,18 @@ from contextlib import closing
 from dataclasses import replace
 
 import pytest
+from msgspec import structs
 
 from eagle_node.cache.reader import BlobReader, UnverifiedOrigin
 from eagle_node.common.errors import Denied, DigestMismatch, NoSpace, Unavailable
 from eagle_node.common.layout import LAYOUT_VERSION
 from eagle_node.common.net import Address
 from eagle_node.common.values import Origin, digest_of
-from eagle_node.config.config import Config
-from eagle_node.download.announcer import Announcer
-from eagle_node.download.context import DownloadContext
 from eagle_node.download.manager import DownloadManager
-from eagle_node.registry.credentials import ANONYMOUS, Credentials, SeederTrust
+from eagle_node.registry.credentials import ANONYMOUS, Credentials
 from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.registry.responses import BlobPermission
-from eagle_node.rpc.client import SeederClient
-from eagle_node.rpc.messages import FetchReply, InlineEvent, LayoutEvent
-from eagle_node.torrent.peers import LocalTracker
+from eagle_node.rpc.messages import InlineEvent, LayoutEvent
 from eagle_node.tracker.client import TrackerClient
 from tests.integration.download.builders import (
     RIGHT,
@@ -32,9 +28,9 @@ from tests.integration.download.builders import (
     ScriptedOrigin,
     ScriptedRegistry,
     blob_of,
+    download_context,
     own_node,
     refusal,
-    segment_client,
 )
 from tests.unit.cache.builders import MIB, content, ingest
 from tests.unit.rpc.examples import Handler, serving
@@ -222,42 +218,21 @@ async def test_a_download_from_another_registry_is_not_joined(client: Client) ->
 
 @pytest.mark.parametrize("has_key", [True, False])
 @pytest.mark.parametrize(
-    "reply",
-    [
-        LayoutEvent(size=MIB, version=LAYOUT_VERSION, age_ms=3_000_000),
-        InlineEvent(data=b"small", age_ms=3_000_000),
-    ],
-    ids=["layout", "inline"],
+    "reply", [LayoutEvent(size=MIB, version=LAYOUT_VERSION), InlineEvent(data=b"small")]
 )
 async def test_an_authorization_from_a_seeder_keeps_its_age(
-    local: Parts, reply: FetchReply, has_key: bool
+    local: Parts, reply: LayoutEvent | InlineEvent, has_key: bool
 ) -> None:
     """So it expires on both nodes at the same time.
 
     Without a cluster key any host could claim it, so the node asks the registry itself.
     """
-
-    async def no_login(registry: str) -> None:
-        return None
-
     authorizations, blob = ScriptedRegistry().authorizations(3600.0), blob_of(b"small")
-    async with serving(Handler(reply)) as seeder, SeederClient() as rpc, segment_client() as http:
-        own, tracker = own_node(seeder), TrackerClient([])
-        context = DownloadContext(
-            own_node=own,
-            session=local.session,
-            seeder_client=rpc,
-            tracker=tracker,
-            announcer=Announcer(own.info, tracker, local.downloads, 30.0),
-            local_tracker=LocalTracker(),
-            segments=http,
-            config=Config(),
-            metrics=local.metrics,
-            trust=SeederTrust(own_login=no_login, is_encrypted=has_key),
-        )
-        manager = DownloadManager(
-            local.downloads, authorizations, ScriptedOrigin(b"small"), context
-        )
+    async with (
+        serving(Handler(structs.replace(reply, age_ms=3_000_000))) as seeder,
+        download_context(local, own_node(seeder), TrackerClient([]), has_key=has_key) as peers,
+    ):
+        manager = DownloadManager(local.downloads, authorizations, ScriptedOrigin(b"small"), peers)
         (await manager.open(blob, RIGHT, whole=True)).close()
         age_s = (await authorizations.check(blob, RIGHT)).age_s
     assert 3000 <= age_s < 3060 if has_key else age_s == 0

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -31,14 +32,8 @@ def fetching(source: MemorySource) -> Source:
     return lambda download: OriginFetch(download, source, RETRIES).run()
 
 
-async def begin(local: Parts, source: MemorySource, *, whole: bool = True) -> Download:
-    return await local.start(source.data, fetching(source), whole=whole)
-
-
 async def opened(local: Parts, source: MemorySource, *, whole: bool = True) -> Download:
-    download = await begin(local, source, whole=whole)
-    await download.wait_opened()
-    return download
+    return await local.open(source.data, fetching(source), whole=whole)
 
 
 def breaking(
@@ -60,7 +55,7 @@ async def assert_reads(local: Parts, *starts: int, count: int) -> None:
 async def test_a_whole_blob_takes_one_connection(local: Parts, size: int) -> None:
     """Without a Range header, and each byte once."""
     source = MemorySource(DATA[:size])
-    await (await begin(local, source)).wait_finished()
+    await local.finish(source.data, fetching(source))
     assert await read_back(local.cache, digest_of(source.data)) == source.data
     assert (source.opened, source.sent, source.live) == ([(0, None)], size, 0)
 
@@ -81,7 +76,7 @@ async def test_a_dropped_connection_is_resumed_at_the_exact_byte(
     local: Parts, error: Unavailable | None
 ) -> None:
     source = breaking(SMALL, {0: 777_777, 1: MIB - 777_777}, error)
-    assert await local.read_whole(await begin(local, source)) == SMALL
+    assert await local.fetch(SMALL, fetching(source)) == SMALL
     assert source.opened == [(0, None), (777_777, 3 * MIB), (MIB, 3 * MIB)]
     assert source.sent == len(SMALL)
 
@@ -98,20 +93,18 @@ async def test_a_reader_gets_bytes_while_the_connection_hangs(local: Parts) -> N
 async def test_a_source_without_progress_fails_after_the_configured_retries(local: Parts) -> None:
     """Progress resets the count."""
     source = breaking(SMALL, {number: 100_000 * (number < 4) for number in range(9)})
-    download = await begin(local, source)
     with pytest.raises(Unavailable, match="the connection broke"):
-        await download.wait_finished()
+        await local.finish(SMALL, fetching(source))
     assert len(source.opened) == 4 + RETRIES
 
 
 async def test_a_reader_at_a_far_offset_gets_its_own_connection(local: Parts) -> None:
     source = MemorySource(DATA, hold_at=MIB)
     download = await opened(local, source)
-    start = 15 * MIB
-    reading = asyncio.create_task(local.read(DIGEST, start, start + 100))
+    reading = asyncio.create_task(assert_reads(local, start := 15 * MIB, count=100))
     await source.until(opened=2)
     source.may_send.set()
-    assert await reading == DATA[start : start + 100]
+    await reading
     assert await local.read_whole(download) == DATA
     assert source.opened[1][0] <= start < source.opened[1][0] + 4 * MIB
     assert source.sent <= SIZE + source.chunk
@@ -146,7 +139,7 @@ async def test_a_dropped_range_is_resumed_at_the_exact_byte_with_limited_retries
     source = breaking(DATA, {1: 10_000})
     await opened(local, source, whole=False)
     start = 10 * MIB
-    assert await local.read(DIGEST, start, start + 100_000) == DATA[start:][:100_000]
+    await assert_reads(local, start, count=100_000)
     stop = start + 7 * BLOCK
     assert source.opened[1:] == [(start, stop), (start + 10_000, stop)]
     source.breaks = dict.fromkeys(range(9), 0)
@@ -157,8 +150,8 @@ async def test_a_dropped_range_is_resumed_at_the_exact_byte_with_limited_retries
 
 async def test_ranges_that_cover_a_segment_are_seeded_and_verified(local: Parts) -> None:
     source = MemorySource(DATA)
-    download = await begin(local, source, whole=False)
-    partial_blob = await download.wait_opened()
+    download = await opened(local, source, whole=False)
+    partial_blob = download.partial_blob
     segment = partial_blob.layout.at(10 * MIB)
     for start in range(segment.start, segment.stop, MIB // 4):
         assert await local.read(DIGEST, start, start + MIB // 4)
@@ -176,9 +169,8 @@ async def test_a_source_without_ranges_is_read_once(local: Parts) -> None:
     source = MemorySource(DATA)
     source.has_ranges = False
     download = await opened(local, source, whole=False)
-    start = 10 * MIB
-    assert await local.read(DIGEST, start, start + 10) == DATA[start : start + 10]
-    assert await local.read(DIGEST, 0, 10) == DATA[:10]
+    for start in (10 * MIB, 0):
+        await assert_reads(local, start, count=10)
     await download.wait_finished()
     assert source.opened == [(0, 1)]
 
@@ -186,9 +178,7 @@ async def test_a_source_without_ranges_is_read_once(local: Parts) -> None:
 async def test_a_resume_skips_known_bytes_if_the_server_ignores_the_range(local: Parts) -> None:
     source = breaking(DATA, {0: 10 * MIB})
     source.has_ranges = False
-    download = await opened(local, source)
-    assert await local.read_whole(download) == DATA
-    assert len(source.opened) == 2
+    assert (await local.fetch(DATA, fetching(source)), len(source.opened)) == (DATA, 2)
 
 
 @pytest.mark.parametrize(("retry_after", "waits"), [("1", True), ("60", False), (None, False)])
@@ -198,12 +188,8 @@ async def test_a_short_rate_limit_in_the_middle_is_waited_for(
     """A second of delay is better for the client than an aborted body."""
     source = breaking(DATA, {0: 10 * MIB})
     source.refusals = {1: limited(retry_after)}
-    download = await opened(local, source)
-    if waits:
-        assert await local.read_whole(download) == DATA
-    else:
-        with pytest.raises(Denied, match="slow down"):
-            await download.wait_finished()
+    with nullcontext() if waits else pytest.raises(Denied, match="slow down"):
+        await local.finish(DATA, fetching(source))
     assert len(source.opened) == (3 if waits else 2)
 
 
@@ -221,26 +207,22 @@ async def test_an_open_range_that_is_left_early_stops(local: Parts) -> None:
     assert source.live == 0
 
 
-async def test_a_full_cache_is_not_retried(tmp_path: Path) -> None:
-    async with parts(tmp_path, limit=10 * MIB) as local:
-        source = MemorySource(DATA)
-        download = await begin(local, source)
-        with pytest.raises(NoSpace, match="--cache-size"):
-            await download.wait_opened()
-        assert source.opened == [(0, None)]
-        assert source.sent == 0
+async def test_a_full_cache_is_not_retried(local: Parts) -> None:
+    local.cache.resize(10 * MIB)
+    source = MemorySource(DATA)
+    with pytest.raises(NoSpace, match="--cache-size"):
+        await opened(local, source)
+    assert (source.opened, source.sent) == ([(0, None)], 0)
 
 
 async def leave_the_first_mib(local: Parts) -> None:
     """Leave segments of the small blob to be resumed."""
-    download = await begin(local, breaking(SMALL, {0: MIB + 5}, refusal()))
     with pytest.raises(Denied):
-        await download.wait_finished()
+        await local.finish(SMALL, fetching(breaking(SMALL, {0: MIB + 5}, refusal())))
 
 
 async def test_a_download_continues_after_its_first_source_is_cancelled(local: Parts) -> None:
     """This holds even while resumed segments are still being hashed."""
-    source = MemorySource(SMALL)
 
     async def impatient(download: Download) -> None:
         beginning = asyncio.create_task(download.begin(len(SMALL)))
@@ -248,25 +230,21 @@ async def test_a_download_continues_after_its_first_source_is_cancelled(local: P
             await asyncio.wait([beginning], timeout=0)
         beginning.cancel()
         await asyncio.wait([beginning])
-        await fetching(source)(download)
+        await fetching(MemorySource(SMALL))(download)
 
     await leave_the_first_mib(local)
-    download = await local.start(SMALL, impatient)
-    assert await local.read_whole(download) == SMALL
+    assert await local.fetch(SMALL, impatient) == SMALL
 
 
-async def test_a_download_that_found_no_space_can_be_started_again(tmp_path: Path) -> None:
-    async with parts(tmp_path, limit=2 * MIB) as local:
-        source = MemorySource(SMALL)
+async def test_a_download_that_found_no_space_can_be_started_again(local: Parts) -> None:
+    async def second_time(download: Download) -> None:
+        with pytest.raises(NoSpace):
+            await download.begin(len(SMALL))
+        local.cache.resize(0)
+        await fetching(MemorySource(SMALL))(download)
 
-        async def second_time(download: Download) -> None:
-            with pytest.raises(NoSpace):
-                await download.begin(len(SMALL))
-            local.cache.resize(0)
-            await fetching(source)(download)
-
-        download = await local.start(SMALL, second_time)
-        assert await local.read_whole(download) == SMALL
+    local.cache.resize(2 * MIB)
+    assert await local.fetch(SMALL, second_time) == SMALL
 
 
 async def test_stopping_closes_every_connection(tmp_path: Path) -> None:
@@ -274,7 +252,7 @@ async def test_stopping_closes_every_connection(tmp_path: Path) -> None:
     for moment in range(12):
         async with parts(tmp_path / str(moment)) as local:
             source = MemorySource(DATA)
-            await begin(local, source)
+            await local.start(DATA, fetching(source))
             await source.until(sent=moment << 19)
         assert source.live == 0
 
@@ -282,5 +260,5 @@ async def test_stopping_closes_every_connection(tmp_path: Path) -> None:
 async def test_a_resume_fetches_only_the_missing_segments(local: Parts) -> None:
     await leave_the_first_mib(local)
     again = MemorySource(SMALL)
-    assert await local.read_whole(await begin(local, again)) == SMALL
+    assert await local.fetch(SMALL, fetching(again)) == SMALL
     assert again.opened == [(0, 1), (MIB, 3 * MIB)]

@@ -189,15 +189,14 @@ async def test_prefetched_bytes_that_no_client_requests_are_limited(local: Parts
     ("cache", "limit", "started"), [(CACHE_SHARE * SIZE, 9 * SIZE, 1), (0, 0, 0)]
 )
 async def test_prefetching_stays_within_its_share_of_the_cache_and_its_limit(
-    tmp_path: Path, cache: int, limit: int, started: int
+    local: Parts, cache: int, limit: int, started: int
 ) -> None:
-    async with parts(tmp_path, limit=cache) as local:
-        seeder = Seeder(local, limit=limit)
-        seeder.note(0, 1)
-        await seeder.until_cached(*range(started))
-        await settle()
-        assert len(seeder.registry.fetched) == started
-        assert seeder.outcomes()["no_space"] == 2 - started
+    local.cache.resize(cache)
+    seeder = Seeder(local, limit=limit)
+    seeder.note(0, 1)
+    await seeder.until_cached(*range(started))
+    await settle()
+    assert (len(seeder.registry.fetched), seeder.outcomes()["no_space"]) == (started, 2 - started)
 
 
 @pytest.mark.parametrize("mib", range(4))

@@ -6,7 +6,7 @@ import asyncio
 import base64
 import socket
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
 
 import pytest
@@ -53,13 +53,17 @@ def head(layer: bytes = LAYER, length: int = len(DATA)) -> bytes:
 
 @asynccontextmanager
 async def downloading(
-    connected: socket.socket, request: SegmentRequest, limit: RateLimit | None = None
+    parent: socket.socket | bytes, request: SegmentRequest, limit: RateLimit | None = None
 ) -> AsyncIterator[asyncio.Task[None]]:
-    limit = limit or RateLimit(0)
-    connection = SegmentConnection(PEER, len(DATA), limit, lambda *_: None)
+    """Run a connection. ``parent`` is a connected socket, or all that the parent sends."""
+    connection = SegmentConnection(PEER, len(DATA), limit or RateLimit(0), lambda *_: None)
     connection.request(request)
-    with connected:
-        async with asyncio.timeout(60), background(connection.run(connected), name="run") as task:
+    with ExitStack() as sockets:
+        if isinstance(parent, bytes):
+            response, (parent, theirs) = parent, socket.socketpair()
+            sockets.enter_context(theirs).sendall(response)
+            theirs.shutdown(socket.SHUT_WR)
+        async with background(connection.run(sockets.enter_context(parent)), name="run") as task:
             yield task
 
 
@@ -82,34 +86,26 @@ async def downloading(
 async def test_a_bad_response_ends_the_connection(
     tmp_path: Path, response: bytes, error: type[Exception], verified: int
 ) -> None:
-    ours, theirs = socket.socketpair()
     request = SegmentRequest(ANNOUNCED, tmp_path / "segment", 0)
     request.path.touch()
-    with theirs:
-        theirs.sendall(response)
-        theirs.shutdown(socket.SHUT_WR)
-        async with downloading(ours, request) as running:
-            with pytest.raises(error):
-                await running
+    async with downloading(response, request) as running:
+        with pytest.raises(error):
+            await running
     assert (request.verified, request.path.read_bytes()) == (verified, DATA[:verified])
 
 
 async def test_a_full_disk_is_not_the_fault_of_the_parent() -> None:
-    ours, theirs = socket.socketpair()
-    with theirs:
-        theirs.sendall(head() + DATA[:PIECE])
-        async with downloading(ours, SegmentRequest(ANNOUNCED, Path("/dev/full"), 0)) as running:
-            with pytest.raises(NoSpace):
-                await running
+    request = SegmentRequest(ANNOUNCED, Path("/dev/full"), 0)
+    async with downloading(head() + DATA[:PIECE], request) as running:
+        with pytest.raises(NoSpace):
+            await running
 
 
 async def test_a_connection_closes_while_it_waits_for_the_download_limit(tmp_path: Path) -> None:
     """The wait would take an hour."""
-    (ours, theirs), limit = socket.socketpair(), RateLimit(1)
-    with theirs:
-        theirs.sendall(head() + DATA[:PIECE])
-        async with downloading(ours, SegmentRequest(ANNOUNCED, tmp_path / "segment", 0), limit):
-            await until(lambda: limit.waiting, what="the limit to apply")
+    request, limit = SegmentRequest(ANNOUNCED, tmp_path / "segment", 0), RateLimit(1)
+    async with downloading(head() + DATA[:PIECE], request, limit):
+        await until(lambda: limit.waiting, what="the limit to apply")
     assert not limit.waiting
 
 
@@ -138,8 +134,7 @@ async def test_a_parent_passes_on_pieces_as_it_verifies_them(local: Parts, tmp_p
 async def test_a_download_fails_if_clients_have_read_pieces_of_other_bytes(local: Parts) -> None:
     """The digest would not show it, because the next source replaces these pieces on disk."""
     source = Script(DATA, before="write")
-    download = await local.start(DATA, source)
-    await download.wait_opened()
+    download = await local.open(DATA, source)
     download.pieces_verified(OTHER, PIECE)
     download.make_pieces_readable(0)
     source.proceed()
@@ -174,8 +169,7 @@ async def test_a_segment_may_finish_over_http_after_another_source_has_completed
         download.pieces_verified(TORRENT, len(DATA))
         assert download.promote(0) == TORRENT
 
-    download = await local.start(DATA, twice)
-    await download.wait_finished()
+    await local.finish(DATA, twice)
 
 
 async def test_a_child_gets_no_bytes_of_a_segment_with_another_info_hash(local: Parts) -> None:
@@ -208,6 +202,5 @@ async def test_a_late_range_does_not_change_a_complete_segment(local: Parts) -> 
             await partial_blob.wait_readable(len(DATA) - 1, len(DATA))  # the digest is verified
             await writer.write(bytes(PIECE))
 
-    download = await local.start(DATA, overtake)
-    await download.wait_finished()
+    await local.finish(DATA, overtake)
     assert await local.cache.verify(TORRENT.digest)

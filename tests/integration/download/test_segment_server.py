@@ -11,14 +11,15 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from aiohttp import ClientSession, web
+from aiohttp import web
 
 from eagle_node.cache.partial_blob import BLOCK
 from eagle_node.cache.reader import ExternalBlob, FileIdentity
 from eagle_node.common.errors import DigestMismatch, Unavailable
+from eagle_node.common.layout import layout_of
 from eagle_node.common.metrics import total
 from eagle_node.common.ranges import ByteRange
-from eagle_node.common.values import Digest, InfoHash, digest_of
+from eagle_node.common.values import InfoHash, digest_of
 from eagle_node.download.segment_client import (
     LEAF_HASHES,
     PIECE_LAYER,
@@ -35,34 +36,42 @@ from tests.support.waiting import until
 from tests.unit.cache.builders import MIB, content
 
 DATA = content(5 * MIB + 777)
+FIRST = ByteRange(0, layout_of(len(DATA)).segments[0].stop)
+
+
+@pytest.fixture
+async def client() -> AsyncIterator[SegmentClient]:
+    async with segment_client() as running:
+        yield running
+
+
+@pytest.fixture
+async def torrent(local: Parts) -> SegmentTorrent:
+    """The first segment of `DATA`, which is seeded."""
+    return (await local.seed(DATA))[0]
 
 
 async def read(
-    client: SegmentClient, holder: PeerAddress, torrent: SegmentTorrent, run: ByteRange
+    client: SegmentClient, at: PeerAddress, torrent: SegmentTorrent, run: ByteRange = FIRST
 ) -> bytes:
     """Blocks of a segment."""
-    return b"".join([data async for data in client.read(holder, torrent, run)])
+    return b"".join([data async for data in client.read(at, torrent, run)])
 
 
 @pytest.mark.parametrize("limit", [0, 20_000_000], ids=["unlimited", "limited"])
 async def test_a_holder_sends_segments_and_ranges_of_them(local: Parts, limit: int) -> None:
     """Several at a time, within the limits of both ends; the bytes are counted."""
-    async with segment_client(download=limit) as client:
-        torrents = await local.seed(DATA)
-        async with serving(local.segment_server(upload=limit)) as at:
 
-            async def check(torrent: SegmentTorrent) -> None:
-                segment = torrent.segment
-                expected = DATA[segment.start : segment.stop]
-                for run in (
-                    ByteRange(0, segment.length),
-                    ByteRange(0, min(BLOCK, segment.length)),
-                    ByteRange((segment.length - 1) // BLOCK * BLOCK, segment.length),
-                ):
-                    assert await read(client, at, torrent, run) == expected[run.start : run.stop]
+    async def check(torrent: SegmentTorrent) -> None:
+        expected, length = DATA[torrent.segment.start :], torrent.segment.length
+        last_block = (length - 1) // BLOCK * BLOCK
+        for start, stop in ((0, length), (0, min(BLOCK, length)), (last_block, length)):
+            assert await read(client, at, torrent, ByteRange(start, stop)) == expected[start:stop]
 
-            await asyncio.gather(*map(check, torrents))
-        assert total(local.metrics.peer_upload_bytes) > len(DATA)
+    server = local.segment_server(upload=limit)
+    async with serving(server) as at, segment_client(download=limit) as client:
+        await asyncio.gather(*map(check, await local.seed(DATA)))
+    assert total(local.metrics.peer_upload_bytes) > len(DATA)
 
 
 @pytest.mark.parametrize("fault", ["", "block", "position", "leaves", "layer", "base64"])
@@ -95,27 +104,24 @@ async def test_a_range_is_verified_against_the_root_alone(local: Parts, fault: s
                     assert found == data[segment.start :][blocks.start : blocks.stop]
 
 
-async def test_only_a_node_that_knows_the_info_hash_gets_a_segment(local: Parts) -> None:
+async def test_only_a_node_that_knows_the_info_hash_gets_a_segment(
+    local: Parts, client: SegmentClient, torrent: SegmentTorrent
+) -> None:
     """Digest and index are not enough. A deleted blob is not served at all."""
-    async with ClientSession() as session:
-        torrent = (await local.seed(DATA))[1]
-        right = segment_path(torrent.digest, 1, torrent.info_hash)
-        unknown = Digest("sha256:" + 64 * "0")
-        async with serving(local.segment_server()) as at:
 
-            async def status(path: str, wanted: str = "bytes=0-0") -> int:
-                url = f"http://{LOOPBACK}:{at.http_port}{path}"
-                async with session.get(url, headers={"Range": wanted}) as answer:
-                    return answer.status
+    async def status(path: str, wanted: str = "bytes=0-0") -> int:
+        async with client.get(at, path, {"Range": wanted}) as answer:
+            return answer.status
 
-            assert await status(right) == 206
-            assert await status(right, f"bytes={torrent.segment.length}-") == 416
-            assert await status(segment_path(torrent.digest, 1, InfoHash(bytes(20)))) == 404
-            assert await status(segment_path(torrent.digest, 2, torrent.info_hash)) == 404
-            assert await status(segment_path(torrent.digest, 999, torrent.info_hash)) == 404
-            assert await status(segment_path(unknown, 1, torrent.info_hash)) == 404
-            assert await local.cache.drop(torrent.digest)
-            assert await status(right) == 404
+    right = segment_path(torrent.digest, 0, torrent.info_hash)
+    async with serving(local.segment_server()) as at:
+        assert await status(right) == 206
+        assert await status(right, f"bytes={torrent.segment.length}-") == 416
+        assert await status(segment_path(torrent.digest, 0, InfoHash(bytes(20)))) == 404
+        for digest, index in ((torrent.digest, 1), (torrent.digest, 999), (digest_of(b""), 0)):
+            assert await status(segment_path(digest, index, torrent.info_hash)) == 404
+        assert await local.cache.drop(torrent.digest)
+        assert await status(right) == 404
 
 
 @asynccontextmanager
@@ -135,13 +141,12 @@ async def not_reading(
                 yield at, silent
 
 
-async def test_a_client_that_does_not_read_blocks_no_other(local: Parts) -> None:
-    async with segment_client() as client:
-        torrent = (await local.seed(DATA))[0]
-        path = segment_path(torrent.digest, 0, torrent.info_hash)
-        async with not_reading(local.segment_server(), path) as (at, _):
-            whole = ByteRange(0, torrent.segment.length)
-            assert await read(client, at, torrent, whole) == DATA[: whole.stop]
+async def test_a_client_that_does_not_read_blocks_no_other(
+    local: Parts, client: SegmentClient, torrent: SegmentTorrent
+) -> None:
+    path = segment_path(torrent.digest, 0, torrent.info_hash)
+    async with not_reading(local.segment_server(), path) as (at, _):
+        assert await read(client, at, torrent) == DATA[: FIRST.stop]
 
 
 async def test_an_upload_ends_when_its_client_closes_the_connection(local: Parts) -> None:
@@ -170,9 +175,8 @@ async def test_a_probe_that_nobody_reads_takes_little_memory_and_ends(local: Par
         await until(lambda: transport.is_closing(), what="the connection to close")
 
 
-async def test_only_a_few_probes_are_sent_at_a_time(local: Parts) -> None:
+async def test_only_a_few_probes_are_sent_at_a_time(local: Parts, client: SegmentClient) -> None:
     async with serving(local.segment_server(upload=1)) as at, AsyncExitStack() as stack:
-        client = await stack.enter_async_context(segment_client())
         answers = [await stack.enter_async_context(client.get(at, PROBE_PATH)) for _ in range(17)]
         assert [each.status for each in answers] == [200] * 16 + [429]
 
@@ -198,66 +202,43 @@ async def test_a_segment_of_a_modified_file_is_never_completed(
                 await read(client, at, torrent, blocks)
 
 
-async def test_a_request_fails_if_the_peer_disconnects_or_stalls(local: Parts) -> None:
-    """A missing or short segment fails at once."""
-    ended = asyncio.Event()
-    run = ByteRange(0, 4 * BLOCK)
-
-    async def send_half(request: web.Request) -> web.StreamResponse:
+@pytest.mark.parametrize("fault", ["disconnect", "stall", "trickle", "404", "short"])
+async def test_a_request_fails_if_the_peer_does_not_send_the_range(
+    client: SegmentClient, torrent: SegmentTorrent, fault: str
+) -> None:
+    async def answer(request: web.Request) -> web.StreamResponse:
+        if fault in ("404", "short"):
+            return web.Response(status=404 if fault == "404" else 206, body=bytes(7))
         layer = base64.b64encode(torrent.layer).decode()
         response = web.StreamResponse(status=206, headers={PIECE_LAYER: layer})
-        response.content_length = run.length
+        response.content_length = 4 * BLOCK
         await response.prepare(request)
-        await response.write(DATA[: run.length // 2])
-        return response
-
-    async def hang_up(request: web.Request) -> web.StreamResponse:
-        response = await send_half(request)
-        assert request.transport is not None
-        request.transport.close()
-        return response
-
-    async def stall(request: web.Request) -> web.StreamResponse:
-        response = await send_half(request)
-        await ended.wait()
-        return response
-
-    async def trickle(request: web.Request) -> web.StreamResponse:
-        response = await send_half(request)
+        await response.write(DATA[: 2 * BLOCK])
         while request.transport is not None:
-            await response.write(b"0")
+            if fault == "disconnect":
+                request.transport.close()
+            elif fault == "trickle":
+                await response.write(b"0")
             await asyncio.sleep(0.1)
         return response
 
-    async def refuse(_: web.Request) -> web.Response:
-        raise web.HTTPNotFound
-
-    async def send_less(_: web.Request) -> web.Response:
-        return web.Response(status=206, body=bytes(7))
-
-    torrent = (await local.seed(DATA))[0]
-    for answer in (hang_up, stall, trickle, refuse, send_less):
-        async with serving(answer) as at, segment_client(silence_s=0.5) as client:
-            with pytest.raises(Unavailable):
-                await read(client, at, torrent, run)
-            ended.set()
-    async with segment_client() as client:
-        with pytest.raises(Unavailable, match="refused"):
-            await read(client, at, torrent, run)
+    async with serving(answer) as at, segment_client(silence_s=0.5) as impatient:
+        with pytest.raises(Unavailable):
+            await read(impatient, at, torrent, ByteRange(0, 4 * BLOCK))
+    with pytest.raises(Unavailable, match="refused"):
+        await read(client, at, torrent)
 
 
-async def test_a_cluster_key_admits_its_nodes_only(local: Parts) -> None:
+async def test_a_cluster_key_admits_its_nodes_only(local: Parts, torrent: SegmentTorrent) -> None:
     """The nodes use mutual TLS."""
     key = new_key()
     ours, theirs = node_identity(key), node_identity(key)
     other_cluster = node_identity(new_key()).ssl_context(server=False)
-    torrent = (await local.seed(DATA))[0]
-    whole = ByteRange(0, torrent.segment.length)
     async with serving(local.segment_server(), ours.ssl_context(server=True)) as at:
         async with segment_client(theirs.ssl_context(server=False)) as client:
             for _ in range(2):
-                assert await read(client, at, torrent, whole) == DATA[: whole.stop]
+                assert await read(client, at, torrent) == DATA[: FIRST.stop]
         for tls in (None, other_cluster):
             async with segment_client(tls) as client:
                 with pytest.raises(Unavailable):
-                    await read(client, at, torrent, whole)
+                    await read(client, at, torrent)

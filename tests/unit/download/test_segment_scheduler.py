@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any, Self
 
 import pytest
@@ -96,9 +96,8 @@ class Scenario:
     def quiet(self, seconds: float, parent: ParentState = ParentState.STALLED) -> list[Action]:
         """Let time pass without events; return all actions except probes."""
         actions: list[Action] = []
-        step = 0.25
-        for _ in range(round(seconds / step)):
-            for action in self.wait(step).scheduler.tick([parent, parent]):
+        for _ in range(round(seconds / 0.25)):
+            for action in self.wait(0.25).scheduler.tick([parent, parent]):
                 if not isinstance(action, ProbeParent):
                     actions.append(action)
                 if isinstance(action, FallBackToOrigin):
@@ -190,15 +189,11 @@ def test_each_stall_escalates_to_the_next_fallback() -> None:
     assert scenario.quiet(STALL) == [FallBackToOrigin("the swarm makes no progress")]
 
 
-@pytest.mark.parametrize(
-    "progress", [SegmentScheduler.bytes_arrived, SegmentScheduler.segment_arrived]
-)
-def test_any_progress_resets_the_escalation(
-    progress: Callable[[SegmentScheduler, int], object],
-) -> None:
+@pytest.mark.parametrize("progress", ["bytes_arrived", "segment_arrived"])
+def test_any_progress_resets_the_escalation(progress: str) -> None:
     scenario = downloading(0, 1, 2)
     assert scenario.quiet(2 * STALL)[-1] == ConnectToAllPeers()
-    progress(scenario.scheduler, 0)
+    actions_for(scenario, progress, 0)
     assert scenario.quiet(STALL - 0.25) == []
     assert scenario.quiet(0.25) == [RequestPlan(parent_failed=True)]
 
@@ -243,11 +238,13 @@ def test_a_seeder_that_is_queued_at_the_origin_is_alive() -> None:
         assert scenario.quiet(STALL) == []
 
 
-def test_a_parent_without_data_gets_more_time_and_no_complaint() -> None:
-    """The fault is further up the chain, where the faulty node's own child reports it."""
+@pytest.mark.parametrize(("has_begun", "stalls"), [(True, 1), (False, 4)])
+def test_a_parent_without_data_gets_more_time_and_no_blame(has_begun: bool, stalls: int) -> None:
+    """The fault is further up the chain, whose end waits longest for its first byte."""
     scenario = downloading(0, 1)
-    scenario.scheduler.bytes_arrived(0)
-    assert scenario.quiet(STALL, ParentState.NOTHING_NEW) == []
+    if has_begun:
+        scenario.scheduler.bytes_arrived(0)
+    assert scenario.quiet(stalls * STALL, ParentState.NOTHING_NEW) == []
     actions = scenario.quiet(STALL, ParentState.NOTHING_NEW)
     assert actions == [RequestPlan(parent_failed=False), ConnectToAllPeers()]
 
@@ -260,22 +257,14 @@ def test_a_parent_is_not_blamed_for_the_time_in_which_it_had_nothing() -> None:
     assert RequestPlan(parent_failed=True) in scenario.quiet(STALL, ParentState.STALLED)
 
 
-def test_the_end_of_a_long_chain_waits_longer_for_its_first_byte() -> None:
-    scenario = downloading(0, 1)
-    assert scenario.quiet(4 * STALL, ParentState.NOTHING_NEW) == []
-    actions = scenario.quiet(STALL, ParentState.NOTHING_NEW)
-    assert actions == [RequestPlan(parent_failed=False), ConnectToAllPeers()]
-
-
 def test_a_parent_that_is_gone_is_replaced_at_once() -> None:
     """Its closed connections cause one probe. If that is refused, a new plan is requested."""
     scenario = downloading(window=2)
     assert started(scenario.metainfo(0, 1, 2, 3)) == [0, 1]
     assert scenario.wait(0.5).scheduler.parent_lost(0) == [ProbeParent(0, PROBE_S)]
     assert scenario.wait(PROBE_S / 2).scheduler.parent_lost(0) == []
-    assert scenario.scheduler.parent_unreachable(0) == [
-        RequestPlan(parent_failed=True, is_unreachable=True)
-    ]
+    complaint = RequestPlan(parent_failed=True, is_unreachable=True)
+    assert scenario.scheduler.parent_unreachable(0) == [complaint]
     assert scenario.scheduler.parent_unreachable(0) == []
     assert started(scenario.scheduler.planned(1)) == [2, 3]
 
@@ -315,8 +304,7 @@ def test_a_successor_is_awaited_for_a_seeder_that_had_sent_all_metainfo() -> Non
 def test_an_empty_plan_falls_back_to_the_origin_after_one_stall() -> None:
     scenario = with_all_metainfo(1)
     assert scenario.quiet(STALL - 0.25, ParentState.NONE) == []
-    actions = scenario.quiet(0.25, ParentState.NONE)
-    assert isinstance(actions[-1], FallBackToOrigin)
+    assert isinstance(scenario.quiet(0.25, ParentState.NONE)[-1], FallBackToOrigin)
 
 
 def test_a_closed_connection_only_causes_a_probe() -> None:
@@ -552,15 +540,15 @@ def test_a_skipped_seeder_is_asked_when_it_is_elected_again() -> None:
     assert scenario.wait(1).elect(B) == [OpenStream(B)]
 
 
-@pytest.mark.parametrize("first", [True, False], ids=["this node", "another"])
-def test_a_silent_former_seeder_is_replaced(first: bool) -> None:
+@pytest.mark.parametrize("is_next", [True, False])
+def test_a_silent_former_seeder_is_replaced(is_next: bool) -> None:
     """It waits for its successor: this node, or another seeder that is known."""
     scenario = after_seeder_death()
     assert scenario.elect(B) == [OpenStream(B)]
-    assert (scenario.elect(is_seeder=True) if first else scenario.elect(C)) == []
+    assert (scenario.elect(is_seeder=True) if is_next else scenario.elect(C)) == []
     assert scenario.quiet(1.5) == []
     (action,) = scenario.quiet(0.5)
-    assert isinstance(action, FallBackToOrigin) if first else action == OpenStream(C)
+    assert isinstance(action, FallBackToOrigin) if is_next else action == OpenStream(C)
 
 
 def test_a_former_seeder_that_still_sends_is_kept() -> None:
@@ -602,45 +590,31 @@ calls = st.one_of(
     st.tuples(st.just("elect"), st.lists(st.sampled_from(SEEDERS), unique=True), st.booleans()),
 )
 steps = st.lists(st.tuples(calls, st.floats(0, 4)), max_size=60)
+SILENCE: list[Any] = [(("tick", [ParentState.NOTHING_NEW] * 2), 0.25)] * 400
 
 
-class History(Scenario):
-    """A download to which things happen until it ends."""
-
-    ending: Action | None = None
-
-    def call(self, name: str, *arguments: Any) -> list[Action]:
-        """The actions for one event, up to the ending."""
-        if name == "elect":
-            actions = self.elect(*arguments[0], is_seeder=arguments[1])
-        else:
-            receiver = self.failover if name == "heartbeat" else self.scheduler
-            actions = getattr(receiver, name)(*arguments) or []
-        for count, action in enumerate(actions, 1):
-            if isinstance(action, Finish | Fail | FallBackToOrigin):
-                self.ending = action
-                return actions[:count]
-        self.scheduler.check()
-        return actions
+def actions_for(scenario: Scenario, name: str, *arguments: Any) -> list[Action]:
+    if name == "elect":
+        return scenario.elect(*arguments[0], is_seeder=arguments[1])
+    receiver = scenario.failover if name == "heartbeat" else scenario.scheduler
+    return getattr(receiver, name)(*arguments) or []
 
 
 @given(steps, st.booleans())
-def test_whatever_happens_the_rules_hold(
-    history: list[tuple[tuple[Any, ...], float]], elected: bool
-) -> None:
-    """Windows, order, and endings: each of them exactly when it is due.
+def test_whatever_happens_the_rules_hold(history: list[Any], elected: bool) -> None:
+    """Windows, order, and endings. Once nothing happens but time, the download ends.
 
     No segment is prepared or started twice; a start follows its preparation and its metainfo; no
     seeder is asked that has lost the role.
     """
-    download = History(seeders=2, elected=elected)
+    download = Scenario(seeders=2, elected=elected)
     announced: set[int] = set()
     done: set[int] = set()
     prepared: set[int] = set()
     started: set[int] = set()
     wanted: list[int] | None = None
     laid_out = False
-    for (name, *arguments), pause in history:
+    for (name, *arguments), pause in [*history, *SILENCE]:
         download.now += pause
         match name:
             case "layout_arrived":
@@ -652,15 +626,13 @@ def test_whatever_happens_the_rules_hold(
                 announced.add(arguments[0])
             case "segment_arrived":
                 done.add(arguments[0])
-        for action in download.call(name, *arguments):
+        for action in actions_for(download, name, *arguments):
             match action:
                 case PrepareSegment(index):
-                    assert index in announced
-                    assert index not in prepared
+                    assert index in announced - prepared
                     prepared.add(index)
                 case StartSegment(index):
-                    assert index in prepared
-                    assert index not in started
+                    assert index in prepared - started
                     started.add(index)
                 case OpenStream(seeder):
                     assert seeder in download.order.before
@@ -671,23 +643,7 @@ def test_whatever_happens_the_rules_hold(
                 case Fail(error):
                     assert name == "stream_ended"
                     assert arguments[0] is error
-        if download.ending is not None:
-            return
-
-
-@given(steps, st.booleans())
-def test_a_download_always_ends(
-    history: list[tuple[tuple[Any, ...], float]], elected: bool
-) -> None:
-    """After any history, when nothing more happens but time: it finishes, or goes to the origin."""
-    download = History(seeders=2, elected=elected)
-    for (name, *arguments), pause in history:
-        download.now += pause
-        if download.ending is None:
-            download.call(name, *arguments)
-    for _ in range(400):
-        if download.ending is not None:
-            return
-        download.now += 0.25
-        download.call("tick", [ParentState.NOTHING_NEW, ParentState.NOTHING_NEW])
-    raise AssertionError("it goes on for ever")
+            if isinstance(action, Finish | Fail | FallBackToOrigin):
+                return
+        download.scheduler.check()
+    pytest.fail("the download never ends")
