@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
@@ -17,7 +17,7 @@ from eagle_node.common.values import digest_of
 from eagle_node.config.config import Config
 from eagle_node.download.download import Download
 from eagle_node.registry.authorization import AuthorizationCache
-from eagle_node.registry.credentials import NODE_CREDENTIALS, ClientCredentials
+from eagle_node.registry.credentials import client_credentials
 from eagle_node.registry.files import FileDigest, FileRef, FileStore
 from eagle_node.seeder.gateway import FileResolver, copy_file
 from tests.integration.download.builders import Parts
@@ -28,13 +28,12 @@ from tests.unit.cache.builders import MIB, content, read_back
 DATA = content(300_000)
 FILE = FileRef(NAME, "/a.bin?token=secret")
 FOUND = FileDigest(digest=digest_of(DATA), size=len(DATA))
+Resolve = Callable[..., Coroutine[None, None, FileDigest]]
 
 
 @asynccontextmanager
-async def resolving(
-    local: Parts, serve: Handler | bytes
-) -> AsyncIterator[tuple[FileResolver, Origin]]:
-    """A resolver for a server that has a handler, or one file."""
+async def resolving(local: Parts, serve: Handler | bytes) -> AsyncIterator[tuple[Resolve, Origin]]:
+    """`FileResolver.digest_of` for a server that has a handler, or one file."""
 
     async def handle(request: web.Request) -> web.StreamResponse:
         return file_response(serve) if isinstance(serve, bytes) else await serve(request)
@@ -51,13 +50,12 @@ async def resolving(
             store=store,
             config=Config(registry_retries=2),
         )
-        yield resolver, origin
+        yield lambda file, who=None: resolver.digest_of(file, client_credentials(who)), origin
 
 
 def file_response(data: bytes = DATA, version: int = 1) -> web.Response:
-    return web.Response(
-        body=data, headers={"ETag": f'"{version}"', "Content-Length": str(len(data))}
-    )
+    headers = {"ETag": f'"{version}"', "Content-Length": str(len(data))}
+    return web.Response(body=data, headers=headers)
 
 
 def gets(origin: Origin) -> list[str | None]:
@@ -77,14 +75,10 @@ async def test_a_caller_with_a_valid_signature_retries_after_anothers_denial(loc
             joining.set()
         return file_response()
 
-    async with resolving(local, serve) as (resolver, _):
-        first = asyncio.create_task(
-            resolver.digest_of(FileRef(NAME, "/a.bin?sig=expiring"), NODE_CREDENTIALS)
-        )
+    async with resolving(local, serve) as (resolve, _):
+        first = asyncio.create_task(resolve(FileRef(NAME, "/a.bin?sig=expiring")))
         await asked.wait()
-        second = asyncio.create_task(
-            resolver.digest_of(FileRef(NAME, "/a.bin?sig=good"), NODE_CREDENTIALS)
-        )
+        second = asyncio.create_task(resolve(FileRef(NAME, "/a.bin?sig=good")))
         await joining.wait()
         await asyncio.sleep(0.05)
         may_answer.set()
@@ -112,29 +106,22 @@ async def test_a_dropped_download_resumes_at_the_exact_byte(local: Parts) -> Non
                 request.transport.close()
         return answer
 
-    async with resolving(local, serve) as (resolver, origin):
-        assert await resolver.digest_of(FILE, NODE_CREDENTIALS) == FOUND
-        assert gets(origin)[0] is None
-        assert gets(origin)[1:] == ["bytes=100000-"]
+    async with resolving(local, serve) as (resolve, origin):
+        assert await resolve(FILE) == FOUND
+        assert gets(origin) == [None, "bytes=100000-"]
 
 
 async def test_a_downloaded_file_is_cached_even_if_the_caller_leaves(local: Parts) -> None:
+    def leave(_: Download) -> None:
+        asyncio.get_running_loop().call_soon(finding.cancel)
+
     data = content(8 * MIB)
-    async with resolving(local, data) as (resolver, _):
-        loop, started = asyncio.get_running_loop(), asyncio.Event()
-
-        def leave(_: Download) -> None:
-            started.set()
-            loop.call_soon(finding.cancel)
-
+    async with resolving(local, data) as (resolve, _):
+        finding = asyncio.create_task(resolve(FILE))
         local.downloads.on_start.append(leave)
-        finding = asyncio.create_task(resolver.digest_of(FILE, NODE_CREDENTIALS))
-        await started.wait()
-        download = local.downloads.get(digest_of(data))
-        assert download is not None
         with pytest.raises(asyncio.CancelledError):
             await finding
-        await download.wait_finished()
+        await local.downloads.running()[digest_of(data)].wait_finished()
         assert digest_of(data) in local.cache
 
 
@@ -146,11 +133,10 @@ async def test_a_file_that_changes_during_the_download_is_not_recorded(local: Pa
         resolved += request.method == "HEAD"
         return file_response(version=resolved)
 
-    async with resolving(local, serve) as (resolver, _):
+    async with resolving(local, serve) as (resolve, _):
         with pytest.raises(Unavailable, match="changed while it was read"):
-            await resolver.digest_of(FILE, NODE_CREDENTIALS)
-        assert len(local.cache) == 0
-        assert local.cache.used == 0
+            await resolve(FILE)
+        assert len(local.cache) == local.cache.used == 0
 
 
 async def test_a_file_with_a_new_validator_is_downloaded_again(local: Parts) -> None:
@@ -159,10 +145,10 @@ async def test_a_file_with_a_new_validator_is_downloaded_again(local: Parts) -> 
     async def serve(_: web.Request) -> web.Response:
         return file_response(versions[-1], len(versions))
 
-    async with resolving(local, serve) as (resolver, _):
+    async with resolving(local, serve) as (resolve, _):
         for data in (DATA, DATA[::-1]):
             versions.append(data)
-            assert (await resolver.digest_of(FILE, NODE_CREDENTIALS)).digest == digest_of(data)
+            assert (await resolve(FILE)).digest == digest_of(data)
 
 
 async def test_authorized_clients_get_the_last_digest_while_the_server_is_down(
@@ -177,26 +163,24 @@ async def test_authorized_clients_get_the_last_digest_while_the_server_is_down(
             return web.Response(status=401)
         return file_response()
 
-    async with resolving(local, serve) as (resolver, _):
+    async with resolving(local, serve) as (resolve, _):
         with pytest.raises(Denied):
-            await resolver.digest_of(FILE, NODE_CREDENTIALS)
-        assert await resolver.digest_of(FILE, ClientCredentials("Bearer me")) == FOUND
+            await resolve(FILE)
+        assert await resolve(FILE, "Bearer me") == FOUND
         down = True
-        assert await resolver.digest_of(FILE, ClientCredentials("Bearer me")) == FOUND
-        with pytest.raises(Unavailable):
-            await resolver.digest_of(FILE, ClientCredentials("Bearer you"))
-        with pytest.raises(Unavailable):
-            await resolver.digest_of(FileRef(NAME, "/b.bin"), ClientCredentials("Bearer me"))
+        assert await resolve(FILE, "Bearer me") == FOUND
+        for file, who in ((FILE, "Bearer you"), (FileRef(NAME, "/b.bin"), "Bearer me")):
+            with pytest.raises(Unavailable):
+                await resolve(file, who)
 
 
 @pytest.mark.parametrize("data", [DATA, b""], ids=["some", "empty"])
 async def test_concurrent_callers_share_one_download(local: Parts, data: bytes) -> None:
     """Later callers need none while the file stays the same."""
     found = FileDigest(digest=digest_of(data), size=len(data))
-    async with resolving(local, data) as (resolver, origin):
-        resolve = partial(resolver.digest_of, FILE, NODE_CREDENTIALS)
-        assert await asyncio.gather(*(resolve() for _ in range(5))) == [found] * 5
-        assert await resolve() == found
+    async with resolving(local, data) as (resolve, origin):
+        assert await asyncio.gather(*(resolve(FILE) for _ in range(5))) == [found] * 5
+        assert await resolve(FILE) == found
         assert gets(origin) == ([None] if data else [])
     assert (await read_back(local.cache, found.digest), local.cache.used) == (data, len(data))
 
@@ -207,4 +191,4 @@ async def test_a_short_or_unreadable_temporary_file_fails_the_download(
 ) -> None:
     (tmp_path / "file").write_bytes(DATA[:1000])
     with (tmp_path / "file").open(mode) as file, pytest.raises(Unavailable, match=error):
-        await (await local.start(DATA, partial(copy_file, file, len(DATA)))).wait_finished()
+        await local.finish(DATA, partial(copy_file, file, len(DATA)))

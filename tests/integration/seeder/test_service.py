@@ -6,7 +6,6 @@ import asyncio
 import dataclasses
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing
-from pathlib import Path
 from typing import Any
 
 import libtorrent as lt
@@ -17,7 +16,7 @@ from eagle_node.cache.reader import UnverifiedOrigin
 from eagle_node.common.errors import BadDigest, Denied, DigestMismatch, Unavailable
 from eagle_node.common.layout import LAYOUT_VERSION, layout_of
 from eagle_node.common.tasks import RateLimit
-from eagle_node.common.values import Digest, NodeId, Origin, digest_of
+from eagle_node.common.values import NodeId, Origin, digest_of
 from eagle_node.download.download import Download
 from eagle_node.download.manager import DownloadManager
 from eagle_node.download.origin_scheduler import OriginScheduler
@@ -46,7 +45,6 @@ from tests.integration.download.builders import (
     add_segment,
     blob_of,
     own_node,
-    parts,
 )
 from tests.unit.cache.builders import MIB, content, ingest
 
@@ -89,7 +87,20 @@ class Seeder:
 
     async def all(self, **fields: Any) -> list[FetchReply]:
         """All replies except heartbeats."""
-        return [each async for each in self.fetch(**fields) if not isinstance(each, HeartbeatEvent)]
+        return await rest(self.fetch(**fields))
+
+
+async def rest(replies: AsyncIterator[FetchReply]) -> list[FetchReply]:
+    return [each async for each in replies if not isinstance(each, HeartbeatEvent)]
+
+
+async def until_announced(replies: AsyncIterator[FetchReply], count: int) -> list[FetchReply]:
+    """The replies up to this number of segments, without heartbeats."""
+    reported: list[FetchReply] = []
+    while len(numbers(reported)) < count or not reported:
+        if not isinstance(reply := await anext(replies), HeartbeatEvent):
+            reported.append(reply)
+    return reported
 
 
 def numbers(replies: list[FetchReply]) -> list[int]:
@@ -192,18 +203,14 @@ async def test_replies_have_the_age_of_the_permission(
     assert reported_s * 1000 <= reply.age_ms < (reported_s + 60) * 1000
 
 
-async def test_heartbeats_continue_while_the_upload_limit_delays_an_inline_blob(
-    seeder: Seeder,
-) -> None:
+async def test_heartbeats_continue_while_the_upload_limit_delays_a_reply(seeder: Seeder) -> None:
     data = DATA[:1000]
     await ingest(seeder.local.cache, data)
     seeder.upload.rate = 1
     replies = seeder.fetch(blob=blob_of(data))
-    async with asyncio.timeout(60):
-        assert await anext(replies) == HeartbeatEvent(received=len(data))
-        seeder.upload.rate = 0
-        reported = [each async for each in replies if not isinstance(each, HeartbeatEvent)]
-    assert [type(reply) for reply in reported] == [InlineEvent]
+    assert await anext(replies) == HeartbeatEvent(received=len(data))
+    seeder.upload.rate = 0
+    assert [type(reply) for reply in await rest(replies)] == [InlineEvent]
 
 
 async def test_many_peers_share_one_download_and_get_all_segments(seeder: Seeder) -> None:
@@ -225,16 +232,11 @@ async def test_a_slow_peer_misses_no_segment(seeder: Seeder) -> None:
                 await may_go_on.wait()
 
     seeder.origin.source = origin
-    reported: list[FetchReply] = []
-    async with asyncio.timeout(60):
-        async for reply in seeder.fetch():
-            reported.append(reply)
-            if numbers(reported) == [0] and not may_go_on.is_set():
-                may_go_on.set()
-                download = seeder.local.downloads.get(DIGEST)
-                assert download is not None
-                await download.wait_finished()
-    assert sorted(numbers(reported)) == ALL
+    replies = seeder.fetch()
+    assert numbers(await until_announced(replies, 1)) == [0]
+    may_go_on.set()
+    await seeder.local.downloads.running()[DIGEST].wait_finished()
+    assert sorted(numbers(await rest(replies))) == ALL[1:]
 
 
 async def test_metainfo_from_another_seeder_is_forwarded_before_its_bytes_arrive(
@@ -252,48 +254,34 @@ async def test_metainfo_from_another_seeder_is_forwarded_before_its_bytes_arrive
         raise Unavailable("this ends here")
 
     seeder.origin.source = swarm
-    reported: list[FetchReply] = []
-
-    async def listen() -> None:
-        async for reply in seeder.fetch():
-            reported.append(reply)
-            if sorted(numbers(reported)) == [0, 3]:
-                may_end.set()
-
+    replies = seeder.fetch()
+    assert sorted(numbers(await until_announced(replies, 2))) == [0, 3]
+    may_end.set()
     with pytest.raises(Unavailable):
-        await asyncio.wait_for(listen(), 60)
-    assert sorted(numbers(reported)) == [0, 3]
+        await until_announced(replies, 1)
 
 
-async def test_a_peer_retries_a_download_that_was_denied_to_another_client(seeder: Seeder) -> None:
-    refusing = seeder.origin.for_wrong
-    denied = asyncio.create_task(seeder.all(credentials=WRONG))
-    await refusing.called.wait()
-    allowed = asyncio.create_task(seeder.all())
-    await seeder.registry.was_checked.wait()
-    await asyncio.sleep(0.05)
-    refusing.proceed()
-    with pytest.raises(Denied):
-        await denied
-    assert sorted(numbers(await allowed)) == ALL
-
-
-async def test_heartbeats_continue_while_a_peer_is_authorized_again(seeder: Seeder) -> None:
+@pytest.mark.parametrize("is_cached", [False, True])
+async def test_a_peer_is_authorized_again_if_the_download_is_denied_to_another_client(
+    seeder: Seeder, is_cached: bool
+) -> None:
+    """Heartbeats continue meanwhile. Without the blob, it starts its own download."""
     refusing = seeder.origin.for_wrong
     denied = asyncio.create_task(seeder.all(credentials=WRONG))
     await refusing.called.wait()
     replies = seeder.fetch()
-    async with asyncio.timeout(60):
-        assert isinstance(await anext(replies), HeartbeatEvent)
+    assert isinstance(await anext(replies), HeartbeatEvent)
+    if is_cached:
         await ingest(seeder.local.cache, DATA)
         seeder.registry.may_answer.clear()
-        refusing.proceed()
-        with pytest.raises(Denied):
-            await denied
+    refusing.proceed()
+    with pytest.raises(Denied):
+        await denied
+    if is_cached:
         assert isinstance(await anext(replies), HeartbeatEvent)
         assert seeder.registry.checked == [RIGHT, RIGHT]
         seeder.registry.may_answer.set()
-        assert sorted(numbers([each async for each in replies])) == ALL
+    assert sorted(numbers(await rest(replies))) == ALL
 
 
 async def test_a_blob_that_is_committed_during_authorization_is_not_fetched_twice(
@@ -313,9 +301,10 @@ async def test_a_blob_that_is_committed_during_authorization_is_not_fetched_twic
 
 
 async def test_wrong_content_ends_every_stream_with_an_error(seeder: Seeder) -> None:
-    """Peers know then that the segments they have are worth nothing."""
+    """Peers know then that their segments are wrong, even if they asked for only one."""
     seeder.origin.source = Script(content(SIZE, 1))
-    results = await asyncio.gather(*(seeder.all() for _ in range(3)), return_exceptions=True)
+    await until_announced(single := seeder.fetch(only_urgent=True, urgent_segments=(0,)), 1)
+    results = await asyncio.gather(seeder.all(), seeder.all(), rest(single), return_exceptions=True)
     assert {type(result) for result in results} == {DigestMismatch}
     assert len(seeder.local.session) == 0
 
@@ -352,32 +341,14 @@ async def test_get_metainfo_returns_the_torrent_of_a_whole_blob(seeder: Seeder) 
 @pytest.mark.parametrize(
     "url",
     [
-        "",
-        "not a url",
-        "http://",
-        "http://r.test/",
-        "http://r.test/v2/",
-        "http://r.test/v2/app/manifests/latest",
-        "http://[::1/v2/app/blobs/sha256:0",
-        "/v2/a/blobs/" + DIGEST,
-        f"http://r.test/v2/../blobs/{DIGEST}",
-        "http://r.test/v2/a/blobs/sha256:short",
+        *("", "not a url", "http://", "http://[::1/v2/app/blobs/sha256:0", f"/v2/a/blobs/{DIGEST}"),
+        *(f"http://r.test/{path}" for path in ("", "v2/", "v2/app/manifests/latest")),
+        *(f"http://r.test/v2/../blobs/{DIGEST}", "http://r.test/v2/a/blobs/sha256:short"),
     ],
 )
 async def test_a_url_that_is_not_a_blob_is_refused(seeder: Seeder, url: str) -> None:
     with pytest.raises((BadName, BadDigest)):
         await seeder.service.get_metainfo(url)
-
-
-async def until_announced(replies: AsyncIterator[FetchReply], count: int) -> list[FetchReply]:
-    """The replies up to this number of segments, without heartbeats."""
-    reported: list[FetchReply] = []
-    async with asyncio.timeout(60):
-        while len(numbers(reported)) < count or not reported:
-            reply = await anext(replies)
-            if not isinstance(reply, HeartbeatEvent):
-                reported.append(reply)
-    return reported
 
 
 async def test_only_urgent_fetches_only_the_listed_segments(seeder: Seeder) -> None:
@@ -391,18 +362,13 @@ async def test_only_urgent_fetches_only_the_listed_segments(seeder: Seeder) -> N
         await replies.aclose()
 
 
-async def test_segments_are_seeded_while_the_peers_call_is_open(tmp_path: Path) -> None:
-    async with parts(tmp_path / "cache", linger_s=0.05) as node:
-        seeder = Seeder(node)
-        replies = seeder.fetch(only_urgent=True, urgent_segments=(2,))
+async def test_segments_are_seeded_while_the_peers_call_is_open(seeder: Seeder) -> None:
+    async with aclosing(seeder.fetch(only_urgent=True, urgent_segments=(2,))) as replies:
         await until_announced(replies, 1)
-        download = node.downloads.get(DIGEST)
-        assert download is not None
-        await asyncio.wait([download.finished], timeout=0.3)
-        assert not download.finished.done()
-        assert len(node.session) == 1
-        await replies.aclose()
-        await asyncio.wait([download.finished])
+        finished = seeder.local.downloads.running()[DIGEST].finished
+        await asyncio.wait([finished], timeout=0.6)
+        assert (finished.done(), len(seeder.local.session)) == (False, 1)
+    await asyncio.wait([finished])
 
 
 async def test_single_segments_are_reused_and_verified_with_the_whole_blob(seeder: Seeder) -> None:
@@ -411,19 +377,8 @@ async def test_single_segments_are_reused_and_verified_with_the_whole_blob(seede
     await until_announced(reading, 1)
     assert sorted(numbers(await seeder.all())) == ALL
     assert sorted(source.written) == ALL
-    assert [each async for each in reading if not isinstance(each, HeartbeatEvent)] == []
+    assert await rest(reading) == []
     assert DIGEST in seeder.local.cache
-
-
-async def test_a_digest_mismatch_also_ends_streams_of_single_segments(seeder: Seeder) -> None:
-    seeder.origin.source = Script(content(SIZE, 1))
-    reading = seeder.fetch(only_urgent=True, urgent_segments=(0,))
-    await until_announced(reading, 1)
-    with pytest.raises(DigestMismatch):
-        await seeder.all()
-    with pytest.raises(DigestMismatch):
-        async for _ in reading:
-            pass
 
 
 async def test_only_urgent_on_a_cached_blob_sends_these_segments_and_ends(seeder: Seeder) -> None:
@@ -450,5 +405,5 @@ async def test_a_prefetch_call_returns_at_once_and_authorized_peers_join_its_dow
 
 async def test_an_evicted_blob_is_fetched_again(seeder: Seeder) -> None:
     assert await seeder.all()
-    assert await seeder.local.cache.drop(Digest(DIGEST))
+    assert await seeder.local.cache.drop(DIGEST)
     assert sorted(numbers(await seeder.all())) == ALL
