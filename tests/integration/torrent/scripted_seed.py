@@ -37,15 +37,13 @@ class ScriptedSeed:
 
     async def serve(self, reader: StreamReader, writer: StreamWriter) -> None:
         """Serve one peer, for any info-hash."""
-        with suppress(asyncio.IncompleteReadError, ConnectionError):
+        with closing(writer), suppress(asyncio.IncompleteReadError, ConnectionError):
             handshake = await reader.readexactly(68)
             if self.disconnects:
                 self.disconnects -= 1
-                writer.close()
                 return
             writer.write(handshake[:48] + _PEER_ID)
             await self.answer_requests(reader, writer)
-        writer.close()
 
     async def answer_requests(self, reader: StreamReader, writer: StreamWriter) -> None:
         """After the handshakes: claim all pieces, and answer until the connection ends."""

@@ -9,7 +9,6 @@ from collections.abc import AsyncIterator
 from typing import Any
 from urllib.parse import quote_from_bytes, urlsplit
 
-import aiohttp
 import libtorrent as lt
 import pytest
 
@@ -17,6 +16,7 @@ from eagle_node.common.values import InfoHash, NodeId
 from eagle_node.torrent.peers import LocalTracker, is_alive
 from eagle_node.tracker.messages import PeerAddress
 from tests.integration.download.builders import LOOPBACK, Parts
+from tests.support import http
 
 HASH = InfoHash(bytes(range(236, 256)))
 
@@ -31,12 +31,11 @@ async def endpoint() -> AsyncIterator[LocalTracker]:
         yield running
 
 
-async def announce(endpoint: LocalTracker, query: str) -> dict[bytes, Any]:
+async def announce(endpoint: LocalTracker, query: str) -> Any:
     """The decoded answer."""
-    async with aiohttp.ClientSession() as client, client.get(f"{endpoint.url}?{query}") as answer:
-        assert answer.status == 200
-        decoded: Any = lt.bdecode(await answer.read())
-    return dict(decoded)
+    answer = await http.get(f"{endpoint.url}?{query}")
+    assert answer.status == 200
+    return lt.bdecode(answer.body)
 
 
 async def test_answers_are_compact_for_both_families(endpoint: LocalTracker) -> None:

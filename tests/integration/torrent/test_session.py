@@ -164,22 +164,12 @@ async def test_an_altered_file_never_finishes(local: Parts, child: Peer, hashed_
     """
     (torrent,) = await local.seed(SMALL)
     directory = local.cache.directory(torrent.digest)
-    await asyncio.to_thread(alter, directory.segment(0))
+    directory.segment(0).write_bytes(SMALL[:100_000] + bytes(16) + SMALL[100_016:])
     local.session.remove(torrent.info_hash)
     local.session.seed(replace(torrent, hashed_here=hashed_here), directory.path)
     child.start([torrent], local.session)
     await (until(lambda: child.seen(PieceRejected)) if hashed_here else asyncio.sleep(2.0))
     assert (bool(child.seen(PieceRejected)), child.seen(TorrentFinished)) == (hashed_here, [])
-
-
-def alter(path: Path) -> None:
-    """Change a byte in the middle of a file without truncating it."""
-    with path.open("r+b") as file:
-        middle = path.stat().st_size // 2
-        file.seek(middle)
-        (byte,) = file.read(1)
-        file.seek(middle)
-        file.write(bytes([byte ^ 1]))
 
 
 async def test_a_torrent_can_be_removed_while_it_downloads(local: Parts, child: Peer) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from dataclasses import dataclass
+from typing import NamedTuple
 
 import pytest
 
@@ -16,28 +16,18 @@ LIMIT = 1_000_000
 CHUNK = 64 << 10
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Outcome:
+class Outcome(NamedTuple):
     """The rates of a simulation, as fractions of the limit."""
 
     swarm: float
     others: float
+    all: float
     least_share: float
     """The smallest share that the swarm was given."""
 
-    @property
-    def all(self) -> float:
-        """The whole node."""
-        return self.swarm + self.others
-
 
 async def simulate(
-    *,
-    obeys: Callable[[int], float],
-    takers: int = 0,
-    taker_pause_s: float = 0.0,
-    seconds: float = 30.0,
-    at_once: int = 1,
+    obeys: Callable[[int], float], *, takers: int = 0, taker_pause_s: float = 0.0, at_once: int = 1
 ) -> Outcome:
     """Simulate a swarm that transfers ``obeys(interval)`` times its share, and other traffic.
 
@@ -58,7 +48,7 @@ async def simulate(
 
     tasks = [asyncio.create_task(take()) for _ in range(takers)]
     sent = held_back = 0.0
-    for interval in range(int(seconds / ADJUST_INTERVAL_S)):
+    for interval in range(int(30 / ADJUST_INTERVAL_S)):
         await asyncio.sleep(ADJUST_INTERVAL_S)
         held_back += shares[-1] * ADJUST_INTERVAL_S * obeys(interval)
         if interval % at_once == at_once - 1:
@@ -66,39 +56,33 @@ async def simulate(
         limiter.on_traffic(traffic(int(sent)))
     for task in tasks:
         task.cancel()
-    return Outcome(
-        swarm=sent / clock() / LIMIT,
-        others=taken / clock() / LIMIT,
-        least_share=min(shares) / LIMIT,
-    )
+    swarm, others = sent / clock() / LIMIT, taken / clock() / LIMIT
+    return Outcome(swarm, others, swarm + others, min(shares) / LIMIT)
 
 
 def traffic(sent: int, received: int = 0) -> Traffic:
     return Traffic(sent=sent, received=received, sent_payload=sent, received_payload=received)
 
 
-@pytest.mark.parametrize("error", [0.9, 0.95, 1.0, 1.1, 1.3])
-def test_the_error_of_libtorrents_own_limiter_is_corrected(error: float) -> None:
-    outcome = run_virtually(simulate(obeys=lambda _: error))
+@pytest.mark.parametrize(
+    ("error", "at_once"), [(0.9, 1), (0.95, 1), (1.0, 1), (1.1, 1), (1.3, 1), (0.8, 8)]
+)
+def test_the_error_of_libtorrents_own_limiter_is_corrected(error: float, at_once: int) -> None:
+    """It receives every two seconds, and then uses four fifths of what it is given."""
+    outcome = run_virtually(simulate(lambda _: error, at_once=at_once))
     assert outcome.all == pytest.approx(1, rel=0.05)
 
 
 def test_bursts_are_compensated() -> None:
     """A swarm that moves twice its share for a second and nothing for the next stays in bounds."""
-    outcome = run_virtually(simulate(obeys=lambda interval: 2.0 * (interval // 4 % 2)))
+    outcome = run_virtually(simulate(lambda interval: 2.0 * (interval // 4 % 2)))
     assert 0.8 <= outcome.all <= 1.05
-
-
-def test_a_swarm_that_receives_every_two_seconds_gets_the_limit() -> None:
-    """As libtorrent does, which then uses four fifths of what it is given."""
-    outcome = run_virtually(simulate(obeys=lambda _: 0.8, at_once=8))
-    assert outcome.all == pytest.approx(1, rel=0.05)
 
 
 @pytest.mark.parametrize("takers", [1, 5])
 def test_swarm_and_others_share_the_limit(takers: int) -> None:
     """When both want all they can get, together they get the limit, and each about a half."""
-    outcome = run_virtually(simulate(obeys=lambda _: 1.0, takers=takers))
+    outcome = run_virtually(simulate(lambda _: 1.0, takers=takers))
     assert outcome.all == pytest.approx(1, rel=0.05)
     assert 0.35 <= outcome.swarm <= 0.65
 
@@ -106,19 +90,19 @@ def test_swarm_and_others_share_the_limit(takers: int) -> None:
 def test_the_swarm_gets_what_the_others_leave() -> None:
     """Others that take a tenth of the limit cost the swarm no more than that."""
     pause = CHUNK / (0.1 * LIMIT)
-    outcome = run_virtually(simulate(obeys=lambda _: 1.0, takers=1, taker_pause_s=pause))
+    outcome = run_virtually(simulate(lambda _: 1.0, takers=1, taker_pause_s=pause))
     assert outcome.others == pytest.approx(0.1, abs=0.03)
     assert outcome.all == pytest.approx(1, rel=0.07)
 
 
 def test_an_idle_swarm_leaves_everything_to_the_others() -> None:
-    outcome = run_virtually(simulate(obeys=lambda _: 0.0, takers=3))
+    outcome = run_virtually(simulate(lambda _: 0.0, takers=3))
     assert outcome.others == pytest.approx(1, rel=0.05)
 
 
 def test_the_swarm_is_never_stopped() -> None:
     """This holds after any overshoot, because libtorrent takes a limit of 0 as unlimited."""
-    outcome = run_virtually(simulate(obeys=lambda interval: 20.0 if interval == 3 else 1.0))
+    outcome = run_virtually(simulate(lambda interval: 20.0 if interval == 3 else 1.0))
     assert outcome.least_share >= 0.1
 
 

@@ -50,6 +50,15 @@ def write(root: Path, data: bytes = DATA, segments: Sequence[Segment] = ()) -> B
     return made
 
 
+def generated(creator: lt.create_torrent, root: Path) -> bytes:
+    """libtorrent's private torrent of the files below ``root``, without its date."""
+    creator.set_priv(True)
+    lt.set_piece_hashes(creator, str(root))
+    theirs: Any = creator.generate()
+    del theirs[b"creation date"]
+    return bytes(lt.bencode(theirs))
+
+
 @pytest.mark.parametrize(
     "length",
     [
@@ -65,11 +74,7 @@ def test_a_segment_is_the_private_v2_torrent_that_libtorrent_makes(
     directory = write(tmp_path, content(length), [segment])
     entry = lt.create_file_entry(f"{directory.digest[7:]}.0003", length)
     creator = lt.create_torrent([entry], segment.piece_length, lt.create_torrent.v2_only)
-    creator.set_priv(True)
-    lt.set_piece_hashes(creator, str(directory.path))
-    theirs: Any = creator.generate()
-    del theirs[b"creation date"]
-    assert make_torrent(directory, segment).metainfo == lt.bencode(theirs)
+    assert make_torrent(directory, segment).metainfo == generated(creator, directory.path)
 
 
 @pytest.mark.parametrize("certificate", [b"", b"PEM"])
@@ -163,24 +168,18 @@ def test_the_whole_blob_torrent_equals_libtorrents(
 ) -> None:
     """Only the date differs. The node does its own hashing because libtorrent holds the GIL."""
     folder = directory.path.name
-    creator = lt.create_torrent(
-        [
-            lt.create_file_entry(f"{folder}/{directory.segment(each.index).name}", each.length)
-            for each in LAYOUT.segments
-        ],
-        max(segment.piece_length for segment in LAYOUT.segments),
-        lt.create_torrent.v2_only,
-    )
-    creator.set_priv(True)
+    files = [
+        lt.create_file_entry(f"{folder}/{directory.segment(each.index).name}", each.length)
+        for each in LAYOUT.segments
+    ]
+    piece_length = max(segment.piece_length for segment in LAYOUT.segments)
+    creator = lt.create_torrent(files, piece_length, lt.create_torrent.v2_only)
     if root_certificate:
         creator.set_root_cert(root_certificate.decode())
     for tier, url in enumerate(trackers):
         creator.add_tracker(url, tier)
-    lt.set_piece_hashes(creator, str(directory.path.parent))
-    theirs: Any = creator.generate()
-    del theirs[b"creation date"]
     _, ours = make_whole_torrent(directory, LAYOUT, trackers, root_certificate=root_certificate)
-    assert ours == lt.bencode(theirs)
+    assert ours == generated(creator, directory.path.parent)
 
 
 def test_an_empty_blob_has_no_torrent(directory: BlobDirectory) -> None:
