@@ -3,80 +3,65 @@
 from __future__ import annotations
 
 import random
-from dataclasses import dataclass
+from collections.abc import Mapping
 
-import aiohttp
-from yarl import URL
+from aiohttp import ClientSession
 
-from tests.support.http import Response
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SeekableBlob:
-    """Reads ranges of a blob of ``size`` bytes, and raises on an invalid response."""
-
-    session: aiohttp.ClientSession
-    url: URL | str
-    size: int
-
-    async def span(self, start: int, stop: int) -> bytes:
-        """``bytes=START-LAST``, as stargz and nydus ask."""
-        return await self._part(f"bytes={start}-{stop - 1}", start, stop)
-
-    async def suffix(self, count: int) -> bytes:
-        """``bytes=-COUNT``: where footers and tables of contents are."""
-        return await self._part(f"bytes=-{count}", self.size - count, self.size)
-
-    async def chunk(self, start: int, stop: int) -> bytes:
-        """``bytes=START-``, hung up upon once the chunk is here, as containerd 2.x does."""
-        async with self.session.get(self.url, headers={"Range": f"bytes={start}-"}) as answer:
-            _check(answer, start, self.size, self.size)
-            body = await answer.content.readexactly(stop - start)
-            answer.close()
-            return body
-
-    async def several(self, *spans: tuple[int, int]) -> list[bytes]:
-        """Spans that lie apart, in one request."""
-        wanted = [f"{start}-{stop - 1}" for start, stop in spans]
-        headers = {"Range": f"bytes={','.join(wanted)}"}
-        async with self.session.get(self.url, headers=headers) as answer:
-            parts = dict(Response(answer.status, answer.headers, await answer.read()).parts())
-        assert list(parts) == [f"bytes {each}/{self.size}" for each in wanted]
-        return list(parts.values())
-
-    async def _part(self, header: str, start: int, stop: int) -> bytes:
-        async with self.session.get(self.url, headers={"Range": header}) as answer:
-            _check(answer, start, stop, self.size)
-            return await answer.read()
+from eagle_node.common.values import digest_of
+from tests.support import http
+from tests.support.node import Node
+from tests.support.pulls import blob_url
 
 
-async def jump_around(blob: SeekableBlob, content: bytes, *, seed: int, reads: int) -> int:
-    """Read at random places in every form; the bytes that were asked for, all of them right."""
-    generator, asked = random.Random(seed), 0
-    for _ in range(reads):
-        length = min(blob.size // 8, 1 << generator.randrange(1, 21))
-        start = generator.randrange(blob.size - length)
-        match generator.randrange(5):
-            case 0:
-                assert await blob.suffix(length) == content[-length:]
-            case 1:
-                assert await blob.chunk(start, start + length) == content[start : start + length]
-            case 2:
-                gap = generator.randrange(1, blob.size // 8)
-                other = (start + length + gap) % (blob.size - length)
-                if start <= other + length and other <= start + length:
-                    continue
-                spans = [(start, start + length), (other, other + length)]
-                assert await blob.several(*spans) == [content[first:stop] for first, stop in spans]
-                asked += length
-            case _:
-                assert await blob.span(start, start + length) == content[start : start + length]
-        asked += length
-    return asked
+class LazyReader:
+    """Reads ranges of ``content`` through a node. It asserts the headers and bytes of each."""
 
+    def __init__(self, node: Node, content: bytes, headers: Mapping[str, str] = {}) -> None:
+        self.url, self.headers = blob_url(node, digest_of(content)), headers
+        self.content, self.size = content, len(content)
 
-def _check(answer: aiohttp.ClientResponse, start: int, stop: int, size: int) -> None:
-    assert answer.status == 206, answer.status
-    assert answer.headers["Content-Range"] == f"bytes {start}-{stop - 1}/{size}"
-    assert answer.headers["Content-Length"] == str(stop - start)
-    assert answer.headers["Content-Type"] == "application/octet-stream"
+    async def read(self, length: int, *starts: int) -> None:
+        """``bytes=START-LAST``, as stargz and nydus ask. Each start is a request."""
+        async with http.client() as session:
+            for start in starts:
+                await self._read(session, f"{start}-{start + length - 1}", start, length)
+
+    async def chunk(self, start: int, length: int) -> None:
+        """``bytes=START-``, and a disconnect after ``length`` bytes, as containerd 2.x does."""
+        async with http.client() as session:
+            await self._read(session, f"{start}-", start, length)
+
+    async def jump_around(self, *, seed: int, reads: int) -> None:
+        """Read at random places in every form."""
+        generator = random.Random(seed)
+        async with http.client() as session:
+            for _ in range(reads):
+                length = min(self.size // 8, 1 << generator.randrange(1, 21))
+                start = generator.randrange(self.size - length)
+                match generator.randrange(5):
+                    case 0:  # where footers and tables of contents are
+                        await self._read(session, f"-{length}", self.size - length, length)
+                    case 1:
+                        await self._read(session, f"{start}-", start, length)
+                    case 2:
+                        gap = generator.randrange(1, self.size // 8)
+                        other = (start + length + gap) % (self.size - length)
+                        if abs(other - start) > length:
+                            await self._read_parts(session, length, start, other)
+                    case _:
+                        await self._read(session, f"{start}-{start + length - 1}", start, length)
+
+    async def _read(self, session: ClientSession, wanted: str, start: int, length: int) -> None:
+        stop = self.size if wanted.endswith("-") else start + length
+        headers = {"Range": f"bytes={wanted}", **self.headers}
+        async with session.get(self.url, headers=headers) as answer:
+            assert (answer.status, answer.content_length) == (206, stop - start)
+            assert answer.headers["Content-Range"] == f"bytes {start}-{stop - 1}/{self.size}"
+            assert answer.headers["Content-Type"] == "application/octet-stream"
+            assert await answer.content.readexactly(length) == self.content[start : start + length]
+
+    async def _read_parts(self, session: ClientSession, length: int, *starts: int) -> None:
+        parts = {f"{at}-{at + length - 1}": self.content[at : at + length] for at in starts}
+        async with session.get(self.url, headers={"Range": f"bytes={','.join(parts)}"}) as answer:
+            found = http.Response(answer.status, answer.headers, await answer.read()).parts()
+        assert found == [(f"bytes {span}/{self.size}", body) for span, body in parts.items()]

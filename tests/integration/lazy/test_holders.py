@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 import ssl
-from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
@@ -16,12 +15,12 @@ from eagle_node.common.values import digest_of
 from eagle_node.security.certificates import node_identity
 from eagle_node.security.cluster_key import ClusterKeyFile
 from tests.integration.download.builders import serving
-from tests.integration.lazy.reader import SeekableBlob
+from tests.integration.lazy.reader import LazyReader
 from tests.support import MIB, http
 from tests.support.layers import random_bytes
 from tests.support.node import Node, cluster_key
 from tests.support.origin import Origin
-from tests.support.pulls import announce, blob_url, pull_blob, traffic, until_traffic
+from tests.support.pulls import announce, pull_blob, traffic, until_traffic
 from tests.support.site import Site, scripted_site
 from tests.support.waiting import until
 
@@ -31,18 +30,8 @@ LENGTH = 100_000
 ASKED = len(PLACES) * LENGTH
 EDGES = 2 * BLOCK * len(PLACES)
 """The most that block alignment adds to the ranges."""
-
-
 DATA = random_bytes(SIZE)
 DIGEST = digest_of(DATA)
-
-
-async def read(node: Node, places: Sequence[int] = PLACES) -> None:
-    """Ranges here and there, the right bytes."""
-    async with http.client() as session:
-        blob = SeekableBlob(session=session, url=blob_url(node, DIGEST), size=SIZE)
-        for start in places:
-            assert await blob.span(start, start + LENGTH) == DATA[start : start + LENGTH]
 
 
 async def start(
@@ -74,7 +63,7 @@ async def test_ranges_come_from_a_node_that_has_them(tmp_path: Path, has_key: bo
     async with scripted_site(tmp_path, *flags * has_key) as here:
         seeder, holder, reader = await start(here, holders=2, tls=tls if has_key else None)
         uploaded = (await traffic(seeder))["peer_upload_bytes"]
-        await read(reader)
+        await LazyReader(reader, DATA).read(LENGTH, *PLACES)
         assert ASKED <= (await traffic(reader))["peer_download_bytes"] <= ASKED + EDGES
         await until_traffic(holder, "peer_upload_bytes", ASKED)
         assert (await traffic(seeder))["peer_upload_bytes"] == uploaded
@@ -86,9 +75,9 @@ async def test_later_ranges_need_either_the_seeder_or_a_holder(tmp_path: Path, d
     """After the first range, each is one request to a holder."""
     async with scripted_site(tmp_path) as here:
         seeder, holder, reader = await start(here, holders=2)
-        await read(reader, PLACES[:2])
+        await LazyReader(reader, DATA).read(LENGTH, *PLACES[:2])
         await (seeder if dies == "seeder" else holder).kill()
-        await read(reader)
+        await LazyReader(reader, DATA).read(LENGTH, *PLACES)
         assert here.registry.sent(DIGEST) == SIZE
 
 
@@ -100,5 +89,5 @@ async def test_a_corrupt_range_from_a_peer_is_replaced_by_the_seeders(tmp_path: 
     async with scripted_site(tmp_path) as here, serving(send_zeros) as peer:
         seeder, reader = await start(here, holders=1)
         await announce(seeder, DIGEST, SIZE, port=peer.port, http_port=peer.port)
-        await read(reader)
+        await LazyReader(reader, DATA).read(LENGTH, *PLACES)
         assert reader.log().count("sent a wrong range") == 1

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import random
 from collections.abc import AsyncIterator
-from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
 
 import aiohttp
 import pytest
@@ -13,7 +15,7 @@ import pytest_asyncio
 
 from eagle_node.cache.partial_blob import BLOCK
 from eagle_node.common.values import Digest
-from tests.integration.lazy.reader import SeekableBlob, jump_around
+from tests.integration.lazy.reader import LazyReader
 from tests.support import MIB, http
 from tests.support.layers import random_bytes
 from tests.support.node import Node
@@ -27,38 +29,8 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 READERS = 4
-
 Cluster = tuple[Site[Registry], Node, Node]
 """A registry, a seeder, and a peer of it."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Blob:
-    """A blob that the registry has, and a seeder and a peer of it before the registry."""
-
-    site: Site[Registry]
-    seeder: Node
-    peer: Node
-    digest: Digest
-    content: bytes
-
-    def seekable(self, node: Node, session: aiohttp.ClientSession) -> SeekableBlob:
-        """The blob through a node."""
-        url = blob_url(node, self.digest)
-        return SeekableBlob(session=session, url=url, size=len(self.content))
-
-    async def read(self, node: Node, *, seed: int, reads: int) -> int:
-        """Several readers at once; the bytes that they have asked for."""
-        async with http.client() as session:
-            blob = self.seekable(node, session)
-            seeds = range(seed * READERS, (seed + 1) * READERS)
-            jumps = (jump_around(blob, self.content, seed=each, reads=reads) for each in seeds)
-            asked: list[int] = await asyncio.gather(*jumps)
-        return sum(asked)
-
-    async def sent(self) -> int:
-        """Bytes of the blob that the registry has sent."""
-        return (await self.site.registry.blob_bytes()).get(self.digest, 0)
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
@@ -71,12 +43,14 @@ async def here(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluste
         assert "Traceback" not in peer.log() + seeder.log()
 
 
-async def blob_of(here: Cluster, size: int, seed: str) -> Blob:
-    """A new blob at the registry."""
-    made, seeder, peer = here
+async def upload(here: Cluster, size: int, seed: str) -> tuple[bytes, Digest]:
     content = random_bytes(size, seed)
-    digest = await upload_blob(made.registry, REPOSITORY, content)
-    return Blob(site=made, seeder=seeder, peer=peer, digest=digest, content=content)
+    return content, await upload_blob(here[0].registry, REPOSITORY, content)
+
+
+async def sent(here: Cluster, digest: Digest) -> int:
+    """Bytes of a blob that the registry has sent."""
+    return (await here[0].registry.blob_bytes()).get(digest, 0)
 
 
 @pytest.mark.timeout(600)
@@ -87,82 +61,72 @@ async def blob_of(here: Cluster, size: int, seed: str) -> Blob:
 )
 async def test_right_bytes_at_every_offset(here: Cluster, size: int, reads: int) -> None:
     """Cold, while others pull the whole, and from the cache: at a peer and at its seeder."""
-    blob = await blob_of(here, size, "everywhere")
-    await blob.read(blob.peer, seed=1, reads=reads)
-    await asyncio.gather(
-        blob.read(blob.peer, seed=2, reads=reads),
-        blob.read(blob.seeder, seed=3, reads=reads),
-        pull_blob(blob.peer, blob.digest),
-    )
-    await blob.read(blob.peer, seed=4, reads=reads)
-    assert (await traffic(blob.peer))["registry_bytes"] == 0
-    before = await blob.sent()
-    await pull_blob(blob.seeder, blob.digest)
-    await blob.read(blob.seeder, seed=5, reads=reads)
-    assert await blob.sent() == before
+    (_, seeder, peer), (content, digest) = here, await upload(here, size, "everywhere")
+    seeds = itertools.count(READERS)
+
+    async def read(node: Node) -> None:
+        jump = partial(LazyReader(node, content).jump_around, reads=reads)
+        await asyncio.gather(*(jump(seed=next(seeds)) for _ in range(READERS)))
+
+    await read(peer)
+    await asyncio.gather(read(peer), read(seeder), pull_blob(peer, digest))
+    await read(peer)
+    assert (await traffic(peer))["registry_bytes"] == 0
+    before = await sent(here, digest)
+    await pull_blob(seeder, digest)
+    await read(seeder)
+    assert await sent(here, digest) == before
 
 
 async def test_a_range_is_fetched_once_with_at_most_two_extra_blocks(here: Cluster) -> None:
     """A cached range needs the same permission as the whole blob."""
-    blob = await blob_of(here, 24 * MIB, "ranges")
-    before = (await traffic(blob.peer))["peer_download_bytes"]
+    (_, seeder, peer), (content, digest) = here, await upload(here, 24 * MIB, "ranges")
+    before = (await traffic(peer))["peer_download_bytes"]
     places = random.Random(3).sample(range(0, 23 * MIB, 300_000), 20)
-    async with http.client() as session:
-        for node in (blob.peer, blob.seeder):
-            seekable = blob.seekable(node, session)
-            for start in places:
-                stop = start + 100_000
-                assert await seekable.span(start, stop) == blob.content[start:stop]
+    for node in (peer, seeder):
+        await LazyReader(node, content).read(100_000, *places)
+        url = blob_url(node, digest, repository="team/other")
+        await refusal(url, status=404, headers={"Range": f"bytes={places[0]}-{places[0] + 99}"})
     expected = len(places) * (100_000 + 2 * BLOCK) + 1
-    assert await blob.sent() <= expected
-    assert (await traffic(blob.peer))["peer_download_bytes"] - before <= expected
-    for node in (blob.peer, blob.seeder):
-        url = blob_url(node, blob.digest, repository="team/other")
-        await refusal(url, status=404, headers={"Range": "bytes=100-199"})
+    assert await sent(here, digest) <= expected
+    assert (await traffic(peer))["peer_download_bytes"] - before <= expected
 
 
 async def test_parallel_chunks_make_up_the_layer(here: Cluster) -> None:
     """As containerd fetches with ``concurrent_layer_fetch_buffer``: every byte comes about once."""
     size, chunk = 20 * MIB + 17, 4 * MIB
-    blob = await blob_of(here, size, "chunks")
-    async with http.client() as session:
-        seekable, permit = blob.seekable(blob.peer, session), asyncio.Semaphore(3)
+    content, digest = await upload(here, size, "chunks")
+    reader, starts = LazyReader(here[2], content), iter(range(0, size, chunk))
 
-        async def fetch(start: int) -> bytes:
-            async with permit:
-                return await seekable.chunk(start, min(size, start + chunk))
+    async def fetch() -> None:
+        for start in starts:
+            await reader.chunk(start, min(chunk, size - start))
 
-        chunks = await asyncio.gather(*(fetch(start) for start in range(0, size, chunk)))
-    assert b"".join(chunks) == blob.content
-    assert await blob.sent() <= size * 1.6
+    await asyncio.gather(fetch(), fetch(), fetch())
+    assert await sent(here, digest) <= size * 1.6
 
 
 async def test_ranges_fall_back_to_the_registry_when_the_seeder_dies(here: Cluster) -> None:
-    made, *_ = here
-    seeder, peer = await made.nodes("c", "d")
-    blob = await blob_of((made, seeder, peer), 24 * MIB, "lost")
-    async with http.client() as session:
-        seekable = blob.seekable(peer, session)
-        assert await seekable.span(5 * MIB, 5 * MIB + 100) == blob.content[5 * MIB :][:100]
-        await seeder.kill()
-        assert await seekable.span(9 * MIB, 9 * MIB + 100) == blob.content[9 * MIB :][:100]
-        assert (await traffic(peer))["registry_bytes"] <= MIB
+    seeder, peer = await here[0].nodes("c", "d")
+    content, _ = await upload(here, 24 * MIB, "lost")
+    await LazyReader(peer, content).read(100, 5 * MIB)
+    await seeder.kill()
+    await LazyReader(peer, content).read(100, 9 * MIB)
+    assert (await traffic(peer))["registry_bytes"] <= MIB
 
 
-async def test_stalled_and_corrupt_ranges_do_not_affect_whole_reads(
-    tmp_path_factory: pytest.TempPathFactory,
-) -> None:
+async def test_stalled_and_corrupt_ranges_do_not_affect_whole_reads(tmp_path: Path) -> None:
     """A range cannot be verified, but the whole blob is, including its ranges."""
-    async with pair(tmp_path_factory.mktemp("pair")) as two, http.client() as session:
+    async with pair(tmp_path) as two:
         origin, peer = two.origin, two.child
-        digest = origin.add_random(24 * MIB)
-        blob = SeekableBlob(session=session, url=blob_url(peer, digest), size=24 * MIB)
-        await blob.span(5 * MIB, 5 * MIB + 100)
+        digest = origin.add(content := random_bytes(24 * MIB))
+        reader = LazyReader(peer, content)
+        await reader.read(100, 5 * MIB)
         before = len(origin.gets(digest))
         origin.script(digest, Behaviour(stall=0))
-        part = asyncio.create_task(blob.span(9 * MIB, 9 * MIB + 100))
+        part = asyncio.create_task(reader.read(100, 9 * MIB))
         await until(lambda: len(origin.gets(digest)) > before)
-        await blob.chunk(14 * MIB, 20 * MIB)
+        await reader.chunk(14 * MIB, 6 * MIB)
         assert not part.done()
         part.cancel()
 

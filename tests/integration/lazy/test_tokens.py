@@ -3,18 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
 
-import aiohttp
-
-from eagle_node.common.values import digest_of
 from eagle_node.download.download import LINGER_S
-from tests.integration.lazy.reader import SeekableBlob
+from tests.integration.lazy.reader import LazyReader
 from tests.support import MIB, http
 from tests.support.images import random_image
-from tests.support.node import Node
 from tests.support.pulls import REPOSITORY, blob_url
 from tests.support.registry import USER
 from tests.support.tokens import token_site
@@ -31,14 +26,6 @@ def _bearer(token: str) -> dict[str, str]:
     return {"Authorization": f"Bearer {token}"}
 
 
-async def _read(node: Node, content: bytes, start: int, shown: Mapping[str, str]) -> None:
-    """Some bytes; the right ones."""
-    async with aiohttp.ClientSession(headers=shown) as session:
-        url = blob_url(node, digest_of(content))
-        blob = SeekableBlob(session=session, url=url, size=len(content))
-        assert await blob.span(start, start + 1000) == content[start : start + 1000]
-
-
 async def test_a_lazy_session_outlives_its_first_token(tmp_path: Path) -> None:
     """A range with a new token succeeds, although the download started with an expired one."""
     image, scopes = random_image(tmp_path / "image", [12 * MIB]), [f"repository:{REPOSITORY}:pull"]
@@ -48,12 +35,13 @@ async def test_a_lazy_session_outlives_its_first_token(tmp_path: Path) -> None:
         seeder, peer = await here.nodes("a", "b", flags=flags)
         first = _bearer(service.token(USER.user, scopes, age_s=LIFE_S + LEEWAY_S - LEFT_S))
         second = _bearer(service.token(USER.user, scopes))
-        await asyncio.gather(*(_read(node, content, 2 * MIB, first) for node in (peer, seeder)))
+        readers = [LazyReader(node, content, first) for node in (peer, seeder)]
+        await asyncio.gather(*(reader.read(1000, 2 * MIB) for reader in readers))
         there = f"{here.registry.url}/v2/{REPOSITORY}/blobs/{digest}"
         head = partial(http.request, "HEAD", there, headers=first)
         await until_value(head, lambda response: response.status == 401)
         for node, start in ((peer, 5 * MIB), (seeder, 8 * MIB), (peer, 9 * MIB)):
-            await _read(node, content, start, second)
+            await LazyReader(node, content, second).read(1000, start)
             denial = await http.get(blob_url(node, digest), headers=first)
             assert denial.status == 401
             assert denial.headers["WWW-Authenticate"].startswith("Bearer realm=")
