@@ -367,9 +367,9 @@ async def segment_client(
 
 @asynccontextmanager
 async def download_context(
-    local: Parts, own: OwnNode, tracker: TrackerClient, *, has_key: bool = False
+    local: Parts, own: OwnNode, tracker: TrackerClient, config: Config, *, has_key: bool = False
 ) -> AsyncIterator[DownloadContext]:
-    """For downloads by BitTorrent, on a node without logins."""
+    """For downloads from other nodes, on a node without logins."""
     async with SeederClient() as rpc, segment_client() as http, LocalTracker() as local_tracker:
         yield DownloadContext(
             own_node=own,
@@ -379,7 +379,7 @@ async def download_context(
             announcer=Announcer(own.info, tracker, local.downloads, 30.0),
             local_tracker=local_tracker,
             segments=http,
-            config=session_config(),
+            config=config,
             metrics=local.metrics,
             trust=SeederTrust(own_login=DockerCredentials(None).get, is_encrypted=has_key),
         )

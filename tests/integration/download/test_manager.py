@@ -14,6 +14,7 @@ from eagle_node.common.errors import Denied, DigestMismatch, NoSpace, Unavailabl
 from eagle_node.common.layout import LAYOUT_VERSION
 from eagle_node.common.net import Address
 from eagle_node.common.values import Origin, digest_of
+from eagle_node.config.config import Config
 from eagle_node.download.manager import DownloadManager
 from eagle_node.registry.credentials import ANONYMOUS, Credentials
 from eagle_node.registry.names import BlobRef, Repository
@@ -228,9 +229,10 @@ async def test_an_authorization_from_a_seeder_keeps_its_age(
     Without a cluster key any host could claim it, so the node asks the registry itself.
     """
     authorizations, blob = ScriptedRegistry().authorizations(3600.0), blob_of(b"small")
+    tracker = TrackerClient([])
     async with (
         serving(Handler(structs.replace(reply, age_ms=3_000_000))) as seeder,
-        download_context(local, own_node(seeder), TrackerClient([]), has_key=has_key) as peers,
+        download_context(local, own_node(seeder), tracker, Config(), has_key=has_key) as peers,
     ):
         manager = DownloadManager(local.downloads, authorizations, ScriptedOrigin(b"small"), peers)
         (await manager.open(blob, RIGHT, whole=True)).close()

@@ -10,6 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from eagle_node.common.values import InfoHash
+from eagle_node.config.config import Config
 from eagle_node.download.context import DownloadContext
 from eagle_node.download.download import Download
 from eagle_node.download.p2p_source import window_within
@@ -68,7 +69,8 @@ class Child:
 @pytest.fixture
 async def child(local: Parts) -> AsyncIterator[Child]:
     download = await local.open(content(3 * MIB), Script(content(3 * MIB), before="write"))
-    async with download_context(local, own_node(), tracker := Tracker([])) as context:
+    tracker, config = Tracker([]), Config(transport="bittorrent")
+    async with download_context(local, own_node(), tracker, config) as context:
         made = Child(context, download, tracker)
         async with made.transfers:
             yield made
