@@ -190,12 +190,8 @@ async def test_parallel_ranges_make_up_the_blob(cached: RunningProxy) -> None:
 
 async def test_one_connection_carries_many_requests(cached: RunningProxy) -> None:
     reader, writer = await cached.send(b"")
-    for ranges, last in (
-        ("0-1,5-6", 6),
-        (f"{MIB - 1}-{MIB}", MIB),
-        ("0-1,-2", SIZE - 1),
-        ("7-8", 8),
-    ):
+    last_bytes = {"0-1,5-6": 6, f"{MIB - 1}-{MIB}": MIB, "0-1,-2": SIZE - 1, "7-8": 8}
+    for ranges, last in last_bytes.items():
         writer.write(head("GET", PATH, f"Range: bytes={ranges}"))
         answer = await read_response(reader)
         assert answer.status == 206

@@ -87,10 +87,8 @@ async def test_the_server_may_send_first(proxy: RunningProxy) -> None:
 async def test_a_reset_is_forwarded_as_a_reset(proxy: RunningProxy, by_client: bool) -> None:
     accepted: asyncio.Queue[tuple[StreamReader, StreamWriter]] = asyncio.Queue()
     with closing(await asyncio.start_server(lambda *s: accepted.put_nowait(s), "127.0.0.1")) as at:
-        ends = [
-            await proxy.tunnel(f"127.0.0.1:{at.sockets[0].getsockname()[1]}"),
-            await accepted.get(),
-        ]
+        target = f"127.0.0.1:{at.sockets[0].getsockname()[1]}"
+        ends = [await proxy.tunnel(target), await accepted.get()]
     (_, resetting), (reader, writer) = ends if by_client else ends[::-1]
     resetting.write(b"go")
     await reader.readexactly(2)

@@ -76,9 +76,8 @@ async def resolve(
     """The lines of the answer when the resolver sends ``replies``, or the status of an error."""
     proxy.manager.file_replies = list(replies)
     answer = await proxy.request("POST", RESOLVE_PATH, params=FILE | query, headers=MARKED)
-    return (
-        list(map(json.loads, answer.body.splitlines())) if answer.status == 200 else answer.status
-    )
+    lines = answer.body.splitlines()
+    return list(map(json.loads, lines)) if answer.status == 200 else answer.status
 
 
 def line(found: FileDigest, trust: str) -> dict[str, object]:

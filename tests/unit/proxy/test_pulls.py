@@ -16,6 +16,7 @@ from eagle_node.common.metrics import Metrics
 from eagle_node.common.values import digest_of
 from eagle_node.proxy.pulls import NODE_STOPPED, Pulls
 from eagle_node.registry.names import BlobRef, Repository
+from tests.integration.content.documents import descriptor
 from tests.support.origin import NAME
 from tests.support.waiting import until
 from tests.unit.cache.builders import ingest
@@ -23,20 +24,9 @@ from tests.unit.proxy.builders import RunningProxy, Start, blob_path, manifest_p
 
 CONFIG, LAYER = b"{}" * 50, b"layer" * 1000
 TYPE = "application/vnd.oci.image.manifest.v1+json"
-MANIFEST = json.dumps(
-    {
-        "schemaVersion": 2,
-        "mediaType": TYPE,
-        "config": {"mediaType": "c", "digest": digest_of(CONFIG), "size": len(CONFIG)},
-        "layers": [{"mediaType": "l", "digest": digest_of(LAYER), "size": len(LAYER)}],
-    }
-).encode()
-INDEX = json.dumps(
-    {
-        "schemaVersion": 2,
-        "manifests": [{"mediaType": TYPE, "digest": digest_of(MANIFEST), "size": len(MANIFEST)}],
-    }
-).encode()
+NAMED = {"config": descriptor("c", CONFIG), "layers": [descriptor("l", LAYER)]}
+MANIFEST = json.dumps({"schemaVersion": 2, "mediaType": TYPE, **NAMED}).encode()
+INDEX = json.dumps({"schemaVersion": 2, "manifests": [descriptor(TYPE, MANIFEST)]}).encode()
 BY_DIGEST = manifest_path(digest_of(MANIFEST))
 CONFIG_PATH, LAYER_PATH = blob_path(digest_of(CONFIG)), blob_path(digest_of(LAYER))
 BLOB = BlobRef(Repository(NAME, "team/app"), digest_of(LAYER))
@@ -100,9 +90,8 @@ async def test_a_failed_pull_is_reported_with_its_reason(
 ) -> None:
     found = await pull(proxy, manifest_path("9.9"))
     assert "9.9" in found.error
-    assert caplog.messages == [
-        f"pull failed: {found.image} for 127.0.0.1 ({found.agent}): {found.error}"
-    ]
+    (line,) = caplog.messages
+    assert line == f"pull failed: {found.image} for 127.0.0.1 ({found.agent}): {found.error}"
 
 
 async def test_a_successful_retry_clears_the_failure(proxy: RunningProxy) -> None:

@@ -57,11 +57,8 @@ async def test_a_malformed_or_unknown_path_is_an_oci_error(
     [
         b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03\r\n\r\n",
         b"GET\r\n\r\n",
-        b"GET * HTTP/1.1\r\nHost: localhost\r\n\r\n",
-        b"GET http:///x HTTP/1.1\r\nHost: localhost\r\n\r\n",
-        b"GET http:// HTTP/1.1\r\nHost: localhost\r\n\r\n",
-        b"GET http://\xd2\x8ea/ HTTP/1.1\r\nHost: localhost\r\n\r\n",
-        b"BREW /v2/ HTTP/1.1\r\nHost: localhost\r\n\r\n",
+        *(head("GET", target) for target in ("*", "http:///x", "http://", "http://\u048ea/")),
+        head("BREW", "/v2/"),
         b"GET /v2/ HTTP/9.9\r\n\r\n",
         b"GET /v2/ HTTP/1.1\r\nContent-Length: x\r\n\r\n",
         b"GET /v2/ HTTP/1.1\r\nno colon\r\n\r\n",
@@ -91,9 +88,8 @@ async def test_the_check_image_is_served_and_its_pull_is_listed(proxy: RunningPr
     assert by_digest.headers["Content-Length"] == str(len(manifest.body))
     for blob in (*manifest.json()["layers"], manifest.json()["config"]):
         assert await tags(proxy) == []
-        assert (
-            digest_of((await proxy.get(f"{CHECK}/blobs/{blob['digest']}")).body) == blob["digest"]
-        )
+        answer = await proxy.get(f"{CHECK}/blobs/{blob['digest']}")
+        assert digest_of(answer.body) == blob["digest"]
     assert await tags(proxy) == await tags(proxy, f"/v2/{REPOSITORY}") == [TAG]
 
 

@@ -27,6 +27,7 @@ from eagle_node.proxy.connections import ProtocolDetector
 from eagle_node.proxy.tls_intercept import ConnectHandler, InterceptPolicy, parse_head
 from eagle_node.registry.names import BadName
 from eagle_node.security.local_ca import LocalCa, create, mark_trusted, save
+from tests.support.http import Response
 from tests.support.origin import NAME
 from tests.unit.cache.builders import content, ingest
 from tests.unit.proxy.builders import (
@@ -48,6 +49,7 @@ BLOB = content(600_000)
 BLOB_PATH = f"/v2/team/app/blobs/{digest_of(BLOB)}"
 TARGET = f"{NAME}:443"
 PING, GET_BLOB = head("GET", "/v2/", host=NAME), head("GET", BLOB_PATH, host=NAME)
+HELLO = b"\x16\x03\x01\x02\x00\x01\x00"
 labels = st.from_regex(r"[a-z0-9]([a-z0-9-]{0,8}[a-z0-9])?", fullmatch=True)
 names = st.lists(labels).map(lambda each: ".".join([*each, "test"]))
 targets = st.builds(Address, names | st.ip_addresses().map(str), st.integers(1, 65535))
@@ -101,29 +103,22 @@ def test_any_bytes_are_parsed_or_refused(prefix: bytes, data: bytes) -> None:
 
 
 @pytest.mark.parametrize(
-    ("pattern", "target", "matches"),
+    ("pattern", "matching", "others"),
     [
-        ("ghcr.io", ("ghcr.io", 443), True),
-        ("GHCR.IO:443", ("ghcr.io", 443), True),
-        ("ghcr.io", ("ghcr.io", 5000), False),
-        ("ghcr.io", ("x.ghcr.io", 443), False),
-        ("*.example.com", ("a.example.com", 443), True),
-        ("*.example.com", ("a.b.example.com", 443), True),
-        ("*.example.com", ("example.com", 443), False),
-        ("*.example.com", ("badexample.com", 443), False),
-        ("*.example.com:5000", ("a.example.com", 5000), True),
-        ("*.example.com", ("10.0.0.5", 443), False),
-        ("[2001:db8:0::7]:5000", ("2001:db8::7", 5000), True),
-        ("10.0.0.5:5000", ("10.0.0.5", 5000), True),
-        ("localhost:5000", ("localhost", 5000), True),
+        ("ghcr.io", "ghcr.io:443", "ghcr.io:5000 x.ghcr.io:443"),
+        ("GHCR.IO:443", "ghcr.io:443", ""),
+        ("*.a.com", "x.a.com:443 x.y.a.com:443", "a.com:443 bada.com:443 10.0.0.5:443"),
+        ("*.a.com:5000", "x.a.com:5000", "x.a.com:443"),
+        ("[2001:db8:0::7]:5000", "[2001:db8::7]:5000", ""),
+        ("10.0.0.5:5000", "10.0.0.5:5000", ""),
+        ("localhost:5000", "localhost:5000", ""),
     ],
 )
-def test_a_pattern_is_a_host_at_a_port(
-    pattern: str, target: tuple[str, int], matches: bool
-) -> None:
+def test_a_pattern_is_a_host_at_a_port(pattern: str, matching: str, others: str) -> None:
     """Without a port, HTTPS's; a wildcard is every name below the domain, and not itself."""
-    assert parse_pattern(pattern).matches(Address(*target)) is matches
-    assert parse_pattern(str(parse_pattern(pattern))) == parse_pattern(pattern)
+    parsed, hosts = parse_pattern(pattern), f"{matching} {others}".split()
+    assert [each for each in hosts if parsed.matches(parse_target(each))] == matching.split()
+    assert parse_pattern(str(parsed)) == parsed
 
 
 @pytest.mark.parametrize(
@@ -201,26 +196,15 @@ def test_a_wildcard_lifts_the_address_check_for_no_host() -> None:
 
 
 def test_an_unconfigured_intercepted_host_can_be_excluded_from_caching() -> None:
-    opened = policy_of("ghcr.io", only_configured_registries=True).intercepted_host(
-        Address("ghcr.io", 443)
-    )
+    policy = policy_of("ghcr.io", only_configured_registries=True)
+    opened = policy.intercepted_host(Address("ghcr.io", 443))
     assert (opened.registry, opened.base) == (None, URL("https://ghcr.io"))
 
 
-@pytest.mark.parametrize(
-    ("named", "agrees"),
-    [
-        ("one.test", True),
-        ("ONE.test:443", True),
-        ("one.test.", True),
-        ("one.test:80", False),
-        ("two.test", False),
-        ("", False),
-        ("one.test:443:1", False),
-    ],
-)
-def test_the_host_header_must_match_the_intercepted_host(named: str, agrees: bool) -> None:
-    assert policy_of().intercepted_host(Address("one.test", 443)).is_host(named) is agrees
+def test_the_host_header_must_match_the_intercepted_host() -> None:
+    is_host = policy_of().intercepted_host(Address("one.test", 443)).is_host
+    assert all(map(is_host, ("one.test", "ONE.test:443", "one.test.")))
+    assert not any(map(is_host, ("one.test:80", "two.test", "", "one.test:443:1")))
 
 
 @pytest.mark.parametrize(
@@ -268,52 +252,54 @@ def trusting(ca: LocalCa) -> ssl.SSLContext:
     return ssl.create_default_context(cadata=ca.pem.decode())
 
 
+class Client:
+    """Trusts the proxy's CA for ``host``, which is made while the proxy runs."""
+
+    def __init__(self, proxy: RunningProxy, host: str = NAME) -> None:
+        self.proxy, self.tls = proxy, trusting(new_ca(host, proxy.ca_file))
+
+    async def connect(self, target: str = TARGET, server_name: str = NAME) -> Streams:
+        reader, writer = await self.proxy.tunnel(target)
+        self.tls.check_hostname = bool(server_name)
+        await writer.start_tls(self.tls, server_hostname=server_name)
+        return reader, writer
+
+    async def send(self, request: bytes) -> Response:
+        reader, writer = await self.connect()
+        writer.write(request)
+        return await read_response(reader)
+
+    async def request(self, method: str, path: str, **options: Any) -> Response:
+        url = URL(f"https://{NAME}{path}", encoded=True)
+        return await self.proxy.request(method, url, ssl=self.tls, **options)
+
+
 @pytest.fixture
-def tls(proxy: RunningProxy) -> ssl.SSLContext:
-    """A client's context that trusts the proxy's CA, which is made while the proxy runs."""
-    return trusting(new_ca(NAME, proxy.ca_file))
-
-
-async def intercepted(
-    proxy: RunningProxy, tls: ssl.SSLContext, target: str = TARGET, server_name: str = NAME
-) -> Streams:
-    reader, writer = await proxy.tunnel(target)
-    tls.check_hostname = bool(server_name)
-    await writer.start_tls(tls, server_hostname=server_name)
-    return reader, writer
-
-
-async def is_serving(proxy: RunningProxy, tls: ssl.SSLContext) -> bool:
-    reader, writer = await intercepted(proxy, tls)
-    writer.write(PING)
-    return (await read_response(reader)).status == 200
+async def client(proxy: RunningProxy) -> Client:
+    await ingest(proxy.cache, BLOB)
+    return Client(proxy)
 
 
 @pytest.mark.parametrize(
     ("ca_host", "first", "warning"),
-    [(None, b"\x16", "ca init"), ("other.test", b"\x16", "--replace"), ("127.0.0.1", b"GET", None)],
+    [("", b"\x16", "ca init"), ("other.test", b"\x16", "--replace"), ("127.0.0.1", b"GET", "")],
     ids=["no CA", "a CA for other hosts", "not TLS"],
 )
 async def test_what_cannot_be_intercepted_is_tunnelled_with_one_warning(
-    start: Start,
-    tmp_path: Path,
-    caplog: pytest.LogCaptureFixture,
-    ca_host: str | None,
-    first: bytes,
-    warning: str | None,
+    start: Start, caplog: pytest.LogCaptureFixture, ca_host: str, first: bytes, warning: str
 ) -> None:
-    if ca_host is not None:
-        new_ca(ca_host, tmp_path / "local-ca.pem")
     async with listening(echo_line) as target:
         proxy = await start(intercept_host=(parse_pattern(target),))
+        if ca_host:
+            new_ca(ca_host, proxy.ca_file)
+            caplog.clear()
         for _ in range(2):
             reader, writer = await proxy.tunnel(target)
             writer.write(first + b"\n")
             assert await reader.read() == first + b"\n"
     assert by_label(proxy.metrics.connects) == {"tunnelled": 2}
-    assert [target in each and str(warning) in each for each in caplog.messages] == [True] * bool(
-        warning
-    )
+    is_right = [target in each and warning in each for each in caplog.messages]
+    assert is_right == ([True] if warning else [])
 
 
 async def test_without_tunnels_a_client_that_speaks_no_tls_is_disconnected(start: Start) -> None:
@@ -345,9 +331,8 @@ async def test_a_client_that_sends_nothing_is_tunnelled_after_a_timeout(tmp_path
 async def test_only_an_intercept_list_without_a_ca_is_logged_at_the_start(
     start: Start, caplog: pytest.LogCaptureFixture, listed: list[str], tunnels: TunnelPolicy
 ) -> None:
-    await start(
-        intercept_host=tuple(map(parse_pattern, listed)), registry=(HTTPS,), allow_connect=tunnels
-    )
+    patterns = tuple(map(parse_pattern, listed))
+    await start(intercept_host=patterns, registry=(HTTPS,), allow_connect=tunnels)
     assert caplog.text.count("ca init") == len(listed)
 
 
@@ -356,18 +341,15 @@ async def test_a_ca_is_used_once_it_is_trusted(proxy: RunningProxy) -> None:
     save(ca := new_ca(), proxy.ca_file)
     assert (await proxy.refusal(head("CONNECT", TARGET)))[0] == 504
     mark_trusted(ca, proxy.ca_file)
-    assert await is_serving(proxy, trusting(ca))
+    assert (await proxy.request("GET", f"https://{NAME}/v2/", ssl=trusting(ca))).status == 200
     save(new_ca(), proxy.ca_file)
     assert (await proxy.refusal(head("CONNECT", TARGET)))[0] == 504
 
 
-async def test_blobs_and_ranges_come_from_the_cache(
-    proxy: RunningProxy, tls: ssl.SSLContext
-) -> None:
-    await ingest(proxy.cache, BLOB)
-    get = partial(proxy.request, "GET", f"https://{NAME}{BLOB_PATH}", ssl=tls)
-    assert (await get()).body == BLOB
-    assert BLOB[5:10] in (await get(headers={"Range": "bytes=5-9,-3"})).body
+async def test_blobs_and_ranges_come_from_the_cache(proxy: RunningProxy, client: Client) -> None:
+    assert (await client.request("GET", BLOB_PATH)).body == BLOB
+    ranges = await client.request("GET", BLOB_PATH, headers={"Range": "bytes=5-9,-3"})
+    assert BLOB[5:10] in ranges.body
     assert (proxy.origin.requests, by_label(proxy.metrics.connects)) == ([], {"intercepted": 1})
 
 
@@ -381,18 +363,13 @@ async def test_blobs_and_ranges_come_from_the_cache(
     ],
 )
 async def test_other_requests_are_forwarded_with_their_credentials(
-    proxy: RunningProxy, tls: ssl.SSLContext, method: str, path: str, body: bytes
+    client: Client, method: str, path: str, body: bytes
 ) -> None:
-    url, headers = URL(f"https://{NAME}{path}", encoded=True), {"Authorization": "Bearer secret"}
-    assert (
-        await proxy.request(method, url, ssl=tls, headers=headers, data=body or None)
-    ).text == path
-    (seen,) = proxy.origin.requests
-    assert (seen.method, seen.body, seen.headers["Authorization"]) == (
-        method,
-        body,
-        "Bearer secret",
-    )
+    token = {"Authorization": "Bearer secret"}
+    assert (await client.request(method, path, headers=token, data=body or None)).text == path
+    (seen,) = client.proxy.origin.requests
+    assert (seen.method, seen.body) == (method, body)
+    assert seen.headers["Authorization"] == token["Authorization"]
 
 
 async def test_links_lead_back_to_the_name_that_the_client_knows(start: Start) -> None:
@@ -405,26 +382,24 @@ async def test_links_lead_back_to_the_name_that_the_client_knows(start: Start) -
     async def registry(request: web.Request) -> web.StreamResponse:
         return web.Response(status=202, headers=links(f"http://{request.host}"))
 
-    proxy = await start(registry)
-    tls = trusting(new_ca(NAME, proxy.ca_file))
-    answer = await proxy.request("POST", f"https://{NAME}/v2/app/blobs/uploads/", ssl=tls)
+    answer = await Client(await start(registry)).request("POST", "/v2/app/blobs/uploads/")
     assert {name: answer.headers[name] for name in ("Location", "Link")} == links(f"https://{NAME}")
 
 
-async def test_requests_may_be_pipelined(proxy: RunningProxy, tls: ssl.SSLContext) -> None:
-    await ingest(proxy.cache, BLOB)
-    reader, writer = await intercepted(proxy, tls)
+async def test_requests_may_be_pipelined(client: Client) -> None:
+    reader, writer = await client.connect()
     writer.write(GET_BLOB + PING + GET_BLOB)
     assert [(await read_response(reader)).body for _ in range(3)] == [BLOB, b"/v2/", BLOB]
 
 
-async def test_expect_100_continue_is_answered(proxy: RunningProxy, tls: ssl.SSLContext) -> None:
+async def test_expect_100_continue_is_answered(client: Client) -> None:
     """curl sends it before large uploads."""
-    reader, writer = await intercepted(proxy, tls)
+    reader, writer = await client.connect()
     writer.write(head("PUT", "/v2/a/b", "Content-Length: 4", "Expect: 100-continue", host=NAME))
     assert (await read_response(reader)).status == 100
     writer.write(b"body")
-    assert ((await read_response(reader)).status, proxy.origin.requests[0].body) == (200, b"body")
+    assert (await read_response(reader)).status == 200
+    assert client.proxy.origin.requests[0].body == b"body"
 
 
 @pytest.mark.parametrize(
@@ -437,63 +412,58 @@ async def test_expect_100_continue_is_answered(proxy: RunningProxy, tls: ssl.SSL
     ],
 )
 async def test_a_request_for_another_host_is_refused(
-    proxy: RunningProxy, tls: ssl.SSLContext, sent: bytes, status: int, code: str
+    client: Client, sent: bytes, status: int, code: str
 ) -> None:
-    reader, writer = await intercepted(proxy, tls)
-    writer.write(sent)
-    assert (oci_error(await read_response(reader)), proxy.origin.requests) == ((status, code), [])
+    assert (oci_error(await client.send(sent)), client.proxy.origin.requests) == (
+        (status, code),
+        [],
+    )
 
 
-async def test_sni_of_another_host_gets_an_alert(proxy: RunningProxy, tls: ssl.SSLContext) -> None:
+async def test_sni_of_another_host_gets_an_alert(client: Client) -> None:
     with pytest.raises(ssl.SSLError, match=r"(?i)unrecognized.name"):
-        await intercepted(proxy, tls, server_name="other.test")
+        await client.connect(server_name="other.test")
 
 
-async def test_without_sni_the_certificate_is_that_of_the_target(
-    proxy: RunningProxy, tls: ssl.SSLContext
-) -> None:
-    reader, writer = await intercepted(proxy, tls, server_name="")
+async def test_without_sni_the_certificate_is_that_of_the_target(client: Client) -> None:
+    reader, writer = await client.connect(server_name="")
     assert writer.get_extra_info("peercert")["subjectAltName"] == (("DNS", NAME),)
     writer.write(f"GET /v2/ HTTP/1.0\r\nHost: {NAME}\r\n\r\n".encode())
     assert (await read_response(reader)).status == 200
 
 
 async def test_ip_addresses_can_be_intercepted(start: Start) -> None:
-    proxy = await start(intercept_host=(parse_pattern("[::1]:5000"),))
-    _, writer = await intercepted(
-        proxy, trusting(new_ca("::1", proxy.ca_file)), "[0::1]:5000", "::1"
-    )
-    assert writer.get_extra_info("peercert")["subjectAltName"] == (
-        ("IP Address", "0:0:0:0:0:0:0:1"),
-    )
+    client = Client(await start(intercept_host=(parse_pattern("[::1]:5000"),)), "::1")
+    _, writer = await client.connect("[0::1]:5000", "::1")
+    (name,) = writer.get_extra_info("peercert")["subjectAltName"]
+    assert name == ("IP Address", "0:0:0:0:0:0:0:1")
 
 
 @pytest.mark.parametrize(("offered", "chosen"), [(["h2"], None), (["h2", "http/1.1"], "http/1.1")])
 async def test_http2_is_never_chosen_and_its_preface_is_a_400(
-    proxy: RunningProxy, tls: ssl.SSLContext, offered: list[str], chosen: str | None
+    client: Client, offered: list[str], chosen: str | None
 ) -> None:
-    tls.set_alpn_protocols(offered)
-    reader, writer = await intercepted(proxy, tls)
+    client.tls.set_alpn_protocols(offered)
+    reader, writer = await client.connect()
     assert writer.get_extra_info("ssl_object").selected_alpn_protocol() == chosen
     writer.write(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")
     assert (await read_response(reader)).status == 400
-    assert await is_serving(proxy, tls)
+    assert (await client.send(PING)).status == 200
 
 
 async def test_clients_that_do_not_trust_the_ca_cause_one_warning(
-    proxy: RunningProxy, tls: ssl.SSLContext, caplog: pytest.LogCaptureFixture
+    client: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     for _ in range(2):
+        _, writer = await client.proxy.tunnel(TARGET)
         with pytest.raises(ssl.SSLError):
-            await intercepted(proxy, trusting(new_ca()))
-    assert await is_serving(proxy, tls)  # its handshake came after the alerts of the others
+            await writer.start_tls(trusting(new_ca()), server_hostname=NAME)
+    assert (await client.send(PING)).status == 200  # after the alerts of the others
     assert [NAME in each for each in caplog.messages if "ca trust" in each] == [True]
 
 
-async def test_an_invalid_tls_record_gets_a_fatal_alert(
-    proxy: RunningProxy, tls: ssl.SSLContext
-) -> None:
-    reader, _ = await proxy.tunnel(TARGET, early=b"\x16\x03\x01\x00\x05hello")
+async def test_an_invalid_tls_record_gets_a_fatal_alert(client: Client) -> None:
+    reader, _ = await client.proxy.tunnel(TARGET, early=b"\x16\x03\x01\x00\x05hello")
     record = await reader.read()
     assert (record[0], record[5]) == (0x15, 2)
 
@@ -504,42 +474,34 @@ async def test_an_invalid_tls_record_gets_a_fatal_alert(
     ids=["zeros", "long"],
 )
 async def test_garbage_in_place_of_tls_ends_only_its_connection(
-    proxy: RunningProxy, tls: ssl.SSLContext, garbage: bytes
+    client: Client, garbage: bytes
 ) -> None:
-    reader, writer = await proxy.tunnel(TARGET, early=garbage)
+    reader, writer = await client.proxy.tunnel(TARGET, early=garbage)
     writer.write_eof()
     with suppress(ConnectionResetError):
         assert (await reader.read())[:1] in (b"", b"\x15")
-    assert await is_serving(proxy, tls)
+    assert (await client.send(PING)).status == 200
 
 
-@pytest.mark.parametrize("during", ["hello", "request", "response"])
-async def test_the_proxy_survives_a_reset(
-    proxy: RunningProxy, tls: ssl.SSLContext, during: str
-) -> None:
-    await ingest(proxy.cache, BLOB)
-    reader, writer = await (proxy.tunnel(TARGET) if during == "hello" else intercepted(proxy, tls))
-    sent = {
-        "hello": b"\x16\x03\x01\x02\x00\x01\x00",
-        "request": GET_BLOB[:-2],
-        "response": GET_BLOB,
-    }
-    writer.write(sent[during])
-    await reader.readexactly(1000 if during == "response" else 0)
+@pytest.mark.parametrize("sent", [HELLO, GET_BLOB[:-2], GET_BLOB], ids=["hello", "head", "body"])
+async def test_the_proxy_survives_a_reset(client: Client, sent: bytes) -> None:
+    reader, writer = await (client.proxy.tunnel(TARGET) if sent == HELLO else client.connect())
+    writer.write(sent)
+    await reader.readexactly(1000 if sent == GET_BLOB else 0)
     reset(writer)
-    assert await is_serving(proxy, tls)
+    assert (await client.send(PING)).status == 200
 
 
-async def test_a_hello_may_come_in_pieces(proxy: RunningProxy, tls: ssl.SSLContext) -> None:
+async def test_a_hello_may_come_in_pieces(client: Client) -> None:
     """A ClientHello with post-quantum keys spans several packets."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
-    client = tls.wrap_bio(to_client, to_server, server_hostname=NAME)
-    reader, writer = await proxy.tunnel(TARGET)
+    tls = client.tls.wrap_bio(to_client, to_server, server_hostname=NAME)
+    reader, writer = await client.proxy.tunnel(TARGET)
     is_sent, answer = False, b""
     while not answer:
         with suppress(ssl.SSLWantReadError):
-            is_sent = is_sent or client.write(PING) > 0
-            answer = client.read(65536)
+            is_sent = is_sent or tls.write(PING) > 0
+            answer = tls.read(65536)
         while piece := to_server.read(100):
             writer.write(piece)
             await asyncio.sleep(0)
