@@ -104,12 +104,9 @@ async def test_a_denial_is_cached_briefly_with_its_challenge(env: Setup, status:
 
 
 async def test_outages_and_rate_limits_are_not_cached(env: Setup) -> None:
-    for error, expected in (
-        (DOWN, "down"),
-        (denied(429), 429),
-        (denied(416), 416),
-        (None, "fresh"),
-    ):
+    steps: list[tuple[EagleError | None, object]]
+    steps = [(DOWN, "down"), (denied(429), 429), (denied(416), 416), (None, "fresh")]
+    for error, expected in steps:
         env.fail(error)
         assert await env.check() == expected
 

@@ -71,18 +71,16 @@ def helper(config: Path, monkeypatch: pytest.MonkeyPatch) -> Install:
 
 def test_each_form_of_credential_is_read() -> None:
     """``auth``, plain user and password, identity token; entries without any are none."""
-    tree = {
-        "auths": {
-            "a.test": auth("user:pass:word"),
-            "https://b.test/v2/": {"username": "user", "password": "päss"},
-            "c.test:5000": auth("x:y") | {"identitytoken": "token"},
-            "d.test": {},
-            "latin1.test": {"auth": "dTpw5HNz"},
-            "https://index.docker.io/v1/": auth("hub:secret"),
-            "e.test/only/one/repository": auth("x:y"),
-        }
+    auths = {
+        "a.test": auth("user:pass:word"),
+        "https://b.test/v2/": {"username": "user", "password": "päss"},
+        "c.test:5000": auth("x:y") | {"identitytoken": "token"},
+        "d.test": {},
+        "latin1.test": {"auth": "dTpw5HNz"},
+        "https://index.docker.io/v1/": auth("hub:secret"),
+        "e.test/only/one/repository": auth("x:y"),
     }
-    assert parse_docker_config(json.dumps(tree)).logins == {
+    assert parse_docker_config(json.dumps({"auths": auths})).logins == {
         "a.test": basic("user", "pass:word"),
         "b.test": basic("user", "päss"),
         "c.test:5000": RegistryLogin(identity_token="token"),
@@ -163,13 +161,9 @@ def test_any_text_is_parsed_or_a_value_error(text: str) -> None:
             parse(text)
 
 
-async def test_a_missing_file_means_no_login(config: Path) -> None:
-    assert await DockerCredentials(None).get("a.test") is None
-    assert await DockerCredentials(config).get("a.test") is None
-
-
-async def test_the_file_is_reloaded_when_it_changes(config: Path) -> None:
+async def test_the_file_is_reloaded_when_it_changes_and_may_be_missing(config: Path) -> None:
     credentials = DockerCredentials(config)
+    assert await credentials.get("a.test") is await DockerCredentials(None).get("a.test") is None
     for password in ("one", "two"):
         write(config, auths={"a.test": auth(f"user:{password}")})
         assert await credentials.get("a.test") == basic("user", password)

@@ -39,12 +39,17 @@ def asked(breaker: CircuitBreaker, now: float) -> Permit:
     return permit
 
 
-def test_the_first_timeout_shortens_timeouts_and_blocks_nothing() -> None:
+def test_the_first_timeouts_count_once_and_only_shorten_timeouts() -> None:
+    """The next one opens the breaker. A late one of the first requests does not extend that."""
     breaker = CircuitBreaker()
-    assert {asked(breaker, 0.0).timeout_s for _ in range(3)} == {None}
-    breaker.timed_out(asked(breaker, 0.0), 15.0)
-    assert {asked(breaker, 15.0).timeout_s for _ in range(3)} == {FIRST_TIMEOUT_S}
+    concurrent = [asked(breaker, 0.0) for _ in range(20)]
+    assert {permit.timeout_s for permit in concurrent} == {None}
+    for permit in concurrent:
+        breaker.timed_out(permit, 15.0)
+        assert asked(breaker, 15.0).timeout_s == FIRST_TIMEOUT_S
     breaker.timed_out(asked(breaker, 15.0), 18.0)
+    breaker.timed_out(concurrent[0], 19.0)
+    assert breaker.wait_s(18.0) == FIRST_PAUSE_S
     assert breaker.request_permit(18.0 + FIRST_PAUSE_S - 0.1) is None
 
 
@@ -60,17 +65,6 @@ def test_pauses_and_timeouts_double_and_the_pause_has_a_limit() -> None:
         breaker.timed_out(permit, now)
     assert pauses == [FIRST_PAUSE_S, FIRST_PAUSE_S * 2, FIRST_PAUSE_S * 4, *[MAX_PAUSE_S] * 2]
     assert timeouts == [FIRST_TIMEOUT_S * 2**n for n in range(5)]
-
-
-def test_concurrent_timeouts_count_once() -> None:
-    breaker = CircuitBreaker()
-    wave = [asked(breaker, 0.0) for _ in range(20)]
-    for permit in wave:
-        breaker.timed_out(permit, 15.0)
-    assert asked(breaker, 15.0).timeout_s == FIRST_TIMEOUT_S
-    breaker.timed_out(asked(breaker, 15.0), 18.0)
-    breaker.timed_out(wave[0], 19.0)
-    assert breaker.wait_s(18.0) == FIRST_PAUSE_S
 
 
 STEP = st.sampled_from(["ask", "silent", "given up", "answered"])

@@ -111,7 +111,7 @@ def test_no_repository_name_or_reference_can_leave_its_place_in_a_path(text: str
 @pytest.mark.parametrize(
     "name", ["Upper", "a//b", "/a", "a/", "a..b", "a___b", "-a", "a-", "a b", "", "é", "a" * 256]
 )
-def test_malformed_repository_names_are_named(name: str) -> None:
+def test_an_invalid_repository_name_is_refused(name: str) -> None:
     with pytest.raises(BadName, match="repository name"):
         parse_repository_name(name)
 
@@ -227,34 +227,21 @@ def test_the_registry_is_ns_or_a_host_before_the_name_or_the_default(
     assert found == names.ImageReference(Repository(*repository), Tag("v1"))
 
 
+AMBIGUOUS = ("a/../b/", "./a/", "/a/", "a//", "a%2Fb/", "A/", "a\\b/", "", "a/" * 1500, "é/")
+
+
 @pytest.mark.parametrize(
-    "name",
+    ("path", "status"),
     [
-        "a/../b/",
-        "./a/",
-        "/a/",
-        "a//",
-        "a%2Fb/",
-        "A/",
-        "a\\b/",
-        "",
-        "a/" * 1500,
-        "é/",
-        "a/blobs/uploads/a!b?",
+        *((f"/v2/{name}manifests/v1", 400) for name in (*AMBIGUOUS, "a/blobs/uploads/a!b?")),
+        ("/v2/a/manifests/%2e%2e", 400),
+        *((path, 404) for path in ("/", "/v1/", "/v20", "/v2/a/b", "/v2/a/tags/", "/v2/a/tags/x")),
     ],
 )
-def test_an_ambiguous_path_is_a_400(name: str) -> None:
-    for path in (f"/v2/{name}manifests/v1", "/v2/a/manifests/%2e%2e"):
-        with pytest.raises(BadName) as caught:
-            route(path)
-        assert caught.value.status == 400
-
-
-@pytest.mark.parametrize("path", ["/", "/v1/", "/v20", "/v2/a/b", "/v2/a/tags/", "/v2/a/tags/x"])
-def test_an_unknown_endpoint_is_a_404(path: str) -> None:
+def test_an_ambiguous_path_is_a_400_and_an_unknown_one_a_404(path: str, status: int) -> None:
     with pytest.raises(BadName) as caught:
         route(path)
-    assert caught.value.status == 404
+    assert caught.value.status == status
 
 
 @pytest.mark.parametrize("rest", ["blobs/sha256:1", "referrers/x", "manifests/sha256:G"])
