@@ -8,15 +8,12 @@ from dataclasses import dataclass
 from typing import Any
 
 from eagle_node.common.values import digest_of
+from eagle_node.registry.responses import DOCKER_MANIFEST, OCI_MANIFEST
 from tests.support.registry import Registry
 from tests.support.upload import upload_blob, upload_manifest
 
-OCI_MANIFEST = "application/vnd.oci.image.manifest.v1+json"
-OCI_INDEX = "application/vnd.oci.image.index.v1+json"
 OCI_CONFIG = "application/vnd.oci.image.config.v1+json"
 OCI_LAYER = "application/vnd.oci.image.layer.v1.tar"
-DOCKER_MANIFEST = "application/vnd.docker.distribution.manifest.v2+json"
-DOCKER_LIST = "application/vnd.docker.distribution.manifest.list.v2+json"
 DOCKER_CONFIG = "application/vnd.docker.container.image.v1+json"
 DOCKER_LAYER = "application/vnd.docker.image.rootfs.diff.tar"
 SIGNATURE = "application/vnd.example.signature"

@@ -16,12 +16,9 @@ import pytest
 import pytest_asyncio
 
 from eagle_node.common.values import digest_of
+from eagle_node.registry.responses import DOCKER_LIST, DOCKER_MANIFEST, OCI_INDEX, OCI_MANIFEST
 from tests.integration.content.documents import (
-    DOCKER_LIST,
-    DOCKER_MANIFEST,
     OCI_CONFIG,
-    OCI_INDEX,
-    OCI_MANIFEST,
     Document,
     artifact,
     descriptor,
@@ -46,7 +43,7 @@ LAZY_SIZE = 3 * MIB + 17
 """The size of an uncached blob that a lazy puller reads."""
 ABSENT = "sha256:" + "0" * 64
 EVERY_TYPE = ", ".join((OCI_INDEX, DOCKER_LIST, OCI_MANIFEST, DOCKER_MANIFEST, "*/*"))
-COMPARED = ("Content-Length", "Docker-Content-Digest", "Content-Encoding", "Link")
+COMPARED = ("Content-Length", "Content-Range", "Docker-Content-Digest", "Content-Encoding", "Link")
 """Headers that clients act on, beside ``Content-Type``."""
 
 
@@ -252,41 +249,23 @@ async def test_pagination_links_lead_through_the_node(here: Cluster) -> None:
     assert len(found) == len(set(found))
 
 
-@pytest.mark.parametrize(
-    ("wanted", "first", "last"),
-    [
-        ("500-1499", 500, 1499),
-        ("500-", 500, SIZE - 1),
-        ("-500", SIZE - 500, SIZE - 1),
-        ("2000-5000", 2000, SIZE - 1),
-        ("0-0", 0, 0),
-        ("0-", 0, SIZE - 1),
-    ],
-)
-@pytest.mark.parametrize("scale", [1, 1000], ids=["small", "large"])
+@pytest.mark.parametrize("size", [SIZE, 1000 * SIZE])
 async def test_a_range_is_the_same_cold_and_cached_at_peer_and_seeder(
-    here: Cluster, wanted: str, first: int, last: int, scale: int
+    here: Cluster, size: int
 ) -> None:
-    size = SIZE * scale
-    path, content = await here.upload(size, f"{wanted}{scale}")
-    if scale > 1:
-        scaled = [str(int(each) * scale) if each else "" for each in wanted.split("-")]
-        wanted, first = "-".join(scaled), first * scale
-        last = size - 1 if last == SIZE - 1 else last * scale
-    for node in (here.peer, here.seeder, here.peer):
-        answer = await here.ask(path, node, Range=f"bytes={wanted}")
-        assert answer.status == 206
-        assert answer.headers["Content-Range"] == f"bytes {first}-{last}/{size}"
-        assert answer.headers["Content-Length"] == str(last - first + 1)
-        assert answer.body == content[first : last + 1]
+    sixth = size // 6
+    closed = (f"{sixth}-{3 * sixth - 1}", f"{4 * sixth}-{10 * sixth}", "0-0")
+    for wanted in (*closed, f"{sixth}-", f"-{sixth}", "0-"):
+        path, _ = await here.upload(size, f"{wanted}{size}")
+        assert (await here.agree(path, Range=f"bytes={wanted}")).status == 206
 
 
 @pytest.mark.parametrize("wanted", [f"{SIZE}-", f"{SIZE}-{SIZE + 10}", "-0"])
 async def test_an_unsatisfiable_range_is_a_416(here: Cluster, wanted: str) -> None:
     """Cold and again; with the size that there is."""
     path, _ = await here.upload(SIZE, wanted)
-    for node in (here.peer, here.peer):
-        answer = await here.ask(path, node, Range=f"bytes={wanted}")
+    for _ in range(2):
+        answer = await here.ask(path, Range=f"bytes={wanted}")
         assert answer.status == 416
         assert answer.headers["Content-Range"] == f"bytes */{SIZE}"
 
