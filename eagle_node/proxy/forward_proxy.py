@@ -15,7 +15,7 @@ from aiohttp import hdrs, web
 from yarl import URL
 
 from eagle_node.common.dial import NamedBy
-from eagle_node.common.errors import EagleError, UsageError
+from eagle_node.common.errors import EagleError
 from eagle_node.common.net import raw_url
 from eagle_node.common.values import Digest
 from eagle_node.config.config import Config
@@ -38,16 +38,9 @@ class UrlRules:
     """Maps the URLs of proxy requests to registries and routes."""
 
     def __init__(self, config: Config) -> None:
-        """Raises `UsageError` for an invalid pattern."""
         self._registries = registries_by_origin(config.registry)
         self._base_urls = {each.name: URL(each.url) for each in config.registry}
-        self._patterns = []
-        for pattern in config.p2p_url_pattern:
-            try:
-                self._patterns.append(re.compile(pattern))
-            except re.error as error:
-                why = f"is not a regular expression: {error}"
-                raise UsageError(f"--p2p-url-pattern {pattern!r} {why}") from error
+        self._patterns = list(map(re.compile, config.p2p_url_pattern))
 
     def registry_at(self, url: URL) -> str | None:
         """The configured registry at ``url``, if there is one."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 from yarl import URL
 
-from eagle_node.common.errors import UsageError
 from eagle_node.common.values import digest_of
 from eagle_node.config.config import Config
 from eagle_node.config.values import RegistryConfig
@@ -64,11 +63,6 @@ def test_a_pattern_names_a_blob_by_the_hex_digits_in_its_url(pattern: str, path:
     route = route_of("GET", BASE + path, pattern)
     assert isinstance(route, BlobRef)
     assert (route.digest, route.path) == (DIGEST, path)
-
-
-def test_an_invalid_regular_expression_is_a_usage_error() -> None:
-    with pytest.raises(UsageError, match=r"--p2p-url-pattern '\['"):
-        route_of("GET", BASE, "[")
 
 
 @pytest.mark.parametrize("method", ["PUT", "DELETE"])
