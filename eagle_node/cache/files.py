@@ -19,6 +19,7 @@ import hashlib
 import logging
 import os
 import shutil
+import sqlite3
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import cache, lru_cache
@@ -34,7 +35,7 @@ from eagle_node.common.errors import BadDigest, NoSpace, Unavailable
 from eagle_node.common.files import write_atomically
 from eagle_node.common.layout import LAYOUT_VERSION, MAX_SIZE, Segment, layout_of, segment_count
 from eagle_node.common.ranges import ByteRange
-from eagle_node.common.sqlite import TableStore
+from eagle_node.common.sqlite import TableStore, tables
 from eagle_node.common.text import format_size
 from eagle_node.common.values import UNKNOWN, Digest, Origin, digest_hex, parse_digest
 
@@ -345,7 +346,11 @@ class CacheIndex(TableStore):
         return {digest for (digest,) in await self._rows("SELECT digest FROM pinned")}
 
     async def pin(self, digest: Digest, *, pinned: bool) -> None:
-        insert = "INSERT OR IGNORE INTO pinned VALUES (?)"
-        await self._execute(
-            (insert if pinned else "DELETE FROM pinned WHERE digest = ?", [(digest,)])
-        )
+        def record(connection: sqlite3.Connection) -> None:
+            pins = tables(connection).table("pinned")
+            if pinned:
+                pins.insert({"digest": digest}, ignore=True)
+            else:
+                pins.delete_where("digest = ?", [digest])
+
+        await self.write(record)

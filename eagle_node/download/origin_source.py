@@ -57,7 +57,7 @@ _SOON_SEGMENTS = 2
 """... or this many segments before it."""
 
 
-class _Connection(Struct, eq=False):
+class _OriginConnection(Struct, eq=False):
     """Where a connection writes. A new connection continues there after a failure."""
 
     index: int | None
@@ -85,7 +85,7 @@ class OriginFetch:
         self._retries = retries
         self._has_ranges = True
         """Whether the source supports ranges. If not, connections read from the start."""
-        self._connections: set[_Connection] = set()
+        self._connections: set[_OriginConnection] = set()
 
     async def run(self) -> None:
         """Fetch all that is requested and missing; raises the first error."""
@@ -135,11 +135,11 @@ class OriginFetch:
         return resumed(self._source, start, stop, size=size, retries=self._retries, subject=digest)
 
     def _connect(self, group: asyncio.TaskGroup, first: int) -> None:
-        connection = _Connection(first)
+        connection = _OriginConnection(first)
         self._connections.add(connection)
         group.create_task(self._fetch_segments(connection), name="origin-connection")
 
-    async def _fetch_segments(self, connection: _Connection) -> None:
+    async def _fetch_segments(self, connection: _OriginConnection) -> None:
         """Fetch until nothing is left; `Unavailable` after retries without progress."""
         download, failures = self.download, 0
         try:
@@ -167,7 +167,7 @@ class OriginFetch:
             if download.has_begun:
                 download.partial_blob.notify()
 
-    async def _fetch_run(self, connection: _Connection) -> bool:
+    async def _fetch_run(self, connection: _OriginConnection) -> bool:
         """Fetch consecutive segments with one request; False if there are none."""
         download, stop = self.download, None
         if download.has_begun:
@@ -188,7 +188,7 @@ class OriginFetch:
             await self._copy(stream, connection, skip=connection.offset - start)
         return True
 
-    async def _copy(self, stream: ByteStream, connection: _Connection, *, skip: int) -> None:
+    async def _copy(self, stream: ByteStream, connection: _OriginConnection, *, skip: int) -> None:
         """Discard the first ``skip`` bytes of the stream, and write the rest."""
         partial_blob, before, began = self.download.partial_blob, connection.received, monotonic()
         async for chunk in stream.chunks:
@@ -220,7 +220,7 @@ class OriginFetch:
         if connection.writer is not None or connection.received == before:
             raise Unavailable(f"the source of {partial_blob.digest} ended early")
 
-    def _choose_segment(self, connection: _Connection) -> bool:
+    def _choose_segment(self, connection: _OriginConnection) -> bool:
         """Move to a missing segment; False if the other connections suffice."""
         missing = self.download.partial_blob.missing()
         if connection.index not in missing:
@@ -231,7 +231,7 @@ class OriginFetch:
         connection.offset = self.download.partial_blob.layout.segments[connection.index].start
         return True
 
-    def _out_of_reach(self, connections: set[_Connection]) -> int | None:
+    def _out_of_reach(self, connections: set[_OriginConnection]) -> int | None:
         """A segment that a reader needs next, and that none of ``connections`` reaches soon."""
         segments = self.download.partial_blob.layout.segments
         for index in self.download.partial_blob.urgent():
@@ -242,7 +242,7 @@ class OriginFetch:
     def _is_claimed(self, index: int) -> bool:
         return any(connection.index == index for connection in self._connections)
 
-    def _may_write(self, connection: _Connection, index: int) -> bool:
+    def _may_write(self, connection: _OriginConnection, index: int) -> bool:
         is_free = index == connection.index or not self._is_claimed(index)
         return is_free and index in self.download.partial_blob.missing()
 

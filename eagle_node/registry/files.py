@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import sqlite3
 from dataclasses import dataclass, field
+from typing import Any
 
-from msgspec import Struct
+from msgspec import Struct, convert
+from msgspec.structs import asdict
 from yarl import URL
 
 from eagle_node.common.dial import NamedBy
-from eagle_node.common.sqlite import TableStore
+from eagle_node.common.sqlite import TableStore, tables
 from eagle_node.common.values import Digest
 from eagle_node.registry.names import BlobRef, Repository, file_name
 
@@ -89,27 +92,33 @@ class FileStore(TableStore):
 
     async def last_fetch(self, name: str, state: FileState | None = None) -> FileDigest | None:
         """The result of the last fetch. With ``state``, only if the file is unchanged."""
-        row = await self._row("SELECT digest, size, validator FROM seen WHERE name = ?", name)
-        if row is None:
+        if (row := await self._find("seen", name)) is None:
             return None
-        digest, size, validator = row
-        same = state is None or (
-            bool(state.validator) and state.validator == validator and state.size in (None, size)
+        is_same = state is None or (
+            bool(state.validator)
+            and state.validator == row["validator"]
+            and state.size in (None, row["size"])
         )
-        return FileDigest(digest=Digest(digest), size=size) if same else None
+        return convert(row, FileDigest) if is_same else None
 
     async def record_fetch(self, name: str, found: FileDigest, validator: str) -> None:
-        row = (name, found.digest, found.size, validator)
-        await self._execute(
-            ("INSERT OR REPLACE INTO seen VALUES (?, ?, ?, ?)", [row]),
-            ("DELETE FROM seen WHERE rowid <= (SELECT max(rowid) FROM seen) - ?", [(_MAX_SEEN,)]),
-        )
+        row = {"name": name, "validator": validator, **asdict(found)}
+
+        def record(connection: sqlite3.Connection) -> None:
+            seen = tables(connection).table("seen").insert(row, replace=True)
+            seen.delete_where("rowid <= (SELECT max(rowid) FROM seen) - ?", [_MAX_SEEN])
+
+        await self.write(record)
 
     async def trusted(self, name: str) -> TrustedDigest | None:
         """The trusted digest, or None if the file was never resolved."""
-        row = await self._row("SELECT digest, size, at FROM trusted WHERE name = ?", name)
-        return None if row is None else TrustedDigest(digest=Digest(row[0]), size=row[1], at=row[2])
+        row = await self._find("trusted", name)
+        return None if row is None else convert(row, TrustedDigest)
 
     async def trust(self, name: str, trusted: TrustedDigest) -> None:
-        row = (name, trusted.digest, trusted.size, trusted.at)
-        await self._execute(("INSERT OR REPLACE INTO trusted VALUES (?, ?, ?, ?)", [row]))
+        row = {"name": name, **asdict(trusted)}
+        await self.write(lambda db: tables(db).table("trusted").upsert(row, pk="name"))
+
+    async def _find(self, table: str, name: str) -> dict[str, Any] | None:
+        rows = await self.read(lambda db: [*tables(db).table(table).rows_where("name = ?", [name])])
+        return rows[0] if rows else None
