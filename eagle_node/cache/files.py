@@ -349,7 +349,7 @@ class CacheIndex(TableStore):
         def record(connection: sqlite3.Connection) -> None:
             pins = tables(connection).table("pinned")
             if pinned:
-                pins.insert({"digest": digest}, ignore=True)
+                pins.upsert({"digest": digest}, pk="digest")
             else:
                 pins.delete_where("digest = ?", [digest])
 
