@@ -1,7 +1,8 @@
 """A blob's way into the cache: from other nodes, else from the registry.
 
 ``manager``            opens a blob for a client whom the registry would serve
-``download``           one download for each digest, from the first request to the commit
+``download``           one download for each digest, from the first request to the commit;
+                       it limits the ranges that are fetched at a time
 ``p2p_source``         other nodes: segments, from the parents that the trackers plan
 ``segment_scheduler``  which segments are fetched, what is tried next (no IO)
 ``transports``         moves each active segment from its parent, over HTTP or by BitTorrent
@@ -9,7 +10,7 @@
 ``plan_follower``      asks the trackers for parents
 ``segment_server``     sends segments over HTTP
 ``segment_client``     receives, verifies and writes them
-``range_source``       small ranges of segments
+``range_source``       small ranges of segments: from holders, else from the seeders
 ``origin_source``      blob store and registry
 ``origin_scheduler``   resumes byte streams; which downloads may use the link to the registry now
 ``prefetcher``         blobs that a manifest names, before they are asked for

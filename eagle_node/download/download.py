@@ -277,7 +277,8 @@ class Download:
     ) -> None:
         """Run ``fetch`` for the missing ranges. Call it again after each change of the blob.
 
-        A range that overlaps one of ``fetching_ranges`` is fetched later.
+        At most `_MAX_RANGES` run at a time, from other nodes or from the registry. A range that
+        overlaps one of ``fetching_ranges`` is fetched later.
         """
         running = self.fetching_ranges
 

@@ -16,5 +16,5 @@ need. ``docs/tracker.md`` explains both.
 ``client``         the nodes' side: picks the tracker of a digest, fails over, backs off
 ``messages``       the JSON of all calls
 ``preheat_tasks``  blobs that wait at the tracker for certain nodes
-``bittorrent``     announce and scrape for other BitTorrent clients (BEP 3, 7, 23, 48, 52)
+``bittorrent``     whole blobs for other BitTorrent clients: announce, scrape (BEP 3, 7, 23, 48, 52)
 """

@@ -16,6 +16,10 @@
     sbom         eagle-node.cdx.json: the bill of materials, in CycloneDX
     helpers      man page and shell completions
 
+``start`` and ``frozen_start`` run inside the executable. ``elf`` finds its system libraries.
+``twice`` builds twice, and ``difference`` lists what differs. ``manifests`` validates Kubernetes
+manifests.
+
 Builds from the same commit, lock file and base system are byte-identical. The build reads no clock,
 sorts files, sets owners and modes, and seeds Python's hashes.
 """

@@ -13,6 +13,7 @@ process holds the other end of a pipe). All traffic stays on loopback or inside 
 - `netns`: shaped network namespaces with byte counters; `faults`: a TCP relay that breaks
 - `fake_node`: the real control API over invented state
 - `terminal`: tmux; `browser`: a client of the web dashboard; `collector`: receives traces
+- `isolation`: keeps tests apart from the machine; `forked`: starts nodes from a fork server
 """
 
 from pathlib import Path
