@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
+from time import monotonic
 
 import pytest
 
@@ -16,11 +17,8 @@ from tests.support.waiting import until
 
 LIMIT = 2_000_000
 """Bytes/s."""
-MIN_RATIO, MAX_RATIO = 0.85, 1.05
-"""The allowed average, as a fraction of the limit.
-
-libtorrent counts headers for packets of 1500 bytes, but these links carry packets of 64 KiB.
-"""
+MAX_RATIO = 1.15
+"""The highest mean rate, with the first burst. ``tests.bench.limit`` measures the lowest."""
 
 
 async def test_concurrent_pulls_succeed_in_a_cache_that_is_too_small(tmp_path: Path) -> None:
@@ -91,16 +89,24 @@ async def test_a_disconnect_stops_its_range_and_harms_no_other_client(tmp_path: 
         assert "Traceback" not in node.log()
 
 
-@pytest.mark.alone
 @pytest.mark.parametrize("transport", ["http", "bittorrent"])
 async def test_rate_limits_cover_all_traffic_of_a_node(tmp_path: Path, transport: str) -> None:
     """Download and upload are counted at the same time, at separate network interfaces.
 
     Download: one blob from a peer, and an uncached one from the registry. Upload: two children pull
-    different blobs from the only holder. Bandwidth measurement is off, because it would run before
-    the test starts to count.
+    different blobs from the only holder. The test waits for the bytes, so a slow machine only
+    lowers the rates.
     """
-    size = 19 * MIB  # more than the limit allows in the test's time
+
+    async def mean_rate(host: str, direction: str) -> float:
+        async def has_moved_enough() -> int:
+            now = await here.net.traffic()
+            moved: int = getattr(now[host], direction) - getattr(before[host], direction)
+            return moved if moved >= 5 * LIMIT else 0
+
+        return await until(has_moved_enough, what=f"traffic of {host}") / (monotonic() - started)
+
+    size = 12 * MIB
     image = random_image(tmp_path / "image", [size, size])
     first, second = (layer.digest for layer in image.layers)
     hosts = ("holder", "down", "up", "one", "two")
@@ -113,14 +119,10 @@ async def test_rate_limits_cover_all_traffic_of_a_node(tmp_path: Path, transport
         down = await here.node("down", *holder.pins, *limits)
         one, two = [await here.node(name, *up.pins) for name in ("one", "two")]
         wanted = ((down, first), (down, second), (one, first), (two, second))
+        started, before = monotonic(), await here.net.traffic()
         pulls = [asyncio.create_task(pull_blob(*each)) for each in wanted]
-        loop = asyncio.get_running_loop()
-        await asyncio.sleep(1.0)
-        before, started = await here.net.traffic(), loop.time()
-        await asyncio.sleep(6.0)
-        after, allowed = await here.net.traffic(), (loop.time() - started) * LIMIT
+        rates = await asyncio.gather(mean_rate("down", "received"), mean_rate("up", "sent"))
         for pull in pulls:
-            assert pull.cancel(), "the pull ended too early to measure"
+            pull.cancel()
         await asyncio.wait(pulls)
-    assert MIN_RATIO <= (after["down"].received - before["down"].received) / allowed <= MAX_RATIO
-    assert MIN_RATIO <= (after["up"].sent - before["up"].sent) / allowed <= MAX_RATIO
+    assert max(rates) <= MAX_RATIO * LIMIT
