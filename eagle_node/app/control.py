@@ -122,7 +122,7 @@ class NodeControl:
                 used_bytes=cache.used, limit_bytes=cache.limit, blobs=len(cache)
             ),
             registries=self._registries(),
-            containerd=_store_status(parts.containerd_store) if parts.containerd_store else None,
+            containerd=parts.containerd_store.state if parts.containerd_store else None,
             totals=parts.saved.totals(),
             problems=self._problems.now(),
         )
@@ -337,18 +337,6 @@ async def _change_setting(parts: Parts, key: str, value: str) -> None:
     except NoSpace as full:
         raise ApiError(str(full), status=409) from full
     log.info("%s is %s from now on", key, value or "the default")
-
-
-def _store_status(store: ContainerdStore) -> schema.ContainerdStatus:
-    state = store.state
-    return schema.ContainerdStatus(
-        path=str(state.path),
-        error=state.error,
-        blobs=state.blobs,
-        bytes=state.size,
-        unverified=state.unverified,
-        corrupt=state.corrupt,
-    )
 
 
 class Problems(Struct, frozen=True, kw_only=True):

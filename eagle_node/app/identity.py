@@ -20,7 +20,6 @@ from eagle_node.common.files import write_atomically
 from eagle_node.common.net import Address, is_loopback, parse_ip
 from eagle_node.common.values import NodeId, new_node_id
 from eagle_node.config.config import Config
-from eagle_node.config.values import HostTarget
 
 log = logging.getLogger(__name__)
 PORT_NAMES = ("proxy", "api", "torrent", "seeder", "tracker", "gossip", "raft", "webhook", "http")
@@ -119,7 +118,7 @@ def advertised_host(config: Config, others: Set[str] = frozenset(), current: str
         return only
     targets = [Address(host, 9) for host in sorted(others)[:_MAX_ROUTE_LOOKUPS]]
     if not targets:
-        joined = (each.address for each in config.join if isinstance(each, HostTarget))
+        joined = (each for each in config.join if isinstance(each, Address))
         targets = [*config.seeder, *(each for each in joined if parse_ip(each.host))]
     vip = str(config.vip.ip) if config.vip is not None else ""
     if sources := Counter(each for each in _route_sources(targets) if each != vip):

@@ -260,10 +260,10 @@ def _check_free_space(config: Config, usage: os.statvfs_result) -> Iterator[Find
 
 
 def _check_content_store(config: Config) -> Iterator[Finding]:
-    if config.containerd_store is None:
+    if (path := config.containerd_store) is None:
         return
     try:
-        found = list_store(config.containerd_store.path or configured_root(), None, full_scan=True)
+        found = list_store(configured_root() if path == "auto" else path, None, full_scan=True)
     except StoreUnreadable as failure:
         yield warning("content store", f"no blobs are offered: {failure.reason}", failure.remedy)
         return

@@ -37,7 +37,7 @@ from eagle_node.common.net import Address, bound_address, listen_tcp
 from eagle_node.common.tasks import TaskSet, background, monotonic, wait_for_event
 from eagle_node.common.values import NodeId, rendezvous
 from eagle_node.config.config import Config
-from eagle_node.config.values import ELECTABLE, DnsTarget, HostTarget, JoinTarget, MdnsTarget, Role
+from eagle_node.config.values import ELECTABLE, DnsTarget, JoinTarget, MdnsTarget, Role
 from eagle_node.security.certificates import NodeIdentity
 from eagle_node.security.cluster_key import ClusterKeyFile
 
@@ -178,7 +178,7 @@ def why_alone(
         match target:
             case MdnsTarget():
                 remedy = "name a node with --join HOST, or give --advertise an address of the LAN"
-            case HostTarget(address=Address(host=name)) | DnsTarget(name=name):
+            case Address(host=name) | DnsTarget(name=name):
                 remedy = f"correct --join, or the records of {name} in DNS"
         if errors.get(target):
             text = f"this node is alone: --join {target}: {errors[target]}"

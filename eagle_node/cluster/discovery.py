@@ -24,7 +24,7 @@ from eagle_node.common.errors import Unavailable
 from eagle_node.common.net import Address, is_of_this_host, parse_ip
 from eagle_node.common.tasks import TaskSet
 from eagle_node.common.values import NodeId
-from eagle_node.config.values import DnsTarget, HostTarget, JoinTarget, MdnsTarget
+from eagle_node.config.values import DnsTarget, JoinTarget, MdnsTarget
 
 if TYPE_CHECKING:
     from zeroconf import ServiceInfo, ServiceStateChange, Zeroconf
@@ -68,10 +68,10 @@ class Dns:
     async def aclose(self) -> None:
         await self._resolver.close()
 
-    async def find(self, target: HostTarget | DnsTarget) -> dict[Address, float]:
+    async def find(self, target: Address | DnsTarget) -> dict[Address, float]:
         """SRV records below `_DNS_SERVICE` come first, then those of the name, then A and AAAA."""
-        if isinstance(target, HostTarget):
-            return await self._find_host(target.address)
+        if isinstance(target, Address):
+            return await self._find_host(target)
         for owner in (f"{_DNS_SERVICE}.{target.name}", target.name):
             if services := await self._find_services(owner):
                 return await self._find_hosts(services)
@@ -296,13 +296,13 @@ class Discovery:
     async def _follow(self, target: JoinTarget) -> None:
         if isinstance(target, MdnsTarget):
             await self._follow_mdns(target)
-        elif isinstance(target, HostTarget) and parse_ip(target.address.host) is not None:
-            self._set(target, frozenset({target.address}))
+        elif isinstance(target, Address) and parse_ip(target.host) is not None:
+            self._set(target, frozenset({target}))
             self._record(target, "")
         else:
             await self._follow_name(target)
 
-    async def _follow_name(self, target: HostTarget | DnsTarget) -> None:
+    async def _follow_name(self, target: Address | DnsTarget) -> None:
         """Resolve a name again when its TTL expires. An error keeps the last addresses."""
         dns = self._dns = self._dns or Dns(self._dns_server)
         while True:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -270,7 +270,7 @@ class Config:
     cache_reserve: int = option(
         values.SIZE, "Free space to leave on the file system", default="1GiB"
     )
-    containerd_store: values.ContainerdStoreOption | None = option(
+    containerd_store: Path | Literal["auto"] | None = option(
         values.CONTAINERD_STORE,
         "Share the blobs in containerd's content store: its root directory, or auto to read "
         "that from containerd's configuration (default: none)",

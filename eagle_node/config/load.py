@@ -237,6 +237,6 @@ def _in_cluster(config: Config, choice: values.RoleOption) -> Config:
     elected = values.ELECTABLE - roles - config.exclude_role if is_auto else frozenset()
     targets: list[values.JoinTarget] = list(config.join) or [values.MdnsTarget()]
     if config.vip:
-        targets.append(values.HostTarget(address=Address(str(config.vip.ip), config.gossip_port)))
+        targets.append(Address(str(config.vip.ip), config.gossip_port))
     join = tuple(dict.fromkeys(targets))
     return replace(config, roles=roles, elected=elected, in_cluster=True, join=join)

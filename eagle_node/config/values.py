@@ -64,15 +64,6 @@ class HostPattern(Struct, frozen=True):
         return f"*.{name}" if self.below else name
 
 
-class HostTarget(Struct, frozen=True, kw_only=True):
-    """A node or the virtual IP, by address or host name."""
-
-    address: Address
-
-    def __str__(self) -> str:
-        return str(self.address)
-
-
 class DnsTarget(Struct, frozen=True, kw_only=True):
     """A DNS name whose SRV, else A and AAAA records are nodes."""
 
@@ -91,8 +82,8 @@ class MdnsTarget(Struct, frozen=True, kw_only=True):
         return "mdns"
 
 
-JoinTarget: TypeAlias = HostTarget | DnsTarget | MdnsTarget
-"""A value of ``--join``; ``str`` gives its flag syntax."""
+JoinTarget: TypeAlias = Address | DnsTarget | MdnsTarget
+"""A value of ``--join``; ``str`` gives its flag syntax. An address is a node or the virtual IP."""
 
 
 class VipAddress(Struct, frozen=True, kw_only=True):
@@ -148,13 +139,6 @@ class RegistryConfig:
     """Proxy URL; ``none`` for no proxy, empty for the global setting."""
     plain_http_storage: bool = False
     """Whether it may redirect from HTTPS to storage at plain HTTP."""
-
-
-class ContainerdStoreOption(Struct, frozen=True, kw_only=True):
-    """The value of ``--containerd-store``."""
-
-    path: Path | None = None
-    """containerd's root or content store; None reads it from containerd's configuration."""
 
 
 class EtcdOption(Struct, frozen=True, kw_only=True):
@@ -230,10 +214,6 @@ def _parse_path(text: str) -> Path:
         raise ValueError(f"{text!r}: {error}") from error
 
 
-def _parse_containerd_store(text: str) -> ContainerdStoreOption:
-    return ContainerdStoreOption(path=None if text == "auto" else _parse_path(text))
-
-
 def _parse_text(text: str) -> str:
     if not text.isprintable() or len(text) > 255:
         raise ValueError(f"{text[:80]!r} is not a label of at most 255 printable characters")
@@ -250,12 +230,6 @@ def _parse_port(text: str) -> int:
     if not text.isdecimal() or len(text) > 5 or int(text) > 65535:
         raise ValueError(f"{text!r} is not a port; write 1 to 65535, or 0 for any free one")
     return int(text)
-
-
-def _parse_size(text: str) -> int:
-    if len(text) > 32:
-        raise ValueError(f"{text[:32]!r}… is not a size")
-    return parse_size(text)
 
 
 def _parse_seconds(text: str) -> float:
@@ -386,7 +360,7 @@ def _parse_join(text: str) -> JoinTarget:
         return DnsTarget(name=parsed.host, port=parsed.port)
     if parse_ip(parsed.host) and not _is_unicast(parsed.host):
         raise ValueError(f"{text!r} is not a unicast address; {forms}")
-    return HostTarget(address=parsed)
+    return parsed
 
 
 def _parse_dns_server(text: str) -> Address:
@@ -422,7 +396,7 @@ def _parse_vip(text: str) -> VipAddress:
     return VipAddress(ip=ip, length=network.prefixlen, interface=interface or None)
 
 
-def parse_http_url(text: str, forms: str = "http://host:port") -> str:
+def parse_http_url(text: str, forms: str = "http://host:port or https://host:port") -> str:
     """A base URL without its trailing slash; `ValueError` names the accepted ``forms``."""
     with suppress(ValueError):
         url = urlsplit(text)
@@ -431,10 +405,6 @@ def parse_http_url(text: str, forms: str = "http://host:port") -> str:
         if url.scheme in ("http", "https") and has_host and is_plain:
             return text.rstrip("/")
     raise ValueError(f"{text!r} is not a base URL; write {forms}")
-
-
-def _parse_tracker_url(text: str) -> str:
-    return parse_http_url(text, "http://host:port or https://host:port")
 
 
 def _parse_otlp_url(text: str) -> str:
@@ -510,12 +480,14 @@ def _parse_tracker_store(text: str) -> str:
 
 
 PATH = ValueType("PATH", _parse_path)
-CONTAINERD_STORE = ValueType("auto|PATH", _parse_containerd_store)
+CONTAINERD_STORE = ValueType(
+    "auto|PATH", lambda text: text if text == "auto" else _parse_path(text)
+)
 TEXT = ValueType("LABEL", _parse_text, unset="")
 NODE_SELECTION = ValueType("WHICH", _parse_text)
 NAME = ValueType("NAME", _parse_name, unset="")
 PORT = ValueType("PORT", _parse_port, (int,), "a whole number")
-SIZE = ValueType("SIZE", _parse_size, (str, int), 'a size like "50MB" or 50000000')
+SIZE = ValueType("SIZE", parse_size, (str, int), 'a size like "50MB" or 50000000')
 SECONDS = ValueType("SECONDS", _parse_seconds, (int, float), "a number of seconds")
 SECONDS_OR_ZERO = ValueType("SECONDS", _parse_seconds_or_zero, SECONDS.toml, SECONDS.forms)
 SWITCH = ValueType("true|false", _parse_boolean, (bool,), "true or false")
@@ -529,7 +501,7 @@ HOSTS = ValueType("HOSTS", _parse_hosts, unset="")
 JOIN = ValueType("ADDR|dns:NAME|mdns", _parse_join)
 DNS_SERVER = ValueType("IP[:PORT]", _parse_dns_server)
 VIP = ValueType("ADDR/LEN[@IFACE]", _parse_vip)
-TRACKER_URL = ValueType("URL", _parse_tracker_url)
+TRACKER_URL = ValueType("URL", parse_http_url)
 OTLP_URL = ValueType("URL", _parse_otlp_url, unset="")
 REGISTRY_URL = ValueType("URL", parse_registry_url)
 REGISTRY_NAME = ValueType("NAME", parse_registry_name)

@@ -21,6 +21,7 @@ from typing import Self
 from msgspec import Struct
 from msgspec.structs import astuple
 
+from eagle_node.api.schema import ContainerdStatus
 from eagle_node.cache.cache import BlobCache
 from eagle_node.cache.files import boot_and_layout
 from eagle_node.cache.reader import (
@@ -103,13 +104,12 @@ def configured_root(files: HostFiles | None = None) -> Path:
 def blobs_directory(path: Path) -> Path:
     """The directory of blobs below ``path``, containerd's root or its content store.
 
-    Raises `StoreUnreadable` if it is missing or access is denied.
+    Raises `StoreUnreadable` if it is missing, `OSError` if it cannot be accessed.
     """
     for store in (path / STORE, path):
-        if _kind(store / _BLOBS) == stat.S_IFDIR:
+        if (store / _BLOBS).is_dir():
             return store / _BLOBS
-    kind = _kind(path)
-    if kind == stat.S_IFDIR:
+    if path.is_dir():
         raise StoreUnreadable(
             f"{path} holds no content store of containerd ({STORE}/{_BLOBS})",
             f"it comes with the first pull; if not, give containerd's root (`root` in {CONFIG}) "
@@ -117,9 +117,9 @@ def blobs_directory(path: Path) -> Path:
             missing=True,
         )
     raise StoreUnreadable(
-        f"{path} is not a directory" if kind else f"{path} does not exist",
+        f"{path} is not a directory" if path.exists() else f"{path} does not exist",
         f"start containerd, or give its root (`root` in {CONFIG}) with --containerd-store",
-        missing=not kind,
+        missing=not path.exists(),
     )
 
 
@@ -128,8 +128,8 @@ def list_store(path: Path, before: StoreListing | None, *, full_scan: bool) -> S
 
     Only a ``full_scan`` calls stat on known files. Raises `StoreUnreadable`.
     """
-    directory = blobs_directory(path)
     try:
+        directory = blobs_directory(path)
         status = directory.stat()
         stamp = (status.st_dev, status.st_ino, status.st_mtime_ns)
         same = before is not None and (before.directory, before.stamp) == (directory, stamp)
@@ -138,21 +138,15 @@ def list_store(path: Path, before: StoreListing | None, *, full_scan: bool) -> S
         known = {} if full_scan or before is None else before.files
         return StoreListing(directory, stamp, same, _files(directory, known))
     except PermissionError as error:
-        raise _forbidden(directory) from error
+        raise StoreUnreadable(
+            f"user {os.geteuid()} may not read {error.filename}",
+            "run the node as root, or give it the capability CAP_DAC_READ_SEARCH (systemd: "
+            "AmbientCapabilities=), or leave out --containerd-store",
+        ) from error
     except OSError as error:
         raise StoreUnreadable(
-            f"cannot read {directory} ({error.strerror})", "check its disk and its mount"
+            f"cannot read {path} ({error.strerror})", "check its disk and its mount"
         ) from error
-
-
-def _kind(path: Path) -> int:
-    """The type of what is there (stat(2)); 0: nothing."""
-    try:
-        return stat.S_IFMT(path.stat().st_mode)
-    except PermissionError as error:
-        raise _forbidden(path) from error
-    except OSError:
-        return 0
 
 
 def _files(directory: Path, known: Mapping[Digest, FileIdentity]) -> Mapping[Digest, FileIdentity]:
@@ -166,14 +160,6 @@ def _files(directory: Path, known: Mapping[Digest, FileIdentity]) -> Mapping[Dig
                 elif stat.S_ISREG((status := entry.stat(follow_symlinks=False)).st_mode):
                     found[digest] = FileIdentity.of(status)
     return found
-
-
-def _forbidden(path: Path) -> StoreUnreadable:
-    return StoreUnreadable(
-        f"user {os.geteuid()} may not read {path}",
-        "run the node as root, or give it the capability CAP_DAC_READ_SEARCH (systemd: "
-        "AmbientCapabilities=), or leave out --containerd-store",
-    )
 
 
 _CREATE = (
@@ -198,12 +184,7 @@ class VerifiedFiles(TableStore):
         rows = await self._rows(
             "SELECT digest, device, inode, size, modified, changed FROM verified"
         )
-        return {
-            Digest(digest): FileIdentity(
-                device=device, inode=inode, size=size, modified_ns=modified, changed_ns=changed
-            )
-            for digest, device, inode, size, modified, changed in rows
-        }
+        return {Digest(digest): FileIdentity(*identity) for digest, *identity in rows}
 
     async def layers(self, digest: Digest) -> bytes:
         """The piece hashes of a blob that was verified; empty when it is not known."""
@@ -216,21 +197,6 @@ class VerifiedFiles(TableStore):
 
     async def forget(self, digests: Collection[Digest]) -> None:
         await self._execute(("DELETE FROM verified WHERE digest = ?", [(d,) for d in digests]))
-
-
-class StoreState(Struct, frozen=True, kw_only=True):
-    """The status of the store."""
-
-    path: Path
-    error: str
-    """Why it cannot be read, with the remedy; empty if it can."""
-    blobs: int
-    """Number of verified blobs."""
-    size: int
-    """Their size in bytes."""
-    unverified: int
-    corrupt: int
-    """Files that do not match their digest."""
 
 
 class ContainerdStore:
@@ -260,7 +226,7 @@ class ContainerdStore:
         self._root_certificate = root_certificate
         self._scan_s = scan_s
         self._idle_s = idle_s
-        self._chosen_path = config.containerd_store.path if config.containerd_store else None
+        self._chosen_path = None if config.containerd_store == "auto" else config.containerd_store
         self._path = self._chosen_path or configured_root()
         self._offers: dict[Digest, Sequence[SegmentTorrent]] = {}
         """Blobs offered to peers, least recently used first."""
@@ -293,14 +259,14 @@ class ContainerdStore:
         await self._stack.aclose()
 
     @property
-    def state(self) -> StoreState:
+    def state(self) -> ContainerdStatus:
         counts = self._queue.counts()
         external = self._cache.external_blobs().values()
-        return StoreState(
-            path=self._path,
+        return ContainerdStatus(
+            path=str(self._path),
             error=self._error,
             blobs=len(external),
-            size=sum(each.size for each in external),
+            bytes=sum(each.size for each in external),
             unverified=counts[VerificationState.FOUND] + counts[VerificationState.VERIFYING],
             corrupt=counts[VerificationState.CORRUPT],
         )

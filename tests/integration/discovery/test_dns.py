@@ -10,7 +10,7 @@ import pytest
 from eagle_node.cluster.discovery import Discovery, LocalNode
 from eagle_node.common.net import Address
 from eagle_node.common.values import NodeId
-from eagle_node.config.values import DnsTarget, HostTarget, JoinTarget
+from eagle_node.config.values import DnsTarget, JoinTarget
 from tests.support.dns import dns_server
 from tests.support.waiting import until
 
@@ -36,8 +36,8 @@ def srv(owner: str) -> list[str]:
         (NODES, srv("_eagle-node._udp.nodes.test"), SERVICES),
         (NODES, srv("nodes.test"), SERVICES),
         (NODES, ["host-record=nodes.test,10.0.0.9,2001:db8::1"], {"[2001:db8::1]:7946"}),
-        (HostTarget(address=Address("a.test", 7)), HOSTS, {"10.0.0.1:7", "[2001:db8::1]:7"}),
-        (HostTarget(address=Address("192.0.2.7", 7)), [], {"192.0.2.7:7"}),
+        (Address("a.test", 7), HOSTS, {"10.0.0.1:7", "[2001:db8::1]:7"}),
+        (Address("192.0.2.7", 7), [], {"192.0.2.7:7"}),
     ],
     ids=["SRV of the service", "SRV of the name", "without own address", "host", "IP literal"],
 )

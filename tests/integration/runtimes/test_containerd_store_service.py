@@ -14,7 +14,6 @@ from eagle_node.common.metrics import total
 from eagle_node.common.tasks import background
 from eagle_node.common.values import Digest, digest_of
 from eagle_node.config.config import Config
-from eagle_node.config.values import ContainerdStoreOption
 from eagle_node.runtimes.containerd_store import STORE, ContainerdStore
 from tests.integration.download import builders
 from tests.support.waiting import until
@@ -40,7 +39,7 @@ def blob_path(directory: Path, digest: Digest) -> Path:
 async def running_store(
     directory: Path, **options: Any
 ) -> AsyncIterator[tuple[ContainerdStore, builders.Parts]]:
-    config = Config(containerd_store=ContainerdStoreOption(path=directory / "root"), **options)
+    config = Config(containerd_store=directory / "root", **options)
     async with builders.parts(directory / "cache") as parts:
         parts.downloads.seeding.http_port = 6969
         store = ContainerdStore(
@@ -70,7 +69,7 @@ async def test_a_missing_store_is_reported_once_and_recovers(
         assert "does not exist: start containerd, or give its root" in error
         digests = [put(tmp_path, data) for data in DATA]
         await until_offered(store, *digests)
-        assert (store.state.error, store.state.size) == ("", 6 << 20)
+        assert (store.state.error, store.state.bytes) == ("", 6 << 20)
         aside = (tmp_path / "root").rename(tmp_path / "aside")
         await until_offered(store)
         assert all(digest not in parts.cache for digest in digests)

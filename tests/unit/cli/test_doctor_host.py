@@ -17,7 +17,7 @@ from eagle_node.cli.doctor_host import check_host, check_secrets, file_system_of
 from eagle_node.common.errors import Finding
 from eagle_node.common.net import Address
 from eagle_node.config.config import Config
-from eagle_node.config.values import ContainerdStoreOption, RegistryConfig, Role
+from eagle_node.config.values import RegistryConfig, Role
 from eagle_node.runtimes.containerd_store import STORE
 from eagle_node.security.cluster_key import create_key_file
 from tests.support import write
@@ -134,7 +134,7 @@ def test_a_certificate_is_a_warning_in_its_last_month(days: int, level: str) -> 
 
 
 def test_the_content_store_is_counted_or_reported_with_a_remedy(tmp_path: Path) -> None:
-    store = ContainerdStoreOption(path=tmp_path / "root")
+    store = tmp_path / "root"
     (missing,) = about("content store", containerd_store=store)
     assert (missing.level, "root does not exist" in missing.text) == ("warning", True)
     assert "--containerd-store" in missing.remedy

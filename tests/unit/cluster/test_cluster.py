@@ -21,12 +21,12 @@ from eagle_node.common.net import Address
 from eagle_node.common.values import NodeId
 from eagle_node.config.config import Config
 from eagle_node.config.load import load
-from eagle_node.config.values import DnsTarget, HostTarget, JoinTarget, MdnsTarget, Role
+from eagle_node.config.values import DnsTarget, JoinTarget, MdnsTarget, Role
 
 A, B, C, D = (NodeId(letter * 32) for letter in "abcd")
 PORTS = {"proxy": 43002, "seeder": 55008, "tracker": 6969, "raft": 7947}
 THERE = Address("192.0.2.7", 7946)
-HOST, DNS = HostTarget(address=THERE), DnsTarget(name="nodes.example", port=7946)
+DNS = DnsTarget(name="nodes.example", port=7946)
 SILENT = JoinFailure("Connection refused", "start it", is_foreign=False)
 FOREIGN = JoinFailure("a node with another cluster key", "give both the same")
 
@@ -134,7 +134,7 @@ def test_an_oversized_label_is_refused() -> None:
 
 
 @pytest.mark.parametrize(
-    ("target", "why"), [(HOST, SILENT), (HOST, FOREIGN), (DNS, SILENT), (MdnsTarget(), FOREIGN)]
+    ("target", "why"), [(THERE, SILENT), (THERE, FOREIGN), (DNS, SILENT), (MdnsTarget(), FOREIGN)]
 )
 def test_an_address_that_does_not_answer_is_named(target: JoinTarget, why: JoinFailure) -> None:
     (finding,) = why_alone({target: [THERE]}, {}, {THERE: why})
@@ -143,10 +143,10 @@ def test_an_address_that_does_not_answer_is_named(target: JoinTarget, why: JoinF
 
 
 def test_the_first_node_of_a_cluster_has_no_findings() -> None:
-    assert not why_alone({HOST: [], MdnsTarget(): []}, {HOST: ""}, {}), "its own address"
-    assert not why_alone({HOST: [THERE]}, {}, {}), "an unfinished dial"
+    assert not why_alone({THERE: [], MdnsTarget(): []}, {THERE: ""}, {}), "its own address"
+    assert not why_alone({THERE: [THERE]}, {}, {}), "an unfinished dial"
     assert not why_alone({MdnsTarget(): [THERE]}, {}, {THERE: SILENT}), "a stale mDNS record"
-    assert not why_alone({HOST: [THERE]}, {}, {THERE: SILENT}, vip=THERE.host), "a free virtual IP"
+    assert not why_alone({THERE: [THERE]}, {}, {THERE: SILENT}, vip=THERE.host), "a free virtual IP"
 
 
 def test_a_name_without_addresses_is_named() -> None:

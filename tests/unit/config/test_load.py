@@ -187,6 +187,7 @@ def test_dedupe_is_accepted_with_the_containerd_store() -> None:
         ("seeder", '["10.0.0.1", "a:7"]', (Address("10.0.0.1", 55008), Address("a", 7))),
         ("tracker", '"http://10.0.0.1:6969"', ("http://10.0.0.1:6969",)),
         ("data-dir", '"data"', Path("/etc/data")),
+        ("containerd-store", '"root"', Path("/etc/root")),
     ],
 )
 def test_the_file_has_toml_types_or_the_texts_of_flags(

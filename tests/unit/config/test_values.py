@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from eagle_node.common.net import Address
 from eagle_node.config import values
-from eagle_node.config.values import DnsTarget, HostTarget, RegistryConfig, Role, RoleOption
+from eagle_node.config.values import DnsTarget, RegistryConfig, Role, RoleOption
 
 
 @pytest.mark.parametrize(
@@ -56,15 +56,15 @@ from eagle_node.config.values import DnsTarget, HostTarget, RegistryConfig, Role
         (values.count(minimum=1), "1", 1),
         (values.one_of("text", "json"), "json", "json"),
         (values.PATH, "/etc/eagle-node/key", Path("/etc/eagle-node/key")),
-        (values.CONTAINERD_STORE, "auto", values.ContainerdStoreOption(path=None)),
-        (values.CONTAINERD_STORE, "/data", values.ContainerdStoreOption(path=Path("/data"))),
+        (values.CONTAINERD_STORE, "auto", "auto"),
+        (values.CONTAINERD_STORE, "/data", Path("/data")),
         (values.OTLP_URL, "https://otel.example/tenant/", "https://otel.example/tenant"),
         (values.OTLP_URL, "http://10.0.0.9:4318/v1/traces", "http://10.0.0.9:4318"),
-        (values.JOIN, "10.0.0.1", HostTarget(address=Address("10.0.0.1", 7946))),
-        (values.JOIN, "node-1.example:7", HostTarget(address=Address("node-1.example", 7))),
-        (values.JOIN, "[2001:db8::7]:7", HostTarget(address=Address("2001:db8::7", 7))),
-        (values.JOIN, "2001:db8::7", HostTarget(address=Address("2001:db8::7", 7946))),
-        (values.JOIN, "dns:7", HostTarget(address=Address("dns", 7))),
+        (values.JOIN, "10.0.0.1", Address("10.0.0.1", 7946)),
+        (values.JOIN, "node-1.example:7", Address("node-1.example", 7)),
+        (values.JOIN, "[2001:db8::7]:7", Address("2001:db8::7", 7)),
+        (values.JOIN, "2001:db8::7", Address("2001:db8::7", 7946)),
+        (values.JOIN, "dns:7", Address("dns", 7)),
         (values.JOIN, "dns:nodes.example", DnsTarget(name="nodes.example", port=7946)),
         (values.JOIN, "DNS:nodes.example.:7", DnsTarget(name="nodes.example.", port=7)),
         (values.JOIN, "mDNS", values.MdnsTarget()),
@@ -169,7 +169,7 @@ hosts = unicast.map(str) | names.filter(lambda name: name != "dns")
 
 
 @given(
-    st.builds(HostTarget, address=st.builds(Address, hosts, ports))
+    st.builds(Address, hosts, ports)
     | st.builds(DnsTarget, name=names, port=ports)
     | st.just(values.MdnsTarget())
 )
