@@ -51,6 +51,8 @@ DENIAL_STATUSES = frozenset({401, 403, 404})
 _REPOSITORY_DENIALS = frozenset({401, 403})
 """Statuses that deny access to the whole repository."""
 _MAX_PERMISSIONS = 65536
+_RENEW_S = 60.0
+"""A permission is written to disk at most once in this time."""
 AuthorizationKey = NewType("AuthorizationKey", bytes)
 """A salted hash of credentials and repository, followed by one that includes the digest."""
 _GROUP = slice(16)
@@ -76,7 +78,7 @@ class RegistryApi(Protocol):
         return
 
 
-class _Decision(Struct, frozen=True, kw_only=True):
+class _Decision(Struct, frozen=True):
     """The registry's last decision: a denial, or else a permission."""
 
     decided_at: float
@@ -84,6 +86,8 @@ class _Decision(Struct, frozen=True, kw_only=True):
     denial: Denied | None = None
     denials: int = 0
     """Number of earlier denials of any repository. A denial with a higher number is newer."""
+    stored_at: float = -math.inf
+    """The time of the permission that is on disk."""
 
 
 class AuthorizationCache:
@@ -224,8 +228,6 @@ class AuthorizationCache:
         self, blob: BlobRef, credentials: Credentials, size: int | None = None, age_s: float = 0.0
     ) -> None:
         """Cache a permission that is ``age_s`` old. A newer decision and a known size stay."""
-        if self._store is not None:
-            self._store.allowed(blob, credentials, size, age_s)
         key, decided_at = self.key(blob, credentials), self._clock() - age_s
         known = self._decisions.get(key)
         denied_at, _ = self._denied.get(key[_GROUP], self._evicted_denial)
@@ -233,7 +235,11 @@ class AuthorizationCache:
             return
         if size is None and known is not None:
             size = known.size
-        self._decisions[key] = _Decision(decided_at=decided_at, size=size, denials=self._denials)
+        stored_at = last.stored_at if (last := self._last(key)) else -math.inf
+        if self._store is not None and decided_at >= stored_at + _RENEW_S:
+            self._store.allowed(blob, credentials, size, age_s)
+            stored_at = decided_at
+        self._decisions[key] = _Decision(decided_at, size, None, self._denials, stored_at)
 
     def revoke(self, blob: BlobRef, credentials: Credentials, denial: Denied) -> None:
         """Revoke the permissions that ``denial`` contradicts. The denial itself is not cached."""
@@ -262,8 +268,6 @@ class AuthorizationCache:
 CLOCK_SLACK_S = 300.0
 """A stored permission is invalid if its time is further in the future than this."""
 _BATCH_S = 1.0
-_RENEW_S = 60.0
-"""A permission is written to disk at most once in this time."""
 _KEY_SIZE = 32
 _SCRYPT = {"n": 1 << 14, "r": 8, "p": 1, "maxmem": 64 << 20}
 """RFC 7914: 16 MiB and some 50 ms for each guess."""
@@ -293,9 +297,8 @@ class AuthorizationStore(TableStore):
         self._pending: dict[_Subject, tuple[float | None, int | None]] = {}
         """For a blob: time and size of its permission, or no time to delete it. For a repository:
         the time of its denial."""
-        self._decided_at = BoundedDict[_Subject, float](_MAX_PERMISSIONS)
-        """The time of each permission that was written."""
-        self._denied_at = BoundedDict[_Subject, float](_MAX_PERMISSIONS)
+        self._failed_at = -math.inf
+        """When a write has last failed. It may have revoked any earlier permission."""
         self._password_hashes = BoundedDict[bytes, bytes](1024)
         """Only the database thread uses them."""
         self._wake = asyncio.Event()
@@ -317,40 +320,33 @@ class AuthorizationStore(TableStore):
         self, blob: BlobRef, credentials: Credentials, size: int | None = None, age_s: float = 0.0
     ) -> None:
         """Record that the registry allowed ``credentials`` to read ``blob``, ``age_s`` ago."""
-        subject, decided_at = (blob, credentials), self._clock() - age_s
-        previous = self._decided_at.get(subject, -math.inf)
-        denied_at = self._denied_at.get((blob.repository, credentials), -math.inf)
-        is_written = previous > denied_at and decided_at < previous + _RENEW_S
-        if decided_at >= denied_at and not is_written:
-            self._decided_at[subject] = decided_at
-            self._pending[subject] = decided_at, size
-            self._wake.set()
+        self._pending[blob, credentials] = self._clock() - age_s, size
+        self._wake.set()
 
     def revoke(self, blob: BlobRef, credentials: Credentials, status: int = 404) -> None:
         """Delete a permission. A 401 or 403 revokes all earlier ones in the repository too."""
-        self._decided_at.pop((blob, credentials), None)
         self._pending[blob, credentials] = None, None
         if status in _REPOSITORY_DENIALS and not blob.url_path:
-            now = self._denied_at[blob.repository, credentials] = self._clock()
-            self._pending[blob.repository, credentials] = now, None
+            self._pending[blob.repository, credentials] = self._clock(), None
         self._wake.set()
 
     async def get(self, blob: BlobRef, *identities: Credentials) -> BlobPermission | None:
         """The first unexpired permission of any of ``identities``. It is always stale."""
+        query = (
+            "SELECT decided_at, size FROM permission WHERE name = ? AND decided_at >="
+            " coalesce((SELECT decided_at FROM refusal WHERE name = ?), 0)"
+        )
+
+        def work(connection: sqlite3.Connection) -> list[tuple[float, int | None]]:
+            keys = ((self._row_key(blob, i), self._row_key(blob.repository, i)) for i in identities)
+            return [row for each in keys for row in connection.execute(query, each)]
+
         await self._flush()
-
-        def work(connection: sqlite3.Connection) -> BlobPermission | None:
-            for identity in identities:
-                for decided_at, size in connection.execute(
-                    "SELECT decided_at, size FROM permission WHERE name = ? AND decided_at >="
-                    " coalesce((SELECT decided_at FROM refusal WHERE name = ?), 0)",
-                    (self._row_key(blob, identity), self._row_key(blob.repository, identity)),
-                ).fetchall():
-                    if -CLOCK_SLACK_S <= (age_s := self._clock() - decided_at) < self._limit_s:
-                        return BlobPermission(size=size, age_s=max(0.0, age_s), stale=True)
-            return None
-
-        return await self._optional.attempt(self.read(work))
+        for decided_at, size in await self._optional.attempt(self.read(work)) or ():
+            age_s = self._clock() - decided_at
+            if decided_at > self._failed_at and -CLOCK_SLACK_S <= age_s < self._limit_s:
+                return BlobPermission(size=size, age_s=max(0.0, age_s), stale=True)
+        return None
 
     async def _flush_periodically(self) -> None:
         while True:
@@ -362,7 +358,7 @@ class AuthorizationStore(TableStore):
         self._wake.clear()
         pending, self._pending = self._pending, {}
 
-        def work(connection: sqlite3.Connection) -> None:
+        def work(connection: sqlite3.Connection) -> sqlite3.Cursor:
             for (resource, identity), (at, size) in pending.items():
                 name = self._row_key(resource, identity)
                 if isinstance(resource, Repository):
@@ -375,16 +371,16 @@ class AuthorizationStore(TableStore):
                         " decided_at = excluded.decided_at, size = coalesce(excluded.size, size)",
                         (name, at, size),
                     )
-            oldest = self._clock() - self._limit_s
+            oldest = max(self._clock() - self._limit_s, self._failed_at)
             connection.execute(
                 "DELETE FROM permission WHERE decided_at < ? OR name IN"
                 " (SELECT name FROM permission ORDER BY decided_at DESC LIMIT -1 OFFSET ?)",
                 (oldest, _MAX_PERMISSIONS),
             )
-            connection.execute("DELETE FROM refusal WHERE decided_at < ?", (oldest,))
+            return connection.execute("DELETE FROM refusal WHERE decided_at < ?", (oldest,))
 
-        if pending:
-            await self._optional.attempt(self.write(work))
+        if pending and await self._optional.attempt(self.write(work)) is None:
+            self._failed_at = self._clock()
 
     def _row_key(self, resource: BlobRef | Repository, identity: Credentials) -> bytes:
         text = "\0".join(resource.permission_key).encode("utf-8", "surrogateescape")
