@@ -10,8 +10,8 @@ from __future__ import annotations
 import hashlib
 import logging
 import os
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
-from contextlib import AsyncExitStack, ExitStack, aclosing, asynccontextmanager
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import AsyncExitStack, ExitStack, aclosing
 from dataclasses import dataclass
 from functools import partial
 from io import FileIO
@@ -89,7 +89,7 @@ class FileResolver(Struct, frozen=True):
     authorizations: AuthorizationCache
     store: FileStore
     config: Config
-    _flights: SingleFlight[str, FileDigest] = field(default_factory=lambda: SingleFlight("file"))
+    _flights: SingleFlight[object, FileDigest] = field(default_factory=lambda: SingleFlight("file"))
     _received: dict[str, int] = {}
 
     def resolve(
@@ -123,7 +123,11 @@ class FileResolver(Struct, frozen=True):
     async def _fetch_shared(
         self, file: FileRef, credentials: Credentials, state: FileState
     ) -> FileDigest:
-        """Start or join the download. Retry if it was denied to another client."""
+        """Start or join the download. Retry if it was denied to another client.
+
+        A token may select the content, so only an equal validator shows that it is the same file.
+        """
+        key = (file.name if state.validator else (file, credentials), state)
         while True:
             own = False
 
@@ -133,7 +137,7 @@ class FileResolver(Struct, frozen=True):
                 return self._fetch(file, credentials, state)
 
             try:
-                return await self._flights.run(file.name, fetch)
+                return await self._flights.run(key, fetch)
             except Denied as error:
                 if own:
                     raise
@@ -144,18 +148,21 @@ class FileResolver(Struct, frozen=True):
             raise Unavailable(
                 f"registry {file.registry} does not report the size of file {file}; name its digest"
             )
-        self._received[file.name] = 0
-        try:
-            async with self._temporary_file(file, state.size) as temporary:
-                digest = await self._read(file, credentials, state.size, temporary)
-                if await self.registry_client.file_state(file, credentials) != state:
-                    raise Unavailable(f"file {file} changed while it was read; ask again")
-                blob = file.blob(digest)
-                await self.downloads.cache.add_origin(digest, self.authorizations.origins(blob)[0])
-                if temporary is not None:
-                    await self._add_to_cache(blob, temporary, state.size)
-        finally:
-            del self._received[file.name]
+        cache, temporary = self.downloads.cache, None
+        async with AsyncExitStack() as stack:
+            stack.callback(self._received.pop, file.name, None)
+            try:
+                cache.check_space()
+                temporary = await stack.enter_async_context(cache.reserve_file(state.size))
+            except NoSpace as error:
+                log.warning("file %s: not cached: %s", file, error)
+            digest = await self._read(file, credentials, state.size, temporary)
+            if await self.registry_client.file_state(file, credentials) != state:
+                raise Unavailable(f"file {file} changed while it was read; ask again")
+            blob = file.blob(digest)
+            await cache.add_origin(digest, self.authorizations.origins(blob)[0])
+            if temporary is not None:
+                await self._add_to_cache(blob, temporary, state.size)
         found = FileDigest(digest=digest, size=state.size)
         await self.store.record_fetch(file.name, found, state.validator)
         log.info("file %s is %s", file, digest)
@@ -165,7 +172,7 @@ class FileResolver(Struct, frozen=True):
         self, file: FileRef, credentials: Credentials, size: int, temporary: BinaryIO | None
     ) -> Digest:
         """Download and hash the file, and write it to ``temporary`` if there is one."""
-        hashed = hashlib.sha256()
+        hashed, received = hashlib.sha256(), 0
 
         def write(chunk: bytes, offset: int) -> None:
             hashed.update(chunk)
@@ -183,21 +190,9 @@ class FileResolver(Struct, frozen=True):
         )
         async with aclosing(chunks):
             async for chunk in chunks:
-                await run_in_thread(write, chunk, self._received[file.name])
-                self._received[file.name] += len(chunk)
+                await run_in_thread(write, chunk, received)
+                received = self._received[file.name] = received + len(chunk)
         return Digest(f"sha256:{hashed.hexdigest()}")
-
-    @asynccontextmanager
-    async def _temporary_file(self, file: FileRef, size: int) -> AsyncIterator[BinaryIO | None]:
-        """A temporary file in the cache, or None if there is no space."""
-        async with AsyncExitStack() as stack:
-            temporary = None
-            try:
-                self.downloads.cache.check_space()
-                temporary = await stack.enter_async_context(self.downloads.cache.reserve_file(size))
-            except NoSpace as error:
-                log.warning("file %s: not cached: %s", file, error)
-            yield temporary
 
     async def _add_to_cache(self, blob: BlobRef, temporary: BinaryIO, size: int) -> None:
         digest, origins = blob.digest, self.authorizations.origins(blob)
