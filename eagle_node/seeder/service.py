@@ -151,6 +151,8 @@ class SeederService:
         await self._manager.authorize(blob, credentials)
         self._require_origin(blob)
         if (download := self._downloads.get(blob.digest)) is not None:
+            if download.origin != blob.origin(blob.registry):  # its bytes are not verified yet
+                raise UnverifiedOrigin(f"{blob} is being downloaded from another registry")
             torrents: Sequence[SegmentTorrent] = [*download.seeded.values()]
         else:
             torrents = await self._downloads.seeding.torrents_of(blob.digest)
